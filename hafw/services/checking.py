@@ -9,7 +9,7 @@ import asyncio
 import os
 import re
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 
 from hafw.config.model import ClusterConfig
@@ -31,16 +31,22 @@ RADVD_FILE = "/etc/radvd.conf"
 
 
 async def check_services(
-    config: ClusterConfig, paths: NodePaths, contents: Mapping[str, bytes]
+    config: ClusterConfig,
+    paths: NodePaths,
+    contents: Mapping[str, bytes],
+    deleted: Collection[str] = (),
 ) -> list[str]:
-    """Return why this gateway could not run the services with these files, given by path."""
+    """Return why this gateway could not run the services with these files, given by path.
+
+    `deleted` has the paths of installed files that would be gone.
+    """
 
     async def problem_of(name: str, service: ServiceConfig) -> str:
         """Return the problem of one service, or ""."""
         commands = ServiceCommands(paths, name, service.timeout_s)
         try:
             await _check_unit(commands, service)
-            await _check_copies(commands, service, contents, directory_of(paths))
+            await _check_copies(commands, service, contents, deleted, directory_of(paths))
         except ServiceError as error:
             return f"service {name}: {error}"
         except OSError as error:
@@ -83,33 +89,44 @@ async def _check_unit(commands: ServiceCommands, service: ServiceConfig) -> None
 
 
 async def _check_copies(
-    commands: ServiceCommands, service: ServiceConfig, contents: Mapping[str, bytes], parent: Path
+    commands: ServiceCommands,
+    service: ServiceConfig,
+    contents: Mapping[str, bytes],
+    deleted: Collection[str],
+    parent: Path,
 ) -> None:
     """Test the files in a temporary directory. Raises ServiceError and OSError."""
     if not (service.check or service.program):
         return
     await asyncio.to_thread(parent.mkdir, mode=0o700, parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=parent) as root:
-        await asyncio.to_thread(_stage, service, contents, root)
+        await asyncio.to_thread(_stage, service, contents, deleted, root)
         await check_files(commands, service, root)
 
 
-def _stage(service: ServiceConfig, contents: Mapping[str, bytes], root: str) -> None:
+def _stage(
+    service: ServiceConfig, contents: Mapping[str, bytes], deleted: Collection[str], root: str
+) -> None:
     """Write the files that the check reads below `root`. Raises OSError."""
     files = {path: contents[path] for path in service.files if path in contents}
     if service.program == "dnsmasq":
-        files = _whole_dnsmasq_configuration(files, root)
+        Path(root + DNSMASQ_DIRECTORY).mkdir(parents=True)  # Its last file may be deleted.
+        files = _whole_dnsmasq_configuration(files, deleted, root)
     for path, content in files.items():
         copy = Path(root + path)
         copy.parent.mkdir(parents=True, exist_ok=True)
         replace_file(copy, content, mode=0o700, durable=False)
 
 
-def _whole_dnsmasq_configuration(new: dict[str, bytes], root: str) -> dict[str, bytes]:
+def _whole_dnsmasq_configuration(
+    new: dict[str, bytes], deleted: Collection[str], root: str
+) -> dict[str, bytes]:
     """Add dnsmasq's other files, which may conflict, and point all includes at the copies."""
     installed = [Path(DNSMASQ_FILE), *Path(DNSMASQ_DIRECTORY).glob("*")]
     files = {str(path): path.read_bytes() for path in installed if path.is_file()} | new
     copied = {Path(path) for path in files} | {Path(path).parent for path in files}
+    for gone in deleted:  # An include of such a file still leads to the copies, and so fails.
+        files.pop(gone, None)
 
     def redirect(include: re.Match[bytes]) -> bytes:
         """Return an include with the path of the copy, if there is one."""

@@ -89,6 +89,10 @@ class FileInstaller:
                 found[path] = present
         return found
 
+    def deletions(self, bundle: ServiceBundle) -> list[str]:
+        """Return the paths that a bundle would delete."""
+        return [path for path, wanted in self._due(bundle).items() if wanted is None]
+
     def install(
         self, name: str, bundle: ServiceBundle, *, undone: str = "", everything: bool = False
     ) -> InstallReport:

@@ -20,6 +20,8 @@ VPN = "/vpn/peers"
 DNS = "/dns/hosts"
 VPN_ONLY = f"{OLD}start_from: revision\nservices:\n  vpn: {{files: [{VPN}]}}\n"
 BOTH = f"{VPN_ONLY}  dns: {{files: [{DNS}]}}\n"
+EXTRA = "/dns/extra"
+WITH_EXTRA = BOTH.replace(DNS, f"{DNS}, {EXTRA}")
 
 
 def on(node, path):
@@ -45,7 +47,8 @@ def own_trees(monkeypatch):
         current_node().world.step()
         replace_file(*arguments, durable=False, **options)
 
-    async def check(config, paths, contents):
+    async def check(config, paths, contents, deleted):
+        current_node().checked_without = deleted
         refused = f"invalid on {paths.node}".encode()
         files = [path for service in config.services.values() for path in service.files]
         return [f"{path} fails its check" for path in files if contents.get(path) == refused]
@@ -164,6 +167,63 @@ def test_a_failed_check_changes_nothing_and_a_failed_reload_is_undone(world):
     assert last(world).undone
     assert in_force(world, VPN) == "ann\nbob\n"
     assert copies(world.gw1) == {"fatal"}
+
+
+def having(world, path):
+    return [node.name for node in (world.gw1, world.gw2) if on(node, path).exists()]
+
+
+@pytest.mark.parametrize("cause", ["reload", "trial"])
+def test_an_undo_removes_a_file_that_was_added_to_a_service(world, cause):
+    write(world.gw1, EXTRA, cause)
+    world.gw1.edit(WITH_EXTRA)
+    world.gw1.fatal_content = b"reload"
+    change(world, world.gw1, confirm_s=5.0 if cause == "trial" else 0.0)
+    world.run(10)
+    assert last(world).undone
+    assert having(world, EXTRA) == []
+    assert copies(world.gw1) == {cause}
+    assert change(world, world.gw2, dry_run=True).changes == []
+    (warning,) = change(world, world.gw1, dry_run=True).warnings
+    assert f"{EXTRA} does not exist" in warning
+
+
+@pytest.mark.parametrize("number", [None, 1])
+def test_a_rollback_removes_an_added_file_and_another_brings_it_back(world, number):
+    write(world.gw1, EXTRA, "scanner")
+    world.gw1.edit(WITH_EXTRA)
+    change(world, world.gw1)
+    change(world, world.gw2, "rollback", number=number)
+    assert world.gw1.checked_without == [EXTRA]
+    assert having(world, EXTRA) == []
+    assert not change(world, world.gw2, "rollback", number=1).changed
+    change(world, world.gw1, "rollback")
+    assert in_force(world, EXTRA) == "scanner"
+
+
+@pytest.mark.parametrize("without", [(), ("gw2",)])
+def test_a_rollback_leaves_a_file_that_may_be_older_than_its_listing(world, without):
+    for node in (world.gw1, world.gw2):
+        write(node, EXTRA, "from the package")
+    world.gw1.edit(WITH_EXTRA)
+    (warning,) = change(world, world.gw1, without=without).warnings
+    assert EXTRA in warning
+    change(world, world.gw1, "rollback", number=1)
+    assert having(world, EXTRA) == ["gw1", "gw2"]
+
+
+def test_a_rollback_does_not_hide_a_deletion_from_an_absent_gateway(world):
+    write(world.gw1, EXTRA, "scanner")
+    world.gw1.edit(WITH_EXTRA)
+    change(world, world.gw1)
+    world.gw2.stop(power=True)
+    on(world.gw1, EXTRA).unlink()
+    world.gw1.edit(BOTH)
+    change(world, world.gw1)
+    change(world, world.gw1, "rollback", number=1)
+    world.later(0, world.gw2.start)
+    world.run(10)
+    assert having(world, EXTRA) == []
 
 
 def test_a_broken_or_edited_service_does_not_affect_other_changes(world):

@@ -47,6 +47,7 @@ from hafw.policy.store.cluster_text import stored_head, stored_text
 from hafw.policy.store.files import CLUSTER, PolicyStore
 from hafw.policy.store.generations import Generation, content_hash
 from hafw.policy.store.revisions import bundle_name, previous_revision, read_revision
+from hafw.process.instance import running_pid
 from hafw.services.bundle import ServiceBundle, diff_lines, file_changes
 from hafw.services.disk import collect_bundle, declared_paths, stored_bundle
 from hafw.services.installer import FileInstaller
@@ -174,11 +175,11 @@ def show_revision(scope: Scope, revision: int | None, directory: Path | None) ->
         )
     give_result(files=[*map(str, targets), *edited])
     with changing(lambda: bool(edited) or _any_differs(targets)):
-        if edited:
-            ask_about_config(paths, ConfigRequest("discard"))
         # Fetching an older revision counts as a deliberate edit of the one in force.
         base = (files, number) if revision is None else _read_revision(paths, None)
         _write(scope, directory, targets, *base)
+        if edited:
+            _discard_service_edits(paths, edited)
     give_result(*targets, *edited)
     warn_of_leftovers((directory / files.config.policy).parent, files.policy)
     with suppress(RefusedError, StateError):  # A running hafwd notes that its file is current.
@@ -224,6 +225,16 @@ def _read_side(scope: Scope, side: str | None) -> RevisionFiles:
         return _read_revision(own_gateway(scope), None if side is None else int(side))[0]
     path = Path(side)
     return _read_files(path / scope.config_file.name if path.is_dir() else path)
+
+
+def _discard_service_edits(paths: NodePaths, edited: list[str]) -> None:
+    """Have hafwd restore the services' files. Raises HafwError."""
+    if running_pid(paths, "hafwd") is None:
+        raise StateError(
+            f"cluster.yaml and the policy are written, but only hafwd restores {', '.join(edited)}"
+            ": start hafwd, and run this command again"
+        )
+    ask_about_config(paths, ConfigRequest("discard"))
 
 
 def _is_path(side: str | None) -> bool:

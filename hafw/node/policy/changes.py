@@ -144,7 +144,7 @@ class GenerationChange:
             self.unchanged = {name for name in tried if tried[name].hash == self._hashes[name]}
             return history
         number = head.last.number + 1 if head.step else 0
-        wanted = replace(wanted, services_back=head.services)
+        wanted = replace(wanted, services_back=wanted.services_back or head.services)
         changes_more = wanted.cluster_back or wanted.services != head.services
         if own and back != head.pack and (back != wanted.pack or changes_more):
             own = replace(own, services=head.services, services_back=head.services)

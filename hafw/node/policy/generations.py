@@ -273,8 +273,8 @@ class GenerationManager(Component):
             return PolicyAnswer(facts=facts, cluster=state)
         await self.fetch(request.services)
         config = await asyncio.to_thread(parse_cluster, Path("cluster.yaml"), text)
-        replaced = await self.services.check(config, request.services)
-        return PolicyAnswer(facts=facts, cluster=state, replaced=tuple(replaced))
+        answer = await self.services.check(config, request.services)
+        return msgspec.structs.replace(answer, facts=facts, cluster=state)
 
     async def _take_services(self) -> None:
         """Write the head's service files, if this hafwd has the cluster.yaml that lists them."""

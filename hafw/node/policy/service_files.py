@@ -7,6 +7,7 @@ services load them in a loop of their own, so that a service never holds up the 
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
@@ -23,7 +24,7 @@ from hafw.node.local.faults import FaultSource
 from hafw.node.policy.peers import GatewayPeers
 from hafw.node.runtime.component import ON_TICK, WHEN_WOKEN, NextPass, Reconciler
 from hafw.policy.store.files import PolicyStore
-from hafw.policy.store.generations import Decision, ReplacedFile
+from hafw.policy.store.generations import Decision, PolicyAnswer, ReplacedFile
 from hafw.services.bundle import ServiceBundle, contents_of, diff_lines
 from hafw.services.checking import check_services
 from hafw.services.disk import declared_paths, read_service_file, stored_bundle
@@ -80,8 +81,8 @@ class ServiceFiles(Reconciler):
         self._compared: object = None
         peers.channel.serve(TOPIC, _acknowledge)
 
-    async def check(self, config: ClusterConfig, name: str) -> list[ReplacedFile]:
-        """Test the changed services of a stored bundle, and return what it would overwrite.
+    async def check(self, config: ClusterConfig, name: str) -> PolicyAnswer:
+        """Test a stored bundle's changed services, and return what it would overwrite or create.
 
         Raises HafwError.
         """
@@ -90,7 +91,9 @@ class ServiceFiles(Reconciler):
         changed = self.installer.changed_services(bundle)
         services = {key: service for key, service in config.services.items() if key in changed}
         narrowed = config.model_copy(update={"services": services})
-        if problems := await check_services(narrowed, self._paths, contents_of(bundle.files)):
+        contents = contents_of(bundle.files)
+        deleted = self.installer.deletions(bundle)
+        if problems := await check_services(narrowed, self._paths, contents, deleted):
             raise RefusedError("\n".join(problems))
         replaced = []
         for path in endangered:
@@ -98,7 +101,8 @@ class ServiceFiles(Reconciler):
             lines = diff_lines(endangered, wanted, f"({self._paths.node})", "(new)")
             shown = await asyncio.to_thread("\n".join, islice(lines, SHOWN_LINES_MAX))
             replaced.append(ReplacedFile(self._paths.node, path, shown))
-        return replaced
+        absent = tuple(path for path in bundle.files if _stamp(path) == errno.ENOENT)
+        return PolicyAnswer(replaced=tuple(replaced), absent=absent)
 
     async def take(
         self, head: Decision, fetch: Callable[[str], Awaitable[None]], *, is_late: bool = False
@@ -260,7 +264,7 @@ async def _acknowledge(_request: bytes) -> bytes:
 
 
 def _stamp(path: str) -> object:
-    """Return a value that changes with a file's content, owner or mode."""
+    """Return a value that changes with a file's content, owner or mode, or else the errno."""
     try:
         status = os.lstat(path)
     except OSError as error:

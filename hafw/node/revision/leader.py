@@ -235,6 +235,8 @@ class RevisionLeader(Reconciler):
             raise answers
         if isinstance(witnesses, BaseException):
             raise witnesses
+        way_back = await self._services.way_back(head, new.services, answers)
+        new = replace(new, services_back=way_back.bundle)
         states = {name: answer.cluster for name, answer in answers.items()}
         states |= {name: answer.cluster for name, answer in witnesses.items()}
         if in_force != wanted.text or any(state.differs for state in states.values()):
@@ -255,7 +257,7 @@ class RevisionLeader(Reconciler):
             changes=[change._asdict() for change in (*changes, *wanted.services.changes)],
             restart=restart,
             nodes=dict.fromkeys(states, NodeProgress("taking")),
-            warnings=warnings + wanted.services.warnings,
+            warnings=warnings + wanted.services.warnings + way_back.warnings,
             replaced=[file for answer in answers.values() for file in answer.replaced],
         )
         needs_consent = (restart or result.replaced) and not request.may_restart
@@ -326,7 +328,7 @@ class RevisionLeader(Reconciler):
         await self._manager.fetch(pack)
         former = head.generation_of(pack) or head.last
         config = await asyncio.to_thread(parse_cluster, Path("cluster.yaml"), text)
-        services = await self._services.from_history(self._gateway.head, bundle)
+        services = await self._services.from_history(self._gateway.head, bundle, number)
         generation = Generation(0, pack, file=former.file, is_rollback=True)
         return _Candidate(generation, text, config, services)
 

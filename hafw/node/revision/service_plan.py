@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import NamedTuple
+
+from msgspec.structs import replace
 
 from hafw.config.changes import ConfigChange
 from hafw.config.model import ClusterConfig
@@ -14,7 +16,7 @@ from hafw.node.policy.generations import GenerationManager
 from hafw.node.policy.peers import TELL_S, GatewayPeers
 from hafw.node.policy.policy_files import reverts
 from hafw.node.policy.service_files import TOPIC
-from hafw.policy.store.generations import Decision
+from hafw.policy.store.generations import Decision, PolicyAnswer
 from hafw.services.bundle import (
     ServiceBundle,
     changed_paths,
@@ -69,21 +71,65 @@ class ServicePlanner:
         old = await self._read_if_stored(head.services)
         try:
             new = await asyncio.to_thread(collect_bundle, config, old)
-            name = ""
-            if new != ServiceBundle():
-                name = await asyncio.to_thread(self._manager.store.stage, encode_bundle(new))
+            name = await self._stage(new)
         except StateError as error:
             raise RefusedError(f"{error} {UNCHANGED}") from None
         plan = _plan(name, old, new)
-        for path, file in new.files.items():
-            if file is None and path not in old.files:
+        for path in sorted(_listed(new, new.services) - _listed(old, old.services)):
+            if new.files[path] is None:
                 plan.warnings.append(f"{path} does not exist here, so no gateway will have it")
         plan.warnings.extend(await self._reverted(head, old, new))
         return plan
 
-    async def from_history(self, head: Decision, name: str) -> ServicePlan:
-        """Return the plan for going back to a stored bundle. Raises StateError."""
-        return _plan(name, await self._read_if_stored(head.services), await self._read(name))
+    async def from_history(self, head: Decision, name: str, number: int | None) -> ServicePlan:
+        """Return the plan for going back to the bundle of a revision. Raises StateError.
+
+        `number` is None for the revision before the last one.
+        """
+        old = await self._read_if_stored(head.services)
+        target = await self._read(name)
+        # An earlier deletion must still reach a gateway that is away.
+        deleted = {path for path, file in old.files.items() if file is None}
+        added = _listed(old, target.services) - target.files.keys()
+        for revision in head.history:
+            if added and number is not None and revision.number > number:
+                before = (await self._read_if_stored(revision.services_back)).files
+                deleted |= {path for path in added & before.keys() if before[path] is None}
+                added -= before.keys()
+        new = _with_deletions(target, deleted)
+        return _plan(await self._stage(new), old, new)
+
+    async def way_back(
+        self, head: Decision, name: str, answers: Mapping[str, PolicyAnswer]
+    ) -> ServicePlan:
+        """Return the plan for undoing a bundle that the gateways have tested. Raises StateError.
+
+        The undo deletes a file that the bundle adds to a service, if the other gateways have done
+        without that file. Any other file may be one that the service has always needed.
+        """
+        plan = ServicePlan(head.services, [], [])
+        if name == head.services:
+            return plan
+        old = await self._read_if_stored(head.services)
+        new = await self._read(name)
+        others = [answer for node, answer in answers.items() if node != self._node]
+        created = []
+        for path in sorted(_listed(new, old.services) - old.files.keys()):
+            if others and all(path in answer.absent for answer in others):
+                created.append(path)
+            elif new.files[path]:
+                plan.warnings.append(
+                    f"no earlier version of {path} is known, so a rollback leaves it in place"
+                )
+        if not created:
+            return plan
+        return plan._replace(bundle=await self._stage(_with_deletions(old, created)))
+
+    async def _stage(self, bundle: ServiceBundle) -> str:
+        """Store a bundle and return its name, which is "" for an empty one. Raises StateError."""
+        if bundle == ServiceBundle():
+            return ""
+        return await asyncio.to_thread(self._manager.store.stage, encode_bundle(bundle))
 
     async def _reverted(self, head: Decision, old: ServiceBundle, new: ServiceBundle) -> list[str]:
         """Warn of files that lack the last change, if that came from another gateway.
@@ -118,6 +164,20 @@ class ServicePlanner:
             return await self._read(name)
         except StateError:
             return ServiceBundle()
+
+
+def _listed(bundle: ServiceBundle, services: Collection[str]) -> set[str]:
+    """Return the paths that a bundle lists for these services."""
+    paths = set[str]()
+    for name, service in bundle.services.items():
+        if name in services:
+            paths.update(service.paths)
+    return paths
+
+
+def _with_deletions(bundle: ServiceBundle, paths: Collection[str]) -> ServiceBundle:
+    """Return a bundle that also deletes these paths, unless it has a file there."""
+    return replace(bundle, files={**dict.fromkeys(paths), **bundle.files})
 
 
 def _plan(name: str, old: ServiceBundle, new: ServiceBundle) -> ServicePlan:

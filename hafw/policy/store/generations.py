@@ -385,3 +385,5 @@ class PolicyAnswer(msgspec.Struct, frozen=True, omit_defaults=True):
     cluster: ClusterState = ClusterState()
     overruled: tuple[OverruledRevision, ...] = ()
     replaced: tuple[ReplacedFile, ...] = ()
+    absent: tuple[str, ...] = ()
+    """The paths of a tested bundle at which the gateway has no file."""

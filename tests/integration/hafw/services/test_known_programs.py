@@ -59,10 +59,11 @@ def peers():
     return parse_tunnel(shell(f"wg showconf {TUNNEL}")).peers
 
 
-def problems(unit, files):
+def problems(unit, files, deleted=()):
     service = {"unit": unit, "files": list(map(str, files)), "reload": "true"}
     contents = {str(path): text.encode() for path, text in files.items()}
-    return asyncio.run(checking.check_services(edited({"services.a": service}), PATHS, contents))
+    config = edited({"services.a": service})
+    return asyncio.run(checking.check_services(config, PATHS, contents, deleted))
 
 
 def test_the_parser_reads_a_file_as_wg_quick_does(tunnel, tmp_path):
@@ -155,6 +156,12 @@ def test_dnsmasq_checks_the_new_files_together_with_the_others(tmp_path, monkeyp
     assert problems("dnsmasq", {own: "dhcp-leasefile=/b"})
     (problem,) = problems("dnsmasq", {own: f"conf-file={included}", included: "\nmistake"})
     assert f"{included}, line 2" in problem
+
+    own.write_text("cache-size=9")
+    renamed = {directory / "renamed.conf": "cache-size=9"}
+    assert problems("dnsmasq", renamed)
+    assert problems("dnsmasq", renamed, deleted=[str(own)]) == []
+    assert problems("dnsmasq", {main: f"conf-file={own}"}, deleted=[str(own)])
 
 
 @pytest.mark.long

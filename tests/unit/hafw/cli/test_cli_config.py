@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 from click.testing import CliRunner
+from msgspec.structs import replace
 
 from hafw.cli.main import cli
 from hafw.cli.scope import Scope
@@ -17,6 +18,9 @@ from hafw.errors import HafwError
 from hafw.paths import NodePaths
 from hafw.policy.reader import pack
 from hafw.policy.store.files import PolicyStore
+from hafw.status.facts import HostFacts
+from hafw.status.host import _config_hash
+from tests.support.node_facts import document, healthy
 from tests.support.revision_world import NEW, NEW_POLICY, OLD, OLD_POLICY, SLOWER, World
 
 BEFORE, AFTER = (OLD, OLD_POLICY), (NEW, NEW_POLICY)
@@ -69,6 +73,7 @@ def world(tmp_path, monkeypatch, first_text):
             ("policy.local_revision.node_namespace", lambda *_: nullcontext()),
             ("revision.running_gateway", lambda scope: made.nodes[scope.nodes[0]].paths),
             ("policy.revision_files.running_gateway", lambda scope: NodePaths(scope.nodes[0])),
+            ("policy.revision_files.running_pid", running_pid),
             ("revision.read_roll", lambda paths: made.nodes[paths.node].roll),
             ("revision.follow_roll", lambda _: made.run(20)),
             ("traffic.lockout.ssh_logins", lambda _: []),
@@ -422,3 +427,57 @@ def test_an_overruled_revision_is_reported_and_restored(world, monkeypatch, lost
         assert overruled_on(gateway) == []
         assert not config(gateway, "acknowledge", number)["changed"]
         assert not config(gateway, "diff", number)["differs"]
+
+
+def reported_differences(world):
+    """Return the nodes of which the status says that they run another cluster.yaml."""
+    nodes = healthy()
+    for name, node in world.nodes.items():
+        digest = _config_hash(node.process.config)
+        nodes[name] = replace(nodes[name], host=HostFacts("1", digest, digest))
+    problems = document(nodes)["problems"]
+    return [problem["scope"] for problem in problems if problem["code"] == "cluster_file_differs"]
+
+
+@pytest.mark.parametrize(("asked", "text"), [("gw1", NEW), ("gw2", OLD)], ids=["loser", "winner"])
+def test_a_cluster_file_of_only_the_loser_is_reported_until_an_apply(
+    world, monkeypatch, asked, text
+):
+    monkeypatch.setattr("hafw.node.policy.peers.GatewayPeers.may_decide_alone", True)
+    monkeypatch.setattr("hafw.node.policy.requests.now_ms", lambda: 1e3 * world.clock.now)
+    won = f"{OLD_POLICY}# won\n"
+    world.gw1.edit(NEW)
+    world.gw2.edit(policy=won)
+    world.gw1.is_cut = world.gw2.is_cut = True
+    for gateway in (world.gw1, world.gw2):
+        config(gateway, "apply", "--without", "wit")
+        world.run(5)
+    world.gw1.is_cut = world.gw2.is_cut = False
+    world.run(12)
+    [number] = overruled_on(world.gw2)
+    config(world.gw2, "acknowledge", number)
+    assert reported_differences(world) in (["gw1"], ["gw2"])  # The witness may have either.
+    node = world.nodes[asked]
+    config(node, "show", "--to", node.file.parent)
+    config(node, "apply")
+    assert world.in_force() == (text, won)
+    assert reported_differences(world) == []
+
+
+def test_an_edited_service_does_not_keep_a_stopped_gateway_from_its_cluster_file(
+    world, monkeypatch, tmp_path
+):
+    for module in ("policy.cluster_follower", "revision.leader"):
+        monkeypatch.setattr(f"hafw.node.{module}.write_access_problem", lambda *_: "")
+    script = tmp_path / "script"
+    script.write_text("applied")
+    text = f"{OLD}services: {{hook: {{files: [{script}]}}}}\n"
+    node = world.gw1
+    node.edit(text)
+    config(node, "apply")
+    node.stop()
+    script.write_text("draft")
+    node.edit("broken")
+    result = config(node, "show", "--to", node.file.parent, code=1)
+    assert node.file.read_text() == text
+    assert str(script) in str(result["error"])

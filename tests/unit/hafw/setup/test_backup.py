@@ -6,6 +6,7 @@ import os
 import random
 import shutil
 from base64 import b64encode
+from contextlib import redirect_stdout
 from ipaddress import ip_interface
 
 import pytest
@@ -24,6 +25,8 @@ from hafw.policy.store.generations import Decision, Generation, PolicyLedger
 from hafw.policy.store.kernel_sets import StoredLists, now_ms, read_lists
 from hafw.policy.store.revisions import read_revision
 from hafw.policy.store.spans import DELETED, FOREVER, spans_of
+from hafw.services.bundle import ServiceBundle, encode_bundle
+from hafw.services.disk import read_service_file
 from hafw.setup import backup_file, discovery, restore
 from hafw.setup.backup_file import decode_backup
 from hafw.setup.plan import FoundDevice, MachineInventory
@@ -38,6 +41,7 @@ SETTINGS = [
     SetGroup("main", True, 7.0),
     SetWeights("main", {"gw1": 3}),
 ]
+SECRET = b"key\r\n\xff\0"
 NOW = now_ms()
 LIVE = {
     "live_blocked4": spans_of([(5, 9)], 4, (NOW, FOREVER))
@@ -320,3 +324,42 @@ def test_size_and_depth_are_limited(bare, monkeypatch):
     with pytest.raises(RefusedError, match="more than"):
         decode_backup(bare.file.read_bytes(), "file")
     assert bare.run("restore", "/dev/zero") == 1
+
+
+@pytest.fixture
+def service_file(site, monkeypatch):
+    """Return a service's file that has `SECRET` in the revision, and a draft on the disk."""
+    file = site.folder / "vpn.conf"
+    file.write_bytes(SECRET)
+    bundle = ServiceBundle(files={str(file): read_service_file(str(file))})
+    store = PolicyStore(site.paths)
+    revision = Generation(1, "", services=store.stage(encode_bundle(bundle)))
+    store.write(LEDGER, encode_with_checksum(PolicyLedger(Decision(1, "a", (revision,)))))
+    file.write_text("draft")
+    text = f"{CLUSTER}services: {{vpn: {{files: [{file}, {file}.absent]}}}}\n"
+    monkeypatch.setattr(command, "ask_own_hafwd", lambda *_: {"text": text})
+    return file
+
+
+def test_a_redirected_backup_with_service_files_is_private_and_says_so(site, service_file):
+    with site.file.open("w") as output, redirect_stdout(output):
+        site.file.chmod(0o644)
+        assert site.run("backup", "-") == 0, site.err
+    assert site.file.stat().st_mode & 0o777 == 0o600
+    assert "Keep the backup secret" in site.err
+    saved = decode_backup(site.file.read_bytes(), "the backup")
+    assert saved.services[str(service_file)].content == SECRET
+
+
+def test_only_listed_service_files_are_unpacked_privately_and_unchanged(site, service_file):
+    site.backup()
+    services = json.loads(gzip.decompress(site.file.read_bytes()))["services"]
+    site.edit(services=services | {"/../../unlisted": services[str(service_file)]})
+    directory = site.folder / "unpacked"
+    before = site.files()
+    assert site.run("restore", site.file, "--unpack", directory) == 0, site.err
+    copy = directory / "elsewhere" / service_file.relative_to("/")
+    written = dict(site.files().items() - before.items())
+    assert written.pop(copy) == SECRET
+    assert set(written) == {directory / name for name in ("cluster.yaml", "policy.yaml", *NAMED)}
+    assert copy.stat().st_mode & 0o777 == 0o600
