@@ -79,7 +79,7 @@ SHORT_PLANS = {
     "drain-to-a-dead-port": ": mute gw2 lan; retire gw1",
     "stale-pledge": "lease.alone_after_s: split stale-pledge together",
 }
-"""A plan that passes with each of these fixes, and breaks `promise` or `split-brain` without it."""
+"""A plan that passes with each fix, and breaks `promise` or `split-brain` without it."""
 
 
 def source_without(name, file):
