@@ -122,9 +122,24 @@ def open_replaced_file(path: Path) -> BinaryIO | None:
             if is_dnsmasq and os.readlink(process / "ns/net") == network:
                 for descriptor in (process / "fd").iterdir():
                     with suppress(FileNotFoundError):
-                        if os.readlink(descriptor) == replaced:
-                            return descriptor.open("rb")
+                        if file := _open_if_written(descriptor, replaced):
+                            return file
     return None
+
+
+def _open_if_written(descriptor: Path, name: str) -> BinaryIO | None:
+    """Open the file of a process's descriptor, if that writes to `name`. Raises OSError.
+
+    Any user can call a process dnsmasq, read the lease file, and swap the descriptor meanwhile.
+    """
+    if os.readlink(descriptor) != name or not descriptor.lstat().st_mode & stat.S_IWUSR:
+        return None
+    pinned = os.open(descriptor, os.O_PATH)
+    try:
+        own = Path(f"/proc/self/fd/{pinned}")
+        return own.open("rb") if os.readlink(own) == name else None
+    finally:
+        os.close(pinned)
 
 
 def _processes() -> Iterator[Path]:
