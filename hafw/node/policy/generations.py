@@ -377,9 +377,9 @@ class GenerationManager(Component):
         if isinstance(request, AnnounceDecision) and self._cluster:
             answer = msgspec.structs.replace(answer, cluster=self._cluster.state())
         if answer.followed and self.services:
-            error = self.services.outcome(answer.head)
+            outcome = self.services.outcome(answer.head)
             answer = msgspec.structs.replace(
-                answer, followed=error is not None, error=answer.error or error or ""
+                answer, followed=outcome is not None, error=answer.error or outcome or ""
             )
         return msgspec.structs.replace(answer, lists=self.lists.hash)
 
