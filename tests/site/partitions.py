@@ -120,4 +120,6 @@ class Partition:
         if not {splits.OVERRULED, splits.PREVAILING} <= found ^ self._state.features:
             raise BrokenRuleError(Finding("command", f"{number} is not the overruled revision"))
         site.hafwctl(winner, "config", "acknowledge", number)
+        loser = getattr(self._roles, self._story.editors[0])
+        site.hafwctl(loser, "config", "show", "--to", "/etc/hafw")  # This discards its draft.
         site.expected_codes = frozenset()
