@@ -81,6 +81,9 @@ def drop_ins(config: ClusterConfig, node: str) -> dict[str, str]:
             texts[f"hafw-active@{group}.target"] = f"{_HEADER}[Unit]\nWants={' '.join(units)}\n"
         for unit in units:
             texts[unit] = _HEADER + _FOLLOWER.format(group=group)
+    if "radvd.service" in texts:
+        # With the idle policy of Debian's unit, a busy gateway would take seconds to start it.
+        texts["radvd.service"] += "CPUSchedulingPolicy=other\n"
     return texts
 
 

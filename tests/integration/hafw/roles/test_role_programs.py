@@ -117,6 +117,9 @@ def set_up(site):
     more["groups"] = {"main": {"systemd_target": True}}
     files, typed = from_the_page(*SHOWN, more=more)
     files |= BOUND_BY_HAND
+    policy = "/etc/hafw/policy.yaml"
+    rule = "- {from: lan, to: self, services: [dhcp, dns], action: accept}\n"
+    files[policy] = files[policy].replace("\nrules:\n", f"\nrules:\n{rule}")
     typed += "systemctl enable dnsmasq\n"
     ours, theirs = wireguard_keys(), wireguard_keys()
     wg0 = "/etc/wireguard/wg0.conf"

@@ -111,6 +111,8 @@ def assert_dhcp_and_dns(office):
     client = office.hosts["client"]
     lease = client.run("ip netns exec printer busybox udhcpc -fnq -t 20 -T 1 -i eth0 -s /got")
     assert "bound 192.0.2.30 192.0.2.254 192.0.2.254" in lease
+    client.run("ip -n printer link set eth0 down; ip -n printer link set eth0 up")
+    client.wait("ip -n printer -6 route show default | grep 'via fe80::200:5eff:.* ra'")
     query = "busybox nslookup -type=a printer.home.arpa"
     for vip in ("192.0.2.254", "2001:db8:1::fe"):
         client.wait(f"{query} {vip} | grep -w 192.0.2.30", 10)
@@ -121,6 +123,7 @@ def test_the_guides_build_the_office_from_either_gateway(office):
     follow(office.hosts["gw1"], DHCP_GUIDE, "Set up dnsmasq")
     active, backup = roles(office)
     follow(backup, DHCP_GUIDE, "Reserve an address")
+    follow(active, DHCP_GUIDE, "Add IPv6")
     dnsmasq = active.run(DNSMASQ_RUN)
     follow(active, VPN_GUIDE, "Set up WireGuard")
     add_worker(office, backup, "current", 10)
