@@ -46,6 +46,7 @@ def test_every_key_and_counter_of_the_page_is_there():
     for name in named:
         # Some counter names are built from a reason, as in f"refused_{reason}".
         reason = name.removeprefix("refused_").removeprefix("snapshot_aborted_")
+        reason = reason.removeprefix("merge_")
         assert f'"{reason}"' in source, name
 
 
