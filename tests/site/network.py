@@ -397,6 +397,9 @@ class Network:
         for (host, network), was in self._ports.items():
             bridge = _bridge_of(state, host, network)
             now = self._ports[host, network] = state.has_carrier(host, network), bridge
+            if bridge and was[1] and bridge != was[1]:
+                # A node that was on both sides for a moment would report that the split is over.
+                commands.insert(0, f"link set {host}-{network} nomaster")
             if now != was:
                 master = f"master {bridge}" if bridge else "nomaster"
                 commands.append(f"link set {host}-{network} {master} {'up' if now[0] else 'down'}")
