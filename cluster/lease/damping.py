@@ -39,7 +39,8 @@ from cluster.lease.events import DampingParams
 
 LEASED_RESTARTED = "its leased restarted"
 SILENT = "silent on every link and segment"
-NO_UPSTREAM = "one of its checks fails"
+NO_UPSTREAM = "it has a fault that lowers its rank"
+"""Any soft fault of a peer, such as a failed check, service or self-test. Heartbeats name none."""
 
 
 class DampedState(msgspec.Struct, frozen=True):

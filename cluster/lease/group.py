@@ -351,6 +351,7 @@ class GroupCore:
         view = self._view
         index = self.params.index
         self.proposer.mark_opened(claim)
+        self.role.won(claim.epoch, now_ns)
         self.look.is_open = True
         self._lost = None
         self._takeover.settle()
@@ -375,6 +376,7 @@ class GroupCore:
     def drop_lease(self) -> None:
         """Drop the held lease and stop announcing, without changing the gate."""
         self.proposer.held = None
+        self.role.tenure = None
         self.look.is_open = False
         self._announces.stop()
         self._candidacy.reset()

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from cluster.lease.acceptor import Acceptor
 from cluster.lease.events import NS_PER_MS, NotifySyncd
 from cluster.lease.proposer import Proposer
 from cluster.lease.view import NodeView
-from hafw.ipc.messages import RoleChange
+from hafw.human import epoch_node
+from hafw.ipc.messages import RoleChange, Tenure
 
 REPEAT_MS = 100
 
@@ -27,6 +30,8 @@ class Role:
         """When this node learnt of `previous_epoch`."""
         self.released_epoch = 0
         """The newest epoch that a peer is known to have given up before it expired."""
+        self.tenure: Tenure | None = None
+        """Since when this node is ACTIVE. Only the history of moves uses it."""
         self._since_ns = 0
         self._group = group
         self._view = view
@@ -63,6 +68,13 @@ class Role:
             self.previous_since_ns = self._since_ns
             self.epoch = epoch
             self.holder = 0
+
+    def won(self, epoch: int, now_ns: int) -> None:
+        """Begin or continue the tenure, just before this node reports its new `epoch`."""
+        if self.tenure is None:
+            self.tenure = Tenure(epoch, epoch_node(self.epoch), now_ns, now_ns)
+        else:
+            self.tenure = replace(self.tenure, latest_ns=now_ns)
 
     def released(self, epoch: int) -> None:
         """Record that a peer has given up `epoch`. An abandoned claim does not count."""

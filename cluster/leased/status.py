@@ -114,6 +114,7 @@ def _takeovers(core: LeaseCore, now_ns: int) -> Iterator[TakeoverStatus]:
             released=0 < role.previous_epoch == role.released_epoch,
             stall_ms=stall.length_ns // NS_PER_MS if stall else 0,
             fault=_fault_of(core, from_id, index, now_ns),
+            tenure=role.tenure,
         )
 
 

@@ -130,15 +130,15 @@ VOTER_SET_CHANGING = Kind(
 SOLE_VOTER = Kind(
     "sole_voter",
     WARNING,
-    "a voter is absent, so {peer} may forward without a majority; no gateway takes over by itself "
-    "if {peer} fails",
+    "a voter is absent, so {peer} may forward without a majority; if {peer} fails, another "
+    "gateway can take over by itself only with lease.two_node_fallback",
     "start or replace the absent node; full voting then returns by itself",
 )
 TWO_VOTERS = Kind(
     "two_voters",
     NOTE,
-    "there are only two voters, so {peer} may forward without the other one; no gateway takes "
-    "over by itself if {peer} fails",
+    "there are only two voters, so {peer} may forward without the other one; if {peer} fails, "
+    "another gateway can take over by itself only with lease.two_node_fallback",
 )
 RUNS_ALONE = Kind(
     "runs_alone",

@@ -19,7 +19,9 @@ MAC_REFUSED = Kind(
     "self_test_mac_refused",
     FAILURE,
     "self-test: its port on {segment} refuses other MAC addresses than its own",
-    "allow {mac} for {node} in the hypervisor's MAC filter or the switch's port security, or "
+    "allow [the virtual MAC of {group} ({mac})|both the virtual MAC 00:00:5e:00:01:xx (xx is each "
+    "group's VRID in hexadecimal) and the spare MAC {mac}] "
+    "for {node} in the hypervisor's MAC filter or the switch's port security, or "
     "list {segment} under the group's own_mac[; a BACKUP is tested again by "
     "`hafwctl group move {group} {node} --force`]",
 )

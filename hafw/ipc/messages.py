@@ -170,6 +170,19 @@ class StallStatus(msgspec.Struct, frozen=True):
     count: int
 
 
+class Tenure(msgspec.Struct, frozen=True):
+    """The time for which a node has been ACTIVE without a break, which may span several epochs.
+
+    `from_id` is the holder before it, or 0 if unknown. The times are those of
+    `LeasedStatus.now_ns` at which the first and the latest epoch began.
+    """
+
+    first_epoch: int
+    from_id: int
+    first_ns: int
+    latest_ns: int
+
+
 class TakeoverStatus(msgspec.Struct, frozen=True):
     """How the lease before a group's newest `epoch` ended.
 
@@ -184,6 +197,8 @@ class TakeoverStatus(msgspec.Struct, frozen=True):
     released: bool = False
     stall_ms: int = 0
     fault: str = ""
+    tenure: Tenure | None = None
+    """None unless this node is ACTIVE. Releases before 0.10.0 do not send it."""
 
 
 class SyncPassStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

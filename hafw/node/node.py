@@ -351,7 +351,12 @@ class Node:
         peers = self._peers
         store = PolicyStore(paths)
         lists = LiveLists(config, store, policy)
-        files = add(ServiceFiles(peers, store, self._services.load, faults.source("files"), log))
+        runner = self._services
+        files = add(
+            ServiceFiles(
+                peers, store, runner.load, faults.source("files"), log, works=runner.works
+            )
+        )
         generations = add(
             GenerationManager(
                 peers, store, policy, lists, policy_checked, chains.withhold, log, cluster, files

@@ -90,6 +90,10 @@ class ServiceRunner:
                     errors[name] = f"service {name}: {failure}"
             return errors
 
+    def works(self, name: str) -> bool:
+        """Return True if this gateway has a service of that name, and it has no failure."""
+        return name in self.services and not self.services[name].failure
+
     async def _update_units(self) -> None:
         """Write the drop-ins, and release the units that cluster.yaml no longer names."""
         if has_systemd():

@@ -213,6 +213,9 @@ class _ClusterView:
     def _after(self, loss: Loss, group: GroupConfig, holder: str) -> SurvivalVerdict:
         """Return whether the group would survive a loss."""
         if verdict := self._too_few_voters(loss.nodes, group):
+            if name := self._lone_survivor(loss.nodes, group, holder):
+                cause = f"{verdict.cause}; {name} goes on alone only if a neighbour answers it"
+                return verdict._replace(cause=cause, unconfirmed=True)
             return verdict
         for name in group.order:
             is_hit = name in loss.nodes or self._network.lost_segments(name, loss)
@@ -247,6 +250,20 @@ class _ClusterView:
                 "other segments carry too few heartbeats",
             )
         return None
+
+    def _lone_survivor(self, lost: Collection[str], group: GroupConfig, holder: str) -> str:
+        """Return the gateway that might keep the flows without a majority (ADR 0074), or ""."""
+        if not self._config.lease.two_node_fallback or self._two_node or not holder:
+            return ""
+        left = [name for name in group.order if name in self._alive and name not in lost]
+        if len(left) != 1:
+            return ""
+        name = left[0]
+        if name != holder and not self._synced(name, group.index):
+            return ""
+        params = LeaseParams.from_config(self._config, name)
+        can_look = all(own.look_segments for own in params.groups if params.node_id in own.order)
+        return name if can_look else ""
 
     def _lacks_votes(
         self, name: str, loss: Loss, *, claims: bool = False

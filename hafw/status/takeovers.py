@@ -13,6 +13,8 @@ from hafw.config.model import ClusterConfig
 from hafw.human import epoch_node, format_ago_s
 from hafw.ipc.messages import GroupLeaseStatus, LeasedStatus, TakeoverStatus
 
+_OLD_NO_UPSTREAM = "one of its checks fails"
+"""What a hafw-leased before 0.10.0 calls any soft fault of a peer."""
 CORRECTION = 1_000_000
 """A `DampedNode` with at least this many losses is no damping, but a new reason for a move.
 
@@ -139,9 +141,10 @@ def with_fault(
         return why
     takeover = find_takeover(leased, group.group, group.epoch)
     if takeover and takeover.from_id == from_id:
-        if obstacle and takeover.released and takeover.fault == NO_UPSTREAM:
+        fault = NO_UPSTREAM if takeover.fault == _OLD_NO_UPSTREAM else takeover.fault
+        if obstacle and takeover.released and fault == NO_UPSTREAM:
             return obstacle
-        return why + intro + takeover.fault if takeover.fault else why
+        return why + intro + fault if fault else why
     # An older hafw-leased reports no takeovers.
     fault = group.reason if from_id == leased.node_id else ""
     for peer in leased.peers:

@@ -5,7 +5,7 @@ from itertools import permutations
 import pytest
 
 from cluster.lease.events import LeaseParams
-from cluster.leased.status import _pledge_conditions
+from cluster.leased.status import _pledge_conditions, _takeovers
 from hafw.config.sections import VoterSet
 from tests.simulation.fallback_schedule import FALLBACK, MISTAKES, FallbackWorld
 from tests.simulation.lease_node import LEASE_NS, MS
@@ -124,6 +124,23 @@ def test_the_warnings_last_until_the_backup_could_take_over_by_majority(site):
     site.start(site.nodes[WITNESS])
     assert site.run_until(lambda: not site.codes(GW2), 10)
     assert site.do(site.power_cut, GW1) < 2 * LEASE_NS
+
+
+def test_the_time_of_a_takeover_outlasts_the_return_of_the_majority(site):
+    node = site.nodes[GW2]
+
+    def tenure():
+        return next(_takeovers(node.core, node.local(site.now))).tenure
+
+    crashed_ns = node.local(site.now)
+    site.do(site.power_cut, GW1)
+    site.do(site.start, WITNESS)
+    site.do(site.start, GW1)
+    assert tenure().from_id == GW1
+    assert crashed_ns < tenure().first_ns < crashed_ns + 2 * LEASE_NS < tenure().latest_ns
+    site.isolate(GW2)
+    site.outage_ns(SETTLE_NS)
+    assert tenure() is None
 
 
 def test_the_witness_can_be_removed(site):

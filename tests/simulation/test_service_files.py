@@ -169,6 +169,19 @@ def test_a_failed_check_changes_nothing_and_a_failed_reload_is_undone(world):
     assert copies(world.gw1) == {"fatal"}
 
 
+def test_the_error_of_a_reload_ends_when_the_service_is_repaired(world):
+    world.gw2.stop(power=True)
+    write(world.gw1, VPN, "ann\n")
+    change(world, world.gw1)
+    world.gw2.fatal_content = b"ann\n"
+    world.later(0, world.gw2.start)
+    world.run(10)
+    process = world.gw2.process
+    assert process.services.outcome(process.manager.gateway.head) == "the reload has failed"
+    world.gw2.fatal_content = None
+    assert process.services.outcome(process.manager.gateway.head) == ""
+
+
 def having(world, path):
     return [node.name for node in (world.gw1, world.gw2) if on(node, path).exists()]
 

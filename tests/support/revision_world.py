@@ -172,7 +172,9 @@ class Process:
         self.peers = peers = _Peers(config, paths)
         store = PolicyStore(paths)
         faults = SimpleNamespace(report=lambda found: setattr(node, "faults", found))
-        self.services = ServiceFiles(peers, store, self._load_services, faults, log)
+        self.services = ServiceFiles(
+            peers, store, self._load_services, faults, log, works=self._works
+        )
         self.manager = manager = _Manager(
             peers,
             store,
@@ -227,6 +229,10 @@ class Process:
             for name, service in self.config.services.items()
             if any(contents.get(path, b"") == self.node.fatal_content for path in service.files)
         }
+
+    def _works(self, name):
+        files = self.config.services[name].files
+        return all(self.node.loaded.get(path, b"") != self.node.fatal_content for path in files)
 
     async def _poll_raft(self):
         while True:

@@ -70,7 +70,7 @@ def unrecorded_takeovers(
     if raft.read_only:
         return []
     state = _state_of(raft.state)
-    at_s = time.time() if now_s is None else now_s
+    now_s = time.time() if now_s is None else now_s
     found = []
     for group in leased.groups:
         if not group.active:
@@ -86,7 +86,22 @@ def unrecorded_takeovers(
         )
         from_id = 0 if before is None else before.to_id
         takeover = find_takeover(leased, group.group, group.epoch)
-        why = takeover_reason(config, leased, from_id, takeover)
+        at_s = now_s
+        why = ""
+        if takeover and (tenure := takeover.tenure):
+            # A gateway that took over without Raft may have claimed further epochs since.
+            is_recorded = any(
+                move.to_id == leased.node_id and tenure.first_epoch <= move.epoch < group.epoch
+                for move in known
+            )
+            began_ns = tenure.latest_ns if is_recorded else tenure.first_ns
+            at_s -= (leased.now_ns - began_ns) / 1e9
+            if from_id == leased.node_id and not is_recorded:
+                if tenure.from_id:
+                    from_id = tenure.from_id  # The history may lack that gateway's takeover.
+                else:
+                    why = "the gateway has restarted; any holder in between is unknown"
+        why = why or takeover_reason(config, leased, from_id, takeover)
         if from_id != leased.node_id:
             obstacle = (obstacles or {}).get((name, config.node_name(from_id)), "")
             why = with_fault(why, config, group, leased, from_id, obstacle)[:120]

@@ -43,6 +43,7 @@ class ServiceFiles(Reconciler):
     """The component that writes the services' files, has them loaded, and notices edits.
 
     `load` gets the contents and the paths that were rewritten, and returns errors by service.
+    `works` tells whether the service with a given name works now.
     """
 
     gateway_only = True
@@ -54,12 +55,15 @@ class ServiceFiles(Reconciler):
         load: LoadServices,
         faults: FaultSource,
         log: structlog.stdlib.BoundLogger,
+        *,
+        works: Callable[[str], bool],
     ) -> None:
         super().__init__()
         self._config = peers.config
         self._paths = peers.paths
         self._store = store
         self._load = load
+        self._works = works
         self._faults = faults
         self._log = log
         self._declared = declared_paths(peers.config)
@@ -183,14 +187,21 @@ class ServiceFiles(Reconciler):
         record = self.installer.record
         if head.services != self._tried and not self.installer.has(head.services):
             return None
+        self._forget_repaired()
         errors = {**self._load_errors, **self._write_errors}
         concerned = (*record.changed, "") if record.bundle == head.services else errors
         return "; ".join(dict.fromkeys(errors[name] for name in concerned if name in errors))
+
+    def _forget_repaired(self) -> None:
+        """Drop the load errors of the services that have been repaired since."""
+        errors = self._load_errors
+        self._load_errors = {name: errors[name] for name in errors if not self._works(name)}
 
     async def reconcile(self) -> NextPass:
         """Have new files loaded, and look for edits. At rest, that is one stat(2) per file."""
         if not self._has_begun:
             return WHEN_WOKEN
+        self._forget_repaired()
         if self._must_load:
             async with self._writing:
                 contents = await asyncio.to_thread(self._contents)

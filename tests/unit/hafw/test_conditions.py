@@ -215,3 +215,9 @@ def test_the_client_gets_conditions_from_a_daemon_that_has_them(tmp_path, is_rel
         served = pool.submit(serve)
         assert LocalClient(paths).ask_leased(10) == (plain if is_released else typed)
         served.result()
+
+
+def test_the_remedy_for_a_refused_spare_mac_names_the_virtual_mac_too():
+    refusal = KINDS["self_test_mac_refused"](segment="lan", group="", mac="0a:00:00:00:00:01")
+    assert "both the virtual MAC 00:00:5e:00:01:" in refusal.remedy("gw1")
+    assert "the spare MAC 0a:00:00:00:00:01" in refusal.remedy("gw1")

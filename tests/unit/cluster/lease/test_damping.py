@@ -321,7 +321,11 @@ def test_an_upstream_that_comes_and_goes_damps_like_a_cable(bench):
             bench.now += HEARTBEAT
             bench.renew()
     [said] = status(bench).damped
-    assert (said.node_id, said.losses, said.why) == (2, LOSSES, "one of its checks fails")
+    assert (said.node_id, said.losses, said.why) == (
+        2,
+        LOSSES,
+        "it has a fault that lowers its rank",
+    )
     for _ in range(LOSSES):
         for unanswered in (frozenset({(1, "lan")}), frozenset[tuple[int, str]]()):
             bench.core.handle(OwnFaults(frozenset(), unanswered), now_ns=bench.now)

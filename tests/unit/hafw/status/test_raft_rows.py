@@ -27,6 +27,7 @@ from hafw.ipc.messages import (
     MoveReply,
     ProposeReply,
     TakeoverStatus,
+    Tenure,
 )
 from hafw.node.membership.raft_relay import (
     RaftRelay,
@@ -99,7 +100,9 @@ def test_the_history_names_the_fault_of_the_old_holder():
         return unrecorded_takeovers(CONFIG, status, raft("gw2"))[0].move.why
 
     assert why(reasons={1: "no carrier"}).endswith("; gw1 reports: no carrier")
-    assert why(reasons={}, upstream={1: False}).endswith("; gw1 reports: one of its checks fails")
+    assert why(reasons={}, upstream={1: False}).endswith(
+        "; gw1 reports: it has a fault that lowers its rank"
+    )
     assert len(why(reasons={1: "x" * 80})) == 120
 
 
@@ -116,6 +119,7 @@ def test_the_history_does_not_blame_the_old_holders_snapshot():
         return unrecorded_takeovers(CONFIG, status, raft("gw2"), obstacles=obstacles)[0].move.why
 
     assert why(NO_UPSTREAM, "gw1 refuses the MAC") == "gw1 refuses the MAC"
+    assert why("one of its checks fails") == why(NO_UPSTREAM), "from an older hafw-leased"
     assert why(NO_UPSTREAM).endswith(f"; gw1 reports: {NO_UPSTREAM}")
     assert why("no carrier", "gw1 refuses the MAC").endswith("; gw1 reports: no carrier")
 
@@ -128,6 +132,30 @@ def test_why_is_what_this_node_hears():
     empty = with_state("gw1", structs.replace(ASSIGNMENT, history=()))
     (first,) = unrecorded_takeovers(CONFIG, took("gw1", NEXT), empty)
     assert (first.move.from_id, first.move.why) == (0, "no previous holder is known")
+
+
+@pytest.mark.parametrize(
+    ("node", "first_epoch", "predecessor", "expected"),
+    [
+        ("gw2", NEXT, 1, (940.0, 1, "gw1 has released or lost its lease")),
+        ("gw1", EPOCH, 2, (990.0, 1, "the same gateway won a new lease")),
+        ("gw1", make_epoch(3, 19, 1), 2, (940.0, 2, "gw2 has released or lost its lease")),
+        (
+            "gw1",
+            make_epoch(3, 19, 1),
+            0,
+            (940.0, 1, "the gateway has restarted; any holder in between is unknown"),
+        ),
+    ],
+)
+def test_a_late_record_has_the_true_time_and_predecessor(node, first_epoch, predecessor, expected):
+    own = CONFIG.nodes[node].id
+    epoch = make_epoch(4, 1, own)
+    tenure = Tenure(first_epoch, predecessor, first_ns=40 * 10**9, latest_ns=90 * 10**9)
+    takeovers = [TakeoverStatus(1, epoch, own, tenure=tenure)]
+    status = structs.replace(took(node, epoch), now_ns=100 * 10**9, takeovers=takeovers)
+    (report,) = unrecorded_takeovers(CONFIG, status, raft(node), now_s=1000.0)
+    assert (report.move.at_s, report.move.from_id, report.move.why) == expected
 
 
 def test_nothing_is_reported_while_raft_is_read_only():

@@ -76,6 +76,26 @@ def test_a_sole_voter_survives_every_node_but_itself():
     assert told["node gw2"] == (True, "gw1 stays ACTIVE")
 
 
+def test_a_takeover_without_a_majority_is_a_doubt_and_never_a_promise():
+    warning = SOLE_VOTER(peer="gw1")
+    assert "only with lease.two_node_fallback" in warning.text
+
+    def is_doubt(*, has_key=True, conditions=(warning,), **backup):
+        lease = CONFIG.lease.model_copy(update={"two_node_fallback": has_key})
+        config = CONFIG.model_copy(update={"lease": lease})
+        peers = changed("gw1", "wit", alive=False) | changed("gw1", "gw2", **backup)
+        status = structs.replace(view("gw1", peers), conditions=list(conditions))
+        (row,) = [row for row in survival_rows(config, "gw1", status) if row["losing"] == "gw1"]
+        assert not row["survives"]
+        return row["unconfirmed"]
+
+    assert is_doubt()
+    assert is_doubt(conditions=())
+    assert not is_doubt(has_key=False)
+    assert not is_doubt(alive=False)
+    assert not is_doubt(synced={1: False})
+
+
 def test_after_the_fallback_either_gateway_survives_the_other():
     degraded = view("gw1", changed("gw1", "wit", alive=False))
     conditions = [TWO_NODE_FALLBACK(peers=["gw1", "gw2"])]
