@@ -151,6 +151,13 @@ _NO_START = click.option(
     "port security. --yes does not agree to this.  [default: asked at a terminal]",
 )
 @click.option(
+    "--two-node-fallback/--no-two-node-fallback",
+    default=None,
+    help="Let a gateway that has lost both other nodes take over by itself. Each part of a split "
+    "network can then have an ACTIVE gateway. Setup recommends this on shared Ethernet, but --yes "
+    "does not agree to it.  [default: asked at a terminal]",
+)
+@click.option(
     "--own-mac",
     multiple=True,
     metavar="SEGMENT",
@@ -184,6 +191,7 @@ def setup(
     from hafw.cli.setup_questions import (
         Prompter,
         SetupFlags,
+        ask_about_fallback,
         ask_about_surroundings,
         plan_from_flags,
     )
@@ -205,6 +213,7 @@ def setup(
         # Piped answers must meet the same questions on every machine.
         person = Prompter(by_terminal=not yes and sys.stdin.isatty())
         plan = ask_about_surroundings(plan, given, machine.hypervisor, person)
+        plan = ask_about_fallback(plan, given, person)
         if not plan.routed:
             plan = replace(plan, vrid=_choose_vrid(plan, given.vrid, force=force))
         files = _write(plan, yes=yes, force=force)

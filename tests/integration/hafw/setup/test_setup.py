@@ -66,7 +66,7 @@ def test_three_bare_machines_become_a_tested_cluster(machines):
         session("client", "gw1", "192.0.2.1") as inside,
         session("server", "gw2", "198.51.100.2") as outside,
     ):
-        setup = gw1.hafwctl("setup", *FLAGS)
+        setup = gw1.hafwctl("setup", *FLAGS, "--two-node-fallback")
         joining = join(gw1, gw2, wit)
         for machine in machines:
             machine.start_hafwd()
@@ -81,6 +81,7 @@ def test_three_bare_machines_become_a_tested_cluster(machines):
     files = [(machine.etc / "cluster.yaml").read_text() for machine in machines]
     assert len(set(files)) == 1
     assert "sync0: {device: sync0, address: 203.0.113.9/25}" in files[0], "what wit has"
+    assert "two_node_fallback: true" in files[0]
 
     again = gw2.hafwctl("setup", "--yes")
     gw2.says("^this is gw2 of office")
