@@ -10,6 +10,7 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import closing, suppress
+from pathlib import Path
 
 from cluster.gate.deadlines import GateReader
 from hafw.config.model import ClusterConfig
@@ -35,7 +36,7 @@ POLLS_TO_FAIL = 2
 RETRY_S = 10.0
 """The shortest time between two attempts to repair a service."""
 STANDBY_CHECK_S = 30.0
-"""How often a BACKUP tests the installed files of a service that it does not run."""
+"""How often a BACKUP tests the unchanged files of a service that it does not run."""
 HOLD_S = 300.0
 """How long a BACKUP remembers a failure that has left no failed unit. Without this memory, a
 service that fails on every gateway would move its group back and forth.
@@ -146,6 +147,7 @@ class ManagedService:
         self._failed_polls = 0
         self._retry_at = 0.0
         self._check_at = 0.0
+        self._checked_stamps: list[int] = []
 
     @property
     def failure(self) -> str:
@@ -351,6 +353,16 @@ class ManagedService:
         if record.active_failure and (has_failed or time.monotonic() < record.held_until):
             raise ServiceError(f"when this gateway was ACTIVE, {record.active_failure}")
         record.active_failure = ""
-        if time.monotonic() >= self._check_at:
+        stamps = [_change_time_ns(path) for path in self.config.files]
+        if stamps != self._checked_stamps or time.monotonic() >= self._check_at:
             await check_files(self._commands, self.config)
+            self._checked_stamps = stamps
             self._check_at = time.monotonic() + STANDBY_CHECK_S
+
+
+def _change_time_ns(path: str) -> int:
+    """Return when a file was last changed or replaced, or 0 if that cannot be read."""
+    try:
+        return Path(path).lstat().st_ctime_ns
+    except OSError:
+        return 0

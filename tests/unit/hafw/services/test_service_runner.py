@@ -156,6 +156,16 @@ def test_a_backup_keeps_checking_the_installed_files(tmp_path, monkeypatch):
     assert poll(service, 2)
 
 
+def test_a_backup_checks_an_edited_file_at_once(tmp_path, monkeypatch):
+    monkeypatch.setattr(ManagedService, "_term", lambda _: 0)
+    file = tmp_path / "app.conf"
+    check = f"! grep -s mistake {file}"
+    service, _ = load(config_with(files=[str(file)], run_on="active", check=check, status="false"))
+    assert not poll(service, 2)
+    file.write_text("mistake")
+    assert poll(service, 2)
+
+
 def test_drop_ins_are_written_once_and_removed(tmp_path, monkeypatch):
     monkeypatch.setattr(systemd, "UNIT_DIRECTORY", tmp_path)
     texts = systemd.drop_ins(config_with(unit="radvd"), "gw1")
