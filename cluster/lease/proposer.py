@@ -109,6 +109,7 @@ class Proposer:
         self.claim: Claim | None = None
         self.retry_ns = 0
         self._floor = 0
+        self._won_ns = 0
         self._awaits_era = False
         """True after a voter refused our era. Until that is raised, claim once per heartbeat."""
         self._was_own: dict[int, bool] = {}
@@ -224,6 +225,8 @@ class Proposer:
         if not self._own_vote_suffices(now_ns):
             return None
         pair = self._view.pair
+        if pair is not None and self._won_ns == now_ns:
+            return None  # This tick already writes the gate, and the next one renews.
         for claim in (self.claim, self.held):
             if claim is not None and claim.requests:
                 number = next(reversed(claim.requests))
@@ -330,6 +333,7 @@ class Proposer:
         if claim is self.claim:
             self.claim = None
             self.held = claim
+            self._won_ns = now_ns
         return claim
 
     def _own_answer(self, ask: Propose, now_ns: int) -> LeaseAccepted | LeaseNack | None:
