@@ -723,15 +723,16 @@ class Leased:
             # Silence says nothing about the peer on a segment that is new or has no carrier here.
             dead = view.fitness.faults.dead
             new = view.fitness.settling.probation.get(group, ())
-            live = [
-                segment
+            shared_links = self._loader.plan.shared_links
+            live = {
+                shared_links.get(segment, segment): segment
                 for segment in segments
                 if segment not in dead and f"segment {segment}" not in new
-            ]
+            }
             unheard = {
-                peer: segment
+                peer: live[path]
                 for peer in candidates
-                if (segment := self._link_meter.unheard(peer, live))
+                if (path := self._link_meter.unheard(peer, live))
             }
             self._local.send(encode(Fitness(group, why_not, unheard)), self._syncd)
 

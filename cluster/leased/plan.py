@@ -62,6 +62,8 @@ class LeasedPlan(msgspec.Struct, frozen=True):
     """The segments with VIPs and the candidates' ids of each active-active group."""
     pledges: PledgeParams | None = None
     looks: list[LookPlan] = []
+    shared_links: dict[str, str] = {}
+    """The link that carries the heartbeats of each segment that has one."""
 
     @classmethod
     def from_config(cls, config: ClusterConfig, node_name: str) -> LeasedPlan:
@@ -107,6 +109,7 @@ class LeasedPlan(msgspec.Struct, frozen=True):
                 for group in config.groups.values()
                 if group.is_balanced
             },
+            shared_links={segment: link for link, segment in config.segment_links.items()},
         )
 
     def refusal(self, new: LeasedPlan) -> str:
