@@ -26,8 +26,8 @@ PLANS = {
     "edit": "groups.main.addresses sync.transport: "
     "edit own-mac second-vip vlan; apply gw1 vlan-zone",
     "trials": "start_from two-node: draft gw1 on-trial blackout; draft gw2 expired reboot",
-    "replace": "lan-link name raft.port services start_from: "
-    "revise gw1 valid; replace gw2; rotate",
+    "replace": "balance lan-link name raft.port services start_from: "
+    "mute gw2 lan; undo mute gw2 lan; revise gw1 valid; replace gw2; rotate",
     "restart": "api.enabled groups.main.on_role lease.port notify: restart gw1; kill gw1 hafwd",
     "revision": "public-server start_from: configure gw1 proxy-arp; "
     "strike 7 kill gw2 raftd during configure gw2 reverse-order synproxy",
