@@ -27,7 +27,7 @@ from hafw.paths import NodePaths
 from hafw.process.root_helper import AsRoot
 from sync import codecs as native
 from sync.conntrack.applier import Applier
-from sync.conntrack.dumper import Dumper, Waker
+from sync.conntrack.dumper import Dumper, Waker, dump_assured_first
 from sync.conntrack.sockets import CONNTRACK_GROUPS, EXPECTATION_GROUPS, EventSocket, Gather
 from sync.conntrack.table import LocalConntrackTable
 from sync.datagram_reader import DatagramReader
@@ -321,6 +321,7 @@ class SyncdParts:
                 self.merger.on_offer,
                 self.holder.deleted.log.deltas,
                 self._established_timeout_s,
+                self._start_merge_dump,
             ),
             tables=TableServer(
                 LocalConntrackTable(native.gather()),
@@ -526,6 +527,11 @@ class SyncdParts:
         """Flush the outbox and return the position of this node's stream."""
         self.outbox.flush()
         return self.outbox.position
+
+    def _start_merge_dump(self, number: int) -> Dumper:
+        """Start the dump of a group whose hosts wait until its new holder has their flows."""
+        chunks = dump_assured_first(number << GROUP_SHIFT, GROUP_MASK)
+        return Dumper(0, 0, self.waker, avoid_cpu=self._lease_cpu, instead=chunks)
 
     def _start_dump(self, number: int, *, gather: Gather | None = None) -> Dumper:
         """Start a background dump of one group's conntrack entries."""

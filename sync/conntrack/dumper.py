@@ -17,6 +17,7 @@ from pathlib import Path
 
 from hafw.errors import KernelError
 from hafw.flow import Expectation, FlowEntry
+from sync.conntrack.requests import build_dump
 from sync.conntrack.sockets import Gather, RequestSocket
 
 CHUNKS_AHEAD_MAX = 8
@@ -64,6 +65,17 @@ def buckets() -> int:
         return int(_BUCKETS.read_text(encoding="ascii"))
     except (OSError, ValueError):
         return 0
+
+
+def dump_assured_first(mark: int, mask: int) -> Iterator[bytes]:
+    """Yield a dump by mark in which established connections and streams precede the other flows.
+
+    It misses a flow that becomes assured meanwhile, so it suits only a node whose gate is closed.
+    """
+    with RequestSocket() as requests:
+        for assured in (True, False):
+            request = build_dump(seq=1, mark=mark, mask=mask, assured=assured)
+            yield from requests.dump_by(request, None)
 
 
 class Dumper:

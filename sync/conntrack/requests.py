@@ -67,6 +67,7 @@ packet, so a GRE entry gets a fixed timeout that packets do not change.
 _H_ZONE = nl.attribute(nl.CTA_ZONE, 2)
 _H_STATUS = nl.attribute(nl.CTA_STATUS, 4)
 _H_TIMEOUT = nl.attribute(nl.CTA_TIMEOUT, 4)
+_H_STATUS_MASK = nl.attribute(nl.CTA_STATUS_MASK, 4)
 _H_MARK = nl.attribute(nl.CTA_MARK, 4)
 _H_MARK_MASK = nl.attribute(nl.CTA_MARK_MASK, 4)
 _H_TCP = nl.nest(nl.CTA_PROTOINFO, 44)
@@ -232,13 +233,21 @@ def build_get(key: FlowKey, *, seq: int = 0) -> bytes:
     return _message(nl.CT_GET, nl.NLM_F_REQUEST, seq, key.orig.family, _address(key))
 
 
-def build_dump(*, seq: int = 0, mark: int | None = None, mask: int | None = None) -> bytes:
-    """Build a request that dumps all entries, or those whose ``mark & mask`` equals `mark`."""
+def build_dump(
+    *, seq: int = 0, mark: int | None = None, mask: int | None = None, assured: bool | None = None
+) -> bytes:
+    """Build a request that dumps all entries, or those whose ``mark & mask`` equals `mark`.
+
+    `assured` selects only the entries with IPS_ASSURED, or only those without.
+    """
     parts: list[bytes] = []
     if mark is not None:
         mask = 0xFFFFFFFF if mask is None else mask
         assert mark & ~mask == 0, f"mark {mark:#x} has bits outside its mask {mask:#x}"
         parts = [_u32(_H_MARK, mark), _u32(_H_MARK_MASK, mask)]
+    if assured is not None:
+        parts.append(_u32(_H_STATUS, IPS_ASSURED if assured else 0))
+        parts.append(_u32(_H_STATUS_MASK, IPS_ASSURED))
     return _message(nl.CT_GET, nl.NLM_F_REQUEST | nl.NLM_F_DUMP, seq, 0, parts)
 
 

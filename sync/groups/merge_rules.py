@@ -17,7 +17,6 @@ from dataclasses import replace
 from enum import IntEnum
 
 from hafw.flow import (
-    IPS_ASSURED,
     IPS_SEEN_REPLY,
     TCP_FLAG_MAXACK_SET,
     TCP_FLAG_RECHECK,
@@ -88,13 +87,6 @@ def liveness(entry: FlowEntry) -> Liveness:
         return Liveness.USED
     has_windows = (tcp.flags_orig | tcp.flags_reply) & (TCP_FLAG_MAXACK_SET | TCP_FLAG_RECHECK)
     return Liveness.USED if has_windows else Liveness.INHERITED
-
-
-def is_urgent(delta: Delta) -> bool:
-    """Return True for an established connection or stream that depends on no other delta."""
-    if not isinstance(delta, Upsert) or delta.entry.master is not None:
-        return False
-    return bool(delta.entry.status & IPS_ASSURED) and liveness(delta.entry) is not Liveness.CLOSED
 
 
 class FlowMerge:

@@ -20,14 +20,14 @@ uses the same client.
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 
 import msgspec
 
 from sync.conntrack.applier import Applier
 from sync.flows.registry import FlowRegistry
 from sync.groups.follower import NO_PROGRESS_S
-from sync.groups.merge_rules import DeletionLog, FlowMerge, is_urgent
+from sync.groups.merge_rules import DeletionLog, FlowMerge
 from sync.groups.roles import RoleState
 from sync.snapshots.client import SnapshotClient
 from sync.snapshots.messages import SnapshotChunk, SnapshotEnd, SnapshotHead, SnapshotReply
@@ -37,8 +37,6 @@ from sync.wire.delta_codec import decode_deltas
 ATTEMPTS_MAX = 8
 """After this many transfers have stalled, the loser's flows are given up so that it can sync."""
 DELTAS_PER_SLICE = 50
-POSTPONED_MAX = 50_000
-"""The most deltas that wait in memory while established connections are merged."""
 
 
 class MergeResult(msgspec.Struct, frozen=True):
@@ -58,19 +56,6 @@ class _Transfer(msgspec.Struct):
     chunks: int = 0
     deltas: deque[Delta] = msgspec.field(default_factory=deque)
     """What remains to be merged of the latest chunk."""
-    postponed: list[Delta] = msgspec.field(default_factory=list)
-    has_ended: bool = False
-
-    def add(self, deltas: Iterable[Delta]) -> None:
-        """Queue a chunk's established connections, whose hosts wait, and postpone the rest."""
-        for delta in deltas:
-            if is_urgent(delta):
-                self.deltas.append(delta)
-            else:
-                self.postponed.append(delta)
-        if len(self.postponed) > POSTPONED_MAX:
-            self.deltas.extend(self.postponed[:-POSTPONED_MAX])
-            del self.postponed[:-POSTPONED_MAX]
 
 
 class _Offer(msgspec.Struct):
@@ -118,8 +103,7 @@ class Merger:
     @property
     def busy(self) -> bool:
         """Whether received flows are waiting, so that `work` should be called without delay."""
-        transfer = self._transfer
-        return transfer is not None and (bool(transfer.deltas) or transfer.has_ended)
+        return self._transfer is not None and bool(self._transfer.deltas)
 
     def note_in_step(self, group: int, holder_id: int, in_step_at: float) -> None:
         """Record when this node last had all flows of a group's previous holder."""
@@ -153,10 +137,8 @@ class Merger:
             self._ask(offer, now)
         elif transfer.deltas:
             self._merge_slice(offer, transfer, now)
-        elif transfer.has_ended:
-            return self._finish(offer, is_complete=True)
         elif (reply := self._client.receive()) is not None:
-            self._on_reply(offer, transfer, reply, now)
+            return self._on_reply(offer, transfer, reply, now)
         elif now - transfer.progress_at > NO_PROGRESS_S:
             if offer.attempts >= ATTEMPTS_MAX:
                 return self._finish(offer, is_complete=False)
@@ -172,7 +154,7 @@ class Merger:
 
     def _on_reply(
         self, offer: _Offer, transfer: _Transfer, reply: SnapshotReply, now: float
-    ) -> None:
+    ) -> MergeResult | None:
         """Take one message of the rival. After a refusal or a bad chunk, the transfer stalls."""
         match reply:
             case SnapshotHead():
@@ -184,15 +166,14 @@ class Merger:
                     deltas = decode_deltas(reply.deltas, header_epoch=transfer.head.epoch)
                 except DeltaError as error:
                     self.counters[f"quarantined_{error.reason}"] += 1
-                    return
-                transfer.add(deltas)
+                    return None
+                transfer.deltas.extend(deltas)
                 transfer.chunks += 1
                 transfer.progress_at = now
                 self._client.credit(transfer.chunks)
             case SnapshotEnd() if reply.chunks == transfer.chunks:
-                transfer.has_ended = True
-                transfer.deltas.extend(transfer.postponed)
-                transfer.postponed.clear()
+                return self._finish(offer, is_complete=True)
+        return None
 
     def _merge_slice(self, offer: _Offer, transfer: _Transfer, now: float) -> None:
         """Write a few of the received flows. Each is written right after its lookups."""

@@ -97,6 +97,8 @@ class SnapshotServices(msgspec.Struct, frozen=True):
     """Returns the deliberate deletions, which are sent with a merge."""
     established_s: Callable[[], int] = int
     """Returns this kernel's timeout for established TCP connections."""
+    dump_for_merge: Callable[[int], Dumper] | None = None
+    """Like `dump`, with the established connections first."""
 
 
 class SnapshotJob(msgspec.Struct):
@@ -403,12 +405,15 @@ class SnapshotServer:
             self._serving.established_s() if message.merge else 0,
         )
         if self._send(identity, head):
-            dumper = self._serving.dump(message.group)
+            if message.merge and self._serving.dump_for_merge is not None:
+                dumper = self._serving.dump_for_merge(message.group)
+            else:
+                dumper = self._serving.dump(message.group)
             buckets = frozenset(message.buckets)
             job = SnapshotJob(
                 identity, message.request, message.group, epoch, dumper, buckets, now
             )
-            job.sends_unrecorded = message.rescue == "any"
+            job.sends_unrecorded = message.rescue == "any" or message.merge
             job.sends_deletions = message.merge
             self._jobs[message.node_id] = job
         if message.buckets:

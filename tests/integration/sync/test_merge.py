@@ -4,8 +4,10 @@ from dataclasses import replace
 
 import pytest
 
-from hafw.flow import IPPROTO_UDP, IPS_CONFIRMED, mark_owner
+from hafw.flow import GROUP_MASK, IPPROTO_UDP, IPS_ASSURED, IPS_CONFIRMED, mark_owner
+from sync.conntrack.dumper import dump_assured_first
 from sync.conntrack.expectations import build_expect_create
+from sync.conntrack.replies import parse_dump
 from tests.support.sync_flows import expectation
 from tests.support.syncd_fixture import syncd_world
 from tests.support.syncd_flows import flow, mixed
@@ -18,6 +20,17 @@ def wait_for_flows(gateway, count):
     wait_for(
         f"{gateway.name} has {count} flows", lambda: gateway.status().groups[0].owned == count
     )
+
+
+def test_the_kernel_dumps_established_connections_first(tmp_path):
+    with syncd_world(tmp_path) as world:
+        unanswered = [replace(flow(number), status=IPS_CONFIRMED) for number in range(20)]
+        established = [flow(number) for number in range(20, 40)]
+        world[1].put([*unanswered, *established])
+        with world[1].kernel.namespace():
+            dump = b"".join(dump_assured_first(flow(0).mark & GROUP_MASK, GROUP_MASK))
+    statuses = [entry.status & IPS_ASSURED for entry in parse_dump(dump).entries]
+    assert statuses == [IPS_ASSURED] * 20 + [0] * 20
 
 
 @pytest.mark.parametrize("winner_id", [1, 2], ids=["lower epoch", "higher epoch"])

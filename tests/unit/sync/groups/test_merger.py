@@ -75,7 +75,7 @@ def test_the_log_has_the_latest_deletions_that_were_not_undone(monkeypatch):
     assert [delta.key for delta in log.deltas()] == [flow(1).key]
 
 
-def make_merger(role, replies, attempts, apply=None):
+def make_merger(role, replies, attempts):
     client = SimpleNamespace(
         ask_for_merge=lambda *_, attempt: attempts.append(attempt),
         receive=lambda: replies.pop(0) if replies else None,
@@ -85,29 +85,11 @@ def make_merger(role, replies, attempts, apply=None):
     return Merger(
         registry=Registry(HASHES),
         roles={1: role},
-        applier=SimpleNamespace(look_up=lambda _: None, apply=apply, take_refused=dict),
-        deletions=DeletionLog(Registry(HASHES)),
+        applier=SimpleNamespace(look_up=None),
+        deletions=None,
         client=client,
         peer_ids=frozenset({2}),
     )
-
-
-@pytest.mark.parametrize(("postponed_max", "order"), [(2, [2, 0, 1]), (1, [0, 2, 1])])
-def test_established_connections_are_merged_first(monkeypatch, postponed_max, order):
-    entries = [replace(flow(number), status=IPS_CONFIRMED) for number in range(2)]
-    entries.append(flow(2))
-    chunks = [[Upsert(entry, 1, VERSION)] for entry in entries]
-    monkeypatch.setattr("sync.groups.merger.decode_deltas", lambda *_, **__: chunks.pop(0))
-    monkeypatch.setattr("sync.groups.merger.POSTPONED_MAX", postponed_max)
-    replies = [SnapshotHead(1, 2, 1, 0, 2)]
-    replies += [SnapshotChunk(1, index, b"") for index in range(3)]
-    replies.append(SnapshotEnd(1, 3, 3, 0))
-    written = []
-    merger = make_merger(RoleState(active=True), replies, [], written.extend)
-    while merger.on_offer(1, 2, 7):
-        result = merger.work(now=0)
-    assert result.is_complete
-    assert [write.entry.key for write in written] == [entries[index].key for index in order]
 
 
 @pytest.mark.parametrize(
