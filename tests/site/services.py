@@ -57,7 +57,9 @@ class Services:
     def _apply(self, state, gateway, text, *, check=True):
         self._site.write_files(gateway, state.features)
         self.write(gateway, text)
-        return self._site.hafwctl(gateway, "config", "apply", "--yes", check=check)
+        # A revision also waits for a witness that is heard but does not answer.
+        skipped = ["--without=wit"] if state.has("deaf", "wit") else []
+        return self._site.hafwctl(gateway, "config", "apply", "--yes", *skipped, check=check)
 
     def break_all_but(self, state, spared):
         """Let the service fail on the other gateways, and require that this stops a drain."""
