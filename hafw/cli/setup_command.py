@@ -151,7 +151,8 @@ _NO_START = click.option(
     "port security. --yes does not agree to this.  [default: asked at a terminal]",
 )
 @click.option(
-    "--two-node-fallback/--no-two-node-fallback",
+    "--two-node-fallback",
+    is_flag=True,
     default=None,
     help="Let a gateway that has lost both other nodes take over by itself. Each part of a split "
     "network can then have an ACTIVE gateway. Setup recommends this on shared Ethernet, but --yes "
