@@ -36,7 +36,7 @@ from hafw.lab.bench.systems import (
     wait_takeover,
 )
 from hafw.lab.checkers.overlap import percentile
-from hafw.lab.checkers.processes import ArpChecker
+from hafw.lab.checkers.processes import ArpChecker, FrameChecker
 from hafw.lab.drills.report import table
 from hafw.lab.probes.plan import ProbeSet, Snapshot, lab_addresses, plan_probes
 from hafw.lab.probes.record import lost_reason, outage_ns
@@ -46,6 +46,15 @@ LOADS = ("idle", "starved")
 DEFAULT_SYSTEMS = (
     "hafw-default", "hafw-fast", "keepalived-1s", "keepalived-100ms", "keepalived-10ms",
 )  # fmt: skip
+COMPARISONS = (
+    (
+        "hafw-office-own-mac",
+        "hafw-office",
+        "own_mac behind MAC filters, as a ratio to the virtual MAC",
+    ),
+    ("hafw-frr", "hafw-bird", "FRR on gateways and routers, as a ratio to BIRD on both"),
+)
+"""The system, its baseline and the title of each ratio in the report."""
 LAB_S = 12.0
 """The time to build and remove a lab and to establish its flows."""
 SHARE_S_MIN = 5.0
@@ -58,6 +67,8 @@ ALIVE_BOUND_S = 15.0
 ESTABLISH_BOUND_S = 10.0
 ESTABLISHED_S = 1.0
 POLL_S = 0.005
+ROUTING_REST_S = 0.2
+"""The pause before a cut with BGP. A running timer of FRR would shorten the outage."""
 LOOPS_PER_CPU = 2
 QUIET_SLICE_S = 20.0
 """The interval at which the gate checker is read, because it keeps a limited number of samples."""
@@ -83,7 +94,7 @@ class FaultResult(msgspec.Struct, frozen=True):
 
     `outage_ms` runs from the last reply before the takeover to the first after it. `return_ms` is
     the longest gap after the cut node is reconnected. `dual_ms` is how long two gateways answered
-    ARP for the VIP.
+    ARP for the VIP, or forwarded the same frames in a routed lab.
     """
 
     node: str
@@ -216,7 +227,7 @@ def render_failover(report: FailoverReport) -> str:
         "heartbeats, so an outage can be up to one interval shorter.",
         "dual: split brain. Two gateways answered ARP for the VIP, or two gates were open.",
         "return max: the longest gap after the cut node was reconnected.",
-        *_own_mac_ratios(report),
+        *_ratios(report),
     ]
     for series in report.parts:
         lines += ["", f"{series.system}, {series.load}:", *_histogram_lines(series.outages)]
@@ -232,18 +243,16 @@ def render_failover(report: FailoverReport) -> str:
     return "\n".join([*lines, *([""] if problems else []), *problems]) + "\n"
 
 
-def _own_mac_ratios(report: FailoverReport) -> Iterator[str]:
-    """Compare the small office's outages in both modes, for each load that has both series."""
+def _ratios(report: FailoverReport) -> Iterator[str]:
+    """Compare the outages of the pairs in `COMPARISONS`, for each load that has both series."""
     outages = {(series.system, series.load): series.outages for series in report.parts}
-    for load in LOADS:
-        own = outages.get(("hafw-office-own-mac", load))
-        virtual = outages.get(("hafw-office", load))
-        if own and virtual and percentile(virtual, 50):
-            median = percentile(own, 50) / percentile(virtual, 50)
-            yield (
-                f"own_mac behind MAC filters, as a ratio to the virtual MAC ({load}): "
-                f"p50 {median:.2f}, max {max(own) / max(virtual):.2f}"
-            )
+    for system, baseline, title in COMPARISONS:
+        for load in LOADS:
+            own = outages.get((system, load))
+            base = outages.get((baseline, load))
+            if own and base and percentile(base, 50):
+                median = percentile(own, 50) / percentile(base, 50)
+                yield f"{title} ({load}): p50 {median:.2f}, max {max(own) / max(base):.2f}"
 
 
 def _series_row(series: SeriesResult) -> tuple[str, ...]:
@@ -378,7 +387,11 @@ class CutSeries:
         self._began = time.monotonic()
         addresses = tuple(a for a in lab_addresses(self._lab.config) if a.family == 4)
         self._probes = plan_probes(addresses, octets_s=0, kinds=cluster.kinds)
-        self._arp_checker = ArpChecker(self._lab.config_file, LAN_VIP)
+        self._checker: ArpChecker | FrameChecker
+        if spec.routing is None:
+            self._checker = ArpChecker(self._lab.config_file, LAN_VIP)
+        else:
+            self._checker = FrameChecker(self._lab.config_file, addresses)
         try:
             self._agents = ProbeSet(
                 lambda host, argv, options: self._lab.spawn(host, argv, **options),
@@ -386,7 +399,7 @@ class CutSeries:
                 self._probes,
             )
         except BaseException:
-            self._arp_checker.close()
+            self._checker.close()
             raise
 
     def __enter__(self) -> CutSeries:
@@ -394,7 +407,7 @@ class CutSeries:
 
     def __exit__(self, *_error: object) -> None:
         self._agents.close()
-        self._arp_checker.close()
+        self._checker.close()
         self._lab.heal_all()
 
     def run(self, share_s: float) -> None:
@@ -430,7 +443,7 @@ class CutSeries:
         time.sleep(ESTABLISHED_S)
         wait_healthy(self._cluster)
         self._agents.forget()
-        self._arp_checker.take()
+        self._checker.take()
         self._cluster.take_findings()
 
     def _is_established(self) -> bool:
@@ -442,11 +455,15 @@ class CutSeries:
         """Cut off the ACTIVE node, wait for the takeover, reconnect the node and return the
         measured outage.
         """
+        if self._spec.routing is not None:
+            time.sleep(ROUTING_REST_S)
         before = self._agents.snapshot()
         time.sleep(self._rng.uniform(0, self._spec.period_ms / 1000))
         node = self._wait_one_holder()
         fault_ns = self._lab.silence(node)
         wait_takeover(self._cluster, node, TAKEOVER_BOUND_S, POLL_S)
+        if self._spec.routing is not None:
+            before = self._agents.snapshot()  # The outage lasts until the routers have followed.
         self._wait_alive(before)
         heal_ns = self._lab.heal(node)
         wait_healthy(self._cluster)
@@ -454,7 +471,7 @@ class CutSeries:
         after = self._agents.snapshot()
         self._agents.forget()
         self._late_ms = max(self._late_ms, after.late_ms)
-        answers = self._arp_checker.verdict((), [fault_ns], share_min=0.0)
+        answers = self._checker.verdict((), [fault_ns], share_min=0.0)
         if answers.problem:
             self._problems.append(answers.problem)
         return FaultResult(

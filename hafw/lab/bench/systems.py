@@ -22,14 +22,16 @@ from pathlib import Path
 from typing import Protocol
 
 from hafw.errors import RefusedError, StateError
+from hafw.lab import bgp
 from hafw.lab.bench.ctbench import flush_conntrack
 from hafw.lab.bench.harness import Progress, load_nft, nsenter, scratch_directory, wait_for
 from hafw.lab.bench.sync_testbed import SyncTestbed
 from hafw.lab.checkers.overlap import open_spans
 from hafw.lab.checkers.processes import GateChecker
-from hafw.lab.config_files import default_config_file
+from hafw.lab.config_files import default_config_file, routed_config_file
 from hafw.lab.drills.faults import DRILL_GROUP, STRICT_SYSCTLS, ClusterObserver
 from hafw.lab.drills.run import lab_for_drills
+from hafw.lab.files import Routing
 from hafw.lab.lab import Lab
 from hafw.lab.mac_filter import filter_macs
 from hafw.lab.namespaces import call_in, namespace_of
@@ -37,6 +39,7 @@ from hafw.lab.probes.loop import now_ns
 from hafw.lab.readiness import not_ready
 from hafw.lab.timeouts import run_with_idle_timeout, wait_until
 from hafw.lab.topology import Host, set_routes
+from hafw.roles.announce import STANDBY_METRIC
 
 CONNTRACKD_MODES = ("FTFW", "NOTRACK")
 START_S = 10.0
@@ -372,6 +375,8 @@ class SystemSpec:
     """Whether hafw runs in the lab of `OFFICE_FILE`."""
     own_mac: bool = False
     """Whether the office uses `own_mac`, behind ports that pass no other MAC."""
+    routing: Routing | None = None
+    """The routing daemon of the gateways and the routers, if hafw runs in the routed lab."""
 
     @property
     def timers_text(self) -> str:
@@ -404,6 +409,8 @@ SYSTEMS = {
         SystemSpec("hafw-experimental", timers=(5, 20)),
         SystemSpec("hafw-office", timers=(20, 100), is_office=True),
         SystemSpec("hafw-office-own-mac", timers=(20, 100), is_office=True, own_mac=True),
+        SystemSpec("hafw-bird", timers=(20, 100), routing=Routing("bird")),
+        SystemSpec("hafw-frr", timers=(20, 100), routing=Routing("frr")),
         SystemSpec("keepalived-1s", advert_ms=1000),
         SystemSpec("keepalived-100ms", advert_ms=100),
         SystemSpec("keepalived-10ms", advert_ms=10),
@@ -498,6 +505,20 @@ class HafwCluster:
             possible_ms=gates.possible_ms,
             problem=gates.problem or ("TCP is not strict" if lax else ""),
         )
+
+
+class BgpCluster(HafwCluster):
+    """hafw between routers that learn their routes by BGP."""
+
+    def health_problem(self) -> str:
+        """Describe why the cluster or its routes have not settled, or return "" if they have."""
+        holders = self.holders()
+        for gateway in self.lab.gateways:
+            metrics = set(bgp.announced_metrics(gateway).values())
+            if gateway not in holders and metrics != {STANDBY_METRIC}:
+                return f"{gateway} does not announce the metric of a BACKUP yet"
+        unsettled = bgp.not_ready(self.lab.routing.kind, self.lab.config)
+        return "; ".join(unsettled) or super().health_problem()
 
 
 class Keepalived:
@@ -633,6 +654,18 @@ def running_cluster(
     if spec.is_office:
         with _running_office(spec, say) as office, closing(HafwCluster(office)) as cluster:
             yield cluster
+        return
+    if spec.routing is not None:
+        assert spec.timers is not None
+        heartbeat_ms, lease_ms = spec.timers
+        lab = Lab(routed_config_file())
+        with (
+            lab_for_drills(
+                lab, say, heartbeat_ms=heartbeat_ms, lease_ms=lease_ms, routing=spec.routing
+            ),
+            closing(BgpCluster(lab)) as routed_cluster,
+        ):
+            yield routed_cluster
         return
     lab = Lab()
     if spec.timers is not None:

@@ -137,11 +137,17 @@ def test_the_two_modes_of_the_office_are_compared():
     assert "ratio" not in render_failover(report(own))
 
 
+def test_frr_is_compared_with_bird():
+    bird = part(90, 100, 110, system="hafw-bird")
+    frr = part(140, 150, 220, system="hafw-frr")
+    assert "BIRD on both (idle): p50 1.50, max 2.00" in render_failover(report(bird, frr))
+
+
 def test_floors():
     floors = {name: round(spec.floor_ms, 2) for name, spec in SYSTEMS.items()}
     assert floors == {
         "hafw-default": 100, "hafw-fast": 40, "hafw-experimental": 20,
-        "hafw-office": 100, "hafw-office-own-mac": 100,
+        "hafw-office": 100, "hafw-office-own-mac": 100, "hafw-bird": 100, "hafw-frr": 100,
         # RFC 9568, 6.1: three adverts and (256 - priority) / 256 of one.
         "keepalived-1s": 3011.72, "keepalived-100ms": 301.17, "keepalived-10ms": 30.12,
     }  # fmt: skip
