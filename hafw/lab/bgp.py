@@ -26,6 +26,7 @@ from hafw.lab.files import lab_directory
 from hafw.lab.namespaces import call_in, namespace_of, namespace_path
 from hafw.lab.subnets import Address, Network
 from hafw.lab.timeouts import run_with_idle_timeout, wait_until
+from hafw.roles.frr import REFRESH_LIST
 from hafw.roles.routes import PROTOCOL
 
 GATEWAY_AS = 65000
@@ -129,6 +130,7 @@ def _frr_gateway(config: ClusterConfig, sessions: list[Peering], router_id: Addr
             for p in _prefixes(config, session)
         ]
     lines += [
+        f"bgp as-path access-list {REFRESH_LIST} seq 5 permit .*",
         f"router bgp {GATEWAY_AS}",
         f" bgp router-id {router_id}",
         " no bgp network import-check",
@@ -145,6 +147,7 @@ def _frr_gateway(config: ClusterConfig, sessions: list[Peering], router_id: Addr
             lines.append(
                 f"  neighbor {session.router_address} prefix-list to-{session.segment} out"
             )
+            lines.append(f"  neighbor {session.router_address} filter-list {REFRESH_LIST} out")
         lines.append(" exit-address-family")
     return lines
 

@@ -4,12 +4,17 @@ FRR 8 redistributes only the best routes of the main table, where a route would 
 So each prefix becomes ``network PREFIX route-map hafw-METRIC``. A changed statement takes effect
 at once, whereas a changed route map would wait for ``bgp route-map delay-timer``.
 
+bgpd holds a changed route for 50 ms before it sends the UPDATE (bgp_process_queue_init). But when
+an outbound filter list changes, bgpd sends its whole table again at once, with the new metrics
+(updgrp_policy_update_walkcb). A takeover causes such a *refresh* if the table is small.
+
 A command ends with a NUL. Its answer ends with three NULs and a status byte, which is 0 for
 success (vtysh_read in FRR's lib/vty.c).
 """
 
 from __future__ import annotations
 
+import math
 import re
 import select
 import socket
@@ -23,7 +28,15 @@ AUDIT_S = 1.0
 RETRY_S = 0.5
 ANSWER_S = 3.0
 ANSWER_BYTES_MAX = 1 << 24
+REFRESH_LIST = "hafw-refresh"
+"""The AS path list that the operator gives to the neighbours as their outbound filter list."""
+REFRESH_COST_MAX = 2000
+"""The highest `refresh_cost` at which a takeover causes a refresh."""
 _READ = ["enable", "show running-config"]
+_SUMMARY = "show bgp summary json"
+_LAST_ENTRY = f"bgp as-path access-list {REFRESH_LIST} seq 4294967295 deny ^0$"
+"""An entry without effect, because a list denies whatever reaches its end."""
+_REFRESH = ["enable", "configure terminal", _LAST_ENTRY, f"no {_LAST_ENTRY}", "end"]
 
 
 class BgpdState(msgspec.Struct, frozen=True):
@@ -32,6 +45,14 @@ class BgpdState(msgspec.Struct, frozen=True):
     asn: str
     networks: Mapping[str, int]
     route_maps: frozenset[int]
+    has_refresh_list: bool = False
+
+
+class _FamilySummary(msgspec.Struct, rename="camel"):
+    """An address family in ``show bgp summary json``. A prefix takes up to two RIB entries."""
+
+    rib_count: int
+    peer_count: int
 
 
 def parse_running_config(text: str) -> BgpdState:
@@ -47,7 +68,22 @@ def parse_running_config(text: str) -> BgpdState:
         router[1] if router else "",
         {prefix: int(metric) for prefix, metric in networks},
         frozenset(map(int, maps)),
+        has_refresh_list=f"\nbgp as-path access-list {REFRESH_LIST} " in text,
     )
+
+
+def refresh_cost(summary: str) -> float:
+    """Return how many RIB entries a refresh may visit, or infinity if the summary does not say."""
+    try:
+        families = msgspec.json.decode(summary, type=dict[str, _FamilySummary])
+    except (msgspec.MsgspecError, RecursionError):
+        return math.inf
+    return sum(family.rib_count * family.peer_count for family in families.values())
+
+
+def _improves_a_metric(state: BgpdState, wanted: Mapping[str, int]) -> bool:
+    """Return True if an announced prefix gets a lower metric. A refresh skips new prefixes."""
+    return any(metric < state.networks.get(prefix, 0) for prefix, metric in wanted.items())
 
 
 def commands_for(state: BgpdState, wanted: Mapping[str, int]) -> list[str]:
@@ -159,6 +195,8 @@ class FrrNetworks:
                 return
         if self._commands != _READ:
             self.error = ""
+            if self._commands[-1] == _SUMMARY and refresh_cost(answers[-1][0]) <= REFRESH_COST_MAX:
+                self._begin(_REFRESH, now)
         elif (state := parse_running_config(answers[-1][0])).asn:
             self._change(state, wanted, now)
         else:
@@ -167,8 +205,12 @@ class FrrNetworks:
     def _change(self, state: BgpdState, wanted: Mapping[str, int], now: float) -> None:
         """Begin the exchange that leads from `state` to `wanted`, if any. Raises OSError."""
         self._wanted = wanted
-        self._state = BgpdState(state.asn, wanted, frozenset(wanted.values()))
+        self._state = BgpdState(
+            state.asn, wanted, frozenset(wanted.values()), state.has_refresh_list
+        )
         if commands := commands_for(state, wanted):
+            if state.has_refresh_list and _improves_a_metric(state, wanted):
+                commands.append(_SUMMARY)
             self._begin(commands, now)
         else:
             self.error = ""

@@ -20,7 +20,7 @@ from hafw.lab.lab import routed_lab
 from hafw.lab.namespaces import call_in
 from hafw.process.instance import running_pid
 from hafw.roles.announce import STANDBY_METRIC
-from hafw.roles.frr import FrrNetworks
+from hafw.roles.frr import REFRESH_COST_MAX, REFRESH_LIST, FrrNetworks
 from hafw.roles.health_port import CLIENTS_MAX, REQUEST_BYTES_MAX, read_port_errors
 from tests.support.announcing import changed
 from tests.support.changing_lab import ChangingLab
@@ -184,6 +184,27 @@ def tell_frr(host, *lines):
                 answer += more
             assert answer[-1] == 0, (line, answer)
     return answer.decode()
+
+
+def test_a_takeover_refreshes_frr_only_while_its_table_is_small(lab_alone):
+    def move_and_count_refreshes():
+        backup = roles(lab)[1]
+        standby = f"network ::/0 route-map hafw-{STANDBY_METRIC}"
+        wait_20s("the BACKUP announces", lambda: standby in tell_frr(backup))
+        tell_frr(backup, "debug bgp updates out")
+        well("group", "move", "main", backup, "--yes", "--wait", "20")
+        wait_routed_to(lab, backup)
+        wait_20s("the clean-up", lambda: f"hafw-{STANDBY_METRIC}" not in tell_frr(backup))
+        assert tell_frr(backup).count(f"access-list {REFRESH_LIST}") == 1
+        log = (bgp.directory_of(backup) / "log").read_text()
+        return log.count(f"announcing routes upon policy {REFRESH_LIST}")
+
+    with started("frr") as lab, translated_stream():
+        ChangingLab(lab, None).check_healthy()
+        networks = [f"network 2001:db8:e:{n:x}::/64" for n in range(REFRESH_COST_MAX // 2)]
+        tell_frr(roles(lab)[0], "router bgp 65000", "address-family ipv6 unicast", *networks)
+        assert move_and_count_refreshes() > 0
+        assert move_and_count_refreshes() == 0
 
 
 def edit_bird(host, old, new):

@@ -15,6 +15,7 @@ from hafw.roles.frr import (
     FrrNetworks,
     commands_for,
     parse_running_config,
+    refresh_cost,
     split_answers,
 )
 from hafw.roles.neighbours import (
@@ -97,6 +98,16 @@ BIRD_ROUTES = """1007-Table hafw6:
 1012-\tKernel.metric: 70
 """
 OK = b"\0\0\0\0"
+WITH_LIST = RUNNING + "bgp as-path access-list hafw-refresh seq 5 permit .*\n"
+
+
+def summary(ipv4_entries, ipv6_entries):
+    return json.dumps(
+        {
+            "ipv4Unicast": {"ribCount": ipv4_entries, "peerCount": 2},
+            "ipv6Unicast": {"ribCount": ipv6_entries, "peerCount": 2},
+        }
+    )
 
 
 @pytest.mark.parametrize("sessions", [parse_frr_sessions(FRR), parse_bird_sessions(BIRD)])
@@ -127,6 +138,7 @@ def test_damaged_answers_raise_nothing_unexpected_and_inject_no_command():
         ):
             with suppress(ValueError):
                 assert all(map(str.isprintable, parse(damaged(routes))))
+        assert refresh_cost(damaged(summary(5, 5))) >= 0
         for text, _ in split_answers(damaged(RUNNING).encode() + OK):
             assert all(map(str.isprintable, commands_for(parse_running_config(text), {})))
 
@@ -205,3 +217,36 @@ def test_the_client_outlasts_a_bgpd_that_is_absent_hangs_and_refuses(tmp_path, m
             answer(RUNNING.encode() + OK, now)
             assert b"network ::/0 route-map hafw-9\0" in answer(result, now)
             assert state() == (False, result != OK)
+
+
+@pytest.mark.parametrize(
+    ("running", "table", "wanted", "refreshes"),
+    [
+        pytest.param(WITH_LIST, summary(500, 500), {"192.0.2.0/24": 60}, 1, id="takeover"),
+        pytest.param(WITH_LIST, summary(500, 501), {"192.0.2.0/24": 60}, 0, id="large table"),
+        pytest.param(WITH_LIST, '{"ipv4Unicast": {}}', {"192.0.2.0/24": 60}, 0, id="no size"),
+        pytest.param(WITH_LIST, summary(5, 5), {"192.0.2.0/24": 90}, 0, id="worse metric"),
+        pytest.param(WITH_LIST, summary(5, 5), {"::/0": 60}, 0, id="new prefix"),
+        pytest.param(RUNNING, summary(5, 5), {"192.0.2.0/24": 60}, 0, id="no list"),
+    ],
+)
+def test_only_a_takeover_with_a_small_table_causes_a_refresh(
+    tmp_path, monkeypatch, running, table, wanted, refreshes
+):
+    monkeypatch.chdir(tmp_path)
+    client = FrrNetworks("vty")
+    answers = {"show running-config": running, "show bgp summary json": table}
+    asked = []
+    with socket.create_server("vty", family=socket.AF_UNIX) as server:
+        server.settimeout(5)
+        for metrics in ({"192.0.2.0/24": 70}, wanted):
+            client.update(metrics, now=0)
+            while client.awaited:
+                with server.accept()[0] as peer:
+                    for command in peer.recv(4096).decode().split("\0")[:-1]:
+                        asked.append(command)
+                        peer.sendall(answers.get(command, "").encode() + OK)
+                    client.update(metrics, now=0)
+    edits = [command.split()[0] for command in asked if "hafw-refresh" in command]
+    assert edits == ["bgp", "no"] * refreshes
+    assert not client.error
