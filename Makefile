@@ -23,7 +23,7 @@ APT_DOWNLOAD := apt-get download -qq -o APT::Sandbox::User=root
 HAS_APT := command -v apt-get >/dev/null
 require_apt = $(HAS_APT) || { echo "This target needs apt, to fetch these Debian packages: $(1)" >&2; exit 1; }
 
-.PHONY: help bench-balance api-fuzz install install-lab peers debian bpf drill drill-all drill-slow-path drill-balance drill-shards drill-routed compose-drill box vagrant-drill vm-test ansible-test aws-test roles-test suricata-test pppoe-test vrf-test fast-path-test rows-test chromium browser-test site-test site-seeds test test-system test-all test-release install-system durations planted-test schedules check format docs requirements wheel pure-wheel deb release bench-failover bench-sync bench-scale bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-bad-days bench-watching churn clean
+.PHONY: help bench-balance api-fuzz install install-lab peers debian bpf drill drill-all drill-slow-path drill-balance drill-shards drill-routed compose-drill box vagrant-drill vm-test ansible-test aws-test roles-test suricata-test pppoe-test vrf-test fast-path-test rows-test chromium browser-test site-test site-seeds test test-system test-all test-release install-system durations planted-test schedules check format docs requirements wheel pure-wheel deb release bench-failover bench-sync bench-scale bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-bad-days bench-flood bench-watching churn clean
 
 help:
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{ printf "%-16s %s\n", $$1, $$2 }'
@@ -433,6 +433,9 @@ bench-peers: install ## hafw beside keepalived with conntrackd: the README's tab
 
 bench-bad-days: install ## standing faults crossed with routine events, beside keepalived with conntrackd (15 minutes)
 	$(BIN)/hafwctl drill bench-bad-days --json build/bench-bad-days.json --markdown build/bench-bad-days.md
+
+bench-flood: install ## a power cut in a flood that outruns the BACKUP, beside conntrackd (5 minutes)
+	$(BIN)/hafwctl drill bench-flood --json build/bench-flood.json
 
 bench-watching: install ## metrics at 1,000,000 flows, accounting at 50,000 a second, the lease beside both (4 minutes)
 	$(BIN)/hafwctl drill bench-watching --json build/bench-watching.json

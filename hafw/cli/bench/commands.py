@@ -263,6 +263,47 @@ def bench_bad_days(
         sys.exit(1)
 
 
+@benchmarks.command("bench-flood")
+@click.option(
+    "--systems",
+    help="Comma-separated: hafw, hafw-control (without postponing), peer (keepalived with "
+    "conntrackd), peer-tuned (with fewer events). [default: all]",
+)
+@click.option(
+    "--rows",
+    help="Comma-separated: unanswered and answered (a power cut in a flood of such flows), cpu, "
+    "recovery. [default: all]",
+)
+@_option("--flood-s", click.IntRange(6, 30), 10, "Seconds of flood before a power cut.")
+@_option("--lease-ms", click.IntRange(100, 1000), 1000, "The lease, and keepalived's timeout.")
+@click.option(
+    "--capacity",
+    type=click.IntRange(10, 100_000),
+    help="Assume that the BACKUP stores this many flows a second. [default: measured]",
+)
+@JSON_OPTION
+def bench_flood(
+    systems: str | None, rows: str | None, flood_s: int, lease_ms: int, capacity: int | None,
+    json_file: Path | None,
+) -> None:  # fmt: skip
+    """Measure a failover while new flows arrive three times as fast as the BACKUP stores them.
+
+    Also measures the ACTIVE node's CPU time per flow, and the time until both tables are equal
+    after a flood. Builds its own labs. Run nothing else meanwhile. Exits 1 only if hafw had two
+    ACTIVE nodes, or if a measurement failed. docs/internals/measurements.md describes the method.
+    """
+    from hafw.lab.bench.flood import FLOOD_SYSTEMS, ROWS, FloodBench, FloodPlan, render_flood
+    from hafw.lab.bench.harness import parse_names
+
+    plan = FloodPlan(
+        FLOOD_SYSTEMS if systems is None else parse_names(systems, FLOOD_SYSTEMS, "system"),
+        ROWS if rows is None else parse_names(rows, ROWS, "row"),
+        flood_s, lease_ms, capacity,
+    )  # fmt: skip
+    if _run_benchmark(lambda say: FloodBench(plan, say).run(), render_flood, json_file).problems:
+        sys.exit(1)
+
+
 @benchmarks.command("bench-watching")
 @_option(
     "--flows", click.IntRange(1, 2_000_000), 1_000_000, "Flows in the table during the scrapes."

@@ -1,8 +1,8 @@
 """The benchmarks behind `hafwctl drill bench-*` and `hafwctl drill churn`.
 
 Each benchmark is one module that measures hafw against a baseline in the same run: `bad_days`,
-`balance`, `churn`, `conntrack`, `dispatch`, `doctor`, `failover`, `forward`, `idle`, `monitoring`,
-`peers`, `policy`, `scale` and `sync`. They share these modules:
+`balance`, `churn`, `conntrack`, `dispatch`, `doctor`, `failover`, `flood`, `forward`, `idle`,
+`monitoring`, `peers`, `policy`, `scale` and `sync`. They share these modules:
 
 - `harness`: figures, tables, JSON, rounds, CPU and memory accounting, namespaces and C programs.
 - `systems`: the systems under test, which are hafw, keepalived and conntrackd.

@@ -89,9 +89,8 @@ def _observe(site: BadDaySite, trial: Trial, lasting_s: int) -> TrialOutcome:
         connections = len(probes.probes) - 1
         lost = connections
         if not lasting:
-            # TCP backs off exponentially, so it may wait as long again as the outage lasted.
-            lost = _count_lost(probes, ANSWER_S + _outage_ms(probes, event_ns) / 1000)
-        outage_ms = _outage_ms(probes, event_ns)
+            lost = len(find_lost(probes, event_ns))
+        outage_ms = udp_outage_ms(probes, event_ns)
         answers = checker.take()
     # The checker sends one request per millisecond.
     cut_off_dual_ms = sum(frame.sent_ns in site.cut_off_ns for frame in answers.dual)
@@ -99,10 +98,15 @@ def _observe(site: BadDaySite, trial: Trial, lasting_s: int) -> TrialOutcome:
     return TrialOutcome(outage_ms, lasting, connections, lost, split_brain_ms, cut_off_dual_ms)
 
 
+def plan_udp_flow(place: Addresses) -> DrillProbe:
+    """Return the UDP flow that times the outage."""
+    (udp,) = plan_probes((place,), octets_s=0, kinds=frozenset({"snat udp"}))
+    return replace(udp, spec=replace(udp.spec, flow=UDP_FLOW))
+
+
 def _plan_flows(place: Addresses) -> tuple[DrillProbe, ...]:
     """Return the UDP flow that times the outage, and the TCP connections that should survive."""
-    (udp,) = plan_probes((place,), octets_s=0, kinds=frozenset({"snat udp"}))
-    probes = [replace(udp, spec=replace(udp.spec, flow=UDP_FLOW))]
+    probes = [plan_udp_flow(place)]
     for probe in plan_probes((place,) * EACH_KIND, octets_s=0, kinds=TCP_KINDS):
         interval_ms = ECHO_INTERVAL_MS if probe.measures_outage else 0
         probes.append(replace(probe, spec=replace(probe.spec, interval_ms=interval_ms)))
@@ -137,21 +141,23 @@ def _wait_steady(probes: ProbeSet, lasting_s: int) -> bool:
     """Wait until the traffic is steady. Return False if that does not begin within `lasting_s`."""
     time.sleep(STEADY_NS / 1e9)
     deadline = time.monotonic() + lasting_s
-    while _outage_ms(probes, now_ns() - STEADY_NS) > STEADY_GAP_NS / 1e6:
+    while udp_outage_ms(probes, now_ns() - STEADY_NS) > STEADY_GAP_NS / 1e6:
         if time.monotonic() > deadline:
             return False
         time.sleep(POLL_S)
     return True
 
 
-def _outage_ms(probes: ProbeSet, since_ns: int) -> float:
+def udp_outage_ms(probes: ProbeSet, since_ns: int) -> float:
     """Return the longest gap of the UDP flow that ended after `since_ns`, or is still open."""
     snapshot = probes.snapshot()
     return outage_ns(snapshot.flows[UDP_FLOW], since_ns, snapshot.taken_ns) / 1e6
 
 
-def _count_lost(probes: ProbeSet, bound_s: float) -> int:
-    """Return how many TCP connections have failed, or get no new answer within `bound_s`."""
+def find_lost(probes: ProbeSet, event_ns: int) -> list[int]:
+    """Return the TCP connections that have failed after an event, or get no new answer in time."""
+    # TCP backs off exponentially, so it may wait as long again as the outage lasted.
+    bound_s = ANSWER_S + udp_outage_ms(probes, event_ns) / 1000
     before = probes.snapshot().flows
     probes.exchange()
     deadline = time.monotonic() + bound_s
@@ -164,4 +170,4 @@ def _count_lost(probes: ProbeSet, bound_s: float) -> int:
             and (flow.wrong or not progressed(before[number], flow, exchanges=1))
         ]
         if time.monotonic() > deadline or all(flow.state == "failed" for flow in silent):
-            return len(silent)
+            return [flow.flow for flow in silent]

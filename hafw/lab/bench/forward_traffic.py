@@ -1,4 +1,4 @@
-"""The kinds of traffic that bench-forward sends, as Ethernet frames from both ends. Pure.
+"""The traffic of bench-forward and bench-flood, as Ethernet frames from both ends. Pure.
 
 The server's frames assume that SNAT keeps the client's port, as Linux does while the port is free.
 """
@@ -99,6 +99,10 @@ class _FlowFrames:
             yield self.packet(SERVER, FULL_BYTES)
             if number % 2:
                 yield self.packet(CLIENT)
+        yield from self.close()
+
+    def close(self) -> Iterator[Packet]:
+        """Yield the orderly end of a TCP connection."""
         yield self.packet(CLIENT, flags=_FIN | _ACK)
         yield self.packet(SERVER, flags=_FIN | _ACK)
         yield self.packet(CLIENT)
@@ -146,6 +150,18 @@ def _concurrently(flows: Iterator[Iterator[Packet]]) -> Workload:
     return Workload(islice(packets, 100 * CONCURRENT_FLOWS), packets)
 
 
+def unanswered_flow(ends: Endpoints, number: int) -> list[Packet]:
+    """Return a flow of one UDP datagram."""
+    return [_FlowFrames(ends, IPPROTO_UDP, number).packet(CLIENT)]
+
+
+def answered_flow(ends: Endpoints, number: int) -> list[Packet]:
+    """Return a TCP connection that is closed right after its handshake."""
+    flow = _FlowFrames(ends, IPPROTO_TCP, number)
+    return [*flow.open(), *flow.close()]
+
+
+FLOODS = {"unanswered": unanswered_flow, "answered": answered_flow}
 HANDSHAKES = "handshakes"
 HANDSHAKE_PACKETS = 3
 WORKLOADS: dict[str, Callable[[Endpoints], Workload]] = {

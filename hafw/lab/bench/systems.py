@@ -42,6 +42,7 @@ from hafw.lab.topology import Host, set_routes
 from hafw.roles.announce import STANDBY_METRIC
 
 CONNTRACKD_MODES = ("FTFW", "NOTRACK")
+CONNTRACKD_NICE = -10
 START_S = 10.0
 SETTLE_S = 0.3
 """conntrackd answers on its control socket before it has found its peer."""
@@ -375,6 +376,8 @@ class SystemSpec:
     """Whether hafw runs in the lab of `OFFICE_FILE`."""
     own_mac: bool = False
     """Whether the office uses `own_mac`, behind ports that pass no other MAC."""
+    settings: str = ""
+    """Further lines for the cluster.yaml of the default lab."""
     routing: Routing | None = None
     """The routing daemon of the gateways and the routers, if hafw runs in the routed lab."""
 
@@ -667,10 +670,10 @@ def running_cluster(
         ):
             yield routed_cluster
         return
-    lab = Lab()
     if spec.timers is not None:
         heartbeat_ms, lease_ms = spec.timers
         with (
+            _default_lab(spec.settings) as lab,
             lab_for_drills(lab, say, heartbeat_ms=heartbeat_ms, lease_ms=lease_ms),
             closing(HafwCluster(lab)) as cluster,
         ):
@@ -679,6 +682,7 @@ def running_cluster(
     assert spec.advert_ms is not None
     program = find_keepalived()
     say("building the lab's network")
+    lab = Lab()
     lab.up(bare=True)
     try:
         with (
@@ -691,6 +695,19 @@ def running_cluster(
         lab.heal_all()
         lab.down()
         lab.close()
+
+
+@contextmanager
+def _default_lab(settings: str) -> Iterator[Lab]:
+    """Yield the default lab, not yet up, with further lines in its cluster.yaml."""
+    if not settings:
+        yield Lab()
+        return
+    with scratch_directory() as directory:
+        file = directory / "cluster.yaml"
+        file.write_text(default_config_file().read_text() + settings)
+        shutil.copy(default_config_file().with_name("policy.yaml"), directory)
+        yield Lab(file)
 
 
 @contextmanager
@@ -777,6 +794,10 @@ class KeepalivedWithConntrackd(Keepalived):
     as_master = "-c -f -R -B"
     as_backup = "-t -n"
 
+    def __init__(self, lab: Lab, advert_ms: float, program: Path, folder: Path) -> None:
+        super().__init__(lab, advert_ms, program, folder)
+        self.conntrackd_pids: dict[str, int] = {}
+
     def prepare(self, node: str) -> str:
         """Start conntrackd on a node, and return the keepalived line that calls its notify
         script.
@@ -787,7 +808,7 @@ class KeepalivedWithConntrackd(Keepalived):
         address = self.lab.config.nodes[node].links["sync0"].address.ip
         config = CONNTRACKD_CONFIG.format(
             mode="FTFW", mode_options=self.mode, sync_options=self.options, address=address,
-            ignored="203.0.113.0/24", stem=stem, hash_size=32768, hash_limit=131072,
+            ignored="203.0.113.0/24", stem=stem, hash_size=32768, hash_limit=524288,
             buffer_bytes=8 << 20, buffer_bytes_max=64 << 20, logging="",
         )  # fmt: skip
         file.write_text(config)
@@ -795,6 +816,7 @@ class KeepalivedWithConntrackd(Keepalived):
         with log.open("wb") as out:
             daemon = self.lab.spawn(node, argv, stdin=subprocess.DEVNULL, stdout=out, stderr=out)
         self._daemons.append(daemon)
+        self.conntrackd_pids[node] = daemon.pid
 
         def answers() -> bool:
             asked = run_with_idle_timeout([*self.lab.nsenter(node), *argv, "-s"], READY_BOUND_S)
@@ -806,7 +828,7 @@ class KeepalivedWithConntrackd(Keepalived):
         # conntrackd gives itself a real-time priority above keepalived, but here both nodes share
         # the CPUs.
         os.sched_setscheduler(daemon.pid, os.SCHED_OTHER, os.sched_param(0))
-        os.setpriority(os.PRIO_PROCESS, daemon.pid, -10)
+        os.setpriority(os.PRIO_PROCESS, daemon.pid, CONNTRACKD_NICE)
         client = shlex.join([*self.lab.nsenter(node), *argv])
         script.write_text(
             NOTIFY_SCRIPT.format(
@@ -831,6 +853,12 @@ class KeepalivedWithTunedConntrackd(KeepalivedWithConntrackd):
     first = 'echo $$ >"$0.last"; sleep 0.5; [ "$(cat "$0.last")" = $$ ] || exit 0'
     as_master = "-R -B"
     as_backup = "-n"
+
+
+class KeepalivedWithAllEvents(KeepalivedWithTunedConntrackd):
+    """The tuned pair without `FEW_EVENTS`, so that it replicates unanswered flows as hafw does."""
+
+    rules = FIREWALL_RULES
 
 
 def _set_firewall_sysctls() -> None:

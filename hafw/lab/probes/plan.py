@@ -190,6 +190,12 @@ class ProbeSet:
             if flows:
                 self._ask(host, AgentRequest("open", flows=flows))
 
+    def add(self, probe: DrillProbe) -> None:
+        """Open one more flow after `start`."""
+        self.probes += (probe,)
+        host = "client" if probe.path == "snat" else "server"
+        self._ask(host, AgentRequest("open", flows=[probe.spec]))
+
     def exchange(self) -> None:
         """Make the idle flows exchange a burst of data."""
         for host in self._agents:
