@@ -47,7 +47,7 @@ class Observation(msgspec.Struct, frozen=True):
     """On the holder, the self-test's result since the takeover: "confirmed", "pending", "failed"
     or "untested". While it is pending or has failed, `astray` says why."""
     foreign_mac: dict[str, str] = {}
-    """By segment, whether a foreign MAC is "proven" to pass the port or is "refused"."""
+    """By segment, whether a foreign MAC is "proven" to pass the port, "refused" or "doubtful"."""
 
 
 class AttractionState(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -10,12 +10,15 @@ import msgspec
 from hafw.conditions import Condition
 from hafw.config.inherited import encode_cluster
 from hafw.config.model import ClusterConfig
+from hafw.durable import write_atomically
+from hafw.errors import StateError
 from hafw.paths import NodePaths
 from hafw.selftest.paths import ReachTarget
 
 DAEMON = "probed"
 REPORT_FILE = "probed.report"
 REACH_FILE = "probed.reach"
+DOUBTED_FILE = "doubted-macs"
 TICKET_S = 5
 """How long the ruleset keeps a ticket that no probe has used."""
 BACKUP_BIT = 1 << 31
@@ -57,6 +60,8 @@ class ReachReport(msgspec.Struct, frozen=True):
     reached: frozenset[tuple[ReachTarget, int]] = frozenset()
     """The targets that have passed, each with the last term in which it did; 0 for a spare MAC."""
     refused: frozenset[ReachTarget] = frozenset()
+    doubted: frozenset[ReachTarget] = frozenset()
+    """The groups' targets that have not passed since their port refused a foreign MAC."""
     terms: dict[str, int] = {}
     """The terms of the groups to which the following fields apply."""
     suspected: frozenset[str] = frozenset()
@@ -65,7 +70,24 @@ class ReachReport(msgspec.Struct, frozen=True):
 
 
 def read_reach(paths: NodePaths) -> ReachReport:
-    """Return the last `ReachReport`, or an empty one if it cannot be read."""
+    """Return the last `ReachReport`. After a boot, only its `doubted` is left."""
     with suppress(OSError, msgspec.MsgspecError):
         return msgspec.json.decode((paths.run / REACH_FILE).read_bytes(), type=ReachReport)
-    return ReachReport()
+    return ReachReport(doubted=_read_doubted(paths))
+
+
+def write_reach(paths: NodePaths, report: ReachReport) -> None:
+    """Store a `ReachReport`. Raises StateError."""
+    write_atomically(paths.run / REACH_FILE, msgspec.json.encode(report), mode=0o600)
+    if report.doubted != _read_doubted(paths):
+        content = msgspec.json.encode(report.doubted)
+        with suppress(StateError):  # A full disk must not hold up the test.
+            write_atomically(paths.lib / DOUBTED_FILE, content, mode=0o600)
+
+
+def _read_doubted(paths: NodePaths) -> frozenset[ReachTarget]:
+    """Return the doubted targets that are stored for the next boot."""
+    with suppress(OSError, UnicodeDecodeError, msgspec.MsgspecError):
+        content = (paths.lib / DOUBTED_FILE).read_bytes()
+        return msgspec.json.decode(content, type=frozenset[ReachTarget])
+    return frozenset()

@@ -35,12 +35,12 @@ from hafw.process.root_helper import AsRoot, start_helper
 from hafw.selftest.contract import (
     BACKUP_BIT,
     DAEMON,
-    REACH_FILE,
     REPORT_FILE,
     ProbedReport,
     ReachReport,
     probed_config_id,
     read_reach,
+    write_reach,
 )
 from hafw.selftest.core import (
     AdmitTickets,
@@ -311,7 +311,7 @@ class Probed:
 
     def _write_reach(self, report: ReachReport) -> None:
         """Write the results that hafwd and the next hafw-probed read."""
-        write_atomically(self._paths.run / REACH_FILE, msgspec.json.encode(report), mode=0o600)
+        write_reach(self._paths, report)
 
 
 def _run(config: ClusterConfig, name: str, _: Path) -> None:

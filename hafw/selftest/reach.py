@@ -203,6 +203,7 @@ class ReachTest:
         self._segments = deque(sorted({target.segment for target in self._plans}))
         self._records = {target: _TargetRecord() for target in self._plans}
         self._refused = {target for target in earlier.refused if target in self._plans}
+        self._doubted = {target for target in earlier.doubted if target in self._plans}
         self._reached = {target: term for target, term in earlier.reached if target in self._plans}
         self._helpful_hosts: dict[str, Ip] = {}
         """The host of each segment that has last answered a virtual MAC."""
@@ -288,6 +289,7 @@ class ReachTest:
         return ReachReport(
             reached=frozenset(self._reached.items()),
             refused=frozenset(self._refused),
+            doubted=frozenset(self._doubted),
             terms=self._terms,
             suspected=frozenset(suspected),
             alarms=alarms,
@@ -472,22 +474,33 @@ class ReachTest:
         is_certain = record.streak >= ALARM_ROUNDS
         if is_certain and target.group:
             record.alarm = _alarm(failure, round_, outcome)
-        if is_certain and failure is _Failure.REFUSED:
-            self._refused.add(target)
-            if not target.group:
-                self._reached.pop(target, None)
+        if is_certain and failure is _Failure.REFUSED and target not in self._refused:
+            self._record_refusal(target)
         is_slow = is_certain or record.failures >= FAST_FAILURES_MAX
         self._due[target] = now + INTERVAL_S if is_slow else now
+
+    def _record_refusal(self, target: ReachTarget) -> None:
+        """Note that a port has begun to refuse a target. A spare MAC stands for all groups."""
+        self._refused.add(target)
+        if target.group:
+            self._doubted.add(target)
+            return
+        self._reached.pop(target, None)
+        for other in self._plans:
+            if other.group and other.mac and other.segment == target.segment:
+                self._doubted.add(other)
 
     def _record_pass(self, target: ReachTarget) -> None:
         """End a target's failure.
 
-        A spare MAC that begins to pass shows a repair of the port. One that has passed all along
-        says nothing about a refused virtual MAC, and must not bring the group back.
+        A spare MAC that begins to pass turns the port's refusals into doubts, because the repair
+        may have allowed that address alone. One that has passed all along says nothing about a
+        refused virtual MAC, and must not bring the group back.
         """
         if not target.group and not self._is_reached(target):
             self._refused = {other for other in self._refused if other.segment != target.segment}
         self._refused.discard(target)
+        self._doubted.discard(target)
         self._reached[target] = self._terms.get(target.group, 0)
         self._records[target] = _TargetRecord()
 

@@ -3,6 +3,9 @@
 A port that refuses a foreign MAC is a soft fault of its segment in every role. A new holder thus
 gives the group back, the group does not return to it, and gateways that all refuse stay as they
 are. A holder that has been reached in its term is excused, unless the spare MAC is refused too.
+
+After a refusal, the spare MAC no longer proves the port. The port is *doubtful* until the virtual
+MAC itself has passed. That is no fault, but `hafwctl status` promises no failover to the gateway.
 """
 
 from __future__ import annotations
@@ -67,6 +70,8 @@ def group_standing(
             foreign_mac[target.segment] = "refused"
             if not is_reached or spare in refused:
                 faults[target.segment] = refusal
+        elif target in report.doubted and not is_reached:
+            foreign_mac[target.segment] = "doubtful"
         elif is_reached or (spare, 0) in report.reached:
             foreign_mac[target.segment] = "proven"
 

@@ -69,7 +69,7 @@ def why_not_arrived(tables: StatusTables, group: str, target: str = "") -> str:
 
 
 def foreign_macs(config: ClusterConfig, tables: StatusTables, node: str) -> dict[str, str]:
-    """Return "proven", "refused" or "untested" for each of a node's ports with a virtual MAC."""
+    """Return "proven", "refused", "doubtful" or "untested" for each port with a virtual MAC."""
     results: dict[str, set[str | None]] = {}
     for interface in group_interfaces(config, node):
         if not (interface.routed or interface.own_mac):
@@ -80,6 +80,8 @@ def foreign_macs(config: ClusterConfig, tables: StatusTables, node: str) -> dict
     for segment, seen in results.items():
         if "refused" in seen:
             found[segment] = "refused"
+        elif "doubtful" in seen:
+            found[segment] = "doubtful"
         elif "proven" in seen:
             found[segment] = "proven"
     return found

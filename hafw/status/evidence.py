@@ -98,6 +98,14 @@ class Evidence(msgspec.Struct, frozen=True):
         """Return a node's conditions of these kinds."""
         return [found for found in self.conditions.get(node, ()) if found.kind in kinds]
 
+    def doubtful_ports(self, node: str, group: str) -> list[str]:
+        """Return the segments on which a gateway's port may still refuse a group's virtual MAC."""
+        for row in self.rows:
+            if row["of"] == node and (state := row.get("attraction", {}).get(group)):
+                results = state.get("foreign_mac", {})
+                return [segment for segment in results if results[segment] == "doubtful"]
+        return []
+
 
 def gather_evidence(
     reports: Iterable[NodeReport], untested: Mapping[str, Sequence[str]], rows: Sequence[ReportRow]

@@ -234,13 +234,18 @@ def encode_report(report: NodeReport) -> bytes:
 
 
 def _without_texts(group: GroupReport) -> GroupReport:
-    """Return a group's report with short hints as reasons, and without `foreign_mac`."""
-    if (state := group.attraction) is None:
+    """Return a group's report with short hints as reasons, and at most one doubtful port."""
+    if group.attraction is None:
         return group
+    state = group.attraction
     hint = "see its status"
     state = AttractionState(
         state.able, state.reason and hint, state.arrived, state.astray and hint, state.reach
     )
+    for segment, result in group.attraction.foreign_mac.items():
+        if result == "doubtful":
+            state = msgspec.structs.replace(state, foreign_mac={segment: result})
+            break
     return msgspec.structs.replace(group, attraction=state)
 
 

@@ -369,10 +369,15 @@ class _ClusterView:
             or self._doubtful_segment(group, holder, name)
         ):
             return verdict
-        if service := self._service_loss(self._group_names[group.index], name, holder):
+        group_name = self._group_names[group.index]
+        if service := self._service_loss(group_name, name, holder):
             return SurvivalVerdict(False, service.cause, do=service.do)
         if verdict := self._reported(group, DOUBTS, holder, name):
             return verdict._replace(unconfirmed=True)
+        if ports := self._evidence.doubtful_ports(name, group_name):
+            cause = f"the port of {name} on {ports[0]} may still refuse the virtual MAC"
+            do = f"test the port with a switchover: hafwctl group move {group_name} {name}"
+            return SurvivalVerdict(False, cause, unconfirmed=True, do=do)
         for node in (name, holder):
             if node in self._hearing.unknown:
                 return SurvivalVerdict(False, f"no current report from {node}", unconfirmed=True)

@@ -34,6 +34,28 @@ class Surroundings:
         self._network.filter_sources(gateways, TROUBLED_SEGMENT)
         self._require_reaction(state, whom, "self_test_mac_refused")
         self._network.filter_sources([], TROUBLED_SEGMENT)
+        if "spare-mac" in state.features:
+            for gateway in gateways:
+                self._prove_repair(gateway)
+
+    def _prove_repair(self, gateway):
+        """Test a repaired port with a switchover of each group, as `status` advises."""
+        site = self._site
+
+        def groups_with(*results):
+            [own] = [row for row in site.status(gateway)["reports"] if row["of"] == gateway]
+            return [
+                group
+                for group, attraction in own["attraction"].items()
+                if attraction["foreign_mac"].get(TROUBLED_SEGMENT) in results
+            ]
+
+        site.await_claim(f"the fault of {gateway} ends", lambda: not groups_with("refused"))
+        for group in groups_with("doubtful"):
+            site.hafwctl(
+                gateway, "group", "move", group, gateway, "--yes", "--force", "--wait", "10"
+            )
+        site.await_claim(f"{gateway} passes", lambda: not groups_with("refused", "doubtful"))
 
     def _try_untested_port(self, state, gateway):
         """Require that a move fails and is taken back. After the repair, have it tested again."""

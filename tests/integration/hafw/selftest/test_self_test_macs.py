@@ -7,6 +7,7 @@ import pytest
 
 from hafw.lab.drills.faults import ClusterObserver
 from hafw.lab.mac_filter import filter_macs, refused_frames
+from hafw.selftest.contract import DOUBTED_FILE
 from hafw.status.attraction import attraction_states, drain_obstacle, foreign_macs
 from hafw.status.client import collect_status
 from tests.support.commands import hafwctl, well
@@ -63,6 +64,10 @@ class Site(ProbedLab):
         return planted("sw", add, "nft delete table bridge outward")
 
 
+def remedies(site):
+    return "\n".join(row["do"] for row in site.tables()["survival"] if not row["survives"])
+
+
 def test_the_spare_mac_finds_a_backups_filters_before_a_failover(tmp_path):
     text = (FOLDER / "cluster.yaml").read_text().replace("192.0.2.254, ", "")  # IPv6 on the LAN.
     with own_lab(tmp_path, WITH_SPARE, "zones: {lan: [lan], wan: [wan]}", text) as lab:
@@ -75,9 +80,13 @@ def test_the_spare_mac_finds_a_backups_filters_before_a_failover(tmp_path):
             survives = {row["losing"]: row["survives"] for row in tables["survival"]}
             assert not survives["gw1"]
             assert REFUSED in site.problems("gw2")
-        site.wait_macs("gw2", lan="proven", wan="proven")
+        site.wait_macs("gw2", lan="doubtful", wan="doubtful")
+        site.wait(lambda: "hafwctl group move main gw2" in remedies(site))
         assert not drain_obstacle(site.tables(), "gw1")
         assert site.holder() == "gw1"
+        assert VIRTUAL_MAC in (lab.paths("gw2").lib / DOUBTED_FILE).read_text()
+        well("group", "move", "main", "gw2", "--yes", "--wait", "20")
+        site.wait_macs("gw2", lan="proven", wan="proven")
 
 
 def test_a_new_holder_gives_the_group_back_only_for_its_own_port(tmp_path):

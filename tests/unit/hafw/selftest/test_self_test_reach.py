@@ -9,7 +9,8 @@ import pytest
 
 from hafw.config.load import load_cluster
 from hafw.config.self_test import SelfTestConfig
-from hafw.selftest.contract import ReachReport
+from hafw.paths import NodePaths
+from hafw.selftest.contract import REACH_FILE, ReachReport, read_reach, write_reach
 from hafw.selftest.core import SERVED_MAX, EffectFailed, HostRead, Port, TermsRead
 from hafw.selftest.paths import reach_targets, spare_mac
 from hafw.selftest.reach import (
@@ -63,8 +64,9 @@ class Switch:
             self.restart(name)
         self.run(1)
 
-    def restart(self, name):
-        earlier = self.cores[name].report() if name in self.cores else ReachReport()
+    def restart(self, name, earlier=None):
+        if earlier is None:
+            earlier = self.cores[name].report() if name in self.cores else ReachReport()
         self.cores[name] = ReachTest(
             self.cluster,
             name,
@@ -222,6 +224,32 @@ def test_the_spare_mac_shows_a_filter_and_its_repair_on_a_backup(direction):
     switch.faults.clear()
     switch.run(3)
     assert (switch.holder, switch.codes("gw2")) == ("gw1", set())
+
+
+@pytest.mark.parametrize("is_repaired", [False, True])
+def test_only_the_virtual_mac_proves_a_repair(is_repaired, tmp_path, monkeypatch):
+    switch = Switch(spare_mac=True)
+    switch.faults = {("sources", "gw2")}
+    switch.run(10)
+    switch.faults = set() if is_repaired else {("denied", "gw2", VIRTUAL_MAC)}
+    switch.run(3)
+    assert switch.standing("gw2").foreign_mac == {"lan": "doubtful", "wan": "proven"}
+
+    monkeypatch.setenv("HAFW_RUN_ROOT", str(tmp_path / "run"))
+    monkeypatch.setenv("HAFW_LIB_ROOT", str(tmp_path / "lib"))
+    paths = NodePaths("gw2")
+    paths.run.mkdir(parents=True)
+    paths.lib.mkdir(parents=True)
+    write_reach(paths, switch.cores["gw2"].report())
+    (paths.run / REACH_FILE).unlink()  # The gateway reboots.
+    switch.restart("gw2", read_reach(paths))
+    switch.run(3)
+    assert switch.standing("gw2").foreign_mac == {"lan": "doubtful", "wan": "proven"}
+
+    for holder in ("gw2", "gw1"):
+        switch.move(holder)
+        switch.run(8)
+    assert switch.standing("gw2").foreign_mac["lan"] == ("proven" if is_repaired else "refused")
 
 
 def test_a_proven_holder_leaves_a_new_source_filter_that_the_spare_mac_confirms():

@@ -190,6 +190,16 @@ def test_an_untested_port_is_named_beside_the_promise():
     assert not any(map(survival_advice, statuses(CONFIG)))
 
 
+def test_a_doubtful_port_withholds_the_promise_even_in_a_shortened_report():
+    state = AttractionState(True, foreign_mac={"lan": "proven", "wan": "doubtful"})
+    assert harmful(CONFIG, attraction={"main": state}) == TAKEOVERS
+    wordy = replace(facts("gw2"), attraction={"main": replace(state, reason="x" * 60_000)})
+    report = accept_report(CONFIG, 2, encode_report(build_report(CONFIG, wordy)))
+    assert report is not None
+    states = [group.attraction for group in report.groups if group.attraction]
+    assert [state.foreign_mac for state in states] == [{"wan": "doubtful"}]
+
+
 def test_a_peers_invalid_tunnels_are_left_out():
     good = LinkEnds("sync0", "2001:db8::1", 1, "2001:db8::2", 2)
     faults = {"link": "x", "local": "10.0.0.1", "remote": "fe80::1%;x", "remote_port": 1 << 16}
