@@ -74,12 +74,12 @@ def history(
     recorded later if Raft has no leader, as when all nodes start.
     """
     require_root()
-    from cluster.raft.state import decode_state
+    from hafw.status.corrections_file import corrected_state
     from hafw.status.raft_rows import history_rows
 
     scope = find_scope(node, config_file)
-    _, status = ask_raft(scope)
-    rows = history_rows(scope.config(), decode_state(status.state))
+    name, status = ask_raft(scope)
+    rows = history_rows(scope.config(), corrected_state(NodePaths(name), status))
     rows = [row for row in rows if group in (None, row["group"])]
     click.echo(render(rows if last is None else rows[-last:], fmt), nl=False)
     print_alarms(status)

@@ -20,7 +20,6 @@ from typing import Any, Protocol, assert_never
 import msgspec
 import structlog
 
-from cluster.raft.state import decode_state
 from hafw.clients import api
 from hafw.clients.client import Unavailable
 from hafw.clients.raft import RaftClient
@@ -42,6 +41,7 @@ from hafw.policy.store.list_names import Sets, entries_with_timeouts, sets_by_li
 from hafw.policy.store.spans import active_spans
 from hafw.process.logs import LogRateLimiter
 from hafw.status import departure
+from hafw.status.corrections_file import corrected_state
 from hafw.status.document import merge
 from hafw.status.model import StatusDocument, StatusTables
 from hafw.status.raft_rows import history_rows
@@ -335,7 +335,8 @@ class WebOperations:
     async def _history(self) -> model.History:
         """Return the moves that this node knows. Raises StateError before Raft has a state."""
         answer = await self._raft_status()
-        moves = history_rows(self._config, decode_state(answer.state))
+        state = await asyncio.to_thread(corrected_state, self._paths, answer)
+        moves = history_rows(self._config, state)
         if answer.read_only and not moves:
             raise StateError("the history is not known: there is no Raft leader")
         return {"moves": moves}

@@ -12,7 +12,7 @@ from hafw.human import format_epoch
 from hafw.ipc.messages import LeasedStatus, RaftStatus
 from hafw.membership.voters import describe_change
 from hafw.status.model import MoveRow, RaftRow
-from hafw.status.takeovers import with_corrections
+from hafw.status.takeovers import stall_corrections, with_corrections
 
 
 class MemberRow(TypedDict):
@@ -185,7 +185,6 @@ def history_rows(config: ClusterConfig, state: State) -> list[MoveRow]:
 
     The row of a damping has the damped node in ``from``, and no epoch.
     """
-    state = with_corrections(state)
     moves: list[MoveRow] = [
         {
             "when": _iso_time(move.at_s),
@@ -213,12 +212,16 @@ def history_rows(config: ClusterConfig, state: State) -> list[MoveRow]:
     return sorted([*moves, *damped], key=lambda row: row["when"]) if damped else moves
 
 
-def last_move_rows(config: ClusterConfig, node: str, raft: RaftStatus) -> list[MoveRow]:
+def last_move_rows(
+    config: ClusterConfig, node: str, raft: RaftStatus, leased: LeasedStatus | None = None
+) -> list[MoveRow]:
     """Return the newest move of each group.
 
     Moves are ordered by epoch, because two quick takeovers may be recorded out of order.
     """
-    state = with_corrections(decode_state(raft.state))
+    state = decode_state(raft.state)
+    if leased:
+        state = with_corrections(state, stall_corrections(config, leased, state))
     history = sorted(state.history, key=lambda move: move.epoch)
     moves = {move.group: move for move in history}
     return [

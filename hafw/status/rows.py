@@ -222,7 +222,7 @@ def _node_tables(config: ClusterConfig, facts: NodeFacts) -> StatusTables:
         add_syncd(tables, config, facts.node, facts.syncd)
     if facts.raft is not None:
         tables["raft"].append(raft_row(config, facts.node, facts.raft))
-        tables["moves"] = last_move_rows(config, facts.node, facts.raft)
+        tables["moves"] = last_move_rows(config, facts.node, facts.raft, facts.leased)
         alarms = received(facts.raft.alarms, facts.raft.conditions, FROM_RAFTD)
         add_counters_and_alarms(tables, facts.node, "raftd", facts.raft.counters, alarms)
     return tables

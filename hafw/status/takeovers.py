@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from msgspec.structs import replace
 
 from cluster.lease.damping import NO_UPSTREAM
 from cluster.lease.fitting import fitting_lease_ms
-from cluster.raft.state import DampedNode, MoveRecord, RecordDamped, State
+from cluster.raft.state import MoveRecord, State
 from hafw.conditions import Condition
 from hafw.conditions.leased import NODE_STALLED
 from hafw.config.model import ClusterConfig
@@ -15,11 +17,6 @@ from hafw.ipc.messages import GroupLeaseStatus, LeasedStatus, TakeoverStatus
 
 _OLD_NO_UPSTREAM = "one of its checks fails"
 """What a hafw-leased before 0.10.0 calls any soft fault of a peer."""
-CORRECTION = 1_000_000
-"""A `DampedNode` with at least this many losses is no damping, but a new reason for a move.
-
-Older members could not apply a new Raft command (ADR 0070).
-"""
 
 
 def find_takeover(leased: LeasedStatus, group: int, epoch: int) -> TakeoverStatus | None:
@@ -82,43 +79,32 @@ def stall_notes(config: ClusterConfig, leased: LeasedStatus) -> list[Condition]:
 
 def stall_corrections(
     config: ClusterConfig, leased: LeasedStatus, state: State
-) -> list[RecordDamped]:
-    """Return Raft commands for our takeovers whose record does not name their stall yet.
+) -> list[MoveRecord]:
+    """Return a corrected record for each takeover that does not name its stall yet.
 
     A long stall is known only when the node resumes, after the takeover has been recorded.
     """
-    commands = []
-    for move in with_corrections(state).history:
+    corrections = []
+    for move in state.history:
         group = config.groups.get(move.group)
-        if group is None or move.planned or move.to_id != leased.node_id:
+        if group is None or move.planned:
             continue
         takeover = find_takeover(leased, group.index, move.epoch)
         if takeover is None or not takeover.stall_ms or takeover.from_id != move.from_id:
             continue
-        why = stall_reason(config, takeover)
-        if replace(move, why=why) != move:
-            losses = CORRECTION + takeover.stall_ms  # Raft refuses a repeat of the same number.
-            record = DampedNode(move.group, move.from_id, losses, move.at_s, why)
-            commands.append(RecordDamped(record))
-    return commands
+        corrected = replace(move, why=stall_reason(config, takeover))
+        if corrected != move:
+            corrections.append(corrected)
+    return corrections
 
 
-def with_corrections(state: State) -> State:
-    """Return the state with each correction applied to its move, and with only real dampings."""
-    reasons = {}
-    dampings = []
-    for record in state.damped:
-        if record.losses >= CORRECTION:
-            reasons[record.group, record.node_id, record.at_s] = record.why
-        else:
-            dampings.append(record)
-    if not reasons:
+def with_corrections(state: State, corrections: Iterable[MoveRecord]) -> State:
+    """Return the state with the corrected records in its history. The last correction counts."""
+    corrected = {(move.group, move.epoch, move.at_s): move for move in corrections}
+    if not corrected:
         return state
-    history: list[MoveRecord] = []
-    for move in state.history:
-        why = reasons.get((move.group, move.from_id, move.at_s), move.why)
-        history.append(replace(move, why=why))
-    return replace(state, history=tuple(history), damped=tuple(dampings))
+    history = [corrected.get((move.group, move.epoch, move.at_s), move) for move in state.history]
+    return replace(state, history=tuple(history))
 
 
 def with_fault(

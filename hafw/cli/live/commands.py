@@ -117,15 +117,15 @@ def watch(interval_s: float, node: str | None, config_file: Path | None, fmt: st
 
 def _history(scope: Scope, config: ClusterConfig) -> list[MoveRow] | None:
     """Return all recorded moves from the first hafw-raftd that has a leader, or None."""
-    from cluster.raft.state import decode_state
     from hafw.clients.raft import RaftClient
     from hafw.ipc.messages import RaftStatus
+    from hafw.status.corrections_file import corrected_state
     from hafw.status.raft_rows import history_rows
 
     for node in scope.nodes:
         answer = RaftClient(NodePaths(node)).status()
         if isinstance(answer, RaftStatus) and not answer.read_only:
-            return history_rows(config, decode_state(answer.state))
+            return history_rows(config, corrected_state(NodePaths(node), answer))
     return None
 
 

@@ -50,6 +50,7 @@ from hafw.node.runtime.component import (
     Component,
 )
 from hafw.paths import NodePaths
+from hafw.status.corrections_file import store_corrections
 from hafw.status.takeovers import find_takeover, stall_corrections, takeover_reason, with_fault
 
 _state_of = lru_cache(maxsize=1)(decode_state)
@@ -178,7 +179,8 @@ class RaftRelay(Component):
         self._client = client
         self._raft = raft
         self._log = log
-        self._file = NodePaths(node).standing
+        self._paths = NodePaths(node)
+        self._file = self._paths.standing
         self._written: Placement | None = None
         self._file_error = ""
         self._sent: object = None
@@ -237,14 +239,15 @@ class RaftRelay(Component):
         return {"moves_made": self.moved, "moves_refused": self.refused}
 
     async def _record_stalls(self, leased: LeasedStatus, raft: RaftStatus) -> None:
-        """Propose stalls as the reasons of recorded takeovers, until Raft has decided on them."""
+        """Store the stalls that have turned out to be the reasons of recorded takeovers."""
         inputs = raft.state, leased.takeovers
-        if raft.read_only or inputs == self._corrected:
+        if inputs == self._corrected:
             return
-        for correction in stall_corrections(self._config, leased, _state_of(raft.state)):
-            reply = await self._raft.propose_async(correction)
-            if not isinstance(reply, ProposeReply) or not reply.known or reply.again:
-                return
+        if corrections := stall_corrections(self._config, leased, _state_of(raft.state)):
+            try:
+                await asyncio.to_thread(store_corrections, self._paths, corrections)
+            except HafwError:
+                return  # The next poll retries.
         self._corrected = inputs
 
     async def _record_dampings(self, leased: LeasedStatus, raft: RaftStatus) -> None:

@@ -20,8 +20,8 @@ from tests.support.waiting import wait_20s as wait_for
 pytestmark = [pytest.mark.integration, pytest.mark.long, pytest.mark.timeout(300)]
 
 
-def history():
-    return hafwctl("cluster", "history").stdout
+def history(*options):
+    return hafwctl("cluster", "history", *options).stdout
 
 
 def test_a_long_stall_is_named_once_the_node_resumes(lab_alone, tmp_path):
@@ -47,6 +47,8 @@ def test_a_long_stall_is_named_once_the_node_resumes(lab_alone, tmp_path):
         stall = wait_for(history, lambda: re.search(rf"{active} stalled for (\d+)", history()))
         assert int(stall[1]) / 1000 == pytest.approx(stalled_s, abs=1)
         assert "damped" not in stall.string
+        for node in lab.config.nodes:
+            wait_for(f"{node} names it", lambda node=node: stall[0] in history("--node", node))
         wait_for("the cluster is healthy", lambda: hafwctl("status").returncode == 0)
         timers = json.loads(hafwctl("timers", "--json").stdout)
         assert [row["node"] for row in timers["stalls"] if row["lost_lease"]] == [active]

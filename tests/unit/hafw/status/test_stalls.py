@@ -1,11 +1,14 @@
 """Test how stalls and distant voters appear in the history, the log, the status and `timers`."""
 
+import asyncio
 from datetime import UTC, datetime
+from unittest.mock import AsyncMock
 
 import pytest
 from msgspec.structs import replace
 
 from cluster.lease.fitting import fitting_lease_ms
+from cluster.raft.state import encode as encode_state
 from cluster.raft.state_machine import apply
 from hafw.cli.timers import timers_document
 from hafw.conditions.leased import VOTER_TOO_DISTANT
@@ -17,13 +20,15 @@ from hafw.ipc.messages import (
     has_incidents,
     without_incidents,
 )
-from hafw.node.membership.raft_relay import unrecorded_takeovers
+from hafw.node.membership.raft_relay import RaftRelay, unrecorded_takeovers
+from hafw.paths import NodePaths
+from hafw.status.corrections_file import corrected_state
 from hafw.status.document import merge
 from hafw.status.facts import PeerReportFacts
 from hafw.status.log_events import MoveLog
 from hafw.status.overview import render_overview
 from hafw.status.peer_report import accept_report
-from hafw.status.raft_rows import history_rows
+from hafw.status.raft_rows import history_rows, last_move_rows
 from hafw.status.report import encode_report
 from hafw.status.rows import build_report, build_tables
 from hafw.status.takeovers import stall_corrections
@@ -35,14 +40,25 @@ RESUMED = replace(took("gw2", NEXT), takeovers=[TakeoverStatus(1, NEXT, 1, stall
 REASON = "gw1 stalled for 6000 ms; a lease_ms of 10000 outlasts that"
 
 
-def test_the_history_learns_of_a_long_stall_afterwards():
+@pytest.mark.parametrize("node", ["gw1", "gw2", "wit"])
+def test_each_node_learns_of_a_long_stall_without_writing_to_raft(node, tmp_path, monkeypatch):
+    monkeypatch.setenv("HAFW_LIB_ROOT", str(tmp_path))
+    paths = NodePaths(node)
+    paths.lib.mkdir()
     [record] = unrecorded_takeovers(CONFIG, SILENT, raft("gw2"))
     state, _ = apply(ASSIGNMENT, record)
     assert not stall_corrections(CONFIG, SILENT, state)
-    [correction] = stall_corrections(CONFIG, RESUMED, state)
-    state, _ = apply(state, correction)
-    assert [row["why"] for row in history_rows(CONFIG, state)][1:] == [REASON]
-    assert not stall_corrections(CONFIG, RESUMED, state)
+    status = replace(raft(node), state=encode_state(state))
+    resumed = replace(leased(node), takeovers=RESUMED.takeovers)
+    client = AsyncMock()
+    asyncio.run(RaftRelay(CONFIG, node, client, client, client)._record_stalls(resumed, status))
+    assert not client.mock_calls
+    history = history_rows(CONFIG, corrected_state(paths, status))
+    assert [row["why"] for row in history][1:] == [REASON]
+    assert [row["why"] for row in last_move_rows(CONFIG, node, status, resumed)] == [REASON]
+    [file] = paths.lib.iterdir()
+    file.write_bytes(b"\xff")
+    assert corrected_state(paths, status) == state
 
 
 @pytest.mark.parametrize(
