@@ -166,9 +166,15 @@ def wait_until_taken(paths: NodePaths, decision: Decision, nodes: Iterable[str])
         try:
             follow_roll(paths)
         except UnknownOutcomeError as error:
-            if not found.head.on_trial:
+            if found.head.on_trial:
+                click.echo(f"The trial is being undone, because {error}", err=True)
+            elif "services" not in found.head.last.changed_files():
                 raise
-            click.echo(f"The trial is being undone, because {error}", err=True)
+            else:
+                head = _wait_until_settled(paths, decision, ()).head
+                if head.rank == followed:
+                    raise
+                click.echo(f"The revision is being undone: {head.last.undone}", err=True)
         found = _wait_until_settled(paths, decision, tuple(nodes))
     head = found.head
     last = head.last

@@ -34,7 +34,7 @@ class InstalledFiles(msgspec.Struct, frozen=True):
     changed: tuple[str, ...] = ()
     """The services in which the bundle differs from the one before it."""
     originals: dict[str, ServiceFile | None] = {}
-    """What the bundle has replaced at paths that no earlier revision covered, for an undo."""
+    """What was replaced when a revision first covered a path, for an undo or a rollback."""
 
 
 class InstallReport(NamedTuple):
@@ -94,15 +94,22 @@ class FileInstaller:
         return [path for path, wanted in self._due(bundle).items() if wanted is None]
 
     def install(
-        self, name: str, bundle: ServiceBundle, *, undone: str = "", everything: bool = False
+        self,
+        name: str,
+        bundle: ServiceBundle,
+        *,
+        undone: str = "",
+        is_rollback: bool = False,
+        everything: bool = False,
     ) -> InstallReport:
         """Write what is due, or `everything`. A file that fails does not stop the others.
 
-        `undone` names the bundle of a revision that has been undone.
+        `undone` names the bundle of a revision that has been undone. After an undo or a rollback,
+        a path that the bundle lacks gets back what this gateway had before the path was listed.
         """
         report = InstallReport([], {}, {})
         is_undo = bool(undone) and undone == self.record.bundle != name
-        if is_undo:
+        if is_undo or is_rollback:
             for path, original in self.record.originals.items():
                 if path not in bundle.files:
                     self._replace(path, original, self.record.files.get(path), report)
@@ -134,7 +141,8 @@ class FileInstaller:
 
     def _next_record(self, name: str, bundle: ServiceBundle) -> InstalledFiles:
         """Return the record for another bundle, without the digests of its files."""
-        originals = {}
+        known = self.record.originals
+        originals = {path: known[path] for path in known if path in bundle.files}
         for path in bundle.files.keys() - self.record.files.keys():
             with suppress(StateError):  # The write reports it.
                 present = read_service_file(path)

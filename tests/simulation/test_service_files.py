@@ -186,6 +186,46 @@ def having(world, path):
     return [node.name for node in (world.gw1, world.gw2) if on(node, path).exists()]
 
 
+@pytest.mark.parametrize("failure", ["", "reload", "reload-stops-the-restart", "later-start"])
+def test_a_rolling_restart_is_undone_if_a_changed_service_fails(world, failure):
+    slower = f"{BOTH}lease: {{lease_ms: 500}}\n"
+    write(world.gw1, VPN, "ann\n")
+    world.gw1.edit(slower)
+    world.gw2.fatal_content = b"printer\n"  # The revision does not change this service.
+    if failure.startswith("reload"):
+        world.gw1.fatal_content = b"ann\n"
+    world.config(world.gw1, "apply")
+    world.run(4)
+    if failure == "reload-stops-the-restart":
+        world.gw1.roll.error = "gw1 is not ready"
+    world.run(6)
+    if failure == "later-start":
+        assert world.gw1.loaded[VPN] == b"ann\n"
+        world.gw1.fatal_content = b"ann\n"
+    world.run(35)
+    assert bool(last(world).undone) == bool(failure)
+    assert world.in_force()[0] == world.gw2.file.read_text() == (BOTH if failure else slower)
+    assert in_force(world, VPN) == ("ann\nbob\n" if failure else "ann\n")
+    assert not world.gw1.process.manager.gateway.ledger.leads
+
+
+@pytest.mark.parametrize("number", [None, 0])
+def test_a_rollback_of_new_services_gives_each_gateway_its_own_files_back(fresh, number):
+    write(fresh.gw2, VPN, "eve\n")
+    change(fresh, fresh.gw1)
+    if number is not None:
+        write(fresh.gw1, DNS, "scanner\n")
+        change(fresh, fresh.gw1)
+    change(fresh, fresh.gw2, "rollback", number=number)
+    assert on(fresh.gw2, VPN).read_text() == "eve\n"
+    assert having(fresh, DNS) == ["gw1"]
+    change(fresh, fresh.gw2, "rollback")
+    assert in_force(fresh, VPN) == "ann\nbob\n"
+    fresh.gw1.edit(VPN_ONLY)
+    change(fresh, fresh.gw1)
+    assert having(fresh, DNS) == ["gw1", "gw2"]
+
+
 @pytest.mark.parametrize("cause", ["reload", "trial"])
 def test_an_undo_removes_a_file_that_was_added_to_a_service(world, cause):
     write(world.gw1, EXTRA, cause)

@@ -379,7 +379,10 @@ class GenerationManager(Component):
         if answer.followed and self.services:
             outcome = self.services.outcome(answer.head)
             answer = msgspec.structs.replace(
-                answer, followed=outcome is not None, error=answer.error or outcome or ""
+                answer,
+                followed=outcome is not None,
+                error=answer.error or outcome or "",
+                failing=self.services.failing(),
             )
         return msgspec.structs.replace(answer, lists=self.lists.hash)
 

@@ -123,7 +123,8 @@ class ServiceFiles(Reconciler):
                 if name:
                     await fetch(name)
                 is_new = name != self.installer.record.bundle
-                await self._install(name, undone=head.last.services if head.last.undone else "")
+                undone = head.last.services if head.last.undone else ""
+                await self._install(name, undone=undone, is_rollback=_is_rolled_back(head))
                 if is_late and is_new:
                     self._late = self.installer.record.changed
             except StateError as error:
@@ -142,13 +143,18 @@ class ServiceFiles(Reconciler):
             raise StateError("\n".join(report.errors.values()))
 
     async def _install(
-        self, name: str, *, undone: str = "", everything: bool = False
+        self, name: str, *, undone: str = "", is_rollback: bool = False, everything: bool = False
     ) -> InstallReport:
         """Write a stored bundle, log the result and have it loaded. Raises StateError."""
         is_new = name != self.installer.record.bundle
         bundle = await asyncio.to_thread(stored_bundle, self._store, name)
         report = await asyncio.to_thread(
-            self.installer.install, name, bundle, undone=undone, everything=everything
+            self.installer.install,
+            name,
+            bundle,
+            undone=undone,
+            is_rollback=is_rollback,
+            everything=everything,
         )
         for path in report.written:
             if copy := report.copies.get(path):
@@ -191,6 +197,12 @@ class ServiceFiles(Reconciler):
         errors = {**self._load_errors, **self._write_errors}
         concerned = (*record.changed, "") if record.bundle == head.services else errors
         return "; ".join(dict.fromkeys(errors[name] for name in concerned if name in errors))
+
+    def failing(self) -> tuple[str, ...]:
+        """Return the services that the installed bundle has changed, and that do not work now."""
+        own = self._config.services_of(self._paths.node)
+        changed = self.installer.record.changed
+        return tuple(name for name in changed if name in own and not self._works(name))
 
     def _forget_repaired(self) -> None:
         """Drop the load errors of the services that have been repaired since."""
@@ -267,6 +279,14 @@ class ServiceFiles(Reconciler):
         for service, path in sorted(edited.items()):
             found.append(hafwd.SERVICE_FILE_EDITED(service=service, file=path))
         return found
+
+
+def _is_rolled_back(head: Decision) -> bool:
+    """Return True if the last lasting change of the services' files was a rollback."""
+    for revision in reversed(head.history):
+        if not revision.undone and revision.services != revision.services_back:
+            return revision.is_rollback
+    return False
 
 
 async def _acknowledge(_request: bytes) -> bytes:

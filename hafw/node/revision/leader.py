@@ -121,6 +121,8 @@ class RevisionLeader(Reconciler):
         """The rank of the decision that is being watched, and when that ends."""
         self._restart_error = "", ""
         """The rank of a decision whose rolling restart could not begin, and the reason."""
+        self._services_due = "", 0.0
+        """The rank of a decision whose restart has ended, and when its services must be loaded."""
         self._told = ""
         self._tell_at = 0.0
         self._busy = asyncio.Lock()
@@ -449,6 +451,43 @@ class RevisionLeader(Reconciler):
         if gateway.ledger.leads == head.id and gateway.head.rank == head.rank:
             await gateway.note(leads="", led_nodes=())
 
+    async def _after_restart(self, head: Decision, error: str) -> None:
+        """Finish a decision whose rolling restart has ended, or undo it for a failed service.
+
+        A gateway loads the services' files only when it restarts. A service that runs on the
+        ACTIVE gateway reads them even later, when the restart moves its group.
+        """
+        gateway = self._gateway
+        if await self._may_undo_for_services(head):
+            if self._services_due[0] != head.rank:
+                self._services_due = head.rank, self._manager.now() + LOADED_S
+            names = [name for name in gateway.ledger.led_nodes if name in self._peers.names]
+            answers = await gateway.exchange(names)
+            if head != gateway.head:
+                return
+            failures = {name: _service_failure(answer, head) for name, answer in answers.items()}
+            if errors := join_errors({name: text for name, text in failures.items() if text}):
+                await gateway.learn(head.undo(errors[:300]))
+                return
+            states = [_progress_of(answer, head).state for answer in answers.values()]
+            if "taking" in states and not error and self._manager.now() < self._services_due[1]:
+                return
+        await self._finish(head, error)
+
+    async def _may_undo_for_services(self, head: Decision) -> bool:
+        """Return True if a decision changes services, and could be undone like a trial."""
+        last = head.last
+        if last.undone or not last.back or last.services == last.services_back:
+            return False
+        if not last.cluster_back:
+            return True
+        try:
+            old = await self._manager.cluster_text(last.cluster_back)
+            new = await self._manager.cluster_text(last.cluster)
+            return await asyncio.to_thread(_is_reversible, old, new)
+        except (StateError, ConfigError):
+            return False
+
     async def reconcile(self) -> NextPass:
         """Watch the revision that this gateway leads, and bring the witnesses up to date."""
         if self._must_lead_undo:
@@ -459,7 +498,7 @@ class RevisionLeader(Reconciler):
             return NextPass(poll_s=POLL_S)
         # A reboot loses the rolling restart, so the ledger keeps the revision until its end.
         if self._leads and self._roll and self._roll.state != "running":
-            await self._finish(self._gateway.head, self._roll.error)
+            await self._after_restart(self._gateway.head, self._roll.error)
         head = self._gateway.head
         now = self._manager.now()
         if head.cluster_id and (self._told != head.rank or now >= self._tell_at):
@@ -550,6 +589,25 @@ def _is_live(old_text: str, new_text: str) -> bool:
     old = parse_cluster(Path("cluster.yaml"), old_text)
     new = parse_cluster(Path("cluster.yaml"), new_text)
     return overall_effect(compare_configs(old, new)) is Effect.LIVE
+
+
+def _is_reversible(old_text: str, new_text: str) -> bool:
+    """Return True if nodes may return to the old cluster.yaml. A new node may be a voter."""
+    old = parse_cluster(Path("cluster.yaml"), old_text)
+    new = parse_cluster(Path("cluster.yaml"), new_text)
+    if new.nodes.keys() - old.nodes.keys():
+        return False
+    return overall_effect(compare_configs(new, old)) is not Effect.REFUSED
+
+
+def _service_failure(answer: PolicyAnswer, head: Decision) -> str:
+    """Return why a gateway that has restarted for a decision does not run its services, or ""."""
+    progress = _progress_of(answer, head)
+    if progress.state == "failed" and answer.followed:
+        return progress.detail
+    if progress.state == "taken" and answer.failing:
+        return f"service {answer.failing[0]} does not work"
+    return ""
 
 
 def _progress_of(answer: PolicyAnswer, head: Decision) -> NodeProgress:

@@ -74,7 +74,7 @@ class ServicePlanner:
             name = await self._stage(new)
         except StateError as error:
             raise RefusedError(f"{error} {UNCHANGED}") from None
-        plan = _plan(name, old, new)
+        plan = _plan(name, old, new, "stays on each gateway as it is")
         for path in sorted(_listed(new, new.services) - _listed(old, old.services)):
             if new.files[path] is None:
                 plan.warnings.append(f"{path} does not exist here, so no gateway will have it")
@@ -97,7 +97,8 @@ class ServicePlanner:
                 deleted |= {path for path in added & before.keys() if before[path] is None}
                 added -= before.keys()
         new = _with_deletions(target, deleted)
-        return _plan(await self._stage(new), old, new)
+        fate = "stays only on the gateways that had it before it was listed"
+        return _plan(await self._stage(new), old, new, fate)
 
     async def way_back(
         self, head: Decision, name: str, answers: Mapping[str, PolicyAnswer]
@@ -180,10 +181,10 @@ def _with_deletions(bundle: ServiceBundle, paths: Collection[str]) -> ServiceBun
     return replace(bundle, files={**dict.fromkeys(paths), **bundle.files})
 
 
-def _plan(name: str, old: ServiceBundle, new: ServiceBundle) -> ServicePlan:
-    """Return the plan for replacing one bundle with another."""
+def _plan(name: str, old: ServiceBundle, new: ServiceBundle, fate: str) -> ServicePlan:
+    """Return the plan for replacing a bundle. `fate` says what becomes of a file that it drops."""
     warnings = [
-        f"{path} is no longer part of the revision, and stays on each gateway as it is"
+        f"{path} is no longer part of the revision, and {fate}"
         for path, file in old.files.items()
         if file and path not in new.files
     ]

@@ -387,3 +387,5 @@ class PolicyAnswer(msgspec.Struct, frozen=True, omit_defaults=True):
     replaced: tuple[ReplacedFile, ...] = ()
     absent: tuple[str, ...] = ()
     """The paths of a tested bundle at which the gateway has no file."""
+    failing: tuple[str, ...] = ()
+    """The services whose files were changed last, and that do not work on the gateway."""
