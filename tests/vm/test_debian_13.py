@@ -356,8 +356,12 @@ def set_up(machines):
                 assert [process.wait() for process in joining] == [0, 0], "".join(said)
     typed.communicate()
     assert (typed.returncode, len(joining)) == (0, 2), "".join(said)
+    # Setup has proposed a lease for a hypervisor, and the fallback. Only the timers are replaced.
+    gw1.run("grep '^lease: .*two_node_fallback: true' /etc/hafw/cluster.yaml")
+    slow = SLOW.replace("lease: {", "lease: {two_node_fallback: true, ")
     for machine in machines.values():
-        machine.run("cat >> /etc/hafw/cluster.yaml", given=SLOW)
+        machine.run("sed -i '/^lease: /d' /etc/hafw/cluster.yaml")
+        machine.run("cat >> /etc/hafw/cluster.yaml", given=slow)
         machine.run("hafwctl config apply --local")
 
 
