@@ -128,6 +128,8 @@ class PledgeParams(msgspec.Struct, frozen=True):
     """The gateway with which this one may fall back to the two-node rules, or 0 (ADR 0059)."""
     needed_ns_max: int = 30_000 * NS_PER_MS
     """What replaces `leave_ns_max` while the last gateway would stop without that vote."""
+    lone_takeover: bool = False
+    """Whether a look on the wire lets this gateway replace `partner` (ADR 0074)."""
 
 
 class VoterRecord(msgspec.Struct, frozen=True):
@@ -190,7 +192,13 @@ def _pledge_params(config: ClusterConfig, node_name: str) -> PledgeParams | None
     if config.lease.two_node_fallback and node_name in gateways:
         [partner] = [node_id for name, node_id in gateways.items() if name != node_name]
     enabled = not config.lease.strict_majority
-    return PledgeParams(enabled, absent_ns, REBOOT_WAITS * absent_ns, partner=partner)
+    return PledgeParams(
+        enabled,
+        absent_ns,
+        REBOOT_WAITS * absent_ns,
+        partner=partner,
+        lone_takeover=config.lease.lone_takeover,
+    )
 
 
 class LeaseParams(msgspec.Struct, frozen=True):

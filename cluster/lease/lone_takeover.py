@@ -1,4 +1,4 @@
-"""Decide when a gateway with `lease.two_node_fallback` takes over without a majority. Pure.
+"""Decide when a gateway with `lease.lone_takeover` takes over without a majority. Pure.
 
 The gateway does what an operator would do with `node run-alone` (ADR 0074). Its partner must have
 been silent on every path, and a look must find a neighbour but no VIP (`cluster.lease.look`).
@@ -35,6 +35,8 @@ class LoneTakeover:
     def tick(self, pledges: Pledges, now_ns: int) -> list[Effect]:
         """Look while only the votes are missing, and take over once a group is orphaned."""
         view = self._view
+        if view.params.pledges is None or not view.params.pledges.lone_takeover:
+            return []
         if view.pledge.sole or not self._is_partner_silent(now_ns):
             return []
         if not (view.able() and view.may_vote(now_ns)) or pledges.force_refusal(now_ns):

@@ -216,7 +216,7 @@ def ask_about_surroundings(
 
 
 def ask_about_fallback(plan: ClusterPlan, flags: SetupFlags, answers: Prompter) -> ClusterPlan:
-    """Recommend `lease.two_node_fallback` where it suits. Raises RefusedError for a wrong flag.
+    """Recommend the fallback with `lease.lone_takeover`. Raises RefusedError for a wrong flag.
 
     Without a terminal only the flag counts, so an existing script keeps the stronger guarantee.
     """

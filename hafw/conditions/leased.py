@@ -131,14 +131,14 @@ SOLE_VOTER = Kind(
     "sole_voter",
     WARNING,
     "a voter is absent, so {peer} may forward without a majority; if {peer} fails, another "
-    "gateway can take over by itself only with lease.two_node_fallback",
+    "gateway can take over by itself only with lease.lone_takeover",
     "start or replace the absent node; full voting then returns by itself",
 )
 TWO_VOTERS = Kind(
     "two_voters",
     NOTE,
     "there are only two voters, so {peer} may forward without the other one; if {peer} fails, "
-    "another gateway can take over by itself only with lease.two_node_fallback",
+    "another gateway can take over by itself only with lease.lone_takeover",
 )
 RUNS_ALONE = Kind(
     "runs_alone",

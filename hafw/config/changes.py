@@ -130,6 +130,7 @@ RULES: dict[str, Rule] = {
     "lease.alone_after_s": _AT_START,
     "lease.strict_majority": _AT_START,
     "lease.two_node_fallback": _LIVE,
+    "lease.lone_takeover": _LIVE,
     "sync.port": _APART,
     "sync.snapshot_port": _APART,
     "sync.multicast": _AT_START,

@@ -19,7 +19,7 @@ def lease_lines(lease_ms: int | None, *, two_node_fallback: bool) -> list[str]:
     """Return the section `lease` of a new cluster.yaml, or nothing if it has the defaults."""
     keys = [_timer_keys(lease_ms)] if lease_ms else []
     if two_node_fallback:
-        keys.append("two_node_fallback: true")
+        keys += ["two_node_fallback: true", "lone_takeover: true"]
     return [f"lease: {{{', '.join(keys)}}}"] if keys else []
 
 

@@ -47,6 +47,10 @@ def quorum_problems(cluster: ClusterSections) -> Iterator[Violation]:
     """Yield errors if two-node mode has the wrong nodes or too slow a heartbeat."""
     if cluster.lease.two_node_fallback:
         yield from _fallback_problems(cluster)
+    elif cluster.lease.lone_takeover:
+        yield Violation(
+            "lease.lone_takeover", "lone_takeover requires two_node_fallback: set both, or neither"
+        )
     if cluster.quorum != "two-node":
         return
     witnesses = [name for name, node in cluster.nodes.items() if node.role == "witness"]

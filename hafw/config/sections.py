@@ -453,10 +453,16 @@ class LeaseConfig(Model):
     )
     two_node_fallback: bool = Field(
         False,
-        description="Let either of two gateways continue without the other and the witness. It "
-        "takes over if a neighbour answers and the VIPs do not, or by the rules of `quorum: "
-        "two-node` once the witness has been absent for `alone_after_s`. If the network is "
-        "split between the gateways, both may forward (split brain).",
+        description="When the witness of two gateways has been absent for `alone_after_s`, use "
+        "the rules of `quorum: two-node` until all nodes are back. A crash of either gateway is "
+        "then survived, but both may forward (split brain) if all paths between them are cut.",
+    )
+    lone_takeover: bool = Field(
+        False,
+        description="Let a gateway without a majority take over if a neighbour answers and the "
+        "VIPs do not. If the network is split between the gateways, both may forward (split "
+        "brain), even while the witness runs. This key requires `two_node_fallback`.",
+        exclude_if=operator.not_,
     )
 
     @property

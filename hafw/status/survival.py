@@ -253,7 +253,7 @@ class _ClusterView:
 
     def _lone_survivor(self, lost: Collection[str], group: GroupConfig, holder: str) -> str:
         """Return the gateway that might keep the flows without a majority (ADR 0074), or ""."""
-        if not self._config.lease.two_node_fallback or self._two_node or not holder:
+        if not self._config.lease.lone_takeover or self._two_node or not holder:
             return ""
         left = [name for name in group.order if name in self._alive and name not in lost]
         if len(left) != 1:

@@ -182,6 +182,15 @@ def test_only_the_key_gives_a_gateway_a_partner():
     assert partners(edited()) == [0, 0, 0]
 
 
+def test_the_lone_takeover_is_a_further_choice():
+    choice = {"lease.lone_takeover": True}
+    assert LeaseParams.from_config(edited(KEY, choice), "gw1").pledges.lone_takeover
+    assert not LeaseParams.from_config(edited(KEY), "gw1").pledges.lone_takeover
+    assert "lone_takeover" not in edited(KEY).model_dump()["lease"]
+    with pytest.raises(ValueError, match="requires two_node_fallback"):
+        edited(choice)
+
+
 @pytest.mark.parametrize(
     "edit",
     [

@@ -284,6 +284,27 @@ def test_both_gateways_must_have_the_key():
     assert site.do(site.power_cut, GW1, WITNESS) == []
 
 
+@pytest.mark.parametrize("lone_takeover", [False, True])
+@pytest.mark.parametrize("apart", [GW1, GW2])
+def test_only_lone_takeover_allows_two_holders_while_the_witness_runs(apart, lone_takeover):
+    site = Site("full voting")
+    site.lone_takeover = lone_takeover
+    site.do(site.start, GW1, GW2, WITNESS)
+    site.split(apart, [GW1, GW2])
+    assert site.wait(2 * SETTLE_NS) == ([GW1, GW2] if lone_takeover else [3 - apart])
+
+
+@pytest.mark.parametrize("lone_takeover", [False, True])
+def test_a_gateway_is_cut_off_as_it_gives_a_pledge_back(lone_takeover):
+    site = Site("witness pledged")
+    site.lone_takeover = lone_takeover
+    assert site.do(site.start, GW1, WITNESS) == [GW1]
+    site.start(site.nodes[GW2])
+    assert site.run_until(lambda: site.nodes[GW1].record.pledge.term > 1, 10)
+    site.split(GW1, [GW1])
+    assert site.wait() == ([GW1] if lone_takeover else [])
+
+
 def test_a_routed_group_is_not_taken_over(monkeypatch):
     monkeypatch.setattr(Site, "first_file", PledgeWorld.first_file)
     assert Site("full voting", GW2).holders() == []

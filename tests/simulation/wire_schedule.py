@@ -46,6 +46,7 @@ class WireWorld(PledgeWorld):
         super().__init__(rng, gateways=(GW1, GW2), witnesses=(WITNESS,), **shape)
         self.heartbeat_ns = HEARTBEAT_NS
         self.allowing = (GW1, GW2) if fallback else ()
+        self.lone_takeover = fallback
         self.is_split = False
         self.with_hosts = {GW1, GW2}
         """The gateways whose neighbours answer."""
@@ -65,7 +66,8 @@ class WireWorld(PledgeWorld):
             node.record = replace(node.record, pledge=pledge)
 
     def start(self, node):
-        self.pledges = replace(PARAMS, partner=3 - node.id if node.id in self.allowing else 0)
+        partner = 3 - node.id if node.id in self.allowing else 0
+        self.pledges = replace(PARAMS, partner=partner, lone_takeover=self.lone_takeover)
         super().start(node)
 
     def first_file(self, node):

@@ -283,11 +283,12 @@ key(None, "name", "branch-office")
 key(None, "lease.port", 7420)
 key(None, "lease.strict_majority", True, chance=0.15)
 key(None, "lease.alone_after_s", 1, chance=0.7)
-key(
-    None,
+FEATURES["lease.two_node_fallback"] = Feature(
     "lease.two_node_fallback",
-    True,
+    None,
+    lambda files: files.cluster["lease"].update(two_node_fallback=True, lone_takeover=True),
     chance=0.55,
+    unreleased=True,
     excludes=(*_WITHOUT_WITNESS, "lease.strict_majority", "routed"),
 )
 key(None, "lease.multicast", "224.0.0.142")

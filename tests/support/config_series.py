@@ -236,6 +236,7 @@ def _wiring(n):
     return {
         "groups.main.vrid": 10 + n,
         "lease.two_node_fallback": n == 1,
+        "lease.lone_takeover": n == 1,
         "nodes.gw2.links.sync1.address": f"203.0.113.14{n}/25",
         **(dmz(4, "dmz1") if n == 1 else dmz()),
     }

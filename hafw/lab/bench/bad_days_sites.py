@@ -282,9 +282,9 @@ def cluster_text(trial: Trial) -> str:
     if trial.system == "hafw-strict":
         text += "lease: {strict_majority: true}\n"
     elif trial.fault in NODE_OFF_FAULTS:
-        text += "lease: {two_node_fallback: true, alone_after_s: 1}\n"
+        text += "lease: {two_node_fallback: true, lone_takeover: true, alone_after_s: 1}\n"
     else:
-        text += "lease: {two_node_fallback: true}\n"
+        text += "lease: {two_node_fallback: true, lone_takeover: true}\n"
     return text
 
 

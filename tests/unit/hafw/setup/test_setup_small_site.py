@@ -147,6 +147,7 @@ def test_the_fallback_is_recommended_and_needs_an_answer(flag, typed, chosen):
     result = CliRunner().invoke(command, input=typed, standalone_mode=False)
     lease = written(result.return_value).lease
     assert (lease.two_node_fallback, lease.lease_ms) == (chosen, 40)
+    assert lease.lone_takeover == chosen
     assert ("recommended" in result.output.lower()) == (flag is None)
 
 

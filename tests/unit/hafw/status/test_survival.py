@@ -78,10 +78,11 @@ def test_a_sole_voter_survives_every_node_but_itself():
 
 def test_a_takeover_without_a_majority_is_a_doubt_and_never_a_promise():
     warning = SOLE_VOTER(peer="gw1")
-    assert "only with lease.two_node_fallback" in warning.text
+    assert "only with lease.lone_takeover" in warning.text
 
     def is_doubt(*, has_key=True, conditions=(warning,), **backup):
-        lease = CONFIG.lease.model_copy(update={"two_node_fallback": has_key})
+        keys = {"two_node_fallback": True, "lone_takeover": has_key}
+        lease = CONFIG.lease.model_copy(update=keys)
         config = CONFIG.model_copy(update={"lease": lease})
         peers = changed("gw1", "wit", alive=False) | changed("gw1", "gw2", **backup)
         status = structs.replace(view("gw1", peers), conditions=list(conditions))
