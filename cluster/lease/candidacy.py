@@ -144,7 +144,7 @@ class Candidacy:
     def force(self, until_ns: int) -> None:
         """Until `until_ns`, claim the group as soon as it is free, whatever our rank or sync.
 
-        This serves an operator's forced move. The claim still needs a majority.
+        This serves a forced move, and the end of a split. The claim still needs a majority.
         """
         self._forced_until_ns = until_ns
 

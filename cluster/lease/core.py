@@ -56,6 +56,7 @@ from cluster.lease.events import (
     PulsesAllowed,
     Reconfigured,
     ReplyVoters,
+    RevisionReported,
     Rng,
     RunAloneRequested,
     StopRequested,
@@ -88,6 +89,7 @@ from cluster.lease.wire import (
     MoveAnswer,
     Promise,
     Propose,
+    advertised_contest,
     advertised_files,
     advertised_stall,
 )
@@ -227,6 +229,8 @@ class LeaseCore:
             case HeavyWorkUntil(until_ns):
                 self.view.heavy_until_ns = until_ns
                 self.view.beat_soon = True  # Renew now, with the new lease duration.
+            case RevisionReported(revision):
+                self.view.fitness.revision = revision
             case StopRequested():
                 return effects + self._stop(now_ns)
             case _:
@@ -462,6 +466,10 @@ class LeaseCore:
             view.flaps.check(running, now_ns)
         view.choose_paths(now_ns, rests=self.steady.rests)
         current, follows = self.voters.advertised()
+        contested = 0
+        for index, group in self.groups.items():
+            if group.precedence.is_contested(now_ns):
+                contested |= 1 << index
         beat = Beat(
             voters=current,
             next=follows,
@@ -469,7 +477,7 @@ class LeaseCore:
             votes=view.may_vote(now_ns),
             able=view.able(),
             groups=[group.beat(now_ns) for group in self.groups.values()],
-            echoes=view.echoes(now_ns, self.steady.digest, self.stalls.report(now_ns)),
+            echoes=view.echoes(now_ns, self.steady.digest, self.stalls.report(now_ns), contested),
         )
         messages: list[Message] = [beat, *riding]
         for group in self.groups.values():
@@ -508,6 +516,16 @@ class LeaseCore:
         for node, echoed_seq, held_ns in beat.echoes:
             if node == self.params.node_id and not self.lockout.is_ignored_by(sender):
                 self._on_echo(peer, echoed_seq, held_ns, now_ns)
+
+    def _compare_revisions(self, peer: PeerView, beat: Beat, now_ns: int) -> list[Effect]:
+        """Pass the revision in a peer's newest heartbeat to the groups that it contests."""
+        contested, revision = advertised_contest(beat, sender=peer.node_id)
+        effects: list[Effect] = []
+        if contested and beat is peer.beat:
+            for index, group in self.groups.items():
+                if contested >> index & 1:
+                    effects += group.on_contest(peer, revision, now_ns)
+        return effects
 
     def _on_echo(self, peer: PeerView, seq: int, held_ns: int, now_ns: int) -> None:
         """Learn the round trip, or that our clock had stopped, from the echo of a heartbeat."""
@@ -638,7 +656,8 @@ class LeaseCore:
             case Beat():
                 self._on_beat(sender, message, seq, now_ns)
                 # After a split brain, yield before answering the winner's renewal.
-                return [] if view.pair is None else self._expire(now_ns)
+                yielded = self._compare_revisions(view.peers[sender], message, now_ns)
+                return yielded if view.pair is None else yielded + self._expire(now_ns)
             case ForwardedMove():
                 return self._asks.on_ask(sender, message, now_ns)
             case MoveAnswer():

@@ -440,6 +440,12 @@ class HeavyWorkUntil(msgspec.Struct, frozen=True):
     until_ns: int
 
 
+class RevisionReported(msgspec.Struct, frozen=True):
+    """The event that hafwd has loaded the revision with this sort key."""
+
+    revision: int
+
+
 class PlacementChanged(msgspec.Struct, frozen=True):
     """The event that hafwd has passed on the candidate ranking that Raft agreed on."""
 
@@ -531,6 +537,7 @@ Event = (
     | BlockedReported
     | PlacementChanged
     | HeavyWorkUntil
+    | RevisionReported
     | Reconfigured
     | UnreadableDatagram
 )

@@ -167,6 +167,10 @@ class FitnessTracker:
         self.settling = Settling(params.settle_ns)
         self.waived: dict[int, list[str]] = {}
         """The identities of the faults that do not count yet, for each group that has any."""
+        self.revision = 0
+        """The sort key of the revision that hafwd has loaded."""
+        self.outdated: set[int] = set()
+        """The groups left to a gateway with a later revision (`cluster.lease.precedence`)."""
 
     def reconfigure(self, params: LeaseParams, faults: OwnFaults, now_ns: int) -> list[int]:
         """Weigh `faults` by a new file. Return the groups that have new or changed subjects."""
@@ -372,7 +376,7 @@ class FitnessTracker:
 
     def lacks_policy(self, group: int) -> bool:
         """Return True if this node has no policy, or an outdated one."""
-        return self._summaries.get(group, _NO_FAULTS).lacks_policy
+        return group in self.outdated or self._summaries.get(group, _NO_FAULTS).lacks_policy
 
 
 def _describe_soft(fault: WeighedFault) -> str:

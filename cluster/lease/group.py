@@ -22,14 +22,15 @@ from itertools import zip_longest
 import msgspec
 
 from cluster.lease.acceptor import Acceptor
-from cluster.lease.candidacy import Candidacy
+from cluster.lease.candidacy import UNSYNCED_LEASES, Candidacy
 from cluster.lease.events import NS_PER_MS, Announce, Effect, GroupParams, LogEvent, SetGate
 from cluster.lease.handover import NODE_STOPS, HandOver, HandOverTarget
 from cluster.lease.look import Look
+from cluster.lease.precedence import Precedence
 from cluster.lease.proposer import Claim, Proposer
 from cluster.lease.rivals import RivalWatch
 from cluster.lease.role import Role
-from cluster.lease.view import NodeView
+from cluster.lease.view import NodeView, PeerView
 from cluster.lease.wire import (
     GroupBeat,
     LeaseAccepted,
@@ -156,6 +157,7 @@ class GroupCore:
         """The accept deadline last stored in the gate."""
         self.role = Role(params.index, view, self.acceptor, self.proposer)
         self.rivals = RivalWatch(params.index, view)
+        self.precedence = Precedence(params.index, view, self.rivals)
         self.moves = 0
         self.renewals = 0
         self.lost_ns = 0
@@ -275,6 +277,21 @@ class GroupCore:
             self.role.released(promise.given.epoch)
             self._takeover.take(promise.given)
 
+    def on_contest(self, peer: PeerView, revision: int, now_ns: int) -> list[Effect]:
+        """Compare revisions with a peer that has held the group beside a rival."""
+        if self._own not in self.params.order or peer.node_id not in self.params.order:
+            return []
+        if self.precedence.precedes(peer, revision, now_ns):
+            self.force(now_ns + UNSYNCED_LEASES * self._view.params.step_ns)
+        if not self.precedence.is_preceded_by(peer, revision, now_ns):
+            return []
+        self.precedence.stand_back(peer, revision, now_ns)
+        if self.proposer.held is None and self.proposer.claim is None:
+            return []
+        effects = self.stop(now_ns, "another gateway has a later revision")
+        facts = (("group", self.params.index), ("peer_id", peer.node_id))
+        return [*effects, LogEvent("later_revision_heard", facts)]
+
     def force(self, until_ns: int) -> None:
         """Until `until_ns`, claim the group as soon as it is free, whatever our rank or sync."""
         self._candidacy.force(until_ns)
@@ -310,6 +327,7 @@ class GroupCore:
     def _on_grant(self, claim: Claim, now_ns: int) -> list[Effect]:
         """Act on a majority's grant: extend the gate's deadline, or open it for a new lease."""
         self.rivals.on_grant(self.params.order, now_ns)
+        self.precedence.on_grant(now_ns)
         if claim.opened:
             self.renewals += 1
             return [] if self.handover.gate_frozen else self.store_gate(claim.deadline_ns)
@@ -430,6 +448,8 @@ class GroupCore:
         self.role.update(now_ns)
         if not self._view.params.gateway:
             return effects  # A witness only votes.
+        if self.params.index in self._view.fitness.outdated:
+            self.precedence.review(now_ns)
         looks = bool(self.params.look_segments)
         if looks:
             self.look.observe(self.role.holder, now_ns)

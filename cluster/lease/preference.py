@@ -18,8 +18,9 @@ There is one exception to the order: a holder that has lost a segment since a pe
 hand over to that peer. The other rules only delay a move until the nodes' faults can be compared:
 a fault's `settle_ns`, `cluster.lease.switch_wait` and `cluster.lease.settling`.
 
-Preference plays no part when two holders meet after a split. Votes and epochs decide that, and the
-winner gets the loser's flows (`cluster.lease.rivals`).
+Preference plays no part when two holders meet after a split. The later revision decides that
+(`cluster.lease.precedence`), or else votes and epochs. The winner gets the loser's flows
+(`cluster.lease.rivals`).
 """
 
 from __future__ import annotations

@@ -1,9 +1,10 @@
 """Track the gateways that may have held a group at the same time as this one. Pure.
 
 A *rival* is a candidate that was out of contact while this node won or renewed its lease. Usually
-it is switched off, but it may also forward on the other side of a split. Rivals never affect who
-holds the group. They decide what happens when the split heals (ADR 0076):
+it is switched off, but it may also forward on the other side of a split. Rivals decide what happens
+when the split heals (ADR 0076):
 
+- If a rival has held the group with a later revision, it goes first (`cluster.lease.precedence`).
 - If a rival becomes the holder, this node's hafw-syncd offers it the group's flows.
 - If this node stays the holder, it announces the group again. If the rival's epoch was higher, it
   also claims a new one, because replication accepts only the highest epoch.

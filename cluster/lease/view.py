@@ -26,6 +26,7 @@ from cluster.lease.unicast import messages_for
 from cluster.lease.wire import (
     ECHOES_MAX,
     NO_PLEDGE,
+    NO_STALL,
     REASON_CHARS_MAX,
     AdvertisedVoters,
     Beat,
@@ -42,6 +43,7 @@ from cluster.lease.wire import (
     advertised_pledge,
     advertised_routes,
     burden_echo,
+    contest_echo,
     limits_echo,
     multicast_echo,
     pledge_echo,
@@ -49,6 +51,7 @@ from cluster.lease.wire import (
     routes_echo,
     stall_echo,
 )
+from hafw.conditions.fitness import POLICY_OUTDATED
 from hafw.config.sections import VoterSet
 from hafw.human import epoch_counter, epoch_era, make_epoch
 from hafw.ipc.messages import Placement, Position, SyncBeacon
@@ -794,6 +797,8 @@ class NodeView:
             return False, "a witness"
         if self.beacon is None or self.syncd_silent_ns(now_ns):
             return False, "syncd silent"
+        if group in self.fitness.outdated:
+            return False, POLICY_OUTDATED().text
         if group not in self.beacon.synced:
             known = self.fitness.groups.get(group)
             if known is not None and self.params.node_id not in known.order:
@@ -843,7 +848,7 @@ class NodeView:
         self.everywhere = rests or self.pledge.paired or now_ns < self._search_until_ns
 
     def echoes(
-        self, now_ns: int, terms: int = 0, stall: StallReport | None = None
+        self, now_ns: int, terms: int = 0, stall: StallReport | None = None, contested: int = 0
     ) -> list[tuple[int, int, int]]:
         """Return the round trips, multicast reception, routes and burdens for a heartbeat."""
         echoes = [
@@ -855,6 +860,8 @@ class NodeView:
         wait_ns = self.own_wait_ns(now_ns)
         has_long_leases = wait_ns > self.params.restart_wait_ns
         room = ECHOES_MAX - len(self.peers) - 4 - len(self.params.groups)
+        if contested and stall is None:
+            stall = NO_STALL
         has_pledge = room >= 0 and (self.pledge != NO_PLEDGE or stall is not None)
         if heard or terms or has_long_leases or has_pledge:
             echoes.append(multicast_echo(self.params.node_id, heard, terms))
@@ -866,6 +873,8 @@ class NodeView:
             echoes.append(pledge_echo(self.params.node_id, self.pledge))
         if stall is not None and room > 0:
             echoes.append(stall_echo(self.params.node_id, stall))
+        if contested and room > 1:
+            echoes.append(contest_echo(self.params.node_id, contested, self.fitness.revision))
         if self.params.gateway:
             echoes.append(routes_echo(self.fitness.routes, self.params.files_digest))
             if self.fitness.burdens and self._has_room_for_burdens():

@@ -108,7 +108,8 @@ class Beat(LeaseMessageBase, frozen=True, tag="b"):
     is (node, seq of that node's last heartbeat, nanoseconds since it arrived). An entry for the
     sender itself names the peers whose multicast it receives (`multicast_echo`), and a second one
     its limits for long leases (`limits_echo`). A third has its part in pledges (`pledge_echo`),
-    and a fourth its latest stall (`stall_echo`). The entries for node 0 come last.
+    a fourth its latest stall (`stall_echo`), and a fifth its revision (`contest_echo`).
+    The entries for node 0 come last.
     The first of them carries the sender's default routes (`routes_echo`), and each further one
     its faults in one group (`burden_echo`).
     """
@@ -253,6 +254,10 @@ class StallReport(msgspec.Struct, frozen=True, gc=False):
     lost_groups: int
 
 
+NO_STALL = StallReport(0, 0, 0, 0)
+"""The placeholder before a `contest_echo`."""
+
+
 def stall_echo(sender: int, report: StallReport) -> tuple[int, int, int]:
     """Encode a stall as a `Beat.echoes` entry after `pledge_echo`. Older releases ignore it."""
     return sender, report.number << 16 | report.age_ms, report.length_ms << 16 | report.lost_groups
@@ -264,7 +269,22 @@ def advertised_stall(beat: Beat, *, sender: int) -> StallReport | None:
     if len(own) < 4:
         return None
     _, first, second = own[3]
-    return StallReport(first >> 16, first & 0xFFFF, second >> 16, second & 0xFFFF)
+    report = StallReport(first >> 16, first & 0xFFFF, second >> 16, second & 0xFFFF)
+    return None if report == NO_STALL else report
+
+
+def contest_echo(sender: int, groups: int, revision: int) -> tuple[int, int, int]:
+    """Encode the groups held beside a rival, as a bit mask, and the sender's revision.
+
+    The entry of `Beat.echoes` must follow `stall_echo`. Older releases ignore it.
+    """
+    return sender, groups, revision
+
+
+def advertised_contest(beat: Beat, *, sender: int) -> tuple[int, int]:
+    """Return the groups and the revision in a heartbeat's `contest_echo`, or zeros."""
+    own = [echo for echo in beat.echoes if echo[0] == sender]
+    return own[4][1:] if len(own) > 4 else (0, 0)
 
 
 def routes_echo(families: Collection[int], files_digest: int = 0) -> tuple[int, int, int]:

@@ -62,6 +62,7 @@ from cluster.lease.events import (
     ReplyMove,
     ReplyVoters,
     RequestPosition,
+    RevisionReported,
     RunAloneRequested,
     SendEnvelope,
     SendPulse,
@@ -121,6 +122,7 @@ from hafw.ipc.messages import (
     HeavyWork,
     LeasedMessage,
     LeasedStatus,
+    LoadedRevision,
     MoveReply,
     MoveRequest,
     NearlySynced,
@@ -227,6 +229,8 @@ def local_event(message: LeasedMessage, sender: str, now_ns: int) -> Event | Non
                     for fault, text in faults
                 ),
             )
+        case LoadedRevision(sort_key):
+            return RevisionReported(sort_key)
         case HeavyWork(for_s):
             return HeavyWorkUntil(now_ns + int(for_s * 1000) * NS_PER_MS)
         case VotersRequest(number, members):

@@ -36,6 +36,7 @@ from hafw.ipc.messages import (
     FlowRequest,
     HeavyWork,
     LeasedStatus,
+    LoadedRevision,
     MoveReply,
     MoveRequest,
     Placement,
@@ -226,6 +227,10 @@ class LocalClient:
             return False
         return self._tell(Blocked(texts), socket_path)
 
+    def tell_revision(self, sort_key: int) -> bool:
+        """Tell hafw-leased which revision is loaded; return False if that fails."""
+        return self._tell(LoadedRevision(sort_key), self._paths.leased_socket)
+
     def tell_weights(self, weights: Weights) -> bool:
         """Send hafw-syncd the gateways' shares of a balanced group; return False if that fails."""
         return self._tell(weights, self._paths.syncd_socket)
@@ -240,7 +245,13 @@ class LocalClient:
 
     def _tell(
         self,
-        message: Placement | HeavyWork | Blocked | Weights | FastPathPermit | ConfigOffered,
+        message: Placement
+        | HeavyWork
+        | LoadedRevision
+        | Blocked
+        | Weights
+        | FastPathPermit
+        | ConfigOffered,
         socket_path: Path,
     ) -> bool:
         """Send a daemon a message that gets no answer; return False if it cannot be sent."""

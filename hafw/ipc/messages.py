@@ -586,6 +586,12 @@ class Blocked(Message, frozen=True, omit_defaults=True):
     """Each fault with its sentence, which stands in for a condition of an unknown kind."""
 
 
+class LoadedRevision(Message, frozen=True):
+    """hafwd's notice to hafw-leased of the revision in force. A later one has a higher key."""
+
+    sort_key: Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
+
+
 class HeavyWork(Message, frozen=True):
     """A notice to hafw-leased that its loop may be delayed during the next `for_s` seconds.
 
@@ -991,6 +997,7 @@ LeasedMessage = (
     | MoveReply
     | Placement
     | HeavyWork
+    | LoadedRevision
     | Blocked
     | VotersRequest
     | RunAloneRequest

@@ -29,6 +29,14 @@ def may_forward_on_both_sides(state, story):
     return state.decides_by_itself or story.replaces_the_holder
 
 
+def unaware_of_healing_s(state):
+    """A holder in a separate network forwards by its own policy until it hears the other holder.
+
+    One heartbeat may just have been missed, and a peer that has rebooted must prove its session.
+    """
+    return 3 * state.heartbeat_ms / 1000
+
+
 def may_miss_its_peer(state, gateway, group):
     """Without a third vote, a gateway's own pulled cables could be hiding a peer that forwards."""
     segments = state.groups[group]["vips"].keys()

@@ -94,16 +94,17 @@ class Partition:
         before = self._state
         rivals = before.apart - after.apart if self._may_have_rivals else frozenset()
         overlap_s = healing_s(after) if rivals.intersection(after.gateways) else 0
-        during = after
+        rack_only = frozenset()
         bound_s = PLANNED_S
         if rivals & site.traffic.open_gateways():
-            during = replace(after, features=self._rack_features)  # It forwards by its own policy.
+            rack_only = replace(after, features=self._rack_features).allowed - after.allowed
             bound_s = FAILOVER_S
         with (
-            site.checked_change((before, during, after), bound_s),
+            site.checked_change((before, after, after), bound_s),
             site.traffic.regrouping(after.apart, overlap_s, has_rivals=self._may_have_rivals),
         ):
             site.follow(after)
+            site.traffic.disregard(rack_only, excuses.unaware_of_healing_s(after))
         self._state = after
 
     def _acknowledge(self):

@@ -110,6 +110,7 @@ class Traffic(threading.Thread):
         self._active, self._changed_at = {}, 0.0
         self._observed = {}
         self._ever_arrived = set()
+        self._disregarded_until = {}
         self._overlaps = Overlaps()
         self._apart = frozenset()
         self._open_gateways = set()
@@ -164,6 +165,12 @@ class Traffic(threading.Thread):
         yield
         with self._lock:
             self._overlaps.healing_s = overlap_s
+
+    def disregard(self, probes, for_s):
+        """Count these probes as leaks only if they are sent more than `for_s` from now."""
+        with self._lock:
+            self._ever_arrived -= probes
+            self._disregarded_until = dict.fromkeys(probes, time.monotonic() + for_s)
 
     def open_gateways(self):
         """Return the gateways that have an open gate, including those apart from the hosts."""
@@ -361,7 +368,8 @@ class Traffic(threading.Thread):
         for each in self._rounds:
             if probe := each.probes.get(request[:4]):
                 each.arrived.add(probe)
-                self._ever_arrived.add(probe)
+                if each.sent_at > self._disregarded_until.get(probe, 0):
+                    self._ever_arrived.add(probe)
                 server.sendto(source[0].encode().ljust(len(request)), source)
 
     def _on_reply(self, this, probe, client):

@@ -18,7 +18,7 @@ import msgspec
 import structlog
 
 from cluster.raft.state import SetPolicy, decode_state
-from hafw.clients.client import Unavailable
+from hafw.clients.client import LocalClient, Unavailable
 from hafw.clients.raft import RaftClient
 from hafw.conditions import Condition, hafwd
 from hafw.config.load import parse_cluster
@@ -54,6 +54,7 @@ from hafw.policy.store.generations import (
     TryPack,
     TryRevision,
     content_hash,
+    rank_number,
 )
 
 START_POLL_S = 0.02
@@ -114,6 +115,9 @@ class GenerationManager(Component):
         self._decide = decide
         self._log = log
         self._raft = RaftClient(peers.paths)
+        self._leased_pid = 0
+        self._told = 0, 0
+        """The pid of the hafw-leased that was last told the loaded revision, and its sort key."""
         self._is_boot = not policy.in_force
         self.files = PolicyFiles(peers.paths, policy.config_file, policy.configured)
         ledger = store.ledger()
@@ -199,6 +203,7 @@ class GenerationManager(Component):
 
     async def keep(self) -> None:
         """Write the gateway's ledger to disk, and wake the loops. Raises StateError."""
+        self._tell_revision()
         head = self.gateway.head
         if head.rank != self._logged.rank:
             message = describe_decision(self._logged, head)
@@ -397,10 +402,21 @@ class GenerationManager(Component):
     ) -> None:
         """Store hafw-leased's latest status, and adopt the generation that Raft has agreed on."""
         self._peers.leased = leased
+        if leased is not None:
+            self._leased_pid = leased.pid
+            self._tell_revision()
         if not isinstance(raft, Unavailable):
             state = decode_state(raft.state)
             self._exchange.raft_step = state.policy_generation
             await self.gateway.learn_agreed(state.policy_generation, state.policy_hash)
+
+    def _tell_revision(self) -> None:
+        """Tell hafw-leased the loaded revision, unless that process knows it already."""
+        sort_key = rank_number(self.gateway.ledger.followed)
+        if not (sort_key and self._leased_pid) or self._told == (self._leased_pid, sort_key):
+            return
+        if LocalClient(self._peers.paths).tell_revision(sort_key):
+            self._told = self._leased_pid, sort_key
 
     async def reload(self, load: Callable[[Path], Awaitable[bool]]) -> None:
         """Choose the policy for SIGHUP and `load` it: an edited file, or else the generation.

@@ -7,6 +7,7 @@ different releases understand each other.
 from __future__ import annotations
 
 import hashlib
+import re
 from typing import Annotated, Literal
 
 import msgspec
@@ -26,6 +27,15 @@ PackName = Annotated[str, msgspec.Meta(pattern=r"^([0-9a-f]{64})?\Z")]
 def content_hash(content: bytes) -> str:
     """Return the SHA-256 of the content in hex, which is the name of a pack."""
     return hashlib.sha256(content).hexdigest()
+
+
+def rank_number(rank: str) -> int:
+    """Return a number below 2^63 that sorts like a `Decision.rank`, or 0 for no valid rank."""
+    parts = re.fullmatch(r"([0-9]{20}) ([0-9a-f]{6})[0-9a-f]* ([01])", rank)
+    if parts is None:
+        return 0
+    step = min(int(parts[1]), (1 << 38) - 1)
+    return step << 25 | int(parts[2], 16) << 1 | int(parts[3])
 
 
 class Generation(msgspec.Struct, frozen=True):

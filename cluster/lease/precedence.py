@@ -1,0 +1,83 @@
+"""End a split in favour of the gateway that has loaded the later revision (ADR 0077). Pure.
+
+A gateway's heartbeats name its revision while it holds a group beside a rival
+(`cluster.lease.rivals`), and shortly afterwards. When two such gateways hear each other:
+
+- The one with the earlier revision gives its lease up, and counts as unsynced.
+- The other one may lose its lease too, by votes or epochs. It then claims again at once.
+
+These rules only close gates and time claims, so they can neither cause nor prolong an overlap.
+"""
+
+from __future__ import annotations
+
+from cluster.lease.events import NS_PER_MS
+from cluster.lease.rivals import SETTLED_LEASES, RivalWatch
+from cluster.lease.view import NodeView, PeerView
+
+OUTDATED_NS_MAX = 10_000 * NS_PER_MS
+"""By then hafwd knows the later revision, and reports a fault if it is not loaded."""
+
+
+class Precedence:
+    """The comparison of this node's revision with those of its rivals in one group."""
+
+    def __init__(self, group: int, view: NodeView, rivals: RivalWatch) -> None:
+        self._group = group
+        self._view = view
+        self._rivals = rivals
+        self._settled_ns = SETTLED_LEASES * view.params.lease_ns
+        self._contested_until_ns = 0
+        self._outdated_until_ns = 0
+        self._successor = 0
+        self._awaited_revision = 0
+
+    def on_grant(self, now_ns: int) -> None:
+        """Record that this node has won or renewed the lease."""
+        if self._rivals.nodes:
+            self._contested_until_ns = now_ns + self._settled_ns
+
+    def is_contested(self, now_ns: int) -> bool:
+        """Return True if this node has recently forwarded while a rival may have done so too."""
+        return now_ns < self._contested_until_ns and not self._view.fitness.faults.unfiltered
+
+    def precedes(self, peer: PeerView, revision: int, now_ns: int) -> bool:
+        """Return True if a peer that has held the group with `revision` may leave it to us."""
+        view = self._view
+        if revision >= view.fitness.revision or not self.is_contested(now_ns):
+            return False
+        return view.may_replace(view.params.node_id, peer.node_id, self._group, now_ns)
+
+    def is_preceded_by(self, peer: PeerView, revision: int, now_ns: int) -> bool:
+        """Return True if a peer from across a split has a later revision, and can serve."""
+        view = self._view
+        node = peer.node_id
+        beat = peer.groups.get(self._group)
+        if revision <= view.fitness.revision or beat is None:
+            return False
+        # A third gateway has no rivals, but must not take the group in the holder's place.
+        was_forced = peer.forced_ns is not None and now_ns < peer.forced_ns + self._settled_ns
+        if not (was_forced or node in self._rivals.nodes) or not view.can_carry(node, now_ns):
+            return False
+        if not view.may_replace(node, view.params.node_id, self._group, now_ns):
+            return False
+        if beat.active:
+            return True
+        lacks_disks = view.disks_prevent_election(self._group, now_ns)
+        return not (lacks_disks or view.lacks_votes(node, now_ns))
+
+    def stand_back(self, peer: PeerView, revision: int, now_ns: int) -> None:
+        """Count as unsynced until this node has loaded the peer's revision."""
+        self._successor = peer.node_id
+        self._awaited_revision = revision
+        self._outdated_until_ns = now_ns + OUTDATED_NS_MAX
+        self._view.fitness.outdated.add(self._group)
+
+    def review(self, now_ns: int) -> None:
+        """Stop standing back if this node has caught up, or the successor is gone."""
+        view = self._view
+        is_behind = view.fitness.revision < self._awaited_revision
+        has_successor = view.can_carry(self._successor, now_ns)
+        if not (is_behind and has_successor and now_ns < self._outdated_until_ns):
+            view.fitness.outdated.discard(self._group)
+            view.beat_soon = True
