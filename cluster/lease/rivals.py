@@ -1,7 +1,7 @@
 """Track the gateways that may have held a group at the same time as this one. Pure.
 
 A *rival* is a candidate that was out of contact while this node won or renewed its lease. Usually
-it is switched off, but it may also forward on the other side of a split. Rivals decide what happens
+it is switched off, but it may also forward on the other side of a split. Rivals matter
 when the split heals (ADR 0076):
 
 - If a rival has held the group with a later revision, it goes first (`cluster.lease.precedence`).

@@ -261,6 +261,12 @@ REVISION_OVERRULED = Kind(
     "`hafwctl config diff {generation}`; to restore it: `hafwctl config rollback {generation}`; "
     "to end this warning: `hafwctl config acknowledge {generation}`",
 )
+CLUSTER_FILE_OVERRULED = Kind(
+    "cluster_file_overruled",
+    WARNING,
+    "the node still runs the cluster.yaml of an overruled revision, and {peer} does not",
+    "on {peer}: `hafwctl config apply` to drop that change, or `hafwctl config edit` to repeat it",
+)
 REVISION_NEEDS_RESTART = Kind(
     "revision_needs_restart",
     WARNING,

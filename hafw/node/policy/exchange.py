@@ -22,6 +22,7 @@ from hafw.node.runtime.component import (
     Reconciler,
 )
 from hafw.policy.store.generations import (
+    ClusterState,
     PolicyAnswer,
     ShareLists,
 )
@@ -71,6 +72,12 @@ class PeerExchange(Reconciler):
     def has_answers(self) -> bool:
         """True if another gateway answered when it was last asked."""
         return bool(self._answers)
+
+    def cluster_states(self) -> dict[str, ClusterState]:
+        """Return which cluster.yaml each gateway with this one's head has last reported."""
+        rank = self._gateway.head.rank
+        answers = self._answers.items()
+        return {name: answer.cluster for name, answer in answers if answer.head.rank == rank}
 
     def on_event(self, event: NodeEvent) -> None:
         """Begin to ask the other gateways once the node's devices have been checked."""

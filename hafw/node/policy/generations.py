@@ -617,6 +617,7 @@ class GenerationManager(Component):
             found += self.own.conditions()
         found += self._exchange.conditions()
         found += self._overruled_warning()
+        found += self._overruled_cluster_warning()
         if self._refused_reload == head.rank:
             found.append(hafwd.POLICY_RELOAD_REFUSED(file=str(self._policy.configured)))
         if self.store.error:
@@ -635,6 +636,17 @@ class GenerationManager(Component):
         newest = pending[-1]
         more = len(pending) - 1
         return [hafwd.REVISION_OVERRULED(generation=newest.alias, text=newest.by, count=more)]
+
+    def _overruled_cluster_warning(self) -> list[Condition]:
+        """Return a warning if the head has no cluster.yaml to replace an overruled one."""
+        cluster = self._cluster
+        head = self.gateway.head
+        if not (cluster and cluster.record.id and head.step) or head.cluster_id:
+            return []
+        for name, state in self._exchange.cluster_states().items():
+            if state.meaning and not (state.id or cluster.runs_like(state)):
+                return [hafwd.CLUSTER_FILE_OVERRULED(peer=name)]
+        return []
 
     def counters(self) -> dict[str, int]:
         """Return how many connections to the policy channel failed or were refused."""

@@ -374,6 +374,23 @@ def test_flows_cannot_be_ended_on_trial(world):
     config(world.gw1, "apply", "--flush-changed", "--confirm", "60s", code=2)
 
 
+def test_an_overruled_cluster_file_is_reported_until_the_next_apply(world, monkeypatch):
+    monkeypatch.setattr("hafw.node.policy.peers.GatewayPeers.may_decide_alone", True)
+    monkeypatch.setattr("hafw.node.policy.requests.now_ms", lambda: 1e3 * world.clock.now)
+    won = OLD, f"{OLD_POLICY}# won\n"
+    world.gw1.is_cut = world.gw2.is_cut = True
+    for gateway, edit in ((world.gw1, AFTER), (world.gw2, won)):
+        gateway.edit(*edit)
+        config(gateway, "apply", "--without", "wit")
+        world.run(5)
+    world.gw1.is_cut = world.gw2.is_cut = False
+    world.run(12)
+    config(world.gw2, "acknowledge", *overruled_on(world.gw2))
+    assert (codes(world.gw1), codes(world.gw2)) == (["cluster_file_overruled"], [])
+    config(world.gw2, "apply")
+    assert (world.in_force(), codes(world.gw1)) == (won, [])
+
+
 def overruled_on(node):
     conditions = node.process.context.run(node.process.manager.conditions)
     return [
