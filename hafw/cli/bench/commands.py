@@ -267,14 +267,14 @@ def bench_bad_days(
 @click.option(
     "--systems",
     help="Comma-separated: hafw, hafw-control (without postponing), peer (keepalived with "
-    "conntrackd), peer-tuned (with fewer events). [default: all]",
+    "conntrackd), peer-tuned (with fewer events). [default: those that suit each row]",
 )
 @click.option(
     "--rows",
     help="Comma-separated: unanswered and answered (a power cut in a flood of such flows), cpu, "
     "recovery. [default: all]",
 )
-@_option("--flood-s", click.IntRange(6, 30), 10, "Seconds of flood before a power cut.")
+@_option("--flood-s", click.IntRange(6, 30), 10, "Seconds of flood before a cut or the recovery.")
 @_option("--lease-ms", click.IntRange(100, 1000), 1000, "The lease, and keepalived's timeout.")
 @click.option(
     "--capacity",
@@ -296,8 +296,8 @@ def bench_flood(
     from hafw.lab.bench.harness import parse_names
 
     plan = FloodPlan(
-        FLOOD_SYSTEMS if systems is None else parse_names(systems, FLOOD_SYSTEMS, "system"),
-        ROWS if rows is None else parse_names(rows, ROWS, "row"),
+        () if systems is None else parse_names(systems, FLOOD_SYSTEMS, "system"),
+        tuple(ROWS) if rows is None else parse_names(rows, tuple(ROWS), "row"),
         flood_s, lease_ms, capacity,
     )  # fmt: skip
     if _run_benchmark(lambda say: FloodBench(plan, say).run(), render_flood, json_file).problems:

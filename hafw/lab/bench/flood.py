@@ -40,7 +40,13 @@ PEERS = {
     "peer-tuned": systems.KeepalivedWithTunedConntrackd,
 }
 FLOOD_SYSTEMS = ("hafw", CONTROL, *PEERS)
-ROWS = ("unanswered", "answered", "cpu", "recovery")
+ROWS = {
+    "unanswered": FLOOD_SYSTEMS,
+    "answered": ("hafw", CONTROL, "peer-tuned"),
+    "cpu": ("hafw", "peer"),
+    "recovery": ("hafw", CONTROL, "peer"),
+}
+"""The measurements, each with the systems that it compares by default."""
 AGES_S = {"unanswered": 1, "answered": 5}
 """For each kind of flood, the age from which a connection should survive."""
 OVERLOAD = 3
@@ -54,9 +60,12 @@ OPEN_INTERVAL_S = 0.25
 ECHO_INTERVAL_MS = 250
 STATUS_BEFORE_CUT_S = 2
 """The status is read early, because the last connections would age during a slow answer."""
-SHORT_TIMEOUT_S = 5
-LONG_TIMEOUT_S = 600
-LASTING_FLOOD_S = 8.0
+CUT_TIMEOUT_S = 5
+CPU_TIMEOUT_S = 2
+LASTING_TIMEOUT_S = 600
+CPU_WARM_UP_S = 3.0
+CPU_MEASURED_S = 4.0
+EXPIRY_INTERVAL_S = 0.5
 LASTING_FLOWS_MAX = 200_000
 """The most flows that outlive a flood. They must fit into the lab's conntrack table."""
 IDLE_S = 1.0
@@ -75,6 +84,10 @@ class FloodPlan(msgspec.Struct, frozen=True):
     lease_ms: int
     capacity: int | None = None
 
+    def systems_of(self, row: str) -> tuple[str, ...]:
+        """Return the chosen systems, or the row's own if none were chosen."""
+        return self.systems or ROWS[row]
+
 
 class FloodReport(msgspec.Struct):
     """The result of bench-flood. `problems` lists failed measurements and split brains."""
@@ -91,7 +104,7 @@ class FloodReport(msgspec.Struct):
 class FloodSite:
     """A running system whose hosts discard the flood. The roles are those at the start."""
 
-    def __init__(self, cluster: systems.FailoverCluster, udp_timeout_s: int) -> None:
+    def __init__(self, cluster: systems.FailoverCluster) -> None:
         self.cluster = cluster
         self.lab = cluster.lab
         self.active = cluster.holders()[0]
@@ -99,9 +112,6 @@ class FloodSite:
         for reading in ClusterObserver(self.lab).strict("before the flood"):
             if reading.tcp_loose or reading.tcp_be_liberal:
                 raise StateError(f"TCP is not strict on {reading.node}")
-        key = "net/netfilter/nf_conntrack_udp_timeout"
-        for node in self.lab.gateways:
-            call_in(namespace_of(node), partial(sysctl.write, key, str(udp_timeout_s)))
         for host, port in (("client", "sport"), ("server", "dport")):
             rules = (
                 "add table ip flood\n"
@@ -109,6 +119,20 @@ class FloodSite:
                 f"add rule ip flood discard th {port} {SERVER_PORTS} drop\n"
             )
             harness.load_nft(namespace_of(host), rules)
+
+    def set_udp_timeout(self, seconds: int) -> None:
+        """Set the lifetime of unanswered flows on both gateways."""
+        key = "net/netfilter/nf_conntrack_udp_timeout"
+        for node in self.lab.gateways:
+            call_in(namespace_of(node), partial(sysctl.write, key, str(seconds)))
+
+    def expire_flows(self, seconds: float) -> None:
+        """Keep removing the ACTIVE node's expired flows. The kernel may take a minute."""
+        end = time.monotonic() + seconds
+        while time.monotonic() < end:
+            # A dump removes expired entries even if none matches (ctnetlink_dump_table).
+            harness.run_in(namespace_of(self.active), "conntrack", "-L", "--mark", "1")
+            time.sleep(EXPIRY_INTERVAL_S)
 
     def replicator_pid(self, node: str) -> int:
         """Return the pid of a gateway's hafw-syncd or conntrackd."""
@@ -174,17 +198,23 @@ class FloodBench:
         """Measure the plan's rows for its systems. Raise RefusedError if a lab is up."""
         plan = self._plan
         load_before = harness.load_average()
-        if PEERS.keys() & plan.systems:
+        if any(PEERS.keys() & plan.systems_of(row) for row in plan.rows):
             systems.find_keepalived()
             systems.require_conntrackd()
         self._calibrate()
-        for kind in AGES_S:
-            for system in plan.systems if kind in plan.rows else ():
-                with self._step(f"{system}, {kind}"), self._site(system, SHORT_TIMEOUT_S) as site:
-                    self._power_cut(site, system, kind)
-        for system in plan.systems if {"cpu", "recovery"} & {*plan.rows} else ():
-            with self._step(f"{system}, lasting"), self._site(system, LONG_TIMEOUT_S) as site:
-                self._without_failover(site, system)
+        for row in plan.rows:
+            for system in plan.systems_of(row):
+                with (
+                    self._step(f"{system}, {row}"),
+                    self._site(system) as site,
+                    site.limited_backup(),
+                ):
+                    if row == "cpu":
+                        self._figures.append(self._holder_cpu(site, system))
+                    elif row == "recovery":
+                        self._figures.append(self._recovery(site, system))
+                    else:
+                        self._power_cut(site, system, row)
         load = load_before, harness.load_average()
         self._report.machine = harness.describe_machine(
             platform.release(), harness.cpu_count(), load
@@ -194,7 +224,7 @@ class FloodBench:
     @contextmanager
     def _step(self, name: str) -> Iterator[None]:
         """Announce a measurement, and record its failure instead of raising it."""
-        self._say(f"{name} flows")
+        self._say(name)
         try:
             yield
         except RefusedError:
@@ -203,12 +233,12 @@ class FloodBench:
             self._report.problems.append(f"{name}: {error}")
 
     @contextmanager
-    def _site(self, system: str, udp_timeout_s: int) -> Iterator[FloodSite]:
+    def _site(self, system: str) -> Iterator[FloodSite]:
         """Yield a system in a new lab. Raise StateError if it has had a split brain."""
         spec = flood_spec(system, self._plan.lease_ms)
         peer = PEERS.get(system, systems.Keepalived)
         with systems.running_cluster(spec, lambda _: None, peer) as cluster:
-            yield FloodSite(cluster, udp_timeout_s)
+            yield FloodSite(cluster)
             if dual_ms := cluster.take_findings().dual_ms:
                 raise StateError(f"two gates were open for {dual_ms:g} ms")
             # An orderly stop would wait for the replication.
@@ -225,13 +255,14 @@ class FloodBench:
             if "cpu" not in plan.rows:
                 return
         self._say("measuring the baselines")
-        with self._site(CONTROL, LONG_TIMEOUT_S) as site:
+        with self._site(CONTROL) as site:
+            site.set_udp_timeout(LASTING_TIMEOUT_S)
             for kind in () if plan.capacity else kinds:
                 capacity = _measure_capacity(site, kind)
                 self._rates[kind] = OVERLOAD * capacity
                 self._figures.append(Figure(f"{kind}: capacity", CONTROL, capacity, "flows/s"))
             if "cpu" in plan.rows:
-                self._replicated_us = self._lasting_flood(site, "baseline").value
+                self._replicated_us = self._holder_cpu(site, "baseline").value
 
     def _record_flood(self, site: FloodSite, name: str, kind: str, rate: float) -> None:
         """Record the daemons' status in a flood, and a problem if the flood is too slow."""
@@ -245,6 +276,7 @@ class FloodBench:
 
     def _power_cut(self, site: FloodSite, system: str, kind: str) -> None:
         """Open connections throughout a flood, cut the ACTIVE node off, and record the outcome."""
+        site.set_udp_timeout(CUT_TIMEOUT_S)
         lab = site.lab
         place = lab_addresses(lab.config)[0]
         probes = ProbeSet(
@@ -254,7 +286,7 @@ class FloodBench:
         )
         with closing(probes):
             probes.start()
-            with site.limited_backup(), closing(FloodSender(kind, self._rates[kind])) as flood:
+            with closing(FloodSender(kind, self._rates[kind])) as flood:
                 _open_connections(probes, place, self._plan.flood_s - STATUS_BEFORE_CUT_S)
                 rate = flood.actual_rate()
                 self._record_flood(site, f"{system}, {kind}", kind, rate)
@@ -276,36 +308,39 @@ class FloodBench:
             Figure(f"{kind}: outage", system, leases, "leases", aim=aim, note=note)
         )
 
-    def _without_failover(self, site: FloodSite, system: str) -> None:
-        """Record the holder's CPU time in a flood, and the time until the tables are equal."""
-        with site.limited_backup():
-            cpu = self._lasting_flood(site, system)
-            if "cpu" in self._plan.rows:
-                self._figures.append(cpu)
-            if "recovery" in self._plan.rows:
-                # The tuned peer never replicates unanswered flows, so waiting would not help.
-                bound_s = 0 if system == "peer-tuned" else RECOVERY_BOUND_S
-                self._figures.append(_measure_recovery(site, system, bound_s))
+    def _recovery(self, site: FloodSite, system: str) -> Figure:
+        """Send flows that outlive their flood, and return the time until the tables are equal."""
+        site.set_udp_timeout(LASTING_TIMEOUT_S)
+        rate = self._rates["unanswered"]
+        with closing(FloodSender("unanswered", rate)) as flood:
+            time.sleep(min(self._plan.flood_s, LASTING_FLOWS_MAX / rate))
+            self._record_flood(site, f"{system}, recovery", "unanswered", flood.actual_rate())
+            sent = flood.sent()
+        if conntrack_count(namespace_of(site.active)) < sent * (1 - RATE_TOLERANCE):
+            raise StateError(f"{site.active} has not tracked the flood's flows")
+        # The tuned peer never replicates unanswered flows, so waiting would not help.
+        return _measure_recovery(site, system, 0 if system == "peer-tuned" else RECOVERY_BOUND_S)
 
-    def _lasting_flood(self, site: FloodSite, system: str) -> Figure:
-        """Send unanswered flows, and return the holder's CPU time for each in the second half."""
-        wanted = self._rates["unanswered"]
-        half_s = min(LASTING_FLOOD_S, self._plan.flood_s, LASTING_FLOWS_MAX / wanted) / 2
+    def _holder_cpu(self, site: FloodSite, system: str) -> Figure:
+        """Return the holder's CPU time per unanswered flow, while as many flows end as begin."""
+        site.set_udp_timeout(CPU_TIMEOUT_S)
         pid = site.replicator_pid(site.active)
         meter = UsageMeter(pid)
         time.sleep(IDLE_S)
         idle_ns_s = meter.per_second()
         unused_flows = ALL_FLOWS[CAPACITY_FLOWS["unanswered"] :]
-        with closing(FloodSender("unanswered", wanted, unused_flows)) as flood:
-            time.sleep(half_s)
+        with closing(FloodSender("unanswered", self._rates["unanswered"], unused_flows)) as flood:
+            site.expire_flows(CPU_WARM_UP_S)
+            entries_before = conntrack_count(namespace_of(site.active))
             sent_before = flood.sent()
             meter = UsageMeter(pid)
-            time.sleep(half_s)
+            site.expire_flows(CPU_MEASURED_S)
             rate = (flood.sent() - sent_before) / meter.elapsed_s()
             busy_ns_s = meter.per_second()
-            self._record_flood(site, f"{system}, lasting", "unanswered", rate)
-        if conntrack_count(namespace_of(site.active)) < sent_before:
-            raise StateError(f"{site.active} has not tracked the flood's flows")
+            growth = conntrack_count(namespace_of(site.active)) - entries_before
+            self._record_flood(site, f"{system}, cpu", "unanswered", rate)
+        if growth > rate * CPU_MEASURED_S / 2:
+            raise StateError("the flood's flows did not expire")
         flow_us = max(busy_ns_s - idle_ns_s, 0) / rate / 1000
         return ratio_figure(
             "cpu: holder, per flow", system, flow_us, "µs", self._replicated_us,
@@ -389,11 +424,10 @@ def _measure_recovery(site: FloodSite, system: str, bound_s: float) -> Figure:
 
 
 def render_flood(report: FloodReport) -> str:
-    """Format a bench-flood report as a table in which the systems of a figure are adjacent."""
-    names = [figure.name for figure in report.figures]
+    """Format a bench-flood report as a table."""
     return harness.render_figures(
         f"Floods of {OVERLOAD} times the BACKUP's capacity; {report.machine}",
-        sorted(report.figures, key=lambda figure: names.index(figure.name)),
+        report.figures,
         f"{CONTROL}: sync.postpone is false. peer: keepalived + conntrackd.",
         "CPU times are compared with hafw's for a flow that an unlimited BACKUP replicates.",
         *(f"FAILED, {problem}" for problem in report.problems),

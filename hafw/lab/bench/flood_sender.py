@@ -11,6 +11,7 @@ import select
 import socket
 import sys
 import time
+from contextlib import suppress
 
 from hafw.kernel.netns import entered
 from hafw.lab.bench.forward_traffic import FLOODS, Endpoints
@@ -28,6 +29,8 @@ ALL_FLOWS = range(50_000_000)
 """The numbers of the flows that have one of `SERVER_PORTS`."""
 BURST_FLOWS = 64
 PAUSE_S = 0.001
+NICE = -5
+"""The priority of the probes, so that other work does not slow the flood down."""
 ANSWER_BOUND_S = 10.0
 
 
@@ -70,6 +73,8 @@ def _answer(sent: int) -> None:
 
 def _send(kind: str, rate: float, flows: range) -> None:
     """Send the flows at their rate, and answer requests until the input ends."""
+    with suppress(PermissionError):
+        os.nice(NICE)
     sockets = _packet_socket("client", "lan0"), _packet_socket("server", "wan0")
     sent = 0
     _answer(sent)
