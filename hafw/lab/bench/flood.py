@@ -354,7 +354,7 @@ def flood_spec(system: str, lease_ms: int) -> systems.SystemSpec:
     if system in PEERS:
         # VRRP counts in centiseconds, and waits for three advertisements.
         return systems.SystemSpec(system, advert_ms=lease_ms // 30 * 10)
-    settings = "sync: {postpone: false}\n" if system == CONTROL else ""
+    settings = systems.NO_POSTPONING if system == CONTROL else ""
     heartbeat_ms = min(lease_ms // 5, 100)
     return systems.SystemSpec(system, timers=(heartbeat_ms, lease_ms), settings=settings)
 

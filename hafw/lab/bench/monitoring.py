@@ -45,6 +45,7 @@ from hafw.lab.bench.harness import (
     socket_in,
     wait_for,
 )
+from hafw.lab.bench.systems import NO_POSTPONING
 from hafw.lab.config_files import default_config_file
 from hafw.lab.drills.run import lab_for_drills
 from hafw.lab.lab import Lab
@@ -78,7 +79,7 @@ def measure_monitoring(flows: int, rate: int, rounds: int, say: Progress) -> lis
         section = {"folder": str(directory), "files": 1000, "ipfix": [{"address": COLLECTOR[0]}]}
         source = default_config_file()
         file = directory / "cluster.yaml"
-        file.write_text(f"{source.read_text()}accounting: {json.dumps(section)}\n")
+        file.write_text(f"{source.read_text()}{NO_POSTPONING}accounting: {json.dumps(section)}\n")
         file.with_name("policy.yaml").write_text(source.with_name("policy.yaml").read_text())
         lab = stack.enter_context(lab_for_drills(Lab(file), say))
         stack.enter_context(conntrack_capacity(flows + 2 * CYCLE_S * rate + 1000))

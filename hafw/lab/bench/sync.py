@@ -54,9 +54,11 @@ from hafw.lab.bench.harness import (
 from hafw.lab.bench.sync_testbed import CLIENT, LABEL_RULE, SERVER, SyncTestbed, sync_testbed
 from hafw.lab.bench.systems import (
     CONNTRACKD_MODES,
+    NO_POSTPONING,
     ConntrackdPair,
     Replicator,
     SyncdPair,
+    lab_with_settings,
     require_conntrackd,
 )
 from hafw.lab.checkers.overlap import percentile
@@ -186,7 +188,7 @@ def run_sync_bench(
             except HafwError as error:
                 report.problems.append(f"{name}: {error}")
 
-    with machine.conntrack_capacity(most + 100_000), sync_testbed() as testbed:
+    with machine.conntrack_capacity(most + 100_000), sync_testbed(postpone=False) as testbed:
         ours = SyncdPair(testbed, cpus)
         systems: list[Replicator] = [ours]
         if with_conntrackd:
@@ -741,7 +743,7 @@ def measure_successor(flows: int) -> list[Figure]:
 
     A second fault during that time would lose flows.
     """
-    with sync_testbed(gateways=3) as testbed:
+    with sync_testbed(gateways=3, postpone=False) as testbed:
         testbed.start()
         first, _, third = testbed.nodes
         file = write_flows(testbed.folder / "flows", flows)
@@ -864,7 +866,7 @@ def measure_power_cut(sizes: tuple[int, ...], cuts: int, say: Progress) -> list[
     """
     figures: list[Figure] = []
     for flows in sizes:
-        with lab_for_drills(Lab(), say) as lab:
+        with lab_with_settings(NO_POSTPONING) as lab, lab_for_drills(lab, say):
             figures += _measure_lab_cuts(lab, flows, cuts, say)
     return figures
 

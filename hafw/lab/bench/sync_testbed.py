@@ -67,7 +67,7 @@ nodes:
 groups:
   main: {{index: 1, vrid: 1, order: [{order}],
          vips: {{lan: [192.0.2.254], wan: [198.51.100.254]}}}}
-sync: {{hold_s: {hold_s}, refresh_s: {refresh_s}}}
+sync: {{hold_s: {hold_s}, refresh_s: {refresh_s}, postpone: {postpone}}}
 """
 NODE = """  gw{n}:
     id: {n}
@@ -344,7 +344,12 @@ class SyncTestbed:
 
 @contextmanager
 def sync_testbed(
-    *, hold_s: int = 900, refresh_s: int = 300, labels: bool = False, gateways: int = 2
+    *,
+    hold_s: int = 900,
+    refresh_s: int = 300,
+    labels: bool = False,
+    gateways: int = 2,
+    postpone: bool = True,
 ) -> Iterator[SyncTestbed]:
     """Create a sync testbed without starting its daemons, and remove it afterwards.
 
@@ -356,7 +361,13 @@ def sync_testbed(
     with scratch_directory() as folder, _private_roots(folder):
         nodes = "".join(NODE.format(n=n, m=128 + n) for n in range(1, gateways + 1))
         (folder / "cluster.yaml").write_text(
-            CONFIG.format(nodes=nodes, order=", ".join(order), hold_s=hold_s, refresh_s=refresh_s)
+            CONFIG.format(
+                nodes=nodes,
+                order=", ".join(order),
+                hold_s=hold_s,
+                refresh_s=refresh_s,
+                postpone=str(postpone).lower(),
+            )
         )
         key = os.urandom(32)
         for name in order:

@@ -86,6 +86,8 @@ READY_BOUND_S = 30.0
 LAN_VIP = "192.0.2.254"
 WAN_VIP = "198.51.100.254"
 OFFICE_FILE = default_config_file().with_name("small-office.yaml")
+NO_POSTPONING = "sync: {postpone: false}\n"
+"""The line of cluster.yaml with which every flow of a burst is replicated at once."""
 STOP_S = 5.0
 HEALTHY_BOUND_S = 30.0
 PRIORITIES = (254, 253)
@@ -673,7 +675,7 @@ def running_cluster(
     if spec.timers is not None:
         heartbeat_ms, lease_ms = spec.timers
         with (
-            _default_lab(spec.settings) as lab,
+            lab_with_settings(spec.settings) as lab,
             lab_for_drills(lab, say, heartbeat_ms=heartbeat_ms, lease_ms=lease_ms),
             closing(HafwCluster(lab)) as cluster,
         ):
@@ -698,7 +700,7 @@ def running_cluster(
 
 
 @contextmanager
-def _default_lab(settings: str) -> Iterator[Lab]:
+def lab_with_settings(settings: str) -> Iterator[Lab]:
     """Yield the default lab, not yet up, with further lines in its cluster.yaml."""
     if not settings:
         yield Lab()
