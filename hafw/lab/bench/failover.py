@@ -225,7 +225,8 @@ def render_failover(report: FailoverReport) -> str:
     lines += [
         "floor: the shortest time from the last heartbeat to a takeover. A cut falls between two "
         "heartbeats, so an outage can be up to one interval shorter.",
-        "dual: split brain. Two gateways answered ARP for the VIP, or two gates were open.",
+        "dual: split brain. Two gateways answered ARP for the VIP (with BGP: forwarded the same "
+        "frames), or two gates were open.",
         "return max: the longest gap after the cut node was reconnected.",
         *_ratios(report),
     ]
