@@ -108,6 +108,8 @@ nat:
        except_destination: "2001:db8:7::3"}
   nptv6:
     - {on: wan, inside: "fd01:203:405:1::/64", outside: "2001:db8:a:d547::/64"}
+    - {on: wan, inside: "fd01:203:405:100::/56", outside: "2001:db8:b:100::/56",
+       checksum_neutral: true}
 uplinks:
   one: {segment: wan, via: [<wan.10>]}
   two: {segment: wan2, via: [<wan2.10>], id: 2}
@@ -130,6 +132,7 @@ table inet own {
 }
 """
 ULA, PUBLIC = "fd01:203:405:1::1234", "2001:db8:a:d547::1234"
+NEUTRAL_ULA, NEUTRAL_PUBLIC = "fd01:203:405:101::1234", "2001:db8:b:101:d545::1234"
 MANY = range(50, 70)
 """Host numbers that exist in both lan and far."""
 
@@ -166,6 +169,12 @@ TOUCHED = {
     "netmap hairpin": Case("client lan.41 routed.82 7000", "client routed.81 lan.42 7000"),
     "nptv6 out": Case(f"client {ULA} far.1 7000", f"server {PUBLIC} far.1 7000"),
     "nptv6 in": Case(f"server far.1 {PUBLIC} 7100", f"client far.1 {ULA} 7100"),
+    "neutral out": Case(f"client {NEUTRAL_ULA} far.1 7000", f"server {NEUTRAL_PUBLIC} far.1 7000"),
+    "neutral in": Case(f"server far.1 {NEUTRAL_PUBLIC} 7100", f"client far.1 {NEUTRAL_ULA} 7100"),
+    "neutral hairpin": Case(
+        f"client {NEUTRAL_ULA} {NEUTRAL_PUBLIC} 7000",
+        f"client {NEUTRAL_PUBLIC} {NEUTRAL_ULA} 7000",
+    ),
     "uplink": Case("client lan.10 far.1 7004", "other wan2.vip far.1 7004"),
     "answer by its uplink": Case("other far.1 wan2.vip 8000", "client far.1 lan.20 8001"),
     "snat of an nft file": Case("client lan.11 far.1 7008", "server wan.vip far.1 7008"),
@@ -215,7 +224,7 @@ def furnish(hosts, gateways, client_device):
     """
     numbers = (11, 12, 21, 22, 41, 42, 44, *MANY)
     ip(hosts["client"], *(f"address add lan.{n}/N dev {client_device}" for n in numbers))
-    for address in (ULA, "fd01:203:405:2::1234"):
+    for address in (ULA, NEUTRAL_ULA, "fd01:203:405:2::1234"):
         run("ip", "-n", hosts["client"], "address", "add", address, "dev", "lo", "nodad")
     inside(hosts["other"], "sysctl", "-qw", "net.ipv6.conf.eth0.accept_dad=0")
     ip(hosts["other"], "link set eth0 up", "address add wan2.10/N dev eth0")

@@ -23,6 +23,7 @@ from hafw.migrate.firewall.filter_chains import (
 from hafw.migrate.firewall.mapping import ClusterInterfaces, map_addresses, map_devices
 from hafw.migrate.firewall.nat import NatExtractor, NatSectionEntry
 from hafw.migrate.firewall.nft_file import read_nft
+from hafw.migrate.firewall.nptv6 import extract_nptv6
 from hafw.migrate.firewall.policy_keys import Keys, PolicyKeyBuilder, comment_text
 from hafw.migrate.firewall.render import render_nft_file, render_policy_yaml
 from hafw.migrate.firewall.report import NO_ORIGIN, ImportNote, ImportReport, RuleOrigin
@@ -83,11 +84,14 @@ def import_policy(
     completeness.report_missing_filters(tables, report)
     timed = {n: named for t in tables for n, named in t.named.items() if named.expiring}
     map_devices(tables, places, devices, report)
+    nptv6 = extract_nptv6(tables, places, report)
     map_addresses(tables, places, addresses, report)
     for table in tables:
         adapt_table(table, places, report)
     wording = PolicyKeyBuilder(places, tables, families)
     policy, tables = _extract_policy(tables, wording, report, only_nft=only_nft)
+    if nptv6:
+        policy["nat"]["nptv6"] = nptv6
     more = {f"{stem}.nft": render_nft_file(tables)} if tables else {}
     policy["nft"] = list(more)
     for key, value in policy["addresses"].items():

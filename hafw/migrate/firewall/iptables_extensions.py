@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from ipaddress import IPv6Network
 from itertools import product
 
 from hafw.migrate.firewall import iptables_values as values
@@ -139,6 +140,7 @@ _TARGETS = {
     **dict.fromkeys(_BARE, ""),
     **{name: " ".join(options) for name, options in _SETTING.items()},
     **dict.fromkeys(("DNAT", "SNAT", "MASQUERADE", "REDIRECT"), f"to {' '.join(_NAT_FLAGS)}"),
+    **dict.fromkeys(("DNPT", "SNPT"), "src-pfx dst-pfx"),
     "CONNMARK": f"{_MARKING} save-mark restore-mark mask nfmask ctmask",
     "CT": "notrack helper",
     "LOG": "log-prefix log-level log-tcp-sequence log-tcp-options log-ip-options log-uid",
@@ -481,6 +483,8 @@ class ExtensionTranslator:
                 )
             case "NETMAP":  # The chain decides later whether this is SNAT or DNAT.
                 return f"dnat {self._ip} prefix to {values.addresses(get('to'))}"
+            case "DNPT" | "SNPT":
+                return _translate_npt_target(target)
             case "REJECT":
                 return values.reject(get("reject-with"), self._family)
             case "LOG" | "NFLOG":
@@ -522,6 +526,18 @@ class ExtensionTranslator:
         )
         mark = _set_mark("meta mark", *values.value_and_mask(get("tproxy-mark", "0/0")))
         return f"tproxy to {destination} {mark} accept"
+
+
+def _translate_npt_target(target: IptablesExtension) -> str:
+    """Translate SNPT or DNPT to the placeholder that `hafw.migrate.firewall.nptv6` extracts."""
+    if "src-pfx" not in target or "dst-pfx" not in target:
+        raise UntranslatableError(f"-j {target.name} needs --src-pfx and --dst-pfx")
+    old = IPv6Network(target.get("src-pfx"))
+    new = IPv6Network(target.get("dst-pfx"))
+    # RFC 6296, section 3.1: the shorter prefix is extended with zeros.
+    length = max(old.prefixlen, new.prefixlen)
+    verb = "snat" if target.name == "SNPT" else "dnat"
+    return f"{verb} npt {old[0]}/{length} {new[0]}/{length}"
 
 
 def _require_supported(

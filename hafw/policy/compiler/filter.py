@@ -50,7 +50,7 @@ from hafw.policy.compiler.handoff_hints import add_hint_chains
 from hafw.policy.compiler.helpers import accept_established, add_helper_rules
 from hafw.policy.compiler.inspection import add_inspection_chains
 from hafw.policy.compiler.mss import add_mss_rules
-from hafw.policy.compiler.nat import accept_translated
+from hafw.policy.compiler.nat import accept_translated, reject_untranslatable
 from hafw.policy.compiler.peer_access import add_peer_access_rules
 from hafw.policy.compiler.route_checks import add_route_checks
 from hafw.policy.compiler.rule import add_synproxy_ack_rules, log_statements
@@ -114,6 +114,7 @@ def add_filter_rules(table: TableWriter, site: GatewayView, *, merged: bool = Tr
     _add_builtin_rules(table, site)
     add_peer_access_rules(table, site)
     add_route_checks(table, site)
+    reject_untranslatable(table, site)
     write_rules(table, site, merged=merged)
     accept_translated(table, site)
     if site.policy.log_refused:

@@ -39,6 +39,8 @@ DROPS = {
     "invalid": "it belongs to no known flow and begins none, as a SYN or an ICMP query would",
     "vip_invalid": "it is for a VIP, belongs to no known flow, and begins none",
     "untracked": "it is exempt from connection tracking, and no `notrack` entry accepts it",
+    "untranslatable": "RFC 6296 cannot translate its address, whose subnet is ffff or whose "
+    "interface identifier is all ones",
     "held_elsewhere": "no group that is ACTIVE here takes packets from its device",
     "handover": "its packet mark says that the group is being handed over",
 }

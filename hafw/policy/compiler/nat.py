@@ -34,6 +34,7 @@ from typing import Any, TypeVar
 from hafw.flow import GROUP_MASK, GROUP_SHIFT
 from hafw.policy.compiler.expressions import (
     ACCEPT,
+    RETURN,
     Expression,
     TableWriter,
     address_in,
@@ -45,7 +46,9 @@ from hafw.policy.compiler.expressions import (
     destination_not_local,
     family_is,
     iifname,
+    in_network,
     in_set,
+    jump,
     meta,
     negated,
     one_of,
@@ -56,11 +59,13 @@ from hafw.policy.compiler.gateway_view import GatewayView, Ip, Net
 from hafw.policy.compiler.handoff_hints import hint_jump
 from hafw.policy.compiler.matches import rule_matches
 from hafw.policy.compiler.names import FIXED_SOURCES_SET
+from hafw.policy.compiler.nptv6 import UNTRANSLATABLE, add_mapping_chains, source_is_untranslatable
 from hafw.policy.compiler.sync_classes import accept_as
-from hafw.policy.compiler.zones import leaves_by, zone_set
+from hafw.policy.compiler.zones import leaves_by, to_gateway, zone_set
 from hafw.policy.schema.addresses import list_of, set_elements
 from hafw.policy.schema.fields import TargetAddress
 from hafw.policy.schema.nat import Dnat, Masquerade, Netmap, Pool, Redirect, Snat, parse_pool
+from hafw.policy.schema.nptv6 import NeutralMapping
 
 _SEED = 0x68616677
 """Without a seed each kernel picks a random one. Changing it would move every sticky source."""
@@ -262,38 +267,68 @@ def _add_netmap_rules(table: TableWriter, site: GatewayView, family: int) -> Non
         ranges = list_of(getattr(rule, side) for rule in public).of(family)
         elements = set_elements(ranges, family)
         table.set(f"mapped_{side}{family}", f"ipv{family}_addr", elements, flags=["interval"])
-    mapped = payload(_protocol(family), "saddr", f"@mapped_inside{family}")
-    first = {"ct": {"key": f"{_protocol(family)} daddr", "dir": "original"}}
-    hairpinned = in_set(first, f"mapped_outside{family}")
     for path, rule in maps:
-        ways: list[tuple[str, list[Expression]]] = []
-        for place in filter(site.has, rule.on):
-            ingress = _remote_matches(site, rule, "saddr")
-            egress = _remote_matches(site, rule, "daddr")
-            if (
-                ingress is not None
-                and egress is not None
-                and (devices := site.ingress_devices([place]))
-            ):
-                ways.append(("dnat", [iifname(one_of(devices)), *ingress]))
-                ways.append(("snat", [*leaves_by(site, place, family), *egress]))
-        if rule.destination is None:
-            ways += [("dnat", [mapped]), ("snat", [hairpinned])]
-        group = site.group_of_vip.get(rule.outside[0])
-        index = site.cluster.groups[group].index if group else 0
-        group_match = ct_mark_is(GROUP_MASK, index << GROUP_SHIFT, "==" if group else "!=")
-        inward = [address_in("daddr", [rule.outside], family)]
-        outward = [address_in("saddr", [rule.inside], family), group_match]
-        for kind, way in ways:
-            chain, hosts, new = (
-                ("nat_prerouting", inward, rule.inside)
-                if kind == "dnat"
-                else ("nat_postrouting", outward, rule.outside)
-            )
-            comment = rule_comment(path, rule.comment)
-            table.rule(
-                chain, *hosts, *way, count(), {kind: _prefix_arguments(new)}, comment=comment
-            )
+        translations = {}
+        for kind, old, new in (
+            ("dnat", rule.outside, rule.inside),
+            ("snat", rule.inside, rule.outside),
+        ):
+            if rule.checksum_neutral:
+                mapping = NeutralMapping(old, new)
+                translations[kind] = add_mapping_chains(table, path, kind, mapping)
+            else:
+                translations[kind] = {kind: _prefix_arguments(new)}
+        comment = rule_comment(path, rule.comment)
+        for kind, matches in _netmap_cases(site, rule):
+            chain = "nat_prerouting" if kind == "dnat" else "nat_postrouting"
+            table.rule(chain, *matches, count(), translations[kind], comment=comment)
+
+
+def _netmap_cases(site: GatewayView, rule: Netmap) -> Iterator[tuple[str, list[Expression]]]:
+    """Yield `dnat` or `snat`, with the conditions, for each case in which a netmap applies."""
+    family = rule.inside.version
+    group = site.group_of_vip.get(rule.outside[0])
+    index = site.cluster.groups[group].index if group else 0
+    group_match = ct_mark_is(GROUP_MASK, index << GROUP_SHIFT, "==" if group else "!=")
+    inward = [in_network("daddr", rule.outside)]
+    outward = [in_network("saddr", rule.inside), group_match]
+    for place in filter(site.has, rule.on):
+        ingress = _remote_matches(site, rule, "saddr")
+        egress = _remote_matches(site, rule, "daddr")
+        if ingress is None or egress is None:
+            continue
+        if devices := site.ingress_devices([place]):
+            yield "dnat", [*inward, iifname(one_of(devices)), *ingress]
+            yield "snat", [*outward, *leaves_by(site, place, family), *egress]
+    if rule.destination is None:
+        yield "dnat", [*inward, payload(_protocol(family), "saddr", f"@mapped_inside{family}")]
+        original = {"ct": {"key": f"{_protocol(family)} daddr", "dir": "original"}}
+        yield "snat", [*outward, in_set(original, f"mapped_outside{family}")]
+
+
+def reject_untranslatable(table: TableWriter, site: GatewayView) -> None:
+    """Add the forward rules that reject the sources that a checksum-neutral entry cannot map.
+
+    RFC 6296 asks for an ICMPv6 error, but nftables cannot reject in postrouting. These rules
+    therefore repeat the choice of the entry. Call this before adding the policy's rules.
+    """
+    rules = [rule for _, rule in site.policy.nat.maps if rule.inside.version == 6]
+    if not any(rule.checksum_neutral for rule in rules):
+        return
+    chain = "check_nptv6_source"
+    reject = {"reject": {"type": "icmpv6", "expr": "policy-fail"}}
+    table.counter(UNTRANSLATABLE)
+    table.chain(chain)
+    table.rule(chain, to_gateway(6), RETURN)
+    for rule in rules:
+        cases = [matches for kind, matches in _netmap_cases(site, rule) if kind == "snat"]
+        if rule.checksum_neutral:
+            untranslatable = source_is_untranslatable(NeutralMapping(rule.inside, rule.outside))
+            table.rule("forward", in_network("saddr", rule.inside), untranslatable, jump(chain))
+            for matches in cases:
+                table.rule(chain, *matches, untranslatable, count(UNTRANSLATABLE), reject)
+        for matches in cases:
+            table.rule(chain, *matches, RETURN)
 
 
 def _remote_matches(site: GatewayView, rule: Netmap, field: str) -> list[Expression] | None:

@@ -155,8 +155,7 @@ def _destination_warning(index: AddressIndex, rule: Rule | Masquerade, net: Net)
         if "self" in rule.to:
             return None
         for path, netmap in index.maps:
-            if net[0] in netmap.outside:
-                inside = netmap.inside[int(net[0]) - int(netmap.outside[0])]
+            if inside := netmap.inside_address(net[0]):
                 return f"this is a VIP that {path} translates: name the inside address, {inside}"
         return (
             "this is a VIP: for a port forward, name the server's address and port instead; for "

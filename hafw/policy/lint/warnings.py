@@ -21,6 +21,7 @@ from hafw.policy.lint.list_fetches import blocked_fetches
 from hafw.policy.lint.management_ports import exposed_management_ports
 from hafw.policy.lint.mapped_vips import forwards_at_mapped_vips
 from hafw.policy.lint.nft_files import file_warnings
+from hafw.policy.lint.nptv6 import untranslatable_segments
 from hafw.policy.lint.open_forwards import diverted_services, missed_port_forwards
 from hafw.policy.lint.own_networks import list_warnings
 from hafw.policy.lint.partial_refusals import missed_families, missed_interfaces
@@ -45,6 +46,7 @@ def policy_warnings(policy: Policy, cluster: ClusterConfig) -> list[str]:
         blocked_fetches(policy),
         blocked_port_forwards(policy, cluster),
         forwards_at_mapped_vips(policy, cluster),
+        untranslatable_segments(policy, cluster),
         _sampled_warnings(policy, cluster),
         file_warnings(policy, cluster),
         handoff_warnings(policy, cluster),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import typing
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from ipaddress import IPv4Network, IPv6Network
+from ipaddress import IPv4Network, IPv6Address, IPv6Network
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from pydantic import Field, PlainSerializer, PlainValidator, WithJsonSchema
@@ -30,6 +30,7 @@ from hafw.policy.schema.conditions import (
     unknown_name,
 )
 from hafw.policy.schema.fields import Handoff, IfGiven, OneOrMore, PortRange, Target, ValueIfGiven
+from hafw.policy.schema.nptv6 import PREFIX_LENGTH_MAX, NeutralMapping
 
 if TYPE_CHECKING:
     from hafw.config.model import ClusterConfig
@@ -216,12 +217,33 @@ class Netmap(Model):
         description="The translated addresses, a network of the same size as `inside`. They must "
         "be VIPs, or addresses whose routes have a VIP as the next hop."
     )
+    checksum_neutral: bool = optional_field(
+        "Map addresses [as RFC 6296 does](nat.md#nptv6-and-rfc-6296), which also changes 16 bits "
+        "after the prefix. This needs IPv6 prefixes of /64 or shorter.",
+        default=False,
+    )
     destination: Only = Field(
         None, description="Translate only traffic with these remote addresses, in both directions."
     )
     except_destination: Only = Field(None, description="Remote addresses to exclude.")
     comment: Comment | None = Field(None, description="Shown in `nft list`.")
     disabled: bool = disabled_field()
+
+    def inside_address(self, address: Address) -> Address | None:
+        """Return the inside address for an outside one, or None if the entry does not map it."""
+        if address not in self.outside:
+            return None
+        if not self.checksum_neutral:
+            return self.inside[int(address) - int(self.outside[0])]
+        translated = NeutralMapping(self.outside, self.inside).translate(int(address))
+        return None if translated is None else IPv6Address(translated)
+
+    def outside_ranges(self, first: int, last: int) -> list[tuple[int, int]]:
+        """Return the sorted ranges of outside addresses for a range of inside addresses."""
+        if self.checksum_neutral:
+            return sorted(NeutralMapping(self.inside, self.outside).translate_range(first, last))
+        shift = int(self.outside[0]) - int(self.inside[0])
+        return [(first + shift, last + shift)]
 
 
 class Nat(Model):
@@ -371,6 +393,12 @@ def _netmap_problems(path: str, netmap: Netmap) -> Iterator[Violation]:
         )
     elif inside == outside:
         yield Violation(f"{path}.outside", "is the same as inside, so nothing is translated")
+    elif netmap.checksum_neutral and (inside.version != 6 or inside.prefixlen > PREFIX_LENGTH_MAX):
+        yield Violation(
+            f"{path}.checksum_neutral",
+            f"needs IPv6 prefixes of /{PREFIX_LENGTH_MAX} or shorter, but inside is an "
+            f"IPv{inside.version} /{inside.prefixlen}",
+        )
     if inside.version not in families_of(netmap.destination):
         yield Violation(f"{path}.destination", f"has no IPv{inside.version} address")
 

@@ -213,10 +213,9 @@ class SiteTraffic:
         """Yield the traffic to a 1:1 NAT, and that of the rules for it, by outside addresses."""
         yield Traffic(self._matched(netmap, "destination"), of_networks([netmap.outside]))
         inside = of_networks([netmap.inside])
-        shift = int(netmap.outside[0]) - int(netmap.inside[0])
         for rule in rules:
             if rule.destinations != EVERYTHING and (hosts := common(rule.destinations, inside)):
-                outside = tuple((low + shift, high + shift) for low, high in hosts)
+                outside = union(tuple(netmap.outside_ranges(*span)) for span in hosts)
                 yield rule._replace(destinations=outside, to_places=frozenset())
 
     def _mentioned(self) -> Iterator[Traffic]:

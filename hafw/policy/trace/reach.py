@@ -32,8 +32,8 @@ def looked_up_addresses(policy: Policy, packets: Iterable[Tuple]) -> set[bytes] 
         found |= {packet.src, packet.dst}
         destination = ip_address(packet.dst)
         for _, netmap in policy.nat.maps:
-            if destination in netmap.outside:
-                found.add(netmap.inside[int(destination) - int(netmap.outside[0])].packed)
+            if inside := netmap.inside_address(destination):
+                found.add(inside.packed)
     return found
 
 

@@ -5,16 +5,19 @@ The tests also check how hafwd maintains the routes of uplinks.
 
 import re
 import sys
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
+from ipaddress import ip_address
 
 import pytest
 
-from hafw.flow import mark_owner
+from hafw.flow import AF_INET6, IPPROTO_TCP, Tuple, mark_owner
+from hafw.kernel.fast_flows import FastFlows
 from hafw.lab.namespaces import SWITCH, namespace_of
 from tests.support.commands import hafwctl
 from tests.support.ct_namespaces import batch, inside, spaces
 from tests.support.helped_flows import EVERY, SPOKEN, announce, begin, helpers_in, said, trap
 from tests.support.nat_cases import (
+    NEUTRAL_PUBLIC,
     NFT_FILE,
     POLICY,
     TOUCHED,
@@ -103,6 +106,32 @@ def test_every_kind_lives_through_a_power_cut(tmp_path):
         controls = {key: ends for key, ends in helped.items() if key[1] == "tcp"}
         assert alive(controls) == controls.keys()
         assert alive(every_kind(flows)) == held.keys(), "new ones"
+
+
+def test_checksum_neutral_flows_go_fast_before_and_after_a_power_cut(tmp_path):
+    with nat_lab(tmp_path, "fast_path: {enabled: true}") as (cluster, flows):
+        held = {name: flows.connect(TOUCHED[name], 6) for name in ("neutral out", "neutral in")}
+        keys = []
+        for near, _ in held.values():
+            source, sport, *_ = near.getsockname()
+            destination, dport, *_ = near.getpeername()
+            addresses = ip_address(source).packed, ip_address(destination).packed
+            keys.append(Tuple(AF_INET6, IPPROTO_TCP, *addresses, sport, dport))
+
+        def are_fast(node):
+            for _ in range(20):
+                assert alive(held) == held.keys()
+            with closing(FastFlows.open(cluster.lab.paths(node))) as counters:
+                counts = [counters.counts(key) for key in keys]
+            return all(count.is_fast and count.packets for count in counts)
+
+        active = cluster.active()
+        backup = cluster.backup()
+        wait_for("the flows go fast", lambda: are_fast(active))
+        replica = re.compile(f"ESTABLISHED.*{NEUTRAL_PUBLIC}")
+        wait_for("both are replicated", lambda: len(replica.findall(entries(backup))) == 2)
+        cut_power(cluster)
+        wait_for("the flows go fast again", lambda: are_fast(backup))
 
 
 @pytest.mark.long

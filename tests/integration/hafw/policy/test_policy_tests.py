@@ -80,6 +80,16 @@ def test_a_port_forward_of_both_families_must_work_in_both(check):
     assert "[2001:db8:f::7]" in check([OFFICE], [], nat(forward + mistyped))
 
 
+def test_a_host_is_found_at_its_checksum_neutral_address(check):
+    entry = 'on: wan, inside: "2001:db8:1::/64", outside: "2001:db8:99::/64"'
+    mapped = nat(f"{entry}, checksum_neutral: true", "nptv6")
+    rule = 'from: wan, destination: "2001:db8:1::10", tcp: 22, action: accept'
+    closed = 'from: wan, destination: "2001:db8:99::/64", expect: refused'
+    opened = 'from: wan, destination: "2001:db8:99:0:ff67::10", tcp: 22, expect: accepted'
+    assert "[2001:db8:99:0:ff67::10]:22" in check([closed], [rule], mapped)
+    assert check([closed, opened], [rule], mapped) == ""
+
+
 def test_an_ipv4_exception_that_opens_ipv6_is_refused(check):
     tests = [GUESTS, "from: guest, to: wan, destination: office, expect: accepted"]
     error = check(tests, ["from: guest, except_destination: private, action: accept"])

@@ -26,6 +26,9 @@ rules:
 - {from: lan, services: ping, action: accept, sync: never}
 - {from: wan, action: reject}
 nat:
+  nptv6:
+  - {on: wan, inside: "fd01::/48", outside: "2001:db8:9::/48", checksum_neutral: true}
+  - {on: wan, inside: "fd02::/64", outside: "2001:db8:a::/64", checksum_neutral: true}
   masquerade: [{from: lan, to: wan}]
   dnat: [{on: wan, ports: 81, to: ["192.0.2.20:80", "[2001:db8:1::20]:80"]}]
 """

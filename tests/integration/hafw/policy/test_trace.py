@@ -406,6 +406,18 @@ nat:
     compare(gateway, both, policy("a", "2001:db8:8"), stay=by_a, go=by_b, any_uplink=True)
 
 
+def test_checksum_neutral_addresses_are_traced_and_compared(gateway):
+    entry = 'on: wan, inside: "fd07::/48", outside: "2001:db8:9::/48"'
+    plain = f"{OPEN}nat: {{nptv6: [{{{entry}}}]}}\n"
+    neutral = plain.replace(entry, f"{entry}, checksum_neutral: true")
+    flow = made("fd07::5", SERVER[6], 80, by="2001:db8:9:cf45::5")
+    compare(gateway, neutral, plain, go=[flow])
+    compare(gateway, neutral, neutral + "log_refused: true", stay=[flow])
+    rest = f"{SERVER[6]} 80 --policy {gateway.run_root}/new.yaml"
+    assert traced(gateway, f"tcp fd07::5 {rest}", "nat_src") == ("2001:db8:9:cf45::5",)
+    assert traced(gateway, f"tcp fd07:0:0:ffff::5 {rest}").startswith("rejected: RFC 6296")
+
+
 def test_a_trace_takes_the_uplinks_that_are_up_on_the_gateway(gateway):
     uplinks = "uplinks: {a: {segment: wan, via: 198.51.100.9, id: 1}, b: {segment: dsl, id: 2}}"
     text = f"{ZONES}{OPEN}{uplinks}\nmarks: [{{from: lan, uplink: {{a: 0, b: 1}}}}]\n"
