@@ -202,9 +202,20 @@ class Pledges:
             return self._params.leave_ns_max
         for peer in staying:
             can_help = peer.pledge.to in (0, self._own) and self._pledged_to in (0, peer.node_id)
-            if can_help and (_is_able(peer) or _is_active(peer)):
+            if can_help and (_is_able(peer) or _is_active(peer)) and self._may_need_vote(peer):
                 return self._params.needed_ns_max
         return self._params.leave_ns_max
+
+    def _may_need_vote(self, peer: PeerView) -> bool:
+        """Return False if a gateway knows of this node's stop, and does not want its vote.
+
+        The gateway may reach a voter that this node cannot. Otherwise it asks at once, unless an
+        earlier pledge or a change of the voters has to end first.
+        """
+        if peer.beat is None or (peer.echoed_ns or 0) < (self._leaving_ns or 0):
+            return True
+        is_changing = peer.beat.next is not None or not self._voters.is_stable
+        return is_changing or peer.pledge.is_engaged or self._view.pledge.is_engaged
 
     # ---- facts --------------------------------------------------------------------------------
 

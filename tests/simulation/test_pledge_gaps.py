@@ -180,6 +180,26 @@ def test_a_node_that_no_gateway_needs_does_not_wait_long():
     assert site.nodes[GW1].core is None
 
 
+@pytest.mark.parametrize(("stops", "unreachable"), list(permutations((GW1, GW2, WITNESS), 2)))
+def test_a_node_does_not_wait_long_for_a_voter_that_only_it_has_lost(stops, unreachable):
+    site = Site(PATIENT)
+    site.cut({(stops, unreachable), (unreachable, stops)})
+    site.outage_ns(SETTLE_NS)
+    site.do(site.stop, stops)
+    assert site.nodes[stops].core is None
+    assert site.outage_ns(SETTLE_NS) == 0
+
+
+@pytest.mark.parametrize("params", [PARAMS, PATIENT], ids=["pledged", "not pledged"])
+def test_a_stopping_gateway_waits_while_both_disks_are_slow(params):
+    site = Site(params)
+    site.do(site.power_cut, WITNESS)
+    for number in (GW1, GW2):
+        site.nodes[number].voters_least_ns = 2 * params.leave_ns_max
+    assert site.do(site.stop, GW1) + site.outage_ns(4 * SETTLE_NS) < LEASE_NS / 2
+    assert site.nodes[GW1].core is None
+
+
 # ---- the fallback changes live ------------------------------------------------------------------
 
 
@@ -380,6 +400,10 @@ MISTAKES = {
     "stop_is_always_long": (
         (Pledges, "_longest_stay_ns", returns(PARAMS.needed_ns_max)),
         test_a_node_that_no_gateway_needs_does_not_wait_long,
+    ),
+    "stop_waits_without_a_request": (
+        (Pledges, "_may_need_vote", returns(True)),
+        partial(test_a_node_does_not_wait_long_for_a_voter_that_only_it_has_lost, GW2, WITNESS),
     ),
     "key_needs_a_restart": (
         (Pledges, "configure", returns(None)),
