@@ -295,7 +295,8 @@ class GenerationManager(Component):
         if self.services.installer.record.bundle == last.services:
             await self.services.take(head, self.fetch)
             with suppress(TimeoutError):
-                await asyncio.wait_for(self.services.loaded.wait(), UNDO_SERVICES_S)
+                async with asyncio.timeout(UNDO_SERVICES_S):
+                    await self.services.loaded.wait()
 
     async def _take_cluster(self, cluster: ClusterFollower) -> None:
         """Take the head's cluster.yaml, which may replace this hafwd. Raises HafwError."""

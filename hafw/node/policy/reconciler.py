@@ -148,7 +148,9 @@ class PolicyReconciler(Reconciler):
             self._announce_checked()
         while self._may_load is not None and not self._may_load.is_set() and self._policy.in_force:
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._may_load.wait(), GUARD_S)
+                # Python 3.11's `wait_for` loses a cancellation that comes together with the event.
+                async with asyncio.timeout(GUARD_S):
+                    await self._may_load.wait()
             if not self._policy.check_present():
                 self._stop_forwarding()
         if not self._policy.up_to_date():
