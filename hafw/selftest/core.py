@@ -306,6 +306,10 @@ class SelfTest:
 
     # ---- what the shell reads ------------------------------------------------------------------
 
+    def next_step_at(self) -> float:
+        """Return when the groups' rotations take their next step."""
+        return self._rotate_at
+
     def expected_tickets(self) -> frozenset[int]:
         """Return the tickets that may be delivered to this node now."""
         inward = (diagnosis.inward for _, diagnosis in self._diagnoses())

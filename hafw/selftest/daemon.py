@@ -10,6 +10,7 @@ import os
 import select
 import signal
 import time
+from collections import deque
 from contextlib import suppress
 from pathlib import Path
 from secrets import randbelow, token_bytes
@@ -67,10 +68,12 @@ from hafw.selftest.reach import (
     SendReachMessage,
 )
 from hafw.selftest.sockets import ProbeSockets
-from hafw.selftest.wire import TICKET, EncryptingCodec, MessageCodec, ReachMessage
+from hafw.selftest.wire import TICKET, EncryptingCodec, MessageCodec, ReachMessage, Sent
 
 TICK_S = 1.0
 CONNTRACK_FULL_SHARE = 0.95
+RECENT_MAX = 64
+"""The messages that are remembered, to recognize their copies from other links."""
 
 
 def _draw_ticket() -> int:
@@ -109,11 +112,14 @@ class Probed:
         self._frames = FrameSockets(cluster.self_test.probe_port)
         self._report = ProbedReport(os.getpid(), probed_config_id(cluster))
         self._refused = 0
+        self._recent: deque[bytes] = deque(maxlen=RECENT_MAX)
+        self._unsent: list[tuple[str, bytes]] = []
+        """The peer and the datagram of each message of this turn."""
+        self._tick_at = 0.0
         self._logged: tuple[list[str], list[str]] = [], []
         # Mapping the gate's BPF map requires write access, so only the root helper does it.
         self._gate: GateReader | None = None
         self._read_terms = AsRoot(self._gate_terms)
-        self._open_gate = AsRoot(self._reopen_gate)
         self._store_report = AsRoot(self._write_report)
         self._store_reach = AsRoot(self._write_reach)
         self._stopping = False
@@ -124,33 +130,48 @@ class Probed:
         signal.set_wakeup_fd(signalled, warn_on_full_buffer=False)
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, self._stop)
-        tick_at = 0.0
         while not self._stopping:
-            if ticks := time.monotonic() >= tick_at:
-                tick_at = time.monotonic() + TICK_S
-                self._read_host(own)
-            self._receive()
-            self._carry_out(self._core.tick(now=time.monotonic()))
-            self._carry_out_reach(self._reach.tick(now=time.monotonic()))
-            self._publish_reach()
-            verdict = (self._core.unfit(), self._core.dead_segments())
-            if ticks or verdict != (self._report.unfit, self._report.dead_segments):
-                self._sockets.close_idle_tap()
-                self._publish()
-            if not self._reach.needs_tap():
-                self._frames.close_tap()
-            wait_s = min(tick_at, self._core.deadline(), self._reach.deadline()) - time.monotonic()
+            self._turn(own)
+            wait_s = self._deadline() - time.monotonic()
             select.select([signals, self._sockets.messages.fileno()], [], [], max(0.0, wait_s))
+
+    def _deadline(self) -> float:
+        """Return when the next turn is due, unless a message arrives before."""
+        return min(self._tick_at, self._core.deadline(), self._reach.deadline())
+
+    def _turn(self, own: Instance) -> None:
+        """Handle the waiting input and the timers that are due, and report the results."""
+        if ticks := time.monotonic() >= self._tick_at:
+            self._read_host(own)
+        self._receive(reopen_gate=ticks)
+        self._carry_out(self._core.tick(now=time.monotonic()))
+        self._carry_out_reach(self._reach.tick(now=time.monotonic()))
+        # Messages that leave together wake the peer once, and their rounds stay in step.
+        for peer, datagram in self._unsent:
+            self._sockets.send_message(peer, datagram)
+        self._unsent.clear()
+        if ticks:  # The next tick shares its wake-up with the next rounds.
+            self._tick_at = min(time.monotonic() + TICK_S, self._core.next_step_at())
+        self._publish_reach()
+        verdict = (self._core.unfit(), self._core.dead_segments())
+        if ticks or verdict != (self._report.unfit, self._report.dead_segments):
+            self._sockets.close_idle_tap()
+            self._publish()
+        if not self._reach.needs_tap():
+            self._frames.close_tap()
 
     def _stop(self, *_: object) -> None:
         """Handle a termination signal by asking the main loop to stop."""
         self._stopping = True
 
-    def _receive(self) -> None:
+    def _receive(self, *, reopen_gate: bool) -> None:
         """Pass all waiting input to the core.
 
         Messages are read first and handled last. Whatever arrived before a question is then known
         when it is answered, however long this process did not run.
+
+        Reading the gate wakes the root helper. A copy of a message or a `Sent` does not need it,
+        because a round whose term has changed is still abandoned before its outcome is judged.
         """
         datagrams = self._sockets.read_messages()
         for event in self._sockets.read_packets():
@@ -163,19 +184,32 @@ class Probed:
             self._submit_reach(frame)
         if self._frames.has_missed_frames():
             self._submit_reach(EffectFailed())
-        with suppress(OSError):  # The root helper has ended, and the daemon is stopping.
-            terms = TermsRead(msgspec.json.decode(self._read_terms(), type=dict[str, int]))
-            self._submit(terms)
-            self._submit_reach(terms)
+        needs_terms = time.monotonic() >= self._deadline()
+        messages = []
         for datagram in datagrams:
             if decoded := self._codec.decode(datagram):
                 peer, message = decoded
-                if isinstance(message, ReachMessage):
-                    self._submit_reach(ReachMessageReceived(peer, message))
-                else:
-                    self._submit(MessageReceived(peer, message))
+                messages.append((peer, message))
+                if datagram not in self._recent and not isinstance(message, Sent):
+                    self._recent.append(datagram)
+                    needs_terms = True
             elif len(datagram) != TICKET.size:  # Without the ruleset, own tickets come back.
                 self._refused += 1
+        if needs_terms:
+            self._update_terms(reopen_gate=reopen_gate)
+        for peer, message in messages:
+            if isinstance(message, ReachMessage):
+                self._submit_reach(ReachMessageReceived(peer, message))
+            else:
+                self._submit(MessageReceived(peer, message))
+
+    def _update_terms(self, *, reopen_gate: bool) -> None:
+        """Tell both cores which groups are ACTIVE here, and in which terms."""
+        with suppress(OSError):  # The root helper has ended, and the daemon is stopping.
+            encoded = self._read_terms(reopen_gate)
+            terms = TermsRead(msgspec.json.decode(encoded, type=dict[str, int]))
+            self._submit(terms)
+            self._submit_reach(terms)
 
     def _submit(self, event: Event) -> None:
         """Pass an event to the core, and carry out its effects."""
@@ -197,7 +231,7 @@ class Probed:
                         failed.add(tickets[0])
                 case SendMessage(peer, message):
                     if message.ticket not in failed:
-                        self._sockets.send_message(peer, self._codec.encode(peer, message))
+                        self._unsent.append((peer, self._codec.encode(peer, message)))
                 case SendProbe():
                     if not self._sockets.send_probe(effect):
                         failed.add(effect.ticket)
@@ -228,7 +262,7 @@ class Probed:
                     failed.add(effect.ticket)
             elif effect.message.ticket not in failed:
                 datagram = self._codec.encode(effect.peer, effect.message)
-                self._sockets.send_message(effect.peer, datagram)
+                self._unsent.append((effect.peer, datagram))
         for ticket in failed:
             self._submit_reach(EffectFailed(ticket))
 
@@ -236,10 +270,10 @@ class Probed:
         """Ask hosts, and tell the peers. A node that cannot listen must not collect evidence."""
         if self._hosts.solicit(effect):
             for peer in effect.peers:
-                self._sockets.send_message(peer, self._codec.encode(peer, effect.message))
+                self._unsent.append((peer, self._codec.encode(peer, effect.message)))
 
     def _read_host(self, own: Instance) -> None:
-        """Read the interfaces and the conntrack table's size, and restore the gate and lock."""
+        """Read the interfaces and the conntrack table's size, and restore the lock."""
         segments = self._cluster.nodes[self._paths.node].segments
         usable = self._sockets.receive_on([port.device for port in segments.values()])
         ports = {
@@ -254,8 +288,6 @@ class Probed:
         limit = conntrack_size("max") or 0
         self._submit(HostRead(ports, 0 < CONNTRACK_FULL_SHARE * limit <= entries))
         self._submit_reach(HostRead(ports))
-        with suppress(HafwError, OSError):
-            self._open_gate()
         with suppress(StateError, OSError):
             if not own.in_place():
                 own.renew()
@@ -291,8 +323,11 @@ class Probed:
 
     # ---- in the root helper --------------------------------------------------------------------
 
-    def _gate_terms(self) -> bytes:
+    def _gate_terms(self, reopen: bool) -> bytes:
         """Return the term of each group whose gate is open, as JSON."""
+        if reopen:
+            with suppress(HafwError, OSError):
+                self._reopen_gate()
         gate = self._gate
         groups = self._cluster.groups.items()
         terms = {name: gate.term(group.index) for name, group in groups} if gate else {}
