@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
-from functools import partial
+from contextlib import suppress
 
 from cluster.blocking_calls import BlockingCallExecutor
 from cluster.gate import attachment as gate
@@ -33,6 +33,8 @@ RECHECK_NS = 50_000_000
 """The delay before an ungated device is checked again, since hafwd may be attaching the
 programs.
 """
+_INTACT, _UNGATED, _MAP_REPLACED = range(3)
+"""The results of a check."""
 
 
 class GateWatch:
@@ -55,10 +57,10 @@ class GateWatch:
         self._map_id = writer.map_id
         self._devices = list(devices)
         self._executor = errands
-        self._device_check: Future[bool] | None = None
-        self._map_check: Future[bool] | None = None
-        self._pinned_map_id = AsRoot(self._read_map_id)
-        self._has_programs = AsRoot(self._hooks_are_gated)
+        self._check: Future[int] | None = None
+        self._checks_device = False
+        """Whether the result of the running check applies to the device at `_next`."""
+        self._inspect_as_root = AsRoot(self._inspect)
         self._next = 0
         self._next_ns = 0
         self._rechecking = False
@@ -69,7 +71,7 @@ class GateWatch:
     def watch(self, devices: Sequence[tuple[int, str]]) -> None:
         """Check these devices from now on, and forget the faults of all others."""
         self._devices = list(devices)
-        self._device_check = None
+        self._checks_device = False
         self._next = 0
         self._rechecking = False
         self.unfit = tuple(
@@ -87,32 +89,29 @@ class GateWatch:
 
         Return the reason why this node must give up its leases, or an empty string.
         """
-        if self._device_check is not None and self._device_check.done():
-            self._record_result(now_ns, ungated=not self._device_check.result())
-            self._device_check = None
-        if self._map_check is not None and self._map_check.done():
-            if self._map_check.result():
+        if self._check is not None and self._check.done():
+            result = self._check.result()
+            if result == _MAP_REPLACED:
                 return (
                     f"the gate at {self._paths.bpf} is not the one that was opened at the start: "
                     "it was removed, or the node was taken down; the leases are released"
                 )
-            self._map_check = None
+            if self._checks_device:
+                self._record_result(now_ns, ungated=result == _UNGATED)
+            self._check = None
         if now_ns < self._next_ns:
             return ""
         self._next_ns = now_ns + max(CHECK_INTERVAL_NS_MIN, ROUND_NS // max(1, len(self._devices)))
-        if self._map_check is None:
-            self._map_check = self._executor.submit(self._is_map_replaced)
-            self._map_check.add_done_callback(partial(self._wake_unless, expected=False))
-        if self._devices and self._device_check is None:
-            self._device_check = self._executor.submit(
-                self._is_attached, *self._devices[self._next]
-            )
-            self._device_check.add_done_callback(partial(self._wake_unless, expected=True))
+        if self._check is None:
+            self._checks_device = bool(self._devices)
+            device = self._devices[self._next] if self._devices else None
+            self._check = self._executor.submit(self._run_check, device)
+            self._check.add_done_callback(self._wake_on_fault)
         return ""
 
-    def _wake_unless(self, check: Future[bool], *, expected: bool) -> None:
-        """Wake the lease loop unless a finished check has the expected result."""
-        if check.exception() is not None or check.result() != expected:
+    def _wake_on_fault(self, check: Future[int]) -> None:
+        """Wake the lease loop unless a finished check has found the gate intact."""
+        if check.exception() is not None or check.result() != _INTACT:
             self._wake()
 
     def _record_result(self, now_ns: int, *, ungated: bool) -> None:
@@ -130,25 +129,23 @@ class GateWatch:
             faults.append(fault)
         self.unfit = tuple(faults)
 
-    def _is_map_replaced(self) -> bool:
-        """Return True if the pinned map is not the one that was opened at the start."""
+    def _run_check(self, device: tuple[int, str] | None) -> int:
+        """Check the map and a device with one call, because each call wakes two threads."""
+        present = None  # `cluster.health.needs` reports a missing device.
+        with suppress(OSError):
+            if device is not None and index_of(device[1]):
+                present = device
         try:
-            return self._pinned_map_id() != self._map_id
-        except (KernelError, OSError):  # For example ENOMEM: the next check will tell.
-            return False
-
-    def _is_attached(self, group_index: int, ifname: str) -> bool:
-        """Return False if the device exists and is known to lack the gate's programs."""
-        try:
-            if not index_of(ifname):
-                return True  # `cluster.health.needs` reports a missing device.
-            return self._has_programs(group_index, ifname)
+            return self._inspect_as_root(present)
         except OSError:  # For example ENOMEM: the next check will tell.
-            return True
+            return _INTACT
 
-    def _read_map_id(self) -> int | None:
-        """Return the id of the pinned gate map. This runs in the root helper."""
-        return pinned_map_id(self._paths)
+    def _inspect(self, device: tuple[int, str] | None) -> int:
+        """Check the map, and then a device, which may block. This runs in the root helper."""
+        with suppress(KernelError, OSError):  # The next check will tell.
+            if pinned_map_id(self._paths) != self._map_id:
+                return _MAP_REPLACED
+        return _INTACT if device is None or self._hooks_are_gated(*device) else _UNGATED
 
     def _hooks_are_gated(self, group_index: int, ifname: str) -> bool:
         """Return True if both hooks of a device run the gate. This runs in the root helper."""
