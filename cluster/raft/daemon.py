@@ -112,7 +112,7 @@ PERIODIC_S = 1.0
 PERIODIC_EARLY_S = 0.25
 """How much earlier the periodic work runs if the loop is awake anyway."""
 GATHER_S = 0.002
-"""The pause after a wake-up, so that replies that arrive close together are read at once."""
+"""The pause after a peer's datagram, so that those that follow closely are read with it."""
 LEADERLESS_ALARM_S = 3.0
 DIFFERS_ALARM_S = 5.0
 
@@ -261,7 +261,7 @@ class Raftd:
             local = self._local.sockets()
             readers: list[Any] = [wake_in, *local, *self._net.sockets()]
             ready, _, _ = select.select(readers, [], [], wait_s)
-            if ready:
+            if any(source not in local for source in ready):
                 time.sleep(GATHER_S)
             now = time.monotonic()
             is_periodic = now >= periodic_at - PERIODIC_EARLY_S
