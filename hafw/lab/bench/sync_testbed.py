@@ -67,7 +67,7 @@ nodes:
 groups:
   main: {{index: 1, vrid: 1, order: [{order}],
          vips: {{lan: [192.0.2.254], wan: [198.51.100.254]}}}}
-sync: {{hold_s: {hold_s}, refresh_s: {refresh_s}, postpone: {postpone}}}
+sync: {{hold_s: {hold_s}, refresh_s: {refresh_s}}}
 """
 NODE = """  gw{n}:
     id: {n}
@@ -360,15 +360,12 @@ def sync_testbed(
     names = [f"{prefix}-{part}" for part in ("sw", "cl", "sv", *order)]
     with scratch_directory() as folder, _private_roots(folder):
         nodes = "".join(NODE.format(n=n, m=128 + n) for n in range(1, gateways + 1))
-        (folder / "cluster.yaml").write_text(
-            CONFIG.format(
-                nodes=nodes,
-                order=", ".join(order),
-                hold_s=hold_s,
-                refresh_s=refresh_s,
-                postpone=str(postpone).lower(),
-            )
+        config = CONFIG.format(
+            nodes=nodes, order=", ".join(order), hold_s=hold_s, refresh_s=refresh_s
         )
+        if not postpone:
+            config = config.replace("sync: {", "sync: {postpone: false, ")
+        (folder / "cluster.yaml").write_text(config)
         key = os.urandom(32)
         for name in order:
             paths = NodePaths(name)
