@@ -96,7 +96,9 @@ def _start_routing(state: LabState, config: ClusterConfig) -> None:
     if state.routing.kind == "static":
         routers.follow(state.routing.follow, state.routing.late_s)
     else:
-        for host in (*state.routers, *state.nodes):
+        for host in state.routers:
+            bgp.start(state.routing.router_kind, config, host)
+        for host in state.nodes:
             bgp.start(state.routing.kind, config, host)
 
 

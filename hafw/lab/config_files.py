@@ -211,6 +211,8 @@ def describe(state: LabState) -> str:
         words.append(f"heartbeat {heartbeat} / lease {lease} ms")
     if (routing := state.routing).kind != "static":
         words.append(f"routing by {routing.kind}")
+        if routing.on_routers:
+            words.append(f"{routing.on_routers} on the routers")
     elif routing != STATIC_ROUTING:
         words.append(f"routers follow {routing.follow}, {routing.late_s:g} s late")
     words += [f"without {feature}" for feature in state.without]

@@ -63,6 +63,13 @@ class Routing:
     kind: RoutingKind = "static"
     follow: Follow = "holder"
     late_s: float = 0.0
+    on_routers: RoutingKind | None = None
+    """The routers' daemon, if it is not the gateways' daemon."""
+
+    @property
+    def router_kind(self) -> RoutingKind:
+        """What the routers run."""
+        return self.on_routers or self.kind
 
 
 STATIC_ROUTING = Routing()
@@ -101,7 +108,10 @@ class LabState:
 
 def write_state(state: LabState) -> None:
     """Write the lab's state.json atomically."""
-    text = json.dumps(asdict(state), indent=1) + "\n"
+    document = asdict(state)
+    if state.routing.on_routers is None:
+        del document["routing"]["on_routers"]  # Earlier releases refuse an unknown key.
+    text = json.dumps(document, indent=1) + "\n"
     write_atomically(lab_directory() / "state.json", text.encode(), mode=0o644)
 
 

@@ -444,7 +444,7 @@ class Lab:
         missing = not_ready(self.config, with_sync="sync" not in state.without)
         if missing or state.routing.kind == "static":
             return missing
-        return bgp.not_ready(state.routing.kind, self.config)
+        return bgp.not_ready(state.routing.router_kind, self.config)
 
     def status(self) -> dict[str, Any]:
         """Return the lab's status for `hafwctl lab status`. The keys are a stable interface."""

@@ -53,6 +53,7 @@ COMPARISONS = (
         "own_mac behind MAC filters, as a ratio to the virtual MAC",
     ),
     ("hafw-frr", "hafw-bird", "FRR on gateways and routers, as a ratio to BIRD on both"),
+    ("hafw-frr-bird", "hafw-bird", "FRR on the gateways only, as a ratio to BIRD on both"),
 )
 """The system, its baseline and the title of each ratio in the report."""
 LAB_S = 12.0

@@ -381,7 +381,7 @@ class SystemSpec:
     settings: str = ""
     """Further lines for the cluster.yaml of the default lab."""
     routing: Routing | None = None
-    """The routing daemon of the gateways and the routers, if hafw runs in the routed lab."""
+    """The routing daemons of the gateways and the routers, if hafw runs in the routed lab."""
 
     @property
     def timers_text(self) -> str:
@@ -416,6 +416,7 @@ SYSTEMS = {
         SystemSpec("hafw-office-own-mac", timers=(20, 100), is_office=True, own_mac=True),
         SystemSpec("hafw-bird", timers=(20, 100), routing=Routing("bird")),
         SystemSpec("hafw-frr", timers=(20, 100), routing=Routing("frr")),
+        SystemSpec("hafw-frr-bird", timers=(20, 100), routing=Routing("frr", on_routers="bird")),
         SystemSpec("keepalived-1s", advert_ms=1000),
         SystemSpec("keepalived-100ms", advert_ms=100),
         SystemSpec("keepalived-10ms", advert_ms=10),
@@ -522,7 +523,7 @@ class BgpCluster(HafwCluster):
             metrics = set(bgp.announced_metrics(gateway).values())
             if gateway not in holders and metrics != {STANDBY_METRIC}:
                 return f"{gateway} does not announce the metric of a BACKUP yet"
-        unsettled = bgp.not_ready(self.lab.routing.kind, self.lab.config)
+        unsettled = bgp.not_ready(self.lab.routing.router_kind, self.lab.config)
         return "; ".join(unsettled) or super().health_problem()
 
 

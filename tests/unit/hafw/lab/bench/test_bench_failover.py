@@ -147,7 +147,8 @@ def test_floors():
     floors = {name: round(spec.floor_ms, 2) for name, spec in SYSTEMS.items()}
     assert floors == {
         "hafw-default": 100, "hafw-fast": 40, "hafw-experimental": 20,
-        "hafw-office": 100, "hafw-office-own-mac": 100, "hafw-bird": 100, "hafw-frr": 100,
+        "hafw-office": 100, "hafw-office-own-mac": 100,
+        "hafw-bird": 100, "hafw-frr": 100, "hafw-frr-bird": 100,
         # RFC 9568, 6.1: three adverts and (256 - priority) / 256 of one.
         "keepalived-1s": 3011.72, "keepalived-100ms": 301.17, "keepalived-10ms": 30.12,
     }  # fmt: skip
