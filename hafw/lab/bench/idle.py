@@ -2,6 +2,7 @@
 
 A daemon's figures include its root helper. For the baseline, all nodes are powered off, and the
 bare loops of `idle_floor` run on the same links, at the same pace and for the same time.
+A last lab has the self-test, and gives the wake-ups of all threads of all nodes.
 """
 
 from __future__ import annotations
@@ -11,6 +12,9 @@ import subprocess
 import sys
 import sysconfig
 import time
+from collections import Counter
+from contextlib import suppress
+from pathlib import Path
 
 import msgspec
 
@@ -33,7 +37,7 @@ from hafw.lab.bench.harness import (
 from hafw.lab.bench.idle_floor import FloorResult
 from hafw.lab.bench.memory import node_memory_mib
 from hafw.lab.bench.systems import SETTLE_S
-from hafw.lab.config_files import generated_lab_files
+from hafw.lab.config_files import default_config_file, generated_lab_files
 from hafw.lab.drills.run import lab_for_drills
 from hafw.lab.lab import Lab
 
@@ -54,7 +58,7 @@ class RestReport(msgspec.Struct):
 
 
 def run_rest_bench(seconds: float, segments: int, say: Progress) -> RestReport:
-    """Measure the idle daemons in the default lab, then hafw-leased with more segments."""
+    """Measure the idle daemons in the default lab, with more segments, and with the self-test."""
     with lab_for_drills(Lab(), say) as lab:
         say("waiting for the cluster to settle")
         time.sleep(LAB_SETTLE_S)
@@ -65,7 +69,45 @@ def run_rest_bench(seconds: float, segments: int, say: Progress) -> RestReport:
             with lab_for_drills(larger, say):
                 time.sleep(LAB_SETTLE_S)
                 report.figures += measure_segments(report, larger, seconds, say)
+    if Lab().exists():
+        say("skipping the lab with the self-test, because another lab is up")
+        return report
+    with scratch_directory() as directory, lab_for_drills(_self_test_lab(directory), say) as lab:
+        time.sleep(LAB_SETTLE_S)
+        say(f"counting the wake-ups with the self-test for {seconds:g} s")
+        rate = total_wakeups(lab, seconds)
+    report.figures.append(Figure("wake-ups with the self-test", "all nodes", rate, "1/s"))
     return report
+
+
+def _self_test_lab(directory: Path) -> Lab:
+    """Return the default lab with the self-test, whose files are written to `directory`."""
+    cluster = default_config_file().read_text() + "self_test: {enabled: true}\n"
+    policy = default_config_file().with_name("policy.yaml").read_text()
+    return lab_from_files({directory / "cluster.yaml": cluster, directory / "policy.yaml": policy})
+
+
+def total_wakeups(lab: Lab, seconds: float) -> float:
+    """Return the wake-ups per second of all threads on all nodes."""
+    pids = []
+    for node in lab.config.nodes:
+        pids += lab.all_pids(node)
+    before = _wakeups_by_thread(pids)
+    began = time.monotonic()
+    time.sleep(seconds)
+    wakeups = _wakeups_by_thread(pids) - before
+    return wakeups.total() / (time.monotonic() - began)
+
+
+def _wakeups_by_thread(pids: list[int]) -> Counter[int]:
+    """Return how often each thread of these processes has slept."""
+    counts: Counter[int] = Counter()
+    for pid in pids:
+        with suppress(OSError):  # The process or the thread has exited.
+            for task in Path(f"/proc/{pid}/task").iterdir():
+                thread = int(task.name)
+                counts[thread] = wakeup_count(thread)
+    return counts
 
 
 def measure_rest(lab: Lab, seconds: float, say: Progress) -> RestReport:

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from hafw.lab.bench import idle
-from hafw.lab.bench.harness import UsageMeter
+from hafw.lab.bench.harness import UsageMeter, wakeup_count
 from hafw.lab.bench.idle import measure_rest, render_rest
 
 pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.timeout(600)]
@@ -33,6 +33,20 @@ def test_every_figure_is_produced_and_could_be_true(default_lab):
             assert figure.floor, (name, text)
             assert figure.ratio == pytest.approx(figure.value / figure.floor)
     default_lab.wait_ready(30)
+
+
+def test_the_total_includes_every_thread(default_lab, monkeypatch):
+    counted = set()
+
+    def count(thread):
+        counted.add(thread)
+        return wakeup_count(thread)
+
+    monkeypatch.setattr(idle, "wakeup_count", count)
+    assert idle.total_wakeups(default_lab, 0.3) > 0
+    for node in default_lab.config.nodes:
+        tasks = Path(f"/proc/{default_lab.pids(node)['leased']}/task")
+        assert len(counted & {int(task.name) for task in tasks.iterdir()}) > 1
 
 
 def test_root_helpers_are_metered_with_their_daemons(default_lab, monkeypatch):
