@@ -150,7 +150,7 @@ class SyncdParts:
             applier=self.applier,
             outbox=self.outbox,
             timeouts_s=self.timeouts_s,
-            ports=self._holder_ports(),
+            ports=self._holder_ports(random),
         )
         with off_the_lease_cpu(config.cpus):
             balanced = self._open_balance(config, node_name)
@@ -168,6 +168,7 @@ class SyncdParts:
             node.id, self.registry, self.roles.states, self.follower.reconciler.watches,
             self.applier,
             start_dump=self._start_dump, answer=self.bus.answer,
+            has_postponed=self.holder.has_postponed,
         )  # fmt: skip
 
     def _open_follower(self, config: ClusterConfig) -> None:
@@ -312,7 +313,7 @@ class SyncdParts:
             registry=self.registry,
             serving=SnapshotServices(
                 self._serve_from,
-                self._start_raw,
+                partial(self._start_snapshot_dump, gather=native.gather_slices()),
                 self._position,
                 self.holder.check_again,
                 native.make_plain(self.registry),
@@ -321,7 +322,7 @@ class SyncdParts:
                 self.merger.on_offer,
                 self.holder.deleted.log.deltas,
                 self._established_timeout_s,
-                self._start_merge_dump,
+                self._start_snapshot_dump,
             ),
             tables=TableServer(
                 LocalConntrackTable(native.gather()),
@@ -509,7 +510,7 @@ class SyncdParts:
             return "the replicas here may be incomplete or stale"
         return self.outbox.session, self._position(), group.epoch
 
-    def _holder_ports(self) -> HolderServices:
+    def _holder_ports(self, random: RandomBits) -> HolderServices:
         """Build the callbacks that the holder needs."""
         return HolderServices(
             self._start_dump,
@@ -520,7 +521,7 @@ class SyncdParts:
             self.clean_epochs.note,
             self.host_prober.ask,
             native.make_strict(self.registry),
-            native.make_adopter_factory(self.registry),
+            native.make_adopter_factory(self.registry, random),
         )
 
     def _position(self) -> int:
@@ -528,9 +529,9 @@ class SyncdParts:
         self.outbox.flush()
         return self.outbox.position
 
-    def _start_merge_dump(self, number: int) -> Dumper:
-        """Start the dump of a group whose hosts wait until its new holder has their flows."""
-        chunks = dump_assured_first(number << GROUP_SHIFT, GROUP_MASK)
+    def _start_snapshot_dump(self, number: int, *, gather: Gather | None = None) -> Dumper:
+        """Start a dump of a group for a peer, with the flows that matter most first."""
+        chunks = dump_assured_first(number << GROUP_SHIFT, GROUP_MASK, gather)
         return Dumper(0, 0, self.waker, avoid_cpu=self._lease_cpu, instead=chunks)
 
     def _start_dump(self, number: int, *, gather: Gather | None = None) -> Dumper:

@@ -199,17 +199,25 @@ def gather_slices() -> Gather | None:
     return None if receive is None else lambda fd, _: receive(fd, SLICE_BYTES)
 
 
-def make_adopter_factory(registry: FlowRegistry) -> Callable[..., Adopter] | None:
+def make_adopter_factory(
+    registry: FlowRegistry, random: RandomBits | None = None
+) -> Callable[..., Adopter] | None:
     """Return a factory for the native part of a pass, or None without the codec."""
     if load()[0] is None:
         return None
     from sync.flows.native_registry import NativeRegistry
-    from sync.native._codec import Adopter
+    from sync.native._codec import Adopter, Incarnations
 
+    assert random is None or isinstance(random, Incarnations)
     assert isinstance(registry, NativeRegistry)
     slow = Flag.STALE | Flag.PASSED_BY | HANDOFF_FLAGS
     return partial(
-        Adopter, registry.table, slow_flags=slow, adopted=Flag.ADOPTED, liberal=Flag.LIBERAL
+        Adopter,
+        registry.table,
+        slow_flags=slow,
+        adopted=Flag.ADOPTED,
+        liberal=Flag.LIBERAL,
+        random=random,
     )
 
 

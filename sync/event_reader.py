@@ -208,6 +208,7 @@ class EventReader:
         """Copy the held groups, their epochs and the publisher's state to the native pump."""
         pump.hold(self._holder.epochs, self._holder.passing)
         pump.look_up_first(self._publisher.labelled)
+        pump.postpone(self._holder.postponed.level)
         if self._sent is not None:
             self._sent.sender.published = self._publisher.counters["first"]
 
@@ -231,6 +232,11 @@ class EventReader:
             self._sent.note_failures()
         if drained.deaths:
             self._holder.on_deaths(drained.deaths)
+        postponed = self._holder.postponed
+        postponed.count += drained.postponed
+        now = time.monotonic()
+        for flow_hash, flow in drained.connections:
+            postponed.note_connection(flow_hash, flow, now=now)
         if drained.why == pump.RAW:
             events = parse_mixed_events(drained.raw)
             others += self._deliver(events)

@@ -71,6 +71,7 @@ from sync.groups.roles import (
 )
 from sync.peers.beacon_pace import BeaconPace
 from sync.poller import SyncdPoller
+from sync.postponer import Postponer
 from sync.status import SyncStatusBuilder
 
 if TYPE_CHECKING:
@@ -139,6 +140,7 @@ class Syncd:
         self._reception = parts.reception
         self._server = parts.server
         self._conflicts = ConflictListener(config, node_name)
+        self._postponer = Postponer(config, parts, log)
         self._reporter = SyncStatusBuilder(config, self._node_id, parts)
         self._stopping = self._reloading = self._has_offer = False
         self._key_problem = ""
@@ -195,7 +197,7 @@ class Syncd:
         # Call only the parts that have input: at many turns a second, idle calls dominate.
         ready = self._wait()
         self._role_clock.on_poll(now=time.monotonic())
-        if self._pace.is_resting and self._turn_at_rest(ready):
+        if self._is_quiet and self._turn_at_rest(ready):
             return
         self._counters["loop_full_turns"] += 1
         if self._fast_path is not None and not ready.isdisjoint(self._fast_path_fds):
@@ -228,6 +230,11 @@ class Syncd:
             self._work_at = self._next_work(time.monotonic())
         if self._pace.is_resting and self._pace.wakes(self._news()):
             self._beacon_at = min(self._beacon_at, time.monotonic() + self._beacon_s)
+
+    @property
+    def _is_quiet(self) -> bool:
+        """Whether events are rare. A postponed flood has many, although the stream may rest."""
+        return self._pace.is_resting and not self._holder.postponed.level
 
     def _turn_at_rest(self, ready: set[object]) -> bool:
         """Exchange beacons and probes. Return False if anything else needs a full turn."""
@@ -330,7 +337,7 @@ class Syncd:
             self._work_at, self._beacon_at, self._report_at, self._inbox.deadline() or math.inf
         )
         try:
-            return self._waiting.ready(until, natively=not self._pace.is_resting)
+            return self._waiting.ready(until, natively=not self._is_quiet)
         except Overrun:
             self._log.warning("event_overrun")
             return {self._events.fileno()}
@@ -374,6 +381,7 @@ class Syncd:
         self._parts.use_segments(config, self._node_name)
         self._conflicts.use(config, self._node_name)
         self._reader.gather_s = config.sync.gather_ms / 1e3
+        self._postponer.is_enabled = config.sync.postpone
         self._log.info("config_taken")
 
     # -- leased and hafwd
@@ -548,12 +556,14 @@ class Syncd:
             return True
 
     def _read_all_events(self, seconds: float) -> None:
-        """Process conntrack events until the socket is empty, for at most `seconds`."""
+        """Publish the pending events and the postponed connections, for at most `seconds`."""
         until = time.monotonic() + seconds
         while self._read_events():
             if time.monotonic() >= until:
                 self._counters["position_drain_cut"] += 1
                 return
+        while self._holder.postponed.oldest_at() is not None and time.monotonic() < until:
+            self._holder.publish_oldest_connection()
 
     # -- timers
 
@@ -622,6 +632,9 @@ class Syncd:
             self._schedule_beacon(now)
             self._parts.prober.work(now=now)
             self._send_beacon(now)
+            self._postponer.on_beacon(now=now)
+            if self._holder.postponed.oldest_at() is not None:
+                self._work_at = 0.0
             if effects := self._roles.tick(now=self._role_clock.listened_s):
                 self._on_roles(effects)
         elif self._parts.reach.detour.pressing:
@@ -700,13 +713,14 @@ class Syncd:
     def _status(self) -> SyncdStatus:
         """Build the daemon's status, with the counters and alarms of all parts."""
         counters = self._counters + self._conflicts.counters
-        for part in self._parts.counters():
+        for part in (*self._parts.counters(), self._postponer.counters()):
             counters.update(part)
         alarms = [syncd.KEY_FILE_REFUSED(error=self._key_problem)] if self._key_problem else []
         alarms += [*self._parts.conditions, *self._transport.conditions(), *self._server_problems]
         alarms += self._parts.prober.alarms(now=time.monotonic())
         alarms += [alarm for balance in self._balanced.values() for alarm in balance.conditions()]
         alarms += self._conflicts.conditions()
+        alarms += self._postponer.conditions(now=time.monotonic())
         alarms += self._fast_path.conditions(now=time.monotonic()) if self._fast_path else []
         return self._reporter.status(
             session=self._outbox.session,

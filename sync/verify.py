@@ -62,6 +62,7 @@ class Verifier:
         *,
         start_dump: Callable[[int], Dumper],
         answer: Callable[[VerifyReply, str], None],
+        has_postponed: Callable[[int], bool] = lambda _: False,
     ) -> None:
         self._node_id = node_id
         self._registry = registry
@@ -70,6 +71,7 @@ class Verifier:
         self._applier = applier
         self._start_dump = start_dump
         self._answer = answer
+        self._has_postponed = has_postponed
         self._waiting: list[str] = []
         self._clients: list[str] = []
         self._todo: list[int] = []
@@ -169,15 +171,16 @@ class Verifier:
         known = self._registry.clear(entry.key, Flag.UNVERIFIED)
         if self._fault(group, entry) and len(group.suspects) < SUSPECTS_MAX:
             group.suspects[entry.key] = None
-        elif not known and not publishable(entry):
-            group.entries -= group.dumps == 1  # Not publishable yet, so it is not counted.
+        elif not known and (not publishable(entry) or self._has_postponed(group.number)):
+            group.entries -= group.dumps == 1  # Not published yet, so it is not counted.
 
     def _fault(self, group: _Group, entry: FlowEntry) -> str:
         """Return "left_over" or "stale" if the entry differs from the registry, else ""."""
         record = self._registry.get(entry.key)
         if record is None:
             # The holder has flows that it does not publish yet.
-            return "" if group.active and not publishable(entry) else "left_over"
+            may_wait = not publishable(entry) or self._has_postponed(group.number)
+            return "" if group.active and may_wait else "left_over"
         stored = self._registry.hashes.contribution(entry, record.incarnation)
         other_life = stored != record.contribution or is_new_incarnation(entry, record)
         return "stale" if other_life or record.flags & Flag.STALE else ""

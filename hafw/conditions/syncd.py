@@ -39,6 +39,27 @@ CONNTRACK_FLUSHED = Kind(
     "the conntrack table was flushed (conntrack -F?): {count} flows were put back. To end flows "
     "use hafwctl conntrack delete",
 )
+_FIND_FLOOD = "look for the source of the new flows with `hafwctl top`"
+UNANSWERED_FLOWS_POSTPONED = Kind(
+    "unanswered_flows_postponed",
+    WARNING,
+    "group {group}: new flows came too fast for {peer}, so unanswered ones are not replicated "
+    "yet; a failover would lose only flows that have had no reply",
+    _FIND_FLOOD,
+)
+YOUNG_FLOWS_POSTPONED = Kind(
+    "young_flows_postponed",
+    WARNING,
+    "group {group}: new flows came too fast for {peer}, so young ones are not replicated yet; a "
+    "failover would lose the connections of the last {age_s} s, and brief or unanswered flows",
+    _FIND_FLOOD,
+)
+REPLICATION_LAGS = Kind(
+    "replication_lags",
+    WARNING,
+    "{peer} stores new flows {age_s} s late, so a failover would lose the newer connections",
+    _FIND_FLOOD,
+)
 EVENT_FILTER_FAILED = Kind(
     "event_filter_failed",
     FAILURE,

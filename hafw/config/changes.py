@@ -137,6 +137,7 @@ RULES: dict[str, Rule] = {
     "sync.transport": _AT_START,
     "sync.segments": _LIVE,
     "sync.gather_ms": _LIVE,
+    "sync.postpone": _LIVE,
     "sync.beacon_ms": _AT_START,
     "sync.ring_datagrams": _AT_START,
     "sync.hold_s": _AT_START,
@@ -203,7 +204,7 @@ def replication_settings(config: ClusterConfig) -> object:
     return (
         config.name,
         {name: (node.id, node.role, node.links) for name, node in config.nodes.items()},
-        config.sync.model_copy(update={"segments": None, "gather_ms": 0}),
+        config.sync.model_copy(update={"segments": None, "gather_ms": 0, "postpone": True}),
         config.cpus,
         config.vrf,
         config.uses_fast_path and (config.fast_path.flows_max, config.accounts_flows),

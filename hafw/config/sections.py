@@ -535,6 +535,13 @@ class SyncConfig(Model):
         "that time. With 0, or without the native codec, new flows are sent at once.",
         exclude_if=lambda gather_ms: gather_ms == 2,
     )
+    postpone: bool = Field(
+        True,
+        description="While new flows come faster than a peer can store them, replicate unanswered "
+        "flows later, and young ones too if necessary. Established connections then survive a "
+        "failover in a flood.",
+        exclude_if=lambda postpone: postpone,
+    )
     ring_datagrams: int = Field(
         8192,
         ge=64,

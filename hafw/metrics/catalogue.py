@@ -92,6 +92,7 @@ conntrack
 own
   accounting_missed_total missed: Accounting records dropped, and gaps of unknown size.
   replicas_refused_total replicas_refused: Replicas that the kernel refused.
+  flows_postponed_total flows_postponed: Flows whose replication was postponed; an estimate.
   fast_path_flows fast_flows: Flows that the fast path knows.
   fast_path_packets_total fast_path_packets: Packets that the fast path has forwarded.
   relay_sent_packets_total relay_sent: Packets that this gateway has relayed to an ACTIVE one.
@@ -138,7 +139,7 @@ def _declared() -> Iterator[Metric]:
 METRICS = tuple(_declared())
 _OWN_COUNTERS = (
     "replicas_refused", "fast_path_packets", "fast_path_slow_packets", "relay_sent",
-    "relay_received",
+    "relay_received", "flows_postponed",
 )  # fmt: skip
 _REFUSALS = {"leased": refusals.LEASED_REFUSALS, "raftd": refusals.RAFTD_REFUSALS}
 

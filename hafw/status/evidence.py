@@ -20,6 +20,7 @@ from hafw.conditions import (
     paths,
     self_test,
     status,
+    syncd,
     units,
 )
 from hafw.conditions.model import Kind, accept
@@ -53,6 +54,8 @@ ON_SUCCESSOR = (
     capacity.MEMORY_EXHAUSTED,
 )
 """Traffic would be lost after a gateway with one of these conditions has taken over."""
+ON_HOLDER = (syncd.YOUNG_FLOWS_POSTPONED, syncd.REPLICATION_LAGS)
+"""A successor may lack recent connections of a holder with one of these conditions."""
 ON_EITHER = (paths.SENT_TO_OWN_MAC, hafwd.HOSTS_KEEP_OLD_MAC)
 """These describe the hosts, so it does not matter which of the two gateways has seen them."""
 DOUBTS = (
@@ -67,6 +70,7 @@ NEEDED_AS_BACKUP = (hafwd.HOSTS_KEEP_OLD_MAC,)
 """Traffic depends on a gateway with one of these conditions, although it is not ACTIVE."""
 EVIDENCE = (
     *ON_SUCCESSOR,
+    *ON_HOLDER,
     *ON_EITHER,
     *DOUBTS,
     *NEEDED_AS_BACKUP,

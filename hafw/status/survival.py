@@ -32,6 +32,7 @@ from hafw.status.evidence import (
     DOUBTS,
     NEEDED_AS_BACKUP,
     ON_EITHER,
+    ON_HOLDER,
     ON_SUCCESSOR,
     Evidence,
     concerns,
@@ -367,6 +368,7 @@ class _ClusterView:
             self._reported(group, ON_SUCCESSOR, name)
             or self._reported(group, ON_EITHER, holder, name)
             or self._doubtful_segment(group, holder, name)
+            or self._reported(group, ON_HOLDER, holder)
         ):
             return verdict
         group_name = self._group_names[group.index]

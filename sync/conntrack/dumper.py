@@ -67,15 +67,15 @@ def buckets() -> int:
         return 0
 
 
-def dump_assured_first(mark: int, mask: int) -> Iterator[bytes]:
+def dump_assured_first(mark: int, mask: int, gather: Gather | None = None) -> Iterator[bytes]:
     """Yield a dump by mark in which established connections and streams precede the other flows.
 
-    It misses a flow that becomes assured meanwhile, so it suits only a node whose gate is closed.
+    It misses a flow that becomes assured meanwhile. A holder publishes such a flow by its event.
     """
     with RequestSocket() as requests:
         for assured in (True, False):
             request = build_dump(seq=1, mark=mark, mask=mask, assured=assured)
-            yield from requests.dump_by(request, None)
+            yield from requests.dump_by(request, gather)
 
 
 class Dumper:

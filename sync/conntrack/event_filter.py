@@ -1,6 +1,6 @@
 """The classic BPF filter that drops unneeded conntrack events before they are queued. Pure.
 
-The filter drops two kinds of event:
+The filter drops three kinds of event:
 
 * Echoes of hafw-syncd's own requests, whose nlmsg_pid is the port of the request socket. Each
   applied delta causes an event, so a follower would otherwise read as much as it writes.
@@ -8,6 +8,9 @@ The filter drops two kinds of event:
   (`sync.groups.publisher`), so a SYN flood costs hafw-syncd nothing. No event of a published flow
   is lost, because the kernel never clears ASSURED. The NEW of a reused tuple is dropped too, but
   the DESTROY of the old flow precedes it.
+* While flows are postponed (`sync.groups.postponed`), the NEW events of unanswered flows. A sample
+  passes, which shows when the flood ends. Their DESTROY events must pass, because the filter
+  cannot tell which flows were published before.
 
 Everything else passes, including messages that the filter cannot parse. BPF loads in network byte
 order, while netlink headers are in host order. Attributes are found with the extensions
@@ -17,10 +20,21 @@ bpf_skb_get_nlattr and bpf_skb_get_nlattr_nest (net/core/filter.c).
 from __future__ import annotations
 
 import struct
+from collections.abc import Collection
 
-from hafw.flow import IPPROTO_SCTP, IPPROTO_TCP, IPS_ASSURED
+from hafw.flow import (
+    GROUP_SHIFT,
+    IPPROTO_SCTP,
+    IPPROTO_TCP,
+    IPS_ASSURED,
+    IPS_EXPECTED,
+    IPS_SEEN_REPLY,
+)
 from hafw.kernel.socket_filter import Line, assemble
 from sync.conntrack import attributes as nl
+
+SAMPLE_EVERY = 64
+"""A flow belongs to the sample if its id, which is a keyed hash, is a multiple of this."""
 
 # linux/bpf_common.h and linux/filter.h
 _LD_WORD = 0x20
@@ -30,17 +44,21 @@ _LD_BYTE_X = 0x50
 _LD_IMM = 0x00
 _LDX_IMM = 0x01
 _TAX = 0x07
+_RSH = 0x74
 _JEQ = 0x15
 _JSET = 0x45
 _NLATTR = 0xFFFFF000 + 12
 _NLATTR_NEST = 0xFFFFF000 + 16
 _TYPE_AT = 4
+_FLAGS_AT = 6
 _PORT_AT = 12
 
 
-def event_filter(own_port: int) -> bytes:
-    """Assemble the filter that drops echoes of `own_port` and unassured TCP and SCTP flows."""
-    seen_status = [*_attribute(nl.CTA_STATUS), (_TAX, "", "", 0), (_LD_WORD_X, "", "", 4)]
+def event_filter(own_port: int, postponing: Collection[int] = ()) -> bytes:
+    """Assemble the filter that drops echoes of `own_port` and unassured TCP and SCTP flows.
+
+    It also drops the new, unanswered flows of the groups in `postponing`.
+    """
     seen_proto = [
         *_attribute(nl.CTA_TUPLE_ORIG),
         *_inner(nl.CTA_TUPLE_PROTO),
@@ -56,13 +74,33 @@ def event_filter(own_port: int) -> bytes:
             (_JEQ, "flow", "", _swapped("=H", nl.CT_NEW)),
             (_JEQ, "flow", "pass", _swapped("=H", nl.CT_DELETE)),
             "flow",
-            *seen_status,
+            *_word(nl.CTA_STATUS),
             (_JSET, "pass", "", IPS_ASSURED),
             *seen_proto,
             (_JEQ, "drop", "", IPPROTO_TCP),
-            (_JEQ, "drop", "pass", IPPROTO_SCTP),
+            (_JEQ, "drop", "", IPPROTO_SCTP),
+            *(_drop_unanswered(postponing) if postponing else ()),
         ]
     )
+
+
+def _drop_unanswered(groups: Collection[int]) -> list[Line | str]:
+    """Return instructions that drop the NEW event of a flow that these groups postpone."""
+    *others, last = sorted(groups)
+    return [
+        (_LD_HALF, "", "", _FLAGS_AT),
+        (_JSET, "", "pass", _swapped("=H", nl.NLM_F_CREATE)),
+        *_word(nl.CTA_STATUS),
+        (_JSET, "pass", "", IPS_SEEN_REPLY | IPS_EXPECTED),
+        *_word(nl.CTA_ID),
+        (_JSET, "", "pass", SAMPLE_EVERY - 1),
+        *_word(nl.CTA_MARK),
+        (_RSH, "", "", GROUP_SHIFT),
+        *[(_JEQ, "held", "", group) for group in others],
+        (_JEQ, "held", "pass", last),
+        "held",
+        *_attribute(nl.CTA_HELP, if_missing="drop"),
+    ]
 
 
 def _swapped(host: str, value: int) -> int:
@@ -70,13 +108,18 @@ def _swapped(host: str, value: int) -> int:
     return int.from_bytes(struct.pack(host, value), "big")
 
 
-def _attribute(kind: int) -> list[Line]:
-    """Return instructions that load an attribute's offset into A. A message without it passes."""
+def _word(kind: int) -> list[Line]:
+    """Return instructions that load a 32-bit attribute into A. A message without it passes."""
+    return [*_attribute(kind), (_TAX, "", "", 0), (_LD_WORD_X, "", "", 4)]
+
+
+def _attribute(kind: int, *, if_missing: str = "pass") -> list[Line]:
+    """Return instructions that load an attribute's offset into A, or jump to `if_missing`."""
     return [
         (_LD_IMM, "", "", nl.HEADER_BYTES),
         (_LDX_IMM, "", "", kind),
         (_LD_WORD, "", "", _NLATTR),
-        (_JEQ, "pass", "", 0),
+        (_JEQ, if_missing, "", 0),
     ]
 
 

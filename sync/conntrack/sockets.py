@@ -14,7 +14,7 @@ import os
 import select
 import socket
 import struct
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from typing import TYPE_CHECKING, Self
 
@@ -198,12 +198,12 @@ class EventSocket(_Socket):
         self.overruns = 0
         self._overrun_pending = False
 
-    def attach_filter(self, own_port: int) -> None:
+    def attach_filter(self, own_port: int, postponing: Collection[int] = ()) -> None:
         """Attach the filter that drops echoes of `own_port` and events that are never published.
 
-        See `sync.conntrack.event_filter`. Raises KernelError.
+        It replaces the previous one. See `sync.conntrack.event_filter`. Raises KernelError.
         """
-        program = event_filter(own_port)
+        program = event_filter(own_port, postponing)
         try:
             attach_filter(self._sock, program)
         except OSError as error:

@@ -7,7 +7,8 @@ pass runs for these reasons:
 ========== ==========================================================================
 take       The group was taken over. Adopt and publish all flows, and find those that
            have vanished or lost their mark.
-repair     Events were lost (ENOBUFS), or not read while hafw-leased was silent.
+repair     Events were lost (ENOBUFS), or not read while hafw-leased was silent. Or
+           flows were postponed, and are now published as fast as the peers apply them.
 refresh    Every `sync.refresh_s`, to renew the hold timeouts of the replicas.
 recover    This process started on the ACTIVE node. If there are flows to recover, ask
            hafw-leased for a new epoch, because the peers know the flows by other
@@ -37,6 +38,7 @@ from sync.groups.flush_guard import FlushGuard
 from sync.groups.holder_expectations import HolderExpectations
 from sync.groups.holder_state import HeldGroupState, HolderServices, PassProgress
 from sync.groups.liberal import AFTER_ADOPTION_S, BY_GET_MAX, LiberalFlows
+from sync.groups.postponed import YOUNG_S, PostponedFlows, PostponeLevel, can_wait
 from sync.groups.publisher import LookUp, PublishEffect, Publisher, publishable
 from sync.groups.replica import ReplicaGroup
 from sync.groups.roles import StartHolding
@@ -51,6 +53,8 @@ REFRESH_ENTRIES_PER_S = 5_000
 CHUNKS_PER_SLICE = 2
 """A chunk has about a hundred entries, which take about 2 ms."""
 PACE_DEBT_S = 0.05
+ALLOWANCE_POLL_S = 0.01
+YOUNG_PER_SLICE = 40
 NEW_EPOCH_RETRY_S = 0.3
 NEW_EPOCH_WAIT_S = 2.0
 """If no new epoch arrives within this time, the flows are republished under the old one."""
@@ -92,6 +96,7 @@ class Holder:
         self._ports = ports
         self.held: dict[int, HeldGroupState] = {}
         self._previous: dict[int, HeldGroupState] = {}  # The last state of groups no longer held.
+        self.postponed = PostponedFlows()
         self._drained = True
         self._drains = 0
         self._labels = LabelWatch(applier.probe_labels)
@@ -113,6 +118,9 @@ class Holder:
             old.cancel()
             liberal = old.liberal
         held = HeldGroupState(effect.epoch, liberal, refresh_at=now + self._refresh_s)
+        held.postponed = self.postponed.level
+        if effect.contiguous and (earlier := old or before):
+            held.postponed = max(held.postponed, earlier.postponed)
         self.held[effect.group] = held
         if effect.first:
             held.recovering = True
@@ -197,6 +205,61 @@ class Holder:
         replacing = replacing and (self._groups[group].suspect or stale > 0)
         return HoldFacts(held.overrun, stale, replacing, held.recovering)
 
+    # -- postponed flows
+
+    def postpone(self, level: PostponeLevel) -> None:
+        """Postpone other flows from now on. With NOTHING, passes publish the postponed ones."""
+        self.postponed.level = level
+        for held in self.held.values():
+            held.postponed = max(held.postponed, level)
+            if held.own_pass is not None:
+                held.own_pass.postponed = max(held.own_pass.postponed, level)
+
+    def has_postponed(self, group: int) -> bool:
+        """Return True if this node holds the group, and may have postponed flows of it."""
+        return group in self.held and bool(self.held[group].postponed)
+
+    def _is_postponed(self, event: CtEvent, now: float) -> bool:
+        """Return True if the event's flow is postponed. A TCP connection is then queued."""
+        key = event.entry.key
+        if not self.postponed.level or key in self._registry or not publishable(event.entry):
+            return False
+        return self.postponed.holds_back(event, self._registry.hashes.flow(key), now=now)
+
+    def _has_grown_connection(self, now: float) -> bool:
+        """Return True if a queued connection is old enough, and the peers have room for it."""
+        queued_at = self.postponed.oldest_at()
+        if queued_at is None or self.postponed.allowance <= 0:
+            return False
+        return now - queued_at >= YOUNG_S or not self.postponed.level
+
+    def publish_oldest_connection(self) -> None:
+        """Take the oldest postponed connection from the queue, and publish it if it is open."""
+        key = self.postponed.take_oldest()
+        entry = None if key in self._registry else self._applier.look_up(key)
+        if entry is None or can_wait(entry, self.postponed.level):
+            return
+        self.postponed.allowance -= 1
+        self.republish(entry)
+
+    def _catch_up(self, now: float) -> None:
+        """Publish a slice of the grown connections, and request the passes for other flows."""
+        postponed = self.postponed
+        behind = [held for held in self.held.values() if held.postponed]
+        if not behind:
+            postponed.forget()
+            return
+        for _ in range(YOUNG_PER_SLICE):
+            if not self._has_grown_connection(now):
+                break
+            self.publish_oldest_connection()
+        if postponed.wants_pass or not postponed.level:
+            idle = [held for held in behind if held.own_pass is None]
+            for held in idle:
+                held.want_repair = True
+            if len(idle) == len(behind):
+                postponed.wants_pass = False
+
     # -- events
 
     def on_events(self, events: list[CtEvent | ExpectEvent], *, now: float) -> list[CtEvent]:
@@ -214,6 +277,8 @@ class Holder:
             held = self.held.get(mark_group(event.entry.mark))
             if held is None:
                 others.append(event)
+                continue
+            if self._is_postponed(event, now):
                 continue
             adopted = held.adopted_until > 0 and key in self._adopted
             if not any(check.holds_back(event, now=now) for check in self.end_checks):
@@ -270,7 +335,7 @@ class Holder:
 
     def busy(self, *, now: float) -> bool:
         """Return True if work is ready, so that the main loop should not wait."""
-        parts = self.expectations.busy or self.deleted.busy
+        parts = self.expectations.busy or self.deleted.busy or self._has_grown_connection(now)
         return bool(self.held) and (
             parts or any(held.busy(now=now) for held in self.held.values())
         )
@@ -279,6 +344,7 @@ class Holder:
         """Do one bounded slice of each held group's passes, digests and checks."""
         if self.held:
             self._publisher.labelled = self._labels.node_sets_any(now=now)
+        self._catch_up(now)
         for group, held in list(self.held.items()):
             if held.scan is not None:
                 if now >= held.retry_at:
@@ -370,11 +436,12 @@ class Holder:
             refresh=held.says_all,
             recovering=held.recovering,
         )
+        held.own_pass.postponed = self.postponed.level
         self.deleted.arm(now=now)
         # With few flows, the Python path records which are liberal, which saves later dumps.
         # Only that path recreates the entries that an earlier process had offloaded, and
         # adopts rescued ones.
-        is_large = held.progress.total > BY_GET_MAX
+        is_large = held.progress.total > BY_GET_MAX or held.postponed
         is_ordinary = not (held.recovering or self._groups[group].rescued)
         if self._ports.adopter is not None and is_large and is_ordinary:
             held.adopter = held.own_pass.natively(self._ports.adopter)
@@ -390,13 +457,19 @@ class Holder:
         if held.dump is None:
             self._end_pass(group, held, now)
             return
-        is_refresh = held.ready and not held.overrun
+        is_catching_up = held.postponed and not held.says_all
+        is_refresh = held.ready and not (held.overrun or is_catching_up)
+        is_rationed = held.postponed and held.ready
         rate = float(REFRESH_ENTRIES_PER_S if is_refresh else TAKE_ENTRIES_PER_S)
         if held.progress is not None:  # Replicas of a large table must not expire meanwhile.
             rate = max(rate, 3 * held.progress.total / self._hold_s)
         for _ in range(CHUNKS_PER_SLICE):
             if now < held.next_chunk_at:
                 return
+            if is_rationed and self.postponed.allowance < 0:
+                held.next_chunk_at = now + ALLOWANCE_POLL_S
+                return
+            published = self._publisher.counters["first"]
             chunk = held.dump.take_any()
             if chunk is None:
                 break
@@ -413,6 +486,8 @@ class Holder:
             if output.again:
                 current = [e for key in output.again if (e := self._applier.look_up(key))]
                 self._carry_out(held.own_pass.on_entries(current, current=True))
+            if is_rationed:
+                self.postponed.allowance -= self._publisher.counters["first"] - published
             # A turn that ran late may catch up a little.
             held.next_chunk_at = (
                 max(held.next_chunk_at, now - PACE_DEBT_S) + (work + len(chunk)) / rate
@@ -440,13 +515,18 @@ class Holder:
         """
         assert held.adopter is not None
         assert held.progress is not None
+        if held.postponed and held.own_pass is not None:
+            held.own_pass.delegate_unknown(held.adopter)
         done, adopted, runs, rest = held.adopter.walk(
             chunk, self._outbox.room, self._applier.apply_native
         )
+        if firsts := held.adopter.firsts:
+            self._publisher.counters["first"] += firsts
+            self._publisher.counters["updates"] -= firsts
         for deltas, count in runs:
             self._publisher.counters["updates"] += count
             self._outbox.put_encoded(held.epoch, deltas, count)
-        held.progress.note(done, adopted)
+        held.progress.note(done + firsts, adopted)
         return done, parse_dump(rest).entries
 
     def _end_pass(self, group: int, held: HeldGroupState, now: float) -> None:
@@ -463,6 +543,8 @@ class Holder:
             held.dump = self._ports.start_everywhere()
             held.everywhere = True
             return
+        if not held.own_pass.postponed:
+            held.postponed = PostponeLevel.NOTHING
         held.own_pass.finish()
         held.own_pass = None
         held.everywhere = False

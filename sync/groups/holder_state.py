@@ -15,6 +15,7 @@ from hafw.flow import FlowEntry
 from hafw.ipc.messages import NewEpochRequest, SyncPassStatus
 from sync.conntrack.dumper import Dumper
 from sync.groups.liberal import LiberalFlows
+from sync.groups.postponed import PostponeLevel
 from sync.groups.table_pass import TablePass
 
 if TYPE_CHECKING:
@@ -119,6 +120,8 @@ class HeldGroupState(msgspec.Struct):
     refresh_at: float = 0.0
     adopted_until: float = 0.0
     """Until when events are checked against the ADOPTED flag; 0 if no flow has the flag."""
+    postponed: PostponeLevel = PostponeLevel.NOTHING
+    """The highest level since a pass has last published all flows."""
 
     def resume(self, before: HeldGroupState) -> None:
         """Continue from the earlier state of a group that is held again under the same epoch.

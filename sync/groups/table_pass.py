@@ -9,7 +9,8 @@ timeouts, and recovers from a restart. For each entry of the dump:
 * A replica is adopted: its mark gets this node's owner and chosen bits, and the normal timeout
   replaces the hold. If the flow has had an event meanwhile, a packet has already set the timeout.
 * A liberal TCP replica that has seen packets must prove its windows again (`_may_be_outdated`).
-* The entry is published under the group's epoch, unless the peers already have it that way.
+* The entry is published under the group's epoch, unless the peers already have it that way or it
+  can wait (`sync.groups.postponed`). A dump shows no age, so open TCP connections never wait.
 
 A dump lags behind the events, so a flow that has had an event since the pass began (PASSED_BY, or
 destroyed) is left to its events. A flow that the registry had at the start, and that neither the
@@ -53,6 +54,7 @@ from sync.conntrack.operations import Adopt, KernelOp, Loosen, Pristine
 from sync.conntrack.replies import CtEvent, EventKind
 from sync.conntrack.requests import tcp_is_offloaded
 from sync.flows.registry import Flag, FlowRegistry, Record
+from sync.groups.postponed import PostponeLevel, can_wait
 from sync.groups.publisher import PublishEffect, Publisher, publishable
 from sync.groups.replica import ReplicaGroup
 
@@ -187,6 +189,8 @@ class TablePass:
         self.replacing = group.suspect or registry.count_flag(number, Flag.STALE) > 0
         self.entries = 0
         self.adopted = 0
+        self.postponed = PostponeLevel.NOTHING
+        """The highest level during the pass, which is not told when a flow that can wait ends."""
 
     def natively(self, make: Callable[..., Adopter]) -> Adopter:
         """Create the native adopter for this pass's ordinary entries. Others go to
@@ -200,6 +204,11 @@ class TablePass:
             tcp_timeouts_s=[_timeout_s(f"tcp_{s.lower()}", self._timeouts_s) for s in TCP_STATES],
             udp_timeouts_s=[_timeout_s(kind, self._timeouts_s) for kind in ("udp", "udp_stream")],
         )
+
+    def delegate_unknown(self, adopter: Adopter) -> None:
+        """Let the native adopter publish or skip postponed flows, unless they may be stale."""
+        if not self.replacing:
+            adopter.handle_unknown(self.postponed, self._dead)
 
     def on_event(self, event: CtEvent) -> bool:
         """Record that an event of a flow was published during the pass, which supersedes the dump.
@@ -249,7 +258,8 @@ class TablePass:
                 ops.append(self._pristine(entry))
             elif adopt is not None:
                 ops += [adopt, Loosen(key)] if _may_be_outdated(entry) else [adopt]
-            if not touched:
+            waits = record is None and can_wait(entry, self.postponed)
+            if not (touched or waits):
                 publications += self._publisher.publish(
                     entry if dispatched else replace(entry, mark=self._own_mark(entry.mark)),
                     self.epoch,

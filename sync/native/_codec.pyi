@@ -111,6 +111,10 @@ class Incarnations:
     def __init__(self, seed: int) -> None: ...
     def getrandbits(self, bits: int, /) -> int: ...
 
+class YoungFlow:
+    @property
+    def key(self) -> FlowKey: ...
+
 class Drained:
     why: int
     events: int
@@ -120,6 +124,8 @@ class Drained:
     counts: tuple[int, int, int]
     lookups: int
     deaths: list[tuple[int, int]]
+    postponed: int
+    connections: list[tuple[int, YoungFlow | None]]
 
 class EventPump:
     gather_s: float
@@ -148,6 +154,7 @@ class EventPump:
     def echoes(self) -> int: ...
     @property
     def pending(self) -> int: ...
+    def postpone(self, level: int) -> None: ...
     def look_up_first(self, labelled: bool) -> None: ...
     def connect(self, sender: Sender) -> None: ...
     def turns(
@@ -257,7 +264,11 @@ class Adopter:
         slow_flags: int,
         adopted: int,
         liberal: int,
+        random: Incarnations | None = None,
     ) -> None: ...
+    def handle_unknown(self, postpone_level: int, dead: set[int]) -> None: ...
+    @property
+    def firsts(self) -> int: ...
     def walk(
         self, dump: bytes, room: int, apply: Callable[[Batch], None]
     ) -> tuple[int, int, list[tuple[bytes, int]], bytes]: ...

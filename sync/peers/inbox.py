@@ -129,6 +129,8 @@ class Inbox:
         """When the last authentic beacon of each peer's accepted session arrived."""
         self._beacon: tuple[bytes | None, int] = None, 0
         """The last such beacon and its sender."""
+        self.peer_acks: dict[int, Ack] = {}
+        """Each peer's latest acknowledgement of this node's stream."""
         self.pace_heard = False
         """True if a beacon from a partner with a lower id has arrived. The loop resets it."""
         self.epochs: dict[int, int] = {}
@@ -314,6 +316,7 @@ class Inbox:
             self.counters["session_set_back"] += 1
             outbox.begin_session()
             return
+        self.peer_acks[peer_id] = ack
         if ack.seq != outbox.ledger.acked(peer_id):
             outbox.ledger.on_ack(peer_id, ack.seq, ack.age_us / 1e6, now=now)
             acked = (outbox.ledger.acked(peer) or 0 for peer in self._audience.partners)

@@ -17,9 +17,10 @@ epoch. The exceptions are a rescue (`sync.groups.rescue`) and a merge (`sync.gro
 copy the table of a follower.
 
 The server dumps its kernel and combines each entry with its registry record. It omits entries that
-the registry does not know (not publishable yet) or knows as another incarnation. Expected flows
-are sent after all others, so that their masters exist, and the expectations come last. Children
-beyond `CHILDREN_LATE_MAX` are sent in dump order, and may remain without a master.
+the registry does not know (not published yet) or knows as another incarnation. Established
+connections and streams are sent first. Expected flows are sent after all others, so that their
+masters exist, and the expectations come last. Children beyond `CHILDREN_LATE_MAX` are sent in dump
+order, and may remain without a master.
 
 If the connection breaks, the client resumes its request at the first missing chunk, over another
 link. The server keeps a request and its unacknowledged chunks for `JOB_SILENT_S`.
@@ -98,7 +99,7 @@ class SnapshotServices(msgspec.Struct, frozen=True):
     established_s: Callable[[], int] = int
     """Returns this kernel's timeout for established TCP connections."""
     dump_for_merge: Callable[[int], Dumper] | None = None
-    """Like `dump`, with the established connections first."""
+    """Like `dump`, in chunks that are small enough for Python."""
 
 
 class SnapshotJob(msgspec.Struct):
@@ -464,12 +465,11 @@ class SnapshotServer:
         """Encode one chunk of the dump, natively where possible, and send it."""
         plain = b""
         flows = 0
-        if isinstance(chunk, bytes) and job.sends_unrecorded:
-            chunk = parse_dump(chunk).entries
-        elif isinstance(chunk, bytes):
-            assert self._serving.plain is not None, "a raw dump, and nothing that reads it"
+        if isinstance(chunk, bytes) and self._serving.plain and not job.sends_unrecorded:
             plain, flows, rest = self._serving.plain(chunk, job.epoch, job.buckets)
             chunk = parse_dump(b"".join(rest)).entries
+        elif isinstance(chunk, bytes):
+            chunk = parse_dump(chunk).entries
         job.flows += flows
         self._send_chunk(job, self._joined(job, chunk), plain)
 

@@ -7,7 +7,7 @@ from sync.conntrack.sockets import EventSocket
 from sync.daemon import main
 
 
-def _refused(_, __):
+def _refused(*_):
     raise KernelError(errno.ENOPROTOOPT, "attaching a filter", "the conntrack event socket")
 
 

@@ -213,6 +213,10 @@ def _explain_row(cluster: ClusterTables, entries: dict[str, FlowEntry]) -> FlowR
     others = [name for name in groups[group].order if name != owner]
     # The tables of other machines are not read, so presume a replica on a synced one.
     presumed = [n for n in others if n not in cluster.searched and cluster.is_synced(n, group)]
+    if presumed and director and director in local:
+        reply = LocalClient(NodePaths(director)).ask_flow(entry.key)
+        if isinstance(reply, FlowReply) and not reply.replicated:
+            presumed = []  # A synced gateway lacks the postponed flows.
     optional = {}
     if steered := why_steered(cluster.config, group, entry.key.orig):
         optional["steered"] = steered

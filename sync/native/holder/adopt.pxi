@@ -1,5 +1,6 @@
 # A dump of a held group -> the requests that adopt its flows, and the deltas that publish them.
-# This is the work of a pass for known, plain TCP and UDP flows that have had no event meanwhile.
+# This is the work of a pass for known, plain TCP and UDP flows that have had no event meanwhile,
+# and for postponed flows.
 
 cdef enum:
     # The indexes that follow the timeouts of the TCP states.
@@ -17,15 +18,20 @@ cdef class Adopter:
     cdef uint32_t group, node_id, slow_flags, adopted_flag, liberal_flag, adopted
     cdef uint32_t timeouts_s[18]
     cdef bint refresh
+    cdef Incarnations random
+    cdef set dead
+    cdef int postpone_level
 
     def __cinit__(self, FlowTable table not None, *, uint32_t group, uint64_t epoch, uint32_t node_id,
                   bint refresh, tcp_timeouts_s, udp_timeouts_s, uint32_t slow_flags, uint32_t adopted,
-                  uint32_t liberal):
-        """The timeouts are by TCP state, and for UDP before and after ASSURED. The last three
-        arguments are registry flags. Flows with one of the `slow_flags` are left to the reference.
+                  uint32_t liberal, Incarnations random=None):
+        """The timeouts are by TCP state, and for UDP before and after ASSURED. `slow_flags`,
+        `adopted` and `liberal` are registry flags. Flows with one of the `slow_flags` are left to
+        the reference. Only `handle_unknown` needs `random`.
         """
         assert 1 <= group < GROUPS and len(tcp_timeouts_s) <= TIMEOUT_UDP
         self.table, self.batch = table, Batch()
+        self.random = random
         self.group, self.epoch, self.node_id, self.refresh = group, epoch, node_id, refresh
         self.slow_flags, self.adopted_flag, self.liberal_flag = slow_flags, adopted, liberal
         for state, seconds in enumerate(tcp_timeouts_s):
@@ -38,11 +44,25 @@ cdef class Adopter:
     def __dealloc__(self):
         free(self.said)
 
+    def handle_unknown(self, int postpone_level, set dead not None):
+        """From now on, publish or skip this node's flows that are not in the registry.
+
+        `dead` has the hashes of the flows that have ended during the pass.
+        """
+        assert self.random is not None
+        self.postpone_level = postpone_level
+        self.dead = dead
+
+    @property
+    def firsts(self):
+        """The number of flows that the last `walk` has published for the first time."""
+        return self.said.counts[SAID_FIRST]
+
     def walk(self, bytes dump not None, uint32_t room, apply):
         """Adopt and encode the ordinary entries of a raw dump chunk.
 
-        `apply` must send a batch to the kernel and clear it. Return the number of entries handled,
-        the number adopted, a list of (deltas, count) of at most `room` bytes each, and the
+        `apply` must send a batch to the kernel and clear it. Return the number of known entries
+        handled, the number adopted, a list of (deltas, count) of at most `room` bytes each, and the
         messages left to the reference. Raises MalformedMessageError.
         """
         cdef const uint8_t* base = <const uint8_t*><const char*>dump
@@ -55,8 +75,10 @@ cdef class Adopter:
         cdef uint32_t i
         cdef uint32_t entries = 0
         cdef int more
+        cdef bint is_parsed
         assert len(dump) <= 0x7FFFFFFF
         said.used = said.runs_used = self.adopted = 0
+        said.counts[SAID_FIRST] = 0
         said.room = room
         self.batch.begin(dump, 0)
         while True:
@@ -67,9 +89,10 @@ cdef class Adopter:
             if message.kind != MSG_CT_NEW:
                 continue
             d.end = <uint32_t>(here - base)
-            if has_room(said) and parse_entry(&message, &d.flow, &extras) == 0 and self.one(&d):
+            is_parsed = has_room(said) and parse_entry(&message, &d.flow, &extras) == 0
+            if is_parsed and self.one(&d):
                 entries += 1
-            else:
+            elif not (is_parsed and self.dead is not None and self.unknown(&d.flow)):
                 rest.append(dump[d.start:d.end])
             if self.batch.is_full():
                 apply(self.batch)
@@ -128,6 +151,20 @@ cdef class Adopter:
             self.table.flag_slot(slot, self.adopted_flag, True)
             self.adopted += 1
         return True
+
+    cdef bint unknown(self, Flow* flow) except -1:
+        """Publish or skip an entry that is not in the registry. Return False for the reference."""
+        cdef uint64_t h = flow_hash(&self.table.secret, flow)
+        if self.table.find(h) != NULL or flow.mark >> 22 != self.group << 6 | self.node_id:
+            return False
+        if flow.rich or flow.status & (STATUS_SEQ_ADJUST | STATUS_EXPECTED) or not is_family(flow.family):
+            return False
+        if not is_publishable(flow) or can_wait(flow, self.postpone_level) or h in self.dead:
+            return True
+        if is_stateless(flow) or (flow.has_tcp and is_liberal(flow)):
+            return False
+        with_known(self.table, h, NULL, flow)
+        return say_first(self.table, self.random, self.said, h, flow, self.epoch) == DONE
 
     cdef bint say(self, const Flow* flow, uint64_t h, Slot* slot) noexcept:
         """Encode the flow's delta if the peers need one, and update its record. Return False on

@@ -32,6 +32,7 @@ cdef struct Holding:
     uint8_t held[16]
     uint8_t passing[16]
     uint8_t labelled  # Look each new flow up, because its event may omit labels.
+    uint8_t postpone_level
     uint32_t slow_flags
     uint32_t passed_by
     uint32_t unpassed
@@ -50,6 +51,7 @@ cdef struct Said:
     bint is_urgent  # A delta describes a flow that is not closing. The pump resets this.
     Run runs[512]
     Death deaths[512]
+    Postponed postponed
     uint8_t out[131072]
 
 
@@ -104,13 +106,14 @@ cdef void said_more(Said* said, uint64_t epoch, uint32_t size, int what) noexcep
 
 
 cdef inline bint has_room(const Said* said) noexcept nogil:
-    """Return True if the output buffer can take any one event: two deltas, two runs and a
-    death.
+    """Return True if the output buffer can take any one event: two deltas, two runs, a death
+    and a note.
     """
     return (
         said.used + 2 * DELTA_BYTES_MAX <= OUT_BYTES
         and said.runs_used + 2 <= RUNS_MAX
         and said.deaths_used < DEATHS_MAX
+        and said.postponed.notes_used < CONNECTION_NOTES_MAX
     )
 
 
@@ -269,6 +272,9 @@ cdef int publish_event(FlowTable table, Incarnations random, const Holding* hold
         or slot.group_tcp >> 4 != group
     )):
         return SLOW
+    if slot == NULL and holding.postpone_level and is_publishable(flow):
+        if postpone_event(&said.postponed, holding.postpone_level, h, flow, kind):
+            return DONE
     done = publish_flow(table, random, holding, said, h, slot, flow, kind)
     if done == DONE and holding.passing[group]:
         slot = table.find(h)

@@ -30,6 +30,8 @@ cdef class Drained:
     cdef readonly tuple counts  # (firsts, updates, destroys)
     cdef readonly int lookups
     cdef readonly list deaths  # (group, flow hash)
+    cdef readonly int postponed  # The estimated number of postponed flows, except for TCP.
+    cdef readonly list connections  # See `take_connections`.
 
 
 cdef class EventPump:
@@ -125,6 +127,10 @@ cdef class EventPump:
     def look_up_first(self, bint labelled):
         """Set whether each new flow is looked up before it is published (`Publisher.labelled`)."""
         self.holding.labelled = labelled
+
+    def postpone(self, uint8_t level):
+        """Set which unpublished flows are postponed (`sync.groups.postponed.PostponeLevel`)."""
+        self.holding.postpone_level = level
 
     @property
     def pending(self):
@@ -242,7 +248,7 @@ cdef class EventPump:
             else:
                 wake_at = min(until, self.sent_at + linger_s)
             self.turned_at = monotonic_s()
-            if why == PUMP_LIMIT and events[0] >= limit:
+            if why == PUMP_LIMIT and (events[0] >= limit or not has_room(self.said)):
                 return PUMP_LIMIT
             if self.turned_at >= until:
                 return PUMP_TIME
@@ -305,6 +311,9 @@ cdef class EventPump:
             drained.deaths.append((said.deaths[i].group, said.deaths[i].flow))
         drained.counts = said.counts[SAID_FIRST], said.counts[SAID_UPDATE], said.counts[SAID_DESTROY]
         drained.lookups = said.lookups
+        drained.connections = take_connections(&said.postponed)
+        drained.postponed = said.postponed.count
+        said.postponed.count = 0
         said.used = said.runs_used = said.deaths_used = said.lookups = 0
         memset(said.counts, 0, sizeof(said.counts))
         return drained

@@ -13,6 +13,7 @@ from hafw.flow import (
     IPPROTO_TCP,
     IPPROTO_UDP,
     IPS_ASSURED,
+    IPS_CONFIRMED,
     Expectation,
     FlowEntry,
     FlowKey,
@@ -22,7 +23,9 @@ from hafw.flow import (
     inverse,
 )
 from hafw.kernel.netns import entered
+from sync.conntrack.event_filter import SAMPLE_EVERY
 from sync.conntrack.expectations import build_expect_create
+from sync.conntrack.replies import EventKind
 from sync.conntrack.requests import build_create, build_delete, build_update
 from sync.conntrack.sockets import CONNTRACK_GROUPS, EXPECTATION_GROUPS, EventSocket, RequestSocket
 from tests.support.ct_namespaces import spaces, strict
@@ -83,6 +86,29 @@ def test_the_echo_of_our_own_writes_is_not_queued(table):
     everything, rest = table.heard()
     assert len(everything) == 3 * 64
     assert rest == everything, "what others do to the table is heard"
+
+
+@pytest.mark.parametrize("v6", [False, True])
+def test_of_postponed_flows_only_a_sample_of_the_beginnings_is_queued(table, v6):
+    table.filtered.attach_filter(table.own.port_id, (1, 3))
+    for number in range(1500):
+        entry = flow(number, v6=v6, proto=IPPROTO_UDP, group=(1, 3)[number % 2])
+        life(table.other, replace(entry, status=IPS_CONFIRMED))
+    everything, rest = table.heard()
+    beginnings = [event for event in everything if event.kind is EventKind.NEW]
+    sample = [event for event in beginnings if event.entry.kernel_id % SAMPLE_EVERY == 0]
+    assert sample
+    assert [event for event in rest if event.kind is EventKind.NEW] == sample
+    assert len(rest) == len(everything) - len(beginnings) + len(sample)
+
+    for number in range(3):
+        answered = flow(number, v6=v6, proto=IPPROTO_UDP)
+        followed = flow(number, v6=v6, proto=IPPROTO_UDP, group=2)
+        life(table.other, answered)
+        life(table.other, replace(answered, status=IPS_CONFIRMED, helper="tftp"))
+        life(table.other, replace(followed, status=IPS_CONFIRMED))
+    everything, rest = table.heard()
+    assert rest == everything
 
 
 @pytest.mark.parametrize("v6", [False, True])

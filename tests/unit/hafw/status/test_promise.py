@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from cluster.leased.heartbeat_paths import plan_paths
 from cluster.raft.state import encode
 from hafw.attraction.observed import AttractionState
-from hafw.conditions import dhcp, hafwd, leased, paths, self_test
+from hafw.conditions import dhcp, hafwd, leased, paths, self_test, syncd
 from hafw.config.model import ClusterConfig
 from hafw.ipc.messages import LinkStatus
 from hafw.node.network.forwarded_links import routed_link_ends
@@ -135,6 +135,9 @@ def test_a_silent_segment_is_a_doubt_even_under_the_name_of_its_link():
         ("gw2", hafwd.GROUP_DEVICE_UNUSABLE(device="vpn", reason="wg0 is down"), TAKEOVERS),
         ("gw1", hafwd.GROUP_DEVICE_UNUSABLE(device="vpn", reason="wg0 is down"), set()),
         ("gw1", OWN_MAC, TAKEOVERS),
+        ("gw1", syncd.REPLICATION_LAGS(peer="gw2", age_s=3), TAKEOVERS),
+        ("gw1", syncd.YOUNG_FLOWS_POSTPONED(group="main", peer="gw2", age_s=3), TAKEOVERS),
+        ("gw1", syncd.UNANSWERED_FLOWS_POSTPONED(group="main", peer="gw2"), set()),
         ("gw1", OWN_MAC.replace(segment="elsewhere"), set()),
         ("gw2", self_test.PORT_DEAD(segment="lan"), TAKEOVERS),
         ("gw1", self_test.MAC_REFUSED(segment="lan", mac="", group="main"), TAKEOVERS),
