@@ -92,7 +92,8 @@ class Postponer:
 
     def counters(self) -> Counter[str]:
         """Return how often postponing began, and how many flows it has affected."""
-        return Counter(self._counters, flows_postponed=self._flows.count)
+        self._counters["flows_postponed"] = self._flows.count
+        return self._counters
 
     def conditions(self, *, now: float) -> list[Condition]:
         """Return a warning for each lagging peer, and for each group with postponed flows."""

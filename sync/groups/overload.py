@@ -42,6 +42,7 @@ class OverloadControl:
         """The peer that has last raised the level."""
         self._least: dict[int, int] = {}
         """Each lagging peer's smallest backlog since it began to lag, or since the level rose."""
+        self._worst_lag_s = 0.0
         self._begin_level(0, 0.0)
 
     def observe(self, backlogs: Mapping[int, Backlog], postponed: int, *, now: float) -> None:
