@@ -76,9 +76,9 @@ def _rounds_option(
     default="",
     help="Comma-separated: hafw-default (20/100 ms), hafw-fast (10/40), hafw-experimental (5/20), "
     "hafw-office (two ports, one public address), hafw-office-own-mac (that office with own_mac "
-    "behind MAC filters), hafw-bird and hafw-frr (between BGP routers), hafw-frr-bird (FRR between "
-    "routers with BIRD), keepalived-1s, keepalived-100ms, keepalived-10ms. [default: all but "
-    "experimental, the offices and BGP]",
+    "behind MAC filters), hafw-bird and hafw-frr (between BGP routers), hafw-frr-bird (FRR "
+    "between routers with BIRD), keepalived-1s, keepalived-100ms, keepalived-10ms. [default: all "
+    "but experimental, the offices and BGP]",
 )
 @_option("--loads", str, "idle,starved", "Comma-separated: idle, starved.")
 @_option("--faults", click.IntRange(1), 300, "Power cuts for each system under each load.")
