@@ -205,6 +205,7 @@ class WebOperations:
         workers: WebWorkers,
     ) -> None:
         self._config = config
+        self._paths = paths
         self._node = paths.node
         self._status = status
         self._generations = generations
