@@ -407,7 +407,7 @@ bench-sync: install ## replication beside the kernel's floor and conntrackd, 300
 bench-scale: install ## table, traffic and CPU of each gateway, with 2, 4 and 8 shards (4 minutes)
 	$(BIN)/hafwctl drill bench-scale --json build/bench-scale.json
 
-bench-rest: install ## CPU time of each daemon at rest, leased's beside a bare loop (3 minutes)
+bench-rest: install ## CPU time of each daemon at rest, leased's beside a bare loop (5 minutes)
 	$(BIN)/hafwctl drill bench-rest --json build/bench-rest.json
 
 bench-policy: install ## loads of large policies, beside nft -f and iptables-restore (8 minutes)
