@@ -481,7 +481,12 @@ class SyncdParts:
                 self.timeouts_s[kind] = int(text)
 
     def _established_timeout_s(self) -> int:
-        """Return the timeout of established TCP, or 0 if it has changed since the takeover."""
+        """Return the timeout of established TCP, or 0 if it has changed since the takeover.
+
+        Also return 0 after any postponing: a synced peer may then have lacked an idle connection.
+        """
+        if self.holder.postponed.count:
+            return 0
         before_s = self.timeouts_s.get("tcp_established", 0)
         self.read_timeouts()
         return before_s if before_s == self.timeouts_s.get("tcp_established") else 0

@@ -54,6 +54,7 @@ YOUNG_FLOWS_POSTPONED = Kind(
     "failover would lose the connections of the last {age_s} s, and brief or unanswered flows",
     _FIND_FLOOD,
 )
+FLOWS_POSTPONED = (UNANSWERED_FLOWS_POSTPONED, YOUNG_FLOWS_POSTPONED)
 REPLICATION_LAGS = Kind(
     "replication_lags",
     WARNING,

@@ -26,6 +26,7 @@ from hafw.errors import KernelError
 from hafw.flow import FlowEntry, mark_group
 from hafw.ipc.messages import NewEpochRequest, SyncPassStatus
 from sync.conntrack.applier import Applier
+from sync.conntrack.dumper import CHUNKS_AHEAD_MAX
 from sync.conntrack.expectations import ExpectEvent
 from sync.conntrack.labels import LabelWatch
 from sync.conntrack.operations import Pristine
@@ -55,6 +56,8 @@ CHUNKS_PER_SLICE = 2
 PACE_DEBT_S = 0.05
 ALLOWANCE_POLL_S = 0.01
 YOUNG_PER_SLICE = 40
+DEATHS_KEPT_CHUNKS = 2 * CHUNKS_AHEAD_MAX
+"""More chunks than a dump's queue, thread and socket can have read ahead."""
 NEW_EPOCH_RETRY_S = 0.3
 NEW_EPOCH_WAIT_S = 2.0
 """If no new epoch arrives within this time, the flows are republished under the old one."""
@@ -96,7 +99,7 @@ class Holder:
         self._ports = ports
         self.held: dict[int, HeldGroupState] = {}
         self._previous: dict[int, HeldGroupState] = {}  # The last state of groups no longer held.
-        self.postponed = PostponedFlows()
+        self.postponed = PostponedFlows(self._on_postponed_close)
         self._drained = True
         self._drains = 0
         self._labels = LabelWatch(applier.probe_labels)
@@ -226,6 +229,12 @@ class Holder:
             return False
         return self.postponed.holds_back(event, self._registry.hashes.flow(key), now=now)
 
+    def _on_postponed_close(self, flow_hash: int) -> None:
+        """Tell the running passes of a close, because their dumps may show the connection open."""
+        for held in self.held.values():
+            if held.own_pass is not None and not held.own_pass.note_death(flow_hash):
+                self._too_many_deaths(held)
+
     def _has_grown_connection(self, now: float) -> bool:
         """Return True if a queued connection is old enough, and the peers have room for it."""
         queued_at = self.postponed.oldest_at()
@@ -253,12 +262,10 @@ class Holder:
             if not self._has_grown_connection(now):
                 break
             self.publish_oldest_connection()
-        if postponed.wants_pass or not postponed.level:
-            idle = [held for held in behind if held.own_pass is None]
-            for held in idle:
+        for held in behind:
+            has_overflowed = held.overflows_covered != postponed.overflows
+            if held.own_pass is None and (has_overflowed or not postponed.level):
                 held.want_repair = True
-            if len(idle) == len(behind):
-                postponed.wants_pass = False
 
     # -- events
 
@@ -437,6 +444,7 @@ class Holder:
             recovering=held.recovering,
         )
         held.own_pass.postponed = self.postponed.level
+        held.overflows_covered = self.postponed.overflows
         self.deleted.arm(now=now)
         # With few flows, the Python path records which are liberal, which saves later dumps.
         # Only that path recreates the entries that an earlier process had offloaded, and
@@ -486,6 +494,8 @@ class Holder:
             if output.again:
                 current = [e for key in output.again if (e := self._applier.look_up(key))]
                 self._carry_out(held.own_pass.on_entries(current, current=True))
+            if held.postponed:
+                held.own_pass.age_deaths(DEATHS_KEPT_CHUNKS)
             if is_rationed:
                 self.postponed.allowance -= self._publisher.counters["first"] - published
             # A turn that ran late may catch up a little.

@@ -122,6 +122,8 @@ class HeldGroupState(msgspec.Struct):
     """Until when events are checked against the ADOPTED flag; 0 if no flow has the flag."""
     postponed: PostponeLevel = PostponeLevel.NOTHING
     """The highest level since a pass has last published all flows."""
+    overflows_covered: int = 0
+    """The value of `PostponedFlows.overflows` when the latest pass began."""
 
     def resume(self, before: HeldGroupState) -> None:
         """Continue from the earlier state of a group that is held again under the same epoch.
@@ -138,7 +140,7 @@ class HeldGroupState(msgspec.Struct):
 
         `retry_s` is the interval between requests for a new epoch.
         """
-        times = [self.refresh_at]
+        times = [self.refresh_at] if self.own_pass is None else []
         if self.ready:
             times.append(self.digest_at)
         times += self.liberal.times()

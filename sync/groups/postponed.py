@@ -20,6 +20,7 @@ never postponed, because expectations need their master.
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Callable
 from enum import IntEnum
 from typing import Protocol
 
@@ -83,7 +84,9 @@ def can_wait(entry: FlowEntry, level: PostponeLevel) -> bool:
 class PostponedFlows:
     """The current level, and the TCP connections that wait until they are old enough."""
 
-    def __init__(self) -> None:
+    def __init__(self, on_close: Callable[[int], None] = lambda _: None) -> None:
+        """`on_close` gets the hash of each connection that closes while it is postponed."""
+        self._on_close = on_close
         self.level = PostponeLevel.NOTHING
         self.count = 0
         """The number of flows ever postponed. Except for TCP, it is estimated from a sample."""
@@ -91,8 +94,8 @@ class PostponedFlows:
         """How many postponed flows the peers can take now. A pass may overdraw it by a chunk."""
         self.overflowed_since: float | None = None
         """When the queue first had no room for a connection."""
-        self.wants_pass = False
-        """True if the queue has refused a connection that no pass is going to look for."""
+        self.overflows = 0
+        """The number of connections for which the queue had no room."""
         self._young: OrderedDict[int, tuple[float, KeyedFlow]] = OrderedDict()
 
     def holds_back(self, event: CtEvent, flow_hash: int, *, now: float) -> bool:
@@ -119,6 +122,7 @@ class PostponedFlows:
         """Queue an open TCP connection, or forget a closed one, for which `flow` is None."""
         if flow is None:
             self._young.pop(flow_hash, None)
+            self._on_close(flow_hash)
             return
         if flow_hash in self._young:
             return
@@ -126,7 +130,7 @@ class PostponedFlows:
         if len(self._young) < YOUNG_MAX:
             self._young[flow_hash] = now, flow
             return
-        self.wants_pass = True
+        self.overflows += 1
         if self.overflowed_since is None:
             self.overflowed_since = now
 

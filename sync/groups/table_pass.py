@@ -184,6 +184,8 @@ class TablePass:
         self._refresh = refresh
         self._recovering = recovering
         self._dead: set[int] = set()
+        self._recently_dead: set[int] = set()
+        self._chunks = 0
         registry.clear_all(number, Flag.PASSED_BY)
         registry.set_all(number, Flag.UNPASSED)
         self.replacing = group.suspect or registry.count_flag(number, Flag.STALE) > 0
@@ -206,7 +208,7 @@ class TablePass:
         )
 
     def delegate_unknown(self, adopter: Adopter) -> None:
-        """Let the native adopter publish or skip postponed flows, unless they may be stale."""
+        """Let the native adopter handle the next chunk's postponed flows, unless they are stale."""
         if not self.replacing:
             adopter.handle_unknown(self.postponed, self._dead)
 
@@ -231,7 +233,18 @@ class TablePass:
         if len(self._dead) >= DEAD_MAX:
             return False
         self._dead.add(flow)
+        self._recently_dead.add(flow)
         return True
+
+    def age_deaths(self, kept_chunks: int) -> None:
+        """Count a processed chunk, and forget deaths that are at least `kept_chunks` chunks old.
+
+        Later chunks were read after those deaths. Without this, no pass would outlast a flood.
+        """
+        self._chunks += 1
+        if self._chunks % kept_chunks == 0:
+            self._dead = self._recently_dead
+            self._recently_dead = set()
 
     def on_entries(self, entries: list[FlowEntry], *, current: bool = False) -> PassOutput:
         """Return the kernel writes and deltas that adopt and publish these entries.
@@ -249,7 +262,8 @@ class TablePass:
                 continue
             touched = record is not None and bool(record.flags & Flag.PASSED_BY)
             replaces = self._must_replace(entry, record)
-            if touched and replaces and not current:
+            may_have_changed = touched or (record is None and self.postponed)
+            if may_have_changed and replaces and not current:
                 again.append(key)
                 continue
             dispatched = self._is_dispatched(record)

@@ -27,6 +27,7 @@ from typing import Literal
 
 import msgspec
 
+from hafw.conditions import syncd
 from hafw.errors import HafwError, StateError
 from hafw.flow import (
     AF_INET,
@@ -253,7 +254,8 @@ def _wait_equal_counts(plan: ChurnPlan, testbed: SyncTestbed, report: ChurnRepor
         owned = holder.groups[0].owned
         replicas = other.groups[0].replicas
         state = f"owned {owned}, replicas {replicas}; {other.groups[0].reason}"
-        if owned != replicas or (owned, replicas) != last:
+        is_postponing = any(found.kind in syncd.FLOWS_POSTPONED for found in holder.conditions)
+        if is_postponing or owned != replicas or (owned, replicas) != last:
             last = (owned, replicas)
             since = time.monotonic()
         steady = owned == replicas and time.monotonic() - since >= STEADY_S

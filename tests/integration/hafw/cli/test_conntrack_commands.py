@@ -170,7 +170,7 @@ def test_150_000_flows_end_and_no_event_is_lost(lab):
         with entered("hafw-gw1"), RequestSocket() as kernel:
             flows = mixed(30_000, first=part * 30_000)
             assert not any(kernel.execute([build_create(entry) for entry in flows]))
-        last = flows[-1].key
+        last = [entry.key for entry in flows if entry.tcp][-1]  # These may be postponed.
         with entered("hafw-gw2"), RequestSocket() as kernel:
             wait_for("replicas", partial(kernel.get, last))
     assert table("conntrack", "flush", "--yes", *ON_GW2)[0]["ended"] >= 150_000

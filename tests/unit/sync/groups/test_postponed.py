@@ -47,7 +47,8 @@ def test_the_flows_that_are_worth_least_wait_first(entry, levels):
 
 
 def test_open_connections_leave_the_queue_in_order_and_closed_ones_are_forgotten():
-    flows = PostponedFlows()
+    closed = []
+    flows = PostponedFlows(closed.append)
     for now, port in enumerate((1, 2, 3, 1)):
         flows.note_connection(port, tcp(port), now=now)
     flows.note_connection(2, None, now=4)
@@ -55,16 +56,17 @@ def test_open_connections_leave_the_queue_in_order_and_closed_ones_are_forgotten
     assert [flows.take_oldest(), flows.take_oldest()] == [tcp(1).key, tcp(3).key]
     assert flows.at_risk_s(now=9) == YOUNG_S
     assert flows.count == 3
+    assert closed == [2]
 
 
 def test_a_full_queue_asks_for_a_pass_and_widens_the_stated_risk(monkeypatch):
     monkeypatch.setattr(postponed, "YOUNG_MAX", 1)
     flows = PostponedFlows()
     flows.note_connection(1, tcp(1), now=0)
-    assert not flows.wants_pass
+    assert flows.overflows == 0
     flows.note_connection(2, tcp(2), now=1)
     flows.take_oldest()
-    assert flows.wants_pass
+    assert flows.overflows == 1
     assert flows.oldest_at() is None
     assert flows.at_risk_s(now=31) == 30
 
@@ -104,16 +106,29 @@ def test_the_end_of_a_published_flow_is_never_postponed():
     assert pump.feed(Event(EventKind.DESTROY, entry).message()).counts == (0, 0, 1)
 
 
+def new_pass(registry, random):
+    return TablePass(
+        GROUP, EPOCH, node_id=1, registry=registry, group=ReplicaGroup(EPOCH, True, False),
+        publisher=Publisher(registry, random), timeouts_s={}, liberal=lambda _: None,
+        refresh=False,
+    )  # fmt: skip
+
+
+def test_a_pass_outlasts_a_flood_and_remembers_its_recent_deaths(monkeypatch):
+    monkeypatch.setattr("sync.groups.table_pass.DEAD_MAX", 10)
+    table_pass = new_pass(NativeRegistry(HASHES), Incarnations(1))
+    for port in range(1, 100):
+        assert table_pass.note_death(HASHES.flow(tcp(port).key))
+        assert not table_pass.on_entries([tcp(max(port - 4, 1))]).publications
+        table_pass.age_deaths(4)
+
+
 @pytest.mark.parametrize("natively", [False, True])
 @pytest.mark.parametrize("level", PostponeLevel)
 def test_a_pass_publishes_what_cannot_wait_and_has_not_ended(level, natively):
     registry = NativeRegistry(HASHES)
     random = Incarnations(1)
-    table_pass = TablePass(
-        GROUP, EPOCH, node_id=1, registry=registry, group=ReplicaGroup(EPOCH, True, False),
-        publisher=Publisher(registry, random), timeouts_s={}, liberal=lambda _: None,
-        refresh=False,
-    )  # fmt: skip
+    table_pass = new_pass(registry, random)
     table_pass.postponed = level
     ended = tcp(99)
     table_pass.note_death(HASHES.flow(ended.key))
