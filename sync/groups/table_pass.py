@@ -208,7 +208,7 @@ class TablePass:
         )
 
     def delegate_unknown(self, adopter: Adopter) -> None:
-        """Let the native adopter handle the next chunk's postponed flows, unless they are stale."""
+        """Let the adopter handle the next chunk's postponed flows, unless they are stale."""
         if not self.replacing:
             adopter.handle_unknown(self.postponed, self._dead)
 

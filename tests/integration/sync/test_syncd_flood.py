@@ -17,7 +17,8 @@ from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.integration
 
-BURST_FLOWS = 400
+BURST_FLOWS = 200
+BURSTS_MAX = 300
 WARNINGS = {"unanswered_flows_postponed", "young_flows_postponed", "replication_lags"}
 
 
@@ -47,16 +48,24 @@ def gateways(folder, *, sync="", codec="native"):
         yield world
 
 
+def repeat_until(what, burst):
+    """Call `burst` until it returns True. The pauses of `wait_for` would grow, and end a flood."""
+    for _ in range(BURSTS_MAX):
+        if burst():
+            return
+        time.sleep(0.05)
+    raise AssertionError(f"not after {BURSTS_MAX} bursts: {what}")
+
+
 def flood_until(world, make, numbers, warning):
     """Flood the slowed follower until the holder shows the warning."""
     world[2].signal(signal.SIGUSR1)
 
     def is_shown():
         world[1].put(make(next(numbers)) for _ in range(BURST_FLOWS))
-        time.sleep(0.1)
         return warning in warnings(world[1])
 
-    wait_for(warning, is_shown, 30)
+    repeat_until(warning, is_shown)
     world[2].signal(signal.SIGUSR2)
 
 
@@ -101,7 +110,7 @@ def test_a_young_connection_waits_until_it_is_old_or_the_group_moves(tmp_path, c
             holder.kernel.execute([build_update(entry.key, tcp=entry.tcp) for entry in short])
             return holder.counter("first") > published
 
-        wait_for("the connection is old", is_published_during_the_flood)
+        repeat_until("the connection is old", is_published_during_the_flood)
         assert holder.counter("first") == published + 1
 
         youngest = flow(next(numbers))
