@@ -56,7 +56,7 @@ def _segments(n):
     edit = dmz() | {"quiet_segments": [["dmz"], ["wan"]][n - 1]}
     edit["nodes.gw2.segments.lan.addresses"] = ["192.0.2.2/24", "2001:db8:1::2/64"]
     edit["nodes.gw2.segments.lan.addresses"] += [f"192.0.2.10{n}/24"]
-    edit["sync.postpone"] = n == 2
+    edit["sync.postpone"] = False
     return edit | {"sync.segments": [["lan"], ["dmz", "lan"]][n - 1], "sync.gather_ms": n - 1}
 
 
