@@ -434,7 +434,7 @@ bench-peers: install ## hafw beside keepalived with conntrackd: the README's tab
 bench-bad-days: install ## standing faults crossed with routine events, beside keepalived with conntrackd (15 minutes)
 	$(BIN)/hafwctl drill bench-bad-days --json build/bench-bad-days.json --markdown build/bench-bad-days.md
 
-bench-flood: install ## a power cut in a flood that outruns the BACKUP, beside conntrackd (5 minutes)
+bench-flood: install ## a power cut in a flood that outruns the BACKUP, beside conntrackd (7 minutes)
 	$(BIN)/hafwctl drill bench-flood --json build/bench-flood.json
 
 bench-watching: install ## metrics at 1,000,000 flows, accounting at 50,000 a second, the lease beside both (4 minutes)
