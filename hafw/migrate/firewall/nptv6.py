@@ -53,6 +53,7 @@ def extract_nptv6(
         refusals |= dict.fromkeys(filter(_is_npt, table.rules()), _UNSUPPORTED)
     if not refusals:
         return []
+    refusals |= _mismatches(list(refusals))
     by_prefixes = defaultdict(list)
     for verb in ("snat", "dnat"):
         for found in _prefix_rules(tables, places, verb):
@@ -92,6 +93,37 @@ def extract_nptv6(
 def _is_npt(rule: ImportedRule | FlatRule) -> bool:
     """Return True for an SNPT or DNPT rule."""
     return rule.verdict.startswith(("snat npt ", "dnat npt "))
+
+
+def _mapping(rule: ImportedRule) -> tuple[str, str]:
+    """Return the prefix that an SNPT or DNPT rule replaces, and the replacement."""
+    old, new = rule.verdict.split()[2:]
+    return old, new
+
+
+def _mismatches(rules: list[ImportedRule]) -> dict[ImportedRule, str]:
+    """Return a refusal for each rule whose likely counterpart has other prefixes."""
+    verbs = defaultdict(set)
+    for rule in rules:
+        verbs[_mapping(rule)].add(rule.verb)
+    unpaired = []
+    for rule in rules:
+        old, new = _mapping(rule)
+        if not verbs[new, old] - {rule.verb}:
+            unpaired.append(rule)
+    refusals = {}
+    for rule in unpaired:
+        opposite = [other for other in unpaired if other.verb != rule.verb]
+        similar = [other for other in opposite if set(_mapping(other)) & set(_mapping(rule))]
+        if not opposite:
+            continue
+        counterpart = (similar or opposite)[0]
+        maps = {paired.verb: " to ".join(_mapping(paired)) for paired in (rule, counterpart)}
+        refusals[rule] = (
+            f"the prefixes do not mirror each other: SNPT maps {maps['snat']}, but DNPT maps "
+            f"{maps['dnat']}; check --src-pfx and --dst-pfx"
+        )
+    return refusals
 
 
 def _prefix_rules(

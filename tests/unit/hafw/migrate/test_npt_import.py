@@ -85,3 +85,26 @@ def test_rules_that_depend_on_the_stateless_translation_are_reported(convert):
     assert convert(BOTH, f"{notrack}\n") == ([ENTRY], [])
     by_state = "-A FORWARD -p tcp -m state --state UNTRACKED -j DROP\n"
     assert convert(BOTH, f"{notrack}\n", by_state) == ([ENTRY], [notrack])
+
+
+@pytest.mark.parametrize(
+    ("dnpt", "mapping"),
+    [
+        (DNPT.replace(INSIDE, "fd02::/48"), f"{OUTSIDE} to fd02::/48"),
+        (DNPT.replace(f"pfx {OUTSIDE}", "pfx 2001:db8:8::/48"), f"2001:db8:8::/48 to {INSIDE}"),
+        (
+            f"-A PREROUTING -j DNPT --src-pfx {INSIDE} --dst-pfx {OUTSIDE}\n",
+            f"{INSIDE} to {OUTSIDE}",
+        ),
+        (DNPT.replace("-i wan0", "-p tcp"), ""),
+        ("", ""),
+    ],
+    ids=["inside", "outside", "swapped", "mirrored", "alone"],
+)
+def test_prefixes_that_do_not_mirror_each_other_are_named(tmp_path, dnpt, mapping):
+    sound = BOTH.replace(INSIDE, "fd07::/48").replace(OUTSIDE, "2001:db8:7::/48")
+    file = tmp_path / "rules.v6"
+    file.write_text(f"*mangle\n{sound}{SNPT}{dnpt}COMMIT\n")
+    policy = import_policy([file], CLUSTER, devices={}, addresses={}).files["policy.yaml"]
+    cause = f"SNPT maps {INSIDE} to {OUTSIDE}, but DNPT maps {mapping}"
+    assert policy.count(cause) == (2 if mapping else 0)
