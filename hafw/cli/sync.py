@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -18,6 +19,7 @@ from hafw.paths import NodePaths
 
 if TYPE_CHECKING:
     from hafw.clients.api import SyncResync, SyncVerify
+    from hafw.status.model import StatusDocument
     from hafw.status.sync_rows import VerifyRow
 
 
@@ -57,6 +59,8 @@ def status(ctx: click.Context, node: str | None, config_file: Path | None, fmt: 
         except HafwError as error:
             click.echo(f"warning: gateways on other machines are not shown: {error}", err=True)
     click.echo(render(rows, fmt), nl=False)
+    if fmt == "pretty":
+        _note_postponed_flows(document)
     ctx.exit(0 if all(row["in_sync"] for row in rows) else EXIT_REFUSED)
 
 
@@ -81,12 +85,20 @@ def verify(ctx: click.Context, node: str | None, config_file: Path | None, fmt: 
     compared.
     """
     require_root()
+    from hafw.cli.status import collect
+
     scope = find_scope(node, config_file)
     gateways = _gateways(scope)
+    document = None
+    if fmt == "pretty":
+        with suppress(HafwError):  # The rows show why a gateway does not answer.
+            document = collect(Scope(gateways, scope.config_file))
     with ThreadPoolExecutor(len(gateways)) as pool:
         parts = list(pool.map(lambda gateway: _verify(scope, gateway), gateways))
     rows = [row for part in parts for row in part]
     click.echo(render(rows, fmt), nl=False)
+    if document is not None:
+        _note_postponed_flows(document)
     held = {row["group"] or "" for row in rows if row["role"] == "ACTIVE"}
     if held and len(gateways) == 1 and not names_one_node():
         names = ", ".join(sorted(held))
@@ -132,6 +144,14 @@ def resync(target: str, yes: bool, config_file: Path | None) -> None:
         if not result["groups"]:
             raise _nothing_to_fetch(target)
     _wait_for_snapshots(scope, target, result["groups"], before)
+
+
+def _note_postponed_flows(document: StatusDocument) -> None:
+    """Say below a table which groups have postponed flows."""
+    from hafw.status.flood import postponement_notes
+
+    for note in postponement_notes(document):
+        click.echo(note, err=True)
 
 
 def _follows_a_group(scope: Scope, node: str) -> bool:

@@ -16,6 +16,7 @@ from hafw.human import format_ago_s
 from hafw.report.text import drill_lines
 from hafw.status.causes import find_causes
 from hafw.status.condition_rows import condition_of, headline, stall_note_rows
+from hafw.status.flood import lag_warnings
 from hafw.status.layout import columns, paragraph
 from hafw.status.model import ProblemRow, ReportRow, StatusDocument, SurvivalRow
 from hafw.status.promise import deciding_rows, survives_any_loss, unsynced_successors
@@ -292,7 +293,11 @@ def _node_row(document: StatusDocument, node: str, now: datetime) -> list[str]:
         return [node, _role_without_report(document, node), "-", "-", "-", "-", move]
     if report["role"] != "gateway":
         return [node, report["role"] or "unknown", "-", "-", "-", "-", "-"]
-    lag = report["lag_deltas"]
+    synced = report["synced"]
+    lag = "-" if report["lag_deltas"] is None else str(report["lag_deltas"])
+    for warning in lag_warnings(document, node).values():
+        synced = False
+        lag = f"{warning.fields['age_s']} s"
     policy = report["policy"]
     roles = _roles_now(document, report).values()
     # A node that is cut off may be healthy, but it cannot take over.
@@ -301,8 +306,8 @@ def _node_row(document: StatusDocument, node: str, now: datetime) -> list[str]:
         node,
         _roles(_roles_now(document, report)),
         "NO" if report["unfit"] or cut_off else "yes" if any(roles) else "-",
-        {True: "yes", False: "NO", None: "-"}[report["synced"] and not cut_off],
-        "-" if lag is None else str(lag),
+        {True: "yes", False: "NO", None: "-"}[synced and not cut_off],
+        lag,
         "-" if policy is None else policy[:8],
         move,
     ]

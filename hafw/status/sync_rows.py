@@ -8,6 +8,7 @@ import msgspec
 
 from hafw.config.model import ClusterConfig
 from hafw.ipc.messages import ResyncReply, VerifyReply
+from hafw.status.flood import lag_warnings
 from hafw.status.model import GroupRole, GroupRow, ReportRow, StatusDocument, StreamRow, SyncRow
 from hafw.status.verdict import newest_reports
 
@@ -127,7 +128,7 @@ def sync_rows(document: StatusDocument) -> list[SyncSummaryRow]:
     states = {(row["node"], row["group"]): row for row in document["sync"]}
     streams = {(row["node"], row["peer"]): row for row in document["streams"]}
     answered = {node for node, _ in (*states, *streams)}
-    return [
+    rows = [
         _summary_row(
             group,
             states.get((group["node"], group["group"])),
@@ -139,6 +140,15 @@ def sync_rows(document: StatusDocument) -> list[SyncSummaryRow]:
         or (group["node"], group["group"]) in states
         or group["node"] not in answered
     ]
+    return [_with_lag_warning(row, document) for row in rows]
+
+
+def _with_lag_warning(row: SyncSummaryRow, document: StatusDocument) -> SyncSummaryRow:
+    """Mark a row as not in sync if the sender of the group's flows warns that the node lags."""
+    warning = lag_warnings(document, row["node"]).get(row["group"])
+    if warning is None or not row["in_sync"]:
+        return row
+    return {**row, "in_sync": False, "reason": warning.text}
 
 
 def _summary_row(
@@ -172,7 +182,7 @@ def peer_sync_rows(config: ClusterConfig, document: StatusDocument) -> list[Sync
     dead = {row["peer"] for row in document["peers"] if not row["alive"]}
     reports = {row["of"]: row for row in newest_reports(document) if row["of"] not in dead}
     return [
-        _reported_row(peer, name, reports.get(peer))
+        _with_lag_warning(_reported_row(peer, name, reports.get(peer)), document)
         for name, group in config.groups.items()
         for peer in group.order
         if peer not in asked

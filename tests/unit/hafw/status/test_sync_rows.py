@@ -1,14 +1,21 @@
 """Test the rows that `hafwctl sync` prints."""
 
 import re
+from datetime import UTC, datetime
 
 import msgspec
 import pytest
+from click.testing import CliRunner
 
+from hafw.cli import sync as commands
+from hafw.cli.scope import Scope
+from hafw.conditions import syncd
 from hafw.ipc.messages import ResyncReply, SyncVerdict, VerifyReply
 from hafw.status.document import merge
+from hafw.status.facts import PeerReportFacts
+from hafw.status.overview import node_rows
 from hafw.status.report_rows import own_report, report_row
-from hafw.status.rows import build_tables
+from hafw.status.rows import build_report, build_tables
 from hafw.status.sync_rows import (
     SYNC_KEYS,
     VERIFY_KEYS,
@@ -123,3 +130,53 @@ def test_a_peer_on_another_machine_is_judged_by_its_report(changes, is_alive, re
     assert tuple(row) == SYNC_KEYS
     assert (row["node"], row["in_sync"]) == ("gw2", not reason)
     assert row["reason"].partition(",")[0] == reason
+
+
+def status_on(asked, condition, holder="gw1"):
+    """Return one gateway's status while gw1 has a condition. The other gateway only reports."""
+    nodes = {
+        "gw1": msgspec.structs.replace(facts("gw1", active=True), conditions=[condition]),
+        "gw2": facts("gw2"),
+    }
+    own = nodes.pop(asked)
+    heard = [PeerReportFacts(build_report(CONFIG, peer), 5.0) for peer in nodes.values()]
+    document = merge("lab", [build_tables(CONFIG, msgspec.structs.replace(own, heard=heard))])
+    document["groups"][0]["holder"] = holder
+    return document
+
+
+@pytest.mark.parametrize("holder", ["gw1", None])
+@pytest.mark.parametrize("asked", ["gw1", "gw2"])
+def test_a_lagging_peer_is_not_in_sync(asked, holder):
+    warning = syncd.REPLICATION_LAGS(peer="gw2", age_s=2)
+    document = status_on(asked, warning, holder)
+    rows = sync_rows(document) + peer_sync_rows(CONFIG, document)
+    states = {row["node"]: (row["in_sync"], row["reason"]) for row in rows}
+    assert states == {"gw1": (True, ""), "gw2": (False, warning.text)}
+    cells = [row[3:5] for row in node_rows(document, datetime.now(UTC))]
+    assert cells[:2] == [["yes", "-"], ["NO", "2 s"]]
+
+
+def test_a_lag_counts_only_for_the_groups_of_the_node_that_warns():
+    document = status_on("gw2", syncd.REPLICATION_LAGS(peer="gw2", age_s=2), holder="gw2")
+    assert sync_rows(document)[0]["in_sync"]
+
+
+@pytest.mark.parametrize("command", ["status", "verify"])
+@pytest.mark.parametrize(
+    ("asked", "condition", "notes"),
+    [
+        ("gw1", syncd.UNANSWERED_FLOWS_POSTPONED(group="main", peer="gw2"), 1),
+        ("gw2", syncd.YOUNG_FLOWS_POSTPONED(group="main", peer="gw2", age_s=3), 1),
+        ("gw1", syncd.DIGESTS_DIFFER(group="main", count=2), 0),
+    ],
+)
+def test_postponed_flows_are_mentioned_to_people(monkeypatch, command, asked, condition, notes):
+    monkeypatch.setattr("hafw.cli.status.collect", lambda scope: status_on(asked, condition))
+    monkeypatch.setattr(Scope, "config", lambda scope: CONFIG)
+    monkeypatch.setattr(commands, "require_root", int)
+    monkeypatch.setattr(commands, "find_scope", lambda *_: Scope([asked], ROOT))
+    monkeypatch.setattr(commands, "_verify", lambda *_: rows_of(EQUAL))
+    for options, expected in (([], notes), (["--json"], 0)):
+        result = CliRunner().invoke(commands.sync, [command, *options], catch_exceptions=False)
+        assert (result.exit_code, result.output.count("gw1 postpones")) == (0, expected)
