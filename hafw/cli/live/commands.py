@@ -59,11 +59,17 @@ def _lower_priority(config: ClusterConfig) -> None:
     "--filter", "words", default="", metavar="WORDS",
     help="Filter hosts and flows by address, network, port, protocol, state or gateway.",
 )  # fmt: skip
+@click.option(
+    "--full", is_flag=True, help="Without a terminal, read all flows however long it takes."
+)
 @scope_options
-def top(interval_s: float, words: str, node: str | None, config_file: Path | None) -> None:
+def top(
+    interval_s: float, words: str, full: bool, node: str | None, config_file: Path | None
+) -> None:
     """Show a live view of roles, rates, and the busiest hosts and flows.
 
-    The last line lists the keys; q quits. Without a terminal, one screen is printed.
+    The last line lists the keys; q quits. Without a terminal, one screen is printed. It shows a
+    sample of the flows if reading them all would take more than a few seconds.
     """
     from hafw.cli.live.poller import TopPoller
     from hafw.cli.live.screen import TopSettings, screen
@@ -75,16 +81,21 @@ def top(interval_s: float, words: str, node: str | None, config_file: Path | Non
         poller.set_filter(words)
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--filter") from None
-    _lower_priority(poller.config)
     if sys.stdout.isatty() and sys.stdin.isatty() and os.environ.get("TERM") != "dumb":
         from hafw.cli.live.app import Top
 
         app = Top(poller)
+        _lower_priority(poller.config)  # Any earlier, a busy machine would starve the imports.
         app.run(mouse=False)
         sys.exit(app.return_code)
-    for pause_s in (interval_s, 0):  # A rate needs two samples.
+    _lower_priority(poller.config)
+    for pause_s in (interval_s, 0):  # A rate needs two readings.
         poller.poll_status()
-        poller.poll_flows()
+        poller.poll_flows(stop_at_sample=not full)
+        if poller.seen.counted and poller.seen.counted.sampled:
+            poller.poll_status()
+            poller.seen.hint = "to read all flows: hafwctl top --full"
+            break  # A second sample would have other flows, so it would give wrong rates.
         time.sleep(pause_s)
     lines = screen(poller.seen, TopSettings(), shutil.get_terminal_size().columns, 40)[:-1]
     click.echo("\n".join(text.rstrip() for text, _ in lines).rstrip())

@@ -15,6 +15,7 @@ import sys
 from collections import Counter
 from collections.abc import Callable, Collection
 from contextlib import suppress
+from copy import copy
 from dataclasses import dataclass, field, replace
 from ipaddress import ip_address, ip_network
 from operator import itemgetter
@@ -99,6 +100,8 @@ class FlowStats:
     states: Counter[str]
     hosts: list[Talker]
     flows: list[Talker]
+    sampled: int = 0
+    """How many entries were read if the dump is incomplete, and otherwise 0."""
 
 
 class FlowCounter:
@@ -213,6 +216,11 @@ class FlowCounter:
         self._hosts = {
             address: totals for address, totals in self._hosts.items() if address in best
         }
+
+    def sample(self, entries: int) -> FlowStats:
+        """Return the statistics of the first `entries` entries. The dump may go on afterwards."""
+        stats = copy(self).result()  # Trimming replaces the copy's containers, and not ours.
+        return replace(stats, states=stats.states.copy(), sampled=entries)
 
     def result(self) -> FlowStats:
         """Finish the dump, and return the state counts and the busiest hosts and flows."""

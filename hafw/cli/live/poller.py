@@ -1,7 +1,8 @@
 """Poll the status and the flows for `hafwctl top`. Shell; each poll may run in its own thread.
 
 Flows are read directly from this machine's kernel, so they cost the daemons nothing. The dump
-pauses so that it uses `SHARE` of a core, and a large table therefore takes longer.
+pauses so that it uses `SHARE` of a core, and a large table therefore takes longer. The kernel
+dumps in the order of a keyed hash, so the first entries are a random sample.
 """
 
 from __future__ import annotations
@@ -25,6 +26,9 @@ from sync.conntrack.replies import messages
 from sync.conntrack.table import DumpFilter, LocalConntrackTable
 
 SHARE = 0.25
+SAMPLE_S = 3.0
+"""How long a dump may take before the entries read so far are shown as a sample."""
+SAMPLE_ENTRIES_MIN = 1000
 _ACCOUNTING = "net/netfilter/nf_conntrack_acct"
 
 
@@ -61,10 +65,11 @@ class TopPoller:
             self.seen.error = str(error)
         self.seen.clock = time.strftime("%H:%M:%S")
 
-    def poll_flows(self) -> None:
+    def poll_flows(self, *, stop_at_sample: bool = False) -> None:
         """Dump the local conntrack tables, and store the flow statistics in `seen`.
 
-        The dump is abandoned if the filter changes or a group moves.
+        The dump is abandoned if the filter changes or a group moves. A slow dump stores a sample
+        if there is nothing to show yet. With `stop_at_sample`, a slow dump ends with its sample.
         """
         seen = self.seen
         choice = self._choice
@@ -108,6 +113,12 @@ class TopPoller:
                         worked = time.thread_time()
                         if choice is not self._choice or held != seen.held:
                             return
+                        if (stop_at_sample or seen.counted is None) and self._has_sample(begun):
+                            seen.counted = census.sample(seen.walked)
+                            seen.hint = hint
+                            seen.walk_s = 0.0
+                            if stop_at_sample:
+                                return
         except (HafwError, OSError) as error:
             seen.counted = None
             seen.hint = f"flows cannot be read: {error}"
@@ -116,6 +127,10 @@ class TopPoller:
         seen.hint = hint
         seen.walk_s = time.monotonic() - begun
         self._last = (choice, held), census
+
+    def _has_sample(self, begun: float) -> bool:
+        """Return True if the dump that started at `begun` is slow, and has read enough to show."""
+        return self.seen.walked >= SAMPLE_ENTRIES_MIN and time.monotonic() - begun >= SAMPLE_S
 
     def _owner(
         self, node: str, read: list[str], held: dict[str, str | None], mark: int

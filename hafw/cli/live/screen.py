@@ -12,6 +12,7 @@ from rich.cells import cell_len, set_cell_size
 
 from hafw.cli.live.flow_stats import FlowStats, Talker
 from hafw.cli.traffic.rows import endpoints
+from hafw.status.flood import lag_warnings
 from hafw.status.model import StatusDocument, TrafficColumns
 from hafw.status.overview import first_line, root_causes
 from hafw.status.verdict import newest_reports
@@ -21,6 +22,8 @@ Line = tuple[str, str]
 """A line's text and its style."""
 SORTS = ("bits", "packets", "size")
 KEYS = "q quit  a all  c cluster  h hosts  f flows  s sort  / filter  p pause"
+MANY_FLOWS = 1000
+"""From this count on, the hosts with the most flows are named. A flood may have few bits."""
 
 
 @dataclass(slots=True)
@@ -165,7 +168,7 @@ def _nodes(seen: TopData) -> list[Line]:
             "no report": not report,
             "daemon down": report and not report["up"],
             "unfit": report and report["unfit"],
-            "not synced": report and report["not_synced"],
+            "not synced": report and (report["not_synced"] or lag_warnings(document, node)),
             states.get(node, ""): states.get(node, "online") != "online",
         }
         fault = next((word for word, holds in faults.items() if holds), "")
@@ -216,10 +219,18 @@ def _states(seen: TopData, width: int) -> list[Line]:
     states = seen.counted.states
     text = f"{short(states.total())} flow{'' if states.total() == 1 else 's'}"
     text += f" of '{seen.words}'" if seen.words else ""
+    if seen.counted.sampled:
+        text += f" in a sample of {short(seen.counted.sampled)} entries"
     text += f" (a table scan takes {seen.walk_s:.0f} s)" if seen.walk_s > 2 else ""
     text += ": " if states else ""
     text += ", ".join(f"{short(count)} {state}" for state, count in states.most_common())
-    return [(line, "") for line in textwrap.wrap(text, max(20, width))] + hint
+    lines = textwrap.wrap(text, max(20, width))
+    if states.total() >= MANY_FLOWS:
+        # The first two are named, because a flood's target has as many flows as its source.
+        hosts = sorted(seen.counted.hosts, key=lambda host: -host["flows"])[:2]
+        names = ", ".join(f"{host['name']} ({short(host['flows'])})" for host in hosts)
+        lines += textwrap.wrap(f"most flows: {names}", max(20, width))
+    return [(line, "") for line in lines] + hint
 
 
 def _ranked(rows: list[Talker], sort: str, size: str) -> tuple[str, list[tuple[str, Talker]]]:

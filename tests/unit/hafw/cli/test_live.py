@@ -1,22 +1,24 @@
 """Test what `hafwctl top` and `hafwctl watch` derive from statuses and conntrack dumps."""
 
 import asyncio
+from contextlib import nullcontext
 from ipaddress import ip_address
 from queue import Queue
 from threading import Event
 from types import SimpleNamespace
 
 import pytest
+from click.testing import CliRunner
 from msgspec.structs import replace
 from rich.cells import cell_len
 
-from hafw.cli.live import flow_stats
+from hafw.cli.live import commands, flow_stats, poller
 from hafw.cli.live.app import Lines, Top
 from hafw.cli.live.screen import TopData, TopSettings, screen
 from hafw.kernel.netlink import attribute, message
 from hafw.status.report import TrafficReport
 from hafw.status.watch_events import Watcher
-from tests.support.node_facts import document, facts, healthy
+from tests.support.node_facts import CONFIG, document, facts, healthy
 
 NODES = {"gw1": "gateway", "gw2": "gateway", "wit": "witness"}
 LONG = "2001:db8:aaaa:bbbb:cccc:dddd:eeee:1000"
@@ -95,6 +97,57 @@ def test_a_nodes_rate_is_by_its_own_clock_and_void_after_a_boot():
         seen.update(document({"gw1": replace(facts("gw1"), traffic=TrafficReport(*said))}))
         rates.append(seen.rates.get("gw1"))
     assert rates == [None, (10, 800), (10, 800), None]
+
+
+@pytest.fixture
+def slow_table(monkeypatch):
+    """Give top a table of two chunks, of which the first takes all the time for a sample."""
+    flood = udp("10.9.9.1", 0) * 700
+    others = b"".join(udp(f"2001:db8:{number}::1", 100) for number in range(300))
+    table = SimpleNamespace(close=int, between_chunks=int)
+
+    def dump(only):
+        yield flood + others
+        table.between_chunks()
+        yield udp("2001:db8:299::1", 100) * 5
+
+    table.dump = dump
+    scope = SimpleNamespace(nodes=["gw1"], config=lambda: CONFIG)
+    monkeypatch.setattr(poller, "SAMPLE_S", 0)
+    monkeypatch.setattr(poller, "collect", lambda scope: alarmed())
+    monkeypatch.setattr(poller, "node_namespace", lambda *_: nullcontext())
+    monkeypatch.setattr(poller, "LocalConntrackTable", lambda: table)
+    monkeypatch.setattr(poller.sysctl, "read", lambda name: "1")
+    monkeypatch.setattr(poller.FastFlows, "open", lambda paths: None)
+    monkeypatch.setattr(poller.TopPoller, "_owner", lambda *_: ("gw1", True))
+    monkeypatch.setattr(commands, "require_root", int)
+    monkeypatch.setattr(commands, "find_scope", lambda *_: scope)
+    monkeypatch.setattr(commands, "_lower_priority", lambda config: None)
+    return scope, table
+
+
+@pytest.mark.parametrize("full", [False, True])
+def test_without_a_terminal_a_slow_dump_ends_with_a_sample(slow_table, full):
+    _, table = slow_table
+    continued = []
+    table.between_chunks = lambda: continued.append(True)
+    options = ["--full", "--interval", "0.2"] if full else []
+    output = CliRunner().invoke(commands.top, options, catch_exceptions=False).output
+    assert len(continued) == (2 if full else 0)
+    assert ("in a sample of 1k entries" in output) == (not full)
+    assert "most flows: 10.9.9.1 (700), 10.9.9.2 (700)" in output
+
+
+def test_on_a_terminal_a_sample_is_shown_until_the_first_dump_is_complete(slow_table):
+    scope, table = slow_table
+    top = poller.TopPoller(scope, 1)
+    shown = []
+    table.between_chunks = lambda: shown.append(top.seen.counted)
+    top.poll_flows()
+    top.poll_flows()
+    assert [(stats.sampled, stats.states.total()) for stats in shown] == [(1000, 1000), (0, 1005)]
+    flows = {host["name"]: host["flows"] for host in shown[1].hosts}
+    assert flows["2001:db8:299::1"] == 6, "taking the sample must not forget hosts"
 
 
 def test_keys():
