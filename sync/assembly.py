@@ -303,6 +303,7 @@ class SyncdParts:
             deletions=self.holder.deleted.log,
             client=self.client,
             peer_ids=frozenset(self.transport.peer_ids),
+            is_adopted=lambda group: group in self.holder.adopted_groups,
         )
         self.server = SnapshotServer(
             self.context,

@@ -61,6 +61,7 @@ from hafw.paths import NodePaths
 from sync.assembly import SyncdParts
 from sync.conflict_listener import ConflictListener
 from sync.conntrack.sockets import Overrun
+from sync.groups.merger import ConnectionsMerged
 from sync.groups.roles import (
     BecomeStale,
     Follow,
@@ -294,9 +295,12 @@ class Syncd:
         self._every_second()
 
     def _merge(self, now: float) -> None:
-        """Advance the merge of a rival's flows, and adopt the group again when it is over."""
+        """Advance the merge of a rival's flows, and adopt the group again after each part."""
         result = self._merger.work(now=now)
         if result is None:
+            return
+        if isinstance(result, ConnectionsMerged):
+            self._on_roles(self._roles.on_merged(result.group))
             return
         group = self._names[result.group]
         peer = self._config.node_name(result.rival_id)

@@ -10,8 +10,9 @@
       SnapshotRequest(offer) ----------------------->
       <------------------------------ any other reply     ends the offer
 
-The loser changes none of its entries while its offer stands. The winner finally adopts its whole
-table again, because its own TCP windows are stale wherever the loser has carried the packets.
+The loser changes none of its entries while its offer stands. The winner adopts its whole table
+again, because its own TCP windows are stale wherever the loser has carried the packets. It does so
+after the assured flows, which come first, and once more after the others.
 
 A server runs one transfer for each node, so a merge takes turns with the follower's snapshots and
 uses the same client.
@@ -20,10 +21,11 @@ uses the same client.
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 import msgspec
 
+from hafw.flow import IPS_ASSURED
 from sync.conntrack.applier import Applier
 from sync.flows.registry import FlowRegistry
 from sync.groups.follower import NO_PROGRESS_S
@@ -31,7 +33,7 @@ from sync.groups.merge_rules import DeletionLog, FlowMerge
 from sync.groups.roles import RoleState
 from sync.snapshots.client import SnapshotClient
 from sync.snapshots.messages import SnapshotChunk, SnapshotEnd, SnapshotHead, SnapshotReply
-from sync.wire.delta import Delta, DeltaError
+from sync.wire.delta import Delta, DeltaError, Upsert
 from sync.wire.delta_codec import decode_deltas
 
 ATTEMPTS_MAX = 8
@@ -46,6 +48,12 @@ class MergeResult(msgspec.Struct, frozen=True):
     rival_id: int
     is_complete: bool
     outcomes: Counter[str]
+
+
+class ConnectionsMerged(msgspec.Struct, frozen=True):
+    """The end of a merge's assured flows. The merge pauses while the group is adopted again."""
+
+    group: int
 
 
 class _Transfer(msgspec.Struct):
@@ -66,6 +74,8 @@ class _Offer(msgspec.Struct):
     epoch: int
     merge: FlowMerge
     attempts: int = 0
+    has_connections: bool = False
+    """True once all assured flows are merged."""
 
 
 class Merger:
@@ -80,7 +90,9 @@ class Merger:
         deletions: DeletionLog,
         client: SnapshotClient,
         peer_ids: frozenset[int],
+        is_adopted: Callable[[int], bool] = lambda _: True,
     ) -> None:
+        self._is_adopted = is_adopted
         self._registry = registry
         self._roles = roles
         self._applier = applier
@@ -103,7 +115,11 @@ class Merger:
     @property
     def busy(self) -> bool:
         """Whether received flows are waiting, so that `work` should be called without delay."""
-        return self._transfer is not None and bool(self._transfer.deltas)
+        if self._transfer is None or not self._transfer.deltas:
+            return False
+        # A pass could undo the merge's changes, because it recreates entries from an older dump.
+        offer = next(iter(self._offers.values()))
+        return not offer.has_connections or self._is_adopted(offer.group)
 
     def note_in_step(self, group: int, holder_id: int, in_step_at: float) -> None:
         """Record when this node last had all flows of a group's previous holder."""
@@ -127,8 +143,8 @@ class Merger:
             self._offers[key] = _Offer(group, rival_id, epoch, merge)
         return True
 
-    def work(self, *, now: float) -> MergeResult | None:
-        """Do one bounded step of the first merge, and return its result when it is over."""
+    def work(self, *, now: float) -> MergeResult | ConnectionsMerged | None:
+        """Do one bounded step of the first merge, and return its result when a part is over."""
         offer = next(iter(self._offers.values()))
         transfer = self._transfer
         if not self._roles[offer.group].active:
@@ -136,7 +152,7 @@ class Merger:
         elif transfer is None:
             self._ask(offer, now)
         elif transfer.deltas:
-            self._merge_slice(offer, transfer, now)
+            return self._merge_slice(offer, transfer, now) if self.busy else None
         elif (reply := self._client.receive()) is not None:
             return self._on_reply(offer, transfer, reply, now)
         elif now - transfer.progress_at > NO_PROGRESS_S:
@@ -175,13 +191,23 @@ class Merger:
                 return self._finish(offer, is_complete=True)
         return None
 
-    def _merge_slice(self, offer: _Offer, transfer: _Transfer, now: float) -> None:
+    def _merge_slice(
+        self, offer: _Offer, transfer: _Transfer, now: float
+    ) -> ConnectionsMerged | None:
         """Write a few of the received flows. Each is written right after its lookups."""
+        result = None
         for _ in range(min(DELTAS_PER_SLICE, len(transfer.deltas))):
+            delta = transfer.deltas[0]
+            is_unassured = isinstance(delta, Upsert) and not delta.entry.status & IPS_ASSURED
+            if is_unassured and not offer.has_connections:
+                offer.has_connections = True
+                result = ConnectionsMerged(offer.group)
+                break
             self._applier.apply(offer.merge.on_delta(transfer.deltas.popleft(), now=now))
         if refused := self._applier.take_refused():
             offer.merge.outcomes["refused"] += len(refused)
         transfer.progress_at = now
+        return result
 
     def _finish(self, offer: _Offer, *, is_complete: bool) -> MergeResult:
         """End a merge, which lets the rival fetch its snapshot."""

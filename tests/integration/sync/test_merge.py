@@ -53,6 +53,8 @@ def test_the_winner_gets_the_losers_flows(tmp_path, winner_id):
 
         winners = mixed(8, owner=winner.number, first=100)
         losers = mixed(600, owner=loser.number, first=200)
+        for index in range(502, 600, 4):
+            losers[index] = replace(losers[index], status=IPS_CONFIRMED)
         control = replace(flow(900, owner=loser.number), helper="ftp")
         clashing = flow(901, proto=IPPROTO_UDP, owner=loser.number)
         clashing = replace(clashing, reply=winners[6].reply)
@@ -81,3 +83,6 @@ def test_the_winner_gets_the_losers_flows(tmp_path, winner_id):
         assert winner.kernel.get_expectation(expected.key) is not None
         assert winner.counter("merge_clashes") == 1
         assert winner.counter("merges_done") == 1
+        before_end, _ = winner.log.read_text().split("flows_merged")
+        # gw1 has also become stale when it heard the higher epoch.
+        assert before_end.count("group_stale") == (2 if winner_id == 1 else 1)
