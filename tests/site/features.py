@@ -622,6 +622,8 @@ def routed_uplinks(files):
             del group["vrid"]
         if name == "guests":
             group["networks"] = prefixes("guest")
+            # The group with the lowest index gets the packets for all other networks.
+            group["index"] = files.main["index"] + 1
 
 
 @routed_feature(0.5, "routed-uplinks", excludes=("two-groups", "vlan", "redirect"))
