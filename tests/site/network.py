@@ -727,10 +727,12 @@ def _bridge_of(state, host, network):
 
 
 def _frames_lost_in(state):
-    """Return the nftables matches for the one-way cuts and the partial losses of a state."""
+    """Return the nftables matches for a state's power cuts, one-way cuts and partial losses."""
     matches = []
     for kind, node, network in state.failures:
-        if kind == "deaf":
+        if kind == "off":  # All ports die at once, whereas deleting them takes most of a second.
+            matches += [f'{port} "{node}-*"' for port in ("iifname", "oifname")]
+        elif kind == "deaf":
             matches.append(f'oifname "{node}-{network or "*"}"')
         elif kind == "unheard":  # As with outdated keys, only the hosts hear the node.
             matches += [f'{port} "{node}-*" {CLUSTER_PORTS}' for port in ("iifname", "oifname")]
