@@ -357,8 +357,9 @@ def set_up(machines):
     typed.communicate()
     assert (typed.returncode, len(joining)) == (0, 2), "".join(said)
     # Setup has proposed a lease for a hypervisor, and the fallback. Only the timers are replaced.
-    gw1.run("grep '^lease: .*two_node_fallback: true' /etc/hafw/cluster.yaml")
-    slow = SLOW.replace("lease: {", "lease: {two_node_fallback: true, ")
+    fallback = "two_node_fallback: true, lone_takeover: true"
+    gw1.run(f"grep '^lease: .*{fallback}' /etc/hafw/cluster.yaml")
+    slow = SLOW.replace("lease: {", f"lease: {{{fallback}, ")
     for machine in machines.values():
         machine.run("sed -i '/^lease: /d' /etc/hafw/cluster.yaml")
         machine.run("cat >> /etc/hafw/cluster.yaml", given=slow)
