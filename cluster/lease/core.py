@@ -269,6 +269,10 @@ class LeaseCore:
             view.beat_soon = False
             if not self.steady.rests:  # Any news ends the rest, and is then sent at once.
                 pace.soon(now_ns)
+        if view.pair is not None:
+            holding = any(group.active for group in self.groups.values())
+            if view.pair.retry_due(now_ns, holding=holding):
+                pace.immediately(now_ns)
         if pace.unsent and view.pair is not None and now_ns < view.pair.caught_up_ns:
             pace.immediately(view.pair.caught_up_ns)
         elif pace.unsent:

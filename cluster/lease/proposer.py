@@ -231,8 +231,8 @@ class Proposer:
             if claim is not None and claim.requests:
                 number = next(reversed(claim.requests))
                 request = claim.requests[number]
-                if pair is not None and self.held is None and request.sent_ns == now_ns:
-                    # Sending may take long, and the peer may be heard meanwhile.
+                if pair is not None and request.sent_ns == now_ns:
+                    # Sending may take so long that the peer claims, or is heard, meanwhile.
                     pair.tick_again(now_ns)
                     return None
                 granted = self._count_grants(claim, number, request, now_ns)

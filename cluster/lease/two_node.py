@@ -31,17 +31,21 @@ and the holder may read the datagram `late_ns` late. So ``heartbeat + 3 late_ns 
 / 2``, where the quarter is for the network. This is why the configuration requires ``lease >= 4
 heartbeats``.
 
-When the peer is heard again after a gap, the holder asks it for a renewal at once. Less than T/2
-of the lease may remain, so a second cut would otherwise end it. A node that was late first reads
-its backlog and then grants only the newest request, because each outdated grant would end the
-holder's silence without extending its lease.
+A node grants its own request only in the iteration after the one that sent it. Only then does it
+know that the request left in time, and so has restarted the timer of a peer that can receive.
+
+When the peer is heard again after a gap, less than T/2 of the lease may remain, so a second cut
+would end it. The holder therefore asks for a renewal at once. It also repeats its request quickly
+towards the end of the gap, in case the peer's heartbeat is the last datagram of a short contact.
+A node that was late first reads its backlog and then grants only the newest request, because each
+outdated grant would end the holder's silence without extending its lease.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from cluster.lease.wire import Beat, Envelope
+from cluster.lease.wire import Beat, Envelope, ForwardedMove, MoveAnswer
 
 if TYPE_CHECKING:
     from collections.abc import Set
@@ -50,6 +54,8 @@ if TYPE_CHECKING:
 
 BACKLOG_NS = 500_000
 """How long a node that was late reads requests before it answers."""
+RETRIES_PER_HEARTBEAT = 8
+"""How often a holder repeats its request shortly before it may continue alone."""
 
 
 def would_hear_peer(group: GroupParams, dead: Set[str]) -> bool:
@@ -83,6 +89,11 @@ class PeerSilenceTimer:
         """When the peer has read the heartbeat that followed our latest delay, if it can."""
         self.caught_up_ns = now_ns
         """Until when this node reads the requests that arrived during its latest delay."""
+        self._is_peer_bystander = False
+        self._retry_from_ns = max(self._gap_ns, self._hold_ns - self._gap_ns)
+        self._retry_interval_ns = heartbeat_ns // RETRIES_PER_HEARTBEAT
+        self._retried_ns = now_ns
+        self._is_holder = False
         self._again_ns = now_ns
         self._voting_since_ns: int | None = None
         self._due_ns = now_ns
@@ -97,7 +108,9 @@ class PeerSilenceTimer:
 
         Return True if that ends a gap in which a heartbeat was missed.
         """
-        if _is_bystander(envelope):
+        if not _is_about_moves(envelope):
+            self._is_peer_bystander = _is_bystander(envelope)
+        if self._is_peer_bystander:
             return False
         ends_gap = now_ns - self._silent_since_ns > self._gap_ns
         self._silent_since_ns = now_ns
@@ -129,11 +142,21 @@ class PeerSilenceTimer:
         self._again_ns = now_ns + 1
 
     def wait(self, now_ns: int) -> int | None:
-        """End a loop iteration. Return when the result of `alone` may next change, or None."""
+        """End a loop iteration. Return when `alone` may change or a retry is due, or None."""
         if self._iteration_overran(now_ns):
             self._on_late(now_ns)
         self._turned_ns = None
-        return self._next_ns()
+        # A late retry is harmless, so it does not count towards `_due_ns`.
+        return min(filter(None, (self._next_ns(), self._retry_at_ns())), default=None)
+
+    def retry_due(self, now_ns: int, *, holding: bool) -> bool:
+        """Return True, and advance the timer, if a holder should repeat its request now."""
+        self._is_holder = holding
+        at_ns = self._retry_at_ns()
+        if at_ns is None or now_ns < at_ns:
+            return False
+        self._retried_ns = now_ns
+        return True
 
     def _on_late(self, now_ns: int) -> None:
         """Restart the silence timer, because the peer may have taken our delay for silence."""
@@ -162,6 +185,12 @@ class PeerSilenceTimer:
         claim_ns = self._claim_at_ns()
         return claim_ns if claim_ns is not None and claim_ns > self._ticked_ns else None
 
+    def _retry_at_ns(self) -> int | None:
+        """Return when to repeat the request. None unless a holder still needs its peer then."""
+        first_ns = self._silent_since_ns + self._retry_from_ns
+        at_ns = max(first_ns, self._retried_ns + self._retry_interval_ns)
+        return at_ns if self._is_holder and at_ns < self._hold_at_ns() else None
+
     def _hold_at_ns(self) -> int:
         """Return when the silence will be long enough to renew a lease alone."""
         return self._silent_since_ns + self._hold_ns
@@ -172,6 +201,14 @@ class PeerSilenceTimer:
             return None
         silent_ns = max(self._silent_since_ns, self._heard_by_ns) + self._claim_ns
         return max(silent_ns, self._voting_since_ns + self._voting_ns)
+
+
+def _is_about_moves(envelope: Envelope) -> bool:
+    """Return True if the envelope only asks for a move or answers one, as any node may."""
+    messages = envelope.messages
+    return bool(messages) and all(
+        isinstance(message, ForwardedMove | MoveAnswer) for message in messages
+    )
 
 
 def _is_bystander(envelope: Envelope) -> bool:

@@ -155,6 +155,55 @@ def test_a_short_contact_between_two_cuts_ends_no_lease(seed, peer_restarts, cut
         assert node.core.view.counters["leases_lost"] == 0
 
 
+@pytest.mark.parametrize("seed", range(8))
+def test_a_contact_that_ends_just_after_the_peers_heartbeat_ends_no_lease(seed):
+    world, holder, other = settled(seed)
+    world.network.least_ns = 100_000
+    other.core.view.pace.next_ns += HEARTBEAT_NS // 2
+    world.run(world.now + LEASE_NS)
+    world.run(other.true(other.core.view.pace.next_ns) + MS)
+    world.cut(set(PAIR))
+    world.run(world.now + HEARTBEAT_NS)
+    # A change of the peer's state can bring its heartbeat forward like this.
+    other.core.view.pace.next_ns -= 2 * MS
+    world.pump(other)
+    heartbeat_at = other.true(other.core.view.pace.next_ns)
+    world.run(heartbeat_at - HEARTBEAT_NS // 4)
+    world.heal(set(PAIR))
+    world.run(heartbeat_at + 1)
+    world.cut(set(PAIR))
+    world.run(world.now + LEASE_NS)
+    assert holder.core.view.counters["leases_lost"] == 0
+
+
+def test_a_move_asked_of_a_peer_that_has_just_restarted_ends_no_lease():
+    world, holder, other = settled(0)
+    world.kill(other)
+    world.start(other)
+    for _ in range(5):
+        world.run(world.now + HEARTBEAT_NS)
+        world.move(other, holder.id, 0)
+    world.run(world.now + LEASE_NS)
+    assert len(world.replies) == 5
+    assert holder.core.view.counters["leases_lost"] == 0
+
+
+def test_a_holder_that_is_delayed_before_it_sends_a_renewal_does_not_grant_it_alone():
+    world, holder, other = settled(0)
+    world.cut({(other.id, holder.id)})
+    world.run(world.now + 3 * LEASE_NS)
+    decided_ns = holder.core.view.pace.next_ns
+    world.run(holder.true(decided_ns) - MS)
+    delay_ns = LEASE_NS - HEARTBEAT_NS // 2
+    world.pause(holder, MS + delay_ns)
+    world.run(world.now + MS)
+    for effect in holder.core.tick(now_ns=decided_ns):
+        holder.todo.append((effect, decided_ns, {}))
+    world.run(world.now + delay_ns + MS)
+    assert world.announces(other)
+    assert not world.announces(holder)
+
+
 def test_a_late_voter_answers_its_backlog_with_one_grant(monkeypatch):
     world, holder, other = settled(0)
     world.pause(other, 3 * LEASE_NS)
