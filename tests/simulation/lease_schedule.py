@@ -213,6 +213,19 @@ class Schedule(Courses):
                 well.append(node)
         return sorted(well)
 
+    def _suffice_for_unwritten_sets(self, well):
+        """Return True if `well` has a gateway and a majority of each accepted, unwritten set."""
+        world = self.world
+        for node in well:
+            core = world.nodes[node].core
+            voters = None if core is None else core.voters._asked
+            if voters is None:
+                continue
+            members = set(well).intersection(voters.members)
+            if len(members) < voters.majority or members.isdisjoint(world.gateways):
+                return False
+        return True
+
     def _mend(self):
         """Repair all nodes, or only a majority with a gateway, and return the repaired nodes."""
         world, rng = self.world, self.rng
@@ -221,6 +234,8 @@ class Schedule(Courses):
         well = nodes
         if rng.random() < 0.5:
             well = self._barely_enough()
+        if not self._suffice_for_unwritten_sets(well):
+            well = nodes
         world.say(f"{well} are mended")
         network = world.network
         network.loss = network.slow = 0.0
