@@ -303,8 +303,21 @@ class Judged:
             or self.network_disturbed_at > calm_from
         ):
             return
+        if self._hard_faults(target) < self._hard_faults(node):
+            return  # The target forwards what the holder cannot, so the group will not come back.
         if any(index == group for index, _ in target.unanswered):
             raise ViolationError(f"node {node.id} gave {group} to {target.id}, no better off")
+
+    @staticmethod
+    def _hard_faults(node):
+        """Return the names of the node's faults, other than failing upstream checks."""
+        faults = {f"no carrier on {segment}" for segment in node.segments_down}
+        faults |= {f"no IPv{family} route" for family in node.routeless}
+        if node.unfit:
+            faults.add("forwarding off")
+        if node.unfiltered:
+            faults.add("no policy")
+        return faults
 
     def look(self):
         """Run the periodic checks."""

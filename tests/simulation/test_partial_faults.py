@@ -19,6 +19,7 @@ from hafw.conditions.model import UNCLASSIFIED
 from hafw.ipc.messages import Fault
 from hafw.node.membership import mover
 from tests.simulation.lease_node import GROUP, HEARTBEAT_NS, LEASE_NS, MS, UPSTREAM_NS
+from tests.simulation.lease_world import World
 from tests.simulation.runs import patched
 from tests.simulation.test_moves import Moves
 
@@ -351,3 +352,20 @@ def test_a_fault_that_moves_the_group_is_a_loss_however_short_it_is(seed):
         site.wait(2 * LEASE_NS)
         assert site.holders() == [2]
         assert peer.core.view.flaps.damped(GROUP, peer.local(site.world.now)) == damped
+
+
+@pytest.mark.parametrize(("routeless", "holders"), [({4, 6}, [1, 2]), (set(), [1])])
+def test_with_a_shared_upstream_failure_only_a_further_fault_moves_the_group(routeless, holders):
+    world = World(Random(1), gateways=(1, 2), witnesses=(9,))
+    for node in world.nodes.values():
+        world.start(node)
+    world.run(400 * MS)
+    world.nodes[2].synced = False
+    world.run(600 * MS)
+    for node in world.gateways:
+        world.upstream(world.nodes[node], frozenset({(GROUP, "wan")}))
+    world.lack(world.nodes[1], routeless=frozenset(routeless))
+    world.run(2000 * MS)
+    world.nodes[2].synced = True
+    world.run(4000 * MS)
+    assert [node for _, node, _ in world.takeovers] == holders
