@@ -1,13 +1,14 @@
 """SIP calls made with SIPp (Debian package sip-tester) across the gateways of `helper_world`.
 
 Caller and callee each send RTP, starting at different times. A call is frozen with SIGSTOP between
-its answer and its first RTP packet, so the fault happens there however slow the machine is. nft
+its ACK and its first RTP packet, so the fault happens there however slow the machine is. nft
 counters at both ends count what arrives; SIPp's own statistics are not used.
 """
 
 from __future__ import annotations
 
 import json
+import signal
 import subprocess
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
@@ -40,6 +41,7 @@ _CONTACT = "Contact: <sip:[local_ip]:[local_port];transport=[transport]>"
 _MIRRORED = "[last_Via:]\n[last_From:]\n[last_To:];tag=[pid]t[call_number]\n[last_Call-ID:]\n"
 _MIRRORED += "[last_CSeq:]\n"
 _RTP = '<nop><action><exec rtp_stream="{folder}/rtp.raw,-1,0"/></action></nop>'
+_ESTABLISHED = "established"
 
 
 def _send(text, *, sdp=False, again=False):
@@ -56,6 +58,12 @@ def _request(method, uri, number, more, **options):
     return _send(f"{head}CSeq: {number} {method}\nMax-Forwards: 70{more}", **options)
 
 
+def _pause_before_rtp(waits_ms):
+    """Return the pause that follows the ACK. SIPp logs a line once the pause has begun."""
+    action = f'<action><log message="{_ESTABLISHED}"/></action>'
+    return f'<pause milliseconds="{waits_ms}">{action}</pause>'
+
+
 def _scenario(*steps):
     head = '<?xml version="1.0" encoding="ISO-8859-1" ?>\n<scenario name="hafw">\n'
     return head + "\n".join(steps) + "\n</scenario>\n"
@@ -69,7 +77,7 @@ def caller(folder, waits_ms, ack_waits_ms=0):
         '<recv response="200" rrs="true"/>',
         f'<pause milliseconds="{ack_waits_ms}"/>',
         _request("ACK", "[next_url]", 1, ""),
-        f'<pause milliseconds="{waits_ms}"/>',
+        _pause_before_rtp(waits_ms),
         _RTP.format(folder=folder),
         '<pause milliseconds="800"/>',
         _request("BYE", "[next_url]", 2, "", again=True),
@@ -83,7 +91,7 @@ def callee(folder):
         _send(f"SIP/2.0 180 Ringing\n{_MIRRORED}{_CONTACT}"),
         _send(f"SIP/2.0 200 OK\n{_MIRRORED}{_CONTACT}", sdp=True, again=True),
         '<recv request="ACK"/>',
-        f'<pause milliseconds="{CALLEE_WAITS_MS}"/>',
+        _pause_before_rtp(CALLEE_WAITS_MS),
         _RTP.format(folder=folder),
         '<recv request="BYE"/>',
         _send(f"SIP/2.0 200 OK\n{_MIRRORED}{_CONTACT}"),
@@ -139,7 +147,7 @@ class Sipp(AbstractContextManager["Sipp"]):
         (self.folder / f"{name}.xml").write_text(scenario)
         argv = ["nsenter", f"--net=/run/netns/{space}", "sipp", "-sf", f"{name}.xml", *more]
         argv += ["-i", host, "-p", str(port), "-mi", host, "-mp", str(media), "-nostdin"]
-        argv += ["-timeout", "20", "-timeout_error", "-trace_err"]
+        argv += ["-timeout", "20", "-timeout_error", "-trace_err", "-trace_logs"]
         with (self.folder / f"{name}.log").open("wb") as log:
             process = subprocess.Popen(argv, cwd=self.folder, stdout=log, stderr=log)
         self.running.append(process)
@@ -167,11 +175,27 @@ class Sipp(AbstractContextManager["Sipp"]):
 
         wait_for(f"SIPp on {host} port {port}", bound)
 
-    def signal(self, number, latest=0):
-        """Send a signal to the `latest` most recently started processes, or to all if that is
-        0.
+    def freeze_call(self):
+        """Stop both ends of the latest call, once they are past the ACK.
+
+        A callee that is stopped earlier retransmits its 200 OK when it continues. The helper of
+        the new gateway would then create the expectations that should have been replicated.
         """
-        for process in self.running[-latest:]:
+        ends = self.running[-2:]
+        wait_for(
+            lambda: f"the call is established: {self.errors()}",
+            lambda: all(self._is_established(process) for process in ends),
+        )
+        for process in ends:
+            process.send_signal(signal.SIGSTOP)
+
+    def _is_established(self, process):
+        logs = self.folder.glob(f"*_{process.pid}_logs.log")
+        return any(_ESTABLISHED in log.read_text() for log in logs)
+
+    def signal(self, number):
+        """Send a signal to all processes that have not ended."""
+        for process in self.running:
             if process.poll() is None:
                 process.send_signal(number)
 

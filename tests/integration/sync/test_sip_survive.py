@@ -39,7 +39,7 @@ def answered_and_frozen(sipp):
             lambda: f"expectations of the calls: {len(first.dump_expectations())}",
             lambda: len(first.dump_expectations()) == number * EXPECTED_PER_CALL,  # noqa: B023
         )
-        sipp.signal(signal.SIGSTOP, latest=2)
+        sipp.freeze_call()
     assert not any(sipp.rtp().values()), "RTP came before the fault"
     sipp.world.replicated()
 
@@ -62,7 +62,7 @@ def test_sip_over_tcp_is_followed_also_where_it_expects_nothing(tmp_path):
             )
             before = adjustments(world, 1)
             wait_for("the ACK is rewritten", lambda: adjustments(world, 1) != before)  # noqa: B023
-            sipp.signal(signal.SIGSTOP, latest=2)
+            sipp.freeze_call()
         wait_for("the peer knows", lambda: adjustments(world, 2) == adjustments(world, 1), 3)
         world.replicated()
         world.power_cut()
