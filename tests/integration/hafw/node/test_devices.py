@@ -297,8 +297,19 @@ def answers(space, device):
     return shown.returncode == 0
 
 
+@pytest.fixture
+def known_before(lab):
+    """Return how many peers each gateway knows before the tunnel exists.
+
+    A later count may include the new peer: a connection of the previous test that retransmits its
+    FIN starts a handshake as soon as there is a tunnel again.
+    """
+    lab.wait_ready(30)
+    return {node: peers_known(node) for node in lab.gateways}
+
+
 @pytest.fixture(params=[4, 6])
-def tunnelled(lab, request):
+def tunnelled(lab, known_before, request):
     """Set up WireGuard with a roaming peer that connects to the VIP of one family.
 
     The gateways know the peer's key but not its address.
@@ -344,11 +355,10 @@ def tunnelled(lab, request):
         yield
 
 
-def test_a_roaming_wireguard_peer_goes_on_after_a_power_cut(lab, tunnelled):
+def test_a_roaming_wireguard_peer_goes_on_after_a_power_cut(lab, known_before, tunnelled):
     """The peer cannot notice the failover, so the gateway that takes over contacts it."""
     running = Running(lab)
     lab.wait_ready(30)
-    known = {node: peers_known(node) for node in running.gateways}
     with ExitStack() as stack:
         streams = [
             stack.enter_context(
@@ -365,7 +375,9 @@ def test_a_roaming_wireguard_peer_goes_on_after_a_power_cut(lab, tunnelled):
         stack.callback(subprocess.run, [*nft[:2], "nft", "flush", "ruleset"], check=True)
         first, second = running.active(), running.backup()
         wait_for(
-            f"{second} knows where the peer is", lambda: peers_known(second) > known[second], 30
+            f"{second} knows where the peer is",
+            lambda: peers_known(second) > known_before[second],
+            30,
         )
         lab.silence(first)
         try:
