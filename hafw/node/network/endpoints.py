@@ -95,7 +95,7 @@ class EndpointTable:
         news: dict[tuple[str, str], None] = {}
         for peer in peers:
             peer_id = (peer.device, peer.key)
-            if self._known.get(peer_id) != peer:
+            if self._known.get(peer_id) != peer or peer_id not in self._queue:
                 news[peer_id] = None
             self._store(peer)
         self._queue = news | {peer_id: None for peer_id in self._queue if peer_id not in news}

@@ -98,3 +98,12 @@ def test_what_is_known_is_bounded_and_of_one_device():
     assert memory.count == PEERS_MAX
     assert peer(PEERS_MAX + 9).key in memory.known("vpn")
     assert memory.known("other") == {}
+
+
+def test_a_peer_that_was_learnt_as_backup_is_reported_after_a_takeover():
+    """The former holder may have rebooted, and needs the address for the next failover."""
+    roaming = PeerEndpoint("vpn", "key", "198.51.100.7:51821", True)
+    table = EndpointTable()
+    table.heard([roaming])
+    table.seen([roaming])
+    assert table.told() == [roaming]
