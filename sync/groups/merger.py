@@ -15,7 +15,8 @@ again, because its own TCP windows are stale wherever the loser has carried the 
 after the assured flows, which come first, and once more after the others.
 
 A server runs one transfer for each node, so a merge takes turns with the follower's snapshots and
-uses the same client.
+uses the same client. The assured flows of all offers go first: a merge that has reached its other
+flows ends its transfer, and asks again after the waiting offers.
 """
 
 from __future__ import annotations
@@ -60,6 +61,8 @@ class _Transfer(msgspec.Struct):
     """One attempt to fetch a rival's table."""
 
     progress_at: float
+    repeats_connections: bool
+    """True while the rival sends the assured flows that an earlier transfer has merged."""
     head: SnapshotHead | None = None
     chunks: int = 0
     deltas: deque[Delta] = msgspec.field(default_factory=deque)
@@ -149,6 +152,8 @@ class Merger:
         transfer = self._transfer
         if not self._roles[offer.group].active:
             self._drop(offer)  # The rival repeats its offer to the next holder.
+        elif self._delays_connections(offer):
+            self._requeue(offer)
         elif transfer is None:
             self._ask(offer, now)
         elif transfer.deltas:
@@ -162,9 +167,22 @@ class Merger:
             self._ask(offer, now)
         return None
 
+    def _delays_connections(self, offer: _Offer) -> bool:
+        """Return True if another offer's assured flows wait behind this offer's short flows."""
+        if not offer.has_connections:
+            return False
+        return any(not other.has_connections for other in self._offers.values())
+
+    def _requeue(self, offer: _Offer) -> None:
+        """Move an offer to the end of the queue."""
+        if self._transfer is not None:
+            offer.attempts -= 1  # The transfer has not stalled, so the next one uses its link.
+        self._drop(offer)
+        self._offers[offer.group, offer.rival_id] = offer
+
     def _ask(self, offer: _Offer, now: float) -> None:
         """Request the rival's table over the next link."""
-        self._transfer = _Transfer(now)
+        self._transfer = _Transfer(now, repeats_connections=offer.has_connections)
         self._client.ask_for_merge(offer.rival_id, offer.group, attempt=offer.attempts)
         offer.attempts += 1
 
@@ -203,7 +221,12 @@ class Merger:
                 offer.has_connections = True
                 result = ConnectionsMerged(offer.group)
                 break
-            self._applier.apply(offer.merge.on_delta(transfer.deltas.popleft(), now=now))
+            transfer.deltas.popleft()
+            # Expected flows come last even if they are assured, so they are not merged yet.
+            if is_unassured or not isinstance(delta, Upsert) or delta.entry.master is not None:
+                transfer.repeats_connections = False
+            if not transfer.repeats_connections:
+                self._applier.apply(offer.merge.on_delta(delta, now=now))
         if refused := self._applier.take_refused():
             offer.merge.outcomes["refused"] += len(refused)
         transfer.progress_at = now

@@ -14,6 +14,7 @@ from sync.groups.merger import ATTEMPTS_MAX, Merger
 from sync.groups.roles import RoleState
 from sync.snapshots.messages import SnapshotChunk, SnapshotEnd, SnapshotHead, SnapshotRefused
 from sync.wire.delta import Upsert, Version
+from sync.wire.delta_codec import encode_delta
 from tests.support.sync_flows import HASHES
 from tests.support.syncd_flows import flow
 
@@ -122,3 +123,60 @@ def test_an_offer_stands_while_the_group_is_not_held_here():
     assert merger.work(now=0) is None
     assert merger.on_offer(1, 2, 7)
     assert not merger.has_job
+
+
+def merge_two_groups(tables):
+    """Merge a rival that answers each request for a group with that group's next table.
+
+    Return the keys of the written flows in order, and the attempt of each request.
+    """
+    replies = []
+    attempts = []
+    operations = []
+
+    def ask_for_merge(_rival_id, group, *, attempt):
+        attempts.append(attempt)
+        table = tables[group].pop(0)
+        deltas = [encode_delta(Upsert(entry, 1, VERSION), header_epoch=2) for entry in table]
+        replies.append(SnapshotHead(1, 2, 1, 0, 2))
+        replies.append(SnapshotChunk(1, 0, b"".join(deltas)))
+        replies.append(SnapshotEnd(1, 1, len(table), 0))
+
+    registry = Registry(HASHES)
+    merger = Merger(
+        registry=registry,
+        roles={1: RoleState(active=True), 2: RoleState(active=True)},
+        applier=SimpleNamespace(
+            look_up=lambda _: None, apply=operations.extend, take_refused=list
+        ),
+        deletions=DeletionLog(registry),
+        client=SimpleNamespace(
+            ask_for_merge=ask_for_merge,
+            receive=lambda: replies.pop(0),
+            credit=lambda *_, **__: None,
+            close=replies.clear,
+        ),
+        peer_ids=frozenset({2}),
+    )
+    merger.on_offer(1, 2, 7)
+    merger.on_offer(2, 2, 7)
+    while merger.has_job:
+        merger.work(now=0)
+    assert merger.counters["merges_done"] == 2
+    return [operation.entry.key for operation in operations], attempts
+
+
+def test_the_connections_of_all_groups_are_merged_before_any_short_flow():
+    first = [flow(1), replace(flow(4), status=IPS_CONFIRMED)]
+    second = [flow(2, group=2), replace(flow(3, group=2), status=IPS_CONFIRMED)]
+    written, attempts = merge_two_groups({1: [first, first], 2: [second]})
+    assert written == [flow(number).key for number in (1, 2, 3, 4)]
+    assert attempts == [0, 0, 0]
+
+
+def test_an_expected_flow_is_merged_if_the_short_flows_expired_while_its_offer_waited():
+    short = replace(flow(4), status=IPS_CONFIRMED)
+    child = replace(flow(3), master=flow(1).key.orig)
+    tables = {1: [[flow(1), short, child], [flow(1), child]], 2: [[flow(2, group=2)]]}
+    written, _ = merge_two_groups(tables)
+    assert written == [flow(number).key for number in (1, 2, 3)]
