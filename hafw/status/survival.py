@@ -242,7 +242,9 @@ class _ClusterView:
         if len(left) < self._majority and self._sole_voter not in left:
             remaining = f"only {', '.join(left)}" if left else "none"
             cause = f"no quorum: {remaining} would be left of {len(self._members)} voters"
-            do = "add a third voter, such as a witness" if len(self._members) == 2 else ""
+            # Under the two-node rules one gateway is enough, so a witness would not help here.
+            needs_third = len(self._members) == 2 and not self._two_node
+            do = "add a third voter, such as a witness" if needs_third else ""
             return SurvivalVerdict(False, cause, do=do)
         if len(left) == 1 and self._two_node and (dead := self._hiding_peer(left[0], group)):
             return SurvivalVerdict(

@@ -105,6 +105,15 @@ def test_after_the_fallback_either_gateway_survives_the_other():
     assert told["node gw2"] == (True, "gw1 stays ACTIVE")
 
 
+def test_the_last_gateway_under_the_fallback_is_not_told_to_add_a_witness():
+    peers = changed("gw1", "wit", alive=False) | changed("gw1", "gw2", alive=False)
+    conditions = [TWO_NODE_FALLBACK(peers=["gw1", "gw2"])]
+    status = structs.replace(view("gw1", peers), conditions=conditions)
+    (row,) = [row for row in survival_rows(CONFIG, "gw1", status) if row["losing"] == "gw1"]
+    assert not row["survives"]
+    assert row["do"] == ""
+
+
 def test_a_voter_that_does_not_vote_yet_is_no_quorum():
     told = ask("gw1", view("gw1", changed("gw1", "wit", votes=False)))
     assert told["node gw2"] == (False, "no quorum: only gw1 would be left of 3 voters")
