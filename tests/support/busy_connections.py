@@ -2,10 +2,22 @@
 
 import socket
 import threading
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 
 from hafw.kernel.netns import entered
 from hafw.lab.namespaces import namespace_of
+
+SILENCE_S_MAX = 20
+TCP_RTO_MAX_MS = 44
+"""A socket option of Linux 6.15, from linux/tcp.h."""
+
+
+def retransmit_every_second(connection):
+    """Limit TCP's backoff, which would turn an outage of 14 s into 26 s of silence."""
+    with suppress(OSError):  # An older kernel lacks the option.
+        connection.setsockopt(socket.IPPROTO_TCP, TCP_RTO_MAX_MS, 1000)
+    # Otherwise the kernel would give up after 15 of these quick retransmissions.
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, SILENCE_S_MAX * 1000)
 
 
 @contextmanager
@@ -30,9 +42,11 @@ def connections():
             with entered(namespace_of("server")):
                 server = stack.enter_context(socket.create_server((at, 0), family=family))
             with entered(namespace_of("client")):
-                client = socket.create_connection((at, server.getsockname()[1]), timeout=20)
+                client = socket.create_connection((at, server.getsockname()[1]), SILENCE_S_MAX)
             served = stack.enter_context(server.accept()[0])
-            served.settimeout(20)
+            served.settimeout(SILENCE_S_MAX)
+            retransmit_every_second(client)
+            retransmit_every_second(served)
             thread = threading.Thread(target=talk, args=(stack.enter_context(client), served))
             thread.start()
             stack.callback(thread.join)
@@ -40,4 +54,4 @@ def connections():
             yield
         finally:
             ended.set()
-    assert failures == []
+    assert failures == [], failures
