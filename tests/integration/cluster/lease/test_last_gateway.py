@@ -105,7 +105,9 @@ def test_a_forced_gateway_changes_its_policy_and_takes_on_new_machines(site):
         site.bring_in("gw2", "replace", "wit")
         site.bring_in("gw2", "replace", "gw1")
         site.wait_healthy("gw1", "gw2", "wit")
-        assert not {"runs_alone", "sole_voter"} & codes(site, "gw2")
+        assert "runs_alone" not in codes(site, "gw2")
+        # The pledge stays until the new gw1 has finished its restart wait.
+        wait_for("full voting has returned", lambda: "sole_voter" not in codes(site, "gw2"), 30)
         assert "192.0.2.128/26" in str(site.ask("gw1", "policy", "show", "--text"))
         apply_policy("192.0.2.192/26")
         site.run("gw2", "group", "move", "main", "gw1", "--yes")
