@@ -21,7 +21,7 @@ def retransmit_every_second(connection):
 
 
 @contextmanager
-def connections():
+def connections(*, limits_backoff=False):
     """Keep a TCP connection of each IP version busy through the NAT, and require that it lives."""
     ended, failures = threading.Event(), []
 
@@ -45,8 +45,9 @@ def connections():
                 client = socket.create_connection((at, server.getsockname()[1]), SILENCE_S_MAX)
             served = stack.enter_context(server.accept()[0])
             served.settimeout(SILENCE_S_MAX)
-            retransmit_every_second(client)
-            retransmit_every_second(served)
+            if limits_backoff:
+                retransmit_every_second(client)
+                retransmit_every_second(served)
             thread = threading.Thread(target=talk, args=(stack.enter_context(client), served))
             thread.start()
             stack.callback(thread.join)

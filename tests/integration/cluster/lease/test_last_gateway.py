@@ -91,7 +91,8 @@ def test_a_forced_gateway_changes_its_policy_and_takes_on_new_machines(site):
         site.run("gw2", "policy", "apply")
 
     apply_policy("192.0.2.64/26")
-    with connections():
+    # The outage lasts until this test has typed its commands.
+    with connections(limits_backoff=True):
         site.wait_healthy("gw1", "gw2", "wit")
         site.lose("wit", "gw1")
         site.wait_silent("gw2", "gw1")
