@@ -155,7 +155,7 @@ def make_and_end_a_pledge(lab):
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("commit", ["0ea2237b", PREVIOUS])
+@pytest.mark.parametrize("commit", ["0ea2237b", "04a005b4", PREVIOUS])
 def test_an_upgrade_and_a_downgrade_keep_traffic_and_terms(lab_alone, tmp_path, commit):
     def check_voters_files(release):
         for node, pledge in stored_pledges(lab).items():
