@@ -20,7 +20,7 @@ REVERTS = {
     },
     "stray-packets": {
         "hafw/policy/compiler/cluster_rules.py": {
-            'table.rule("forward", iifname("@unforwarded"), jump(TO_OWN_MAC))': "pass"
+            'table.rule("forward", *_sent_to_own_mac(site), jump(TO_OWN_MAC))': "pass"
         },
     },
     "hand-off-without-routes": {

@@ -6,6 +6,7 @@ first_packets   Drops new flows during a handover, and writes group and node int
 forward         Before the policy's rules: selects conntrack events
                 (`hafw.policy.compiler.event_masks`), accepts established flows, and drops packets
                 that are untracked, invalid, or new and not sent to a group.
+without_flow    Drops the untracked and invalid packets, so that other packets pass one check.
 to_own_mac      Drops packets of another gateway's flows, even established ones. The senders
                 of other packets are recorded (`hafw.policy.compiler.sightings`).
 input           Drops new flows that reach a VIP on the wrong interface. Invalid packets to a
@@ -65,6 +66,7 @@ from hafw.policy.compiler.gateway_view import GatewayView
 FIRST_PACKETS = "first_packets"
 UNKNOWN_TO_VIP = "unknown_to_vip"
 TO_OWN_MAC = "to_own_mac"
+_WITHOUT_FLOW = "without_flow"
 DISPATCH_TAG_BITS = 56, 24
 """The offset and length of the tag in the Ethernet header of a dispatched frame."""
 FIRST_PACKETS_PRIORITY = -190
@@ -84,9 +86,7 @@ def add_cluster_rules(table: TableWriter, site: GatewayView) -> None:
         table.counter(name)
     virtual = sorted(interface.name for interface in site.group_interfaces)
     table.set("virtual", "ifname", virtual)
-    own = [site.device(segment) for segment in site.segments]
-    links = [config.device for config in site.node.links.values()]
-    table.set("unforwarded", "ifname", sorted({*own, *links} - set(site.marked_devices)))
+    table.fixed_set("unforwarded", "ifname", _unforwarded_devices(site))
     # nf_nat_core.c, nf_nat_inet_fn: once a nat chain has translated, later ones are not called.
     # This chain must therefore come first; nft allows no priority at or before conntrack (-200).
     table.base_chain(FIRST_PACKETS, "prerouting", FIRST_PACKETS_PRIORITY, of="nat")
@@ -133,6 +133,28 @@ def add_early_forward_rules(table: TableWriter, site: GatewayView) -> None:
     table.rule("forward", *sctp_tags_jump())
 
 
+def _unforwarded_devices(site: GatewayView) -> list[str]:
+    """Return the interfaces that receive frames for this node's own MAC, and not for a group."""
+    own = [site.device(segment) for segment in site.segments]
+    links = [config.device for config in site.node.links.values()]
+    return sorted({*own, *links} - set(site.marked_devices))
+
+
+def _sent_to_own_mac(site: GatewayView) -> list[Expression]:
+    """Return the matches for packets that arrived on one of the unforwarded interfaces.
+
+    Nearly all packets arrive on a group's interface, whose name begins with `hv` or `hr`. One
+    comparison with that prefix saves them the lookup.
+    """
+    lookup = iifname("@unforwarded")
+    if not site.group_interfaces:
+        return [lookup]
+    prefix = site.group_interfaces[0].name[:2]
+    if any(device.startswith(prefix) for device in _unforwarded_devices(site)):
+        return [lookup]
+    return [iifname(f"{prefix}*", "!="), lookup]
+
+
 def _drop_other_gateways_flows(table: TableWriter, site: GatewayView) -> None:
     """Drop packets of another gateway's flows that were sent to this node's own MAC.
 
@@ -142,7 +164,7 @@ def _drop_other_gateways_flows(table: TableWriter, site: GatewayView) -> None:
     """
     table.chain(TO_OWN_MAC)
     not_ours = ct_mark_is(OWNER_MASK, site.node.id << OWNER_SHIFT, "!=")
-    table.rule("forward", iifname("@unforwarded"), jump(TO_OWN_MAC))
+    table.rule("forward", *_sent_to_own_mac(site), jump(TO_OWN_MAC))
     for group in sorted(site.cluster.groups.values(), key=lambda group: group.index):
         matches = [not_ours, ct_mark_is(GROUP_MASK, group.index << GROUP_SHIFT)]
         if group.is_balanced:
@@ -155,13 +177,15 @@ def add_unknown_flow_rules(table: TableWriter, site: GatewayView) -> None:
     """Add the forward rules that drop untracked, invalid and misdirected new packets."""
     # Packets that an nft file exempts from tracking go through the policy's rules one by one.
     way = iifname("@unforwarded") if site.policy.nft_text.says("notrack") else None
-    table.rule("forward", ct_state("untracked"), way, count("untracked"), DROP)
+    table.chain(_WITHOUT_FLOW)
+    table.rule("forward", ct_state("untracked", "invalid"), jump(_WITHOUT_FLOW))
+    table.rule(_WITHOUT_FLOW, ct_state("untracked"), way, count("untracked"), DROP)
     # Another gateway replies directly to hosts on its other segments, so this node sees only half
     # of such a connection. The policy's rules decide about each of those packets.
     for protocol, gateways in (("ip", "@gateways4"), ("ip6", "@gateways6")):
         elsewhere = payload(protocol, "daddr", gateways, "!=")
-        table.rule("forward", ct_state("invalid"), elsewhere, count("invalid"), DROP)
-    table.rule("forward", iifname("@unforwarded"), ct_state("new"), count("other_way"), DROP)
+        table.rule(_WITHOUT_FLOW, ct_state("invalid"), elsewhere, count("invalid"), DROP)
+    table.rule("forward", *_sent_to_own_mac(site), ct_state("new"), count("other_way"), DROP)
     table.rule("forward", *disable_local_events(*site.required_events))
 
 

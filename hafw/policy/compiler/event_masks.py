@@ -32,6 +32,7 @@ from __future__ import annotations
 
 from hafw.flow import CHOSEN_SHIFT, GROUP_MASK
 from hafw.policy.compiler.expressions import (
+    RETURN,
     Expression,
     TableWriter,
     ct_mark_is,
@@ -75,7 +76,7 @@ def add_event_mask_chains(table: TableWriter, *required: str) -> None:
     """Add the chains that set the conntrack event masks of TCP flows and report SCTP tags."""
     table.chain(CHAIN)
     ours = ct_mark_is(GROUP_MASK, 0, "!=")
-    table.rule(CHAIN, ct_not_confirmed(), ours, event_set("assured", *required))
+    table.rule(CHAIN, ct_not_confirmed(), ours, event_set("assured", *required), RETURN)
     table.rule(
         CHAIN,
         tcp_flags(("syn", "ack"), ("syn", "ack")),
@@ -95,4 +96,4 @@ def add_event_mask_chains(table: TableWriter, *required: str) -> None:
 
 def disable_local_events(*required: str) -> list[Expression]:
     """Return the rule that disables all events but `required` for new flows without a group."""
-    return [ct_state("new"), ct_mark_is(GROUP_MASK, 0), event_set(*required)]
+    return [ct_mark_is(GROUP_MASK, 0), ct_state("new"), event_set(*required)]

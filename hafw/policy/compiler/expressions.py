@@ -34,6 +34,8 @@ PIECE_RULES = 1000
 """Longer chains are split, because the kernel walks a chain from its head for each datagram of a
 dump (nf_tables_dump_rules).
 """
+SPARE_ELEMENTS = 256
+"""The room in a fixed set for elements that an nft file adds."""
 COMMENT_BYTES_MAX = 127
 """nft: NFTNL_UDATA_COMMENT_MAXLEN is 128 with the closing zero."""
 LOG_PREFIX_BYTES_MAX = 127
@@ -405,10 +407,19 @@ class TableWriter:
             {"map": {**built, "size": len(elements), "stmt": [count()], "elem": elements}}
         )
 
+    def fixed_set(self, name: str, of: str, elements: Sequence[str]) -> None:
+        """Add a set that does not grow while the policy is loaded.
+
+        The size is declared, so that the kernel uses a fixed-size hash, which has cheaper lookups.
+        """
+        self.set(name, of, elements, size=len(elements) + SPARE_ELEMENTS)
+
     def device_set(self, name: str, devices: Sequence[str]) -> None:
         """Add a set of interface names. A name ending in ``*`` makes it a slower interval set."""
-        wild = any(device.endswith("*") for device in devices)
-        self.set(name, "ifname", devices, flags=["interval"] if wild else [])
+        if any(device.endswith("*") for device in devices):
+            self.set(name, "ifname", devices, flags=["interval"])
+        else:
+            self.fixed_set(name, "ifname", devices)
 
     def counter(self, name: str) -> None:
         """Add a named counter."""

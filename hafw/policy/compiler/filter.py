@@ -95,7 +95,8 @@ def add_filter_rules(table: TableWriter, site: GatewayView, *, merged: bool = Tr
         table.counter(name)
     for family, address_type in ((4, "ipv4_addr"), (6, "ipv6_addr")):
         table.set(f"vips{family}", address_type, [str(vip) for vip in site.all_vips(family)])
-        table.set(f"gateways{family}", address_type, [str(a) for a in site.other_gateways(family)])
+        gateways = [str(address) for address in site.other_gateways(family)]
+        table.fixed_set(f"gateways{family}", address_type, gateways)
     add_peer_sets(table, site)
     site.lists.declare(table)
     add_zone_sets(table, site)

@@ -10,6 +10,7 @@ from hafw.policy.compiler.expressions import (
     ct,
     ct_state,
     iifname,
+    jump,
     meta,
     payload_bits,
     ports_in,
@@ -48,13 +49,18 @@ def accept_established(table: TableWriter, site: GatewayView, chain: str) -> Non
     if "sip" in site.policy.helpers or any(
         rule.helper == "sip" for rule in site.policy.enabled_rules
     ):
+        related = f"{chain}_related_flows"
+        table.chain(related)
         table.rule(chain, ct_state("established"), ACCEPT)
-        _add_sip_signalling_rules(table, chain)
-    table.rule(chain, ct_state("established", "related"), ACCEPT)
+        table.rule(chain, ct_state("related"), jump(related))
+        _add_sip_signalling_rules(table, related)
+        table.rule(related, ct_state("related"), ACCEPT)
+    else:
+        table.rule(chain, ct_state("established", "related"), ACCEPT)
 
 
 def _add_sip_signalling_rules(table: TableWriter, chain: str) -> None:
-    """Add rules that assign the SIP helper to expected signalling flows.
+    """Add rules that assign the SIP helper to signalling flows, in a chain for related packets.
 
     A call to a registered telephone is an expected flow that the helper must inspect too. The
     kernel's own expectations say so, but a replicated one created through ctnetlink cannot. `ct
@@ -65,7 +71,6 @@ def _add_sip_signalling_rules(table: TableWriter, chain: str) -> None:
     for protocol in KERNEL_HELPERS["sip"]:
         table.rule(
             chain,
-            ct_state("related"),
             meta("l4proto", protocol),
             ct("helper", "sip"),
             payload_bits("th", 64, 3, 0b010) if protocol == "udp" else None,

@@ -16,6 +16,7 @@ from hafw.policy.compiler.expressions import (
     RETURN,
     TableWriter,
     count,
+    family_is,
     jump,
     next_hop_in,
     oifname,
@@ -66,7 +67,7 @@ def _add_check(table: TableWriter, site: GatewayView, chain: str, segments: list
     elsewhere = oifname(one_of(sorted(set(map(site.device, site.segments)))), "!=")
     for family in (4, 6):
         if routers := next_hop_in(subnets, family):
-            table.rule(chain, elsewhere, routers, count("misrouted"), DROP)
+            table.rule(chain, family_is(family), elsewhere, routers, count("misrouted"), DROP)
 
 
 def _segments_refused_to_self(site: GatewayView) -> list[str]:

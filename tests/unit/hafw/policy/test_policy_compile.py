@@ -232,6 +232,15 @@ def test_the_mark_is_set_once_in_the_original_direction_between_conntrack_and_na
     assert -200 < chain["prio"] < -100
 
 
+@pytest.mark.parametrize(("device", "skipped"), [("lan0", ["hv*"]), ("hvnet0", [])])
+def test_the_check_for_the_own_mac_skips_no_interface_of_a_segment(device, skipped):
+    text = (ROOT / "hafw/lab/cluster.yaml").read_text().replace("lan0", device)
+    cluster = validate(parse_document("cluster.yaml", text), ClusterConfig)
+    forward = rules(document(LAB_POLICY, cluster), "hafw_policy", "forward")
+    [check] = [rule for rule in forward if rule[-1] == {"jump": {"target": "to_own_mac"}}]
+    assert [part["match"]["right"] for part in check[:-1]] == [*skipped, "@unforwarded"]
+
+
 def test_the_handover_mark_is_the_gates():
     assert GATE_HANDOVER_MARK == GATE_MARK
     assert GATE_OPEN_MARK == OPEN_MARK
