@@ -419,6 +419,10 @@ bench-conntrack: install ## to list and end some of 500,000 flows, beside conntr
 bench-forward: install ## what a forwarded packet costs, beside a plain nft ruleset (4 minutes)
 	$(BIN)/hafwctl drill bench-forward --json build/bench-forward.json
 
+.PHONY: bench-compilers
+bench-compilers: install ## handshakes a second with the rulesets of earlier commits and today's, in one run (COMMITS=)
+	tests/world -m tests.bench_compilers $(COMMITS)
+
 bench-dispatch: install ## what a dispatched packet costs director and owner, beside the full path
 	$(BIN)/hafwctl drill bench-dispatch --json build/bench-dispatch.json
 
