@@ -217,7 +217,7 @@ def resolve(kind, name):
 
 
 LEFT_OUT = {"sync.reception.Reception.run"}
-"""The members that CHANGELOG.md lists as gone."""
+"""The members that docs/reference/earlier-builds.md lists as gone."""
 
 
 @pytest.mark.parametrize("commit", RELEASES)
