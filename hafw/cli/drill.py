@@ -7,7 +7,7 @@ from __future__ import annotations
 import shlex
 import shutil
 import sys
-from contextlib import closing
+from contextlib import closing, nullcontext
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -97,6 +97,10 @@ def list_drills(fmt: str) -> None:
 )
 @ROUTED_OPTION
 @ROUTING_OPTION
+@click.option(
+    "-v", "--verbose", is_flag=True,
+    help="Show every step, probe and checker, also of the drills that pass.",
+)  # fmt: skip
 @JSON_OPTION
 @REPORT_OPTION
 def run(
@@ -112,6 +116,7 @@ def run(
     lab_config: Path | None = None,
     routed: bool = False,
     routing: RoutingKind = "static",
+    verbose: bool = False,
 ) -> None:
     """Run the named drills, or `all` (about 8 minutes); see `hafwctl drill list`.
 
@@ -119,11 +124,20 @@ def run(
     was established at least 1 s before the fault. Two nodes must never be ACTIVE at once, and the
     group must move only when it should. The failed node must come back synced, and TCP tracking
     must stay strict. The output ends with one summary line for each variant.
+
+    If a pause of this machine leaves a drill without a verdict, the drill runs again with a lease
+    that outlasts the pause. Timers that you give are never changed.
     """
     from hafw.config.load import load_cluster
-    from hafw.lab.config_files import routed_config_file
+    from hafw.lab.config_files import routed_config_file, sets_timers
     from hafw.lab.drills.catalogue import NEEDS, needs_met, plan_drills, unmet_needs
-    from hafw.lab.drills.report import render_drill, render_report, title_of
+    from hafw.lab.drills.report import (
+        is_inconclusive,
+        render_brief,
+        render_drill,
+        render_report,
+        title_of,
+    )
     from hafw.lab.drills.run import lab_for_drills, run_drills, save_logs, send_outcome_to_gateways
     from hafw.lab.files import Routing
     from hafw.lab.lab import Lab
@@ -140,22 +154,34 @@ def run(
     check_writable(page_file, "--report")
 
     def show(result: DrillResult) -> None:
-        click.echo(render_drill(result))
+        if verbose or not (result.passed or is_inconclusive(result)):
+            click.echo(render_drill(result))
 
+    def announce(line: str) -> None:
+        click.echo(line, err=True)
+
+    # On a terminal the steps replace each other in one line. Elsewhere each would stay.
+    shows_steps = verbose or sys.stderr.isatty()
     with (
         ended_by_sigterm(),
-        progress() as say,
+        progress() if shows_steps else nullcontext(lambda _step: None) as say,
         lab_for_drills(
             lab, say, heartbeat_ms=heartbeat_ms, lease_ms=lease_ms,
             without=frozenset(without), keep=keep_lab, routing=Routing(routing),
         ),
     ):  # fmt: skip
-        report = run_drills(lab, plan, say, show, timeline=bool(page_file))
+        report = run_drills(
+            lab, plan, say, show, timeline=bool(page_file), announce=announce,
+            may_lengthen=not sets_timers(lab.config_file.read_text()),
+        )  # fmt: skip
+        if not verbose:
+            for result in filter(is_inconclusive, report.drills):
+                click.echo(render_drill(result))
         _write_reports(report, json_file, page_file)
         send_outcome_to_gateways(lab, report, page_file)
         if not report.passed:
             click.echo(f"the nodes' logs were copied to {save_logs(lab)}", err=True)
-    click.echo(render_report(report), nl=False)
+    click.echo(render_report(report) if verbose else f"\n{render_brief(report)}", nl=False)
     if not report.passed:
         sys.exit(1)
 

@@ -25,7 +25,7 @@ from msgspec import UNSET
 
 from hafw.errors import StateError
 from hafw.flow import IPPROTO_ICMP, Tuple
-from hafw.lab.checkers.overlap import MoveWindow, open_spans
+from hafw.lab.checkers.overlap import MoveWindow, Span, open_spans
 from hafw.lab.checkers.processes import FrameChecker, GateChecker, GateRecord
 from hafw.lab.drills.faults import (
     DRILL_GROUP,
@@ -82,6 +82,8 @@ HOLD_S = 1.0
 REPLICA_BOUND_S = 3.0
 PINGS = 3
 PING_S = 0.2
+WATCHED_LEASE_MS_MAX = 250
+"""Stalls count from half of this at most, because one bound of the gate checker is fixed."""
 
 ProgressCallback = Callable[[str], None]
 
@@ -122,6 +124,7 @@ class Conductor:
         self._strict: list[StrictReading] = []
         self._problems: list[str] = []
         self._delays: list[str] = []
+        self._refusals: list[str] = []
         self._lost: dict[int, str] = {}
         self._established_ns: dict[int, int] = {}
         self._tuples: dict[int, Tuple] = {}
@@ -135,8 +138,9 @@ class Conductor:
             # Registered first, so that faults are undone after probes and checkers have stopped.
             self._stack.callback(self.faults.undo_all)
             self._stack.callback(self.machine.undo_all)
-            self._stalls = self._stack.enter_context(StallWatch(self.lab.config.lease.lease_ms))
-            self.pauses = PauseWatch(self.lab.config.lease.lease_ms)
+            watched_ms = min(self.lab.config.lease.lease_ms, WATCHED_LEASE_MS_MAX)
+            self._stalls = self._stack.enter_context(StallWatch(watched_ms))
+            self.pauses = PauseWatch(watched_ms)
             self._stack.callback(self.pauses.close)
             config_file = self.lab.config_file
             self.gate_checker = GateChecker(config_file, DRILL_GROUP)
@@ -269,6 +273,8 @@ class Conductor:
             lease_ns = self.lab.config.lease.lease_ms * 1_000_000
             self._moves.append(MoveWindow(fault_ns, now_ns() + lease_ns, lease_ns))
         self._note_holder(step)
+        is_new_epoch = step.after.epoch > before.epoch
+        step.retaken = takeover == "anew" and is_new_epoch and step.after.node == before.node
         self._check_alive(0.0 if stays else (now_ns() - fault_ns) / 1e9)
         self._strict += self.observer.strict(f"after {what}")
 
@@ -421,6 +427,14 @@ class Conductor:
 
     # ---- the end ------------------------------------------------------------------------------
 
+    def note_refusal(self, problem: str) -> None:
+        """Record that the cluster has refused a step, and check the flows a last time.
+
+        An expired lease can explain a refusal: the holder has changed, or its peer is not synced.
+        """
+        self._refusals.append(problem)
+        self._check_alive()
+
     def finish(self, drill: str, variant: str, problem: str = "") -> DrillResult:
         """Collect the records of probes and checkers, and return the drill's evaluated result.
 
@@ -429,7 +443,13 @@ class Conductor:
         self._strict += self.observer.strict("at the end")
         record = self.gate_checker.take()
         last = self.probes.final()
-        losses, expiry_losses = self._packets_lost(record, last) if self._lossless else ([], [])
+        gateways = [record.changes(node) for node in record.deadlines.changes]
+        expiries = expiry_outages(gateways, record.lease_ns)
+        losses, expiry_losses = self._packets_lost(expiries, last) if self._lossless else ([], [])
+        if expiries:
+            expiry_losses += self._refusals
+        else:
+            self._problems[:0] = self._refusals
         self._problems += losses
         self._problems += [f"unexpected traffic at {words}" for words in last.strangers]
         windows = fault_windows([step.fault_ns for step in self._steps], last.taken_ns)
@@ -470,14 +490,14 @@ class Conductor:
             timeline=self._timeline(record, last) if self._with_timeline else UNSET,
             stolen_ms=self._stalls.longest_ms,
             paused_ms=self.pauses.take_ms(),
+            heartbeat_ms=self.lab.config.lease.heartbeat_ms,
+            lease_ms=self.lab.config.lease.lease_ms,
         )
         problems = [problem, *self._problems] if problem else self._problems
         return evaluate_drill(result, problems, expiry_losses, self._delays)
 
-    def _packets_lost(self, record: GateRecord, last: Snapshot) -> tuple[list[str], list[str]]:
+    def _packets_lost(self, outages: list[Span], last: Snapshot) -> tuple[list[str], list[str]]:
         """Describe the flows' lost packets: the unexplained ones, and those of expired leases."""
-        gateways = [record.changes(node) for node in record.deadlines.changes]
-        outages = expiry_outages(gateways, record.lease_ns)
         unexplained: list[str] = []
         expired: list[str] = []
         for number, flow in last.flows.items():

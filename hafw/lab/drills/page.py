@@ -35,7 +35,7 @@ def _parts(report: DrillReport) -> Iterator[Html]:
     yield tag(
         "p",
         f"{report.started.replace('T', ' ').replace('+00:00', ' UTC')}, {report.seconds:.0f} s in "
-        f"the lab. Heartbeat {report.heartbeat_ms} ms, lease {report.lease_ms} ms; Linux "
+        f"the lab. Timers: {text.describe_timers(report)}; Linux "
         f"{report.kernel}, {report.cpus} CPUs.{again}",
         tag("b.bad", without),
     )
@@ -73,11 +73,7 @@ def _first_reasons(result: DrillResult) -> list[str]:
 def _figures(results: Sequence[DrillResult], steps: Sequence[StepResult]) -> Html:
     """Render the headline numbers: drills passed, longest outage, flows lost, dual-ACTIVE time."""
     probes = [probe for result in results for probe in result.probes]
-    duals = [
-        max(result.gate.dual_ms, result.frames.dual_ms if result.frames else 0)
-        for result in results
-        if result.gate
-    ]
+    duals = [result.split_brain_ms for result in results if result.split_brain_ms is not None]
     return figures(
         {
             "drills passed": f"{sum(result.passed for result in results)} of {len(results)}",
@@ -105,6 +101,8 @@ def _distributions(results: Sequence[DrillResult], steps: Sequence[StepResult]) 
 def _drill(result: DrillResult, which: str) -> Iterator[Html]:
     """Yield the HTML for one run of a drill: verdict, steps, timelines and probes."""
     yield tag("h2", f"{result.title}{which}: ", verdict("passed" if result.passed else "failed"))
+    if result.lease_ms:
+        yield tag("p", f"Heartbeat {result.heartbeat_ms} ms, lease {result.lease_ms} ms.")
     yield reasons(result.reasons)
     faults = text.step_rows(result.steps)
     yield table(

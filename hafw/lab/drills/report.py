@@ -20,6 +20,7 @@ SUMMARY_HEAD = (
     "drill", "runs", "verdict", "moves", "outage ms", "packets", "unanswered", "flows lost",
     "dual (a)", "dual (b)", "seconds",
 )  # fmt: skip
+BRIEF_HEAD = ("fault", "result", "outage ms", "lost connections", "split brain", "lease ms")
 
 
 class ProbeResult(msgspec.Struct, frozen=True):
@@ -97,14 +98,22 @@ class DrillResult(msgspec.Struct, frozen=True):
     timing_reasons: list[str] = []
     """The `reasons` that are missed time bounds, which a stall of the machine could explain."""
     stolen_ms: int = 0
-    """The longest time for which the hypervisor stopped a CPU, or 0 if under half a lease."""
+    """The longest time for which the hypervisor stopped a CPU, or 0 if it was harmless."""
     paused_ms: int = 0
-    """The longest pause of a CPU that the pause sampler saw, or 0 if under half a lease."""
+    """The longest pause of a CPU that the pause sampler saw, or 0 if it was harmless."""
+    heartbeat_ms: int = 0
+    lease_ms: int = 0
+    """The timers with which this drill ran, or 0 in the report of an earlier release."""
 
     @property
     def stalled_ms(self) -> int:
         """The longest stall of a CPU, by steal time or by the pause sampler."""
         return max(self.stolen_ms, self.paused_ms)
+
+    @property
+    def split_brain_ms(self) -> float | None:
+        """How long two nodes were ACTIVE according to either checker, or None if none ran."""
+        return max((found.dual_ms for found in (self.gate, self.frames) if found), default=None)
 
     @property
     def title(self) -> str:
@@ -115,7 +124,8 @@ class DrillResult(msgspec.Struct, frozen=True):
 class DrillReport(msgspec.Struct, frozen=True):
     """The results of a whole `hafwctl drill run`.
 
-    `unjudged` counts inconclusive runs, which were repeated and are not in `drills`.
+    `unjudged` counts inconclusive runs, which were repeated and are not in `drills`. The timers
+    are those with which the run began; each drill has its own.
     """
 
     started: str
@@ -146,17 +156,16 @@ def evaluate_drill(
     """Evaluate a drill's measurements, and return the result with `reasons` and `passed` set.
 
     `problems` has failures that the conductor already found, such as a node that did not return.
-    `expiry_losses` describes the packets that a lossless drill lost while a lease had expired.
+    `expiry_losses` describes what an expired lease has cost: packets, or a refused step.
     `delays` has the missed time bounds that the drill measured by itself.
     """
     reasons = [*problems, *expiry_losses]
     reasons += [f"{step.what}: {step.problem}" for step in result.steps if step.problem]
     timing = [*delays, *_delays(result)]
     reasons += timing
-    if result.gate is not None and result.gate.lease_cpu_stalled:
-        # The lease loops of a lab share one CPU, so its stall makes their leases expire.
-        timing += expiry_losses
-        timing += [f"{step.what}: {step.problem}" for step in result.steps if step.only_lease_lost]
+    # A stall of any CPU can end a lease: that CPU may hold a lock or a heartbeat of the others.
+    timing += expiry_losses
+    timing += [f"{step.what}: {step.problem}" for step in result.steps if step.only_lease_lost]
     reasons += [
         f"flow lost: {probe.name} IPv{probe.family}: {probe.lost}"
         for probe in result.probes
@@ -209,13 +218,13 @@ def _too_long(step: StepResult, late_ms: float) -> list[str]:
     """
     found = []
     for words, took_ms, within_ms in (
-        ("traffic was interrupted", step.outage_ms, step.within_ms),
-        ("no node took over", step.takeover_ms, step.taken_within_ms),
+        ("traffic was interrupted for", step.outage_ms, step.within_ms),
+        ("the takeover came after", step.takeover_ms, step.taken_within_ms),
     ):
         if took_ms is None or within_ms is None:
             continue
         if took_ms > within_ms + min(late_ms, within_ms):
-            found.append(f"{words} for {took_ms:.0f} ms, the limit is {within_ms:.0f} ms")
+            found.append(f"{words} {took_ms:.0f} ms, the limit is {within_ms:.0f} ms")
     return found
 
 
@@ -223,10 +232,33 @@ def is_inconclusive(result: DrillResult) -> bool:
     """Return True if a drill only missed time bounds or was undecided, and a CPU stalled in it.
 
     A pause of the checker is no evidence by itself, because hafw's daemons can cause one. No stall
-    explains a split brain, an unexpected packet, a wrong byte or a lost flow.
+    explains a split brain, an unexpected packet, a wrong byte or a lost flow. A stall of less than
+    half a lease explains only an undecided gate checker.
     """
     only_late = bool(result.reasons) and sorted(result.reasons) == sorted(result.timing_reasons)
-    return only_late and result.stalled_ms > 0
+    if not only_late or not result.stalled_ms:
+        return False
+    only_undecided = len(result.reasons) == 1 and bool(result.gate and result.gate.problem)
+    return only_undecided or result.stalled_ms >= result.lease_ms / 2
+
+
+def _is_undecided(result: DrillResult) -> bool:
+    """Return True if a checker for split brain could not decide."""
+    return any(found and found.problem for found in (result.gate, result.frames))
+
+
+def describe_pause(result: DrillResult) -> str:
+    """Say for how long the machine paused in an inconclusive drill, and what that explains."""
+    lost = [step for step in result.steps if step.only_lease_lost]
+    if any(step.takeover_ms is not None for step in lost):
+        effect = "an unexpected move"
+    elif lost:
+        effect = "a lost lease"
+    elif _is_undecided(result):
+        effect = "a gap in the check for split brain"
+    else:
+        effect = "a delay"
+    return f"This machine paused for {result.stalled_ms} ms, which explains {effect}"
 
 
 def failed_to_start(drill: str, variant: str, seconds: float, reason: str) -> DrillResult:
@@ -253,9 +285,9 @@ def to_json(report: DrillReport) -> bytes:
 
 def render_drill(result: DrillResult) -> str:
     """Render one drill's result as plain text: probes, steps, checkers and failure reasons."""
-    lines = [
-        f"{result.title}: {'passed' if result.passed else 'FAILED'} in {result.seconds:.1f} s"
-    ]
+    verdict = "passed" if result.passed else "FAILED"
+    lease = f" with a lease of {result.lease_ms} ms" if result.lease_ms else ""
+    lines = [f"{result.title}: {verdict} in {result.seconds:.1f} s{lease}"]
     if result.probes:
         lines += _indent(table(PROBE_HEAD, probe_rows(result.probes)))
     if result.steps:
@@ -273,21 +305,63 @@ def render_drill(result: DrillResult) -> str:
 def render_report(report: DrillReport) -> str:
     """Render the summary of a run: one table row per drill variant, and the overall verdict."""
     lines = table(SUMMARY_HEAD, [summary(*runs) for runs in by_title(report).items()])
+    lines.append(_verdict_line(report))
+    if report.unjudged:
+        lines.append(
+            f"{report.unjudged} more had no verdict, because this machine paused; they were "
+            "repeated"
+        )
+    return "\n".join(lines) + "\n"
+
+
+def render_brief(report: DrillReport) -> str:
+    """Render what a user wants to know of a run: outages, lost connections and split brain."""
+    rows = [_brief_row(title, results) for title, results in by_title(report).items()]
+    return "\n".join([*table(BRIEF_HEAD, rows), _verdict_line(report)]) + "\n"
+
+
+def _brief_row(title: str, results: Sequence[DrillResult]) -> tuple[str, ...]:
+    """Return the brief table's row for all runs of a drill variant, with their longest outage."""
+    probes = [probe for result in results for probe in result.probes]
+    outages_ms = [step.outage_ms for result in results for step in result.steps]
+    splits_ms = [result.split_brain_ms for result in results if result.split_brain_ms is not None]
+    leases_ms = sorted({result.lease_ms for result in results if result.lease_ms})
+    split_brain = in_ms(sum(splits_ms)) if any(splits_ms) else "none"
+    undecided = any(result.gate is None or _is_undecided(result) for result in results)
+    return (
+        title,
+        _verdict(results),
+        f"{max(outages_ms):.0f}" if outages_ms else "-",
+        f"{sum(bool(probe.lost) for probe in probes)} of {len(probes)}",
+        "unknown" if undecided and not any(splits_ms) else split_brain,
+        ", ".join(map(str, leases_ms)) or "-",
+    )
+
+
+def _verdict(results: Sequence[DrillResult]) -> str:
+    """Return the verdict on all runs of a drill variant."""
+    failed = sum(not result.passed for result in results)
+    return "passed" if not failed else "FAILED" if failed == len(results) else f"{failed} FAILED"
+
+
+def describe_timers(report: DrillReport) -> str:
+    """Name the timers with which a run began, and any longer lease that its drills have used."""
+    words = f"heartbeat {report.heartbeat_ms} ms, lease {report.lease_ms} ms"
+    longer = {result.lease_ms for result in report.drills if result.lease_ms > report.lease_ms}
+    return words + "".join(f", then {lease_ms} ms" for lease_ms in sorted(longer))
+
+
+def _verdict_line(report: DrillReport) -> str:
+    """Return the line with the verdict on a whole run, and the lab's parameters."""
     without = f", without {', '.join(report.without)}" if report.without else ""
     routing = "" if report.routing is msgspec.UNSET else f", {report.routing} routing"
     failed = sum(not result.passed for result in report.drills)
     drills = "1 drill" if len(report.drills) == 1 else f"{len(report.drills)} drills"
     verdict = f"{failed} of {len(report.drills)} FAILED" if failed else "all passed"
-    lines.append(
+    return (
         f"{drills}, {verdict}, in {report.seconds:.0f} s "
-        f"(heartbeat {report.heartbeat_ms} ms, lease {report.lease_ms} ms{routing}{without})"
+        f"({describe_timers(report)}{routing}{without})"
     )
-    if report.unjudged:
-        lines.append(
-            f"{report.unjudged} more had no verdict, because this machine stalled for half a "
-            "lease; they were repeated"
-        )
-    return "\n".join(lines) + "\n"
 
 
 def by_title(report: DrillReport) -> dict[str, list[DrillResult]]:
@@ -303,14 +377,12 @@ def summary(title: str, results: Sequence[DrillResult]) -> tuple[str, ...]:
     probes = [probe for result in results for probe in result.probes]
     steps = [step for result in results for step in result.steps]
     udp = [probe for probe in probes if probe.name.endswith(" udp")]
-    failed = sum(not result.passed for result in results)
-    words = "passed" if not failed else "FAILED" if failed == len(results) else f"{failed} FAILED"
     gates = [result.gate for result in results if result.gate]
     frames = [result.frames for result in results if result.frames]
     return (
         title,
         str(len(results)),
-        words,
+        _verdict(results),
         str(sum(step.holder_after != step.holder_before for step in steps)),
         _outages(steps),
         str(sum(probe.before + probe.after + probe.missing for probe in udp)),

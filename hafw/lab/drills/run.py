@@ -1,7 +1,8 @@
 """Run a list of drills in a lab and collect the results.
 
 The drills are defined in `hafw.lab.drills.catalogue`. One lab serves the whole run, while probes
-and checkers are restarted for each drill.
+and checkers are restarted for each drill. A drill that a pause of the machine has left without a
+verdict is repeated, if allowed with a longer lease, which the later drills keep.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import shutil
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -26,7 +27,15 @@ from hafw.errors import HafwError, RefusedError
 from hafw.human import first_few
 from hafw.lab.drills.catalogue import DRILLS_BY_NAME, Drill, Plan
 from hafw.lab.drills.conductor import Conductor, ProgressCallback
-from hafw.lab.drills.report import DrillReport, DrillResult, failed_to_start, is_inconclusive
+from hafw.lab.drills.report import (
+    DrillReport,
+    DrillResult,
+    describe_pause,
+    failed_to_start,
+    is_inconclusive,
+    title_of,
+)
+from hafw.lab.drills.timers import lengthen_lease, outlasting_lease_ms, restart_with
 from hafw.lab.files import STATIC_ROUTING, Routing, lab_directory
 from hafw.lab.lab import Lab
 from hafw.paths import NodePaths
@@ -49,7 +58,7 @@ def lab_for_drills(
     """Yield a ready lab, building one if necessary.
 
     An existing lab must have the same parameters and no faults, and is left up. A lab built here
-    is always removed afterwards, unless `keep` is set.
+    is always removed afterwards, unless `keep` is set. A lab that stays gets its timers back.
     """
     existed = lab.exists()
     say("building the lab" if not existed else "using the lab that is up")
@@ -62,13 +71,25 @@ def lab_for_drills(
             )
         say("waiting until the cluster is ready")
         lab.wait_ready(READY_BOUND_S)
-        with _drill_lock():
+        with _drill_lock(), _timers_restored(lab) if keep or not built else nullcontext():
             yield lab
     finally:
         if built and not keep:
             say("removing the lab")
             lab.down()
         lab.close()
+
+
+@contextmanager
+def _timers_restored(lab: Lab) -> Iterator[None]:
+    """Restart the nodes with their earlier cluster.yaml, if the block has changed the lease."""
+    text = lab.config_file.read_text()
+    lease_ms = lab.config.lease.lease_ms
+    try:
+        yield
+    finally:
+        if lab.exists() and lab.config.lease.lease_ms != lease_ms:
+            restart_with(lab, text)
 
 
 @contextmanager
@@ -105,11 +126,14 @@ def run_drills(
     drills: Mapping[str, Drill] = DRILLS_BY_NAME,
     *,
     timeline: bool = False,
+    may_lengthen: bool = False,
+    announce: ProgressCallback | None = None,
 ) -> DrillReport:
     """Run the planned drills one after another in a ready lab, and return the report.
 
-    `show` receives each result as it arrives, including inconclusive ones. Raises RefusedError if
-    the lab consists of containers and a drill needs namespaces.
+    `show` receives each result as it arrives, including inconclusive ones. `announce` receives a
+    line for each drill and each repeat. `may_lengthen` allows a longer lease after a pause. Raises
+    RefusedError if the lab consists of containers and a drill needs namespaces.
     """
     refused = {drill for drill, _ in plan if not drills[drill].in_containers}
     if refused and lab.in_containers:
@@ -121,19 +145,24 @@ def run_drills(
     started = datetime.now(UTC).isoformat(timespec="seconds")
     results: list[DrillResult] = []
     count = 0
+    timers = lab.config.lease
     for number, (drill, variant) in enumerate(plan, 1):
         prefix = f"{number}/{len(plan)} {drill} {variant}".strip()
+        if announce:
+            fault = next(row.fault for row in drills[drill].rows if row.variant == variant)
+            announce(f"{number}/{len(plan)} {title_of(drill, variant)}: {fault}")
         for result in run_with_retry(
-            lab, drill, variant, _prefixed(say, prefix), drills, timeline
-        ):
+            lab, drill, variant, _prefixed(say, prefix), drills, timeline,
+            may_lengthen=may_lengthen, announce=announce,
+        ):  # fmt: skip
             show(result)
             count += 1
         results.append(result)
     state = lab.state()
     return DrillReport(
         started=started,
-        heartbeat_ms=lab.config.lease.heartbeat_ms,
-        lease_ms=lab.config.lease.lease_ms,
+        heartbeat_ms=timers.heartbeat_ms,
+        lease_ms=timers.lease_ms,
         without=list(state.without) if state else [],
         kernel=platform.release(),
         cpus=os.cpu_count() or 0,
@@ -181,13 +210,38 @@ def run_with_retry(
     say: ProgressCallback,
     drills: Mapping[str, Drill] = DRILLS_BY_NAME,
     timeline: bool = False,
+    *,
+    may_lengthen: bool = False,
+    announce: ProgressCallback | None = None,
 ) -> Iterator[DrillResult]:
-    """Run a drill and yield its result; if that is inconclusive, run it and yield once more."""
-    result = run_drill(lab, drill, variant, say, drills, timeline)
-    yield result
-    if is_inconclusive(result):
-        say(f"no verdict after a stall of {result.stalled_ms} ms; repeating the drill")
-        yield run_drill(lab, drill, variant, say, drills, timeline)
+    """Run a drill and yield its result, and repeat that while the result is inconclusive.
+
+    With `may_lengthen`, a repeat gets a lease that outlasts the pause, and the lab keeps it. Only
+    one repeat runs without a longer lease. `announce` is told why a drill is repeated.
+    """
+    announce = announce or say
+    was_repeated_unchanged = False
+    while True:
+        result = run_drill(lab, drill, variant, say, drills, timeline)
+        yield result
+        if not is_inconclusive(result):
+            return
+        pause = describe_pause(result)
+        lease_ms = outlasting_lease_ms(result.stalled_ms)
+        if may_lengthen and lease_ms > lab.config.lease.lease_ms:
+            announce(f"{pause}, so the drill runs again with a lease of {lease_ms} ms.")
+            say("restarting the nodes")
+            try:
+                lengthen_lease(lab, lease_ms)
+            except HafwError as error:
+                yield failed_to_start(drill, variant, 0.0, str(error))
+                return
+        elif was_repeated_unchanged:
+            announce(f"{pause}, so the drill has no verdict with this lease and counts as failed.")
+            return
+        else:
+            was_repeated_unchanged = True
+            announce(f"{pause}, so the drill runs again with the same timers.")
 
 
 def run_drill(
@@ -220,6 +274,8 @@ def run_drill(
                 if wanted.flows_first:
                     conductor.establish()
                 wanted.script(conductor, variant)
+            except RefusedError as error:
+                conductor.note_refusal(f"the drill was aborted: {error}")
             except HafwError as error:
                 problem = f"the drill was aborted: {error}"
             return conductor.finish(drill, variant, problem)

@@ -47,6 +47,7 @@ class DrillStep:
     `notes` lists the requirements that were met. `within_ms` is the allowed outage. `commanded`
     means that the ACTIVE node must release its lease. With `over_first_ms`, `within_ms` bounds
     only the takeover, and the outage may exceed that of the drill's first step by this much.
+    `retaken` means that the ACTIVE node itself won the new epoch of an `anew` step.
     """
 
     what: str
@@ -60,6 +61,7 @@ class DrillStep:
     problems: list[str] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
     over_first_ms: float | None = None
+    retaken: bool = False
 
 
 def fault_windows(starts_ns: Sequence[int], end_ns: int) -> list[tuple[int, int]]:
@@ -114,8 +116,11 @@ def step_result(
     if taken_ns is not None and taken_ns < window[1]:
         took_ms = (taken_ns - step.fault_ns) / 1e6
     move_problems = _move_problems(step, taken_over=took_ms is not None, given=given)
-    must_stay = step.takeover in ("stays", "never")
-    lease_lost = must_stay and bool(move_problems) and step.after.epoch > step.before.epoch
+    must_stay = step.takeover in ("stays", "never") or step.retaken
+    if step.retaken and took_ms is not None and took_ms > (step.within_ms or 0):
+        move_problems.append(f"the group left {step.before.node}, which had its lease again")
+    # The lease of a node that did not release it has expired, if another node has taken over.
+    lease_lost = bool(move_problems) and (must_stay or (step.commanded and took_ms is not None))
     return StepResult(
         what=step.what,
         at_s=(step.fault_ns - began_ns) / 1e9,
@@ -129,8 +134,9 @@ def step_result(
         problem="; ".join([*step.problems, *move_problems]),
         note="; ".join(step.notes),
         within_ms=within_ms,
-        # A commanded step is timed from before the command, so it has no failover bound.
-        taken_within_ms=None if step.commanded else step.within_ms,
+        # A commanded step is timed from before the command, so it has no failover bound. Nor has
+        # a step in which no takeover is due.
+        taken_within_ms=None if step.commanded or must_stay else step.within_ms,
         only_lease_lost=lease_lost and not step.problems,
     )
 

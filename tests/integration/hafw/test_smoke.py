@@ -12,22 +12,34 @@ from pathlib import Path
 
 import pytest
 
+from hafw.lab.drills.report import render_drill
+from hafw.lab.drills.run import run_with_retry
+from hafw.lab.drills.timers import LEASE_STEP_MS, lengthen_lease
 from hafw.lab.files import lab_directory
 from hafw.process.privileges import Capability, user_of
 from tests.support.api_page import examples
 from tests.support.commands import hafwctl, well
-from tests.support.running import Running, run, wait_for
+from tests.support.own_lab import TOLERANT_TIMERS, own_lab
+from tests.support.running import Running, wait_for
+from tests.support.time_bounds import excused
 
 pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.smoke]
 HAFWCTL = Path(sys.executable).with_name("hafwctl")
 SERVERS = ("198.51.100.10", "2001:db8:2::10")
 
 
-def test_a_program_reads_the_status(shared_lab):
-    example = [sys.executable, "-c", examples()[1], shared_lab.config_file]
+@pytest.fixture(scope="module")
+def lab(lab_alone, tmp_path_factory):
+    """Yield a lab that no other module uses, because these tests lengthen its lease."""
+    with own_lab(tmp_path_factory.mktemp("lab"), f"lease: {TOLERANT_TIMERS}") as made:
+        yield made
+
+
+def test_a_program_reads_the_status(lab):
+    example = [sys.executable, "-c", examples()[1], lab.config_file]
 
     def agrees():
-        # Earlier tests may have left warnings in the shared lab.
+        # A pause of the machine may have left warnings.
         status = json.loads(hafwctl("status", "--json").stdout)
         codes = {problem["code"] for problem in status["problems"]}
         printed = subprocess.check_output(example, text=True)
@@ -36,22 +48,25 @@ def test_a_program_reads_the_status(shared_lab):
     wait_for("the example prints the problems that hafwctl shows", agrees)
 
 
-def test_translated_connections_survive_a_power_cut(shared_lab):
-    result = run(shared_lab, "power-cut", "heal")
+def test_translated_connections_survive_a_power_cut(lab):
+    *paused, result = run_with_retry(lab, "power-cut", "heal", print, may_lengthen=True)
+    excused.extend(map(render_drill, paused))
     assert result.passed, result.reasons
     assert {probe.family for probe in result.probes if "tcp" in probe.name} == {4, 6}
     assert all(reading.tcp_loose == 0 for reading in result.strict)
     assert result.steps[0].holder_before != result.steps[0].holder_after
 
 
-def test_an_applied_policy_filters_on_both_gateways(shared_lab, tmp_path):
-    cluster = Running(shared_lab)
+def test_an_applied_policy_filters_on_both_gateways(lab, tmp_path):
+    lengthen_lease(lab, LEASE_STEP_MS)  # A pause must neither move the group nor drop a ping.
+    cluster = Running(lab)
+    assert {cluster.leased(node).lease_ms >= LEASE_STEP_MS for node in lab.config.nodes} == {True}
 
     def answered():
         ping = ("ping", "-c", "1", "-W", "1")
         return [cluster.run("client", *ping, server)[0] == 0 for server in SERVERS]
 
-    original = (shared_lab.config_file.parent / "policy.yaml").read_text()
+    original = (lab.config_file.parent / "policy.yaml").read_text()
     rule = "  - {from: lan, to: wan, services: [ping], action: drop}\n"
     file = tmp_path / "policy.yaml"
     assert answered() == [True, True]

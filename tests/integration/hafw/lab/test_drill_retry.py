@@ -1,5 +1,6 @@
 """Test in a real lab that a stall excuses a paused checker, and never a split brain."""
 
+import json
 import os
 import signal
 import time
@@ -7,13 +8,16 @@ from contextlib import closing
 from dataclasses import replace
 
 import pytest
+from click.testing import CliRunner
 
 from cluster.gate.deadlines import GateWriter
+from hafw.cli.main import cli
 from hafw.lab import steal_time
 from hafw.lab.drills.catalogue import DRILLS_BY_NAME
 from hafw.lab.drills.run import run_with_retry
+from hafw.lab.lab import Lab
 from tests.support.own_lab import own_lab
-from tests.support.running import GROUP, boottime_ns
+from tests.support.running import GROUP, Running, boottime_ns
 
 pytestmark = [pytest.mark.integration, pytest.mark.drills]
 STALL_MS = 700
@@ -54,6 +58,47 @@ def attempts(lab, monkeypatch, *, stolen, paused=False, split_brain=False):
 
     drills = {"stall": replace(DRILLS_BY_NAME["freeze"], script=stall_once)}
     return list(run_with_retry(lab, "stall", "", print, drills))
+
+
+@pytest.mark.usefixtures("lab_alone")
+def test_a_pause_lengthens_the_default_lease_until_the_run_ends(monkeypatch, tmp_path):
+    """This test comes first, because it builds a lab of its own."""
+    leases_ms = []
+
+    def pause_in_short_lease(conductor, _variant):
+        leases_ms.append(Running(conductor.lab).leased("wit").lease_ms)
+        if conductor.lab.config.lease.lease_ms > 100:
+            return
+        holder = conductor.observer.holder().node
+        pids = [conductor.pauses.sampler.pid, conductor.lab.pids(holder)["leased"]]
+
+        def pause(_active):
+            before_ns = boottime_ns()
+            for pid in pids:
+                os.kill(pid, signal.SIGSTOP)
+            time.sleep(0.25)
+            for pid in pids:
+                os.kill(pid, signal.SIGCONT)
+            return before_ns
+
+        conductor.fault("a pause", pause, takeover="never")
+        conductor.await_recovery()
+
+    drill = replace(DRILLS_BY_NAME["freeze"], script=pause_in_short_lease)
+    monkeypatch.setitem(DRILLS_BY_NAME, "freeze", drill)
+    file = tmp_path / "drills.json"
+    words = ["drill", "run", "freeze", "--repeat", "2", "--keep-lab", "--json", str(file)]
+    try:
+        done = CliRunner().invoke(cli, words)
+        assert done.exit_code == 0, done.output
+        report = json.loads(file.read_text())
+        assert (report["lease_ms"], report["unjudged"]) == (100, 1)
+        assert [result["lease_ms"] for result in report["drills"]] == leases_ms[1:]
+        assert min(leases_ms[1:]) >= 1000
+        assert Lab().up() is False, "the lab that stays can be used again"
+        assert Lab().config.lease.lease_ms == Running(Lab()).leased("wit").lease_ms == 100
+    finally:
+        Lab().down()
 
 
 def test_a_pause_with_steal_time_is_repeated(lab, monkeypatch):

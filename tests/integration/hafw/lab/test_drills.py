@@ -90,6 +90,8 @@ def test_drills_pass_and_leave_the_lab_up(lab, tmp_path):
     assert len(streams) == 4
     assert all(stream["after"] > 40_000_000 for stream in streams)
     assert "5 drills, all passed" in done.stdout
+    assert len((done.stdout + done.stderr).splitlines()) <= 22, "it fits on one screen"
+    assert {drill["lease_ms"] for drill in report["drills"]} == {TOLERANT_TIMERS["lease_ms"]}
     assert lab.exists()
     assert not lab.silenced()
     assert lab.problems() == []

@@ -76,7 +76,7 @@ def test_without_the_gate_both_judges_catch_it(tmp_path):
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_an_interrupted_drill_leaves_nothing(number, tmp_path):
     process = subprocess.Popen(
-        [HAFWCTL, "drill", "run", "power-cut", "--variant", "heal", *TIMERS],
+        [HAFWCTL, "drill", "run", "power-cut", "--variant", "heal", "--verbose", *TIMERS],
         stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True,
     )  # fmt: skip
     assert process.stderr is not None

@@ -1,20 +1,24 @@
 """Test that each kind of failure fails a drill, and how the verdict is displayed."""
 
 import json
+from types import SimpleNamespace
 
 import msgspec
 import pytest
 
-from hafw.errors import RefusedError
+from hafw.errors import RefusedError, StateError
 from hafw.lab.checkers.overlap import NO_SAMPLE, Span, evaluate_frames
+from hafw.lab.config_files import default_config_file, sets_timers, with_timers
 from hafw.lab.drills import run as drills
 from hafw.lab.drills.catalogue import plan_drills, rows
+from hafw.lab.drills.page import drill_page
 from hafw.lab.drills.report import (
     DrillReport,
     StrictReading,
     evaluate_drill,
     failed_to_start,
     is_inconclusive,
+    render_brief,
     render_drill,
     render_report,
     table,
@@ -51,7 +55,7 @@ BAD = [
     ({"steps": [changed(STEP, within_ms=90.0)], "agent_late_ms": 8.0},
      "too long: power cut of gw1: traffic was interrupted for 98 ms, the limit is 90 ms"),
     ({"steps": [changed(STEP, taken_within_ms=90.0)]},
-     "no node took over for 97 ms, the limit is 90"),
+     "the takeover came after 97 ms, the limit is 90"),
     ({"steps": [changed(STEP, outage_ms=900.0, within_ms=400.0)], "agent_late_ms": 5000.0},
      "interrupted for 900 ms, the limit is 400 ms"),
     ({"gate": changed(GATE, dual_ms=0.004, spans=[Span(1, 2)])},
@@ -190,9 +194,15 @@ def test_a_delay_that_the_drill_measured_is_a_missed_time_bound():
     assert is_inconclusive(changed(result, paused_ms=80))
 
 
-def test_a_stall_of_another_cpu_explains_no_expired_lease():
-    assert not is_inconclusive(evaluate_drill(changed(STALLED, gate=GATE)))
-    assert not is_inconclusive(evaluate_drill(changed(GOOD, stolen_ms=80), [], ["1 packet lost"]))
+def test_a_stall_that_the_gate_checker_did_not_notice_explains_a_lost_lease():
+    assert is_inconclusive(evaluate_drill(changed(STALLED, gate=GATE)))
+
+
+def test_a_stall_under_half_a_lease_explains_only_an_undecided_gate_checker():
+    short = changed(GOOD, lease_ms=1000, paused_ms=250)
+    assert is_inconclusive(evaluate_drill(changed(short, gate=PAUSED)))
+    assert not is_inconclusive(evaluate_drill(changed(short, steps=[MOVED])))
+    assert not is_inconclusive(evaluate_drill(changed(short, gate=PAUSED, steps=[MOVED])))
 
 
 @pytest.mark.parametrize(
@@ -237,6 +247,94 @@ def test_a_run_without_a_verdict_is_made_again_once(monkeypatch):
         assert [*drills.run_with_retry(Lab(), "drain", "", lambda _text: None)] == wanted
 
 
+class PausingMachine:
+    """A stand-in for a lab in which each attempt has the next of the given results."""
+
+    def __init__(self, monkeypatch, *results):
+        self.config = SimpleNamespace(lease=SimpleNamespace(lease_ms=100))
+        self.told = []
+        self._results = iter(results)
+        monkeypatch.setattr(drills, "run_drill", self._run_drill)
+        monkeypatch.setattr(drills, "lengthen_lease", self._lengthen_lease)
+
+    def _run_drill(self, *_):
+        return evaluate_drill(changed(next(self._results), lease_ms=self.config.lease.lease_ms))
+
+    def _lengthen_lease(self, _lab, lease_ms):
+        self.config.lease.lease_ms = lease_ms
+
+    def attempts(self, *, may_lengthen):
+        results = drills.run_with_retry(
+            self, "kill", "", print, may_lengthen=may_lengthen, announce=self.told.append
+        )
+        return [(result.lease_ms, result.passed) for result in results]
+
+
+def paused(paused_ms, **changes):
+    return changed(STALLED, paused_ms=paused_ms, **changes)
+
+
+@pytest.mark.parametrize(
+    ("results", "may_lengthen", "expected"),
+    [
+        ([paused(200), GOOD], True, [(100, False), (1000, True)]),
+        ([paused(200), paused(600), GOOD], True, [(100, False), (1000, False), (2000, True)]),
+        ([paused(9000)] * 9, True, [(100, False), (3000, False), (3000, False)]),
+        ([paused(200), GOOD], False, [(100, False), (100, True)]),
+        ([paused(200)] * 9, False, [(100, False), (100, False)]),
+        ([paused(200, probes=[changed(PROBE, lost="gone")]), GOOD], True, [(100, False)]),
+        ([paused(200, gate=changed(PAUSED, dual_ms=0.1)), GOOD], True, [(100, False)]),
+    ],
+)
+def test_the_lease_of_each_attempt(monkeypatch, results, may_lengthen, expected):
+    assert PausingMachine(monkeypatch, *results).attempts(may_lengthen=may_lengthen) == expected
+
+
+def test_a_repeat_is_explained_in_one_sentence(monkeypatch):
+    machine = PausingMachine(monkeypatch, paused(200), GOOD)
+    machine.attempts(may_lengthen=True)
+    assert machine.told == [
+        "This machine paused for 200 ms, which explains an unexpected move, so the drill runs "
+        "again with a lease of 1000 ms."
+    ]
+
+
+def test_a_cluster_that_does_not_start_with_the_longer_lease_fails_the_drill(monkeypatch):
+    def fail(_lab, _lease_ms):
+        raise StateError("not ready")
+
+    machine = PausingMachine(monkeypatch, paused(200), GOOD)
+    monkeypatch.setattr(drills, "lengthen_lease", fail)
+    assert [passed for _, passed in machine.attempts(may_lengthen=True)] == [False, False]
+
+
+def test_timers_in_the_labs_file_count_as_given():
+    text = default_config_file().read_text()
+    assert not sets_timers(text)
+    assert not sets_timers(text + "lease: {port: 7000}\n")
+    assert sets_timers(text + "lease: {heartbeat_ms: 20}\n")
+    assert sets_timers(with_timers(text, 20, 100))
+
+
+def test_the_brief_result_and_the_page_name_each_lease():
+    first = changed(GOOD, lease_ms=100)
+    split = changed(
+        GOOD, drill="kill", variant="", heartbeat_ms=100, lease_ms=1000,
+        probes=[changed(PROBE, lost="gone")], frames=changed(FRAMES, dual_ms=12.0),
+    )  # fmt: skip
+    blind = changed(GOOD, drill="freeze", variant="", lease_ms=1000, gate=PAUSED)
+    whole = report(*map(evaluate_drill, (first, split, blind)))
+    assert render_brief(whole).splitlines() == [
+        "fault                result  outage ms  lost connections  split brain  lease ms",
+        "power-cut (restart)  passed         98  0 of 3            none              100",
+        "kill                 FAILED         98  1 of 1            12 ms            1000",
+        "freeze               FAILED         98  0 of 3            unknown          1000",
+        "3 drills, 2 of 3 FAILED, in 7 s (heartbeat 20 ms, lease 100 ms, then 1000 ms, "
+        "without sync)",
+    ]
+    assert b"Heartbeat 100 ms, lease 1000 ms" in drill_page(whole)
+
+
 def test_the_json_keys_are_a_contract():
     document = json.loads(to_json(report(evaluate_drill(GOOD))))
     assert set(document) == {
@@ -247,6 +345,7 @@ def test_the_json_keys_are_a_contract():
     assert set(drill) == {
         "drill", "variant", "seconds", "probes", "steps", "gate", "frames", "strict",
         "agent_late_ms", "passed", "reasons", "timing_reasons", "stolen_ms", "paused_ms",
+        "heartbeat_ms", "lease_ms",
     }  # fmt: skip
     assert set(drill["probes"][0]) == {
         "name", "family", "outage_ms", "resolution_ms", "before", "after", "unit", "missing",

@@ -83,6 +83,23 @@ def test_a_new_epoch_hides_no_other_problem_of_its_step(takeover, problems, expe
     assert result.only_lease_lost is expected
 
 
+@pytest.mark.parametrize(
+    ("takeover", "retaken"), [("stays", False), ("never", False), ("anew", True)]
+)
+def test_a_move_that_was_not_due_is_not_called_a_late_takeover(takeover, retaken):
+    step = DrillStep("a fault", 0, GW1, AGAIN, takeover, within_ms=200, retaken=retaken)
+    result = step_result(step, (0, 5 * 10**9), began_ns=0, taken_ns=3_697_000_000, outage_ms=168)
+    (reason,) = evaluate_drill(replace(GOOD, steps=[result])).reasons
+    assert "the group left gw1" in reason
+    assert result.only_lease_lost
+
+
+@pytest.mark.parametrize(("takeover", "commanded"), [("stays", False), ("must", True)])
+def test_a_move_that_only_the_checker_saw_is_a_lost_lease(takeover, commanded):
+    step = DrillStep("a fault", 10, GW1, GW1, takeover, commanded=commanded)
+    assert step_result(step, (10, 50), began_ns=0, taken_ns=40, outage_ms=1.0).only_lease_lost
+
+
 def test_only_an_expired_lease_is_an_outage_that_explains_lost_packets():
     renewed = [DeadlineChange(9, 10, 110, 110), DeadlineChange(29, 30, 130, 130)]
     successor = [DeadlineChange(0, 1, 0, 0), DeadlineChange(199, 200, 300, 300)]
