@@ -120,7 +120,7 @@ $(VENV)/.docker: $(VENV)/.installed
 	  && for deb in *.deb; do dpkg -x $$deb . || exit 1; done && rm *.deb
 	@touch $@
 
-# On a machine that stalls its CPUs, give these drills a longer lease: TIMERS='--heartbeat-ms 50 --lease-ms 250'.
+# If the machine pauses, `drill run` repeats the drill with a longer lease. TIMERS='--heartbeat-ms 50 --lease-ms 250' fixes the timers.
 drill: install-lab ## the main drills once, default timers, IPv4 and IPv6 (drill-all: every one, 8 minutes)
 	$(BIN)/hafwctl drill run $(TIMERS) power-cut freeze kill there-and-back
 
@@ -172,12 +172,14 @@ vm-test: install box chromium ## package, systemd, ifupdown, cloud-init, reboots
 	tests/world -m pytest -v --maxfail=3 --durations=0 tests/vm/test_debian_13.py tests/vm/test_ipsec_balance.py
 
 # What docs/reference/roles.md shows. Only fetched: the tests install them in copies of this machine.
-PROGRAMS := systemd busybox charon-systemd dhcpcd-base dnsmasq frr isc-dhcp-server libcharon-extra-plugins libstrongswan-standard-plugins radvd strongswan-swanctl tayga
+# Each program is fetched even if this machine has it, because some tests unpack its package. systemd is fetched only if it is missing.
+PROGRAMS := busybox charon-systemd dhcpcd-base dnsmasq frr isc-dhcp-server libcharon-extra-plugins libstrongswan-standard-plugins radvd strongswan-swanctl tayga
 $(VENV)/.programs: $(VENV)/.created Makefile
-	@$(call require_apt,$(PROGRAMS))
+	@$(call require_apt,systemd $(PROGRAMS))
 	rm -rf $(VENV)/programs && mkdir $(VENV)/programs
-	cd $(VENV)/programs && apt-get update -qq \
-	  && $(APT_DOWNLOAD) dhcpcd-base isc-dhcp-server radvd tayga $$(apt-get install -s --no-upgrade --no-install-recommends $(PROGRAMS) | awk '/^Inst/ { print $$2 }')
+	cd $(VENV)/programs && names() { apt-get install -s --no-install-recommends "$$@" | awk '/^Inst/ { print $$2 }'; } \
+	  && apt-get update -qq \
+	  && $(APT_DOWNLOAD) $$(printf '%s\n' $(PROGRAMS) $$(names $(PROGRAMS)) $$(names --no-upgrade systemd) | sort -u)
 	@touch $@
 
 roles-test: install $(VENV)/.programs ## systemd, FRR, strongSwan and others follow the ACTIVE node through faults
@@ -324,8 +326,9 @@ gate-drills-1 gate-drills-2 gate-drills-3: gate-drills-%: install
 gate-drills-planned: install
 	$(GATE_DRILL) run $(GATE_TIMERS) planned-move drain rolling-restart
 
+# The timers are given, so that a pause cannot lengthen them.
 gate-drills-default-lease: install
-	$(GATE_DRILL) run power-cut --variant restart
+	$(GATE_DRILL) run --heartbeat-ms 20 --lease-ms 100 power-cut --variant restart
 
 gate-drills-frr gate-drills-bird: gate-drills-%: install
 	$(GATE_DRILL) run $(GATE_TIMERS) power-cut planned-move small-loss --routed --routing $*
