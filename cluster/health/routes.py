@@ -15,7 +15,7 @@ from cluster.health.needs import Address, ConnectedNetwork, InterfaceModel
 from hafw.conditions import Condition, fitness
 from hafw.kernel import uapi
 from hafw.kernel.netlink import open_socket, u32
-from hafw.kernel.rtnetlink import RouteMessage, lookup_route, unassigned_address
+from hafw.kernel.rtnetlink import PAST_DETOUR, RouteMessage, lookup_route, unassigned_address
 
 LOOKUPS_MAX = 8
 """How many addresses of a network are tried to find one without a more specific route."""
@@ -124,7 +124,8 @@ class _RouteCheck:
     def _lookup(self, address: bytes, index: int) -> RouteMessage | None:
         """Return the route to an address in a VRF or through an interface. Raises OSError."""
         if (address, index) not in self._routes:
-            selector = u32(uapi.RTA_OIF, index) if index else b""
+            selector = u32(uapi.RTA_MARK, PAST_DETOUR)
+            selector += u32(uapi.RTA_OIF, index) if index else b""
             flags = uapi.RTM_F_FIB_MATCH | uapi.RTM_F_LOOKUP_TABLE
             try:
                 route = lookup_route(self._sock, address, selector, flags=flags)

@@ -27,6 +27,7 @@ from hafw.kernel import netlink, uapi
 from hafw.kernel.rtnetlink import (
     DUMP_REQUESTS,
     IP_VERSIONS,
+    PAST_DETOUR,
     ROUTING_GROUPS,
     lookup_route,
     parse_route,
@@ -202,7 +203,7 @@ class EgressInterfaces:
 
     def _look_up_range(self, address: bytes, uplink: int) -> int:
         """Return the interface for the whole range of an address, or `_MULTIPATH`."""
-        mark = netlink.u32(uapi.RTA_MARK, uplink_mark(uplink))
+        mark = netlink.u32(uapi.RTA_MARK, uplink_mark(uplink) or PAST_DETOUR)
         with suppress(OSError):
             if not lookup_route(self.socket, address, mark, flags=uapi.RTM_F_FIB_MATCH).ifindex:
                 return _MULTIPATH
@@ -211,7 +212,7 @@ class EgressInterfaces:
 
     def _look_up(self, address: bytes, uplink: int) -> int:
         """Ask the kernel for the interface towards an address by an uplink. 0 means no route."""
-        mark = netlink.u32(uapi.RTA_MARK, uplink_mark(uplink))
+        mark = netlink.u32(uapi.RTA_MARK, uplink_mark(uplink) or PAST_DETOUR)
         try:
             return lookup_route(self.socket, address, mark).ifindex
         except OSError:

@@ -203,6 +203,11 @@ _UPLINK = "uplink {uplink} by {interface} (ip route show table {table})"
 
 UPLINK_UP = Kind("uplink_up", NOTE, _UPLINK + " is up")
 UPLINK_DOWN = Kind("uplink_down", NOTE, _UPLINK + " takes no new flows: {reason}")
+OWN_TRAFFIC_REROUTED = Kind(
+    "own_traffic_rerouted",
+    NOTE,
+    "the gateway's own IPv{family} traffic leaves by {interface} while another uplink is down",
+)
 UPLINK_ROUTE_REFUSED = Kind("uplink_route_refused", FAILURE, "{error}")
 """The kernel has refused the default route of an uplink."""
 UPLINKS_NOT_SET_UP = Kind("uplinks_not_set_up", FAILURE, "uplinks cannot be set up: {error}")

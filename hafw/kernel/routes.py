@@ -66,6 +66,8 @@ class KernelRoute:
     ifindex: int = field(default=0, compare=False)
     """The interface of the first next hop."""
     metric: int = field(default=0, compare=False)
+    source: str = field(default="", compare=False)
+    """The preferred source address, if the route has one."""
 
     @property
     def default(self) -> bool:
@@ -116,11 +118,13 @@ def uplink_route(family: int, table: int) -> tuple[int, str] | None:
     return None
 
 
-def set_uplink_route(family: int, table: int, way: tuple[int, str] | None) -> None:
+def set_uplink_route(
+    family: int, table: int, way: tuple[int, str] | None, source: str = ""
+) -> None:
     """Set the default route of an uplink's table, or delete it if `way` is None.
 
     `way` is an interface index and a router, or "" for no router. The router need not be in a
-    network of the interface. Raises KernelError."""
+    network of the interface. `source` is the preferred source address. Raises KernelError."""
     ifindex, router = way or (0, "")
     body = route_header(
         FAMILIES[family],
@@ -131,6 +135,7 @@ def set_uplink_route(family: int, table: int, way: tuple[int, str] | None) -> No
     )
     body += u32(uapi.RTA_TABLE, table) + u32(uapi.RTA_OIF, ifindex)
     body += attribute(uapi.RTA_GATEWAY, ip_address(router).packed) if router else b""
+    body += attribute(uapi.RTA_PREFSRC, ip_address(source).packed) if source else b""
     replace = uapi.NLM_F_CREATE | uapi.NLM_F_REPLACE
     kind, flags = (uapi.RTM_NEWROUTE, replace) if way else (uapi.RTM_DELROUTE, 0)
     change_routing(kind, flags, body, f"the IPv{family} default route of table {table}")
@@ -175,6 +180,7 @@ def routes_in(
         destination = route.attributes.get(
             uapi.RTA_DST, bytes(4 if family == socket.AF_INET else 16)
         )
+        source = route.attributes.get(uapi.RTA_PREFSRC)
         routes.append(
             KernelRoute(
                 family=IP_VERSIONS[family],
@@ -186,6 +192,7 @@ def routes_in(
                 table=route.table,
                 ifindex=hops[0][0] if hops else 0,
                 metric=host_number(route.attributes.get(uapi.RTA_PRIORITY)),
+                source=str(ip_address(source)) if source else "",
             )
         )
     return routes

@@ -280,6 +280,11 @@ def route_header(
     return RTMSG.pack(family, length, 0, 0, 0, protocol, scope, kind, flags)
 
 
+PAST_DETOUR = 0x80000000
+"""The mark of a lookup that ignores the detour of the gateway's own traffic, and so finds the
+system's default route (`hafw.node.network.own_route`)."""
+
+
 def lookup_route(
     sock: socket.socket, to: bytes, selectors: bytes = b"", *, source: bytes = b"", flags: int = 0
 ) -> RouteMessage:
@@ -298,11 +303,12 @@ def matching_prefixes(addresses: Sequence[bytes], vrf_index: int = 0) -> list[in
 
     -1 means that there is no route. None means that the lookup failed or the address is local."""
     lengths: list[int | None] = []
-    vrf = u32(uapi.RTA_OIF, vrf_index) if vrf_index else b""
+    selectors = u32(uapi.RTA_MARK, PAST_DETOUR)
+    selectors += u32(uapi.RTA_OIF, vrf_index) if vrf_index else b""
     with open_socket(uapi.NETLINK_ROUTE, timeout_s=0) as sock:
         for address in addresses:
             try:
-                route = lookup_route(sock, address, vrf, flags=uapi.RTM_F_FIB_MATCH)
+                route = lookup_route(sock, address, selectors, flags=uapi.RTM_F_FIB_MATCH)
             except OSError as error:
                 no_route = error.errno in (errno.ENETUNREACH, errno.EHOSTUNREACH)
                 lengths.append(-1 if no_route else None)

@@ -54,6 +54,8 @@ class UplinkRule(NamedTuple):
     """Whether the table's default route is ignored."""
     oif: str = ""
     """If set, the rule is for the sockets that are bound to this interface."""
+    iif: str = ""
+    """If this is ``lo``, the rule is for the packets that the machine itself sends."""
 
 
 def uplink_mark(uplink_id: int) -> int:
@@ -83,10 +85,17 @@ def uplink_rules() -> set[UplinkRule]:
     """Return the rules of uplinks that the kernel has. Raises KernelError."""
     return {
         UplinkRule(
-            r.priority, IP_VERSIONS[r.family], r.mark, r.mask, r.table, r.suppresses_default, r.oif
+            priority=rule.priority,
+            family=IP_VERSIONS[rule.family],
+            mark=rule.mark,
+            mask=rule.mask,
+            table=rule.table,
+            but_default=rule.suppresses_default,
+            oif=rule.oif,
+            iif=rule.iif,
         )
-        for r in dump_rules()
-        if r.protocol == UPLINK_PROTOCOL
+        for rule in dump_rules()
+        if rule.protocol == UPLINK_PROTOCOL
     }
 
 
@@ -98,6 +107,7 @@ def set_uplink_rule(rule: UplinkRule, *, present: bool) -> None:
     body += u32(uapi.FRA_FWMARK, rule.mark) + u32(uapi.FRA_FWMASK, rule.mask)
     body += u32(uapi.FRA_SUPPRESS_PREFIXLEN, 0) if rule.but_default else b""
     body += string(uapi.FRA_OIFNAME, rule.oif) if rule.oif else b""
+    body += string(uapi.FRA_IIFNAME, rule.iif) if rule.iif else b""
     body += attribute(uapi.FRA_PROTOCOL, bytes([UPLINK_PROTOCOL]))
     kind, flags = (uapi.RTM_NEWRULE, uapi.NLM_F_CREATE) if present else (uapi.RTM_DELRULE, 0)
     change_routing(kind, flags, body, f"IPv{rule.family} rule {rule.priority}")

@@ -214,9 +214,10 @@ class Node:
         checks = add(CheckMonitor(config, paths, faults.source("checks"), publish, log))
         uplinks = add(
             UplinkRouting(
-                config.nodes[name], upstream.leased, repairs, log, checks.failing_uplinks
+                config.nodes[name], upstream.leased, repairs, log, checks.failing_uplinks,
+                config.groups.values(),
             )
-        )
+        )  # fmt: skip
         add(FlowCleanup(config, switch.old, paths, uplinks.states, log))
         add(GroupDevices(config, name, paths, log, switch.unsettled))
         reporter = add(ReportExchange(config, config_file, name, daemons.raft))

@@ -9,6 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from hafw.conditions.fields import FIELD_TYPES, FieldType
+from hafw.conditions.leased import UPSTREAM_CHECK_FAILS
 from hafw.conditions.model import FAILURE, UNCLASSIFIED
 from hafw.conditions.status import LINK_UNREACHABLE
 from hafw.notifications.message import Notice
@@ -18,6 +19,10 @@ from hafw.status.model import ProblemRow
 
 RAISE_S = 15.0
 """How long a condition must be present in total. Restarts and policy loads take less."""
+RAISE_UPSTREAM_S = 5.0
+"""The same for a failed upstream check. It has counted lost pings already, and has moved traffic,
+as a failover does.
+"""
 CLEAR_S = 60.0
 """How long a condition must stay away. One that flaps is therefore reported once."""
 REMIND_S = 86_400.0
@@ -35,7 +40,8 @@ class ConditionEpisode(msgspec.Struct):
     @property
     def is_raised(self) -> bool:
         """True if the condition has lasted long enough to be reported."""
-        return self.present_s > RAISE_S
+        is_upstream = self.notice.code == UPSTREAM_CHECK_FAILS.code
+        return self.present_s > (RAISE_UPSTREAM_S if is_upstream else RAISE_S)
 
 
 class Episodes(msgspec.Struct):

@@ -27,6 +27,7 @@ from hafw.kernel.nft.dump import INET
 from hafw.kernel.nft.synproxy_anchor import SYNPROXY_TABLE
 from hafw.kernel.nft.tables import OWN_TABLES, file_tables, inet_table_exists
 from hafw.node.network.bridge_netfilter import restore_sysctls
+from hafw.node.network.own_route import set_detours
 from hafw.node.network.setup import teardown_node
 from hafw.paths import NodePaths
 from hafw.policy.loader.uplink_routes import update_uplink_routes
@@ -87,6 +88,13 @@ def installed_config(node: str, file: Path) -> ClusterConfig:
     return parse_cluster(file, current_text(NodePaths(node), file))
 
 
+def _remove_uplink_routes() -> Iterator[str]:
+    """Remove the ip rules and routes of uplinks, and yield a line if there were any."""
+    had_detours = set_detours({})
+    if update_uplink_routes([]).changed or had_detours:
+        yield "removed the routes of uplinks"
+
+
 def main(argv: list[str] | None = None) -> int:
     """Remove the node's daemons, rules, routes and devices; return 1 if something is left."""
     parser = argparse.ArgumentParser(prog="hafw.node.network.removal")
@@ -96,9 +104,7 @@ def main(argv: list[str] | None = None) -> int:
     steps: list[Callable[[], Iterator[str]]] = [
         lambda: stop_daemons(NodePaths(options.node)),
         remove_rules,
-        lambda: iter(
-            ["removed the routes of uplinks"] if update_uplink_routes([]).changed else []
-        ),
+        _remove_uplink_routes,
         lambda: iter(teardown_node(installed_config(options.node, options.config), options.node)),
         lambda: iter(restore_sysctls(NodePaths(options.node).run)),
     ]

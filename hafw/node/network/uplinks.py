@@ -1,6 +1,7 @@
 """The component that keeps the uplinks' routes in place. Shell.
 
-`hafw.policy.loader.uplink_routes` describes the ip rules and routing tables.
+`hafw.policy.loader.uplink_routes` describes the ip rules and routing tables, and
+`hafw.node.network.own_route` those for the gateway's own traffic.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from cluster.lease.fitness import upstream_fails
 from hafw.conditions import Condition, hafwd
 from hafw.conditions.leased import UPSTREAM_CHECK_FAILS
 from hafw.conditions.model import sentences
-from hafw.config.sections import NodeConfig
+from hafw.config.sections import GroupConfig, NodeConfig
 from hafw.errors import KernelError
 from hafw.flow import UPLINK_SHIFT
 from hafw.ipc.messages import LeasedStatus
@@ -32,6 +33,7 @@ from hafw.kernel.nft.messages import (
     pack_element,
     read_elements,
 )
+from hafw.node.network.own_route import Detour, choose_detours, set_detours
 from hafw.node.runtime.component import (
     ChecksChanged,
     InterfacesChanged,
@@ -102,8 +104,12 @@ class UplinkRouting(Reconciler):
         mended: RepairLog,
         log: structlog.stdlib.BoundLogger,
         failing: Callable[[], Mapping[int, str]] = dict,
+        groups: Collection[GroupConfig] = (),
     ) -> None:
         super().__init__()
+        self._node = node
+        self._groups = groups
+        self._detours: dict[int, Detour] = {}
         self._failing = failing
         self._segments = {port.device: name for name, port in node.segments.items()}
         self._leased = leased
@@ -129,15 +135,19 @@ class UplinkRouting(Reconciler):
 
     async def reconcile(self) -> NextPass:
         """Update the uplinks' rules and routes, and report if somebody else had changed them."""
-        before = self._uplinks, self._failures
+        before = self._uplinks, self._failures, self._detours
         try:
             changed, refusals = await asyncio.to_thread(self._update_routes)
             self._failures = [hafwd.UPLINK_ROUTE_REFUSED(error=text) for text in refusals]
         except KernelError as error:
             changed = False
             self._failures = [hafwd.UPLINKS_NOT_SET_UP(error=str(error))]
-        if before != (self._uplinks, self._failures):
+        if before != (self._uplinks, self._failures, self._detours):
             notes = {_note(way, why) for way, why in (self._uplinks or {}).items()}
+            for family, detour in self._detours.items():
+                notes.add(
+                    hafwd.OWN_TRAFFIC_REROUTED(family=family, interface=detour.uplink.device)
+                )
             self._notes = sorted(notes, key=str)
             if self._uplinks or before[0] or self._failures:
                 now = sentences(self._notes)
@@ -159,10 +169,19 @@ class UplinkRouting(Reconciler):
             return RouteUpdate(changed=False, refusals=[])
         checks = {number: f"check {name} fails" for number, name in self._failing().items()}
         self._uplinks = {way: self._why_down(way.device) or checks.get(way.id, "") for way in ways}
-        update = update_uplink_routes(ways, {way.id for way, why in self._uplinks.items() if why})
+        down = {way.id for way, why in self._uplinks.items() if why}
+        changed, refusals = update_uplink_routes(ways, down)
         if ways:
             update_uplink_mtus(ways)
-        return update
+        self._detours = choose_detours(ways, down, self._node, self._held_groups())
+        changed |= set_detours(self._detours)
+        return RouteUpdate(changed, refusals)
+
+    def _held_groups(self) -> list[GroupConfig]:
+        """Return the groups that are ACTIVE on this gateway."""
+        leased = self._leased()
+        active = {group.group for group in leased.groups if group.active} if leased else set()
+        return [group for group in self._groups if group.index in active]
 
     def _why_down(self, device: str) -> str:
         """Return why the uplink on a device takes no new flows, or "" if it is up."""

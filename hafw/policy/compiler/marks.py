@@ -81,6 +81,9 @@ def add_mark_rules(table: TableWriter, site: GatewayView) -> None:
         _add_router_sets(table, site, uplinks)
     for name in uplinks:
         _add_uplink_rules(table, site, name)
+    for name in sorted(uplinks):
+        if policy.uplinks[name].segment in site.cluster.devices:
+            _keep_local_flows_on(table, site, name)
     for number, item in items:
         chain = f"marks_{number}"
         comment = rule_comment(f"marks.{number}", item.comment)
@@ -137,6 +140,25 @@ def _add_router_sets(table: TableWriter, site: GatewayView, uplinks: list[str]) 
             routers = [str(a) for a in uplink.via if a.version == family] if uplink.via else [none]
             rows += [{"concat": [*way, router]} for router in routers]
         table.set(f"uplinks{family}", ["mark", "ifname", f"ipv{family}_addr"], rows)
+
+
+def _keep_local_flows_on(table: TableWriter, site: GatewayView, name: str) -> None:
+    """Add the rule that assigns an uplink to the local flows that begin on its device.
+
+    Such a flow then stays there when the default route changes. On a segment, the source address
+    does that, but the addresses of a device are not known here. Call this after
+    `_add_uplink_rules`, whose choice comes first.
+    """
+    table.rule(
+        "uplinks_output",
+        oifname(site.egress_device(site.policy.uplinks[name].segment)),
+        ct_state("new"),
+        ct_not_confirmed(),
+        meta_mark_is(UPLINK_BITS, 0),
+        mark_set(_ALL ^ _CT_UPLINK_MASK, uplink_id(site.policy, name) << UPLINK_SHIFT),
+        ACCEPT,
+        comment=f"uplinks.{name}",
+    )
 
 
 def _add_uplink_rules(table: TableWriter, site: GatewayView, name: str) -> None:

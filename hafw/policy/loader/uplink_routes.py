@@ -151,7 +151,7 @@ def update_uplink_routes(
     }
     first = {(way.family, way.device): way for way in sorted(ways, reverse=True) if way.router}
     wanted |= {rule for way in first.values() for rule in way.device_rules()}
-    found = uplink_rules()
+    found = {rule for rule in uplink_rules() if not rule.iif}  # The others are a detour's.
     for rule in sorted(wanted - found):
         set_uplink_rule(rule, present=True)
     for rule in sorted(found - wanted, reverse=True):

@@ -1,17 +1,23 @@
 """Test NAT, marks and uplinks with real IPv4 and IPv6 traffic through one gateway."""
 
+import asyncio
 import select
 import socket
 from collections import Counter
 from contextlib import ExitStack, contextmanager
+from types import SimpleNamespace
 
 import pytest
+import structlog
 
 from cluster.health.upstream_sockets import echo_request as echo_request_of_check
 from cluster.health.upstream_sockets import is_echo_reply, open_ping_socket
+from hafw.config.load import load_cluster
 from hafw.flow import HANDOVER_MARK, HOST_PROBE_MARK
 from hafw.kernel.netns import entered
-from hafw.node.network.uplinks import update_uplink_mtus
+from hafw.kernel.rtnetlink import has_default_route
+from hafw.node.network.uplinks import UplinkRouting, update_uplink_mtus
+from hafw.node.runtime.repair_log import RepairLog
 from hafw.policy.loader.uplink_routes import loaded_uplinks, update_uplink_routes
 from tests.support.ct_namespaces import inside, spaces
 from tests.support.helped_flows import EVERY, SPOKEN, announce, begin, helpers_in
@@ -253,6 +259,114 @@ def test_a_tunnel_is_an_uplink_and_flows_of_others_go_on_when_it_is_added(site, 
         for family in (4, 6):
             flows.connect(Case("client lan.10 far.1 22", "server routed.99 far.1 22"), family)
         assert alive(held) == {4, 6}
+
+
+def reconcile_uplinks(site, failing, *, active=False):
+    """Run one pass of hafwd's component, and return the codes of its conditions."""
+    config = load_cluster(site.cluster)
+    leased = SimpleNamespace(conditions=[], groups=[SimpleNamespace(group=1, active=active)])
+    with entered(site.gateway):  # The component's thread inherits the namespace.
+        down = {way.id: "far" for way in loaded_uplinks() if way.device in failing}
+        component = UplinkRouting(
+            config.nodes["gw1"], lambda: leased, RepairLog(), structlog.get_logger(), lambda: down,
+            config.groups.values(),
+        )  # fmt: skip
+        asyncio.run(component.reconcile())
+    return {condition.code for condition in component.conditions()}
+
+
+@contextmanager
+def outage(site, *devices, active=False):
+    try:
+        yield reconcile_uplinks(site, devices, active=active)
+    finally:
+        reconcile_uplinks(site, ())
+
+
+def own_flow(flows, family, provider, source):
+    """Connect from a socket that is not bound to an address, and check its way and its source."""
+    sent = f"gw {'0.0.0.0' if family == 4 else '::'} far.1 7000"
+    return flows.connect(Case(sent, f"{provider} {source} far.1 7000"), family)
+
+
+@both
+def test_the_gateways_own_flows_avoid_an_uplink_that_is_down(site, flows, family):
+    before = routing(site)
+    held = {"before": own_flow(flows, family, "server", "wan.1")}
+    with outage(site, "wan0") as codes:
+        assert "own_traffic_rerouted" in codes
+        held["meanwhile"] = own_flow(flows, family, "other", "wan2.1")
+        assert alive(held) == held.keys()
+        flows.connect(Case("gw lan.1 lan.10 7000", "client lan.1 lan.10 7000"), family)
+        # A forwarded flow without an uplink keeps the system's route.
+        flows.connect(TOUCHED["masquerade and NAT66"], family)
+    held["after"] = own_flow(flows, family, "server", "wan.1")
+    assert alive(held) == held.keys()
+    assert routing(site) == before
+
+
+@pytest.mark.parametrize("devices", [["wan2"], ["wan0", "wan2"]])
+def test_own_flows_keep_the_systems_route_if_no_other_is_better(site, flows, devices):
+    with outage(site, *devices) as codes:
+        assert "own_traffic_rerouted" not in codes
+        for family in (4, 6):
+            own_flow(flows, family, "server", "wan.1")
+
+
+def test_a_detour_replaces_a_lost_default_route_but_does_not_hide_the_loss(site, flows):
+    ip(site.gateway, "route del default via wan.10")
+    try:
+        with outage(site, "wan0"):
+            for family in (4, 6):
+                own_flow(flows, family, "other", "wan2.1")
+                with entered(site.gateway):
+                    assert not has_default_route(family)
+    finally:
+        ip(site.gateway, "route add default via wan.10")
+
+
+def test_the_rules_of_a_detour_are_restored_in_their_order(site, hosts):
+    with outage(site, "wan0"):
+        before = inside(site.gateway, "ip", "rule")
+        ip(site.gateway, "rule del pref 32765 lookup main", "route flush table 74100")
+        reconcile_uplinks(site, ["wan0"])
+        assert inside(site.gateway, "ip", "rule") == before
+        assert "dev wan2" in inside(site.gateway, "ip", "route", "get", at("far.1", 4))
+        assert "wan2" not in inside(site.gateway, "ip", "route", "get", at("lan.10", 4))
+
+
+def test_only_the_holder_uses_an_uplink_with_one_public_address(site, flows):
+    site.ip(site.gateway, "address add 10.0.255.1/24 dev wan2")
+    site.ip(site.gateway, "address del 198.18.3.1/24 dev wan2")
+    try:
+        with outage(site, "wan0", active=True):
+            own_flow(flows, 4, "other", "wan2.vip")
+            reconcile_uplinks(site, ["wan0"], active=False)
+            own_flow(flows, 4, "server", "wan.1")
+    finally:
+        site.ip(site.gateway, "address add 198.18.3.1/24 dev wan2")
+        site.ip(site.gateway, "address del 10.0.255.1/24 dev wan2")
+
+
+@pytest.mark.parametrize("kind", ["veth", "vxlan"])
+def test_own_flows_use_and_keep_a_line_among_the_devices_but_no_tunnel(site, hosts, flows, kind):
+    options = {"veth": f"peer name line0 netns {hosts['other']}", "vxlan": "id 8 dstport 7101"}
+    site.ip(site.gateway, f"link add road0 up type {kind} {options[kind]}")
+    ip(site.gateway, "address add routed.201/N dev road0")
+    if kind == "veth":
+        ip(hosts["other"], "link set line0 up", "address add routed.200/N dev line0")
+    line = spelled("uplinks:\n  line: {segment: road, via: [<routed.200>], id: 1}\n")
+    policy = POLICY.replace("uplinks:\n", line).replace("zones: {", "zones: {road: [road], ")
+    source = {"veth": "routed.201", "vxlan": "wan2.1"}[kind]
+    try:
+        assert site.apply(policy).ok
+        site.nft("flush set inet hafw_policy judged")  # No gate program runs here.
+        with outage(site, "wan0"):
+            held = {family: own_flow(flows, family, "other", source) for family in (4, 6)}
+        assert alive(held) == {4, 6}
+    finally:
+        site.ip(site.gateway, "link del road0")
+        load(site, POLICY)
 
 
 def test_the_mss_of_both_ends_follows_the_mtu_of_their_uplink(site, flows):

@@ -13,6 +13,7 @@ from hafw.config.load import load_cluster
 from hafw.errors import HafwError
 from hafw.flow import FlowEntry, FlowKey, Tuple, hafw_mark, inverse
 from hafw.kernel.netns import empty_namespace, entered
+from hafw.node.network.own_route import Detour, set_detours
 from hafw.policy.loader.uplink_routes import LoadedUplink, update_uplink_routes
 from hafw.policy.trace import sandbox
 from hafw.policy.trace.changed import changed_flows
@@ -432,6 +433,21 @@ def test_a_trace_takes_the_uplinks_that_are_up_on_the_gateway(gateway):
     finally:
         with entered(gateway.gateway):
             update_uplink_routes([])
+
+
+def test_a_trace_follows_the_detour_of_the_gateways_own_traffic(gateway):
+    (file := gateway.run_root / "next.yaml").write_text(ZONES + OPEN)
+    packet = f"tcp {OWN_LAN[4]} 198.18.0.1 80 --policy {file}"
+    gateway.ip(gateway.gateway, "route add 0.0.0.0/0 via 198.51.100.9")
+    try:
+        assert traced(gateway, packet, "out") == ("wan0",)
+        with entered(gateway.gateway):
+            set_detours({4: Detour(LoadedUplink(2, 4, "dsl0", ""))})
+        assert traced(gateway, packet, "out") == ("dsl0",)
+    finally:
+        with entered(gateway.gateway):
+            set_detours({})
+        gateway.ip(gateway.gateway, "route del 0.0.0.0/0 via 198.51.100.9")
 
 
 def test_a_classifier_is_taken_to_accept(gateway):

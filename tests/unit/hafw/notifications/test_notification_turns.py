@@ -6,7 +6,7 @@ import random
 import msgspec
 import pytest
 
-from hafw.conditions import capacity, self_test, status
+from hafw.conditions import capacity, leased, self_test, status
 from hafw.notifications.episodes import ASSESS_S, REMIND_S, Episodes
 from hafw.notifications.message import Notice, compose
 from hafw.notifications.outbox import RECEIPTS_MAX, WAITING_MAX, DeliveryOutcome, ReceiverOutbox
@@ -57,6 +57,19 @@ def test_a_short_fault_is_not_reported_and_a_flapping_one_once(pair):
         pair.run(5, fault=True)
         pair.run(30, fault=False)
     assert pair.sent == [(0, "raised")]
+
+
+def test_a_failed_upstream_check_is_raised_at_the_second_assessment():
+    episodes = Episodes()
+    problems = [
+        problem_row("gw1", leased.UPSTREAM_CHECK_FAILS(group="main", segment="wan")),
+        problem_row("wit", capacity.MEMORY_LOW(count=1)),
+    ]
+    raised = []
+    for number in range(5):
+        events = episodes.update(problems, (), now=number * ASSESS_S, time="")
+        raised.append([event.code for event in events])
+    assert raised == [[], ["upstream_check_fails"], [], [capacity.MEMORY_LOW.code], []]
 
 
 def test_the_second_gateway_stands_in_and_the_first_does_not_repeat_it(pair):
