@@ -9,6 +9,7 @@ rules_N         `except_services`, then conditions given as JSON
 rules_N_words   conditions in nft syntax; left empty here and filled by `hafw.policy.nft_files`
 rules_N_limit   `limit`, which counts only packets that meet all other conditions
 rules_N_then    per-source limits, log, jump, helper, synproxy, the verdict
+rules_N_first   in a rule to `self`: the per-source limits and the log, for first packets only
 =============== ==============================================================================
 
 A chain that the rule does not need is left out. The state of its limits is in sets and objects
@@ -30,7 +31,9 @@ from hafw.policy.compiler.expressions import (
     ct_mark_is,
     ct_not_confirmed,
     ct_state,
+    ct_status_has,
     ct_status_lacks,
+    goto,
     jump,
     meta,
     payload,
@@ -43,7 +46,7 @@ from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.handoff_hints import accept_verdict
 from hafw.policy.compiler.helpers import assign_helper
 from hafw.policy.compiler.matches import TRANSPORTS, rule_matches, service_matches
-from hafw.policy.compiler.zones import ROUTED, rule_placements
+from hafw.policy.compiler.zones import ROUTED, rule_placements, to_gateway
 from hafw.policy.schema.conditions import enabled
 from hafw.policy.schema.fields import Rate
 from hafw.policy.schema.model import Log, Rule, Synproxy
@@ -117,6 +120,8 @@ def _add_shared_chains(
         return None
     name = f"rules_{number}"
     state = site.limit_names.get(number, "")
+    refuses = rule.action in ("drop", "reject")
+    later = _later_packets(site, rule)
     table.chain(chain := name)
     for _, matches in service_matches(site, rule.except_services or ()):
         table.rule(chain, *matches, RETURN, comment=comment)
@@ -131,13 +136,41 @@ def _add_shared_chains(
         chain = f"{name}_then"
         conditions = []
         if rule.limit:
+            # The first packet of an open connection was within the limit of a rule that accepts,
+            # and beyond that of a rule that refuses.
+            verdict = RETURN if refuses else goto(chain)
+            for matches in later:
+                table.rule(f"{name}_limit", *matches, verdict, comment=comment)
             limit = table.limit(state, _limit(rule.limit))
             table.rule(f"{name}_limit", limit, jump(chain), comment=comment)
-    _add_actions(table, site, chain, rule, state, comment)
+    counting = chain
+    if later and (by_source or rule.log) and not refuses:
+        counting = f"{name}_first"
+        table.chain(counting)
+        table.rule(chain, jump(counting), comment=comment)
+        for matches in later:
+            table.rule(counting, *matches, RETURN, comment=comment)
+    _add_source_limits_and_log(table, site, counting, rule, state, comment)
+    _add_actions(table, chain, rule, comment)
     if rule.action == "reject":
         _no_reject_to_vips(table, chain, None, conditions, rule, comment)
     _add_verdict(table, site, chain, conditions, rule, comment)
     return jump(name)
+
+
+def _later_packets(site: GatewayView, rule: Rule) -> list[list[Expression]]:
+    """Return the alternative matches for packets that meet a rule although they begin no flow.
+
+    The ACTIVE node may see no replies from another gateway. Such a flow never counts as
+    established, so each of its packets goes through the rules.
+    """
+    if "self" not in rule.to:
+        return []
+    found = []
+    for family in filter(site.other_gateways, (4, 6)):
+        found.append([ct_state("invalid"), tcp_flags(("syn",), ()), to_gateway(family)])
+        found.append([ct_status_has("confirmed"), to_gateway(family)])
+    return found
 
 
 def add_reject_chain(table: TableWriter, site: GatewayView, name: str) -> None:
@@ -148,12 +181,10 @@ def add_reject_chain(table: TableWriter, site: GatewayView, name: str) -> None:
     _add_verdict(table, site, name, [], rule, "")
 
 
-def _add_actions(
+def _add_source_limits_and_log(
     table: TableWriter, site: GatewayView, chain: str, rule: Rule, state: str, comment: str
 ) -> None:
-    """Add the actions that precede a rule's verdict: per-source limits, log, jump, helper,
-    synproxy. The names of the limits' sets begin with `state`.
-    """
+    """Add a rule's per-source limits and log. The names of the limits' sets begin with `state`."""
     if rate := rule.limit_per_source:
         _add_per_source_limit(
             table, chain, f"{state}_sources", _limit(rate, inv=True), rate.seconds, comment
@@ -167,6 +198,10 @@ def _add_actions(
         table.rule(
             chain, *site.names.logging(name, log_statements(rule.log, name)), comment=comment
         )
+
+
+def _add_actions(table: TableWriter, chain: str, rule: Rule, comment: str) -> None:
+    """Add the actions that directly precede a rule's verdict: jump, helper and synproxy."""
     if rule.jump:
         table.users_chain(rule.jump)
         table.rule(chain, jump(rule.jump), comment=comment)

@@ -1,21 +1,26 @@
 """Test that neither a source address, a route nor another translation bypasses a zone's rules."""
 
+import json
 import socket
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 import pytest
 
+from hafw.kernel import netlink, uapi
 from hafw.kernel.netns import entered
+from hafw.policy.loader.uplink_routes import loaded_uplinks, update_uplink_routes
 from tests.support.policy_namespaces import (
     CLIENT,
     FAMILY,
     INNER,
     OWN_LAN,
     SERVER,
+    SILENCE_S,
     VIP_LAN,
     VIP_WAN,
     WAIT_S,
     datagram,
+    run,
     send_frame,
     silent,
     tcp_segment,
@@ -35,6 +40,10 @@ HOP_LIMIT = {
 }
 IP_TRANSPARENT = 19
 SYN = 0x02
+ACK = 0x10
+OWN_WAN = {4: "198.51.100.1", 6: "2001:db8:2::1"}
+FORGED = {4: "192.0.2.77", 6: "2001:db8:1::77"}
+LAN = {4: "192.0.2.0/24", 6: "2001:db8:1::/64"}
 
 
 def load(site, text):
@@ -106,6 +115,138 @@ def test_the_active_gateway_raises_the_hop_limit_for_the_backup(site, family):
         send_frame(site.server, family, *ends, socket.IPPROTO_TCP, segment)
         packet, ancillary, _, _ = receiver.recvmsg(99, 99)
     assert (packet[8] if family == 4 else max(ancillary[0][2])) == 255
+
+
+@contextmanager
+def without_lan_route(site, family, default_route):
+    """Remove the route to the LAN, as a dead interface does, and give the WAN a LAN address."""
+    site.ip(site.gateway, f"route del {LAN[family]} dev lan0")
+    site.ip(site.gateway, f"-{family} route add default {default_route}")
+    site.ip(site.server, f"addr add {FORGED[family]} dev lo")
+    try:
+        yield
+    finally:
+        site.ip(site.server, f"addr flush dev lo to {FORGED[family]}")
+        site.ip(site.gateway, f"-{family} route del default {default_route}")
+        site.ip(site.gateway, f"route add {LAN[family]} dev lan0 proto kernel")
+
+
+def wan_router_connects(site, family, source):
+    """Connect from the WAN to the gateway's ssh port with a hop limit of 255."""
+    with site.listen(site.gateway, family, 22):
+        sender = site.socket(site.server, family, socket.SOCK_STREAM, source)
+        sender.setsockopt(*HOP_LIMIT[family], 255)
+        sender.settimeout(SILENCE_S)
+        with sender:
+            return sender.connect_ex((OWN_WAN[family], 22)) == 0
+
+
+@pytest.mark.parametrize(
+    "policy",
+    [
+        "rules: [{from: lan, to: self, tcp: 22, action: accept}]",
+        f"ssh_from: {json.dumps([*LAN.values()])}",
+    ],
+    ids=["rule", "ssh_from"],
+)
+def test_the_wan_gets_no_replies_for_a_lan_that_has_no_route(site, family, policy):
+    load(site, policy)
+    with without_lan_route(site, family, f"via {SERVER[family]}"):
+        assert not wan_router_connects(site, family, FORGED[family])
+        assert site.counter("spoofed") >= 1
+        load(site, "rules: [{from: wan, to: self, tcp: 22, action: accept}]")
+        assert wan_router_connects(site, family, SERVER[family])
+
+
+def test_an_uplink_gets_no_replies_for_a_lan_that_has_no_route(site, family):
+    """The main table leads elsewhere, so only the uplink's table returns the reply to the WAN."""
+    uplinks = f"uplinks: {{fibre: {{segment: wan, via: {json.dumps([*SERVER.values()])}}}}}\n"
+    load(site, uplinks + "rules: [{from: lan, to: self, tcp: 22, action: accept}]")
+    with entered(site.gateway):
+        update_uplink_routes(loaded_uplinks(), set())
+    try:
+        with second_port(site):
+            site.ip(site.gateway, "addr flush dev mgmt0 scope global")
+            with without_lan_route(site, family, "dev mgmt0"):
+                assert not wan_router_connects(site, family, FORGED[family])
+    finally:
+        with entered(site.gateway):
+            update_uplink_routes([], set())
+    assert site.counter("spoofed") >= 1
+
+
+def test_a_lan_host_behind_a_management_port_gets_its_replies(site, family):
+    load(site, "rules: [{from: any, to: self, action: accept}]")
+    service = site.socket(site.gateway, family, socket.SOCK_DGRAM, port=5025)
+    host = site.socket(site.client, family, socket.SOCK_DGRAM, INNER[family])
+    with second_port(site, INNER[family]):
+        host.sendto(b"in", (OWN_LAN[family], 5025))
+        service.sendto(b"out", service.recvfrom(2)[1])
+        assert host.recv(3) == b"out"
+
+
+@contextmanager
+def backup_on_lan(site, family):
+    """Yield a function that sends TCP packets from the WAN to the BACKUP, and counts the arrivals.
+
+    The BACKUP's replies do not pass the gateway.
+    """
+    with entered(site.client):
+        receiver = socket.socket(FAMILY[family], socket.SOCK_RAW, socket.IPPROTO_TCP)
+
+    def arrivals(source, source_port, *flags):
+        ends = source, BACKUP_LAN[family]
+        for flag in flags:
+            segment = tcp_segment(family, *ends, source_port, 22, flag)
+            send_frame(site.server, family, *ends, socket.IPPROTO_TCP, segment)
+        count = 0
+        receiver.settimeout(SILENCE_S)
+        with suppress(TimeoutError):
+            while count < len(flags) and receiver.recv(99):
+                count += 1
+        return count
+
+    silence = "add table inet quiet { chain out { type filter hook output priority 0; %s; }; }"
+    with receiver, on_lan(site, BACKUP_LAN[family]):
+        receiver.bind((BACKUP_LAN[family], 0))
+        run("ip", "netns", "exec", site.client, "nft", silence % "tcp sport 22 drop")
+        try:
+            yield arrivals
+        finally:
+            run("ip", "netns", "exec", site.client, "nft", "delete table inet quiet")
+
+
+@pytest.mark.parametrize("sources", [SERVER, DISTANT], ids=["on a segment", "behind a router"])
+@pytest.mark.parametrize("limit", ["limit", "limit_per_source"])
+def test_a_limit_counts_the_logins_to_the_backup(site, family, limit, sources):
+    load(site, "rules: []")  # A load keeps the state of an unchanged limit.
+    load(site, f"rules: [{{from: wan, to: self, tcp: 22, action: accept, {limit}: 2/hour}}]")
+    with backup_on_lan(site, family) as arrivals:
+        assert arrivals(sources[family], 4100, SYN, *[ACK] * 10) == 11
+        assert arrivals(sources[family], 4101, SYN) == 1
+        assert arrivals(sources[family], 4102, SYN) == 0
+        assert arrivals(sources[family], 4100, ACK) == 1
+
+
+def test_a_log_has_one_line_for_a_login_to_the_backup(site, family):
+    load(site, "rules: [{from: wan, to: self, tcp: 22, action: accept, log: {group: 7}}]")
+    with entered(site.gateway):
+        log = netlink.open_socket(uapi.NETLINK_NETFILTER, timeout_s=SILENCE_S)
+    binding = netlink.nflog_config(7, 64, {uapi.NFULA_CFG_QTHRESH: 1})
+    with log, backup_on_lan(site, family) as arrivals:
+        netlink.request(log, netlink.NFLOG | uapi.NFULNL_MSG_CONFIG, binding, uapi.NLM_F_ACK)
+        assert arrivals(DISTANT[family], 4103, SYN, ACK, ACK) == 3
+        assert b"hafw rules.0" in log.recv(8192)
+        assert silent(log)
+
+
+def test_the_backup_decides_about_its_open_connections_from_a_segment(site, family):
+    load(site, "rules: []")
+    with backup_on_lan(site, family) as arrivals:
+        assert arrivals(SERVER[family], 4104, ACK) == 1
+        assert arrivals(SERVER[family], 4105, SYN, SYN | ACK) == 0
+        # The BACKUP would take this host for one of the LAN.
+        assert arrivals(DISTANT[family], 4106, ACK) == 0
 
 
 @pytest.mark.parametrize(
