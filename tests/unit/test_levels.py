@@ -8,6 +8,7 @@ import sys
 
 import pytest
 
+from hafw.config.sections import LeaseConfig
 from tests.planted import MISTAKES
 from tests.support.levels import CI, GATE_PARTS, PATTERNS, SOAK, pattern_of, read_patterns
 from tests.support.paths import ROOT
@@ -143,7 +144,10 @@ def test_the_gate_runs_each_part_once_and_one_drill_with_the_default_lease(colle
         else:
             assert part in (CI, SOAK, *tiered), name
     drills = re.findall(r"hafwctl drill .*", commands)
-    assert sum("--lease-ms" not in drill for drill in drills) == 1
+    default = LeaseConfig()
+    timers = f"--heartbeat-ms {default.heartbeat_ms} --lease-ms {default.lease_ms} "
+    assert sum(timers in drill for drill in drills) == 1
+    assert all("--lease-ms" in drill for drill in drills), "a pause could lengthen the lease"
 
 
 def test_the_soak_runs_all_other_tests(collected):
