@@ -6,36 +6,33 @@ best. The mark is in ARP's unused target MAC, or in a nonce option (RFC 3971, se
 
 from __future__ import annotations
 
-import struct
 from collections.abc import Sequence
 
-from cluster.checksum import checksum
 from hafw.attraction.claims import Address, probe_frame
 from hafw.kernel.socket_filter import Line, assemble
+from hafw.neighbours.frames import (
+    ARP_MARK,
+    ARP_OPERATION,
+    ARP_REPLY,
+    ARP_SENDER,
+    ARP_TARGET,
+    ETH_ARP,
+    MAGIC,
+)
 
-MAGIC = b"hf"
 NO_RANK = 0xFFFFFFFF
 """The rank of a gateway that does not compete for the VIPs."""
 
-_ARP = 0x0806
 _IPV6 = 0x86DD
-_ARP_REPLY = 2
 _ICMPV6 = 58
 _SOLICITATION = 135
 _ADVERTISEMENT = 136
-_NONCE_OPTION = b"\x0e\x01"
 
 # Offsets in an Ethernet frame.
 _ETHERTYPE = 12
-_ARP_OPERATION = 20
-_ARP_SENDER = 28
-_ARP_MARK = 32
-_ARP_TARGET = 38
-_IPV6_LENGTH = 18
 _IPV6_PROTOCOL = 20
 _IPV6_ADDRESSES = 22
 _ND_TYPE = 54
-_ND_CHECKSUM = 56
 _ND_TARGET = 62
 _ND_MARK = 88
 
@@ -54,18 +51,7 @@ _PACKET_TYPE, _VLAN_TAG, _VLAN_TAG_PRESENT = 0xFFFFF004, 0xFFFFF02C, 0xFFFFF030
 
 def marked_probe(mac: str, vip: Address, rank: int) -> bytes:
     """Build a request for a VIP that changes no host's cache, and shows the sender's rank."""
-    frame = bytearray(probe_frame(mac, vip))
-    mark = MAGIC + rank.to_bytes(4)
-    if vip.version == 4:
-        frame[_ARP_MARK:_ARP_TARGET] = mark
-        return bytes(frame)
-    frame += _NONCE_OPTION + mark
-    length = len(frame) - _ND_TYPE
-    struct.pack_into("!H", frame, _IPV6_LENGTH, length)
-    struct.pack_into("!H", frame, _ND_CHECKSUM, 0)
-    covered = bytes(frame[_IPV6_ADDRESSES:]) + struct.pack("!II", length, _ICMPV6)
-    struct.pack_into("!H", frame, _ND_CHECKSUM, checksum(covered))
-    return bytes(frame)
+    return probe_frame(mac, vip, MAGIC + rank.to_bytes(4))
 
 
 def obstacle_filter(vips: Sequence[Address], rank: int) -> bytes:
@@ -80,10 +66,10 @@ def obstacle_filter(vips: Sequence[Address], rank: int) -> bytes:
             "advertisement",
             *_if_vip(vips, 6, _ND_TARGET, "pass", "drop"),
             "arp",
-            *_if_vip(vips, 4, _ARP_SENDER, "pass", ""),
+            *_if_vip(vips, 4, ARP_SENDER, "pass", ""),
             *_if_request(vips, marked="rank", unmarked="drop"),
             "rank 4",
-            (_WORD, "", "", _ARP_MARK + len(MAGIC)),
+            (_WORD, "", "", ARP_MARK + len(MAGIC)),
             (_IF_AT_LEAST, "drop", "pass", rank),
             "rank 6",
             (_WORD, "", "", _ND_MARK + len(MAGIC)),
@@ -101,13 +87,13 @@ def neighbour_filter(vips: Sequence[Address]) -> bytes:
         [
             *_by_message(),
             "arp",
-            (_HALF, "", "", _ARP_OPERATION),
-            (_IF_EQUAL, "advertisement", "", _ARP_REPLY),
+            (_HALF, "", "", ARP_OPERATION),
+            (_IF_EQUAL, "advertisement", "", ARP_REPLY),
             *_if_request(vips, marked="gateway", unmarked="host"),
             "host",
             (_HALF, "", "", _ETHERTYPE),
-            (_IF_EQUAL, "", "host 6", _ARP),
-            (_WORD, "", "", _ARP_SENDER),
+            (_IF_EQUAL, "", "host 6", ETH_ARP),
+            (_WORD, "", "", ARP_SENDER),
             (_IF_EQUAL, "drop", "pass", 0),
             "host 6",
             (_WORD, "", "", _IPV6_ADDRESSES),
@@ -137,7 +123,7 @@ def _by_message() -> list[Line | str]:
         (_IF_EQUAL, "", "drop", 0),  # VLAN 0 only carries a priority.
         "untagged",
         (_HALF, "", "", _ETHERTYPE),
-        (_IF_EQUAL, "arp", "", _ARP),
+        (_IF_EQUAL, "arp", "", ETH_ARP),
         (_IF_EQUAL, "", "drop", _IPV6),
         (_BYTE, "", "", _IPV6_PROTOCOL),
         (_IF_EQUAL, "", "drop", _ICMPV6),
@@ -153,8 +139,8 @@ def _if_request(vips: Sequence[Address], *, marked: str, unmarked: str) -> list[
     The label `marked` is followed by the IP version.
     """
     return [
-        *_if_vip(vips, 4, _ARP_TARGET, "", "drop"),
-        (_HALF, "", "", _ARP_MARK),
+        *_if_vip(vips, 4, ARP_TARGET, "", "drop"),
+        (_HALF, "", "", ARP_MARK),
         (_IF_EQUAL, f"{marked} 4", unmarked, int.from_bytes(MAGIC)),
         "solicitation",
         *_if_vip(vips, 6, _ND_TARGET, "", "drop"),

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import random
 import socket
+import time
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack, suppress
 from ipaddress import ip_address
-from itertools import islice
 
 import msgspec
 from msgspec.structs import replace
@@ -21,12 +21,19 @@ from cluster.blocking_calls import BlockingCallExecutor
 from cluster.health.look_frames import NO_RANK, marked_probe, neighbour_filter, obstacle_filter
 from cluster.lease.events import LookResult, LookRound
 from hafw.attraction import group_interfaces
-from hafw.attraction.claims import FRAME_BYTES, parse_claim, probe_frame
+from hafw.attraction.claims import FRAME_BYTES, parse_claim
 from hafw.config.model import ClusterConfig
 from hafw.errors import KernelError
-from hafw.kernel import netlink, rtnetlink, uapi
 from hafw.kernel.device_list import index_of, mac_of
 from hafw.kernel.socket_filter import attach_filter
+from hafw.neighbours.asking import (
+    NeighbourAsker,
+    SegmentNetwork,
+    find_routers,
+    read_neighbours,
+    segment_network,
+)
+from hafw.neighbours.frames import Address
 
 READS_MAX = 32
 """More frames than fit into a socket with `_BUFFER_BYTES`."""
@@ -42,13 +49,9 @@ class LookPlan(msgspec.Struct, frozen=True):
 
     group: int
     segment: str
-    device: str
+    network: SegmentNetwork
     vips: tuple[bytes, ...]
     """The first VIP of each family."""
-    hosts: tuple[bytes, ...]
-    """The neighbours that cluster.yaml names."""
-    gateways: frozenset[bytes]
-    """The gateways' own addresses."""
 
 
 def plan_looks(config: ClusterConfig, node_name: str) -> list[LookPlan]:
@@ -59,39 +62,28 @@ def plan_looks(config: ClusterConfig, node_name: str) -> list[LookPlan]:
             continue
         segment = interface.segment
         first_vips = {vip.version: vip.packed for vip in reversed(interface.vips)}
-        check = config.groups[interface.group].upstream.get(segment)
-        gateways: set[bytes] = set()
-        for node in config.nodes.values():
-            if segment in node.segments:
-                gateways.update(address.ip.packed for address in node.segments[segment].addresses)
-        plans.append(
-            LookPlan(
-                interface.group_index,
-                segment,
-                interface.parent,
-                vips=tuple(first_vips.values()),
-                hosts=(check.address.packed,) if check else (),
-                gateways=frozenset(gateways),
-            )
-        )
+        network = segment_network(config, node_name, segment)
+        plans.append(LookPlan(interface.group_index, segment, network, tuple(first_vips.values())))
     return plans
 
 
 class _Port:
-    """The two sockets of one group's look on one segment."""
+    """The sockets of one group's look on one segment."""
 
     def __init__(self, plan: LookPlan, rank: int) -> None:
         """Open the sockets. Raises OSError."""
         self.plan = plan
         self.vips = [ip_address(vip) for vip in plan.vips]
-        self.index = index_of(plan.device)
-        mac = mac_of(plan.device) if self.index else None
+        self.index = index_of(plan.network.device)
+        mac = mac_of(plan.network.device) if self.index else None
         if mac is None:
-            raise OSError(f"{plan.device} does not exist")
+            raise OSError(f"{plan.network.device} does not exist")
         self.mac = mac
         with ExitStack() as opened:
             self.obstacles = self._listen(opened, obstacle_filter(self.vips, rank))
             self.neighbours = self._listen(opened, neighbour_filter(self.vips))
+            self.asker = NeighbourAsker(plan.network)
+            opened.callback(self.asker.close)
             self.close = opened.pop_all().close
 
     def send(self, frame: bytes) -> bool:
@@ -108,7 +100,7 @@ class _Port:
         sock = opened.enter_context(socket.socket(socket.AF_PACKET, kind, 0))
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _BUFFER_BYTES)
         attach_filter(sock, program)
-        sock.bind((self.plan.device, _ALL_PROTOCOLS))
+        sock.bind((self.plan.network.device, _ALL_PROTOCOLS))
         return sock
 
 
@@ -141,7 +133,7 @@ class LookSockets:
         for plan in plans:
             if plan.group != effect.group or plan.segment not in effect.segments:
                 continue
-            if plan in unused and unused[plan].index == index_of(plan.device):
+            if plan in unused and unused[plan].index == index_of(plan.network.device):
                 look.ports[plan] = unused.pop(plan)
             else:
                 with suppress(OSError):  # The next round tries again.
@@ -216,44 +208,25 @@ def _drain(sock: socket.socket) -> list[bytes]:
 
 
 def _ask_neighbours(ports: Sequence[_Port]) -> bool:
-    """Ask the default routers and some hosts, and return True if there is such a router.
+    """Ask the routers and some hosts, and return True if there is a default router.
 
     This runs beside the lease loop. After a boot, only the routers and cluster.yaml are known.
     """
-    has_router = False
-    table = _resolved_neighbours()
-    for port in ports:
-        routers = _default_routers(port.index) - port.plan.gateways - set(port.plan.vips)
-        has_router = has_router or bool(routers)
-        known = table.get(port.index, set()) - port.plan.gateways - set(port.plan.vips)
-        hosts = random.sample(sorted(known), min(len(known), HOSTS_PER_ROUND))
-        for host in {*routers, *port.plan.hosts, *hosts}:
-            port.send(probe_frame(port.mac, ip_address(host)))
-    return has_router
-
-
-def _default_routers(index: int) -> set[bytes]:
-    """Return the routers of the default routes through an interface."""
-    routers = set()
-    selector = netlink.u32(uapi.RTA_OIF, index)
-    for version in (4, 6):
-        far = rtnetlink.unassigned_address(version)
-        with suppress(OSError, KernelError), netlink.open_socket(uapi.NETLINK_ROUTE) as sock:
-            for hop_index, router in rtnetlink.lookup_route(sock, far, selector).next_hops():
-                if router and hop_index == index:
-                    routers.add(router)
-    return routers
-
-
-def _resolved_neighbours() -> dict[int, set[bytes]]:
-    """Return some neighbours whose unicast MAC the kernel knows, by interface index."""
-    found: dict[int, set[bytes]] = {}
-    query = rtnetlink.DUMP_REQUESTS[uapi.RTM_GETNEIGH]
+    table: dict[int, dict[Address, bool]] = {}
     with suppress(KernelError):
-        entries = netlink.dump(uapi.NETLINK_ROUTE, uapi.RTM_GETNEIGH, query, "neighbours")
-        for _, body in islice(entries, TABLE_ENTRIES_MAX):
-            family, index, address = rtnetlink.parse_neighbour(body) or (0, 0, b"")
-            mac = rtnetlink.neighbour_mac(body)
-            if family in (socket.AF_INET, socket.AF_INET6) and mac and not mac[0] & 1:
-                found.setdefault(index, set()).add(address)
-    return found
+        table = read_neighbours(TABLE_ENTRIES_MAX)
+    all_routers = find_routers([port.plan.network for port in ports])
+    has_router = False
+    for port in ports:
+        found = all_routers[port.plan.network]
+        has_router = has_router or any(router not in port.vips for router in found.default)
+        routers = [router for router in found.all if router not in port.vips]
+        known = []
+        for host, is_resolved in table.get(port.index, {}).items():
+            is_of_cluster = host in port.vips or host.packed in port.plan.network.gateways
+            if is_resolved and not is_of_cluster:
+                known.append(host)
+        hosts = random.sample(known, min(len(known), HOSTS_PER_ROUND))
+        for frame in port.asker.requests(port.mac, routers, hosts, now=time.monotonic()):
+            port.send(frame)
+    return has_router

@@ -117,9 +117,13 @@ class AnnounceTimer:
             return False
         while self._step < len(ANNOUNCE_MS) and self._step_ns() <= now_ns:
             self._step += 1
-        burst = self._step < len(ANNOUNCE_MS)
-        self.at_ns = self._step_ns() if burst else now_ns + self._interval_ns
+        self.at_ns = self._step_ns() if self.is_in_burst else now_ns + self._interval_ns
         return True
+
+    @property
+    def is_in_burst(self) -> bool:
+        """True until the last announcement of the burst is due."""
+        return self._step < len(ANNOUNCE_MS)
 
     def _step_ns(self) -> int:
         """Return the time of the burst's current step."""
@@ -350,6 +354,11 @@ class GroupCore:
             return []
         self.announce_again(now_ns)  # The closed gate may have dropped them all.
         return self.store_gate(held.deadline_ns)
+
+    @property
+    def is_in_announce_burst(self) -> bool:
+        """True while the announcements follow a takeover or a change, and are not yet periodic."""
+        return self._announces.is_in_burst
 
     def announce_again(self, now_ns: int) -> None:
         """Start a new burst of announcements if this node is ACTIVE."""

@@ -93,6 +93,7 @@ from cluster.leased.realtime import (
     set_helper_priority,
 )
 from cluster.leased.role_publisher import RolePublisher
+from cluster.leased.router_updates import RouterUpdates
 from cluster.leased.sockets import (
     AnnouncementSender,
     Copy,
@@ -296,6 +297,7 @@ class Leased:
         )
         self._upstream = UpstreamSockets(plan.checks, now_boottime_ns())
         self._looks = LookSockets(node.id, self._executor)
+        self._routers = RouterUpdates(self._executor)
         self._seen: _Health | None = None
         self._local = LocalSocket(
             self._paths.leased_socket, decode_leased, counters, self._paths.syncd_socket
@@ -457,6 +459,7 @@ class Leased:
         self._links.close()
         self._upstream.close()
         self._looks.close()
+        self._routers.close()
         for announcer in self._announcers.values():
             announcer.close()
         if self._gate is not None:
@@ -764,6 +767,8 @@ class Leased:
                         self._roles.wake(group)
                 case Announce(group):
                     self._announcers[group].announce()
+                    is_burst = self._core.groups[group].is_in_announce_burst
+                    self._routers.send(group, self._loader.plan.senders, is_burst=is_burst)
                     self._mac_refresh.start(now_boottime_ns())
                 case LookRound():
                     self._looks.begin(effect, self._loader.plan.looks, now_boottime_ns())

@@ -30,6 +30,7 @@ from hafw.config.lease_changes import (
 from hafw.config.model import ClusterConfig
 from hafw.errors import StateError
 from hafw.ipc.messages import ConfigureReply
+from hafw.neighbours.asking import GroupSender, group_senders
 from hafw.paths import NodePaths
 from hafw.process.root_helper import AsRoot, Descriptor
 
@@ -64,6 +65,8 @@ class LeasedPlan(msgspec.Struct, frozen=True):
     looks: list[LookPlan] = []
     shared_links: dict[str, str] = {}
     """The link that carries the heartbeats of each segment that has one."""
+    senders: list[GroupSender] = []
+    """How a holder asks its routers."""
 
     @classmethod
     def from_config(cls, config: ClusterConfig, node_name: str) -> LeasedPlan:
@@ -96,6 +99,7 @@ class LeasedPlan(msgspec.Struct, frozen=True):
             paths=plan_paths(config, node_name),
             checks=plan_checks(config, node_name),
             looks=plan_looks(config, node_name),
+            senders=group_senders(config, node_name),
             needs=needs,
             networks=connected_networks(needs.ports),
             devices=[(interface.group_index, interface.name) for interface in interfaces],

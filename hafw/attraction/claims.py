@@ -13,10 +13,9 @@ from ipaddress import IPv4Address, IPv6Address
 from itertools import pairwise
 from typing import NamedTuple
 
-from cluster.checksum import checksum
 from hafw.attraction.model import eui64_link_local
-from hafw.attraction.virtual_mac import solicited_node
 from hafw.kernel.socket_filter import Line, assemble
+from hafw.neighbours.frames import NO_ADDRESS, mac_octets, request_frame
 
 Address = IPv4Address | IPv6Address
 
@@ -80,7 +79,7 @@ Claim = VridClaim | AddressClaim
 
 def vrid_of(mac: str) -> int:
     """Return the VRID in a virtual MAC address, or 0 for any other address."""
-    octets = _octets(mac)
+    octets = mac_octets(mac)
     return octets[5] if octets.startswith(_VIRTUAL_PREFIX) else 0
 
 
@@ -242,24 +241,11 @@ def _ranges(numbers: Iterable[int]) -> list[tuple[int, int]]:
 # ---- probes -------------------------------------------------------------------------------------
 
 
-def probe_frame(mac: str, address: Address) -> bytes:
+def probe_frame(mac: str, address: Address, mark: bytes = b"") -> bytes:
     """Build a frame from `mac` that asks who else has an address, and changes no cache for it.
 
     IPv4 uses an ARP probe (RFC 5227). IPv6 uses an ordinary neighbour solicitation, because the
     answer to duplicate address detection would go to all hosts and override their caches.
     """
-    own = _octets(mac)
-    if isinstance(address, IPv4Address):
-        arp = _ARP_FOR_IPV4 + struct.pack("!H6s10x4s", 1, own, address.packed)
-        return b"\xff" * 6 + own + struct.pack("!H", _ETH_ARP) + arp
-    group = solicited_node(address).packed
-    ends = eui64_link_local(mac).packed + group
-    body = struct.pack("!B7x16sBB6s", _SOLICITATION, address.packed, _SOURCE_LINK_LAYER, 1, own)
-    total = checksum(ends + struct.pack("!II", len(body), _ICMPV6) + body)
-    header = struct.pack("!HIHBB", _ETH_IPV6, 6 << 28, len(body), _ICMPV6, _ON_LINK_HOPS) + ends
-    return b"\x33\x33" + group[12:] + own + header + body[:2] + struct.pack("!H", total) + body[4:]
-
-
-def _octets(mac: str) -> bytes:
-    """Convert a MAC address from text to its six bytes."""
-    return bytes.fromhex(mac.replace(":", ""))
+    sender = NO_ADDRESS if address.version == 4 else eui64_link_local(mac)
+    return request_frame(mac_octets(mac), sender, address, mark)

@@ -27,16 +27,15 @@ from ipaddress import IPv4Address, IPv6Address
 from cluster.checksum import checksum
 from hafw.attraction.model import GroupInterface, Ingress, eui64_link_local
 from hafw.config.sections import GroupConfig, NodeConfig
+from hafw.neighbours.frames import ARP_REPLY, arp_frame, mac_octets, request_frame, solicited_node
 
 _KIND = "macvlan"
 _MODE = "private"
 _NAME_PATTERN = r"^hv\d{1,3}-[a-z][a-z0-9]{0,7}$"
 _MAC_PREFIX = "00:00:5e:00:01:"
 
-_BROADCAST = b"\xff" * 6
 _ALL_NODES = IPv6Address("ff02::1")
 _ALL_NODES_MAC = bytes.fromhex("333300000001")
-_ETH_ARP = 0x0806
 _ETH_IPV6 = 0x86DD
 _ICMPV6 = 58
 _NA_TYPE = 136
@@ -44,7 +43,6 @@ _TARGET_LINK_LAYER = 2
 _NA_ROUTER = 0x8000_0000
 _NA_OVERRIDE = 0x2000_0000
 _ALL_MLDV2_ROUTERS = IPv6Address("ff02::16")
-_SOLICITED_NODE = int(IPv6Address("ff02::1:ff00:0"))
 _HOP_BY_HOP = 0
 _REPORT_V1 = 131
 _REPORT_V2 = 143
@@ -151,13 +149,8 @@ def arp_frames(mac: str, vip: IPv4Address) -> list[bytes]:
 
     Both are sent because some hosts accept only one kind.
     """
-    own = _mac_bytes(mac)
-    frames = []
-    for operation, target in ((1, bytes(6)), (2, own)):
-        arp = struct.pack("!HHBBH", 1, 0x0800, 6, 4, operation)
-        arp += own + vip.packed + target + vip.packed
-        frames.append(_BROADCAST + own + struct.pack("!H", _ETH_ARP) + arp)
-    return frames
+    own = mac_octets(mac)
+    return [request_frame(own, vip, vip), arp_frame(ARP_REPLY, own, vip, vip, own)]
 
 
 def na_frame(mac: str, target: IPv6Address) -> bytes:
@@ -166,7 +159,7 @@ def na_frame(mac: str, target: IPv6Address) -> bytes:
     It goes from `target` to all nodes, has the router and override flags, and gives `mac` as the
     target link-layer address.
     """
-    own = _mac_bytes(mac)
+    own = mac_octets(mac)
     body = struct.pack("!BBHI", _NA_TYPE, 0, 0, _NA_ROUTER | _NA_OVERRIDE) + target.packed
     body += struct.pack("!BB", _TARGET_LINK_LAYER, 1) + own
     pseudo = target.packed + _ALL_NODES.packed + struct.pack("!II", len(body), _ICMPV6)
@@ -174,11 +167,6 @@ def na_frame(mac: str, target: IPv6Address) -> bytes:
     header = struct.pack("!IHBB", 6 << 28, len(body), _ICMPV6, 255)
     header += target.packed + _ALL_NODES.packed
     return _ALL_NODES_MAC + own + struct.pack("!H", _ETH_IPV6) + header + body
-
-
-def solicited_node(address: IPv6Address) -> IPv6Address:
-    """Return the solicited-node multicast address of an IPv6 address (RFC 4291, 2.7.1)."""
-    return IPv6Address(_SOLICITED_NODE | int(address) & 0xFFFFFF)
 
 
 def report_frames(mac: str, source: IPv6Address, addresses: Iterable[IPv6Address]) -> list[bytes]:
@@ -207,11 +195,6 @@ def _mld_frame(mac: str, source: IPv6Address, target: IPv6Address, body: bytes) 
     body = body[:2] + struct.pack("!H", checksum(pseudo + body)) + body[4:]
     payload = _ROUTER_ALERT + body
     header = struct.pack("!IHBB", 6 << 28, len(payload), _HOP_BY_HOP, 1)
-    ethernet = b"\x33\x33" + target.packed[12:] + _mac_bytes(mac)
+    ethernet = b"\x33\x33" + target.packed[12:] + mac_octets(mac)
     ethernet += struct.pack("!H", _ETH_IPV6)
     return ethernet + header + source.packed + target.packed + payload
-
-
-def _mac_bytes(mac: str) -> bytes:
-    """Convert a MAC address from text to its six bytes."""
-    return bytes.fromhex(mac.replace(":", ""))

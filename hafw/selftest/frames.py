@@ -14,7 +14,7 @@ from hafw.attraction.claims import FRAME_BYTES, AddressClaim, parse_claim
 from hafw.kernel.device_list import index_of
 from hafw.kernel.socket_filter import assemble
 from hafw.kernel.tap import accept_unicast, count_drops, open_global_tap
-from hafw.selftest.hosts import solicitation
+from hafw.neighbours.frames import mac_octets, request_frame
 from hafw.selftest.reach import AnswerTapped, MarkerTapped, ResolveAddress, SendMarker
 from hafw.selftest.sockets import READS_MAX
 from hafw.selftest.wire import Marker, parse_marker
@@ -63,11 +63,6 @@ def _frame_filter(probe_port: int) -> bytes:
     )
 
 
-def _octets(mac: str) -> bytes:
-    """Convert a MAC address from text to its six bytes."""
-    return bytes.fromhex(mac.replace(":", ""))
-
-
 class FrameSockets:
     """A socket that sends whole frames, and the tap. The constructor raises OSError."""
 
@@ -84,9 +79,9 @@ class FrameSockets:
         try:
             for index, mac in self._accepted - wanted:
                 self._accepted.remove((index, mac))
-                accept_unicast(self._sender, index, _octets(mac), accepted=False)
+                accept_unicast(self._sender, index, mac_octets(mac), accepted=False)
             for index, mac in wanted - self._accepted:
-                accept_unicast(self._sender, index, _octets(mac), accepted=True)
+                accept_unicast(self._sender, index, mac_octets(mac), accepted=True)
                 self._accepted.add((index, mac))
             if self._tap is None:
                 self._tap = open_global_tap(self._filter)
@@ -104,16 +99,14 @@ class FrameSockets:
 
     def send(self, effect: SendMarker | ResolveAddress) -> bool:
         """Send a marker or a request. Return False if it has not left this node."""
-        source = _octets(effect.from_mac)
+        source = mac_octets(effect.from_mac)
         if isinstance(effect, ResolveAddress):
-            ethertype, destination, packet = solicitation(source, effect.source, effect.address)
+            frame = request_frame(source, effect.source, effect.address)
         else:
-            packet = effect.packet
-            destination = _octets(effect.to_mac)
-            ethertype = _IPV4 if packet[0] >> 4 == 4 else _IPV6
-        frame = destination + source + ethertype.to_bytes(2) + packet
+            ethertype = _IPV4 if effect.packet[0] >> 4 == 4 else _IPV6
+            frame = mac_octets(effect.to_mac) + source + ethertype.to_bytes(2) + effect.packet
         try:
-            self._sender.sendto(frame, (effect.interface, ethertype))
+            self._sender.sendto(frame, (effect.interface, int.from_bytes(frame[12:_ETH_BYTES])))
         except OSError:
             return False
         return True

@@ -43,6 +43,8 @@ class SolicitHosts:
     hosts: tuple[Ip, ...]
     peers: tuple[str, ...]
     message: AskHosts | HostsHeard
+    answering: tuple[Ip, ...] = ()
+    """The hosts that have answered a peer during the last round."""
 
 
 @dataclass(slots=True)
@@ -60,6 +62,8 @@ class _Inquiry:
     is_peer_answered: bool = False
     reported: list[Ip] = field(default_factory=list)
     """The hosts that have answered a peer most recently."""
+    answering: tuple[Ip, ...] = ()
+    """The hosts that a peer has reported during the current round."""
 
     def judge(self) -> None:
         """Count the round that has just ended."""
@@ -152,6 +156,7 @@ class PortTest:
         for inquiry in self._inquiries.values():
             if inquiry.ticket == report.ticket and (hosts := _unpack(report.hosts)):
                 inquiry.reported = hosts
+                inquiry.answering += tuple(host for host in hosts if host not in inquiry.answering)
                 inquiry.is_peer_answered |= any(host in inquiry.asked for host in hosts)
 
     def on_request(self, peer: str, request: AskHosts, *, now: float) -> list[SolicitHosts]:
@@ -183,7 +188,9 @@ class PortTest:
             if (address := probe_address(self._cluster, peer, segment, family))
         ]
         request = AskHosts(inquiry.ticket, segment, tuple(host.packed for host in inquiry.asked))
-        return SolicitHosts(segment, (*inquiry.asked, *gateways), peers, request)
+        answering = inquiry.answering
+        inquiry.answering = ()
+        return SolicitHosts(segment, (*inquiry.asked, *gateways), peers, request, answering)
 
     def _choose_hosts(self, segment: str, reported: list[Ip]) -> tuple[Ip, ...]:
         """Return two hosts that have answered this node, two of `reported`, and new ones."""

@@ -36,12 +36,13 @@ cluster.leased hafw.policy.compiler sync.groups
 hafw.aws hafw.selftest
 cluster.health hafw.accounting hafw.policy.store hafw.report sync.snapshots
 cluster.gate hafw.classifier hafw.kernel.nft hafw.migrate.keepalived hafw.clients sync.conntrack
+hafw.neighbours
 cluster.raft hafw.kernel
 cluster.lease hafw.lab.probes hafw.policy.schema
 hafw.attraction sync.flows sync.peers
 hafw.config hafw.lab.timeouts sync.wire
 hafw.ipc
-hafw.crypto hafw.kernel.socket_filter hafw.process
+hafw.crypto hafw.kernel.socket_filter hafw.neighbours.frames hafw.process
 hafw
 cluster cluster.native hafw.conditions hafw.migrate sync.native
 """

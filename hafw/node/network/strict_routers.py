@@ -10,81 +10,66 @@ VIP and the virtual MAC. The gate lets only the ACTIVE node send it, so what the
 it is true. The answer is stored for the physical interface, where the packets leave. Other
 requests are sent as the kernel would send them. While hafwd does not run, the kernel asks by
 itself after a second.
+
+No request waits for the answer to another, because most addresses of a scanned network are absent.
 """
 
 from __future__ import annotations
 
 import asyncio
 import socket
-import struct
-from collections.abc import Iterator
-from contextlib import suppress
-from ipaddress import IPv4Address, IPv4Network
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, suppress
+from ipaddress import IPv4Address
 
-import msgspec
-
-from hafw.attraction import node_methods
 from hafw.config.model import ClusterConfig
 from hafw.errors import KernelError
 from hafw.kernel import netlink, sysctl, uapi
+from hafw.kernel.device_list import index_of, mac_of
 from hafw.kernel.rtnetlink import neighbour_body, parse_neighbour
-from hafw.node.runtime.component import (
-    Component,
+from hafw.kernel.socket_filter import assemble, attach_filter
+from hafw.neighbours.asking import GroupSender, find_routers, group_senders, read_neighbours
+from hafw.neighbours.frames import (
+    ARP_END,
+    ARP_MARK,
+    ARP_OPERATION,
+    ARP_REPLY,
+    ARP_SENDER,
+    ARP_SENDER_MAC,
+    ETH_ARP,
+    Address,
+    mac_octets,
+    request_frame,
 )
+from hafw.node.runtime.component import Component
 
 ANSWER_S = 0.5
+"""The time after which a router is asked again."""
+PATIENCE_S = 4.0
+"""How long an answer is accepted. By default, the kernel gives a neighbour up after this time."""
 AGAIN_S = 5.0
-_ARP = 0x0806
-_REQUEST = 1
-_REPLY = 2
-_BROADCAST = b"\xff" * 6
+REPLIES_MAX = 256
+"""The most replies that are read in one pass."""
+_QUEUE_BYTES = 1 << 20
+_MESSAGE_BYTES = 1024
+_LOAD_HALF = 0x28
+_IF_EQUAL = 0x15
+_REPLIES = assemble([(_LOAD_HALF, "", "", ARP_OPERATION), (_IF_EQUAL, "pass", "drop", ARP_REPLY)])
+_KERNEL_REQUESTS = assemble(
+    [(_LOAD_HALF, "", "", 4), (_IF_EQUAL, "pass", "drop", socket.htons(uapi.RTM_GETNEIGH))]
+)
+"""A netlink filter on the type of a message, which drops the reports of changed neighbours."""
 
 
-class StrictSegment(msgspec.Struct, frozen=True):
-    """A segment on which a VIP is outside this node's own networks."""
-
-    device: str
-    own: IPv4Address
-    networks: tuple[IPv4Network, ...]
-    virtual: str
-    virtual_mac: bytes
-    vip: IPv4Address
-
-
-def strict_ports(config: ClusterConfig, node: str) -> list[StrictSegment]:
-    """Return a `StrictSegment` for each segment on which a VIP is outside the node's own networks.
-    Pure."""
-    methods = node_methods(config, node).values()
-    interfaces = [
-        interface for method in methods for interface in method.interfaces(config.nodes[node])
-    ]
+def strict_senders(config: ClusterConfig, node: str) -> list[GroupSender]:
+    """Return the senders that have an IPv4 VIP outside the node's own networks. Pure."""
     found = []
-    for segment, port in config.nodes[node].segments.items():
-        own = [a for a in port.addresses if a.version == 4]
-        for interface in interfaces:
-            if interface.segment != segment or interface.routed or not own:
-                continue
-            off_subnet = [
-                vip
-                for vip in interface.vips
-                if isinstance(vip, IPv4Address) and not any(vip in a.network for a in own)
-            ]
-            if off_subnet:
-                mac = bytes.fromhex(interface.mac.replace(":", ""))
-                networks = tuple(IPv4Network(str(a.network)) for a in own)
-                first = IPv4Address(str(own[0].ip))
-                virtual = interface.name
-                found.append(
-                    StrictSegment(port.device, first, networks, virtual, mac, off_subnet[0])
-                )
-                break
+    for sender in group_senders(config, node):
+        vips = [IPv4Address(vip) for vip in sender.vips if len(vip) == 4]
+        if not all(map(sender.network.own_address, vips)):
+            found.append(sender)
     return found
-
-
-def arp_request(mac: bytes, own: IPv4Address, wanted: IPv4Address) -> bytes:
-    """Build the 42-byte Ethernet frame of an ARP request for `wanted`, from `own` (RFC 826)."""
-    head = _BROADCAST + mac + struct.pack("!HHHBBH", _ARP, 1, 0x0800, 6, 4, _REQUEST)
-    return head + mac + own.packed + bytes(6) + wanted.packed
 
 
 class ArpResolver(Component):
@@ -93,75 +78,157 @@ class ArpResolver(Component):
     gateway_only = True
 
     def __init__(self, config: ClusterConfig, node: str) -> None:
-        self._ports = strict_ports(config, node)
+        self._senders = strict_senders(config, node)
 
     async def run(self) -> None:
         """Serve the kernel's requests until cancelled, if the node has such a segment."""
-        if self._ports:
-            await resolve_neighbours(self._ports)
+        if self._senders:
+            await resolve_neighbours(self._senders)
 
 
-async def resolve_neighbours(ports: list[StrictSegment]) -> None:
-    """Resolve the IPv4 neighbours that the kernel asks user space for, until cancelled."""
-    with netlink.open_socket(uapi.NETLINK_ROUTE, [uapi.RTNLGRP_NEIGH], timeout_s=0) as questions:
-        while True:
-            _enable_app_solicit(ports)  # Repeated, because an interface may have been recreated.
-            with suppress(OSError, TimeoutError):  # ENOBUFS means that requests were lost.
-                async with asyncio.timeout(AGAIN_S):
-                    datagram = await asyncio.get_running_loop().sock_recv(questions, 65536)
-                for device, wanted in _solicitations(datagram):
-                    for port in ports:
-                        if port.device == device:
-                            with suppress(OSError, TimeoutError):  # The kernel retries.
-                                await _resolve(port, wanted)
+class _Resolver:
+    """The open requests of one group on one segment. `sock` is a packet socket for the replies."""
 
+    def __init__(self, sender: GroupSender, sock: socket.socket) -> None:
+        self._sender = sender
+        self._socket = sock
+        self._device = sender.network.device
+        self._open_until: dict[Address, float] = {}
+        self._routers: list[Address] = []
+        self._routers_until = 0.0
+        self._repeat_at = 0.0
 
-def _enable_app_solicit(ports: list[StrictSegment]) -> None:
-    """Make the kernel ask user space first when it resolves a neighbour on these segments."""
-    for port in ports:
+    @property
+    def is_waiting(self) -> bool:
+        """True while some request has neither been answered nor given up."""
+        return bool(self._open_until)
+
+    def enable(self) -> None:
+        """Make the kernel ask user space first when it resolves a neighbour on the segment."""
         with suppress(KernelError):
-            key = f"net/ipv4/neigh/{port.device}/app_solicit"
+            key = f"net/ipv4/neigh/{self._device}/app_solicit"
             if sysctl.read(key) != "1":
                 sysctl.write(key, "1")
 
+    def ask(self, requests: Sequence[tuple[int, Address] | None], now: float) -> None:
+        """Send the kernel's requests for this segment, routers first. None means lost ones."""
+        index = index_of(self._device)
+        wanted = [request[1] for request in requests if request and request[0] == index]
+        has_lost = None in requests
+        if (wanted or has_lost) and now >= self._routers_until:
+            self._routers_until = now + AGAIN_S
+            network = self._sender.network
+            routers = find_routers([network])[network].all
+            self._routers = [router for router in routers if router.version == 4]
+        if has_lost:
+            with suppress(KernelError):  # The kernel asks again.
+                table = read_neighbours().get(index, {})
+                wanted += [router for router in self._routers if not table.get(router)]
+        wanted.sort(key=lambda neighbour: neighbour not in self._routers)
+        for neighbour in wanted:
+            if self._sender.network.own_address(neighbour) is None:
+                self._open_until[neighbour] = now + PATIENCE_S
+            if neighbour in self._routers:
+                self._repeat_at = now + ANSWER_S
+            self._send(neighbour)
 
-def _solicitations(datagram: bytes) -> Iterator[tuple[str, IPv4Address]]:
-    """Yield the interface and address of each neighbour to be resolved (neigh_app_ns)."""
-    for kind, content in netlink.messages(datagram):
-        if kind == uapi.RTM_GETNEIGH and (neighbour := parse_neighbour(content)):
-            family, index, address = neighbour
-            with suppress(OSError):  # The interface is gone.
-                if family == socket.AF_INET:
-                    yield socket.if_indextoname(index), IPv4Address(address)
+    def store_replies(self) -> None:
+        """Give the kernel the MAC of each neighbour that has answered an open request."""
+        with suppress(OSError):  # No more replies wait, or the interface has been down.
+            for _ in range(REPLIES_MAX):
+                frame = self._socket.recv(ARP_END)
+                if len(frame) < ARP_END:
+                    continue
+                neighbour = IPv4Address(frame[ARP_SENDER:ARP_MARK])
+                if self._open_until.pop(neighbour, None):
+                    _add_neighbour(self._device, neighbour, frame[ARP_SENDER_MAC:ARP_SENDER])
 
-
-async def _resolve(port: StrictSegment, wanted: IPv4Address) -> None:
-    """Send an ARP request for a neighbour, from the VIP if it is outside the own networks.
-
-    The reply to a request from the VIP is stored in the kernel. Raises OSError or TimeoutError if
-    none comes.
-    """
-    ours = any(wanted in network for network in port.networks)
-    device = port.device if ours else port.virtual
-    with socket.socket(
-        socket.AF_PACKET, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.htons(_ARP)
-    ) as asking:
-        asking.bind((device, _ARP))
-        if ours:
-            # The kernel takes the answer itself.
-            asking.send(arp_request(asking.getsockname()[4], port.own, wanted))
+    def repeat(self, now: float) -> None:
+        """Give up the old requests, and ask the routers again that have not answered."""
+        if now < self._repeat_at:
             return
-        asking.send(arp_request(port.virtual_mac, port.vip, wanted))
-        async with asyncio.timeout(ANSWER_S):
-            while True:
-                frame = await asyncio.get_running_loop().sock_recv(asking, 2048)
-                if frame[20:22] == struct.pack("!H", _REPLY) and frame[28:32] == wanted.packed:
-                    break
-    _add_neighbour(port.device, wanted, frame[22:28])
+        self._repeat_at = now + ANSWER_S
+        self._open_until = {host: until for host, until in self._open_until.items() if now < until}
+        for router in self._routers:
+            if router in self._open_until:
+                self._send(router)
+
+    def _send(self, neighbour: Address) -> None:
+        """Send a request, from a VIP if the neighbour is outside the own networks."""
+        with suppress(OSError):  # The gate is closed, or the interface is down.
+            own = self._sender.network.own_address(neighbour)
+            if own is None:
+                # The interface may have been created again.
+                self._socket.bind((self._sender.interface, ETH_ARP))
+                self._socket.send(self._sender.request(neighbour))
+            elif mac := mac_of(self._device):  # The kernel takes the answer itself.
+                frame = request_frame(mac_octets(mac), own, neighbour)
+                self._socket.sendto(frame, (self._device, ETH_ARP))
+
+
+async def resolve_neighbours(senders: Sequence[GroupSender]) -> None:
+    """Resolve the IPv4 neighbours that the kernel asks user space for, until cancelled."""
+    loop = asyncio.get_running_loop()
+    woken = asyncio.Event()
+    with ExitStack() as opened:
+
+        def watch(sock: socket.socket) -> socket.socket:
+            opened.enter_context(sock)
+            loop.add_reader(sock, woken.set)
+            opened.callback(loop.remove_reader, sock)
+            return sock
+
+        kernel = watch(
+            netlink.open_socket(
+                uapi.NETLINK_ROUTE,
+                [uapi.RTNLGRP_NEIGH],
+                timeout_s=0,
+                receive_bytes=_QUEUE_BYTES,
+                filter_program=_KERNEL_REQUESTS,
+            )
+        )
+        resolvers = []
+        for sender in senders:
+            sock = watch(
+                socket.socket(socket.AF_PACKET, socket.SOCK_RAW | socket.SOCK_NONBLOCK, 0)
+            )
+            attach_filter(sock, _REPLIES)
+            resolvers.append(_Resolver(sender, sock))
+        enable_at = 0.0
+        while True:
+            woken.clear()
+            now = time.monotonic()
+            if now >= enable_at:  # Repeated, because an interface may have been recreated.
+                enable_at = now + AGAIN_S
+                for resolver in resolvers:
+                    resolver.enable()
+            requests = list(_kernel_requests(kernel))
+            for resolver in resolvers:
+                resolver.store_replies()
+                resolver.ask(requests, now)
+                resolver.repeat(now)
+            is_waiting = any(resolver.is_waiting for resolver in resolvers)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(ANSWER_S if is_waiting else AGAIN_S):
+                    await woken.wait()
+
+
+def _kernel_requests(sock: socket.socket) -> Iterator[tuple[int, Address] | None]:
+    """Yield the interface index and address of each neighbour to be resolved (neigh_app_ns).
+
+    None stands for requests that were lost.
+    """
+    for datagram in netlink.notifications(sock, _MESSAGE_BYTES):
+        if not datagram:
+            yield None
+        for _, content in netlink.messages(datagram):
+            family, index, address = parse_neighbour(content) or (0, 0, b"")
+            if family == socket.AF_INET:
+                yield index, IPv4Address(address)
 
 
 def _add_neighbour(device: str, address: IPv4Address, mac: bytes) -> None:
     """Add a reachable entry to the kernel's neighbour table, or replace it."""
-    entry = neighbour_body(socket.if_nametoindex(device), address.packed, mac)
+    entry = neighbour_body(index_of(device), address.packed, mac)
     flags = uapi.NLM_F_CREATE | uapi.NLM_F_REPLACE
     netlink.try_request(uapi.NETLINK_ROUTE, uapi.RTM_NEWNEIGH, flags, entry)

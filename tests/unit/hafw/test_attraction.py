@@ -159,10 +159,8 @@ MAY_KNOW = {
     "cluster.gate.source_mac": "sends from the virtual MAC",
     "hafw.status.underlay": "knows which kinds of interface have a parent",
     "hafw.cli.run_alone": "listens for another user of the VRID",
-    "hafw.selftest.hosts": "sends neighbour solicitations to the same multicast groups",
     "hafw.cli.setup_command": "takes the option --vrid",
     "hafw.cli.setup_questions": "asks for the VRID",
-    "hafw.node.network.strict_routers": "asks ARP from the virtual MAC",
 }
 MAY_KNOW_PACKAGES = {
     "hafw.kernel": "encodes every link type",

@@ -10,6 +10,7 @@ from cluster.health.look_sockets import LookPlan, LookSockets
 from cluster.lease.events import LookResult, LookRound
 from hafw.attraction.claims import probe_frame
 from hafw.kernel.netns import entered
+from hafw.neighbours.asking import SegmentNetwork
 from tests.integration.cluster.health.test_upstream import FAR, FAR4, FAR6, NODE, ip
 from tests.integration.cluster.health.test_upstream import segment as segment
 from tests.support.waiting import wait_for
@@ -28,7 +29,8 @@ class Gateway:
 
     def __init__(self, namespace, device, node_id, vip):
         self.namespace = namespace
-        self.plan = LookPlan(1, "lan", device, (ip_address(vip).packed,), (), frozenset())
+        network = SegmentNetwork(device, ("192.0.2.1/24", "2001:db8:1::1/64"))
+        self.plan = LookPlan(1, "lan", network, (ip_address(vip).packed,))
         self.sockets = LookSockets(node_id, BlockingCallExecutor())
         self.close = self.sockets.close
 

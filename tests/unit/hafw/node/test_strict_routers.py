@@ -2,9 +2,10 @@
 
 from ipaddress import IPv4Address
 
+from hafw._compat.strict_routers import arp_request, strict_ports
 from hafw.config.document import parse_document, validate
 from hafw.config.model import ClusterConfig
-from hafw.node.network.strict_routers import arp_request, strict_ports
+from hafw.node.network.strict_routers import strict_senders
 from tests.support.paths import ROOT
 
 LAB = ROOT / "hafw/lab/cluster.yaml"
@@ -12,11 +13,12 @@ LAB = ROOT / "hafw/lab/cluster.yaml"
 
 def test_only_a_segment_whose_vip_is_elsewhere_is_meant():
     text = LAB.read_text()
-    assert strict_ports(validate(parse_document("c", text), ClusterConfig), "gw1") == []
+    assert strict_senders(validate(parse_document("c", text), ClusterConfig), "gw1") == []
     private = text.replace("198.51.100.1/24", "10.255.0.1/24").replace(
         "198.51.100.2/24", "10.255.0.2/24"
     )
     config = validate(parse_document("c", private), ClusterConfig)
+    assert [sender.interface for sender in strict_senders(config, "gw2")] == ["hv1-wan"]
     (port,) = strict_ports(config, "gw2")
     assert (port.device, port.virtual, str(port.own)) == ("wan0", "hv1-wan", "10.255.0.2")
     assert (str(port.vip), port.virtual_mac.hex()) == ("198.51.100.254", "00005e000101")
