@@ -119,6 +119,11 @@ class NodePaths:
         return self.run / "ruleset.pack"
 
     @property
+    def outdated(self) -> Path:
+        """The directory with the policy that was in force before a missed revision was loaded."""
+        return self.run / "outdated"
+
+    @property
     def boot_guard_ended(self) -> Path:
         """The file that the boot guard leaves if it ends without a policy. `run` may not exist."""
         return Path(f"{self.run.parent}-{self.node}-boot-guard-ended")

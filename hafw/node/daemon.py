@@ -24,7 +24,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
 
-from hafw.errors import HafwError, StateError
+from hafw.errors import HafwError, KernelError, StateError
 from hafw.node.dependencies import HafwdDependencies, real_dependencies
 from hafw.node.forwarding_off import disable_unfiltered_forwarding, role_by_keys
 from hafw.paths import NodePaths
@@ -187,6 +187,10 @@ def _serve(
         unsafe = os.environ.get(UNSAFE_GATE, "") not in ("", "0")
         if unsafe:
             log.error("unsafe_gate_always_passes", variable=UNSAFE_GATE)
+        try:
+            _close_ports_at_boot(config, name, parts)
+        except KernelError as error:  # The policy must be loaded all the same.
+            log.warning("start_guard_failed", error=str(error))
 
         async def run() -> Node:
             """Run the node until it is stopped or replaced, and return it."""
@@ -219,6 +223,16 @@ def _serve(
         os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], os.environ | passed_on)
     except OSError as error:
         raise StateError(f"cannot start {sys.executable} again: {error.strerror}") from None
+
+
+def _close_ports_at_boot(config: ClusterConfig, name: str, parts: HafwdDependencies) -> None:
+    """Close a gateway's ports if another one may have a newer policy than its first (ADR 0026).
+
+    `hafw.node.policy.generations` opens them. Raises KernelError.
+    """
+    gateways = [other for other, node in config.nodes.items() if node.role == "gateway"]
+    if name in gateways and len(gateways) > 1 and not parts.policy_in_kernel():
+        parts.close_ports(config.raft.port)
 
 
 def _take_lock(paths: NodePaths) -> Instance:

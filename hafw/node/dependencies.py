@@ -52,6 +52,8 @@ class HafwdDependencies(msgspec.Struct, frozen=True):
     """Called in a thread before `check_node`. It returns a function that tells whether another
     check could find something new.
     """
+    close_ports: Callable[[int], None] = lambda _: None
+    """Drops new connections to this machine, except to a TCP port. Raises KernelError."""
 
 
 def real_dependencies() -> HafwdDependencies:
@@ -70,6 +72,7 @@ def real_dependencies() -> HafwdDependencies:
         set_forwarding=_set_forwarding,
         dead_ends=_dead_ends,
         watch_node=_watch_node,
+        close_ports=_close_ports,
     )
 
 
@@ -145,6 +148,13 @@ def _set_forwarding(enabled: bool, devices: Sequence[str]) -> list[str]:
     from hafw.kernel import sysctl
 
     return sysctl.enable_forwarding(devices) if enabled else sysctl.disable_forwarding()
+
+
+def _close_ports(channel_port: int) -> None:
+    """Load the table that guards a starting gateway."""
+    from hafw.kernel.nft.start_guard import close_ports
+
+    close_ports(channel_port)
 
 
 def _dead_ends(config: ClusterConfig, node: str) -> Sequence[BlockingChain]:

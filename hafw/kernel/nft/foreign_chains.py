@@ -20,6 +20,7 @@ from hafw.kernel.nft.tables import (
     FAMILIES,
     FILE_TABLE_PREFIX,
     INSPECTION_TABLE,
+    START_TABLE,
     dormant_tables,
 )
 
@@ -82,7 +83,7 @@ def dump_foreign_base_chains(ours: Collection[str]) -> Iterator[tuple[str, str, 
         table = text(chain[uapi.NFTA_CHAIN_TABLE])
         if (family, table) in dormant:
             continue
-        is_ours = family == "inet" and table in (*ours, BOOT_TABLE)
+        is_ours = family == "inet" and table in (*ours, BOOT_TABLE, START_TABLE)
         is_ours |= table == INSPECTION_TABLE
         if uapi.NFTA_CHAIN_HOOK in chain and not (is_ours or table.startswith(FILE_TABLE_PREFIX)):
             yield family, table, chain

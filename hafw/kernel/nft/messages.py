@@ -90,6 +90,11 @@ def pack_equals(kind: str, key: int, value: bytes, mask: bytes = b"") -> bytes:
     """Encode the condition that a `ct` or `meta` key, after any mask, begins with `value`."""
     # Both expressions number their attributes alike.
     load = {uapi.NFTA_CT_DREG: uapi.NFT_REG_1, uapi.NFTA_CT_KEY: key}
+    return pack_expression(kind, load) + pack_comparison(value, mask)
+
+
+def pack_comparison(value: bytes, mask: bytes = b"") -> bytes:
+    """Encode the condition that the first register, after any mask, begins with `value`."""
     compare = {uapi.NFTA_CMP_SREG: uapi.NFT_REG_1, uapi.NFTA_CMP_OP: uapi.NFT_CMP_EQ}
     data = {uapi.NFTA_CMP_DATA: attribute(uapi.NFTA_DATA_VALUE, value)}
     masked: dict[int, bytes | int] = {
@@ -99,8 +104,18 @@ def pack_equals(kind: str, key: int, value: bytes, mask: bytes = b"") -> bytes:
         uapi.NFTA_BITWISE_MASK: attribute(uapi.NFTA_DATA_VALUE, mask),
         uapi.NFTA_BITWISE_XOR: attribute(uapi.NFTA_DATA_VALUE, bytes(len(mask))),
     }
-    loaded = pack_expression(kind, load) + (mask and pack_expression("bitwise", masked))
-    return loaded + pack_expression("cmp", {**compare, **data})
+    masking = mask and pack_expression("bitwise", masked)
+    return masking + pack_expression("cmp", {**compare, **data})
+
+
+def pack_verdict(code: int) -> bytes:
+    """Encode the statement that accepts or drops a packet."""
+    verdict = attribute(uapi.NFTA_DATA_VERDICT, be32(uapi.NFTA_VERDICT_CODE, code))
+    fields: dict[int, bytes | int] = {
+        uapi.NFTA_IMMEDIATE_DREG: uapi.NFT_REG_VERDICT,
+        uapi.NFTA_IMMEDIATE_DATA: verdict,
+    }
+    return pack_expression("immediate", fields)
 
 
 def parse_verdict(value: bytes) -> tuple[int | None, str]:

@@ -44,6 +44,7 @@ from hafw.kernel.nft.messages import (
     pack_comment,
     pack_equals,
     pack_expression,
+    pack_verdict,
     transaction,
 )
 
@@ -109,17 +110,12 @@ def _requests() -> Iterator[bytes]:
         pack_equals("meta", uapi.NFT_META_MARK, struct.pack("=I", mark))
         for mark in (OPEN_MARK, HANDOVER_MARK)
     ]
-    verdict = attribute(uapi.NFTA_DATA_VERDICT, be32(uapi.NFTA_VERDICT_CODE, uapi.NF_DROP))
-    drop: dict[int, bytes | int] = {
-        uapi.NFTA_IMMEDIATE_DREG: uapi.NFT_REG_VERDICT,
-        uapi.NFTA_IMMEDIATE_DATA: verdict,
-    }
     drop_if_new = pack_equals("ct", uapi.NFT_CT_STATE, struct.pack("=I", _STATE_NEW))
     # The replica of a one-way flow is `new` too, but it is confirmed.
     drop_if_new += pack_equals(
         "ct", uapi.NFT_CT_STATUS, bytes(4), struct.pack("=I", IPS_CONFIRMED)
     )
-    drop_if_new += _pack_foreign_source() + pack_expression("immediate", drop)
+    drop_if_new += _pack_foreign_source() + pack_verdict(uapi.NF_DROP)
     for conditions in (ungrouped, *marked):
         rule = name_chain(ANCHOR_TABLE, "anchor")
         rule += attribute(uapi.NFTA_RULE_EXPRESSIONS, conditions + drop_if_new)

@@ -17,6 +17,8 @@ OWN_TABLES = ("hafw_policy", "hafw_state")
 """The inet tables of a policy. They are loaded in one transaction."""
 BOOT_TABLE = "hafw_boot"
 """The inet table that protects a booting gateway. It disappears once a policy is in force."""
+START_TABLE = "hafw_start"
+"""The inet table of `hafw.kernel.nft.start_guard`."""
 INSPECTION_TABLE = "hafw_inspection"
 """The ip and ip6 tables of `hafw.kernel.nft.inspection_device`."""
 FILE_TABLE_PREFIX = "hafw_nft_"

@@ -26,7 +26,13 @@ from hafw.kernel.nft.bypassed_chains import (
 )
 from hafw.kernel.nft.messages import parsing
 from hafw.kernel.nft.rule_walk import TableWalk
-from hafw.kernel.nft.tables import BOOT_TABLE, INSPECTION_TABLE, OWN_TABLES, dormant_tables
+from hafw.kernel.nft.tables import (
+    BOOT_TABLE,
+    INSPECTION_TABLE,
+    OWN_TABLES,
+    START_TABLE,
+    dormant_tables,
+)
 from hafw.kernel.rtnetlink import DUMP_REQUESTS, LinkMessage, parse_link
 from hafw.kernel.traffic_control import TrafficControl
 from hafw.kernel.xfrm import uncacheable_policy
@@ -120,7 +126,7 @@ def _nft_obstacles(served: Sequence[ServedInterface]) -> dict[str, str]:
         chain = attributes(content)
         table = text(chain[uapi.NFTA_CHAIN_TABLE])
         # `hafw.policy.nft_files.fast_path` checks the chains that files add to hafw's own table.
-        is_ours = family == uapi.NFPROTO_INET and table in (*OWN_TABLES, BOOT_TABLE)
+        is_ours = family == uapi.NFPROTO_INET and table in (*OWN_TABLES, BOOT_TABLE, START_TABLE)
         if not is_ours and table != INSPECTION_TABLE and (family, table) not in dormant:
             remaining = (interface for interface in served if interface.name not in found)
             found |= chain_obstacles(walks(family, table), chain, remaining)

@@ -107,7 +107,7 @@ class PolicyManager:
         self._paths = paths
         self.configured = configured
         self.config_file = config_file
-        self._running_file = running_file or config_file
+        self.running_file = running_file or config_file
         self._is_edited = is_edited
         self._command = command
         self._cpus = cpus
@@ -287,7 +287,7 @@ class PolicyManager:
         `cluster` is a cluster.yaml to use instead of the running one. Raises RefusedError.
         """
         async with self._prepare_lock:
-            source = hash_of_files(file, cluster or self._running_file, seed=_compiler_hash())
+            source = hash_of_files(file, cluster or self.running_file, seed=_compiler_hash())
             other = [f"--config={cluster}"] if cluster else []
             result = await self._run_worker(
                 file, "--check", f"--staged={self._staged_file(source)}", *other
@@ -310,14 +310,14 @@ class PolicyManager:
         """
         if not await asyncio.to_thread(may_have_tests, file):
             return
-        command = tests_command(cluster or self._running_file, file)
+        command = tests_command(cluster or self.running_file, file)
         async with self.heavy_work.piece():
             result = await run_worker(command, timeout_s=LOAD_S_MAX, cpus=self._cpus)
         self._require_ok(result, with_hint=cluster is None)
 
     async def run_module(self, module: str, *arguments: str) -> WorkerResult:
         """Run a Python module that compiles policies, with a long lease as for a load."""
-        node = ["--node", self._paths.node, "--config", str(self._running_file)]
+        node = ["--node", self._paths.node, "--config", str(self.running_file)]
         async with self.heavy_work.piece():
             return await run_worker(
                 [sys.executable, "-m", module, *node, *arguments],
@@ -526,7 +526,7 @@ class PolicyManager:
 
     def _source_hash(self, file: Path) -> str:
         """Return a hash of a policy's files, the running cluster.yaml and the compiler."""
-        return hash_of_files(file, self._running_file, seed=_compiler_hash())
+        return hash_of_files(file, self.running_file, seed=_compiler_hash())
 
 
 def pack_rule_edit(file: Path, loaded_pack: Path) -> bytes | None:

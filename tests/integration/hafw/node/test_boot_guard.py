@@ -1,4 +1,4 @@
-"""Test the process of hafw-boot.service against a real kernel."""
+"""Test the process of hafw-boot.service, and the start guard of hafwd, against a real kernel."""
 
 import os
 import socket
@@ -12,9 +12,11 @@ from hafw.kernel import sysctl
 from hafw.kernel.netns import empty_namespace, entered
 from hafw.kernel.nft.blocking_chains import chains_blocking_flows
 from hafw.kernel.nft.foreign_chains import foreign_base_chains
-from hafw.kernel.nft.tables import BOOT_TABLE, OWN_TABLES, inet_table_exists
+from hafw.kernel.nft.start_guard import close_ports, open_ports
+from hafw.kernel.nft.tables import BOOT_TABLE, OWN_TABLES, START_TABLE, inet_table_exists
 from hafw.paths import NodePaths
 from hafw.status.gather import boot_guard_alarms
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.integration
 FORWARDING = ("net/ipv4/ip_forward", "net/ipv6/conf/all/forwarding")
@@ -67,10 +69,10 @@ def guard(directory, key, wait_s=60):
                 process.kill()
 
 
-def connects(caller, called, address, timeout_s):
+def connects(caller, called, address, timeout_s, port=0):
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     with entered(called):
-        listener = socket.create_server((address, 0), family=family)
+        listener = socket.create_server((address, port), family=family)
     with listener, entered(caller), socket.socket(family) as client:
         client.settimeout(timeout_s)
         return client.connect_ex(listener.getsockname()) == 0
@@ -113,3 +115,35 @@ def test_a_witness_is_left_alone(hosts, tmp_path):
     with guard(tmp_path, "lease.key") as process:
         assert process.wait(30) == 0
     assert [sysctl.read(key) for key in FORWARDING] == ["1", "1"]
+
+
+def test_a_starting_gateway_takes_only_the_policy_channel_and_old_sessions(hosts):
+    own, neighbour = hosts
+    sh("ip link set lo up")
+    with socket.create_server((GATEWAY[0], 22)) as sshd:
+        with entered(neighbour):
+            ssh = socket.create_connection((GATEWAY[0], 22), 10)
+        with ssh, sshd.accept()[0] as session:
+            close_ports(7413)
+            session.settimeout(10)
+            ssh.send(b"x")
+            assert session.recv(1) == b"x"
+    for address in GATEWAY:
+        assert not connects(neighbour, own, address, 0.2)
+        assert connects(neighbour, own, address, 10, port=7413)
+        assert connects(own, own, address, 10)
+    assert all(connects(own, neighbour, address, 10) for address in NEIGHBOUR)
+    assert foreign_base_chains(OWN_TABLES) == []
+    sh(f"nft list table inet {START_TABLE} | grep -q 'meta nfproto @closed drop'")
+
+    open_ports()
+    assert not inet_table_exists(START_TABLE)
+    assert all(connects(neighbour, own, address, 10) for address in GATEWAY)
+
+
+def test_a_hafwd_that_keeps_failing_does_not_lock_the_operator_out(hosts):
+    own, neighbour = hosts
+    close_ports(7413, closed_s=0.3)
+    close_ports(7413)
+    for address in GATEWAY:
+        wait_for("a login", lambda address=address: connects(neighbour, own, address, 0.2))

@@ -12,7 +12,7 @@ import socket
 import subprocess
 import sys
 import time
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from ipaddress import ip_address
 from itertools import product
 from pathlib import Path
@@ -35,6 +35,12 @@ pytestmark = [pytest.mark.integration, pytest.mark.timed]
 long = pytest.mark.long
 HAFWCTL = str(Path(sys.executable).with_name("hafwctl"))
 KINDS = frozenset({"snat udp", "snat tcp-echo", "snat tcp-idle", "dnat tcp-echo"})
+OPEN = "  - {from: lan, to: self, udp: [5161, 5162], action: accept}\n"
+SHUT = """\
+  - {from: lan, to: self, udp: 5162, action: accept}
+  - {from: lan, to: wan, udp: 5161, action: drop}
+"""
+SERVER = "198.51.100.10"
 
 
 def policy(name, rules=""):
@@ -144,6 +150,32 @@ class Cluster(Running):
                 ssh = socket.create_connection((address, port), 10, (source, 0))
             with ssh, sshd.accept()[0]:
                 yield
+
+    def lan_addresses(self, node):
+        own = self.lab.config.nodes[node].segments["lan"].addresses
+        return [str(address.ip) for address in own if not address.ip.is_link_local]
+
+    @contextmanager
+    def udp_flow(self, host, address, port):
+        """Yield a function that tells whether a host answers the client's next datagram."""
+        family = socket.AF_INET6 if ":" in address else socket.AF_INET
+        with netns.entered(netns.path_of(f"hafw-{host}")):
+            service = socket.socket(family, socket.SOCK_DGRAM)
+        with netns.entered(netns.path_of("hafw-client")):
+            client = socket.socket(family, socket.SOCK_DGRAM)
+
+        def is_answered(wait_s=0.5):
+            service.settimeout(wait_s)
+            client.settimeout(wait_s)
+            with suppress(OSError):
+                client.sendto(b"?", (address, port))
+                service.sendto(*service.recvfrom(1))
+                return client.recv(1) == b"?"
+            return False
+
+        with service, client:
+            service.bind((address, port))
+            yield is_answered
 
     def undisturbed(self, act):
         """Run `act`, and require that it moves no group and loses no traffic.
@@ -318,6 +350,85 @@ class TestWithAWitness:
                 cluster.lists(node, at) for at in ("198.18.0.6", "198.18.0.7", "2001:db8:66::")
             ]
             assert found == [True, False, True]
+
+    def test_a_boot_opens_no_port_that_was_closed_meanwhile(self, cluster):
+        active, away = cluster.active(), cluster.backup()
+        cluster.type(active, f"policy apply {cluster.file('open', rules=OPEN)}")
+        cluster.lab.power_off(away)
+        cluster.type(active, f"policy apply {cluster.file('shut', rules=SHUT)}")
+        with ExitStack() as stack:
+            addresses = cluster.lan_addresses(away)
+            closed = [stack.enter_context(cluster.udp_flow(away, at, 5161)) for at in addresses]
+            cluster.lab.start(away)
+            wait_for("the first policy", lambda: cluster.has(away))
+
+            def has_started_unreached():
+                assert not any(is_answered(0.02) for is_answered in closed)
+                return "leased" in cluster.lab.pids(away)
+
+            wait_for("hafw-leased", has_started_unreached)
+            for address in addresses:
+                wait_for(
+                    "an open port", stack.enter_context(cluster.udp_flow(away, address, 5162))
+                )
+
+    def test_who_was_cut_off_ends_its_own_refused_flows_and_no_others(self, cluster):
+        active, away = cluster.active(), cluster.backup()
+        cluster.type(active, f"policy apply {cluster.file('open', rules=OPEN)}")
+        with ExitStack() as stack:
+
+            def established(host, address, port):
+                is_answered = stack.enter_context(cluster.udp_flow(host, address, port))
+                wait_for("an answer", is_answered)
+                return is_answered
+
+            refused = [established(away, at, 5161) for at in cluster.lan_addresses(away)]
+            kept = [
+                established(away, cluster.lan_addresses(away)[0], 5162),
+                established(active, cluster.lan_addresses(active)[0], 5161),
+                established("server", SERVER, 5161),
+            ]
+
+            def count_answered(flows):
+                """Use every flow, so that none of them times out."""
+                return sum(is_answered() for is_answered in flows)
+
+            # A gateway that takes part in an apply keeps its connections.
+            cluster.type(active, f"policy apply {cluster.file('shut', rules=SHUT)}")
+            assert count_answered(refused + kept) == 5
+            cluster.type(active, f"policy apply {cluster.file('open', rules=OPEN)}")
+            assert count_answered(refused + kept) == 5
+
+            cluster.lab.silence(away)
+            wait_for("the loss", lambda: cluster.run(active, HAFWCTL, "status")[0] != 0)
+            cluster.type(active, f"policy apply {cluster.file('shut', rules=SHUT)} --confirm 1h")
+            cluster.whole()
+            wait_for("the revision", lambda: cluster.has(away) == "shut")
+            assert count_answered(refused + kept) == 5
+            cluster.type(active, "policy confirm")
+            wait_for("the end", lambda: count_answered(refused) == 0)
+            assert count_answered(kept) == 3
+            replicas = cluster.run(away, "conntrack", "-L", "-p", "udp", "--dport", "5161")[1]
+            assert f"dst={SERVER}" in replicas
+
+    def test_who_booted_alone_ends_what_its_outdated_policy_let_in(self, cluster):
+        active, away = cluster.active(), cluster.backup()
+        cluster.type(active, f"policy apply {cluster.file('open', rules=OPEN)}")
+        cluster.lab.power_off(away)
+        cluster.type(active, f"policy apply {cluster.file('shut', rules=SHUT)}")
+        cluster.lab.power_off(active)
+        cluster.lab.start(away)
+        with (
+            cluster.udp_flow(away, cluster.lan_addresses(away)[0], 5161) as own,
+            cluster.udp_flow("server", SERVER, 5161) as forwarded,
+            cluster.udp_flow("server", SERVER, 5162) as allowed,
+        ):
+            wait_for("the takeover", lambda: away in cluster.holders())
+            for is_answered in (forwarded, allowed, own):
+                wait_for("an answer", is_answered)
+            cluster.whole()
+            wait_for("the end", lambda: own() + forwarded() == 0)
+            assert allowed()
 
     @long
     def test_a_cold_start_takes_the_generation_not_the_file_and_needs_no_peer(self, cluster):
