@@ -70,7 +70,13 @@ def files_digest(config: ClusterConfig) -> int:
         for name, group in config.groups.items()
     }
     segments = {name: sorted(node.segments) for name, node in config.nodes.items()}
-    return zlib.crc32(encode_part((parts, segments, sorted(config.quiet_segments)))) or 1
+    weighed: list[object] = [parts, segments, sorted(config.quiet_segments)]
+    # `own_mac` ends the fault of a port that refuses the virtual MAC. Without the key, the digest
+    # equals that of earlier releases.
+    groups = config.groups.values()
+    if own_mac := {group.index: sorted(group.own_mac) for group in groups if group.own_mac}:
+        weighed.append(own_mac)
+    return zlib.crc32(encode_part(tuple(weighed))) or 1
 
 
 class Settling:

@@ -12,8 +12,8 @@ that was last in force, and takes these steps::
 
 So no interface is up that the policy in force does not know, and no NAT rule names a missing VIP.
 hafw-leased must not miss an interface that it watches, so it comes first if step 1 removes one,
-or if an earlier switch did not finish. It also comes first if the checks change, so that it knows
-their faults to be new.
+or if an earlier switch did not finish. It also comes first if the checks or `own_mac` change, so
+that the peers know of the new file before a fault begins or ends because of it.
 Every step can be repeated, and the record changes last: after a kill, the next hafwd starts over.
 
 If the difference needs a restart, the daemons get nothing, and a warning says so.
@@ -177,6 +177,15 @@ def _users(config: ClusterConfig, node: str) -> set[str]:
     ]
     checks = [check.command for check in config.checks_of(node).values() if check.command]
     return {command.user for command in commands} | {check.user for check in checks}
+
+
+def changes_faults(old: ClusterConfig, new: ClusterConfig) -> bool:
+    """Return True if hafwd reports other faults for the same machine with the new file. Pure."""
+    old_own, new_own = (
+        {group.index: set(group.own_mac) for group in config.groups.values() if group.own_mac}
+        for config in (old, new)
+    )
+    return old.checks != new.checks or old_own != new_own
 
 
 def switch_obstacle(old: ClusterConfig, new: ClusterConfig, paths: NodePaths) -> str:
@@ -360,7 +369,7 @@ class ConfigSwitch(Component):
         # The kernel is asked, because an unfinished switch may have left any mixture of files.
         present = await self._read_vips()
         removes = present.keys() - {interface.name for interface in group_interfaces(new, node)}
-        if removes or self._is_resumed or self.old.checks != new.checks:
+        if removes or self._is_resumed or changes_faults(self.old, new):
             await self._update_leased()
         if not self.settled.is_set():  # Otherwise hafw-leased has refused, and was restarted.
             first = with_present_vips(new, node, present, new_interfaces=False)

@@ -20,7 +20,7 @@ from cluster.lease.events import (
 )
 from cluster.leased.meters import FirstCopy, LinkMeter
 from cluster.leased.status import leased_status
-from hafw.conditions import checks, fitness
+from hafw.conditions import checks, fitness, self_test
 from hafw.config.load import parse_cluster
 from hafw.ipc.messages import Fault, LoopDelay, MoveRequest
 from tests.simulation.lease_node import (
@@ -178,6 +178,22 @@ def test_a_shared_fault_moves_nothing_while_the_files_weigh_it_differently(site,
     site.take(cluster, *nodes)
     site.wait(2 * SETTLE_NS)
     assert (site.holders(), site.damped()) == ([1], damped)
+
+
+@ORDERS
+def test_own_mac_moves_nothing_although_it_ends_a_refusal_on_one_gateway_first(site, nodes):
+    why = self_test.MAC_REFUSED(segment="lan", group="main", mac="00:00:5e:00:01:01")
+    settle_ms = LEASE_NS // MS
+    refusal = Fault(GROUP, why.code, why, segment="lan", soft=True, settle_ms=settle_ms)
+    for node in (2, 1):
+        site.report(site.nodes[node], [refusal])
+        site.wait(2 * LEASE_NS)
+    for node in nodes:
+        site.take(config(LAN, WAN, keys="own_mac: [lan]"), node, gap_ns=HEARTBEAT_NS)
+        site.report(site.nodes[node], [])
+        site.wait(SETTLE_NS // 2)
+    site.wait(2 * SETTLE_NS)
+    assert site.holders() == [1]
 
 
 def test_a_new_check_that_fails_everywhere_moves_nothing(site):
