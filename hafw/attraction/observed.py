@@ -14,6 +14,8 @@ import msgspec
 from hafw.conditions import Condition
 
 REASON_CHARS_MAX = 160
+FOLLOWED, LATE, STALE = "followed", "late", "stale"
+"""With `own_mac`, the hosts have sent to a former holder not at all, briefly, or for long."""
 
 
 class Observation(msgspec.Struct, frozen=True):
@@ -48,6 +50,8 @@ class Observation(msgspec.Struct, frozen=True):
     or "untested". While it is pending or has failed, `astray` says why."""
     foreign_mac: dict[str, str] = {}
     """By segment, whether a foreign MAC is "proven" to pass the port, "refused" or "doubtful"."""
+    hosts: dict[str, str] = {}
+    """By segment in `own_mac`, what the hosts did when the group last left this gateway."""
 
 
 class AttractionState(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -59,6 +63,7 @@ class AttractionState(msgspec.Struct, frozen=True, omit_defaults=True):
     astray: str = ""
     reach: str = ""
     foreign_mac: dict[str, str] = {}
+    hosts: dict[str, str] = {}
 
     @property
     def is_cut_off(self) -> bool:
@@ -88,8 +93,17 @@ def combine(observations: Sequence[Observation]) -> AttractionState:
     reason = reasons[0] if reasons else ""
     reach = next((seen.reach for seen in observations if seen.reach), "")
     foreign_mac = next((seen.foreign_mac for seen in observations if seen.foreign_mac), {})
+    hosts: dict[str, str] = {}
+    for seen in observations:
+        hosts |= seen.hosts
     return AttractionState(
-        able, reason[:REASON_CHARS_MAX], arrived, astray[:REASON_CHARS_MAX], reach, foreign_mac
+        able,
+        reason[:REASON_CHARS_MAX],
+        arrived,
+        astray[:REASON_CHARS_MAX],
+        reach,
+        foreign_mac,
+        hosts,
     )
 
 

@@ -30,6 +30,13 @@ class DeviceCounts(NamedTuple):
     sent_packets: int
 
 
+class ReceivedFrames(NamedTuple):
+    """The frames that one interface has received. A macvlan counts broadcasts as multicast."""
+
+    total: int
+    unicast: int
+
+
 def _proc_net_lines(name: str) -> list[str]:
     """Return the lines of a file in /proc/net, or none if the file cannot be read."""
     with suppress(OSError), open(f"/proc/thread-self/net/{name}", "rb", buffering=0) as file:
@@ -37,13 +44,25 @@ def _proc_net_lines(name: str) -> list[str]:
     return []
 
 
+def _device_columns() -> dict[str, list[str]]:
+    """Return the columns of /proc/net/dev, by the name of the interface."""
+    rows = (line.partition(":") for line in _proc_net_lines("dev")[2:])
+    return {name.strip(): columns for name, _, numbers in rows if (columns := numbers.split())}
+
+
 def device_counts() -> dict[str, DeviceCounts]:
     """Return the traffic counters of every interface, by name."""
-    rows = (line.partition(":") for line in _proc_net_lines("dev")[2:])
     return {
-        name.strip(): DeviceCounts(*map(int, columns[0:2] + columns[8:10]))
-        for name, _, numbers in rows
-        if (columns := numbers.split())
+        name: DeviceCounts(*map(int, columns[0:2] + columns[8:10]))
+        for name, columns in _device_columns().items()
+    }
+
+
+def received_frames() -> dict[str, ReceivedFrames]:
+    """Return the frames that every interface has received, by name."""
+    return {
+        name: ReceivedFrames(int(columns[1]), int(columns[1]) - int(columns[7]))
+        for name, columns in _device_columns().items()
     }
 
 

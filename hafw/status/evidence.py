@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
+from hafw.attraction.observed import UNKNOWN
 from hafw.conditions import (
     Condition,
     capacity,
@@ -97,6 +98,8 @@ class Evidence(msgspec.Struct, frozen=True):
     """The segments on which nothing shows that a gateway's port passes a virtual MAC."""
     rows: Sequence[ReportRow] = ()
     """The same reports as rows, for `hafw.status.service_loss`."""
+    hosts: Mapping[str, Mapping[str, str]] = {}
+    """By segment in `own_mac` and by gateway, the result in `Observation.hosts`."""
 
     def of(self, node: str, *kinds: Kind) -> list[Condition]:
         """Return a node's conditions of these kinds."""
@@ -118,13 +121,17 @@ def gather_evidence(
     conditions = {}
     underlay = {}
     incomplete = set()
+    hosts: dict[str, dict[str, str]] = {}
     for report in reports:
         listed = [accept(Condition(row.code, row.fields), row.problem) for row in report.problems]
         conditions[report.node] = listed + report.acknowledged
         underlay[report.node] = report.underlay
         if report.problem_count > len(report.problems):
             incomplete.add(report.node)
-    return Evidence(conditions, underlay, frozenset(incomplete), untested, rows)
+        for group in report.groups:
+            for segment, result in (group.attraction or UNKNOWN).hosts.items():
+                hosts.setdefault(segment, {})[report.node] = result
+    return Evidence(conditions, underlay, frozenset(incomplete), untested, rows, hosts)
 
 
 def concerns(config: ClusterConfig, group: str, condition: Condition) -> bool:

@@ -28,6 +28,8 @@ NAMES_MAX = 3
 CONSEQUENCES_MAX = 4
 """The most lines about consequences under one root cause."""
 STATES = {"draining": "being drained", "maintenance": "in maintenance", "left": "no member"}
+_SWITCH_OVER = "switch over once with hafwctl group move, or set self_test.spare_mac"
+"""The test of an assumption in the row of an older release, which names none."""
 
 
 def render_overview(
@@ -414,10 +416,13 @@ def survival_advice(document: StatusDocument) -> list[str]:
     rows = deciding_rows(document)
     if not survives_any_loss(document, document["problems"]):
         named = {"", *(row["do"] for row in document["problems"])}
-        return [do for do in dict.fromkeys(row.get("do", "") for row in rows) if do not in named]
-    if assumed := sorted({row.get("assumes", "") for row in rows} - {""}):
-        return [
-            f"This assumes that {' and '.join(assumed)}. To test it, switch over once with "
-            "hafwctl group move, or set self_test.spare_mac."
-        ]
-    return []
+        remedies = dict.fromkeys(row.get("do", "") for row in rows if not row.get("assumes"))
+        return [do for do in remedies if do not in named]
+    assumed: dict[str, set[str]] = {}
+    for row in rows:
+        if assumes := row.get("assumes"):
+            assumed.setdefault(row.get("do") or _SWITCH_OVER, set()).add(assumes)
+    return [
+        f"This assumes that {' and '.join(sorted(what))}. To test it, {test}."
+        for test, what in assumed.items()
+    ]

@@ -12,7 +12,7 @@ import zlib
 
 import msgspec
 
-from hafw.attraction.observed import AttractionState
+from hafw.attraction.observed import STALE, AttractionState
 from hafw.conditions import Condition
 from hafw.conditions.fields import Value
 from hafw.conditions.model import accept, received, without_numbers
@@ -234,7 +234,7 @@ def encode_report(report: NodeReport) -> bytes:
 
 
 def _without_texts(group: GroupReport) -> GroupReport:
-    """Return a group's report with short hints as reasons, and at most one doubtful port."""
+    """Return a group's report with hints as reasons, one doubtful port and one stale segment."""
     if group.attraction is None:
         return group
     state = group.attraction
@@ -245,6 +245,10 @@ def _without_texts(group: GroupReport) -> GroupReport:
     for segment, result in group.attraction.foreign_mac.items():
         if result == "doubtful":
             state = msgspec.structs.replace(state, foreign_mac={segment: result})
+            break
+    for segment, result in group.attraction.hosts.items():
+        if result == STALE:
+            state = msgspec.structs.replace(state, hosts={segment: result})
             break
     return msgspec.structs.replace(group, attraction=state)
 

@@ -19,6 +19,7 @@ from cluster.lease.burden import EXTENT_BITS
 from cluster.lease.damping import NO_UPSTREAM
 from cluster.lease.events import LeaseParams
 from cluster.lease.two_node import would_hear_peer
+from hafw.attraction.observed import FOLLOWED, STALE
 from hafw.conditions import Condition, fitness, hafwd
 from hafw.conditions.leased import ERA_FILE_UNWRITABLE, OPTIONAL_SEGMENT_FAULT, VOTER_TOO_DISTANT
 from hafw.conditions.model import Kind, as_condition
@@ -41,6 +42,7 @@ from hafw.status.model import SurvivalRow
 from hafw.status.service_loss import service_loss
 
 _ADD_LINK = "repair or add a link that uses another interface of each gateway"
+_UNDER_TRAFFIC = "while the hosts send traffic, and wait half a minute"
 
 
 class SurvivalVerdict(NamedTuple):
@@ -48,7 +50,8 @@ class SurvivalVerdict(NamedTuple):
 
     `differs` is True if the successor differs from the holder. `dead` is True if the holder would
     keep the group on a segment without carrier. `unconfirmed` is True if the outcome is unknown,
-    as when a peer's report is missing. `do` is the remedy, and `assumes` is what remains untested.
+    as when a peer's report is missing. `assumes` is what remains untested. `do` is the remedy, or
+    else the test of that assumption.
     """
 
     survives: bool
@@ -369,6 +372,7 @@ class _ClusterView:
         if verdict := (
             self._reported(group, ON_SUCCESSOR, name)
             or self._reported(group, ON_EITHER, holder, name)
+            or self._stale_hosts(group)
             or self._doubtful_segment(group, holder, name)
             or self._reported(group, ON_HOLDER, holder)
         ):
@@ -390,13 +394,37 @@ class _ClusterView:
                 return SurvivalVerdict(False, cause, unconfirmed=True)
         what = _list_subjects(found)
         but = f", which differs from the ACTIVE node in {what}" if what else ""
-        is_untested = any(
-            segment in group.vips for segment in self._evidence.untested.get(name, ())
-        )
-        assumes = f"the ports of {name} pass the virtual MAC" if is_untested else ""
+        assumes, test = self._assumptions(group, name)
         return SurvivalVerdict(
-            True, f"{name} takes over{but}", differs=bool(what), assumes=assumes
+            True, f"{name} takes over{but}", differs=bool(what), do=test, assumes=assumes
         )
+
+    def _assumptions(self, group: GroupConfig, name: str) -> tuple[str, str]:
+        """Return what a takeover by the gateway `name` relies on, and how to test that."""
+        assumed = []
+        test = ""
+        if any(segment in group.vips for segment in self._evidence.untested.get(name, ())):
+            assumed.append(f"the ports of {name} pass the virtual MAC")
+            test = "switch over once with hafwctl group move, or set self_test.spare_mac"
+        results = {segment: self._evidence.hosts.get(segment, {}) for segment in group.own_mac}
+        untested = [segment for segment in results if {*results[segment].values()} != {FOLLOWED}]
+        if untested:
+            assumed.append(f"the hosts on {' and '.join(untested)} accept a new MAC for the VIPs")
+            test = f"switch over with hafwctl group move {_UNDER_TRAFFIC}"
+        return " and ".join(assumed), test
+
+    def _stale_hosts(self, group: GroupConfig) -> SurvivalVerdict | None:
+        """Return a verdict if hosts have ignored a move, and have not followed a later one."""
+        for segment in group.own_mac:
+            for node, result in sorted(self._evidence.hosts.get(segment, {}).items()):
+                if result == STALE:
+                    cause = f"hosts on {segment} kept the MAC of {node} after the group had left"
+                    do = (
+                        "make them accept gratuitous ARP; then move the group away from "
+                        f"{node} {_UNDER_TRAFFIC}"
+                    )
+                    return SurvivalVerdict(False, cause, do=do)
+        return None
 
     def _reported(
         self, group: GroupConfig, kinds: Sequence[Kind], *nodes: str

@@ -31,7 +31,7 @@ class _Relaying:
     polls: int = 0
 
 
-class _RelayWatch(Component):
+class RelayWatch(Component):
     """A component that follows a relay's counters, on the segments that `segments_of` returns."""
 
     def __init__(
@@ -90,7 +90,7 @@ class _RelayWatch(Component):
         )
 
 
-class RelayedTraffic(_RelayWatch):
+class RelayedTraffic(RelayWatch):
     """The component that reports traffic which should go to the holder, but still arrives here.
 
     Relaying is normal with shards and with routes that hafw does not announce. It then counts
@@ -140,7 +140,7 @@ class RelayedTraffic(_RelayWatch):
         return found
 
 
-class StaleHosts(_RelayWatch):
+class StaleHosts(RelayWatch):
     """The component that reports hosts which keep this gateway's MAC on a segment in `own_mac`.
 
     The relay serves them, so they hold up no move. They hold up a drain, after which the gateway

@@ -14,10 +14,12 @@ import structlog
 
 from cluster.gate.own_mac import MacTranslation
 from cluster.gate.source_mac import source_mac_repairs, wanted_source_macs
+from hafw.attraction.observed import Observation
 from hafw.conditions import Condition, hafwd
 from hafw.config.model import ClusterConfig
 from hafw.errors import HafwError
 from hafw.kernel.device_list import read_devices
+from hafw.node.network.own_mac_trials import OwnMacTrials
 from hafw.node.network.proxy_arp import proxy_repairs, wanted_proxies
 from hafw.node.runtime.component import (
     WHEN_WOKEN,
@@ -37,7 +39,8 @@ REST_S = 0.05
 class SegmentOptions(Reconciler):
     """The component that maintains host routes, proxy entries and the programs that change MACs.
 
-    If the configuration has none, one pass removes those of an earlier configuration.
+    If the configuration has none, one pass removes those of an earlier configuration. The trials
+    of `own_mac` run here too, because they read the counters of its programs.
     """
 
     gateway_only = True
@@ -49,6 +52,7 @@ class SegmentOptions(Reconciler):
         self._proxies = wanted_proxies(config, paths.node)
         self._source_macs = wanted_source_macs(config, paths.node)
         self._translation = MacTranslation(config, paths)
+        self._trials = OwnMacTrials(config, paths.node, self._translation.relayed, paths.lib)
         self._paths = paths
         self._log = log
         self._error = ""
@@ -58,6 +62,11 @@ class SegmentOptions(Reconciler):
         """Wake the loop if an interface has changed, or the gate may have been set up."""
         if isinstance(event, InterfacesChanged | DevicesChecked) and not self._done:
             self.wake()
+        self._trials.on_event(event)
+
+    def observations(self) -> list[Observation]:
+        """Return whether the hosts have followed the last move on each segment in `own_mac`."""
+        return self._trials.observations()
 
     def conditions(self) -> list[Condition]:
         """Return a failure if the kernel has refused something in the last pass."""

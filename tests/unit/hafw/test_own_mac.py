@@ -10,9 +10,12 @@ from cluster.gate.own_mac import address_owners
 from hafw.attraction import attraction_method, group_interfaces
 from hafw.attraction.observed import combine
 from hafw.ipc.messages import Placement
+from hafw.kernel.counters import ReceivedFrames
 from hafw.kernel.device_list import AddressState, DeviceState
+from hafw.node.network.own_mac_trials import RESULTS_FILE, OwnMacTrials
 from hafw.node.network.relayed_traffic import PAUSE_POLLS, WARNING_POLLS, StaleHosts
 from hafw.node.runtime.component import LeasedPolled
+from hafw.node.switch import changes_faults
 from tests.support.config_edits import BASE, SECOND, edited
 from tests.support.node_facts import leased
 
@@ -108,3 +111,68 @@ def test_outdated_hosts_are_reported_and_hold_up_only_a_drain(drained, edit, hol
     assert poll(WARNING_POLLS, 1) == (holds_up, [])
     assert poll(1, 1) == (holds_up, ["hosts_keep_old_mac"])
     assert poll(PAUSE_POLLS, 0) == (False, [])
+
+
+def test_the_lease_daemon_takes_a_change_of_own_mac_before_the_faults_change():
+    assert changes_faults(edited({}), edited(LAN))
+    assert changes_faults(edited(LAN), edited({}))
+    assert not changes_faults(edited(LAN), edited(LAN, ACCEPTED))
+
+
+class Trials:
+    """The trials of gw1 on the LAN, with counters that the test advances."""
+
+    def __init__(self, lib, edit=LAN):
+        self.sent = Counter[tuple[int, str]]()
+        self.frames = Counter[str]()
+        self.component = OwnMacTrials(edited(edit), "gw1", lambda: self.sent, lib, self.received)
+
+    def received(self):
+        return {name: ReceivedFrames(count, count) for name, count in self.frames.items()}
+
+    def poll(self, count, holder, *, traffic=0, relayed=0, port=1):
+        """Let some seconds pass with these frames in each, and return the result."""
+        status = leased("gw1")
+        status = replace(status, groups=[replace(status.groups[0], holder_id=holder)])
+        for _ in range(count):
+            self.sent[1, "lan"] += relayed
+            self.frames.update({"hv1-lan": traffic, "lan0": port})
+            self.component.on_event(LeasedPolled(status))
+        return combine(self.component.observations()).hosts.get("lan")
+
+    def switch_over(self, *, traffic=50, **after):
+        self.poll(10, 1, traffic=traffic)
+        return self.poll(WARNING_POLLS + 1, 2, **after)
+
+
+def test_outdated_hosts_are_remembered_until_they_have_followed_a_move(tmp_path):
+    trials = Trials(tmp_path)
+    assert trials.switch_over(relayed=9) == "stale"
+    assert trials.poll(60, 1, traffic=50) == "stale"
+    trials = Trials(tmp_path)  # The gateway has rebooted.
+    assert trials.poll(60, 2) == "stale"
+    assert trials.switch_over(traffic=4) == "stale"
+    assert trials.switch_over(port=0) == "stale"
+    trials.poll(10, 1, traffic=50)
+    trials.poll(5, 2, relayed=9)
+    assert trials.poll(60, 2) == "stale"
+    assert trials.switch_over() == "followed"
+    assert Trials(tmp_path).poll(1, 2) == "followed"
+
+
+def test_packets_in_flight_do_not_spoil_a_trial_but_later_ones_do(tmp_path):
+    trials = Trials(tmp_path)
+    trials.poll(10, 1, traffic=50)
+    assert trials.poll(2, 2, relayed=3) is None
+    assert trials.poll(WARNING_POLLS, 2) == "followed"
+    trials.poll(10, 1, traffic=50)
+    trials.poll(10, 2)
+    assert trials.poll(1, 2, relayed=1) == "late"
+
+
+def test_results_end_with_own_mac_and_a_damaged_file_has_none(tmp_path):
+    assert Trials(tmp_path).switch_over(relayed=9) == "stale"
+    assert Trials(tmp_path, {}).poll(1, 1) is None
+    assert Trials(tmp_path).poll(1, 1) is None
+    (tmp_path / RESULTS_FILE).write_bytes(b'{"lan": \xff')
+    assert Trials(tmp_path).poll(1, 1) is None

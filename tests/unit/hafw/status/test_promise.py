@@ -193,6 +193,29 @@ def test_an_untested_port_is_named_beside_the_promise():
     assert not any(map(survival_advice, statuses(CONFIG)))
 
 
+@pytest.mark.parametrize("hosts", [{}, {"wan": "late"}, {"lan": "followed"}])
+def test_own_mac_is_an_assumption_until_the_hosts_have_followed_a_move(hosts):
+    config = site(group={"own_mac": ["wan"]})
+    for status in statuses(config, attraction={"main": AttractionState(True, hosts=hosts)}):
+        assert status["survives_any_loss"]
+        [advice] = survival_advice(status)
+        assert "hosts on wan" in advice
+        assert "spare_mac" not in advice
+    followed = {"main": AttractionState(True, hosts={"wan": "followed"})}
+    assert not any(map(survival_advice, statuses(config, attraction=followed)))
+
+
+def test_hosts_that_once_kept_the_old_mac_withhold_the_promise_even_in_a_shortened_report():
+    config = site(group={"own_mac": ["lan", "wan"]})
+    state = AttractionState(True, hosts={"lan": "followed", "wan": "stale"})
+    assert harmful(config, attraction={"main": state}) == TAKEOVERS
+    wordy = replace(facts("gw2"), attraction={"main": replace(state, reason="x" * 60_000)})
+    report = accept_report(config, 2, encode_report(build_report(config, wordy)))
+    assert report is not None
+    states = [group.attraction for group in report.groups if group.attraction]
+    assert [state.hosts for state in states] == [{"wan": "stale"}]
+
+
 def test_a_doubtful_port_withholds_the_promise_even_in_a_shortened_report():
     state = AttractionState(True, foreign_mac={"lan": "proven", "wan": "doubtful"})
     assert harmful(CONFIG, attraction={"main": state}) == TAKEOVERS
