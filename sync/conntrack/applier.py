@@ -3,8 +3,9 @@
 =========== ========== =========================================================================
 operation   errno      recovery
 =========== ========== =========================================================================
-Create      EEXIST     GET the entry. If its reply tuple is the same, update it. Otherwise delete
-                       it, and any flow that has our reply tuple, and create once more.
+Create      EEXIST     GET the entry. If its reply tuple is the same, update it, with the
+                       recoveries of an Update. Otherwise delete it, and any flow that has our
+                       reply tuple, and create once more.
 Update      ENOENT     Create the entry.
 Update      EBUSY      Retry with IPS_EXPECTED inverted. If that fails, replace the entry: it has
                        a status bit that the sender's entry lacks.
@@ -309,15 +310,9 @@ class Applier:
             ):
                 hold_s = None if isinstance(op, Pristine) else self._hold_s
                 done = self._recover_once([_create(entry, hold_s, with_master=False)], entry)
-            case Update(entry) if code == errno.ENOENT:
-                done = self._delete_and_create([], entry, self._hold_s)
-            case Update(entry) if code == errno.EBUSY:
-                done = self._retry_busy_update(entry)
-            case Update(entry) if code == errno.EPERM:
-                done = self._delete_and_create([entry.key], entry, self._hold_s)
-            case Update(entry) if code == errno.ENOSPC and entry.labels is not None:
-                done = True  # ctnetlink_change_conntrack takes labels last.
-            case Create() | Replace() | Update() | Pristine():
+            case Update(entry):
+                done = self._recover_update(entry, code, self._hold_s)
+            case Create() | Replace() | Pristine():
                 done = False
             case Remove() | Adopt() | SetTimeout() | MakeStrict() | RecheckWindows() | Loosen():
                 return
@@ -336,7 +331,12 @@ class Applier:
         existing = self.look_up(entry.key)
         if existing is not None and existing.reply == entry.reply:
             self.counters["exists_updated"] += 1
-            return self._recover_once([self._update(entry)], entry)
+            # This may be the node's own entry of a flow that the holder has forwarded to it. The
+            # entry then has seen the reply earlier than the holder's, and the update gets EBUSY.
+            (code,) = self.ask([self._update(entry)])
+            if code:
+                self._count("update", code)
+            return not code or self._recover_update(entry, code, hold_s)
         clear: list[FlowKey] = []
         if existing is not None:
             self.counters["exists_replaced"] += 1
@@ -351,7 +351,20 @@ class Applier:
             clear, entry, hold_s
         )  # If `clear` is empty, the clash is gone.
 
-    def _retry_busy_update(self, entry: FlowEntry) -> bool:
+    def _recover_update(self, entry: FlowEntry, code: int, hold_s: int | None) -> bool:
+        """Recover from a failed update. Return True on success, or else record the flow."""
+        if code == errno.ENOENT:
+            return self._delete_and_create([], entry, hold_s)
+        if code == errno.EBUSY:
+            return self._retry_busy_update(entry, hold_s)
+        if code == errno.EPERM:
+            return self._delete_and_create([entry.key], entry, hold_s)
+        if code == errno.ENOSPC and entry.labels is not None:
+            return True  # ctnetlink_change_conntrack takes labels last.
+        self.refused.setdefault(entry.key, code)
+        return False
+
+    def _retry_busy_update(self, entry: FlowEntry, hold_s: int | None) -> bool:
         """Recover from EBUSY on an update: retry with IPS_EXPECTED inverted, else replace the
         entry.
 
@@ -362,7 +375,7 @@ class Applier:
         if not self.ask([self._update(entry, expected=expected)])[0]:
             self.counters["updated_as_it_is"] += 1
             return True
-        return self._delete_and_create([entry.key], entry, self._hold_s)
+        return self._delete_and_create([entry.key], entry, hold_s)
 
     def _delete_and_create(
         self, clear: list[FlowKey], entry: FlowEntry, hold_s: int | None

@@ -3,14 +3,17 @@ flush.
 """
 
 import signal
+import socket
 from dataclasses import replace
 
 import pytest
 
 from hafw.config.load import load_cluster
-from hafw.flow import MARK_MASK, FlowKey, inverse, mark_group
+from hafw.flow import MARK_MASK, FlowKey, hafw_mark, inverse, mark_group
 from sync.conntrack.requests import build_update
 from sync.groups.roles import LEASED_SILENT_S
+from tests.support.ct_namespaces import batch, inside, spaces
+from tests.support.helper_fixture import listener
 from tests.support.syncd_fixture import syncd_world
 from tests.support.syncd_flows import flow, mixed
 from tests.support.waiting import wait_for
@@ -140,3 +143,43 @@ def test_many_replicas_that_go_at_once_are_not_looked_up_one_by_one(pair):
     wait_for("all are looked up or forgotten", judged)
     pair.wait_equal(1, 2, 20)
     gw2.wait_synced()
+
+
+def test_a_flow_that_the_holder_forwards_to_the_backup_leaves_it_synced(tmp_path):
+    """The BACKUP answers on another path, so only its own entry has seen a reply."""
+    with syncd_world(tmp_path, wan=True) as world, spaces("client") as (client,):
+        holder, backup = world.gateways
+        for gateway in world.gateways:
+            name = gateway.name
+            batch(
+                gateway.space,
+                f"link add tunnel type veth peer {name} netns {client}",
+                f"address add 10.9.0.{gateway.number}/24 dev tunnel",
+                "link set tunnel up",
+            )
+            batch(client, f"link set {name} up")
+            inside(gateway.space, "nft", "flush chain inet gateway to_peers")
+            inside(gateway.space, "nft", 'add rule inet gateway to_peers oifname "sync*" notrack')
+            inside(gateway.space, "nft", "add rule inet gateway from_peers ct state invalid")
+        batch(client, "address add 10.9.0.9/24 dev gw1", "route add default via 10.9.0.1")
+        for device in ("all", "wan0"):
+            inside(backup.space, "sysctl", "-qw", f"net.ipv4.conf.{device}.rp_filter=0")
+        inside(holder.space, "sysctl", "-qw", "net.ipv4.ip_forward=1")
+        rule = (
+            f"add rule inet gateway translate ip saddr 10.9.0.9 ct mark set {hafw_mark(1, 1, 1)}"
+        )
+        inside(holder.space, "nft", rule)
+        world.start()
+        world.lead(1, 1)
+        backup.wait_synced()
+        with (
+            listener(backup.space, 4, "198.51.100.2", 53, socket.SOCK_DGRAM) as server,
+            listener(client, 4, "10.9.0.9", 4000, socket.SOCK_DGRAM) as sender,
+        ):
+            backup.signal(signal.SIGSTOP)  # The answer must come before the replica.
+            sender.sendto(b"query", ("198.51.100.2", 53))
+            server.sendto(b"answer", server.recvfrom(100)[1])
+            backup.signal(signal.SIGCONT)
+        wait_for("the replica clashes", lambda: backup.counter("create_EEXIST"))
+        assert (backup.counter("replicas_refused"), backup.reason) == (0, "")
+        assert [key.orig.dport for key, group in groups(world, 2).items() if group] == [53]
