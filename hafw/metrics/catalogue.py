@@ -16,6 +16,7 @@ from cluster import refusals
 from hafw.conditions import checks
 from hafw.conditions.model import FAILURE, WARNING, without_numbers
 from hafw.status.condition_rows import unfit_of_report
+from hafw.status.flood import lag_warnings
 from hafw.status.model import StatusTables
 from hafw.status.verdict import find_problems
 
@@ -172,7 +173,12 @@ def metric_tables(tables: StatusTables) -> MetricTables:
         elif name.startswith("self_test_"):
             self_test[name.removeprefix("self_test_")] = row["value"]
     reasons = {without_numbers(reason.text) for reason in unfit_of_report(report)}
+    lagging = lag_warnings(tables, report["of"])
     return cast(MetricTables, tables) | {
+        "sync": [
+            {**row, "synced": row["synced"] and row["group"] not in lagging}
+            for row in tables["sync"]
+        ],
         "own": [self_test | own],
         "self_test": [
             {"result": result, "count": self_test.get(result)}

@@ -25,6 +25,7 @@ from hafw.operations.flow_query import FlowQuery
 from hafw.operations.scope import Scope, Tell
 from hafw.operations.status import collect
 from hafw.paths import NodePaths
+from hafw.status.flood import lag_warnings
 from hafw.status.gather import node_namespace
 from hafw.status.verdict import newest_reports
 from sync.codecs import gather
@@ -60,6 +61,7 @@ class GatewayTables:
         self._tables: dict[str, AnyTable] = {}
         document = collect(scope)
         self.reports = {row["of"]: row for row in newest_reports(document)}
+        self._lagging = {node: lag_warnings(document, node) for node in self.reports}
         reachable = {row["peer"] for row in document["peers"] if row["alive"]}
         self.silent = {row["peer"] for row in document["peers"]} - reachable
         self.holders: dict[str, str] = {
@@ -92,9 +94,11 @@ class GatewayTables:
         return None if name is None else groups[name].index
 
     def is_synced(self, node: str, group: str) -> bool:
-        """Return True if the node is reachable and reports that it is synced for the group."""
+        """Return True if the node is reachable, is synced for the group, and does not lag."""
         report = self.reports.get(node)
         if report is None or report["synced"] is None or node in self.silent:
+            return False
+        if group in self._lagging[node]:
             return False
         return group in report["roles"] and group not in report["not_synced"]
 

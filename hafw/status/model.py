@@ -638,6 +638,8 @@ class ReportRow(TypedDict):
     """The number of the node's own problems."""
     problem_texts: list[ProblemRow]
     """As many of those problems as the report has room for."""
+    acknowledged: NotRequired[list[ConditionColumns]]
+    """The acknowledged warnings that bear on a failover. Absent if there are none."""
     drills: NotRequired[list[dict[str, str]]]
     """The node's last and next scheduled drill."""
     traffic: NotRequired[TrafficColumns | None]

@@ -155,7 +155,7 @@ def report_row(node: str, report: NodeReport, age_ms: float) -> ReportRow:
     traffic = report.traffic
     fast = report.fast_path
     lags = [group.lag for group in report.groups if group.lag is not None]
-    return {
+    row: ReportRow = {
         "node": node,
         "of": report.node,
         "age_ms": round(age_ms, 1),
@@ -225,6 +225,9 @@ def report_row(node: str, report: NodeReport, age_ms: float) -> ReportRow:
             if (state := group.attraction)
         },
     }
+    if report.acknowledged:
+        row["acknowledged"] = [condition_columns(warning) for warning in report.acknowledged]
+    return row
 
 
 def _all_known(claims: list[bool | None]) -> bool | None:

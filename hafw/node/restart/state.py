@@ -30,6 +30,7 @@ from hafw.status.condition_rows import condition_of
 from hafw.status.departure import drain_refusal
 from hafw.status.document import merge
 from hafw.status.facts import NodeFacts
+from hafw.status.flood import lag_warnings
 from hafw.status.model import StatusDocument
 from hafw.status.rows import build_tables
 from hafw.status.shares import flows_left
@@ -165,6 +166,8 @@ def _why_not_ready(node: str, status: StatusDocument) -> str:
     for sync in status["sync"]:
         if not sync["synced"]:
             return f"it is not synced for group {sync['group']}: {sync['reason']}"
+        if lag := lag_warnings(status, node).get(sync["group"]):
+            return f"it is not synced for group {sync['group']}: {lag.text}"
     if any(raft["read_only"] or raft["recovering"] for raft in status["raft"]):
         return "it has not caught up with a Raft leader"
     for group in status["groups"]:

@@ -10,7 +10,11 @@ from click.testing import CliRunner
 from hafw.cli import sync as commands
 from hafw.cli.scope import Scope
 from hafw.conditions import syncd
+from hafw.config.load import parse_cluster
 from hafw.ipc.messages import ResyncReply, SyncVerdict, VerifyReply
+from hafw.metrics.catalogue import metric_tables, samples_of
+from hafw.node.restart.state import node_state
+from hafw.operations.gateways import GatewayTables
 from hafw.status.document import merge
 from hafw.status.facts import PeerReportFacts
 from hafw.status.overview import node_rows
@@ -132,15 +136,15 @@ def test_a_peer_on_another_machine_is_judged_by_its_report(changes, is_alive, re
     assert row["reason"].partition(",")[0] == reason
 
 
-def status_on(asked, condition, holder="gw1"):
+def status_on(asked, condition, holder="gw1", config=CONFIG):
     """Return one gateway's status while gw1 has a condition. The other gateway only reports."""
     nodes = {
         "gw1": msgspec.structs.replace(facts("gw1", active=True), conditions=[condition]),
         "gw2": facts("gw2"),
     }
     own = nodes.pop(asked)
-    heard = [PeerReportFacts(build_report(CONFIG, peer), 5.0) for peer in nodes.values()]
-    document = merge("lab", [build_tables(CONFIG, msgspec.structs.replace(own, heard=heard))])
+    heard = [PeerReportFacts(build_report(config, peer), 5.0) for peer in nodes.values()]
+    document = merge("lab", [build_tables(config, msgspec.structs.replace(own, heard=heard))])
     document["groups"][0]["holder"] = holder
     return document
 
@@ -155,6 +159,23 @@ def test_a_lagging_peer_is_not_in_sync(asked, holder):
     assert states == {"gw1": (True, ""), "gw2": (False, warning.text)}
     cells = [row[3:5] for row in node_rows(document, datetime.now(UTC))]
     assert cells[:2] == [["yes", "-"], ["NO", "2 s"]]
+
+
+@pytest.mark.parametrize("acknowledged", ["[]", "[{warning: replication_lags, reason: known}]"])
+@pytest.mark.parametrize("lagging", ["gw2", "gw3"])
+def test_all_readers_on_a_backup_agree_on_its_lag(monkeypatch, lagging, acknowledged):
+    file = ROOT / "hafw/lab/cluster.yaml"
+    config = parse_cluster(file, f"{file.read_text()}\nacknowledged: {acknowledged}\n")
+    document = status_on("gw2", syncd.REPLICATION_LAGS(peer=lagging, age_s=2), config=config)
+    monkeypatch.setattr("hafw.operations.gateways.collect", lambda scope: document)
+    monkeypatch.setattr(Scope, "config", lambda scope: config)
+    tables = GatewayTables(Scope(["gw2"], ROOT), print, print)
+    metrics = {metric.name: series for metric, series in samples_of(metric_tables(document))}
+    is_synced = lagging != "gw2"
+    assert metrics["hafw_synced"] == [(["main"], int(is_synced))]
+    assert sync_rows(document)[0]["in_sync"] == is_synced
+    assert tables.is_synced("gw2", "main") == is_synced
+    assert (not node_state(config, "gw2", document).not_ready) == is_synced
 
 
 def test_a_lag_counts_only_for_the_groups_of_the_node_that_warns():
