@@ -141,7 +141,7 @@ class Syncd:
         self._reception = parts.reception
         self._server = parts.server
         self._conflicts = ConflictListener(config, node_name)
-        self._postponer = Postponer(config, parts, log)
+        self._postponer = Postponer(config, self._node_id, parts, log)
         self._reporter = SyncStatusBuilder(config, self._node_id, parts)
         self._stopping = self._reloading = self._has_offer = False
         self._key_problem = ""
@@ -567,7 +567,7 @@ class Syncd:
                 self._counters["position_drain_cut"] += 1
                 return
         while self._holder.postponed.oldest_at() is not None and time.monotonic() < until:
-            self._holder.publish_oldest_connection()
+            self._holder.publish_oldest_connection(now=time.monotonic())
 
     # -- timers
 

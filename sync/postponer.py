@@ -31,8 +31,13 @@ class Postponer:
     """Passes the peers' acknowledgements to the control, and its level to holder and filter."""
 
     def __init__(
-        self, config: ClusterConfig, parts: SyncdParts, log: structlog.stdlib.BoundLogger
+        self,
+        config: ClusterConfig,
+        node_id: int,
+        parts: SyncdParts,
+        log: structlog.stdlib.BoundLogger,
     ) -> None:
+        self._node_id = node_id
         self._config = config
         self._parts = parts
         self._log = log
@@ -61,7 +66,8 @@ class Postponer:
         self._backlogs = backlogs
         flows.allowance = min(flows.allowance, 0) + self._control.allowance(backlogs, published)
         if self.is_enabled:
-            self._control.observe(backlogs, flows.count, now=now)
+            own = {self._node_id: parts.holder.own_backlog(now=now)}
+            self._control.observe(backlogs | own, flows.count, now=now)
         else:
             self._control.level = PostponeLevel.NOTHING
         if self._control.level != flows.level:

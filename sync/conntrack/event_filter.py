@@ -96,10 +96,8 @@ def _drop_unanswered(groups: Collection[int]) -> list[Line | str]:
         (_JSET, "", "pass", SAMPLE_EVERY - 1),
         *_word(nl.CTA_MARK),
         (_RSH, "", "", GROUP_SHIFT),
-        *[(_JEQ, "held", "", group) for group in others],
-        (_JEQ, "held", "pass", last),
-        "held",
-        *_attribute(nl.CTA_HELP, if_missing="drop"),
+        *[(_JEQ, "drop", "", group) for group in others],
+        (_JEQ, "drop", "pass", last),
     ]
 
 
@@ -113,13 +111,13 @@ def _word(kind: int) -> list[Line]:
     return [*_attribute(kind), (_TAX, "", "", 0), (_LD_WORD_X, "", "", 4)]
 
 
-def _attribute(kind: int, *, if_missing: str = "pass") -> list[Line]:
-    """Return instructions that load an attribute's offset into A, or jump to `if_missing`."""
+def _attribute(kind: int) -> list[Line]:
+    """Return instructions that load an attribute's offset into A. A message without it passes."""
     return [
         (_LD_IMM, "", "", nl.HEADER_BYTES),
         (_LDX_IMM, "", "", kind),
         (_LD_WORD, "", "", _NLATTR),
-        (_JEQ, if_missing, "", 0),
+        (_JEQ, "pass", "", 0),
     ]
 
 

@@ -23,7 +23,7 @@ from collections import Counter
 
 from hafw.config.model import ClusterConfig
 from hafw.errors import KernelError
-from hafw.flow import FlowEntry, mark_group
+from hafw.flow import IPS_EXPECTED, IPS_SEEN_REPLY, Expectation, FlowEntry, FlowKey, mark_group
 from hafw.ipc.messages import NewEpochRequest, SyncPassStatus
 from sync.conntrack.applier import Applier
 from sync.conntrack.dumper import CHUNKS_AHEAD_MAX
@@ -39,13 +39,23 @@ from sync.groups.flush_guard import FlushGuard
 from sync.groups.holder_expectations import HolderExpectations
 from sync.groups.holder_state import HeldGroupState, HolderServices, PassProgress
 from sync.groups.liberal import AFTER_ADOPTION_S, BY_GET_MAX, LiberalFlows
-from sync.groups.postponed import YOUNG_S, PostponedFlows, PostponeLevel, can_wait
+from sync.groups.postponed import (
+    OVERDRAFT_FLOWS,
+    YOUNG_S,
+    PostponedFlows,
+    PostponeLevel,
+    can_wait,
+    follows_master,
+    master_key,
+)
 from sync.groups.publisher import LookUp, PublishEffect, Publisher, publishable
 from sync.groups.replica import ReplicaGroup
 from sync.groups.roles import StartHolding
 from sync.groups.synced import HoldFacts
 from sync.groups.table_pass import PassOutput, TablePass
+from sync.peers.backlog import Backlog
 from sync.peers.outbox import Outbox
+from sync.wire.delta import Upsert
 
 TAKE_ENTRIES_PER_S = 20_000
 PLAIN_PER_ENTRY = 8
@@ -102,8 +112,14 @@ class Holder:
         self.postponed = PostponedFlows(self._on_postponed_close)
         self._drained = True
         self._drains = 0
+        self._helper_events = 0
+        self._helper_events_since = 0.0
         self._labels = LabelWatch(applier.probe_labels)
-        self.expectations = HolderExpectations(registry, applier, publisher, self._publish)
+        self.expectations = HolderExpectations(
+            registry, applier, publisher, self._publish, self.postponed
+        )
+        self._published_masters: list[FlowKey] = []
+        """The masters that were just published, and whose postponed expectations must follow."""
         self._adopted = AdoptedFlows(registry, applier, publisher, timeouts_s, self._publish)
         self.deleted = FlushGuard(registry, applier, publisher, self._publish)
         closings = CloseVerifier(applier, publisher, timeouts_s, self._publish, ports.ask)
@@ -222,12 +238,68 @@ class Holder:
         """Return True if this node holds the group, and may have postponed flows of it."""
         return group in self.held and bool(self.held[group].postponed)
 
+    def own_backlog(self, *, now: float) -> Backlog:
+        """Return how long, and for how many events of helpers, the event socket was not empty.
+
+        Only Python publishes flows with a helper, so this node can fall behind before a peer does.
+        """
+        lag_s = now - self._helper_events_since if self._helper_events else 0.0
+        return Backlog(lag_s, self._helper_events, confirmed=0, pace=0)
+
     def _is_postponed(self, event: CtEvent, now: float) -> bool:
         """Return True if the event's flow is postponed. A TCP connection is then queued."""
         key = event.entry.key
         if not self.postponed.level or key in self._registry or not publishable(event.entry):
             return False
+        if event.entry.status & IPS_EXPECTED and event.kind is not EventKind.DESTROY:
+            # Only the first event of an expected flow names its master.
+            entry = event.entry if event.entry.master else self._applier.look_up(key)
+            if entry is not None and follows_master(entry, self._registry):
+                return False
         return self.postponed.holds_back(event, self._registry.hashes.flow(key), now=now)
+
+    def _may_be_postponed(self, key: FlowKey) -> bool:
+        """Return True if a flow is not published, and a flood may be the reason."""
+        return any(held.postponed for held in self.held.values()) and key not in self._registry
+
+    def _on_expectation(self, event: ExpectEvent, epochs: dict[int, int], now: float) -> None:
+        """Publish an expectation's event. If its master is postponed, publish both or neither."""
+        expectation = event.expectation
+        is_new = not event.destroyed and event.pid != self._applier.port_id
+        if not (is_new and self._may_be_postponed(expectation.master)):
+            self.expectations.on_event(event, epochs, now=now)
+            return
+        self._postpone_expectation(expectation, now)
+        if self.postponed.allowance <= -OVERDRAFT_FLOWS:
+            return
+        master = self._applier.look_up(expectation.master)
+        if master is None or not master.status & IPS_SEEN_REPLY:
+            return
+        # The reply may have been a refusal, with which the helper has removed the expectation.
+        if self.expectations.exists(expectation.key):
+            self._publish_postponed(master)
+
+    def _postpone_expectation(self, expectation: Expectation, now: float) -> None:
+        """Make an expectation wait for its unpublished master."""
+        master_hash = self._registry.hashes.flow(expectation.master)
+        self.postponed.note_expectation(expectation, master_hash, now=now)
+
+    def _publish_postponed(self, entry: FlowEntry) -> None:
+        """Publish a postponed flow that was just looked up, and charge it to the allowance."""
+        held = self.held.get(mark_group(entry.mark))
+        if held is None:
+            return
+        if entry.key not in self._registry:
+            self.postponed.allowance -= 1
+        self._publish(self._publisher.publish(entry, held.epoch, looked_up=True))
+        if held.own_pass is not None:
+            held.own_pass.supersede(entry.key)
+
+    def _publish_waiting_expectations(self, now: float) -> None:
+        """Publish the expectations of the postponed masters that were just published."""
+        while self._published_masters:
+            master = self._published_masters.pop()
+            self.expectations.publish_postponed(master, self.epochs, now=now)
 
     def _on_postponed_close(self, flow_hash: int) -> None:
         """Tell the running passes of a close, because their dumps may show the connection open."""
@@ -242,14 +314,19 @@ class Holder:
             return False
         return now - queued_at >= YOUNG_S or not self.postponed.level
 
-    def publish_oldest_connection(self) -> None:
-        """Take the oldest postponed connection from the queue, and publish it if it is open."""
+    def publish_oldest_connection(self, *, now: float) -> None:
+        """Take the oldest flow from the queue, and publish it if it is open or expects a flow.
+
+        A pass may have published the flow meanwhile, but from a dump that lacks the changes whose
+        events were dropped. So the flow is looked up even then.
+        """
         key = self.postponed.take_oldest()
-        entry = None if key in self._registry else self._applier.look_up(key)
-        if entry is None or can_wait(entry, self.postponed.level):
+        entry = self._applier.look_up(key)
+        if entry is None:
             return
-        self.postponed.allowance -= 1
-        self.republish(entry)
+        if self.postponed.has_expectations(key) or not can_wait(entry, self.postponed.level):
+            self._publish_postponed(entry)
+            self._publish_waiting_expectations(now)
 
     def _catch_up(self, now: float) -> None:
         """Publish a slice of the grown connections, and request the passes for other flows."""
@@ -258,10 +335,12 @@ class Holder:
         if not behind:
             postponed.forget()
             return
+        for expectation in self.expectations.take_early():
+            self._on_expectation(ExpectEvent(False, expectation, 0), self.epochs, now)
         for _ in range(YOUNG_PER_SLICE):
             if not self._has_grown_connection(now):
                 break
-            self.publish_oldest_connection()
+            self.publish_oldest_connection(now=now)
         for held in behind:
             has_overflowed = held.overflows_covered != postponed.overflows
             if held.own_pass is None and (has_overflowed or not postponed.level):
@@ -275,7 +354,7 @@ class Holder:
         others: list[CtEvent] = []
         for event in events:
             if isinstance(event, ExpectEvent):
-                self.expectations.on_event(event, epochs, now=now)
+                self._on_expectation(event, epochs, now)
                 continue
             if event.pid == self._applier.port_id:
                 self.counters["echoes_heard"] += 1  # The socket filter is not attached.
@@ -287,6 +366,10 @@ class Holder:
                 continue
             if self._is_postponed(event, now):
                 continue
+            if event.entry.helper is not None:
+                if not self._helper_events:
+                    self._helper_events_since = now
+                self._helper_events += 1
             adopted = held.adopted_until > 0 and key in self._adopted
             if not any(check.holds_back(event, now=now) for check in self.end_checks):
                 self._publish(self._publisher.on_event(event, epochs))
@@ -297,6 +380,7 @@ class Holder:
             if held.own_pass is not None and not held.own_pass.on_event(event):
                 self._too_many_deaths(held)
         self._adopted.set_timeouts()
+        self._publish_waiting_expectations(now)
         return others
 
     def on_deaths(self, deaths: list[tuple[int, int]]) -> None:
@@ -316,6 +400,7 @@ class Holder:
 
     def on_drained(self) -> None:
         """Record that the event socket is empty, so that a later dump is newer than all events."""
+        self._helper_events = 0
         self._drained = not self.deleted.undecided  # A dump would miss flows to be restored.
         self._drains += self._drained
 
@@ -372,6 +457,7 @@ class Holder:
                 self._registry.clear_all(group, Flag.ADOPTED)
             if held.ready and now >= held.digest_at:
                 self._send_digest(group, held, now)
+        self._publish_waiting_expectations(now)
         self.expectations.work(self.epochs, now=now)
         for check in self.end_checks:
             check.work(self.held, now=now)
@@ -488,6 +574,8 @@ class Holder:
             if held.everywhere:
                 chunk = [entry for entry in chunk if self._is_stray(entry, group)]
                 held.strays += len(chunk)
+            if held.postponed:  # The replica of an expected flow needs its master first.
+                chunk = sorted(chunk, key=lambda entry: entry.master is not None)
             adopted = held.own_pass.adopted
             output = held.own_pass.on_entries(chunk)
             self._carry_out(output)
@@ -515,6 +603,9 @@ class Holder:
             held.retry_at = now + DUMP_RETRY_S
             return
         self.expectations.on_pass(group, held.dump.expectations)
+        for expectation in held.dump.expectations:
+            if self._may_be_postponed(expectation.master):  # Its event may have been lost.
+                self._postpone_expectation(expectation, now)
         held.dump = None
         held.drains_wanted = self._drains + 1
 
@@ -611,12 +702,24 @@ class Holder:
             self._registry.clear(entry.key, Flag.UNPASSED)  # A running dump may miss the entry.
             held.liberal.add(entry.key)
 
+    def _publish_relatives(self, entry: FlowEntry) -> None:
+        """Publish a flow's postponed master before it, and schedule its postponed expectations."""
+        key = master_key(entry)
+        if key is not None and self._may_be_postponed(key):
+            master = self._applier.look_up(key)
+            if master is not None:
+                self._publish_postponed(master)
+        if entry.helper is not None and self.postponed.has_expectations(entry.key):
+            self._published_masters.append(entry.key)
+
     def _publish(self, effects: list[PublishEffect]) -> None:
         """Queue deltas for the peers, first looking up the entries that an event left
         incomplete.
         """
         for effect in effects:
             if not isinstance(effect, LookUp):
+                if isinstance(effect, Upsert):
+                    self._publish_relatives(effect.entry)
                 self.expectations.on_outgoing(effect)
                 self._outbox.put(effect)
                 continue

@@ -11,6 +11,9 @@ event before it changes the payload, and none afterwards. Three cases are specia
 - An inactive expectation (SIP, between REGISTER and its answer) is polled until it is active,
   because no event reports that.
 
+In a flood, the master may be postponed (`sync.groups.postponed`). Its expectations are then looked
+up and published as soon as the master is.
+
 The removal of an expectation is published if the expectation was published, its master is held
 here, and the kernel really no longer has it. The last check matters because deleting a master
 raises this event with pid 0, even when hafw-syncd replaces the master and recreates its
@@ -36,6 +39,7 @@ from hafw.flow import (
 from sync.conntrack.applier import Applier
 from sync.conntrack.expectations import ExpectEvent
 from sync.flows.registry import FlowRegistry
+from sync.groups.postponed import PostponedFlows
 from sync.groups.publisher import PublishEffect, Publisher
 from sync.wire.delta import Delta, Upsert
 
@@ -96,8 +100,10 @@ class HolderExpectations:
         applier: Applier,
         publisher: Publisher,
         say: Callable[[list[PublishEffect]], None],
+        postponed: PostponedFlows,
     ) -> None:
         self._registry = registry
+        self._postponed = postponed
         self._applier = applier
         self._publisher = publisher
         self._publish = say
@@ -128,11 +134,29 @@ class HolderExpectations:
         expectation = event.expectation
         if event.destroyed:
             self._early = [e for e in self._early if e.expectation.key != expectation.key]
+            self._postponed.drop_expectation(expectation)
             self._on_gone(expectation.key, held)
         elif expectation.master in self._registry:
             self._on_created(expectation, held, now)
         else:
             self._await_master(_EarlyExpectation(now + WAIT_S[0], expectation, 0))
+
+    def take_early(self) -> list[Expectation]:
+        """Remove and return the expectations that wait for their master's first event."""
+        early = self._early
+        self._early = []
+        return [item.expectation for item in early]
+
+    def publish_postponed(self, master: FlowKey, held: Mapping[int, int], *, now: float) -> None:
+        """Publish the expectations that have waited for a flow, which is published now."""
+        for key in self._postponed.take_expectations(master):
+            try:
+                expectation = self._applier.get_expectation(key)
+            except KernelError:
+                self.counters["expectation_lookups_failed"] += 1
+                continue
+            if expectation is not None and expectation.master == master:
+                self._on_created(expectation, held, now)
 
     def on_outgoing(self, delta: Delta) -> None:
         """Start polling the flow of an outgoing delta, if the flow is SIP over TCP."""
@@ -169,7 +193,7 @@ class HolderExpectations:
         self._early = []
         for item in early:
             if item.expectation.master in self._registry:
-                if self._exists(item.expectation.key):
+                if self.exists(item.expectation.key):
                     self._on_created(item.expectation, held, now)
             elif item.due > now:
                 self._early.append(item)
@@ -268,7 +292,7 @@ class HolderExpectations:
         epoch = None if known is None else held.get(self._group_of(known.master))
         if epoch is None:
             return
-        if self._exists(key):
+        if self.exists(key):
             self.counters["expectations_made_again"] += 1
         else:
             self._publish(self._publisher.unexpected(key, epoch))
@@ -279,13 +303,13 @@ class HolderExpectations:
         if epoch is None:
             return
         if check.shown is None:
-            if not self._exists(check.key):
+            if not self.exists(check.key):
                 self._publish(self._publisher.unexpected(check.key, epoch))
-        elif check.key in self._registry.expectations or self._exists(check.key):
+        elif check.key in self._registry.expectations or self.exists(check.key):
             # Events cover known expectations. An unknown one may have gone since the dump.
             self._publish(self._publisher.expected(check.shown, epoch, refresh=True))
 
-    def _exists(self, key: FlowKey) -> bool:
+    def exists(self, key: FlowKey) -> bool:
         """Return True if the kernel has the expectation, or if the lookup fails."""
         try:
             return self._applier.get_expectation(key) is not None

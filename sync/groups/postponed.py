@@ -13,8 +13,12 @@ YOUNG      also open TCP                  from a queue, if it is still open afte
 YOUNG      also closed TCP, and ICMP      only after the flood
 ========== ============================== ===================================================
 
-After the flood, a pass publishes whatever is left. Flows with a helper and expected flows are
-never postponed, because expectations need their master.
+After the flood, a pass publishes whatever is left.
+
+Flows with a helper are postponed like others, and their expectations wait with them. One packet
+can create an expectation (SIP, TFTP), so an expectation alone does not show a real session. A
+master is published early, with all its expectations, if it gets an expectation after its first
+reply, or if one has lasted for `YOUNG_S`. An expected flow is postponed only if its master is.
 """
 
 from __future__ import annotations
@@ -24,24 +28,31 @@ from collections.abc import Callable
 from enum import IntEnum
 from typing import Protocol
 
+import msgspec
+
 from hafw.flow import (
     IPPROTO_ICMP,
     IPPROTO_ICMPV6,
     IPPROTO_TCP,
     IPPROTO_UDP,
     IPS_ASSURED,
-    IPS_EXPECTED,
     IPS_SEEN_REPLY,
     TCP_STATES,
+    Expectation,
     FlowEntry,
     FlowKey,
 )
 from sync.conntrack.event_filter import SAMPLE_EVERY
 from sync.conntrack.replies import CtEvent, EventKind
+from sync.flows.registry import FlowRegistry
 
 YOUNG_S = 2.0
 YOUNG_MAX = 1 << 17
 """The limit on queued connections, which then take about 60 MB. Passes find the others."""
+EXPECTATIONS_MAX = 1 << 16
+"""The limit on waiting expectations. The pass after the flood finds the others."""
+OVERDRAFT_FLOWS = 400
+"""Answered masters may overdraw the allowance by this much, and so go before queued flows."""
 
 _CLOSED = frozenset(map(TCP_STATES.index, ("LAST_ACK", "TIME_WAIT", "CLOSE")))
 _DATAGRAMS = frozenset({IPPROTO_UDP, IPPROTO_ICMP, IPPROTO_ICMPV6})
@@ -63,14 +74,26 @@ class KeyedFlow(Protocol):
         """The key by which the kernel finds the flow."""
 
 
-def _is_exempt(entry: FlowEntry) -> bool:
-    """Return True if the flow has a helper, or was expected by one."""
-    return entry.helper is not None or bool(entry.status & IPS_EXPECTED)
+class _Master(msgspec.Struct, frozen=True):
+    """A flow that is queued because it has an expectation."""
+
+    key: FlowKey
+
+
+def master_key(entry: FlowEntry) -> FlowKey | None:
+    """Return the key of the flow that has expected this one, if the entry names it."""
+    return None if entry.master is None else FlowKey(entry.key.zone, entry.master)
+
+
+def follows_master(entry: FlowEntry, published: FlowRegistry) -> bool:
+    """Return True if the flow was expected by a published flow, and so is never postponed."""
+    master = master_key(entry)
+    return master is not None and master in published
 
 
 def can_wait(entry: FlowEntry, level: PostponeLevel) -> bool:
     """Return True if an unpublished flow is postponed for as long as it stays in this state."""
-    if not level or _is_exempt(entry):
+    if not level:
         return False
     if not entry.status & IPS_SEEN_REPLY:
         return True
@@ -82,7 +105,7 @@ def can_wait(entry: FlowEntry, level: PostponeLevel) -> bool:
 
 
 class PostponedFlows:
-    """The current level, and the TCP connections that wait until they are old enough."""
+    """The current level, and the connections and expectations that wait until they are old."""
 
     def __init__(self, on_close: Callable[[int], None] = lambda _: None) -> None:
         """`on_close` gets the hash of each connection that closes while it is postponed."""
@@ -97,6 +120,9 @@ class PostponedFlows:
         self.overflows = 0
         """The number of connections for which the queue had no room."""
         self._young: OrderedDict[int, tuple[float, KeyedFlow]] = OrderedDict()
+        self._expected: dict[FlowKey, set[FlowKey]] = {}
+        """The keys of the waiting expectations, by their master."""
+        self._expectations = 0
 
     def holds_back(self, event: CtEvent, flow_hash: int, *, now: float) -> bool:
         """Return True if the event of a publishable flow that is not in the registry is dropped.
@@ -113,7 +139,7 @@ class PostponedFlows:
         # A running pass must learn of the end, because its dump may show the connection open.
         if event.kind is EventKind.DESTROY:
             return False
-        if self.level < PostponeLevel.YOUNG or _is_exempt(entry):
+        if self.level < PostponeLevel.YOUNG:
             return False
         self.note_connection(flow_hash, None if waits else entry, now=now)
         return True
@@ -134,6 +160,36 @@ class PostponedFlows:
         if self.overflowed_since is None:
             self.overflowed_since = now
 
+    def note_expectation(self, expectation: Expectation, master_hash: int, *, now: float) -> None:
+        """Keep an expectation until its master is published, and queue the master."""
+        if self._expectations >= EXPECTATIONS_MAX:
+            return
+        keys = self._expected.setdefault(expectation.master, set())
+        if expectation.key not in keys:
+            keys.add(expectation.key)
+            self._expectations += 1
+        self.note_connection(master_hash, _Master(expectation.master), now=now)
+
+    def drop_expectation(self, expectation: Expectation) -> None:
+        """Forget an expectation that the kernel has removed, if it was waiting."""
+        keys = self._expected.get(expectation.master)
+        if keys is None or expectation.key not in keys:
+            return
+        keys.remove(expectation.key)
+        self._expectations -= 1
+        if not keys:
+            del self._expected[expectation.master]
+
+    def has_expectations(self, master: FlowKey) -> bool:
+        """Return True if an expectation waits for this flow."""
+        return master in self._expected
+
+    def take_expectations(self, master: FlowKey) -> set[FlowKey]:
+        """Remove the expectations that wait for this flow, and return their keys."""
+        keys = self._expected.pop(master, set())
+        self._expectations -= len(keys)
+        return keys
+
     def oldest_at(self) -> float | None:
         """Return when the oldest waiting connection was queued, or None if none waits."""
         for queued_at, _ in self._young.values():
@@ -153,4 +209,6 @@ class PostponedFlows:
     def forget(self) -> None:
         """Empty the queue, because all flows are published."""
         self._young.clear()
+        self._expected.clear()
+        self._expectations = 0
         self.overflowed_since = None

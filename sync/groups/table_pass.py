@@ -54,7 +54,7 @@ from sync.conntrack.operations import Adopt, KernelOp, Loosen, Pristine
 from sync.conntrack.replies import CtEvent, EventKind
 from sync.conntrack.requests import tcp_is_offloaded
 from sync.flows.registry import Flag, FlowRegistry, Record
-from sync.groups.postponed import PostponeLevel, can_wait
+from sync.groups.postponed import PostponeLevel, can_wait, follows_master
 from sync.groups.publisher import PublishEffect, Publisher, publishable
 from sync.groups.replica import ReplicaGroup
 
@@ -218,12 +218,16 @@ class TablePass:
         Return False if the pass cannot remember more destroyed flows and must be restarted.
         """
         key = event.entry.key
-        if self._registry.set(key, Flag.PASSED_BY):
-            self._registry.clear(key, Flag.UNPASSED)
+        self.supersede(key)
         if event.kind is EventKind.DESTROY and publishable(event.entry):
             # A flow that was never publishable is not published by the pass either.
             return self.note_death(self._registry.hashes.flow(key))
         return True
+
+    def supersede(self, key: FlowKey) -> None:
+        """Record that a flow was published in a state that may be newer than the dump's."""
+        if self._registry.set(key, Flag.PASSED_BY):
+            self._registry.clear(key, Flag.UNPASSED)
 
     def note_death(self, flow: int) -> bool:
         """Remember the hash of a destroyed flow, which the dump may still show.
@@ -273,6 +277,7 @@ class TablePass:
             elif adopt is not None:
                 ops += [adopt, Loosen(key)] if _may_be_outdated(entry) else [adopt]
             waits = record is None and can_wait(entry, self.postponed)
+            waits = waits and not follows_master(entry, self._registry)
             if not (touched or waits):
                 publications += self._publisher.publish(
                     entry if dispatched else replace(entry, mark=self._own_mark(entry.mark)),

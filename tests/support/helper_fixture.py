@@ -195,11 +195,11 @@ def dial(space, version, address, port):
 
 
 @contextmanager
-def helper_world(*, forgets="", strict_replicas=False, timers=None):
+def helper_world(*, forgets="", strict_replicas=False, timers=None, slow=False):
     """Yield a HelperWorld in which both syncds run and gw1 is active.
 
     `forgets` lists what the syncd of gw1 omits. `strict_replicas` stops the syncd of gw2 from
-    making its replicas liberal.
+    making its replicas liberal. With `slow`, gw2 can be slowed, and gw1 keeps postponing.
     """
     with (
         # pytest's own directories are too long for Unix socket paths.
@@ -226,6 +226,10 @@ def helper_world(*, forgets="", strict_replicas=False, timers=None):
         if strict_replicas:
             cluster[2].program = "tests.support.forgetful_syncd"
             cluster[2].environment |= {"HAFW_TEST_STRICT": "1", CODEC_VARIABLE: "reference"}
+        if slow:
+            cluster[1].program = cluster[2].program = "tests.support.slow_syncd"
+            cluster[1].environment["HAFW_TEST_KEEP_POSTPONING"] = "1"
+            cluster[2].environment[CODEC_VARIABLE] = "reference"
         if timers is not None:
             for gateway in cluster.gateways:
                 timers.set(gateway)

@@ -1,10 +1,15 @@
-"""A hafw-syncd that applies only a few deltas a second from SIGUSR1 until SIGUSR2."""
+"""A hafw-syncd that applies only a few deltas a second from SIGUSR1 until SIGUSR2.
 
+With ``HAFW_TEST_KEEP_POSTPONING`` it never ends postponing, however long a test takes.
+"""
+
+import os
 import signal
 import time
 
 from sync.daemon import main
 from sync.groups.delta_processor import DeltaProcessor
+from sync.groups.overload import OverloadControl
 
 DELTAS_PER_S = 600
 take_count = DeltaProcessor.take_count
@@ -23,4 +28,6 @@ def on_signal(number, _frame):
 if __name__ == "__main__":
     signal.signal(signal.SIGUSR1, on_signal)
     signal.signal(signal.SIGUSR2, on_signal)
+    if "HAFW_TEST_KEEP_POSTPONING" in os.environ:
+        OverloadControl._has_ended = lambda *_, **__: False
     main()

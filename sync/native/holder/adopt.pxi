@@ -157,10 +157,12 @@ cdef class Adopter:
         cdef uint64_t h = flow_hash(&self.table.secret, flow)
         if self.table.find(h) != NULL or flow.mark >> 22 != self.group << 6 | self.node_id:
             return False
-        if flow.rich or flow.status & (STATUS_SEQ_ADJUST | STATUS_EXPECTED) or not is_family(flow.family):
+        if not may_postpone(flow) or not is_family(flow.family):
             return False
         if not is_publishable(flow) or can_wait(flow, self.postpone_level) or h in self.dead:
             return True
+        if flow.rich or flow.status & STATUS_SEQ_ADJUST:
+            return False
         if is_stateless(flow) or (flow.has_tcp and is_liberal(flow)):
             return False
         with_known(self.table, h, NULL, flow)

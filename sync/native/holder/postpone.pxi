@@ -30,9 +30,18 @@ cdef class YoungFlow:
         return key_of(&self.flow)
 
 
+cdef inline bint may_postpone(const Flow* flow) noexcept nogil:
+    """Return True if this module can decide whether an unpublished flow is postponed.
+
+    That needs neither the flow's helper nor its sequence adjustment. An expected flow depends on
+    its master, which the reference looks up.
+    """
+    return not (flow.rich & ~<uint32_t>(RICH_HELPER | RICH_SEQADJ) or flow.status & STATUS_EXPECTED)
+
+
 cdef inline bint can_wait(const Flow* flow, int level) noexcept nogil:
     """Return True if an unpublished flow is postponed for as long as it stays in this state."""
-    if not level or flow.status & STATUS_EXPECTED:
+    if not level:
         return False
     if not flow.status & STATUS_SEEN_REPLY:
         return True
@@ -52,7 +61,7 @@ cdef bint postpone_event(Postponed* postponed, int level, uint64_t h, const Flow
         if waits and kind == EVENT_NEW and flow.kernel_id % SAMPLE_EVERY == 0:
             postponed.count += SAMPLE_EVERY
         return waits
-    if kind == EVENT_DESTROY or level < POSTPONE_YOUNG or flow.status & STATUS_EXPECTED:
+    if kind == EVENT_DESTROY or level < POSTPONE_YOUNG:
         return False
     postponed.notes_used += 1
     note.hashed = h

@@ -267,14 +267,16 @@ cdef int publish_event(FlowTable table, Incarnations random, const Holding* hold
         return SLOW  # A deliberate deletion, or a flush of the table.
     if flow.tcp_state > TCP_ESTABLISHED and flow.has_tcp and kind == EVENT_UPDATE and is_liberal(flow):
         return SLOW  # The close may be forged, and must be verified.
+    if slot == NULL and holding.postpone_level and is_publishable(flow):
+        if not may_postpone(flow):
+            return SLOW
+        if postpone_event(&said.postponed, holding.postpone_level, h, flow, kind):
+            return DONE
     if flow.rich or (slot != NULL and (
         slot.status & SLOT_RICH or slot.hashed & holding.slow_flags
         or slot.group_tcp >> 4 != group
     )):
         return SLOW
-    if slot == NULL and holding.postpone_level and is_publishable(flow):
-        if postpone_event(&said.postponed, holding.postpone_level, h, flow, kind):
-            return DONE
     done = publish_flow(table, random, holding, said, h, slot, flow, kind)
     if done == DONE and holding.passing[group]:
         slot = table.find(h)

@@ -93,7 +93,8 @@ def test_of_postponed_flows_only_a_sample_of_the_beginnings_is_queued(table, v6)
     table.filtered.attach_filter(table.own.port_id, (1, 3))
     for number in range(1500):
         entry = flow(number, v6=v6, proto=IPPROTO_UDP, group=(1, 3)[number % 2])
-        life(table.other, replace(entry, status=IPS_CONFIRMED))
+        helper = "sip" if number % 3 else None
+        life(table.other, replace(entry, status=IPS_CONFIRMED, helper=helper))
     everything, rest = table.heard()
     beginnings = [event for event in everything if event.kind is EventKind.NEW]
     sample = [event for event in beginnings if event.entry.kernel_id % SAMPLE_EVERY == 0]
@@ -105,7 +106,6 @@ def test_of_postponed_flows_only_a_sample_of_the_beginnings_is_queued(table, v6)
         answered = flow(number, v6=v6, proto=IPPROTO_UDP)
         followed = flow(number, v6=v6, proto=IPPROTO_UDP, group=2)
         life(table.other, answered)
-        life(table.other, replace(answered, status=IPS_CONFIRMED, helper="tftp"))
         life(table.other, replace(followed, status=IPS_CONFIRMED))
     everything, rest = table.heard()
     assert rest == everything

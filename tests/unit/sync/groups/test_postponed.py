@@ -17,7 +17,7 @@ from sync.groups.replica import ReplicaGroup
 from sync.groups.table_pass import TablePass
 from sync.native._codec import Incarnations
 from tests.support.flow_strategies import Event
-from tests.support.sync_flows import GROUP, HASHES, epoch, tcp, udp
+from tests.support.sync_flows import GROUP, HASHES, MASTER, epoch, expectation, tcp, udp
 from tests.unit.sync.native.test_native_publish import Fast, events
 from tests.unit.sync.native.test_native_serve import written
 
@@ -33,11 +33,13 @@ WAITING = [
     (udp(1, status=IPS_CONFIRMED), {UNANSWERED, YOUNG}),
     (udp(2, status=IPS_CONFIRMED | IPS_SEEN_REPLY), {YOUNG}),
     (udp(3), set()),
-    (replace(udp(4, status=IPS_CONFIRMED), helper="tftp"), set()),
-    (udp(5, status=IPS_CONFIRMED | IPS_EXPECTED), set()),
+    (replace(udp(4, status=IPS_CONFIRMED), helper="tftp"), {UNANSWERED, YOUNG}),
+    (udp(5, status=IPS_CONFIRMED | IPS_EXPECTED), {UNANSWERED, YOUNG}),
     (connection(6, "ESTABLISHED"), set()),
     (connection(7, "CLOSE_WAIT"), set()),
     (connection(8, "TIME_WAIT"), {YOUNG}),
+    (replace(connection(9, "TIME_WAIT"), helper="ftp"), {YOUNG}),
+    (replace(udp(10), helper="sip"), set()),
 ]
 
 
@@ -71,6 +73,21 @@ def test_a_full_queue_asks_for_a_pass_and_widens_the_stated_risk(monkeypatch):
     assert flows.at_risk_s(now=31) == 30
 
 
+def test_expectations_wait_for_their_master_up_to_a_limit(monkeypatch):
+    monkeypatch.setattr(postponed, "EXPECTATIONS_MAX", 2)
+    flows = PostponedFlows()
+    first, second, third = (replace(expectation(), expected=tcp(n).key.orig) for n in range(3))
+    for one in (first, first, second, third):
+        flows.note_expectation(one, 1, now=0)
+    flows.drop_expectation(third)
+    assert flows.take_oldest() == MASTER.key
+    assert flows.take_expectations(MASTER.key) == {first.key, second.key}
+    flows.note_expectation(third, 1, now=1)
+    assert flows.has_expectations(MASTER.key)
+    flows.drop_expectation(third)
+    assert not flows.has_expectations(MASTER.key)
+
+
 def new_pump(level):
     """Return a native publisher that holds both groups, and runs a pass in each."""
     native = Fast()
@@ -98,6 +115,15 @@ def test_the_native_codec_postpones_the_same_events(drawn, level, kernel_id):
     assert queued == ([] if reference.oldest_at() is None else [reference.take_oldest()])
 
 
+@pytest.mark.parametrize("entry", [udp(status=IPS_CONFIRMED), tcp()])
+def test_a_flood_on_the_port_of_a_helper_needs_no_python(entry):
+    pump = new_pump(YOUNG).pump
+    done = pump.feed(Event(EventKind.NEW, replace(entry, helper="sip")).message())
+    assert (done.why, done.runs) == (pump.EMPTY, [])
+    expected = replace(entry, status=entry.status | IPS_EXPECTED)
+    assert pump.feed(Event(EventKind.NEW, expected).message()).why == pump.RAW
+
+
 def test_the_end_of_a_published_flow_is_never_postponed():
     pump = new_pump(NOTHING).pump
     entry = udp(status=IPS_CONFIRMED)
@@ -123,6 +149,16 @@ def test_a_pass_outlasts_a_flood_and_remembers_its_recent_deaths(monkeypatch):
         table_pass.age_deaths(4)
 
 
+def test_a_pass_postpones_an_expected_flow_only_with_its_master():
+    registry = NativeRegistry(HASHES)
+    table_pass = new_pass(registry, Incarnations(1))
+    table_pass.postponed = YOUNG
+    media = replace(udp(5, status=IPS_CONFIRMED | IPS_EXPECTED), master=MASTER.key.orig)
+    assert not table_pass.on_entries([media]).publications
+    table_pass.on_entries([MASTER, media])
+    assert media.key in registry
+
+
 @pytest.mark.parametrize("natively", [False, True])
 @pytest.mark.parametrize("level", PostponeLevel)
 def test_a_pass_publishes_what_cannot_wait_and_has_not_ended(level, natively):
@@ -138,7 +174,12 @@ def test_a_pass_publishes_what_cannot_wait_and_has_not_ended(level, natively):
         table_pass.delegate_unknown(adopter)
         *_, dump = adopter.walk(dump, 300, lambda _: None)
         assert adopter.firsts == len(registry)
-        assert len(parse_dump(dump).entries) == 2, "only the flows of helpers need Python"
+        left = {entry.key.orig.sport for entry in parse_dump(dump).entries}
+        assert left == {
+            entry.key.orig.sport
+            for entry, levels in WAITING
+            if entry.status & IPS_EXPECTED or (entry.helper and level not in levels)
+        }, "only expected flows, and those with a helper that are published, need Python"
     table_pass.on_entries(parse_dump(dump).entries)
     assert ended.key not in registry
     for entry, levels in WAITING:
