@@ -639,7 +639,7 @@ class ReportRow(TypedDict):
     problem_texts: list[ProblemRow]
     """As many of those problems as the report has room for."""
     acknowledged: NotRequired[list[ConditionColumns]]
-    """The acknowledged warnings that bear on a failover. Absent if there are none."""
+    """The acknowledged warnings that affect a failover."""
     drills: NotRequired[list[dict[str, str]]]
     """The node's last and next scheduled drill."""
     traffic: NotRequired[TrafficColumns | None]

@@ -155,7 +155,7 @@ def report_row(node: str, report: NodeReport, age_ms: float) -> ReportRow:
     traffic = report.traffic
     fast = report.fast_path
     lags = [group.lag for group in report.groups if group.lag is not None]
-    row: ReportRow = {
+    return {
         "node": node,
         "of": report.node,
         "age_ms": round(age_ms, 1),
@@ -202,6 +202,7 @@ def report_row(node: str, report: NodeReport, age_ms: float) -> ReportRow:
             }
             for problem in report.problems
         ],
+        "acknowledged": [condition_columns(warning) for warning in report.acknowledged],
         "drills": report.drills,
         "traffic": None
         if traffic is None
@@ -225,9 +226,6 @@ def report_row(node: str, report: NodeReport, age_ms: float) -> ReportRow:
             if (state := group.attraction)
         },
     }
-    if report.acknowledged:
-        row["acknowledged"] = [condition_columns(warning) for warning in report.acknowledged]
-    return row
 
 
 def _all_known(claims: list[bool | None]) -> bool | None:
