@@ -26,6 +26,7 @@ from hafw.kernel import uapi
 from hafw.kernel.netlink import NFLOG, nflog_config
 from hafw.policy.loader.install import prepare
 from hafw.policy.trace.deterministic import (
+    CLOCK_SLOTS,
     LOG_GROUP,
     SLOTS,
     SLOTS_AT,
@@ -61,7 +62,8 @@ class _FlowTest:
     """The progress of testing one flow against a policy.
 
     `tries` holds the remaining attempts, each an incoming interface and the forced values by slot.
-    `seen` holds the addresses with which the packet left.
+    `seen` holds the addresses with which the packet left. `moments` holds the interfaces and clock
+    readings for which attempts were queued.
     """
 
     entry: FlowEntry
@@ -70,6 +72,7 @@ class _FlowTest:
     fits: bool = False
     certain: bool = True
     seen: set[tuple[bytes, bytes]] = field(default_factory=set)
+    moments: set[tuple[str, tuple[int, ...]]] = field(default_factory=set)
 
 
 def changed_flows(
@@ -231,6 +234,8 @@ def _record_attempt(case: _FlowTest, tags: list[Tag], left: list[Tuple]) -> None
         return
     case.seen.update((packet.src, packet.dst) for packet in left)
     branches = [tag for tag in tags if isinstance(tag, Branch)]
+    _queue_other_times(case, way, faces, branches)
+    branches = [branch for branch in branches if branch.slot not in CLOCK_SLOTS]
     for branch in branches:
         if branch.slot not in faces:
             case.tries += [(way, faces | {branch.slot: face}) for face in branch.faces if face]
@@ -240,6 +245,20 @@ def _record_attempt(case: _FlowTest, tags: list[Tag], left: list[Tuple]) -> None
     if case.tries and case.made >= TRIES_MAX:
         case.certain = False
         case.tries = []
+
+
+def _queue_other_times(
+    case: _FlowTest, way: str, faces: dict[int, int], branches: list[Branch]
+) -> None:
+    """Start the attempts anew for each later hour or day at which one of the branches changes."""
+    clock = {slot: faces.get(slot, 0) for slot in CLOCK_SLOTS}
+    for branch in branches:
+        for face in branch.faces if branch.slot in clock else ():
+            later = clock | {branch.slot: face}
+            moment = way, tuple(later.values())
+            if face > clock[branch.slot] and moment not in case.moments:
+                case.moments.add(moment)
+                case.tries.append((way, later))
 
 
 def _fits(entry: FlowEntry, left: Tuple, tags: list[Tag]) -> bool:

@@ -5,11 +5,16 @@ the MAC address and time of the first packet. In the netlink form of the rules, 
 expression becomes a *branch*: it reads its result from a slot in the packet, and reports by NFLOG
 that it was reached. Every path of a first packet can thus be tried, even through nft files. A NAT
 statement likewise reports the addresses and ports that it may choose from.
+
+All conditions on the hour read one slot, and so do those on the day. They keep their comparisons,
+so a packet cannot be within office hours for one rule and outside them for the next.
 """
 
 from __future__ import annotations
 
+import sys
 from collections import defaultdict
+from itertools import takewhile
 from typing import NamedTuple
 
 from hafw.kernel import uapi
@@ -42,6 +47,8 @@ SLOTS_AT, SLOTS = HEADERS_BYTES_MAX + 8, 43
 """The offset and number of the 4-byte slots. Older kernels read at most 255 bytes into a
 packet.
 """
+CLOCK_SLOTS = _HOUR_SLOT, _DAY_SLOT = SLOTS - 2, SLOTS - 1
+"""The slots of the time of day and of the weekday. Other branches take the rest in turn."""
 
 _RULE = NFTABLES | uapi.NFT_MSG_NEWRULE
 _SET = NFTABLES | uapi.NFT_MSG_NEWSET
@@ -53,6 +60,11 @@ _UNKNOWN_META = (
     uapi.NFT_META_PRANDOM, uapi.NFT_META_SECPATH, uapi.NFT_META_IIFKIND, uapi.NFT_META_OIFKIND,
     uapi.NFT_META_TIME_NS, uapi.NFT_META_TIME_DAY, uapi.NFT_META_TIME_HOUR,
 )  # fmt: skip
+_CLOCK = {
+    uapi.NFT_META_TIME_HOUR: (_HOUR_SLOT, range(24 * 3600), 4),
+    uapi.NFT_META_TIME_DAY: (_DAY_SLOT, range(7), 1),
+}
+"""The slot, the values and the size in bytes of each reading of the clock."""
 _TESTS = ("cmp", "range", "lookup")
 _BETWEEN = ("bitwise", "byteorder")
 _DESTINATION = {
@@ -121,6 +133,28 @@ def _is_unknown(expression: Expression) -> bool:
     return expression.name != "meta" or expression.number(uapi.NFTA_META_KEY) in _UNKNOWN_META
 
 
+def _leading_tests(expressions: list[Expression]) -> list[Expression]:
+    """Return the tests at the start of a list, which all concern the value loaded before them.
+
+    nft 1.0 compiles a range to two comparisons, and later versions to one `range`.
+    """
+    return list(takewhile(lambda expression: expression.name in _TESTS, expressions))
+
+
+def _direct_tests(rest: list[Expression]) -> list[Expression]:
+    """Return the tests of a value just loaded, if at most its byte order changes before them."""
+    return _leading_tests([expression for expression in rest if expression.name != "byteorder"])
+
+
+def _reads_clock(expression: Expression) -> bool:
+    """Return True if an expression loads the hour or the day, and not to append it to a key."""
+    return (
+        expression.name == "meta"
+        and expression.number(uapi.NFTA_META_KEY) in _CLOCK
+        and expression.number(uapi.NFTA_META_DREG) == uapi.NFT_REG_1
+    )
+
+
 def _chooses_uplink(rule: Attributes, expressions: list[Expression]) -> bool:
     """Return True for the rule of `hafw.policy.compiler.marks` that asks if an uplink is up."""
     looks_up_route = any(expression.name == "fib" for expression in expressions)
@@ -170,6 +204,8 @@ class DeterministicRuleset:
                 registers[register] = expression.value(uapi.NFTA_IMMEDIATE_DATA)
             if expression.name in _RANDOM:
                 rewritten.append(self._random_branch(expression, rest, table))
+            elif _reads_clock(expression) and (tests := _direct_tests(rest)):
+                rewritten.append(self._clock_branch(expression, tests, table))
             elif self._is_limit(expression, table) or (
                 _is_unknown(expression) and self._remove_test(rest, table)
             ):
@@ -225,7 +261,7 @@ class DeterministicRuleset:
             self._unused.add(_set_used(expression, table))
 
     def _remove_test(self, rest: list[Expression], table: bytes) -> bool:
-        """Remove from `rest` the comparison of a value just loaded; return False if it is used
+        """Remove from `rest` the comparisons of a value just loaded; return False if it is used
         otherwise.
         """
         index = next(
@@ -236,7 +272,7 @@ class DeterministicRuleset:
         if _is_map(test):
             return False
         self._drop_anonymous_set(test, table)
-        del rest[: index + 1]
+        del rest[: index + len(_leading_tests(rest[index:]))]
         return True
 
     def _random_branch(
@@ -247,26 +283,46 @@ class DeterministicRuleset:
         """
         register, count, first = map(expression.number, _RANDOM[expression.name])
         every = range(first, first + count)
-        test = next((later for later in rest if later.name != "byteorder"), expression)
-        if test.name not in _TESTS:
+        tests = _direct_tests(rest)
+        if not tests:
             return self._branch(register, set(every[:1024]))
-        if test.name == "lookup":
-            lists = (body for k, body in self._sets[_set_used(test, table)] if k == _ELEMENTS)
-            values = [
-                element_key(e) for body in lists for e in parse_elements(body[NFGENMSG_BYTES:])
-            ]
-        else:  # NFTA_CMP_DATA has the number of NFTA_RANGE_FROM_DATA.
-            values = [test.value(uapi.NFTA_RANGE_FROM_DATA), test.value(uapi.NFTA_RANGE_TO_DATA)]
-        edges = {n for v in values for n in (int.from_bytes(v), int.from_bytes(v, "little"))}
+        edges = self._compared_values(tests, table)
         beyond = {max((n for n in edges if n in every), default=first) + 1}
         return self._branch(register, {n for n in (first, *edges, *beyond) if n in every})
 
+    def _clock_branch(
+        self, expression: Expression, tests: list[Expression], table: bytes
+    ) -> bytes:
+        """Replace the hour or the day with a branch over the values where a test may change."""
+        slot, every, size = _CLOCK[expression.number(uapi.NFTA_META_KEY)]
+        faces = set()
+        for edge in self._compared_values(tests, table):
+            for value in filter(every.__contains__, (edge, edge + 1)):
+                in_register = value.to_bytes(size, sys.byteorder).ljust(4, b"\0")
+                faces.add(int.from_bytes(in_register, sys.byteorder))
+        return self._read_slot(uapi.NFT_REG_1, Branch(slot, tuple(sorted(faces))))
+
+    def _compared_values(self, tests: list[Expression], table: bytes) -> set[int]:
+        """Return the numbers that some tests compare with, read in both byte orders."""
+        values = []
+        for test in tests:
+            if test.name == "lookup":
+                for kind, body in self._sets[_set_used(test, table)]:
+                    if kind == _ELEMENTS:
+                        values += map(element_key, parse_elements(body[NFGENMSG_BYTES:]))
+            else:  # NFTA_CMP_DATA has the number of NFTA_RANGE_FROM_DATA.
+                values.append(test.value(uapi.NFTA_RANGE_FROM_DATA))
+                values.append(test.value(uapi.NFTA_RANGE_TO_DATA))
+        return {n for v in values for n in (int.from_bytes(v), int.from_bytes(v, "little"))}
+
     def _branch(self, register: int, faces: set[int]) -> bytes:
-        """Return expressions that report a new branch by NFLOG and load its packet slot into a
-        register.
-        """
-        branch = Branch(self._branch_count % SLOTS, tuple(sorted(faces)))
+        """Return the expressions of a new branch, which takes the next slot."""
+        slot = self._branch_count % (SLOTS - len(CLOCK_SLOTS))
         self._branch_count += 1
+        return self._read_slot(register, Branch(slot, tuple(sorted(faces))))
+
+    def _read_slot(self, register: int, branch: Branch) -> bytes:
+        """Return expressions that report a branch by NFLOG and load its slot into a register."""
         read = {
             uapi.NFTA_PAYLOAD_DREG: register,
             uapi.NFTA_PAYLOAD_BASE: uapi.NFT_PAYLOAD_NETWORK_HEADER,

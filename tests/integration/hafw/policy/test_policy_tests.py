@@ -249,3 +249,37 @@ def test_a_failure_explains_the_translation(check, inside, outside, shown):
 @pytest.mark.parametrize("word", ["drop", "reject", "deny"])
 def test_a_synonym_of_refused_gets_a_suggestion(check, word):
     assert "did you mean refused?" in check([f"expect: {word}"])
+
+
+@pytest.mark.parametrize(
+    "condition",
+    [
+        'meta hour "08:00"-"17:00"',
+        'meta hour != "08:00"-"17:00"',
+        'meta hour "22:00"-"06:00"',
+        'meta hour { "08:00"-"12:00", "13:00"-"17:00" }',
+        'meta day 1-5 meta hour > "08:00" meta hour < "17:00"',
+        'meta day { "Saturday", "Sunday" }',
+        'meta time "2001-01-01"-"2002-01-01"',
+        "meta length 1000-1200",
+        "numgen random mod 10 0-5",
+    ],
+)
+def test_both_sides_of_a_range_are_tried(check, condition):
+    tests = [GUESTS, "from: guest, to: lan, expect: accepted"]
+    for rules in (
+        [f"nft: '{condition}', action: accept"],
+        [f"nft: '{condition}', action: drop", "action: accept"],
+    ):
+        [error] = check(tests, rules).splitlines()
+        assert "tests.0: expected refused" in error
+
+
+def test_all_rules_see_the_same_time(check):
+    tests = [GUESTS, "from: guest, to: lan, expect: accepted"]
+    rules = [
+        """nft: 'meta hour "08:00"-"17:00"', action: drop""",
+        """nft: 'meta hour "09:00"-"12:00"', action: accept""",
+    ]
+    [error] = check(tests, rules).splitlines()
+    assert "tests.1: expected accepted" in error
