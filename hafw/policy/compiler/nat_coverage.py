@@ -164,14 +164,16 @@ def _untranslated_uplinks(site: GatewayView) -> Iterator[str]:
 
 
 def _unserved_zones(policy: Policy, sites: list[GatewayView]) -> Iterator[str]:
-    """Yield notes about rules that forward from a zone in which no group has a VIP or
-    interface.
+    """Yield notes about rules that forward from a zone of segments on which no group has a VIP.
+
+    An entry of `devices` forwards even without a group.
     """
-    unmatched = {
-        zone
-        for zone in policy.zones
-        if not any(site.ingress_devices(site.zone_places(zone)) for site in sites)
-    }
+    unmatched = set(policy.zones)
+    for site in sites:
+        for zone in policy.zones:
+            places = site.zone_places(zone)
+            if site.ingress_devices(places) or site.cluster.devices.keys() & places:
+                unmatched.discard(zone)
     for number, rule in enabled(policy.rules if unmatched else []):
         for zone in unmatched.intersection(rule.from_ if set(rule.to) != {"self"} else ()):
             why = "no group has a VIP or a device there"

@@ -86,8 +86,9 @@ def test_rules_for_what_no_group_forwards_are_told():
     ]
 
 
-def test_what_comes_out_of_a_tunnel_is_forwarded():
-    text = LAB + "\ndevices:\n  vpn: {device: wg0, group: main}\n"
+@pytest.mark.parametrize("device", ["{device: wg0, group: main}", "{device: wg0}"])
+def test_what_comes_out_of_a_tunnel_is_forwarded(device):
+    text = LAB + f"\ndevices:\n  vpn: {device}\n"
     site = validate(parse_document("cluster.yaml", text), ClusterConfig)
     rules = "rules: [{from: road, to: lan, action: accept}, {from: lan, to: road, action: accept}]"
     text = "zones: {lan: [lan], wan: [wan], road: [vpn]}\n" + rules
