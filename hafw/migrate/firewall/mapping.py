@@ -43,8 +43,19 @@ class ClusterInterfaces:
         self.names = [*self.segments, *cluster.devices]
         self.devices = [(port.device, name) for name, port in ports]
         self.devices += [(config.device, name) for name, config in cluster.devices.items()]
+        self.links: dict[str, str] = {}
+        """The name of the link on each interface that carries nothing else."""
+        for node in cluster.nodes.values():
+            for name, link in node.links.items():
+                if node.role == "gateway" and link.device not in dict(self.devices):
+                    self.links[link.device] = name
         self.own = {a: s for s, port in ports for a in port.addresses if not a.is_link_local}
         self.ungrouped = [name for name, d in cluster.devices.items() if d.group is None]
+
+    @property
+    def targets(self) -> list[str]:
+        """The segments, devices and links that an old interface can become."""
+        return list(dict.fromkeys([*self.names, *self.links.values()]))
 
     def vips(self, family: int, *segments: str) -> list[Ip]:
         """Return the VIPs of one family on the given segments, without link-local ones."""
@@ -87,6 +98,7 @@ def map_devices(
         for name, target in given.items()
     }
     reasons = dict.fromkeys(known, "--device")
+    links = {name: link for name, link in given.items() if _names_link(link, places)}
     for name in (
         name for name in old if ":" in name and _is_single_interface(name) and name not in known
     ):
@@ -111,6 +123,11 @@ def map_devices(
             if candidates[0] not in taken and [*sure.values()].count(candidates) == 1:
                 known[name] = candidates
                 reasons[name] = why
+    for name in old:
+        if name in places.links and name not in known and not near[name]:
+            known[name] = []
+            links[name] = places.links[name]
+            reasons[name] = "as in cluster.yaml"
     single = [
         (name, p) for name, found in known.items() if _is_single_interface(name) for p in found
     ]
@@ -129,15 +146,15 @@ def map_devices(
         flags = " ".join(f"--device {name.replace('*', '+')}=NAME" for name in missing)
         raise RefusedError(
             f"cannot map some old interfaces; add {flags}. NAME is one of "
-            f"{', '.join(places.names)}, or {GONE} for a device that is gone. A tunnel or "
+            f"{', '.join(places.targets)}, or {GONE} for a device that is gone. A tunnel or "
             "a bridge of containers must be in `devices` of cluster.yaml first"
         )
     for name in old:
-        now = ", ".join(known[name]) or "gone"
+        now = f"the link {links[name]}" if name in links else ", ".join(known[name]) or "gone"
         report.add(NO_ORIGIN, "mapped", f"{name} is {now} ({reasons.get(name, 'by its prefix')})")
     known["lo"] = ["lo"]
     for table in tables:
-        table.rewrite(lambda rule: _map_rule_devices(rule, known, places, report))
+        table.rewrite(lambda rule: _map_rule_devices(rule, known, links, places, report))
 
 
 def _is_single_interface(name: str) -> bool:
@@ -145,11 +162,16 @@ def _is_single_interface(name: str) -> bool:
     return "*" not in name and not name.startswith(GROUP)
 
 
+def _names_link(text: str, places: ClusterInterfaces) -> bool:
+    """Return True if the right side of a --device flag is the name of a link."""
+    return text in places.links.values() and text not in places.names
+
+
 def _parse_device_flag(old: str, text: str, places: ClusterInterfaces) -> list[str]:
     """Parse and validate the right side of a --device flag into segment and device names."""
-    names = [] if text == GONE else text.split(",")
+    names = [] if text == GONE or _names_link(text, places) else text.split(",")
     if not set(names) <= set(places.names):
-        raise RefusedError(f"--device {old}={text}: write {', '.join(places.names)} or {GONE}")
+        raise RefusedError(f"--device {old}={text}: write {', '.join(places.targets)} or {GONE}")
     return names
 
 
@@ -171,6 +193,7 @@ def _guess_segments(device: str, rules: list[ImportedRule], places: ClusterInter
 def _map_rule_devices(
     rule: ImportedRule,
     known: dict[str, list[str]],
+    links: Mapping[str, str],
     places: ClusterInterfaces,
     report: ImportReport,
 ) -> Iterator[ImportedRule]:
@@ -182,7 +205,10 @@ def _map_rule_devices(
             if part.key not in DEVICE_KEYS:
                 now = tuple(map(str, places.vips(6 if "6" in part.key else 4, *now)))
             if not now and not part.negated:
-                if part.key in DEVICE_KEYS:
+                if part.key in DEVICE_KEYS and links.keys() & part.values:
+                    why = "hafw has its own rules for links, and admits only the cluster's traffic"
+                    report.add(rule.origin, "not needed", why)
+                elif part.key in DEVICE_KEYS:
                     report.add(rule.origin, "not needed", "its device is gone")
                 else:
                     report.leave_out(

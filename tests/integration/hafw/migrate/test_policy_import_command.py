@@ -89,6 +89,14 @@ def test_of_two_devices_with_a_segment_s_addresses_neither_is_guessed():
     assert "eth2 is lan (by the addresses" in run(text, "--device eth1=none")[0]
 
 
+@pytest.mark.parametrize(("device", "flags"), [("sync1", ""), ("eth7", "--device eth7=sync1")])
+def test_a_rule_for_the_sync_link_is_not_needed(device, flags):
+    said, error = run(whole(f"-A INPUT -i {device} -p udp --dport 3780 -j ACCEPT\n"), flags)
+    assert error == ""
+    assert f"{device} is the link sync1" in said
+    assert "3780" not in written()
+
+
 def test_the_rules_of_an_alias_stay_without_effect():
     said, error = run(f"{whole(KNOWN)}-A FORWARD -i eth0:1 -j ACCEPT\n")
     assert (error, "accept" in written().partition("# Through it")[2]) == ("", False)
