@@ -5,12 +5,12 @@ from __future__ import annotations
 import typing
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from ipaddress import IPv4Network, IPv6Address, IPv6Network
+from ipaddress import IPv4Network, IPv6Address, IPv6Network, ip_network
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
-from pydantic import Field, PlainSerializer, PlainValidator, WithJsonSchema
+from pydantic import BeforeValidator, Field, PlainSerializer, PlainValidator, WithJsonSchema
 
-from hafw.config.fields import Address, Model, Name, Network, parse_network
+from hafw.config.fields import Address, Model, Name, Network, parse_network, raise_problems
 from hafw.errors import Violation
 from hafw.policy.schema.addresses import AddressList, from_ranges
 from hafw.policy.schema.conditions import (
@@ -246,6 +246,32 @@ class Netmap(Model):
         return [(first + shift, last + shift)]
 
 
+def _prefix_problem(value: object) -> str:
+    """Return what is wrong with a prefix of an `nptv6` entry, or ""."""
+    try:
+        prefix = ip_network(str(value), strict=False)
+    except ValueError:
+        return "must be an IPv6 prefix, such as 2001:db8:1::/48"
+    if prefix.version == 4:
+        return "must be an IPv6 prefix; netmap is for both families"
+    if "%" in str(value):
+        return "must be an IPv6 prefix without a device (%)"
+    if IPv6Address(str(value).partition("/")[0]) != prefix[0]:
+        return f"has host bits set; write {prefix}"
+    return ""
+
+
+def _with_ipv6_prefixes(entry: object) -> object:
+    """Return an `nptv6` entry. Raises ConstraintError unless its networks are IPv6 prefixes."""
+    problems = []
+    for key in ("inside", "outside"):
+        problem = _prefix_problem(entry[key]) if isinstance(entry, dict) and key in entry else ""
+        if problem:
+            problems.append(Violation(key, problem))
+    raise_problems(problems)
+    return entry
+
+
 class Nat(Model):
     """Address translation ([recipes](nat.md))."""
 
@@ -263,7 +289,7 @@ class Nat(Model):
     netmap: list[Netmap] = optional_field(
         "1:1 NAT of whole networks. Tried before snat, and after redirect.", []
     )
-    nptv6: list[Netmap] = optional_field(
+    nptv6: list[Annotated[Netmap, BeforeValidator(_with_ipv6_prefixes)]] = optional_field(
         "1:1 NAT of [IPv6 prefixes](nat.md#nptv6-and-rfc-6296).", []
     )
 
@@ -382,8 +408,8 @@ def _netmap_problems(path: str, netmap: Netmap) -> Iterator[Violation]:
     """Yield errors if the inside and outside networks of a netmap rule do not fit together."""
     inside = netmap.inside
     outside = netmap.outside
-    if path.startswith("nat.nptv6") and inside.version != 6:
-        yield Violation(f"{path}.inside", "must be an IPv6 prefix; netmap is for both families")
+    if path.startswith("nat.nptv6") and inside.num_addresses == 1 < outside.num_addresses:
+        yield Violation(f"{path}.inside", f"needs the length of outside, /{outside.prefixlen}")
     elif (inside.version, inside.prefixlen) != (outside.version, outside.prefixlen):
         yield (
             Violation(

@@ -80,3 +80,20 @@ def test_a_segment_in_subnet_ffff_is_warned_of():
     assert warning.startswith("nat.nptv6.0 refuses the hosts of fd00:0:0:ffff::/64 on lan")
     assert not policy_warnings(read(subnet, whole), CLUSTER)
     assert not policy_warnings(read(whole.replace("true", "false")), CLUSTER)
+
+
+@pytest.mark.parametrize(
+    ("inside", "outside", "key", "message"),
+    [
+        ("fd01::1/48", "fd02::/48", "inside", "has host bits set; write fd01::/48"),
+        ("lan", "fd02::/48", "inside", "must be an IPv6 prefix, such as 2001:db8:1::/48"),
+        ("fd01::/48", "any", "outside", "must be an IPv6 prefix, such as 2001:db8:1::/48"),
+        ("10.0.0.1/8", "fd::/48", "inside", "must be an IPv6 prefix; netmap is for both families"),
+        ("fd01::", "fd02::/48", "inside", "needs the length of outside, /48"),
+    ],
+)
+def test_the_advice_for_a_bad_prefix_leads_to_a_valid_one(inside, outside, key, message):
+    with pytest.raises(ConfigError) as caught:
+        read(entry(inside, outside))
+    [problem] = caught.value.problems
+    assert (problem.path, problem.message) == (f"nat.nptv6.0.{key}", message)
