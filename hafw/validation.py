@@ -8,6 +8,7 @@ conditions and the policy's tests involve the kernel, in separate namespaces
 
 from __future__ import annotations
 
+import os  # noqa: TID251 - a shell
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from ipaddress import IPv4Network, IPv6Network
@@ -16,11 +17,11 @@ from typing import Literal
 
 from hafw.attraction import attraction_method
 from hafw.config.balance import balance_notes
-from hafw.config.document import Document, read_document, validate
+from hafw.config.document import Document, locate, read_document, validate
 from hafw.config.model import ClusterConfig
 from hafw.config.on_role_file import read_access_note, write_access_problem
 from hafw.config.sections import GroupConfig
-from hafw.errors import ConfigError, ConfigProblem, HafwError
+from hafw.errors import ConfigError, ConfigProblem, HafwError, StateError
 from hafw.human import first_few
 from hafw.policy.compiler.compile import compile_policy, document_rules, policy_hash
 from hafw.policy.compiler.nat_coverage import coverage_gaps
@@ -77,8 +78,27 @@ def check_file(file: Path, cluster_file: Path | None = None) -> CheckReport:
     cluster.yaml beside the policy, which may be missing.
     """
     report = check_without_tests(file, cluster_file)
+    if report.kind == "cluster" and not report.problems:
+        _check_service_files(report, file)
     _run_tests(report.also or report)
     return report
+
+
+def _check_service_files(report: CheckReport, file: Path) -> None:
+    """Read the services' files as an apply would, and report why it would refuse them."""
+    document = read_document(file)
+    if not document.value.get("services"):
+        return
+    from hafw.services.bundle import ServiceBundle  # These are slow to import.
+    from hafw.services.disk import collect_bundle
+
+    try:
+        collect_bundle(validate(document, ClusterConfig), ServiceBundle())
+    except StateError as error:
+        if os.geteuid() == 0:
+            report.problems.append(locate(document, ("services",), str(error), None))
+        else:  # An apply runs as root, who may read more.
+            report.warnings.append(f"an apply may refuse the services' files: {error}")
 
 
 def _run_tests(report: CheckReport) -> None:

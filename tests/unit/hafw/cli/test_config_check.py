@@ -1,5 +1,6 @@
 """Test how `hafwctl check` recognizes a file's kind and reports its errors and warnings."""
 
+import os
 import shutil
 
 import pytest
@@ -186,3 +187,26 @@ def test_shares_are_shown_and_weights_without_balance_are_noted(lab):
     report = check_file(file)
     assert report.notes == []
     assert dict(report.facts)["balance of main"] == "gw1 29%, gw2 71%, after 200 packets"
+
+
+@pytest.mark.parametrize("user", [0, 1000])
+def test_a_service_file_that_an_apply_would_refuse_is_reported(tmp_path, monkeypatch, user):
+    monkeypatch.setattr(os, "geteuid", lambda: user)
+    service_file = tmp_path / "site.conf"
+    cluster = tmp_path / "cluster.yaml"
+    services = f"services: {{dns: {{unit: dnsmasq, files: [{service_file}]}}}}\n"
+    cluster.write_text((ROOT / "hafw/lab/cluster.yaml").read_text() + services)
+
+    def complaints():
+        report = check_file(cluster)
+        found = report.lines if user == 0 else report.warnings
+        return "".join(line for line in found if str(service_file) in line)
+
+    assert complaints() == ""
+    os.mkfifo(service_file)
+    assert "is not a regular file" in complaints()
+    service_file.unlink()
+    service_file.write_text("port=53\n")
+    assert complaints() == ""
+    os.truncate(service_file, 20 << 30)
+    assert "is too large" in complaints()
