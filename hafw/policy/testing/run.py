@@ -279,9 +279,20 @@ class _TestRun:
                 if test.expect == "accepted":
                     fate = self._translation(sample, trace) + fate
                     hint = self._hint(test, sample, trace)
-                message = f"expected {test.expect}, but {_describe(sample)} {fate}"
+                packet = _describe(sample, self._places(test, sample, trace))
+                message = f"expected {test.expect}, but {packet} {fate}"
                 problems[number] = self._problem(number, message, hint)
         return problems
+
+    def _places(self, test: PolicyTest, sample: Sample, trace: PacketTrace) -> str:
+        """Return the words for where a sample comes from, and where it is addressed to."""
+        if sample.to_place == GATEWAYS:
+            return f"{sample.from_place} to self"
+        address = address_of(sample.destination)
+        is_mapped = any(address in rule.outside for _, rule in self._policy.nat.maps)
+        if not test.to and (is_mapped or trace.left.dst != address.packed):
+            return f"from {sample.from_place}"
+        return f"{sample.from_place} to {sample.to_place}"
 
     def _translation(self, sample: Sample, trace: PacketTrace) -> str:
         """Return the words that say where DNAT has sent a sample, or "" if it has not."""
@@ -316,13 +327,12 @@ def _endpoint(protocol: int, value: int, port: int) -> str:
     return f"{host}:{port}" if protocol in WITH_PORTS else str(address)
 
 
-def _describe(sample: Sample) -> str:
-    """Return the protocol, addresses, ports and places of a sample."""
+def _describe(sample: Sample, places: str) -> str:
+    """Return the protocol, addresses and ports of a sample, followed by `places`."""
     protocol, port = divmod(sample.service, 65536)
     names = {number: name for name, number in IP_PROTOCOLS.items()}
     names |= {IPPROTO_ICMP: f"icmp type {port}", IPPROTO_ICMPV6: f"icmpv6 type {port}"}
     source = _endpoint(protocol, sample.source, sample.source_port)
     destination = _endpoint(protocol, sample.destination, port)
     name = names.get(protocol, f"protocol {protocol}")
-    target = "self" if sample.to_place == GATEWAYS else sample.to_place
-    return f"{name} {source} to {destination} ({sample.from_place} to {target})"
+    return f"{name} {source} to {destination} ({places})"

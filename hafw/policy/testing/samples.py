@@ -39,6 +39,15 @@ SOURCE_PORT = 49152
 
 _ICMP = {4: of_ports(IPPROTO_ICMP), 6: of_ports(IPPROTO_ICMPV6)}
 _PING = of_values([IPPROTO_ICMP << 16 | 8, IPPROTO_ICMPV6 << 16 | 128])
+_ICMP_REQUESTS = of_ports(IPPROTO_ICMP, [(13, 13), (15, 15), (17, 17)])
+"""The types besides ping that a policy can name and that begin a flow."""
+_ICMP_MESSAGES = union(
+    [
+        of_ports(IPPROTO_ICMP, [(0, 0), (4, 5), (9, 10), (13, 18)]),
+        of_ports(IPPROTO_ICMPV6, [(129, 129), (137, 138), (141, 142)]),
+    ]
+)
+"""The types besides ping that a policy can name, and that a gateway does not accept by itself."""
 _PORT_ZERO = of_values(protocol << 16 for protocol in WITH_PORTS)
 _USUAL = (of_ports("tcp"), of_ports("udp"), _PING, of_ports("gre"))
 """The kinds of traffic that are tried even if the policy does not mention them."""
@@ -94,9 +103,13 @@ class Sampler:
             is_open = contains(entry.services, EVERYTHING[0][1])
             if not is_open:
                 protocols.append(entry.services)
-        # Most other ICMP types begin no flow, and gateways always accept IGMP.
-        special = union([*_ICMP.values(), of_ports("igmp")])
-        self._open_services = union([without(union(protocols), special), *_USUAL])
+        mentioned = union(protocols)
+        special = union([*_ICMP.values(), of_ports("igmp")])  # Gateways always accept IGMP.
+        ordinary = union([without(mentioned, special), *_USUAL])
+        self._open_services = {
+            "accepted": union([ordinary, common(mentioned, _ICMP_REQUESTS)]),
+            "refused": union([ordinary, common(mentioned, _ICMP_MESSAGES)]),
+        }
 
     def samples(self, number: int) -> Iterator[Alternatives]:
         """Yield the samples of a test, except those that a narrower test is about."""
@@ -205,7 +218,8 @@ class Sampler:
     ) -> Iterator[list[Sample]]:
         """Yield a test's samples of one family between two ends."""
         test, traffic = self._tests[number]
-        services = self._open_services if traffic.services == EVERYTHING else traffic.services
+        is_open = traffic.services == EVERYTHING
+        services = self._open_services[test.expect] if is_open else traffic.services
         domain = Traffic(
             common(senders.addresses, FAMILIES[family]),
             common(receivers.addresses, FAMILIES[family]),

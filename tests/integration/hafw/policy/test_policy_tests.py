@@ -283,3 +283,20 @@ def test_all_rules_see_the_same_time(check):
     ]
     [error] = check(tests, rules).splitlines()
     assert "tests.1: expected accepted" in error
+
+
+@pytest.mark.parametrize(
+    ("kind", "number", "to"), [("timestamp-request", 13, "lan"), ("redirect", 5, "self")]
+)
+def test_an_icmp_type_that_the_policy_mentions_is_tried(check, kind, number, to):
+    rule = f"from: guest, to: {to}, services: odd, action: accept"
+    services = f"services: {{odd: {{icmp: {kind}}}}}\n"
+    test = f"from: guest, to: {to}, expect: refused"
+    assert f"icmp type {number} " in check([test], [rule], services)
+
+
+def test_a_failure_names_no_zone_for_an_address_that_nat_takes(check):
+    netmap = nat("on: wan, inside: 10.0.3.6, outside: 198.18.9.6", "netmap")
+    test = "from: wan, destination: 198.18.9.6, tcp: 25, expect: refused"
+    error = check([test], ["from: wan, to: dmz, action: accept"], netmap)
+    assert "to 198.18.9.6:25 (from wan) is forwarded" in error
