@@ -23,9 +23,11 @@ from hafw.operations.gateways import GatewayTables
 from hafw.operations.steering import why_steered
 from hafw.paths import NodePaths
 from hafw.policy.compiler.declared_block_list import DECLARED_BLOCKED
+from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.names import POLICY_TABLE, TABLES
 from hafw.policy.loader.client import read_ruleset
 from hafw.policy.reader import load_policy
+from hafw.policy.testing.network import described_sandbox, gateway_at, route_remote_addresses
 from hafw.policy.trace.follow import PacketTrace, trace_packet
 from hafw.policy.trace.packets import WITH_PORTS, build
 from hafw.policy.trace.reach import looked_up_addresses
@@ -56,6 +58,7 @@ def trace_flow(
     data = build(packet, **header)
     steered = _steered_group(cluster, packet, way, group)
     node = _tracing_node(cluster, steered or group)
+    node = _first_gateway(cluster, node, packet, way, group)
     local_node = node if node in cluster.local else cluster.local[0]
     policy = file or _loaded_policy(NodePaths(local_node))
     with node_namespace(local_node, NodePaths(local_node)):
@@ -64,6 +67,20 @@ def trace_flow(
     with gateway_sandbox(cluster.config, node, cluster.table(node).network()) as sandbox:
         way = _ingress_device(sandbox, packet, way, group)
         journey = trace_packet(sandbox, policy, lists, way, data, mac or SOME_MAC)
+    receiver = gateway_at(cluster.config, journey.left.dst)
+    if receiver and journey.verdict == "forwarded":
+        peer, segment = receiver
+        view = GatewayView(load_policy(policy), cluster.config, peer)
+        with described_sandbox(view, sandbox.devices) as copy:
+            route_remote_addresses(view, segment)
+            data = build(journey.left, **header | {"ttl": journey.ttl})
+            arrival = trace_packet(copy, policy, lists, view.device(segment), data, SOME_MAC)
+        if arrival.passes or arrival.verdict == "taken":
+            notes.append(f"on {peer} it is {arrival.verdict}: {arrival.why}")
+        else:
+            journey.verdict = arrival.verdict
+            journey.why = f"on {peer}, to which {node} forwards it: {arrival.why}"
+            journey.steps += arrival.steps
     with node_namespace(local_node, NodePaths(local_node)):
         if journey.verdict in ("forwarded", "sent") and _is_blocked(journey.left.dst):
             notes.append("the destination is in the list `blocked`, so its replies are dropped")
@@ -153,6 +170,25 @@ def _tracing_node(cluster: GatewayTables, group: str | None) -> str:
     if not (nodes := nodes or [name for name in order if name in cluster.reached]):
         raise StateError(f"no gateway of group {group} is reachable: ask on {' or '.join(order)}")
     return holder if holder in nodes else nodes[0]
+
+
+def _first_gateway(
+    cluster: GatewayTables, node: str, packet: Tuple, way: str | None, group: str | None
+) -> str:
+    """Return the ACTIVE gateway if a packet for a gateway goes through it, and otherwise `node`.
+
+    A BACKUP treats such a packet differently, so its copy cannot stand in for the ACTIVE gateway.
+    """
+    config = cluster.config
+    if not gateway_at(config, packet.dst) or set(cluster.holders.values()) <= {node}:
+        return node
+    with gateway_sandbox(config, node, cluster.table(node).network()) as sandbox:
+        device = _ingress_device(sandbox, packet, way, group)
+    groups = [interface.group for name, interface in sandbox.virtual.items() if name == device]
+    declared = [entry for entry in config.devices.values() if name_matches(entry.on(node), device)]
+    groups += [entry.group for entry in declared if entry.group]
+    holder = cluster.holders.get(groups[0]) if groups else None
+    return holder if holder and holder in cluster.reached else node
 
 
 def _loaded_policy(paths: NodePaths) -> Path:

@@ -14,6 +14,7 @@ from ipaddress import ip_address, ip_network
 from socket import if_nametoindex  # noqa: TID251 - a shell
 
 from hafw.attraction import group_interfaces
+from hafw.config.model import ClusterConfig
 from hafw.errors import KernelError
 from hafw.flow import AF_INET, AF_INET6, Tuple
 from hafw.kernel import rtnetlink, sysctl, uapi
@@ -65,6 +66,16 @@ def route_remote_addresses(site: GatewayView, place: str) -> None:
     """Route all addresses outside the segments' networks to one place. Raises KernelError."""
     halves = [half for half in _HALVES if half.version == 4 or sysctl.has_ipv6()]
     _route(halves, _device(site, place))
+
+
+def gateway_at(cluster: ClusterConfig, address: bytes) -> tuple[str, str] | None:
+    """Return the gateway and the segment that have an address as their own, or None."""
+    for name, node in cluster.nodes.items():
+        for segment, port in node.segments.items():
+            own = [own.packed for own in port.addresses if not own.is_link_local]
+            if node.role == "gateway" and address in own:
+                return name, segment
+    return None
 
 
 def ways_in(sandbox: Sandbox, site: GatewayView, sample: Sample, packet: Tuple) -> list[str]:

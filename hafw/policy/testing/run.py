@@ -1,7 +1,8 @@
 """Send the samples of a policy's tests through a sandbox, and explain each failure. Shell.
 
-All samples go through one sandbox for each kind of gateway. Only if a test fails, a second sandbox
-traces one of its packets to find the rule.
+All samples go through one sandbox for each kind of gateway. If a sample must be accepted and is
+forwarded to another gateway, it goes through a sandbox of that gateway too. Only if a test fails,
+one more sandbox traces one of its packets to find the rule.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from typing import NamedTuple
 from hafw.config.document import Document, locate
 from hafw.config.model import ClusterConfig
 from hafw.errors import ConfigError, ConfigProblem, KernelError
-from hafw.flow import IPPROTO_ICMP, IPPROTO_ICMPV6
+from hafw.flow import IPPROTO_ICMP, IPPROTO_ICMPV6, Tuple
 from hafw.kernel.nft.batch import make_batch
 from hafw.kernel.nft.event_masks import with_listable_masks
 from hafw.policy.compiler.compile import compile_policy
@@ -30,7 +31,7 @@ from hafw.policy.testing.network import described_sandbox, route_remote_addresse
 from hafw.policy.testing.ranges import address_of, contains
 from hafw.policy.testing.samples import Alternatives, Sample, Sampler
 from hafw.policy.testing.traffic import GATEWAYS, SiteTraffic
-from hafw.policy.trace.changed import PacketTester
+from hafw.policy.trace.changed import Arrival, PacketTester
 from hafw.policy.trace.follow import PacketTrace, PacketTracer
 from hafw.policy.trace.packets import WITH_PORTS, build
 
@@ -38,13 +39,19 @@ SAMPLES_MAX = 250_000
 
 
 class _Outcome(NamedTuple):
-    """What a gateway did with a sample. `reached` has its destinations after NAT, if it passed."""
+    """What a gateway did with a sample. `reached` has its destinations after NAT, if it passed.
+
+    `departures` are the packets that left, with their TTLs. `passed_by` is the gateway that has
+    forwarded the sample to this one, if any.
+    """
 
     sample: Sample
     node: str
-    way: str
-    reached: frozenset[int]
-    certain: bool
+    arrival: Arrival
+    reached: frozenset[int] = frozenset()
+    certain: bool = True
+    departures: tuple[tuple[Tuple, int], ...] = ()
+    passed_by: str = ""
 
 
 def run_tests(document: Document, policy: Policy, cluster: ClusterConfig) -> int:
@@ -75,6 +82,8 @@ class _TestRun:
         self._cluster = cluster
         self._site = SiteTraffic(policy, cluster)
         self._outcomes: dict[Sample, list[_Outcome]] = defaultdict(list)
+        self._obstacles: dict[Sample, _Outcome] = {}
+        """What stops a real packet, although the sample has passed a gateway."""
         # nft syntax may name interfaces that cluster.yaml lacks.
         code = policy.nft_text.code + str([rule.nft for rule in policy.rules if rule.nft])
         self._other_devices = [name for _, name in socket.if_nameindex() if name in code]
@@ -86,9 +95,12 @@ class _TestRun:
         for cases in planned:
             for alternatives in cases:
                 samples.update(dict.fromkeys(alternatives))
-        gateways = list(self._distinct_gateways())
-        for gateway in gateways:
+        wanted: list[Alternatives] = []
+        for test, cases in zip(self._policy.tests, planned, strict=True):
+            wanted += cases if test.expect == "accepted" else []
+        for gateway in self._distinct_gateways():
             self._send(gateway, samples)
+        self._follow_to_other_gateways(wanted)
         problems = {}
         failures = {}
         for number, cases in enumerate(planned):
@@ -99,10 +111,9 @@ class _TestRun:
                 problems[number] = self._problem(number, "no gateway connects these zones")
             elif failure := find(test, results):
                 failures[number] = failure
-        for gateway in gateways:
-            own = {key: found for key, found in failures.items() if found.node == gateway.name}
-            if own:
-                problems |= self._explain(gateway, own)
+        for node in {found.node for found in failures.values()}:
+            own = {key: found for key, found in failures.items() if found.node == node}
+            problems |= self._explain(GatewayView(self._policy, self._cluster, node), own)
         if problems:
             raise FailedTestsError(self._document.file, [problems[n] for n in sorted(problems)])
         return len(samples)
@@ -144,9 +155,11 @@ class _TestRun:
         return planned
 
     def _distinct_gateways(self) -> Iterator[GatewayView]:
-        """Yield the first gateway of each combination of segments and groups."""
+        """Yield the preferred gateway of each combination of segments and groups."""
         seen = set()
-        for name, node in self._cluster.nodes.items():
+        preferred = [name for group in self._cluster.groups.values() for name in group.order]
+        for name in (*preferred, *self._cluster.nodes):
+            node = self._cluster.nodes[name]
             groups = [key for key, group in self._cluster.groups.items() if name in group.order]
             kind = frozenset(node.segments), frozenset(groups)
             if node.role == "gateway" and kind not in seen:
@@ -183,17 +196,50 @@ class _TestRun:
             tester = PacketTester(sandbox, self._ruleset(gateway.name, merged=True))
             for place, batch in by_way_out.items():
                 route_remote_addresses(gateway, place)
-                sent = []
-                packets = []
+                unsent = []
                 for sample in batch:
                     packet = sample.packet
                     for way in ways_in(sandbox, gateway, sample, packet):
-                        sent.append((sample, way))
-                        packets.append((way, packet))
-                for (sample, way), fate in zip(sent, tester.fates(packets), strict=True):
-                    reached = frozenset(map(int.from_bytes, fate.destinations))
-                    outcome = _Outcome(sample, gateway.name, way, reached, fate.certain)
-                    self._outcomes[sample].append(outcome)
+                        unsent.append(_Outcome(sample, gateway.name, Arrival(way, packet)))
+                for outcome in _tested(tester, unsent):
+                    self._outcomes[outcome.sample].append(outcome)
+
+    def _follow_to_other_gateways(self, wanted: list[Alternatives]) -> None:
+        """Record an obstacle for each sample that is forwarded to a gateway which refuses it."""
+        unsent: dict[str, dict[str, list[_Outcome]]] = defaultdict(lambda: defaultdict(list))
+        for alternatives in wanted:
+            passed = [outcome for outcome in self._outcomes_of(alternatives) if outcome.reached]
+            next_hops = list(map(self._at_next_gateway, passed))
+            if len(alternatives) == 1 or all(next_hops):
+                for hop in filter(None, next_hops):
+                    unsent[hop.node][hop.sample.from_place].append(hop)
+        for node, by_place in unsent.items():
+            gateway = GatewayView(self._policy, self._cluster, node)
+            with described_sandbox(gateway, self._other_devices) as sandbox:
+                tester = PacketTester(sandbox, self._ruleset(node, merged=True))
+                for hops in by_place.values():
+                    route_remote_addresses(gateway, self._remote_place(gateway, hops[0]))
+                    for outcome in _tested(tester, hops):
+                        if not outcome.reached:
+                            self._obstacles[outcome.sample] = outcome
+
+    def _at_next_gateway(self, outcome: _Outcome) -> _Outcome | None:
+        """Return the arrival of a sample at another gateway, if it has left only for those."""
+        hop = None
+        for packet, ttl in outcome.departures:
+            node, segment = self._site.gateways.get(int.from_bytes(packet.dst), ("", ""))
+            if node == outcome.node or node not in self._cluster.nodes:
+                return None
+            arrival = Arrival(self._cluster.nodes[node].segments[segment].device, packet, ttl)
+            hop = _Outcome(outcome.sample, node, arrival, passed_by=outcome.node)
+        return hop
+
+    def _remote_place(self, gateway: GatewayView, outcome: _Outcome) -> str:
+        """Return where a gateway must route remote addresses to repeat an outcome."""
+        if not outcome.passed_by:
+            return self._way_out(gateway, outcome.sample) or ""
+        place = outcome.sample.from_place
+        return place if gateway.has(place) else next(iter(gateway.segments))
 
     def _outcomes_of(self, alternatives: Alternatives) -> list[_Outcome]:
         """Return the outcomes of some samples on all gateways and interfaces."""
@@ -229,7 +275,10 @@ class _TestRun:
     def _wrongly_refused(self, test: PolicyTest, results: list[list[_Outcome]]) -> _Outcome | None:
         """Return an outcome that contradicts `expect: accepted`."""
         for outcomes in results:
-            if not any(outcome.reached for outcome in outcomes):
+            passed = [outcome.sample for outcome in outcomes if outcome.reached]
+            if passed and all(sample in self._obstacles for sample in passed):
+                return self._obstacles[passed[0]]
+            if not passed:
                 sample = outcomes[0].sample
                 if test.destination or not self._is_for_other_family(sample, results):
                     on_segments = (o for o in outcomes if self._is_direct(o.sample))
@@ -262,12 +311,13 @@ class _TestRun:
         problems = {}
         with described_sandbox(gateway, self._other_devices) as sandbox:
             ruleset = self._ruleset(gateway.name, merged=False)
-            ways = [outcome.way for outcome in failures.values()]
+            ways = [outcome.arrival.way for outcome in failures.values()]
             tracer = PacketTracer(sandbox, ruleset, self._document, self._policy.nft_text, ways)
             for number, outcome in failures.items():
                 sample = outcome.sample
-                route_remote_addresses(gateway, self._way_out(gateway, sample) or "")
-                trace = tracer.trace(outcome.way, build(sample.packet))
+                route_remote_addresses(gateway, self._remote_place(gateway, outcome))
+                way, sent, ttl = outcome.arrival
+                trace = tracer.trace(way, build(sent, ttl=ttl))
                 fate = f"is {trace.verdict}: {trace.why}"
                 if not (trace.passes or trace.verdict == "taken"):
                     if outcome.reached:
@@ -276,7 +326,10 @@ class _TestRun:
                         fate = "meets too many limits and random choices to try them all"
                 test = self._policy.tests[number]
                 hint = None
-                if test.expect == "accepted":
+                if outcome.passed_by:
+                    fate = f"is forwarded to {outcome.node} as a BACKUP, where it {fate}"
+                    hint = f"use the address of {outcome.node} on the sender's own segment"
+                elif test.expect == "accepted":
                     fate = self._translation(sample, trace) + fate
                     hint = self._hint(test, sample, trace)
                 packet = _describe(sample, self._places(test, sample, trace))
@@ -318,6 +371,17 @@ class _TestRun:
         if test.source and not test.from_ and contains(self._site.remote, sample.source):
             return f"if this sender is not behind {sample.from_place}, name its zone in `from`"
         return None
+
+
+def _tested(tester: PacketTester, unsent: list[_Outcome]) -> Iterator[_Outcome]:
+    """Send the packets of some blank outcomes, and yield the outcomes with their results."""
+    fates = tester.fates([outcome.arrival for outcome in unsent])
+    for outcome, fate in zip(unsent, fates, strict=True):
+        yield outcome._replace(
+            reached=frozenset(map(int.from_bytes, fate.destinations)),
+            certain=fate.certain,
+            departures=tuple(fate.departures.items()),
+        )
 
 
 def _endpoint(protocol: int, value: int, port: int) -> str:

@@ -36,7 +36,7 @@ from hafw.policy.trace.deterministic import (
     SampleRuleset,
     Tag,
 )
-from hafw.policy.trace.packets import HEADERS_BYTES_MAX, WITH_PORTS, build, tuple_of
+from hafw.policy.trace.packets import HEADERS_BYTES_MAX, TTL, WITH_PORTS, build, ttl_of, tuple_of
 from hafw.policy.trace.sandbox import Sandbox, ask, gateway_sandbox
 
 PACKETS_AT_ONCE = 200
@@ -63,7 +63,8 @@ class _FlowTest:
 
     `tries` holds the remaining attempts, each an incoming interface and the forced values by slot.
     `seen` holds the addresses with which the packet left. `moments` holds the interfaces and clock
-    readings for which attempts were queued.
+    readings for which attempts were queued. `ttl` is the TTL to send, and `departures` has the
+    last TTL of each packet that left.
     """
 
     entry: FlowEntry
@@ -73,6 +74,8 @@ class _FlowTest:
     certain: bool = True
     seen: set[tuple[bytes, bytes]] = field(default_factory=set)
     moments: set[tuple[str, tuple[int, ...]]] = field(default_factory=set)
+    ttl: int = TTL
+    departures: dict[Tuple, int] = field(default_factory=dict)
 
 
 def changed_flows(
@@ -171,28 +174,40 @@ class _FlowTester:
             for slot, face in faces.items():
                 struct.pack_into("=I", slots, 4 * slot, face)
             tail = _OURS + number.to_bytes(4) + slots
-            self._send(way, orig, build(orig, length=HEADERS_BYTES_MAX, tail=tail))
+            self._send(way, orig, build(orig, ttl=case.ttl, length=HEADERS_BYTES_MAX, tail=tail))
         reports: list[tuple[list[Tag], list[Tuple]]] = [([], []) for _ in cases]
         for report in self._twin.drain(self._log):
             packet = report.get(uapi.NFULA_PAYLOAD, b"")
             if packet.startswith(_OURS, HEADERS_BYTES_MAX):
-                tags, left = reports[int.from_bytes(packet[SLOTS_AT - 4 : SLOTS_AT])]
+                number = int.from_bytes(packet[SLOTS_AT - 4 : SLOTS_AT])
+                tags, left = reports[number]
                 if prefix := report.get(uapi.NFULA_PREFIX, b"").rstrip(b"\0"):
                     tags.append(self._tags[int(prefix)])
                 else:
                     left.append(tuple_of(packet))
+                    cases[number].departures[left[-1]] = ttl_of(packet)
         for case, (tags, left) in zip(cases, reports, strict=True):
             _record_attempt(case, tags, left)
+
+
+class Arrival(NamedTuple):
+    """A first packet, with the interface and the TTL with which it reaches a gateway."""
+
+    way: str
+    packet: Tuple
+    ttl: int = TTL
 
 
 class PacketFate(NamedTuple):
     """The destinations, after NAT, with which a packet can pass. A refused packet has none.
 
-    `certain` is False if not all outcomes of limits and random choices were tried.
+    `certain` is False if not all outcomes of limits and random choices were tried. `departures`
+    has the packets that left, each with its TTL.
     """
 
     destinations: set[bytes]
     certain: bool
+    departures: dict[Tuple, int]
 
 
 class PacketTester(_FlowTester):
@@ -206,20 +221,24 @@ class PacketTester(_FlowTester):
         if code := self._twin.send(way, orig, packet):
             raise KernelError(code, "sending a packet", "a copy of the gateway")
 
-    def fates(self, packets: list[tuple[str, Tuple]]) -> Iterator[PacketFate]:
-        """Yield the fate of each packet, which is given with its incoming interface."""
-        for start in range(0, len(packets), PACKETS_AT_ONCE):
-            cases = [
-                _FlowTest(FlowEntry(FlowKey(0, packet), inverse(packet), 0), [(way, {})])
-                for way, packet in packets[start : start + PACKETS_AT_ONCE]
-            ]
+    def _test_all(self, arrivals: list[Arrival]) -> Iterator[_FlowTest]:
+        """Test each packet until it passes or no attempt is left, and yield the results."""
+        for start in range(0, len(arrivals), PACKETS_AT_ONCE):
+            cases = []
+            for way, packet, ttl in arrivals[start : start + PACKETS_AT_ONCE]:
+                entry = FlowEntry(FlowKey(0, packet), inverse(packet), 0)
+                cases.append(_FlowTest(entry, [(way, {})], ttl=ttl))
             while waiting := [case for case in cases if case.tries]:
                 self._send_attempts(waiting)
-            for case in cases:
-                destinations = {destination for _, destination in case.seen}
-                if case.fits:
-                    destinations.add(case.entry.key.orig.dst)
-                yield PacketFate(destinations, case.certain)
+            yield from cases
+
+    def fates(self, arrivals: list[Arrival]) -> Iterator[PacketFate]:
+        """Yield the fate of each packet."""
+        for case in self._test_all(arrivals):
+            destinations = {destination for _, destination in case.seen}
+            if case.fits:
+                destinations.add(case.entry.key.orig.dst)
+            yield PacketFate(destinations, case.certain, case.departures)
 
 
 def _record_attempt(case: _FlowTest, tags: list[Tag], left: list[Tuple]) -> None:

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hafw.config.document import Document
-from hafw.flow import AF_INET, FlowEntry, Tuple
+from hafw.flow import FlowEntry, Tuple
 from hafw.kernel import uapi
 from hafw.kernel.netlink import text
 from hafw.kernel.nft.libnftables import Nftables
@@ -26,7 +26,7 @@ from hafw.policy.reader import read_policy
 from hafw.policy.schema.nft_text import NftText
 from hafw.policy.trace.deterministic import QUEUED, without_queues
 from hafw.policy.trace.locations import RuleLocation, RuleLocations
-from hafw.policy.trace.packets import tuple_of
+from hafw.policy.trace.packets import TTL, ttl_of, tuple_of
 from hafw.policy.trace.sandbox import FAMILY, FIRST, SELF, TABLE, Sandbox, chain
 from sync.conntrack.sockets import RequestSocket
 
@@ -53,7 +53,7 @@ class PacketTrace:
     """The result of tracing one packet: the rules that it matched, its verdict and the reason.
 
     `verdict` is forwarded, delivered, sent, dropped, rejected or taken. `left` is the packet's
-    tuple as last seen, and `entry` its conntrack entry.
+    tuple as last seen, `ttl` its TTL there, and `entry` its conntrack entry.
     """
 
     left: Tuple
@@ -63,6 +63,7 @@ class PacketTrace:
     entry: FlowEntry | None = None
     mark: int = 0
     steps: list[TraceStep] = field(default_factory=list)
+    ttl: int = TTL
 
     @property
     def passes(self) -> bool:
@@ -154,6 +155,7 @@ def _record_event(
             event[uapi.NFTA_TRACE_NETWORK_HEADER]
             + event.get(uapi.NFTA_TRACE_TRANSPORT_HEADER, b"")
         )
+        journey.ttl = ttl_of(event[uapi.NFTA_TRACE_NETWORK_HEADER])
     if uapi.NFTA_TRACE_OIF in event:
         journey.way_out = twin.names.get(int.from_bytes(event[uapi.NFTA_TRACE_OIF]))
     if table == TABLE:
@@ -230,7 +232,7 @@ def _why_lost(twin: Sandbox, journey: PacketTrace, packet: bytes) -> str:
     left = journey.left
     if not journey.steps:
         return "its device is down, or the kernel takes no packet of such addresses or length"
-    if packet[8 if left.family == AF_INET else 7] <= 1:
+    if ttl_of(packet) <= 1:
         return "its TTL expires here"
     if twin.route_to(left.dst) is None:
         return f"{twin.node} has no route to its destination"

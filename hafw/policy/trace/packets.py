@@ -10,6 +10,7 @@ from hafw.flow import AF_INET, AF_INET6, Tuple
 from sync.conntrack.selection import ICMP
 
 SYN = 0x02
+TTL = 64
 WITH_PORTS = (flow.IPPROTO_TCP, flow.IPPROTO_UDP, flow.IPPROTO_SCTP, flow.IPPROTO_UDPLITE)
 HEADERS_BYTES_MAX = 72
 """The size of the longest headers: IPv6, and SCTP with an INIT chunk."""
@@ -22,7 +23,7 @@ def build(
     of: Tuple,
     *,
     flags: int = SYN,
-    ttl: int = 64,
+    ttl: int = TTL,
     dscp: int = 0,
     length: int = 0,
     tail: bytes = b"",
@@ -59,6 +60,11 @@ def build(
         return struct.pack("!IHBB", 6 << 28 | dscp << 22, size, of.proto, ttl) + ends + head + rest
     ip = struct.pack("!BBHHHBB", 0x45, dscp << 2, 20 + size, 1, 0, ttl, of.proto)
     return ip + checksum(ip + ends).to_bytes(2) + ends + head + rest
+
+
+def ttl_of(packet: bytes) -> int:
+    """Return the TTL or hop limit of an IP packet."""
+    return packet[8 if packet[0] >> 4 == 4 else 7]
 
 
 def tuple_of(packet: bytes) -> Tuple:

@@ -300,3 +300,18 @@ def test_a_failure_names_no_zone_for_an_address_that_nat_takes(check):
     test = "from: wan, destination: 198.18.9.6, tcp: 25, expect: refused"
     error = check([test], ["from: wan, to: dmz, action: accept"], netmap)
     assert "to 198.18.9.6:25 (from wan) is forwarded" in error
+
+
+@pytest.mark.parametrize(
+    ("active", "backup"), [("192.0.2.1", "192.0.2.2"), ("2001:db8:1::1", "2001:db8:1::2")]
+)
+def test_a_packet_for_the_backup_must_pass_there_too(check, active, backup):
+    tests = [
+        f"from: dmz, destination: '{backup}', udp: 161, expect: accepted",
+        f"from: dmz, destination: '{active}', udp: 161, expect: accepted",
+        f"from: dmz, destination: '{backup}', services: [ssh, ping], expect: accepted",
+        f"from: lan, destination: '{backup}', udp: 161, expect: accepted",
+    ]
+    [error] = check(tests, ["from: [lan, dmz], to: self, action: accept"]).splitlines()
+    assert "tests.0: expected accepted" in error
+    assert "forwarded to gw2 as a BACKUP, where it is dropped: its source belongs to" in error
