@@ -28,7 +28,7 @@ from hafw.policy.testing.ranges import (
     union,
     without,
 )
-from hafw.policy.testing.traffic import GATEWAYS, SiteTraffic, Traffic
+from hafw.policy.testing.traffic import GATEWAYS, SiteTraffic, Traffic, of_networks
 from hafw.policy.trace.packets import WITH_PORTS
 
 ENTRIES_AT_ONCE = 64
@@ -178,9 +178,29 @@ class Sampler:
                 behind = common(self._behind(zone), wanted)
                 for place in sorted(zone & (traffic.to_places or zone) - site.outside):
                     ends.append(_End((place,), behind))
+        if test.destination:
+            ends += self._behind_maps(test, ends)
         if not test.to or GATEWAYS in traffic.to_places:
             ends.append(_End((GATEWAYS,), common(of_values(site.gateways), wanted)))
         return [end for end in ends if end.addresses]
+
+    def _behind_maps(self, test: PolicyTest, ends: list[_End]) -> list[_End]:
+        """Return the parts of some receivers that a 1:1 NAT leads to each place.
+
+        A mapped prefix is often wider than the segments, so its middle may belong to none.
+        """
+        site = self._site
+        inner = [_End((), hosts) for hosts in site.hosts.values()]
+        if test.expect == "refused":
+            inner.append(_End((), of_values(site.gateways)))
+            for zone in map(frozenset, () if test.to else site.policy.zones.values()):
+                inner += [_End((place,), self._behind(zone)) for place in sorted(zone)]
+        parts = []
+        for (_, netmap), (places, addresses) in product(site.policy.nat.maps, inner):
+            inside = common(addresses, of_networks([netmap.inside]))
+            outside = union(tuple(netmap.outside_ranges(*span)) for span in inside)
+            parts += [_End(places or end.places, common(end.addresses, outside)) for end in ends]
+        return list(dict.fromkeys(parts))
 
     def _behind(self, zone: frozenset[str]) -> Ranges:
         """Return the remote destinations that rules name together with exactly this zone."""

@@ -315,3 +315,10 @@ def test_a_packet_for_the_backup_must_pass_there_too(check, active, backup):
     [error] = check(tests, ["from: [lan, dmz], to: self, action: accept"]).splitlines()
     assert "tests.0: expected accepted" in error
     assert "forwarded to gw2 as a BACKUP, where it is dropped: its source belongs to" in error
+
+
+@pytest.mark.parametrize("hole", ["to: dmz", "to: self", "to: lan, destination: 10.0.0.0/24"])
+def test_everything_behind_a_mapped_prefix_is_tried(check, hole):
+    netmap = nat("on: wan, inside: 10.0.0.0/16, outside: 198.19.0.0/16", "netmap")
+    test = "from: wan, destination: 198.19.0.0/16, expect: refused"
+    assert "accepted by rules.0" in check([test], [f"from: wan, {hole}, action: accept"], netmap)
