@@ -29,6 +29,7 @@ _LOCAL_TABLE = 255
 _STATIC_PROTOCOL = 4
 _HALVES = tuple(map(ip_network, ("0.0.0.0/1", "128.0.0.0/1", "::/1", "8000::/1")))
 """Unlike a default route, these routes take precedence over the policy's choice of an uplink."""
+_DEFAULTS = tuple(map(ip_network, ("0.0.0.0/0", "::/0")))
 
 
 @contextmanager
@@ -64,8 +65,19 @@ def _wait_for_local_routes(sandbox: Sandbox) -> None:
 
 def route_remote_addresses(site: GatewayView, place: str) -> None:
     """Route all addresses outside the segments' networks to one place. Raises KernelError."""
-    halves = [half for half in _HALVES if half.version == 4 or sysctl.has_ipv6()]
-    _route(halves, _device(site, place))
+    _route(_usable(_HALVES), _device(site, place))
+
+
+def route_by_default(site: GatewayView, place: str) -> None:
+    """Route remote addresses to a place, unless `marks` chooses an uplink. Raises KernelError."""
+    route_remote_addresses(site, place)
+    _route(_usable(_HALVES), _device(site, place), uapi.RTM_DELROUTE)
+    _route(_usable(_DEFAULTS), _device(site, place))
+
+
+def _usable(networks: Iterable[Net]) -> list[Net]:
+    """Return the networks of the families that this machine has."""
+    return [network for network in networks if network.version == 4 or sysctl.has_ipv6()]
 
 
 def gateway_at(cluster: ClusterConfig, address: bytes) -> tuple[str, str] | None:
@@ -88,8 +100,8 @@ def _device(site: GatewayView, place: str) -> str:
     return site.egress_device(place).replace("*", "0")
 
 
-def _route(networks: Iterable[Net], device: str) -> None:
-    """Add or replace the routes of some networks. Raises KernelError."""
+def _route(networks: Iterable[Net], device: str, kind: int = uapi.RTM_NEWROUTE) -> None:
+    """Add, replace or delete the routes of some networks. Raises KernelError."""
     with open_socket(uapi.NETLINK_ROUTE) as netlink:
         for network in networks:
             family = AF_INET if network.version == 4 else AF_INET6
@@ -98,8 +110,8 @@ def _route(networks: Iterable[Net], device: str) -> None:
             )
             body += attribute(uapi.RTA_DST, network[0].packed)
             body += u32(uapi.RTA_TABLE, MAIN_TABLE) + u32(uapi.RTA_OIF, if_nametoindex(device))
-            flags = uapi.NLM_F_CREATE | uapi.NLM_F_REPLACE
-            if code := ask(netlink, uapi.RTM_NEWROUTE, body, flags):
+            flags = uapi.NLM_F_CREATE | uapi.NLM_F_REPLACE if kind == uapi.RTM_NEWROUTE else 0
+            if code := ask(netlink, kind, body, flags):
                 raise KernelError(code, f"a route to {network}", "a copy of the gateway")
 
 

@@ -27,8 +27,13 @@ from hafw.policy.loader.large_sets import restore_large_sets, strip_large_sets
 from hafw.policy.schema.expectations import PolicyTest
 from hafw.policy.schema.fields import IP_PROTOCOLS
 from hafw.policy.schema.model import Policy
-from hafw.policy.testing.network import described_sandbox, route_remote_addresses, ways_in
-from hafw.policy.testing.ranges import address_of, contains
+from hafw.policy.testing.network import (
+    described_sandbox,
+    route_by_default,
+    route_remote_addresses,
+    ways_in,
+)
+from hafw.policy.testing.ranges import FAMILIES, address_of, common, contains
 from hafw.policy.testing.samples import Alternatives, Sample, Sampler
 from hafw.policy.testing.traffic import GATEWAYS, SiteTraffic
 from hafw.policy.trace.changed import Arrival, PacketTester
@@ -42,7 +47,7 @@ class _Outcome(NamedTuple):
     """What a gateway did with a sample. `reached` has its destinations after NAT, if it passed.
 
     `departures` are the packets that left, with their TTLs. `passed_by` is the gateway that has
-    forwarded the sample to this one, if any.
+    forwarded the sample to this one, if any. `hint` says why a packet takes this way.
     """
 
     sample: Sample
@@ -52,6 +57,7 @@ class _Outcome(NamedTuple):
     certain: bool = True
     departures: tuple[tuple[Tuple, int], ...] = ()
     passed_by: str = ""
+    hint: str | None = None
 
 
 def run_tests(document: Document, policy: Policy, cluster: ClusterConfig) -> int:
@@ -99,7 +105,7 @@ class _TestRun:
         for test, cases in zip(self._policy.tests, planned, strict=True):
             wanted += cases if test.expect == "accepted" else []
         for gateway in self._distinct_gateways():
-            self._send(gateway, samples)
+            self._send(gateway, samples, set().union(*wanted))
         self._follow_to_other_gateways(wanted)
         problems = {}
         failures = {}
@@ -186,8 +192,11 @@ class _TestRun:
         is_known = owner in gateway.groups or owner in self._cluster.nodes
         return sample.from_place if is_known and gateway.has(segment) else None
 
-    def _send(self, gateway: GatewayView, samples: Iterable[Sample]) -> None:
-        """Send the samples through a sandbox of one gateway, and record the outcomes."""
+    def _send(self, gateway: GatewayView, samples: Iterable[Sample], wanted: set[Sample]) -> None:
+        """Send the samples through a sandbox of one gateway, and record the outcomes.
+
+        `wanted` are the samples that must be accepted.
+        """
         by_way_out = defaultdict(list)
         for sample in samples:
             if place := self._way_out(gateway, sample):
@@ -201,8 +210,60 @@ class _TestRun:
                     packet = sample.packet
                     for way in ways_in(sandbox, gateway, sample, packet):
                         unsent.append(_Outcome(sample, gateway.name, Arrival(way, packet)))
-                for outcome in _tested(tester, unsent):
+                outcomes = list(_tested(tester, unsent))
+                for outcome in outcomes:
                     self._outcomes[outcome.sample].append(outcome)
+                passed = [found for found in outcomes if found.reached and found.sample in wanted]
+                for internet, outbound in self._outbound(gateway, passed).items():
+                    self._follow_marks(gateway, tester, outbound, internet)
+
+    def _outbound(
+        self, gateway: GatewayView, passed: list[_Outcome]
+    ) -> dict[tuple[str, ...], list[_Outcome]]:
+        """Return the outcomes for which an uplink is chosen, by the places to choose from."""
+        found = defaultdict(list)
+        for family in FAMILIES.values() if self._policy.uplinks else ():
+            internet = tuple(filter(gateway.has, self._site.internet(family)))
+            remote = common(self._site.remote, family)
+            for outcome in passed if len(internet) > 1 else ():
+                sample = outcome.sample
+                leaves = sample.to_place in internet and sample.from_place not in internet
+                if leaves and contains(remote, sample.destination):
+                    found[internet].append(outcome)
+        return found
+
+    def _follow_marks(
+        self,
+        gateway: GatewayView,
+        tester: PacketTester,
+        passed: list[_Outcome],
+        internet: tuple[str, ...],
+    ) -> None:
+        """Record an obstacle for each sample that really takes an uplink on which it is refused.
+
+        The samples have passed on their way to one of the places in `internet`. All uplinks are
+        up. A flow without an uplink follows the machine's default route, which is not known here.
+        """
+        tried = passed[0].sample.to_place
+        is_uplink = any(uplink.segment == tried for uplink in self._policy.uplinks.values())
+        routes = []
+        for default in internet if is_uplink else [tried]:
+            route_by_default(gateway, default)
+            routes.append(tester.routes([outcome.arrival for outcome in passed]))
+        for place in sorted(set(internet) - {tried}):
+            device = gateway.egress_device(place)
+            unsent = []
+            for outcome, *devices in zip(passed, *routes, strict=True):
+                if all(device in found for found in devices):
+                    unsent.append(outcome._replace(hint=f"`marks` sends it to {place}"))
+                elif any(device in found for found in devices):
+                    hint = f"the default route may lead to {place}; choose an uplink in `marks`"
+                    unsent.append(outcome._replace(hint=hint))
+            route_remote_addresses(gateway, place)
+            for outcome in _tested(tester, unsent):
+                if not outcome.reached:
+                    diverted = outcome.sample._replace(to_place=place)
+                    self._obstacles[outcome.sample] = outcome._replace(sample=diverted)
 
     def _follow_to_other_gateways(self, wanted: list[Alternatives]) -> None:
         """Record an obstacle for each sample that is forwarded to a gateway which refuses it."""
@@ -331,7 +392,7 @@ class _TestRun:
                     hint = f"use the address of {outcome.node} on the sender's own segment"
                 elif test.expect == "accepted":
                     fate = self._translation(sample, trace) + fate
-                    hint = self._hint(test, sample, trace)
+                    hint = outcome.hint or self._hint(test, sample, trace)
                 packet = _describe(sample, self._places(test, sample, trace))
                 message = f"expected {test.expect}, but {packet} {fate}"
                 problems[number] = self._problem(number, message, hint)

@@ -114,6 +114,10 @@ class SiteTraffic:
         found |= {"wan", *self.policy.zones.get("wan", ())}
         return frozenset(found & self.networks.keys())
 
+    def internet(self, family: Ranges) -> list[str]:
+        """Return the places that lead to the Internet in one address family."""
+        return sorted(place for place in self._uplinks() if common(self.families(place), family))
+
     def entrances(self, family: Ranges) -> tuple[str, ...]:
         """Return where remote senders of a family arrive. A tunnel is the last choice."""
         segments = frozenset(self.networks.keys() - self.cluster.devices.keys())

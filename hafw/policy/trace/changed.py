@@ -24,6 +24,7 @@ from hafw.errors import KernelError
 from hafw.flow import FlowEntry, FlowKey, Tuple, inverse, mark_group
 from hafw.kernel import uapi
 from hafw.kernel.netlink import NFLOG, nflog_config
+from hafw.kernel.nft.libnftables import Nftables
 from hafw.policy.loader.install import prepare
 from hafw.policy.trace.deterministic import (
     CLOCK_SLOTS,
@@ -37,13 +38,15 @@ from hafw.policy.trace.deterministic import (
     Tag,
 )
 from hafw.policy.trace.packets import HEADERS_BYTES_MAX, TTL, WITH_PORTS, build, ttl_of, tuple_of
-from hafw.policy.trace.sandbox import Sandbox, ask, gateway_sandbox
+from hafw.policy.trace.sandbox import FIRST, Sandbox, ask, chain, gateway_sandbox
 
 PACKETS_AT_ONCE = 200
 """Well below net.core.netdev_max_backlog."""
 TRIES_MAX = 256
 """Maximum number of attempts for one flow. If more remain, the result is unclear."""
 _OURS = b"hafw"
+_ROUTED = "routed"
+"""The NFLOG prefix of a report on where a packet is routed."""
 _NO_CHOICE = NatRanges(False, None, None)
 
 
@@ -64,7 +67,7 @@ class _FlowTest:
     `tries` holds the remaining attempts, each an incoming interface and the forced values by slot.
     `seen` holds the addresses with which the packet left. `moments` holds the interfaces and clock
     readings for which attempts were queued. `ttl` is the TTL to send, and `departures` has the
-    last TTL of each packet that left.
+    last TTL of each packet that left. `routed` is for `PacketTester.routes`.
     """
 
     entry: FlowEntry
@@ -76,6 +79,7 @@ class _FlowTest:
     moments: set[tuple[str, tuple[int, ...]]] = field(default_factory=set)
     ttl: int = TTL
     departures: dict[Tuple, int] = field(default_factory=dict)
+    routed: set[str] = field(default_factory=set)
 
 
 def changed_flows(
@@ -181,7 +185,11 @@ class _FlowTester:
             if packet.startswith(_OURS, HEADERS_BYTES_MAX):
                 number = int.from_bytes(packet[SLOTS_AT - 4 : SLOTS_AT])
                 tags, left = reports[number]
-                if prefix := report.get(uapi.NFULA_PREFIX, b"").rstrip(b"\0"):
+                prefix = report.get(uapi.NFULA_PREFIX, b"").rstrip(b"\0")
+                if prefix == _ROUTED.encode():
+                    index = int.from_bytes(report[uapi.NFULA_IFINDEX_OUTDEV])
+                    cases[number].routed.add(self._twin.names[index])
+                elif prefix:
                     tags.append(self._tags[int(prefix)])
                 else:
                     left.append(tuple_of(packet))
@@ -239,6 +247,15 @@ class PacketTester(_FlowTester):
             if case.fits:
                 destinations.add(case.entry.key.orig.dst)
             yield PacketFate(destinations, case.certain, case.departures)
+
+    def routes(self, arrivals: list[Arrival]) -> list[set[str]]:
+        """Return all interfaces to which each packet can be routed, whatever the rules say."""
+        report = chain("forward", FIRST, f'log prefix "{_ROUTED}" group {LOG_GROUP} drop')
+        with Nftables() as nft:
+            nft.text_cmd(f"table inet twin_{_ROUTED} {{ {report} }}", "a copy of the gateway")
+            found = [case.routed for case in self._test_all(arrivals)]
+            nft.text_cmd(f"delete table inet twin_{_ROUTED}", "a copy of the gateway")
+        return found
 
 
 def _record_attempt(case: _FlowTest, tags: list[Tag], left: list[Tuple]) -> None:

@@ -322,3 +322,34 @@ def test_everything_behind_a_mapped_prefix_is_tried(check, hole):
     netmap = nat("on: wan, inside: 10.0.0.0/16, outside: 198.19.0.0/16", "netmap")
     test = "from: wan, destination: 198.19.0.0/16, expect: refused"
     assert "accepted by rules.0" in check([test], [f"from: wan, {hole}, action: accept"], netmap)
+
+
+UPLINKS = """\
+zones: {guest: [guest], fibre: [wan], cable: [wan2]}
+uplinks:
+  fibre: {segment: wan, via: [198.51.100.100, "2001:db8:2::100"]}
+  cable: {segment: wan2, via: [198.18.3.100, "2001:db8:3::100"]}
+"""
+
+
+@pytest.mark.parametrize(
+    ("marks", "allowed", "hint"),
+    [
+        ("{uplink: fibre}", "cable", "`marks` sends it to wan"),
+        ("{uplink: {fibre: 1, cable: 9}}", "cable", "`marks` sends it to wan"),
+        ("{source: 0.0.0.0/0, uplink: cable}", "cable", "the default route may lead to wan"),
+        ("{uplink: {fibre: 0, cable: 1}}", "cable", None),
+        ("{uplink: {fibre: 1, cable: 0}}", "[fibre, cable]", None),
+    ],
+)
+def test_an_accepted_packet_must_pass_on_the_uplink_that_it_takes(check, marks, allowed, hint):
+    tests = [
+        "from: guest, to: cable, services: https, expect: accepted",
+        "from: guest, destination: [203.0.113.7, '2001:db8:f::7'], tcp: 80, expect: accepted",
+    ]
+    rules = [f"from: guest, to: {allowed}, action: accept"]
+    errors = check(tests, rules, f"marks: [{marks}]\n", head=UPLINKS).splitlines()
+    assert len(errors) == (2 if hint else 0)
+    for error in errors:
+        assert "(guest to wan) is dropped" in error
+        assert hint in error
