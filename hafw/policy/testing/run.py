@@ -209,7 +209,8 @@ class _TestRun:
                 for sample in batch:
                     packet = sample.packet
                     for way in ways_in(sandbox, gateway, sample, packet):
-                        unsent.append(_Outcome(sample, gateway.name, Arrival(way, packet)))
+                        arrival = Arrival(way, packet)
+                        unsent.append(_Outcome(sample, gateway.name, arrival))
                 outcomes = list(_tested(tester, unsent))
                 for outcome in outcomes:
                     self._outcomes[outcome.sample].append(outcome)
