@@ -304,7 +304,7 @@ class DeterministicRuleset:
 
     def _compared_values(self, tests: list[Expression], table: bytes) -> set[int]:
         """Return the numbers that some tests compare with, read in both byte orders."""
-        values = []
+        values: list[bytes] = []
         for test in tests:
             if test.name == "lookup":
                 for kind, body in self._sets[_set_used(test, table)]:

@@ -333,6 +333,17 @@ def test_limits_and_what_an_entry_does_not_tell_end_nothing(gateway, family):
     compare(gateway, OPEN, new, stay=stay, go=[made(*ends, 25)])
 
 
+def test_a_flow_stays_if_a_range_of_hours_accepts_it(gateway):
+    new = """rules:
+  - {from: lan, tcp: 80, nft: 'meta hour "08:00"-"17:00"', action: accept}
+  - {from: lan, tcp: 81, nft: 'meta hour "22:00"-"06:00"', action: accept}
+  - {from: lan, tcp: 82, nft: "meta length 1000-1200", action: accept}
+"""
+    ends = CLIENT[4], SERVER[4]
+    stay = [made(*ends, port) for port in (80, 81, 82)]
+    compare(gateway, OPEN, new, stay=stay, go=[made(*ends, 25)])
+
+
 @FAMILIES
 def test_a_translation_stays_while_it_could_be_chosen(gateway, family):
     client, server, vip = CLIENT[family], SERVER[family], VIP_WAN[family]
