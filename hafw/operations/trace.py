@@ -31,7 +31,14 @@ from hafw.policy.testing.network import described_sandbox, gateway_at, route_rem
 from hafw.policy.trace.follow import PacketTrace, trace_packet
 from hafw.policy.trace.packets import WITH_PORTS, build
 from hafw.policy.trace.reach import looked_up_addresses
-from hafw.policy.trace.sandbox import SELF, SOME_MAC, Sandbox, gateway_sandbox, live_elements
+from hafw.policy.trace.sandbox import (
+    FENCE_DEVICE,
+    SELF,
+    SOME_MAC,
+    Sandbox,
+    gateway_sandbox,
+    live_elements,
+)
 from hafw.status.gather import node_namespace
 from sync.conntrack.selection import ICMP
 
@@ -71,7 +78,7 @@ def trace_flow(
     if receiver and journey.verdict == "forwarded":
         peer, segment = receiver
         view = GatewayView(load_policy(policy), cluster.config, peer)
-        with described_sandbox(view, sandbox.devices) as copy:
+        with described_sandbox(view, sandbox.devices.keys() - {FENCE_DEVICE}) as copy:
             route_remote_addresses(view, segment)
             data = build(journey.left, **header | {"ttl": journey.ttl})
             arrival = trace_packet(copy, policy, lists, view.device(segment), data, SOME_MAC)

@@ -92,7 +92,7 @@ _VRF_PRIORITY = 1000
 """The priority of the kernel's own rule for VRFs (FIB_RULE_PREF in drivers/net/vrf.c)."""
 _FENCE = 0x88B5
 """The EtherType for experiments."""
-_FENCE_DEVICE = "twin-fence"
+FENCE_DEVICE = "twin-fence"
 
 
 @contextmanager
@@ -151,7 +151,7 @@ class Sandbox:
         links = zip(parse_devices(said[_LINK], said[_ADDRESS]), said[_LINK], strict=True)
         for device, body in sorted(links, key=lambda link: link[0].name in self.virtual):
             self._add(device, attributes(body[rtnetlink.IFINFOMSG.size :]))
-        self.add_device(_FENCE_DEVICE)
+        self.add_device(FENCE_DEVICE)
         original = {
             ip_interface(a.text): d.name for d in self.devices.values() for a in d.addresses
         }
@@ -411,7 +411,7 @@ class Sandbox:
 
         A final marker frame shows when the kernel has processed them all.
         """
-        self._send_frame(_FENCE_DEVICE, SOME_MAC, _FENCE, bytes(46))
+        self._send_frame(FENCE_DEVICE, SOME_MAC, _FENCE, bytes(46))
         self._fence.recv(64)
         with suppress(BlockingIOError):
             while True:
