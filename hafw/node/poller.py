@@ -197,6 +197,8 @@ class DaemonPoller(Reconciler):
                     await self._reporter.receive()
                 self._relay.mover.obstacles = self._status.attraction.obstacles()
                 await self._relay.on_daemons_polled(leased, raft)
+        elif not isinstance(leased, Unavailable):
+            await self._relay.on_leased_polled(leased)
         syncd = await daemons.ask_syncd()
         if isinstance(syncd, SyncdStatus):
             children.record_answer("syncd")

@@ -50,7 +50,16 @@ def takeover_reason(
         return f"{name} did not renew its lease in time"
     if takeover and not takeover.from_id and epoch_node(takeover.epoch) == leased.node_id:
         return f"the nodes have restarted since {name} held it"
-    return f"{name} has released or lost its lease"
+    return lost_reason(config, from_id)
+
+
+def lost_reason(
+    config: ClusterConfig, from_id: int, takeover: TakeoverStatus | None = None
+) -> str:
+    """Say why a group was taken over from `from_id`, without that node's present state."""
+    if takeover and takeover.stall_ms and takeover.from_id == from_id:
+        return stall_reason(config, takeover)
+    return f"{config.node_name(from_id)} has released or lost its lease"
 
 
 def stall_reason(config: ClusterConfig, takeover: TakeoverStatus) -> str:

@@ -1,8 +1,8 @@
 """Relay between hafw-leased, which knows nothing of Raft, and hafw-raftd, which must not reach it.
 
 Towards Raft, a node reports the groups that it has taken over, and the probable reason. A takeover
-that the history lacks is proposed again at each poll, until a majority has it. While there is no
-Raft leader, only those takeovers are lost that another one follows before there is a leader again.
+that the history lacks is kept (`hafw.node.membership.seen_takeovers`), and proposed again at each
+poll until a majority has decided on it.
 
 Towards hafw-leased, a node passes on the agreed state that ranks the candidates, whenever it
 changes, and saves it in a file for the next hafw-leased. The holder also makes the moves that
@@ -15,6 +15,8 @@ from __future__ import annotations
 import asyncio
 import math
 import time
+from collections.abc import Iterable
+from contextlib import suppress
 from functools import lru_cache
 
 import structlog
@@ -46,12 +48,19 @@ from hafw.ipc.messages import (
 )
 from hafw.membership.voters import VoterPlanner
 from hafw.node.membership.mover import MovePlanner, PlannedMove
+from hafw.node.membership.seen_takeovers import (
+    SeenTakeover,
+    missing_record,
+    read_takeovers,
+    with_current_takeovers,
+    write_takeovers,
+)
 from hafw.node.runtime.component import (
     Component,
 )
 from hafw.paths import NodePaths
 from hafw.status.corrections_file import store_corrections
-from hafw.status.takeovers import find_takeover, stall_corrections, takeover_reason, with_fault
+from hafw.status.takeovers import stall_corrections
 
 _state_of = lru_cache(maxsize=1)(decode_state)
 
@@ -63,52 +72,25 @@ def unrecorded_takeovers(
     *,
     now_s: float | None = None,
     obstacles: dict[tuple[str, str], str] | None = None,
+    seen: Iterable[SeenTakeover] = (),
 ) -> list[RecordMove]:
     """Return Raft commands for this node's takeovers that the history lacks; none if read-only.
 
-    `obstacles` says why traffic would not reach a gateway, by group and gateway.
+    They are the current ones and those `seen` earlier. `obstacles` says why traffic would not
+    reach a gateway, by group and gateway.
     """
     if raft.read_only:
         return []
-    state = _state_of(raft.state)
     now_s = time.time() if now_s is None else now_s
+    takeovers = with_current_takeovers(
+        seen, config, leased, now_s=now_s, obstacles=obstacles or {}
+    )
+    history = list(_state_of(raft.state).history)
     found = []
-    for group in leased.groups:
-        if not group.active:
-            continue
-        name = next((n for n, g in config.groups.items() if g.index == group.group), None)
-        known = [move for move in state.history if move.group == name]
-        if name is None or any(move.epoch == group.epoch for move in known):
-            continue
-        before = max(
-            (move for move in known if move.epoch < group.epoch),
-            key=lambda move: move.epoch,
-            default=None,
-        )
-        from_id = 0 if before is None else before.to_id
-        takeover = find_takeover(leased, group.group, group.epoch)
-        at_s = now_s
-        why = ""
-        if takeover and (tenure := takeover.tenure):
-            # A gateway that took over without Raft may have claimed further epochs since.
-            is_recorded = any(
-                move.to_id == leased.node_id and tenure.first_epoch <= move.epoch < group.epoch
-                for move in known
-            )
-            began_ns = tenure.latest_ns if is_recorded else tenure.first_ns
-            at_s -= (leased.now_ns - began_ns) / 1e9
-            if from_id == leased.node_id and not is_recorded:
-                if tenure.from_id:
-                    from_id = tenure.from_id  # The history may lack that gateway's takeover.
-                else:
-                    why = "the gateway has restarted; any holder in between is unknown"
-        why = why or takeover_reason(config, leased, from_id, takeover)
-        if from_id != leased.node_id:
-            obstacle = (obstacles or {}).get((name, config.node_name(from_id)), "")
-            why = with_fault(why, config, group, leased, from_id, obstacle)[:120]
-        found.append(
-            RecordMove(MoveRecord(name, group.epoch, from_id, leased.node_id, round(at_s, 3), why))
-        )
+    for takeover in takeovers:
+        if move := missing_record(config, takeover, leased.node_id, history):
+            history.append(move)
+            found.append(RecordMove(move))
     return found
 
 
@@ -164,6 +146,11 @@ def _is_recorded(state: State, damped: DampedNode, within_s: float) -> bool:
     )
 
 
+def _is_decided(reply: ProposeReply | Unavailable) -> bool:
+    """Return True if Raft has accepted a command, or has refused it for good."""
+    return isinstance(reply, ProposeReply) and reply.known and not reply.again
+
+
 class RaftRelay(Component):
     """The component that passes state between hafw-leased and Raft, and makes automatic moves."""
 
@@ -184,7 +171,9 @@ class RaftRelay(Component):
         self._written: Placement | None = None
         self._file_error = ""
         self._sent: object = None
-        self._recorded: object = None
+        self._noted: object = None
+        self._takeovers_file = self._paths.lib / "unrecorded-takeovers"
+        self._takeovers = self._stored_takeovers = read_takeovers(self._takeovers_file)
         self._corrected: object = None
         self.mover = MovePlanner(config, node)
         self._damped: list[DampedStatus] | None = None
@@ -194,19 +183,7 @@ class RaftRelay(Component):
 
     async def on_daemons_polled(self, leased: LeasedStatus, raft: RaftStatus) -> None:
         """Record takeovers in Raft, send hafw-leased the agreed state, and start due changes."""
-        inputs = (
-            raft.state,
-            raft.read_only,
-            [(group.active, group.epoch) for group in leased.groups],
-        )
-        takes = (
-            []
-            if inputs == self._recorded
-            else unrecorded_takeovers(self._config, leased, raft, obstacles=self.mover.obstacles)
-        )
-        self._recorded = None if takes else inputs
-        for taken in takes:
-            await self._raft.propose_async(taken)  # If this fails, the next poll retries.
+        await self._record_takeovers(leased, raft)
         await self._record_stalls(leased, raft)
         if self._unrecorded_dampings or leased.damped != self._damped:
             await self._record_dampings(leased, raft)
@@ -224,6 +201,11 @@ class RaftRelay(Component):
         for move in self.mover.observe(leased, state, now=time.monotonic()):
             await self._move(move, state)
 
+    async def on_leased_polled(self, leased: LeasedStatus) -> None:
+        """Keep this node's takeovers while hafw-raftd does not answer."""
+        self._note_takeovers(leased)
+        await self._store_takeovers()
+
     def conditions(self) -> list[Condition]:
         """Return the moves and voter changes that are stuck, and a failure to save the order."""
         found = [
@@ -237,6 +219,44 @@ class RaftRelay(Component):
     def counters(self) -> dict[str, int]:
         """Return how many automatic moves were made, and how many refused."""
         return {"moves_made": self.moved, "moves_refused": self.refused}
+
+    def _note_takeovers(self, leased: LeasedStatus) -> None:
+        """Add the takeovers that have happened since the last poll to those that wait."""
+        held = [(group.group, group.epoch) for group in leased.groups if group.active]
+        if held != self._noted:
+            self._noted = held
+            obstacles = self.mover.obstacles
+            self._takeovers = with_current_takeovers(
+                self._takeovers, self._config, leased, now_s=time.time(), obstacles=obstacles
+            )
+
+    async def _record_takeovers(self, leased: LeasedStatus, raft: RaftStatus) -> None:
+        """Propose the waiting takeovers in order, and store those that Raft has not decided."""
+        self._note_takeovers(leased)
+        if self._takeovers:
+            history = _state_of(raft.state).history
+            waiting = {
+                (seen.group, seen.epoch): seen
+                for seen in self._takeovers
+                if missing_record(self._config, seen, leased.node_id, history)
+            }
+            for command in unrecorded_takeovers(self._config, leased, raft, seen=waiting.values()):
+                key = command.move.group, command.move.epoch
+                if key not in waiting:
+                    continue  # Raft has decided on it, and this node's state is behind.
+                if not _is_decided(await self._raft.propose_async(command)):
+                    break
+                del waiting[key]
+            self._takeovers = list(waiting.values())
+        await self._store_takeovers()
+
+    async def _store_takeovers(self) -> None:
+        """Write the waiting takeovers to their file, if they have changed."""
+        takeovers = self._takeovers
+        if takeovers != self._stored_takeovers:
+            with suppress(HafwError):  # The next poll retries.
+                await asyncio.to_thread(write_takeovers, self._takeovers_file, takeovers)
+                self._stored_takeovers = takeovers
 
     async def _record_stalls(self, leased: LeasedStatus, raft: RaftStatus) -> None:
         """Store the stalls that have turned out to be the reasons of recorded takeovers."""
@@ -272,8 +292,7 @@ class RaftRelay(Component):
                     waiting.append(report)
                 continue
             if is_writable:
-                reply = await self._raft.propose_async(report)
-                is_writable = isinstance(reply, ProposeReply) and reply.known and not reply.again
+                is_writable = _is_decided(await self._raft.propose_async(report))
             if not is_writable:
                 waiting.append(report)
         self._unrecorded_dampings = waiting

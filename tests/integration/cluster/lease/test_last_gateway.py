@@ -11,6 +11,7 @@ import pytest
 from hafw.clients.client import LocalClient, Unavailable
 from hafw.lab.config_files import balanced_config_file, routed_config_file
 from hafw.lab.lab import Lab
+from hafw.node.membership.seen_takeovers import read_takeovers
 from hafw.paths import NodePaths
 from tests.support.busy_connections import connections
 from tests.support.commands import hafwctl
@@ -246,6 +247,27 @@ def test_with_the_fallback_the_active_gateway_may_crash_without_the_witness(lab_
         lab.silence(active)
         wait_for("the BACKUP has taken over", lambda: is_active(backup), 30)
         assert not is_active(active)
+
+
+@pytest.mark.long
+def test_the_history_gets_a_takeover_that_has_ended_without_a_majority(lab_alone, tmp_path):
+    def moves():
+        done = hafwctl("cluster", "history", "--node", "wit", "--json")
+        rows = [] if done.returncode else json.loads(done.stdout)
+        return [(row["from"], row["to"], row["why"]) for row in rows]
+
+    with own_lab(tmp_path, TIMERS.replace("}", ", two_node_fallback: true}")) as lab:
+        active, backup = active_and_backup()
+        lab.power_off("wit")
+        wait_for_code("two_node_fallback", active, backup)
+        lab.power_off(active)
+        file = lab.paths(backup).lib / "unrecorded-takeovers"
+        wait_for("the takeover is stored", lambda: read_takeovers(file), 30)
+        lab.power_off(backup)
+        for node in ("wit", active, backup):
+            lab.start(node)
+        takeover = (active, backup, f"{active} is silent on every link and segment")
+        wait_for(lambda: str(moves()), lambda: takeover in moves()[:-1], 60)
 
 
 @pytest.mark.long

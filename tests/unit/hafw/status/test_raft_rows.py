@@ -17,6 +17,7 @@ from cluster.raft.state import (
     RecordMove,
     SetGroup,
     SetMemberState,
+    decode_command,
     encode,
 )
 from cluster.raft.state_machine import apply
@@ -35,6 +36,7 @@ from hafw.node.membership.raft_relay import (
     planned_move,
     unrecorded_takeovers,
 )
+from hafw.node.membership.seen_takeovers import read_takeovers
 from hafw.paths import NodePaths
 from hafw.status.raft_rows import assigned_node, history_rows, member_rows, raft_row
 from tests.support.node_facts import ASSIGNMENT, CONFIG, EPOCH, leased, raft
@@ -156,6 +158,114 @@ def test_a_late_record_has_the_true_time_and_predecessor(node, first_epoch, pred
     status = structs.replace(took(node, epoch), now_ns=100 * 10**9, takeovers=takeovers)
     (report,) = unrecorded_takeovers(CONFIG, status, raft(node), now_s=1000.0)
     assert (report.move.at_s, report.move.from_id, report.move.why) == expected
+
+
+class Recorder:
+    """The hafwd of gw2, beside a Raft that applies its commands."""
+
+    def __init__(self):
+        self.state = ASSIGNMENT
+        self.reply = None
+        self.restart()
+
+    def restart(self):
+        client: Any = SimpleNamespace(tell_standing=lambda _: True)
+        raft_client: Any = self
+        nobody: Any = None
+        self.relay = RaftRelay(CONFIG, "gw2", client, raft_client, nobody)
+
+    async def propose_async(self, command):
+        if self.reply:
+            return self.reply
+        self.state, refusal = apply(self.state, decode_command(encode(command)))
+        return ProposeReply(not refusal, refusal)
+
+    def poll(self, status, *, read_only=False):
+        answer = with_state("gw2", self.state, read_only=read_only)
+        asyncio.run(self.relay.on_daemons_polled(status, answer))
+
+    def rows(self):
+        return [
+            (move.epoch, move.from_id, move.to_id, move.why) for move in self.state.history[1:]
+        ]
+
+
+@pytest.fixture
+def recorder(tmp_path, monkeypatch):
+    monkeypatch.setattr(NodePaths, "lib", tmp_path)
+    return Recorder()
+
+
+SILENT = "gw1 is silent on every link and segment"
+
+
+def holding(epoch, *, first_epoch=NEXT, age_s=1, silent=0, fault=""):
+    """Return the status of gw2, which has taken over from gw1 some seconds ago."""
+    now_ns = 1000 * 10**9
+    began_ns = now_ns - age_s * 10**9
+    tenure = Tenure(first_epoch, 1, began_ns, began_ns if epoch == first_epoch else now_ns)
+    return structs.replace(
+        took("gw2", epoch, silent=silent),
+        now_ns=now_ns,
+        candidates=[CandidateStatus(1, 1, 100, True, True)] if fault else [],
+        takeovers=[TakeoverStatus(1, epoch, 1, fault=fault, tenure=tenure)],
+    )
+
+
+@pytest.mark.parametrize("obstacle", ["no majority", "no hafw-raftd", "election"])
+def test_takeovers_that_have_ended_are_recorded_in_their_place_after_a_restart(recorder, obstacle):
+    back, again, last = (make_epoch(3, count, node) for count, node in ((19, 1), (20, 2), (21, 1)))
+    recorder.reply = ProposeReply(False, again=True)
+    for status in (holding(NEXT, age_s=5, silent=1), holding(again, first_epoch=again)):
+        if obstacle == "no hafw-raftd":
+            asyncio.run(recorder.relay.on_leased_polled(status))
+        else:
+            recorder.poll(status, read_only=obstacle == "no majority")
+    recorder.reply = None
+    for epoch in (back, last):
+        recorder.state, _ = apply(
+            recorder.state, RecordMove(MoveRecord("main", epoch, 2, 1, 0, ""))
+        )
+    began_s = time.time() - 5
+    for _ in range(2):
+        recorder.restart()
+        recorder.poll(leased("gw2"))
+        assert recorder.rows() == [
+            (NEXT, 1, 2, SILENT),
+            (back, 2, 1, ""),
+            (again, 1, 2, "gw1 did not renew its lease in time"),
+            (last, 2, 1, ""),
+        ]
+    assert recorder.state.history[1].at_s <= began_s + 0.001
+    assert (NodePaths("gw2").lib / "unrecorded-takeovers").read_text() == "[]"
+
+
+def test_a_late_record_has_the_reason_of_its_time_and_the_latest_epoch(recorder):
+    later = make_epoch(4, 1, 2)
+    recorder.poll(holding(NEXT, silent=1), read_only=True)
+    recorder.poll(holding(later, age_s=60, silent=1), read_only=True)
+    recorder.restart()
+    for _ in range(2):
+        recorder.poll(holding(later, age_s=90, fault="no carrier"))
+    assert recorder.rows() == [(later, 1, 2, SILENT)]
+
+
+@pytest.mark.parametrize("content", [b"", b"\xff", b'[{"group": 1}]'])
+def test_a_takeover_that_is_seen_late_does_not_describe_the_old_holder(recorder, content):
+    (NodePaths("gw2").lib / "unrecorded-takeovers").write_bytes(content)
+    recorder.restart()
+    recorder.poll(holding(NEXT, age_s=60, fault="no carrier"))
+    assert recorder.rows() == [(NEXT, 1, 2, "gw1 has released or lost its lease")]
+
+
+def test_a_takeover_that_an_older_release_has_recorded_meanwhile_is_not_repeated(recorder):
+    recorder.poll(holding(NEXT), read_only=True)
+    [seen] = read_takeovers(NodePaths("gw2").lib / "unrecorded-takeovers")
+    move = MoveRecord("main", make_epoch(4, 1, 2), 1, 2, seen.first_s + 0.002, "older")
+    recorder.state, _ = apply(recorder.state, RecordMove(move))
+    recorder.restart()
+    recorder.poll(leased("gw2"))
+    assert recorder.rows() == [(move.epoch, 1, 2, "older")]
 
 
 def test_nothing_is_reported_while_raft_is_read_only():
