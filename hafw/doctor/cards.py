@@ -13,6 +13,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from shlex import quote
 
+from hafw.attraction import group_interfaces
 from hafw.conditions.model import FAILURE, WARNING
 from hafw.config.cpus import parse_cpus, plan_cpus, usable_cpus
 from hafw.doctor.findings import CheckedNode, CheckOutput, Finding, read
@@ -44,6 +45,13 @@ _OFFLOADS = (
     ("gso", "generic-segmentation-offload: off", "gso on", "sending costs more CPU"),
     ("checksums", "rx-checksumming: off", "rx on", "conntrack verifies each checksum in software"),
 )
+_PRUNING_DRIVERS = ("i40e", "ice")
+"""The drivers whose cards drop incoming frames from their own addresses by default.
+
+i40e has `_NO_PRUNING` in i40e_gstrings_priv_flags. ice sets ICE_AQ_VSI_SW_FLAG_SRC_PRUNE in
+ice_set_dflt_vsi_ctx, and has no private flag for it.
+"""
+_NO_PRUNING = "disable-source-pruning"
 
 
 def _cards(examined: CheckedNode) -> list[Path]:
@@ -54,6 +62,11 @@ def _cards(examined: CheckedNode) -> list[Path]:
         for group in examined.config.groups.values()
     ):
         devices += [link.device for link in examined.node.links.values()]
+    return _cards_below(devices)
+
+
+def _cards_below(devices: Iterable[str]) -> list[Path]:
+    """Return the sysfs directories of the network cards that carry these interfaces."""
     folders = [Path("/sys/class/net", device) for device in devices]
     return sorted({card for folder in folders if folder.exists() for card in _lowest(folder)})
 
@@ -83,7 +96,7 @@ def _is_hardware(card: Path) -> bool:
 
 
 def offloads(examined: CheckedNode) -> CheckOutput:
-    """Check the cards' LRO, GRO, GSO and checksum offloads."""
+    """Check the cards' LRO, GRO, GSO and checksum offloads, and their source pruning."""
     cards = _cards(examined)
     for card in cards:
         # A feature that cannot be changed is followed by "[fixed]" or "[requested ...]".
@@ -100,6 +113,31 @@ def offloads(examined: CheckedNode) -> CheckOutput:
                     safe=in_software,
                 )
     yield f"of {first_few([card.name for card in cards]) or 'no device'}"
+    yield from _source_pruning(examined)
+
+
+def _source_pruning(examined: CheckedNode) -> CheckOutput:
+    """Name the cards that drop the frames which another gateway sends from a virtual MAC."""
+    parents = [
+        interface.parent
+        for interface in group_interfaces(examined.config, examined.name)
+        if not (interface.routed or interface.own_mac)
+    ]
+    for card in _cards_below(parents):
+        driver = (card / "device/driver").resolve().name
+        if driver not in _PRUNING_DRIVERS:
+            continue
+        prunes = f"{card.name} drops other gateways' frames from the virtual MAC (source pruning)"
+        flag = re.search(rf"(?m)^{_NO_PRUNING}\s*: (on|off)$", _ethtool("--show-priv-flags", card))
+        if flag is None:
+            yield f"{prunes}; its driver {driver} has no setting for that, but own_mac avoids it"
+        elif flag[1] == "off":
+            yield Finding(
+                "source-pruning",
+                f"{prunes}: this gateway does not hear the ACTIVE one answer for a VIP",
+                [f"ethtool --set-priv-flags {quote(card.name)} {_NO_PRUNING} on"],
+                _RESETS,
+            )
 
 
 def scaling(examined: CheckedNode) -> CheckOutput:

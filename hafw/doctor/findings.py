@@ -16,7 +16,7 @@ CHECKS = {
     "sysctls": ("sysctl", "sysctl-file", "log-invalid", "tcp-timeout", "neighbours", "backlog"),
     "conntrack": ("table-full", "table-memory", "buckets"),
     "scaling": ("queues", "interrupts", "rps", "rfs", "xps"),
-    "offloads": ("lro", "gro", "gso", "checksums"),
+    "offloads": ("lro", "gro", "gso", "checksums", "source-pruning"),
     "links": ("interface", "mtu", "path-mtu", "snooping"),
     "clock": ("clock-rate", "chrony", "clocksource"),
     "keys": ("key-mode", "key-file", "witness-key", "writable"),

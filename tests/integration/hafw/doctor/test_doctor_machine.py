@@ -64,6 +64,7 @@ case "$1 $3" in
   "-K gro") sed -i "/^generic/s/ .*/ $4/" /run/card;;
   "-K lro") sed -i "/^large/s/ .*/ $4/" /run/card;;
   "-L combined") sed -i "2s/ .*/ $4/" /run/card;;
+  "--set-priv-flags disable-source-pruning") sed -i "/^$3/s/ .*/ $4/" /run/card;;
   *) cat /run/card;;
 esac'
 put /run/bin/systemctl '#!/bin/sh\n[ $1 != disable ] || rm {WANTS}/$2.service'
@@ -91,6 +92,9 @@ MISTAKES = {
     "RPS to one CPU": (f"echo 02 | tee {CARD}/queues/*/rps_cpus", "rps", "fix"),
     "unused queues": ("ethtool -L eth0 combined 1", "queues", "typed"),
     "LRO": ("ethtool -K eth0 lro on", "lro", "typed"),
+    "source pruning": (f"ln -s /sys/bus/pci/drivers/i40e {CARD}/device/driver; "
+                       "echo 'disable-source-pruning: off' >>/run/card",
+                       "source-pruning", "typed"),
     "no GRO": ("ethtool -K eth0 gro off", "gro", "fix"),
     "slow clock": (f"echo hpet >{CLOCK}/current_clocksource", "clocksource", "typed"),
     "chrony's default": ("rm /etc/chrony/conf.d/slew.conf", "chrony", "typed"),
@@ -126,6 +130,15 @@ def look(node="gw1", fix=False):
 @on_a_made_machine
 def test_a_mistake_is_found_and_cured(mistake):
     is_found_and_cured(look, *MISTAKES[mistake])
+
+
+@on_a_made_machine
+def test_source_pruning_without_a_setting_is_named_but_no_finding():
+    assert "source pruning" not in str(look()["subjects"])
+    shell(f"ln -s /sys/bus/pci/drivers/ice {CARD}/device/driver")
+    document = look()
+    assert document["healthy"]
+    assert "its driver ice has no setting" in str(document["subjects"])
 
 
 @on_a_made_machine
