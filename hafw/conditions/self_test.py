@@ -95,6 +95,13 @@ SIZE_LOSES = Kind(
 
 PASSES = Kind("self_test_passes", NOTE, "self-test: {count} of {limit} paths through it pass")
 IDLE = Kind("self_test_idle", NOTE, "self-test: no other gateway sends probes through it")
+INCONCLUSIVE = Kind(
+    "self_test_inconclusive",
+    NOTE,
+    "self-test: the virtual MAC is unproven on {segment}, where no host answers and no gateway "
+    "hears it; either this port refuses it, or the others' cards use source pruning",
+    "connect a host to {segment}, or run `hafwctl doctor` on the other gateways",
+)
 PROBED_CRASHED = Kind("probed_crashed", FAILURE, "self-test: hafw-probed was down: {reason}")
 PROBED_HANGS = Kind(
     "probed_hangs", FAILURE, "self-test: hafw-probed hangs", "on {node}: `kill -9 {pid}`"

@@ -200,7 +200,10 @@ class SelfTestDaemon(AuxiliaryDaemon):
         if self._silent_s(report.at, now=time.monotonic()) > SILENT_S:
             return [self_test.PROBED_HANGS(pid=self._child.pid or 0)]
         found = [accept(condition, _UNKNOWN, FROM_PROBED) for condition in report.conditions]
-        return self._reach_failures(found) + found + self._recent_crash(self_test.PROBED_CRASHED)
+        unproven = sorted({target.segment for target in self._reach.inconclusive})
+        notes = [self_test.INCONCLUSIVE(segment=at) for at in unproven[:CONDITIONS_MAX]]
+        crash = self._recent_crash(self_test.PROBED_CRASHED)
+        return self._reach_failures(found) + found + notes + crash
 
     def _reach_failures(self, known: list[Condition]) -> list[Condition]:
         """Return the refusals, and the other failures of VIPs that `known` does not explain."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from pathlib import Path
 from zlib import crc32
 
 import msgspec
@@ -19,6 +20,7 @@ DAEMON = "probed"
 REPORT_FILE = "probed.report"
 REACH_FILE = "probed.reach"
 DOUBTED_FILE = "doubted-macs"
+INCONCLUSIVE_FILE = "inconclusive-macs"
 TICKET_S = 5
 """How long the ruleset keeps a ticket that no probe has used."""
 BACKUP_BIT = 1 << 31
@@ -67,27 +69,32 @@ class ReachReport(msgspec.Struct, frozen=True):
     suspected: frozenset[str] = frozenset()
     """The groups whose latest round has failed, unless the whole segment is cut."""
     alarms: list[tuple[ReachTarget, Condition]] = []
+    inconclusive: frozenset[ReachTarget] = frozenset()
+    """The virtual MACs that no peer heard and no host answered when they were last tested."""
 
 
 def read_reach(paths: NodePaths) -> ReachReport:
-    """Return the last `ReachReport`. After a boot, only its `doubted` is left."""
+    """Return the last `ReachReport`. After a boot, only `doubted` and `inconclusive` remain."""
     with suppress(OSError, msgspec.MsgspecError):
         return msgspec.json.decode((paths.run / REACH_FILE).read_bytes(), type=ReachReport)
-    return ReachReport(doubted=_read_doubted(paths))
+    return ReachReport(
+        doubted=_read_targets(paths.lib / DOUBTED_FILE),
+        inconclusive=_read_targets(paths.lib / INCONCLUSIVE_FILE),
+    )
 
 
 def write_reach(paths: NodePaths, report: ReachReport) -> None:
     """Store a `ReachReport`. Raises StateError."""
     write_atomically(paths.run / REACH_FILE, msgspec.json.encode(report), mode=0o600)
-    if report.doubted != _read_doubted(paths):
-        content = msgspec.json.encode(report.doubted)
-        with suppress(StateError):  # A full disk must not hold up the test.
-            write_atomically(paths.lib / DOUBTED_FILE, content, mode=0o600)
+    lasting = {DOUBTED_FILE: report.doubted, INCONCLUSIVE_FILE: report.inconclusive}
+    for name, targets in lasting.items():
+        if targets != _read_targets(paths.lib / name):
+            with suppress(StateError):  # A full disk must not hold up the test.
+                write_atomically(paths.lib / name, msgspec.json.encode(targets), mode=0o600)
 
 
-def _read_doubted(paths: NodePaths) -> frozenset[ReachTarget]:
-    """Return the doubted targets that are stored for the next boot."""
+def _read_targets(file: Path) -> frozenset[ReachTarget]:
+    """Return the targets that are stored for the next boot."""
     with suppress(OSError, UnicodeDecodeError, msgspec.MsgspecError):
-        content = (paths.lib / DOUBTED_FILE).read_bytes()
-        return msgspec.json.decode(content, type=frozenset[ReachTarget])
+        return msgspec.json.decode(file.read_bytes(), type=frozenset[ReachTarget])
     return frozenset()

@@ -34,6 +34,7 @@ from hafw.selftest.verdict import (
     CONDITIONS_MAX,
     RESIGN_ROUNDS,
     Evidence,
+    Finding,
     Hop,
     PathRecord,
     Resignation,
@@ -223,7 +224,9 @@ class SelfTest:
         node: str,
         draw_ticket: Callable[[], int],
         draw_hosts: Callable[[str], Sequence[Ip]] = lambda _: (),
+        hears_virtual_mac: Callable[[str, str], bool] = lambda _peer, _segment: True,
     ) -> None:
+        self._hears_virtual_mac = hears_virtual_mac
         self._port_test = PortTest(cluster, node, draw_ticket, draw_hosts)
         self._cluster = cluster
         self._node = node
@@ -330,16 +333,14 @@ class SelfTest:
         if self._answered_at is None or now - self._answered_at > STALE_S:
             return [*dead, self_test.IDLE()]
         alarms = alarm_conditions(
-            (path, record.alarm, path.group in self._terms)
-            for path, record in self._records.items()
-            if record.alarm is not None
+            (path, alarm, path.group in self._terms) for path, alarm in self._alarms().items()
         )
         passing = sum(record.passes for record in self._records.values())
         return [*dead, *alarms, self_test.PASSES(count=passing, limit=len(self._records))]
 
     def failing_paths(self) -> int:
         """Return the number of paths with an alarm."""
-        return sum(record.alarm is not None for record in self._records.values())
+        return len(self._alarms())
 
     def dead_segments(self) -> list[str]:
         """Return the segments whose hosts have answered only other gateways."""
@@ -350,6 +351,23 @@ class SelfTest:
         return {group: resignation.reason for group, resignation in self._resignations.items()}
 
     # ---- as the tested node --------------------------------------------------------------------
+
+    def _alarms(self) -> dict[ProbePath, Finding]:
+        """Return the paths' alarms, except those that source pruning at the peer can explain.
+
+        `hafw.selftest.reach` judges a port whose virtual MAC the peer does not hear.
+        """
+        rewritten: set[str] = set()
+        for group in self._cluster.groups.values():
+            rewritten.update(group.send_from_virtual_mac)
+        found = {}
+        for path, record in self._records.items():
+            if record.alarm is None:
+                continue
+            may_be_pruned = record.alarm.hop is Hop.DELIVERY and path.egress in rewritten
+            if not may_be_pruned or self._hears_virtual_mac(path.peer, path.egress):
+                found[path] = record.alarm
+        return found
 
     def _doubted_segments(self) -> set[str]:
         """Return the segments on which the latest diagnosis of a path has found a cut.

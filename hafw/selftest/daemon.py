@@ -105,10 +105,12 @@ class Probed:
         key = read_key(paths.lease_key)
         self._codec = _make_codec(cluster, node, key)
         self._hosts = SegmentHosts(cluster, node)
-        self._core = SelfTest(cluster, node, _draw_ticket, self._hosts.draw)
         self._sockets = ProbeSockets(cluster, node)
         self._reach_report = read_reach(paths)
         self._reach = ReachTest(cluster, node, _draw_ticket, self._hosts.draw, self._reach_report)
+        self._core = SelfTest(
+            cluster, node, _draw_ticket, self._hosts.draw, self._reach.hears_virtual_mac
+        )
         self._frames = FrameSockets(cluster.self_test.probe_port)
         self._report = ProbedReport(os.getpid(), probed_config_id(cluster))
         self._refused = 0

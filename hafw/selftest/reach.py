@@ -13,6 +13,9 @@ MAC there. Rounds run as in `hafw.selftest.core`, so a slow or missing peer give
 After a failure, the rounds are diagnoses with every `hafw.selftest.wire.Marker`. Any host can
 divert the frames for a MAC address that it knows. A port therefore counts as *refusing* only if
 it loses what no host can divert: a broadcast, or a frame to a secret address (ADR 0068).
+
+The peer has the virtual MAC too, and a card with *source pruning* drops frames from its own
+addresses. If only those frames are missing, hosts must decide, and without one nothing is proven.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from ipaddress import ip_address
-from itertools import islice
+from itertools import islice, zip_longest
 from typing import assert_never
 
 from hafw.conditions import Condition, self_test
@@ -43,6 +46,7 @@ from hafw.selftest.core import (
 from hafw.selftest.paths import Ip, ReachTarget, probe_address, reach_targets
 from hafw.selftest.verdict import ALARM_ROUNDS
 from hafw.selftest.wire import (
+    HOSTS_MAX,
     SMALL_BYTES,
     Marker,
     ReachInvite,
@@ -59,6 +63,8 @@ REACH_ROUNDS_MAX = 16
 """The most rounds at a time as the tested node. Their frames must fit into the tap's queue."""
 FAST_FAILURES_MAX = 3 * ALARM_ROUNDS
 """The failures after which a diagnosis slows down, even if they have been of different kinds."""
+ASKED_HOSTS_MAX = 3
+"""The most hosts that one round asks."""
 BROADCAST = "ff:ff:ff:ff:ff:ff"
 
 
@@ -135,6 +141,8 @@ class _Failure(Enum):
     CUT = auto()
     """The node's own MAC or address fares no better, so the round says nothing about the other."""
     REFUSED = auto()
+    UNHEARD = auto()
+    """Only the peer misses the frames from the virtual MAC, and its card may have dropped them."""
     DIVERTED = auto()
     """Frames to the MAC do not arrive, and the port is not shown to be at fault."""
     UNRESOLVED = auto()
@@ -167,6 +175,9 @@ class _OwnRound:
     markers: set[int] = field(default_factory=set)
     hosts: Sequence[Ip] = ()
     has_host_answered: bool = False
+    """True if a host has answered the virtual MAC."""
+    has_control_answered: bool = False
+    """True if a host has answered the card's own MAC."""
 
 
 @dataclass(slots=True)
@@ -205,8 +216,17 @@ class ReachTest:
         self._refused = {target for target in earlier.refused if target in self._plans}
         self._doubted = {target for target in earlier.doubted if target in self._plans}
         self._reached = {target: term for target, term in earlier.reached if target in self._plans}
+        self._inconclusive = {target for target in earlier.inconclusive if target in self._plans}
         self._helpful_hosts: dict[str, Ip] = {}
-        """The host of each segment that has last answered a virtual MAC."""
+        """The host of each segment that has last answered."""
+        self._gateway_addresses: set[Ip] = set()
+        for config in cluster.nodes.values():
+            for port in config.segments.values():
+                self._gateway_addresses.update(address.ip for address in port.addresses)
+        self._peer_macs: dict[tuple[str, str], str] = {}
+        """The MAC of each peer on each segment, which gives away its further addresses."""
+        self._hearing_peers: dict[ReachTarget, str] = {}
+        """The peer that has received a frame from each virtual MAC in the latest round."""
         self._ports: Mapping[str, Port] = {}
         self._terms: dict[str, int] = {}
         self._due: dict[ReachTarget, float] = {}
@@ -277,12 +297,20 @@ class ReachTest:
         macs += [(target, target.mac) for target in self._plans if not target.group]
         return {(self._device(target.segment), mac) for target, mac in macs if mac and target.mac}
 
+    def hears_virtual_mac(self, peer: str, segment: str) -> bool:
+        """Return True if a peer is known to receive frames from a virtual MAC on a segment."""
+        return any(
+            (target.segment, hearing) == (segment, peer)
+            for target, hearing in self._hearing_peers.items()
+        )
+
     def report(self) -> ReachReport:
         """Return what is known about the targets."""
         suspected = set()
         alarms = []
         for target, record in self._records.items():
-            if target.group and record.latest not in (None, _Failure.CUT):
+            is_settled = record.latest is _Failure.UNHEARD and target in self._inconclusive
+            if target.group and record.latest not in (None, _Failure.CUT) and not is_settled:
                 suspected.add(target.group)
             if record.alarm:
                 alarms.append((target, record.alarm))
@@ -290,6 +318,7 @@ class ReachTest:
             reached=frozenset(self._reached.items()),
             refused=frozenset(self._refused),
             doubted=frozenset(self._doubted),
+            inconclusive=frozenset(self._inconclusive),
             terms=self._terms,
             suspected=frozenset(suspected),
             alarms=alarms,
@@ -384,7 +413,9 @@ class ReachTest:
             case ReachSent():
                 if round_ and round_.peer == peer and not (round_.query_at or round_.asked):
                     round_.query_at = now + TRANSIT_S
-                    return [*self._own_markers(round_, message.mac), *self._ask_hosts(round_)]
+                    self._peer_macs[peer, round_.target.segment] = message.mac
+                    markers = self._own_markers(round_, message.mac)
+                    return [*markers, *self._ask_hosts(round_, message.hosts)]
             case ReachOutcome():
                 if round_ and round_.peer == peer and round_.asked:
                     self._judge(self._rounds.pop(message.ticket), message, now)
@@ -415,22 +446,34 @@ class ReachTest:
             effects.append(SendMarker(invite.ticket, device, invite.own_mac, to_mac, packet))
         return effects
 
-    def _ask_hosts(self, round_: _OwnRound) -> list[ResolveAddress]:
-        """Ask two hosts from a virtual MAC that the port seems to refuse.
+    def _ask_hosts(self, round_: _OwnRound, named: Sequence[bytes]) -> list[ResolveAddress]:
+        """Ask some hosts from a virtual MAC that seems refused, and then from the card's own.
 
-        The peer has the virtual MAC too, and some cards drop frames from their own addresses.
+        `named` are the peer's neighbours.
         """
         target = round_.target
+        segment = target.segment
         plan = self._plans[target]
-        if not target.group or self._records[target].latest is not _Failure.REFUSED:
+        latest = self._records[target].latest
+        if not target.group or latest not in (_Failure.REFUSED, _Failure.UNHEARD):
             return []
-        hosts = [self._helpful_hosts.get(target.segment), *self._draw_hosts(target.segment)]
-        round_.hosts = [host for host in hosts if host and host.version in plan.vips][:2]
-        ticket = round_.invite.ticket
-        return [
-            ResolveAddress(ticket, plan.interface, target.mac, plan.vips[host.version], host)
-            for host in round_.hosts
-        ]
+        of_peer = [ip_address(host) for host in named if len(host) in (4, 16)]
+        candidates = [self._helpful_hosts.get(segment)]
+        for pair in zip_longest(self._known_hosts(segment), of_peer):
+            candidates += pair
+        hosts = [host for host in candidates if host and host.version in plan.vips]
+        round_.hosts = list(dict.fromkeys(hosts))[:ASKED_HOSTS_MAX]
+        invite = round_.invite
+        device = self._device(segment)
+        requests = []
+        controls = []
+        for host in round_.hosts:
+            vip = plan.vips[host.version]
+            own = probe_address(self._cluster, self._node, segment, host.version)
+            assert own is not None
+            requests.append(ResolveAddress(invite.ticket, plan.interface, target.mac, vip, host))
+            controls.append(ResolveAddress(invite.ticket, device, invite.own_mac, own, host))
+        return requests + controls
 
     def _on_marker(self, tapped: MarkerTapped) -> None:
         """Note a marker in the round that waits for it. A switch may reflect this node's own."""
@@ -452,13 +495,23 @@ class ReachTest:
                 served.resolved.add(answer.address.packed)
         for round_ in self._rounds.values():
             segment, _, mac = round_.target
-            if answer.address in round_.hosts and receiver == (self._device(segment), mac):
+            if answer.address not in round_.hosts or answer.interface != self._device(segment):
+                continue
+            is_gateway = answer.mac in self._peer_macs.values()
+            if answer.to_mac == mac:
                 round_.has_host_answered = True
-                self._helpful_hosts[segment] = answer.address
+            elif answer.to_mac == round_.invite.own_mac and not is_gateway:
+                round_.has_control_answered = True
+            else:
+                continue
+            self._helpful_hosts[segment] = answer.address
 
     def _judge(self, round_: _OwnRound, outcome: ReachOutcome, now: float) -> None:
         """Record the result of a complete round, and schedule a diagnosis if it has failed."""
         target = round_.target
+        self._hearing_peers.pop(target, None)
+        if target.group and target.mac and _has_sent(round_, outcome):
+            self._hearing_peers[target] = round_.peer
         failure = self._failure_of(round_, outcome)
         if failure is None:
             self._record_pass(target)
@@ -469,19 +522,26 @@ class ReachTest:
         record.failures += 1
         record.judged_at = now
         record.next_decoy = record.next_decoy or self._draw_decoy()
-        if failure is _Failure.CUT:
+        if failure in (_Failure.CUT, _Failure.UNHEARD):
             self._peers[target].rotate(-1)
         is_certain = record.streak >= ALARM_ROUNDS
         if is_certain and target.group:
             record.alarm = _alarm(failure, round_, outcome)
         if is_certain and failure is _Failure.REFUSED and target not in self._refused:
             self._record_refusal(target)
+        if is_certain and failure is _Failure.UNHEARD:
+            # Nothing supports an earlier refusal any more, but the doubt remains.
+            self._refused.discard(target)
+            self._inconclusive.add(target)
+            self._due[target] = now + SWEEP_S
+            return
         is_slow = is_certain or record.failures >= FAST_FAILURES_MAX
         self._due[target] = now + INTERVAL_S if is_slow else now
 
     def _record_refusal(self, target: ReachTarget) -> None:
         """Note that a port has begun to refuse a target. A spare MAC stands for all groups."""
         self._refused.add(target)
+        self._inconclusive.discard(target)
         if target.group:
             self._doubted.add(target)
             return
@@ -501,6 +561,7 @@ class ReachTest:
             self._refused = {other for other in self._refused if other.segment != target.segment}
         self._refused.discard(target)
         self._doubted.discard(target)
+        self._inconclusive.discard(target)
         self._reached[target] = self._terms.get(target.group, 0)
         self._records[target] = _TargetRecord()
 
@@ -511,9 +572,7 @@ class ReachTest:
         markers = round_.markers | outcome.markers
         unresolved = [vip for vip in invite.vips if vip not in outcome.resolved]
         receives = Marker.TO_FOREIGN in markers
-        # A switch may answer for a VIP, so an answer alone does not show that the port sends.
-        has_answered = receives and len(unresolved) < len(invite.vips)
-        sends = Marker.FROM_FOREIGN in markers or has_answered
+        sends = _has_sent(round_, outcome)
         if round_.has_host_answered or (sends and receives and not unresolved):
             return None
         if not invite.decoy:
@@ -521,7 +580,8 @@ class ReachTest:
         if not markers >= {Marker.TO_OWN, Marker.FROM_OWN}:
             return _Failure.CUT
         if target.mac and not sends:
-            return _Failure.REFUSED
+            may_be_pruned = receives and self._may_be_pruned(round_)
+            return _Failure.UNHEARD if may_be_pruned else _Failure.REFUSED
         if target.mac and not receives:
             # Not every switch floods the decoy, so its loss cannot count against a proven holder.
             is_excused = Marker.TO_DECOY in markers or (target.group and self._is_reached(target))
@@ -531,6 +591,14 @@ class ReachTest:
             if own and own.packed in outcome.resolved:
                 return _Failure.UNRESOLVED
         return _Failure.CUT
+
+    def _may_be_pruned(self, round_: _OwnRound) -> bool:
+        """Return True if the peer has the tested MAC too, and nothing else blames the port."""
+        segment, group, _ = round_.target
+        if not group or round_.peer not in self._cluster.groups[group].order:
+            return False
+        is_spare_refused = any(at.segment == segment and not at.group for at in self._refused)
+        return not (round_.has_control_answered or is_spare_refused)
 
     # ---- as the peer ---------------------------------------------------------------------------
 
@@ -563,7 +631,10 @@ class ReachTest:
             packet = self._packet(invite, marker, *ends[invite.family])
             effects.append(SendMarker(ticket, device, port.mac, to_mac, packet))
         self._served[ticket] = _PeerRound(peer, device, port.mac, expected_macs, now + ROUND_S_MAX)
-        return [*effects, SendReachMessage(peer, ReachSent(ticket, port.mac))]
+        self._peer_macs[peer, invite.segment] = invite.own_mac
+        hosts = self._known_hosts(invite.segment) if invite.decoy and vips else []
+        sent = ReachSent(ticket, port.mac, tuple(host.packed for host in hosts[:HOSTS_MAX]))
+        return [*effects, SendReachMessage(peer, sent)]
 
     def _answer(self, peer: str, ticket: int) -> list[ReachEffect]:
         """Tell a peer which of its markers and answers have arrived."""
@@ -580,10 +651,23 @@ class ReachTest:
         """Return this node's own interface on a segment."""
         return self._cluster.nodes[self._node].segments[segment].device
 
+    def _known_hosts(self, segment: str) -> list[Ip]:
+        """Return a random sample of a segment's neighbours, without the gateways."""
+        return [host for host in self._draw_hosts(segment) if host not in self._gateway_addresses]
+
     def _packet(self, invite: ReachInvite, marker: Marker, source: Ip, destination: Ip) -> bytes:
         """Build one marker of a round."""
         port = self._cluster.self_test.probe_port
         return probe_packet(source, destination, port, invite.ticket, SMALL_BYTES, marker=marker)
+
+
+def _has_sent(round_: _OwnRound, outcome: ReachOutcome) -> bool:
+    """Return True if the peer has received a frame from the tested MAC."""
+    if Marker.FROM_FOREIGN in outcome.markers:
+        return True
+    # A switch may answer for a VIP, so an answer alone does not show that the port sends.
+    has_answered = any(vip in outcome.resolved for vip in round_.invite.vips)
+    return has_answered and Marker.TO_FOREIGN in round_.markers
 
 
 def _alarm(failure: _Failure, round_: _OwnRound, outcome: ReachOutcome) -> Condition | None:

@@ -6,6 +6,8 @@ are. A holder that has been reached in its term is excused, unless the spare MAC
 
 After a refusal, the spare MAC no longer proves the port. The port is *doubtful* until the virtual
 MAC itself has passed. That is no fault, but `hafwctl status` promises no failover to the gateway.
+
+An *inconclusive* test is no fault either, and confirms nothing.
 """
 
 from __future__ import annotations
@@ -55,6 +57,7 @@ def group_standing(
     """Judge a group. `term` is the gate's, which is 0 on a BACKUP; the report may be older."""
     own = [target for target in targets if target.group == group]
     spares = {target.segment: target for target in targets if not target.group}
+    reached = {target for target in own if (target, term) in report.reached} - report.inconclusive
     foreign_mac = {}
     refusals = []
     faults = {}
@@ -62,7 +65,7 @@ def group_standing(
         if not target.mac:
             continue
         spare = spares.get(target.segment)
-        is_reached = (target, term) in report.reached
+        is_reached = target in reached
         refused = [tried for tried in (spare, target) if tried and tried in report.refused]
         if target in refused or (refused and not is_reached):
             refusal = self_test.MAC_REFUSED(**refused[0]._asdict())
@@ -74,10 +77,12 @@ def group_standing(
             foreign_mac[target.segment] = "doubtful"
         elif is_reached or (spare, 0) in report.reached:
             foreign_mac[target.segment] = "proven"
+        elif target in report.inconclusive:
+            foreign_mac[target.segment] = "inconclusive"
 
     is_current = report.terms.get(group) == term
     alarms = [alarm for target, alarm in report.alarms if is_current and target in own]
-    missing = [target.segment for target in own if (target, term) not in report.reached]
+    missing = [target.segment for target in own if target not in reached]
     is_awaited = held_s < PENDING_S or (is_current and group in report.suspected)
     failures = [dead_port] if dead_port else alarms
     if not failures and not is_awaited:

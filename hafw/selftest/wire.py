@@ -138,6 +138,8 @@ class ReachSent(_Message, frozen=True, tag="reach_sent"):
     """The peer's confirmation that its frames have left, and that it listens at `mac`."""
 
     mac: Mac
+    hosts: Hosts = ()
+    """In a diagnosis, some of the peer's neighbours. A new holder may know none of its own."""
 
 
 class ReachQuery(_Message, frozen=True, tag="reach_query"):

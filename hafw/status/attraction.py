@@ -69,7 +69,7 @@ def why_not_arrived(tables: StatusTables, group: str, target: str = "") -> str:
 
 
 def foreign_macs(config: ClusterConfig, tables: StatusTables, node: str) -> dict[str, str]:
-    """Return "proven", "refused", "doubtful" or "untested" for each port with a virtual MAC."""
+    """Return the self-test's result, or "untested", for each port with a virtual MAC."""
     results: dict[str, set[str | None]] = {}
     for interface in group_interfaces(config, node):
         if not (interface.routed or interface.own_mac):
@@ -78,12 +78,10 @@ def foreign_macs(config: ClusterConfig, tables: StatusTables, node: str) -> dict
             results.setdefault(interface.segment, set()).add(result)
     found = dict.fromkeys(results, "untested")
     for segment, seen in results.items():
-        if "refused" in seen:
-            found[segment] = "refused"
-        elif "doubtful" in seen:
-            found[segment] = "doubtful"
-        elif "proven" in seen:
-            found[segment] = "proven"
+        for result in ("refused", "doubtful", "proven", "inconclusive"):
+            if result in seen:
+                found[segment] = result
+                break
     return found
 
 

@@ -106,14 +106,15 @@ def build_tables(config: ClusterConfig, facts: NodeFacts) -> StatusTables:
 def _untested_ports(
     config: ClusterConfig, facts: NodeFacts, tables: StatusTables
 ) -> dict[str, list[str]]:
-    """Return where the virtual MAC is untested, for the gateways that were never ACTIVE."""
+    """Return where the virtual MAC was tested in vain, or a gateway has never used it."""
     history = decode_state(facts.raft.state).history if facts.raft else ()
     tried = {move.from_id for move in history} | {move.to_id for move in history}
     untested = {}
     for name, node in config.nodes.items():
-        if node.role == "gateway" and node.id not in tried:
+        if node.role == "gateway":
+            unproven = ("inconclusive",) if node.id in tried else ("inconclusive", "untested")
             results = foreign_macs(config, tables, name)
-            untested[name] = [segment for segment in results if results[segment] == "untested"]
+            untested[name] = [segment for segment in results if results[segment] in unproven]
     return untested
 
 

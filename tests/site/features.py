@@ -386,6 +386,11 @@ def mac_filters(files):
     files.main["own_mac"] = list(files.main["vips"])
 
 
+@feature(None, chance=0.4, unreleased=True)
+def pruning_cards(_files):
+    """The gateways' cards drop incoming frames from a virtual MAC, as i40e and ice do."""
+
+
 @feature("edit", chance=0.35)
 def checks(files):
     """Add the check that the step `fail` makes fail, and two that always pass."""

@@ -49,7 +49,7 @@ PLANS = {
     "apply gw1 classifier; rollback gw2; trial gw2 netmap; detour",
     "full-disk": "acknowledged may_differ.ports may_differ.routes may_differ.tunnels: "
     "fill gw2 disk; fill wit disk; off gw1",
-    "missing-interface": "devices.mgmt link-local-vip self-test spare-mac: "
+    "missing-interface": "devices.mgmt link-local-vip pruning-cards self-test spare-mac: "
     "filter backups; compete backups; remove gw1 dmz; retire gw2",
     # Other faults.
     "last-gateway": "lease.alone_after_s lease.announce_interval_s: "

@@ -103,6 +103,7 @@ DISK_BYTES = 4 << 30
 LOSS_PERCENT = 10
 SNAPSHOT_PORTS = "{ 7412, 7422 }"
 CLUSTER_PORTS = "meta l4proto { tcp, udp } th dport 7410-7423"
+_FROM_VIRTUAL_MAC = "ether saddr & ff:ff:ff:ff:ff:00 == 00:00:5e:00:01:00"
 OBSERVER_MAC = "02:77:69:72:65:01"
 RELAYED = "udp dport 7417"
 WIREGUARD = ("env", "GOMAXPROCS=1", "wireguard-go", "-f")
@@ -321,6 +322,7 @@ class Network:
         self._bridged = {"lan"} if "bridge" in state.features else set()
         self._has_two_groups = "two-groups" in state.features
         self._has_mac_filters = "mac-filters" in state.features
+        self._has_pruning_cards = "pruning-cards" in state.features
         self._carriers = state.carriers
         self._routed = {*state.routed_segments, *LINKS * ("routed-links" in state.features)}
         self.machines = {name: Machine(name, folder / name, programs) for name in self._nodes}
@@ -365,6 +367,8 @@ class Network:
             self._add_bgp_router()
         if self._has_mac_filters:
             self._add_mac_filters()
+        if self._has_pruning_cards:
+            self._drop("pruned", [f'oifname "gw*" {_FROM_VIRTUAL_MAC}'])
 
     def close(self):
         for machine in self.machines.values():

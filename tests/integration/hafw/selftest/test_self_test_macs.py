@@ -122,6 +122,30 @@ def test_a_new_holder_gives_the_group_back_only_for_its_own_port(tmp_path):
             assert site.states()["gw1"].able
 
 
+def test_pruning_cards_and_an_empty_segment_stop_no_move_and_prove_nothing(tmp_path):
+    chain = "add chain bridge cards out {type filter hook forward priority 0;}"
+    rule = f'add rule bridge cards out oifname "gw*" ether saddr {VIRTUAL_MAC} drop'
+    pruning = f"nft 'add table bridge cards; {chain}; {rule}'"
+    with own_lab(tmp_path, f"    send_from_virtual_mac: [wan]\n{MORE}") as lab:
+        site = Site(lab)
+        on("client", "ping -c1 -w10 198.51.100.10")
+        with planted("sw", pruning, "nft delete table bridge cards"):
+            with in_switch("iifname client-lan0 drop"):
+                site.wait_macs("gw1", lan="inconclusive", wan="proven")
+                well("group", "move", "main", "gw2", "--yes", "--wait", "20")
+                site.wait_macs("gw2", lan="inconclusive", wan="proven")
+                site.wait_reach("gw2", "untested")
+                site.wait(lambda: "ports of gw1 pass the virtual MAC" in hafwctl("status").stdout)
+                well("status")
+                assert "self_test_inconclusive" in [row["code"] for row in site.tables()["notes"]]
+                well("node", "drain", "gw2", "--yes", "--wait", "20")
+                well("node", "online", "gw2")
+            on("client", "ping -c1 -w10 198.51.100.10")
+            site.wait_reach("gw1", "confirmed")
+            with in_switch(f"iifname gw1-lan0 ether saddr {VIRTUAL_MAC} drop"):
+                site.wait(lambda: REFUSED in site.problems("gw1"))
+
+
 def test_a_small_office_is_tested_with_own_macs_and_a_link_on_the_lan(tmp_path):
     text = (FOLDER / "small-office.yaml").read_text()
     with own_lab(tmp_path, f"    own_mac: [lan, wan]\n{WITH_SPARE}", cluster=text) as lab:

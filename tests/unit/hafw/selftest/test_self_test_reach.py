@@ -55,6 +55,7 @@ class Switch:
         self.holder = "gw1"
         self.term = 1
         self.faults: set[tuple[object, ...]] = set()
+        self.neighbours = {name: [HOST] for name in self.names}
         self.sources = set()
         self.ever = set()
         self.frozen_until = dict.fromkeys(self.names, 0.0)
@@ -71,7 +72,7 @@ class Switch:
             self.cluster,
             name,
             lambda: self.rng.randrange(1, 1 << 31),
-            lambda _: [HOST],
+            lambda _: self.neighbours[name],
             msgspec.json.decode(msgspec.json.encode(earlier), type=ReachReport),
         )
         ports = dict.fromkeys(("lan", "wan"), Port(own_mac(name), 1500))
@@ -137,10 +138,12 @@ class Switch:
         address = request.address
         device = "lan0" if "lan" in request.interface else "wan0"
         is_vip = address.packed[-1] == 254
-        owner = self.holder if is_vip else f"gw{address.packed[-1]}"
+        owner = self.holder if is_vip else f"gw{address.packed[-1] % 100}"
         is_virtual = is_vip and device[:-1] not in self.cluster.groups["main"].own_mac
         mac = VIRTUAL_MAC if is_virtual else own_mac(owner)
         if is_vip and device == "lan0" and ("inspection", address.version) in self.faults:
+            return
+        if owner == name:
             return
         is_asked = self._passes(device, name, owner, request.from_mac, BROADCAST)
         if is_asked and self._passes(device, owner, name, mac, request.from_mac):
@@ -293,6 +296,84 @@ def test_a_new_holder_stays_unless_its_port_is_shown_to_refuse(fault, codes, rea
     switch.move("gw2")
     switch.run(20)
     assert (switch.term, switch.codes("gw2"), switch.standing("gw2").reach) == (2, codes, reach)
+
+
+def pruning_switch(file="cluster.yaml", **section):
+    """Return a switch whose LAN has only gateways, with source pruning and further addresses."""
+    switch = Switch(file, **section)
+    switch.faults = {("pruned", name, VIRTUAL_MAC) for name in switch.names}
+    for name in switch.names:
+        others = [int(other[-1]) for other in switch.names if other != name]
+        numbers = [100 + number for number in others] + others
+        switch.neighbours[name] = [ip_address(f"192.0.2.{number}") for number in numbers]
+    return switch
+
+
+@pytest.mark.parametrize("file", ["cluster.yaml", "balanced-3.yaml"])
+@pytest.mark.parametrize("spare", [False, True])
+def test_pruning_cards_on_an_empty_segment_neither_blame_nor_confirm_a_port(file, spare):
+    switch = pruning_switch(file, spare_mac=spare)
+    switch.run(10)
+    assert switch.standing("gw1").reach == "untested"
+    switch.move("gw2")
+    switch.run(7.5)
+    for _ in range(30):
+        assert switch.standing("gw2")[:2] == ("untested", "")
+        switch.run(1)
+    assert (switch.term, switch.ever) == (2, set())
+    for name in ("gw1", "gw2"):
+        assert switch.standing(name).foreign_mac["lan"] == ("proven" if spare else "inconclusive")
+    assert not switch.cores["gw2"].hears_virtual_mac("gw1", "lan")
+    assert switch.cores["gw2"].hears_virtual_mac("gw1", "wan")
+    switch.neighbours["gw2"] = [HOST]
+    switch.run(6)
+    assert switch.standing("gw2")[:3] == ("confirmed", "", {"lan": "proven", "wan": "proven"})
+
+
+@pytest.mark.parametrize(
+    ("direction", "knows_host", "spare"),
+    [("sources", "gw1", False), ("sources", "gw2", False), ("sources", "", True),
+     ("destinations", "", False)],
+)  # fmt: skip
+def test_any_evidence_shows_a_filter_beside_pruning_cards(direction, knows_host, spare):
+    switch = pruning_switch(spare_mac=spare)
+    if knows_host:
+        switch.neighbours[knows_host] = [HOST]
+    switch.faults.add((direction, "gw2"))
+    switch.run(10 if spare else 0)
+    switch.move("gw2")
+    switch.run(7)
+    assert (switch.holder, switch.codes("gw2"), switch.codes("gw1")) == ("gw1", REFUSED, set())
+
+
+def test_a_third_gateway_without_pruning_confirms_the_holder():
+    switch = pruning_switch("balanced-3.yaml")
+    switch.faults.remove(("pruned", "gw3", VIRTUAL_MAC))
+    switch.move("gw2")
+    switch.run(3)
+    assert switch.standing("gw2").reach == "confirmed"
+
+
+def test_a_refusal_without_evidence_becomes_a_doubt():
+    switch = pruning_switch()
+    lan = frozenset(target for target in switch.targets["gw1"] if target.segment == "lan")
+    switch.restart("gw1", ReachReport(refused=lan, doubted=lan))  # As 0.10.0 has left it.
+    switch.run(5)
+    assert (switch.codes("gw1"), switch.standing("gw1").foreign_mac["lan"]) == (set(), "doubtful")
+
+
+def test_an_inconclusive_test_is_remembered_after_a_boot(tmp_path, monkeypatch):
+    switch = pruning_switch()
+    switch.run(10)
+    switch.move("gw2")
+    monkeypatch.setattr(NodePaths, "lib", tmp_path)
+    monkeypatch.setattr(NodePaths, "run", tmp_path)
+    paths = NodePaths("gw1")
+    write_reach(paths, switch.cores["gw1"].report())
+    (paths.run / REACH_FILE).unlink()
+    switch.restart("gw1", read_reach(paths))
+    switch.run(3)
+    assert switch.standing("gw1").foreign_mac == {"lan": "inconclusive"}
 
 
 def test_no_host_deposes_a_proven_holder_where_the_decoy_is_not_flooded():
