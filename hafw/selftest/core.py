@@ -224,9 +224,9 @@ class SelfTest:
         node: str,
         draw_ticket: Callable[[], int],
         draw_hosts: Callable[[str], Sequence[Ip]] = lambda _: (),
-        hears_virtual_mac: Callable[[str, str], bool] = lambda _peer, _segment: True,
+        may_prune: Callable[[str, str], bool] = lambda _peer, _segment: False,
     ) -> None:
-        self._hears_virtual_mac = hears_virtual_mac
+        self._may_prune = may_prune
         self._port_test = PortTest(cluster, node, draw_ticket, draw_hosts)
         self._cluster = cluster
         self._node = node
@@ -357,15 +357,11 @@ class SelfTest:
 
         `hafw.selftest.reach` judges a port whose virtual MAC the peer does not hear.
         """
-        rewritten: set[str] = set()
-        for group in self._cluster.groups.values():
-            rewritten.update(group.send_from_virtual_mac)
         found = {}
         for path, record in self._records.items():
             if record.alarm is None:
                 continue
-            may_be_pruned = record.alarm.hop is Hop.DELIVERY and path.egress in rewritten
-            if not may_be_pruned or self._hears_virtual_mac(path.peer, path.egress):
+            if record.alarm.hop is not Hop.DELIVERY or not self._may_prune(path.peer, path.egress):
                 found[path] = record.alarm
         return found
 

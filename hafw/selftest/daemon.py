@@ -109,7 +109,7 @@ class Probed:
         self._reach_report = read_reach(paths)
         self._reach = ReachTest(cluster, node, _draw_ticket, self._hosts.draw, self._reach_report)
         self._core = SelfTest(
-            cluster, node, _draw_ticket, self._hosts.draw, self._reach.hears_virtual_mac
+            cluster, node, _draw_ticket, self._hosts.draw, self._reach.may_prune_probes
         )
         self._frames = FrameSockets(cluster.self_test.probe_port)
         self._report = ProbedReport(os.getpid(), probed_config_id(cluster))

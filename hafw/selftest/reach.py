@@ -297,12 +297,13 @@ class ReachTest:
         macs += [(target, target.mac) for target in self._plans if not target.group]
         return {(self._device(target.segment), mac) for target, mac in macs if mac and target.mac}
 
-    def hears_virtual_mac(self, peer: str, segment: str) -> bool:
-        """Return True if a peer is known to receive frames from a virtual MAC on a segment."""
-        return any(
-            (target.segment, hearing) == (segment, peer)
-            for target, hearing in self._hearing_peers.items()
-        )
+    def may_prune_probes(self, peer: str, segment: str) -> bool:
+        """Return True if forwarded probes leave from a virtual MAC that a peer may not hear."""
+        for target, hearing in self._hearing_peers.items():
+            if (target.segment, hearing) == (segment, peer):
+                return False
+        groups = self._cluster.groups.values()
+        return any(segment in group.send_from_virtual_mac for group in groups)
 
     def report(self) -> ReachReport:
         """Return what is known about the targets."""

@@ -55,13 +55,13 @@ class Site:
                 name,
                 lambda: self.rng.randrange(1, 1 << 31),
                 partial(self._known_hosts, name),
-                lambda _peer, _segment: self.hears_virtual_mac,
+                lambda peer, segment: (peer, segment) in self.pruned,
             )
             for name in self.names
         }
         self.now, self.moves, self.loss = 0.0, 0, 0.0
         self.faults: set[tuple[object, ...]] = set()
-        self.hears_virtual_mac = True
+        self.pruned = set()
         self.neighbours = {}
         """The hosts of the LAN that each gateway knows."""
         self.frozen_until = dict.fromkeys(self.names, 0.0)
@@ -355,16 +355,9 @@ def test_a_backup_without_carrier_is_no_evidence():
     assert site.cores["gw1"].unfit()
 
 
-@pytest.mark.parametrize(
-    ("rewritten", "is_heard", "codes"),
-    [("wan", False, set()), ("wan", True, {"self_test_delivery"}),
-     ("lan", False, {"self_test_delivery"})],
-)  # fmt: skip
-def test_probes_from_a_virtual_mac_count_only_if_the_peer_hears_it(rewritten, is_heard, codes):
-    cluster = cluster_of()
-    main = cluster.groups["main"].model_copy(update={"send_from_virtual_mac": [rewritten]})
-    site = Site(cluster.model_copy(update={"groups": {"main": main}}))
-    site.hears_virtual_mac = is_heard
+@pytest.mark.parametrize(("pruned", "codes"), [("wan", set()), ("lan", {"self_test_delivery"})])
+def test_probes_that_the_peers_card_may_have_pruned_raise_no_alarm(site, pruned, codes):
+    site.pruned = {("gw2", pruned)}
     site.faults.add(("guard", "wan"))
     site.run(10)
     assert site.codes("gw1") == codes

@@ -323,8 +323,6 @@ def test_pruning_cards_on_an_empty_segment_neither_blame_nor_confirm_a_port(file
     assert (switch.term, switch.ever) == (2, set())
     for name in ("gw1", "gw2"):
         assert switch.standing(name).foreign_mac["lan"] == ("proven" if spare else "inconclusive")
-    assert not switch.cores["gw2"].hears_virtual_mac("gw1", "lan")
-    assert switch.cores["gw2"].hears_virtual_mac("gw1", "wan")
     switch.neighbours["gw2"] = [HOST]
     switch.run(6)
     assert switch.standing("gw2")[:3] == ("confirmed", "", {"lan": "proven", "wan": "proven"})
@@ -344,6 +342,15 @@ def test_any_evidence_shows_a_filter_beside_pruning_cards(direction, knows_host,
     switch.move("gw2")
     switch.run(7)
     assert (switch.holder, switch.codes("gw2"), switch.codes("gw1")) == ("gw1", REFUSED, set())
+
+
+@pytest.mark.parametrize("rewritten", [[], ["lan", "wan"]])
+def test_only_probes_from_an_unheard_virtual_mac_may_be_pruned(rewritten):
+    switch = pruning_switch(group={"send_from_virtual_mac": rewritten})
+    switch.run(6)
+    core = switch.cores["gw1"]
+    assert core.may_prune_probes("gw2", "lan") == bool(rewritten)
+    assert not core.may_prune_probes("gw2", "wan")
 
 
 def test_a_third_gateway_without_pruning_confirms_the_holder():
