@@ -25,7 +25,7 @@ def is_own_device(device: DeviceState) -> bool:
 def device_matches(want: GroupInterface, have: DeviceState, parent_ifindex: int) -> bool:
     """Return True if an existing device has the wanted kind, mode, MAC and parent.
 
-    Addresses, the gate and the up or down state are not compared.
+    Addresses, the MTU, the gate and the up or down state are not compared.
     """
     return (have.kind, have.mode, have.mac, have.parent_ifindex) == (
         want.kind,
@@ -66,6 +66,17 @@ class CreateDevice(msgspec.Struct, frozen=True):
     device: GroupInterface
 
 
+class SetMtu(msgspec.Struct, frozen=True):
+    """The step that gives a device its parent's MTU.
+
+    The kernel lowers a macvlan's MTU with its parent's, but never raises it again
+    (drivers/net/macvlan.c, macvlan_device_event).
+    """
+
+    name: str
+    mtu: int
+
+
 class AttachGate(msgspec.Struct, frozen=True):
     """The step that attaches the gate's ingress and egress programs to a device."""
 
@@ -104,6 +115,7 @@ DeviceStep = (
     | DeleteDevice
     | UnpinDevice
     | CreateDevice
+    | SetMtu
     | AttachGate
     | SetUp
     | RemoveAddress
@@ -136,6 +148,7 @@ def plan(wanted: list[GroupInterface], found: ObservedDevices) -> list[DeviceSte
     by_name = {device.name: device for device in possible}
     orphans = {device.name: device.parent for device in wanted if device.name not in by_name}
     vrfs = {device.ifindex: device.vrf_index for device in found.devices}
+    mtus = {device.ifindex: device.mtu for device in found.devices}
     kept: dict[str, DeviceState] = {}
     down: list[DeviceStep] = []
     delete: list[DeleteDevice] = []
@@ -169,6 +182,10 @@ def plan(wanted: list[GroupInterface], found: ObservedDevices) -> list[DeviceSte
     steps = [*down, *delete, *_remove_misplaced_vips(wanted, others)]
     configured = {device.name for device in wanted}
     steps += [UnpinDevice(name) for name in found.pinned_devices if name not in configured]
+    for have in kept.values():
+        parent_mtu = mtus.get(have.parent_ifindex, 0)
+        if have.mtu < parent_mtu:
+            steps.append(SetMtu(have.name, parent_mtu))
     for device in possible:
         steps += _steps_for(device, kept.get(device.name), device.name in found.gated)
     groups = {device.group_index for device in wanted}

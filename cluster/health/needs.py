@@ -93,6 +93,8 @@ class ForwardingRequirements(msgspec.Struct, frozen=True):
     """The names or patterns of the `devices` that forward for a group, such as tunnels."""
     other_devices: tuple[str, ...] = ()
     """The names or patterns of the remaining `devices`, and of the links' interfaces."""
+    active_only_devices: tuple[str, ...] = ()
+    """Those of `group_devices` that only the ACTIVE gateway uses."""
 
     @classmethod
     def from_config(cls, config: ClusterConfig, node_name: str) -> ForwardingRequirements:
@@ -140,8 +142,11 @@ class ForwardingRequirements(msgspec.Struct, frozen=True):
             }
         families = {group.index: config.families_of(group) for group in groups}
         group_devices = []
+        active_only_devices = []
         other_devices = [link.device for link in node.links.values()]
         for declared in config.devices.values():
+            if declared.active_only:
+                active_only_devices.append(declared.on(node_name))
             if declared.group or declared.active_only:
                 group_devices.append(declared.on(node_name))
             else:
@@ -154,6 +159,7 @@ class ForwardingRequirements(msgspec.Struct, frozen=True):
             config.vrf,
             tuple(group_devices),
             tuple(other_devices),
+            tuple(active_only_devices),
         )
 
 
@@ -278,6 +284,15 @@ class InterfaceModel:
         if link is None:
             return False
         return link.name in self._names or _is_among(link.name, self._needs.group_devices)
+
+    def knows(self, index: int) -> bool:
+        """Return True if the model has an interface. It has none before the first dump."""
+        return index in self._links
+
+    def is_active_only(self, index: int) -> bool:
+        """Return True if an interface is a device that only the ACTIVE gateway uses."""
+        link = self._links.get(index)
+        return link is not None and _is_among(link.name, self._needs.active_only_devices)
 
     def undeclared_subnets(self) -> list[Address]:
         """Return the addresses of undeclared interfaces that bring a route to a subnet."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 import errno
 import socket
 from collections.abc import Iterator, Sequence
+from enum import IntEnum, auto
 from ipaddress import ip_network
 
 from cluster.health.needs import Address, ConnectedNetwork, InterfaceModel
@@ -19,6 +20,61 @@ from hafw.kernel.rtnetlink import PAST_DETOUR, RouteMessage, lookup_route, unass
 
 LOOKUPS_MAX = 8
 """How many addresses of a network are tried to find one without a more specific route."""
+
+
+class DefaultRoute(IntEnum):
+    """The way by which a default route leaves, from the least to the most useful for a group."""
+
+    NONE = auto()
+    MANAGEMENT = auto()
+    """It leads to a router behind an interface that no group uses."""
+    OWN_DEVICE = auto()
+    """It may be intended, but does not show that the peers need such a route."""
+    GROUP = auto()
+    """It leaves by a segment or by a group's device."""
+
+
+def default_route(machine: InterfaceModel, family: int) -> DefaultRoute:
+    """Return the most useful default route of an IP version, in the VRFs of the segments."""
+    best = DefaultRoute.NONE
+    with open_socket(uapi.NETLINK_ROUTE, timeout_s=0) as sock:
+        for vrf in set(machine.vrfs().values()) or {0}:
+            try:
+                route = _lookup(sock, unassigned_address(family), vrf)
+            except OSError:
+                continue  # For example a blackhole route.
+            if route is not None and route.kind == uapi.RTN_UNICAST:
+                best = max(best, _way_of(route, machine))
+    return best
+
+
+def _way_of(route: RouteMessage, machine: InterfaceModel) -> DefaultRoute:
+    """Classify a default route by its most useful next hop.
+
+    A VPN that takes all traffic has no router, two halves, or a table of its own.
+    """
+    best = DefaultRoute.MANAGEMENT
+    for index, router in route.next_hops():
+        if machine.carries_groups(index):
+            if not machine.is_active_only(index):
+                return DefaultRoute.GROUP
+            best = DefaultRoute.OWN_DEVICE
+        elif route.prefix_length or not router or not machine.knows(index):
+            best = DefaultRoute.OWN_DEVICE
+    return best
+
+
+def _lookup(sock: socket.socket, address: bytes, index: int) -> RouteMessage | None:
+    """Return the route to an address in a VRF or through an interface. Raises OSError."""
+    selector = u32(uapi.RTA_MARK, PAST_DETOUR)
+    selector += u32(uapi.RTA_OIF, index) if index else b""
+    flags = uapi.RTM_F_FIB_MATCH | uapi.RTM_F_LOOKUP_TABLE
+    try:
+        return lookup_route(sock, address, selector, flags=flags)
+    except OSError as error:
+        if error.errno not in (errno.ENETUNREACH, errno.EHOSTUNREACH):
+            raise
+        return None
 
 
 def route_faults(
@@ -78,17 +134,11 @@ class _RouteCheck:
                 yield from self._competitors(subnet, route)
 
     def _default_route_faults(self, network: ConnectedNetwork) -> Iterator[Condition]:
-        """Yield a fault if a management port's default route hides that of the segment.
-
-        A VPN that takes all traffic has no router, two halves, or a table of its own.
-        """
+        """Yield a fault if a management port's default route hides that of the segment."""
         far = unassigned_address(4 if len(network.host) == 4 else 6)
         used = self._lookup(far, self._vrfs[network.device])
-        if used is None or used.prefix_length:
+        if used is None or _way_of(used, self._machine) is not DefaultRoute.MANAGEMENT:
             return
-        for index, router in used.next_hops():
-            if not router or self._machine.carries_groups(index):
-                return
         own_index = self._indexes[network.device]
         hidden = self._lookup(far, own_index)
         if hidden is not None and hidden.ifindex == own_index and hidden.table == used.table:
@@ -122,16 +172,7 @@ class _RouteCheck:
         return route
 
     def _lookup(self, address: bytes, index: int) -> RouteMessage | None:
-        """Return the route to an address in a VRF or through an interface. Raises OSError."""
+        """Look up a route once in this pass. Raises OSError."""
         if (address, index) not in self._routes:
-            selector = u32(uapi.RTA_MARK, PAST_DETOUR)
-            selector += u32(uapi.RTA_OIF, index) if index else b""
-            flags = uapi.RTM_F_FIB_MATCH | uapi.RTM_F_LOOKUP_TABLE
-            try:
-                route = lookup_route(self._sock, address, selector, flags=flags)
-            except OSError as error:
-                if error.errno not in (errno.ENETUNREACH, errno.EHOSTUNREACH):
-                    raise
-                route = None
-            self._routes[address, index] = route
+            self._routes[address, index] = _lookup(self._sock, address, index)
         return self._routes[address, index]

@@ -36,7 +36,7 @@ from cluster.health.needs import (
     InterfaceModel,
     connected_networks,
 )
-from cluster.health.routes import route_faults
+from cluster.health.routes import DefaultRoute, default_route, route_faults
 from cluster.lease.events import OwnFaults
 from cluster.lease.fitness import FAMILIES
 from hafw.conditions import Condition, fitness
@@ -44,13 +44,14 @@ from hafw.errors import KernelError
 from hafw.kernel import netlink, rtnetlink, uapi
 from hafw.kernel.nft.nat_anchor import create_nat_anchor
 from hafw.kernel.nft.tables import open_query_socket, own_tables_exist
-from hafw.kernel.rtnetlink import InterfaceMessage, has_default_route
+from hafw.kernel.rtnetlink import InterfaceMessage
 from hafw.kernel.socket_filter import assemble
 
 WINDOW_NS = 20_000_000
 CHECKS_PER_WINDOW_MAX = 5
 """The number of checks of tables and routes in one window. Further ones wait for the next."""
 ROUTES_NS = 1_000_000_000
+_DEFAULTS = {"0.0.0.0/0": 4, "::/0": 6}
 _RECEIVE_BYTES = 65536
 _DUMP_TIMEOUT_S = 0.05
 _DUMPS = (
@@ -93,6 +94,8 @@ class HealthMonitor:
         self._networks = connected_networks(needs.ports)
         self._unrouted: tuple[tuple[int, Condition], ...] = ()
         """The group and the reason for each missing or competing route."""
+        self._defaults: dict[int, DefaultRoute] = {}
+        """The default route of each IP version that needs one."""
         self.faults = OwnFaults()
         """The result of the last poll. It does not include the upstream checks."""
         self._devices = _subscribe(uapi.NETLINK_ROUTE, rtnetlink.INTERFACE_GROUPS)
@@ -118,8 +121,10 @@ class HealthMonitor:
             wanted = self._machine.attached(networks)
             remaining = route_faults(self._machine, wanted)
             self._unrouted = tuple(fault for fault in self._unrouted if fault in remaining)
-        routeless = self.faults.routeless.intersection(self._routed)
-        self.faults = replace(self.faults, routeless=routeless)
+        self._defaults = {
+            family: way for family, way in self._defaults.items() if family in self._routed
+        }
+        self._update_default_routes()
         self._update_faults()
 
     def descriptors(self) -> list[int]:
@@ -185,6 +190,19 @@ class HealthMonitor:
         unfit = self._machine.unfit_reasons()
         self.faults = replace(self.faults, dead=dead, absent=absent, unfit=unfit + self._unrouted)
 
+    def _update_default_routes(self) -> None:
+        """Recompute in `faults` which default routes are missing or serve no group."""
+        self.faults = replace(
+            self.faults,
+            routeless=self._families_with(DefaultRoute.NONE),
+            by_management=self._families_with(DefaultRoute.MANAGEMENT),
+            by_own_device=self._families_with(DefaultRoute.OWN_DEVICE),
+        )
+
+    def _families_with(self, wanted: DefaultRoute) -> frozenset[int]:
+        """Return the IP versions whose default route is of one kind."""
+        return frozenset(family for family, way in self._defaults.items() if way is wanted)
+
     def _check_tables(self) -> None:
         """Check that the policy's tables exist, if a transaction has ended since last time."""
         if not self._tables_due:
@@ -201,17 +219,17 @@ class HealthMonitor:
         self._checks += 1
         self._routes_due = False
         self._routes_ns = now_ns + ROUTES_NS
-        vrfs = self._machine.vrfs()
-        used = sorted(set(vrfs.values())) or [0]
-        routeless = frozenset(
-            family
-            for family in self._routed
-            if not any(has_default_route(family, vrf) for vrf in used)
-        )
-        self.faults = replace(self.faults, routeless=routeless)
         wanted = self._machine.attached(self._networks)
         self._checks += len(wanted) // CHECKS_PER_WINDOW_MAX
         unrouted = route_faults(self._machine, wanted)
+        defaults = {family: default_route(self._machine, family) for family in self._routed}
+        for _, why in unrouted:
+            if why.kind is fitness.ROUTE_COMPETES:
+                family = _DEFAULTS.get(str(why.fields["network"]))
+                if family in defaults:  # The segment's route is hidden, not missing.
+                    defaults[family] = DefaultRoute.OWN_DEVICE
+        self._defaults = defaults
+        self._update_default_routes()
         if unrouted != self._unrouted:
             self._unrouted = unrouted
             self._update_faults()

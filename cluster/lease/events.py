@@ -414,6 +414,9 @@ class OwnFaults(msgspec.Struct, frozen=True):
     - `unfit`: any other fault, as (group, reason).
     - `unfiltered`: True if no policy is loaded, so that nothing may pass.
     - `routeless`: address families without a default route, which the peers may lack too.
+    - `by_management`: address families whose only default route leaves by a management port.
+    - `by_own_device`: address families whose default route leaves by a device that the peers need
+      not have, such as an undeclared tunnel.
     """
 
     dead: frozenset[str] = frozenset()
@@ -422,6 +425,8 @@ class OwnFaults(msgspec.Struct, frozen=True):
     unfiltered: bool = False
     routeless: frozenset[int] = frozenset()
     absent: frozenset[str] = frozenset()
+    by_management: frozenset[int] = frozenset()
+    by_own_device: frozenset[int] = frozenset()
 
 
 class BlockedReported(msgspec.Struct, frozen=True):

@@ -241,23 +241,36 @@ class FitnessTracker:
         return frozenset(FAMILIES) - self.faults.routeless
 
     @property
+    def group_routes(self) -> frozenset[int]:
+        """The address families whose default route leaves by a segment or a group's device."""
+        return self.routes - self.faults.by_management - self.faults.by_own_device
+
+    @property
     def compares_routes(self) -> bool:
         """True if the peers' default routes can affect this node's fitness."""
-        return bool(self.faults.routeless or self._outdone)
+        return bool(self.faults.routeless or self.faults.by_management or self._outdone)
 
-    def compare(self, routes: Mapping[int, frozenset[int]]) -> None:
+    def compare(
+        self,
+        routes: Mapping[int, frozenset[int]],
+        group_routes: Mapping[int, frozenset[int]] | None = None,
+    ) -> None:
         """Count, once per heartbeat, the default routes that a peer has and this node lacks.
 
-        `routes` maps each reachable peer to the families in which it has a default route.
+        `routes` maps each reachable peer to the families in which it has a default route, and
+        `group_routes` to its `group_routes`. Only those outdo a management port's route, because
+        an older release does not say where its route leads.
         """
+        rivals = dict.fromkeys(self.faults.by_management, group_routes or {})
+        rivals |= dict.fromkeys(self.faults.routeless, routes)
         before = self._outdone
         self._outdone = {
             (index, family): min(before.get((index, family), 0) + 1, MISSING_ROUTE_BEATS)
             for index, group in self.groups.items()
             if self._own in group.order
             for family in group.families
-            if family in self.faults.routeless
-            and any(family in routes.get(node, ()) for node in group.order)
+            if family in rivals
+            and any(family in rivals[family].get(node, ()) for node in group.order)
         }
         if self._outdone != before:
             self._recompute()

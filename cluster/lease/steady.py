@@ -204,7 +204,8 @@ class SteadyState:
                 refused.add(group.role.holder)
         holders = {index: epoch_node(epoch) for index, epoch in epochs.items()}
         beats = [group.beat(now_ns) for group in self._groups.values()]
-        reported = beats, view.era, view.able(), view.fitness.routes, params, self.settings
+        routes = view.fitness.routes, view.fitness.group_routes
+        reported = beats, view.era, view.able(), routes, params, self.settings
         return _Situation(
             self._terms(epochs), holders, frozenset(holders.values()) - refused, reported
         )

@@ -39,6 +39,7 @@ from cluster.lease.wire import (
     StallReport,
     advertised_burdens,
     advertised_files,
+    advertised_group_routes,
     advertised_limits,
     advertised_pledge,
     advertised_routes,
@@ -75,6 +76,8 @@ class PeerView(msgspec.Struct):
     """When we sent the newest heartbeat that this session of the peer has acknowledged."""
     routes: frozenset[int] = frozenset()
     """The address families in which the peer reports a default route."""
+    group_routes: frozenset[int] = frozenset()
+    """Those of `routes` that leave by a segment or a group's device, as far as it says so."""
     groups: dict[int, GroupBeat] = msgspec.field(default_factory=dict)
     burdens: dict[int, tuple[Burden, bool]] = msgspec.field(default_factory=dict)
     """The peer's burden, and whether it is synced, for each group in which it has faults."""
@@ -139,6 +142,7 @@ class PeerView(msgspec.Struct):
         self.beat_ns = now_ns
         self.groups = {group.group: group for group in beat.groups}
         self.routes = advertised_routes(beat)
+        self.group_routes = advertised_group_routes(beat)
         self.pledge = advertised_pledge(beat, sender=self.node_id)
         if self.pledge.forced:
             self.forced_ns = now_ns
@@ -765,7 +769,11 @@ class NodeView:
         """Compare this node's default routes and faults with the peers', once per heartbeat."""
         fitness = self.fitness
         if fitness.compares_routes:
-            fitness.compare({peer.node_id: peer.routes for peer in self.alive_peers(now_ns)})
+            peers = self.alive_peers(now_ns)
+            fitness.compare(
+                {peer.node_id: peer.routes for peer in peers},
+                {peer.node_id: peer.group_routes for peer in peers},
+            )
         for group, burden in fitness.burdens.items():
             for peer in self.peers.values():
                 if group in peer.burdens and peer.burdens[group][0] == burden:
@@ -878,7 +886,8 @@ class NodeView:
         if contested and room > 1:
             echoes.append(contest_echo(self.params.node_id, contested, self.fitness.revision))
         if self.params.gateway:
-            echoes.append(routes_echo(self.fitness.routes, self.params.files_digest))
+            digest = self.params.files_digest
+            echoes.append(routes_echo(self.fitness.routes, digest, self.fitness.group_routes))
             if self.fitness.burdens and self._has_room_for_burdens():
                 echoes += [
                     burden_echo(group, burden, synced=self._own_synced(group, now_ns))

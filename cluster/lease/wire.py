@@ -287,13 +287,17 @@ def advertised_contest(beat: Beat, *, sender: int) -> tuple[int, int]:
     return own[4][1:] if len(own) > 4 else (0, 0)
 
 
-def routes_echo(families: Collection[int], files_digest: int = 0) -> tuple[int, int, int]:
+def routes_echo(
+    families: Collection[int], files_digest: int = 0, group_families: Collection[int] = ()
+) -> tuple[int, int, int]:
     """Encode the address families (4, 6) that have a default route as a `Beat.echoes` entry.
 
+    The next two bits are `group_families`, whose route leaves by a segment or a group's device.
     The entry also names the sender's cluster.yaml (`cluster.lease.settling`). Older releases
-    ignore that number, or the whole entry.
+    ignore those bits and that number, or the whole entry.
     """
-    return 0, _ROUTES.index(frozenset(families)), files_digest
+    bits = _ROUTES.index(frozenset(families)) | _ROUTES.index(frozenset(group_families)) << 2
+    return 0, bits, files_digest
 
 
 def advertised_files(beat: Beat) -> int:
@@ -309,6 +313,14 @@ def advertised_routes(beat: Beat) -> frozenset[int]:
     for node, bits, _ in beat.echoes:
         if node == 0:
             return _ROUTES[bits & 3]
+    return _ROUTES[0]
+
+
+def advertised_group_routes(beat: Beat) -> frozenset[int]:
+    """Return the `group_families` of a heartbeat's `routes_echo`. An older release has none."""
+    for node, bits, _ in beat.echoes:
+        if node == 0:
+            return _ROUTES[bits >> 2 & 3]
     return _ROUTES[0]
 
 

@@ -61,6 +61,7 @@ class DeviceState:
     vrf_index: int = 0
     vrf_table: int = 0
     """The index and the routing table of the VRF that the interface is in, or 0."""
+    mtu: int = 0
 
 
 def is_up(device: str) -> bool | None:
@@ -172,6 +173,7 @@ def parse_devices(links: Iterable[bytes], addresses: Iterable[bytes]) -> list[De
             addresses=tuple(by_index.get(link.index, [])),
             vrf_index=link.vrf_index,
             vrf_table=link.vrf_table,
+            mtu=link.mtu,
         )
         for link in filter(None, map(parse_link, links))
     ]

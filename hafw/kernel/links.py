@@ -77,6 +77,11 @@ class LinkEditor:
         body = link_header(self.ifindex(name), uapi.IFF_UP if up else 0, uapi.IFF_UP)
         self._change(f"taking {'up' if up else 'down'}", name, uapi.RTM_NEWLINK, body)
 
+    def set_mtu(self, name: str, mtu: int) -> None:
+        """Change the MTU of an interface."""
+        body = link_header(self.ifindex(name)) + u32(uapi.IFLA_MTU, mtu)
+        self._change(f"the MTU {mtu}", name, uapi.RTM_NEWLINK, body)
+
     def delete(self, name: str) -> None:
         """Delete an interface."""
         self._change("the removal", name, uapi.RTM_DELLINK, link_header(self.ifindex(name)))

@@ -5,11 +5,10 @@ Each body is a fixed header and attributes. A parser returns None for a body tha
 
 from __future__ import annotations
 
-import errno
 import socket
 import struct
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from functools import cache
 from ipaddress import ip_interface
 
@@ -22,10 +21,8 @@ from hafw.kernel.netlink import (
     attributes,
     host_number,
     messages,
-    open_socket,
     request,
     text,
-    u32,
 )
 
 IFINFOMSG = struct.Struct("=BxHiII")
@@ -101,6 +98,7 @@ class LinkMessage(msgspec.Struct, frozen=True):
     """One of BR_STATE_*, if the interface is a port of a bridge."""
     vrf_table: int = 0
     """The routing table of the VRF that the interface is in, or 0."""
+    mtu: int = 0
 
     @property
     def vrf_index(self) -> int:
@@ -156,6 +154,7 @@ def parse_link(body: bytes, *, gone: bool = False) -> LinkMessage | None:
         master_index=host_number(found.get(uapi.IFLA_MASTER)),
         bridge_port_state=host_number(port.get(uapi.IFLA_BRPORT_STATE)) if port else None,
         vrf_table=host_number(in_vrf.get(uapi.IFLA_VRF_PORT_TABLE)),
+        mtu=host_number(found.get(uapi.IFLA_MTU)),
     )
 
 
@@ -298,35 +297,10 @@ def lookup_route(
     return route
 
 
-def matching_prefixes(addresses: Sequence[bytes], vrf_index: int = 0) -> list[int | None]:
-    """Return for each address the prefix length of the route that leads to it. Never blocks.
-
-    -1 means that there is no route. None means that the lookup failed or the address is local."""
-    lengths: list[int | None] = []
-    selectors = u32(uapi.RTA_MARK, PAST_DETOUR)
-    selectors += u32(uapi.RTA_OIF, vrf_index) if vrf_index else b""
-    with open_socket(uapi.NETLINK_ROUTE, timeout_s=0) as sock:
-        for address in addresses:
-            try:
-                route = lookup_route(sock, address, selectors, flags=uapi.RTM_F_FIB_MATCH)
-            except OSError as error:
-                no_route = error.errno in (errno.ENETUNREACH, errno.EHOSTUNREACH)
-                lengths.append(-1 if no_route else None)
-            else:
-                lengths.append(route.prefix_length if route.kind == uapi.RTN_UNICAST else None)
-    return lengths
-
-
 @cache
 def unassigned_address(family: int) -> bytes:
     """Return a packed address of IP version 4 or 6 to which only a default route leads."""
     return ip_interface(_UNASSIGNED[family]).packed
-
-
-def has_default_route(family: int, vrf_index: int = 0) -> bool:
-    """Return True if there is a default route for the IP version 4 or 6. Never blocks."""
-    [length] = matching_prefixes([unassigned_address(family)], vrf_index)
-    return length is not None and length >= 0
 
 
 # ---- rules, neighbours and queueing disciplines -------------------------------------------------

@@ -304,22 +304,26 @@ def _fitness_problems(tables: StatusTables) -> Iterator[_Found]:
             if reason.kind is UNCLASSIFIED:
                 yield _Found(row["of"], UNCLASSIFIED(text=CANNOT_FORWARD + reason.text))
             elif reason.kind is fitness.DEFAULT_ROUTE_MISSING:
-                router = _default_router(tables, 6 if reason.fields["ipv6"] else 4)
+                router = _default_router(tables, 6 if reason.fields["ipv6"] else 4, row)
                 yield _Found(row["of"], reason.replace(router=router))
             else:
                 yield _Found(row["of"], reason)
 
 
-def _default_router(tables: StatusTables, family: int) -> str:
-    """Return the default router that some gateway reports, or an empty string."""
+def _default_router(tables: StatusTables, family: int, lacking: ReportRow) -> str:
+    """Return the one default router that only other gateways report, or an empty string.
+
+    A further one may be behind a management port, and the reports do not say which that is.
+    """
+    routers = set()
     for row in newest_reports(tables):
-        for route in row["route_names"]:
+        for route in set(row["route_names"]) - set(lacking["route_names"]):
             with suppress(ValueError):  # Any other route, or one with several next hops.
                 router = ip_address(route.removeprefix("default via "))
                 # A link-local IPv6 router needs an interface, whose name differs by gateway.
                 if router.version == family and not (family == 6 and router.is_link_local):
-                    return str(router)
-    return ""
+                    routers.add(str(router))
+    return routers.pop() if len(routers) == 1 else ""
 
 
 def _device_problems(tables: StatusTables) -> Iterator[_Found]:

@@ -128,6 +128,7 @@ class Bench:
         upstream=True,
         carrier=True,
         routes=None,
+        group_routes=(),
     ):
         """Deliver a heartbeat from a peer to the core, and return the effects."""
         gateway = node != 9
@@ -143,7 +144,7 @@ class Bench:
             upstream=upstream,
             carrier=carrier,
         )
-        echoes = [] if routes is None else [routes_echo(routes)]
+        echoes = [] if routes is None else [routes_echo(routes, 0, group_routes)]
         return self.hear(node, Beat(era, votes, gateway and able, [group], echoes, VOTED, None))
 
     def beacon(self):

@@ -34,6 +34,7 @@ from cluster.gate.device_plan import (
     ObservedDevices,
     RemoveAddress,
     SetDown,
+    SetMtu,
     SetUp,
     UnpinDevice,
     UnpinGroup,
@@ -491,6 +492,9 @@ def _carry_out(step: DeviceStep, links: LinkEditor, paths: NodePaths, always_pas
         case CreateDevice(device):
             links.create(device, links.ifindex(device.parent))
             return f"created {device.name} on {device.parent} with {device.mac}"
+        case SetMtu(name, mtu):
+            links.set_mtu(name, mtu)
+            return f"raised the MTU of {name} to {mtu}"
         case AttachGate(device):
             # While the device is down: once it is up, the kernel gives it a link-local itself.
             sysctl.apply(virtual_sysctls(device))
@@ -527,6 +531,8 @@ def _describe_fault(step: DeviceStep) -> str:
             return f"{name} is gone or not configured, its pins are still there"
         case CreateDevice(device):
             return f"{device.name} is missing (group {device.group}, segment {device.segment})"
+        case SetMtu(name, mtu):
+            return f"{name} has a smaller MTU than its parent, which has {mtu}"
         case AttachGate(device):
             return f"{device.name}: the gate is not on both hooks"
         case SetUp(device):

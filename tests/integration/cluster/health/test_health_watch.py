@@ -10,7 +10,8 @@ import pytest
 
 from cluster.blocking_calls import BlockingCallExecutor
 from cluster.health.needs import ForwardingRequirements, RequiredInterface
-from cluster.health.watch import CHECKS_PER_WINDOW_MAX, HealthMonitor, competing_routes
+from cluster.health.routes import DefaultRoute
+from cluster.health.watch import CHECKS_PER_WINDOW_MAX, ROUTES_NS, HealthMonitor, competing_routes
 from cluster.lease.events import OwnFaults
 from cluster.leased.daemon import now_boottime_ns
 from hafw.config.load import parse_cluster
@@ -199,6 +200,50 @@ def test_a_management_port_may_have_the_default_route_unless_it_hides_a_segments
     assert competitors() == []
 
 
+@pytest.mark.parametrize(
+    ("family", "default", "router"), [(4, "0.0.0.0/0", "10.0.2.2"), (6, "::/0", "fd00::2")]
+)
+def test_a_management_ports_default_route_does_not_stand_in_for_a_segments(
+    watch, family, default, router
+):
+    add_port("mgmt0", "10.0.2.15/24", "fd00::15/64")
+    ip(f"route add {default} via {router} metric 5000")
+    ip(f"route del {default} dev lan0")
+    lost = OwnFaults(by_management=frozenset({family}))
+    await_faults(watch, lambda faults: faults == lost, "without the segment's route")
+    ip(f"route add {default} dev lan0 metric 6000")
+    await_faults(watch, reported("route_competes"), "with a hidden route")
+    assert not watch.faults.by_management
+    put_back()
+    await_faults(watch, lambda faults: faults == OwnFaults(), "put back")
+
+
+@pytest.mark.parametrize(
+    ("route", "way"),
+    [
+        ("via 10.0.2.2 dev admin0", DefaultRoute.MANAGEMENT),
+        ("dev admin0", DefaultRoute.OWN_DEVICE),
+        ("via 10.0.3.2 dev tun0", DefaultRoute.GROUP),
+        ("via 10.0.4.2 dev dial0", DefaultRoute.OWN_DEVICE),
+        ("nexthop via 10.0.2.2 nexthop via 192.0.2.9", DefaultRoute.GROUP),
+    ],
+)
+def test_a_default_route_is_judged_by_the_interface_that_it_uses(watch, route, way):
+    for number, port in enumerate(("admin0", "tun0", "dial0"), 2):
+        add_port(port, f"10.0.{number}.15/24")
+    ip(f"route replace default {route}")
+    needs = ForwardingRequirements(
+        {"lan": "lan0"}, (), {}, group_devices=("tun*", "dial0"), active_only_devices=("dial0",)
+    )
+    watch.require(needs, [])
+    wanted = OwnFaults(
+        by_management=frozenset({4} if way is DefaultRoute.MANAGEMENT else ()),
+        by_own_device=frozenset({4} if way is DefaultRoute.OWN_DEVICE else ()),
+    )
+    watch.poll(watch.descriptors(), now_boottime_ns() + ROUTES_NS)
+    assert watch.faults == wanted
+
+
 def test_intended_routes_are_no_fault_and_hide_none(space):
     add_port("mgmt0", "192.0.2.77/24 metric 2000", "2001:db8:1::77/64 metric 2000")
     add_port("docker0", "172.17.0.1/16")
@@ -291,6 +336,7 @@ def test_a_dump_that_waits_holds_nobody_up(space):
         ip("link set far down")
         watch.poll(watch.descriptors(), now_boottime_ns())
         assert not watch.faults.dead
+        assert not watch.faults.by_management
         lock_is_free.set()
         await_faults(watch, lambda faults: faults.dead == {"lan"}, "dumped")
         ip("link set far up")

@@ -9,6 +9,7 @@ import subprocess
 import sys
 import threading
 import time
+from contextlib import suppress
 
 import pytest
 from ruamel.yaml import YAML
@@ -18,9 +19,16 @@ from cluster.gate.deadlines import Deadlines, GateReader, GateWriter, check_bpff
 from hafw.config.load import load_cluster
 from hafw.errors import StateError
 from hafw.kernel import bpf, sysctl
+from hafw.kernel.device_list import mtu_of
 from hafw.kernel.features import missing_features
 from hafw.node.network.drift import SETTINGS_EACH, DriftDetector
-from hafw.node.network.setup import check_node, find_problems, prepare_node, teardown_node
+from hafw.node.network.setup import (
+    SegmentSetupError,
+    check_node,
+    find_problems,
+    prepare_node,
+    teardown_node,
+)
 from hafw.process.instance import claim_instance
 from tests.support.gate_env import CONFIG_TEXT, GROUP, MAC, VIP4, VIP6, Renewal, built_net
 from tests.support.waiting import wait_for
@@ -108,6 +116,34 @@ def test_a_second_set_up_changes_nothing(node):
     assert prepare_node(node.config, "gw1") == []
     assert identities(node) == before
     assert check_node(node.config, "gw1") == []
+
+
+@pytest.mark.parametrize("mtus", [(1400, 1500), (9000, 1500)])
+def test_a_virtual_mac_interface_follows_its_parents_mtu_in_place(node, mtus):
+    parent = node.config.nodes["gw1"].segments["lan"].device
+    before = identities(node)
+    for mtu in mtus:
+        is_raised = mtu > mtu_of(parent)
+        node.run("gw1", "ip", "link", "set", parent, "mtu", str(mtu))
+        assert bool(check_node(node.config, "gw1")) == is_raised
+        changes = prepare_node(node.config, "gw1")
+        assert changes == [f"raised the MTU of {DEVICE} to {mtu}"] * is_raised
+        assert mtu_of(DEVICE) == mtu
+        assert sysctl.read(f"net/ipv6/conf/{DEVICE}/mtu") == str(mtu)
+    assert identities(node) == before
+
+
+def test_the_ipv6_vip_returns_after_an_mtu_that_was_too_small_for_ipv6(node):
+    port = node.config.nodes["gw1"].segments["lan"]
+    for mtu in ("1200", "1500"):
+        node.run("gw1", "ip", "link", "set", port.device, "mtu", mtu)
+    for address in port.addresses:
+        node.run("gw1", "ip", "address", "replace", str(address), "dev", port.device)
+    for _ in range(2):  # The interface's IPv6 settings exist again only after the first pass.
+        with suppress(SegmentSetupError):
+            prepare_node(node.config, "gw1")
+    assert find_problems(node.config, "gw1")[0] == []
+    assert VIP6 in node.run("gw1", "ip", "address", "show", DEVICE).stdout
 
 
 def test_set_up_of_an_active_node_loses_no_packet(node):

@@ -10,12 +10,13 @@ from types import SimpleNamespace
 import pytest
 import structlog
 
+from cluster.health.needs import ForwardingRequirements, InterfaceModel
+from cluster.health.routes import DefaultRoute, default_route
 from cluster.health.upstream_sockets import echo_request as echo_request_of_check
 from cluster.health.upstream_sockets import is_echo_reply, open_ping_socket
 from hafw.config.load import load_cluster
 from hafw.flow import HANDOVER_MARK, HOST_PROBE_MARK
 from hafw.kernel.netns import entered
-from hafw.kernel.rtnetlink import has_default_route
 from hafw.node.network.uplinks import UplinkRouting, update_uplink_mtus
 from hafw.node.runtime.repair_log import RepairLog
 from hafw.policy.loader.uplink_routes import loaded_uplinks, update_uplink_routes
@@ -314,13 +315,14 @@ def test_own_flows_keep_the_systems_route_if_no_other_is_better(site, flows, dev
 
 
 def test_a_detour_replaces_a_lost_default_route_but_does_not_hide_the_loss(site, flows):
+    machine = InterfaceModel(ForwardingRequirements({}, (), {}))
     ip(site.gateway, "route del default via wan.10")
     try:
         with outage(site, "wan0"):
             for family in (4, 6):
                 own_flow(flows, family, "other", "wan2.1")
                 with entered(site.gateway):
-                    assert not has_default_route(family)
+                    assert default_route(machine, family) is DefaultRoute.NONE
     finally:
         ip(site.gateway, "route add default via wan.10")
 

@@ -15,7 +15,13 @@ from cluster.lease.events import (
     SyncdMessageReceived,
 )
 from cluster.lease.fitness import MISSING_ROUTE_BEATS
-from cluster.lease.wire import Beat, LeasePrepare, LeaseRelease, advertised_routes
+from cluster.lease.wire import (
+    Beat,
+    LeasePrepare,
+    LeaseRelease,
+    advertised_group_routes,
+    advertised_routes,
+)
 from cluster.leased.daemon import local_event
 from hafw.conditions import fitness
 from hafw.conditions.model import UNCLASSIFIED
@@ -224,6 +230,29 @@ def test_a_default_route_that_the_peer_lacks_too_or_does_not_tell_of_is_no_fault
     effects = beat_after_beat(bench, 20, lambda: bench.beat(2, routes=routes))
     assert done(effects, RequestPosition) == []
     assert bench.core.view.fitness.all_reasons() == []
+
+
+@pytest.mark.parametrize("family", [4, 6])
+@pytest.mark.parametrize("peer_has_more", [True, False])
+def test_a_management_ports_route_is_outdone_only_by_a_groups(family, peer_has_more):
+    """A peer without `group_routes` has only a management port too, or runs an older release."""
+    bench, epoch = holder()
+    see(bench, OwnFaults(by_management=frozenset({family})))
+    group_routes = BOTH if peer_has_more else BOTH - {family}
+    effects = beat_after_beat(
+        bench,
+        MISSING_ROUTE_BEATS + 2,
+        lambda: bench.beat(2, routes=BOTH, group_routes=group_routes),
+    )
+    assert done(effects, RequestPosition) == [RequestPosition(1, epoch)] * peer_has_more
+
+
+@pytest.mark.parametrize("way", ["by_management", "by_own_device"])
+def test_heartbeats_tell_which_default_routes_serve_the_groups(way):
+    bench = Bench(2)
+    see(bench, OwnFaults(**{way: frozenset({4})}))
+    [*_, beat] = sent(bench.pass_time(2 * HEARTBEAT), Beat)
+    assert (advertised_routes(beat), advertised_group_routes(beat)) == (BOTH, {6})
 
 
 def test_a_router_that_is_seen_a_little_later_here_moves_nothing():
