@@ -159,6 +159,7 @@ MAY_KNOW = {
     "cluster.gate.source_mac": "sends from the virtual MAC",
     "hafw.status.underlay": "knows which kinds of interface have a parent",
     "hafw.cli.run_alone": "listens for another user of the VRID",
+    "hafw.selftest.reach": "knows on which segments probes leave from the virtual MAC",
     "hafw.cli.setup_command": "takes the option --vrid",
     "hafw.cli.setup_questions": "asks for the VRID",
 }
