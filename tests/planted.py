@@ -28,6 +28,7 @@ COPIES = 2
 """How many copies of the tree are tested side by side."""
 DIFFERENTIAL = "tests/integration/sync/fastpath/test_fast_path_differential.py"
 EDGES = "tests/integration/hafw/policy/test_policy_edges.py"
+VERDICTS = "tests/integration/hafw/policy/test_policy_verdicts.py"
 
 
 @dataclass(frozen=True)
@@ -114,6 +115,22 @@ MISTAKES = (
         'table.rule(_FOREIGN_SOURCE, count("spoofed"), DROP)',
         "table.rule(_FOREIGN_SOURCE, goto(ROUTED))",
         EDGES,
+    ),
+    Mistake(
+        "policy tests",
+        "tests-miss-hosts-behind-a-map",
+        "hafw/policy/testing/samples.py",
+        "ends += self._behind_maps(test, ends)",
+        "pass",
+        VERDICTS,
+    ),
+    Mistake(
+        "policy tests",
+        "tests-ignore-the-chosen-uplink",
+        "hafw/policy/testing/run.py",
+        "self._follow_marks(gateway, tester, outbound, internet)",
+        "pass",
+        VERDICTS,
     ),
     Mistake(
         "compiler",
