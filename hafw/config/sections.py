@@ -209,8 +209,8 @@ class DeviceConfig(Model):
         ge=1,
         le=65535,
         description="The UDP port of a tunnel that cannot be bound to an address (WireGuard). "
-        "When the gateway sends from this port, hafw changes the source address to the group's "
-        "first VIP on the outgoing segment.",
+        "When the gateway sends from this port, hafw changes the source address to the VIP "
+        "that the peer has dialled, or else to the group's first VIP on the outgoing segment.",
     )
 
     active_only: bool = Field(

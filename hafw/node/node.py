@@ -228,7 +228,9 @@ class Node:
         add(
             InspectionMonitor(config, paths, faults.source("inspection"), self._peers.channel, log)
         )
-        tunnels = add(TunnelTakeover(config, name, paths, log, self._services.tunnel_lock))
+        tunnels = add(
+            TunnelTakeover(config, name, paths, log, self._services.tunnel_lock, uplinks.states)
+        )
         forwarding = add(ForwardingSwitch(self._set_forwarding, repairs, log))
         self._loader = loader = add(
             PolicyReconciler(

@@ -38,13 +38,15 @@ class PeerEndpoint(msgspec.Struct, frozen=True, array_like=True):
     """The last known address of one WireGuard peer.
 
     `device` is the name in cluster.yaml, `key` is the public key as `wg` prints it, and `endpoint`
-    is ``address:port``. `live` is True if the peer has a session.
+    is ``address:port``. `live` is True if the peer has a session. `dialled` is the VIP to
+    which the peer sends, if that is known. Older releases neither send nor read it.
     """
 
     device: str
     key: str
     endpoint: str
     live: bool = False
+    dialled: str = ""
 
 
 class _Part(msgspec.Struct, frozen=True, omit_defaults=True):

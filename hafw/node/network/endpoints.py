@@ -20,7 +20,7 @@ from hafw.status.report import PeerEndpoint
 PEERS_MAX = 4096
 """The most peers that are remembered. Beyond that, the least recently updated are forgotten."""
 REPORTED_MAX = 40
-"""The most peers in one report, which makes about 3 kB."""
+"""The most peers in one report, which makes 3 to 4 kB."""
 REPORTED_TIMES = 3
 """How many reports repeat the same peers, as not every report is sent (`cluster.raft.reports`)."""
 SESSION_S = 180

@@ -6,6 +6,9 @@ configuration is written back with the last known addresses. That recreates its 
 handshake which the BACKUP tried in vain does not delay the next one (REKEY_TIMEOUT, 5 s). Peers
 that had a session are contacted at once. Without `wg` a tunnel cannot be taken over, and an alarm
 says so.
+
+The VIP that each peer has dialled is passed on with its address (`hafw.node.network.dialled`). A
+BACKUP stores it at once, because its tunnel may send as soon as the gate opens.
 """
 
 from __future__ import annotations
@@ -14,6 +17,7 @@ import asyncio
 import shutil
 import socket
 import time
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
 import structlog
@@ -22,8 +26,9 @@ from cluster.gate.deadlines import GateReader
 from hafw.conditions import Condition, hafwd
 from hafw.config.gated_devices import name_matches
 from hafw.config.model import ClusterConfig
-from hafw.errors import HafwError, StateError
+from hafw.errors import HafwError, KernelError, StateError
 from hafw.kernel.device_list import read_devices
+from hafw.node.network.dialled import DialledVips
 from hafw.node.network.endpoints import EndpointTable, read_peers, taken_over, with_endpoints
 from hafw.node.runtime.component import (
     WHEN_WOKEN,
@@ -31,7 +36,9 @@ from hafw.node.runtime.component import (
     Reconciler,
 )
 from hafw.paths import NodePaths
+from hafw.policy.loader.uplink_routes import LoadedUplink
 from hafw.process.runner import ProcessSpec, run_process_async
+from hafw.status.report import PeerEndpoint
 
 GATE_POLL_S = 0.1
 """How often the gate is polled. This time is added to the outage of a tunnel."""
@@ -56,7 +63,10 @@ def wireguard_interfaces() -> list[str]:
 
 
 class TunnelTakeover(Reconciler):
-    """The component that takes WireGuard tunnels over together with their group."""
+    """The component that takes WireGuard tunnels over together with their group.
+
+    `uplinks` returns each uplink with the reason why it is down, or "".
+    """
 
     gateway_only = True
 
@@ -67,8 +77,12 @@ class TunnelTakeover(Reconciler):
         paths: NodePaths,
         log: structlog.stdlib.BoundLogger,
         peers_lock: asyncio.Lock | None = None,
+        uplinks: Callable[[], Mapping[LoadedUplink, str]] = dict,
     ) -> None:
         super().__init__()
+        self._uplinks = uplinks
+        self._dialled = DialledVips(config, node_name)
+        self._dialled_error = ""
         self._peers_lock = peers_lock or asyncio.Lock()
         """Keeps a takeover from writing back a peer that a reload has just removed."""
         self.memory = EndpointTable()
@@ -98,15 +112,62 @@ class TunnelTakeover(Reconciler):
         self._active = active
         if not active:
             self.memory.fall_silent()
-        elif taken or time.monotonic() - self._peers_read_at >= PEERS_S:
+        if taken or time.monotonic() - self._peers_read_at >= PEERS_S:
             self._peers_read_at = time.monotonic()
-            for name, device, group in await self._list_tunnels():
-                if group in taken:
-                    async with self._peers_lock:
-                        await self._take_over(name, device)
-                elif group in active:
-                    await self._read_endpoints(name, device)
+            await self._write_dialled(settled=active - taken)
+            if active:
+                await self._serve_tunnels(active, taken)
         return NextPass(poll_s=GATE_POLL_S)
+
+    async def _serve_tunnels(self, active: frozenset[int], taken: frozenset[int]) -> None:
+        """Take over the tunnels of the `taken` groups, and store the other ACTIVE ones' peers."""
+        peers: dict[str, list[PeerEndpoint]] = {}
+        unread = set()
+        for name, device, group in await self._list_tunnels():
+            if group in taken:
+                async with self._peers_lock:
+                    await self._take_over(name, device)
+            elif group in active:
+                if (found := await self._read_endpoints(name, device)) is None:
+                    unread.add(name)
+                else:
+                    peers.setdefault(name, []).extend(found)
+        for name, found in peers.items():
+            if name in unread:
+                continue  # The missing peers would be taken for strangers.
+            try:
+                self.memory.seen(await asyncio.to_thread(self._dialled.read, name, found))
+            except KernelError as error:
+                self._log_dialled_error(error)
+                self.memory.seen(found)
+
+    async def _write_dialled(self, settled: frozenset[int]) -> None:
+        """Write the reported VIPs into the kernel, except for the groups that are `settled` here.
+
+        Those were ACTIVE in the last pass too, and the kernel hears their peers itself.
+        """
+        uplinks = self._uplinks()
+        known = {
+            name: list(self.memory.known(name).values())
+            for name, _, group in self._devices
+            if group not in settled
+        }
+
+        def write() -> None:
+            self._dialled.follow_uplinks(uplinks, now=time.monotonic())
+            for name, peers in known.items():
+                self._dialled.write(name, peers)
+
+        try:
+            await asyncio.to_thread(write)
+        except KernelError as error:
+            self._log_dialled_error(error)
+
+    def _log_dialled_error(self, error: KernelError) -> None:
+        """Log a new error about the dialled VIPs. It must not hold up a takeover."""
+        if str(error) != self._dialled_error:
+            self._dialled_error = str(error)
+            self._log.warning("dialled_vips_failed", error=str(error))
 
     def conditions(self) -> list[Condition]:
         """Return a warning if there are WireGuard tunnels but no `wg` to take them over."""
@@ -156,12 +217,13 @@ class TunnelTakeover(Reconciler):
             if name_matches(names, device)
         ]
 
-    async def _read_endpoints(self, name: str, device: str) -> None:
-        """Read the addresses of one tunnel's peers, and store them for the node's report."""
+    async def _read_endpoints(self, name: str, device: str) -> list[PeerEndpoint] | None:
+        """Return the peers of one tunnel with their addresses, or None if `wg` fails."""
         endpoints = await self._wg("show", device, "endpoints")
         handshakes = await self._wg("show", device, "latest-handshakes")
-        if endpoints is not None and handshakes is not None:
-            self.memory.seen(read_peers(name, endpoints, handshakes, time.time()))
+        if endpoints is None or handshakes is None:
+            return None
+        return read_peers(name, endpoints, handshakes, time.time())
 
     async def _take_over(self, name: str, device: str) -> None:
         """Rewrite a tunnel's configuration with the last known endpoints, and start handshakes."""

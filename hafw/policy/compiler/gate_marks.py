@@ -14,6 +14,7 @@ the node's own addresses is tracked first; if NAT sends it on, chain forward dro
 from __future__ import annotations
 
 from hafw.flow import OPEN_MARK
+from hafw.policy.compiler.dialled import add_dialled_rules
 from hafw.policy.compiler.expressions import (
     DROP,
     Expression,
@@ -95,6 +96,7 @@ def add_tunnel_source_rules(table: TableWriter, site: GatewayView) -> None:
     if tunnels:
         # The chain runs before the gate for locally sent packets, which must see the VIP.
         table.base_chain(AS_VIP, "output", -450)
+        add_dialled_rules(table, site, AS_VIP)
     for config in tunnels:
         group = site.groups.get(config.group or "")
         for segment in group.vips if group else ():

@@ -42,6 +42,7 @@ from hafw.policy.compiler.expressions import (
     meta_mark_is,
     oifname,
     one_of,
+    payload,
 )
 from hafw.policy.compiler.gate_marks import SHUT_MARK
 from hafw.policy.compiler.gateway_view import GatewayView
@@ -194,6 +195,12 @@ def _add_uplink_rules(table: TableWriter, site: GatewayView, name: str) -> None:
         addresses = [
             a for a in (*site.vips_on([place]), *(a.ip for a in own)) if not a.is_link_local
         ]
+        tunnel_ports = {each.vip_port for each in site.cluster.devices.values() if each.vip_port}
         for family in (4, 6):
             if source := address_in("saddr", addresses, family):
                 rule("uplinks_output", source, oifname(one_of([*devices, "lo"]), "!="), steer)
+                # wireguard-go answers by the interface of the request (IP_PKTINFO), and a virtual
+                # MAC interface has no route. A flow that began here has no uplink in its mark.
+                for port in sorted(tunnel_ports):
+                    from_tunnel = payload("udp", "sport", port)
+                    rule("uplinks_output", source, from_tunnel, oifname("@virtual"), steer)

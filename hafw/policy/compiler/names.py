@@ -32,5 +32,7 @@ TUNNEL_ENDS_SET = "tunnel_ends{}"
 """The sets, by IP version, with the addresses and destination port of forwarded tunnels."""
 SIGHTING_S = 3
 """How long a packet's record stays in those sets."""
+DIALLED_PREFIX = "dialled_"
+"""The name prefix of the sets with the peers that have dialled a VIP at a tunnel's port."""
 LIMIT_PREFIX = "limit_"
 """The name prefix of the sets and objects that hold the state of a rule's limits."""

@@ -34,13 +34,14 @@ from hafw.kernel.nft.batch import empty_table_batch
 from hafw.kernel.nft.dump import INET, TableContents, object_definition, read_tables
 from hafw.kernel.nft.messages import TABLE_ATTRIBUTE, parse_comment
 from hafw.policy.compiler.names import (
+    DIALLED_PREFIX,
     INSPECT_DEVICES_SET,
     LIMIT_PREFIX,
     POLICY_TABLE,
     UPLINK_MTU_SET,
 )
 
-_STATEFUL_SETS = (LIMIT_PREFIX, "live_", INSPECT_DEVICES_SET, UPLINK_MTU_SET)
+_STATEFUL_SETS = (LIMIT_PREFIX, DIALLED_PREFIX, "live_", INSPECT_DEVICES_SET, UPLINK_MTU_SET)
 _RULE = NFTABLES | uapi.NFT_MSG_NEWRULE
 _ELEMENTS = NFTABLES | uapi.NFT_MSG_NEWSETELEM
 _TABLE = string(TABLE_ATTRIBUTE, POLICY_TABLE)

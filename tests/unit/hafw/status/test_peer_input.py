@@ -156,6 +156,7 @@ def test_a_report_must_have_the_name_and_role_of_its_sender(config):
     "wrong",
     [
         {"endpoint": f"198.51.100.10:1\n[Peer]\nPublicKey = {KEY}"},
+        *({"dialled": text} for text in ("host.example", "198.51.100.254:1", "2001:db8:2::fe")),
         *({"endpoint": text} for text in ("host.example:1", "198.51.100.10", "198.51.100.10:0")),
         *({"endpoint": text} for text in ("198.51.100.10:65536", "1.2.3:4", "::1:5", "[:::]:5")),
         {"key": f"{KEY}\n"},

@@ -1,0 +1,104 @@
+"""The rules of table hafw_policy that answer a tunnel's peer from the VIP that it dialled. Pure.
+
+A WireGuard peer adopts the source of each packet as its endpoint, and a peer behind NAT receives
+nothing from another address. For a device with `vip_port`, one set for each VIP therefore holds
+the addresses and ports that last sent to that VIP (ADR 0091). hafwd copies the sets to the other
+gateways (`hafw.node.network.dialled`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import NamedTuple
+
+from hafw.config.model import ClusterConfig
+from hafw.policy.compiler.expressions import (
+    ACCEPT,
+    Expression,
+    TableWriter,
+    in_set,
+    payload,
+    payload_set,
+)
+from hafw.policy.compiler.gateway_view import GatewayView, Ip
+from hafw.policy.compiler.names import DIALLED_PREFIX
+from hafw.policy.compiler.zones import leaves_by
+
+VIPS_MAX = 4
+"""How many VIPs of a segment and IP version are told apart. Each costs a lookup per packet."""
+SENDERS_MAX = 8192
+"""The size of a set. While it is full, a new peer is answered from the VIP of its route."""
+REMEMBERED_S = 86_400
+"""How long a silent peer stays in a set."""
+_RECORD = "record_dialled"
+
+
+class DialledSet(NamedTuple):
+    """The set of the senders that have dialled one VIP at the port of one tunnel."""
+
+    name: str
+    segment: str
+    vip: Ip
+
+
+def dialled_sets(
+    cluster: ClusterConfig, device: str, uplink_segments: Collection[str]
+) -> list[DialledSet]:
+    """Return the sets of an entry of `devices`.
+
+    A segment's first VIP is the source of the packets that leave there anyway. It needs a set only
+    on an uplink, where the source decides the route.
+    """
+    config = cluster.devices[device]
+    if config.group is None or config.vip_port is None:
+        return []
+    found = []
+    for segment, vips in cluster.groups[config.group].routable_vips.items():
+        first = 0 if segment in uplink_segments else 1
+        for family in (4, 6):
+            of_family = [vip for vip in vips if vip.version == family]
+            for vip in of_family[first:VIPS_MAX]:
+                name = f"{DIALLED_PREFIX}{device}_{vip.packed.hex()}"
+                found.append(DialledSet(name, segment, vip))
+    return found
+
+
+def add_dialled_rules(table: TableWriter, site: GatewayView, output_chain: str) -> None:
+    """Add the sets, a chain that fills them, and the rules of `output_chain` that read them."""
+    uplink_segments = {uplink.segment for uplink in site.policy.uplinks.values()}
+    sets = []
+    for device, config in site.cluster.devices.items():
+        if config.group in site.groups:
+            of_device = dialled_sets(site.cluster, device, uplink_segments)
+            sets += [(config.vip_port, dialled) for dialled in of_device]
+    if sets:
+        # After chain input, so that only packets which the policy accepts are recorded.
+        table.base_chain(_RECORD, "input", 10)
+    for port, (name, segment, vip) in sets:
+        protocol = "ip" if vip.version == 4 else "ip6"
+        key_types = [f"ipv{vip.version}_addr", "inet_service"]
+        table.set(name, key_types, [], flags=["timeout"], size=SENDERS_MAX)
+
+        to_port = payload("udp", "dport", port)
+        sender = _endpoint(protocol, "saddr", "sport")
+        renewed = {"elem": {"val": sender, "timeout": REMEMBERED_S}}
+        remember = {"set": {"op": "update", "elem": renewed, "set": f"@{name}"}}
+        forget = {"set": {"op": "delete", "elem": sender, "set": f"@{name}"}}
+        table.rule(_RECORD, to_port, payload(protocol, "daddr", str(vip)), remember)
+        table.rule(_RECORD, to_port, payload(protocol, "daddr", str(vip), "!="), forget)
+
+        way = [] if segment in uplink_segments else leaves_by(site, segment, vip.version)
+        table.rule(
+            output_chain,
+            payload("udp", "sport", port),
+            *way,
+            in_set(_endpoint(protocol, "daddr", "dport"), name),
+            payload_set(protocol, "saddr", str(vip)),
+            ACCEPT,
+        )
+
+
+def _endpoint(protocol: str, address: str, port: str) -> Expression:
+    """Return the concatenation of an address field and a port field of a datagram."""
+    fields = (protocol, address), ("udp", port)
+    return {"concat": [{"payload": {"protocol": header, "field": key}} for header, key in fields]}
