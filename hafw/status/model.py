@@ -289,7 +289,7 @@ class SurvivalRow(TypedDict):
     unconfirmed: NotRequired[bool]
     """True if `survives` is false because the outcome is unknown, as without a peer's report."""
     do: NotRequired[str]
-    """What would let the group survive the loss; empty if a problem's remedy covers it."""
+    """What would let the group survive, unless a problem says so; or the test of `assumes`."""
     assumes: NotRequired[str]
     """What `survives` relies on without a test."""
 
