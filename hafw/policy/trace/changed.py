@@ -286,7 +286,7 @@ def _record_attempt(case: _FlowTest, tags: list[Tag], left: list[Tuple]) -> None
 def _queue_other_times(
     case: _FlowTest, way: str, faces: dict[int, int], branches: list[Branch]
 ) -> None:
-    """Start the attempts anew for each later hour or day at which one of the branches changes."""
+    """Repeat all attempts for each later hour or day at which one of the branches changes."""
     clock = {slot: faces.get(slot, 0) for slot in CLOCK_SLOTS}
     for branch in branches:
         for face in branch.faces if branch.slot in clock else ():
