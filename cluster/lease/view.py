@@ -76,8 +76,6 @@ class PeerView(msgspec.Struct):
     """When we sent the newest heartbeat that this session of the peer has acknowledged."""
     routes: frozenset[int] = frozenset()
     """The address families in which the peer reports a default route."""
-    group_routes: frozenset[int] = frozenset()
-    """Those of `routes` that leave by a segment or a group's device, as far as it says so."""
     groups: dict[int, GroupBeat] = msgspec.field(default_factory=dict)
     burdens: dict[int, tuple[Burden, bool]] = msgspec.field(default_factory=dict)
     """The peer's burden, and whether it is synced, for each group in which it has faults."""
@@ -103,6 +101,8 @@ class PeerView(msgspec.Struct):
     """How many more of our heartbeats echo that one, to show the peer how long it was away."""
     returned_ns: int = 0
     """When the peer was last heard again after a silence of more than half a lease."""
+    group_routes: frozenset[int] = frozenset()
+    """Those of `routes` that leave by a segment or a group's device, as far as it says so."""
 
     @property
     def typical_rtt_ns(self) -> int:
