@@ -32,7 +32,6 @@ from __future__ import annotations
 
 from hafw.flow import CHOSEN_SHIFT, GROUP_MASK
 from hafw.policy.compiler.expressions import (
-    RETURN,
     Expression,
     TableWriter,
     ct_mark_is,
@@ -76,7 +75,7 @@ def add_event_mask_chains(table: TableWriter, *required: str) -> None:
     """Add the chains that set the conntrack event masks of TCP flows and report SCTP tags."""
     table.chain(CHAIN)
     ours = ct_mark_is(GROUP_MASK, 0, "!=")
-    table.rule(CHAIN, ct_not_confirmed(), ours, event_set("assured", *required), RETURN)
+    table.rule(CHAIN, ct_not_confirmed(), ours, event_set("assured", *required))
     table.rule(
         CHAIN,
         tcp_flags(("syn", "ack"), ("syn", "ack")),
