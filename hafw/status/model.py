@@ -541,7 +541,7 @@ class AttractionColumns(TypedDict):
     reach: NotRequired[str]
     """On the holder, the self-test's result: confirmed, pending, failed or untested."""
     foreign_mac: NotRequired[dict[str, str]]
-    """By segment, whether a foreign MAC is proven to pass the port, refused or doubtful."""
+    """By segment, the test of a foreign MAC: proven, refused, doubtful or inconclusive."""
 
 
 class TunnelSummary(TypedDict):

@@ -19,7 +19,10 @@ from hafw.lab.lab import Lab
 from tests.support.own_lab import TOLERANT_TIMERS
 
 RELEASES = ("17b8730", "52ede1a", "406c472b", "0ea2237b", "04a005b4", "61e51ca1")
-"""The releases from which an upgrade must work, the oldest first. 04a005b4 is 0.9.0, and 61e51ca1 is 0.10.0."""
+"""The releases from which an upgrade must work, the oldest first.
+
+04a005b4 is 0.9.0, and 61e51ca1 is 0.10.0.
+"""
 PREVIOUS = RELEASES[-1]
 """The only release to which a downgrade must work."""
 ROOT = Path(__file__).resolve().parents[2]

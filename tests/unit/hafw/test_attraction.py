@@ -158,6 +158,7 @@ MAY_KNOW = {
     "cluster.leased.plan": "notices that a VRID has changed",
     "cluster.gate.source_mac": "sends from the virtual MAC",
     "hafw.status.underlay": "knows which kinds of interface have a parent",
+    "hafw.node.network.own_route": "knows which kinds of interface lead to a provider",
     "hafw.cli.run_alone": "listens for another user of the VRID",
     "hafw.selftest.reach": "knows on which segments probes leave from the virtual MAC",
     "hafw.cli.setup_command": "takes the option --vrid",
