@@ -242,7 +242,7 @@ $(BLOCKS): $(PASSED)/%: requirements/dev.txt $(wildcard cluster/lease/*.py clust
 
 schedules: install $(BLOCKS) ## the long simulations (-j2: on two CPUs); goes on where it was interrupted
 
-test: install ## unit tests, a few seeds of each simulation, quick kernel tests and one lab (2 to 4 minutes)
+test: install ## unit tests, a few seeds of each simulation, quick kernel tests and one lab (5 minutes)
 	tests/tiers quick smoke
 
 .PHONY: install-ci
