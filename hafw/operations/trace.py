@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from contextlib import suppress
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
 
@@ -182,12 +183,20 @@ def _tracing_node(cluster: GatewayTables, group: str | None) -> str:
 def _first_gateway(
     cluster: GatewayTables, node: str, packet: Tuple, way: str | None, group: str | None
 ) -> str:
-    """Return the ACTIVE gateway if a packet for a gateway goes through it, and otherwise `node`.
+    """Return the gateway at which a packet for a gateway arrives first, and otherwise `node`.
 
-    A BACKUP treats such a packet differently, so its copy cannot stand in for the ACTIVE gateway.
+    A host reaches an address on its own segment directly, and any other through the ACTIVE
+    gateway. A BACKUP treats the second kind differently, so its copy cannot stand in for that one.
     """
     config = cluster.config
-    if not gateway_at(config, packet.dst) or set(cluster.holders.values()) <= {node}:
+    if not (receiver := gateway_at(config, packet.dst)):
+        return node
+    peer, segment = receiver
+    addresses = config.nodes[peer].segments[segment].addresses
+    is_neighbour = any(ip_address(packet.src) in address.network for address in addresses)
+    if is_neighbour and way in (None, segment) and not gateway_at(config, packet.src):
+        return peer if peer in cluster.reached else node
+    if set(cluster.holders.values()) <= {node}:
         return node
     with gateway_sandbox(config, node, cluster.table(node).network()) as sandbox:
         device = _ingress_device(sandbox, packet, way, group)

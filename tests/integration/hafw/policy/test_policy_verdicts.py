@@ -232,14 +232,13 @@ def test_a_trace_ends_where_the_real_packet_does(pair, seed, tmp_path, monkeypat
     for probe in rng.sample(probes, len(probes)):
         is_for_backup = probe.destination.packed[-1] == GATEWAYS["gw2"]
         is_direct = probe.destination in ip_network(NETWORKS[probe.segment][probe.source.version])
-        if not is_direct:
-            chosen[places[probe], is_for_backup and probe.protocol == "udp"] = probe
-    for probe in chosen.values():
-        node = rng.choice(list(GATEWAYS))
+        chosen[places[probe], is_for_backup and probe.protocol == "udp", is_direct] = probe
+    for (real_place, _, is_direct), probe in chosen.items():
+        node = "gw1" if is_direct and real_place == "gw2" else rng.choice(list(GATEWAYS))
         with entered(pair.spaces[node]):
             tables = TablesOn(node, pair.tables)
             row = trace_flow(tables, probe.packet(1000), way=probe.segment, file=file)
         place = {"delivered": row["node"], "forwarded": row["out"]}.get(row["verdict"])
         if place in NETWORKS and row["nat_dst"] == str(host(place, 2, probe.source.version)):
-            place = "gw2"
+            place = "forwarded to gw2" if is_direct else "gw2"
         assert place == places[probe], f"{probe} on {node}: {row['why']}\n{file.read_text()}"
