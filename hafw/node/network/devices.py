@@ -28,7 +28,7 @@ from hafw.node.runtime.component import (
     Reconciler,
     SysctlsChanged,
 )
-from hafw.node.runtime.repair_log import RepairLog
+from hafw.node.runtime.repair_log import Adjustment, RepairLog
 from hafw.node.runtime.worker import run_worker
 
 SETUP_S_MAX = 30.0
@@ -148,7 +148,8 @@ class DeviceSetup:
             elif self._failed_in_row >= FAILURES_MAX:
                 self.prepared = False
             return ""
-        repaired = self.prepared and not self._is_changing
+        problems = [problem for problem in problems if not isinstance(problem, Adjustment)]
+        repaired = problems and self.prepared and not self._is_changing
         self._mark_prepared()
         if not repaired:
             self._log.info("node_prepared")

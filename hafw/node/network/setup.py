@@ -76,6 +76,7 @@ from hafw.node.network.interfaces import (
 from hafw.node.network.proxy_arp import proxy_repairs
 from hafw.node.network.relay_path import remove_relay_path
 from hafw.node.network.sysctls import interface_sysctls, node_sysctls, virtual_sysctls
+from hafw.node.runtime.repair_log import Adjustment
 from hafw.paths import NodePaths
 from hafw.process.instance import ensure_run_directory, running_pid
 from hafw.process.quick_start import spare_collections
@@ -532,7 +533,7 @@ def _describe_fault(step: DeviceStep) -> str:
         case CreateDevice(device):
             return f"{device.name} is missing (group {device.group}, segment {device.segment})"
         case SetMtu(name, mtu):
-            return f"{name} has a smaller MTU than its parent, which has {mtu}"
+            return Adjustment(f"{name} has a smaller MTU than its parent, which has {mtu}")
         case AttachGate(device):
             return f"{device.name}: the gate is not on both hooks"
         case SetUp(device):

@@ -18,6 +18,12 @@ from hafw.node.runtime.component import (
 REPORTED_S = 60.0
 
 
+class Adjustment(str):
+    """The text of a difference that follows from an ordinary change, and is thus no repair."""
+
+    __slots__ = ()
+
+
 class _Repair(msgspec.Struct):
     """The latest repair of one kind: its text, when it was made and logged, and how often it
     recurred.
