@@ -255,7 +255,7 @@ def describe_pause(result: DrillResult) -> str:
     elif lost:
         effect = "a lost lease"
     elif _is_undecided(result):
-        effect = "a gap in the check for split brain"
+        effect = "a gap in the measurement"
     else:
         effect = "a delay"
     return f"This machine paused for {result.stalled_ms} ms, which explains {effect}"
