@@ -66,15 +66,29 @@ def trace_flow(
     data = build(packet, **header)
     steered = _steered_group(cluster, packet, way, group)
     node = _tracing_node(cluster, steered or group)
-    node = _first_gateway(cluster, node, packet, way, group)
+    direct = _direct_receiver(cluster, packet, way)
+    node = direct if direct and direct in cluster.reached else node
     local_node = node if node in cluster.local else cluster.local[0]
     policy = file or _loaded_policy(NodePaths(local_node))
     with node_namespace(local_node, NodePaths(local_node)):
         lists = live_elements(lambda: looked_up_addresses(load_policy(policy), [packet]))
+
+    def trace_on(gateway: str) -> tuple[Sandbox, str, PacketTrace]:
+        """Return a gateway's closed sandbox, the incoming device and the packet's way there."""
+        with gateway_sandbox(cluster.config, gateway, cluster.table(gateway).network()) as copy:
+            device = _ingress_device(copy, packet, way, group)
+            return copy, device, trace_packet(copy, policy, lists, device, data, mac or SOME_MAC)
+
+    sandbox, device, journey = trace_on(node)
+    # A packet for a gateway, also after NAT, may reach it only through the ACTIVE one.
+    if gateway_at(cluster.config, journey.left.dst) and not direct:
+        holder = _holder_behind(cluster, sandbox, device)
+        if holder and holder != node:
+            node = holder
+            local_node = node if node in cluster.local else local_node
+            sandbox, device, journey = trace_on(node)
+    with node_namespace(local_node, NodePaths(local_node)):
         notes += _caveats(cluster, node, packet, steered)
-    with gateway_sandbox(cluster.config, node, cluster.table(node).network()) as sandbox:
-        way = _ingress_device(sandbox, packet, way, group)
-        journey = trace_packet(sandbox, policy, lists, way, data, mac or SOME_MAC)
     receiver = gateway_at(cluster.config, journey.left.dst)
     if receiver and journey.verdict == "forwarded":
         peer, segment = receiver
@@ -94,7 +108,7 @@ def trace_flow(
             notes.append("the destination is in the list `blocked`, so its replies are dropped")
     if sandbox.left_out:
         notes.append(f"{sandbox.left_out} addresses, routes or routing rules could not be copied")
-    row = _row(cluster, node, packet, way, journey, candidate=file) | {"notes": notes}
+    row = _row(cluster, node, packet, device, journey, candidate=file) | {"notes": notes}
     if steered and (why := why_steered(cluster.config, steered, packet)):
         row["steered"] = why
     return row
@@ -180,31 +194,26 @@ def _tracing_node(cluster: GatewayTables, group: str | None) -> str:
     return holder if holder in nodes else nodes[0]
 
 
-def _first_gateway(
-    cluster: GatewayTables, node: str, packet: Tuple, way: str | None, group: str | None
-) -> str:
-    """Return the gateway at which a packet for a gateway arrives first, and otherwise `node`.
-
-    A host reaches an address on its own segment directly, and any other through the ACTIVE
-    gateway. A BACKUP treats the second kind differently, so its copy cannot stand in for that one.
-    """
-    config = cluster.config
-    if not (receiver := gateway_at(config, packet.dst)):
-        return node
-    peer, segment = receiver
-    addresses = config.nodes[peer].segments[segment].addresses
+def _direct_receiver(cluster: GatewayTables, packet: Tuple, way: str | None) -> str | None:
+    """Return the gateway whose address a host on that address's own segment sends to, if any."""
+    receiver = gateway_at(cluster.config, packet.dst)
+    if receiver is None or gateway_at(cluster.config, packet.src):
+        return None
+    gateway, segment = receiver
+    addresses = cluster.config.nodes[gateway].segments[segment].addresses
     is_neighbour = any(ip_address(packet.src) in address.network for address in addresses)
-    if is_neighbour and way in (None, segment) and not gateway_at(config, packet.src):
-        return peer if peer in cluster.reached else node
-    if set(cluster.holders.values()) <= {node}:
-        return node
-    with gateway_sandbox(config, node, cluster.table(node).network()) as sandbox:
-        device = _ingress_device(sandbox, packet, way, group)
+    return gateway if is_neighbour and way in (None, segment) else None
+
+
+def _holder_behind(cluster: GatewayTables, sandbox: Sandbox, device: str) -> str | None:
+    """Return the reachable ACTIVE gateway of the group that a device belongs to, if any."""
+    node = sandbox.node
     groups = [interface.group for name, interface in sandbox.virtual.items() if name == device]
-    declared = [entry for entry in config.devices.values() if name_matches(entry.on(node), device)]
+    entries = cluster.config.devices.values()
+    declared = [entry for entry in entries if name_matches(entry.on(node), device)]
     groups += [entry.group for entry in declared if entry.group]
     holder = cluster.holders.get(groups[0]) if groups else None
-    return holder if holder and holder in cluster.reached else node
+    return holder if holder in cluster.reached else None
 
 
 def _loaded_policy(paths: NodePaths) -> Path:

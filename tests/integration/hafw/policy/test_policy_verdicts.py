@@ -227,6 +227,8 @@ def test_a_trace_ends_where_the_real_packet_does(pair, seed, tmp_path, monkeypat
     pair.route(rng.choice(["wan", "wan2"]))
     probes = [probe for _, its_probes in tests for probe in its_probes]
     probes += [probe._replace(protocol="ping") for probe in probes[::5]]
+    for probe in [probe for probe in probes if probe.segment in INNER]:
+        probes.append(probe._replace(destination=host(probe.segment, 2, probe.source.version)))
     places = dict(zip(probes, pair.destinations(probes), strict=True))
     chosen = {}
     for probe in rng.sample(probes, len(probes)):
