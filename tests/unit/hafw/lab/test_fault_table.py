@@ -60,7 +60,7 @@ def test_rows_pass_with_the_worst_that_was_seen_of_them():
         (verdict("never", TAKEN, 90.0, 5.0), "left gw1"),
         # "Takeover", when the lease has run out.
         (verdict("must", TAKEN, 9000.0, 9500.0), "interrupted for 9500 ms"),
-        (verdict("must", TAKEN, 500.0, 13.0), "no node took over for 500 ms"),
+        (verdict("must", TAKEN, 500.0, 13.0), "the takeover came after 500 ms"),
         (verdict("must", TAKEN, 500.0, 500.0), "interrupted for 500 ms"),
         # "Takeover at once": the lease must be released instead of expiring.
         (verdict("must", TAKEN, 5000.0, 5000.0, given=True), "interrupted for 5000 ms"),
