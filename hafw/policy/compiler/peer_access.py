@@ -17,8 +17,7 @@ route leads to its hosts. The replies are checked, and not the route to the sour
 sees neither a VRF nor an uplink on every kernel. The check also covers `ssh_from`.
 
 The receiver replies directly, so the ACTIVE node sees half of a TCP connection, and finds every
-packet after the SYN invalid. It leaves those packets to the receiver if their source is on a
-segment, because the receiver then applies the same rules, and knows what is established.
+packet after the SYN invalid. Those packets go through the rules too, or anybody could send them.
 """
 
 from __future__ import annotations
@@ -28,7 +27,6 @@ from itertools import product
 from hafw.flow import UPLINK_SHIFT
 from hafw.policy.compiler.antispoof import add_network_dispatch
 from hafw.policy.compiler.expressions import (
-    ACCEPT,
     DROP,
     RETURN,
     Expression,
@@ -47,7 +45,6 @@ from hafw.policy.compiler.expressions import (
     payload,
     payload_set,
     peer,
-    tcp_flags,
 )
 from hafw.policy.compiler.gateway_view import GatewayView, Net
 from hafw.policy.compiler.zones import ROUTED, TO_GATEWAYS, to_gateway
@@ -74,7 +71,6 @@ def add_peer_access_rules(table: TableWriter, site: GatewayView) -> None:
         for service in (meta("l4proto", "tcp"), ping):
             table.rule(TO_GATEWAYS, to_adjacent, service, payload_set(*field, _HOP_LIMIT))
             table.rule(_FOREIGN_SOURCE, payload(*field, _HOP_LIMIT), service, goto(ROUTED))
-        _leave_open_connections_to_receiver(table, site, family)
     table.rule(_FOREIGN_SOURCE, count("spoofed"), DROP)
     for device in dict.fromkeys(map(site.device, site.segments)):
         foreign = []
@@ -85,21 +81,6 @@ def add_peer_access_rules(table: TableWriter, site: GatewayView) -> None:
             if sources := address_in("saddr", foreign, family):
                 table.rule("input", iifname(device), sources, goto(_FOREIGN_SOURCE))
     _add_reply_check(table, site)
-
-
-def _leave_open_connections_to_receiver(
-    table: TableWriter, site: GatewayView, family: int
-) -> None:
-    """Add the rule that forwards a segment's TCP packets without SYN to an adjacent gateway."""
-    networks = [network for segment in site.segments for network in site.networks(segment)]
-    sources = address_in("saddr", networks, family)
-    devices = site.ingress_devices(site.segments)
-    if not (sources and devices):
-        return
-    # On these interfaces, anti-spoofing has verified that such a source is on its own segment.
-    from_segment = iifname(one_of(devices)), sources
-    after_syn = ct_state("invalid"), tcp_flags(("syn",), ())
-    table.rule(TO_GATEWAYS, *after_syn, peer(family, "out", _ADJACENT), *from_segment, ACCEPT)
 
 
 def _add_reply_check(table: TableWriter, site: GatewayView) -> None:

@@ -240,15 +240,6 @@ def test_a_log_has_one_line_for_a_login_to_the_backup(site, family):
         assert silent(log)
 
 
-def test_the_backup_decides_about_its_open_connections_from_a_segment(site, family):
-    load(site, "rules: []")
-    with backup_on_lan(site, family) as arrivals:
-        assert arrivals(SERVER[family], 4104, ACK) == 1
-        assert arrivals(SERVER[family], 4105, SYN, SYN | ACK) == 0
-        # The BACKUP would take this host for one of the LAN.
-        assert arrivals(DISTANT[family], 4106, ACK) == 0
-
-
 @pytest.mark.parametrize(
     "policy",
     [
