@@ -100,10 +100,10 @@ class HolderExpectations:
         applier: Applier,
         publisher: Publisher,
         say: Callable[[list[PublishEffect]], None],
-        postponed: PostponedFlows,
+        postponed: PostponedFlows | None = None,
     ) -> None:
         self._registry = registry
-        self._postponed = postponed
+        self._postponed = PostponedFlows() if postponed is None else postponed
         self._applier = applier
         self._publisher = publisher
         self._publish = say
