@@ -207,7 +207,7 @@ def test_nothing_is_replaced_unasked():
         ("-N A\n-A INPUT -j A\n-A A -j A\n", "", "in a loop"),
         ("-A INPUT -i eth7 -j DROP\n", "", "--device eth7=NAME"),
         ("-A INPUT -i eth+ -j DROP\n", "--device eth0=wan", "--device eth+=NAME"),
-        (KNOWN, "--device eth0=wam", "write lan, wan or none"),
+        (KNOWN, "--device eth0=wam", "write lan, wan, sync0, sync1 or none"),
         (KNOWN, "--device eth0", "OLD=NEW"),
         (KNOWN, "--address 192.0.2.7=2001:db8::1", "of the same family"),
         ("table ip t {\nchain c {\ntcp dprot 1\n}\n}\n", "", "old:3: nft refuses this"),

@@ -200,7 +200,8 @@ nat: {masquerade: [{from: lan, to: wan}]}
     asked = [SERVER[family], VIP_LAN[family], SERVER[family], SERVER[family], VIP_LAN[family]]
     answered = [site.ping(site.client, family, address, 0.5) for address in asked]
     assert answered == [True, True, True, False, False]
-    name = re.search(rf"@(\w+_sources{family})", site.nft("list chain inet hafw_policy rules_0"))
+    counting = site.nft("list chain inet hafw_policy rules_0_first")
+    name = re.search(rf"@(\w+_sources{family})", counting)
     listed = site.nft(f"list set inet hafw_policy {name[1]}")
     assert (CLIENT[4] if family == 4 else "2001:db8:1::") in listed
 
