@@ -201,7 +201,7 @@ class SelfTestDaemon(AuxiliaryDaemon):
             return [self_test.PROBED_HANGS(pid=self._child.pid or 0)]
         found = [accept(condition, _UNKNOWN, FROM_PROBED) for condition in report.conditions]
         unproven = sorted({target.segment for target in self._reach.inconclusive})
-        notes = [self_test.INCONCLUSIVE(segment=at) for at in unproven[:CONDITIONS_MAX]]
+        notes = [self_test.INCONCLUSIVE(segment=name) for name in unproven[:CONDITIONS_MAX]]
         crash = self._recent_crash(self_test.PROBED_CRASHED)
         return self._reach_failures(found) + found + notes + crash
 

@@ -598,7 +598,9 @@ class ReachTest:
         segment, group, _ = round_.target
         if not group or round_.peer not in self._cluster.groups[group].order:
             return False
-        is_spare_refused = any(at.segment == segment and not at.group for at in self._refused)
+        is_spare_refused = any(
+            target.segment == segment and not target.group for target in self._refused
+        )
         return not (round_.has_control_answered or is_spare_refused)
 
     # ---- as the peer ---------------------------------------------------------------------------
