@@ -67,7 +67,8 @@ def trace_flow(
     steered = _steered_group(cluster, packet, way, group)
     node = _tracing_node(cluster, steered or group)
     direct = _direct_receiver(cluster, packet, way)
-    node = direct if direct and direct in cluster.reached else node
+    if direct and (direct in cluster.local or direct in cluster.reached):
+        node = direct
     local_node = node if node in cluster.local else cluster.local[0]
     policy = file or _loaded_policy(NodePaths(local_node))
     with node_namespace(local_node, NodePaths(local_node)):
