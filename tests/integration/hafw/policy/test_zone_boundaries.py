@@ -122,7 +122,9 @@ def without_lan_route(site, family, default_route):
     """Remove the route to the LAN, as a dead interface does, and give the WAN a LAN address."""
     site.ip(site.gateway, f"route del {LAN[family]} dev lan0")
     site.ip(site.gateway, f"-{family} route add default {default_route}")
-    site.ip(site.server, f"addr add {FORGED[family]} dev lo")
+    # Without `nodad`, an IPv6 address is tentative for a moment, even on the loopback interface.
+    flags = "nodad" if family == 6 else ""
+    site.ip(site.server, f"addr add {FORGED[family]} dev lo {flags}")
     try:
         yield
     finally:
