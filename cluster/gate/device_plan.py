@@ -236,6 +236,8 @@ def _steps_for(want: GroupInterface, have: DeviceState | None, gated: bool) -> l
         steps.append(SetUp(want))
     # Setting a device down removes its IPv6 addresses, so those must be added again.
     present = {a.text: a for a in have.addresses} if have is not None else {}
+    if want.provider:  # The line's other addresses come and go with its lease.
+        present = {text: a for text, a in present.items() if text in want.addresses}
     wrong = {text for text, a in present.items() if text not in want.addresses or not a.settled}
     steps += [RemoveAddress(want.name, text) for text in sorted(wrong)]
     right = set(present) - wrong

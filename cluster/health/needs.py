@@ -14,7 +14,7 @@ from ipaddress import ip_address, ip_interface, ip_network
 
 import msgspec
 
-from hafw.attraction import group_interfaces, node_methods
+from hafw.attraction import created_interfaces, node_methods
 from hafw.attraction.model import eui64_link_local
 from hafw.conditions import Condition, fitness
 from hafw.config.gated_devices import name_matches
@@ -86,8 +86,8 @@ class ForwardingRequirements(msgspec.Struct, frozen=True):
     ports: tuple[RequiredInterface, ...]
     families: Mapping[int, frozenset[int]]
     routed_by_role: frozenset[int] = frozenset()
-    """The IP versions whose default route is added with a group, or may differ in a cluster
-    with an `active_only` device, so that a BACKUP does not need one."""
+    """The IP versions whose default route is added with a group, comes from a provider, or may
+    differ in a cluster with an `active_only` device, so that a BACKUP does not need one."""
     allows_vrfs: bool = False
     group_devices: tuple[str, ...] = ()
     """The names or patterns of the `devices` that forward for a group, such as tunnels."""
@@ -128,7 +128,7 @@ class ForwardingRequirements(msgspec.Struct, frozen=True):
                 mac=bytes.fromhex(device.mac.replace(":", "")),
                 parent=device.parent,
             )
-            for device in group_interfaces(config, node_name)
+            for device in created_interfaces(config, node_name)
         ]
         by_role = frozenset(
             route.to.version
@@ -140,6 +140,8 @@ class ForwardingRequirements(msgspec.Struct, frozen=True):
             by_role |= {
                 network.version for network in config.may_differ.routes if network.prefixlen == 0
             }
+        if config.providers:
+            by_role |= {4, 6}
         families = {group.index: config.families_of(group) for group in groups}
         group_devices = []
         active_only_devices = []

@@ -103,7 +103,7 @@ from cluster.leased.sockets import (
 )
 from cluster.leased.status import GateFacts, leased_status, readable_log_fields
 from cluster.refusals import LEASED_REFUSALS, RefusalLogLimiter
-from hafw.attraction import group_interfaces
+from hafw.attraction import created_interfaces
 from hafw.conditions import Condition
 from hafw.conditions.leased import HEARTBEAT_PATH_FLOODED, HEARTBEAT_VERSION_DIFFERS
 from hafw.conditions.model import accept
@@ -331,7 +331,7 @@ class Leased:
         """Open the gate's map. Raises StateError if a device is up without its gate attached."""
         gate = GateWriter.open(self._paths)  # StateError: no bpffs, private mount, no map.
         gate.longest_lease_ms = self._config.lease.longest_ms
-        for device in group_interfaces(self._config, node_name):
+        for device in created_interfaces(self._config, node_name):
             # A device that is missing or down lets nothing in: its segment is dead.
             if is_up(device.name) and not attached(self._paths, device.name):
                 raise StateError(

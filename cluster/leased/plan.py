@@ -19,7 +19,7 @@ from cluster.health.needs import ConnectedNetwork, ForwardingRequirements, conne
 from cluster.health.upstream import UpstreamPlan, plan_checks
 from cluster.lease.events import DampingParams, GroupParams, LeaseParams, PledgeParams
 from cluster.leased.heartbeat_paths import PathPlan, plan_paths
-from hafw.attraction import group_interfaces, node_methods
+from hafw.attraction import announcements, created_interfaces, node_methods
 from hafw.config.inherited import decode_cluster
 from hafw.config.lease_changes import (
     cluster_digest,
@@ -71,11 +71,10 @@ class LeasedPlan(msgspec.Struct, frozen=True):
     @classmethod
     def from_config(cls, config: ClusterConfig, node_name: str) -> LeasedPlan:
         """Derive one node's plan from cluster.yaml."""
-        node = config.nodes[node_name]
         params = LeaseParams.from_config(config, node_name)
         methods = node_methods(config, node_name)
         needs = ForwardingRequirements.from_config(config, node_name)
-        interfaces = group_interfaces(config, node_name)
+        interfaces = created_interfaces(config, node_name)
         return cls(
             fixed=fixed_settings(config),
             resources=group_resources(config),
@@ -104,7 +103,7 @@ class LeasedPlan(msgspec.Struct, frozen=True):
             networks=connected_networks(needs.ports),
             devices=[(interface.group_index, interface.name) for interface in interfaces],
             frames={
-                group.index: methods[name].announcements(node) if name in methods else {}
+                group.index: announcements(config, node_name, name) if name in methods else {}
                 for name, group in config.groups.items()
             },
             followed=[group.index for group in config.followed_groups(node_name).values()],

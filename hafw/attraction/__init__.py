@@ -9,6 +9,7 @@ of a node's groups. The methods are `hafw.attraction.virtual_mac` and `hafw.attr
 from __future__ import annotations
 
 from hafw.attraction.model import AttractionMethod, GroupInterface
+from hafw.attraction.provider_line import is_line_interface, line_announcements, line_interfaces
 from hafw.attraction.routed import Routed
 from hafw.attraction.virtual_mac import VirtualMac
 from hafw.config.model import ClusterConfig
@@ -32,15 +33,31 @@ def node_methods(cluster: ClusterConfig, node_name: str) -> dict[str, Attraction
 
 
 def group_interfaces(cluster: ClusterConfig, node_name: str) -> list[GroupInterface]:
-    """Return the interfaces that hafw creates on a node, sorted by group and segment."""
+    """Return the interfaces that have a node's VIPs, sorted by group and segment."""
     node = cluster.nodes[node_name]
     methods = node_methods(cluster, node_name).values()
     found = [interface for method in methods for interface in method.interfaces(node)]
     return sorted(found, key=lambda interface: (interface.group, interface.segment))
 
 
+def created_interfaces(cluster: ClusterConfig, node_name: str) -> list[GroupInterface]:
+    """Return all interfaces that hafw keeps behind the gate: the groups' and the providers'."""
+    return [*group_interfaces(cluster, node_name), *line_interfaces(cluster, node_name)]
+
+
+def announcements(cluster: ClusterConfig, node_name: str, group: str) -> dict[str, list[bytes]]:
+    """Return the frames that a group's holder sends to attract traffic, by interface."""
+    frames = attraction_method(cluster, group).announcements(cluster.nodes[node_name])
+    for interface in line_interfaces(cluster, node_name):
+        if interface.group == group:
+            frames[interface.name] = line_announcements(interface)
+    return frames
+
+
 def is_group_interface(name: str, kind: str, mac: str) -> bool:
-    """Return True if some method created this interface, even for a group that is gone."""
+    """Return True if hafw created this interface, even for a group or a line that is gone."""
+    if is_line_interface(name, kind):
+        return True
     return VirtualMac.created(name, kind, mac) or Routed.created(name, kind, mac)
 
 

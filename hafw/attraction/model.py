@@ -75,6 +75,10 @@ class GroupInterface:
     """Whether it is on a routed segment, where it uses no ARP, ND or link-local address."""
     own_mac: bool = False
     """Whether the MAC of `parent` stands for `mac` on the wire (`cluster.gate.own_mac`)."""
+    provider: str = ""
+    """The provider whose line this is. Its addresses are not static (`hafw.providers`)."""
+    has_link_local: bool = False
+    """Whether a line, which has no VIPs, needs the IPv6 link-local address of `mac`."""
 
     @property
     def addresses(self) -> frozenset[str]:
@@ -83,6 +87,8 @@ class GroupInterface:
         The VIPs are /32 and /128, so no route of the interface can attract a forwarded packet. The
         link-local address is a /64, but only affects packets sent from the interface.
         """
+        if self.has_link_local:
+            return frozenset({f"{eui64_link_local(self.mac)}/64"})
         return _with_prefixes(self.vips, "" if self.routed else self.mac)
 
 

@@ -59,6 +59,7 @@ _APART = Rule(Effect.REFUSED, f"nodes with the old and the new value cannot talk
 _IDENTITY = Rule(Effect.REFUSED, "remove the node in one revision, and add it again in the next")
 _CANDIDATE = Rule(Effect.RESTART, "a gateway must hand the group over before it leaves the order")
 _RENAMED = Rule(Effect.RESTART, "the daemons know a running group by its name")
+_NEW_LINE = Rule(Effect.RESTART, "the line's interface is created anew")
 _HANDOFF = Rule(
     Effect.RESTART, "hafw-syncd must restart, and flows that it has handed off would lose packets"
 )
@@ -111,6 +112,16 @@ RULES: dict[str, Rule] = {
     "groups.*.systemd_target": _LIVE,
     "groups.*.on_role": _LIVE,
     "devices": _LIVE,
+    "providers.*": _LIVE,
+    "providers.*.segment": _NEW_LINE,
+    "providers.*.mac": _NEW_LINE,
+    "providers.*.dhcp": _LIVE,
+    "providers.*.pppoe": _LIVE,
+    "providers.*.address": _LIVE,
+    "providers.*.router": _LIVE,
+    "providers.*.delegate": _LIVE,
+    "providers.*.prefix_length": _LIVE,
+    "providers.*.group": _LIVE,
     "checks": _LIVE,
     "services": _LIVE,
     "quiet_segments": _LIVE,

@@ -109,6 +109,9 @@ CONSTRAINTS = (
     "`quiet_segments` must not list all segments.",
     "An `active_only` device needs a `group`, and an exact interface name instead of a prefix "
     "such as `ppp*`.",
+    "A provider must have a name that no segment or device has, and a segment of its own that is "
+    "neither routed, nor in `own_mac`, nor used by a link. Only one provider may have `delegate`. "
+    "Its group cannot use `balance`, and the cluster cannot use `vrf`.",
     "An entry of `devices` must not have the name of a segment, and its interface must not belong "
     "to a segment, a link or another entry.",
     "`own_next_hop` may list only segments that all gateways of the group have. Two groups must "

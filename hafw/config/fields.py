@@ -32,8 +32,10 @@ DEVICE_PATTERN = r"^[^\s/:]{1,15}$"
 COMMENT_PATTERN = r'^[^\x00-\x1f"\\]{1,100}$'
 CHAIN_PATTERN = r"^[A-Za-z_][A-Za-z0-9_.-]{0,63}$"
 DEVICES_PATTERN = r"^[^\s/:*]{1,15}$|^[^\s/:*]{1,14}\*$"
+MAC_PATTERN = r"^[0-9A-Fa-f]{2}([:-][0-9A-Fa-f]{2}){5}$"
 
 PATTERN_DESCRIPTIONS = {
+    MAC_PATTERN: 'a MAC address in quotes, such as "02:00:00:12:34:56"',
     CHAIN_PATTERN: "the name of a chain: a letter, then up to 63 letters, digits, _, . and -",
     NAME_PATTERN: "a lower-case letter, then up to 31 of a-z, 0-9 and -",
     SEGMENT_PATTERN: "a lower-case letter, then up to 7 of a-z and 0-9",
@@ -44,6 +46,7 @@ PATTERN_DESCRIPTIONS = {
 """What a name must look like, for error messages and the reference page."""
 
 PATTERN_NAMES = {
+    MAC_PATTERN: "MAC address",
     NAME_PATTERN: "name",
     SEGMENT_PATTERN: "segment name",
     DEVICE_PATTERN: "device name",

@@ -12,6 +12,7 @@ from hafw.config.constraints import cluster_problems
 from hafw.config.fields import (
     raise_problems,
 )
+from hafw.config.provider_entries import derived_sections, line_problems
 from hafw.config.pydantic_shim import model_validator
 from hafw.config.sections import ClusterSections
 
@@ -21,7 +22,10 @@ class ClusterConfig(ClusterSections):
 
     @model_validator(mode="after")
     def _check_constraints(self) -> Self:
-        """Check the constraints between the sections of the file."""
+        """Add the entries that `providers` stands for, and check the constraints."""
         # Each message starts with its dotted path, which the loader splits off.
+        raise_problems(list(line_problems(self)))  # First, because the derived entries need it.
+        if self.providers:
+            vars(self).update(derived_sections(self))
         raise_problems(cluster_problems(self))
         return self

@@ -35,6 +35,7 @@ from hafw.config.fields import (
 from hafw.config.health_checks import CHECKS_MAX, CheckConfig
 from hafw.config.metrics import MetricsConfig
 from hafw.config.notifications import RECEIVERS_MAX, Acknowledgement, ReceiverConfig
+from hafw.config.providers import PROVIDERS_MAX, ProviderConfig, derived_mac
 from hafw.config.proxy_arp import PROXIED_HOSTS_MAX, ProxiedHost
 from hafw.config.pydantic_shim import Field, model_validator
 from hafw.config.roles import (
@@ -101,7 +102,10 @@ class SegmentPort(Model):
 
     device: Device = Field(description="The network interface on the segment.")
     addresses: list[Interface] = Field(
-        min_length=1, max_length=8, description="The node's own addresses on the segment."
+        default=[],
+        max_length=8,
+        description="The node's own addresses on the segment. Only the segment of one of "
+        "`providers` needs none.",
     )
     accept_ra: bool = Field(
         False,
@@ -763,6 +767,13 @@ class ClusterSections(Model):
         description="Interfaces that carry traffic but belong to no segment, such as tunnels, by "
         "name.",
     )
+    providers: dict[SegmentName, ProviderConfig] = Field(
+        default={},
+        max_length=PROVIDERS_MAX,
+        description="Lines to the Internet with DHCP, PPPoE or one fixed address, by name. The "
+        "first one that works has the default route.",
+        exclude_if=operator.not_,
+    )
     checks: dict[Name, CheckConfig] = Field(
         default={},
         max_length=CHECKS_MAX,
@@ -932,8 +943,9 @@ class ClusterSections(Model):
 
     @property
     def silent_segments(self) -> frozenset[str]:
-        """The segments without heartbeats, self-test or replication: quiet and routed ones."""
-        return frozenset({*self.quiet_segments, *self.routed.segments})
+        """The segments without heartbeats, self-test or replication."""
+        modems = (provider.segment for provider in self.providers.values())
+        return frozenset({*self.quiet_segments, *self.routed.segments, *modems})
 
     @property
     def has_segment_heartbeats(self) -> bool:
@@ -1011,6 +1023,24 @@ class ClusterSections(Model):
             for service in self.services.values()
             if service.unit and service.is_active_only and group in self.service_groups(service)
         ]
+
+    def provider_group(self, name: str) -> str:
+        """Return the name of the group that uses a provider."""
+        return self.providers[name].group or next(iter(self.groups))
+
+    def providers_of(self, node: str) -> dict[str, ProviderConfig]:
+        """Return the providers that a node would use as the ACTIVE gateway, by name."""
+        return {
+            name: provider
+            for name, provider in self.providers.items()
+            if node in self.groups[self.provider_group(name)].order
+        }
+
+    def line_mac(self, name: str) -> str:
+        """Return the MAC that a provider sees, in the kernel's notation."""
+        if mac := self.providers[name].mac:
+            return mac.lower().replace("-", ":")
+        return derived_mac(self.name, name, self.groups[self.provider_group(name)].vrid)
 
     def node_name(self, node_id: int) -> str:
         """Return the name of a node id: ``-`` for 0, and ``node<id>`` for an unknown one."""

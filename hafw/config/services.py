@@ -115,7 +115,7 @@ class ServiceConfig(Model):
         elif self.tunnel and self.tunnel_file not in self.files:
             problems.append(Violation("unit", f"needs {self.tunnel_file} in `files`"))
         for index, path in enumerate(self.files):
-            if message := _path_problem(path):
+            if message := path_problem(path):
                 problems.append(Violation(f"files.{index}", message))
         for key in ("check", "reload", "status"):
             if "\0" in (getattr(self, key) or ""):
@@ -125,7 +125,7 @@ class ServiceConfig(Model):
         return self
 
 
-def _path_problem(path: str) -> str:
+def path_problem(path: str) -> str:
     """Return why a service cannot have this path, or ""."""
     if not (path.startswith("/") and path.isprintable()):
         return "must be an absolute path"

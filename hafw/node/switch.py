@@ -35,7 +35,7 @@ import structlog
 from cluster.gate.device_plan import is_own_device
 from cluster.health.needs import ForwardingRequirements
 from cluster.health.watch import competing_routes
-from hafw.attraction import group_interfaces
+from hafw.attraction import created_interfaces
 from hafw.conditions import Condition, hafwd
 from hafw.config.changes import (
     Effect,
@@ -113,7 +113,7 @@ def with_present_vips(
     Without `new_interfaces`, the interfaces that do not exist yet are left out. The result is not
     valid, and is only good for setting up devices.
     """
-    interfaces = group_interfaces(config, node)
+    interfaces = created_interfaces(config, node)
     kept = {
         (interface.group, interface.segment): present[interface.name]
         for interface in interfaces
@@ -141,7 +141,7 @@ def new_interface_problems(
         if fault not in known and fault.fields["segment"] not in new.optional_segments
     ]
     try:
-        require_free_names(node, group_interfaces(new, node), devices)
+        require_free_names(node, created_interfaces(new, node), devices)
     except StateError as error:
         found.append(str(error))
     return found
@@ -368,7 +368,7 @@ class ConfigSwitch(Component):
             self._marker.touch()
         # The kernel is asked, because an unfinished switch may have left any mixture of files.
         present = await self._read_vips()
-        removes = present.keys() - {interface.name for interface in group_interfaces(new, node)}
+        removes = present.keys() - {interface.name for interface in created_interfaces(new, node)}
         if removes or self._is_resumed or changes_faults(self.old, new):
             await self._update_leased()
         if not self.settled.is_set():  # Otherwise hafw-leased has refused, and was restarted.

@@ -55,7 +55,9 @@ class ReachPlan(NamedTuple):
 
 def skipped_segments(cluster: ClusterConfig) -> set[str]:
     """Return the segments that carry no probes."""
-    silent = cluster.quiet_segments if cluster.self_test.routed else cluster.silent_segments
+    silent = cluster.silent_segments
+    if cluster.self_test.routed:
+        silent -= cluster.routed.segments.keys() - set(cluster.quiet_segments)
     return {*cluster.self_test.skip, *silent}
 
 

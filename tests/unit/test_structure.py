@@ -28,7 +28,7 @@ hafw.notifications hafw.operations
 hafw.setup hafw.status
 hafw.validation
 hafw.policy.testing
-hafw.policy.trace hafw.services
+hafw.policy.trace hafw.providers hafw.services
 hafw.checks hafw.migrate.firewall hafw.policy.fetch hafw.policy.loader sync
 hafw.membership hafw.policy
 hafw.policy.lint hafw.policy.nft_files hafw.roles sync.fastpath sync.handoff

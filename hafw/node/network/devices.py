@@ -10,7 +10,7 @@ from functools import partial
 
 import structlog
 
-from hafw.attraction import group_interfaces
+from hafw.attraction import created_interfaces
 from hafw.conditions import Condition, hafwd
 from hafw.conditions.model import as_condition
 from hafw.config.gated_devices import name_matches
@@ -51,7 +51,7 @@ def devices_used(config: ClusterConfig, node_name: str) -> list[str]:
     to a group.
     """
     ports = config.nodes[node_name].segments.values()
-    virtual = [device.name for device in group_interfaces(config, node_name)]
+    virtual = [device.name for device in created_interfaces(config, node_name)]
     others = [
         device.on(node_name) for device in config.devices.values() if device.group is not None
     ]

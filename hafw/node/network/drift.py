@@ -11,7 +11,7 @@ from contextlib import suppress
 
 from cluster.gate.own_packets import own_gate_is_right, why_no_own_gate
 from cluster.gate.program import Hook
-from hafw.attraction import group_interfaces
+from hafw.attraction import created_interfaces
 from hafw.config.model import ClusterConfig
 from hafw.errors import HafwError
 from hafw.kernel import bpf, sysctl
@@ -40,7 +40,9 @@ class DriftDetector:
         # The kernel sends an event when a missing interface returns.
         ports = config.nodes[node].segments.values()
         present = {port.device for port in ports if index_of(port.device)}
-        devices = [device for device in group_interfaces(config, node) if device.parent in present]
+        devices = [
+            device for device in created_interfaces(config, node) if device.parent in present
+        ]
         self._indexes = [index_of(device.name) for device in devices]
         self._settings = node_sysctls(config.nodes[node], present) if self._is_gateway else []
         self._settings += [setting for device in devices for setting in virtual_sysctls(device)]

@@ -81,7 +81,7 @@ class GroupDevices(Reconciler):
         self._following = {
             name: (device.on(node_name), config.groups[device.group].index)
             for name, device in config.devices.items()
-            if device.group is not None and device.active_only
+            if device.group is not None and device.active_only and name not in config.providers
         }
         """The interface name and the group index of each `active_only` device."""
         self._role_faults: dict[tuple[str, bool], tuple[str, float]] = {}

@@ -52,7 +52,7 @@ from cluster.gate.own_packets import (
 )
 from cluster.gate.renamed import block_forwarding, blocks_exactly
 from cluster.gate.source_mac import source_mac_repairs
-from hafw.attraction import group_interfaces
+from hafw.attraction import created_interfaces
 from hafw.attraction.model import GroupInterface
 from hafw.conditions import Condition, hafwd
 from hafw.config.daemon_main import load_cluster
@@ -105,7 +105,7 @@ def prepare_node(
         if node.role == "witness":
             return []
         devices = links.devices()
-        wanted = group_interfaces(config, node_name)
+        wanted = created_interfaces(config, node_name)
         require_free_names(node_name, wanted, devices)
         changes = _apply_sysctls(sysctl.GATEWAY)
         segments = _SegmentSetup(node, wanted, links, paths, always_pass=gate_always_pass)
@@ -166,7 +166,7 @@ def teardown_node(config: ClusterConfig, node_name: str) -> list[str]:
             f"node {node_name} cannot be taken down: hafw-leased is running (pid {pid}); stop "
             "hafwd, which stops it, first"
         )
-    kinds = {device.name: device.kind for device in group_interfaces(config, node_name)}
+    kinds = {device.name: device.kind for device in created_interfaces(config, node_name)}
     with LinkEditor() as links, _lock(paths):
         own = [
             device
@@ -226,7 +226,7 @@ def inspect_node(
     paths = NodePaths(node_name)
     with LinkEditor() as links:
         devices = links.devices()
-    wanted = group_interfaces(config, node_name)
+    wanted = created_interfaces(config, node_name)
     try:
         require_free_names(node_name, wanted, devices)
     except StateError as error:

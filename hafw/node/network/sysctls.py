@@ -28,12 +28,14 @@ def interface_sysctls(node: NodeConfig, device: str) -> list[sysctl.Sysctl]:
         settings += sysctl.device_sysctls(sysctl.ACCEPTING_RA, device)
     if accepts_ra or any(address.version == 6 for port in ports for address in port.addresses):
         settings += sysctl.device_sysctls(sysctl.WITH_IPV6, device)
+    elif not any(port.addresses for port in ports):
+        settings += sysctl.device_sysctls(sysctl.SILENT, device)
     return list({setting.key: setting for setting in settings}.values())  # The later one counts.
 
 
 def virtual_sysctls(device: GroupInterface) -> list[sysctl.Sysctl]:
     """Return the settings of a group's interface, with the IPv6 ones if it may get IPv6."""
     settings = sysctl.device_sysctls(sysctl.VIRTUAL, device.name)
-    if device.routed or any(vip.version == 6 for vip in device.vips):
+    if device.routed or device.has_link_local or any(vip.version == 6 for vip in device.vips):
         settings += sysctl.device_sysctls(sysctl.WITH_IPV6, device.name)
     return settings

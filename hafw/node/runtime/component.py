@@ -83,6 +83,10 @@ class ChecksChanged(msgspec.Struct, frozen=True):
     """The event that one of the `checks` of cluster.yaml has begun to fail or to pass."""
 
 
+class LinesChanged(msgspec.Struct, frozen=True):
+    """The event that the state of a provider's line has changed (`hafw.providers.state`)."""
+
+
 class LeasedPolled(msgspec.Struct, frozen=True):
     """The event that hafwd has asked hafw-leased for its status, as it does on every tick."""
 
@@ -119,6 +123,7 @@ NodeEvent = (
     | DevicesChecked
     | PolicyChecked
     | ChecksChanged
+    | LinesChanged
     | LeasedPolled
     | ReloadRequested
     | ConfigTaken

@@ -1,0 +1,1 @@
+"""The lines to providers: their leases, their programs, and their addresses and routes."""
