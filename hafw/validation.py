@@ -20,6 +20,7 @@ from hafw.config.balance import balance_notes
 from hafw.config.document import Document, locate, read_document, validate
 from hafw.config.model import ClusterConfig
 from hafw.config.on_role_file import read_access_note, write_access_problem
+from hafw.config.providers import ProviderConfig
 from hafw.config.sections import GroupConfig
 from hafw.errors import ConfigError, ConfigProblem, HafwError, StateError
 from hafw.human import first_few
@@ -31,6 +32,7 @@ from hafw.policy.loader.time_zone import time_zone_warnings
 from hafw.policy.reader import policy_file, validate_policy
 from hafw.policy.schema.conditions import enabled
 from hafw.policy.schema.model import Policy
+from hafw.policy.schema.places import bare_segments
 
 Kind = Literal["cluster", "policy", "unknown"]
 
@@ -210,13 +212,25 @@ def _cluster_facts(cluster: ClusterConfig) -> list[tuple[str, str]]:
             shares = ", ".join(f"{node} {group.weight(node) / total:.0%}" for node in group.order)
             after = f"after {group.handoff_packets} packets"
             facts.append((f"balance of {name}", f"{shares}, {after}"))
-    if cluster.devices:
-        devices = [
-            f"{name} ({config.device}{f', group {config.group}' if config.group else ''})"
-            for name, config in cluster.devices.items()
-        ]
+    for name, provider in cluster.providers.items():
+        facts.append((f"provider {name}", _provider_summary(provider, cluster.line_mac(name))))
+    devices = [
+        f"{name} ({config.device}{f', group {config.group}' if config.group else ''})"
+        for name, config in cluster.devices.items()
+        if name not in cluster.providers
+    ]
+    if devices:
         facts.append(("devices", first_few(devices)))
     return facts
+
+
+def _provider_summary(provider: ProviderConfig, mac: str) -> str:
+    """Describe a provider's line in a few words."""
+    kinds = {"dhcp": "DHCP", "pppoe": "PPPoE", "fixed": f"{provider.address} by {provider.router}"}
+    summary = f"{kinds[provider.kind]} on {provider.segment}, MAC {mac}"
+    if provider.delegate:
+        summary += f", IPv6 for {first_few(list(provider.delegate))}"
+    return summary
 
 
 def _cluster_warnings(cluster: ClusterConfig) -> list[str]:
@@ -364,8 +378,10 @@ def _check_policy(
                 rules = document_rules(compile_policy(policy, cluster, name))
                 report.facts.append((f"compiled for {name}", f"{rules} nft rules"))
         zoned = {place for places in policy.zones.values() for place in places}
+        zoned.update(bare_segments(cluster))
         places = {name: "segment" for node in cluster.nodes.values() for name in node.segments}
         places |= dict.fromkeys(cluster.devices, "device")
+        places |= dict.fromkeys(cluster.providers, "provider")
         report.notes += [
             f"{kind} {name} is in no zone: only rules with `any` match it"
             for name, kind in places.items()

@@ -48,6 +48,7 @@ from hafw.policy.compiler.gate_marks import (
     add_tunnel_source_rules,
 )
 from hafw.policy.compiler.gateway_view import GatewayView, Ip, Net
+from hafw.policy.compiler.providers import drop_beside_lines
 from hafw.policy.compiler.self_test import add_probe_raw_rules
 
 COUNTERS = {"spoofed": "packets whose source belongs to another segment"}
@@ -71,6 +72,7 @@ def add_raw_chains(table: TableWriter, site: GatewayView) -> None:
     table.set("ways", "ifname", _known_devices(site))
     for family, address_type in ((4, "ipv4_addr"), (6, "ipv6_addr")):
         table.set(f"own{family}", ["ifname", address_type], _own_address_elements(site, family))
+    drop_beside_lines(table, site)
     add_gate_mark_rules(table, site)
     add_probe_raw_rules(table, site)
     add_tunnel_source_rules(table, site)
@@ -101,9 +103,12 @@ def _chain_name(segment: str) -> str:
 
 
 def _known_devices(site: GatewayView) -> list[str]:
-    """Return the names of all interfaces of this node's segments and links."""
-    links = {config.device for config in site.node.links.values()}
-    return sorted(links.union(*(_segment_devices(site, segment) for segment in site.segments)))
+    """Return the names of all interfaces of this node's segments, links and providers."""
+    devices = {config.device for config in site.node.links.values()}
+    devices.update(site.line_interfaces)
+    for segment in site.segments:
+        devices.update(_segment_devices(site, segment))
+    return sorted(devices)
 
 
 def _own_address_elements(site: GatewayView, family: int) -> list[Expression]:

@@ -20,9 +20,12 @@ from hafw.policy.compiler.segment_networks import segment_networks, shared_inter
 from hafw.policy.schema.addresses import AddressList, list_of
 from hafw.policy.schema.model import Policy, Service
 from hafw.policy.schema.nat import Pool
+from hafw.policy.schema.places import bare_segments
 
 Ip = IPv4Address | IPv6Address
 Net = IPv4Network | IPv6Network
+
+LINK_LOCAL = IPv6Network("fe80::/10")
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,6 +84,11 @@ class GatewayView:
         """The interfaces on which the gate only marks packets, each with the index of its
         group.
         """
+        self.providers = cluster.providers_of(node_name)
+        self.bare_segments = bare_segments(cluster)
+        """The segments that only carry a provider's line. They are in no zone, not even `any`."""
+        self.line_interfaces = [self.egress_device(name) for name in self.providers]
+        """The interfaces that have the addresses and routes of this node's providers."""
 
     @property
     def segments(self) -> list[str]:
@@ -150,7 +158,7 @@ class GatewayView:
     def zone_segments(self, zone: str) -> list[str]:
         """Return the segments of a zone that this node has. The zone `any` has all of them."""
         if zone == "any":
-            return self.segments
+            return [segment for segment in self.segments if segment not in self.bare_segments]
         return [s for s in self.policy.zones[zone] if s in self.node.segments]
 
     @cached_property

@@ -60,6 +60,7 @@ from hafw.policy.compiler.handoff_hints import hint_jump
 from hafw.policy.compiler.matches import rule_matches
 from hafw.policy.compiler.names import FIXED_SOURCES_SET
 from hafw.policy.compiler.nptv6 import UNTRANSLATABLE, add_mapping_chains, source_is_untranslatable
+from hafw.policy.compiler.providers import exempt_dhcp_from_nat
 from hafw.policy.compiler.sync_classes import accept_as
 from hafw.policy.compiler.zones import leaves_by, to_gateway, zone_set
 from hafw.policy.schema.addresses import list_of, set_elements
@@ -111,6 +112,7 @@ def add_nat_rules(table: TableWriter, site: GatewayView) -> None:
     for protocol, gateways in (("ip", "@gateways4"), ("ip6", "@gateways6")):
         to_gateway = payload(protocol, "daddr", gateways)
         table.rule("nat_postrouting", to_gateway, ACCEPT, comment="to a gateway as it is")
+    exempt_dhcp_from_nat(table, site)
     for path, rule in site.policy.nat.destinations:
         _add_dnat_rules(table, site, rule, rule_comment(path, rule.comment))
     for family in (4, 6):

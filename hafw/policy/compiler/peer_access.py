@@ -94,7 +94,7 @@ def _add_reply_check(table: TableWriter, site: GatewayView) -> None:
     table.prepend("output", ct_state("invalid"), jump(_CHECK_REPLY))
     table.prepend("output", ct("direction", "reply"), jump(_CHECK_REPLY))
     chains: dict[Net, str] = {}
-    neighbours = set(_provider_devices(site))
+    neighbours = {*_provider_devices(site), *site.line_interfaces}
     for segment in site.segments:
         chain = f"reply_to_{segment}_network"
         devices = [site.device(segment), *site.virtual_devices(segment)]

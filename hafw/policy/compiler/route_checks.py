@@ -55,7 +55,7 @@ def _add_check(table: TableWriter, site: GatewayView, chain: str, segments: list
     """Add a chain that drops misrouted packets for the hosts and routers of these segments."""
     table.chain(chain)
     for name, device in site.cluster.devices.items():
-        if device.group is not None:
+        if device.group is not None and name not in site.cluster.providers:
             table.rule(chain, oifname(site.egress_device(name)), RETURN)
     chains: dict[Net, str] = {}
     subnets: list[Net] = []

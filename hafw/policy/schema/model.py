@@ -62,10 +62,11 @@ from hafw.policy.schema.marks import (
 from hafw.policy.schema.nat import Dnat as Dnat
 from hafw.policy.schema.nat import Masquerade as Masquerade
 from hafw.policy.schema.nat import Nat as Nat
-from hafw.policy.schema.nat import Netmap, nat_problems, nat_site_problems, unknown_places
+from hafw.policy.schema.nat import Netmap, nat_problems, nat_site_problems
 from hafw.policy.schema.nat import Redirect as Redirect
 from hafw.policy.schema.nat import Snat as Snat
 from hafw.policy.schema.nft_text import NftText
+from hafw.policy.schema.places import segment_names, unknown_places
 from hafw.policy.schema.services import BUILT_IN
 from hafw.policy.schema.snippets import Snippets
 
@@ -316,8 +317,8 @@ def _zone_exception_problems(path: str, rule: Rule, policy: Policy) -> Iterator[
 
 def _unzoned_problems(policy: Policy, cluster: ClusterConfig) -> Iterator[Violation]:
     """Yield an error for each zone exception that would also exclude a place without a zone."""
-    places = {segment for node in cluster.nodes.values() for segment in node.segments}
-    unzoned = sorted(places.union(cluster.devices).difference(*policy.zones.values()))
+    places = {*segment_names(cluster), *cluster.devices}
+    unzoned = sorted(places.difference(*policy.zones.values()))
     if not unzoned:
         return
     for number, rule in enabled(policy.rules):

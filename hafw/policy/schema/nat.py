@@ -27,10 +27,11 @@ from hafw.policy.schema.conditions import (
     disabled_field,
     families_of,
     optional_field,
-    unknown_name,
 )
 from hafw.policy.schema.fields import Handoff, IfGiven, OneOrMore, PortRange, Target, ValueIfGiven
 from hafw.policy.schema.nptv6 import PREFIX_LENGTH_MAX, NeutralMapping
+from hafw.policy.schema.places import segment_names as segment_names
+from hafw.policy.schema.places import unknown_places as unknown_places
 
 if TYPE_CHECKING:
     from hafw.config.model import ClusterConfig
@@ -427,20 +428,6 @@ def _netmap_problems(path: str, netmap: Netmap) -> Iterator[Violation]:
         )
     if inside.version not in families_of(netmap.destination):
         yield Violation(f"{path}.destination", f"has no IPv{inside.version} address")
-
-
-def segment_names(cluster: ClusterConfig) -> list[str]:
-    """Return the sorted names of all segments in the cluster."""
-    return sorted({name for node in cluster.nodes.values() for name in node.segments})
-
-
-def unknown_places(
-    path: str, places: Sequence[str], cluster: ClusterConfig
-) -> Iterator[Violation]:
-    """Yield an error for each name that is neither a segment nor a device in cluster.yaml."""
-    known = [*segment_names(cluster), *cluster.devices]
-    kind = "segment or device" if cluster.devices else "segment"
-    return (unknown_name(path, kind, place, known) for place in places if place not in known)
 
 
 def vips_on(cluster: ClusterConfig, segments: Sequence[str]) -> dict[Address, str]:

@@ -1,0 +1,79 @@
+"""The rules of table hafw_policy for the lines of `providers` (ADR 0085). Pure.
+
+A line's DHCP clients need no rule in the policy, and no rule can stop them. Router advertisements
+and neighbour discovery pass on every interface (`hafw.policy.compiler.filter`).
+"""
+
+from __future__ import annotations
+
+from hafw.config.providers import line_interface
+from hafw.policy.compiler.expressions import (
+    ACCEPT,
+    DROP,
+    Expression,
+    TableWriter,
+    family_is,
+    iifname,
+    in_network,
+    oifname,
+    one_of,
+    payload,
+)
+from hafw.policy.compiler.gateway_view import LINK_LOCAL, GatewayView
+
+_DHCP_PORTS = {4: (68, 67), 6: (546, 547)}
+"""The UDP ports of the client and of the server (RFC 2131, RFC 8415)."""
+_DHCP_COMMENT = "DHCP of a provider"
+
+
+def drop_beside_lines(table: TableWriter, site: GatewayView) -> None:
+    """Add the raw rule that drops IP packets on the interfaces below a line.
+
+    These interfaces are in no zone, so a rule for `any` would accept what the line's zone refuses.
+    """
+    devices = [site.device(segment) for segment in site.segments if segment in site.bare_segments]
+    devices += [line_interface(name) for name, line in site.providers.items() if line.pppoe]
+    if devices:
+        table.rule("raw_prerouting", iifname(one_of(sorted(devices))), DROP, comment="no line")
+
+
+def accept_dhcp(table: TableWriter, site: GatewayView) -> None:
+    """Add the input and output rules that accept the packets of the lines' DHCP clients."""
+    for matches in _dhcp_replies(site):
+        table.rule("input", *matches, ACCEPT, comment=_DHCP_COMMENT)
+    for family, (client, server) in _DHCP_PORTS.items():
+        if _dhcp_interfaces(site, family):
+            # `oifname` is the interface of the first lookup, which may be another line's.
+            by_line = oifname(one_of(sorted(site.line_interfaces)))
+            ports = payload("udp", "sport", client), payload("udp", "dport", server)
+            table.rule("output", by_line, family_is(family), *ports, ACCEPT, comment=_DHCP_COMMENT)
+
+
+def exempt_dhcp_from_nat(table: TableWriter, site: GatewayView) -> None:
+    """Add the NAT rules that keep a forward of all ports from taking the replies of DHCP."""
+    for matches in _dhcp_replies(site):
+        table.rule("nat_prerouting", *matches, ACCEPT, comment=_DHCP_COMMENT)
+
+
+def _dhcp_replies(site: GatewayView) -> list[list[Expression]]:
+    """Return the conditions for the replies of the providers' DHCP servers."""
+    found = []
+    for family, (client, server) in _DHCP_PORTS.items():
+        if interfaces := _dhcp_interfaces(site, family):
+            matches = [iifname(one_of(interfaces))]
+            if family == 4:
+                matches += [family_is(4), payload("udp", "sport", server)]
+            else:
+                # Only a neighbour reaches a link-local address. A relay may have any source.
+                matches.append(in_network("daddr", LINK_LOCAL))
+            found.append([*matches, payload("udp", "dport", client)])
+    return found
+
+
+def _dhcp_interfaces(site: GatewayView, family: int) -> list[str]:
+    """Return the interfaces of the lines that use DHCP for an IP version."""
+    found = []
+    for name, provider in site.providers.items():
+        if provider.dhcp if family == 4 else provider.delegate:
+            found.append(site.egress_device(name))
+    return sorted(found)
