@@ -8,8 +8,11 @@ _REPAIR = "on {node}: repair what checks.{check} in cluster.yaml tests"
 
 CHECK_FAILS = Kind("check_fails", FAILURE, "check {check} fails[: {reason}]", _REPAIR)
 CHECK_WARNS = Kind("check_warns", WARNING, "check {check} fails: {reason}", _REPAIR)
-"""The check has weight 0, so it moves no group."""
+"""The check has weight 0 or sends through a provider, so it moves no group."""
 CHECK_PASSES = Kind("check_passes", NOTE, "check {check} passes")
+CHECK_PAUSED = Kind(
+    "check_paused", NOTE, "check {check} sends through a provider, so the ACTIVE gateway runs it"
+)
 CHECK_WITHOUT_UPLINK = Kind(
     "check_without_uplink",
     WARNING,

@@ -488,6 +488,11 @@ def check_problems(cluster: ClusterSections) -> Iterator[Violation]:
                 yield Violation(f"{path}.{key}", f"the device of {place} is a pattern")
         elif place and (lack := [n for n in runners if place not in cluster.nodes[n].segments]):
             yield Violation(f"{path}.{key}", f"{lack[0]} has no segment {place}")
+        for provider_name, provider in cluster.providers.items():
+            ports = [cluster.nodes[runner].segments.get(provider.segment) for runner in runners]
+            if check.segment == provider.segment and any(p and not p.addresses for p in ports):
+                message = f"the gateways have no address there; name the provider {provider_name}"
+                yield Violation(f"{path}.segment", message)
         for key, address in check.targets.items():
             if address in vips or any(
                 address in group.vips.get(place or "", ()) for group in groups

@@ -6,6 +6,9 @@ Interfaces are read here. Commands and network probes run in two worker processe
 A failing check is a weighted fault for hafw-leased, which compares it with the other gateways'
 faults. The fault is soft, so a drain outranks it. Nothing here writes to Raft, where an
 operator's drain or maintenance is stored.
+
+A check through a provider runs only on the ACTIVE gateway. There is no result to compare it with,
+so it is no fault: the group would move back and forth.
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ import asyncio
 import os
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
 
@@ -40,6 +43,7 @@ from hafw.node.runtime.component import (
     ChecksChanged,
     DevicesChecked,
     InterfacesChanged,
+    LinesChanged,
     NextPass,
     NodeEvent,
     OwnTablesChanged,
@@ -49,6 +53,7 @@ from hafw.node.runtime.component import (
 from hafw.paths import NodePaths
 from hafw.policy.loader.uplink_routes import NamedUplink, named_uplinks
 from hafw.process.instance import running_pid
+from hafw.providers.state import LineState
 
 STATE_FILE = "checks.json"
 RESTART_S = 1.0
@@ -63,7 +68,8 @@ _SETTLE_MARGIN_MS = 200
 class CheckMonitor(Reconciler):
     """The component that holds the state of each check, and turns failures into faults.
 
-    Its reconcile loop follows the uplinks of the policy in force.
+    Its reconcile loop follows the uplinks of the policy in force. `lines` returns the state of
+    each provider's line.
     """
 
     gateway_only = True
@@ -75,8 +81,10 @@ class CheckMonitor(Reconciler):
         faults: FaultSource,
         publish: Publish,
         log: structlog.stdlib.BoundLogger,
+        lines: Callable[[], Mapping[str, LineState]] = dict,
     ) -> None:
         super().__init__()
+        self._lines = lines
         self._config = config
         self._node = paths.node
         self._file = paths.run / STATE_FILE
@@ -92,6 +100,9 @@ class CheckMonitor(Reconciler):
         if is_adopted:  # A failed uplink must not take new flows while hafwd starts.
             with suppress(KernelError):
                 self._uplinks = named_uplinks(self._uplink_names)
+        self._paused = self._find_paused()
+        """The checks through the providers that another gateway uses."""
+        self._states |= dict.fromkeys(self._paused if not is_adopted else (), PASSING)
         self._devices_checked = asyncio.Event()
         self._interface_events: list[asyncio.Event] = []
         worker = partial(CheckWorker, config, paths.node, self._record, log)
@@ -126,6 +137,9 @@ class CheckMonitor(Reconciler):
                     changed.set()
             case OwnTablesChanged():
                 self.wake()
+            case LinesChanged():
+                if self._find_paused() != self._paused:
+                    self._restart_probes()
 
     def conditions(self) -> list[Condition]:
         """Return one condition for each check, and one for a worker that has ended."""
@@ -133,10 +147,12 @@ class CheckMonitor(Reconciler):
         for name, state in self._states.items():
             if self._lacks_uplink(name):
                 found.append(checks.CHECK_WITHOUT_UPLINK(check=name))
+            elif name in self._paused:
+                found.append(checks.CHECK_PAUSED(check=name))
             elif state.passes:
                 found.append(checks.CHECK_PASSES(check=name))
             else:
-                kind = checks.CHECK_FAILS if self._checks[name].weight else checks.CHECK_WARNS
+                kind = checks.CHECK_FAILS if self._is_weighted(name) else checks.CHECK_WARNS
                 found.append(kind(check=name, reason=state.reason))
         return found
 
@@ -157,13 +173,38 @@ class CheckMonitor(Reconciler):
             return NextPass(poll_s=RESTART_S)
         if found is not None and found != self._uplinks:
             self._uplinks = found
-            # A policy that brings such a check's uplink must not move a group by itself.
-            self._states |= dict.fromkeys(filter(self._lacks_uplink, self._checks), PASSING)
-            self._save()
-            self._probes.restart()
-            self._report_faults()
-            self._publish(ChecksChanged())
+            self._restart_probes()
         return WHEN_WOKEN
+
+    def _restart_probes(self) -> None:
+        """Run the probes that can run now. The other ones count as passing when they begin."""
+        self._paused = self._find_paused()
+        self._states |= dict.fromkeys(self._paused, PASSING)
+        # A policy that brings such a check's uplink must not move a group by itself.
+        self._states |= dict.fromkeys(filter(self._lacks_uplink, self._checks), PASSING)
+        self._save()
+        self._probes.restart()
+        self._report_faults()
+        self._publish(ChecksChanged())
+
+    def _provider(self, name: str) -> str:
+        """Return the provider through which a check sends, or ""."""
+        check = self._checks[name]
+        uplink = (self._uplinks or {}).get(check.uplink or "")
+        for provider in self._config.providers:
+            device = device_of(self._config, self._node, provider)
+            if check.segment == provider or (uplink and uplink.device == device):
+                return provider
+        return ""
+
+    def _find_paused(self) -> set[str]:
+        """Return the checks through the providers that this gateway does not use now."""
+        used = {provider for provider, line in self._lines().items() if line.is_active}
+        return {name for name in self._checks if self._provider(name) not in ("", *used)}
+
+    def _is_weighted(self, name: str) -> bool:
+        """Return True if the failure of a check is a fault of this gateway."""
+        return bool(self._checks[name].weight) and not self._provider(name)
 
     def _first_states(self, *, is_adopted: bool) -> dict[str, CheckState]:
         """Return the states with which the checks begin.
@@ -188,14 +229,14 @@ class CheckMonitor(Reconciler):
         return {
             name: check
             for name, check in self._checks.items()
-            if not (self._states[name].passes or self._lacks_uplink(name))
+            if not (self._states[name].passes or self._lacks_uplink(name) or name in self._paused)
         }
 
     def _tasks(self, *, of_commands: bool) -> dict[str, Task]:
         """Return what one of the two workers has to run, with the current states."""
         tasks = {}
         for name, check in self._checks.items():
-            if not (check.command if of_commands else check.targets):
+            if name in self._paused or not (check.command if of_commands else check.targets):
                 continue
             if not check.uplink:
                 device = check.segment and device_of(self._config, self._node, check.segment)
@@ -216,6 +257,8 @@ class CheckMonitor(Reconciler):
 
     def _record(self, name: str, state: CheckState) -> None:
         """Store a check's new state, and act on it unless only the reason has changed."""
+        if name in self._paused:
+            return  # The worker is about to be replaced.
         before = self._states[name]
         self._states[name] = state
         if state.verdict == before.verdict and before != STARTING:
@@ -240,7 +283,7 @@ class CheckMonitor(Reconciler):
                 soft=True,
             )
             for name, check in self._failing().items()
-            if check.weight
+            if self._is_weighted(name)
             for group in check.groups or self._config.groups
         )
 

@@ -38,8 +38,8 @@ class PeerEndpoint(msgspec.Struct, frozen=True, array_like=True):
     """The last known address of one WireGuard peer.
 
     `device` is the name in cluster.yaml, `key` is the public key as `wg` prints it, and `endpoint`
-    is ``address:port``. `live` is True if the peer has a session. `dialled` is the VIP to
-    which the peer sends, if that is known. Older releases neither send nor read it.
+    is ``address:port``. `live` is True if the peer has a session. `dialled` is the VIP or
+    the provider to which the peer sends, if that is known. Older releases ignore it.
     """
 
     device: str

@@ -2,6 +2,7 @@
 
 The kernel records that in sets of the ruleset (`hafw.policy.compiler.dialled`). The ACTIVE gateway
 reads them for its reports, and the other gateways write the reported VIPs into their own sets.
+Each gateway also writes the providers' addresses into the ruleset.
 """
 
 from __future__ import annotations
@@ -19,16 +20,18 @@ from hafw.kernel import uapi
 from hafw.kernel.netlink import attribute
 from hafw.kernel.nft.batch import send_batch
 from hafw.kernel.nft.messages import (
+    data_value,
     element_key,
     name_set,
     nft_request,
     pack_element,
     read_elements,
 )
-from hafw.node.network.flow_cleanup import UPLINK_GRACE_S
+from hafw.node.network.flow_cleanup import uplink_grace_s
 from hafw.policy.compiler.dialled import REMEMBERED_S, DialledSet, dialled_sets
 from hafw.policy.compiler.names import POLICY_TABLE
 from hafw.policy.loader.uplink_routes import LoadedUplink
+from hafw.providers.state import LineState
 from hafw.status.report import PeerEndpoint
 
 _TIMEOUT = attribute(uapi.NFTA_SET_ELEM_TIMEOUT, struct.pack("!Q", REMEMBERED_S * 1000))
@@ -41,6 +44,12 @@ class DialledVips:
         self._config = config
         ports = config.nodes[node_name].segments
         self._segments = {port.device: name for name, port in ports.items()}
+        for name in config.providers:
+            self._segments[config.devices[name].on(node_name)] = name
+        self._grace_s = {
+            segment: uplink_grace_s(config, node_name, interface)
+            for interface, segment in self._segments.items()
+        }
         self._uplink_segments: set[str] = set()
         self._down_since: dict[str, float] = {}
         self._failed: set[str] = set()
@@ -48,10 +57,11 @@ class DialledVips:
         self._strangers: dict[str, set[bytes]] = {}
         """The elements of each set that belonged to no peer when it was last read."""
 
-    def follow_uplinks(self, uplinks: Mapping[LoadedUplink, str], *, now: float) -> None:
+    def follow_uplinks(self, uplinks: Mapping[LoadedUplink, str], *, now: float) -> set[str]:
         """Forget who has dialled an uplink that has failed, so that they get packets by another.
 
-        `uplinks` has the reason why each uplink is down, or "".
+        `uplinks` has the reason why each uplink is down, or "". Return the tunnels that had such
+        peers.
         """
         segments = set()
         working = set()
@@ -63,14 +73,31 @@ class DialledVips:
         self._uplink_segments = segments
         since = {segment: self._down_since.get(segment, now) for segment in segments - working}
         self._down_since = since
-        failed = {segment for segment in since if now - since[segment] >= UPLINK_GRACE_S}
+        failed = {segment for segment in since if now - since[segment] >= self._grace_s[segment]}
         if all(uplinks.values()):
             failed = set()  # No other way is better.
+        moved = set()
         for device in self._config.devices:
             for dialled in self._sets(device):
-                if dialled.segment in failed - self._failed:
-                    _change(dialled.name, remove=_read(dialled.name))
+                if dialled.segment in failed - self._failed and (members := _read(dialled.name)):
+                    _change(dialled.name, remove=members)
+                    moved.add(device)
         self._failed = failed
+        return moved
+
+    def follow_lines(self, lines: Mapping[str, LineState]) -> set[str]:
+        """Write the providers' addresses. Return the tunnels whose peers get a new one."""
+        moved = set()
+        for device, config in self._config.devices.items():
+            for dialled in self._sets(device):
+                if dialled.vip or dialled.segment not in lines:
+                    continue
+                addresses = lines[dialled.segment].addresses
+                source = next((own.packed for own in addresses if own.version == 4), b"")
+                is_new = _set_source(dialled.source_map, config.vip_port or 0, source)
+                if is_new and source and _read(dialled.name):
+                    moved.add(device)
+        return moved
 
     def read(self, device: str, peers: Collection[PeerEndpoint]) -> list[PeerEndpoint]:
         """Return all `peers` of a tunnel with the VIPs that they have dialled.
@@ -82,7 +109,7 @@ class DialledVips:
         vips: dict[bytes, str] = {}
         for dialled in self._sets(device):
             senders = _read(dialled.name)
-            vips |= dict.fromkeys(senders, str(dialled.vip))
+            vips |= dict.fromkeys(senders, dialled.label)
             strangers = senders.difference(keys.values())
             expelled = strangers & self._strangers.get(dialled.name, set())
             self._strangers[dialled.name] = strangers - expelled
@@ -92,10 +119,9 @@ class DialledVips:
     def write(self, device: str, peers: Collection[PeerEndpoint]) -> None:
         """Make a tunnel's sets hold exactly these peers, except on uplinks that have failed."""
         for dialled in self._sets(device):
-            vip = str(dialled.vip)
             wanted = set()
             if dialled.segment not in self._failed:
-                wanted = {_key(peer) for peer in peers if peer.dialled == vip}
+                wanted = {_key(peer) for peer in peers if peer.dialled == dialled.label}
             present = _read(dialled.name)
             _change(dialled.name, add=wanted - present, remove=present - wanted)
 
@@ -119,6 +145,30 @@ def _read(name: str) -> set[bytes]:
         if error.errno != errno.ENOENT:
             raise
         return set()
+
+
+def _set_source(name: str, port: int, source: bytes) -> bool:
+    """Make a map give this address for a port, or none for b"". Return True if it has changed."""
+    key = struct.pack("!H", port)
+    wanted = {key: source} if source else {}
+    named = name_set(POLICY_TABLE, name)
+    batch = nft_request(uapi.NFT_MSG_DELSETELEM, named)
+    if source:
+        data = attribute(uapi.NFTA_SET_ELEM_DATA, attribute(uapi.NFTA_DATA_VALUE, source))
+        element = attribute(uapi.NFTA_SET_ELEM_LIST_ELEMENTS, pack_element(key, data))
+        batch += nft_request(uapi.NFT_MSG_NEWSETELEM, named + element, uapi.NLM_F_CREATE)
+    try:
+        present = {
+            element_key(found): data_value(found[uapi.NFTA_SET_ELEM_DATA])
+            for found in read_elements(POLICY_TABLE, name)
+        }
+        if present != wanted:
+            send_batch(batch)
+    except KernelError as error:
+        if error.errno != errno.ENOENT:
+            raise
+        return False
+    return present != wanted
 
 
 def _change(name: str, *, add: Iterable[bytes] = (), remove: Iterable[bytes] = ()) -> None:

@@ -21,6 +21,7 @@ import structlog
 from hafw import flow
 from hafw.conditions import Condition, hafwd
 from hafw.config.model import ClusterConfig
+from hafw.config.providers import line_interface
 from hafw.durable import replace_file
 from hafw.errors import KernelError
 from hafw.ipc.messages import LeasedStatus
@@ -76,6 +77,15 @@ def _ipv4_addresses(devices: Iterable[DeviceState], pattern: str) -> Addresses:
         for address in device.addresses
     )
     return frozenset(ip.packed for ip in found if ip.version == 4 and not ip.is_link_local)
+
+
+def uplink_grace_s(config: ClusterConfig, node: str, interface: str) -> float:
+    """Return how long an uplink may be down. One that a new holder must dial first has longer."""
+    for name, device in config.devices.items():
+        is_ready_on_backup = name in config.providers and interface == line_interface(name)
+        if device.active_only and device.on(node) == interface and not is_ready_on_backup:
+            return SETTLE_S
+    return UPLINK_GRACE_S
 
 
 class VipHistory:
@@ -232,10 +242,11 @@ class FlowCleanup(Reconciler):
         }
         uplinks = {}
         for uplink, why_down in self._uplinks().items():
-            grace_s = SETTLE_S if uplink.device in self._dynamic else UPLINK_GRACE_S
+            grace_s = uplink_grace_s(self._config, self._node, uplink.device)
             if self._has_fitter_peer(index):  # The group is about to move, with its flows.
                 grace_s += FAILOVER_GRACE_S
             vips = self._segment_vips.get(uplink.device, frozenset())
+            vips |= leases.get(uplink.device, frozenset())
             uplinks[uplink.id] = UplinkState(not why_down, vips, grace_s)
         losses = tenure.losses(leases, uplinks, now=time.monotonic())
         if not self._is_config_taken:  # The old policy would translate to the old VIP again.

@@ -49,10 +49,12 @@ def choose_detours(
     down: Collection[int],
     node: NodeConfig,
     held: Collection[GroupConfig],
+    closed: Collection[str] = (),
 ) -> dict[int, Detour]:
     """Return a detour for each IP version that needs and has one. Raises KernelError.
 
     `down` has the ids of the uplinks that are down, and `held` the groups that are ACTIVE here.
+    `closed` has the interfaces of the providers that another gateway uses.
     """
     detours = {}
     for family in (4, 6):
@@ -62,7 +64,7 @@ def choose_detours(
             continue
         devices = {device.name: device for device in read_devices()}
         for way in _by_preference(working):
-            if way.device not in devices:
+            if way.device not in devices or way.device in closed or not way.has_route:
                 continue
             source = _source(way, devices[way.device], node, held)
             if source is not None:
@@ -114,7 +116,7 @@ def _by_preference(uplinks: list[LoadedUplink]) -> list[LoadedUplink]:
     if len(uplinks) == 1:
         return uplinks
     preferred = []
-    for route in sorted(read_routes(), key=lambda route: route.metric):
+    for route in sorted(read_routes() + own_routes(MAIN_TABLE), key=lambda route: route.metric):
         if route.default and route.family == uplinks[0].family:
             preferred += _uplinks_of((route.ifindex, ",".join(route.via)), uplinks)
     return list(dict.fromkeys([*preferred, *sorted(uplinks)]))

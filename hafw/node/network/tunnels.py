@@ -8,7 +8,8 @@ that had a session are contacted at once. Without `wg` a tunnel cannot be taken 
 says so.
 
 The VIP that each peer has dialled is passed on with its address (`hafw.node.network.dialled`). A
-BACKUP stores it at once, because its tunnel may send as soon as the gate opens.
+BACKUP stores it at once, because its tunnel may send as soon as the gate opens. The peers are
+also contacted when the uplink that they have dialled fails or gets a new address.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ import asyncio
 import shutil
 import socket
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 
 import structlog
@@ -32,12 +33,15 @@ from hafw.node.network.dialled import DialledVips
 from hafw.node.network.endpoints import EndpointTable, read_peers, taken_over, with_endpoints
 from hafw.node.runtime.component import (
     WHEN_WOKEN,
+    LinesChanged,
     NextPass,
+    NodeEvent,
     Reconciler,
 )
 from hafw.paths import NodePaths
 from hafw.policy.loader.uplink_routes import LoadedUplink
 from hafw.process.runner import ProcessSpec, run_process_async
+from hafw.providers.state import LineState
 from hafw.status.report import PeerEndpoint
 
 GATE_POLL_S = 0.1
@@ -65,7 +69,8 @@ def wireguard_interfaces() -> list[str]:
 class TunnelTakeover(Reconciler):
     """The component that takes WireGuard tunnels over together with their group.
 
-    `uplinks` returns each uplink with the reason why it is down, or "".
+    `uplinks` returns each uplink with the reason why it is down, or "". `lines` returns the state
+    of each provider's line.
     """
 
     gateway_only = True
@@ -78,8 +83,10 @@ class TunnelTakeover(Reconciler):
         log: structlog.stdlib.BoundLogger,
         peers_lock: asyncio.Lock | None = None,
         uplinks: Callable[[], Mapping[LoadedUplink, str]] = dict,
+        lines: Callable[[], Mapping[str, LineState]] = dict,
     ) -> None:
         super().__init__()
+        self._lines = lines
         self._uplinks = uplinks
         self._dialled = DialledVips(config, node_name)
         self._dialled_error = ""
@@ -99,6 +106,11 @@ class TunnelTakeover(Reconciler):
         ]
         self._active: frozenset[int] | None = None
 
+    def on_event(self, event: NodeEvent) -> None:
+        """Follow a change of a line in the next pass."""
+        if isinstance(event, LinesChanged):
+            self._peers_read_at = 0.0
+
     async def reconcile(self) -> NextPass:
         """Take over the tunnels of newly ACTIVE groups, and read the peers of the other ones."""
         if not self._devices:
@@ -114,17 +126,22 @@ class TunnelTakeover(Reconciler):
             self.memory.fall_silent()
         if taken or time.monotonic() - self._peers_read_at >= PEERS_S:
             self._peers_read_at = time.monotonic()
-            await self._write_dialled(settled=active - taken)
+            moved = await self._write_dialled(settled=active - taken)
             if active:
-                await self._serve_tunnels(active, taken)
+                await self._serve_tunnels(active, taken, moved)
         return NextPass(poll_s=GATE_POLL_S)
 
-    async def _serve_tunnels(self, active: frozenset[int], taken: frozenset[int]) -> None:
-        """Take over the tunnels of the `taken` groups, and store the other ACTIVE ones' peers."""
+    async def _serve_tunnels(
+        self, active: frozenset[int], taken: frozenset[int], moved: Collection[str] = ()
+    ) -> None:
+        """Take over the tunnels of the `taken` groups, and store the other ACTIVE ones' peers.
+
+        The `moved` tunnels begin again too, because their peers must learn another address.
+        """
         peers: dict[str, list[PeerEndpoint]] = {}
         unread = set()
         for name, device, group in await self._list_tunnels():
-            if group in taken:
+            if group in taken or (group in active and name in moved):
                 async with self._peers_lock:
                     await self._take_over(name, device)
             elif group in active:
@@ -141,12 +158,15 @@ class TunnelTakeover(Reconciler):
                 self._log_dialled_error(error)
                 self.memory.seen(found)
 
-    async def _write_dialled(self, settled: frozenset[int]) -> None:
+    async def _write_dialled(self, settled: frozenset[int]) -> set[str]:
         """Write the reported VIPs into the kernel, except for the groups that are `settled` here.
 
-        Those were ACTIVE in the last pass too, and the kernel hears their peers itself.
+        Those were ACTIVE in the last pass too, and the kernel hears their peers itself. Return the
+        tunnels with peers that get packets from another address from now on.
         """
         uplinks = self._uplinks()
+        lines = self._lines()
+        moved: set[str] = set()
         known = {
             name: list(self.memory.known(name).values())
             for name, _, group in self._devices
@@ -154,7 +174,8 @@ class TunnelTakeover(Reconciler):
         }
 
         def write() -> None:
-            self._dialled.follow_uplinks(uplinks, now=time.monotonic())
+            moved.update(self._dialled.follow_uplinks(uplinks, now=time.monotonic()))
+            moved.update(self._dialled.follow_lines(lines))
             for name, peers in known.items():
                 self._dialled.write(name, peers)
 
@@ -162,6 +183,7 @@ class TunnelTakeover(Reconciler):
             await asyncio.to_thread(write)
         except KernelError as error:
             self._log_dialled_error(error)
+        return moved
 
     def _log_dialled_error(self, error: KernelError) -> None:
         """Log a new error about the dialled VIPs. It must not hold up a takeover."""

@@ -37,6 +37,7 @@ from hafw.node.network.own_route import Detour, choose_detours, set_detours
 from hafw.node.runtime.component import (
     ChecksChanged,
     InterfacesChanged,
+    LinesChanged,
     NextPass,
     NodeEvent,
     OwnTablesChanged,
@@ -56,6 +57,7 @@ from hafw.policy.loader.uplink_routes import (
     loaded_uplinks,
     update_uplink_routes,
 )
+from hafw.providers.state import LineState
 
 POLL_S = 1.0
 REST_S = 0.05
@@ -93,6 +95,7 @@ class UplinkRouting(Reconciler):
 
     `leased` returns hafw-leased's latest status, which has the results of the upstream checks.
     `failing` returns the ids of the uplinks through which one of `checks` fails, with its name.
+    `lines` returns the state of each provider's line.
     """
 
     gateway_only = True
@@ -105,8 +108,10 @@ class UplinkRouting(Reconciler):
         log: structlog.stdlib.BoundLogger,
         failing: Callable[[], Mapping[int, str]] = dict,
         groups: Collection[GroupConfig] = (),
+        lines: Callable[[], Mapping[str, LineState]] = dict,
     ) -> None:
         super().__init__()
+        self._lines = lines
         self._node = node
         self._groups = groups
         self._detours: dict[int, Detour] = {}
@@ -121,8 +126,8 @@ class UplinkRouting(Reconciler):
         self._notes: list[Condition] = []
 
     def on_event(self, event: NodeEvent) -> None:
-        """Wake the loop if an interface, a check or the policy has changed."""
-        if isinstance(event, InterfacesChanged | ChecksChanged | OwnTablesChanged):
+        """Wake the loop if an interface, a line, a check or the policy has changed."""
+        if isinstance(event, InterfacesChanged | LinesChanged | ChecksChanged | OwnTablesChanged):
             self.wake()
 
     def states(self) -> Mapping[LoadedUplink, str]:
@@ -168,12 +173,20 @@ class UplinkRouting(Reconciler):
         if ways is None:  # Somebody has flushed nftables, and the policy is about to be back.
             return RouteUpdate(changed=False, refusals=[])
         checks = {number: f"check {name} fails" for number, name in self._failing().items()}
-        self._uplinks = {way: self._why_down(way.device) or checks.get(way.id, "") for way in ways}
+        lines = {line.interface: line for line in self._lines().values()}
+        reasons: dict[int, str] = {}
+        for way in ways:  # IPv4 comes first, and decides for a provider.
+            if way.id not in reasons:
+                line = lines.get(way.device)
+                why_down = _why_line_is_down(line, way) if line else self._why_down(way.device)
+                reasons[way.id] = why_down or checks.get(way.id, "")
+        self._uplinks = {way: reasons[way.id] for way in ways}
         down = {way.id for way, why in self._uplinks.items() if why}
         changed, refusals = update_uplink_routes(ways, down)
         if ways:
             update_uplink_mtus(ways)
-        self._detours = choose_detours(ways, down, self._node, self._held_groups())
+        closed = [device for device, line in lines.items() if not line.is_active]
+        self._detours = choose_detours(ways, down, self._node, self._held_groups(), closed)
         changed |= set_detours(self._detours)
         return RouteUpdate(changed, refusals)
 
@@ -190,6 +203,18 @@ class UplinkRouting(Reconciler):
         leased = self._leased()
         segment = self._segments.get(device, "")
         return upstream_fails(segment) if leased and upstream_check_fails(leased, segment) else ""
+
+
+def _why_line_is_down(line: LineState, way: LoadedUplink) -> str:
+    """Return why a provider's uplink takes no new flows, or "" if it is up.
+
+    A BACKUP has no PPP session, and so it takes the word of the ACTIVE gateway.
+    """
+    if line.why_down or not line.is_active:
+        return line.why_down
+    if not way.has_route:
+        return "no route"
+    return "" if has_carrier(way.device) else "no carrier"
 
 
 def upstream_check_fails(leased: LeasedStatus, segment: str) -> bool:

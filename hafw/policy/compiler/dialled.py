@@ -4,6 +4,9 @@ A WireGuard peer adopts the source of each packet as its endpoint, and a peer be
 nothing from another address. For a device with `vip_port`, one set for each VIP therefore holds
 the addresses and ports that last sent to that VIP (ADR 0091). hafwd copies the sets to the other
 gateways (`hafw.node.network.dialled`).
+
+A provider that is an uplink has one such set for IPv4. Its address changes, so hafwd keeps that in
+a map. While the map is empty, as during a dial, the members get no packets.
 """
 
 from __future__ import annotations
@@ -14,8 +17,11 @@ from typing import NamedTuple
 from hafw.config.model import ClusterConfig
 from hafw.policy.compiler.expressions import (
     ACCEPT,
+    DROP,
     Expression,
     TableWriter,
+    family_is,
+    iifname,
     in_set,
     payload,
     payload_set,
@@ -34,11 +40,33 @@ _RECORD = "record_dialled"
 
 
 class DialledSet(NamedTuple):
-    """The set of the senders that have dialled one VIP at the port of one tunnel."""
+    """The set of the senders that have dialled one VIP or provider at the port of one tunnel."""
 
     name: str
     segment: str
-    vip: Ip
+    """The VIP's segment, or the provider."""
+    vip: Ip | None
+    """None for a provider."""
+
+    @property
+    def label(self) -> str:
+        """What the gateways report as `dialled` for a member."""
+        return str(self.vip or self.segment)
+
+    @property
+    def family(self) -> int:
+        """The IP version of the members."""
+        return self.vip.version if self.vip else 4
+
+    @property
+    def source_map(self) -> str:
+        """The name of the map from the tunnel's port to a provider's address."""
+        return f"{self.name}_source"
+
+    def to_members(self, port: int) -> list[Expression]:
+        """Return the conditions for the packets that the tunnel sends to the set's members."""
+        receiver = _endpoint("ip" if self.family == 4 else "ip6", "daddr", "dport")
+        return [payload("udp", "sport", port), in_set(receiver, self.name)]
 
 
 def dialled_sets(
@@ -60,23 +88,35 @@ def dialled_sets(
             for vip in of_family[first:VIPS_MAX]:
                 name = f"{DIALLED_PREFIX}{device}_{vip.packed.hex()}"
                 found.append(DialledSet(name, segment, vip))
+    for provider in cluster.providers:
+        if provider in uplink_segments and cluster.provider_group(provider) == config.group:
+            name = f"{DIALLED_PREFIX}{device}_{provider}"
+            found.append(DialledSet(name, provider, None))
+    return found
+
+
+def tunnel_sets(site: GatewayView) -> list[tuple[int, DialledSet]]:
+    """Return all sets of a gateway, each with its tunnel's port."""
+    uplink_segments = {uplink.segment for uplink in site.policy.uplinks.values()}
+    found = []
+    for device, config in site.cluster.devices.items():
+        if config.vip_port is not None and config.group in site.groups:
+            of_device = dialled_sets(site.cluster, device, uplink_segments)
+            found += [(config.vip_port, dialled) for dialled in of_device]
     return found
 
 
 def add_dialled_rules(table: TableWriter, site: GatewayView, output_chain: str) -> None:
     """Add the sets, a chain that fills them, and the rules of `output_chain` that read them."""
     uplink_segments = {uplink.segment for uplink in site.policy.uplinks.values()}
-    sets = []
-    for device, config in site.cluster.devices.items():
-        if config.group in site.groups:
-            of_device = dialled_sets(site.cluster, device, uplink_segments)
-            sets += [(config.vip_port, dialled) for dialled in of_device]
+    sets = tunnel_sets(site)
     if sets:
         # After chain input, so that only packets which the policy accepts are recorded.
         table.base_chain(_RECORD, "input", 10)
-    for port, (name, segment, vip) in sets:
-        protocol = "ip" if vip.version == 4 else "ip6"
-        key_types = [f"ipv{vip.version}_addr", "inet_service"]
+    for port, dialled in sets:
+        name, segment, vip = dialled
+        protocol = "ip" if dialled.family == 4 else "ip6"
+        key_types = [f"ipv{dialled.family}_addr", "inet_service"]
         table.set(name, key_types, [], flags=["timeout"], size=SENDERS_MAX)
 
         to_port = payload("udp", "dport", port)
@@ -84,6 +124,12 @@ def add_dialled_rules(table: TableWriter, site: GatewayView, output_chain: str) 
         renewed = {"elem": {"val": sender, "timeout": REMEMBERED_S}}
         remember = {"set": {"op": "update", "elem": renewed, "set": f"@{name}"}}
         forget = {"set": {"op": "delete", "elem": sender, "set": f"@{name}"}}
+        if vip is None:
+            line = site.egress_device(segment)
+            table.rule(_RECORD, to_port, family_is(4), iifname(line), remember)
+            table.rule(_RECORD, to_port, family_is(4), iifname(line, "!="), forget)
+            _answer_from_line(table, output_chain, dialled, port)
+            continue
         table.rule(_RECORD, to_port, payload(protocol, "daddr", str(vip)), remember)
         table.rule(_RECORD, to_port, payload(protocol, "daddr", str(vip), "!="), forget)
 
@@ -96,6 +142,15 @@ def add_dialled_rules(table: TableWriter, site: GatewayView, output_chain: str) 
             payload_set(protocol, "saddr", str(vip)),
             ACCEPT,
         )
+
+
+def _answer_from_line(table: TableWriter, chain: str, dialled: DialledSet, port: int) -> None:
+    """Add the map with a provider's address, and the rules that send from that address."""
+    table.changing_map(dialled.source_map, "inet_service", "ipv4_addr")
+    own_port = {"payload": {"protocol": "udp", "field": "sport"}}
+    address = {"map": {"key": own_port, "data": f"@{dialled.source_map}"}}
+    table.rule(chain, *dialled.to_members(port), payload_set("ip", "saddr", address), ACCEPT)
+    table.rule(chain, *dialled.to_members(port), DROP)
 
 
 def _endpoint(protocol: str, address: str, port: str) -> Expression:

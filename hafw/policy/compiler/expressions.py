@@ -148,7 +148,7 @@ def verdict_by_network(field: str, chains: Mapping[Net, str]) -> Expression:
     return {"vmap": {"key": key, "data": {"set": elements}}}
 
 
-def payload_set(protocol: str, field: str, value: str | int) -> Expression:
+def payload_set(protocol: str, field: str, value: str | int | Expression) -> Expression:
     """Return a statement that overwrites a header field. The kernel corrects the checksums."""
     key = {"payload": {"protocol": protocol, "field": field}}
     return {"mangle": {"key": key, "value": value}}
@@ -396,6 +396,12 @@ class TableWriter:
         if elements:
             built["elem"] = list(elements)
         self._objects.append({"set": built})
+
+    def changing_map(self, name: str, key: str, value: str) -> None:
+        """Add an empty named map, whose elements the comparison of the ruleset ignores."""
+        self._objects.append(
+            {"map": self._object(name=name, type=key, map=value, flags=["timeout"])}
+        )
 
     def verdict_map(self, name: str, of: Sequence[str], elements: list[Any]) -> None:
         """Add a named verdict map with a counter on each element.

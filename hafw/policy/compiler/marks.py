@@ -24,6 +24,7 @@ from itertools import product
 
 from hafw.flow import UPLINK_ID_MAX, UPLINK_SHIFT, USER_MARK_MASK
 from hafw.kernel.rules import UPLINK_ASKED, UPLINK_BITS, uplink_mark
+from hafw.policy.compiler.dialled import tunnel_sets
 from hafw.policy.compiler.expressions import (
     ACCEPT,
     Expression,
@@ -47,7 +48,7 @@ from hafw.policy.compiler.expressions import (
 from hafw.policy.compiler.gate_marks import SHUT_MARK
 from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.matches import rule_matches
-from hafw.policy.compiler.names import CHECKED_UPLINK_SET
+from hafw.policy.compiler.names import CHECKED_UPLINK_SET, LINE_ROUTERS
 from hafw.policy.compiler.nat import by_weight, rule_comment
 from hafw.policy.compiler.zones import zone_cases
 from hafw.policy.schema.conditions import enabled
@@ -138,7 +139,12 @@ def _add_router_sets(table: TableWriter, site: GatewayView, uplinks: list[str]) 
         for name in uplinks:
             uplink = site.policy.uplinks[name]
             way = [uplink_id(site.policy, name), site.egress_device(uplink.segment)]
-            routers = [str(a) for a in uplink.via if a.version == family] if uplink.via else [none]
+            if provider := site.cluster.providers.get(uplink.segment):
+                routers = [LINE_ROUTERS[family]] if family == 4 or provider.delegate else []
+            elif uplink.via:
+                routers = [str(router) for router in uplink.via if router.version == family]
+            else:
+                routers = [none]
             rows += [{"concat": [*way, router]} for router in routers]
         table.set(f"uplinks{family}", ["mark", "ifname", f"ipv{family}_addr"], rows)
 
@@ -195,6 +201,9 @@ def _add_uplink_rules(table: TableWriter, site: GatewayView, name: str) -> None:
         addresses = [
             a for a in (*site.vips_on([place]), *(a.ip for a in own)) if not a.is_link_local
         ]
+        for port, dialled in tunnel_sets(site):
+            if dialled.vip is None and dialled.segment == place:
+                rule("uplinks_output", *dialled.to_members(port), oifname(device, "!="), steer)
         tunnel_ports = {each.vip_port for each in site.cluster.devices.values() if each.vip_port}
         for family in (4, 6):
             if source := address_in("saddr", addresses, family):

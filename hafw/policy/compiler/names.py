@@ -14,6 +14,8 @@ MARKER = "loaded-"
 (`hafw.policy.compiler.compile`)."""
 CHECKED_UPLINK_SET = "checked_uplink_{}"
 """The set with the id and the interface of an uplink that a check of cluster.yaml names."""
+LINE_ROUTERS = {4: "255.255.255.255", 6: "ff02::2"}
+"""What the sets of the uplinks have in place of a provider's router, by IP version."""
 INSPECT_QUEUES_SET = "inspect_queues"
 """The set with the number of each inspection queue, and 1 for `fail: accept`."""
 INSPECT_DEVICES_SET = "inspect_devices"

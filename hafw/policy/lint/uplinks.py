@@ -14,6 +14,7 @@ def uplink_warnings(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
     for name, check in cluster.checks.items():
         if check.uplink and check.uplink not in policy.uplinks:
             yield f"uplinks: there is no {check.uplink}, so the check {name} cannot run"
+    yield from _providers_without_uplink(policy, cluster)
     if len(policy.uplinks) < 2:
         return
     only_default = "so this works only for the uplink that has the system's default route"
@@ -27,6 +28,21 @@ def uplink_warnings(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
             yield (
                 f"rules.{number}: for the gateway's own packets, `to` is the zone of the system's "
                 "route, even if they leave by another uplink: name the zones of all uplinks"
+            )
+
+
+def _providers_without_uplink(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
+    """Yield a warning for each provider that is no uplink, if the site has another way out."""
+    places = {uplink.segment for uplink in policy.uplinks.values()}
+    routes = [route for group in cluster.groups.values() for route in group.routes]
+    has_own_route = any(route.is_default for route in routes)
+    if len(places | cluster.providers.keys()) < 2 and not has_own_route:
+        return
+    for name in cluster.providers:
+        if name not in places:
+            yield (
+                f"uplinks: replies to what arrives from the provider {name} may leave by another "
+                f"line; add `{name}: {{}}` to `uplinks`"
             )
 
 

@@ -79,7 +79,7 @@ def stateful_names(document: dict[str, Any], wanted: TableContents) -> tuple[str
         for command in document["nftables"]
         for kind, definition in command.get("add", {}).items()
         if kind in ("counter", "limit")
-        or (kind == "set" and definition["name"].startswith(_STATEFUL_SETS))
+        or (kind in ("set", "map") and definition["name"].startswith(_STATEFUL_SETS))
     )
     return tuple(name for name in names if name not in prefilled)
 

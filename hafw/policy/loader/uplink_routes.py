@@ -13,6 +13,8 @@ A socket that is bound to an uplink's device, such as that of an upstream check,
     32004   the main table without its default route
     32005   the table of the uplink on that device, or of the one with the lowest id
 
+A provider's router is that of the line's default route in the main table, which every gateway has.
+
 The lookup for a new flow must not meet rule 32000, because on Linux 7.3 nft's `fib` suppresses no
 IPv6 route. Until the rules exist, flows get no uplink and follow the main table. Rules and routes
 stay when hafwd exits.
@@ -35,7 +37,7 @@ from hafw.kernel.nft.messages import (
     read_elements,
 )
 from hafw.kernel.nft.tables import inet_table_exists
-from hafw.kernel.routes import MAIN_TABLE, set_uplink_route, uplink_route
+from hafw.kernel.routes import MAIN_TABLE, own_routes, set_uplink_route, uplink_route
 from hafw.kernel.rules import (
     UPLINK_ASKED,
     UPLINK_BITS,
@@ -46,6 +48,7 @@ from hafw.kernel.rules import (
 )
 from hafw.policy.compiler.names import (
     CHECKED_UPLINK_SET,
+    LINE_ROUTERS,
     POLICY_TABLE,
 )
 
@@ -60,6 +63,8 @@ class LoadedUplink(NamedTuple):
     family: int
     device: str
     router: str
+    has_route: bool = True
+    """False for a provider that gives no default route of this family now."""
 
     def rules(self, *, down: bool) -> Iterator[UplinkRule]:
         """Yield the uplink's ip rules, without the one for new flows if the uplink is `down`."""
@@ -108,8 +113,18 @@ def loaded_uplinks() -> list[LoadedUplink] | None:
         for key in keys:
             number, device = struct.unpack_from("=I16s", key)
             router = str(ip_address(key[20:])) if any(key[20:]) else ""
-            found.append(LoadedUplink(number, family, text(device), router))
+            way = LoadedUplink(number, family, text(device), router)
+            found.append(_with_line_router(way) if router == LINE_ROUTERS[family] else way)
     return sorted(found)
+
+
+def _with_line_router(way: LoadedUplink) -> LoadedUplink:
+    """Return a provider's uplink with the router that the line has now. Raises KernelError."""
+    index = index_of(way.device)
+    for route in own_routes(MAIN_TABLE):
+        if route.default and route.family == way.family and route.ifindex == index:
+            return way._replace(router="" if route.on_link else route.via[0])
+    return way._replace(router="", has_route=False)
 
 
 def named_uplinks(names: Collection[str]) -> dict[str, NamedUplink] | None:
@@ -166,7 +181,7 @@ def _update_route(way: LoadedUplink) -> bool:
     """Set an uplink's default route, or remove it if its device is down; return True if it
     changed.
     """
-    wanted = (index_of(way.device), way.router) if is_up(way.device) else None
+    wanted = (index_of(way.device), way.router) if way.has_route and is_up(way.device) else None
     if wanted and way.family == 4:
         why = "the main table leads to the Internet by another device"
         sysctl.apply([sysctl.Sysctl(f"net/ipv4/conf/{way.device}/rp_filter", "0", why)])

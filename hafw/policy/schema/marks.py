@@ -36,15 +36,33 @@ class Uplink(Model):
     uplink that the request arrived on.
     """
 
-    segment: SegmentName = Field(description="The segment or device that the uplink is on.")
+    segment: SegmentName = Field(
+        "",
+        description="The provider, segment or device that the uplink is on. The default is the "
+        "uplink's name.",
+    )
     via: OnlyAddresses = Field(
         None,
-        description="The uplink's router, one per address family. A tunnel or PPP needs none.",
+        description="The uplink's router, one per address family. A provider or a tunnel "
+        "needs none.",
     )
     id: Annotated[Annotated[int, Field(ge=1, le=UPLINK_ID_MAX)] | None, *ValueIfGiven] = Field(
         None,
         description="The uplink's number in the conntrack mark; derived from its name if omitted.",
     )
+
+
+def _with_segments(value: Any) -> Any:
+    """Give each uplink that has no `segment` its own name as that."""
+    if not isinstance(value, dict):
+        return value
+    return {
+        name: {"segment": name} | uplink if isinstance(uplink, dict) else uplink
+        for name, uplink in value.items()
+    }
+
+
+Uplinks = Annotated[dict[Name, Uplink], BeforeValidator(_with_segments)]
 
 
 def _as_shares(value: Any) -> Any:
@@ -156,11 +174,17 @@ def mark_problems(path: str, mark: int | None, policy: _WithMarks) -> Iterator[V
 
 def marks_site_problems(policy: _WithMarks, cluster: ClusterConfig) -> Iterator[Violation]:
     """Yield errors for uplinks whose segment, device or router contradicts cluster.yaml."""
+    modems = {provider.segment: name for name, provider in cluster.providers.items()}
     for name, uplink in policy.uplinks.items():
         path = f"uplinks.{name}"
         place = uplink.segment
         if unknown := list(unknown_places(f"{path}.segment", [place], cluster)):
             yield from unknown
+        elif place in cluster.providers:
+            if uplink.via:
+                yield Violation(f"{path}.via", f"the router comes from {place}; leave `via` out")
+        elif place in modems and not vips_on(cluster, [place]):
+            yield Violation(f"{path}.segment", f"name the provider on {place}: {modems[place]}")
         elif place not in cluster.devices:
             yield from _router_problems(path, uplink, cluster)
         elif any(cluster.devices[place].on(node).endswith("*") for node in cluster.nodes):

@@ -54,7 +54,7 @@ from hafw.policy.schema.helpers import HelperName
 from hafw.policy.schema.list_sources import SOURCES_MAX, ListSource
 from hafw.policy.schema.marks import (
     Mark,
-    Uplink,
+    Uplinks,
     mark_problems,
     marks_problems,
     marks_site_problems,
@@ -735,7 +735,7 @@ class Policy(Model):
         exclude_if=operator.not_,
     )
     nat: Nat = Field(Nat(), description="Sources and destinations to translate.")
-    uplinks: dict[Name, Uplink] = optional_field(
+    uplinks: Uplinks = optional_field(
         "Connections to the Internet. The entries of `marks` choose an uplink for each flow.", {}
     )
     marks: list[Mark] = optional_field(

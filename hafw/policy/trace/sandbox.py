@@ -277,7 +277,7 @@ class Sandbox:
             except KernelError as error:
                 if error.errno != errno.ENOENT:
                     raise
-        ways = loaded_uplinks() or []
+        ways = [way._replace(has_route=True) for way in loaded_uplinks() or []]
         copied = uplink_rules()
         down = {
             way.id

@@ -10,9 +10,11 @@ from hafw.checks.state import PASSING, REASON_CHARS_MAX, CheckState, Task
 from hafw.config.health_checks import CHECKS_MAX
 from hafw.ipc.messages import DATAGRAM_BYTES_MAX, Blocked, encode
 from hafw.node.checks import CheckWorker
+from hafw.node.runtime.component import LinesChanged
 from hafw.policy.loader.uplink_routes import NamedUplink
 from hafw.process.instance import claim_instance
-from tests.support.checks import Monitored, with_checks
+from hafw.providers.state import LineState
+from tests.support.checks import Monitored, with_checks, with_providers
 from tests.support.node_facts import CONFIG
 
 PING = {"ping": {"addresses": ["198.18.0.1"]}}
@@ -40,6 +42,22 @@ def test_a_check_counts_for_its_groups_from_the_boot_until_it_passes():
     it.monitor._record("all", PASSING)
     assert [at.name for at in it.faults] == ["check:one"]
     assert it.codes() == {"all": "check_passes", "one": "check_fails", "warn": "check_warns"}
+
+
+def test_a_check_through_a_provider_runs_on_the_active_gateway_and_moves_no_group():
+    checks = {"named": PING | {"segment": "cable"}, "routed": PING | {"uplink": "first"}}
+    it = Monitored(with_providers(checks=checks))
+    it.monitor._uplinks = {"first": NamedUplink(7, "hp-cable")}
+    for is_active in (False, True, False, True):
+        it.lines["cable"] = LineState("hp-cable", is_active)
+        it.monitor.on_event(LinesChanged())
+        assert not it.monitor.failing_uplinks()
+        assert set(it.monitor._tasks(of_commands=False)) == set(checks if is_active else ())
+        for name in checks:
+            it.monitor._record(name, FAILING)
+        assert it.codes() == dict.fromkeys(checks, "check_warns" if is_active else "check_paused")
+        assert it.monitor.failing_uplinks() == ({7: "routed"} if is_active else {})
+        assert not it.faults
 
 
 def test_a_new_reason_is_shown_but_not_logged():
