@@ -288,7 +288,7 @@ $(LONG_FILES): test-long/%: install-system
 VERSION = $(patsubst %.dev,%,$(file <hafw/VERSION))
 
 # The parts of tests/levels.toml that need neither the files of a release nor a virtual machine.
-GATE_TESTS := $(addprefix gate-,upgrade lab setup traffic daemons last-gateway generations faults revisions lossless ansible churn overload)
+GATE_TESTS := $(addprefix gate-,upgrade lab setup traffic daemons providers last-gateway generations faults revisions lossless ansible churn overload)
 $(GATE_TESTS): gate-%: install-system
 	tests/tiers --part $* parallel timed alone
 

@@ -109,6 +109,16 @@ class NodePaths:
         return self.run / "policy"
 
     @property
+    def providers(self) -> Path:
+        """The directory with the leases and the programs' files of each provider's line."""
+        return self.run / "providers"
+
+    @property
+    def resolv_conf(self) -> Path:
+        """The file with a provider's name servers. Anybody may read it, unlike those in `run`."""
+        return Path(f"{self.run.parent}-resolv.conf")
+
+    @property
     def recorder_socket(self) -> Path:
         """The socket of the API's recorder of refused packets."""
         return self.run / "recorder.sock"

@@ -58,7 +58,7 @@ class LeasedPlan(msgspec.Struct, frozen=True):
     frames: dict[int, dict[str, list[bytes]]]
     """Each group's announcements, by interface."""
     followed: list[int]
-    """The groups whose role hafw-roled follows."""
+    """The groups whose role hafw-roled or a provider's line follows."""
     balanced: dict[int, tuple[list[str], list[int]]]
     """The segments with VIPs and the candidates' ids of each active-active group."""
     pledges: PledgeParams | None = None
@@ -75,6 +75,8 @@ class LeasedPlan(msgspec.Struct, frozen=True):
         methods = node_methods(config, node_name)
         needs = ForwardingRequirements.from_config(config, node_name)
         interfaces = created_interfaces(config, node_name)
+        followed = [*config.followed_groups(node_name)]
+        followed += map(config.provider_group, config.providers_of(node_name))
         return cls(
             fixed=fixed_settings(config),
             resources=group_resources(config),
@@ -106,7 +108,7 @@ class LeasedPlan(msgspec.Struct, frozen=True):
                 group.index: announcements(config, node_name, name) if name in methods else {}
                 for name, group in config.groups.items()
             },
-            followed=[group.index for group in config.followed_groups(node_name).values()],
+            followed=[config.groups[name].index for name in dict.fromkeys(followed)],
             balanced={
                 group.index: (list(group.vips), [config.nodes[name].id for name in group.order])
                 for group in config.groups.values()

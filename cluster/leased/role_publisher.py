@@ -23,6 +23,11 @@ def wake_socket(paths: NodePaths) -> Path:
     return paths.run / "roled.sock"
 
 
+def lines_wake_socket(paths: NodePaths) -> Path:
+    """Return the path of the socket that wakes hafwd's component for providers in the same way."""
+    return paths.run / "lines.sock"
+
+
 def wake_roled(paths: NodePaths) -> None:
     """Make hafw-roled read the roles again, if it runs."""
     _send_to(str(wake_socket(paths)))
@@ -46,7 +51,7 @@ class RolePublisher:
 
     def __init__(self, gate: GateWriter, paths: NodePaths, followed: Collection[int]) -> None:
         self._gate = gate
-        self._to = str(wake_socket(paths))
+        self._to = str(wake_socket(paths)), str(lines_wake_socket(paths))
         self._terms: dict[int, int] = {}
         self._woken = dict.fromkeys(followed, 0)
         self._wake_roled = AsRoot(self._send_wakeup)
@@ -76,5 +81,6 @@ class RolePublisher:
             self._wake_roled.post()
 
     def _send_wakeup(self) -> None:
-        """Send the datagram that tells hafw-roled to read the roles again."""
-        _send_to(self._to)
+        """Send the datagram that tells hafw-roled and hafwd to read the roles again."""
+        for path in self._to:
+            _send_to(path)

@@ -184,7 +184,7 @@ def port_name(host: str, device: str) -> str:
 def plan(config: ClusterConfig, file: str = "cluster.yaml") -> Topology:
     """Plan the lab network for a cluster. Raises ConfigError if the lab cannot build it."""
     for segment in (LAN, WAN):
-        if not any(segment in group.vips for group in config.groups.values()):
+        if not any(segment in group.segments for group in config.groups.values()):
             raise _problem(
                 file, "groups", f"the lab needs a group with VIPs on segment {segment}",
                 "its client sits on lan and its server on wan",

@@ -90,6 +90,7 @@ from hafw.node.policy.reconciler import PolicyReconciler
 from hafw.node.policy.requests import RevisionOperations
 from hafw.node.policy.service_files import ServiceFiles
 from hafw.node.poller import DaemonPoller
+from hafw.node.providers.lines import ProviderLines
 from hafw.node.readiness import Readiness
 from hafw.node.reporter import ReportExchange
 from hafw.node.restart.manager import RestartManager
@@ -212,6 +213,10 @@ class Node:
         chains = add(ForeignChainMonitor(config, name, faults.source("blocked"), dead_ends, log))
         upstream = add(FallbackUpstreamChecks(plan_checks(config, name), lambda: daemons.leased))
         checks = add(CheckMonitor(config, paths, faults.source("checks"), publish, log))
+        lines = ProviderLines(
+            self._peers, self._services.applied, faults.source("providers"), publish, log
+        )
+        add(lines)
         uplinks = add(
             UplinkRouting(
                 config.nodes[name], upstream.leased, repairs, log, checks.failing_uplinks,

@@ -54,6 +54,7 @@ class ServiceRunner:
         self._config = config
         self._paths = paths
         self._loading = asyncio.Lock()
+        self._contents: Mapping[str, bytes] = {}
         self.tunnel_lock = asyncio.Lock()
         """Held by whoever reads the peers of a tunnel in order to write them."""
         self._earlier = read_records(paths)
@@ -78,6 +79,7 @@ class ServiceRunner:
         error that concerns all services has the name "".
         """
         async with self._loading:
+            self._contents = contents
             errors = {}
             try:
                 await self._update_units()
@@ -90,6 +92,10 @@ class ServiceRunner:
                 if failure:
                     errors[name] = f"service {name}: {failure}"
             return errors
+
+    def applied(self, path: str) -> bytes | None:
+        """Return a service's file as it was loaded last, or None if none has been loaded."""
+        return self._contents.get(path)
 
     def works(self, name: str) -> bool:
         """Return True if this gateway has a service of that name, and it has no failure."""

@@ -19,6 +19,7 @@ from hafw.conditions import (
     inspection,
     leased,
     paths,
+    providers,
     self_test,
     status,
     syncd,
@@ -47,6 +48,7 @@ ON_SUCCESSOR = (
     hafwd.WG_MISSING,
     hafwd.SCRIPT_MISSING,
     units.SERVICE_FAILED,
+    providers.PROVIDER_UNUSABLE,
     hafwd.BRIDGE_NETFILTER_ON,
     hafwd.ROUTING_RULE_BYPASSED,
     leased.ERA_FILE_UNWRITABLE,
@@ -65,6 +67,7 @@ DOUBTS = (
     hafwd.RELAY_BLOCKED,
     dhcp.DHCP_LEASES_NOT_SENT,
     dhcp.DHCP_LEASES_NOT_STORED,
+    providers.PROVIDER_LEASES_NOT_SHARED,
 )
 """With these on either gateway, the successor may or may not get the traffic or its state."""
 NEEDED_AS_BACKUP = (hafwd.HOSTS_KEEP_OLD_MAC,)

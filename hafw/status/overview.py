@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from datetime import datetime
 
-from hafw.conditions import aws, fitness, hafwd, status, syncd
+from hafw.conditions import aws, fitness, hafwd, providers, status, syncd
 from hafw.conditions.catalogue import UNFIT
 from hafw.conditions.model import FAILURE
 from hafw.conditions.notifications import ACKNOWLEDGED
@@ -43,6 +43,8 @@ def render_overview(
             lines += ["", title, *_problem_lines(found, width)]
     table = node_rows(document, now)
     lines += ["", *columns(HEADS, table, width, drop=("lag", "policy", "last move", "synced"))]
+    if uplinks := provider_sentences(document):
+        lines += ["", *(line for sentence in uplinks for line in paragraph(sentence, width))]
     if shares := newest_shares(document):
         lines += ["", *share_lines(shares, width), *engine_lines(shares, width)]
     if fast := fast_path_sentences(document):
@@ -75,6 +77,16 @@ def render_overview(
             f"{count} note{'s' if count > 1 else ''}, and more details: hafwctl status -v"
         )
     return "\n".join(lines) + "\n"
+
+
+def provider_sentences(document: StatusDocument) -> list[str]:
+    """Return the address and the state of each provider's line, as the ACTIVE node has it."""
+    holders = {row["holder"] for row in document["groups"]}
+    sentences = {}
+    for row in sorted(document["notes"], key=lambda row: row["node"] in holders):
+        if row.get("code") == providers.PROVIDER_LINE.code:
+            sentences[str(row["fields"]["provider"])] = f"P{row['note'][1:]}."
+    return list(sentences.values())
 
 
 def fast_path_sentences(document: StatusDocument) -> list[str]:

@@ -19,7 +19,7 @@ hafw.cli.show
 hafw.lab.balance hafw.lab.bench hafw.node
 hafw.node.restart hafw.web.server
 hafw.doctor hafw.lab.drills hafw.metrics hafw.node.revision hafw.web
-hafw.lab.checkers hafw.node.inspection
+hafw.lab.checkers hafw.node.inspection hafw.node.providers
 hafw.lab hafw.node.policy
 hafw.node.membership hafw.node.network
 hafw.node.local

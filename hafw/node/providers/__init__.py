@@ -1,0 +1,1 @@
+"""The components of hafwd that run the lines to providers."""

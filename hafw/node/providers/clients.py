@@ -1,0 +1,212 @@
+"""Run a line's dhcpcd, pppd and radvd while this gateway is ACTIVE. Shell."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+from hafw.config.model import ClusterConfig
+from hafw.config.providers import line_interface
+from hafw.durable import replace_file
+from hafw.errors import StateError
+from hafw.providers import wire
+from hafw.providers.facts import Facts, Subject, current
+from hafw.providers.program_files import dhcpcd_file, parse_password, pppd_file
+from hafw.providers.programs import LineProgram
+
+RETRY_S = 1.0
+"""The shortest time between two starts of a program."""
+RETRY_S_MAX = 60.0
+"""The wait doubles up to this while a login is refused, lest the provider lock the account."""
+FAILURES_TO_REPORT = 2
+"""A provider may refuse one login because it still counts the previous session."""
+STEADY_S = 10.0
+"""After running for this long, a program has no failures."""
+_LOGIN_REFUSED = 19
+_LINE_TROUBLE = (8, 10, 12, 13, 15, 16, 17, _LOGIN_REFUSED)
+"""The exit codes of pppd(8) that the provider or the line causes."""
+_LEASE_FILES: dict[Subject, str] = {"lease": "lease", "prefix": "lease6"}
+
+
+class KeptProgram:
+    """A program that is started again when it ends or its configuration changes."""
+
+    def __init__(self, program: LineProgram, before_start: Callable[[], None]) -> None:
+        self.program = program
+        self.failures = 0
+        """How often in a row the program has ended with `exit_code`."""
+        self.exit_code = 0
+        self._before_start = before_start
+        self._started_at = -RETRY_S_MAX
+        self._retry_at = 0.0
+
+    def stop(self) -> None:
+        """End the program, and forget its failures."""
+        self.program.kill()
+        self.program.take_exit_code()
+        self.failures = 0
+        self._retry_at = 0.0
+
+    def pause(self) -> None:
+        """End the program, and start it again only after the longest wait."""
+        self.program.kill()
+        self._retry_at = time.monotonic() + RETRY_S_MAX
+
+    async def keep(self, configuration: str, interface: str) -> bool:
+        """Start the program if that is due. Return True if it should be tried again at once."""
+        program = self.program
+        now = time.monotonic()
+        if configuration != program.configuration():
+            self.stop()
+            if program.is_running():
+                return True  # Its processes are about to end.
+        elif program.is_running():
+            if now - self._started_at >= STEADY_S:
+                self.failures = 0
+            return False
+        if (code := program.take_exit_code()) is not None:
+            self.failures = self.failures + 1 if code == self.exit_code else 1
+            self.exit_code = code
+            if self.is_login_refused(failures=1):
+                self._retry_at = now + min(RETRY_S_MAX, 2.0 ** min(self.failures, 6))
+        if now >= self._retry_at:
+            self._started_at = now
+            self._retry_at = now + RETRY_S
+            self._before_start()
+            await program.start(configuration, interface)
+        return False
+
+    def is_login_refused(self, failures: int = FAILURES_TO_REPORT) -> bool:
+        """Return True if the provider has refused pppd's last logins."""
+        is_pppd = self.program.name == "pppd"
+        return is_pppd and self.exit_code == _LOGIN_REFUSED and self.failures >= failures
+
+    def problem(self) -> str:
+        """Return why the program does not work on this gateway, or ""."""
+        program = self.program
+        if self.failures < FAILURES_TO_REPORT:
+            return ""
+        if program.name == "pppd" and self.exit_code in _LINE_TROUBLE:
+            return ""
+        return f"{program.name} ends with exit code {self.exit_code}; see {program.log_hint()}"
+
+
+class LineClients:
+    """The programs of one line.
+
+    `applied` returns a service's file as the revision in force has it, or None.
+    """
+
+    def __init__(
+        self,
+        config: ClusterConfig,
+        name: str,
+        directory: Path,
+        facts: Facts,
+        applied: Callable[[str], bytes | None],
+        clock: Callable[[], float],
+    ) -> None:
+        self._name = name
+        self._provider = config.providers[name]
+        self._mac = config.line_mac(name)
+        self._interface = config.devices[name].device
+        self._directory = directory
+        self._facts = facts
+        self._applied = applied
+        self._clock = clock
+        self.pppd = KeptProgram(LineProgram(directory, "pppd"), self._end_last_session)
+        self._dhcpcd = KeptProgram(LineProgram(directory, "dhcpcd"), self._restore_leases)
+        self._radvd = KeptProgram(LineProgram(directory, "radvd"), lambda: None)
+        self._all = self.pppd, self._dhcpcd, self._radvd
+        self._error = ""
+
+    def problem(self) -> str:
+        """Return why the programs do not work here, or could not after a takeover, or ""."""
+        problems = [self._error, *(kept.problem() for kept in self._all)]
+        return next(filter(None, problems), "")
+
+    def stop(self) -> None:
+        """End all programs."""
+        for kept in self._all:
+            kept.stop()
+
+    def stand_by(self) -> None:
+        """Keep the programs stopped, and check that a takeover could dial."""
+        self.stop()
+        self._error = ""
+        try:
+            self._pppd_file()
+        except StateError as error:
+            self._error = str(error)
+
+    async def dial(self) -> bool:
+        """Keep pppd running if the line needs it. Return True to be called again at once."""
+        self._error = ""
+        try:
+            return await self._keep(self.pppd, self._pppd_file())
+        except StateError as error:
+            self._error = str(error)
+            return False
+
+    async def serve(self, *, has_interface: bool, radvd_file: str) -> bool:
+        """Keep dhcpcd and radvd running as needed. Return True to be called again at once."""
+        provider = self._provider
+        file = ""
+        if has_interface and (provider.dhcp or provider.delegate):
+            file = dhcpcd_file(self._name, provider, self._mac, self._directory)
+        is_urgent = await self._keep(self._dhcpcd, file)
+        return await self._keep(self._radvd, radvd_file) or is_urgent
+
+    async def _keep(self, kept: KeptProgram, configuration: str) -> bool:
+        """Keep a program running, or stopped if it has no configuration."""
+        if not configuration:
+            kept.stop()
+            return False
+        try:
+            return await kept.keep(configuration, self._interface)
+        except StateError as error:
+            self._error = str(error)
+        except OSError as error:
+            self._error = f"{kept.program.name} cannot be started: {error.strerror}"
+        return False
+
+    def _pppd_file(self) -> str:
+        """Return pppd's options, or "" for a line without PPPoE. Raises StateError."""
+        if self._provider.pppoe is None:
+            return ""
+        path = self._provider.pppoe.password_file
+        content = self._applied(path)
+        if content is None and self.pppd.program.is_running():
+            return self.pppd.program.configuration()  # The file may have an edit that is a draft.
+        try:
+            if content is None:
+                with open(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
+                    content = file.read(4096)
+            password = parse_password(content or b"")
+        except OSError as error:
+            raise StateError(f"{path} cannot be read: {error.strerror}") from None
+        except ValueError as error:
+            raise StateError(f"{path} {error}") from None
+        return pppd_file(self._name, self._provider, password, self._directory)
+
+    def _end_last_session(self) -> None:
+        """End the session that was dialled last, because the provider may allow only one."""
+        if session := self._facts.get("session"):
+            interface = line_interface(self._name)
+            wire.end_session(interface, self._mac, int(session.value), session.router)
+
+    def _restore_leases(self) -> None:
+        """Give dhcpcd the leases that it shall renew. It takes their age from the files' times."""
+        directory = self._dhcpcd.program.state_directory
+        directory.mkdir(exist_ok=True)
+        now = self._clock()
+        for subject, suffix in _LEASE_FILES.items():
+            file = directory / f"{self._interface}.{suffix}"
+            file.unlink(missing_ok=True)
+            fact = current(self._facts, subject, now=now)
+            if fact and fact.message:
+                replace_file(file, fact.message, mode=0o600, durable=False)
+                learnt_at = time.time() - (now - fact.learnt_at)
+                os.utime(file, (learnt_at, learnt_at))

@@ -1,0 +1,366 @@
+"""The component that runs the `providers` of cluster.yaml on a gateway (ADR 0085). Shell.
+
+::
+
+    dhcpcd, pppd ─► hook ─► facts ─► TCP 7413 ─► facts of the BACKUP
+                              └─► addresses and routes on every gateway, behind its gate
+
+So a failover needs no program on a DHCP line. The new holder starts dhcpcd only to renew.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import socket
+import time
+from collections.abc import Callable, Mapping
+from contextlib import closing, suppress
+from ipaddress import IPv6Interface, ip_interface, ip_network
+
+import structlog
+
+from cluster.gate.deadlines import GateReader
+from cluster.leased.role_publisher import lines_wake_socket
+from hafw.attraction.provider_line import is_line_interface
+from hafw.conditions import Condition, providers
+from hafw.durable import replace_file
+from hafw.errors import HafwError, KernelError
+from hafw.ipc.local_socket import bind_local
+from hafw.ipc.messages import SEGMENT_WEIGHT, Fault
+from hafw.kernel import sysctl
+from hafw.kernel.device_list import DeviceState, is_up, read_devices
+from hafw.kernel.links import LinkEditor
+from hafw.kernel.routes import read_routes
+from hafw.node.local.faults import FaultSource
+from hafw.node.policy.peers import GatewayPeers
+from hafw.node.providers.line import Line, boot_time
+from hafw.node.providers.sharing import TOPIC, FactExchange, FactSender
+from hafw.node.runtime.component import (
+    WHEN_WOKEN,
+    InterfacesChanged,
+    LinesChanged,
+    NextPass,
+    NodeEvent,
+    Publish,
+    Reconciler,
+)
+from hafw.providers.facts import Facts
+from hafw.providers.kernel import LineInstaller
+from hafw.providers.plan import Network, configured_networks, is_own_address
+from hafw.providers.programs import PACKAGES, LineProgram, missing_programs
+from hafw.providers.state import LineState
+from hafw.services.dhcp_file import watch_directory
+
+REST_S = 0.01
+"""The shortest pause between two passes, however often the provider sends something."""
+SETTLE_MS = 5000
+"""How long a holder waits for another gateway to find that it cannot use a line either."""
+PACKAGES_S = 5.0
+"""How often the gateway looks whether the programs are installed."""
+
+
+class ProviderLines(Reconciler):
+    """The component that runs the lines' programs, shares their leases and installs them.
+
+    `applied` returns a service's file as the revision in force has it, or None.
+    """
+
+    gateway_only = True
+    runs_while_stopping = True
+
+    def __init__(
+        self,
+        peers: GatewayPeers,
+        applied: Callable[[str], bytes | None],
+        faults: FaultSource,
+        publish: Publish,
+        log: structlog.stdlib.BoundLogger,
+    ) -> None:
+        super().__init__()
+        config = self._config = peers.config
+        paths = self._paths = peers.paths
+        self._faults = faults
+        self._publish = publish
+        self._log = log
+        self._lines = [
+            Line(config, paths, name, applied) for name in config.providers_of(paths.node)
+        ]
+        exchange = FactExchange(self._lines, self.wake)
+        gateways = {name for line in self._lines for name in config.groups[line.group].order}
+        self._senders = [FactSender(name, peers, exchange) for name in gateways - {paths.node}]
+        if self._lines:
+            peers.channel.serve(TOPIC, exchange.answer)
+        self._installer = LineInstaller()
+        self._states: dict[str, LineState] = {}
+        self._shared: list[Facts] = []
+        self._devices: dict[str, DeviceState] | None = None
+        """The kernel's interfaces by name, or None if they have to be read again."""
+        self._site: list[Network] = []
+        self._routed: list[Network] = []
+        self._stray_addresses: list[Condition] = []
+        self._missing: dict[str, list[str]] = {}
+        self._packages_checked_at = -PACKAGES_S
+        self._resolv_conf = ""
+        self._watches: list[int] = []
+        self._wake_socket: socket.socket | None = None
+
+    def states(self) -> Mapping[str, LineState]:
+        """Return the state of each line, by the provider's name. It is empty at first."""
+        return self._states
+
+    def on_event(self, event: NodeEvent) -> None:
+        """Wake the loop if an interface or an address has changed."""
+        if isinstance(event, InterfacesChanged) and self._lines:
+            self._devices = None
+            self.wake()
+
+    def conditions(self) -> list[Condition]:
+        """Return each line's state and problems, and why a takeover would not keep a line."""
+        found = list(self._stray_addresses)
+        for line in self._lines if self._states else ():
+            found += line.conditions()
+            if reason := self._why_unusable(line):
+                found.append(_unusable(line, reason))
+        late = sorted(sender.peer for sender in self._senders if sender.is_late)
+        return found + [providers.PROVIDER_LEASES_NOT_SHARED(peer=peer) for peer in late]
+
+    def close(self) -> None:
+        """Stop the programs, unless the gateway stays ACTIVE without this hafwd."""
+        self._close_watches()
+        for line, term in zip(self._lines, self._terms(), strict=True):
+            line.close_probe()
+            if not term:
+                line.clients.stop()
+
+    async def run(self) -> None:
+        """Remove the lines that cluster.yaml no longer has, and run the others."""
+        if not (self._lines or self._paths.providers.exists()):
+            return
+        self._remove_former_lines()
+        await asyncio.to_thread(self._set_ports_up)
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(super().run())
+            for sender in self._senders:
+                tasks.create_task(sender.run())
+
+    async def reconcile(self) -> NextPass:
+        """Follow the role, take in what was learnt, and bring kernel and programs up to date."""
+        self._arm_watches()
+        is_urgent = False
+        for line, term in zip(self._lines, self._terms(), strict=True):
+            line.follow_role(term)
+            if term:  # First, because the outage of a PPPoE line lasts until it has dialled.
+                is_urgent |= await line.clients.dial()
+            else:
+                line.clients.stand_by()
+            line.learn()
+        devices = await self._read_devices()
+        for line in self._lines:
+            own = {line.interface, line.port.device}
+            site = self._site + _networks_of(devices, self._is_line_address, but=own)
+            line.update(devices.get(line.interface), site, self._routed)
+        self._share()
+        await self._install(devices)
+        self._announce()
+        for line in self._lines:
+            if line.term:
+                interface = devices.get(line.interface)
+                is_urgent |= await line.clients.serve(
+                    has_interface=bool(interface and interface.up), radvd_file=line.radvd_file()
+                )
+        self._report_faults()
+        if not self._lines:
+            shutil.rmtree(self._paths.providers, ignore_errors=True)
+            return WHEN_WOKEN
+        return NextPass(rest_s=REST_S, poll_s=0.0 if is_urgent else None, on_tick=True)
+
+    def _terms(self) -> list[int]:
+        """Return the gate's term for each line, which is 0 on a BACKUP."""
+        groups = self._config.groups
+        with suppress(HafwError, OSError), closing(GateReader.open(self._paths)) as gate:
+            return [gate.term(groups[line.group].index) for line in self._lines]
+        return [0] * len(self._lines)
+
+    def _remove_former_lines(self) -> None:
+        """Stop the programs of the lines that are gone, and delete their files."""
+        names = {line.name for line in self._lines}
+        for directory in self._paths.providers.glob("*"):
+            if directory.name not in names:
+                for program in PACKAGES:
+                    LineProgram(directory, program).kill()
+                shutil.rmtree(directory, ignore_errors=True)
+
+    def _set_ports_up(self) -> None:
+        """Set the lines' ports up. The system may ignore an interface that has no address."""
+        for line in self._lines:
+            if not line.port.addresses and is_up(line.port.device) is False:
+                with suppress(KernelError), LinkEditor() as links:
+                    sysctl.apply(sysctl.device_sysctls(sysctl.SILENT, line.port.device))
+                    links.set_up(line.port.device, up=True)
+
+    def _arm_watches(self) -> None:
+        """Have hafw-leased and the programs' hook wake this loop. Raises OSError."""
+        wake_path = lines_wake_socket(self._paths)
+        paths = [wake_path, *(line.directory for line in self._lines)]
+        if not self._lines or (self._wake_socket and all(path.exists() for path in paths)):
+            return
+        self._close_watches()
+        loop = asyncio.get_running_loop()
+        for line in self._lines:
+            line.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+            self._watches.append(watch_directory(line.directory))
+            loop.add_reader(self._watches[-1], self._on_readable, self._watches[-1])
+        self._wake_socket = bind_local(wake_path, socket.SOCK_DGRAM)
+        loop.add_reader(self._wake_socket, self._on_readable, self._wake_socket.fileno())
+
+    def _on_readable(self, fd: int) -> None:
+        """Empty a descriptor, and wake the loop."""
+        with suppress(OSError):
+            os.read(fd, 1 << 16)
+        self.wake()
+
+    def _close_watches(self) -> None:
+        """Close the descriptors that wake the loop."""
+        for fd in self._watches:
+            asyncio.get_running_loop().remove_reader(fd)
+            os.close(fd)
+        self._watches = []
+        if self._wake_socket:
+            asyncio.get_running_loop().remove_reader(self._wake_socket)
+            self._wake_socket.close()
+            self._wake_socket = None
+
+    async def _read_devices(self) -> dict[str, DeviceState]:
+        """Return the interfaces, and note the site's networks. Raises KernelError."""
+        if self._devices is not None and self._shared == [line.facts for line in self._lines]:
+            return self._devices
+        self._devices = {}
+        try:
+            listed, routes = await asyncio.to_thread(lambda: (read_devices(), read_routes()))
+        except BaseException:
+            self._devices = None
+            raise
+        devices = {device.name: device for device in listed}
+        if self._devices is not None:  # Otherwise they have changed again meanwhile.
+            self._devices = devices
+        self._site = configured_networks(self._config)
+        routed = [ip_network(route.to) for route in routes if not route.kind]
+        self._routed = [network for network in routed if network.prefixlen > 3]
+        self._stray_addresses = [
+            condition for line in self._lines for condition in _stray_addresses(line, devices)
+        ]
+        return devices
+
+    def _is_line_address(self, device: str, address: str) -> bool:
+        """Return True if an interface has an address for a line, and not from somebody else."""
+        parsed = ip_interface(address)
+        if is_line_interface(device, "macvlan"):
+            return not parsed.is_link_local
+        node_id = self._config.nodes[self._paths.node].id
+        return isinstance(parsed, IPv6Interface) and is_own_address(parsed, node_id)
+
+    def _share(self) -> None:
+        """Have the facts sent if they have changed."""
+        facts = [dict(line.facts) for line in self._lines]
+        if facts != self._shared:
+            self._shared = facts
+            for sender in self._senders:
+                sender.wake()
+
+    async def _install(self, devices: Mapping[str, DeviceState]) -> None:
+        """Give the kernel the lines' addresses and routes. Raises KernelError."""
+        wanted = {line: (line.addresses(), line.routes()) for line in self._lines}
+        present = [
+            (device.name, address.text)
+            for device in devices.values()
+            for address in device.addresses
+            if self._is_line_address(device.name, address.text)
+        ]
+        errors = await asyncio.to_thread(
+            self._installer.install,
+            [address for addresses, _ in wanted.values() for address in addresses],
+            [route for _, routes in wanted.values() for route in routes],
+            present,
+            now=boot_time(),
+        )
+        for line, (addresses, routes) in wanted.items():
+            refused = (errors[entry] for entry in (*addresses, *routes) if entry in errors)
+            line.trouble = next(refused, "")
+
+    def _announce(self) -> None:
+        """Tell the other components, the log and the resolver what has changed."""
+        states = {line.name: line.state() for line in self._lines}
+        if states == self._states:
+            return
+        for line in self._lines:
+            if states[line.name] != self._states.get(line.name):
+                self._log.info("provider_changed", message=str(line.conditions()[0]))
+        self._states = states
+        self._publish(LinesChanged())
+        # A provider's name servers usually answer only its own customers.
+        by_preference = sorted(states.values(), key=lambda state: bool(state.why_down))
+        servers = next((state.name_servers for state in by_preference if state.name_servers), ())
+        text = "".join(f"nameserver {server}\n" for server in servers)
+        if text and text != self._resolv_conf:
+            with suppress(OSError):
+                replace_file(self._paths.resolv_conf, text.encode(), mode=0o644, durable=False)
+                self._paths.resolv_conf.chmod(0o644)
+                self._resolv_conf = text
+
+    def _why_unusable(self, line: Line) -> str:
+        """Return why a line does not work on this gateway, or would not after a takeover."""
+        if missing := self._missing.get(line.name):
+            return f"programs are missing; apt install {' '.join(missing)}"
+        return line.trouble or line.clients.problem()
+
+    def _report_faults(self) -> None:
+        """Tell hafw-leased the lines that this gateway cannot use."""
+        if time.monotonic() - self._packages_checked_at >= PACKAGES_S:
+            self._packages_checked_at = time.monotonic()
+            self._missing = {line.name: missing_programs(line.provider) for line in self._lines}
+        faults = []
+        for line in self._lines:
+            if self._why_unusable(line):
+                fault = Fault(
+                    self._config.groups[line.group].index,
+                    f"provider:{line.name}",
+                    _unusable(line, "see its status"),  # The reason may change often.
+                    weight=SEGMENT_WEIGHT,
+                    settle_ms=SETTLE_MS,
+                    soft=True,
+                )
+                faults.append(fault)
+        self._faults.report(faults)
+
+
+def _unusable(line: Line, reason: str) -> Condition:
+    """Return the condition of a line that this gateway cannot use."""
+    return providers.PROVIDER_UNUSABLE(provider=line.name, group=line.group, reason=reason)
+
+
+def _networks_of(
+    devices: Mapping[str, DeviceState], is_leased: Callable[[str, str], bool], but: set[str]
+) -> list[Network]:
+    """Return the networks of the interfaces' addresses, except those in `but` and leased ones."""
+    found = []
+    for name in devices.keys() - but:
+        for address in devices[name].addresses:
+            parsed = ip_interface(address.text)
+            if not (parsed.is_link_local or is_leased(name, address.text)):
+                found.append(parsed.network)
+    return found
+
+
+def _stray_addresses(line: Line, devices: Mapping[str, DeviceState]) -> list[Condition]:
+    """Return a warning if the system has given a line's port an address."""
+    port = devices.get(line.port.device)
+    for address in port.addresses if port else ():
+        parsed = ip_interface(address.text)
+        if parsed not in line.port.addresses and not parsed.is_link_local:
+            condition = providers.PROVIDER_PORT_CONFIGURED(
+                interface=line.port.device, address=address.text, provider=line.name
+            )
+            return [condition]
+    return []

@@ -1,0 +1,144 @@
+"""Write the configuration of dhcpcd, pppd and radvd for a line. Pure."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection
+from pathlib import Path
+from typing import NamedTuple
+
+from hafw.config.providers import ProviderConfig, line_interface, routed_interface
+
+HOOK = Path(__file__).with_name("report")
+PREFERRED_S_MAX = 2700
+VALID_S_MAX = 5400
+"""The longest lifetimes that hosts are told (RFC 9096, section 4)."""
+PASSWORD_CHARACTERS_MAX = 255
+_ROUTER_LIFETIME_S = 1800
+_HEADER = "# hafwd writes this file from `providers` in cluster.yaml."
+
+
+def dhcpcd_file(name: str, provider: ProviderConfig, mac: str, reports: Path) -> str:
+    """Return the configuration of a dhcpcd that only speaks the protocols."""
+    lines = [
+        _HEADER,
+        f"script {HOOK}",
+        f"env HAFW_REPORTS={reports}",
+        f"duid 00:03:00:01:{mac}",
+        "noconfigure",
+        "nodelay",
+        "noarp",  # The gateways have the address already, and a failover must not give it up.
+        "noipv4ll",
+        "noipv6rs",  # Or the DHCPv6 client would wait for the flags of an advertisement.
+        "vendorclassid",
+        "option domain_name_servers",
+        "option dhcp6_name_servers",
+        f"interface {routed_interface(name, provider)}",
+        "iaid 1",
+    ]
+    lines += ["clientid"] if provider.dhcp else ["ipv6only"]
+    if not provider.delegate:
+        return _text([*lines, "ipv4only"])
+    if not provider.pppoe:
+        lines += ["ipv6rs", "ia_na 1"]
+    lines.append(f"ia_pd 2/::/{provider.prefix_length}" if provider.prefix_length else "ia_pd 2")
+    return _text(lines)
+
+
+def parse_password(content: bytes) -> str:
+    """Return the password in a file, however an editor has saved it. Raises ValueError."""
+    is_utf16 = content.startswith((b"\xff\xfe", b"\xfe\xff"))
+    try:
+        text = content.decode("utf-16" if is_utf16 else "utf-8-sig")
+    except UnicodeDecodeError:
+        raise ValueError("is not in UTF-8") from None
+    lines = [line for line in text.replace("\r", "\n").split("\n") if line.strip()]
+    if len(lines) != 1:
+        raise ValueError("must have the password as its only line")
+    password = lines[0].strip()
+    if not password.isprintable() or len(password.encode()) > PASSWORD_CHARACTERS_MAX:
+        raise ValueError(f"must have up to {PASSWORD_CHARACTERS_MAX} printable characters")
+    return password
+
+
+def pppd_file(name: str, provider: ProviderConfig, password: str, reports: Path) -> str:
+    """Return the options of a pppd that dials once, and ends with its session."""
+    login = provider.pppoe
+    assert login is not None
+    lines = [
+        _HEADER,
+        "plugin pppoe.so",
+        f"nic-{line_interface(name)}",
+        f"ifname {routed_interface(name, provider)}",
+        f"user {_quoted(login.user)}",
+        f"password {_quoted(password)}",
+        f"mtu {login.mtu} mru {login.mtu}",
+        "nodetach nopersist noauth hide-password noccp",
+        "noipdefault nodefaultroute noproxyarp usepeerdns",
+        "+ipv6" if provider.delegate else "noipv6",
+        "pppoe-padi-timeout 1 pppoe-padi-attempts 3",
+        "lcp-echo-interval 1 lcp-echo-failure 5 lcp-echo-adaptive",
+        f"set {_quoted(f'HAFW_REPORTS={reports}')}",
+        f"ip-up-script {_quoted(str(HOOK))}",
+        # The system's scripts would change resolv.conf and the routes.
+        "ip-down-script /bin/true ipv6-up-script /bin/true ipv6-down-script /bin/true",
+    ]
+    if login.service:
+        lines.append(f"pppoe-service {_quoted(login.service)}")
+    return _text(lines)
+
+
+def _quoted(text: str) -> str:
+    """Return a line of text as one word of pppd's options (pppd(8), OPTIONS FILES)."""
+    return '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'
+
+
+class Advertisement(NamedTuple):
+    """What the hosts of one segment are told. `network` is empty if the segment has none."""
+
+    interface: str
+    source: str
+    network: str
+    preferred_left_s: float
+    valid_left_s: float
+    retired: Collection[str]
+    has_other_networks: bool
+
+
+def advertised_s(left_s: float, limit_s: int) -> int:
+    """Return a lifetime that does not outlast the lease, and that seldom changes."""
+    if left_s >= limit_s:
+        return limit_s
+    return 0 if left_s < 1 else 1 << math.floor(math.log2(left_s))
+
+
+def radvd_file(advertisements: Collection[Advertisement]) -> str:
+    """Return the configuration of radvd. Retired networks get lifetimes of 0 (RFC 9096, 3.5)."""
+    lines = [_HEADER]
+    for entry in advertisements:
+        lifetimes = dict.fromkeys(entry.retired, (0, 0))
+        interval_s = 60
+        if entry.network:
+            valid_s = advertised_s(entry.valid_left_s, VALID_S_MAX)
+            preferred_s = advertised_s(entry.preferred_left_s, PREFERRED_S_MAX)
+            lifetimes[entry.network] = min(preferred_s, valid_s), valid_s
+            interval_s = max(4, min(interval_s, (preferred_s or valid_s) // 3))
+        # Without any network, hosts must not keep a default route (RFC 7084, L-4).
+        is_router = entry.network or entry.has_other_networks
+        lines += [
+            f"interface {entry.interface} {{",
+            "  AdvSendAdvert on;",
+            f"  AdvRASrcAddress {{ {entry.source}; }};",
+            f"  MinRtrAdvInterval 3; MaxRtrAdvInterval {interval_s};",
+            f"  AdvDefaultLifetime {_ROUTER_LIFETIME_S if is_router else 0};",
+        ]
+        for network, (preferred_s, valid_s) in lifetimes.items():
+            options = f"AdvPreferredLifetime {preferred_s}; AdvValidLifetime {valid_s};"
+            lines.append(f"  prefix {network} {{ {options} }};")
+        lines.append("};")
+    return _text(lines)
+
+
+def _text(lines: list[str]) -> str:
+    """Join the lines of a file."""
+    return "\n".join(lines) + "\n"

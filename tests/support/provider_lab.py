@@ -1,0 +1,120 @@
+"""The default lab with a provider on its segment `wan`, which the host `server` plays."""
+
+import json
+import os
+import subprocess
+import sys
+from contextlib import ExitStack, contextmanager
+from ipaddress import ip_address, ip_network
+from unittest import mock
+
+from ruamel.yaml import YAML
+
+from tests.support.booted_lab import Connections, added
+from tests.support.own_lab import FOLDER, own_lab
+from tests.support.provider import running_provider, unpacked_programs
+from tests.support.waiting import wait_for
+
+MAC = "02:00:00:00:05:05"
+CABLE = {"segment": "wan", "dhcp": True, "delegate": {"lan": 1}, "mac": MAC}
+POLICY = """\
+zones: {lan: [lan], wan: [cable]}
+rules:
+  - {from: lan, to: any, action: accept}
+nat:
+  masquerade: [{from: lan, to: wan}]
+"""
+
+
+def provider_cluster(provider=CABLE, more=None):
+    """Return the lab's cluster.yaml as a dictionary, with the provider `cable` on `wan`."""
+    cluster = YAML(typ="safe").load(FOLDER / "cluster.yaml")
+    del cluster["groups"]["main"]["vips"]["wan"]
+    for name in ("gw1", "gw2"):
+        del cluster["nodes"][name]["segments"]["wan"]["addresses"]
+    cluster["providers"] = {"cable": dict(provider)}
+    cluster |= {"lease": {"heartbeat_ms": 100, "lease_ms": 1000}, "damping": {"losses": 0}}
+    return added(cluster, more or {})
+
+
+class ProviderLab(Connections):
+    """A running lab and its provider."""
+
+    def __init__(self, lab, provider, stack):
+        super().__init__(stack)
+        self.lab = lab
+        self.provider = provider
+
+    def forget(self):
+        """Make `speak` ignore the connections that are open now."""
+        self._streams.clear()
+
+    def tried(self, host, script):
+        process = self.lab.spawn(
+            host,
+            ["sh", "-ec", script],
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+        )
+        output = process.communicate()[0]
+        return subprocess.CompletedProcess(script, process.returncode, output)
+
+    def run(self, host, script):
+        done = self.tried(host, script)
+        assert done.returncode == 0, f"{host}# {script}\n{done.stdout}"
+        return done.stdout
+
+    def wait(self, host, script, timeout_s=60):
+        wait_for(
+            lambda: f"{host}# {script}\n{self.tried(host, script).stdout}",
+            lambda: self.tried(host, f"{script} || {{ sleep 0.2; false; }}").returncode == 0,
+            timeout_s,
+        )
+
+    def status(self, host):
+        return json.loads(self.tried(host, "hafwctl status --json").stdout)
+
+    def wait_problem(self, host, code, timeout_s=60):
+        """Wait until `status` has a condition, and return its row."""
+
+        def find():
+            rows = self.status(host)["problems"]
+            return next((row for row in rows if row["code"] == code), None)
+
+        return wait_for(lambda: self.tried(host, "hafwctl status").stdout, find, timeout_s)
+
+    def roles(self):
+        """Return the ACTIVE gateway and the BACKUP."""
+
+        def holder():
+            return self.status("wit")["groups"][0]["holder"] in self.lab.gateways
+
+        wait_for("a gateway is ACTIVE", holder, 60)
+        active = self.status("wit")["groups"][0]["holder"]
+        return active, "gw2" if active == "gw1" else "gw1"
+
+    def preferred_address(self, prefix):
+        """Return the client's address in a prefix, if it would use that for new connections."""
+        shown = self.run("client", "ip -6 -json address show dev lan0 -tentative -deprecated")
+        for link in json.loads(shown):
+            for entry in filter(None, link["addr_info"]):
+                if ip_address(entry["local"]) in ip_network(prefix):
+                    return entry["local"]
+        return None
+
+
+@contextmanager
+def provider_lab(folder, *, provider=CABLE, more=None, policy=POLICY, **options):
+    """Yield a `ProviderLab` without systemd. `options` are for its `Provider`."""
+    cluster = json.dumps(provider_cluster(provider, more))
+    path = f"{sys.prefix}/bin:{os.environ['PATH']}:{unpacked_programs()}"
+    with ExitStack() as stack:
+        stack.enter_context(mock.patch.dict(os.environ, PATH=path))
+        lab = stack.enter_context(own_lab(folder, "", policy, cluster))
+        running = running_provider("hafw-server", "wan0", MAC, folder, **options)
+        site = ProviderLab(lab, stack.enter_context(running), stack)
+        site.run(
+            "client", "sysctl -qw net.ipv6.conf.lan0.accept_ra=1 net.ipv6.conf.lan0.autoconf=1"
+        )
+        yield site
