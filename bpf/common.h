@@ -15,6 +15,10 @@
 #define VERDICT_NEXT TC_ACT_UNSPEC // Go on to the next program, or to the network stack.
 #define VERDICT_DROP TC_ACT_SHOT
 
+// The packet marks that the ruleset tests.
+#define HANDOVER_MARK 0x4841 // The packet arrived during a planned handover.
+#define OPEN_MARK     0x4843 // The packet arrived while the group was ACTIVE here.
+
 // Read memory that a daemon may write at the same time, with exactly one load.
 #define READ_ONCE(field) (*(const volatile typeof(field) *)&(field))
 

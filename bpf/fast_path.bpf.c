@@ -490,7 +490,8 @@ static __always_inline bool is_ordinary(struct __sk_buff *skb, const struct pack
 	if (bpf_core_field_exists(kernel_skb->active_extensions) && kernel_skb->active_extensions)
 		return false;
 	// Earlier hooks may have set these. The gate marks packets during a handover.
-	if (skb->mark | skb->priority | kernel_skb->_nfct)
+	// A provider's line also has the program that sets OPEN_MARK, which the ruleset removes again.
+	if ((skb->mark && skb->mark != OPEN_MARK) || skb->priority || kernel_skb->_nfct)
 		return false;
 	return !packet->is_last_hop && (!packet->is_tcp || packet->segment.flags == TCP_ACK);
 }

@@ -8,10 +8,6 @@
 
 #define GROUP_INDEX_MAX 15
 
-// The packet marks that the ruleset tests.
-#define HANDOVER_MARK 0x4841 // The packet arrived during a planned handover.
-#define OPEN_MARK     0x4843 // The packet arrived while the group was ACTIVE here.
-
 // Deadlines are absolute times on CLOCK_BOOTTIME. A deadline of 0 closes the gate.
 struct group_gate {
 	__u64 announce_ns; // Frames may leave until this time.

@@ -124,6 +124,11 @@ class NodePaths:
         return self.run / "recorder.sock"
 
     @property
+    def line_addresses(self) -> Path:
+        """The file with the providers' current addresses, from which a load fills its sets."""
+        return self.run / "line-addresses.json"
+
+    @property
     def loaded_pack(self) -> Path:
         """The file that bundles the loaded policy's files, as they were when it was loaded."""
         return self.run / "ruleset.pack"

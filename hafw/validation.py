@@ -371,7 +371,7 @@ def _check_policy(
 ) -> CheckReport:
     """Validate a policy and, if `cluster` is given, compile and lint it. Raises ConfigError."""
     policy = validate_policy(document, cluster)
-    report = CheckReport(str(file), "policy", facts=_policy_facts(policy), notes=notes)
+    report = CheckReport(str(file), "policy", facts=_policy_facts(policy, cluster), notes=notes)
     if cluster is not None:
         for name, node in cluster.nodes.items():
             if node.role == "gateway":
@@ -413,7 +413,7 @@ def _load_optional_cluster(file: Path) -> tuple[ClusterConfig | None, list[str]]
         return None, [f"{file} has {count} problems: segments and VIPs were not checked"]
 
 
-def _policy_facts(policy: Policy) -> list[tuple[str, str]]:
+def _policy_facts(policy: Policy, cluster: ClusterConfig | None) -> list[tuple[str, str]]:
     """Summarize a policy's zones, rules, NAT, helpers and hash as (label, value) pairs."""
     nat = policy.nat
     zones = ", ".join(f"{name} ({', '.join(s)})" for name, s in policy.zones.items())
@@ -431,7 +431,7 @@ def _policy_facts(policy: Policy) -> list[tuple[str, str]]:
         ("translations", translations),
         *([("disabled", first_few(disabled))] if disabled else []),
         ("helpers", ", ".join(policy.helpers) or "none"),
-        ("hash", policy_hash(policy)),
+        ("hash", policy_hash(policy, cluster)),
     ]
 
 

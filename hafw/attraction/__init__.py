@@ -8,6 +8,8 @@ of a node's groups. The methods are `hafw.attraction.virtual_mac` and `hafw.attr
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from hafw.attraction.model import AttractionMethod, GroupInterface
 from hafw.attraction.provider_line import is_line_interface, line_announcements, line_interfaces
 from hafw.attraction.routed import Routed
@@ -43,6 +45,18 @@ def group_interfaces(cluster: ClusterConfig, node_name: str) -> list[GroupInterf
 def created_interfaces(cluster: ClusterConfig, node_name: str) -> list[GroupInterface]:
     """Return all interfaces that hafw keeps behind the gate: the groups' and the providers'."""
     return [*group_interfaces(cluster, node_name), *line_interfaces(cluster, node_name)]
+
+
+def cached_interfaces(cluster: ClusterConfig, node_name: str) -> list[GroupInterface]:
+    """Return the interfaces that the fast path can serve. Forwarded packets leave by `parent`.
+
+    A line's interface also sends, and so counts as its own parent. PPP has no Ethernet header.
+    """
+    found = group_interfaces(cluster, node_name)
+    for line in line_interfaces(cluster, node_name):
+        if not cluster.providers[line.provider].pppoe:
+            found.append(replace(line, parent=line.name))
+    return found
 
 
 def announcements(cluster: ClusterConfig, node_name: str, group: str) -> dict[str, list[bytes]]:

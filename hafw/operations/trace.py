@@ -28,6 +28,9 @@ from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.names import POLICY_TABLE, TABLES
 from hafw.policy.loader.client import read_ruleset
 from hafw.policy.reader import load_policy
+from hafw.policy.schema.places import bare_segments
+from hafw.policy.store.line_addresses import LineAddresses
+from hafw.policy.store.line_sets import saved_lines
 from hafw.policy.testing.network import described_sandbox, gateway_at, route_remote_addresses
 from hafw.policy.trace.follow import PacketTrace, trace_packet
 from hafw.policy.trace.packets import WITH_PORTS, build
@@ -65,8 +68,9 @@ def trace_flow(
     packet, notes = _with_vip(cluster.config, packet)
     data = build(packet, **header)
     steered = _steered_group(cluster, packet, way, group)
-    node = _tracing_node(cluster, steered or group)
-    direct = _direct_receiver(cluster, packet, way)
+    node = _session_holder(cluster, steered or group) or _tracing_node(cluster, steered or group)
+    lines = saved_lines(NodePaths(cluster.local[0]))
+    direct = _direct_receiver(cluster, packet, way, lines)
     if direct and (direct in cluster.local or direct in cluster.reached):
         node = direct
     local_node = node if node in cluster.local else cluster.local[0]
@@ -82,7 +86,7 @@ def trace_flow(
 
     sandbox, device, journey = trace_on(node)
     # A packet for a gateway, also after NAT, may reach it only through the ACTIVE one.
-    if gateway_at(cluster.config, journey.left.dst) and not direct:
+    if gateway_at(cluster.config, journey.left.dst, lines) and not direct:
         holder = _holder_behind(cluster, sandbox, device)
         if holder and holder != node:
             node = holder
@@ -90,11 +94,11 @@ def trace_flow(
             sandbox, device, journey = trace_on(node)
     with node_namespace(local_node, NodePaths(local_node)):
         notes += _caveats(cluster, node, packet, steered)
-    receiver = gateway_at(cluster.config, journey.left.dst)
+    receiver = gateway_at(cluster.config, journey.left.dst, lines)
     if receiver and journey.verdict == "forwarded":
         peer, segment = receiver
         view = GatewayView(load_policy(policy), cluster.config, peer)
-        with described_sandbox(view, sandbox.devices.keys() - {FENCE_DEVICE}) as copy:
+        with described_sandbox(view, sandbox.devices.keys() - {FENCE_DEVICE}, lines) as copy:
             route_remote_addresses(view, segment)
             data = build(journey.left, **header | {"ttl": journey.ttl})
             arrival = trace_packet(copy, policy, lists, view.device(segment), data, SOME_MAC)
@@ -195,14 +199,30 @@ def _tracing_node(cluster: GatewayTables, group: str | None) -> str:
     return holder if holder in nodes else nodes[0]
 
 
-def _direct_receiver(cluster: GatewayTables, packet: Tuple, way: str | None) -> str | None:
+def _session_holder(cluster: GatewayTables, group: str | None) -> str | None:
+    """Return the reachable gateway with a PPPoE session, whose routes a BACKUP lacks."""
+    config = cluster.config
+    for name, provider in config.providers.items():
+        its_group = config.provider_group(name)
+        holder = cluster.holders.get(its_group)
+        if provider.pppoe and group in (None, its_group) and holder in cluster.reached:
+            return holder
+    return None
+
+
+def _direct_receiver(
+    cluster: GatewayTables, packet: Tuple, way: str | None, lines: LineAddresses
+) -> str | None:
     """Return the gateway whose address a host on that address's own segment sends to, if any."""
-    receiver = gateway_at(cluster.config, packet.dst)
-    if receiver is None or gateway_at(cluster.config, packet.src):
+    receiver = gateway_at(cluster.config, packet.dst, lines)
+    if receiver is None or gateway_at(cluster.config, packet.src, lines):
         return None
     gateway, segment = receiver
     addresses = cluster.config.nodes[gateway].segments[segment].addresses
-    is_neighbour = any(ip_address(packet.src) in address.network for address in addresses)
+    networks = [address.network for address in addresses]
+    if ip_address(packet.dst) in lines.gateways(cluster.config):
+        networks = [lines.networks[segment]]
+    is_neighbour = any(ip_address(packet.src) in network for network in networks)
     return gateway if is_neighbour and way in (None, segment) else None
 
 
@@ -262,6 +282,7 @@ def _ingress_device(sandbox: Sandbox, packet: Tuple, name: str | None, group: st
         raise RefusedError(
             f"{sandbox.node} has no route to the source: add --in with one of {known}"
         )
+    name = bare_segments(config).get(name, name)
     if name in segments and segments[name].device in sandbox.devices:
         return sandbox.ways_on(segments[name].device, packet, group)[0]
     if name in config.devices:

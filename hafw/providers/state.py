@@ -18,6 +18,8 @@ class LineState(msgspec.Struct, frozen=True):
     """The public addresses that `interface` has on this gateway."""
     routers: dict[int, IPv4Address | IPv6Address | None] = {}
     """The router of each IP version that has a default route here. PPP has None."""
+    prefix: IPv6Network | None = None
+    """The whole delegated prefix."""
     networks: dict[str, IPv6Network] = {}
     """The /64 of the delegated prefix that each segment has."""
     retired: dict[str, tuple[IPv6Network, ...]] = {}

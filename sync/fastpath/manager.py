@@ -21,7 +21,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from hafw.attraction import group_interfaces
+from hafw.attraction import cached_interfaces
 from hafw.conditions import Condition, syncd
 from hafw.config.model import ClusterConfig
 from hafw.errors import KernelError
@@ -127,7 +127,7 @@ class FastPath:
 
     def use(self, config: ClusterConfig, node_name: str) -> None:
         """Take the groups and segments of a configuration. Balanced groups stay slow."""
-        self._interfaces = group_interfaces(config, node_name)
+        self._interfaces = cached_interfaces(config, node_name)
         self._groups = {group.index for group in config.groups.values() if not group.is_balanced}
         self._choose_interfaces()
 

@@ -12,7 +12,7 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
-from hafw.attraction import group_interfaces
+from hafw.attraction import cached_interfaces
 from hafw.conditions.syncd import OBSTACLE_ADVICE
 from hafw.config.model import ClusterConfig
 from hafw.ipc.messages import FastPathPermit
@@ -55,7 +55,7 @@ def check_machine(config: ClusterConfig, node_name: str) -> FastPathPermit:
         objects = (content for _, content in dump_nftables(uapi.NFT_MSG_GETOBJ, query=_TIMEOUTS))
         if why_not := _legacy_table() or timeout_obstacle(objects):
             return FastPathPermit(why_not + OBSTACLE_ADVICE)
-        interfaces = group_interfaces(config, node_name)
+        interfaces = cached_interfaces(config, node_name)
         links = _read_links()
         served = [_with_lower(interface, links) for interface in served_interfaces(interfaces)]
         obstacles = _tc_obstacles(served, links)

@@ -22,6 +22,7 @@ from hafw.policy.compiler.expressions import (
 )
 from hafw.policy.schema.addresses import AddressList, Entry, Range, list_of, set_elements, union_of
 from hafw.policy.schema.model import Policy, conditions
+from hafw.policy.store.line_addresses import host_set
 
 INLINE_ADDRESSES_MAX = 64
 """Maximum number of addresses in a list that is written inline in its rules."""
@@ -41,8 +42,16 @@ class AddressSets:
     def __init__(self, policy: Policy) -> None:
         self._policy = policy
         self._live = policy.live_lists
+        self.host_sets = {
+            name: host_set(*listed.delegated)
+            for name, listed in policy.addresses.items()
+            if listed.delegated
+        }
+        """The set of each list that stands for a host in a delegated network."""
         self._for_files: list[list[Entry]] = [
-            [name] for name in policy.addresses if f"@list_{name}_" in policy.nft_text.code
+            [name]
+            for name, listed in policy.addresses.items()
+            if f"@list_{name}_" in policy.nft_text.code and not listed.delegated
         ]
         self._known: dict[int, tuple[str, AddressList]] = {}
         """The set name and contents of each list, keyed by the `id()` of the list in the
@@ -100,7 +109,10 @@ class AddressSets:
         name, found = self._name_and_addresses(entries)
         sets = [name] if found.of(family) else []
         sets += [f"live_{live}_" for live in self._live if live in entries]
-        return [payload("ip" if family == 4 else "ip6", field, f"@{s}{family}") for s in sets]
+        sets = [f"{stem}{family}" for stem in sets]
+        if family == 6:
+            sets += sorted({hosts for key, hosts in self.host_sets.items() if key in entries})
+        return [payload("ip" if family == 4 else "ip6", field, f"@{s}") for s in sets]
 
     def declare(self, table: TableWriter) -> None:
         """Add to the table every address set that the policy's rules or nft files refer to."""

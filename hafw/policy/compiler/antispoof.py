@@ -48,13 +48,19 @@ from hafw.policy.compiler.gate_marks import (
     add_tunnel_source_rules,
 )
 from hafw.policy.compiler.gateway_view import GatewayView, Ip, Net
+from hafw.policy.compiler.line_sets import add_delegated_dispatch
 from hafw.policy.compiler.providers import drop_beside_lines
 from hafw.policy.compiler.self_test import add_probe_raw_rules
+from hafw.policy.store.line_addresses import PREFIX_SET
 
 COUNTERS = {"spoofed": "packets whose source belongs to another segment"}
 
 _NOTRACK: Expression = {"notrack": None}
 _PEERS = "from_peers"
+_PREFIX = "from_prefix"
+_SOURCE_HAS_NO_ROUTE: Expression = {
+    "match": {"op": "==", "left": {"fib": {"result": "oif", "flags": ["saddr"]}}, "right": False}
+}
 _LINK_SCOPE = ip_network("fe80::/10"), ip_network("ff02::/16")
 _NETWORKS_FEW = 2
 """Up to this many networks are compared one by one, which is faster than a lookup."""
@@ -90,11 +96,27 @@ def add_raw_chains(table: TableWriter, site: GatewayView) -> None:
             protocol = "ip" if family == 4 else "ip6"
             is_peer = payload(protocol, "saddr", f"@{name}")
             table.rule("raw_prerouting", _shares_prefix(peers), is_peer, goto(_PEERS))
+    if site.delegated:
+        _add_prefix_rules(table, site)
     for matches in incoming_cluster_matches(site):
         table.rule(_PEERS, *matches, _NOTRACK)
     table.rule("raw_output", meta("mark", HOST_PROBE_MARK), _NOTRACK)
     for matches in outgoing_cluster_matches(site):
         table.rule("raw_output", *matches, _NOTRACK)
+
+
+def _add_prefix_rules(table: TableWriter, site: GatewayView) -> None:
+    """Add the anti-spoofing rules for packets with a source in the delegated prefix.
+
+    The rest of the prefix is unreachable, unless the user has routed a part to an inner router.
+    """
+    table.chain(_PREFIX)
+    table.rule("raw_prerouting", payload("ip6", "saddr", f"@{PREFIX_SET}"), goto(_PREFIX))
+    targets = {segment: _chain_name(segment) for segment in site.delegated}
+    add_delegated_dispatch(table, site, _PREFIX, "saddr", targets)
+    if site.line_interfaces:
+        table.rule(_PREFIX, iifname(one_of(sorted(site.line_interfaces))), count("spoofed"), DROP)
+    table.rule(_PREFIX, iifname("lo", "!="), _SOURCE_HAS_NO_ROUTE, count("spoofed"), DROP)
 
 
 def _chain_name(segment: str) -> str:

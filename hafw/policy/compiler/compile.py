@@ -22,6 +22,7 @@ from hafw.policy.compiler.declared_block_list import add_declared_block_rules
 from hafw.policy.compiler.expressions import TableWriter, delete_table_commands
 from hafw.policy.compiler.filter import add_filter_rules
 from hafw.policy.compiler.gateway_view import GatewayView
+from hafw.policy.compiler.line_sets import add_line_sets
 from hafw.policy.compiler.marks import add_mark_rules
 from hafw.policy.compiler.names import FORMER_TABLES, MARKER, POLICY_TABLE
 from hafw.policy.compiler.names import TABLES as TABLES  # Of the first release.
@@ -58,6 +59,7 @@ def compile_policy(
     add_shared_inspection(table, site)
     add_relay_rules(table, site)
     add_declared_block_rules(table, site)
+    add_line_sets(table, site)
     adapt_to_vrfs(table, site)
     rest = [
         *state_table().kept(),
@@ -73,13 +75,22 @@ def compile_policy(
     return {"nftables": [*commands, {"add": {"chain": marker}}, *rest]}
 
 
-def policy_hash(policy: Policy) -> str:
-    """Return a 16-digit hash of the policy's content, independent of node and YAML formatting."""
+def policy_hash(policy: Policy, cluster: ClusterConfig | None = None) -> str:
+    """Return a 16-digit hash of the policy's content, independent of node and YAML formatting.
+
+    Only in a `cluster` with PPPoE does `clamp_mss: false` differ from leaving the key out.
+    """
     content = msgspec.json.decode(policy.model_dump_json(by_alias=True))
     for name, classifier in policy.classifiers.items():
         content["classifiers"][name]["code"] = classifier.code
     if policy.live_lists:
         content["live"] = sorted(policy.live_lists)
+    for name, listed in policy.addresses.items():
+        if listed.delegated:
+            content["addresses"][name] = listed.delegated._asdict()
+    has_pppoe = cluster and any(provider.pppoe for provider in cluster.providers.values())
+    if has_pppoe and "clamp_mss" in policy.model_fields_set:
+        content["clamp_mss"] = policy.clamp_mss
     if policy.list_sources:
         content["sources"] = msgspec.to_builtins(policy.list_sources)
     if policy.nft:

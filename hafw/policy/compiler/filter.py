@@ -49,10 +49,10 @@ from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.handoff_hints import add_hint_chains
 from hafw.policy.compiler.helpers import accept_established, add_helper_rules
 from hafw.policy.compiler.inspection import add_inspection_chains
-from hafw.policy.compiler.mss import add_mss_rules
+from hafw.policy.compiler.mss import add_mss_rules, add_pppoe_mss_rules
 from hafw.policy.compiler.nat import accept_translated, reject_untranslatable
 from hafw.policy.compiler.peer_access import add_peer_access_rules
-from hafw.policy.compiler.providers import accept_dhcp
+from hafw.policy.compiler.providers import accept_dhcp, reject_retired_sources
 from hafw.policy.compiler.route_checks import add_route_checks
 from hafw.policy.compiler.rule import add_synproxy_ack_rules, log_statements
 from hafw.policy.compiler.self_test import accept_probes
@@ -110,6 +110,8 @@ def add_filter_rules(table: TableWriter, site: GatewayView, *, merged: bool = Tr
     record_own_mac_senders(table, site)
     if site.policy.clamp_mss:
         add_mss_rules(table, site)
+    add_pppoe_mss_rules(table, site)
+    reject_retired_sources(table, site)
     add_sync_class_chains(table, site)
     add_inspection_chains(table, site)
     add_hint_chains(table, site)

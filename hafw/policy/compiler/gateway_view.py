@@ -89,6 +89,14 @@ class GatewayView:
         """The segments that only carry a provider's line. They are in no zone, not even `any`."""
         self.line_interfaces = [self.egress_device(name) for name in self.providers]
         """The interfaces that have the addresses and routes of this node's providers."""
+        self.delegated: list[str] = []
+        """This node's segments that get a network of a provider's prefix."""
+        self.fixed_lines: dict[Ip, str] = {}
+        """The provider of each fixed public address."""
+        for name, provider in cluster.providers.items():
+            self.delegated += [place for place in provider.delegate if place in self.node.segments]
+            if provider.address:
+                self.fixed_lines[provider.address.ip] = name
 
     @property
     def segments(self) -> list[str]:

@@ -18,6 +18,7 @@ from hafw.policy.compiler.expressions import (
     iifname,
     in_set,
     jump,
+    oifname,
     one_of,
     tcp_flags,
 )
@@ -50,6 +51,27 @@ def add_mss_rules(table: TableWriter, site: GatewayView) -> None:
         for mtu in UPLINK_MTUS:
             has_mtu = in_set({"|": [uplink_bits, mtu << UPLINK_MTU_SHIFT]}, UPLINK_MTU_SET)
             table.rule(chain, has_mtu, _lower_mss(mtu - header_bytes), comment="clamp_mss")
+
+
+def add_pppoe_mss_rules(table: TableWriter, site: GatewayView) -> None:
+    """Add the rules that clamp the MSS on PPPoE lines, unless the policy has `clamp_mss: false`.
+
+    The route back may be another line's, so arriving packets are also clamped to the line's `mtu`.
+    """
+    if "clamp_mss" in site.policy.model_fields_set and not site.policy.clamp_mss:
+        return
+    syn = tcp_flags(("syn",), (), "!=")
+    to_route = _lower_mss({"rt": {"key": "mtu"}})
+    for name, provider in site.providers.items():
+        if provider.pppoe is None:
+            continue
+        device = site.egress_device(name)
+        for way in (oifname(device), iifname(device)):
+            table.rule(TCP_ENDS, syn, way, to_route, comment="MSS of PPPoE")
+        for family, header_bytes in _HEADER_BYTES.items():
+            to_line = _lower_mss(provider.pppoe.mtu - header_bytes)
+            arriving = family_is(family), iifname(device)
+            table.rule(TCP_ENDS, syn, *arriving, to_line, comment="MSS of PPPoE")
 
 
 def _lower_mss(value: Expression | int) -> Expression:

@@ -44,6 +44,7 @@ from hafw.policy.compiler.expressions import (
     ct_mark_is,
     ct_status_has,
     destination_not_local,
+    either,
     family_is,
     iifname,
     in_network,
@@ -57,6 +58,7 @@ from hafw.policy.compiler.expressions import (
 )
 from hafw.policy.compiler.gateway_view import GatewayView, Ip, Net
 from hafw.policy.compiler.handoff_hints import hint_jump
+from hafw.policy.compiler.line_sets import delegated_matches
 from hafw.policy.compiler.matches import rule_matches
 from hafw.policy.compiler.names import FIXED_SOURCES_SET
 from hafw.policy.compiler.nptv6 import UNTRANSLATABLE, add_mapping_chains, source_is_untranslatable
@@ -67,6 +69,8 @@ from hafw.policy.schema.addresses import list_of, set_elements
 from hafw.policy.schema.fields import TargetAddress
 from hafw.policy.schema.nat import Dnat, Masquerade, Netmap, Pool, Redirect, Snat, parse_pool
 from hafw.policy.schema.nptv6 import NeutralMapping
+from hafw.policy.schema.places import lines_with
+from hafw.policy.store.line_addresses import address_set
 
 _SEED = 0x68616677
 """Without a seed each kernel picks a random one. Changing it would move every sticky source."""
@@ -102,6 +106,8 @@ class DestinationPart:
     target: TargetAddress
     drawn: list[Expression]
     """The hash conditions that select this target, if the rule has several."""
+    lines: tuple[str, ...] = ()
+    """The providers whose current addresses are translated, besides `vips`."""
 
 
 def add_nat_rules(table: TableWriter, site: GatewayView) -> None:
@@ -177,16 +183,19 @@ def destination_parts(site: GatewayView, rule: Dnat | Redirect) -> Iterator[Dest
     )
     for family in dict.fromkeys(target.address.version for target in rule.to if segments):
         vips: list[Ip] = []
+        lines: list[str] = []
         if isinstance(rule, Dnat) and rule.destination:
             if family not in site.lists.families(rule.destination):
                 continue
             vips = [v for v in site.all_vips(family) if v in site.lists.resolved(rule.destination)]
         elif isinstance(rule, Dnat):
             vips = [vip for vip in rule.vip or site.vips_on(rule.on) if vip.version == family]
-            if not vips:
+            if not rule.vip:
+                lines = lines_with(site.cluster, rule.on, family)
+            if not vips and not lines:
                 continue
         for drawn, target in by_weight(rule.shares(family), family, sticky=rule.sticky):
-            yield DestinationPart(segments, tuple(vips), target, drawn)
+            yield DestinationPart(segments, tuple(vips), target, drawn, tuple(lines))
 
 
 def _add_dnat_rules(
@@ -254,7 +263,17 @@ def _destination_matches(
         own = address_in("daddr", [a.ip for port in ports for a in port.addresses], family)
         listed = site.lists.match("daddr", rule.destination, family)
         return [listed, no_gateway, own and negated(own)]
-    return [address_in("daddr", part.vips, family)]
+    return [_to_public_address(part)]
+
+
+def _to_public_address(part: DestinationPart) -> Expression:
+    """Return the match for packets to the VIPs and lines of a port forward."""
+    family = part.target.address.version
+    sets = [address_set(line, family) for line in part.lines]
+    matches = [payload(_protocol(family), "daddr", f"@{name}") for name in sets]
+    if to_vips := address_in("daddr", part.vips, family):
+        matches.append(to_vips)
+    return either(matches)
 
 
 def _add_netmap_rules(table: TableWriter, site: GatewayView, family: int) -> None:
@@ -379,7 +398,7 @@ def _add_hairpin_rules(table: TableWriter, site: GatewayView) -> None:
                     for segment in sorted(group.vips)
                     for vip in site.vips(group, segment, family)
                 ]
-            neighbours = address_in("saddr", site.networks(segment), family)
+            neighbours = _from_segments(site, [segment], family)
             if vips and neighbours:
                 table.rule(
                     "nat_postrouting",
@@ -420,6 +439,7 @@ def _source_pools(site: GatewayView, rule: Masquerade, group: str, segment: str)
             for pool in rule.address:
                 routed = pool.first not in site.group_of_vip
                 routed &= site.group_of_pool(pool) in (None, group)
+                routed &= pool.size > 1 or site.fixed_lines.get(pool.first, segment) == segment
                 if pool.version == family and (routed or pool.first in vips):
                     yield pool
         elif segment not in site.cluster.devices and vips:
@@ -485,9 +505,19 @@ def _zone_matches(site: GatewayView, zone: str, family: int) -> Iterator[list[Ex
     flows opened by SYNPROXY.
     """
     yield [iifname(f"@{zone_set(zone, 'in')}")]
-    networks = [n for segment in site.zone_segments(zone) for n in site.networks(segment)]
-    if hosts := address_in("saddr", networks, family):
+    if hosts := _from_segments(site, site.zone_segments(zone), family):
         yield [meta("iif", 0), hosts]
+
+
+def _from_segments(site: GatewayView, segments: list[str], family: int) -> Expression | None:
+    """Return the match for sources in the networks of some segments, or None without any."""
+    networks: list[Net] = []
+    for segment in segments:
+        networks += site.networks(segment)
+    matches = delegated_matches(site, "saddr", segments) if family == 6 else []
+    if fixed := address_in("saddr", networks, family):
+        matches.append(fixed)
+    return either(matches) if matches else None
 
 
 def accept_translated(table: TableWriter, site: GatewayView) -> None:
@@ -511,7 +541,7 @@ def _original_matches(
     elif rule.destination:
         matches = [site.lists.match("daddr", rule.destination, family)]
     else:
-        matches = [address_in("daddr", part.vips, family)]
+        matches = [_to_public_address(part)]
     if rule.ports:
         matches.append(ports_in(protocol, "dport", rule.ports))
     return [before_dnat(match) for match in matches if match is not None]

@@ -47,6 +47,7 @@ from hafw.policy.compiler.expressions import (
     peer,
 )
 from hafw.policy.compiler.gateway_view import GatewayView, Net
+from hafw.policy.compiler.line_sets import add_delegated_dispatch, delegated_matches
 from hafw.policy.compiler.zones import ROUTED, TO_GATEWAYS, to_gateway
 from hafw.policy.schema.conditions import enabled
 from hafw.policy.schema.marks import uplink_id
@@ -73,10 +74,12 @@ def add_peer_access_rules(table: TableWriter, site: GatewayView) -> None:
             table.rule(_FOREIGN_SOURCE, payload(*field, _HOP_LIMIT), service, goto(ROUTED))
     table.rule(_FOREIGN_SOURCE, count("spoofed"), DROP)
     for device in dict.fromkeys(map(site.device, site.segments)):
+        others = [segment for segment in site.segments if site.device(segment) != device]
         foreign = []
-        for segment in site.segments:
-            if site.device(segment) != device:
-                foreign += site.networks(segment)
+        for segment in others:
+            foreign += site.networks(segment)
+        for delegated in delegated_matches(site, "saddr", others):
+            table.rule("input", iifname(device), delegated, goto(_FOREIGN_SOURCE))
         for family in (4, 6):
             if sources := address_in("saddr", foreign, family):
                 table.rule("input", iifname(device), sources, goto(_FOREIGN_SOURCE))
@@ -102,6 +105,7 @@ def _add_reply_check(table: TableWriter, site: GatewayView) -> None:
         table.rule(chain, oifname(one_of(devices)), RETURN)
         table.rule(chain, goto(_STRAY_REPLY))
         chains |= dict.fromkeys(site.networks(segment), chain)
+        add_delegated_dispatch(table, site, _CHECK_REPLY, "daddr", {segment: chain})
         neighbours.update(devices)
     add_network_dispatch(table, _CHECK_REPLY, "daddr", chains)
     table.rule(_STRAY_REPLY, oifname(one_of(sorted(neighbours))), count("spoofed"), DROP)

@@ -12,6 +12,7 @@ from hafw.policy.compiler.expressions import (
     DROP,
     Expression,
     TableWriter,
+    count,
     family_is,
     iifname,
     in_network,
@@ -20,10 +21,12 @@ from hafw.policy.compiler.expressions import (
     payload,
 )
 from hafw.policy.compiler.gateway_view import LINK_LOCAL, GatewayView
+from hafw.policy.store.line_addresses import RETIRED_SET
 
 _DHCP_PORTS = {4: (68, 67), 6: (546, 547)}
 """The UDP ports of the client and of the server (RFC 2131, RFC 8415)."""
 _DHCP_COMMENT = "DHCP of a provider"
+_RETIRED_COUNTER = "retired_source"
 
 
 def drop_beside_lines(table: TableWriter, site: GatewayView) -> None:
@@ -47,6 +50,19 @@ def accept_dhcp(table: TableWriter, site: GatewayView) -> None:
             by_line = oifname(one_of(sorted(site.line_interfaces)))
             ports = payload("udp", "sport", client), payload("udp", "dport", server)
             table.rule("output", by_line, family_is(family), *ports, ACCEPT, comment=_DHCP_COMMENT)
+
+
+def reject_retired_sources(table: TableWriter, site: GatewayView) -> None:
+    """Add the forward rule that tells a host to stop using a lost network (RFC 7084, L-14).
+
+    It must precede the rule for established flows, whose replies can no longer arrive.
+    """
+    if devices := site.ingress_devices(site.delegated):
+        table.counter(_RETIRED_COUNTER)
+        retired = payload("ip6", "saddr", f"@{RETIRED_SET}")
+        reject = {"reject": {"type": "icmpv6", "expr": "policy-fail"}}
+        matches = retired, iifname(one_of(devices)), count(_RETIRED_COUNTER)
+        table.rule("forward", *matches, reject, comment="the provider has withdrawn this prefix")
 
 
 def exempt_dhcp_from_nat(table: TableWriter, site: GatewayView) -> None:

@@ -23,6 +23,7 @@ from hafw.policy.compiler.expressions import (
     one_of,
 )
 from hafw.policy.compiler.gateway_view import GatewayView, Net
+from hafw.policy.compiler.line_sets import add_delegated_dispatch
 
 COUNTERS = {"misrouted": "first packets for a segment that would leave by another interface"}
 
@@ -61,6 +62,7 @@ def _add_check(table: TableWriter, site: GatewayView, chain: str, segments: list
     subnets: list[Net] = []
     for segment in segments:
         chains |= dict.fromkeys(site.networks(segment), _chain_name(segment))
+        add_delegated_dispatch(table, site, chain, "daddr", {segment: _chain_name(segment)})
         if segment not in site.cluster.routed.segments:
             subnets += site.networks(segment)
     add_network_dispatch(table, chain, "daddr", chains)

@@ -167,7 +167,9 @@ def _later_packets(site: GatewayView, rule: Rule) -> list[list[Expression]]:
     if "self" not in rule.to:
         return []
     found = []
-    for family in filter(site.other_gateways, (4, 6)):
+    for family in (4, 6):
+        if not site.other_gateways(family) and not (family == 6 and site.delegated):
+            continue
         found.append([ct_state("invalid"), tcp_flags(("syn",), ()), to_gateway(family)])
         found.append([ct_status_has("confirmed"), to_gateway(family)])
     return found

@@ -24,6 +24,7 @@ from hafw.policy.compiler.expressions import (
     payload,
 )
 from hafw.policy.compiler.gateway_view import GatewayView
+from hafw.policy.compiler.line_sets import delegated_matches
 from hafw.policy.schema.addresses import list_of, set_elements
 from hafw.policy.schema.model import Rule
 
@@ -154,6 +155,9 @@ def _to_all_gateways(site: GatewayView, zones: Sequence[str]) -> Iterator[RulePl
     for family in (4, 6):
         if sources := address_in("saddr", networks, family):
             yield ROUTED, [sources], family
+    for zone in zones:
+        for delegated in delegated_matches(site, "saddr", site.zone_segments(zone)):
+            yield ROUTED, [delegated], 6
 
 
 def _zones_or_any(site: GatewayView, zones: Sequence[str], way: str) -> list[Expression]:

@@ -117,7 +117,7 @@ class RuleSampler:
     def __init__(self, site: GatewayView) -> None:
         self.site = site
         self._steps = 0
-        self._live_lists = frozenset(site.policy.live_lists)
+        self._live_lists = frozenset({*site.policy.live_lists, *site.lists.host_sets})
         self._services = named_service_resolver(site.policy)
         self._addresses: dict[int, AddressList] = {}
         """The contents of each address condition, by its `id()` in the policy."""

@@ -79,6 +79,7 @@ def _scope(site: GatewayView, item: Notrack) -> list[object]:
     scope += service_matches(site, item.all_services, item.source_ports)
     for entries in (item.source, item.except_source, item.destination, item.except_destination):
         live = sorted(name for name in site.policy.live_lists if name in (entries or ()))
+        live += [hosts for name, hosts in site.lists.host_sets.items() if name in (entries or ())]
         ranges = [site.lists.resolved(entries).of(family) for family in (4, 6)] if entries else []
         scope.append((live, ranges))
     return scope

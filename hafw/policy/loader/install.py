@@ -111,7 +111,8 @@ def _prepare(
     if policy.asked and find_spec("netfilterqueue") is None:
         raise StateError("`ask` needs NetfilterQueue: pip install -r requirements/classifier.txt")
     source.value = None  # This frees much memory. Errors are located in the text.
-    content_hash = policy_hash(policy)  # Its temporary copy is gone before the ruleset is built.
+    # The temporary copy for the hash is gone before the ruleset is built.
+    content_hash = policy_hash(policy, cluster)
     document = with_listable_masks(compile_policy(policy, cluster, node, merged=merged))
     if logged:
         document = with_log_points(document)

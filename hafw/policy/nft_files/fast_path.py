@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from hafw.attraction import group_interfaces
+from hafw.attraction import cached_interfaces
 from hafw.config.model import ClusterConfig
 from hafw.kernel import uapi
 from hafw.kernel.netlink import attributes, text
@@ -37,7 +37,7 @@ def file_obstacles(
     """Check the chains that `loaded` has in addition to the `compiled` ruleset."""
     if not cluster.uses_fast_path or cluster.fast_path.bypass_rules:
         return FileObstacles()
-    served = served_interfaces(group_interfaces(cluster, node))
+    served = served_interfaces(cached_interfaces(cluster, node))
     added = (command.get("add", {}).get("chain") for command in compiled["nftables"])
     ours = {(chain["table"], chain["name"]) for chain in added if chain}
     for (family, table), contents in {(INET, POLICY_TABLE): loaded, **loaded.beside}.items():

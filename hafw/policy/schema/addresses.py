@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, summarize_address_range
 from itertools import groupby
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 
 from pydantic import PlainSerializer, PlainValidator, WithJsonSchema
 
@@ -45,6 +45,13 @@ _FAMILY = {4: socket.AF_INET, 6: socket.AF_INET6}
 _BITS = {4: 32, 6: 128}
 
 
+class DelegatedHost(NamedTuple):
+    """A host in the /64 that a provider delegates to a segment, named by its last 64 bits."""
+
+    segment: str
+    suffix: int
+
+
 @dataclass(frozen=True, slots=True)
 class AddressList:
     """A set of IPv4 and IPv6 addresses, stored as sorted ranges that do not overlap."""
@@ -59,6 +66,8 @@ class AddressList:
     """Warnings about doubtful lines in that file."""
     source: ListSource | None = None
     """The URL or the host names from which hafwd refreshes the list."""
+    delegated: DelegatedHost | None = None
+    """The host that the list stands for. Its address is known only at run time."""
 
     @property
     def count(self) -> int:
@@ -253,6 +262,8 @@ def _parse_list(value: Any) -> AddressList:
         return value
     if isinstance(value, dict) and value.keys() == {"live"} and isinstance(value["live"], bool):
         return AddressList(live=value["live"])
+    if isinstance(value, dict) and value.keys() & {"segment", "suffix"}:
+        return AddressList(delegated=_parse_delegated_host(value))
     if isinstance(value, dict) and value.keys() & SOURCE_KEYS:
         entries = value.get("hosts", [])
         fixed, hosts = _parse_entries(
@@ -270,6 +281,20 @@ def _parse_list(value: Any) -> AddressList:
         raise ValueError(f"write [{value}] for a host name, or {{file: {value}}} for a file")
     source = parse_source({"hosts": value}, hosts) if hosts else None
     return replace(fixed, live=bool(source), source=source)
+
+
+def _parse_delegated_host(value: dict[str, Any]) -> DelegatedHost:
+    """Validate a list with the keys `segment` and `suffix`. Raises ValueError."""
+    if value.keys() != {"segment", "suffix"} or not isinstance(value["segment"], str):
+        raise ValueError('a host has exactly two keys, as in {segment: lan, suffix: "::10"}')
+    try:
+        suffix = int.from_bytes(socket.inet_pton(socket.AF_INET6, str(value["suffix"])))
+    except (OSError, ValueError):
+        suffix = 0
+    if not 0 < suffix < 1 << 64:
+        message = 'must be the last 64 bits of an IPv6 address, such as "::10"'
+        raise ConstraintError(Violation("suffix", message))
+    return DelegatedHost(value["segment"], suffix)
 
 
 def _parse_entries(entries: list[Any], path: str | None) -> tuple[AddressList, list[str]]:
@@ -357,6 +382,16 @@ NamedAddresses = Annotated[
                             "description": "With `url`: leave out the site's own networks. Also "
                             "refuse a download in which one entry is as large as an IPv4 /2 or "
                             "an IPv6 /3.",
+                        },
+                        "segment": {
+                            "type": "string",
+                            "description": "With `suffix` and no other key: a segment to which "
+                            "a provider delegates a network.",
+                        },
+                        "suffix": {
+                            "type": "string",
+                            "description": "The last 64 bits of one host in the current network "
+                            'of `segment`, such as `"::10"`.',
                         },
                     },
                     "minProperties": 1,

@@ -66,7 +66,7 @@ from hafw.policy.schema.nat import Netmap, nat_problems, nat_site_problems
 from hafw.policy.schema.nat import Redirect as Redirect
 from hafw.policy.schema.nat import Snat as Snat
 from hafw.policy.schema.nft_text import NftText
-from hafw.policy.schema.places import segment_names, unknown_places
+from hafw.policy.schema.places import delegated_host_problems, segment_names, unknown_places
 from hafw.policy.schema.services import BUILT_IN
 from hafw.policy.schema.snippets import Snippets
 
@@ -148,6 +148,7 @@ def site_problems(policy: Policy, cluster: ClusterConfig) -> list[Violation]:
     return [
         *_segment_problems(policy, cluster),
         *_unzoned_problems(policy, cluster),
+        *delegated_host_problems(policy.addresses, cluster),
         *nat_site_problems(policy, cluster),
         *marks_site_problems(policy, cluster),
     ]
@@ -731,7 +732,8 @@ class Policy(Model):
     clamp_mss: bool = Field(
         False,
         description="Clamp the MSS of forwarded TCP connections to the route's MTU. Useful for "
-        "PPPoE and tunnels, where ICMP errors about large packets get lost.",
+        "tunnels, where ICMP errors about large packets get lost. If the key is left out, only "
+        "the connections through a provider with `pppoe` are clamped.",
         exclude_if=operator.not_,
     )
     nat: Nat = Field(Nat(), description="Sources and destinations to translate.")

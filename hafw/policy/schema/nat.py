@@ -30,6 +30,7 @@ from hafw.policy.schema.conditions import (
 )
 from hafw.policy.schema.fields import Handoff, IfGiven, OneOrMore, PortRange, Target, ValueIfGiven
 from hafw.policy.schema.nptv6 import PREFIX_LENGTH_MAX, NeutralMapping
+from hafw.policy.schema.places import lines_with
 from hafw.policy.schema.places import segment_names as segment_names
 from hafw.policy.schema.places import unknown_places as unknown_places
 
@@ -129,7 +130,7 @@ class Snat(Masquerade):
 class _ToServers(Model):
     """The keys that `dnat` and `redirect` rules share."""
 
-    on: Segments = Field(description="Segments or devices the packet comes from.")
+    on: Segments = Field(description="Segments, devices or providers the packet comes from.")
     source: Only = Field(None, description="Only these sources.")
     except_source: Only = optional_field("Sources to exclude.")
     protocol: Annotated[list[Protocol], *OneOrMore] = Field(
@@ -173,7 +174,7 @@ class Dnat(_ToServers):
     vip: OnlyAddresses = Field(
         None,
         description="The VIPs whose traffic is translated. The default is all VIPs of the "
-        "segments in `on`.",
+        "segments in `on`, and the current addresses of the providers there.",
     )
     destination: Only = optional_field(
         "Instead of `vip`: the original destination addresses. Their routes must have a VIP as "
@@ -496,6 +497,9 @@ def _pool_problems(
     of VIPs and other addresses.
     """
     every = segment_names(cluster)
+    for name, provider in cluster.providers.items():
+        if provider.address and provider.address.ip in pool and name not in egress:
+            yield Violation(path, f"{provider.address.ip} works only on the line {name}")
     if any(place in cluster.devices for place in egress):
         egress = every  # Any VIP may be routed to a device that has none.
     own = [(address, node) for address, node in own_addresses(cluster).items() if address in pool]
@@ -524,13 +528,20 @@ def _vip_problems(path: str, dnat: Dnat, cluster: ClusterConfig) -> Iterator[Vio
     version.
     """
     vips = list(vips_on(cluster, dnat.on))
-    if dnat.vip is None and not vips and any(place in cluster.devices for place in dnat.on):
+    lines = lines_with(cluster, dnat.on, 4)
+    fixed = [line.address.ip for line in cluster.providers.values() if line.address]
+    if not (dnat.vip or vips or lines) and any(place in cluster.devices for place in dnat.on):
         yield Violation(path, f"which vip? device {dnat.on[0]} has none of its own")
         return
     for place, vip in enumerate(dnat.vip or []):
-        if vip not in vips_on(cluster, segment_names(cluster)):
-            known = ", ".join(map(str, vips)) or "none"
-            yield Violation(f"{path}.vip.{place}", f"not a VIP there; the VIPs are {known}")
+        if vip in fixed or vip in vips_on(cluster, segment_names(cluster)):
+            continue
+        advice = f"the VIPs are {', '.join(map(str, vips)) or 'none'}"
+        if lines:
+            advice = f"without `vip`, the entry follows the address of {lines[0]}"
+        yield Violation(f"{path}.vip.{place}", f"not a VIP there; {advice}")
     for place, target in enumerate(dnat.to):
-        if (version := target.address.version) not in families_of(dnat.vip or vips):
+        version = target.address.version
+        has_line = not dnat.vip and lines_with(cluster, dnat.on, version)
+        if not has_line and version not in families_of(dnat.vip or vips):
             yield Violation(f"{path}.to.{place}", f"there is no IPv{version} VIP to translate")

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from hafw.errors import Violation
+from hafw.policy.schema.addresses import BLOCK_LIST_NAMES, AddressList
 from hafw.policy.schema.conditions import unknown_name
 
 if TYPE_CHECKING:
@@ -29,6 +30,33 @@ def segment_names(cluster: ClusterConfig) -> list[str]:
     """Return the sorted names of the cluster's segments, except the bare ones."""
     names = {name for node in cluster.nodes.values() for name in node.segments}
     return sorted(names.difference(bare_segments(cluster)))
+
+
+def lines_with(cluster: ClusterConfig, places: Sequence[str], family: int) -> list[str]:
+    """Return the providers among some places whose lines can have an address of an IP version."""
+    providers = [place for place in places if place in cluster.providers]
+    return [name for name in providers if family == 4 or cluster.providers[name].delegate]
+
+
+def delegated_host_problems(
+    lists: Mapping[str, AddressList], cluster: ClusterConfig
+) -> Iterator[Violation]:
+    """Yield an error for each named host whose segment gets no network from a provider."""
+    delegated: list[str] = []
+    for provider in cluster.providers.values():
+        delegated += provider.delegate
+    for name, listed in lists.items():
+        if listed.delegated is None:
+            continue
+        segment = listed.delegated.segment
+        if name in BLOCK_LIST_NAMES:
+            yield Violation(f"addresses.{name}", "is the name of a built-in list; choose another")
+        elif segment not in delegated:
+            yield Violation(
+                f"addresses.{name}.segment",
+                f"no provider delegates a network to {segment}; add the segment to `delegate` "
+                "in cluster.yaml, or write the host's whole address",
+            )
 
 
 def unknown_places(

@@ -36,6 +36,7 @@ from hafw.kernel.nft.messages import (
 from hafw.paths import NodePaths
 from hafw.policy.schema.addresses import BLOCK_LIST_NAMES, AddressList, list_of
 from hafw.policy.store.files import LISTS, PolicyStore
+from hafw.policy.store.line_sets import fill_line_sets, saved_lines
 from hafw.policy.store.spans import (
     BEYOND,
     FOREVER,
@@ -123,7 +124,7 @@ def lists_are_long(paths: NodePaths) -> bool:
 def fill_messages(
     paths: NodePaths, config: ClusterConfig, batch: bytes, filled: Collection[str] = ()
 ) -> bytes:
-    """Return netlink messages that fill the live sets created by `batch` from the stored lists.
+    """Return netlink messages that fill the live sets and the lines' sets created by `batch`.
 
     They are sent in the same transaction as the batch. The sets in `filled` are left alone.
     """
@@ -132,7 +133,8 @@ def fill_messages(
     created = [name for name in created if name not in filled]
     lists = read_lists(PolicyStore(paths)) if created else {}
     now = now_ms()
-    return b"".join(
+    lines = fill_line_sets(batch, saved_lines(paths), config, paths.node)
+    return lines + b"".join(
         refill(name, effective_spans(config, name, spans, now), now)
         for name in created
         if (spans := stored_spans(lists, name))

@@ -10,7 +10,7 @@ import errno
 import time  # noqa: TID251 - a shell
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
-from ipaddress import ip_address, ip_network
+from ipaddress import ip_address, ip_interface, ip_network
 from socket import if_nametoindex  # noqa: TID251 - a shell
 
 from hafw.attraction import group_interfaces
@@ -20,22 +20,33 @@ from hafw.flow import AF_INET, AF_INET6, Tuple
 from hafw.kernel import rtnetlink, sysctl, uapi
 from hafw.kernel.netlink import attribute, message, open_socket, string, u32
 from hafw.kernel.routes import MAIN_TABLE
+from hafw.kernel.rules import UPLINK_PROTOCOL
 from hafw.policy.compiler.expressions import Net
 from hafw.policy.compiler.gateway_view import GatewayView
+from hafw.policy.store.line_addresses import LineAddresses
 from hafw.policy.testing.samples import Sample
+from hafw.policy.testing.traffic import example_lines
 from hafw.policy.trace.sandbox import WAIT_S_MAX, Sandbox, ask, gateway_sandbox
 
 _LOCAL_TABLE = 255
 _STATIC_PROTOCOL = 4
+_LAST_METRIC = 4096
+"""A delegated /64 may be the whole prefix, and its route must win over the unreachable one."""
 _HALVES = tuple(map(ip_network, ("0.0.0.0/1", "128.0.0.0/1", "::/1", "8000::/1")))
 """Unlike a default route, these routes take precedence over the policy's choice of an uplink."""
 _DEFAULTS = tuple(map(ip_network, ("0.0.0.0/0", "::/0")))
 
 
 @contextmanager
-def described_sandbox(site: GatewayView, other_devices: Iterable[str]) -> Iterator[Sandbox]:
-    """Run the calling thread in a sandbox of a gateway. Raises KernelError."""
-    with gateway_sandbox(site.cluster, site.name, _dump(site, other_devices)) as sandbox:
+def described_sandbox(
+    site: GatewayView, other_devices: Iterable[str], lines: LineAddresses | None = None
+) -> Iterator[Sandbox]:
+    """Run the calling thread in a sandbox of a gateway. Raises KernelError.
+
+    Without `lines`, the providers assign example addresses.
+    """
+    lines = lines or example_lines(site.cluster)
+    with gateway_sandbox(site.cluster, site.name, _dump(site, other_devices, lines)) as sandbox:
         if sandbox.left_out:
             raise KernelError(
                 errno.EINVAL, "adding addresses", "a copy of the gateway", "is IPv6 disabled?"
@@ -44,6 +55,8 @@ def described_sandbox(site: GatewayView, other_devices: Iterable[str]) -> Iterat
             sysctl.write(f"net/ipv4/conf/{name}/rp_filter", "0")
         for segment in site.segments:
             _route(site.networks(segment), site.device(segment))
+            if segment in lines.networks:
+                _route([lines.networks[segment]], site.device(segment))
         _wait_for_local_routes(sandbox)
         yield sandbox
 
@@ -80,8 +93,13 @@ def _usable(networks: Iterable[Net]) -> list[Net]:
     return [network for network in networks if network.version == 4 or sysctl.has_ipv6()]
 
 
-def gateway_at(cluster: ClusterConfig, address: bytes) -> tuple[str, str] | None:
+def gateway_at(
+    cluster: ClusterConfig, address: bytes, lines: LineAddresses | None = None
+) -> tuple[str, str] | None:
     """Return the gateway and the segment that have an address as their own, or None."""
+    for delegated, owner in lines.gateways(cluster).items() if lines else ():
+        if delegated.packed == address:
+            return owner
     for name, node in cluster.nodes.items():
         for segment, port in node.segments.items():
             own = [own.packed for own in port.addresses if not own.is_link_local]
@@ -115,13 +133,20 @@ def _route(networks: Iterable[Net], device: str, kind: int = uapi.RTM_NEWROUTE) 
                 raise KernelError(code, f"a route to {network}", "a copy of the gateway")
 
 
-def _dump(site: GatewayView, other_devices: Iterable[str]) -> Iterator[bytes]:
+def _dump(
+    site: GatewayView, other_devices: Iterable[str], lines: LineAddresses
+) -> Iterator[bytes]:
     """Yield the rtnetlink messages of a gateway's interfaces, addresses and routing rules."""
-    names = ["lo", *(_device(site, place) for place in site.zone_places("any"))]
+    names = ["lo", *(_device(site, place) for place in (*site.segments, *site.cluster.devices))]
     names += [link.device for link in site.node.links.values()]
     addresses: dict[str, set[str]] = {name: set() for name in (*names, *other_devices)}
     for port in site.node.segments.values():
         addresses[port.device].update(map(str, port.addresses))
+    for provider, public in lines.public.items():
+        addresses[_device(site, provider)].update(str(ip_interface(own)) for own in public)
+    for address, (owner, segment) in lines.gateways(site.cluster).items():
+        if owner == site.name:
+            addresses[site.device(segment)].add(f"{address}/64")
     parents = {}
     for interface in group_interfaces(site.cluster, site.name):
         addresses[interface.name] = set(interface.addresses)
@@ -138,3 +163,9 @@ def _dump(site: GatewayView, other_devices: Iterable[str]) -> Iterator[bytes]:
         for priority, table in ((0, _LOCAL_TABLE), (32766, MAIN_TABLE)):
             rule = rtnetlink.FIB_RULE_HDR.pack(family, 0, 0, table, uapi.FR_ACT_TO_TBL, 0)
             yield message(uapi.RTM_NEWRULE, 0, rule + u32(uapi.FRA_PRIORITY, priority))
+    if lines.prefix:
+        route = rtnetlink.route_header(
+            AF_INET6, lines.prefix.prefixlen, protocol=UPLINK_PROTOCOL, kind=uapi.RTN_UNREACHABLE
+        )
+        route += attribute(uapi.RTA_DST, lines.prefix[0].packed) + u32(uapi.RTA_TABLE, MAIN_TABLE)
+        yield message(uapi.RTM_NEWROUTE, 0, route + u32(uapi.RTA_PRIORITY, _LAST_METRIC))

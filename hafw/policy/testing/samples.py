@@ -220,7 +220,8 @@ class Sampler:
         remote = common(site.remote, wanted)
         ends = []
         if named and not places:
-            has_uplink = bool(outside - site.cluster.devices.keys())
+            tunnels = site.cluster.devices.keys() - site.cluster.providers.keys()
+            has_uplink = bool(outside - tunnels)
             ends.append(_End(tuple(sorted(outside if has_uplink else site.networks)), remote))
             remote = named = ()
         chosen = sorted(places - {GATEWAYS} if places else site.networks)

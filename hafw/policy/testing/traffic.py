@@ -6,17 +6,19 @@ This only guides the choice of samples. The kernel decides what happens to them.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from ipaddress import ip_network
+from ipaddress import IPv4Address, IPv6Network, ip_network
 from typing import NamedTuple
 
 from hafw.config.model import ClusterConfig
 from hafw.policy.compiler.expressions import Net
 from hafw.policy.compiler.segment_networks import segment_networks
-from hafw.policy.schema.addresses import BLOCK_LIST_NAMES, Entry, list_of
+from hafw.policy.schema.addresses import BLOCK_LIST_NAMES, AddressList, Entry, list_of
 from hafw.policy.schema.conditions import TRANSPORTS, Conditions, enabled
 from hafw.policy.schema.expectations import PolicyTest
 from hafw.policy.schema.model import Policy
 from hafw.policy.schema.nat import Dnat, Netmap, Redirect
+from hafw.policy.schema.places import bare_segments
+from hafw.policy.store.line_addresses import LineAddresses
 from hafw.policy.testing.ranges import (
     EVERYTHING,
     FAMILIES,
@@ -46,6 +48,31 @@ _UNICAST = without(
 )
 
 
+_EXAMPLE_PREFIX = IPv6Network("3fff:fff:ffff::/48")
+_EXAMPLE_ADDRESSES = IPv4Address("192.0.0.201")
+
+
+def example_lines(cluster: ClusterConfig) -> LineAddresses:
+    """Return the addresses that stand in for those which the providers assign."""
+    public: dict[str, tuple[bytes, ...]] = {}
+    networks = {}
+    for position, (name, provider) in enumerate(cluster.providers.items()):
+        address = provider.address.ip if provider.address else _EXAMPLE_ADDRESSES + position
+        public[name] = (address.packed,)
+        if provider.delegate and not provider.pppoe:
+            public[name] += ((_EXAMPLE_PREFIX[0] - 1 - position).packed,)
+        for segment, number in provider.delegate.items():
+            networks[segment] = IPv6Network((_EXAMPLE_PREFIX[number << 64], 64))
+    return LineAddresses(public, _EXAMPLE_PREFIX if networks else None, networks)
+
+
+def _listed(addresses: AddressList, lines: LineAddresses) -> Ranges:
+    """Return the addresses of a named list, which may be one host in a delegated network."""
+    if host := addresses.delegated:
+        return of_values([int(lines.networks[host.segment][host.suffix])])
+    return of_list(addresses)
+
+
 class Traffic(NamedTuple):
     """The packets that an entry of the policy is about. No places means that it names none."""
 
@@ -68,7 +95,8 @@ class SiteTraffic:
     def __init__(self, policy: Policy, cluster: ClusterConfig) -> None:
         self.policy = policy
         self.cluster = cluster
-        self._lists = {name: of_list(entries) for name, entries in policy.addresses.items()}
+        lines = example_lines(cluster)
+        self._lists = {name: _listed(entries, lines) for name, entries in policy.addresses.items()}
         self._services: dict[str, Ranges] = {}
         self.gateways: dict[int, tuple[str, str]] = {}
         self.networks: dict[str, Ranges] = {}
@@ -88,12 +116,27 @@ class SiteTraffic:
             for segment, vips in group.routable_vips.items():
                 self.gateways |= dict.fromkeys(map(int, vips), (name, segment))
         self.networks |= dict.fromkeys(cluster.devices, ())
+        reserved += self._add_lines(lines)
         self.usable = without(_UNICAST, of_values([*reserved, *self.gateways]))
         self.hosts = {place: common(own, self.usable) for place, own in self.networks.items()}
-        self.remote = without(self.usable, union(self.networks.values()))
+        prefix = of_networks([lines.prefix] if lines.prefix else [])
+        self.remote = without(self.usable, union([*self.networks.values(), prefix]))
         self.outside = self._uplinks() | self._nat_exits() | frozenset(cluster.devices)
         self.blocked = self._blocked()
         self.mentioned = list(self._mentioned())
+
+    def _add_lines(self, lines: LineAddresses) -> list[int]:
+        """Add the providers' addresses and networks, and return those that no host can have."""
+        for segment in bare_segments(self.cluster):
+            del self.networks[segment]
+        for name, addresses in lines.public.items():
+            owner = self.cluster.provider_group(name), name
+            self.gateways |= dict.fromkeys(map(int.from_bytes, addresses), owner)
+        for address, owner in lines.gateways(self.cluster).items():
+            self.gateways[int(address)] = owner
+        for segment, network in lines.networks.items():
+            self.networks[segment] = union([self.networks[segment], of_networks([network])])
+        return [int(network[0]) for network in lines.networks.values()]
 
     def _nat_exits(self) -> frozenset[str]:
         """Return the places to which source NAT leads."""
@@ -111,7 +154,7 @@ class SiteTraffic:
         found |= {uplink.segment for uplink in self.policy.uplinks.values()}
         routed = self.cluster.routed.segments
         found |= {name for name in routed if not routed[name].networks}
-        found |= {"wan", *self.policy.zones.get("wan", ())}
+        found |= {"wan", *self.cluster.providers, *self.policy.zones.get("wan", ())}
         return frozenset(found & self.networks.keys())
 
     def internet(self, family: Ranges) -> list[str]:
@@ -136,6 +179,8 @@ class SiteTraffic:
 
     def families(self, place: str) -> Ranges:
         """Return all addresses of the families that a segment has, or else that the site has."""
+        if provider := self.cluster.providers.get(place):
+            return union(FAMILIES.values()) if provider.delegate else FAMILIES[4]
         versions: set[int] = set()
         for node in self.cluster.nodes.values():
             for segment, port in node.segments.items():

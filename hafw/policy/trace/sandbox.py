@@ -62,6 +62,8 @@ from hafw.policy.compiler.gate_marks import GATE_OPEN_MARK
 from hafw.policy.compiler.segment_networks import segment_on_interface
 from hafw.policy.loader.kernel_state import send_ruleset
 from hafw.policy.loader.uplink_routes import loaded_uplinks, update_uplink_routes
+from hafw.policy.store.line_sets import fill_line_sets
+from hafw.policy.trace.lines import copied_lines
 
 TABLE = "twin"
 """The sandbox's own nft table, whose chains run before and after all others."""
@@ -158,6 +160,7 @@ class Sandbox:
         self.own = {address.packed: name for address, name in original.items()}
         self._broadcasts = {a.network[-1].packed for a in original if a.network.prefixlen < 31}
         self.left_out = self._copy(said)
+        self._lines = copied_lines(cluster, node, self.devices, said[_ROUTE])
 
     def _socket(self, family: int, protocol: int = 0) -> socket.socket:
         """Open a raw socket with a timeout, which is closed with the sandbox."""
@@ -270,7 +273,7 @@ class Sandbox:
         """Load a prepared ruleset into the sandbox, with its uplink routes and the live list
         elements that it has sets for.
         """
-        send_ruleset(batch)
+        send_ruleset(batch + fill_line_sets(batch, self._lines, self.cluster, self.node))
         for elements in lists:
             try:
                 send_batch(elements)
