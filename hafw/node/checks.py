@@ -100,9 +100,8 @@ class CheckMonitor(Reconciler):
         if is_adopted:  # A failed uplink must not take new flows while hafwd starts.
             with suppress(KernelError):
                 self._uplinks = named_uplinks(self._uplink_names)
-        self._paused = self._find_paused()
+        self._paused: set[str] = set()
         """The checks through the providers that another gateway uses."""
-        self._states |= dict.fromkeys(self._paused if not is_adopted else (), PASSING)
         self._devices_checked = asyncio.Event()
         self._interface_events: list[asyncio.Event] = []
         worker = partial(CheckWorker, config, paths.node, self._record, log)
@@ -179,7 +178,9 @@ class CheckMonitor(Reconciler):
     def _restart_probes(self) -> None:
         """Run the probes that can run now. The other ones count as passing when they begin."""
         self._paused = self._find_paused()
-        self._states |= dict.fromkeys(self._paused, PASSING)
+        for name, state in self._states.items():
+            if name in self._paused or (state == STARTING and self._provider(name)):
+                self._states[name] = PASSING
         # A policy that brings such a check's uplink must not move a group by itself.
         self._states |= dict.fromkeys(filter(self._lacks_uplink, self._checks), PASSING)
         self._save()
@@ -199,8 +200,8 @@ class CheckMonitor(Reconciler):
 
     def _find_paused(self) -> set[str]:
         """Return the checks through the providers that this gateway does not use now."""
-        used = {provider for provider, line in self._lines().items() if line.is_active}
-        return {name for name in self._checks if self._provider(name) not in ("", *used)}
+        unused = {provider for provider, line in self._lines().items() if not line.is_active}
+        return {name for name in self._checks if self._provider(name) in unused}
 
     def _is_weighted(self, name: str) -> bool:
         """Return True if the failure of a check is a fault of this gateway."""
@@ -229,7 +230,7 @@ class CheckMonitor(Reconciler):
         return {
             name: check
             for name, check in self._checks.items()
-            if not (self._states[name].passes or self._lacks_uplink(name) or name in self._paused)
+            if not (self._states[name].passes or self._lacks_uplink(name))
         }
 
     def _tasks(self, *, of_commands: bool) -> dict[str, Task]:

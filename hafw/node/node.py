@@ -212,15 +212,17 @@ class Node:
         faults = add(FaultReporter(config, name, daemons.client, switch.may_load.is_set))
         chains = add(ForeignChainMonitor(config, name, faults.source("blocked"), dead_ends, log))
         upstream = add(FallbackUpstreamChecks(plan_checks(config, name), lambda: daemons.leased))
-        checks = add(CheckMonitor(config, paths, faults.source("checks"), publish, log))
         lines = ProviderLines(
             self._peers, self._services.applied, faults.source("providers"), publish, log
         )
         add(lines)
+        checks = add(
+            CheckMonitor(config, paths, faults.source("checks"), publish, log, lines.states)
+        )
         uplinks = add(
             UplinkRouting(
                 config.nodes[name], upstream.leased, repairs, log, checks.failing_uplinks,
-                config.groups.values(),
+                config.groups.values(), lines.states,
             )
         )  # fmt: skip
         add(FlowCleanup(config, switch.old, paths, uplinks.states, log))
@@ -233,9 +235,8 @@ class Node:
         add(
             InspectionMonitor(config, paths, faults.source("inspection"), self._peers.channel, log)
         )
-        tunnels = add(
-            TunnelTakeover(config, name, paths, log, self._services.tunnel_lock, uplinks.states)
-        )
+        lock = self._services.tunnel_lock
+        tunnels = add(TunnelTakeover(config, name, paths, log, lock, uplinks.states, lines.states))
         forwarding = add(ForwardingSwitch(self._set_forwarding, repairs, log))
         self._loader = loader = add(
             PolicyReconciler(
