@@ -40,6 +40,7 @@ def read_proxy_objects(vrf_tables: Iterable[int] = ()) -> set[ProxyObject]:
         ProxyObject("route", ip_interface(route.to).ip, route.ifindex, table)
         for table in (MAIN_TABLE, *vrf_tables)
         for route in own_routes(table)
+        if route.is_host_route  # The others belong to providers.
     }
     query = _NDMSG.pack(socket.AF_UNSPEC, 0, 0, uapi.NTF_PROXY)
     for _, body in dump(uapi.NETLINK_ROUTE, uapi.RTM_GETNEIGH, query, "proxy entries"):

@@ -70,6 +70,11 @@ class KernelRoute:
     """The preferred source address, if the route has one."""
 
     @property
+    def is_host_route(self) -> bool:
+        """Whether the destination is a single address."""
+        return self.to.endswith("/32" if self.family == 4 else "/128")
+
+    @property
     def default(self) -> bool:
         """Whether this is a unicast default route of the main table."""
         return self.to in ("0.0.0.0/0", "::/0") and not self.kind and self.table == MAIN_TABLE

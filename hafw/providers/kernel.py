@@ -76,9 +76,11 @@ def _left_s(until: float, now: float) -> int:
 
 
 def _set_routes(routes: Collection[LineRoute]) -> dict[LineRoute, str]:
-    """Make these the main table's only routes with hafw's protocol. Raises KernelError."""
+    """Make these the main table's only routes of lines. Raises KernelError."""
     found = {}
     for known in own_routes(MAIN_TABLE):
+        if known.is_host_route:
+            continue  # It belongs to `proxy_arp`.
         router = "" if known.on_link or known.kind else known.via[0]
         index = 0 if known.kind else known.ifindex
         found[known.to, known.metric, index, router, known.source] = known

@@ -46,7 +46,8 @@ def parse_report(name: str, content: bytes, origin: str, known: Facts) -> Facts:
         prefix = _prefix(variables, gone, known.get("prefix", gone).value)
         return {"prefix": prefix, "address6": _address6(variables, gone)}
     if name == "ra":
-        return {"router6": _router6(variables, gone)}
+        # dhcpcd forgets the routers when this gateway's carrier is lost, but the peers need them.
+        return {"router6": _router6(variables, gone)} if "nd1_from" in variables else {}
     servers = _addresses(f"{variables.get('DNS1', '')} {variables.get('DNS2', '')}", 4)
     address = _address(variables.get("IPLOCAL", ""), 4)
     router = _address(variables.get("IPREMOTE", ""), 4)
