@@ -52,8 +52,8 @@ Architecture: {architecture}
 Maintainer: {maintainer}
 Installed-Size: {size}
 Depends: {depends}
-Recommends: ca-certificates, procps
-Suggests: wireguard-tools
+Recommends: ca-certificates, dhcpcd-base, procps, radvd
+Suggests: ppp, wireguard-tools
 Section: net
 Priority: optional
 Description: {summary}

@@ -227,6 +227,7 @@ def restore(
     has no keys, restore keeps the keys that this gateway already has, and creates any that are
     missing. If the command is interrupted, run it again.
     """
+    from hafw.cli.setup_handover import hand_over_ports
     from hafw.config.load import read_cluster_text
     from hafw.setup import restore as steps
     from hafw.setup.adapt import read_cluster
@@ -255,6 +256,7 @@ def restore(
     else:
         files = _install(saved, node, machine, digest, force=force)
     distribute(files, by_hand=by_hand, minutes=minutes)
+    hand_over_ports(files.cluster, node, wait=True)
     _start(saved, node)
 
 
@@ -274,6 +276,7 @@ def _install(
     saved: Backup, node: str, machine: MachineInventory, digest: str, *, force: bool
 ) -> NodeFiles:
     """Check the backup against this machine, and install it. Raises HafwError."""
+    from hafw.cli.setup_handover import require_programs
     from hafw.setup import node_files
     from hafw.setup.restore import install_backup, require_bare, restored_files
 
@@ -287,6 +290,7 @@ def _install(
     report = node_files.check_texts(files.cluster, files.policy, files.named, is_installed=True)
     for warning in report.warnings:
         say(f"warning: {warning}")
+    require_programs(files.cluster, node)
     check_ssh(files.policy, machine, refuse=not force)
     for line in (f"this machine is {node}", *changes):
         say(line)

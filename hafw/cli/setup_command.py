@@ -7,7 +7,7 @@ import os
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import fields, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -16,6 +16,7 @@ import click
 
 from hafw.cli.scope import require_root
 from hafw.cli.show.outcome import outcome
+from hafw.durable import write_atomically
 from hafw.errors import ConfigError, RefusedError, StateError
 from hafw.paths import NodePaths
 
@@ -170,6 +171,46 @@ _NO_START = click.option(
     help="Use the cards' own MAC addresses where the self-test finds that a port refuses the "
     "virtual MAC.  [default: asked at a terminal]",
 )
+@click.option(
+    "--provider",
+    "kind",
+    type=click.Choice(["dhcp", "pppoe", "fixed", "none"]),
+    help="How the Internet line gets its one address. With none, each gateway has an address of "
+    "its own there.  [default: dhcp if the port has a DHCP lease; asked if it has no address]",
+)
+@click.option(
+    "--provider-mac",
+    "mac",
+    metavar="MAC",
+    help="The MAC that the provider sees: that of your former router, `card` for this machine's, "
+    "or `new`.  [default: card if the port has a DHCP lease, or else new]",
+)
+@click.option(
+    "--provider-address",
+    "address",
+    metavar="ADDRESS/LENGTH",
+    help="With --provider fixed: the public address.  [default: that of the port]",
+)
+@click.option(
+    "--provider-router",
+    "router",
+    metavar="ADDRESS",
+    help="With --provider fixed: the provider's router.  [default: that of the default route]",
+)
+@click.option("--pppoe-user", "user", metavar="NAME", help="The user name for PPPoE.")
+@click.option(
+    "--pppoe-password-file",
+    "password_file",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    help="A file with the password for PPPoE, which setup copies.  [default: asked at a terminal]",
+)
+@click.option(
+    "--ipv6-prefix/--no-ipv6-prefix",
+    "delegates",
+    default=None,
+    help="Ask the provider for an IPv6 prefix, and give each inner segment a /64 of it.  "
+    "[default: yes with DHCP and PPPoE]",
+)
 @click.option("--yes", is_flag=True, help="Accept the proposals without asking.")
 @click.option("--force", is_flag=True, help="Replace existing files.")
 @_NO_START
@@ -189,8 +230,10 @@ def setup(
         return
     require_root()
     _require_python()
+    from hafw.cli.setup_handover import hand_over_ports, require_programs
+    from hafw.cli.setup_prompter import Prompter
+    from hafw.cli.setup_provider import LineFlags
     from hafw.cli.setup_questions import (
-        Prompter,
         SetupFlags,
         ask_about_fallback,
         ask_about_surroundings,
@@ -201,11 +244,13 @@ def setup(
 
     if own_mac_if_needed and no_start:
         raise click.UsageError("--own-mac-if-needed tests a running cluster: leave out --no-start")
-    given = SetupFlags(**flags)
+    line = LineFlags(**{key.name: flags.pop(key.name, None) for key in fields(LineFlags)})
+    given = SetupFlags(**flags, line=line)
     if (config_directory() / CLUSTER).exists() and not given.any and not force:
         files = existing_files(given.node, yes=yes)
         if files.policy:
             _require_gateway_machine()
+        require_programs(files.cluster, files.node)
         check_ssh(files.policy, read_machine(), refuse=False)
     else:
         _require_gateway_machine()
@@ -221,6 +266,7 @@ def setup(
     if no_start:
         say("Pass --no-start to the other nodes too, or hafwd starts there when they join.")
     files = distribute(files, by_hand=by_hand, minutes=minutes)
+    hand_over_ports(files.cluster, files.node, wait=not no_start)
     if no_start:
         say("If you edit a node's files before its start, run there: hafwctl config apply --local")
     else:
@@ -272,7 +318,7 @@ def _choose_vrid(plan: ClusterPlan, given: int | None, *, force: bool) -> int:
                 (group.vrid for group in groups.values() if group.vrid), None
             ):
                 return kept
-    devices = [found.device for found in plan.nodes[0].segments.values()]
+    devices = [found.device for found in plan.nodes[0].segments.values() if found.addresses]
     say(f"listening for other virtual routers on {', '.join(devices)}")
     used: frozenset[int] = frozenset()
     try:
@@ -311,6 +357,8 @@ def _warn_if_nothing_is_forwarded(cluster: str, policy: str) -> None:
 
 def _write(plan: Any, *, yes: bool, force: bool) -> NodeFiles:
     """Check, confirm and install the first node's files. Raises HafwError and changes nothing."""
+    from hafw.cli.setup_handover import require_programs
+    from hafw.cli.setup_provider import password_path
     from hafw.setup import node_files
     from hafw.setup.templates import cluster_text, policy_text
 
@@ -320,6 +368,7 @@ def _write(plan: Any, *, yes: bool, force: bool) -> NodeFiles:
     report = node_files.check_texts(cluster, policy)
     for warning in (*report.warnings, *(report.also.warnings if report.also else ())):
         say(f"warning: {warning}")
+    require_programs(cluster, node)
     files = node_files.own_files(node, cluster, policy, "gateway")
     found = node_files.differences(node, cluster, policy, node_files.key_fingerprints(files.keys))
     if found and not force:
@@ -338,6 +387,9 @@ def _write(plan: Any, *, yes: bool, force: bool) -> NodeFiles:
         )
     for path in node_files.install_files(files):
         say(f"written: {path}")
+    if plan.password:
+        write_atomically(password_path(), f"{plan.password}\n".encode(), mode=0o600)
+        say(f"written: {password_path()}, which each revision carries to the other gateways")
     return files
 
 
@@ -408,7 +460,8 @@ def check_ssh(policy: str, machine: MachineInventory, *, refuse: bool) -> None:
 
 def _first_policy(config: ClusterConfig, node: str, *, yes: bool) -> str:
     """Propose a policy for a cluster.yaml that has none, and return its text once confirmed."""
-    from hafw.cli.setup_questions import Prompter, plan_from_config
+    from hafw.cli.setup_prompter import Prompter
+    from hafw.cli.setup_questions import plan_from_config
     from hafw.setup import node_files
     from hafw.setup.discovery import read_machine
     from hafw.setup.templates import policy_text
@@ -520,6 +573,7 @@ def join(given: str | None, force: bool, no_start: bool) -> None:
         _hide_argument(str(given))
     _require_own_directories()
     _require_python()
+    from hafw.cli.setup_handover import hand_over_ports, require_programs
     from hafw.cli.setup_start import start_hafwd
     from hafw.setup import node_files
     from hafw.setup.discovery import read_machine
@@ -542,6 +596,7 @@ def join(given: str | None, force: bool, no_start: bool) -> None:
         )
         for warning in report.warnings:
             say(f"warning: {warning}")
+        require_programs(texts.cluster, texts.node)
         check_ssh(texts.policy, machine, refuse=not force)
 
     place = partial(node_files.install_files, with_named=True)
@@ -556,6 +611,7 @@ def join(given: str | None, force: bool, no_start: bool) -> None:
         token = decode_token(_read_token() if given is None else given)
         files = fetch(token, machine, before=before, say=say, place=place)
     say(f"{files.node} has its files, in {node_files.config_directory()}")
+    hand_over_ports(files.cluster, files.node, wait=not no_start)
     if not no_start:
         start_hafwd(files.node, say)
 

@@ -6,16 +6,16 @@ for what this machine cannot know. All missing flags are then reported at once.
 
 from __future__ import annotations
 
-import shlex
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import TypeVar
 
 import click
 
+from hafw.cli.setup_prompter import Prompter
+from hafw.cli.setup_provider import LineFlags, plan_line
 from hafw.config.fields import parse_network
 from hafw.config.model import ClusterConfig
 from hafw.config.sections import LONG_LEASE_MS_MAX
@@ -46,6 +46,7 @@ from hafw.setup.plan import (
     propose_ssh,
     propose_vips,
     provider_network,
+    with_modem_port,
 )
 from hafw.setup.routed import (
     address_form,
@@ -55,8 +56,6 @@ from hafw.setup.routed import (
     routed_vips,
 )
 from hafw.setup.vrid import propose_vrid
-
-T = TypeVar("T")
 
 LEASE_MS_MIN = 40
 """The lease of the fast profile. Shorter ones are experimental."""
@@ -82,6 +81,7 @@ class SetupFlags:
     spare_mac: bool | None = None
     own_mac: tuple[str, ...] = ()
     two_node_fallback: bool | None = None
+    line: LineFlags = field(default_factory=LineFlags)
 
     @property
     def any(self) -> bool:
@@ -89,41 +89,7 @@ class SetupFlags:
         return any((self.name, self.segments, self.links, self.gateways, self.witness,
                     self.no_witness, self.vips, self.ssh_from, self.vrid, self.routed,
                     self.inside, self.lease_ms is not None, self.spare_mac,
-                    self.own_mac, self.two_node_fallback))  # fmt: skip
-
-
-@dataclass(slots=True)
-class Prompter:
-    """The source of answers to setup's questions: the terminal, or the proposals with --yes.
-
-    `missing` collects the flags that ``--yes`` requires, with their proposed values.
-    """
-
-    by_terminal: bool
-    missing: list[str] = field(default_factory=list)
-
-    def ask(self, question: str, proposed: str, read: Callable[[str], T], flag: str = "") -> T:
-        """Prompt until `read` accepts the answer, or use the proposal if there is no terminal.
-
-        A question with a `flag` needs an explicit answer, so with --yes the flag counts as
-        missing.
-        """
-        if not self.by_terminal:
-            if flag:
-                self.missing += [f"{flag} {shlex.quote(word)}" for word in proposed.split()]
-            return read(proposed)
-        while True:
-            try:
-                return read(click.prompt(question, default=proposed or None, err=True))
-            except RefusedError as error:
-                click.echo(f"  {error}", err=True)
-
-    def demand(self, question: str, read: Callable[[list[str]], T], usage: str) -> T | None:
-        """Ask for a list that has no proposal. With --yes, note `usage` and return None."""
-        if self.by_terminal:
-            return self.ask(question, "", lambda text: read(text.replace(",", " ").split()))
-        self.missing.append(usage)
-        return None
+                    self.own_mac, self.two_node_fallback, self.line != LineFlags()))  # fmt: skip
 
 
 def plan_from_flags(
@@ -139,12 +105,19 @@ def plan_from_flags(
         raise click.UsageError("a routed cluster has no virtual MAC: leave out the MAC options")
     if flags.inside and not flags.routed:
         raise click.UsageError("--inside needs --routed")
+    if flags.routed and flags.line != LineFlags():
+        raise click.UsageError("a routed cluster has no provider's line: leave out its options")
     if flags.routed:
-        machine = replace(machine, devices=machine.routable)
+        machine = replace(machine, devices=machine.routable, ports=())
     node = _ask_name(flags.node, "This node's name", name_of_host(socket.gethostname()), answers)
     name = _ask_name(flags.name, "Name of the cluster", cluster_name_of(node), answers)
     first = _plan_first_node(machine, node, flags, answers)
     outside, inner = _ask_outside(machine, first, answers)
+    given = " ".join((*flags.vips, *flags.gateways, flags.witness or ""))
+    line, password = plan_line(machine, first, outside, flags.line, answers, given)
+    if line:
+        port = FoundDevice(first.segments[line.segment].device, ())
+        first = replace(first, segments=first.segments | {line.segment: port})
     taken: set[Address] = {
         address.ip for found in first.places.values() for address in found.addresses
     }
@@ -152,7 +125,7 @@ def plan_from_flags(
     nodes = [first, *_plan_gateways(first, flags, answers, taken)]
     if not flags.no_witness:
         nodes = _add_witness(nodes, flags, answers, taken)
-    provider = None if flags.routed else provider_network(machine, first)
+    provider = None if flags.routed or line else provider_network(machine, first)
     vips = _plan_vips(first, outside, flags, answers, taken, provider)
     inside = _plan_inside(first, outside, flags, answers) if flags.routed else {}
     ssh_from = (
@@ -163,6 +136,11 @@ def plan_from_flags(
     if answers.missing:
         proposed = " ".join(answers.missing)
         raise click.UsageError(f"--yes needs what this machine cannot know. Proposed: {proposed}")
+    lines = {}
+    if line:
+        delegate = {name: number for name, number in line.delegate.items() if name in vips}
+        line_name = next_name("isp", first.places) if "isp" in first.places else "isp"
+        lines[line_name] = line.model_copy(update={"delegate": delegate})
     return ClusterPlan(
         name,
         tuple(nodes),
@@ -178,6 +156,8 @@ def plan_from_flags(
         lease_ms=None if flags.lease_ms is None else _parse_lease_ms(str(flags.lease_ms)),
         spare_mac=bool(flags.spare_mac),
         own_mac=_parse_own_mac(flags.own_mac, list(vips)),
+        lines=lines,
+        password=password,
     )
 
 
@@ -267,13 +247,21 @@ def plan_from_config(
     for member in (config.nodes[node], *config.nodes.values()):
         for name, port in member.segments.items():
             segments.setdefault(name, FoundDevice(port.device, tuple(port.addresses)))
+    modems = [line.segment for line in config.providers.values()]
+    for name in modems[1:]:
+        del segments[name]  # The first line's segment names the zone of all lines.
     links = {n: FoundDevice(k.device, (k.address,)) for n, k in config.nodes[node].links.items()}
     first = NodePlan(node, config.nodes[node].id, segments, links)
     vips: dict[str, tuple[Address, ...]] = {}
     for group in config.groups.values():
         for name, found in group.vips.items():
             vips[name] = (*vips.get(name, ()), *found)
-    outside, inner = _ask_outside(machine, first, answers)
+    outside: str | None
+    if modems:
+        outside = modems[0]
+        inner = tuple(name for name in segments if name != outside)
+    else:
+        outside, inner = _ask_outside(machine, first, answers)
     inside = {name: tuple(segment.networks) for name, segment in config.routed.segments.items()}
     ssh_from = _ask_ssh_from(machine, first, inner, answers, inside, routed=bool(inside))
     return ClusterPlan(
@@ -284,6 +272,7 @@ def plan_from_config(
         ssh_from=ssh_from,
         ssh_port=machine.ssh_port,
         more_ssh_ports=machine.more_ssh_ports,
+        lines=config.providers,
     )
 
 
@@ -359,15 +348,20 @@ def _plan_first_node(
         roles = propose_roles(machine, named)  # Two-node mode needs a link of its own.
     else:
         roles = propose_shared_roles(machine, named)
+    if not named.segments and (answers.by_terminal or flags.line.wants_line):
+        roles = with_modem_port(machine, roles)
     if not answers.by_terminal or (named.segments and named.links):
         return first_node(machine, name, roles)
+    addressed = {found.device for found in machine.devices}
+    bare = [FoundDevice(port.device, ()) for port in machine.ports if port.device not in addressed]
+    listed = [*machine.devices, *bare]
     while True:
         uses = [*roles.segments.items(), *roles.links.items()]
         device_places = {
             device: ",".join(place for place, used in uses if used == device) for _, device in uses
         }
-        for found in machine.devices:
-            addresses = ", ".join(map(str, found.addresses))
+        for found in listed:
+            addresses = ", ".join(map(str, found.addresses)) or "no address"
             place = device_places.get(found.device, "not used")
             click.echo(f"  {found.device:<15} {addresses:<40} {place}", err=True)
         try:
@@ -376,11 +370,13 @@ def _plan_first_node(
                 return first
         except RefusedError as error:
             click.echo(f"  {error}", err=True)
-        roles = _ask_roles(machine, device_places)
+        roles = _ask_roles(machine, device_places, bare)
 
 
-def _ask_roles(machine: MachineInventory, proposed: dict[str, str]) -> DeviceRoles:
-    """Ask for each device which segment or link it is."""
+def _ask_roles(
+    machine: MachineInventory, proposed: dict[str, str], bare: Sequence[FoundDevice]
+) -> DeviceRoles:
+    """Ask for each device which segment or link it is, and whether a `bare` one is the wan."""
     click.echo(
         "For each device: lan, wan or another name for a network of users; sync0, sync1 for one "
         "between the nodes; lan,sync0 for both; - if hafw is not to use it",
@@ -394,6 +390,16 @@ def _ask_roles(machine: MachineInventory, proposed: dict[str, str]) -> DeviceRol
                 roles.links[place] = found.device
             elif place != "-":
                 roles.segments[place] = found.device
+    if bare and "wan" not in roles.segments:
+        names = [found.device for found in bare]
+        device = click.prompt(
+            "Port of the provider's modem (- for none)",
+            default=next((name for name in names if name in proposed), "-"),
+            type=click.Choice([*names, "-"]),
+            err=True,
+        )
+        if device != "-":
+            roles.segments["wan"] = device
     return roles
 
 

@@ -167,6 +167,14 @@ def try_move(ctx: click.Context, node: str, *, ask: bool) -> None:
     def current_holder() -> str:
         return find_holder(name, [row for row in collect(scope)["groups"] if row["group"] == name])
 
+    def move_away() -> None:
+        source = current_holder()  # A failover may have moved the group since the last attempt.
+        target = next(other for other in group.order if other != source)
+        ctx.invoke(
+            move, name=name, target=target, yes=True, wait_s=SYNCED_S, node=node,
+            config_file=scope.config_file,
+        )  # fmt: skip
+
     holder = retry_refusals(current_holder)
     others = [other for other in group.order if other != holder]
     if not others:
@@ -176,11 +184,7 @@ def try_move(ctx: click.Context, node: str, *, ask: bool) -> None:
     ):
         return
     begun = time.monotonic()
-    request = partial(
-        ctx.invoke, move, name=name, target=others[0], yes=True, wait_s=SYNCED_S, node=node,
-        config_file=scope.config_file,
-    )  # fmt: skip
-    retry_refusals(request)
+    retry_refusals(move_away)
     click.echo(
         f"the move took {time.monotonic() - begun:.1f} s, including checks and waiting", err=True
     )

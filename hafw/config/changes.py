@@ -19,6 +19,7 @@ from hafw.config.balance import handoff_segments, segments_without_ipv4_handoff
 from hafw.config.fields import Model
 from hafw.config.lease_changes import group_resources, moved_between_groups
 from hafw.config.model import ClusterConfig
+from hafw.config.provider_entries import is_derived
 from hafw.config.replicas import omitted_groups
 from hafw.config.sections import GroupConfig
 from hafw.human import first_few
@@ -182,6 +183,7 @@ def compare_configs(old: ClusterConfig, new: ClusterConfig) -> list[ConfigChange
     changes = [
         ConfigChange(".".join(path), _describe(path, before, after), *rule)
         for path, before, after in _differences((), old, new)
+        if not is_derived(path, before, after, (old, new))
         for rule in [_rule_for(path, before, after)]
     ]
     changes += [*_moved_between_groups(old, new), *_cut_links(old, new), *_reused_ids(old, new)]

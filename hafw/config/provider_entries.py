@@ -14,8 +14,9 @@ Deriving twice changes nothing, so a dump of the result is a valid file.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from ipaddress import IPv6Address
+from typing import Any
 
 from hafw.config.node_constraints import node_interfaces
 from hafw.config.providers import ProviderConfig, password_service, routed_interface
@@ -39,6 +40,29 @@ def derived_sections(cluster: ClusterSections) -> dict[str, object]:
         if provider.pppoe:
             services[password_service(name)] = _service(provider.pppoe.password_file, group)
     return {"devices": devices, "groups": groups, "services": services}
+
+
+def is_derived(
+    path: tuple[str, ...], old: Any, new: Any, clusters: Sequence[ClusterSections]
+) -> bool:
+    """Return True if a difference between two files only follows from that of their providers."""
+    before, after = clusters
+    if before.providers == after.providers:
+        return False
+    names = before.providers | after.providers
+    match path:
+        case ("devices", name, *_):
+            return all(
+                name in cluster.providers for cluster in clusters if name in cluster.devices
+            )
+        case ("services", service, *_):
+            return service in map(password_service, names)
+        case ("groups", _, "own_next_hop"):
+            modems = {line.segment for cluster in clusters for line in cluster.providers.values()}
+            return set(old) ^ set(new) <= modems
+        case ("groups", group, "vips", _) if old and new:
+            return set(old) ^ set(new) == {_ROUTER_ADDRESSES + after.groups[group].index}
+    return False
 
 
 def _device(name: str, provider: ProviderConfig, group: str) -> DeviceConfig:

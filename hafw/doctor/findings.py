@@ -17,7 +17,7 @@ CHECKS = {
     "conntrack": ("table-full", "table-memory", "buckets"),
     "scaling": ("queues", "interrupts", "rps", "rfs", "xps"),
     "offloads": ("lro", "gro", "gso", "checksums", "source-pruning"),
-    "links": ("interface", "mtu", "path-mtu", "snooping"),
+    "links": ("interface", "mtu", "path-mtu", "snooping", "provider-port"),
     "clock": ("clock-rate", "chrony", "clocksource"),
     "keys": ("key-mode", "key-file", "witness-key", "writable"),
     "rules": ("drops-all", "may-drop", "legacy", "service"),

@@ -18,6 +18,7 @@ from hafw.kernel.nft.tables import OWN_TABLES
 from hafw.node.network.foreign_chains import find_dead_ends
 from hafw.paths import NodePaths
 from hafw.process.runner import ProcessSpec, run_process
+from hafw.providers.system_clients import provider_port_uses
 from sync.peers.link_state import HEADERS_BYTES, SIZES
 
 MTU_MIN = SIZES[0] + HEADERS_BYTES
@@ -36,7 +37,10 @@ _INTO_POLICY = (
 
 
 def links(examined: CheckedNode) -> CheckOutput:
-    """Check that each link's MTU is large enough for replication."""
+    """Check that each link's MTU suffices for replication, and that providers' ports are free."""
+    for use in provider_port_uses(examined.config, examined.name):
+        problem = f"{use.problem}, but hafw needs that port for a provider's line"
+        yield Finding("provider-port", problem, use.commands, use.advice)
     gateways = [node for node in examined.config.nodes.values() if node.role == "gateway"]
     for name, link in examined.node.links.items():
         mtu = mtu_of(link.device)

@@ -8,7 +8,7 @@ from pathlib import Path
 from shlex import quote
 
 from cluster.gate.own_packets import why_no_own_gate
-from hafw.attraction import group_interfaces
+from hafw.attraction import created_interfaces, group_interfaces
 from hafw.conditions.model import FAILURE
 from hafw.config.new_cluster import lease_line
 from hafw.config.sections import DRIFT
@@ -27,6 +27,7 @@ from hafw.kernel.features import MissingModule, missing_features
 from hafw.kernel.hypervisor import VIRTUAL_LEASE_MS, detect_hypervisor
 from hafw.node.network.interfaces import uses_ipv6
 from hafw.node.network.sysctls import node_sysctls, virtual_sysctls
+from hafw.providers.requirements import missing_for_lines
 
 TCP_IDLE_S_MIN = 7440
 """RFC 5382, REQ-5: hosts send their first keepalive after two hours."""
@@ -53,6 +54,8 @@ def kernel(examined: CheckedNode) -> CheckOutput:
         if isinstance(lack, MissingModule):
             command = f"modprobe {lack.module}"
         yield Finding("features", str(lack), [command], severity=FAILURE)
+    for problem, command in missing_for_lines(examined.config, examined.name).items():
+        yield Finding("features", problem, [command], severity=FAILURE)
     if examined.is_gateway:
         try:
             require_libbpf()
@@ -93,7 +96,7 @@ def sysctls(examined: CheckedNode) -> CheckOutput:
     wanted = node_sysctls(examined.node)
     interfaces = [
         interface
-        for interface in group_interfaces(examined.config, examined.name)
+        for interface in created_interfaces(examined.config, examined.name)
         if index_of(interface.name)
     ]
     if interfaces:  # Otherwise other software may be the gateway here and need the current values.

@@ -11,7 +11,7 @@ import socket
 import struct
 from collections.abc import Iterable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from ipaddress import ip_address
 
 from hafw.errors import KernelError
@@ -44,6 +44,8 @@ class AddressState:
 
     text: str
     settled: bool
+    expires: bool = field(default=False, compare=False)
+    """Whether the address has a limited lifetime, as DHCP clients give it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,7 +161,8 @@ def parse_devices(links: Iterable[bytes], addresses: Iterable[bytes]) -> list[De
     by_index: dict[int, list[AddressState]] = {}
     for address in filter(None, map(parse_address, addresses)):
         settled = not address.flags & (uapi.IFA_F_TENTATIVE | uapi.IFA_F_DADFAILED)
-        state = AddressState(f"{ip_address(address.octets)}/{address.prefix}", settled)
+        expires = not address.flags & uapi.IFA_F_PERMANENT
+        state = AddressState(f"{ip_address(address.octets)}/{address.prefix}", settled, expires)
         by_index.setdefault(address.index, []).append(state)
     return [
         DeviceState(

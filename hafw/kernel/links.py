@@ -82,6 +82,21 @@ class LinkEditor:
         body = link_header(self.ifindex(name)) + u32(uapi.IFLA_MTU, mtu)
         self._change(f"the MTU {mtu}", name, uapi.RTM_NEWLINK, body)
 
+    def set_mac(self, name: str, mac: str) -> None:
+        """Change the MAC of an interface, which goes down meanwhile if its driver requires it."""
+        body = link_header(self.ifindex(name))
+        body += attribute(uapi.IFLA_ADDRESS, bytes.fromhex(mac.replace(":", "")))
+        try:
+            self._change(f"the MAC {mac}", name, uapi.RTM_NEWLINK, body)
+        except KernelError as error:
+            if error.errno != errno.EBUSY:  # eth_prepare_mac_addr_change
+                raise
+            self.set_up(name, up=False)
+            try:
+                self._change(f"the MAC {mac}", name, uapi.RTM_NEWLINK, body)
+            finally:
+                self.set_up(name, up=True)
+
     def delete(self, name: str) -> None:
         """Delete an interface."""
         self._change("the removal", name, uapi.RTM_DELLINK, link_header(self.ifindex(name)))

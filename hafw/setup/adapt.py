@@ -10,7 +10,7 @@ from __future__ import annotations
 import io
 import json
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from ipaddress import ip_network
 
 from ruamel.yaml import YAML
@@ -21,7 +21,7 @@ from hafw.config.on_role_file import has_commands
 from hafw.errors import ConfigError, RefusedError
 from hafw.kernel.logins import SSH_PORT
 from hafw.policy.schema.model import Policy
-from hafw.setup.plan import Address, FoundDevice, Interface, Network
+from hafw.setup.plan import Address, FoundDevice, FoundPort, Interface, Network
 from hafw.setup.templates import link_line, own_mac_line, rules_head, segment_line, ssh_line
 
 
@@ -31,7 +31,11 @@ def read_cluster(text: str) -> ClusterConfig:
 
 
 def adapt_cluster(
-    text: str, node: str, devices: Sequence[FoundDevice], configured: Sequence[FoundDevice] = ()
+    text: str,
+    node: str,
+    devices: Sequence[FoundDevice],
+    configured: Sequence[FoundDevice] = (),
+    free_ports: Sequence[FoundPort] = (),
 ) -> tuple[str, list[str]]:
     """Return cluster.yaml with a node's real devices and addresses, and a line for each change.
 
@@ -50,23 +54,70 @@ def adapt_cluster(
             FoundDevice(port.device, tuple(port.addresses)),
         )
         for name, port in config.segments.items()
+        if port.addresses
     ] + [
         (f"nodes.{node}.links.{name}", link_line, name, FoundDevice(link.device, (link.address,)))
         for name, link in config.links.items()
     ]
+    used = set()
     for path, line, name, expected in wanted:
         if present.get(expected.device, set()).issuperset(expected.addresses):
+            used.add(expected.device)
             continue
         if name in (cluster.routed.links if line is link_line else cluster.routed.segments):
             actual = _locate_routed(node, name, expected, configured or devices)
         else:
             actual = _locate(node, name, expected, devices)
+        used.add(actual.device)
         if actual == expected:
             continue
         text = _replace(text, node, line(name, expected), line(name, actual), path)
         changes.append(f"{node} is on {name} by {actual.device} with {_listed(actual.addresses)}")
+    for name, port in config.segments.items():
+        if port.addresses:
+            continue
+        expected = FoundDevice(port.device, ())
+        actual = _locate_modem(node, name, expected, free_ports, present.keys(), used)
+        used.add(actual.device)
+        if actual != expected:
+            path = f"nodes.{node}.segments.{name}"
+            text = _replace(
+                text, node, segment_line(name, expected), segment_line(name, actual), path
+            )
+            changes.append(f"{node} is on {name} by {actual.device}")
     read_cluster(text)
     return text, changes
+
+
+def _locate_modem(
+    node: str,
+    name: str,
+    expected: FoundDevice,
+    free_ports: Sequence[FoundPort],
+    present: Collection[str],
+    used: Collection[str],
+) -> FoundDevice:
+    """Return the port of a segment without addresses. Raises RefusedError if that is unclear.
+
+    It has the expected name, or is the only free port, or the only free one with a carrier.
+    """
+    if expected.device in present and expected.device not in used:
+        return expected
+    ports = [port for port in free_ports if port.device not in used]
+    connected = [port for port in ports if port.has_carrier]
+    for candidates in (ports, connected):
+        if len(candidates) == 1:
+            return FoundDevice(candidates[0].device, ())
+    if not ports:
+        raise RefusedError(
+            f"{node} needs a port without a static address for the provider's modem ({name}), "
+            "and this machine has none"
+        )
+    raise RefusedError(
+        f"it is unclear which port of {node} leads to the provider's modem ({name}): "
+        f"{', '.join(port.device for port in ports)}. Connect that port, set only that one up "
+        "(ip link set DEVICE up), and try again"
+    )
 
 
 def _locate(

@@ -8,15 +8,17 @@ from contextlib import suppress
 from ipaddress import IPv4Address, IPv4Network, ip_interface
 from pathlib import Path
 
-from hafw.kernel.device_list import DeviceState, read_devices
+from hafw.kernel.device_list import DeviceState, has_carrier, read_devices, read_link
 from hafw.kernel.hypervisor import detect_hypervisor
 from hafw.kernel.logins import read_logins, ssh_clients
+from hafw.kernel.routes import read_routes
 from hafw.kernel.sshd import ssh_connection, sshd_ports
-from hafw.setup.plan import Address, FoundDevice, Interface, MachineInventory
+from hafw.setup.plan import Address, FoundDevice, FoundPort, Interface, MachineInventory
 
-_NO_SEGMENT = ("docker", "virbr", "lxcbr", "lxdbr", "br-", "hv", "veth")
+_NO_SEGMENT = ("docker", "virbr", "lxcbr", "lxdbr", "br-", "hv", "hp-", "veth")
 """Name prefixes of devices that hafw or other programs create."""
 _NOT_ETHERNET = frozenset(("wireguard", "tun", "ppp", "ipip", "gre", "sit", "ip6tnl", "dummy"))
+_MAC_LENGTH = len("00:00:00:00:00:00")
 _STATIC_HOST_MAX = 1 << 16
 """An IPv6 address with a larger host part is probably autoconfigured, and may change."""
 
@@ -47,7 +49,34 @@ def read_machine() -> MachineInventory:
         routable,
         on_link_networks(routes, known),
         detect_hypervisor(),
+        tuple(_ports(states)),
+        any(state.kind == "ppp" for state in states),
     )
+
+
+def _ports(devices: Iterable[DeviceState]) -> Iterator[FoundPort]:
+    """Yield the Ethernet interfaces that are not part of a bridge or a bond, in ifindex order."""
+    dhcp_routed = {
+        route.ifindex
+        for route in read_routes()
+        if route.default and route.family == 4 and route.set_by == "dhcp"
+    }
+    for device in sorted(devices, key=lambda device: device.ifindex):
+        if not _could_be_segment(device) or len(device.mac) != _MAC_LENGTH:
+            continue
+        link = read_link(device.name)
+        if link is None or link.master_index:
+            continue
+        has_lease = any(address.expires and "." in address.text for address in device.addresses)
+        uses_dhcp = has_lease or device.ifindex in dhcp_routed
+        yield FoundPort(device.name, device.mac, uses_dhcp, has_carrier(device.name))
+
+
+def _could_be_segment(device: DeviceState) -> bool:
+    """Return False for tunnels, and for the devices of hafw and of other programs."""
+    if device.name == "lo" or device.kind in _NOT_ETHERNET:
+        return False
+    return not device.name.startswith(_NO_SEGMENT)
 
 
 def _lines(file: str) -> list[str]:
@@ -63,9 +92,7 @@ def usable_devices(
     """Return the devices that have an address and could be a segment or link, in ifindex order."""
     found = []
     for device in sorted(devices, key=lambda device: device.ifindex):
-        if device.name == "lo" or device.kind in _NOT_ETHERNET:
-            continue
-        if device.name.startswith(_NO_SEGMENT):
+        if not _could_be_segment(device):
             continue
         if addresses := tuple((_routed_addresses if routed else _stable_addresses)(device)):
             found.append(FoundDevice(device.name, addresses))

@@ -64,6 +64,7 @@ def fetch(
     hello = JoinHello(
         token.secret.hex(), _described(machine.devices), [str(client) for client in machine.ssh],
         [*machine.ssh_ports], _described(machine.configured),
+        {port.device: port.has_carrier for port in machine.free_ports},
     )  # fmt: skip
     with _accept(token) if token.listens else _connect(token) as stream:
         try:
@@ -252,7 +253,7 @@ def unpack(machine: MachineInventory) -> NodeFiles:
     if bundle is None or bundle.hafw_setup != 1:
         raise RefusedError("the input is not from hafwctl setup pack, or is incomplete")
     fitted, changes = adapt_cluster(
-        bundle.cluster, bundle.node, machine.devices, machine.configured
+        bundle.cluster, bundle.node, machine.devices, machine.configured, machine.free_ports
     )
     if fitted != bundle.cluster:
         raise RefusedError(

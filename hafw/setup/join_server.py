@@ -35,7 +35,7 @@ from hafw.setup.node_files import (
     install_files,
     key_fingerprints,
 )
-from hafw.setup.plan import Address, FoundDevice
+from hafw.setup.plan import Address, FoundDevice, FoundPort
 from hafw.setup.tls import server_context
 from hafw.setup.token import SECRET_BYTES, SetupToken, encode_token
 from hafw.setup.wire import (
@@ -294,7 +294,12 @@ class JoinServer:
             raise PeerError("an address with a scope")
         devices = [found for found in devices if _DEVICE_NAME.fullmatch(found.device)]
         configured = [found for found in configured if _DEVICE_NAME.fullmatch(found.device)]
-        self._adapt_files(joiner.name, devices, configured, clients, hello.ssh_ports)
+        free_ports = [
+            FoundPort(name, has_carrier=has_carrier)
+            for name, has_carrier in hello.free_ports.items()
+            if _DEVICE_NAME.fullmatch(name)
+        ]
+        self._adapt_files(joiner.name, devices, configured, free_ports, clients, hello.ssh_ports)
         joiner.here = True
         self._say(f"{joiner.name} is here ({where})")
         self._notify()
@@ -305,6 +310,7 @@ class JoinServer:
         node: str,
         devices: Sequence[FoundDevice],
         configured: Sequence[FoundDevice],
+        free_ports: Sequence[FoundPort],
         clients: Sequence[Address],
         ports: Sequence[int],
     ) -> None:
@@ -313,7 +319,9 @@ class JoinServer:
         Raises RefusedError if that is impossible.
         """
         try:
-            cluster, changes = adapt_cluster(self.files.cluster, node, devices, configured)
+            cluster, changes = adapt_cluster(
+                self.files.cluster, node, devices, configured, free_ports
+            )
             if self._running and changes:
                 raise RefusedError(
                     f"{'; '.join(changes)}, but the cluster's cluster.yaml says otherwise. Give "

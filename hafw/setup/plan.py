@@ -3,7 +3,7 @@
 The device with the default route is the wan. Of the others, the last two (or those with names such
 as sync0) are links between the nodes, and the first is the lan. If no device is left, the lan also
 carries the link. The other nodes are assumed to be on the same
-networks, with the next free addresses.
+networks, with the next free addresses. A segment without addresses leads to a provider's modem.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from ipaddress import (
 )
 
 from hafw.config.fields import NAME_PATTERN, PATTERN_DESCRIPTIONS, SEGMENT_PATTERN
+from hafw.config.providers import ProviderConfig
 from hafw.errors import RefusedError
 from hafw.kernel.hypervisor import Hypervisor
 
@@ -38,7 +39,8 @@ _LINK_NAME = re.compile(r"sync|link|heart|^(ha|hb|cluster)\d*$")
 _OUTSIDE_NAME = re.compile(r"^(wan|inet|ext|out|uplink)")
 _IF_ROUTED = "If routers connect the nodes, use hafwctl setup --routed"
 _IF_ONE_ADDRESS = (
-    "If the provider gives you only one address, see /usr/share/doc/hafw/operating/provider.md"
+    "If the provider gives you only one address, use --provider fixed, as in "
+    "/usr/share/doc/hafw/operating/provider.md"
 )
 _SEARCH_MAX = 4096
 """The most addresses of a network that are tried in the search for a free one."""
@@ -53,6 +55,16 @@ class FoundDevice:
 
 
 @dataclass(frozen=True, slots=True)
+class FoundPort:
+    """An Ethernet interface that could lead to a provider's modem, with or without an address."""
+
+    device: str
+    mac: str = ""
+    uses_dhcp: bool = False
+    has_carrier: bool = False
+
+
+@dataclass(frozen=True, slots=True)
 class MachineInventory:
     """What setup has discovered about a machine: its devices, default route and ssh logins.
 
@@ -61,6 +73,7 @@ class MachineInventory:
     `configured` has all devices with all their addresses, including tunnels, which setup does not
     propose but a cluster.yaml may name. `routable` replaces `devices` in a routed cluster.
     `wan_networks` are the networks that the routing table reaches on `wan` without a router.
+    `ports` has all Ethernet interfaces, and `has_ppp` says that a PPP session runs.
     """
 
     devices: tuple[FoundDevice, ...]
@@ -73,6 +86,18 @@ class MachineInventory:
     routable: tuple[FoundDevice, ...] = ()
     wan_networks: tuple[Network, ...] = ()
     hypervisor: Hypervisor | None = None
+    ports: tuple[FoundPort, ...] = ()
+    has_ppp: bool = False
+
+    @property
+    def free_ports(self) -> list[FoundPort]:
+        """The ports without a static address, of which one may lead to a modem."""
+        addressed = {found.device for found in self.devices}
+        return [port for port in self.ports if port.uses_dhcp or port.device not in addressed]
+
+    def port(self, device: str) -> FoundPort:
+        """Return what is known about the port with this name."""
+        return next((port for port in self.ports if port.device == device), FoundPort(device))
 
     @property
     def ssh_ports(self) -> tuple[int, ...]:
@@ -125,6 +150,7 @@ class ClusterPlan:
 
     `outside` is the segment that leads to the Internet, if there is one. In a `routed` cluster,
     `vrid` is not used, and `inside` has the networks behind the routers of each inner segment.
+    `lines` is the section `providers`, and `password` is that of its PPPoE line.
     """
 
     name: str
@@ -142,6 +168,8 @@ class ClusterPlan:
     spare_mac: bool = False
     own_mac: tuple[str, ...] = ()
     two_node_fallback: bool = False
+    lines: dict[str, ProviderConfig] = field(default_factory=dict)
+    password: str = field(default="", repr=False)
 
     def why_no_fallback(self) -> str:
         """Return why `lease.two_node_fallback` does not suit this cluster, or an empty string."""
@@ -242,6 +270,26 @@ def propose_shared_roles(machine: MachineInventory, named: DeviceRoles) -> Devic
     return roles
 
 
+def with_modem_port(machine: MachineInventory, roles: DeviceRoles) -> DeviceRoles:
+    """Propose a port without an address as the wan, if the roles lack a way to the Internet."""
+    used = {*roles.segments.values(), *roles.links.values()}
+    ports = [port for port in machine.free_ports if port.device not in used]
+    segments = roles.segments
+    if len(segments) == 1 and ports:  # A default route there leads to the former router.
+        segments = dict.fromkeys(["lan"], *segments.values())
+    elif not (ports and machine.has_ppp) or "wan" in segments:
+        return roles
+    best = max(
+        ports,
+        key=lambda port: (
+            port.uses_dhcp,
+            bool(_OUTSIDE_NAME.match(port.device)),
+            port.has_carrier,
+        ),
+    )
+    return DeviceRoles(segments | {"wan": best.device}, roles.links)
+
+
 def _likely_links(machine: MachineInventory, rest: list[str], keep: int) -> list[str]:
     """Guess which of the devices in `rest` are links, leaving at least `keep` for segments.
 
@@ -299,7 +347,7 @@ def _listed(items: Iterable[object]) -> str:
 
 def first_node(machine: MachineInventory, name: str, roles: DeviceRoles) -> NodePlan:
     """Plan this machine as node 1. Raises RefusedError if a device, segment or link is missing."""
-    segments = {place: find_device(machine, device) for place, device in roles.segments.items()}
+    segments = {place: _segment(machine, place, name) for place, name in roles.segments.items()}
     links = {place: _link(find_device(machine, device)) for place, device in roles.links.items()}
     for place in segments:
         if not re.fullmatch(SEGMENT_PATTERN[1:-1], place):
@@ -319,6 +367,19 @@ def first_node(machine: MachineInventory, name: str, roles: DeviceRoles) -> Node
             f"With an address: {available}. {_IF_ROUTED}"
         )
     return NodePlan(name, 1, segments, links)
+
+
+def _segment(machine: MachineInventory, place: str, device: str) -> FoundDevice:
+    """Return a segment's device. Only the wan may lack an address. Raises RefusedError."""
+    has_address = any(found.device == device for found in machine.devices)
+    if has_address or machine.port(device) not in machine.ports:
+        return find_device(machine, device)
+    if place != "wan":
+        raise RefusedError(
+            f"there is no device {device} with an address. Give it one, or name its segment wan "
+            "if it leads to the provider's modem"
+        )
+    return FoundDevice(device, ())
 
 
 def _link(found: FoundDevice) -> FoundDevice:
@@ -351,7 +412,7 @@ def propose_node(
                     raise RefusedError(
                         f"{address.network} ({place}) has no free address for {name}{hint}"
                     )
-            if proposed:
+            if proposed or not found.addresses:
                 yield place, FoundDevice(found.device, tuple(proposed))
 
     segments = {} if witness else dict(next_addresses(first.segments))
@@ -374,7 +435,9 @@ def node_with_addresses(
     Raises RefusedError if an address fits no network or a required one is missing.
     """
     places = first.links if witness else first.places
-    found: dict[str, list[Interface]] = {}
+    found: dict[str, list[Interface]] = {
+        place: [] for place, port in places.items() if not port.addresses
+    }
     for text in given:
         place, address = _locate_address(text, places, name)
         found.setdefault(place, []).append(address)
@@ -460,7 +523,9 @@ def parse_address(text: str) -> Address:
 def _networks(places: dict[str, FoundDevice]) -> str:
     """Format the name and IP networks of each segment or link for a message."""
     return _listed(
-        f"{p} {_listed(address.network for address in f.addresses)}" for p, f in places.items()
+        f"{place} {_listed(address.network for address in found.addresses)}"
+        for place, found in places.items()
+        if found.addresses
     )
 
 
@@ -481,11 +546,12 @@ def free_address(network: Network, after: Address, taken: Collection[Address]) -
 
 
 def known_outside(machine: MachineInventory, first: NodePlan) -> str | None:
-    """Return the segment that has the default route, or else the one named wan, or None."""
+    """Return the segment of a modem, of the default route or with the name wan, or None."""
+    modems = [name for name, port in first.segments.items() if not port.addresses]
     by_route = [name for name, port in first.segments.items() if port.device == machine.wan]
     if len(by_route) > 1:  # Routed segments may share a device.
         by_route = []
-    return next((name for name in (*by_route, "wan") if name in first.segments), None)
+    return next((name for name in (*modems, *by_route, "wan") if name in first.segments), None)
 
 
 def likely_outside(first: NodePlan) -> str | None:

@@ -89,7 +89,9 @@ def restored_files(
     Without keys in the backup, the node keeps its own and gets new ones for any that are missing.
     Raises RefusedError or ConfigError.
     """
-    cluster, changes = adapt_cluster(backup.cluster, node, machine.devices, machine.configured)
+    cluster, changes = adapt_cluster(
+        backup.cluster, node, machine.devices, machine.configured, machine.free_ports
+    )
     config = read_cluster(cluster)
     if config.policy != POLICY:
         cluster = _with_default_policy(cluster, config)

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable, Iterator
 
 from hafw.config.new_cluster import lease_lines, recommended_lines
+from hafw.config.providers import ProviderConfig
 from hafw.kernel.logins import SSH_PORT
 from hafw.setup.plan import ClusterPlan, FoundDevice, NodePlan
 
@@ -24,6 +26,7 @@ def cluster_text(plan: ClusterPlan) -> str:
     vrid = f"    vrid: {plan.vrid:<22}# no other router on these segments has it"
     lines += [
         *(_routed(plan) if plan.routed else ()),
+        *_providers(plan.lines),
         "groups:",
         "  main:",
         "    index: 1",
@@ -48,6 +51,28 @@ def cluster_text(plan: ClusterPlan) -> str:
 def own_mac_line(segments: Iterable[str]) -> str:
     """Return the cluster.yaml line with which a group uses the cards' own MACs on segments."""
     return f"    own_mac: [{', '.join(segments)}]"
+
+
+def _providers(lines: dict[str, ProviderConfig]) -> Iterator[str]:
+    """Yield the lines of the section `providers`."""
+    if lines:
+        yield "providers:                      # see /usr/share/doc/hafw/operating/provider.md"
+    for name, line in lines.items():
+        yield f"  {name}:"
+        yield f"    segment: {line.segment}"
+        if line.pppoe:
+            user = json.dumps(line.pppoe.user, ensure_ascii=False)
+            file = json.dumps(line.pppoe.password_file, ensure_ascii=False)
+            yield f"    pppoe: {{user: {user}, password_file: {file}}}"
+        elif line.dhcp:
+            yield "    dhcp: true"
+        else:
+            yield f"    address: {line.address}"
+            yield f"    router: {line.router}"
+        if line.delegate:
+            subnets = ", ".join(f"{inner}: {number}" for inner, number in line.delegate.items())
+            yield f"    delegate: {{{subnets}}}".ljust(31) + " # which /64 of the IPv6 prefix"
+        yield f'    mac: "{line.mac}"    # the only MAC that the provider sees'
 
 
 def _provider_route(plan: ClusterPlan) -> Iterator[str]:
@@ -89,6 +114,8 @@ def _node(node: NodePlan, *, first: bool) -> Iterator[str]:
 
 def segment_line(name: str, found: FoundDevice) -> str:
     """Return the cluster.yaml line for one segment of a node."""
+    if not found.addresses:
+        return f"      {name}: {{device: {found.device}}}"
     return f"      {name}: {{device: {found.device}, addresses: [{_quoted(found.addresses)}]}}"
 
 
@@ -114,7 +141,10 @@ def policy_text(plan: ClusterPlan) -> str:
     """
     segments = next(node for node in plan.nodes if not node.is_witness).segments
     inner = [name for name in segments if name != plan.outside]
-    zones = ", ".join(f"{name}: [{name}]" for name in segments)
+    members = {name: name for name in segments}
+    if plan.outside and plan.lines:
+        members[plan.outside] = ", ".join(plan.lines)
+    zones = ", ".join(f"{name}: [{places}]" for name, places in members.items())
     lines = [
         "# The same file on every gateway. What no rule accepts is dropped.",
         f"zones: {{{zones}}}",
@@ -135,7 +165,7 @@ def policy_text(plan: ClusterPlan) -> str:
         f"  - {{from: {name}, to: self, services: [ping], action: accept}}"
         for name in inner or segments
     ]
-    if plan.outside and plan.vips.get(plan.outside) and inner:
+    if plan.outside and (plan.lines or plan.vips.get(plan.outside)) and inner:
         lines += _masquerade(inner, plan.outside)
     return "\n".join(lines) + "\n"
 

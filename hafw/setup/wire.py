@@ -45,6 +45,8 @@ class JoinHello(msgspec.Struct, frozen=True, tag="Hello"):
     ssh_ports: list[Annotated[int, msgspec.Meta(ge=1, le=65535)]] = []
     configured: list[JoinDevice] = []
     """All devices with all their addresses, including those that setup would not propose."""
+    free_ports: dict[str, bool] = {}
+    """Whether each port without a static address has a carrier."""
 
 
 class JoinWaiting(msgspec.Struct, frozen=True, tag="Waiting"):

@@ -57,11 +57,12 @@ from hafw.attraction.model import GroupInterface
 from hafw.conditions import Condition, hafwd
 from hafw.config.daemon_main import load_cluster
 from hafw.config.model import ClusterConfig
+from hafw.config.providers import derived_mac
 from hafw.config.sections import NodeConfig
 from hafw.errors import HafwError, KernelError, StateError
 from hafw.kernel import sysctl
 from hafw.kernel.bpf import ADMIT_NAME, closing, tcx_remove_named
-from hafw.kernel.device_list import DeviceState, index_of, is_up
+from hafw.kernel.device_list import DeviceState, index_of, is_up, mac_of
 from hafw.kernel.features import missing_features
 from hafw.kernel.links import LinkEditor
 from hafw.node.network.inspection_path import remove_inspection_path
@@ -110,6 +111,7 @@ def prepare_node(
         changes = _apply_sysctls(sysctl.GATEWAY)
         segments = _SegmentSetup(node, wanted, links, paths, always_pass=gate_always_pass)
         changes += segments.apply_sysctls(devices)  # First: an address may need them.
+        changes += segments.free_line_macs(devices)
         if gate_page.ensure_map(paths):
             changes.append("pinned a closed gate")
         if gate_always_pass and gate_page.set_always_pass(paths, True):
@@ -178,6 +180,7 @@ def teardown_node(config: ClusterConfig, node_name: str) -> list[str]:
         for device in own:
             links.delete(device.name)
         changes = [f"removed {device.name}" for device in own]
+        changes += _return_line_macs(node_name, created_interfaces(config, node_name), links)
         mark_open(paths, {})  # Devices that stay.
         remove_inspection_path(paths)
         remove_relay_path(paths)
@@ -250,6 +253,10 @@ def inspect_node(
     steps, _ = _defer_gate_writes(paths, plan(wanted, found))
     missing = {step.device.name for step in steps if isinstance(step, CreateDevice)}
     problems += [text for text in map(_describe_fault, steps) if text]
+    problems += [
+        f"{line.parent} has the MAC of provider {line.provider}"
+        for line in _lines_with_port_mac(wanted, devices)
+    ]
     problems += MacTranslation(config, paths).faults(devices)
     if not blocks_exactly(paths, _indexes_to_block(config, node_name, devices)):
         problems.append("an interface was renamed")
@@ -316,6 +323,24 @@ class _SegmentSetup:
                 self.refused.setdefault(interface, error)
         return changes
 
+    def free_line_macs(self, devices: list[DeviceState]) -> list[str]:
+        """Give each port that has its line's MAC another one, because a macvlan cannot share it.
+
+        This is the case after each boot of the gateway whose card the provider knows.
+        """
+        changes = []
+        for line in _lines_with_port_mac(self._wanted, devices):
+            mac = _substitute_mac(self._paths.node, line)
+            try:
+                self._links.set_mac(line.parent, mac)
+            except KernelError as error:
+                self.refused.setdefault(line.parent, error)
+            else:
+                changes.append(
+                    f"gave {line.parent} the MAC {mac}, because {line.name} has its own"
+                )
+        return changes
+
     def carry_out(self, steps: list[DeviceStep]) -> list[str]:
         """Carry out the steps. After a refusal, nothing more is built on that interface."""
         changes = []
@@ -356,6 +381,31 @@ class _SegmentSetup:
             step.device.name if isinstance(step, CreateDevice | AttachGate | SetUp) else step.name
         )
         return self._parents.get(name)
+
+
+def _lines_with_port_mac(
+    wanted: list[GroupInterface], devices: list[DeviceState]
+) -> list[GroupInterface]:
+    """Return the interfaces of the providers' lines whose port has the line's MAC."""
+    macs = {device.name: device.mac for device in devices}
+    return [line for line in wanted if line.provider and macs.get(line.parent) == line.mac]
+
+
+def _substitute_mac(node_name: str, line: GroupInterface) -> str:
+    """Return the MAC of a port whose own MAC a line has taken."""
+    return derived_mac(node_name, line.mac)
+
+
+def _return_line_macs(
+    node_name: str, wanted: list[GroupInterface], links: LinkEditor
+) -> list[str]:
+    """Give the ports back the MACs that lines have taken, and describe each change."""
+    changes = []
+    for line in wanted:
+        if line.provider and mac_of(line.parent) == _substitute_mac(node_name, line):
+            links.set_mac(line.parent, line.mac)
+            changes.append(f"gave {line.parent} its MAC {line.mac} back")
+    return changes
 
 
 def _apply_sysctls(settings: Iterable[sysctl.Sysctl]) -> list[str]:
