@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from hafw.conditions import Condition, providers
 from hafw.config.model import ClusterConfig
+from hafw.policy.store.line_addresses import gateway_address
 from hafw.providers.facts import Facts, current
 
 Network = IPv4Network | IPv6Network
@@ -23,8 +24,6 @@ METRIC = 141
 """The metric of the first provider's default routes. Each further provider has one more."""
 DOWN_METRIC = 1000
 """This is added while a line is down, so that the line is the last resort."""
-_OWN_HOST = 0x0141_0000
-"""The last 64 bits of a gateway's address in a delegated network are this plus the node's id."""
 _DELEGABLE = (IPv6Network("2000::/3"), IPv6Network("fc00::/7"))
 _LARGEST_PREFIX = 48
 
@@ -68,7 +67,7 @@ class LinePlan:
 
 def own_address(network: IPv6Network, node_id: int) -> IPv6Interface:
     """Return a gateway's own address in a delegated network."""
-    return IPv6Interface((network[_OWN_HOST + node_id], 64))
+    return IPv6Interface((gateway_address(network, node_id), 64))
 
 
 def is_own_address(address: IPv6Interface, node_id: int) -> bool:
@@ -264,6 +263,6 @@ def _overlap(offered: str | Network, networks: Collection[Network]) -> Network |
     """Return the first of the networks that an address or a prefix overlaps."""
     wanted = ip_network(offered)
     for network in networks:
-        if network.version == wanted.version and network.overlaps(wanted):  # type: ignore[arg-type]
+        if network.version == wanted.version and network.overlaps(wanted):
             return network
     return None

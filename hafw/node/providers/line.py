@@ -207,6 +207,7 @@ class Line:
             is_active=bool(self.term),
             addresses=tuple(map(ip_interface, addresses)),
             routers=routers,
+            prefix=IPv6Network(plan.prefix) if plan.prefix else None,
             networks=plan.networks,
             retired=self._retired(),
             name_servers=tuple(map(ip_address, plan.name_servers)),

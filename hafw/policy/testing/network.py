@@ -144,9 +144,9 @@ def _dump(
         addresses[port.device].update(map(str, port.addresses))
     for provider, public in lines.public.items():
         addresses[_device(site, provider)].update(str(ip_interface(own)) for own in public)
-    for address, (owner, segment) in lines.gateways(site.cluster).items():
+    for delegated, (owner, segment) in lines.gateways(site.cluster).items():
         if owner == site.name:
-            addresses[site.device(segment)].add(f"{address}/64")
+            addresses[site.device(segment)].add(f"{delegated}/64")
     parents = {}
     for interface in group_interfaces(site.cluster, site.name):
         addresses[interface.name] = set(interface.addresses)

@@ -6,7 +6,7 @@ A sandbox fills its sets from these, so that they agree with its addresses and r
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from ipaddress import IPv6Interface, IPv6Network, ip_interface
+from ipaddress import IPv4Interface, IPv6Interface, IPv6Network, ip_interface
 
 from hafw.config.model import ClusterConfig
 from hafw.kernel import rtnetlink, uapi
@@ -20,36 +20,40 @@ def copied_lines(
     cluster: ClusterConfig, node: str, devices: Mapping[str, DeviceState], routes: Iterable[bytes]
 ) -> LineAddresses:
     """Return the lines' addresses that a gateway's interfaces and route messages show."""
-    own = cluster.nodes[node]
+    if not cluster.providers:
+        return LineAddresses()
+    prefix = _delegated_prefix(routes)
     public = {}
-    networks = {}
+    current = {}
     for name, provider in cluster.providers.items():
-        line = devices.get(cluster.devices[name].on(node))
-        addresses = [ip_interface(address.text) for address in line.addresses] if line else []
-        public[name] = tuple(address.packed for address in addresses if not address.is_link_local)
-        for segment in provider.delegate.keys() & own.segments.keys():
-            if network := _delegated_network(devices.get(own.segments[segment].device), own.id):
-                networks[segment] = network
-    prefix = None
+        addresses = _addresses(devices.get(cluster.devices[name].on(node)))
+        public[name] = tuple(address.packed for address in addresses)
+        for segment, number in provider.delegate.items():
+            if prefix and number << 64 < prefix.num_addresses:
+                current[segment] = IPv6Network((prefix[number << 64], 64))
     retired = []
-    for route in filter(None, map(rtnetlink.parse_route, routes if cluster.providers else ())):
+    own = cluster.nodes[node]
+    for port in own.segments.values():
+        # A gateway keeps a deprecated address in each network that it has lost.
+        for address in _addresses(devices.get(port.device)):
+            if isinstance(address, IPv6Interface) and address.network.prefixlen == 64:
+                is_delegated = address.ip == gateway_address(address.network, own.id)
+                if is_delegated and address.network not in current.values():
+                    retired.append(address.network)
+    return LineAddresses(public, prefix, current, tuple(retired))
+
+
+def _addresses(device: DeviceState | None) -> list[IPv4Interface | IPv6Interface]:
+    """Return the addresses of an interface, except link-local ones."""
+    addresses = [ip_interface(address.text) for address in device.addresses] if device else []
+    return [address for address in addresses if not address.is_link_local]
+
+
+def _delegated_prefix(routes: Iterable[bytes]) -> IPv6Network | None:
+    """Return the destination of hafwd's unreachable route in the main table, if there is one."""
+    wanted = UPLINK_PROTOCOL, MAIN_TABLE, uapi.RTN_UNREACHABLE
+    for route in filter(None, map(rtnetlink.parse_route, routes)):
         destination = route.attributes.get(uapi.RTA_DST, b"")
-        if (route.protocol, route.table, len(destination)) == (UPLINK_PROTOCOL, MAIN_TABLE, 16):
-            network = IPv6Network((destination, route.prefix_length))
-            if route.kind == uapi.RTN_UNREACHABLE:
-                prefix = network
-            else:
-                retired.append(network)
-    return LineAddresses(public, prefix, networks, tuple(retired))
-
-
-def _delegated_network(device: DeviceState | None, node_id: int) -> IPv6Network | None:
-    """Return the network in which an interface has a gateway's delegated address, if any."""
-    for state in device.addresses if device else ():
-        address = ip_interface(state.text)
-        is_subnet = isinstance(address, IPv6Interface) and address.network.prefixlen == 64
-        if is_subnet and not address.is_link_local:
-            network = IPv6Network(address.network)
-            if address.ip == gateway_address(network, node_id):
-                return network
+        if (route.protocol, route.table, route.kind) == wanted and len(destination) == 16:
+            return IPv6Network((destination, route.prefix_length))
     return None
