@@ -7,15 +7,18 @@ from typing import Any, NamedTuple
 from hafw.cli.show.causes import causes
 
 from tests.site import excuses
-from tests.site.features import BGP_SEGMENT, PROXY, PROXY_MODE, proxy_text
-from tests.site.model import ALL_LINKS, DISK, PROVIDER
-from tests.site.paths import LINKS, Probe
+from tests.site.features import BGP_SEGMENT, LINE_NAME, PROXY, PROXY_MODE, proxy_text
+from tests.site.model import ALL_LINKS, DHCP, DISK, PROVIDER
+from tests.site.paths import DELEGATED, LINE, LINKS, Probe, delegated_host
 
 BOUNDS_S = {
     "split-brain": 0,
     "leak": 0,
     "connection-reset": 0,
     "outage": 0,
+    "one-mac": 0,
+    "lease": 10,
+    "prefix": 10,
     "holder": 10,
     "still-open": 10,
     "served": 10,
@@ -35,6 +38,7 @@ _NO_CARRIER = {"segment_no_carrier", "interface_down", "no_bgp_neighbour"} | _OP
 _NO_HEARTBEATS = {"link_cut", "node_link_cut", "optional_link_unreachable"}
 _NO_ANSWERS = {"upstream_check_fails", "self_test_segment", "self_test_port", "no_bgp_neighbour"}
 _NO_FRAMES = _NO_HEARTBEATS | _NO_ANSWERS | _OPTIONAL
+_NO_LINE = {"provider_silent"}
 SIGNS = {
     "cut": _NO_CARRIER | _NO_HEARTBEATS,
     "dead": _NO_CARRIER | _NO_HEARTBEATS,
@@ -50,6 +54,8 @@ SIGNS = {
     "apart": {"peer_unreachable", "vote_pledged"},
     "unheard": {"peer_unreachable"},
     "crash": {"service_failed"},
+    "halt": {"provider_not_renewing"},
+    "expire": {"provider_silent"},
 }
 """The codes with which `status` names each kind of fault."""
 HEADLINES = {"no_active_node", "no_majority"}
@@ -87,6 +93,8 @@ class Connection(NamedTuple):
     source: str
     is_moving: bool = True
     is_reset: bool = False
+    target: str = ""
+    """The address that the client has connected to."""
 
 
 @dataclass(frozen=True)
@@ -112,12 +120,17 @@ class Seen:
     """The gateways that answered ARP for a VIP in the last round, by group and segment."""
     wire_overlaps: frozenset[str] = frozenset()
     """The groups for which two gateways have answered at once."""
+    line_macs: frozenset[str] = frozenset()
+    """The source MACs of all frames that the gateways have ever sent to the provider."""
+    preferred: Mapping[str, frozenset[str]] = field(default_factory=dict)
+    """The addresses that each segment's host has from advertisements, and prefers."""
 
 
 def check_packets(state, seen, permitted):
     """Return the findings about traffic. `permitted` was allowed at some time during the step."""
     found = [Finding("split-brain", f"two gates of {group} were open") for group in seen.overlaps]
     found += _check_wire(state, seen)
+    found += _check_line(state, seen)
     found += [Finding("leak", f"{probe} passed") for probe in seen.ever_arrived - permitted]
     found += [Finding("still-open", f"{probe} passes") for probe in seen.arrived - state.allowed]
     for group in state.groups:
@@ -148,6 +161,27 @@ def _check_wire(state, seen):
         if gateways != expected:
             text = f"{sorted(gateways)} answer for {group} on {segment}, which {holder} holds"
             yield Finding("holder", text)
+
+
+def _check_line(state, seen):
+    """Require that the provider sees one customer, who uses only what it has been given."""
+    if "provider" not in state.features:
+        return
+    if len(seen.line_macs) > 1:
+        yield Finding("one-mac", f"the provider has seen {', '.join(sorted(seen.line_macs))}")
+    used = list(seen.answered.items())
+    for probe, connection in seen.connections.items():
+        if connection.is_moving:
+            used += [(probe, connection.source), (probe, connection.target)]
+    for probe, address in used:
+        if state.has_lost(address):
+            yield Finding("lease", f"{probe} still uses {address}")
+    holder = seen.active.get("main")
+    for segment in DELEGATED if holder and "provider-prefix" in state.features else ():
+        preferred = seen.preferred.get(segment, frozenset())
+        expected = {state.lease.address_of(delegated_host(segment), 6)}
+        if state.works(holder, segment) and preferred != expected:
+            yield Finding("prefix", f"the host on {segment} prefers {sorted(preferred)}")
 
 
 def _check_new_flows(state, seen, probe, holder):
@@ -337,6 +371,10 @@ def _names(state, problem, fault):
     ):
         words.add(fault.node)  # Missing heartbeats do not show at which end the fault is.
     signs = SIGNS[fault.kind]
+    if LINE_NAME in words and "provider" in state.features:
+        words.update((LINE.segment, DHCP))
+        if fault.network == LINE.segment:
+            signs = signs | _NO_LINE
     if fault.network in state.carriers.values():
         signs = signs | _NO_HEARTBEATS
     return problem["code"] in signs and {fault.node, fault.network} <= words

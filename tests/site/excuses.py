@@ -4,7 +4,7 @@ Each docstring says why no product could do better. That the manual describes an
 reason to add it here.
 """
 
-from tests.site.paths import UPLINKS
+from tests.site.paths import LINE, UPLINK, UPLINKS
 
 
 def looks_like_a_partition(state, holder):
@@ -74,6 +74,25 @@ def has_no_way_back(state, probe):
 def has_lost_all_copies(state):
     """Connections are kept in memory, and end when no gateway that knows them is left."""
     return not state.present_gateways
+
+
+def has_lost_its_address(state, connection):
+    """A connection cannot outlive an address that the provider has taken away."""
+    is_lost = state.has_lost(connection.source) or state.has_lost(connection.target)
+    return "provider" in state.features and is_lost
+
+
+def waits_for_a_lease(before, after, probe):
+    """A provider withdraws an address or a prefix before it grants the next one.
+
+    Meanwhile, the flows that need one cannot use the line. The tunnel needs the address.
+    """
+    path = probe.path
+    if before.lease.address != after.lease.address:
+        uses_line = {path.client.segment, path.target.segment} & {UPLINK, LINE.segment}
+        return needs_a_new_session(probe) or (probe.family == 4 and bool(uses_line))
+    ends = [before.lease.address_of(end, probe.family) for end in (path.client, path.target)]
+    return probe.family == 6 and any(map(after.has_lost, ends))
 
 
 def has_no_room(step, active):

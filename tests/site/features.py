@@ -15,11 +15,13 @@ from ruamel.yaml import YAML
 
 from tests.site.paths import (
     BEHIND,
+    DELEGATED,
     DMZ,
     GUEST,
     INSIDE_ROUTED,
     INTERNET,
     LAN,
+    LINE,
     LINKS,
     ROUTER,
     UPLINKS,
@@ -66,6 +68,10 @@ PROXY, PROXY_DOWN = "proxy", "/run/proxy-down"
 PROXY_FILE, PROXY_LOADED = "/etc/proxy/proxy.conf", "/run/proxy.conf"
 """That service's file, and the copy that each reload makes."""
 PROXY_MODE = 0o640
+LINE_NAME = "fibre"
+"""The name of the first uplink, and of its entry in `providers`."""
+LINE_MAC = "02:6c:69:6e:65:01"
+"""The only MAC that the provider's DHCP server serves."""
 
 
 @dataclass
@@ -657,6 +663,61 @@ def bgp(files):
     """Run BIRD on the gateways and on the LAN's router, which follows their announcements."""
     files.cluster["routed"].update(daemon="bird", daemon_socket=BIRD_SOCKET)
     files.main["announce"] = {BGP_SEGMENT: ["0.0.0.0/0", "::/0", *prefixes("dmz")]}
+
+
+# ---- providers ----------------------------------------------------------------------------------
+# These features rewrite what the others have configured too.
+
+_WITH_VIPS_ON_THE_UPLINK = (
+    "balance", "groups.main.ignore_conflicts", "mac-filters", "public-server", "remote-witness",
+    "routed", "second-vip", "two-groups", "upstream-by-ipv6", "vrf",
+)  # fmt: skip
+
+
+@feature(None, chance=0.55, excludes=_WITH_VIPS_ON_THE_UPLINK, unreleased=True)
+def provider(files):
+    """Make the first uplink a provider's line with one fixed address, and no IPv6."""
+    segment = LINE.segment
+    router = Place(segment, ROUTER).address(4)
+    line = {"segment": segment, "address": LINE.prefixed[0], "router": router}
+    files.cluster["providers"] = {LINE_NAME: line}
+    for node in files.gateways.values():
+        del node["segments"][segment]["addresses"]
+    del files.main["vips"][segment]
+    files.main.get("upstream", {}).pop(segment, None)
+    for section, name in (
+        (files.cluster, "quiet_segments"),
+        (files.cluster["sync"], "segments"),
+        (files.main, "send_from_virtual_mac"),
+    ):
+        if name in section:
+            section[name].remove(segment)
+    files.policy["zones"][LINE_NAME] = [LINE_NAME]
+    if "uplinks" in files.policy:
+        files.policy["uplinks"][LINE_NAME] = {}
+    nat = files.policy["nat"]
+    nat["dnat"][0]["on"] = [LINE_NAME, UPLINKS[1]]
+    for entry in (*nat.get("netmap", ()), *nat.get("nptv6", ())):
+        entry["on"] = LINE_NAME
+
+
+@feature(None, chance=0.75, needs=("provider",), excludes=("snat",), unreleased=True)
+def provider_dhcp(files):
+    """Get the line's address from a DHCP server that serves one MAC."""
+    line = files.cluster["providers"][LINE_NAME]
+    del line["address"], line["router"]
+    line.update(dhcp=True, mac=LINE_MAC)
+
+
+@feature(None, chance=0.6, needs=("provider",), unreleased=True)
+def provider_prefix(files):
+    """Get an IPv6 prefix for the LAN and the guests. The site's own prefix is routed too."""
+    files.cluster["providers"][LINE_NAME].update(delegate=dict(DELEGATED), mac=LINE_MAC)
+
+
+@feature(None, chance=0.4, excludes=("routed",), unreleased=True)
+def strict_routers(_files):
+    """The providers' routers ignore announcements, and ARP requests from foreign addresses."""
 
 
 # ---- live lists ---------------------------------------------------------------------------------

@@ -36,6 +36,14 @@ PLANS = {
     "routed-relay": "routed routed-links: sever; block sync0; move main gw2",
     "routed-ecmp": "ecmp routed routed-uplinks three-gateways: deploy gw2 no-smtp; reboot gw1",
     "routed-late": "late-routers routed two-groups: stray; cut gw1 lan",
+    # Providers.
+    "provider-renumbered": "provider provider-dhcp provider-prefix strict-routers: "
+    "renumber address; renumber prefix; reboot gw1; renumber prefix",
+    "provider-halted": "provider provider-dhcp provider-prefix self-test: "
+    "halt internet dhcp; lose gw1; move main gw1; blackout",
+    "provider-expired": "provider provider-dhcp: expire internet wan; move main gw2",
+    "provider-fixed": "provider strict-routers: "
+    "mute gw1 wan; undo mute gw1 wan; mute internet wan",
     # Each of these repeats the situation of a fault that has been fixed.
     "reboot-beside-maintenance": "sync.hold_s sync.snapshot_port: "
     "mirror; maintenance gw2; reboot gw1",

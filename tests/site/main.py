@@ -49,7 +49,12 @@ def main():
     )
     parser.add_argument("--seeds", type=int, default=1, help="how many seeds to run")
     parser.add_argument("--steps", type=int, default=10, help="the steps of each seed")
-    parser.add_argument("--routed", action="store_true", help="draw only routed sites")
+    only = parser.add_mutually_exclusive_group()
+    for name, sites in (("routed", "routed sites"), ("provider", "sites with a provider's line")):
+        only.add_argument(
+            f"--{name}", action="store_const", const=name, dest="required", default="",
+            help=f"draw only {sites}",
+        )  # fmt: skip
     parser.add_argument("--plan", help="run this printed plan instead of a seed")
     parser.add_argument(
         "--name", choices=NAMED_PLANS, help="run this plan of the release gate or of a revert"
@@ -62,7 +67,7 @@ def main():
     # Without bytecode files, each daemon and each command would compile its sources again.
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     seeds = range(options.seed, options.seed + options.seeds)
-    plans = ((f"seed-{seed}", draw(seed, options.steps, routed=options.routed)) for seed in seeds)
+    plans = ((f"seed-{seed}", draw(seed, options.steps, options.required)) for seed in seeds)
     text = NAMED_PLANS[options.name] if options.name else options.plan
     try:
         chosen = [(options.name or "plan", parse(text))] if text else plans

@@ -16,10 +16,15 @@ from tests.site.paths import (
     FORBIDDEN,
     GUEST,
     LAN,
+    LEASES,
+    LINE,
     LINKS,
+    PREFIX_ALLOWED,
+    PREFIX_FORBIDDEN,
     UPLINK,
     UPLINKS,
     VIP,
+    Lease,
     Place,
 )
 
@@ -30,11 +35,13 @@ FAULTS_MAX = 3
 ORDERS = ("drain", "maintenance")
 """The kinds of `Fault` that are an operator's orders, and break nothing."""
 DISK = "disk"
+DHCP = "dhcp"
 ALL_LINKS = "links"
 SECOND_SHARD = {*LAN.addresses, GUEST.address(6)}
 """The hosts that the hash gives to the second of two shards. No release may change that."""
 _OPTIONAL = [path for each in FEATURES.values() for path in each.opens + each.closes + each.keeps]
 PROBES = tuple(probe for path in (*ALLOWED, *FORBIDDEN, *_OPTIONAL) for probe in path.probes)
+PREFIX_PROBES = tuple(probe for at in (*PREFIX_ALLOWED, *PREFIX_FORBIDDEN) for probe in at.probes)
 
 
 class Fault(NamedTuple):
@@ -47,7 +54,14 @@ class Fault(NamedTuple):
 
 @cache
 def _cluster(features):
-    return files_of(features).cluster
+    """Return cluster.yaml. A provider's segment counts as a checked one without heartbeats."""
+    cluster = files_of(features).cluster
+    if "provider" in features:
+        main = cluster["groups"]["main"]
+        main["vips"][LINE.segment] = []
+        main.setdefault("upstream", {})[LINE.segment] = {}
+        cluster.setdefault("quiet_segments", []).append(LINE.segment)
+    return cluster
 
 
 @dataclass(frozen=True)
@@ -66,6 +80,7 @@ class State:
     """How often the service's file has been changed."""
     alone: str = ""
     """During the step `split`, the gateway that may forward without a majority."""
+    lease: Lease = LEASES[0]
 
     # ---- the configuration ----------------------------------------------------------------------
 
@@ -143,15 +158,45 @@ class State:
         is_guest = probe.path.client.network == "guest" and "two-groups" in self.features
         return "guests" if is_guest else "main"
 
+    @property
+    def probes(self):
+        """All probes that the hosts send."""
+        return (*PROBES, *PREFIX_PROBES) if "provider-prefix" in self.features else PROBES
+
+    @property
+    def lacks_ipv6(self):
+        """True if the first uplink has only IPv4."""
+        return "provider" in self.features and "provider-prefix" not in self.features
+
+    @property
+    def has_expired(self):
+        """True if the lease of the address has run out."""
+        return self.has("expire", PROVIDER, LINE.segment)
+
+    def has_lost(self, address):
+        """Return True if the provider has taken an address away, or has not yet given it."""
+        if self.lease.covers(address):
+            return self.has_expired and address == self.lease.address
+        return any(lease.covers(address) for lease in LEASES)
+
+    def _has_addresses(self, probe):
+        """Return False for an IPv6 probe to an address that a provider's line does not carry."""
+        if "provider" not in self.features or probe.family == 4:
+            return True
+        target = probe.path.target
+        return target != LINE and not (self.lacks_ipv6 and target.network == "mapped")
+
     @cached_property
     def allowed(self):
         """The probes that the policy and the routes let through."""
-        paths = set(ALLOWED)
+        paths = {*ALLOWED, *PREFIX_ALLOWED}
         for each in FEATURES.values():
             paths |= {*each.keeps, *(each.opens if each.name in self.features else each.closes)}
         if "routed" in self.features:  # Broadcasts end at the router.
             paths = {path for path in paths if path.port != DHCP_PORT}
-        return frozenset(probe for probe in PROBES if probe.path in paths)
+        return frozenset(
+            probe for probe in self.probes if probe.path in paths and self._has_addresses(probe)
+        )
 
     @cached_property
     def usable(self):
@@ -204,6 +249,8 @@ class State:
 
     def works(self, gateway, segment):
         """Return True if a gateway reaches the hosts of a segment."""
+        if self.has("expire", PROVIDER, segment):
+            return False
         return self.passes(gateway, segment) and self.passes(PROVIDER, segment)
 
     def known_dead(self, gateway, group):
@@ -339,6 +386,8 @@ class State:
             self.is_connected
         ):
             return False  # Two one-way links may add up to a working one.
+        if self.has_expired and sum(fault.network == LINE.segment for fault in self.faults) > 1:
+            return False  # The model does not know when a client that has waited asks again.
         pairs = combinations(self.present_gateways if self.routed_segments else (), 2)
         if not all(self.relays(*pair) for pair in pairs):
             return False
@@ -390,8 +439,12 @@ class State:
             if not any(self.is_better(other, gateway, group) for other in candidates)
         ]
 
-    def uplinks(self, holder, group):
+    def uplinks(self, holder, group, family):
         """Return the uplinks that a new flow may take."""
+        if family == 6 and self.lacks_ipv6:
+            return ["wan2"]
+        if family == 6 and self.has_expired:
+            return list(UPLINKS)  # The prefix is still valid.
         if "one-uplink" in self.features:
             return ["wan"]
         alive = [at for at in UPLINKS if at not in self.known_dead(holder, group)] or ["wan"]
@@ -401,23 +454,23 @@ class State:
         """Return the segments that a new flow may cross, by the source that its server sees."""
         path, family, group = probe.path, probe.family, self.group_of(probe)
         segments = {path.client.segment, path.server.segment} - {UPLINK}
-        own = path.client.address(family)
+        own = self.lease.address_of(path.client, family)
         if path.client.segment == UPLINK:
             return {own: segments | {path.target.segment}}
         if path.server.segment != UPLINK:
             return {own: segments}
-        return {
-            own if (at, family) == ("wan", 6) else Place(at, VIP[group]).address(family): (
-                segments | {at}
-            )
-            for at in self.uplinks(holder, group)
-        }
+        routes = {}
+        for uplink in self.uplinks(holder, group, family):
+            public = self.lease.address_of(Place(uplink, VIP[group]), family)
+            routes[own if (uplink, family) == ("wan", 6) else public] = segments | {uplink}
+        return routes
 
     def route_of_connection(self, probe, source):
         """Return the segments of an established flow. It keeps the uplink that it began on."""
         path = probe.path
         if path.server.segment != UPLINK:
-            return self.routes(probe, "")[path.client.address(probe.family)]
+            [segments] = self.routes(probe, "").values()
+            return segments
         by_cable = source == Place("wan2", VIP[self.group_of(probe)]).address(probe.family)
         return {path.client.segment, "wan2" if by_cable else "wan"}
 

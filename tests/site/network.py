@@ -4,7 +4,9 @@ Unlike the nodes of the lab, each machine has its own /etc/hafw, /var/lib/hafw, 
 system and processes. A power cut discards all its namespaces, so only its files survive.
 """
 
+import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -15,6 +17,7 @@ from functools import partial
 from itertools import takewhile
 from pathlib import Path
 
+from hafw.attraction.model import eui64_link_local
 from hafw.kernel.netns import entered
 from hafw.lab.bgp import _TRACK
 from hafw.lab.namespaces import create_namespace, kill_all_in, namespace_path
@@ -26,6 +29,7 @@ from tests.site.features import (
     BGP_SEGMENT,
     BIRD_SOCKET,
     EXAMPLE,
+    LINE_MAC,
     OTHER_VRID,
     PROXY,
     PROXY_DOWN,
@@ -38,7 +42,10 @@ from tests.site.features import (
 )
 from tests.site.model import ALL_LINKS, DISK, PROBES, PROVIDER
 from tests.site.paths import (
+    DELEGATED,
     INSIDE_ROUTED,
+    LEASES,
+    LINE,
     LINKS,
     NETWORKS,
     ROUTER,
@@ -49,6 +56,7 @@ from tests.site.paths import (
     prefixes,
     transit,
 )
+from tests.site.provider import Provider
 from tests.support import inspection_engine
 from tests.support.waiting import wait_for
 
@@ -71,6 +79,17 @@ CLIENT_SYSCTLS = {
     "net/ipv4/fib_multipath_hash_policy": 1,
     "net/ipv6/fib_multipath_hash_policy": 1,
 }
+STRICT_SYSCTLS = {
+    "net/ipv4/conf/all/arp_ignore": 2,
+    "net/ipv4/conf/all/drop_gratuitous_arp": 1,
+    **{f"net/ipv6/conf/{uplink}/drop_unsolicited_na": 1 for uplink in UPLINKS},
+}
+LINE_MACS = """
+add table bridge line
+add set bridge line macs { type ether_addr; flags dynamic; }
+add chain bridge line frames { type filter hook prerouting priority 0; }
+add rule bridge line frames iifname { gw1-wan, gw2-wan, gw3-wan } add @macs { ether saddr }
+"""
 INIT = """
 set -e
 hostname "$2"
@@ -170,6 +189,8 @@ class Machine:
         self.disk = folder / "lib"
         self._directories = self.etc, self.disk, folder / "proxy"
         self.pid = None
+        self.environment = dict(os.environ)
+        """The environment of the daemons."""
         self._processes = []
         self._hafwd = self._status_loop = None
         for directory in self._directories:
@@ -294,7 +315,7 @@ class Machine:
         with (self.folder / f"{name or Path(command[0]).name}.log").open("a") as log:
             process = subprocess.Popen(
                 [*self.enter, *command], stdin=subprocess.DEVNULL, stdout=log, stderr=log,
-                start_new_session=True,
+                start_new_session=True, env=self.environment,
             )  # fmt: skip
         self._processes.append(process)
         return process
@@ -323,6 +344,12 @@ class Network:
         self._has_two_groups = "two-groups" in state.features
         self._has_mac_filters = "mac-filters" in state.features
         self._has_pruning_cards = "pruning-cards" in state.features
+        self._has_strict_routers = "strict-routers" in state.features
+        self._has_prefix = "provider-prefix" in state.features
+        self._first_state = state
+        self.provider = None
+        if "provider" in state.features:
+            self.provider = Provider(folder / "provider", _enter(PROVIDER))
         self._carriers = state.carriers
         self._routed = {*state.routed_segments, *LINKS * ("routed-links" in state.features)}
         self.machines = {name: Machine(name, folder / name, programs) for name in self._nodes}
@@ -363,6 +390,10 @@ class Network:
         self._add_core()
         self._add_internet()
         self._add_branch()
+        if self.provider:
+            self._add_provider()
+        if self._has_strict_routers:
+            _set_sysctls(namespace_of(PROVIDER), STRICT_SYSCTLS)
         if self._bird_files:
             self._add_bgp_router()
         if self._has_mac_filters:
@@ -377,6 +408,8 @@ class Network:
         for process in filter(None, (self._branch, self._bgp_router)):
             process.terminate()
             process.wait()
+        if self.provider:
+            self.provider.close()
         kill_all_in(self._namespaces)
         remove_namespaces(tuple(self._namespaces))
         for directory in self._mount_points:
@@ -385,7 +418,9 @@ class Network:
     def follow(self, state):
         """Switch machines on and off, and set all interfaces and cables. Return who has booted."""
         booted = []
-        self._drop("faults", _frames_lost_in(state))
+        self.drop_frames(state)
+        if self.provider:
+            self.provider.follow(state)
         for name, machine in self.machines.items():
             machine.set_disk(is_full=state.has("fill", name, DISK))
             if state.has("off", name):
@@ -413,6 +448,10 @@ class Network:
             if machine.name != "wit":
                 self._start_services(machine)
         return booted
+
+    def drop_frames(self, state):
+        """Let the switches drop the frames that a state's faults lose, and change nothing else."""
+        self._drop("faults", _frames_lost_in(state))
 
     def hold_snapshots(self, *, is_held):
         """Drop the large segments of snapshots, so that a transfer begins and cannot end."""
@@ -592,9 +631,12 @@ class Network:
                         f"link add {device} type bridge",
                         f"link set {port} master {device} up",
                     ]
+                if self.provider and network == LINE.segment:
+                    own += [f"link set {device} addrgenmode none", f"link set {device} up"]
+                    continue
                 own += _interface(device, interface.get("addresses") or [interface["address"]])
                 if network in UPLINKS:
-                    own += _default_routes(Place(network, ROUTER), 1024 + UPLINKS.index(network))
+                    own += _default_routes(Place(network, ROUTER), 2048 + UPLINKS.index(network))
                 elif network in self._routed:
                     own += self._routes_of_node(node, network)
             elif not is_wanted and self._ports.pop((name, network), None):
@@ -675,13 +717,66 @@ class Network:
         routed = [(SITE_PREFIXES, "main"), (prefixes("lan"), "main")]
         if self._has_two_groups:
             routed.append((prefixes("guest"), "guests"))
-        routes = [
-            f"route add {prefix} via {vip}"
-            for networks, group in routed
-            for prefix, vip in zip(networks, Place("wan", VIP[group]).addresses, strict=True)
-        ]
+        routes = []
+        for networks, group in routed:
+            routers = Place("wan", VIP[group]).addresses
+            if self._has_prefix:
+                routers[1] = f"{eui64_link_local(LINE_MAC)} dev {LINE.network}"
+            routes += [
+                f"route add {to} via {at}" for to, at in zip(networks, routers, strict=True)
+            ]
+        if self._has_prefix:
+            routes += [f"route add {lease.prefix} via {routers[1]}" for lease in LEASES]
         _set_sysctls(namespace_of(PROVIDER), {"net/ipv4/conf/all/rp_filter": 1})
         self._add_host(PROVIDER, [Place(uplink, ROUTER) for uplink in UPLINKS], routes)
+
+    def _add_provider(self):
+        """Start the provider's servers, record the line's MACs, and let hosts take a prefix."""
+        _run(*_enter(SWITCH), "nft", "-f", "-", stdin=LINE_MACS)
+        for machine in self.machines.values():
+            machine.environment["PATH"] = self.provider.search_path
+        if self._has_prefix:
+            _set_sysctls(namespace_of(PROVIDER), {f"net/ipv6/conf/{LINE.network}/forwarding": 1})
+            for host in DELEGATED:
+                self._accept_advertisements(host)
+        self.provider.start(self._first_state)
+
+    def _accept_advertisements(self, host):
+        """Let a host take its address from advertisements. The guest takes its router too."""
+        takes_router = host == "guest"
+        settings = {"accept_ra": 1, "autoconf": 1, "router_solicitations": -1}
+        settings["accept_ra_defrtr"] = int(takes_router)
+        sysctls = {f"net/ipv6/conf/{host}/{name}": value for name, value in settings.items()}
+        _set_sysctls(namespace_of(host), sysctls)
+        commands = [f"token set ::{main_host(host).number} dev {host}"]
+        if takes_router:
+            commands.append(f"route del ::/0 via {Place(host, VIP['main']).address(6)}")
+        _ip(_enter(host), commands)
+
+    def line_macs(self):
+        """Return the source MACs of all frames that the gateways have sent to the provider."""
+        if not self.provider:
+            return frozenset()
+        listed = _run(*_enter(SWITCH), "nft", "list", "set", "bridge", "line", "macs").stdout
+        return frozenset(re.findall(r"(?:\w\w:){5}\w\w", listed))
+
+    def preferred(self):
+        """Return the addresses that each delegated segment's host has learnt, and prefers."""
+        preferred = {}
+        for host in DELEGATED if self._has_prefix else ():
+            listed = _run(*_enter(host), "ip", "-json", "-6", "address", "show", "dev", host)
+            rows = json.loads(listed.stdout)[0]["addr_info"]
+            learnt = [row for row in rows if row.get("dynamic") and not row.get("deprecated")]
+            learnt = [row["local"] for row in learnt]
+            preferred[host] = frozenset(filter(_is_delegated, learnt))
+        return preferred
+
+    def follow_address(self, lease):
+        """Let the provider's routes and the branch use the line's new address."""
+        networks = SITE_PREFIXES[0], prefixes("lan")[0]
+        _ip(_enter(PROVIDER), [f"route replace {to} via {lease.address}" for to in networks])
+        peer = "peer", self._keys["gateway"][1], "endpoint", f"{lease.address}:51820"
+        _run(*_enter("branch"), "wg", "set", "wg-branch", *peer)
 
     def _add_branch(self):
         self._add_host("branch", [BRANCH_ROUTER], [])
@@ -721,6 +816,10 @@ class Network:
             "--no-resolv", "--leasefile-ro", "--pid-file=", "--log-facility=-", "--quiet-dhcp",
             f"--interface=hv{OTHER_VRID}-lan",
         )  # fmt: skip
+
+
+def _is_delegated(address):
+    return any(lease.covers(address) for lease in LEASES)
 
 
 def _bridge_of(state, host, network):

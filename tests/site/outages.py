@@ -50,6 +50,8 @@ def check_outages(bound_s, states, earlier, seen, lapsed=None):
         else:
             is_served = _keeps_path(states, probe, holders, lapsed)
         allowed_s = _allowed_s(bound_s, states[-1], probe, seen)
+        if excuses.waits_for_a_lease(states[0], states[-1], probe):
+            allowed_s = max(allowed_s, DIAGNOSIS_S)
         if is_served and outage_s > allowed_s:
             what = "its connection" if is_connection else "new flows"
             text = f"{probe} stopped {what} for {outage_s:.1f} s, more than {allowed_s:g} s"

@@ -31,8 +31,16 @@ NETWORKS = {
     "wan": Network("198.51.100.", "2001:db8:2::", "internet", "wan"),
     "wan2": Network("198.18.3.", "2001:db8:3::", "internet", "wan2"),
     "internet": Network("203.0.113.", "2001:db8:7::", "internet", UPLINK),
+    "lan-delegated": Network("", "2001:db8:7000:1::", "lan", "lan"),
+    "guest-delegated": Network("", "2001:db8:7000:2::", "guest", "guest"),
+    "forged": Network("", "2001:db8:7000:1::", "guest", "guest"),
 }
-"""`mapped` has the outside addresses of a 1:1 NAT, and `public` the WAN's addresses in the DMZ."""
+"""`mapped` has the outside addresses of a 1:1 NAT, and `public` the WAN's addresses in the DMZ.
+
+The networks without IPv4 are in the provider's first prefix. `forged` is the LAN's among guests.
+"""
+DELEGATED = {"lan": 1, "guest": 2}
+"""The number of each segment's network in the provider's prefix."""
 VIP = {"main": 254, "guests": 253}
 """The host number of each group's VIPs on the uplinks."""
 ROUTER = 100
@@ -66,6 +74,32 @@ class Place(NamedTuple):
         return NETWORKS[self.network].segment
 
 
+LINE = Place("wan", VIP["main"])
+"""The public address of the first uplink. With a provider, `Lease` says what it is now."""
+
+
+class Lease(NamedTuple):
+    """The address and the prefix that the site has from the provider of its first uplink."""
+
+    address: str = LINE.address(4)
+    prefix: str = "2001:db8:7000::/56"
+
+    def address_of(self, place, family):
+        """Return the address that a place has under this lease."""
+        if (place, family) == (LINE, 4):
+            return self.address
+        first = Lease().prefix.removesuffix(":/56")
+        return place.address(family).replace(first, self.prefix.removesuffix(":/56"))
+
+    def covers(self, address):
+        """Return True if an address is the leased one, or in the prefix."""
+        return address == self.address or address.startswith(self.prefix.removesuffix(":/56"))
+
+
+LEASES = (Lease(), Lease("198.51.100.244", "2001:db8:7001::/56"))
+"""The step `renumber` alternates between these addresses, and between these prefixes."""
+
+
 def prefixes(network):
     """Return the IPv4 and the IPv6 prefix of a network."""
     return [f"{NETWORKS[network].v4}0/24", f"{NETWORKS[network].v6}/64"]
@@ -90,6 +124,11 @@ LAN, GUEST, DMZ, VLAN, BEHIND, BRANCH, INTERNET = map(
 )
 
 
+def delegated_host(segment):
+    """Return the address that a segment's usual host takes from the provider's prefix."""
+    return Place(f"{segment}-delegated", main_host(segment).number)
+
+
 class Path(NamedTuple):
     """A client that sends to a port of a target. With DNAT, `translated` is the real server.
 
@@ -108,7 +147,10 @@ class Path(NamedTuple):
 
     @property
     def probes(self):
-        return [Probe(self, family) for family in ((4,) if self.port == DHCP_PORT else (4, 6))]
+        if self.port == DHCP_PORT:
+            return [Probe(self, 4)]
+        has_ipv4 = all(NETWORKS[end.network].v4 for end in (self.client, self.target))
+        return [Probe(self, family) for family in ((4, 6) if has_ipv4 else (6,))]
 
 
 class Probe(NamedTuple):
@@ -150,3 +192,10 @@ FORBIDDEN = (
     Path(INTERNET, Place("wan", VIP["main"]), 22, DMZ),
 )
 """What it forbids."""
+PREFIX_ALLOWED = tuple(Path(delegated_host(at), INTERNET, 443, stream=True) for at in DELEGATED)
+PREFIX_FORBIDDEN = (
+    Path(INTERNET, delegated_host("lan"), 22),
+    Path(delegated_host("guest"), delegated_host("lan"), 22),
+    Path(Place("forged", 66), INTERNET, 443),
+)
+"""These two are probed only at a site with a delegated prefix."""

@@ -17,6 +17,8 @@ REGULAR_CHANCES = {
 """The probability that a seed gets one step of these kinds for certain, if its features allow."""
 TRIES_MAX = 1000
 _ROUTED = {name for name, each in FEATURES.items() if "routed" in (name, *each.needs)}
+_OF_PROVIDERS = {name for name, each in FEATURES.items() if "provider" in (name, *each.needs)}
+_OF_PROVIDERS.add("strict-routers")
 
 
 class Plan(NamedTuple):
@@ -49,22 +51,22 @@ def parse(text):
     return plan
 
 
-def draw(seed, count, *, routed=False):
-    """Return the plan of a seed, with `count` steps. With `routed`, the site is always routed."""
+def draw(seed, count, required=""):
+    """Return the plan of a seed, with `count` steps. `required` is `routed`, `provider` or ""."""
     rng = random.Random(seed)
-    features: frozenset[str] = frozenset()
-    is_released = rng.random() < RELEASED_CHANCE and not routed
-    # Routing has a random source of its own, so that it leaves the other seeds' plans unchanged.
-    routing = random.Random(f"routing {seed}")
-    for name in sorted(FEATURES, key=lambda name: name not in _ROUTED):
+    features = frozenset(required.split())
+    is_released = rng.random() < RELEASED_CHANCE and not required
+    # These features exclude many others, so they are drawn first. Their own random sources leave
+    # the plans of the other seeds unchanged.
+    sources = dict.fromkeys(_ROUTED, random.Random(f"routing {seed}"))
+    sources |= dict.fromkeys(_OF_PROVIDERS, random.Random(f"provider {seed}"))
+    for name in sorted(FEATURES, key=lambda name: name not in sources):
         each = FEATURES[name]
         chance = 0 if is_released and each.unreleased else each.chance
-        drawn = (routing if name in _ROUTED else rng).random() < chance
-        if (drawn or (routed and name == "routed")) and compatible(features | {name}):
+        if sources.get(name, rng).random() < chance and compatible(features | {name}):
             features |= {name}
     weights = {
-        name: kind.weight
-        * ("routed" in features if kind.is_routed else rng.random() < KIND_CHANCE)
+        name: kind.weight * (kind.needs in features if kind.needs else rng.random() < KIND_CHANCE)
         for name, kind in KINDS.items()
     }
     weights["undo"] = KINDS["undo"].weight

@@ -32,6 +32,7 @@ from tests.site.outages import FAILOVER_S, LEASE_END_S, SELF_TEST_S, check_outag
 from tests.site.partitions import Partition
 from tests.site.paths import VIP, prefixes
 from tests.site.plan import Plan, states_of
+from tests.site.provider import SHORT_LEASE_S
 from tests.site.routers import Routers
 from tests.site.services import Services
 from tests.site.steps import KINDS
@@ -146,7 +147,7 @@ class Site:
         gateways = [self._machines[name] for name in state.gateways]
         wire = Wire(state)
         self._stack.callback(wire.close)
-        self.traffic = Traffic(gateways, state.groups, wire.poll)
+        self.traffic = Traffic(gateways, state, wire.poll)
         self._stack.callback(self.traffic.close)
         self.traffic.begin_step(state.usable, kept=())
         self.traffic.start()
@@ -154,11 +155,8 @@ class Site:
             self._routers = Routers(self.network, state, self.traffic.holders)
             self._routers.start()
             self._stack.callback(self._routers.close)
-        self.hafwctl("gw1", "key", "init")
+        self.create_keys()
         for name, machine in self._machines.items():
-            if name != "gw1":
-                skipped = shutil.ignore_patterns("sync.key") if name == "wit" else None
-                shutil.copytree(gateways[0].etc / "gw1", machine.etc / name, ignore=skipped)
             self.write_files(name, state.features)
             if name != "wit":
                 self.services.write(name, proxy_text(state.edition))
@@ -172,6 +170,14 @@ class Site:
             self.expected_codes = frozenset()
         self.settle(state, state.allowed, time.monotonic(), START_S)
         self.traffic.end_step()
+
+    def create_keys(self):
+        self.hafwctl("gw1", "key", "init")
+        keys = self._machines["gw1"].etc / "gw1"
+        for name, machine in self._machines.items():
+            if name != "gw1":
+                skipped = shutil.ignore_patterns("sync.key") if name == "wit" else None
+                shutil.copytree(keys, machine.etc / name, ignore=skipped)
 
     @property
     def active(self):
@@ -197,7 +203,11 @@ class Site:
         before, during, after = states
         earlier = self._seen
         is_lost = excuses.has_lost_all_copies(during) or excuses.has_lost_all_copies(after)
-        self.traffic.begin_step(after.usable, () if is_lost else after.usable)
+        kept = set() if is_lost else set(after.usable)
+        for probe, connection in earlier.connections.items():
+            if excuses.has_lost_its_address(after, connection):
+                kept.discard(probe)
+        self.traffic.begin_step(after.usable, kept)
         self._has_booted = False
         yield
         permitted = before.allowed | during.allowed | after.allowed
@@ -232,14 +242,14 @@ class Site:
         timeouts = {rule: IdleTimeout(s + extra_s) for rule, s in BOUNDS_S.items() if s}
         progress_at = time.monotonic() + PROGRESS_S
         while True:
-            seen = self.traffic.observe(since)
+            seen = self._observe(since)
             since = time.monotonic() - 0.3
             findings = checker.check_packets(state, seen, permitted)
             if not findings and (findings := self._check_status(state, seen)):
                 time.sleep(STATUS_PAUSE_S)
             if not findings:
                 # Packets are observed again, because the site may have changed meanwhile.
-                again = self.traffic.observe(since)
+                again = self._observe(since)
                 findings = checker.check_packets(state, again, permitted)
                 if not findings and again.active == seen.active:
                     break
@@ -250,6 +260,12 @@ class Site:
                 progress_at = time.monotonic() + PROGRESS_S
                 self._say(f"         waiting: {findings[0].text} ({len(findings)} in all)")
         self._seen = again
+
+    def _observe(self, since):
+        """Return what the hosts, the gates and the provider have seen."""
+        seen = self.traffic.observe(since)
+        network = self.network
+        return replace(seen, line_macs=network.line_macs(), preferred=network.preferred())
 
     def _check_status(self, state, seen, check=checker.check_status):
         if "bgp" in state.features and (
@@ -285,6 +301,8 @@ class Site:
     def save(self, logs):
         """Copy each node's files, logs, status and routes to a directory."""
         shutil.rmtree(logs, ignore_errors=True)
+        if self.network.provider:
+            self.network.provider.save(logs / "provider")
         for name, machine in self._machines.items():
             shutil.copytree(
                 machine.folder, logs / name, ignore=shutil.ignore_patterns("*.key", "ballast")
@@ -433,6 +451,24 @@ class Site:
     def split(self, state, story, order):
         Partition(self, state, story).play(order)
 
+    def await_lease(self, state, family):
+        self.network.provider.await_grant(family, state.lease)
+
+    def renumber(self, after, family):
+        """Let the provider grant another address or prefix, and tell the hosts, as DNS would."""
+        self.follow(after)
+        self.await_lease(after, family)
+        self.traffic.lease = after.lease
+        if family == 4:
+            self.network.follow_address(after.lease)
+
+    def expire(self, after):
+        """Let the provider grant a short lease, and wait for its end."""
+        self.network.provider.shorten_lease(after.lease)
+        time.sleep(1)  # The server logs its answer before it sends it.
+        self.follow(after)
+        time.sleep(SHORT_LEASE_S)
+
     def rotate_key(self, gateways):
         first, *others = gateways
         self.hafwctl(first, "key", "rotate", "begin")
@@ -506,7 +542,7 @@ class Site:
         timeout = IdleTimeout(BOUNDS_S["redundancy"] + START_S)
         permitted = before.allowed | after.allowed
         while True:
-            seen = self.traffic.observe(time.monotonic())
+            seen = self._observe(time.monotonic())
             options = [checker.check_packets(state, seen, permitted) for state in (before, after)]
             # The hosts open only the connections that are wanted after the step.
             options[0] = [finding for finding in options[0] if finding.rule != "connects"]

@@ -19,9 +19,9 @@ from tests.site.features import (
     changed_by,
     compatible,
 )
-from tests.site.model import ALL_LINKS, DISK, ORDERS, PROVIDER, Fault
+from tests.site.model import ALL_LINKS, DHCP, DISK, ORDERS, PROVIDER, Fault
 from tests.site.outages import DIAGNOSIS_S, FAILOVER_S, FALLBACK_S, PLANNED_S, SELF_TEST_S, loss_s
-from tests.site.paths import LINKS, UPLINKS
+from tests.site.paths import LEASES, LINE, LINKS, UPLINKS
 
 KINDS: dict[str, "Kind"] = {}
 
@@ -31,8 +31,8 @@ class Kind:
 
     weight = 1.0
     """How often the kind is drawn, compared with others."""
-    is_routed = False
-    """True for a kind that every routed seed uses, and no other seed."""
+    needs = ""
+    """If set, every seed with this feature uses the kind, and no other seed does."""
     switches = ""
     """If set, the arguments end with some of the features that have this `changed_by`."""
 
@@ -186,6 +186,10 @@ def _segment_ports(state):
     return [(gateway, segment) for gateway in state.gateways for segment in state.segments]
 
 
+def _checked_segments(state):
+    return state.groups["main"].get("upstream", ())
+
+
 class Cut(_Lasting):
     """Pull a cable."""
 
@@ -217,7 +221,7 @@ class Mute(_Lasting):
         ports = [
             at for at in _segment_ports(state) if checked or at[1] not in state.routed_segments
         ]
-        return ports + [(PROVIDER, uplink) for uplink in UPLINKS if checked]
+        return ports + [(PROVIDER, at) for at in UPLINKS if at in _checked_segments(state)]
 
     def outage_s(self, state, active, node, network):
         return self.port_outage_s(state, active, node, network, DIAGNOSIS_S)
@@ -248,7 +252,7 @@ class Block(_Lasting):
     """Drop the relay's port on one link."""
 
     weight = 3
-    is_routed = True
+    needs = "routed"
 
     def faults(self, state):
         return [("", link) for link in LINKS if state.routed_segments]
@@ -296,6 +300,44 @@ class Crash(_Lasting):
     def perform(self, site, state, gateway, service):
         if gateway in state.present:
             site.await_code(gateway, "service_failed")
+
+
+def _has_dhcp(state):
+    return bool(state.features & {"provider-dhcp", "provider-prefix"})
+
+
+def _reaches_the_servers(state):
+    """Return True if the provider's DHCP servers run, and every possible holder reaches them."""
+    if state.has("halt", PROVIDER, DHCP) or not state.holders("main"):
+        return False
+    return all(state.works(gateway, LINE.segment) for gateway in state.holders("main"))
+
+
+class Halt(_Lasting):
+    """Stop the provider's DHCP servers. The leases last longer than the test."""
+
+    weight = 8
+    needs = "provider"
+
+    def faults(self, state):
+        return [(PROVIDER, DHCP)] if _has_dhcp(state) and not state.has_expired else []
+
+
+class Expire(_Lasting):
+    """Let the provider grant a short lease of the address, and then stop its server."""
+
+    weight = 2
+    needs = "provider-dhcp"
+
+    def faults(self, state):
+        return [(PROVIDER, LINE.segment)] if "provider-dhcp" in state.features else []
+
+    def choices(self, state):
+        is_due = not state.faults and "expire" not in state.past
+        return super().choices(state) if is_due else []
+
+    def carry_out(self, site, state, *arguments):
+        site.expire(self.after(state, *arguments))
 
 
 class Off(_Lasting):
@@ -391,6 +433,9 @@ class Undo(Kind):
     def perform(self, site, state, kind, node, *network):
         if kind in ORDERS:
             site.hafwctl(node, "node", "online", node, "--wait", "0")
+        after = self.after(state, kind, node, *network)
+        if kind in ("halt", "expire") and _reaches_the_servers(after):
+            site.await_lease(after, 4 if "provider-dhcp" in state.features else 6)
 
 
 # ---- faults that pass ---------------------------------------------------------------------------
@@ -500,7 +545,7 @@ class Misexport(Kind):
     """Omit a prefix from a gateway's export filters, until the group avoids that gateway."""
 
     weight = 20
-    is_routed = True
+    needs = "routed"
 
     def choices(self, state):
         is_due = "bgp" in state.features and "misexport" not in state.past
@@ -515,7 +560,7 @@ class Sever(Kind):
     """Drop the relay's port on all links while no traffic needs it, until `status` reports it."""
 
     weight = 8
-    is_routed = True
+    needs = "routed"
 
     def choices(self, state):
         is_used = state.features & {"ecmp", "shards", "late-routers", "two-groups"}
@@ -868,6 +913,27 @@ class Set(_OnAGateway):
         for name in names:
             verb = "del" if name in state.features else "add"
             site.hafwctl(gateway, "set", verb, name, *LISTED[name].addresses)
+
+
+class Renumber(_OnAGateway):
+    """Let the provider replace the line's `address` or its `prefix` at the next renewal."""
+
+    weight = 10
+    needs = "provider"
+    FEATURES = (("address", "provider-dhcp"), ("prefix", "provider-prefix"))
+
+    def choices(self, state):
+        if not (state.is_connected and _reaches_the_servers(state)):
+            return []
+        return _each(part for part, name in self.FEATURES if name in state.features)
+
+    def after(self, state, part):
+        [other] = {getattr(lease, part) for lease in LEASES} - {getattr(state.lease, part)}
+        changed = self.changed(state, state.features, state.earlier_policy)
+        return replace(changed, lease=state.lease._replace(**{part: other}))
+
+    def carry_out(self, site, state, part):
+        site.renumber(self.after(state, part), 4 if part == "address" else 6)
 
 
 class Revise(_OnAGateway):

@@ -22,10 +22,9 @@ from cluster.gate.deadlines import GateReader
 from hafw.errors import HafwError
 from hafw.kernel.netns import entered
 from tests.site.checker import Connection, Seen
-from tests.site.model import PROBES
 from tests.site.network import namespace_of
 from tests.site.overlaps import Overlaps
-from tests.site.paths import DHCP_PORT, REOPENED
+from tests.site.paths import DHCP_PORT, LEASES, NETWORKS, REOPENED
 from tests.site.promise import ROUND_S
 
 TICK_S = 0.04
@@ -45,6 +44,7 @@ PATIENCE_MS = 3_600_000
 CHUNK = bytes(4000)
 PADDING = bytes(1200)
 FAMILY = {4: socket.AF_INET, 6: socket.AF_INET6}
+IP_FREEBIND = 15
 PRINTER_MAC, PRINTER_ADDRESS = bytes.fromhex("020000000120"), "192.0.2.20"
 """The fixed lease in examples/site/dnsmasq.conf."""
 
@@ -71,6 +71,7 @@ class _Stream:
     received_at: dict = field(default_factory=dict)
     """When each end's socket last received data."""
     source: str = ""
+    target: str = ""
     is_reset: bool = False
     must_survive: bool = False
     is_outdated: bool = False
@@ -94,11 +95,14 @@ class _Stream:
 class Traffic(threading.Thread):
     """The probes, connections and gate samples of one run. All public methods are thread-safe."""
 
-    def __init__(self, machines, groups, poll_wire):
+    def __init__(self, machines, state, poll_wire):
         super().__init__(name="site-traffic", daemon=True)
+        self.lease = state.lease
+        """The provider's address and prefix, which new flows use."""
+        self._probes = state.probes
         self._poll_wire = poll_wire
         self._gates = [_Gate(machine) for machine in machines]
-        self._groups = {name: group["index"] for name, group in groups.items()}
+        self._groups = {name: group["index"] for name, group in state.groups.items()}
         self._lock = threading.Lock()
         self._is_stopping = False
         self._selector = selectors.DefaultSelector()
@@ -180,7 +184,7 @@ class Traffic(threading.Thread):
         """Return the longest outages since the step began, as `Seen.outages_s` has them."""
         outages_s = {}
         with self._lock:
-            for probe in PROBES:
+            for probe in self._probes:
                 runs = itertools.groupby(probe in answered for answered in self._answers[:-1])
                 lost = [len(list(run)) for is_answered, run in runs if not is_answered]
                 outages_s[probe, False] = max(lost, default=0) * ROUND_S
@@ -231,7 +235,9 @@ class Traffic(threading.Thread):
             )
         }
         connections = {
-            probe: Connection(stream.source, stream.moved_since(last.sent_at), stream.is_reset)
+            probe: Connection(
+                stream.source, stream.moved_since(last.sent_at), stream.is_reset, stream.target
+            )
             for probe, stream in self._observed.items()
         }
         return Seen(
@@ -291,7 +297,7 @@ class Traffic(threading.Thread):
             for place, gateways in answers.items():
                 self._rounds[-1].on_wire.setdefault(place, set()).update(gateways)
 
-    def _socket(self, place, family, kind, port, on_readable):
+    def _socket(self, place, family, kind, port, on_readable, lease=None):
         spares = self._spares.setdefault((place.host, family, kind), [])
         if not spares:
             with entered(namespace_of(place.host)):
@@ -303,8 +309,11 @@ class Traffic(threading.Thread):
         if kind == socket.SOCK_STREAM:
             made.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, WINDOW_BYTES)
             made.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, PATIENCE_MS)
+        if not NETWORKS[place.network].v4:  # The host gets this address from an advertisement.
+            made.setsockopt(socket.IPPROTO_IP, IP_FREEBIND, 1)
+        address = (lease or self.lease).address_of(place, family)
         try:
-            made.bind(("" if port == DHCP_PORT + 1 else place.address(family), port))
+            made.bind(("" if port == DHCP_PORT + 1 else address, port))
         except OSError:
             self._close(made)
             raise
@@ -320,9 +329,12 @@ class Traffic(threading.Thread):
                 if error.errno != errno.EADDRINUSE:
                     raise
                 continue  # Another program on that host has the port, such as WireGuard.
-            client.connect_ex((probe.path.target.address(probe.family), probe.path.port))
+            client.connect_ex((self._address_of_target(probe), probe.path.port))
             return struct.pack("!I", number), client
         raise AssertionError(f"the client of {probe} finds no free port")
+
+    def _address_of_target(self, probe):
+        return self.lease.address_of(probe.path.target, probe.family)
 
     def _close(self, closing):
         self._selector.unregister(closing)
@@ -330,15 +342,17 @@ class Traffic(threading.Thread):
 
     def _listen(self):
         """Open all servers, and return the socket of the DHCP client."""
-        servers = {(probe.path.server, probe.family, probe.path.port) for probe in PROBES}
+        servers = {(probe.path.server, probe.family, probe.path.port) for probe in self._probes}
         for server, family, port in servers:
             if port == DHCP_PORT:
                 dhcp = self._socket(server, 4, socket.SOCK_DGRAM, port + 1, self._on_offer)
                 dhcp.setsockopt(socket.SOL_SOCKET, socket.SO_BROADCAST, 1)
                 dhcp.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, server.network.encode())
-            else:
-                self._socket(server, family, socket.SOCK_DGRAM, port, self._on_request)
-                self._socket(server, family, socket.SOCK_STREAM, port, self._on_connect).listen()
+                continue
+            for lease in LEASES[:1] if NETWORKS[server.network].v4 else LEASES:
+                bound = partial(self._socket, server, family, port=port, lease=lease)
+                bound(socket.SOCK_DGRAM, on_readable=self._on_request)
+                bound(socket.SOCK_STREAM, on_readable=self._on_connect).listen()
         return dhcp
 
     # ---- new flows ------------------------------------------------------------------------------
@@ -350,7 +364,7 @@ class Traffic(threading.Thread):
         this = _Round(now)
         self._rounds.append(this)
         self._answers.append(this.answered)
-        for probe in PROBES:
+        for probe in self._probes:
             if probe.path.port == DHCP_PORT:
                 token = struct.pack("!I", next(self._numbers))
                 send = partial(self._dhcp.sendto, _discover(token), ("<broadcast>", DHCP_PORT))
@@ -403,7 +417,9 @@ class Traffic(threading.Thread):
                 except OSError:
                     stream.is_reset = True
         for probe in self._wanted - self._streams.keys():
-            stream = self._streams[probe] = _Stream(now, b"")
+            stream = self._streams[probe] = _Stream(
+                now, b"", target=self._address_of_target(probe)
+            )
             stream.token, client = self._client(
                 probe, socket.SOCK_STREAM, partial(self._on_data, stream)
             )

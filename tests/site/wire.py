@@ -11,7 +11,7 @@ from contextlib import suppress
 from hafw.kernel.netns import entered
 from hafw.kernel.socket_filter import assemble, attach_filter
 from tests.site.network import OBSERVER_MAC, SWITCH, namespace_of
-from tests.site.paths import VIP, Place
+from tests.site.paths import LEASES, VIP, Place
 
 SEGMENTS = ("lan", "wan")
 _OBSERVER = bytes.fromhex(OBSERVER_MAC.replace(":", ""))
@@ -31,6 +31,7 @@ class Wire:
         self._places = {}
         """The group and the segment of each VIP."""
         self._askers = {}
+        self._leases = LEASES if "provider-dhcp" in state.features else LEASES[:1]
         with entered(namespace_of(SWITCH)):
             self._tap = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(_ETH_P_ALL))
         attach_filter(self._tap, _TO_THE_OBSERVER)
@@ -42,10 +43,11 @@ class Wire:
                     self._add_asker(group, Place(segment, VIP[group]))
 
     def _add_asker(self, group, place):
-        vip = socket.inet_aton(place.address(4))
-        self._places[vip] = group, place.segment
-        with entered(namespace_of(place.host)):
-            self._askers[vip] = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM)
+        for address in {lease.address_of(place, 4) for lease in self._leases}:
+            vip = socket.inet_aton(address)
+            self._places[vip] = group, place.segment
+            with entered(namespace_of(place.host)):
+                self._askers[vip] = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM)
 
     def poll(self):
         """Return who has answered since the last call, by group and segment, and ask again."""

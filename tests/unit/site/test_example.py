@@ -22,15 +22,16 @@ def test_the_reference_site_passes_check_without_a_warning():
     assert (done.returncode, done.stderr) == (0, "")
 
 
-@pytest.mark.parametrize("routed", [False, True])
+@pytest.mark.parametrize("required", ["", "routed", "provider"])
 @pytest.mark.parametrize("seed", range(30))
-def test_a_drawn_site_is_valid(tmp_path, seed, routed):
-    features = draw(seed, 0, routed=routed).features
+def test_a_drawn_site_is_valid(tmp_path, seed, required):
+    features = draw(seed, 0, required).features
     for name, text in {"cluster.yaml": cluster_text(features), **policy_texts(features)}.items():
         (tmp_path / name).write_text(text)
     cluster = load_cluster(tmp_path / "cluster.yaml")
     load_policy(tmp_path / "policy.yaml", cluster)
-    assert cluster.routed.segments or not routed
+    assert cluster.routed.segments or required != "routed"
+    assert cluster.providers or required != "provider"
 
 
 def test_dnsmasq_accepts_its_file():

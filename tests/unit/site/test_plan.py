@@ -51,6 +51,11 @@ def test_many_seeds_split_the_site_and_use_its_service(plans, kind, seeds):
     assert sum(any(step[0] == kind for step in plan.steps) for plan in plans) > seeds
 
 
+def test_many_ethernet_sites_have_a_provider(plans):
+    sites = [plan.features for plan in plans if "routed" not in plan.features]
+    assert 1 / 3 < sum("provider" in features for features in sites) / len(sites) < 1 / 2
+
+
 def test_the_seeds_tell_every_story_and_return_in_every_order(plans):
     splits = [step for plan in plans for step in plan.steps if step[0] == "split"]
     assert {story for _, story, _ in splits} == STORIES.keys()

@@ -6,6 +6,7 @@ from contextlib import closing, nullcontext
 import pytest
 
 from tests.site import traffic
+from tests.site.model import State
 from tests.site.paths import DMZ, LAN, Path, Place, Probe
 
 
@@ -16,7 +17,7 @@ def test_a_port_that_another_program_uses_is_skipped(monkeypatch, family, loopba
     monkeypatch.setattr(Place, "address", lambda _self, _family: loopback)
     with (
         socket.socket(traffic.FAMILY[family], socket.SOCK_DGRAM) as other,
-        closing(traffic.Traffic([], {}, dict)) as hosts,
+        closing(traffic.Traffic([], State(), dict)) as hosts,
     ):
         other.bind((loopback, traffic.FIRST_PORT))
         probe = Probe(Path(LAN, DMZ, traffic.FIRST_PORT), family)
