@@ -8,7 +8,7 @@ from hafw.cli.show.causes import causes
 
 from tests.site import excuses
 from tests.site.features import BGP_SEGMENT, LINE_NAME, PROXY, PROXY_MODE, proxy_text
-from tests.site.model import ALL_LINKS, DHCP, DISK, PROVIDER
+from tests.site.model import ALL_LINKS, DISK, ORDERS, PROVIDER
 from tests.site.paths import DELEGATED, LINE, LINKS, Probe, delegated_host
 
 BOUNDS_S = {
@@ -54,7 +54,6 @@ SIGNS = {
     "apart": {"peer_unreachable", "vote_pledged"},
     "unheard": {"peer_unreachable"},
     "crash": {"service_failed"},
-    "halt": {"provider_not_renewing"},
     "expire": {"provider_silent"},
 }
 """The codes with which `status` names each kind of fault."""
@@ -244,9 +243,10 @@ def check_services(state, statuses, copies):
 def _check_promise_is_made(state, statuses):
     """Require that a sound site gets the promise, so that caution cannot pass the test."""
     found = []
+    has_orders = any(fault.kind in ORDERS for fault in state.faults)
     for node, status in statuses.items():
         codes = {row["code"] for row in status["problems"]}
-        is_sound = not state.faults and STRAY_HOSTS not in codes
+        is_sound = not has_orders and STRAY_HOSTS not in codes
         # Before the step `upgrade`, the site runs a release without this key.
         if is_sound and not status.get("survives_any_loss", True):
             reasons = sorted({row["why"] for row in status["survival"] if not row["survives"]})
@@ -372,7 +372,7 @@ def _names(state, problem, fault):
         words.add(fault.node)  # Missing heartbeats do not show at which end the fault is.
     signs = SIGNS[fault.kind]
     if LINE_NAME in words and "provider" in state.features:
-        words.update((LINE.segment, DHCP))
+        words.add(LINE.segment)
         if fault.network == LINE.segment:
             signs = signs | _NO_LINE
     if fault.network in state.carriers.values():

@@ -215,7 +215,8 @@ class State:
 
     @property
     def failures(self):
-        return sorted(fault for fault in self.faults if fault.kind not in ORDERS)
+        """The faults that break something. While the leases last, a DHCP server is not needed."""
+        return sorted(fault for fault in self.faults if fault.kind not in (*ORDERS, "halt"))
 
     @property
     def present(self):

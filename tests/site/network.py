@@ -58,6 +58,7 @@ from tests.site.paths import (
 )
 from tests.site.provider import Provider
 from tests.support import inspection_engine
+from tests.support.provider import unpacked_programs
 from tests.support.waiting import wait_for
 
 PROGRAMS = Path(sys.executable).parent
@@ -734,7 +735,7 @@ class Network:
         """Start the provider's servers, record the line's MACs, and let hosts take a prefix."""
         _run(*_enter(SWITCH), "nft", "-f", "-", stdin=LINE_MACS)
         for machine in self.machines.values():
-            machine.environment["PATH"] = self.provider.search_path
+            machine.environment["PATH"] += f":{unpacked_programs()}"
         if self._has_prefix:
             _set_sysctls(namespace_of(PROVIDER), {f"net/ipv6/conf/{LINE.network}/forwarding": 1})
             for host in DELEGATED:

@@ -4,19 +4,16 @@ The provider goes on routing an address or a prefix that it has replaced, so tha
 notices a gateway that still uses one.
 """
 
-import os
 import shutil
 import subprocess
-import sys
 from ipaddress import IPv6Network
-from pathlib import Path
 
 from hafw.lab.timeouts import wait_until
 from tests.site.checker import BrokenRuleError, Finding
 from tests.site.features import LINE_MAC
 from tests.site.paths import LINE, ROUTER, Place, prefixes
+from tests.support.provider import unpacked_programs
 
-PACKAGES = Path(sys.prefix) / "programs"
 LEASE_S = 3600
 SHORT_LEASE_S = 20
 """dhcpcd rounds a shorter lease up to this."""
@@ -30,13 +27,6 @@ ping-check false;
 option dhcp-renewal-time {RENEWAL_S};
 option dhcp-rebinding-time {2 * RENEWAL_S};
 """
-
-
-def _unpack(folder, *packages):
-    for package in packages:
-        files = list(PACKAGES.glob(f"{package}_*.deb"))
-        assert files, f"{package} is not here: make install-system"
-        subprocess.run(["dpkg", "-x", files[0], folder], check=True)
 
 
 def _lifetime(lease_s):
@@ -74,14 +64,8 @@ class Provider:
         """The process and the configuration of the server of each IP version."""
         self._advertiser = None
 
-    @property
-    def search_path(self):
-        """A value of PATH with which the gateways find dhcpcd and radvd."""
-        return f"{os.environ['PATH']}:{self._folder}/usr/sbin:{self._folder}/sbin"
-
     def start(self, state):
         self._folder.mkdir()
-        _unpack(self._folder, "isc-dhcp-server", "dhcpcd-base", "radvd")
         if "provider-prefix" in state.features:
             self._advertiser = self._spawn(
                 "dnsmasq.log", "dnsmasq", "--keep-in-foreground", "--conf-file=/dev/null",
@@ -138,7 +122,7 @@ class Provider:
         leases = self._folder / f"dhcpd{family}.leases"
         leases.touch()
         process = self._spawn(
-            f"dhcpd{family}.log", self._folder / "usr/sbin/dhcpd", f"-{family}", "-d", "--no-pid",
+            f"dhcpd{family}.log", unpacked_programs() / "dhcpd", f"-{family}", "-d", "--no-pid",
             "-cf", configuration, "-lf", leases, LINE.network,
         )  # fmt: skip
         self._servers[family] = process, text
