@@ -95,6 +95,12 @@ def waits_for_a_lease(before, after, probe):
     return probe.family == 6 and any(map(after.has_lost, ends))
 
 
+def has_to_learn_the_prefix(states):
+    """A source is known to be forged only once a gateway has learnt that the prefix is its own."""
+    is_new = states[0].lease.prefix != states[-1].lease.prefix
+    return is_new or any(map(has_lost_all_copies, states))
+
+
 def has_no_room(step, active):
     """A full connection table could admit a new flow only by ending an established one."""
     return step[0] == "crowd" and step[1] in active.values()

@@ -15,6 +15,7 @@ from ruamel.yaml import YAML
 
 from tests.site.paths import (
     BEHIND,
+    BY_SUFFIX,
     DELEGATED,
     DMZ,
     GUEST,
@@ -713,6 +714,9 @@ def provider_dhcp(files):
 def provider_prefix(files):
     """Get an IPv6 prefix for the LAN and the guests. The site's own prefix is routed too."""
     files.cluster["providers"][LINE_NAME].update(delegate=dict(DELEGATED), mac=LINE_MAC)
+    files.policy["addresses"]["server"] = {"segment": "lan", "suffix": f"::{LAN.number}"}
+    port = BY_SUFFIX.port
+    files.add_rule(LINE_NAME, "any", "accept", destination="server", tcp=port, udp=port)
 
 
 @feature(None, chance=0.4, excludes=("routed",), unreleased=True)

@@ -40,7 +40,7 @@ PLANS = {
     "provider-renumbered": "provider provider-dhcp provider-prefix strict-routers: "
     "renumber address; renumber prefix; reboot gw1; renumber prefix",
     "provider-halted": "provider provider-dhcp provider-prefix self-test: "
-    "halt internet dhcp; lose gw1; move main gw1; blackout",
+    "halt internet dhcp; lose gw1; move main gw1; undo halt internet dhcp; blackout",
     "provider-expired": "provider provider-dhcp: expire internet wan; move main gw2",
     "provider-fixed": "provider strict-routers: "
     "mute gw1 wan; undo mute gw1 wan; mute internet wan",

@@ -389,6 +389,8 @@ class State:
             return False  # Two one-way links may add up to a working one.
         if self.has_expired and sum(fault.network == LINE.segment for fault in self.faults) > 1:
             return False  # The model does not know when a client that has waited asks again.
+        if self.has("halt", PROVIDER, DHCP) and not self.is_connected:
+            return False  # A gateway that boots gets the leases only from a peer.
         pairs = combinations(self.present_gateways if self.routed_segments else (), 2)
         if not all(self.relays(*pair) for pair in pairs):
             return False

@@ -192,10 +192,16 @@ FORBIDDEN = (
     Path(INTERNET, Place("wan", VIP["main"]), 22, DMZ),
 )
 """What it forbids."""
-PREFIX_ALLOWED = tuple(Path(delegated_host(at), INTERNET, 443, stream=True) for at in DELEGATED)
+FORGED = Path(Place("forged", 66), INTERNET, 443)
+BY_SUFFIX = Path(INTERNET, delegated_host("lan"), 7011, stream=True)
+PREFIX_ALLOWED = (
+    *(Path(delegated_host(segment), INTERNET, 443, stream=True) for segment in DELEGATED),
+    BY_SUFFIX,
+)
 PREFIX_FORBIDDEN = (
     Path(INTERNET, delegated_host("lan"), 22),
+    BY_SUFFIX._replace(target=delegated_host("guest"), stream=False),
     Path(delegated_host("guest"), delegated_host("lan"), 22),
-    Path(Place("forged", 66), INTERNET, 443),
+    FORGED,
 )
-"""These two are probed only at a site with a delegated prefix."""
+"""The paths of both lists are probed only at a site with a delegated prefix."""

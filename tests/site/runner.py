@@ -30,7 +30,7 @@ from tests.site.model import State
 from tests.site.network import COMMAND_S, PROGRAMS, Network
 from tests.site.outages import FAILOVER_S, LEASE_END_S, SELF_TEST_S, check_outages, routers_s
 from tests.site.partitions import Partition
-from tests.site.paths import VIP, prefixes
+from tests.site.paths import FORGED, VIP, prefixes
 from tests.site.plan import Plan, states_of
 from tests.site.provider import SHORT_LEASE_S
 from tests.site.routers import Routers
@@ -162,13 +162,16 @@ class Site:
                 self.services.write(name, proxy_text(state.edition))
             machine.start_hafwd()
         self.await_holder(state.gateways, BOUNDS_S["holder"] + START_S)
+        if "provider-dhcp" in state.features:
+            self.await_lease(state, 4)
         self.network.connect_branch()  # It would repeat its first handshake only after 5 s.
+        permitted = state.allowed.union(FORGED.probes)  # The prefix is not known at first.
         if "services" in state.features:  # Setup would apply the service's file too.
             self.expected_codes = frozenset({"service_file_edited"})
-            self.settle(state, state.allowed, time.monotonic(), START_S)
+            self.settle(state, permitted, time.monotonic(), START_S)
             self.hafwctl("gw1", "config", "apply", "--yes")
             self.expected_codes = frozenset()
-        self.settle(state, state.allowed, time.monotonic(), START_S)
+        self.settle(state, permitted, time.monotonic(), START_S)
         self.traffic.end_step()
 
     def create_keys(self):
@@ -211,6 +214,8 @@ class Site:
         self._has_booted = False
         yield
         permitted = before.allowed | during.allowed | after.allowed
+        if excuses.has_to_learn_the_prefix(states):
+            permitted = permitted.union(FORGED.probes)
         self.settle(after, permitted, time.monotonic(), START_S * self._has_booted)
         if self._routers and self._routers.admit():
             self.settle(after, permitted, time.monotonic())
@@ -719,7 +724,8 @@ class Site:
             file.write("# To be continued.\n")
         yield
         self.expected_codes = DRAFT_CODES
-        self.settle(state, state.allowed, time.monotonic(), START_S)
+        # The enclosing step decides whether the fault has let forged sources pass.
+        self.settle(state, state.allowed.union(FORGED.probes), time.monotonic(), START_S)
         self.expected_codes = frozenset()
         # A node that had taken its draft would see no difference from the file.
         if not wait_until(

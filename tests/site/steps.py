@@ -89,6 +89,10 @@ def outcome(state, step):
     during, after = kind.during(state, *arguments), kind.after(state, *arguments)
     if not (compatible(during.features) and compatible(after.features)):
         return None
+    has_forgotten = excuses.has_lost_all_copies(state) or excuses.has_lost_all_copies(during)
+    if has_forgotten and _has_dhcp(state) and after.present_gateways:
+        if not _reaches_the_servers(after):
+            return None  # The model has no site without a lease from a server that it reaches.
     after = replace(after.caught_up(), past=state.past | {name})
     return (
         (during, after) if after.is_covered and (during.is_covered or not state.behind) else None

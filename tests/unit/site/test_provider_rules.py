@@ -106,7 +106,7 @@ def test_a_host_that_does_not_prefer_the_new_prefix_alone_is_caught(leases):
     ("step", "ended"),
     [
         ("renumber address", {"lan>4", "guest>4", "internet>4"}),
-        ("renumber prefix", {"lan-delegated>6", "guest-delegated>6"}),
+        ("renumber prefix", {"lan-delegated>6", "guest-delegated>6", "internet>6"}),
         ("halt internet dhcp", set()),
     ],
 )
