@@ -17,6 +17,7 @@ from enum import IntEnum
 from functools import partial
 from itertools import islice
 
+from hafw.config.providers import LINE_PREFIX
 from hafw.flow import AF_INET, AF_INET6, Tuple
 from hafw.kernel import bpf
 from hafw.kernel.bpf_loader import load_compiled
@@ -195,9 +196,11 @@ class FastPrograms:
             if (name, hook) not in self._links and (index := index_of(name)):
                 # Forwarding comes after the gate. Learning comes before the program that rewrites
                 # the source MAC, which must decide about each packet by the gate's deadline.
+                # A provider's line has the gate on both hooks, and the gate must stay first.
                 learns = hook == bpf.TCX_EGRESS
                 program = self._learn if learns else self._forward
-                self._links[name, hook] = bpf.tcx_attach(program, index, hook, name, first=learns)
+                first = learns and not name.startswith(LINE_PREFIX)
+                self._links[name, hook] = bpf.tcx_attach(program, index, hook, name, first=first)
                 return True
         return False
 
