@@ -90,9 +90,9 @@ def outcome(state, step):
     if not (compatible(during.features) and compatible(after.features)):
         return None
     has_forgotten = excuses.has_lost_all_copies(state) or excuses.has_lost_all_copies(during)
-    if has_forgotten and _has_dhcp(state) and after.present_gateways:
-        if not _reaches_the_servers(after):
-            return None  # The model has no site without a lease from a server that it reaches.
+    needs_a_lease = has_forgotten and _has_dhcp(state) and after.present_gateways
+    if needs_a_lease and not _reaches_the_servers(after):
+        return None  # The model has no site that has booted without a lease.
     after = replace(after.caught_up(), past=state.past | {name})
     return (
         (during, after) if after.is_covered and (during.is_covered or not state.behind) else None
