@@ -263,15 +263,15 @@ durations: install ## the slowest tests, and CI's stored sum beside its budget (
 planted-test: install ## plant mistakes one at a time, and require that a test of CI catches each
 	$(BIN)/python -m tests.planted
 
-site-test: install ## random features, operations and faults on examples/site (SEED=, SEEDS=, ROUTED=, STEPS=, PLAN=, NAME=, SHRINK=, REVERT=)
-	tests/world -m tests.site.main $(if $(ROUTED),--routed) $(if $(SEED),--seed $(SEED)) $(if $(SEEDS),--seeds $(SEEDS)) \
+site-test: install $(VENV)/.programs ## random features, operations and faults on examples/site (SEED=, SEEDS=, ROUTED=, PROVIDER=, STEPS=, PLAN=, NAME=, SHRINK=, REVERT=)
+	tests/world -m tests.site.main $(if $(ROUTED),--routed) $(if $(PROVIDER),--provider) $(if $(SEED),--seed $(SEED)) $(if $(SEEDS),--seeds $(SEEDS)) \
 	  $(if $(STEPS),--steps $(STEPS)) $(if $(PLAN),--plan '$(PLAN)') $(if $(SHRINK),--shrink $(SHRINK)) \
 	  $(if $(REVERT),--revert $(REVERT)) $(if $(NAME),--name $(NAME))
 
-site-seeds: install ## many seeds of site-test side by side, each with a log in build/site-test (SEED=, SEEDS=, ROUTED=, JOBS=)
+site-seeds: install $(VENV)/.programs ## many seeds of site-test side by side, each with a log in build/site-test (SEED=, SEEDS=, ROUTED=, PROVIDER=, JOBS=)
 	mkdir -p build/site-test
 	seq $(or $(SEED),1) inf | head -n $(or $(SEEDS),200) | xargs -P $(or $(JOBS),$$(nproc)) -I@ sh -c \
-	  'tests/world -m tests.site.main $(if $(ROUTED),--routed) --seed @ --shrink 0 >build/site-test/seed-@.log 2>&1 && echo seed @ passed || ! echo seed @ FAILED'
+	  'tests/world -m tests.site.main $(if $(ROUTED),--routed) $(if $(PROVIDER),--provider) --seed @ --shrink 0 >build/site-test/seed-@.log 2>&1 && echo seed @ passed || ! echo seed @ FAILED'
 
 # The tests marked `long`, with one target for each directory.
 LONG_DIRECTORIES := unit simulation fuzz integration/cluster integration/hafw integration/sync
@@ -292,7 +292,7 @@ GATE_TESTS := $(addprefix gate-,upgrade lab setup traffic daemons providers last
 $(GATE_TESTS): gate-%: install-system
 	tests/tiers --part $* parallel timed alone
 
-site-plan/%: install
+site-plan/%: install $(VENV)/.programs
 	tests/world -m tests.site.main --name $* --shrink 0
 
 gate-api:
@@ -425,6 +425,10 @@ bench-forward: install ## what a forwarded packet costs, beside a plain nft rule
 .PHONY: bench-compilers
 bench-compilers: install ## handshakes a second with the rulesets of earlier commits and today's, in one run (COMMITS=)
 	tests/world -m tests.bench_compilers $(COMMITS)
+
+.PHONY: bench-provider
+bench-provider: install $(VENV)/.programs ## power cuts on a DHCP line with a prefix, beside a fixed VIP (3 minutes; CUTS=)
+	tests/world -m tests.bench_provider $(if $(CUTS),--cuts $(CUTS))
 
 bench-dispatch: install ## what a dispatched packet costs director and owner, beside the full path
 	$(BIN)/hafwctl drill bench-dispatch --json build/bench-dispatch.json
