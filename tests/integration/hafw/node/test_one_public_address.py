@@ -1,4 +1,4 @@
-"""Follow the section "One public address" of docs/operating/provider.md in a lab."""
+"""Follow the section "One public address" of docs/reference/network.md in a lab."""
 
 import re
 import socket
@@ -14,7 +14,8 @@ from tests.support.policy_namespaces import run
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.integration
-SECTION = (ROOT / "docs/operating/provider.md").read_text().split("## One public address")[1]
+SECTION = (ROOT / "docs/reference/network.md").read_text().split("## One public address")[1]
+SECTION = SECTION.partition("\n## ")[0]
 TIMERS = "lease: {heartbeat_ms: 100, lease_ms: 1000}\nsync: {beacon_ms: 100}"
 VIP = "198.51.100.254"
 FAR_SERVER = "198.18.7.1"

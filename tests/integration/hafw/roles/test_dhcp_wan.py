@@ -1,4 +1,4 @@
-"""Test the section "DHCP on the WAN" of docs/reference/roles.md with real programs.
+"""Test the recipe of 0.10.0 for a DHCP line, tests/support/dhcp_recipe.md, with real programs.
 
 Run with `make roles-test`. The tests build on each other and must run in order. The server is the
 provider: dnsmasq assigns the IPv4 address and advertises the router, and ISC's dhcpd delegates the
