@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hafw.conditions.model import WARNING, Follows, Kind
+from hafw.conditions.model import FAILURE, WARNING, Follows, Kind
 
 LINK_FORWARDED = Kind(
     "link_forwarded",
@@ -24,4 +24,11 @@ MISROUTED = Kind(
     "new connections are dropped, because the route to a segment's host uses another interface",
     "on {node}: `hafwctl log`; delete the route to the addresses that it shows as misrouted",
     follows=[Follows("route_competes", node="node")],
+)
+PROVIDER_PORT_DEAD = Kind(
+    "provider_port_dead",
+    FAILURE,
+    "its port on the provider's segment {segment} does not reach another gateway",
+    "check the cable, switch port and VLAN of {node} on {segment}; the gateways' ports must reach "
+    "each other",
 )

@@ -352,6 +352,8 @@ class RuleMessage(msgspec.Struct, frozen=True):
     oif: str
     suppresses_default: bool
     """Whether the rule has ``suppress_prefixlength 0``."""
+    sport: int = 0
+    """The first of the source ports."""
 
 
 def parse_rule(body: bytes) -> RuleMessage | None:
@@ -374,6 +376,7 @@ def parse_rule(body: bytes) -> RuleMessage | None:
         iif=text(found.get(uapi.FRA_IIFNAME, b"")),
         oif=text(found.get(uapi.FRA_OIFNAME, b"")),
         suppresses_default=found.get(uapi.FRA_SUPPRESS_PREFIXLEN) == bytes(4),
+        sport=host_number(found.get(uapi.FRA_SPORT_RANGE, b"")[:2]),
     )
 
 
@@ -391,9 +394,11 @@ def neighbour_mac(body: bytes) -> bytes | None:
     return attributes(body[_NDMSG.size :]).get(uapi.NDA_LLADDR)
 
 
-def neighbour_body(index: int, address: bytes, mac: bytes) -> bytes:
-    """Build the body of a request that records a neighbour as reachable at this MAC address."""
-    header = _NDMSG.pack(_family_of(address), index, uapi.NUD_REACHABLE)
+def neighbour_body(
+    index: int, address: bytes, mac: bytes, state: int = uapi.NUD_REACHABLE
+) -> bytes:
+    """Build the body of a request that records a neighbour at this MAC address."""
+    header = _NDMSG.pack(_family_of(address), index, state)
     return header + attribute(uapi.NDA_DST, address) + attribute(uapi.NDA_LLADDR, mac)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+import struct
 from collections.abc import Iterator
 from dataclasses import dataclass
 from ipaddress import ip_address
@@ -10,7 +11,12 @@ from typing import NamedTuple
 
 from hafw.kernel import uapi
 from hafw.kernel.netlink import attribute, change_routing, dump, string, u32
-from hafw.kernel.rtnetlink import FIB_RULE_HDR, IP_VERSIONS, RuleMessage, parse_rule
+from hafw.kernel.rtnetlink import (
+    FIB_RULE_HDR,
+    IP_VERSIONS,
+    RuleMessage,
+    parse_rule,
+)
 
 FAMILIES = {4: socket.AF_INET, 6: socket.AF_INET6}
 UPLINK_PROTOCOL = 141
@@ -56,6 +62,8 @@ class UplinkRule(NamedTuple):
     """If set, the rule is for the sockets that are bound to this interface."""
     iif: str = ""
     """If this is ``lo``, the rule is for the packets that the machine itself sends."""
+    sport: int = 0
+    """If set, the rule is for the packets with this source port."""
 
 
 def uplink_mark(uplink_id: int) -> int:
@@ -93,6 +101,7 @@ def uplink_rules() -> set[UplinkRule]:
             but_default=rule.suppresses_default,
             oif=rule.oif,
             iif=rule.iif,
+            sport=rule.sport,
         )
         for rule in dump_rules()
         if rule.protocol == UPLINK_PROTOCOL
@@ -108,6 +117,8 @@ def set_uplink_rule(rule: UplinkRule, *, present: bool) -> None:
     body += u32(uapi.FRA_SUPPRESS_PREFIXLEN, 0) if rule.but_default else b""
     body += string(uapi.FRA_OIFNAME, rule.oif) if rule.oif else b""
     body += string(uapi.FRA_IIFNAME, rule.iif) if rule.iif else b""
+    if rule.sport:
+        body += attribute(uapi.FRA_SPORT_RANGE, struct.pack("=H", rule.sport) * 2)
     body += attribute(uapi.FRA_PROTOCOL, bytes([UPLINK_PROTOCOL]))
     kind, flags = (uapi.RTM_NEWRULE, uapi.NLM_F_CREATE) if present else (uapi.RTM_DELRULE, 0)
     change_routing(kind, flags, body, f"IPv{rule.family} rule {rule.priority}")

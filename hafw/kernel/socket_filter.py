@@ -10,6 +10,7 @@ from ipaddress import ip_address
 
 _INSTRUCTION = struct.Struct("=HBBI")
 _LOAD_WORD = 0x20
+_LOAD_HALF = 0x28
 _IF_EQUAL = 0x15
 _JUMP = 0x05
 _RET = 0x06
@@ -65,6 +66,21 @@ def peer_filter(addresses: Collection[str], then: bytes = b"") -> bytes:
             check = [load, compare, *check]
         checks = check + checks
     return b"".join(checks) + (then or assemble([]))
+
+
+def sender_filter(macs: Collection[bytes]) -> bytes:
+    """Assemble a filter for a packet socket that drops the frames from all but these MACs."""
+    lines: list[Line | str] = []
+    for mac in macs:
+        other = f"not {mac.hex()}"
+        lines += [
+            (_LOAD_WORD, "", "", 6),
+            (_IF_EQUAL, "", other, int.from_bytes(mac[:4])),
+            (_LOAD_HALF, "", "", 10),
+            (_IF_EQUAL, "pass", other, int.from_bytes(mac[4:])),
+            other,
+        ]
+    return assemble([*lines, (_RET, "", "", 0)])
 
 
 def attach_filter(sock: socket.socket, program: bytes) -> None:

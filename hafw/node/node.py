@@ -91,6 +91,7 @@ from hafw.node.policy.requests import RevisionOperations
 from hafw.node.policy.service_files import ServiceFiles
 from hafw.node.poller import DaemonPoller
 from hafw.node.providers.lines import ProviderLines
+from hafw.node.providers.transit import Transit
 from hafw.node.readiness import Readiness
 from hafw.node.reporter import ReportExchange
 from hafw.node.restart.manager import RestartManager
@@ -225,6 +226,7 @@ class Node:
                 config.groups.values(), lines.states,
             )
         )  # fmt: skip
+        add(Transit(self._peers, lines.states, uplinks.states, faults.source("ports"), log))
         add(FlowCleanup(config, switch.old, paths, uplinks.states, log))
         add(GroupDevices(config, name, paths, log, switch.unsettled))
         reporter = add(ReportExchange(config, config_file, name, daemons.raft))

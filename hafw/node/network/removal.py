@@ -29,6 +29,7 @@ from hafw.kernel.nft.tables import OWN_TABLES, file_tables, inet_table_exists
 from hafw.node.network.bridge_netfilter import restore_sysctls
 from hafw.node.network.own_route import set_detours
 from hafw.node.network.setup import teardown_node
+from hafw.node.network.transit_path import remove_transit
 from hafw.paths import NodePaths
 from hafw.policy.loader.uplink_routes import update_uplink_routes
 from hafw.policy.store.cluster_text import current_text
@@ -105,6 +106,7 @@ def main(argv: list[str] | None = None) -> int:
         lambda: stop_daemons(NodePaths(options.node)),
         remove_rules,
         _remove_uplink_routes,
+        lambda: iter(remove_transit()),
         lambda: iter(teardown_node(installed_config(options.node, options.config), options.node)),
         lambda: iter(restore_sysctls(NodePaths(options.node).run)),
     ]

@@ -32,6 +32,7 @@ from hafw.policy.compiler.relay import add_relay_rules
 from hafw.policy.compiler.self_test import add_probe_nat_rules
 from hafw.policy.compiler.shared_inspection import add_shared_inspection
 from hafw.policy.compiler.state_table import state_table
+from hafw.policy.compiler.transit import add_transit_rules
 from hafw.policy.compiler.vip_rules import add_vip_rules
 from hafw.policy.compiler.vrf import adapt_to_vrfs
 from hafw.policy.schema.model import Policy
@@ -56,6 +57,7 @@ def compile_policy(
     add_nat_rules(table, site)
     add_mark_rules(table, site)
     add_vip_rules(table, site)
+    add_transit_rules(table, site)
     add_shared_inspection(table, site)
     add_relay_rules(table, site)
     add_declared_block_rules(table, site)

@@ -58,6 +58,7 @@ from hafw.policy.compiler.rule import add_synproxy_ack_rules, log_statements
 from hafw.policy.compiler.self_test import accept_probes
 from hafw.policy.compiler.sightings import record_own_mac_senders, record_tunnel_ends
 from hafw.policy.compiler.sync_classes import add_sync_class_chains
+from hafw.policy.compiler.transit import forward_for_backups
 from hafw.policy.compiler.untracked import add_notrack_rules
 from hafw.policy.compiler.verdict_maps import write_rules
 from hafw.policy.compiler.zones import ROUTED, TO_GATEWAYS, add_zone_sets, to_gateway
@@ -165,6 +166,7 @@ def _add_builtin_rules(table: TableWriter, site: GatewayView) -> None:
     """
     _drop_refusals_from_vips(table)
     accept_established(table, site, "forward")
+    forward_for_backups(table, site)
     accept_probes(table, site)
     record_tunnel_ends(table)
     add_notrack_rules(table, site)

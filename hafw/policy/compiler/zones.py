@@ -12,8 +12,10 @@ only on their way out, because they arrive on a group's interface for their segm
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from functools import partial
 from itertools import product
 
+from hafw.config.transit import transit_interface, transit_providers
 from hafw.policy.compiler.expressions import (
     Expression,
     TableWriter,
@@ -50,13 +52,20 @@ def add_zone_sets(table: TableWriter, site: GatewayView) -> None:
     """Add the sets of incoming and outgoing interfaces for every zone."""
     for zone in ["any", *site.policy.zones]:
         table.device_set(zone_set(zone, "in"), site.incoming(zone))
-        table.device_set(zone_set(zone, "out"), site.outgoing(zone))
+        table.device_set(zone_set(zone, "out"), _outgoing(site, zone))
     for segment in (name for segments in site.shared_interfaces.values() for name in segments):
         networks = site.cluster.routed.segments[segment].networks
         for family in (4, 6) if networks else ():
             elements = set_elements(list_of(networks).of(family), family)
             name = f"networks_{segment}_{family}"
             table.set(name, f"ipv{family}_addr", elements, flags=["interval"])
+
+
+def _outgoing(site: GatewayView, zone: str) -> list[str]:
+    """Return a zone's outgoing interfaces, with those by which a BACKUP reaches its providers."""
+    places = site.zone_places(zone)
+    lines = [name for name in transit_providers(site.cluster, site.name) if name in places]
+    return [*site.outgoing(zone), *map(transit_interface, lines)]
 
 
 def rule_placements(site: GatewayView, rule: Rule) -> Iterator[RulePlacement]:
@@ -168,7 +177,7 @@ def _zones_or_any(site: GatewayView, zones: Sequence[str], way: str) -> list[Exp
 def by_zones(site: GatewayView, zones: Sequence[str], way: str) -> list[Expression]:
     """Return the match for the incoming or outgoing interfaces that lie wholly in a zone."""
     match = iifname if way == "in" else oifname
-    found = site.incoming if way == "in" else site.outgoing
+    found = site.incoming if way == "in" else partial(_outgoing, site)
     if len(zones) > 1 and "any" not in zones:
         devices = sorted({device for zone in zones for device in found(zone)})
         if devices:  # This node may have none of them.
