@@ -67,6 +67,7 @@ from hafw.node.network.forwarded_links import ForwardedLinkMonitor
 from hafw.node.network.forwarding import ForwardingSwitch
 from hafw.node.network.group_devices import GroupDevices
 from hafw.node.network.inside_routes import InsideRouteMonitor
+from hafw.node.network.line_sets import LineSets
 from hafw.node.network.packet_relay import PacketRelay
 from hafw.node.network.relayed_traffic import RelayedTraffic, StaleHosts
 from hafw.node.network.routing_rules import RoutingRuleMonitor
@@ -217,6 +218,7 @@ class Node:
             self._peers, self._services.applied, faults.source("providers"), publish, log
         )
         add(lines)
+        add(LineSets(config, paths, lines.states))
         checks = add(
             CheckMonitor(config, paths, faults.source("checks"), publish, log, lines.states)
         )
