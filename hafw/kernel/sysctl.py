@@ -85,6 +85,11 @@ VIRTUAL = (
     ),
 )
 WITH_IPV6 = (Sysctl("net/ipv6/conf/{}/disable_ipv6", "0", "it has IPv6 addresses"),)
+LINE = (
+    Sysctl(
+        "net/ipv4/conf/{}/promote_secondaries", "1", "a new lease may be in the old one's subnet"
+    ),
+)
 SILENT = (Sysctl("net/ipv6/conf/{}/disable_ipv6", "1", "a provider must see only the line's MAC"),)
 ACCEPTING_RA = (
     Sysctl("net/ipv6/conf/{}/accept_ra", "2", "the segment has accept_ra in cluster.yaml"),

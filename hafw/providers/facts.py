@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from typing import Literal
+from typing import Annotated, Literal
 
 import msgspec
 from msgspec.structs import replace
@@ -45,6 +45,8 @@ class Fact(msgspec.Struct, frozen=True, omit_defaults=True):
     message: bytes = b""
     """The server's reply, which lets the successor's dhcpcd renew instead of starting afresh."""
     is_silent: bool = False
+    length: Annotated[int, msgspec.Meta(ge=0, le=32)] = 32
+    """The prefix length of the IPv4 lease's subnet."""
 
     @property
     def valid_until(self) -> float:

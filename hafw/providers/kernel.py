@@ -66,6 +66,8 @@ def _add_address(address: LineAddress, now: float) -> int:
     preferred_s = min(valid_s, _left_s(address.preferred_until, now))
     body = address_body(index_of(address.device), address.address)
     body += attribute(uapi.IFA_CACHEINFO, struct.pack("=II8x", preferred_s, valid_s))
+    if not address.is_on_link:
+        body += u32(uapi.IFA_FLAGS, uapi.IFA_F_NOPREFIXROUTE)
     code = try_request(uapi.NETLINK_ROUTE, uapi.RTM_NEWADDR, _REPLACE, body)
     return 0 if code == errno.ENODEV else code  # A missing interface is reported elsewhere.
 

@@ -1,8 +1,8 @@
 """Decide which addresses and routes a line's facts give a gateway. Pure.
 
-A provider cannot take over a network of the site. A leased IPv4 address is a /32, so its mask
-attracts nothing, and routes in a lease are ignored. An address or a prefix that lies in one of
-the site's networks is refused.
+A provider cannot take over a network of the site. The subnet of an IPv4 lease gets no route,
+and routes in a lease are ignored. An address or a prefix that lies in one of the site's networks
+is refused.
 """
 
 from __future__ import annotations
@@ -10,7 +10,14 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
-from ipaddress import IPv4Network, IPv6Interface, IPv6Network, ip_address, ip_network
+from ipaddress import (
+    IPv4Interface,
+    IPv4Network,
+    IPv6Interface,
+    IPv6Network,
+    ip_address,
+    ip_network,
+)
 from typing import NamedTuple
 
 from hafw.conditions import Condition, providers
@@ -35,6 +42,8 @@ class LineAddress(NamedTuple):
     address: str
     preferred_until: float = math.inf
     valid_until: float = math.inf
+    is_on_link: bool = True
+    """Whether the kernel adds a route to the address's subnet."""
 
 
 class LineRoute(NamedTuple):
@@ -142,7 +151,10 @@ class LinePlanner:
             plan.router = str(provider.router)
             plan.addresses.append(LineAddress(self._interface, str(provider.address)))
         elif lease := current(facts, "ppp" if provider.pppoe else "lease", now=now):
-            for offered in filter(None, (lease.value, lease.router)):
+            # dhcpcd's renewals name no address unless the interface has it with the lease's mask.
+            own = IPv4Interface((lease.value, lease.length))
+            broadcast = str(own.network.broadcast_address)
+            for offered in filter(None, (lease.value, lease.router, broadcast)):
                 if network := _overlap(offered, site):
                     plan.refusal = self._conflict(offered, network)
                     return
@@ -155,7 +167,7 @@ class LinePlanner:
                 plan.router = lease.router
                 until = lease.valid_until
                 plan.addresses.append(
-                    LineAddress(self._interface, f"{lease.value}/32", until, until)
+                    LineAddress(self._interface, str(own), until, until, is_on_link=False)
                 )
         if plan.router:
             route = LineRoute(

@@ -65,6 +65,7 @@ def _lease(variables: Variables, gone: Fact) -> Fact:
         router=_address(variables.get("new_routers", ""), 4),
         name_servers=_addresses(variables.get("new_domain_name_servers", ""), 4),
         valid_s=_lifetime_s(variables.get("new_dhcp_lease_time", str(_FOR_EVER))),
+        length=min(32, _number(variables.get("new_subnet_cidr", "32"))),
     )
 
 

@@ -36,6 +36,8 @@ def interface_sysctls(node: NodeConfig, device: str) -> list[sysctl.Sysctl]:
 def virtual_sysctls(device: GroupInterface) -> list[sysctl.Sysctl]:
     """Return the settings of a group's interface, with the IPv6 ones if it may get IPv6."""
     settings = sysctl.device_sysctls(sysctl.VIRTUAL, device.name)
+    if device.provider:
+        settings += sysctl.device_sysctls(sysctl.LINE, device.name)
     if device.routed or device.has_link_local or any(vip.version == 6 for vip in device.vips):
         settings += sysctl.device_sysctls(sysctl.WITH_IPV6, device.name)
     return settings

@@ -37,7 +37,7 @@ def connect(site, name):
 
 
 def has_address(address):
-    return f"ip address show hp-cable | grep -q ' {address}/32 '"
+    return f"ip address show hp-cable | grep -q ' {address}/24 '"
 
 
 def wait_healthy(site):

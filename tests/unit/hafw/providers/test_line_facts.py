@@ -2,7 +2,7 @@
 
 import json
 import math
-from ipaddress import IPv6Network, ip_network
+from ipaddress import IPv6Network, ip_interface, ip_network
 from pathlib import Path
 
 import pytest
@@ -55,7 +55,8 @@ def plan_of(facts, now=101.0, routed=()):
 
 def test_a_lease_gives_one_address_one_route_and_the_usable_name_servers():
     plan = plan_of(learn({}, "dhcp", LEASE))
-    assert [entry[:2] for entry in plan.addresses] == [("hp-cable", "100.64.0.100/32")]
+    [entry] = plan.addresses
+    assert (entry.device, entry.address, entry.is_on_link) == ("hp-cable", "100.64.0.100/1", False)
     assert [(route.to, route.router) for route in plan.default_routes] == [
         ("0.0.0.0/0", "100.64.0.1")
     ]
@@ -75,6 +76,7 @@ def test_a_lease_ends_on_time_and_at_a_nak():
         {"new_ip_address": "192.0.2.10"},
         {"new_ip_address": "203.0.113.9"},
         {"new_routers": "192.0.2.20"},
+        {"new_ip_address": "203.0.112.9", "new_subnet_cidr": "23"},  # Its broadcast address is.
     ],
 )
 def test_an_address_or_a_router_in_the_site_is_refused(change):
@@ -87,7 +89,7 @@ def test_each_segment_gets_its_part_of_the_prefix():
     facts = learn(learn({}, "dhcp6", delegation("2001:db8:7000::/56")), "ra", ROUTER)
     plan = plan_of(facts)
     assert plan.networks == {"lan": IPv6Network("2001:db8:7000:1::/64")}
-    assert plan.addresses == [("lan0", "2001:db8:7000:1::141:2/64", 398, 698)]
+    assert plan.addresses == [("lan0", "2001:db8:7000:1::141:2/64", 398, 698, True)]
     assert [route.router for route in plan.default_routes] == ["fe80::98"]
     assert [(route.to, route.device) for route in plan.other_routes] == [
         ("2001:db8:7000::/56", "")
@@ -155,7 +157,11 @@ def test_whatever_a_provider_sends_leaves_the_sites_networks_alone(change):
     for name in REPORTS:
         learn(facts, name, LEASE | ROUTER | delegation("2001:db8:7000::/56") | change)
     plan = plan_of(facts)
-    taken = [ip_network(entry.address, strict=False) for entry in plan.addresses]
+    taken = []
+    for entry in plan.addresses:
+        own = ip_interface(entry.address)
+        ends = ip_network(own.ip), ip_network(own.network.broadcast_address)
+        taken += [own.network] if entry.is_on_link else ends
     taken += [ip_network(server) for server in plan.name_servers]
     for network in taken:
         assert not any(own.version == network.version and own.overlaps(network) for own in SITE)
