@@ -37,7 +37,7 @@ _OPTIONAL = {"optional_segment_fault"}
 _NO_CARRIER = {"segment_no_carrier", "interface_down", "no_bgp_neighbour"} | _OPTIONAL
 _NO_HEARTBEATS = {"link_cut", "node_link_cut", "optional_link_unreachable"}
 _NO_ANSWERS = {"upstream_check_fails", "self_test_segment", "self_test_port", "no_bgp_neighbour"}
-_NO_FRAMES = _NO_HEARTBEATS | _NO_ANSWERS | _OPTIONAL
+_NO_FRAMES = _NO_HEARTBEATS | _NO_ANSWERS | _OPTIONAL | {"provider_port_dead"}
 _NO_LINE = {"provider_silent"}
 SIGNS = {
     "cut": _NO_CARRIER | _NO_HEARTBEATS,
@@ -120,7 +120,7 @@ class Seen:
     wire_overlaps: frozenset[str] = frozenset()
     """The groups for which two gateways have answered at once."""
     line_macs: frozenset[str] = frozenset()
-    """The source MACs of all frames that the gateways have ever sent to the provider."""
+    """The source MACs of all frames that the provider has ever got from the gateways."""
     preferred: Mapping[str, frozenset[str]] = field(default_factory=dict)
     """The addresses that each segment's host has from advertisements, and prefers."""
 

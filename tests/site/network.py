@@ -85,10 +85,17 @@ STRICT_SYSCTLS = {
     "net/ipv4/conf/all/drop_gratuitous_arp": 1,
     **{f"net/ipv6/conf/{uplink}/drop_unsolicited_na": 1 for uplink in UPLINKS},
 }
+LINE_SYSCTLS = {
+    f"net/ipv4/conf/{LINE.network}/forwarding": 1,
+    f"net/ipv6/conf/{LINE.network}/forwarding": 1,
+    f"net/ipv4/conf/{LINE.network}/send_redirects": 0,
+    "net/ipv4/conf/all/send_redirects": 0,
+}
 LINE_MACS = """
 add table bridge line
 add set bridge line macs { type ether_addr; flags dynamic; }
-add chain bridge line frames { type filter hook prerouting priority 0; }
+add chain bridge line frames { type filter hook forward priority 10; }
+add rule bridge line frames oifname != internet-wan return
 add rule bridge line frames iifname { gw1-wan, gw2-wan, gw3-wan } add @macs { ether saddr }
 """
 INIT = """
@@ -734,12 +741,12 @@ class Network:
     def _add_provider(self):
         """Start the provider's servers, record the line's MACs, and let hosts take a prefix."""
         _run(*_enter(SWITCH), "nft", "-f", "-", stdin=LINE_MACS)
+        # A customer may send to the branch, which is in its subnet, through the router.
+        _set_sysctls(namespace_of(PROVIDER), LINE_SYSCTLS)
         for machine in self.machines.values():
             machine.environment["PATH"] += f":{unpacked_programs()}"
-        if self._has_prefix:
-            _set_sysctls(namespace_of(PROVIDER), {f"net/ipv6/conf/{LINE.network}/forwarding": 1})
-            for host in DELEGATED:
-                self._accept_advertisements(host)
+        for host in DELEGATED if self._has_prefix else ():
+            self._accept_advertisements(host)
         self.provider.start(self._first_state)
 
     def _accept_advertisements(self, host):
@@ -755,7 +762,7 @@ class Network:
         _ip(_enter(host), commands)
 
     def line_macs(self):
-        """Return the source MACs of all frames that the gateways have sent to the provider."""
+        """Return the source MACs of all frames that the provider has got from the gateways."""
         if not self.provider:
             return frozenset()
         listed = _run(*_enter(SWITCH), "nft", "list", "set", "bridge", "line", "macs").stdout
