@@ -67,6 +67,7 @@ from hafw.node.runtime.component import TICK_S, Component, ConfigTaken, DevicesC
 from hafw.paths import NodePaths
 from hafw.policy.store.cluster_text import starting_text, waiting_revision
 from hafw.process.instance import running_pid
+from hafw.providers.programs import missing_programs
 
 POLL_S = 0.01
 LEASED_S_MAX = 5.0
@@ -117,7 +118,7 @@ def with_present_vips(
     kept = {
         (interface.group, interface.segment): present[interface.name]
         for interface in interfaces
-        if interface.name in present
+        if interface.name in present and not interface.provider
     }
     groups = {}
     for name, group in config.groups.items():
@@ -135,6 +136,9 @@ def new_interface_problems(
 ) -> list[str]:
     """Return the faults of the system's interfaces that only `new` would bring about. Pure."""
     known = interface_conditions(old.nodes[node], devices)
+    for name, port in new.nodes[node].segments.items():
+        if not port.addresses:  # hafwd sets the port of a provider up.
+            known.append(hafwd.INTERFACE_DOWN(segment=name, link="", interface=port.device))
     found = [
         str(fault)
         for fault in interface_conditions(new.nodes[node], devices)
@@ -167,6 +171,18 @@ def new_route_problems(old: ClusterConfig, new: ClusterConfig, node: str) -> lis
             )
         else:
             found.append(str(fault))
+    return found
+
+
+def new_program_problems(old: ClusterConfig, new: ClusterConfig, node: str) -> list[str]:
+    """Return the packages that this machine lacks for the providers' lines only under `new`."""
+    known = set()
+    for provider in old.providers_of(node).values():
+        known.update(missing_programs(provider))
+    found = []
+    for name, provider in new.providers_of(node).items():
+        if packages := [package for package in missing_programs(provider) if package not in known]:
+            found.append(f"provider {name} needs programs: apt-get install {' '.join(packages)}")
     return found
 
 
@@ -286,6 +302,7 @@ class ConfigSwitch(Component):
         yield from services.missing_features(new, node)
         yield from new_interface_problems(old, new, node, services.read_devices())
         yield from new_route_problems(old, new, node)
+        yield from new_program_problems(old, new, node)
         for user in sorted(_users(new, node) - _users(old, node)):
             try:
                 pwd.getpwnam(user)

@@ -114,7 +114,7 @@ def _ifupdown(device: str, root: Path) -> Iterator[PortUse]:
         if re.search(rf"(?m)^\s*iface\s+{re.escape(device)}\s+inet6?\s+(dhcp|auto)", _read(file)):
             yield PortUse(
                 f"ifupdown runs DHCP on {device}",
-                [f"ifdown {quote(device)}"],
+                [f"ifdown {quote(device)}", f"ip link set {quote(device)} up"],
                 f"Then remove {device} from {file}: its `iface` stanzas, and its name after "
                 "`auto` or `allow-hotplug`.",
             )

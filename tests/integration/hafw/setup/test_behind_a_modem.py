@@ -45,17 +45,23 @@ sysctl -qw net.ipv6.conf.lan0.accept_ra=1 net.ipv6.conf.lan0.autoconf=1
 """
 
 
+def make_bare(gateways):
+    """Leave only the IPv4 address on the LAN, and give gw1 the card that the provider knows."""
+    for gateway in gateways:
+        shell("ip address flush dev wan0; ip -6 address flush dev lan0 scope global", gateway)
+        shell("ip link set wan0 down; ip -6 route flush default", gateway)
+    if "gw1" in gateways:
+        shell(f"ip link set wan0 address {CARD} up", "gw1")
+
+
 @pytest.fixture
 def site(lab_alone, tmp_path, monkeypatch):
-    """Yield bare machines, whose gateways have an IPv4 address on the LAN and nothing else."""
+    """Yield the machines of a small office, without hafw."""
     monkeypatch.setenv("PATH", f"{os.environ['PATH']}:{unpacked_programs()}")
     lab = Lab(FOLDER / "small-office.yaml")
     lab.up(bare=True)
     try:
-        for gateway in lab.gateways:
-            shell("ip address flush dev wan0; ip -6 address flush dev lan0 scope global", gateway)
-            shell("ip link set wan0 down; ip -6 route flush default", gateway)
-        shell(f"ip link set wan0 address {CARD} up", "gw1")
+        make_bare(lab.gateways)
         shell(CLIENT, "client")
         with closing(Site(lab, tmp_path)) as made:
             yield made
@@ -79,6 +85,24 @@ def run_setup(site, tmp_path):
     gw1.ends(setup, 0, LONG_S)
 
 
+@pytest.mark.long
+def test_a_backup_and_a_replaced_gateway_keep_the_line(site, tmp_path):
+    with running_provider("hafw-server", "wan0", CARD, tmp_path):
+        run_setup(site, tmp_path)
+        written = (site.machines["gw1"].etc / "cluster.yaml").read_text()
+        site.run("gw2", "backup", tmp_path / "site.backup")
+        site.lose("gw1", "gw2", "wit")
+        make_bare(site.lab.gateways)
+        site.build("gw2", ("gw1", "wit"), "restore", tmp_path / "site.backup")
+        site.lose("gw2")
+        make_bare(["gw2"])
+        site.bring_in("gw1", "replace", "gw2")
+        site.wait_healthy("gw1", "gw2", "wit")
+        for gateway in site.lab.gateways:
+            assert (site.machines[gateway].etc / "cluster.yaml").read_text() == written
+            assert ADDRESS in shell("ip address show hp-isp", gateway)
+
+
 def test_connections_survive_a_power_cut_without_the_dhcp_server(site, tmp_path):
     with running_provider("hafw-server", "wan0", CARD, tmp_path) as provider:
         run_setup(site, tmp_path)
@@ -96,7 +120,8 @@ def test_connections_survive_a_power_cut_without_the_dhcp_server(site, tmp_path)
         wait_for(lambda: f"{status['problems']} {status['survival']}", is_promised, 60)
         for gateway in site.lab.gateways:
             only = "--only", "features", "--only", "sysctl", "--only", "links", "--only", "cluster"
-            assert site.ask(gateway, "doctor", *only)["findings"] == []
+            findings = site.ask(gateway, "doctor", *only)["findings"]
+            assert not findings, str(findings)
         provider.stop()
         observer = ClusterObserver(site.lab)
         with connections():

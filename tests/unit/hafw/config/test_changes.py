@@ -11,6 +11,7 @@ from hafw.config.fields import Model
 from hafw.config.model import ClusterConfig
 from tests.support.config_edits import BASE, DMZ, SECOND, edited
 from tests.support.config_series import LIVE_SERIES, REFUSED_EDITS, RESTART_SERIES, configs_of
+from tests.support.provider_series import LIVE_PROVIDERS
 from tests.support.routed_series import LIVE_ROUTED, RESTART_ROUTED
 
 LIVE, RESTART, REFUSED = Effect
@@ -194,7 +195,9 @@ def test_the_series_of_the_lab_change_every_key_three_times_in_a_row():
     ]
     runs.append(({REFUSED}, [configs_of([edit]) for edit in REFUSED_EDITS]))
     runs += [({LIVE}, pairwise(LIVE_ROUTED)), ({RESTART}, pairwise(RESTART_ROUTED))]
-    leaves = {leaf for leaf in leaves_of(ClusterConfig) if "aws" not in leaf}  # They need a mock.
+    runs.append(({LIVE}, pairwise(LIVE_PROVIDERS)))
+    # AWS needs a mock, and PPPoE needs a virtual machine.
+    leaves = {leaf for leaf in leaves_of(ClusterConfig) if {"aws", "pppoe"}.isdisjoint(leaf)}
     entries = {tuple(key.split(".")) for key in RULES if key.endswith("*")}
     missing = leaves | entries
     for effects, steps in runs:

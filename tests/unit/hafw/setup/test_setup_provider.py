@@ -13,6 +13,8 @@ from hafw.cli.setup_provider import LineFlags
 from hafw.cli.setup_questions import plan_from_config
 from hafw.config.changes import compare_configs
 from hafw.errors import RefusedError
+from hafw.kernel.device_list import DeviceState
+from hafw.node import switch
 from hafw.providers import requirements
 from hafw.providers.system_clients import PortUse
 from hafw.setup import discovery, vrid
@@ -164,6 +166,19 @@ def test_an_apply_does_not_list_the_derived_entries(tmp_path):
     paths = {change.path for change in compare_configs(fixed, dhcp)}
     ports = {f"nodes.{name}.segments.wan.addresses" for name in ("gw1", "gw2")}
     assert paths == {"providers.isp", "groups.main.vips.wan", *ports}
+
+
+def test_an_apply_needs_the_programs_but_not_a_port_that_is_up(monkeypatch):
+    fixed = written(
+        planned(of=LEASED, segments=("lan=eth1",), links=("eth1",), vips=("192.0.2.254",))
+    )
+    dhcp = written(line_plan())
+    port = DeviceState("eth0", 2, False, CARD, "", "", 0)
+    assert switch.new_interface_problems(fixed, dhcp, "gw1", [port]) == []
+    monkeypatch.setattr(switch, "missing_programs", lambda _provider: ["radvd"])
+    (problem,) = switch.new_program_problems(fixed, dhcp, "gw1")
+    assert "apt-get install radvd" in problem
+    assert switch.new_program_problems(dhcp, dhcp, "gw1") == []
 
 
 @pytest.fixture

@@ -1,0 +1,51 @@
+"""Convert a running site from its own addresses to `providers` and back, by one apply each."""
+
+import os
+from contextlib import ExitStack
+
+import pytest
+
+from tests.support.own_lab import own_lab
+from tests.support.provider import ADDRESS, running_provider, unpacked_programs
+from tests.support.provider_lab import POLICY, ProviderLab
+from tests.support.provider_series import LIVE_PROVIDERS, MAC
+
+pytestmark = [pytest.mark.integration, pytest.mark.long, pytest.mark.timeout(900)]
+SERVER = "198.51.100.10"
+OWN_POLICY = POLICY.replace("cable", "wan")
+RECIPE = f"ip link add isp0 link wan0 address {MAC} type macvlan"
+"""The interface of the former recipe for DHCP, which has the line's MAC."""
+
+
+def text_of(config):
+    return config.model_dump_json(exclude_defaults=True)
+
+
+@pytest.fixture
+def site(lab_alone, tmp_path, monkeypatch):
+    monkeypatch.setenv("PATH", f"{os.environ['PATH']}:{unpacked_programs()}")
+    with ExitStack() as stack:
+        lab = stack.enter_context(own_lab(tmp_path, "", OWN_POLICY, text_of(LIVE_PROVIDERS[0])))
+        provider = stack.enter_context(running_provider("hafw-server", "wan0", MAC, tmp_path))
+        yield ProviderLab(lab, provider, stack)
+
+
+def test_each_conversion_takes_one_apply(site, tmp_path):
+    (edits := tmp_path / "edits").mkdir()
+    site.run("gw1", RECIPE)
+    for number, config in enumerate(LIVE_PROVIDERS[1:]):
+        line = config.providers.get("cable")
+        for name in site.lab.gateways:
+            for address in config.nodes[name].segments["wan"].addresses:
+                site.run(name, f"ip address add {address} dev wan0")
+                site.run(name, f"ip route add default via {SERVER} dev wan0")
+        (edits / "cluster.yaml").write_text(text_of(config))
+        (edits / "policy.yaml").write_text(POLICY if line else OWN_POLICY)
+        site.run("gw1", f"hafwctl config apply {edits} --yes --force")
+        for name in site.lab.gateways if line else ():
+            site.run(name, "ip -4 address flush dev wan0")
+        site.wait("client", f"ping -c1 -W1 {SERVER}")
+        source = site.connect(f"step {number}", "client", "server", SERVER)
+        assert source == (ADDRESS if line and line.dhcp else "198.51.100.254")
+        for name in site.lab.gateways:
+            site.wait(name, "hafwctl status", 90)
