@@ -22,6 +22,7 @@ from hafw.config.node_constraints import node_interfaces
 from hafw.config.providers import ProviderConfig, password_service, routed_interface
 from hafw.config.sections import ClusterSections, DeviceConfig, GroupConfig
 from hafw.config.services import ServiceConfig
+from hafw.config.transit import TRANSIT_NETWORKS
 from hafw.errors import Violation
 
 _ROUTER_ADDRESSES = IPv6Address("fe80::141:0")
@@ -97,6 +98,12 @@ def line_problems(cluster: ClusterSections) -> Iterator[Violation]:
                     f"nodes.{node_name}.segments.{segment}",
                     "needs `addresses`, unless it is the segment of one of `providers`",
                 )
+    for _, place, _, own in node_interfaces(cluster) if cluster.providers else ():
+        reserved = TRANSIT_NETWORKS[own.version]
+        if own.ip in reserved or reserved[0] in own.network:
+            message = f"need {reserved} for the BACKUP's own traffic, but {place} overlaps it"
+            yield Violation("providers", message)
+            break
     for name, provider in cluster.providers.items():
         groups = ", ".join(cluster.groups)
         if provider.group is None and len(cluster.groups) > 1:

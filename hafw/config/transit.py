@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from ipaddress import IPv4Interface, IPv4Network, IPv6Interface, IPv6Network, ip_interface
+from itertools import product
 
 from hafw.config.sections import ClusterSections
 
@@ -46,3 +47,12 @@ def transit_peers(cluster: ClusterSections, provider: str, node: str) -> list[st
 def transit_providers(cluster: ClusterSections, node: str) -> list[str]:
     """Return the providers for which a node has a transit interface."""
     return [name for name in cluster.providers if transit_peers(cluster, name, node)]
+
+
+def transit_owner(cluster: ClusterSections, address: bytes) -> str | None:
+    """Return the gateway that has a packed address on a transit interface, if there is one."""
+    for node in cluster.nodes:
+        for name, family in product(transit_providers(cluster, node), TRANSIT_NETWORKS):
+            if transit_address(cluster, name, node, family).packed == address:
+                return node
+    return None

@@ -65,6 +65,9 @@ class LinePlan:
     router: str = ""
     prefix: str = ""
     addresses: list[LineAddress] = field(default_factory=list)
+    sources: list[LineAddress] = field(default_factory=list)
+    """The gateway's own delegated address once more, on the line's interface. The kernel then
+    prefers it to the site's other addresses (RFC 6724, rule 5), also for a masquerade."""
     default_routes: list[LineRoute] = field(default_factory=list)
     other_routes: list[LineRoute] = field(default_factory=list)
     networks: dict[str, IPv6Network] = field(default_factory=dict)
@@ -80,10 +83,11 @@ def own_address(network: IPv6Network, node_id: int) -> IPv6Interface:
 
 
 def is_own_address(address: IPv6Interface, node_id: int) -> bool:
-    """Return True if an address has the form that `own_address` gives it."""
-    if address.network.prefixlen != 64 or address.is_link_local:
+    """Return True if an address has the form that `own_address` gives it, also as a /128."""
+    if address.network.prefixlen not in (64, 128) or address.is_link_local:
         return False
-    return address == own_address(address.network, node_id)
+    network = IPv6Network((address.ip, 64), strict=False)
+    return address.ip == own_address(network, node_id).ip
 
 
 def configured_networks(config: ClusterConfig) -> list[Network]:
@@ -128,6 +132,8 @@ class LinePlanner:
         self._add_ipv4(plan, facts, site, now)
         if self._provider.delegate:
             self._add_prefix(plan, facts, site, routed, now)
+            if has_session or not self._provider.pppoe:
+                self._add_source(plan)
             self._add_ipv6_uplink(plan, facts, site, now)
         if self._provider.pppoe and has_session and not plan.refusal:
             destinations = ["0.0.0.0/0", "::/0"] if plan.prefix else ["0.0.0.0/0"]
@@ -221,6 +227,14 @@ class LinePlanner:
             )
         # The provider would send packets for the unused part back (RFC 7084, WPD-5).
         plan.other_routes.append(LineRoute(plan.prefix, METRIC + DOWN_METRIC))
+
+    def _add_source(self, plan: LinePlan) -> None:
+        """Add the source address of the gateway's own IPv6 packets on the line."""
+        delegated = [own for own in plan.addresses if own.device != self._interface]
+        if delegated:
+            first = min(delegated)
+            host = first.address.removesuffix("/64")
+            plan.sources.append(first._replace(device=self._interface, address=f"{host}/128"))
 
     def _add_ipv6_uplink(
         self, plan: LinePlan, facts: Facts, site: Collection[Network], now: float

@@ -148,7 +148,7 @@ class Line:
 
     def addresses(self) -> list[LineAddress]:
         """Return the addresses that this gateway should have for the line."""
-        addresses = list(self.plan.addresses)
+        addresses = self.plan.addresses + self.plan.sources
         # A deprecated address keeps the route by which hosts learn that their source is invalid.
         for segment, networks in self._retired().items():
             for network in set(networks).difference(self.plan.networks.values()):
