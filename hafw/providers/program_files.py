@@ -80,8 +80,8 @@ def pppd_file(name: str, provider: ProviderConfig, password: str, reports: Path)
         "lcp-echo-interval 1 lcp-echo-failure 5 lcp-echo-adaptive",
         f"set {_quoted(f'HAFW_REPORTS={reports}')}",
         f"ip-up-script {_quoted(str(HOOK))}",
-        # The system's scripts would change resolv.conf and the routes.
-        "ip-down-script /bin/true ipv6-up-script /bin/true ipv6-down-script /bin/true",
+        # The system's scripts would change resolv.conf. pppd 2.4.9 has no such option for IPv6.
+        "ip-down-script /bin/true",
     ]
     if login.service:
         lines.append(f"pppoe-service {_quoted(login.service)}")
