@@ -44,6 +44,7 @@ from hafw.lab.crashes import find_crash_loop
 from hafw.lab.files import STATIC_ROUTING, LabState, Routing, hold_file, lab_directory
 from hafw.lab.namespaces import (
     SWITCH,
+    call_in,
     kill_all_in,
     namespace_inode,
     namespace_of,
@@ -57,6 +58,7 @@ from hafw.lab.timeouts import IdleTimeout
 from hafw.lab.topology import Topology
 from hafw.paths import NodePaths
 from hafw.process.instance import running_pid
+from hafw.providers.kernel import remove_lines
 
 DAEMONS = ("hafwd", "leased", "syncd", "raftd")
 READY_POLL_S = 0.1
@@ -369,6 +371,8 @@ class Lab:
             raise StateError(f"there is no namespace {namespace}; is the lab up?")
         kill_all_in([namespace])
         wipe.clear_kernel_state(namespace)
+        if self.config.providers:
+            call_in(namespace, lambda: remove_lines(self.config.nodes[node].id))
         wipe.remove_pins(paths)
         shutil.rmtree(paths.run, ignore_errors=True)
 

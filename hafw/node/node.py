@@ -229,7 +229,7 @@ class Node:
             )
         )  # fmt: skip
         add(Transit(self._peers, lines.states, uplinks.states, faults.source("ports"), log))
-        add(FlowCleanup(config, switch.old, paths, uplinks.states, log))
+        add(FlowCleanup(config, switch.old, paths, uplinks.states, log, lines.public_addresses))
         add(GroupDevices(config, name, paths, log, switch.unsettled))
         reporter = add(ReportExchange(config, config_file, name, daemons.raft))
         add(ServingMonitor(config, paths, policy, reporter, lambda: daemons.leased))

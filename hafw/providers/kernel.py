@@ -10,16 +10,17 @@ import errno
 import math
 import os
 import struct
-from collections.abc import Collection
-from ipaddress import ip_address, ip_network
+from collections.abc import Collection, Iterable
+from ipaddress import IPv6Interface, ip_address, ip_interface, ip_network
 
+from hafw.attraction.provider_line import is_line_interface
 from hafw.kernel import uapi
-from hafw.kernel.device_list import index_of
+from hafw.kernel.device_list import DeviceState, index_of, read_devices
 from hafw.kernel.netlink import attribute, try_request, u32
 from hafw.kernel.routes import MAIN_TABLE, own_routes
 from hafw.kernel.rtnetlink import address_body, route_header
 from hafw.kernel.rules import FAMILIES, UPLINK_PROTOCOL
-from hafw.providers.plan import LineAddress, LineRoute
+from hafw.providers.plan import LineAddress, LineRoute, is_own_address
 
 _FOR_EVER = 0xFFFFFFFF
 _REPLACE = uapi.NLM_F_CREATE | uapi.NLM_F_REPLACE
@@ -43,21 +44,43 @@ class LineInstaller:
     ) -> dict[LineAddress | LineRoute, str]:
         """Make these the only addresses and routes of lines, and return why any was refused.
 
-        `present` has the interface and the address of those that the kernel has. What is new comes
-        first, so a changed lease leaves no gap. Raises KernelError.
+        `present` has the interface and the address of those that the kernel has. Old ones go
+        first, or they would take a new one in the same subnet with them. Raises KernelError.
         """
         errors: dict[LineAddress | LineRoute, str] = {}
+        for device, text in set(present) - {address[:2] for address in addresses}:
+            body = address_body(index_of(device), text)
+            if (code := try_request(uapi.NETLINK_ROUTE, uapi.RTM_DELADDR, 0, body)) not in _GONE:
+                errors[LineAddress(device, text)] = f"{text} stays: {os.strerror(code)}"
         for address in addresses:
             is_right = address in self._written and address[:2] in present
             if not is_right and (code := _add_address(address, now)):
                 errors[address] = f"{address.address} cannot be added: {os.strerror(code)}"
         self._written = set(addresses) - errors.keys()
         errors |= _set_routes(routes)
-        for device, text in set(present) - {address[:2] for address in addresses}:
-            body = address_body(index_of(device), text)
-            if (code := try_request(uapi.NETLINK_ROUTE, uapi.RTM_DELADDR, 0, body)) not in _GONE:
-                errors[LineAddress(device, text)] = f"{text} stays: {os.strerror(code)}"
         return errors
+
+
+def _is_line_address(device: str, address: str, node_id: int) -> bool:
+    """Return True if an interface has an address for a line, and not from somebody else."""
+    parsed = ip_interface(address)
+    if is_line_interface(device, "macvlan"):
+        return not parsed.is_link_local
+    return isinstance(parsed, IPv6Interface) and is_own_address(parsed, node_id)
+
+
+def line_addresses(devices: Iterable[DeviceState], node_id: int) -> list[tuple[str, str]]:
+    """Return the interface and the address of each address that a gateway has for a line."""
+    found = []
+    for device in devices:
+        pairs = ((device.name, address.text) for address in device.addresses)
+        found += [pair for pair in pairs if _is_line_address(*pair, node_id)]
+    return found
+
+
+def remove_lines(node_id: int) -> None:
+    """Remove the addresses and routes of all lines. Raises KernelError."""
+    LineInstaller().install([], [], line_addresses(read_devices(), node_id), now=0.0)
 
 
 def _add_address(address: LineAddress, now: float) -> int:

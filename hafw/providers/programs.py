@@ -141,3 +141,10 @@ class LineProgram:
     def _file(self, suffix: str) -> Path:
         """Return the path of one of the program's files."""
         return self._stem.with_suffix(f".{suffix}")
+
+
+def remove_programs(directory: Path) -> None:
+    """Kill the programs of a line, and delete its directory."""
+    for program in PACKAGES:
+        LineProgram(directory, program).kill()
+    shutil.rmtree(directory, ignore_errors=True)

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import closing, suppress
 from fnmatch import fnmatchcase
-from ipaddress import ip_interface
+from ipaddress import ip_address, ip_interface
 from itertools import islice
 
 import msgspec
@@ -128,7 +128,7 @@ class FlowCleanup(Reconciler):
     """The component that deletes the flows of removed VIPs, old addresses and failed uplinks.
 
     `previous` is the configuration that was in force before this hafwd. `uplinks` returns each
-    uplink with the reason why it is down, or "".
+    uplink with the reason why it is down, or "", and `public_addresses` the lines' addresses.
     """
 
     gateway_only = True
@@ -140,12 +140,17 @@ class FlowCleanup(Reconciler):
         paths: NodePaths,
         uplinks: Callable[[], Mapping[LoadedUplink, str]],
         log: structlog.stdlib.BoundLogger,
+        public_addresses: Callable[[], Mapping[str, str]] = dict,
     ) -> None:
         super().__init__()
         self._config = config
         self._node = paths.node
         self._uplinks = uplinks
         self._log = log
+        self._public_addresses = public_addresses
+        self._present: dict[str, bytes] = {}
+        self._returned: dict[str, bytes] = {}
+        """The present and the previous IPv4 address of each provider's line."""
         self._history = VipHistory(paths, config, previous)
         self._dynamic = {
             device.on(paths.node): config.groups[device.group].index
@@ -201,6 +206,11 @@ class FlowCleanup(Reconciler):
 
     async def reconcile(self) -> NextPass:
         """Delete the flows of each held group that has lost something since the last pass."""
+        for name, text in self._public_addresses().items():
+            address = ip_address(text).packed
+            if self._present.get(name, address) != address:
+                self._returned[name] = self._present[name]
+            self._present[name] = address
         try:
             if self._dynamic and self._devices_changed:
                 self._devices_changed = False
@@ -249,6 +259,8 @@ class FlowCleanup(Reconciler):
             vips |= leases.get(uplink.device, frozenset())
             uplinks[uplink.id] = UplinkState(not why_down, vips, grace_s)
         losses = tenure.losses(leases, uplinks, now=time.monotonic())
+        returned = frozenset(self._returned.values()).difference(self._present.values())
+        losses = losses._replace(returned=returned)
         if not self._is_config_taken:  # The old policy would translate to the old VIP again.
             return losses
         return losses._replace(removed_vips=self._history.removed(index))
@@ -274,17 +286,20 @@ class FlowCleanup(Reconciler):
 
         def is_stale(entry: flow.FlowEntry) -> bool:
             """Judge a forwarded flow. One that is not replicated may belong to any group."""
-            if entry.key.orig.proto in _CONNECTIONS or entry.key.zone == flow.PROBE_ZONE:
+            if entry.key.zone == flow.PROBE_ZONE:
                 return False
+            is_connection = entry.key.orig.proto in _CONNECTIONS
             return bool(entry.mark & flow.MARK_MASK) and any(
-                losses.affect(entry, valid)
+                losses.uses_returned(entry) or (not is_connection and losses.affect(entry, valid))
                 for index, losses in due.items()
                 if flow.mark_group(entry.mark) in (0, index) and index in self._tenures
             )
 
+        returned = {address for losses in due.values() for address in losses.returned}
+        candidates = b"|".join([_CONNECTIONLESS, *map(re.escape, returned)])
         count = 0
         with closing(LocalConntrackTable()) as table:
-            entries = map(entry_of, messages_matching(table, DumpFilter(), [_CONNECTIONLESS]))
+            entries = map(entry_of, messages_matching(table, DumpFilter(), [candidates]))
             keys = (entry.key for entry in entries if is_stale(entry))
             while batch := list(islice(keys, BATCH_FLOWS)):
                 count += table.delete(batch)

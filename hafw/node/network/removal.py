@@ -34,6 +34,8 @@ from hafw.paths import NodePaths
 from hafw.policy.loader.uplink_routes import update_uplink_routes
 from hafw.policy.store.cluster_text import current_text
 from hafw.process.instance import running_pid
+from hafw.providers.kernel import remove_lines
+from hafw.providers.programs import remove_programs
 
 STOP_S = 10.0
 """How long each daemon gets to stop. hafwd stops its main children within half of that."""
@@ -96,6 +98,16 @@ def _remove_uplink_routes() -> Iterator[str]:
         yield "removed the routes of uplinks"
 
 
+def _remove_lines(config: ClusterConfig, node: str) -> Iterator[str]:
+    """Remove the programs, addresses and routes of providers, and say so if there are any."""
+    directories = list(NodePaths(node).providers.glob("*"))
+    for directory in directories:
+        remove_programs(directory)
+    if directories and node in config.nodes:
+        remove_lines(config.nodes[node].id)
+        yield "removed the addresses and routes of providers"
+
+
 def main(argv: list[str] | None = None) -> int:
     """Remove the node's daemons, rules, routes and devices; return 1 if something is left."""
     parser = argparse.ArgumentParser(prog="hafw.node.network.removal")
@@ -107,6 +119,7 @@ def main(argv: list[str] | None = None) -> int:
         remove_rules,
         _remove_uplink_routes,
         lambda: iter(remove_transit()),
+        lambda: _remove_lines(installed_config(options.node, options.config), options.node),
         lambda: iter(teardown_node(installed_config(options.node, options.config), options.node)),
         lambda: iter(restore_sysctls(NodePaths(options.node).run)),
     ]

@@ -21,6 +21,13 @@ class Losses(NamedTuple):
     failed_vips: Addresses = frozenset()
     """The VIPs of the failed uplinks, which flows also get by the main routing table."""
 
+    returned: Addresses = frozenset()
+    """The previous addresses of the providers' lines, which may be another customer's by now."""
+
+    def uses_returned(self, entry: FlowEntry) -> bool:
+        """Return True if a flow's packets would leave with an address that the site has lost."""
+        return entry.reply.dst in self.returned or entry.key.orig.dst in self.returned
+
     def affect(self, entry: FlowEntry, valid_sources: Collection[AddressRange]) -> bool:
         """Return True if a flow depends on something that is lost.
 

@@ -15,15 +15,14 @@ import os
 import shutil
 import socket
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 from contextlib import closing, suppress
-from ipaddress import IPv6Interface, ip_interface, ip_network
+from ipaddress import ip_interface, ip_network
 
 import structlog
 
 from cluster.gate.deadlines import GateReader
 from cluster.leased.role_publisher import lines_wake_socket
-from hafw.attraction.provider_line import is_line_interface
 from hafw.conditions import Condition, providers
 from hafw.durable import replace_file
 from hafw.errors import HafwError, KernelError
@@ -47,9 +46,9 @@ from hafw.node.runtime.component import (
     Reconciler,
 )
 from hafw.providers.facts import Facts
-from hafw.providers.kernel import LineInstaller
-from hafw.providers.plan import Network, configured_networks, is_own_address
-from hafw.providers.programs import PACKAGES, LineProgram, missing_programs
+from hafw.providers.kernel import LineInstaller, line_addresses
+from hafw.providers.plan import Network, configured_networks
+from hafw.providers.programs import missing_programs, remove_programs
 from hafw.providers.state import LineState
 from hafw.services.dhcp_file import watch_directory
 
@@ -110,6 +109,10 @@ class ProviderLines(Reconciler):
         """Return the state of each line, by the provider's name. It is empty at first."""
         return self._states
 
+    def public_addresses(self) -> dict[str, str]:
+        """Return the IPv4 address of each line that has one. A BACKUP knows that of PPP too."""
+        return {line.name: line.plan.address for line in self._lines if line.plan.address}
+
     def on_event(self, event: NodeEvent) -> None:
         """Wake the loop if an interface or an address has changed."""
         if isinstance(event, InterfacesChanged) and self._lines:
@@ -157,12 +160,13 @@ class ProviderLines(Reconciler):
                 line.clients.stand_by()
             line.learn()
         devices = await self._read_devices()
+        leased = line_addresses(devices.values(), self._config.nodes[self._paths.node].id)
         for line in self._lines:
             own = {line.interface, line.port.device}
-            site = self._site + _networks_of(devices, self._is_line_address, but=own)
+            site = self._site + _networks_of(devices, leased, but=own)
             line.update(devices.get(line.interface), site, self._routed)
         self._share()
-        await self._install(devices)
+        await self._install(leased)
         self._announce()
         for line in self._lines:
             if line.term:
@@ -188,9 +192,7 @@ class ProviderLines(Reconciler):
         names = {line.name for line in self._lines}
         for directory in self._paths.providers.glob("*"):
             if directory.name not in names:
-                for program in PACKAGES:
-                    LineProgram(directory, program).kill()
-                shutil.rmtree(directory, ignore_errors=True)
+                remove_programs(directory)
 
     def _set_ports_up(self) -> None:
         """Set the lines' ports up. The system may ignore an interface that has no address."""
@@ -253,14 +255,6 @@ class ProviderLines(Reconciler):
         ]
         return devices
 
-    def _is_line_address(self, device: str, address: str) -> bool:
-        """Return True if an interface has an address for a line, and not from somebody else."""
-        parsed = ip_interface(address)
-        if is_line_interface(device, "macvlan"):
-            return not parsed.is_link_local
-        node_id = self._config.nodes[self._paths.node].id
-        return isinstance(parsed, IPv6Interface) and is_own_address(parsed, node_id)
-
     def _share(self) -> None:
         """Have the facts sent if they have changed."""
         facts = [dict(line.facts) for line in self._lines]
@@ -269,15 +263,9 @@ class ProviderLines(Reconciler):
             for sender in self._senders:
                 sender.wake()
 
-    async def _install(self, devices: Mapping[str, DeviceState]) -> None:
+    async def _install(self, present: list[tuple[str, str]]) -> None:
         """Give the kernel the lines' addresses and routes. Raises KernelError."""
         wanted = {line: (line.addresses(), line.routes()) for line in self._lines}
-        present = [
-            (device.name, address.text)
-            for device in devices.values()
-            for address in device.addresses
-            if self._is_line_address(device.name, address.text)
-        ]
         errors = await asyncio.to_thread(
             self._installer.install,
             [address for addresses, _ in wanted.values() for address in addresses],
@@ -341,14 +329,14 @@ def _unusable(line: Line, reason: str) -> Condition:
 
 
 def _networks_of(
-    devices: Mapping[str, DeviceState], is_leased: Callable[[str, str], bool], but: set[str]
+    devices: Mapping[str, DeviceState], leased: Container[tuple[str, str]], but: set[str]
 ) -> list[Network]:
     """Return the networks of the interfaces' addresses, except those in `but` and leased ones."""
     found = []
     for name in devices.keys() - but:
         for address in devices[name].addresses:
             parsed = ip_interface(address.text)
-            if not (parsed.is_link_local or is_leased(name, address.text)):
+            if not (parsed.is_link_local or (name, address.text) in leased):
                 found.append(parsed.network)
     return found
 

@@ -16,6 +16,8 @@ from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.integration
 LEASE_S = 60
+SHORT_LEASE_S = 20
+"""dhcpcd accepts no shorter lease."""
 ETH_P_ALL = 3
 
 
@@ -97,6 +99,21 @@ def test_connections_survive_a_power_cut_while_the_server_is_stopped(site):
     assert site.roles() == (backup, active)
 
 
+def test_one_renewal_follows_another_without_a_gap(site):
+    provider = site.provider
+    provider.lease_s = SHORT_LEASE_S
+    provider.start()
+    active, backup = site.roles()
+    site.run(active, f"hafwctl group move main {backup} --yes --wait 30")
+    for name, reply in (("dhcp4", "DHCPACK"), ("dhcp6", "Sending Reply")):
+        wait_for(reply, lambda name=name, reply=reply: provider.log(name).count(reply) >= 4, 60)
+    assert "DHCPNAK" not in provider.log("dhcp4")
+    assert "DHCPDISCOVER" not in provider.log("dhcp4")
+    site.speak(10)
+    assert "100.64.0.0/24" not in site.run(backup, "ip route")
+    provider.lease_s = LEASE_S
+
+
 def test_a_new_address_and_prefix_replace_the_old_ones(site):
     provider = site.provider
     provider.address = "100.64.0.101"
@@ -108,6 +125,8 @@ def test_a_new_address_and_prefix_replace_the_old_ones(site):
         site.wait(name, f"{has_address(provider.address)} && ! {has_address(ADDRESS)}")
     wait_for("the new prefix", lambda: site.preferred_address(provider.prefix), 60)
     assert site.preferred_address(PREFIX) is None
+    # The successor has these flows as replicas, which the kernel's masquerade would not delete.
+    site.wait(backup, f'test -z "$(conntrack -L -p tcp --reply-dst {ADDRESS} 2>/dev/null)"')
     site.forget()
     assert connect(site, "second") == provider.address
     site.speak(10)
