@@ -60,8 +60,7 @@ class PortCheck:
 
     def on_peer_probe_lost(self, line: LineReport, *, now: float) -> None:
         """As the ACTIVE gateway, note that a BACKUP has reported a probe without an answer."""
-        lost_s = self._lost_s(now)
-        if min(lost_s, self._unchanged_s(line, now)) >= SUSPECT_S and line.is_silent:
+        if self._lost_s(now) >= SUSPECT_S and line.is_silent:
             self.is_suspect = True
 
     def on_own_probe_lost(self, line: LineReport, *, now: float) -> None:

@@ -57,7 +57,7 @@ ETHERTYPE = 0x88B6
 GREET_S_MAX = 3.0
 ANSWER_S = 0.5
 """The least time for which a BACKUP waits for the answer to a probe."""
-SETTLE_MS = 5000
+SETTLE_MS = 1000
 """How long a holder waits for a BACKUP to find its own port dead too."""
 _FRAME_BYTES = 60
 _FLAG_AT = 14

@@ -65,6 +65,13 @@ def test_a_dead_port_of_the_holder_moves_the_group_once(fault, lag_s):
     assert not pair.suspects
 
 
+def test_the_lost_probes_and_the_silence_count_at_the_same_time():
+    pair = Pair(silence_lag_s=int(SUSPECT_S))
+    pair.mute.add("gw1")
+    pair.run(int(SUSPECT_S) + 1)
+    assert pair.active == "gw2"
+
+
 def test_a_holder_that_receives_nothing_never_gets_the_backup_accused():
     pair = Pair(silence_lag_s=30)
     pair.deaf.add("gw1")
