@@ -101,6 +101,14 @@ def has_to_learn_the_prefix(states):
     return is_new or any(map(has_lost_all_copies, states))
 
 
+def may_be_flooded(*, has_lost_a_port):
+    """A switch forgets the MACs of a port that goes down, and floods the frames for them.
+
+    A gateway that tests its port must go on sending to its peer, so the provider gets copies.
+    """
+    return has_lost_a_port
+
+
 def has_no_room(step, active):
     """A full connection table could admit a new flow only by ending an established one."""
     return step[0] == "crowd" and step[1] in active.values()

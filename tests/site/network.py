@@ -6,7 +6,6 @@ system and processes. A power cut discards all its namespaces, so only its files
 
 import json
 import os
-import re
 import shutil
 import signal
 import subprocess
@@ -93,11 +92,16 @@ LINE_SYSCTLS = {
 }
 LINE_MACS = """
 add table bridge line
-add set bridge line macs { type ether_addr; flags dynamic; }
+add set bridge line addressed { type ether_addr; flags dynamic; }
+add set bridge line flooded { type ether_addr; flags dynamic; }
 add chain bridge line frames { type filter hook forward priority 10; }
 add rule bridge line frames oifname != internet-wan return
-add rule bridge line frames iifname { gw1-wan, gw2-wan, gw3-wan } add @macs { ether saddr }
+add rule bridge line frames iifname != { gw1-wan, gw2-wan, gw3-wan } return
+add rule bridge line frames ether daddr & 01:00:00:00:00:00 == 00:00:00:00:00:00 \
+    ether daddr != $provider add @flooded { ether saddr } return
+add rule bridge line frames add @addressed { ether saddr }
 """
+"""The rules that record the sources of the gateways' frames which reach the provider."""
 INIT = """
 set -e
 hostname "$2"
@@ -355,6 +359,8 @@ class Network:
         self._has_strict_routers = "strict-routers" in state.features
         self._has_prefix = "provider-prefix" in state.features
         self._first_state = state
+        self.has_changed_ports = False
+        """True once the first uplink's switch has forgotten the MACs of some port."""
         self.provider = None
         if "provider" in state.features:
             self.provider = Provider(folder / "provider", _enter(PROVIDER))
@@ -448,6 +454,7 @@ class Network:
                 # A node that was on both sides for a moment would report that the split is over.
                 commands.insert(0, f"link set {host}-{network} nomaster")
             if now != was:
+                self.has_changed_ports |= network == LINE.segment
                 master = f"master {bridge}" if bridge else "nomaster"
                 commands.append(f"link set {host}-{network} {master} {'up' if now[0] else 'down'}")
         _ip(_enter(SWITCH), commands)
@@ -649,6 +656,7 @@ class Network:
                     own += self._routes_of_node(node, network)
             elif not is_wanted and self._ports.pop((name, network), None):
                 switch.append(f"link del {name}-{network}")
+                self.has_changed_ports |= network == LINE.segment
                 if network in self._bridged:
                     own.append(f"link del {device}")
         _ip(_enter(SWITCH), switch)
@@ -740,7 +748,8 @@ class Network:
 
     def _add_provider(self):
         """Start the provider's servers, record the line's MACs, and let hosts take a prefix."""
-        _run(*_enter(SWITCH), "nft", "-f", "-", stdin=LINE_MACS)
+        rules = LINE_MACS.replace("$provider", self._mac(PROVIDER, LINE.network))
+        _run(*_enter(SWITCH), "nft", "-f", "-", stdin=rules)
         # A customer may send to the branch, which is in its subnet, through the router.
         _set_sysctls(namespace_of(PROVIDER), LINE_SYSCTLS)
         for machine in self.machines.values():
@@ -762,11 +771,12 @@ class Network:
         _ip(_enter(host), commands)
 
     def line_macs(self):
-        """Return the source MACs of all frames that the provider has got from the gateways."""
+        """Return the gateways' MACs that the provider has seen, for `addressed` and `flooded`."""
         if not self.provider:
-            return frozenset()
-        listed = _run(*_enter(SWITCH), "nft", "list", "set", "bridge", "line", "macs").stdout
-        return frozenset(re.findall(r"(?:\w\w:){5}\w\w", listed))
+            return {}
+        listed = _run(*_enter(SWITCH), "nft", "-j", "list", "table", "bridge", "line").stdout
+        sets = [entry["set"] for entry in json.loads(listed)["nftables"] if "set" in entry]
+        return {entry["name"]: frozenset(entry.get("elem", ())) for entry in sets}
 
     def preferred(self):
         """Return the addresses that each delegated segment's host has learnt, and prefers."""

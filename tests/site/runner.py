@@ -270,7 +270,11 @@ class Site:
         """Return what the hosts, the gates and the provider have seen."""
         seen = self.traffic.observe(since)
         network = self.network
-        return replace(seen, line_macs=network.line_macs(), preferred=network.preferred())
+        macs = network.line_macs()
+        if excuses.may_be_flooded(has_lost_a_port=network.has_changed_ports):
+            macs.pop("flooded", None)
+        line_macs = frozenset().union(*macs.values())
+        return replace(seen, line_macs=line_macs, preferred=network.preferred())
 
     def _check_status(self, state, seen, check=checker.check_status):
         if "bgp" in state.features and (
