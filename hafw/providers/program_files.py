@@ -77,6 +77,10 @@ def pppd_file(name: str, provider: ProviderConfig, password: str, reports: Path)
         "noipdefault nodefaultroute noproxyarp usepeerdns",
         "+ipv6" if provider.delegate else "noipv6",
         "pppoe-padi-timeout 1 pppoe-padi-attempts 3",
+        # The first request is lost if the provider is not yet ready for the new session.
+        "lcp-restart 1 lcp-max-configure 20",
+        # While pppd waits for a Terminate-Ack, a PADT replaces the exit code of a refused login.
+        "lcp-max-terminate 0",
         "lcp-echo-interval 1 lcp-echo-failure 5 lcp-echo-adaptive",
         f"set {_quoted(f'HAFW_REPORTS={reports}')}",
         f"ip-up-script {_quoted(str(HOOK))}",

@@ -112,6 +112,8 @@ class LineProgram:
             options = ["--quiet", "--collect", "--no-block", f"--unit={self._unit}"]
             # At a shutdown the program stops only after hafwd has handed its groups over.
             options += ["--property=KillSignal=SIGKILL", "--property=Before=hafwd.service"]
+            if self.name == "pppd":  # It prints each message that it sends to syslog.
+                options += ["--property=StandardOutput=null", "--property=StandardError=journal"]
             options.append(f"--description=hafw: {self.name} for provider {self._directory.name}")
             argv = ["systemd-run", *options, *(word.replace("$", "$$") for word in argv)]
         else:
