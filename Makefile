@@ -23,7 +23,7 @@ APT_DOWNLOAD := apt-get download -qq -o APT::Sandbox::User=root
 HAS_APT := command -v apt-get >/dev/null
 require_apt = $(HAS_APT) || { echo "This target needs apt, to fetch these Debian packages: $(1)" >&2; exit 1; }
 
-.PHONY: help bench-balance api-fuzz install install-lab peers debian bpf drill drill-all drill-slow-path drill-balance drill-shards drill-routed compose-drill box vagrant-drill vm-test ansible-test aws-test roles-test suricata-test pppoe-test vrf-test fast-path-test rows-test chromium browser-test site-test site-seeds test test-system test-all test-release install-system durations planted-test schedules check format docs requirements wheel pure-wheel deb release bench-failover bench-sync bench-scale bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-bad-days bench-flood bench-watching churn clean
+.PHONY: help bench-pppoe bench-balance api-fuzz install install-lab peers debian bpf drill drill-all drill-slow-path drill-balance drill-shards drill-routed compose-drill box vagrant-drill vm-test ansible-test aws-test roles-test suricata-test pppoe-test vrf-test fast-path-test rows-test chromium browser-test site-test site-seeds test test-system test-all test-release install-system durations planted-test schedules check format docs requirements wheel pure-wheel deb release bench-failover bench-sync bench-scale bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-bad-days bench-flood bench-watching churn clean
 
 help:
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{ printf "%-16s %s\n", $$1, $$2 }'
@@ -206,7 +206,7 @@ ansible-test: install $(ANSIBLE_VENV)/.installed ## the role of examples/ansible
 	$(MAKE) debian DEBIAN_PACKAGES="systemd python3-apt"
 	tests/world --online -m pytest tests/ansible
 
-pppoe-test: install box ## the ACTIVE node alone dials, in one virtual machine
+pppoe-test: install box ## a site with PPPoE and DHCP loses a line or a gateway, in one virtual machine
 	tests/vm/package
 	tests/world -m pytest -x tests/vm/test_pppoe.py
 
@@ -429,6 +429,10 @@ bench-compilers: install ## handshakes a second with the rulesets of earlier com
 .PHONY: bench-provider
 bench-provider: install $(VENV)/.programs ## power cuts on a DHCP line with a prefix, beside a fixed VIP (3 minutes; CUTS=)
 	tests/world -m tests.bench_provider $(if $(CUTS),--cuts $(CUTS))
+
+bench-pppoe: install box ## power cuts behind a provider with one PPPoE session, beside an ordinary dial, in one virtual machine
+	tests/vm/package
+	tests/world -m tests.vm.test_pppoe
 
 bench-dispatch: install ## what a dispatched packet costs director and owner, beside the full path
 	$(BIN)/hafwctl drill bench-dispatch --json build/bench-dispatch.json

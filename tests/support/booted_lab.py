@@ -66,6 +66,8 @@ def from_the_page(*headings, more=None):
     if "Redistribution" in headings:
         page += (ROOT / "tests/support/redistribution.md").read_text()
     sections = sections_of(page)
+    if "PPPoE" in headings:
+        sections |= sections_of((ROOT / "tests/support/pppoe_recipe.md").read_text())
     yaml = YAML(typ="safe")
     own = {name: yaml.load(FOLDER / name) for name in ("cluster.yaml", "policy.yaml")}
     files, typed = {}, ""
@@ -185,6 +187,10 @@ class Connections:
         self._streams[name] = near, self._stack.enter_context(far)
         return seen[0]
 
+    def ends(self, name):
+        """Return the two sockets of a connection."""
+        return self._streams[name]
+
     def speak(self, timeout_s):
         """Assert that every open connection carries a message in both directions."""
         for way in (0, 1):
@@ -268,10 +274,10 @@ class BootedLab(Connections):
 
 
 @contextmanager
-def booted_lab(folder):
+def booted_lab(folder, cluster_file=None):
     """Yield a BootedLab with nothing installed, and save the hosts' journals in `folder`."""
     with ExitStack() as stack:
-        lab = Lab()
+        lab = Lab(cluster_file)
         lab.up(bare=True)
         stack.callback(lab.down)
         disks = folder / "disks"

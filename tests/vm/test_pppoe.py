@@ -1,8 +1,12 @@
-"""Test the PPPoE setup of docs/reference/roles.md with Debian's kernel and package.
+"""Test PPPoE with Debian's kernel, programs and package.
 
-Run with `make pppoe-test`. Not every kernel has PPP, so the whole lab runs in one virtual machine
-(`pppoe_story`).
+Run with `make pppoe-test`. Not every kernel has PPP, so the whole lab runs in one virtual machine.
+`make bench-pppoe` runs this module as a program, for the benchmark.
 """
+
+import sys
+import tempfile
+from pathlib import Path
 
 import pytest
 
@@ -12,14 +16,25 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]
 NEEDED = [
     *("build/vm/hafw.deb", "build/vm/ppp", "docs/reference/roles.md", "tests/booted"),
     *(f"tests/support/{name}.py" for name in ("booted_lab", "own_lab", "waiting")),
-    "tests/vm/pppoe_story.py",
+    *(f"tests/vm/pppoe_{name}.py" for name in ("site", "story", "recipe_story", "bench")),
+    "tests/support/pppoe_recipe.md",
 ]
 INSIDE = """
+echo exit 101 | install /dev/stdin /usr/sbin/policy-rc.d  # The packages' own units must not start.
 dpkg --force-unsafe-io --no-triggers --install build/vm/ppp/*.deb build/vm/hafw.deb >/dev/null
-modprobe -a pppoe ppp_async nf_conntrack
-/usr/lib/hafw/bin/python3 -u -m tests.vm.pppoe_story || { tail -n 60 /tmp/*.log; exit 1; }
+modprobe -a pppoe ppp_async nf_conntrack wireguard
+/usr/lib/hafw/bin/python3 -u -m tests.vm.{} || {{ tail -n 60 /tmp/*.log; exit 1; }}
 """
 
 
-def test_the_active_node_alone_dials_and_flows_go_on(tmp_path):
-    assert run_in_one(tmp_path, NEEDED, INSIDE) == 0
+def test_a_site_with_pppoe_and_dhcp_survives_the_loss_of_a_line_or_a_gateway(tmp_path):
+    assert run_in_one(tmp_path, NEEDED, INSIDE.format("pppoe_story")) == 0
+
+
+def test_the_released_recipe_still_works(tmp_path):
+    assert run_in_one(tmp_path, NEEDED, INSIDE.format("pppoe_recipe_story")) == 0
+
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as folder:
+        sys.exit(run_in_one(Path(folder), NEEDED, INSIDE.format("pppoe_bench")))
