@@ -68,8 +68,10 @@ def trace_flow(
     packet, notes = _with_vip(cluster.config, packet)
     data = build(packet, **header)
     steered = _steered_group(cluster, packet, way, group)
-    node = _session_holder(cluster, steered or group) or _tracing_node(cluster, steered or group)
+    node = _tracing_node(cluster, steered or group)
     lines = saved_lines(NodePaths(cluster.local[0]))
+    if way != SELF and not gateway_at(cluster.config, packet.src, lines):
+        node = _session_holder(cluster, steered or group) or node
     direct = _direct_receiver(cluster, packet, way, lines)
     if direct and (direct in cluster.local or direct in cluster.reached):
         node = direct

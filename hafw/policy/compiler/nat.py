@@ -67,7 +67,16 @@ from hafw.policy.compiler.sync_classes import accept_as
 from hafw.policy.compiler.zones import leaves_by, to_gateway, zone_set
 from hafw.policy.schema.addresses import list_of, set_elements
 from hafw.policy.schema.fields import TargetAddress
-from hafw.policy.schema.nat import Dnat, Masquerade, Netmap, Pool, Redirect, Snat, parse_pool
+from hafw.policy.schema.nat import (
+    Dnat,
+    Masquerade,
+    Netmap,
+    Pool,
+    Redirect,
+    Snat,
+    parse_pool,
+    public_places,
+)
 from hafw.policy.schema.nptv6 import NeutralMapping
 from hafw.policy.schema.places import lines_with
 from hafw.policy.store.line_addresses import address_set
@@ -189,7 +198,8 @@ def destination_parts(site: GatewayView, rule: Dnat | Redirect) -> Iterator[Dest
                 continue
             vips = [v for v in site.all_vips(family) if v in site.lists.resolved(rule.destination)]
         elif isinstance(rule, Dnat):
-            vips = [vip for vip in rule.vip or site.vips_on(rule.on) if vip.version == family]
+            public = public_places(site.policy, site.cluster, rule)
+            vips = [vip for vip in rule.vip or site.vips_on(public) if vip.version == family]
             if not rule.vip:
                 lines = lines_with(site.cluster, rule.on, family)
             if not vips and not lines:

@@ -26,6 +26,7 @@ from hafw.policy.lint.shadowed import Services, covers_services
 from hafw.policy.schema.conditions import TRANSPORTS, enabled, families_of
 from hafw.policy.schema.fields import TargetAddress, merge_ports
 from hafw.policy.schema.model import Dnat, Rule
+from hafw.policy.schema.nat import public_places
 
 _FEW_HOSTS = 64
 """A `destination` range up to this size is taken to mean certain hosts, and not a network."""
@@ -119,7 +120,8 @@ class _Forward:
             ranges = sampler.ranges(dnat.destination, self._family)
             self._public = [first for first, _ in ranges[:_FEW_HOSTS]]
         else:
-            vips = dnat.vip or sampler.site.vips_on(dnat.on)
+            site = sampler.site
+            vips = dnat.vip or site.vips_on(public_places(site.policy, site.cluster, dnat))
             self._public = [int(vip) for vip in vips if vip.version == self._family]
 
     def check(self, number: int, rule: Rule) -> str | None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import typing
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from ipaddress import IPv4Network, IPv6Address, IPv6Network, ip_network
 from typing import TYPE_CHECKING, Annotated, Any, Literal
@@ -174,7 +174,8 @@ class Dnat(_ToServers):
     vip: OnlyAddresses = Field(
         None,
         description="The VIPs whose traffic is translated. The default is all VIPs of the "
-        "segments in `on`, and the current addresses of the providers there.",
+        "segments in `on`. If `on` names a provider, it is the line's current address, and the "
+        "VIPs of only those segments that are `uplinks`.",
     )
     destination: Only = optional_field(
         "Instead of `vip`: the original destination addresses. Their routes must have a VIP as "
@@ -319,6 +320,14 @@ class Nat(Model):
         return self._with_paths("netmap", "nptv6")
 
 
+class _OnSegment(typing.Protocol):
+    """Any entry of a policy that names one segment."""
+
+    @property
+    def segment(self) -> str:
+        """The name of the segment, device or provider."""
+
+
 class _WithNat(typing.Protocol):
     """The sections of a policy that the checks of `nat` read."""
 
@@ -329,6 +338,22 @@ class _WithNat(typing.Protocol):
     @property
     def zones(self) -> dict[Name, Segments]:
         """The policy's `zones` section."""
+
+    @property
+    def uplinks(self) -> Mapping[Name, _OnSegment]:
+        """The policy's `uplinks` section."""
+
+
+def public_places(policy: _WithNat, cluster: ClusterConfig, dnat: Dnat) -> list[str]:
+    """Return the places whose addresses a port forward without `vip` translates.
+
+    `vip` cannot name a line's changing address. So beside a provider, an inner segment in `on`
+    means hairpin NAT, and its own VIP keeps the port.
+    """
+    if cluster.providers.keys().isdisjoint(dnat.on):
+        return dnat.on
+    public = {*cluster.providers, *(uplink.segment for uplink in policy.uplinks.values())}
+    return [place for place in dnat.on if place in public]
 
 
 def nat_problems(policy: _WithNat) -> Iterator[Violation]:
@@ -484,7 +509,7 @@ def nat_site_problems(policy: _WithNat, cluster: ClusterConfig) -> Iterator[Viol
                     f"{path}.to.{number}", f"this is {own[target.address]}{_NODE_ADDRESS}"
                 )
         if isinstance(dnat, Dnat) and not dnat.destination:
-            yield from _vip_problems(path, dnat, cluster)
+            yield from _vip_problems(path, dnat, public_places(policy, cluster, dnat), cluster)
 
 
 _NODE_ADDRESS = "'s own address and would be lost in a failover; use a VIP"
@@ -523,11 +548,13 @@ def _pool_problems(
         )
 
 
-def _vip_problems(path: str, dnat: Dnat, cluster: ClusterConfig) -> Iterator[Violation]:
+def _vip_problems(
+    path: str, dnat: Dnat, public: list[str], cluster: ClusterConfig
+) -> Iterator[Violation]:
     """Yield errors if a DNAT rule names an unknown VIP, or has no VIP for a target's IP
     version.
     """
-    vips = list(vips_on(cluster, dnat.on))
+    vips = list(vips_on(cluster, public))
     lines = lines_with(cluster, dnat.on, 4)
     fixed = [line.address.ip for line in cluster.providers.values() if line.address]
     if not (dnat.vip or vips or lines) and any(place in cluster.devices for place in dnat.on):

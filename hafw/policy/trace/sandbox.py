@@ -23,6 +23,7 @@ from pathlib import Path
 from hafw.attraction import gated_device_groups, group_interfaces
 from hafw.attraction.steering import AddressUse, Steering
 from hafw.config.model import ClusterConfig
+from hafw.config.transit import transit_interface
 from hafw.errors import KernelError
 from hafw.flow import AF_INET, AF_INET6, Tuple
 from hafw.kernel import rtnetlink, sysctl, uapi
@@ -296,7 +297,12 @@ class Sandbox:
         route.
         """
         if address not in self._routed:
-            self._routed[address] = self._best_route(address)[0]
+            device = self._best_route(address)[0]
+            for name in self.cluster.providers:
+                if device == transit_interface(name):  # Only a BACKUP's own packets go this way.
+                    line = self.cluster.devices[name].device
+                    device = line if line in self.devices else None
+            self._routed[address] = device
         return self._routed[address]
 
     def _best_route(self, address: bytes) -> tuple[str | None, int]:

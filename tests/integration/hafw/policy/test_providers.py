@@ -136,6 +136,8 @@ def test_a_port_forward_works_on_each_line_and_from_inside(site):
     assert source_seen(site, site.other, DSL, 8080, web) == DSL_ROUTER
     for address in (CABLE, DSL):
         assert source_seen(site, site.client, address, 8080, web, CLIENT[4]) == VIP_LAN[4]
+    start_connecting(site, site.client, VIP_LAN[4], 8080)
+    assert silent(web)
 
 
 def test_a_port_forward_follows_the_address_without_a_change_of_the_ruleset(site):
