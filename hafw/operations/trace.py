@@ -11,6 +11,7 @@ from typing import Any
 from hafw import flow
 from hafw.config.gated_devices import name_matches
 from hafw.config.model import ClusterConfig
+from hafw.config.transit import transit_owner
 from hafw.errors import KernelError, RefusedError, StateError
 from hafw.flow import AF_INET, AF_INET6, FlowEntry, FlowKey, Tuple, inverse
 from hafw.human import first_few
@@ -72,6 +73,7 @@ def trace_flow(
     lines = saved_lines(NodePaths(cluster.local[0]))
     if way != SELF and not gateway_at(cluster.config, packet.src, lines):
         node = _session_holder(cluster, steered or group) or node
+    node = _transit_sender(cluster, packet, way) or node
     direct = _direct_receiver(cluster, packet, way, lines)
     if direct and (direct in cluster.local or direct in cluster.reached):
         node = direct
@@ -210,6 +212,14 @@ def _session_holder(cluster: GatewayTables, group: str | None) -> str | None:
         if provider.pppoe and group in (None, its_group) and holder in cluster.reached:
             return holder
     return None
+
+
+def _transit_sender(cluster: GatewayTables, packet: Tuple, way: str | None) -> str | None:
+    """Return the gateway that sends from a transit address, because its own rules decide."""
+    sender = transit_owner(cluster.config, packet.src) if way in (None, SELF) else None
+    if sender and sender not in cluster.local and sender not in cluster.reached:
+        raise StateError(f"this source belongs to {sender}, which is not reachable: ask there")
+    return sender
 
 
 def _direct_receiver(

@@ -166,7 +166,7 @@ def wanted_routes(
     closed = {index_of(line_interface(way.provider)) for way in ways}
     unusable = closed.union(map(index_of, down))
     needs_default = {family for family in (4, 6) if not _has_own_way(family, unusable)}
-    found = set()
+    found: set[TransitRoute] = set()
     for provider, holder, families in ways:
         index = index_of(transit_interface(provider))
         line_index = index_of(line_interface(provider))

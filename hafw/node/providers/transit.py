@@ -61,7 +61,7 @@ SETTLE_MS = 1000
 """How long a holder waits for a BACKUP to find its own port dead too."""
 _FRAME_BYTES = 60
 _FLAG_AT = 14
-"""A probe's flag says that the one before was answered. An answer's says that the line is up."""
+"""A probe's flag says that the one before was answered. An answer's is `_is_usable`."""
 
 Mac = Annotated[bytes, msgspec.Meta(min_length=6, max_length=6)]
 
@@ -242,6 +242,8 @@ class TransitPort:
         self.holder = ""
         """The gateway that holds the line, or "" if there is none."""
         self.is_line_up = True
+        self._is_usable = True
+        """False while the holder finds that the line's uplink is down, as when a check fails."""
         self._check = PortCheck(is_suspect=self.is_dead)
         self._is_silent = False
         self._mac_holder = ""
@@ -261,8 +263,9 @@ class TransitPort:
             self._is_answered = False
             self._check.on_role_changed()
         self._is_silent = line.is_silent
-        if line.is_active or not self._is_answered:
-            self.is_line_up = not (line.why_down or (line.is_active and is_uplink_down))
+        if line.is_active:
+            self._is_usable = not is_uplink_down
+        self.is_line_up = self._is_usable and not line.why_down
 
     def _other_holder(self) -> str:
         """Return the other gateway that holds the line's group and is alive, or ""."""
@@ -376,12 +379,12 @@ class TransitPort:
         with suppress(KernelError):
             transit_path.set_neighbour(self._peers.config, self._provider, peer, sender)
         if self.holder == self._node:
-            self._send(sender, self.is_line_up)
+            self._send(sender, self._is_usable)
             if flag:
                 self._check.on_exchange()
         else:
             self._is_answered = True
-            self.is_line_up = flag
+            self._is_usable = flag
             self._check.on_exchange()
 
     def _send(self, to: bytes, flag: bool) -> None:
