@@ -9,12 +9,21 @@ import stat
 from pathlib import Path
 
 from hafw.config.model import ClusterConfig
+from hafw.config.providers import password_service
+from hafw.config.services import ServiceConfig
 
 
 def has_commands(config: ClusterConfig) -> bool:
     """Return True if there is a service, or if any other key has a command or a URL."""
     has_urls = bool(config.notify) or any(check.http for check in config.checks.values())
-    return has_urls or _runs_commands(config)
+    has_services = config.services != _password_services(config)
+    return has_urls or has_services or _runs_commands(config.model_copy(update={"services": {}}))
+
+
+def _password_services(config: ClusterConfig) -> dict[str, ServiceConfig]:
+    """Return the services that `providers` implies. A witness derives them too, and runs none."""
+    names = {password_service(name) for name, line in config.providers.items() if line.pppoe}
+    return {name: service for name, service in config.services.items() if name in names}
 
 
 def _runs_commands(config: ClusterConfig) -> bool:
@@ -31,7 +40,9 @@ def without_commands(config: ClusterConfig) -> ClusterConfig:
     groups = {
         name: group.model_copy(update={"on_role": []}) for name, group in config.groups.items()
     }
-    return config.model_copy(update={"groups": groups, "checks": {}, "notify": {}, "services": {}})
+    services = _password_services(config)
+    update = {"groups": groups, "checks": {}, "notify": {}, "services": services}
+    return config.model_copy(update=update)
 
 
 def write_access_problem(file: Path, config: ClusterConfig) -> str:

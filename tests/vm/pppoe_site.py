@@ -174,18 +174,18 @@ def plug(name, *, on):
 
 
 @contextmanager
-def provider_site(folder, files, *, timeout_s):
+def provider_site(folder, files, *, timeout_s, linger_s=0):
     """Yield a lab whose nodes have `files`, and have been booted and applied them.
 
-    The PPPoE provider ends a session that has been silent for `timeout_s`.
+    The PPPoE provider ends a session that has been silent for `timeout_s`. It keeps a session that
+    has ended for `linger_s`. Without that time, its refusal of a login does not leave the machine.
     """
     with booted_lab(folder, _wiring(folder)) as site, ExitStack() as stack:
         stack.callback(subprocess.run, ["ip", "netns", "delete", "hafw-far"], check=False)
         subprocess.run(["sh", "-ec", NETWORK], check=True)
         site.install("", files, "")
-        # After a PADT, an access concentrator frees the session without asking its peer.
         options = (
-            "require-chap +ipv6 ms-dns 100.64.0.53 lcp-max-terminate 0 lcp-restart 1 "
+            f"require-chap +ipv6 ms-dns 100.64.0.53 lcp-max-terminate {linger_s} lcp-restart 1 "
             f"lcp-echo-interval 1 lcp-echo-failure {timeout_s}\n"
         )
         server = site.hosts["server"]

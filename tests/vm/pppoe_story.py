@@ -208,5 +208,5 @@ def tell(site):
 
 
 if __name__ == "__main__":
-    with provider_site(Path("/tmp"), files(), timeout_s=PROVIDER_TIMEOUT_S) as made:
+    with provider_site(Path("/tmp"), files(), timeout_s=PROVIDER_TIMEOUT_S, linger_s=1) as made:
         tell(made)

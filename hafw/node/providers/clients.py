@@ -25,9 +25,17 @@ FAILURES_TO_REPORT = 2
 STEADY_S = 10.0
 """After running for this long, a program has no failures."""
 _LOGIN_REFUSED = 19
-_LINE_TROUBLE = (8, 10, 12, 13, 15, 16, 17, _LOGIN_REFUSED)
+_HUNG_UP = 16
+_HANGUPS_AT_ONCE = 3
+"""After this many hangups in a row, the provider may be refusing the login without saying so."""
+_LINE_TROUBLE = (8, 10, 12, 13, 15, _HUNG_UP, 17, _LOGIN_REFUSED)
 """The exit codes of pppd(8) that the provider or the line causes."""
 _LEASE_FILES: dict[Subject, str] = {"lease": "lease", "prefix": "lease6"}
+
+
+def _doubled_s(failures: int) -> float:
+    """Return the wait before the next dial, which doubles with each failure."""
+    return min(RETRY_S_MAX, 2.0 ** min(failures, 6))
 
 
 class KeptProgram:
@@ -70,7 +78,9 @@ class KeptProgram:
             self.failures = self.failures + 1 if code == self.exit_code else 1
             self.exit_code = code
             if self.is_login_refused(failures=1):
-                self._retry_at = now + min(RETRY_S_MAX, 2.0 ** min(self.failures, 6))
+                self._retry_at = now + _doubled_s(self.failures)
+            elif program.name == "pppd" and code == _HUNG_UP and self.failures > _HANGUPS_AT_ONCE:
+                self._retry_at = now + _doubled_s(self.failures - _HANGUPS_AT_ONCE)
         if now >= self._retry_at:
             self._started_at = now
             self._retry_at = now + RETRY_S
