@@ -49,6 +49,7 @@ from hafw.config.fields import Address
 from hafw.config.load import parse_cluster
 from hafw.config.model import ClusterConfig
 from hafw.config.on_role_file import write_access_problem
+from hafw.config.providers import line_interface
 from hafw.config.running import (
     RECORDED,
     offer_config,
@@ -158,11 +159,12 @@ def new_route_problems(old: ClusterConfig, new: ClusterConfig, node: str) -> lis
     if before == after:
         return []
     known = competing_routes(before)
+    former_lines = set(map(line_interface, old.providers.keys() - new.providers.keys()))
     found = []
     for fault in competing_routes(after):
-        if fault in known:
-            continue
         other = fault.fields["other_interface"]
+        if fault in known or other in former_lines:  # A line's routes are removed with it.
+            continue
         if other in before.segments.values():
             # Deleting the route on all gateways would stop the segment until the apply is done.
             found.append(

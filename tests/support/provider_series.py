@@ -19,6 +19,6 @@ _DHCP = _NO_ADDRESSES | {
     | {"dhcp": True, "delegate": {"lan": 1}, "prefix_length": 56, "group": "main"}
 }
 LIVE_PROVIDERS = [
-    edited(START, {"groups.main.on_role": []}, edit)
+    edited(START, {"groups.main.on_role": [], "damping.losses": 0}, edit)
     for edit in (_OWN_ADDRESSES, _FIXED, _OWN_ADDRESSES, _FIXED, _DHCP, _OWN_ADDRESSES, _DHCP)
 ]
