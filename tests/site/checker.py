@@ -94,6 +94,8 @@ class Connection(NamedTuple):
     is_reset: bool = False
     target: str = ""
     """The address that the client has connected to."""
+    client: str = ""
+    """The client's own address."""
 
 
 @dataclass(frozen=True)

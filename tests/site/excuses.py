@@ -78,8 +78,8 @@ def has_lost_all_copies(state):
 
 def has_lost_its_address(state, connection):
     """A connection cannot outlive an address that the provider has taken away."""
-    is_lost = state.has_lost(connection.source) or state.has_lost(connection.target)
-    return "provider" in state.features and is_lost
+    addresses = connection.client, connection.source, connection.target
+    return "provider" in state.features and any(map(state.has_lost, addresses))
 
 
 def waits_for_a_lease(before, after, probe):

@@ -72,6 +72,7 @@ class _Stream:
     """When each end's socket last received data."""
     source: str = ""
     target: str = ""
+    client: str = ""
     is_reset: bool = False
     must_survive: bool = False
     is_outdated: bool = False
@@ -236,7 +237,11 @@ class Traffic(threading.Thread):
         }
         connections = {
             probe: Connection(
-                stream.source, stream.moved_since(last.sent_at), stream.is_reset, stream.target
+                stream.source,
+                stream.moved_since(last.sent_at),
+                stream.is_reset,
+                stream.target,
+                stream.client,
             )
             for probe, stream in self._observed.items()
         }
@@ -424,6 +429,7 @@ class Traffic(threading.Thread):
                 probe, socket.SOCK_STREAM, partial(self._on_data, stream)
             )
             stream.received_at[client] = 0.0
+            stream.client = client.getsockname()[0]
 
     def _abort(self, probe):
         for end in self._streams.pop(probe).received_at:
