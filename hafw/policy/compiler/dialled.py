@@ -95,7 +95,7 @@ def dialled_sets(
     return found
 
 
-def tunnel_sets(site: GatewayView) -> list[tuple[int, DialledSet]]:
+def _tunnel_sets(site: GatewayView) -> list[tuple[int, DialledSet]]:
     """Return all sets of a gateway, each with its tunnel's port."""
     uplink_segments = {uplink.segment for uplink in site.policy.uplinks.values()}
     found = []
@@ -109,7 +109,7 @@ def tunnel_sets(site: GatewayView) -> list[tuple[int, DialledSet]]:
 def add_dialled_rules(table: TableWriter, site: GatewayView, output_chain: str) -> None:
     """Add the sets, a chain that fills them, and the rules of `output_chain` that read them."""
     uplink_segments = {uplink.segment for uplink in site.policy.uplinks.values()}
-    sets = tunnel_sets(site)
+    sets = _tunnel_sets(site)
     if sets:
         # After chain input, so that only packets which the policy accepts are recorded.
         table.base_chain(_RECORD, "input", 10)

@@ -24,7 +24,6 @@ from itertools import product
 
 from hafw.flow import UPLINK_ID_MAX, UPLINK_SHIFT, USER_MARK_MASK
 from hafw.kernel.rules import UPLINK_ASKED, UPLINK_BITS, uplink_mark
-from hafw.policy.compiler.dialled import tunnel_sets
 from hafw.policy.compiler.expressions import (
     ACCEPT,
     Expression,
@@ -53,6 +52,7 @@ from hafw.policy.compiler.nat import by_weight, rule_comment
 from hafw.policy.compiler.zones import zone_cases
 from hafw.policy.schema.conditions import enabled
 from hafw.policy.schema.marks import Mark, uplink_id
+from hafw.policy.store.line_addresses import address_set
 
 _ALL = 0xFFFFFFFF
 _CT_UPLINK_MASK = UPLINK_ID_MAX << UPLINK_SHIFT
@@ -201,9 +201,11 @@ def _add_uplink_rules(table: TableWriter, site: GatewayView, name: str) -> None:
         addresses = [
             a for a in (*site.vips_on([place]), *(a.ip for a in own)) if not a.is_link_local
         ]
-        for port, dialled in tunnel_sets(site):
-            if dialled.vip is None and dialled.segment == place:
-                rule("uplinks_output", *dialled.to_members(port), oifname(device, "!="), steer)
+        if provider := site.cluster.providers.get(place):
+            for family in (4, 6) if provider.delegate else (4,):
+                protocol = "ip" if family == 4 else "ip6"
+                from_line = payload(protocol, "saddr", f"@{address_set(place, family)}")
+                rule("uplinks_output", from_line, oifname(one_of([device, "lo"]), "!="), steer)
         tunnel_ports = {each.vip_port for each in site.cluster.devices.values() if each.vip_port}
         for family in (4, 6):
             if source := address_in("saddr", addresses, family):

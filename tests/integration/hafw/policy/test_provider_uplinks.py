@@ -18,8 +18,10 @@ from hafw.config.load import load_cluster
 from hafw.flow import OPEN_MARK
 from hafw.kernel.netns import entered
 from hafw.node.network.dialled import DialledVips
+from hafw.node.network.line_sets import LineSets
 from hafw.node.network.uplinks import UplinkRouting
 from hafw.node.runtime.repair_log import RepairLog
+from hafw.paths import NodePaths
 from hafw.providers.state import LineState
 from hafw.status.report import PeerEndpoint
 from tests.support.ct_namespaces import inside, spaces
@@ -77,7 +79,8 @@ def hosts(site):
         site.cluster.write_text(text.replace("      wan: {", ports) + MORE)
         result = site.apply(POLICY)
         assert result.ok, result.error
-        gate = f"type filter hook prerouting priority -500; iifname ppp-dsl mark set {OPEN_MARK};"
+        opened = f"iifname {{ hp-cable, ppp-dsl }} mark set {OPEN_MARK};"
+        gate = f"type filter hook prerouting priority -500; {opened}"
         site.nft(f"table inet gate {{ chain opened {{ {gate} }}; }}")
         own = {"client": site.client, "gw": site.gateway}
         yield own | {"cable": cable, "dsl": dsl, "wan": site.server}
@@ -95,6 +98,7 @@ class Gateway:
             config.nodes["gw1"], lambda: None, RepairLog(), structlog.get_logger(),
             lambda: self.failing, lines=lambda: self.lines,
         )  # fmt: skip
+        self.sets = LineSets(config, NodePaths("gw1"), lambda: self.lines)
         self.dialled = DialledVips(config, "gw1")
         site.ip(site.gateway, f"route replace {CABLE_ROUTE} via 100.64.1.1")
         inside(site.gateway, "conntrack", "-F")
@@ -109,6 +113,7 @@ class Gateway:
         """Run the components once. Return the tunnels whose peers are to be contacted."""
         with entered(self.site.gateway):
             asyncio.run(self.routing.reconcile())
+            asyncio.run(self.sets.reconcile())
             moved = self.dialled.follow_uplinks(self.routing.states(), now=now)
             return moved | self.dialled.follow_lines(self.lines)
 
@@ -171,6 +176,10 @@ def test_own_traffic_avoids_a_line_but_takes_none_on_a_backup(gateway):
     gateway.follow()
     assert gateway.way(gateway.socket("gw"), 53) == ("wan", "198.51.100.1")
     assert gateway.table("hp-cable"), "a failover must find the table ready"
+
+
+def test_a_socket_with_the_address_of_a_line_sends_by_that_line(gateway):
+    assert gateway.way(gateway.socket("gw", DSL), 53) == ("dsl", DSL)
 
 
 def test_a_peer_keeps_the_line_that_it_dialled(site, gateway):
