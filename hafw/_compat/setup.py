@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from hafw.cli.setup_questions import Prompter, SetupFlags, plan_from_flags
+from hafw.cli.setup_prompter import Prompter
+from hafw.cli.setup_questions import SetupFlags, plan_from_flags
 from hafw.setup.plan import ClusterPlan, MachineInventory
 
 
