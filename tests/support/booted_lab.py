@@ -25,6 +25,8 @@ from tests.support.waiting import wait_for
 
 ROOT = Path(__file__).resolve().parents[2]
 TARGET = "hafw-active@main.target"
+FORMER_RECIPES = {"DHCP on the WAN": "dhcp_recipe.md", "PPPoE": "pppoe_recipe.md"}
+"""The files of the sections that the manual no longer has, but that sites still use."""
 NOTHING_ENABLED = """
 rm -rf /etc/systemd/system/* /lib/systemd/system/*.wants /etc/rc?.d/* /etc/fstab /etc/resolv.conf
 rm -rf /lib/systemd/system-generators /etc/hafw /var/lib/hafw /var/log/journal
@@ -66,8 +68,8 @@ def from_the_page(*headings, more=None):
     if "Redistribution" in headings:
         page += (ROOT / "tests/support/redistribution.md").read_text()
     sections = sections_of(page)
-    if "PPPoE" in headings:
-        sections |= sections_of((ROOT / "tests/support/pppoe_recipe.md").read_text())
+    for heading in FORMER_RECIPES.keys() & set(headings):
+        sections |= sections_of((ROOT / "tests/support" / FORMER_RECIPES[heading]).read_text())
     yaml = YAML(typ="safe")
     own = {name: yaml.load(FOLDER / name) for name in ("cluster.yaml", "policy.yaml")}
     files, typed = {}, ""
