@@ -194,7 +194,7 @@ class Turn:
 
 def main():
     parser = argparse.ArgumentParser(prog="tests.bench_provider", description=__doc__)
-    parser.add_argument("--cuts", type=int, default=3, help="cuts for each traffic in each turn")
+    parser.add_argument("--cuts", type=int, default=2, help="cuts for each traffic in each turn")
     options = parser.parse_args()
     require_machine()
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)

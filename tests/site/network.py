@@ -635,6 +635,7 @@ class Network:
         """Create and delete a node's interfaces, as its system's network configuration would."""
         machine, switch, own = self.machines[name], [], ["link set lo up"]
         node = self._nodes[name]
+        is_hotplug = any(host == name for host, _ in self._ports)
         for network, interface in self._cards(node).items():
             device = interface["device"]
             is_wanted = machine.pid is not None and not state.has("remove", name, network)
@@ -661,6 +662,12 @@ class Network:
                     own.append(f"link del {device}")
         _ip(_enter(SWITCH), switch)
         if switch and machine.pid is not None:
+            if self.provider and is_hotplug:
+                # As a file in sysctl.d would. The kernel of a router joins a group of routers as
+                # soon as the port is up, and reports that from the card's MAC.
+                port = node.get("segments", {}).get(LINE.segment, {}).get("device")
+                setting = {f"net/ipv6/conf/{port}/disable_ipv6": 1}
+                _set_sysctls(Path(f"/proc/{machine.pid}/ns/net"), setting)
             _ip(machine.enter, own)
 
     def _cards(self, node):
