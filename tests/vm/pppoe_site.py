@@ -41,6 +41,13 @@ KEA = """{"Dhcp6": {
     "pd-pools": [{"prefix": "2001:db8:100::", "prefix-len": 56, "delegated-len": 56}]}]
 }}
 """
+IPV6_UP = """#!/bin/sh
+# Kea would take the peer of pppd's address for its own.
+ip -6 address flush dev $1
+ip address add $4/64 dev $1 nodad
+ip route replace 2001:db8:100::/56 dev $1 metric 1
+systemctl restart --no-block prefixes
+"""
 ONLY_CUSTOMERS = """
 table inet provider {
   chain input {
@@ -52,8 +59,7 @@ table inet provider {
 """
 PROVIDERS = {
     "/etc/ppp/chap-secrets": SECRETS,
-    "/etc/ppp/ipv6-up": "#!/bin/sh\nip route replace 2001:db8:100::/56 dev $1 metric 1\n"
-    "systemctl restart --no-block prefixes\n",
+    "/etc/ppp/ipv6-up": IPV6_UP,
     "/etc/prefixes.json": KEA,
     "/etc/provider.nft": ONLY_CUSTOMERS,
     "/etc/systemd/system/dsl.service": (
