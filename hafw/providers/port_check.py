@@ -12,7 +12,7 @@ from dataclasses import dataclass
 SUSPECT_S = 5.0
 """How long the evidence must last."""
 GAP_S_MAX = 10.0
-"""After a longer time without reports, the evidence is collected anew."""
+"""After a longer time without reports, the evidence is collected again."""
 SILENCE_LAG_S = 60.0
 """How late the ACTIVE gateway may notice that its line is silent."""
 RETRY_S = 300.0

@@ -459,6 +459,8 @@ class State:
         segments = {path.client.segment, path.server.segment} - {UPLINK}
         own = self.lease.address_of(path.client, family)
         if path.client.segment == UPLINK:
+            if path.target.network.endswith("-delegated"):
+                segments.add(LINE.segment)  # Only this provider routes its prefix.
             return {own: segments | {path.target.segment}}
         if path.server.segment != UPLINK:
             return {own: segments}
@@ -475,7 +477,11 @@ class State:
             [segments] = self.routes(probe, "").values()
             return segments
         by_cable = source == Place("wan2", VIP[self.group_of(probe)]).address(probe.family)
-        return {path.client.segment, "wan2" if by_cable else "wan"}
+        segments = {path.client.segment, "wan2" if by_cable else "wan"}
+        if {"one-uplink", "provider"} <= self.features:
+            # It may have begun before there was a lease, and follows the default route since.
+            segments.update(self.uplinks("", "main", probe.family))
+        return segments
 
     def serves(self, holder, segments):
         return all(self.works(holder, segment) for segment in segments)

@@ -95,7 +95,7 @@ def _set_up_interface(
     node: str,
     provider: str,
 ) -> None:
-    """Create one transit interface anew unless it is right. A missing port is skipped."""
+    """Create one transit interface again unless it is right. A missing port is skipped."""
     name = transit_interface(provider)
     line = config.providers[provider]
     port = devices.get(config.nodes[node].segments[line.segment].device)

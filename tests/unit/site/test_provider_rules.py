@@ -8,7 +8,15 @@ from tests.site import excuses
 from tests.site.checker import Connection, check_packets, check_status
 from tests.site.features import LINE_MAC, LINE_NAME
 from tests.site.outages import DIAGNOSIS_S, PLANNED_S, check_outages
-from tests.site.paths import DELEGATED, LEASES, PREFIX_ALLOWED, Probe, delegated_host, port_forward
+from tests.site.paths import (
+    BY_SUFFIX,
+    DELEGATED,
+    LEASES,
+    PREFIX_ALLOWED,
+    Probe,
+    delegated_host,
+    port_forward,
+)
 from tests.site.plan import parse
 from tests.unit.site.test_checker import (
     CABLE,
@@ -84,6 +92,11 @@ def test_a_connection_that_outlives_its_lease_is_caught(step, probe, connection)
     seen = correct_line(state)
     seen = replace(seen, connections={**seen.connections, probe: connection})
     assert broken(state, seen) == {"lease"}
+
+
+def test_only_the_line_leads_to_a_delegated_host():
+    state = state_after(f"{SITE}:")
+    assert list(state.routes(Probe(BY_SUFFIX, 6), "gw1").values()) == [{"lan", "wan"}]
 
 
 def test_a_new_flow_from_the_old_address_is_caught():
