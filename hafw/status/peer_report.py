@@ -177,7 +177,8 @@ def _is_endpoint(config: ClusterConfig, peer: PeerEndpoint) -> bool:
         return False
     with suppress(ValueError):
         address = IPv4Address(parts[1]) if parts[1] else IPv6Address(parts[2])
-        if peer.dialled and ip_address(peer.dialled).version != address.version:
+        is_vip = peer.dialled and peer.dialled not in config.providers
+        if is_vip and ip_address(peer.dialled).version != address.version:
             return False
         return not (address.is_unspecified or address.is_multicast) and 0 < int(parts[3]) < 1 << 16
     return False

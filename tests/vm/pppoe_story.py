@@ -184,6 +184,8 @@ def goes_on(site, after):
     site.active.run(f"ip address show ppp-dsl | grep -F {ADDRESSES['dsl']}")
     if site.backup.is_on:
         site.backup.wait("! pgrep -x pppd", 5)
+    # The LAN sends first, which works only if the successor knows the worker and its line.
+    shell(f"ip netns exec hafw-client ping -qc1 -w60 {WORKER}")
     tunnel_works("dsl")
     say(f"{after}: {site.active.name} alone has dialled, and connections and the VPN go on")
 

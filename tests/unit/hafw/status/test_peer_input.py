@@ -56,6 +56,7 @@ from hafw.status.report import (
 )
 from hafw.status.rows import build_tables
 from hafw.status.watch_events import Watcher
+from tests.support.checks import with_providers
 from tests.support.node_facts import ASSIGNMENT, IDS, ROOT, facts, leased, raft
 
 KEY = base64.b64encode(bytes(range(32))).decode()
@@ -167,6 +168,12 @@ def test_a_report_must_have_the_name_and_role_of_its_sender(config):
 def test_an_endpoint_is_an_address_and_a_port_of_a_key(config, wrong):
     report = replace(REPORT, endpoints=[replace(PEER, **wrong), PEER])
     assert accepted(config, report).endpoints == [PEER]
+
+
+def test_a_peer_may_have_dialled_a_provider():
+    config = with_providers(devices={PEER.device: {"device": "wg0", "group": "main"}})
+    known, unknown = (replace(PEER, dialled=name) for name in ("dsl", "fibre"))
+    assert accepted(config, replace(REPORT, endpoints=[known, unknown])).endpoints == [known]
 
 
 @pytest.mark.parametrize(("holder", "taken"), [("gw2", [PEER]), ("gw1", []), (None, [])])
