@@ -35,6 +35,8 @@ AIM = 1.5
 PROVIDER_TIMEOUT_S = 10
 PROBE_S = 0.01
 OUTAGE_S_MAX = 60
+REJOIN_S = 5
+"""The time for a gateway to return and learn the session. Polling hafwctl would take longer."""
 ETH_P_ALL = 3
 POLICY = """
 zones: {lan: [lan], wan: [dsl]}
@@ -106,7 +108,7 @@ def ordinary_dial():
 
 def power_cut(site):
     """Return the outage, and its part before the successor has the lease."""
-    site.wait_healthy()
+    time.sleep(REJOIN_S)
     find_active(site)
     until_answered("client")
     site.lab.silence(site.active.name)
@@ -120,7 +122,6 @@ def power_cut(site):
 def measure(site):
     server = site.hosts["server"]
     server.run(SECOND_LINE)
-    site.active.wait("hafwctl config apply", 90)
     find_active(site)
     dials, outages, redials = [], [], []
     for _ in range(ROUNDS):
@@ -147,7 +148,9 @@ if __name__ == "__main__":
     files = {
         "/etc/hafw/cluster.yaml": cluster({"dsl": DSL}),
         "/etc/hafw/policy.yaml": POLICY,
-        PASSWORD_FILE: PASSWORD,
+        PASSWORD_FILE: f"{PASSWORD}\r\n",
+        # The guard of the boot takes minutes in emulation, and has no part in a failover.
+        "/etc/systemd/system/hafw-boot.service": "[Service]\nExecStart=true\n",
     }
     with provider_site(Path("/tmp"), files, timeout_s=PROVIDER_TIMEOUT_S) as made:
         subprocess.run(["sh", "-ec", PLAIN_HOST], check=True)

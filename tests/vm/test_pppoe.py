@@ -19,22 +19,23 @@ NEEDED = [
     *(f"tests/vm/pppoe_{name}.py" for name in ("site", "story", "recipe_story", "bench")),
     "tests/support/pppoe_recipe.md",
 ]
+ONLY_PPP = "{ppp,libpcap}*"
 INSIDE = """
 echo exit 101 | install /dev/stdin /usr/sbin/policy-rc.d  # The packages' own units must not start.
-dpkg --force-unsafe-io --no-triggers --install build/vm/ppp/*.deb build/vm/hafw.deb >/dev/null
+dpkg --force-unsafe-io --no-triggers --install build/vm/ppp/{}.deb build/vm/hafw.deb >/dev/null
 modprobe -a pppoe ppp_async nf_conntrack wireguard
 /usr/lib/hafw/bin/python3 -u -m tests.vm.{} || {{ tail -n 60 /tmp/*.log; exit 1; }}
 """
 
 
 def test_a_site_with_pppoe_and_dhcp_survives_the_loss_of_a_line_or_a_gateway(tmp_path):
-    assert run_in_one(tmp_path, NEEDED, INSIDE.format("pppoe_story")) == 0
+    assert run_in_one(tmp_path, NEEDED, INSIDE.format("*", "pppoe_story")) == 0
 
 
 def test_the_released_recipe_still_works(tmp_path):
-    assert run_in_one(tmp_path, NEEDED, INSIDE.format("pppoe_recipe_story")) == 0
+    assert run_in_one(tmp_path, NEEDED, INSIDE.format(ONLY_PPP, "pppoe_recipe_story")) == 0
 
 
 if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as folder:
-        sys.exit(run_in_one(Path(folder), NEEDED, INSIDE.format("pppoe_bench")))
+        sys.exit(run_in_one(Path(folder), NEEDED, INSIDE.format(ONLY_PPP, "pppoe_bench")))

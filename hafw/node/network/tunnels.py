@@ -22,6 +22,7 @@ from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 
 import structlog
+from msgspec.structs import replace
 
 from cluster.gate.deadlines import GateReader
 from hafw.conditions import Condition, hafwd
@@ -105,6 +106,9 @@ class TunnelTakeover(Reconciler):
             if device.group is not None and node_name in config.groups[device.group].order
         ]
         self._active: frozenset[int] | None = None
+        self._awaited: dict[str, set[str]] = {}
+        """The keys of each tunnel's peers that have lost their session in a takeover, and have no
+        new one yet. A line that is still dialling cannot reach them."""
 
     def on_event(self, event: NodeEvent) -> None:
         """Follow a change of a line in the next pass."""
@@ -123,6 +127,7 @@ class TunnelTakeover(Reconciler):
         taken = taken_over(self._active, active)
         self._active = active
         if not active:
+            self._awaited = {}
             self.memory.fall_silent()
         if taken or time.monotonic() - self._peers_read_at >= PEERS_S:
             self._peers_read_at = time.monotonic()
@@ -150,6 +155,9 @@ class TunnelTakeover(Reconciler):
                 else:
                     peers.setdefault(name, []).extend(found)
         for name, found in peers.items():
+            self._awaited.get(name, set()).difference_update(
+                peer.key for peer in found if peer.live
+            )
             if name in unread:
                 continue  # The missing peers would be taken for strangers.
             try:
@@ -252,7 +260,12 @@ class TunnelTakeover(Reconciler):
         configuration = await self._wg("showconf", device)
         if configuration is None or "[Peer]" not in configuration:
             return  # Somebody may be configuring it, and writing it back would undo that.
-        wanted, silent = with_endpoints(configuration, self.memory.known(name))
+        known = self.memory.known(name)
+        awaited = self._awaited.setdefault(name, set())
+        awaited.update(key for key, peer in known.items() if peer.live)
+        awaited.intersection_update(known)
+        known |= {key: replace(known[key], live=True) for key in awaited}
+        wanted, silent = with_endpoints(configuration, known)
         await self._wg("setconf", device, "/dev/stdin", given=wanted)
         for first in range(0, len(silent), CALLED_MAX):
             # A keepalive that is switched on is sent at once, and needs a handshake.
