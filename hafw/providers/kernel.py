@@ -57,7 +57,7 @@ class LineInstaller:
             if not is_right and (code := _add_address(address, now)):
                 errors[address] = f"{address.address} cannot be added: {os.strerror(code)}"
         self._written = set(addresses) - errors.keys()
-        errors |= _set_routes(routes)
+        errors.update(_set_routes(routes).items())
         return errors
 
 

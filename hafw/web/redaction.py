@@ -6,7 +6,7 @@ import re
 
 from hafw.ipc.untrusted import file_line
 
-SECRET_KEYS = frozenset({"command", "endpoint", "run", "url", "webhook"})
+SECRET_KEYS = frozenset({"command", "endpoint", "password_file", "run", "url", "webhook"})
 """The keys of cluster.yaml and policy.yaml whose values may contain a password or a token."""
 _SERVICE_COMMANDS = ("check", "reload", "status")
 """These keys hold a command only where their value is text."""

@@ -272,7 +272,7 @@ class Line:
                 self._asked_at = now
                 self._probe.ask()
         except OSError:
-            self.close_probe()  # The interface is down, or was created anew.
+            self.close_probe()  # The interface is down, or was created again.
 
     def _why_down(self, now: float) -> tuple[str, bool]:
         """Return why the line carries no traffic or "", and whether nothing answers on it."""
