@@ -188,8 +188,9 @@ _NO_START = click.option(
 @click.option(
     "--provider-address",
     "address",
-    metavar="ADDRESS/LENGTH",
-    help="With --provider fixed: the public address.  [default: that of the port]",
+    metavar="ADDRESS",
+    help="With --provider fixed: the public address and its prefix length.  "
+    "[default: that of the port]",
 )
 @click.option(
     "--provider-router",
@@ -205,7 +206,7 @@ _NO_START = click.option(
     help="A file with the password for PPPoE, which setup copies.  [default: asked at a terminal]",
 )
 @click.option(
-    "--ipv6-prefix/--no-ipv6-prefix",
+    "--ipv6/--no-ipv6",
     "delegates",
     default=None,
     help="Ask the provider for an IPv6 prefix, and give each inner segment a /64 of it.  "

@@ -134,7 +134,7 @@ def _check_flags(kind: str, flags: LineFlags) -> None:
     if kind != "fixed" and (flags.address or flags.router):
         raise click.UsageError("--provider-address and --provider-router need --provider fixed")
     if kind == "none" and (flags.mac or flags.delegates):
-        raise click.UsageError("--provider-mac and --ipv6-prefix need --provider")
+        raise click.UsageError("--provider-mac and --ipv6 need --provider")
 
 
 def _ask_login(flags: LineFlags, answers: Prompter) -> tuple[PppoeConfig | None, str]:
