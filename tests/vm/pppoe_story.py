@@ -99,7 +99,7 @@ def a_wrong_password_is_named_and_corrected(site):
 def the_password_is_shown_nowhere(site):
     for host in (site.active, site.backup):
         shown = host.run(
-            "journalctl -o export; hafwctl status -v || true; hafwctl status --json || true; "
+            "journalctl -o verbose; hafwctl status -v || true; hafwctl status --json || true; "
             "cat /proc/[0-9]*/cmdline /proc/[0-9]*/environ || true; systemctl show 'hafw-*'"
         )
         assert "pppd" in shown or host is site.backup
