@@ -129,7 +129,12 @@ def with_present_vips(
             if new_interfaces or (name, segment) in kept
         }
         groups[name] = group.model_copy(update={"vips": vips})
-    return config.model_copy(update={"groups": groups})
+    providers = {
+        name: provider
+        for name, provider in config.providers.items()
+        if new_interfaces or line_interface(name) in present
+    }
+    return config.model_copy(update={"groups": groups, "providers": providers})
 
 
 def new_interface_problems(

@@ -89,4 +89,4 @@ def test_each_step_of_a_guide_to_services_leaves_valid_files(page, tmp_path):
 
 
 def test_there_are_such_examples():
-    assert len(ADDED) == 5
+    assert len(ADDED) == 6
