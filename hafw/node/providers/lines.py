@@ -25,11 +25,11 @@ from cluster.gate.deadlines import GateReader
 from cluster.leased.role_publisher import lines_wake_socket
 from hafw.conditions import Condition, providers
 from hafw.durable import replace_file
-from hafw.errors import HafwError, KernelError
+from hafw.errors import HafwError
 from hafw.ipc.local_socket import bind_local
 from hafw.ipc.messages import SEGMENT_WEIGHT, Fault
 from hafw.kernel import sysctl
-from hafw.kernel.device_list import DeviceState, is_up, read_devices
+from hafw.kernel.device_list import DeviceState, read_devices
 from hafw.kernel.links import LinkEditor
 from hafw.kernel.routes import read_routes
 from hafw.node.local.faults import FaultSource
@@ -101,6 +101,7 @@ class ProviderLines(Reconciler):
         self._stray_addresses: list[Condition] = []
         self._missing: dict[str, list[str]] = {}
         self._packages_checked_at = -PACKAGES_S
+        self._known_ports: set[int] = set()
         self._resolv_conf = ""
         self._watches: list[int] = []
         self._wake_socket: socket.socket | None = None
@@ -142,7 +143,6 @@ class ProviderLines(Reconciler):
         if not (self._lines or self._paths.providers.exists()):
             return
         self._remove_former_lines()
-        await asyncio.to_thread(self._set_ports_up)
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(super().run())
             for sender in self._senders:
@@ -194,13 +194,20 @@ class ProviderLines(Reconciler):
             if directory.name not in names:
                 remove_programs(directory)
 
-    def _set_ports_up(self) -> None:
-        """Set the lines' ports up. The system may ignore an interface that has no address."""
+    def _set_new_ports_up(self, devices: Mapping[str, DeviceState]) -> None:
+        """Set each line's port up once, because the system does not configure it.
+
+        A port that an operator sets down stays down. Raises KernelError.
+        """
         for line in self._lines:
-            if not line.port.addresses and is_up(line.port.device) is False:
-                with suppress(KernelError), LinkEditor() as links:
-                    sysctl.apply(sysctl.device_sysctls(sysctl.SILENT, line.port.device))
-                    links.set_up(line.port.device, up=True)
+            port = devices.get(line.port.device)
+            if port is None or line.port.addresses or port.ifindex in self._known_ports:
+                continue
+            self._known_ports.add(port.ifindex)
+            if not port.up:
+                sysctl.apply(sysctl.device_sysctls(sysctl.SILENT, port.name))
+                with LinkEditor() as links:
+                    links.set_up(port.name, up=True)
 
     def _arm_watches(self) -> None:
         """Have hafw-leased and the programs' hook wake this loop. Raises OSError."""
@@ -247,6 +254,7 @@ class ProviderLines(Reconciler):
         devices = {device.name: device for device in listed}
         if self._devices is not None:  # Otherwise they have changed again meanwhile.
             self._devices = devices
+        await asyncio.to_thread(self._set_new_ports_up, devices)
         self._site = configured_networks(self._config)
         routed = [ip_network(route.to) for route in routes if not route.kind]
         self._routed = [network for network in routed if network.prefixlen > 3]
