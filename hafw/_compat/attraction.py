@@ -22,6 +22,8 @@ class VirtualDevice(GroupInterface):
     mode: str = field(default="private", init=False)
     routed: bool = field(default=False, init=False)
     own_mac: bool = field(default=False, init=False)
+    provider: str = field(default="", init=False)
+    has_link_local: bool = field(default=False, init=False)
 
     @property
     def link_local(self) -> IPv6Address:
@@ -33,7 +35,7 @@ def virtual_devices(config: ClusterConfig, node_name: str) -> list[VirtualDevice
     """Return a node's macvlan devices: one per segment of each group it is a candidate for."""
     wanted = group_interfaces(config, node_name)
     return [
-        VirtualDevice(*astuple(interface)[:-4])
+        VirtualDevice(*astuple(interface)[:7])
         for interface in wanted
         if interface.kind == "macvlan"
     ]

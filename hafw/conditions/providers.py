@@ -7,7 +7,7 @@ from hafw.conditions.model import FAILURE, NOTE, WARNING, Kind
 PROVIDER_LINE = Kind(
     "provider_line",
     NOTE,
-    "provider {provider} ({mode}) is {state}[, with {address}][ and {network}][: {reason}]",
+    "provider {provider} ({mode}) is {state}[, with {address}][, prefix {network}][: {reason}]",
     extra=["mac"],
 )
 PROVIDER_SILENT = Kind(

@@ -23,7 +23,7 @@ from hafw.roles.commands import PATH, has_systemd
 
 PACKAGES = {"dhcpcd": "dhcpcd-base", "pppd": "ppp", "radvd": "radvd"}
 START_S_MAX = 10.0
-_RUN = 'echo $$ >"$0.pid"; "$@"; echo $? >"$0.exit"'
+_RUN = 'echo $$ >"$0.pid"; [ ! -p "$0.held" ] || read _ <"$0.held"; "$@"; echo $? >"$0.exit"'
 """The script that runs a program, and records its process group and its exit code."""
 _DETACH = 'exec setsid --fork "$@" </dev/null >"$0.log" 2>&1'
 _ISOLATE = (
@@ -78,6 +78,24 @@ class LineProgram:
             return False
         return False
 
+    def has_begun(self) -> bool:
+        """Return False between `start` and the moment at which systemd has carried it out."""
+        return self._file("pid").exists()
+
+    def is_held(self) -> bool:
+        """Return True if the last start waits for `release`."""
+        return self._file("held").exists()
+
+    def release(self) -> bool:
+        """Let a held program run. Return False if its unit does not wait for that yet."""
+        try:
+            fd = os.open(self._file("held"), os.O_WRONLY | os.O_NONBLOCK)
+        except OSError:
+            return False
+        os.close(fd)  # The reader goes on when the FIFO's only writer has closed it.
+        self._file("held").unlink()
+        return True
+
     def configuration(self) -> str:
         """Return the configuration with which the program was started last, or ""."""
         with suppress(OSError):
@@ -102,8 +120,14 @@ class LineProgram:
             with suppress(OSError, ValueError):
                 os.killpg(os.getpgid(int(self._file("pid").read_text())), signal.SIGKILL)
 
-    async def start(self, configuration: str, interface: str) -> None:
-        """Start the program without waiting for it. Raises StateError and OSError."""
+    async def start(self, configuration: str, interface: str, *, held: bool = False) -> None:
+        """Start the program without waiting for it. Raises StateError and OSError.
+
+        With `held`, only its unit starts, so that `release` need not wait for systemd.
+        """
+        self._file("held").unlink(missing_ok=True)
+        if held:
+            os.mkfifo(self._file("held"), 0o600)
         replace_file(self._file("conf"), configuration.encode(), mode=0o600, durable=False)
         self._file("pid").unlink(missing_ok=True)
         argv = ["flock", "--wait", "1", str(self._file("lock"))]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 from hafw.config.model import ClusterConfig
@@ -14,7 +15,7 @@ from hafw.errors import StateError
 from hafw.providers import wire
 from hafw.providers.facts import Facts, Subject, current
 from hafw.providers.program_files import dhcpcd_file, parse_password, pppd_file
-from hafw.providers.programs import LineProgram
+from hafw.providers.programs import START_S_MAX, LineProgram
 
 RETRY_S = 1.0
 """The shortest time between two starts of a program."""
@@ -66,11 +67,17 @@ class KeptProgram:
         """Start the program if that is due. Return True if it should be tried again at once."""
         program = self.program
         now = time.monotonic()
+        if self._is_starting(now):
+            return False
         if configuration != program.configuration():
             self.stop()
             if program.is_running():
                 return True  # Its processes are about to end.
         elif program.is_running():
+            if program.is_held():
+                self._started_at = now
+                self._before_start()
+                return not program.release()
             if now - self._started_at >= STEADY_S:
                 self.failures = 0
             return False
@@ -82,11 +89,29 @@ class KeptProgram:
             elif program.name == "pppd" and code == _HUNG_UP and self.failures > _HANGUPS_AT_ONCE:
                 self._retry_at = now + _doubled_s(self.failures - _HANGUPS_AT_ONCE)
         if now >= self._retry_at:
-            self._started_at = now
             self._retry_at = now + RETRY_S
             self._before_start()
             await program.start(configuration, interface)
+            self._started_at = now
         return False
+
+    async def hold(self, configuration: str, interface: str) -> None:
+        """End the program if it runs, and keep its unit waiting for the next call of `keep`."""
+        program = self.program
+        now = time.monotonic()
+        is_ready = program.is_held() and configuration == program.configuration()
+        if self._is_starting(now) or (is_ready and program.is_running()):
+            return
+        was_running = program.is_running()
+        self.stop()
+        if configuration and not was_running and now - self._started_at >= RETRY_S:
+            with suppress(StateError, OSError):  # `keep` would start the program itself.
+                await program.start(configuration, interface, held=True)
+                self._started_at = now
+
+    def _is_starting(self, now: float) -> bool:
+        """Return True while systemd may still be about to carry out the last start."""
+        return now - self._started_at < START_S_MAX and not self.program.has_begun()
 
     def is_login_refused(self, failures: int = FAILURES_TO_REPORT) -> bool:
         """Return True if the provider has refused pppd's last logins."""
@@ -142,14 +167,17 @@ class LineClients:
         for kept in self._all:
             kept.stop()
 
-    def stand_by(self) -> None:
-        """Keep the programs stopped, and check that a takeover could dial."""
-        self.stop()
+    async def stand_by(self) -> None:
+        """Keep the programs stopped, and prepare the dial of a takeover."""
+        self._dhcpcd.stop()
+        self._radvd.stop()
         self._error = ""
+        file = ""
         try:
-            self._pppd_file()
+            file = self._pppd_file()
         except StateError as error:
             self._error = str(error)
+        await self.pppd.hold(file, self._interface)
 
     async def dial(self) -> bool:
         """Keep pppd running if the line needs it. Return True to be called again at once."""

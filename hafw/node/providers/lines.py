@@ -157,7 +157,7 @@ class ProviderLines(Reconciler):
             if term:  # First, because the outage of a PPPoE line lasts until it has dialled.
                 is_urgent |= await line.clients.dial()
             else:
-                line.clients.stand_by()
+                await line.clients.stand_by()
             line.learn()
         devices = await self._read_devices()
         leased = line_addresses(devices.values(), self._config.nodes[self._paths.node].id)

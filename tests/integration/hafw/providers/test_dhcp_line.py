@@ -52,7 +52,7 @@ def test_both_gateways_have_the_lease_and_status_shows_it(site):
     wait_healthy(site)
     for name in site.lab.gateways:
         shown = " ".join(site.run(name, "hafwctl status").split())
-        assert f"Provider cable (DHCP) is up, with {ADDRESS} and {PREFIX}." in shown
+        assert f"Provider cable (DHCP) is up, with {ADDRESS}, prefix {PREFIX}." in shown
         assert "would be survived" in shown
     assert NodePaths("gw1").resolv_conf.read_text() == f"nameserver {NAME_SERVER}\n"
 
