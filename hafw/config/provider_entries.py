@@ -165,6 +165,6 @@ def _segment_problems(cluster: ClusterSections, name: str) -> Iterator[tuple[str
     for delegated in provider.delegate:
         if not group.vips.get(delegated) or delegated in cluster.routed.segments:
             known = ", ".join(sorted(group.vips.keys() - cluster.routed.segments.keys()))
-            yield f"delegate.{delegated}", f"must be an Ethernet segment with a VIP: {known}"
+            yield "delegate", f"{delegated} is not an Ethernet segment with a VIP: {known}"
         elif delegated == segment:
             yield f"delegate.{delegated}", "this is the provider's own segment"

@@ -17,6 +17,7 @@ from hafw.durable import replace_file
 from hafw.paths import NodePaths
 from hafw.providers.facts import Facts
 from hafw.providers.program_files import VALID_S_MAX
+from hafw.providers.programs import remove_programs
 
 
 class _Stored(msgspec.Struct):
@@ -41,6 +42,9 @@ class LineMemory:
             for ends in stored.advertised.values():
                 ends.update(dict.fromkeys(ends, now + VALID_S_MAX))
         self.facts = stored.facts if stored.identity == identity else {}
+        if stored.identity not in ("", identity):
+            remove_programs(self._volatile.parent)  # Their reports are about the former line.
+            self._saved = {}
         self.advertised = stored.advertised
         """See `hafw.providers.plan.advertised_networks`."""
 

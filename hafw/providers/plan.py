@@ -74,7 +74,8 @@ class LinePlan:
     name_servers: list[str] = field(default_factory=list)
     refusal: Condition | None = None
     """Why the provider's IPv4 address is not used."""
-    ipv6_problems: list[Condition] = field(default_factory=list)
+    ipv6_refusals: list[Condition] = field(default_factory=list)
+    """Why the prefix, or a segment's part of it, is not used."""
 
 
 def own_address(network: IPv6Network, node_id: int) -> IPv6Interface:
@@ -203,7 +204,7 @@ class LinePlanner:
             if number << 64 < prefix.num_addresses:
                 networks[segment] = IPv6Network((prefix[number << 64], 64))
             else:
-                plan.ipv6_problems.append(
+                plan.ipv6_refusals.append(
                     providers.PROVIDER_PREFIX_TOO_SMALL(
                         provider=self._name, network=str(prefix), segment=segment
                     )
@@ -214,7 +215,7 @@ class LinePlanner:
         for network in networks.values():
             conflict = conflict or _overlap(network, [*site, *routed])
         if conflict:
-            plan.ipv6_problems.append(self._conflict(str(prefix), conflict))
+            plan.ipv6_refusals.append(self._conflict(str(prefix), conflict))
             return
         plan.prefix = str(prefix)
         plan.networks = networks
@@ -252,8 +253,6 @@ class LinePlanner:
         if router := current(facts, "router6", now=now):
             route = LineRoute("::/0", self._metric, self._interface, router.value)
             plan.default_routes.append(route)
-        else:
-            plan.ipv6_problems.append(providers.PROVIDER_NO_ROUTER(provider=self._name, ipv6=True))
 
     def _conflict(self, offered: str, network: Network) -> Condition:
         """Return the condition for an address or a prefix that the site has itself."""

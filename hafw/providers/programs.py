@@ -136,6 +136,7 @@ class LineProgram:
             options = ["--quiet", "--collect", "--no-block", f"--unit={self._unit}"]
             # At a shutdown the program stops only after hafwd has handed its groups over.
             options += ["--property=KillSignal=SIGKILL", "--property=Before=hafwd.service"]
+            options.append("--property=SuccessExitStatus=SIGKILL")
             if self.name == "pppd":  # It prints each message that it sends to syslog.
                 options += ["--property=StandardOutput=null", "--property=StandardError=journal"]
             options.append(f"--description=hafw: {self.name} for provider {self._directory.name}")

@@ -50,6 +50,7 @@ ON_SUCCESSOR = (
     hafwd.SCRIPT_MISSING,
     units.SERVICE_FAILED,
     providers.PROVIDER_UNUSABLE,
+    providers.PROVIDER_CONFLICT,
     hafwd.BRIDGE_NETFILTER_ON,
     hafwd.ROUTING_RULE_BYPASSED,
     leased.ERA_FILE_UNWRITABLE,

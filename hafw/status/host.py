@@ -14,7 +14,7 @@ from typing import get_args
 
 from hafw.config.model import ClusterConfig
 from hafw.config.on_role_file import has_commands, without_commands
-from hafw.config.sections import Comparable
+from hafw.config.sections import Comparable, device_of
 from hafw.errors import KernelError
 from hafw.kernel import sysctl
 from hafw.kernel.device_list import index_of, mac_of, mtu_of, read_devices
@@ -95,8 +95,9 @@ class HostReader:
         """Return the routes and rules that are compared between gateways, as text.
 
         The connected routes of the node's own addresses are left out, even if added by hand. So
-        are the routes through `active_only` devices. Over routed segments and links, each gateway
-        has its own routers, so only the destinations are compared.
+        are the routes through `active_only` devices, and those that a booting gateway has learnt
+        from the cluster's own advertisements. Over routed segments and links, each gateway has its
+        own routers, so only the destinations are compared.
         """
         config = self._config
         node = self._node
@@ -108,11 +109,15 @@ class HostReader:
             index_of(device.on(node)) for device in config.devices.values() if device.active_only
         }
         routed = {index_of(device) for device in _routed_ports(config, node)} - {0}
+        delegated = set()
+        for provider in config.providers_of(node).values():
+            delegated |= {index_of(device_of(config, node, name)) for name in provider.delegate}
         compared = [
             route
             for route in routes
             if is_compared(config, route.to)
             and not (route.ifindex and route.ifindex in following)
+            and not (route.set_by == "ra" and route.ifindex in delegated)
             and not (route.on_link and (route.to, route.via) in own)
         ]
         return (

@@ -216,7 +216,7 @@ class Line:
         )
 
     def conditions(self) -> list[Condition]:
-        """Return a note on the line. The ACTIVE gateway adds what the provider does wrong."""
+        """Return a note on the line, and its problems. Only the holder judges the provider."""
         state = self.state()
         note = providers.PROVIDER_LINE(
             provider=self.name,
@@ -227,9 +227,11 @@ class Line:
             reason=state.why_down,
             mac=self._mac,
         )
-        if not (self.term and self._has_carrier):  # A lost carrier is the segment's fault.
-            return [note]
-        return [note, *self._provider_problems(state, boot_time())]
+        # Each gateway judges by its own networks, so a BACKUP may refuse what the holder uses.
+        refusals = [self.plan.refusal] if self.plan.refusal else self.plan.ipv6_refusals
+        if self.plan.refusal or not (self.term and self._has_carrier):
+            return [note, *refusals]  # A lost carrier is the segment's fault.
+        return [note, *refusals, *self._provider_problems(state, boot_time())]
 
     def close_probe(self) -> None:
         """Close the socket that asks the router."""
@@ -297,8 +299,6 @@ class Line:
     def _provider_problems(self, state: LineState, now: float) -> list[Condition]:
         """Return the failures and warnings that the provider causes."""
         name = self.name
-        if self.plan.refusal:
-            return [self.plan.refusal]
         if self.clients.pppd.is_login_refused() and not self._has_session:
             return [providers.PROVIDER_REFUSES_LOGIN(provider=name)]
         if state.is_silent:
@@ -316,11 +316,13 @@ class Line:
         return found
 
     def _ipv6_problems(self) -> list[Condition]:
-        """Return why some segment has no IPv6 from this line."""
+        """Return what the provider has not sent yet for IPv6."""
         plan = self.plan
-        if self.provider.delegate and not (plan.prefix or plan.ipv6_problems):
+        if self.provider.delegate and not (plan.prefix or plan.ipv6_refusals):
             return [providers.PROVIDER_NO_PREFIX(provider=self.name)]
-        return list(plan.ipv6_problems)
+        if plan.prefix and all(route.to != "::/0" for route in plan.default_routes):
+            return [providers.PROVIDER_NO_ROUTER(provider=self.name, ipv6=True)]
+        return []
 
     def _retired(self) -> dict[str, tuple[IPv6Network, ...]]:
         """Return the networks that each segment has lost. A boot makes that unknown at first."""

@@ -256,7 +256,10 @@ class ProviderLines(Reconciler):
             self._devices = devices
         await asyncio.to_thread(self._set_new_ports_up, devices)
         self._site = configured_networks(self._config)
-        routed = [ip_network(route.to) for route in routes if not route.kind]
+        # What the system has learnt from advertisements may be the delegated prefix itself.
+        routed = [
+            ip_network(route.to) for route in routes if not route.kind and route.set_by != "ra"
+        ]
         self._routed = [network for network in routed if network.prefixlen > 3]
         self._stray_addresses = [
             condition for line in self._lines for condition in _stray_addresses(line, devices)
@@ -339,12 +342,13 @@ def _unusable(line: Line, reason: str) -> Condition:
 def _networks_of(
     devices: Mapping[str, DeviceState], leased: Container[tuple[str, str]], but: set[str]
 ) -> list[Network]:
-    """Return the networks of the interfaces' addresses, except those in `but` and leased ones."""
+    """Return the networks of the interfaces' own addresses, except on those in `but`."""
     found = []
     for name in devices.keys() - but:
         for address in devices[name].addresses:
             parsed = ip_interface(address.text)
-            if not (parsed.is_link_local or (name, address.text) in leased):
+            is_advertised = parsed.version == 6 and address.expires
+            if not (parsed.is_link_local or is_advertised or (name, address.text) in leased):
                 found.append(parsed.network)
     return found
 

@@ -52,7 +52,11 @@ from hafw.policy.compiler.inspection import add_inspection_chains
 from hafw.policy.compiler.mss import add_mss_rules, add_pppoe_mss_rules
 from hafw.policy.compiler.nat import accept_translated, reject_untranslatable
 from hafw.policy.compiler.peer_access import add_peer_access_rules
-from hafw.policy.compiler.providers import accept_dhcp, reject_retired_sources
+from hafw.policy.compiler.providers import (
+    accept_dhcp,
+    ignore_own_advertisements,
+    reject_retired_sources,
+)
 from hafw.policy.compiler.route_checks import add_route_checks
 from hafw.policy.compiler.rule import add_synproxy_ack_rules, log_statements
 from hafw.policy.compiler.self_test import accept_probes
@@ -179,6 +183,7 @@ def _add_builtin_rules(table: TableWriter, site: GatewayView) -> None:
     table.rule("output", ct_state("untracked"), ACCEPT, comment="hafw's own, and ND")
     accept_cluster_traffic(table, site)
     accept_dhcp(table, site)
+    ignore_own_advertisements(table, site)
     hop = payload("ip6", "hoplimit", 255)
     table.rule("input", hop, payload("icmpv6", "type", one_of(_ND)), ACCEPT)
     table.rule("input", payload("icmpv6", "type", one_of(_MLD)), ACCEPT)

@@ -12,6 +12,7 @@ from hafw.policy.compiler.expressions import (
     DROP,
     Expression,
     TableWriter,
+    address_in,
     count,
     family_is,
     iifname,
@@ -50,6 +51,15 @@ def accept_dhcp(table: TableWriter, site: GatewayView) -> None:
             by_line = oifname(one_of(sorted(site.line_interfaces)))
             ports = payload("udp", "sport", client), payload("udp", "dport", server)
             table.rule("output", by_line, family_is(family), *ports, ACCEPT, comment=_DHCP_COMMENT)
+
+
+def ignore_own_advertisements(table: TableWriter, site: GatewayView) -> None:
+    """Add the input rule that keeps a network manager from taking the cluster for its router."""
+    routers = [address for address in site.all_vips(6) if address.is_link_local]
+    if site.delegated and routers:
+        ports = iifname(one_of(sorted({site.device(segment) for segment in site.delegated})))
+        advertisement = payload("icmpv6", "type", "nd-router-advert")
+        table.prepend("input", ports, advertisement, address_in("saddr", routers, 6), DROP)
 
 
 def reject_retired_sources(table: TableWriter, site: GatewayView) -> None:

@@ -2,6 +2,7 @@
 
 import errno
 import socket
+import sys
 from contextlib import closing
 
 import pytest
@@ -43,6 +44,8 @@ from tests.support.provider_site import (
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.integration
+ADVERTISEMENT = bytes([134]) + bytes(15)
+IPV6_FREEBIND = 78
 TO_LINE = bytes.fromhex(LINE_MAC.replace(":", ""))
 NAS = f"{PREFIX}:1::10"
 ZONES = "zones: {lan: [lan], guest: [guest], wan: [cable, dsl]}\nuplinks: {cable: {}, dsl: {}}\n"
@@ -117,6 +120,28 @@ def test_dhcp_passes_strict_rules_and_a_forward_of_all_ports(site):
             program.sendto(b"?", (router, 53))
     send_udp(site.server, SERVER[6], "2001:db8:2::50", (547, 546), to=TO_LINE)
     assert silent(program)
+
+
+def test_a_gateways_system_gets_no_advertisements_from_the_cluster(site):
+    load(site, ZONES)
+    with entered(site.gateway):
+        manager = socket.socket(socket.AF_INET6, socket.SOCK_RAW, socket.IPPROTO_ICMPV6)
+    with entered(site.client):
+        router = socket.socket(socket.AF_INET6, socket.SOCK_RAW, socket.IPPROTO_ICMPV6)
+        index = socket.if_nametoindex("eth0")
+    with manager, router:
+        manager.settimeout(3)
+        manager.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b"lan0")
+        router.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_MULTICAST_HOPS, 255)
+        router.setsockopt(socket.IPPROTO_IPV6, IPV6_FREEBIND, 1)
+        for source in ("fe80::200:5eff:fe00:101", "fe80::77"):
+            sender = socket.inet_pton(socket.AF_INET6, source) + index.to_bytes(4, sys.byteorder)
+            from_source = [(socket.IPPROTO_IPV6, socket.IPV6_PKTINFO, sender)]
+            router.sendmsg([ADVERTISEMENT], from_source, 0, ("ff02::1", 0, 0, index))
+        message = b""
+        while message[:1] != ADVERTISEMENT[:1]:
+            message, (source, *_) = manager.recvfrom(99)
+    assert source == "fe80::77"
 
 
 def test_the_port_below_a_line_admits_nothing(site):

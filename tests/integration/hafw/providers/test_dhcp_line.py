@@ -82,6 +82,19 @@ def test_the_successor_renews_the_lease_and_the_provider_sees_one_mac(site):
     site.wait(active, f"flock --nonblock {lock} true")
 
 
+def test_a_network_manager_that_has_learnt_the_prefix_does_not_cost_it(site):
+    """Before its policy is loaded, a gateway's systemd-networkd takes the advertisements."""
+    active, backup = site.roles()
+    learnt = "2001:db8:7000:1::77/64 dev lan0"
+    route = "2001:db8:7000:1::/64 dev lan0 proto ra metric 1024"
+    site.run(backup, f"ip addr add {learnt} valid_lft 99 preferred_lft 99 noprefixroute nodad")
+    site.run(backup, f"ip route add {route}")
+    site.run(active, f"hafwctl group move main {backup} --yes --wait 30")
+    wait_healthy(site)
+    site.speak(10)
+    site.run(backup, f"ip address del {learnt}; ip route del {route}")
+
+
 def test_connections_survive_a_power_cut_while_the_server_is_stopped(site):
     wait_healthy(site)
     active, backup = site.roles()

@@ -10,7 +10,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from hafw.config.load import parse_new_cluster
+from hafw.paths import NodePaths
 from hafw.providers.facts import Fact, current, merge, shifted
+from hafw.providers.memory import LineMemory
 from hafw.providers.plan import LinePlanner, advertised_networks, configured_networks
 from hafw.providers.program_files import (
     Advertisement,
@@ -109,7 +111,7 @@ def test_each_segment_gets_its_part_of_the_prefix():
 def test_a_prefix_takes_over_no_network_of_the_site(prefix, routed, codes):
     plan = plan_of(learn({}, "dhcp6", delegation(prefix)), routed=list(map(ip_network, routed)))
     assert (plan.addresses, plan.other_routes) == ([], [])
-    assert [problem.code for problem in plan.ipv6_problems] == codes
+    assert [problem.code for problem in plan.ipv6_refusals] == codes
 
 
 def test_a_reply_with_the_old_and_the_new_prefix_gives_the_new_one():
@@ -199,3 +201,18 @@ def test_a_bad_password_file_is_refused_without_quoting_it(content):
     with pytest.raises(ValueError, match=r"^(must have|is not)") as raised:
         parse_password(content)
     assert "secret" not in str(raised.value)
+
+
+def test_a_line_with_another_mac_forgets_its_lease_and_the_reports(tmp_path, monkeypatch):
+    monkeypatch.setenv("HAFW_RUN_ROOT", str(tmp_path / "run"))
+    monkeypatch.setenv("HAFW_LIB_ROOT", str(tmp_path / "lib"))
+    paths = NodePaths("gw1")
+    report = paths.providers / "cable/dhcp"
+    report.parent.mkdir(parents=True)
+    report.touch()
+    memory = LineMemory(paths, "cable", "dhcp 02:00:00:00:05:05", now=100)
+    learn(memory.facts, "dhcp", LEASE)
+    memory.save()
+    assert LineMemory(paths, "cable", "dhcp 02:00:00:00:05:05", now=101).facts == memory.facts
+    assert LineMemory(paths, "cable", "dhcp 02:00:00:00:06:06", now=101).facts == {}
+    assert not report.exists()

@@ -61,7 +61,7 @@ def test_a_delegated_segment_without_ipv6_gets_a_router_address():
         (CABLE | {"mac": "01:00:5e:00:00:01"}, {}, "one host"),
         (CABLE | {"segment": "modem"}, {}, "gw1 has no segment modem"),
         (CABLE | {"segment": "modem"}, {}, "needs `addresses`"),
-        (CABLE | {"delegate": {"dmz": 1}}, {}, "segment with a VIP: lan"),
+        (CABLE | {"delegate": {"dmz": 1}}, {}, "dmz is not an Ethernet segment with a VIP: lan"),
         (CABLE | {"delegate": {"lan": 16}, "prefix_length": 60}, {}, "0 to 15"),
         (CABLE | {"group": "other"}, {}, "no group is named other"),
         (CABLE, {"providers": {"lan": DSL}}, "is a segment already"),
