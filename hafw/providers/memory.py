@@ -26,6 +26,7 @@ class _Stored(msgspec.Struct):
     identity: str = ""
     facts: Facts = {}
     advertised: dict[str, dict[str, float]] = {}
+    prefix: str = ""
 
 
 class LineMemory:
@@ -40,22 +41,29 @@ class LineMemory:
         if stored is None:
             stored = self._read(self._durable) or _Stored()
             for ends in stored.advertised.values():
-                ends.update(dict.fromkeys(ends, now + VALID_S_MAX))
+                retired = [network for network, end in ends.items() if end < math.inf]
+                ends.update(dict.fromkeys(retired, now + VALID_S_MAX))
         self.facts = stored.facts if stored.identity == identity else {}
         if stored.identity not in ("", identity):
             remove_programs(self._volatile.parent)  # Their reports are about the former line.
             self._saved = {}
         self.advertised = stored.advertised
         """See `hafw.providers.plan.advertised_networks`."""
+        self.prefix = stored.prefix
+        """The prefix that was in use last."""
 
     def save(self) -> None:
         """Write what has changed. A full disk only makes the gateway forget at its next boot."""
-        self._write(self._volatile, _Stored(self._identity, self.facts, self.advertised))
-        lasting = _Stored(self._identity)
+        everything = _Stored(self._identity, self.facts, self.advertised, self.prefix)
+        self._write(self._volatile, everything)
+        lasting = _Stored(self._identity, prefix=self.prefix)
         if session := self.facts.get("session"):
             lasting.facts["session"] = replace(session, origin="", learnt_at=-math.inf)
         for segment, ends in self.advertised.items():
-            lasting.advertised[segment] = dict.fromkeys(ends, 0.0)
+            # The ends of retired networks mean nothing after a boot.
+            lasting.advertised[segment] = {
+                network: end if end == math.inf else 0.0 for network, end in ends.items()
+            }
         self._write(self._durable, lasting)
 
     def _read(self, file: Path) -> _Stored | None:

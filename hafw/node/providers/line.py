@@ -136,7 +136,8 @@ class Line:
                 self._down_since = now
             if reason or not self._ipv6_problems():
                 self._ipv6_right_at = now
-        if "prefix" in self.facts or not self.provider.delegate:
+        if self._knows_prefix():
+            self._memory.prefix = self.plan.prefix
             self._memory.advertised = advertised_networks(
                 self._memory.advertised,
                 self.plan.networks,
@@ -207,8 +208,8 @@ class Line:
             is_active=bool(self.term),
             addresses=tuple(map(ip_interface, addresses)),
             routers=routers,
-            prefix=IPv6Network(plan.prefix) if plan.prefix else None,
-            networks=plan.networks,
+            prefix=IPv6Network(self._memory.prefix) if self._memory.prefix else None,
+            networks=self._hosts_networks(),
             retired=self._retired(),
             name_servers=tuple(map(ip_address, plan.name_servers)),
             why_down=health.value if health else "no gateway has used it yet",
@@ -324,9 +325,22 @@ class Line:
             return [providers.PROVIDER_NO_ROUTER(provider=self.name, ipv6=True)]
         return []
 
+    def _knows_prefix(self) -> bool:
+        """Return False after a boot, until a peer or the provider has told the prefix."""
+        return "prefix" in self.facts or not self.provider.delegate
+
+    def _hosts_networks(self) -> dict[str, IPv6Network]:
+        """Return each segment's network. After a boot, the last one still tells forged sources."""
+        found = {}
+        for segment, ends in self._memory.advertised.items():
+            for network, end in ends.items():
+                if end == math.inf and segment in self.provider.delegate:
+                    found[segment] = IPv6Network(network)
+        return found
+
     def _retired(self) -> dict[str, tuple[IPv6Network, ...]]:
         """Return the networks that each segment has lost. A boot makes that unknown at first."""
-        if self.provider.delegate and "prefix" not in self.facts:
+        if not self._knows_prefix():
             return {}
         found = {}
         for segment, ends in self._memory.advertised.items():
