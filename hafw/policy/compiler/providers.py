@@ -56,10 +56,11 @@ def accept_dhcp(table: TableWriter, site: GatewayView) -> None:
 def ignore_own_advertisements(table: TableWriter, site: GatewayView) -> None:
     """Add the input rule that keeps a network manager from taking the cluster for its router."""
     routers = [address for address in site.all_vips(6) if address.is_link_local]
-    if site.delegated and routers:
+    from_cluster = address_in("saddr", routers, 6)
+    if site.delegated and from_cluster:
         ports = iifname(one_of(sorted({site.device(segment) for segment in site.delegated})))
         advertisement = payload("icmpv6", "type", "nd-router-advert")
-        table.prepend("input", ports, advertisement, address_in("saddr", routers, 6), DROP)
+        table.prepend("input", ports, advertisement, from_cluster, DROP)
 
 
 def reject_retired_sources(table: TableWriter, site: GatewayView) -> None:
