@@ -1,9 +1,13 @@
-"""What `test_pppoe` runs in its machine: a site with PPPoE and DHCP as its two uplinks."""
+"""What `test_pppoe` runs in its machine: a site with PPPoE and DHCP as its two uplinks.
+
+The argument `lines` lets each line fail. With `sessions`, the gateways fail, and the login does.
+"""
 
 import json
 import secrets
 import socket
 import subprocess
+import sys
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -50,7 +54,7 @@ def shell(script):
     return subprocess.check_output(["sh", "-ec", script], text=True).strip()
 
 
-def files():
+def files(dsl, password):
     """Return the site's files, and write the configuration of the remote worker's tunnel."""
     keys = {name: shell("wg genkey") for name in ("office", "worker")}
     public = {name: shell(f"echo {key} | wg pubkey") for name, key in keys.items()}
@@ -64,12 +68,12 @@ def files():
     }
     return {
         "/etc/hafw/cluster.yaml": cluster(
-            {"cable": CABLE, "dsl": DSL | {"delegate": {"lan": 1}}},
+            {"cable": CABLE, "dsl": dsl},
             services=services,
             devices={"vpn": {"device": "wg0", "group": "main", "vip_port": 51820}},
         ),
         "/etc/hafw/policy.yaml": POLICY,
-        PASSWORD_FILE: WRONG_PASSWORD,
+        PASSWORD_FILE: password,
         "/etc/systemd/system/resolver.service": RESOLVER,
         "/etc/wireguard/wg0.conf": (
             f"[Interface]\nPrivateKey = {keys['office']}\nListenPort = 51820\n"
@@ -164,7 +168,15 @@ def resolves():
     return False
 
 
+def wait_for_both_lines(site):
+    """Wait until the ACTIVE gateway's default routes say that both lines are up."""
+    find_active(site)
+    site.active.wait("test $(ip route show default | grep -cE 'metric 14[12]') = 2", 90)
+
+
 def either_line_may_fail(site):
+    wait_for_both_lines(site)
+    start_worker()
     for line, other in (("cable", "dsl"), ("dsl", "cable")):
         dial(line)
         wait_for("the office has DNS", resolves, 60)
@@ -175,8 +187,7 @@ def either_line_may_fail(site):
         tunnel_works(other)
         say(f"without {line}: the VPN works after {time.monotonic() - began:.0f} s")
         plug(line, on=True)
-        find_active(site)
-        site.wait_healthy()
+        wait_for_both_lines(site)
 
 
 def goes_on(site, after):
@@ -200,15 +211,19 @@ def the_successor_dials_at_once(site):
     goes_on(site, "a power cut")
 
 
-def tell(site):
+def sessions_follow_the_group(site):
     a_wrong_password_is_named_and_corrected(site)
     the_password_is_shown_nowhere(site)
     start_worker()
-    either_line_may_fail(site)
     hosts_get_the_prefix_and_a_clamped_mss(site)
     the_successor_dials_at_once(site)
 
 
 if __name__ == "__main__":
-    with provider_site(Path("/tmp"), files(), timeout_s=PROVIDER_TIMEOUT_S, linger_s=1) as made:
+    tell, own_files = {
+        "lines": (either_line_may_fail, (DSL, PASSWORD)),
+        "sessions": (sessions_follow_the_group, (DSL | {"delegate": {"lan": 1}}, WRONG_PASSWORD)),
+    }[sys.argv[1]]
+    options = {"timeout_s": PROVIDER_TIMEOUT_S, "linger_s": 1}
+    with provider_site(Path("/tmp"), files(*own_files), **options) as made:
         tell(made)
