@@ -175,7 +175,7 @@ class Dnat(_ToServers):
         None,
         description="The VIPs whose traffic is translated. The default is all VIPs of the "
         "segments in `on`. If `on` names a provider, it is the line's current address, and the "
-        "VIPs of only those segments that are `uplinks`.",
+        "VIPs of only those segments that are `uplinks`, or the `to` of source NAT.",
     )
     destination: Only = optional_field(
         "Instead of `vip`: the original destination addresses. Their routes must have a VIP as "
@@ -353,6 +353,9 @@ def public_places(policy: _WithNat, cluster: ClusterConfig, dnat: Dnat) -> list[
     if cluster.providers.keys().isdisjoint(dnat.on):
         return dnat.on
     public = {*cluster.providers, *(uplink.segment for uplink in policy.uplinks.values())}
+    for _, rule in policy.nat.sources:
+        for zone in set(rule.to).difference(rule.from_):
+            public.update(policy.zones.get(zone, ()))
     return [place for place in dnat.on if place in public]
 
 
