@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import errno
+import os
 import socket
+from contextlib import suppress
+from pathlib import Path
 
 from hafw.config.model import ClusterConfig
 from hafw.providers.programs import missing_programs
+from hafw.providers.wire import SESSIONS
 
 _AF_PPPOX = 24
 _PX_PROTO_OE = 0
+_MODULES = Path("/lib/modules", os.uname().release, "modules.dep")
 
 
 def missing_for_lines(config: ClusterConfig, node: str) -> dict[str, str]:
@@ -31,3 +36,13 @@ def _has_pppoe() -> bool:
     except OSError as error:
         return error.errno not in (errno.EAFNOSUPPORT, errno.EPROTONOSUPPORT)
     return True
+
+
+def is_pppoe_installed() -> bool:
+    """Return True if the running kernel has PPPoE, or a module for it.
+
+    This only reads files, because hafwd's unit may not open the socket that would tell.
+    """
+    with suppress(OSError):
+        return SESSIONS.exists() or b"/pppoe.ko" in _MODULES.read_bytes()
+    return False

@@ -17,7 +17,7 @@ from hafw.neighbours import frames
 _ETH_PPPOE_DISCOVERY = 0x8863
 _VERSION_AND_TYPE = 0x11
 _PADT = 0xA7
-_SESSIONS = Path("/proc/thread-self/net/pppoe")
+SESSIONS = Path("/proc/thread-self/net/pppoe")
 _REPLIES_MAX = 64
 _LOAD_WORD = 0x20
 _LOAD_HALF_WORD = 0x28
@@ -27,7 +27,7 @@ _IF_EQUAL = 0x15
 def read_session(interface: str) -> tuple[int, str] | None:
     """Return the number and the access concentrator's MAC of an interface's PPPoE session."""
     with suppress(OSError):
-        for line in _SESSIONS.read_text().splitlines()[1:]:
+        for line in SESSIONS.read_text().splitlines()[1:]:
             number, mac, device = line.split()
             if device == interface:
                 # pppoe_seq_show prints the number without converting it from network byte order.

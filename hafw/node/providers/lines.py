@@ -49,6 +49,7 @@ from hafw.providers.facts import Facts
 from hafw.providers.kernel import LineInstaller, line_addresses
 from hafw.providers.plan import Network, configured_networks
 from hafw.providers.programs import missing_programs, remove_programs
+from hafw.providers.requirements import is_pppoe_installed
 from hafw.providers.state import LineState
 from hafw.services.dhcp_file import watch_directory
 
@@ -99,7 +100,7 @@ class ProviderLines(Reconciler):
         self._site: list[Network] = []
         self._routed: list[Network] = []
         self._stray_addresses: list[Condition] = []
-        self._missing: dict[str, list[str]] = {}
+        self._missing: dict[str, str] = {}
         self._packages_checked_at = -PACKAGES_S
         self._known_ports: set[int] = set()
         self._resolv_conf = ""
@@ -310,15 +311,13 @@ class ProviderLines(Reconciler):
 
     def _why_unusable(self, line: Line) -> str:
         """Return why a line does not work on this gateway, or would not after a takeover."""
-        if missing := self._missing.get(line.name):
-            return f"programs are missing; apt install {' '.join(missing)}"
-        return line.trouble or line.clients.problem()
+        return self._missing.get(line.name) or line.trouble or line.clients.problem()
 
     def _report_faults(self) -> None:
         """Tell hafw-leased the lines that this gateway cannot use."""
         if time.monotonic() - self._packages_checked_at >= PACKAGES_S:
             self._packages_checked_at = time.monotonic()
-            self._missing = {line.name: missing_programs(line.provider) for line in self._lines}
+            self._missing = {line.name: _what_is_missing(line) for line in self._lines}
         faults = []
         for line in self._lines:
             if self._why_unusable(line):
@@ -332,6 +331,15 @@ class ProviderLines(Reconciler):
                 )
                 faults.append(fault)
         self._faults.report(faults)
+
+
+def _what_is_missing(line: Line) -> str:
+    """Return what this machine lacks for a line, or ""."""
+    if packages := missing_programs(line.provider):
+        return f"programs are missing; apt install {' '.join(packages)}"
+    if line.provider.pppoe and not is_pppoe_installed():
+        return "the running kernel has no PPPoE; modprobe pppoe"
+    return ""
 
 
 def _unusable(line: Line, reason: str) -> Condition:

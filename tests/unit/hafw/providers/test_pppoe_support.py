@@ -1,0 +1,44 @@
+"""Test that a BACKUP whose kernel has no PPPoE says so before it has to dial."""
+
+from types import SimpleNamespace
+
+import pytest
+import structlog
+
+from hafw.node.local.faults import FaultSource
+from hafw.node.providers import lines
+from hafw.paths import NodePaths
+from hafw.providers import requirements
+from hafw.status.evidence import ON_SUCCESSOR
+from tests.support.checks import with_providers
+
+
+@pytest.mark.parametrize(
+    ("files", "is_usable"),
+    [
+        ({"pppoe": "Id       Address              Device\n"}, True),
+        ({"modules.dep": "kernel/drivers/net/ppp/pppoe.ko.xz: kernel/pppox.ko.xz\n"}, True),
+        ({"modules.dep": "kernel/drivers/net/macvlan.ko:\n"}, False),
+        ({}, False),
+    ],
+)
+def test_a_backup_needs_pppoe_loaded_or_installed(tmp_path, monkeypatch, files, is_usable):
+    for root in ("RUN", "LIB"):
+        monkeypatch.setenv(f"HAFW_{root}_ROOT", str(tmp_path / root))
+    for name, text in files.items():
+        (tmp_path / name).write_text(text)
+    monkeypatch.setattr(requirements, "SESSIONS", tmp_path / "pppoe")
+    monkeypatch.setattr(requirements, "_MODULES", tmp_path / "modules.dep")
+    monkeypatch.setattr(lines, "missing_programs", lambda _provider: [])
+    channel = SimpleNamespace(serve=lambda *_: None)
+    peers = SimpleNamespace(config=with_providers(), paths=NodePaths("gw2"), channel=channel)
+    faults = []
+    component = lines.ProviderLines(
+        peers, lambda _: None, FaultSource(faults.extend), print, structlog.get_logger()
+    )
+    component._report_faults()
+    component._announce()
+    withdrawing = {kind.code for kind in ON_SUCCESSOR}
+    found = [row.fields["provider"] for row in component.conditions() if row.code in withdrawing]
+    assert found == ([] if is_usable else ["dsl"])
+    assert len(faults) == len(found)
