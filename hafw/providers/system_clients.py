@@ -166,7 +166,7 @@ def _dhcpcd_manager(device: str, root: Path) -> Iterator[PortUse]:
         fnmatchcase(device, pattern) for pattern in patterns("allowinterfaces") or "*"
     )
     if is_allowed and not is_denied:
-        script = quote(f"1i denyinterfaces {device} hp-* hv*")
+        script = quote(f"1i denyinterfaces {device} hp-* hb-* hv*")
         yield PortUse(
             f"the system's dhcpcd serves {device}",
             [f"sed -i {script} /etc/dhcpcd.conf", "systemctl restart dhcpcd"],

@@ -225,3 +225,9 @@ def test_setup_waits_until_the_port_is_free(monkeypatch, capsys):
     setup_handover.hand_over_ports(cluster_text(line_plan()), "gw1", wait=True)
     assert not polls
     assert capsys.readouterr().err.count("ifdown eth0") == 1
+
+
+def test_the_interfaces_of_a_running_line_are_not_proposed():
+    names = "eth0", "hp-isp", "hb-isp"
+    devices = [DeviceState(name, 2, True, CARD, "", "", 0) for name in names]
+    assert [device.name for device in devices if discovery._could_be_segment(device)] == ["eth0"]

@@ -1,5 +1,7 @@
 """Test that the system's own uses of a provider's port are found, and only those."""
 
+import subprocess
+
 import pytest
 
 from hafw.config.sections import SegmentPort
@@ -55,3 +57,20 @@ def test_only_an_unlisted_address_counts(tmp_path):
     device = DeviceState("eth0", 2, True, "", "", "", 0, addresses)
     (use,) = port_uses(SegmentPort(device="eth0", addresses=[held[0]]), device, [], tmp_path)
     assert use.commands == ["ip address delete 198.51.100.7/24 dev eth0"]
+
+
+def test_the_systems_dhcpcd_is_kept_off_every_interface_on_the_port(tmp_path):
+    programs = [RunningProgram(7, "dhcpcd", MANAGER.split())]
+    (tmp_path / "etc").mkdir()
+    (tmp_path / "etc/dhcpcd.conf").write_text("hostname\n")
+
+    def uses(name):
+        device = DeviceState(name, 2, True, "", "", "", 0)
+        return port_uses(SegmentPort(device=name), device, programs, tmp_path)
+
+    (use,) = uses("eth0")
+    edit = use.commands[0].replace("/etc", f"{tmp_path}/etc")
+    subprocess.run(["sh", "-c", edit], check=True)
+    for name in ("eth0", "hp-isp", "hb-isp"):
+        assert not uses(name), name
+    assert uses("eth1")
