@@ -41,6 +41,11 @@ def tell(site):
     assert site.connect("IPv4", "client", "server", "198.18.0.1") == "100.64.0.2"
     site.connect("IPv6", "client", "server", "2001:db8:99::1")
     goes_on(site, "at first")
+    site.move()
+    goes_on(site, "a planned move")
+    site.move()
+    goes_on(site, "and back")
+    site.wait_healthy()
     site.power_cut()
     goes_on(site, "a power cut")
 
