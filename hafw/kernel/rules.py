@@ -11,12 +11,7 @@ from typing import NamedTuple
 
 from hafw.kernel import uapi
 from hafw.kernel.netlink import attribute, change_routing, dump, string, u32
-from hafw.kernel.rtnetlink import (
-    FIB_RULE_HDR,
-    IP_VERSIONS,
-    RuleMessage,
-    parse_rule,
-)
+from hafw.kernel.rtnetlink import FIB_RULE_HDR, IP_VERSIONS, RuleMessage, parse_rule
 
 FAMILIES = {4: socket.AF_INET, 6: socket.AF_INET6}
 UPLINK_PROTOCOL = 141

@@ -16,8 +16,6 @@ class LineState(msgspec.Struct, frozen=True):
     """Whether this gateway holds the line's group."""
     addresses: tuple[IPv4Interface | IPv6Interface, ...] = ()
     """The public addresses that `interface` has on this gateway."""
-    routers: dict[int, IPv4Address | IPv6Address | None] = {}
-    """The router of each IP version that has a default route here. PPP has None."""
     prefix: IPv6Network | None = None
     """The whole delegated prefix."""
     networks: dict[str, IPv6Network] = {}

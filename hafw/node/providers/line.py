@@ -199,15 +199,10 @@ class Line:
         addresses = [entry.address for entry in plan.addresses if entry.device == self.interface]
         if self._has_session and plan.address:
             addresses.append(plan.address)
-        routers = {}
-        for route in plan.default_routes:
-            family = 6 if ":" in route.to else 4
-            routers[family] = ip_address(route.router) if route.router else None
         return LineState(
             interface=self.interface,
             is_active=bool(self.term),
             addresses=tuple(map(ip_interface, addresses)),
-            routers=routers,
             prefix=IPv6Network(self._memory.prefix) if self._memory.prefix else None,
             networks=self._hosts_networks(),
             retired=self._retired(),
