@@ -8,6 +8,7 @@ from typing import Annotated, Literal, Self
 
 from hafw.config.fields import Model, Name, raise_problems
 from hafw.config.health_checks import CHECK_WEIGHT
+from hafw.config.presets import Preset, preset_of
 from hafw.config.pydantic_shim import Field, model_validator
 from hafw.errors import Violation
 
@@ -77,8 +78,8 @@ class ServiceConfig(Model):
     @property
     def tunnel(self) -> str:
         """The interface of a wg-quick unit, or ""."""
-        template, _, instance = self.unit_name.removesuffix(".service").partition("@")
-        return instance if template == "wg-quick" else ""
+        instance = self.unit_name.removesuffix(".service").partition("@")[2]
+        return instance if self.preset.is_tunnel else ""
 
     @property
     def tunnel_file(self) -> str:
@@ -86,19 +87,19 @@ class ServiceConfig(Model):
         return f"/etc/wireguard/{self.tunnel}.conf"
 
     @property
+    def preset(self) -> Preset:
+        """What hafw knows about the unit's program."""
+        return preset_of(self.unit_name)
+
+    @property
     def program(self) -> str:
-        """The program if hafw knows it: "dnsmasq", "radvd" or "wireguard". Otherwise ""."""
-        if self.tunnel:
-            return "wireguard"
-        name = self.unit_name.removesuffix(".service")
-        return name if name in ("dnsmasq", "radvd") else ""
+        """The name of the program if hafw knows it, or ""."""
+        return self.preset.program
 
     @property
     def is_active_only(self) -> bool:
         """True if the service runs only on its group's ACTIVE gateway."""
-        if self.run_on is None:
-            return self.program in ("dnsmasq", "radvd")
-        return self.run_on == "active"
+        return (self.run_on or self.preset.run_on) == "active"
 
     @model_validator(mode="after")
     def _check_constraints(self) -> Self:

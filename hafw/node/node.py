@@ -312,7 +312,7 @@ class Node:
         add(RoleDaemon(config, paths, children, arguments, self.switch.settled))
         add(ServiceMonitor(config, self._services, faults.source("units"), self._log))
         for name, service in config.services_of(self._name).items():
-            if service.program == "dnsmasq" and service.is_active_only:
+            if service.preset.has_dhcp_leases and service.is_active_only:
                 add(DhcpReplication(name, self._peers, self._log))
         add(HealthPortDaemon(config, paths, children, faults.source("health"), arguments))
 

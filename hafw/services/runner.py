@@ -290,8 +290,7 @@ class ManagedService:
             return True
         if tunnel:
             return tunnel.restart_digest != self._record.tunnel_digest
-        # SIGHUP does not make dnsmasq read its configuration.
-        return not self.config.reload and (has_unit_file or self.config.program == "dnsmasq")
+        return not self.config.reload and (has_unit_file or self.config.preset.needs_restart)
 
     async def _restart(self, tunnel: TunnelFile | None) -> None:
         """Start the unit afresh, whatever its state and its start limit."""

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hafw.config.model import ClusterConfig
+from hafw.config.presets import preset_of
 from hafw.durable import replace_file
 from hafw.services.commands import ServiceCommands, ServiceError
 
@@ -81,9 +82,8 @@ def drop_ins(config: ClusterConfig, node: str) -> dict[str, str]:
             texts[f"hafw-active@{group}.target"] = f"{_HEADER}[Unit]\nWants={' '.join(units)}\n"
         for unit in units:
             texts[unit] = _HEADER + _FOLLOWER.format(group=group)
-    if "radvd.service" in texts:
-        # With the idle policy of Debian's unit, a busy gateway would take seconds to start it.
-        texts["radvd.service"] += "CPUSchedulingPolicy=other\n"
+            for setting in preset_of(unit).service_settings:
+                texts[unit] += f"{setting}\n"
     return texts
 
 
