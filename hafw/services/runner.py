@@ -15,7 +15,6 @@ from pathlib import Path
 from cluster.gate.deadlines import GateReader
 from hafw.config.model import ClusterConfig
 from hafw.errors import HafwError
-from hafw.kernel.device_list import index_of
 from hafw.paths import NodePaths
 from hafw.process.instance import running_pid
 from hafw.roles.commands import has_systemd
@@ -29,8 +28,7 @@ from hafw.services.record import (
     service_digest,
 )
 from hafw.services.systemd import drop_ins, read_unit, systemctl, write_drop_ins
-from hafw.services.wireguard import remove_tunnel, sync_peers
-from hafw.services.wireguard_file import TunnelFile, parse_tunnel
+from hafw.services.wireguard import Tunnel, remove_tunnel
 
 POLLS_TO_FAIL = 2
 RETRY_S = 10.0
@@ -145,9 +143,11 @@ class ManagedService:
         self._group_index = cluster.groups[self.groups[0]].index
         self._paths = paths
         self._record = record
-        self._tunnel_lock = tunnel_lock
         self._unit = self.config.unit_name if has_systemd() else ""
         self._commands = ServiceCommands(paths, name, self.config.timeout_s)
+        self._tunnel: Tunnel | None = None
+        if self.config.tunnel:
+            self._tunnel = Tunnel(self.config, paths, name, record, tunnel_lock)
         self._lock = asyncio.Lock()
         self._contents: Mapping[str, bytes] | None = None
         self._failed_polls = 0
@@ -166,6 +166,8 @@ class ManagedService:
         digest = service_digest(self.config, contents)
         if digest == record.digest and set(rewritten).isdisjoint(self.config.files):
             self._contents = contents
+            if self._tunnel and not record.load_error:
+                await self._tunnel.adopt(contents)
             return record.load_error
         async with self._lock:
             self._contents = contents
@@ -235,6 +237,8 @@ class ManagedService:
             await self._wait_for_systemd()
             error = error or await self._why_down()
         if not error:
+            if self._tunnel:
+                await self._tunnel.poll(self._contents)
             await self._ask_status()
         elif self._contents is None or time.monotonic() < self._retry_at:
             raise ServiceError(error)
@@ -249,16 +253,15 @@ class ManagedService:
         await self._wait_for_lease_unit()
         if not self._term():
             return
-        tunnel = await self._wanted_tunnel()
-        if self._unit and await self._needs_restart(tunnel):
-            await self._restart(tunnel)
+        needs_restart = bool(self._unit) and await self._needs_restart()
+        if self._tunnel:
+            await self._tunnel.load(self._contents, self._restart, needs_restart=needs_restart)
+        elif needs_restart:
+            await self._restart()
         elif service.reload:
             await self._commands.run("the reload", ["/bin/sh", "-c", service.reload])
-        elif self._unit and not tunnel:
+        elif self._unit:
             await systemctl(self._commands, "reload-or-restart", self._unit)
-        if tunnel:  # Also after a start, at which wg-quick may have read an edited file.
-            async with self._tunnel_lock:
-                await sync_peers(self._commands, service.tunnel, tunnel)
         while self._term() and (self._unit or service.status):
             await asyncio.sleep(STEP_S)
             if error := await self._why_down():
@@ -267,20 +270,7 @@ class ManagedService:
                 await self._ask_status()
                 return
 
-    async def _wanted_tunnel(self) -> TunnelFile | None:
-        """Return the applied file of a tunnel whose peers hafw sets, or else None."""
-        if not self.config.tunnel or self.config.reload:
-            return None
-        path = self.config.tunnel_file
-        if self._contents is None or path not in self._contents:
-            raise ServiceError(f"{path} is missing")
-        text = self._contents[path].decode(errors="replace")
-        try:
-            return await asyncio.to_thread(parse_tunnel, text)
-        except ValueError as error:
-            raise ServiceError(f"{path}: {error}") from None
-
-    async def _needs_restart(self, tunnel: TunnelFile | None) -> bool:
+    async def _needs_restart(self) -> bool:
         """Let systemd read changed unit files, and return True if a reload would not do."""
         has_unit_file = any(path.startswith("/etc/systemd/system/") for path in self.config.files)
         commands = self._commands
@@ -288,22 +278,14 @@ class ManagedService:
             await systemctl(commands, "daemon-reload")
         if await self._why_down():
             return True
-        if tunnel:
-            return tunnel.restart_digest != self._record.tunnel_digest
+        if self._tunnel:
+            return False  # The tunnel knows which of its changes need a restart.
         return not self.config.reload and (has_unit_file or self.config.preset.needs_restart)
 
-    async def _restart(self, tunnel: TunnelFile | None) -> None:
+    async def _restart(self) -> None:
         """Start the unit afresh, whatever its state and its start limit."""
-        commands = self._commands
-        if self.config.tunnel:
-            self._record.tunnel_digest = ""
-            save_record(self._paths, self.name, self._record)
-            await systemctl(commands, "stop", self._unit)
-            await remove_tunnel(commands, self.config.tunnel)
-        await commands.attempt(["systemctl", "reset-failed", self._unit])
-        await systemctl(commands, "restart", self._unit)
-        if tunnel:
-            self._record.tunnel_digest = tunnel.restart_digest
+        await self._commands.attempt(["systemctl", "reset-failed", self._unit])
+        await systemctl(self._commands, "restart", self._unit)
 
     async def _why_down(self) -> str:
         """Return why the unit or its tunnel is not up, or ""."""
@@ -313,9 +295,7 @@ class ManagedService:
                 return f"{self._unit} has failed"
             if not state.is_running:
                 return f"{self._unit} is not running"
-        if self.config.tunnel and not index_of(self.config.tunnel):
-            return f"there is no interface {self.config.tunnel}"
-        return ""
+        return self._tunnel.why_down() if self._tunnel else ""
 
     async def _ask_status(self) -> None:
         """Require that the service's `status` command succeeds, if it has one."""

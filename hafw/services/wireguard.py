@@ -6,13 +6,92 @@ file no longer has, and removes nobody while one peer's host name cannot be reso
 
 from __future__ import annotations
 
+import asyncio
 import json
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 from ipaddress import ip_network
 
 from hafw.config.fields import Network
+from hafw.config.services import ServiceConfig
+from hafw.kernel.device_list import index_of
+from hafw.paths import NodePaths
+from hafw.roles.commands import has_systemd
 from hafw.services.commands import ServiceCommands, ServiceError
+from hafw.services.record import ServiceRecord, save_record
+from hafw.services.systemd import systemctl
 from hafw.services.wireguard_file import TunnelFile, parse_tunnel
+
+
+class Tunnel:
+    """The WireGuard interface of one service on this gateway."""
+
+    def __init__(
+        self,
+        service: ServiceConfig,
+        paths: NodePaths,
+        name: str,
+        record: ServiceRecord,
+        lock: asyncio.Lock,
+    ) -> None:
+        self._service = service
+        self._paths = paths
+        self._name = name
+        self._record = record
+        self._lock = lock
+        self._commands = ServiceCommands(paths, name, service.timeout_s)
+
+    def why_down(self) -> str:
+        """Return why the interface is not up, or ""."""
+        interface = self._service.tunnel
+        return "" if index_of(interface) else f"there is no interface {interface}"
+
+    async def adopt(self, contents: Mapping[str, bytes]) -> None:
+        """Take note of the files that an earlier hafwd has loaded."""
+
+    async def poll(self, contents: Mapping[str, bytes] | None) -> None:
+        """Do the regular work for a tunnel that is up."""
+
+    async def load(
+        self,
+        contents: Mapping[str, bytes] | None,
+        restart: Callable[[], Awaitable[None]],
+        *,
+        needs_restart: bool,
+    ) -> None:
+        """Put the files into force. `restart` starts the unit afresh. Raises ServiceError."""
+        service = self._service
+        if service.reload:
+            if needs_restart:
+                await self._restart(restart)
+            else:
+                await self._commands.run("the reload", ["/bin/sh", "-c", service.reload])
+            return
+        wanted = await self._wanted(contents)
+        has_changed = wanted.restart_digest != self._record.tunnel_digest
+        if needs_restart or (has_changed and has_systemd()):
+            await self._restart(restart)
+            self._record.tunnel_digest = wanted.restart_digest
+        async with self._lock:  # Also after a start, at which wg-quick may have read an edit.
+            await sync_peers(self._commands, service.tunnel, wanted)
+
+    async def _wanted(self, contents: Mapping[str, bytes] | None) -> TunnelFile:
+        """Return the applied file of the tunnel."""
+        path = self._service.tunnel_file
+        if contents is None or path not in contents:
+            raise ServiceError(f"{path} is missing")
+        try:
+            return await asyncio.to_thread(parse_tunnel, contents[path].decode(errors="replace"))
+        except ValueError as error:
+            raise ServiceError(f"{path}: {error}") from None
+
+    async def _restart(self, restart: Callable[[], Awaitable[None]]) -> None:
+        """Stop the unit, delete what it has left, and start it."""
+        self._record.tunnel_digest = ""
+        save_record(self._paths, self._name, self._record)
+        await systemctl(self._commands, "stop", self._service.unit_name)
+        await remove_tunnel(self._commands, self._service.tunnel)
+        await restart()
 
 
 async def sync_peers(commands: ServiceCommands, interface: str, wanted: TunnelFile) -> None:
