@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import posixpath
 import re
+from collections.abc import Iterable
 from typing import Annotated, Literal, Self
 
 from hafw.config.fields import Model, Name, raise_problems
@@ -14,7 +15,9 @@ from hafw.errors import Violation
 
 SERVICES_MAX = 32
 FILES_MAX = 32
-"""The most files of one service."""
+"""The most entries in a service's `files`, and in its `node_files`."""
+_IGNORED_NAME = re.compile(r"\..*|#.*#|.*(~|\.dpkg-(dist|old|new))", re.DOTALL)
+"""Hidden files, and what editors and dpkg leave behind. Debian's dnsmasq skips the same names."""
 _UNIT = r"[A-Za-z0-9][A-Za-z0-9_.-]*(@[A-Za-z0-9_.-]+)?\.service"
 _OTHER_UNIT_TYPES = (".mount", ".path", ".socket", ".target", ".timer")
 _RESERVED_DIRECTORIES = ("/dev/", "/proc/", "/sys/", "/var/lib/hafw/")
@@ -101,6 +104,26 @@ class ServiceConfig(Model):
         """True if the service runs only on its group's ACTIVE gateway."""
         return (self.run_on or self.preset.run_on) == "active"
 
+    @property
+    def directories(self) -> list[str]:
+        """The listed directories, each with its final slash."""
+        return [path for path in self.files if path.endswith("/")]
+
+    @property
+    def named_files(self) -> list[str]:
+        """The files that are listed one by one, at the paths where the program reads them."""
+        return [path for path in self.files if not path.endswith("/")]
+
+    def covers(self, path: str) -> bool:
+        """Return True if revisions decide what a gateway has at this path for this service."""
+        return path in self.named_files or is_in_directories(path, self.directories)
+
+    def paths_in(self, paths: Iterable[str]) -> list[str]:
+        """Return the named files, and then those of `paths` that are in a listed directory."""
+        directories = self.directories
+        members = [path for path in paths if is_in_directories(path, directories)]
+        return self.named_files + sorted(members)
+
     @model_validator(mode="after")
     def _check_constraints(self) -> Self:
         """Check the unit's name, the paths and the commands."""
@@ -113,7 +136,7 @@ class ServiceConfig(Model):
             problems.append(Violation("unit", message))
         elif re.match(r"hafwd\.|hafw-(boot\.|lease@)", self.unit_name):
             problems.append(Violation("unit", "must not be one of hafw's own units"))
-        elif self.tunnel and self.tunnel_file not in self.files:
+        elif self.tunnel and not self.covers(self.tunnel_file):
             problems.append(Violation("unit", f"needs {self.tunnel_file} in `files`"))
         for index, path in enumerate(self.files):
             if message := path_problem(path):
@@ -124,6 +147,12 @@ class ServiceConfig(Model):
                 problems.append(Violation(key, message))
         raise_problems(problems)
         return self
+
+
+def is_in_directories(path: str, directories: Iterable[str]) -> bool:
+    """Return True if a file at this path would be carried with one of these directories."""
+    directory, _, name = path.rpartition("/")
+    return bool(name) and f"{directory}/" in directories and not _IGNORED_NAME.fullmatch(name)
 
 
 def path_problem(path: str) -> str:
