@@ -20,15 +20,33 @@ class Preset(NamedTuple):
     is_tunnel: bool = False
     """True if the unit's instance names a WireGuard interface."""
     service_settings: tuple[str, ...] = ()
-    """More lines for the section [Service] of the drop-in of a unit that follows the role."""
+    """More lines for the section [Service] of the unit's drop-in."""
+    replaces_workers: bool = False
+    """True if the only sign of a successful reload is a new child of the main process."""
+    radvd_file: str = ""
+    """The path of a file in radvd's syntax, in which hafw replaces the names of interfaces."""
 
 
 GENERAL = Preset()
 PRESETS = {
     # SIGHUP does not make dnsmasq read its configuration.
     "dnsmasq": Preset("dnsmasq", run_on="active", needs_restart=True, has_dhcp_leases=True),
-    # With the idle policy of Debian's unit, a busy gateway would take seconds to start radvd.
-    "radvd": Preset("radvd", run_on="active", service_settings=("CPUSchedulingPolicy=other",)),
+    # These two go on with their former files if they cannot bind an address.
+    "haproxy": Preset(replaces_workers=True),
+    "nginx": Preset(replaces_workers=True),
+    "radvd": Preset(
+        "radvd",
+        run_on="active",
+        needs_restart=True,  # Its command line depends on whether it reads a copy of its file.
+        radvd_file="/etc/radvd.conf",
+        service_settings=(
+            # With the idle policy of Debian's unit, a busy gateway would take seconds to start it.
+            "CPUSchedulingPolicy=other",
+            # At SIGTERM, radvd withdraws the hosts' router and name servers.
+            "KillSignal=SIGKILL",
+            "SuccessExitStatus=SIGKILL",
+        ),
+    ),
     "wg-quick@": Preset("wireguard", is_tunnel=True),
 }
 """The presets by the name of a unit, or of a template with its `@`."""
