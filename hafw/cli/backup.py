@@ -164,13 +164,20 @@ def _service_files(paths: NodePaths, cluster: str) -> dict[str, ServiceFile | No
     """Return the services' files in force, or from the disk if no revision has them yet."""
     from hafw.policy.store.files import PolicyStore
     from hafw.policy.store.revisions import bundle_name
-    from hafw.services.disk import declared_paths, read_service_file, stored_bundle
+    from hafw.services.disk import (
+        declared_paths,
+        files_in_directories,
+        read_service_file,
+        stored_bundle,
+    )
     from hafw.setup.adapt import read_cluster
 
-    in_force = stored_bundle(PolicyStore(paths), bundle_name(paths)).files
+    config = read_cluster(cluster)
+    in_force = stored_bundle(PolicyStore(paths), bundle_name(paths))
+    unapplied = [path for path in files_in_directories(config) if not in_force.covers(path)]
     return {
-        path: in_force[path] if path in in_force else read_service_file(path)
-        for path in declared_paths(read_cluster(cluster))
+        path: in_force.files[path] if path in in_force.files else read_service_file(path)
+        for path in declared_paths(config, {*in_force.files, *unapplied})
     }
 
 

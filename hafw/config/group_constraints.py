@@ -17,6 +17,7 @@ from hafw.config.roles import (
     ActiveRoute,
 )
 from hafw.config.sections import VIRTUAL_LINK_LOCALS, ClusterSections, NodeConfig, device_of
+from hafw.config.services import is_in_directories, variant_path
 from hafw.errors import Violation
 
 
@@ -429,6 +430,9 @@ def service_problems(cluster: ClusterSections) -> Iterator[Violation]:
     """Yield errors for services without a definite group, and for shared units and files."""
     groups = ", ".join(cluster.groups)
     owners: dict[str, str] = {}
+    directories: dict[str, str] = {}
+    for name, service in cluster.services.items():
+        directories |= dict.fromkeys(service.directories, f"services.{name}")
     for name, service in cluster.services.items():
         path = f"services.{name}"
         if service.group and service.group not in cluster.groups:
@@ -436,12 +440,19 @@ def service_problems(cluster: ClusterSections) -> Iterator[Violation]:
             yield Violation(f"{path}.group", message)
         elif service.is_active_only and len(cluster.service_groups(service)) > 1:
             yield Violation(path, f"runs on the ACTIVE gateway, and needs a `group`: {groups}")
-        claims = {f"files.{index}": file for index, file in enumerate(service.files)}
+        claims = [(f"files.{index}", file) for index, file in enumerate(service.files)]
+        for index, file in enumerate(service.node_files):
+            variants = [variant_path(file, node) for node in cluster.nodes]
+            claims += [(f"node_files.{index}", claim) for claim in (file, *variants)]
         if service.unit:
-            claims["unit"] = service.unit_name
-        for key, claim in claims.items():
+            claims.append(("unit", service.unit_name))
+        for key, claim in claims:
+            directory = claim.rpartition("/")[0] + "/"
             if claim in owners:
                 yield Violation(f"{path}.{key}", f"{claim} is already in {owners[claim]}")
+            elif is_in_directories(claim, directories):
+                message = f"{claim} is already in {directories[directory]}, as part of {directory}"
+                yield Violation(f"{path}.{key}", message)
             owners.setdefault(claim, path)
 
 

@@ -21,6 +21,9 @@ _IGNORED_NAME = re.compile(r"\..*|#.*#|.*(~|\.dpkg-(dist|old|new))", re.DOTALL)
 _UNIT = r"[A-Za-z0-9][A-Za-z0-9_.-]*(@[A-Za-z0-9_.-]+)?\.service"
 _OTHER_UNIT_TYPES = (".mount", ".path", ".socket", ".target", ".timer")
 _RESERVED_DIRECTORIES = ("/dev/", "/proc/", "/sys/", "/var/lib/hafw/")
+_SHARED_DIRECTORIES = ("/", "/etc/", "/etc/systemd/system/")
+_DIRECTORIES_READ_WHOLE = ("/etc/dnsmasq.d/",)
+"""Directories whose program reads files with any ending."""
 
 ServiceCommand = Annotated[str, Field(min_length=1, max_length=4096)]
 
@@ -37,7 +40,16 @@ class ServiceConfig(Model):
         "and `wg-quick@INTERFACE`, hafw also knows how to check and reload the files.",
     )
     files: list[Annotated[str, Field(max_length=255)]] = Field(
-        [], max_length=FILES_MAX, description="The absolute paths of the service's files."
+        [],
+        max_length=FILES_MAX,
+        description="The absolute paths of the service's files. A path that ends with `/` stands "
+        "for the files in that directory.",
+    )
+    node_files: list[Annotated[str, Field(max_length=200)]] = Field(
+        [],
+        max_length=FILES_MAX,
+        description="The absolute paths of files that differ between the gateways. You edit "
+        "`PATH.NODE`, and each gateway installs its own variant as `PATH`.",
     )
     run_on: Literal["all", "active"] | None = Field(
         None,
@@ -112,7 +124,7 @@ class ServiceConfig(Model):
     @property
     def named_files(self) -> list[str]:
         """The files that are listed one by one, at the paths where the program reads them."""
-        return [path for path in self.files if not path.endswith("/")]
+        return [path for path in self.files if not path.endswith("/")] + self.node_files
 
     def covers(self, path: str) -> bool:
         """Return True if revisions decide what a gateway has at this path for this service."""
@@ -129,7 +141,7 @@ class ServiceConfig(Model):
         """Check the unit's name, the paths and the commands."""
         problems = []
         if self.unit is None:
-            if not self.files:
+            if not (self.files or self.node_files):
                 problems.append(Violation("", "a service needs a `unit`, `files` or both"))
         elif not re.fullmatch(_UNIT, self.unit_name) or self.unit.endswith(_OTHER_UNIT_TYPES):
             message = "must be the name of a systemd service, such as dnsmasq or wg-quick@wg0"
@@ -139,14 +151,23 @@ class ServiceConfig(Model):
         elif self.tunnel and not self.covers(self.tunnel_file):
             problems.append(Violation("unit", f"needs {self.tunnel_file} in `files`"))
         for index, path in enumerate(self.files):
-            if message := path_problem(path):
+            message = _directory_problem(path) if path.endswith("/") else path_problem(path)
+            if message:
                 problems.append(Violation(f"files.{index}", message))
+        for index, path in enumerate(self.node_files):
+            if message := _node_file_problem(path):
+                problems.append(Violation(f"node_files.{index}", message))
         for key in ("check", "reload", "status"):
             if "\0" in (getattr(self, key) or ""):
                 message = "must not contain a NUL character"
                 problems.append(Violation(key, message))
         raise_problems(problems)
         return self
+
+
+def variant_path(path: str, node: str) -> str:
+    """Return where operators edit one gateway's variant of a path in `node_files`."""
+    return f"{path}.{node}"
 
 
 def is_in_directories(path: str, directories: Iterable[str]) -> bool:
@@ -159,8 +180,10 @@ def path_problem(path: str) -> str:
     """Return why a service cannot have this path, or ""."""
     if not (path.startswith("/") and path.isprintable()):
         return "must be an absolute path"
-    if path.endswith("/") or set(path) & set("*?["):
-        return "must name one file; list each file of a directory"
+    if path.endswith("/"):
+        return "must name one file"
+    if set(path) & set("*?["):
+        return "must not have a wildcard; name one file, or in `files` a directory with a final /"
     if path != posixpath.normpath(path) or "//" in path:
         return "must be written without //, /./ and /../"
     for directory in _RESERVED_DIRECTORIES:
@@ -169,3 +192,22 @@ def path_problem(path: str) -> str:
     if re.fullmatch(r"/etc/hafw/(cluster\.yaml|policy\.yaml|.*/(lease|raft|sync)\.key)", path):
         return "must not be one of hafw's own files"
     return ""
+
+
+def _directory_problem(directory: str) -> str:
+    """Return why a service cannot list this directory, or ""."""
+    if directory in _SHARED_DIRECTORIES:
+        return "must be a directory that only this service uses; list its files one by one"
+    if directory.startswith("/etc/hafw/"):
+        return "must not be one of hafw's own directories"
+    return path_problem(f"{directory}file")
+
+
+def _node_file_problem(path: str) -> str:
+    """Return why this path cannot have a variant for each gateway, or ""."""
+    if is_in_directories(path, _DIRECTORIES_READ_WHOLE):
+        return (
+            f"must not be in {posixpath.dirname(path)}, where the program would read the "
+            "variants of all gateways; include the file from another directory"
+        )
+    return path_problem(path)

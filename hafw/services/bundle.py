@@ -12,8 +12,10 @@ from difflib import unified_diff
 from typing import Annotated
 
 import msgspec
+from msgspec.structs import replace
 
 from hafw.config.changes import ConfigChange, Effect
+from hafw.config.services import is_in_directories, variant_path
 from hafw.errors import StateError
 from hafw.ipc.untrusted import file_line
 from hafw.policy.store.generations import content_hash
@@ -57,11 +59,15 @@ FileMap = Mapping[str, ServiceFile | None]
 """Files by their absolute paths. None stands for a file that does not exist."""
 
 
-class BundledService(msgspec.Struct, frozen=True):
+class BundledService(msgspec.Struct, frozen=True, omit_defaults=True):
     """The paths of a service, and a hash of its files and its entry in cluster.yaml."""
 
     paths: tuple[str, ...]
     digest: str
+    directories: tuple[str, ...] = ()
+    """The listed directories. A gateway removes the files in them that `paths` lacks."""
+    node_files: tuple[str, ...] = ()
+    """The paths at which a gateway installs its variant. `paths` has only the variants."""
 
 
 class ServiceBundle(msgspec.Struct, frozen=True):
@@ -69,6 +75,23 @@ class ServiceBundle(msgspec.Struct, frozen=True):
 
     services: dict[str, BundledService] = {}
     files: dict[str, ServiceFile | None] = {}
+
+    def covers(self, path: str) -> bool:
+        """Return True if the bundle decides what is at a path, even if that is nothing."""
+        if path in self.files:
+            return True
+        return any(is_in_directories(path, entry.directories) for entry in self.services.values())
+
+    def on_node(self, node: str) -> ServiceBundle:
+        """Return the bundle with one gateway's variants also at their real paths."""
+        services = {}
+        files = dict(self.files)
+        for name, service in self.services.items():
+            own = [p for p in service.node_files if variant_path(p, node) in service.paths]
+            for path in own:
+                files[path] = self.files.get(variant_path(path, node))
+            services[name] = replace(service, paths=(*service.paths, *own))
+        return ServiceBundle(services, files)
 
 
 def encode_bundle(bundle: ServiceBundle) -> bytes:

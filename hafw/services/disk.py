@@ -11,12 +11,14 @@ import json
 import os
 import pwd
 import stat
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from itertools import count
 from pathlib import Path, PurePath
+from typing import NamedTuple
 
 from hafw.config.model import ClusterConfig
+from hafw.config.services import is_in_directories, variant_path
 from hafw.durable import fsync_directory, replace_file
 from hafw.errors import StateError
 from hafw.paths import NodePaths
@@ -32,16 +34,73 @@ from hafw.services.bundle import (
     file_digest,
 )
 
+DIRECTORY_FILES_MAX = 500
+"""The most entries of a listed directory. hafwd looks at each of them once a second."""
 _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
 _LIMIT = f"the services' files may have {BYTES_MAX >> 20} MiB together"
 
 
-def declared_paths(config: ClusterConfig) -> dict[str, str]:
-    """Return the name of the service for each path that cluster.yaml lists."""
+class Listing(NamedTuple):
+    """The paths in a listed directory, without hidden files and editors' backups."""
+
+    files: list[str]
+    subdirectories: list[str]
+
+
+def declared_paths(config: ClusterConfig, known: Collection[str]) -> dict[str, str]:
+    """Return the name of the service for each path that a revision carries.
+
+    `known` has the candidates for the listed directories. Of `node_files`, a revision carries the
+    variants.
+    """
     owners: dict[str, str] = {}
     for name, service in config.services.items():
-        owners |= dict.fromkeys(service.files, name)
+        paths = [path for path in service.paths_in(known) if path not in service.node_files]
+        owners |= dict.fromkeys([*paths, *_variants(config, name)], name)
     return owners
+
+
+def _variants(config: ClusterConfig, name: str) -> dict[str, str]:
+    """Return the gateway for each variant of a service's `node_files`."""
+    variants = {}
+    for path in config.services[name].node_files:
+        for node in sorted(config.nodes):
+            if name in config.services_of(node):
+                variants[variant_path(path, node)] = node
+    return variants
+
+
+def list_directory(directory: str) -> Listing:
+    """Return what is in a listed directory. A missing one is empty. Raises StateError."""
+    listing = Listing([], [])
+    try:
+        with _located(f"{directory}file") as (file, _), os.scandir(file.parent) as entries:
+            for entry in entries:
+                path = directory + entry.name
+                if not is_in_directories(path, [directory]):
+                    continue
+                if not path.isprintable():
+                    raise StateError(f"{path!a} has a name that is not printable: rename it")
+                if entry.is_dir(follow_symlinks=False):
+                    listing.subdirectories.append(f"{path}/")
+                else:
+                    listing.files.append(path)
+                if len(listing.files) + len(listing.subdirectories) > DIRECTORY_FILES_MAX:
+                    raise StateError(f"{directory} has more than {DIRECTORY_FILES_MAX} files")
+    except FileNotFoundError:
+        pass
+    except OSError as error:
+        raise StateError(f"cannot read {directory}: {error.strerror}") from None
+    return Listing(sorted(listing.files), sorted(listing.subdirectories))
+
+
+def files_in_directories(config: ClusterConfig) -> list[str]:
+    """Return the files that this machine has in all listed directories. Raises StateError."""
+    paths = []
+    for service in config.services.values():
+        for directory in service.directories:
+            paths += list_directory(directory).files
+    return paths
 
 
 def stored_bundle(store: PolicyStore, name: str) -> ServiceBundle:
@@ -53,7 +112,8 @@ def collect_bundle(config: ClusterConfig, in_force: ServiceBundle) -> ServiceBun
     """Return the bundle that an apply on this machine would make. Raises StateError."""
     files: dict[str, ServiceFile | None] = {}
     size = 0
-    for path in declared_paths(config):
+    owners = declared_paths(config, files_in_directories(config))
+    for path in owners:
         file = read_service_file(path)
         size += len(file.content) if file else 0
         if size > BYTES_MAX:
@@ -61,15 +121,26 @@ def collect_bundle(config: ClusterConfig, in_force: ServiceBundle) -> ServiceBun
         # Different directories alone must not make a new revision.
         known = in_force.files.get(path)
         files[path] = known if file_digest(known) == file_digest(file) else file
+    node_files = {path for service in config.services.values() for path in service.node_files}
     for path in in_force.files:
-        if path not in files and not os.path.lexists(path):
+        if path not in files and path not in node_files and not os.path.lexists(path):
             files[path] = None  # The deletion must also reach a gateway that is away.
     services = {}
     for name, service in config.services.items():
+        for path, node in _variants(config, name).items():
+            if files[path] is None:
+                raise StateError(
+                    f"{path} is missing: service {name} needs this variant of its file for {node}"
+                )
+        paths = [path for path in owners if owners[path] == name]
         declaration = service.model_dump(mode="json", exclude_defaults=True)
-        digests = [file_digest(files[path]) for path in service.files]
-        digest = content_hash(json.dumps([declaration, digests], sort_keys=True).encode())
-        services[name] = BundledService(tuple(service.files), digest)
+        hashed: list[object] = [declaration, [file_digest(files[path]) for path in paths]]
+        if paths != service.files:
+            hashed.append(paths)
+        digest = content_hash(json.dumps(hashed, sort_keys=True).encode())
+        services[name] = BundledService(
+            tuple(paths), digest, tuple(service.directories), tuple(service.node_files)
+        )
     return ServiceBundle(services, files)
 
 
@@ -156,13 +227,17 @@ def _require_regular(path: str, status: os.stat_result) -> None:
     """Raise StateError unless this is a regular file."""
     if stat.S_ISLNK(status.st_mode):
         raise _link_error(path)
+    if stat.S_ISDIR(status.st_mode):
+        raise StateError(f"{path} is not a regular file: list a directory as {path}/")
     if not stat.S_ISREG(status.st_mode):
         raise StateError(f"{path} is not a regular file")
 
 
 def _link_error(path: str) -> StateError:
     """Return the error for a symbolic link."""
-    return StateError(f"{path} is a symbolic link: replace it, or list the real path in `files`")
+    return StateError(
+        f"{path} is a symbolic link: replace it with a copy, or list only the real path"
+    )
 
 
 @contextmanager

@@ -14,11 +14,19 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from hafw.config.model import ClusterConfig
 from hafw.errors import StateError
 from hafw.paths import NodePaths
 from hafw.policy.store.files import SERVICE_FILES, PolicyStore, encode_with_checksum
-from hafw.services.bundle import FileMap, ServiceBundle, ServiceFile, file_digest
-from hafw.services.disk import account_ids, keep_copy, read_service_file, write_service_file
+from hafw.services.bundle import BundledService, FileMap, ServiceBundle, ServiceFile, file_digest
+from hafw.services.disk import (
+    account_ids,
+    declared_paths,
+    keep_copy,
+    list_directory,
+    read_service_file,
+    write_service_file,
+)
 
 _UNWRITTEN = "unwritten"
 """The digest of a file whose write has begun. After a kill, the next hafwd repeats the write."""
@@ -63,12 +71,29 @@ class FileInstaller:
         known = self.record.services
         return [name for name, new in bundle.services.items() if new.digest != known.get(name)]
 
+    def watched(self, config: ClusterConfig) -> dict[str, str]:
+        """Return the service for each file and directory whose edit on this gateway matters."""
+        known = {path for path, digest in self.record.files.items() if digest}
+        owners: dict[str, str] = {}
+        for name, service in config.services.items():
+            owners |= dict.fromkeys(service.directories, name)
+            for directory in service.directories:
+                with suppress(StateError):  # `edited` reports the directory.
+                    known.update(list_directory(directory).files)
+        owners |= declared_paths(config, known)
+        for name, service in config.services_of(self._paths.node).items():
+            owners |= dict.fromkeys(service.node_files, name)
+        return owners
+
     def edited(self, paths: Iterable[str]) -> list[str]:
         """Return the paths whose files are not those of the revision, or that it lacks."""
         found = []
         for path in paths:
             known = self.record.files.get(path)
             with suppress(StateError):
+                if path.endswith("/"):
+                    list_directory(path)
+                    continue
                 if known == _UNWRITTEN or known == file_digest(read_service_file(path)):
                     continue
             found.append(path)
@@ -80,7 +105,7 @@ class FileInstaller:
         Raises StateError if the bundle cannot be written.
         """
         found = {}
-        for path, wanted in self._due(bundle).items():
+        for path, wanted in self._due(self._local(bundle)).items():
             present = read_service_file(path)
             if wanted:
                 account_ids(path, wanted.access)
@@ -90,8 +115,9 @@ class FileInstaller:
         return found
 
     def deletions(self, bundle: ServiceBundle) -> list[str]:
-        """Return the paths that a bundle would delete."""
-        return [path for path, wanted in self._due(bundle).items() if wanted is None]
+        """Return the paths that a bundle would delete. Raises StateError."""
+        due = self._due(self._local(bundle))
+        return [path for path, wanted in due.items() if wanted is None]
 
     def install(
         self,
@@ -108,22 +134,72 @@ class FileInstaller:
         a path that the bundle lacks gets back what this gateway had before the path was listed.
         """
         report = InstallReport([], {}, {})
+        bundle = self._local(bundle, everything=everything, errors=report.errors)
         is_undo = bool(undone) and undone == self.record.bundle != name
         if is_undo or is_rollback:
             for path, original in self.record.originals.items():
-                if path not in bundle.files:
+                if not bundle.covers(path):
                     self._replace(path, original, self.record.files.get(path), report)
         before = self.record
+        swept = self._swept(bundle, everything=everything)
         due = self._due(bundle, everything=everything)
         digests = {path: file_digest(file) for path, file in bundle.files.items()}
         record = before if name == before.bundle else self._next_record(name, bundle)
-        self._save(replace(record, files=digests | dict.fromkeys(due, _UNWRITTEN)))
+        self._save(replace(record, files=digests | dict.fromkeys([*due, *swept], _UNWRITTEN)))
         for path, wanted in due.items():
             self._replace(path, wanted, before.files.get(path), report, is_undo=is_undo)
             if path in report.errors:
                 digests[path] = _UNWRITTEN
+        for directory in swept:
+            if any(path.startswith(directory) for path in report.errors):
+                digests[directory] = _UNWRITTEN
         self._save(replace(record, files=digests))
         return report
+
+    def _swept(self, bundle: ServiceBundle, *, everything: bool) -> list[str]:
+        """Return the directories from which surplus files must go now."""
+        changed = self.changed_services(bundle)
+        directories = []
+        for name, service in bundle.services.items():
+            if everything or name in changed or self._is_sweep_unfinished(service):
+                directories += service.directories
+        return directories
+
+    def _is_sweep_unfinished(self, service: BundledService) -> bool:
+        """Return True if the record has a service's directory, as after a kill or an error."""
+        return any(directory in self.record.files for directory in service.directories)
+
+    def _local(
+        self,
+        bundle: ServiceBundle,
+        *,
+        everything: bool = False,
+        errors: dict[str, str] | None = None,
+    ) -> ServiceBundle:
+        """Return the bundle with this gateway's variants, and a deletion for each surplus file.
+
+        A directory that cannot be read goes into `errors`. Without `errors`, it raises StateError.
+        """
+        bundle = bundle.on_node(self._paths.node)
+        swept = self._swept(bundle, everything=everything)
+        services = dict(bundle.services)
+        files = dict(bundle.files)
+        for name, service in bundle.services.items():
+            surplus = []
+            for directory in service.directories:
+                if directory not in swept:
+                    continue
+                try:
+                    present = list_directory(directory).files
+                except StateError as error:
+                    if errors is None:
+                        raise
+                    errors[directory] = str(error)
+                    continue
+                surplus += [path for path in present if path not in service.paths]
+            services[name] = replace(service, paths=(*service.paths, *surplus))
+            files |= dict.fromkeys(surplus)
+        return ServiceBundle(services, files)
 
     def _due(self, bundle: ServiceBundle, *, everything: bool = False) -> FileMap:
         """Return the changed files, and the other files of their services or of all services.
@@ -133,6 +209,9 @@ class FileInstaller:
         paths = set[str]()
         for name in bundle.services if everything else self.changed_services(bundle):
             paths.update(bundle.services[name].paths)
+        for service in bundle.services.values():
+            if self._is_sweep_unfinished(service):
+                paths.update(service.paths)
         return {
             path: file
             for path, file in bundle.files.items()
@@ -142,7 +221,7 @@ class FileInstaller:
     def _next_record(self, name: str, bundle: ServiceBundle) -> InstalledFiles:
         """Return the record for another bundle, without the digests of its files."""
         known = self.record.originals
-        originals = {path: known[path] for path in known if path in bundle.files}
+        originals = {path: known[path] for path in known if bundle.covers(path)}
         for path in bundle.files.keys() - self.record.files.keys():
             with suppress(StateError):  # The write reports it.
                 present = read_service_file(path)

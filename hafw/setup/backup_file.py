@@ -171,7 +171,7 @@ def _validated(backup: Backup) -> Backup:
     named = {name: text for name, text in backup.named.items() if name in sources.used}
     for name in named:
         _check_file_name(name)
-    declared = declared_paths(config)
+    declared = declared_paths(config, backup.services)
     services = {path: file for path, file in backup.services.items() if path in declared}
     if sum(map(len, contents_of(services).values())) > SERVICE_BYTES_MAX:
         raise ValueError(f"its services' files have more than {SERVICE_BYTES_MAX >> 20} MiB")

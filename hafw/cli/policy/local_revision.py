@@ -185,7 +185,7 @@ def _take(paths: NodePaths, wanted: StoredRevision) -> None:
         raise RefusedError("\n".join(problems) + f" {UNCHANGED}")
     for change in refused:
         warn(f"{change.text}: do not start hafwd while any node runs without this change")
-    if any(service.files for service in new.services.values()):
+    if any(service.files or service.node_files for service in new.services.values()):
         warn("a local change leaves the services' files as they are")
     is_live = not switch_obstacle(recorded_config(paths, "hafwd") or old, new, paths)
     is_same = (

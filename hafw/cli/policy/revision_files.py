@@ -49,7 +49,7 @@ from hafw.policy.store.generations import Generation, content_hash
 from hafw.policy.store.revisions import bundle_name, previous_revision, read_revision
 from hafw.process.instance import running_pid
 from hafw.services.bundle import ServiceBundle, diff_lines, file_changes
-from hafw.services.disk import collect_bundle, declared_paths, stored_bundle
+from hafw.services.disk import collect_bundle, stored_bundle
 from hafw.services.installer import FileInstaller
 
 NOTIFY_S = 5.0
@@ -169,10 +169,7 @@ def show_revision(scope: Scope, revision: int | None, directory: Path | None) ->
     targets = _targets(scope, directory, files)
     edited = []
     if revision is None and directory.resolve() == scope.config_file.parent.resolve():
-        installer = FileInstaller(paths, PolicyStore(paths))
-        edited = installer.edited(
-            sorted(declared_paths(files.config).keys() & installer.record.files)
-        )
+        edited = _edited_service_files(paths, files.config)
     give_result(files=[*map(str, targets), *edited])
     with changing(lambda: bool(edited) or _any_differs(targets)):
         # Fetching an older revision counts as a deliberate edit of the one in force.
@@ -225,6 +222,17 @@ def _read_side(scope: Scope, side: str | None) -> RevisionFiles:
         return _read_revision(own_gateway(scope), None if side is None else int(side))[0]
     path = Path(side)
     return _read_files(path / scope.config_file.name if path.is_dir() else path)
+
+
+def _edited_service_files(paths: NodePaths, config: ClusterConfig) -> list[str]:
+    """Return the edited files that hafwd can restore or remove."""
+    store = PolicyStore(paths)
+    installer = FileInstaller(paths, store)
+    known = ServiceBundle()
+    with suppress(StateError):  # hafwd reports a damaged bundle.
+        known = stored_bundle(store, installer.record.bundle)
+    watched = sorted(installer.watched(config))
+    return installer.edited(p for p in watched if p in installer.record.files or known.covers(p))
 
 
 def _discard_service_edits(paths: NodePaths, edited: list[str]) -> None:

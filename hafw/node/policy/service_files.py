@@ -32,6 +32,8 @@ from hafw.services.installer import FileInstaller, InstallReport
 
 TOPIC = "service-files"
 """The channel's topic on which a node shows that its release knows services. It has no data."""
+LAYOUT_TOPIC = "service-layout"
+"""The same for directories and `node_files`, which 0.10.0 does not know."""
 RETRY_S = 5.0
 SETTLE_MS = 3000
 """How much later than this gateway another may fail to write the same files."""
@@ -66,7 +68,8 @@ class ServiceFiles(Reconciler):
         self._works = works
         self._faults = faults
         self._log = log
-        self._declared = declared_paths(peers.config)
+        self._watched: dict[str, str] = {}
+        """The service of each path that is polled for edits."""
         self.installer = FileInstaller(peers.paths, store)
         self._writing = asyncio.Lock()
         self._tried = ""
@@ -84,6 +87,7 @@ class ServiceFiles(Reconciler):
         self._edited: list[str] = []
         self._compared: object = None
         peers.channel.serve(TOPIC, _acknowledge)
+        peers.channel.serve(LAYOUT_TOPIC, _acknowledge)
 
     async def check(self, config: ClusterConfig, name: str) -> PolicyAnswer:
         """Test a stored bundle's changed services, and return what it would overwrite or create.
@@ -95,13 +99,14 @@ class ServiceFiles(Reconciler):
         changed = self.installer.changed_services(bundle)
         services = {key: service for key, service in config.services.items() if key in changed}
         narrowed = config.model_copy(update={"services": services})
-        contents = contents_of(bundle.files)
-        deleted = self.installer.deletions(bundle)
+        own = bundle.on_node(self._paths.node)
+        contents = contents_of(own.files)
+        deleted = await asyncio.to_thread(self.installer.deletions, bundle)
         if problems := await check_services(narrowed, self._paths, contents, deleted):
             raise RefusedError("\n".join(problems))
         replaced = []
         for path in endangered:
-            wanted = {path: bundle.files[path]}
+            wanted = {path: own.files.get(path)}
             lines = diff_lines(endangered, wanted, f"({self._paths.node})", "(new)")
             shown = await asyncio.to_thread("\n".join, islice(lines, SHOWN_LINES_MAX))
             replaced.append(ReplacedFile(self._paths.node, path, shown))
@@ -158,9 +163,9 @@ class ServiceFiles(Reconciler):
         )
         for path in report.written:
             if copy := report.copies.get(path):
-                message = f"{path} was replaced; the former file is kept as {copy}"
+                message = f"{path} was replaced or removed; the former file is kept as {copy}"
                 self._log.warning("service_file_replaced", subject=path, message=message)
-        errors = {self._declared.get(path, ""): error for path, error in report.errors.items()}
+        errors = {self._service_of(path): error for path, error in report.errors.items()}
         for error in set(errors.values()) - set(self._write_errors.values()):
             self._log.error("service_file_not_written", error=error)
         if is_new or report.written or errors != self._write_errors:
@@ -168,6 +173,13 @@ class ServiceFiles(Reconciler):
             self._request_load()
         self._write_errors = errors
         return report
+
+    def _service_of(self, path: str) -> str:
+        """Return the name of the service that has a file or a directory, or ""."""
+        for name, service in self._config.services.items():
+            if service.covers(path) or path in service.directories:
+                return name
+        return declared_paths(self._config, ()).get(path, "")
 
     def begin(self) -> None:
         """Let the services load their files, now that the gateway knows its revision."""
@@ -222,25 +234,31 @@ class ServiceFiles(Reconciler):
                 self._must_load = False
             self._load_errors = await self._load(contents, rewritten)
         async with self._writing:
-            state = self.installer.record, list(map(_stamp, self._declared))
+            state = self.installer.record, list(map(_stamp, self._watched))
             if state != self._compared:
-                self._edited = await asyncio.to_thread(self.installer.edited, self._declared)
+                watched = await asyncio.to_thread(self.installer.watched, self._config)
+                edited = await asyncio.to_thread(self.installer.edited, watched)
+                self._watched = watched
+                self._edited = edited
                 self._compared = state
         if not (self._must_load or self.loaded.is_set()):
             self._late = ()
             self._report_faults()
             self.loaded.set()
-        return ON_TICK if self._declared else WHEN_WOKEN
+        return ON_TICK if self._watched else WHEN_WOKEN
 
     def _contents(self) -> dict[str, bytes]:
         """Return the revision's files, or those on the disk where the revision has none."""
         bundle = ServiceBundle()
         with suppress(StateError):
             bundle = stored_bundle(self._store, self.installer.record.bundle)
+        bundle = bundle.on_node(self._paths.node)
         files = {}
-        for path, service in self._declared.items():
-            if path in bundle.files and service not in self._write_errors:
-                files[path] = bundle.files[path]
+        for path, service in self.installer.watched(self._config).items():
+            if path.endswith("/"):
+                continue
+            if bundle.covers(path) and service not in self._write_errors:
+                files[path] = bundle.files.get(path)
             else:
                 with suppress(StateError):
                     files[path] = read_service_file(path)
@@ -275,7 +293,7 @@ class ServiceFiles(Reconciler):
     def conditions(self) -> list[Condition]:
         """Return the files that could not be written, and each service's first edited file."""
         found = list(self._failures().values())
-        edited = {self._declared[path]: path for path in reversed(self._edited)}
+        edited = {self._watched[path]: path for path in reversed(self._edited)}
         for service, path in sorted(edited.items()):
             found.append(hafwd.SERVICE_FILE_EDITED(service=service, file=path))
         return found

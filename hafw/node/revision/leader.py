@@ -218,7 +218,7 @@ class RevisionLeader(Reconciler):
         if request.confirm_s and self._cluster.lacks(head.cluster_id):
             raise RefusedError(f"{self._node} has not taken the last revision yet {UNCHANGED}")
         if wanted.config.services:
-            await self._services.require_support(request.without)
+            await self._services.require_support(wanted.config, request.without)
         pack, back = (manager.store.stage(text.encode()) for text in (wanted.text, in_force))
         if request.verb != "rollback":
             await self._operations.run_tests(wanted.generation.pack, pack)

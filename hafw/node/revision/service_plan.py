@@ -10,12 +10,13 @@ from msgspec.structs import replace
 
 from hafw.config.changes import ConfigChange
 from hafw.config.model import ClusterConfig
+from hafw.config.services import variant_path
 from hafw.errors import RefusedError, StateError
 from hafw.node.policy.changes import UNCHANGED
 from hafw.node.policy.generations import GenerationManager
 from hafw.node.policy.peers import TELL_S, GatewayPeers
 from hafw.node.policy.policy_files import reverts
-from hafw.node.policy.service_files import TOPIC
+from hafw.node.policy.service_files import LAYOUT_TOPIC, TOPIC
 from hafw.policy.store.generations import Decision, PolicyAnswer
 from hafw.services.bundle import (
     ServiceBundle,
@@ -23,8 +24,9 @@ from hafw.services.bundle import (
     contents_of,
     encode_bundle,
     file_changes,
+    file_digest,
 )
-from hafw.services.disk import collect_bundle, stored_bundle
+from hafw.services.disk import collect_bundle, list_directory, read_service_file, stored_bundle
 
 
 class ServicePlan(NamedTuple):
@@ -43,17 +45,23 @@ class ServicePlanner:
         self._peers = peers
         self._node = peers.paths.node
 
-    async def require_support(self, without: Collection[str]) -> None:
-        """Raise RefusedError if a running node has a release that knows no services."""
+    async def require_support(self, config: ClusterConfig, without: Collection[str]) -> None:
+        """Raise RefusedError if a running node has a release that is too old for the services."""
+        has_layout = any(each.directories or each.node_files for each in config.services.values())
         for name in self._peers.heard():
             if name in without or name not in self._peers.config.nodes:
                 continue
-            try:
-                await self._peers.channel.ask_about(name, TOPIC, b"", TELL_S)
-            except RefusedError as error:
-                raise RefusedError(
-                    f"`services` needs hafw 0.10.0 on all nodes, and {error} {UNCHANGED}"
-                ) from None
+            await self._require(name, TOPIC, "`services` needs hafw 0.10.0 on all nodes")
+            if has_layout and name in self._peers.names:
+                need = "directories and `node_files` need a release after 0.10.0 on all gateways"
+                await self._require(name, LAYOUT_TOPIC, need)
+
+    async def _require(self, node: str, topic: str, need: str) -> None:
+        """Raise RefusedError unless a node serves a topic."""
+        try:
+            await self._peers.channel.ask_about(node, topic, b"", TELL_S)
+        except RefusedError as error:
+            raise RefusedError(f"{need}, and {error} {UNCHANGED}") from None
 
     async def from_disk(
         self, head: Decision, config: ClusterConfig, *, force: bool
@@ -71,6 +79,7 @@ class ServicePlanner:
         old = await self._read_if_stored(head.services)
         try:
             new = await asyncio.to_thread(collect_bundle, config, old)
+            left_out = await asyncio.to_thread(self._left_out, config, old, new)
             name = await self._stage(new)
         except StateError as error:
             raise RefusedError(f"{error} {UNCHANGED}") from None
@@ -78,8 +87,36 @@ class ServicePlanner:
         for path in sorted(_listed(new, new.services) - _listed(old, old.services)):
             if new.files[path] is None:
                 plan.warnings.append(f"{path} does not exist here, so no gateway will have it")
+        plan.warnings.extend(left_out)
         plan.warnings.extend(await self._reverted(head, old, new))
         return plan
+
+    def _left_out(
+        self, config: ClusterConfig, old: ServiceBundle, new: ServiceBundle
+    ) -> list[str]:
+        """Warn of what the operator may expect in a bundle, and is not. Raises StateError."""
+        listed = {path for service in new.services.values() for path in service.directories}
+        warnings = []
+        for name, service in new.services.items():
+            if service == old.services.get(name):
+                continue
+            for directory in service.directories:
+                listing = list_directory(directory)
+                if not listing.files:
+                    warnings.append(f"{directory} has no files here, so no gateway will have any")
+                warnings += [
+                    f"the subdirectory {path} is not copied unless you list it"
+                    for path in listing.subdirectories
+                    if path not in listed
+                ]
+        if files := self._manager.services:
+            installed = old.on_node(self._node).files
+            for service in config.services_of(self._node).values():
+                for path in files.installer.edited(installed.keys() & service.node_files):
+                    variant = variant_path(path, self._node)
+                    if file_digest(read_service_file(path)) != file_digest(new.files[variant]):
+                        warnings.append(f"the edit of {path} is not applied: make it in {variant}")
+        return warnings
 
     async def from_history(self, head: Decision, name: str, number: int | None) -> ServicePlan:
         """Return the plan for going back to the bundle of a revision. Raises StateError.
@@ -91,6 +128,7 @@ class ServicePlanner:
         # An earlier deletion must still reach a gateway that is away.
         deleted = {path for path, file in old.files.items() if file is None}
         added = _listed(old, target.services) - target.files.keys()
+        deleted |= set(filter(target.covers, added))
         for revision in head.history:
             if added and number is not None and revision.number > number:
                 before = (await self._read_if_stored(revision.services_back)).files
@@ -116,7 +154,7 @@ class ServicePlanner:
         others = [answer for node, answer in answers.items() if node != self._node]
         created = []
         for path in sorted(_listed(new, old.services) - old.files.keys()):
-            if others and all(path in answer.absent for answer in others):
+            if old.covers(path) or (others and all(path in answer.absent for answer in others)):
                 created.append(path)
             elif new.files[path]:
                 plan.warnings.append(
@@ -183,9 +221,10 @@ def _with_deletions(bundle: ServiceBundle, paths: Collection[str]) -> ServiceBun
 
 def _plan(name: str, old: ServiceBundle, new: ServiceBundle, fate: str) -> ServicePlan:
     """Return the plan for replacing a bundle. `fate` says what becomes of a file that it drops."""
+    node_files = {path for service in new.services.values() for path in service.node_files}
     warnings = [
         f"{path} is no longer part of the revision, and {fate}"
         for path, file in old.files.items()
-        if file and path not in new.files
+        if file and path not in new.files and path not in node_files
     ]
     return ServicePlan(name, file_changes(old.files, new.files), warnings)
