@@ -45,7 +45,7 @@ async def check_services(
         """Return the problem of one service, or ""."""
         commands = ServiceCommands(paths, name, service.timeout_s)
         try:
-            await _check_unit(commands, service)
+            await _check_unit(commands, service, contents)
             await _check_copies(commands, service, contents, deleted, directory_of(paths))
         except ServiceError as error:
             return f"service {name}: {error}"
@@ -61,7 +61,8 @@ async def check_services(
 async def check_files(commands: ServiceCommands, service: ServiceConfig, root: str = "") -> None:
     """Test a service's files below `root`, or the installed ones. Raises ServiceError."""
     if service.check:
-        first = root + service.files[0] if service.files else ""
+        listed = service.files + service.node_files
+        first = root + listed[0] if listed else ""
         variables = {"HAFW_ROOT": root, "HAFW_FILE": first}
         await commands.run("the check", ["/bin/sh", "-c", service.check], variables=variables)
     elif service.program == "wireguard":
@@ -79,10 +80,12 @@ def require_manager(service: ServiceConfig) -> None:
         raise ServiceError("this gateway does not run systemd, so the service needs `reload`")
 
 
-async def _check_unit(commands: ServiceCommands, service: ServiceConfig) -> None:
+async def _check_unit(
+    commands: ServiceCommands, service: ServiceConfig, paths: Collection[str]
+) -> None:
     """Raise ServiceError unless the service's unit is installed, or is one of its files."""
     require_manager(service)
-    names = {Path(path).name for path in service.files}
+    names = {Path(path).name for path in service.paths_in(paths)}
     template = re.sub(r"@.*", "@.service", service.unit_name)
     if service.unit and has_systemd() and names.isdisjoint({service.unit_name, template}):
         await read_unit(commands, service.unit_name)
@@ -108,9 +111,11 @@ def _stage(
     service: ServiceConfig, contents: Mapping[str, bytes], deleted: Collection[str], root: str
 ) -> None:
     """Write the files that the check reads below `root`. Raises OSError."""
-    files = {path: contents[path] for path in service.files if path in contents}
+    files = {path: contents[path] for path in service.paths_in(contents) if path in contents}
+    for directory in service.directories:
+        Path(root + directory).mkdir(parents=True, exist_ok=True)
     if service.program == "dnsmasq":
-        Path(root + DNSMASQ_DIRECTORY).mkdir(parents=True)  # Its last file may be deleted.
+        Path(root + DNSMASQ_DIRECTORY).mkdir(parents=True, exist_ok=True)  # It may be empty.
         files = _whole_dnsmasq_configuration(files, deleted, root)
     for path, content in files.items():
         copy = Path(root + path)
@@ -140,7 +145,7 @@ def _whole_dnsmasq_configuration(
 def _test_command(service: ServiceConfig, root: str) -> list[str]:
     """Return the command with which dnsmasq or radvd tests what Debian's unit would read."""
     if service.program == "radvd":
-        file = root + RADVD_FILE if RADVD_FILE in service.files else RADVD_FILE
+        file = root + RADVD_FILE if service.covers(RADVD_FILE) else RADVD_FILE
         return ["radvd", "--configtest", "--logmethod", "stderr_clean", "--config", file]
     file = root + DNSMASQ_FILE
     argv = ["dnsmasq", "--test", f"--conf-file={file if Path(file).exists() else os.devnull}"]
@@ -151,7 +156,7 @@ def _test_command(service: ServiceConfig, root: str) -> list[str]:
 
 def _place_of_error(output: str, service: ServiceConfig, root: str) -> str:
     """Return the file and line that dnsmasq or radvd has named, as words for a message."""
-    for path in service.files:
+    for path in service.paths_in(re.findall(rf"(?m) of {re.escape(root)}(/.*)$", output)):
         copy = re.escape(root + path)
         if found := re.search(rf"(?m)at line (\d+) of {copy}$|^{copy}:(\d+) ", output):
             return f" of {path}, line {found[1] or found[2]},"

@@ -159,7 +159,7 @@ class FileInstaller:
     def _swept(self, bundle: ServiceBundle, *, everything: bool) -> list[str]:
         """Return the directories from which surplus files must go now."""
         changed = self.changed_services(bundle)
-        directories = []
+        directories: list[str] = []
         for name, service in bundle.services.items():
             if everything or name in changed or self._is_sweep_unfinished(service):
                 directories += service.directories

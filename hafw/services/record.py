@@ -34,7 +34,7 @@ class ServiceRecord(msgspec.Struct):
 
 def service_digest(service: ServiceConfig, contents: Mapping[str, bytes]) -> str:
     """Return a digest of everything whose change calls for a reload."""
-    files = [(path, contents.get(path)) for path in sorted(service.files)]
+    files = [(path, contents.get(path)) for path in sorted(service.paths_in(contents))]
     settings = (service.unit_name, service.is_active_only, service.group)
     commands = (service.reload, service.status)
     return hashlib.sha256(msgspec.msgpack.encode((files, settings, commands))).hexdigest()

@@ -164,7 +164,7 @@ class ManagedService:
         """Reload the service if it has changed, and return the error of its last reload or ""."""
         record = self._record
         digest = service_digest(self.config, contents)
-        if digest == record.digest and set(rewritten).isdisjoint(self.config.files):
+        if digest == record.digest and not any(map(self.config.covers, rewritten)):
             self._contents = contents
             if self._tunnel and not record.load_error:
                 await self._tunnel.adopt(contents)
@@ -272,7 +272,8 @@ class ManagedService:
 
     async def _needs_restart(self) -> bool:
         """Let systemd read changed unit files, and return True if a reload would not do."""
-        has_unit_file = any(path.startswith("/etc/systemd/system/") for path in self.config.files)
+        listed = self.config.files + self.config.node_files
+        has_unit_file = any(path.startswith("/etc/systemd/system/") for path in listed)
         commands = self._commands
         if has_unit_file or (await read_unit(commands, self._unit)).need_daemon_reload == "yes":
             await systemctl(commands, "daemon-reload")
@@ -338,7 +339,8 @@ class ManagedService:
         if record.active_failure and (has_failed or time.monotonic() < record.held_until):
             raise ServiceError(f"when this gateway was ACTIVE, {record.active_failure}")
         record.active_failure = ""
-        stamps = [_change_time_ns(path) for path in self.config.files]
+        watched = self.config.directories + self.config.paths_in(self._contents or ())
+        stamps = [_change_time_ns(path) for path in watched]
         if stamps != self._checked_stamps or time.monotonic() >= self._check_at:
             await check_files(self._commands, self.config)
             self._checked_stamps = stamps

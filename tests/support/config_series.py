@@ -192,10 +192,15 @@ def _service_details(n):
     }
 
 
+NODE_FILE = "/run/hafw/lab/greeting"
+"""The lab's gateways share this path, so their variants must be equal."""
+
+
 def _unit_details(n):
     service = {
         "unit": f"example{n}",
         "files": [["/etc/issue"], []][n - 1],
+        "node_files": [[NODE_FILE], []][n - 1],
         "run_on": ["all", "active"][n - 1],
         "group": ["main", None][n - 1],
         "timeout_s": 20 + n,

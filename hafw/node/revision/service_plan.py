@@ -79,7 +79,8 @@ class ServicePlanner:
         old = await self._read_if_stored(head.services)
         try:
             new = await asyncio.to_thread(collect_bundle, config, old)
-            left_out = await asyncio.to_thread(self._left_out, config, old, new)
+            left_out = await asyncio.to_thread(_left_out, old, new)
+            left_out += await asyncio.to_thread(self._misplaced_edits, old, new)
             name = await self._stage(new)
         except StateError as error:
             raise RefusedError(f"{error} {UNCHANGED}") from None
@@ -91,31 +92,18 @@ class ServicePlanner:
         plan.warnings.extend(await self._reverted(head, old, new))
         return plan
 
-    def _left_out(
-        self, config: ClusterConfig, old: ServiceBundle, new: ServiceBundle
-    ) -> list[str]:
-        """Warn of what the operator may expect in a bundle, and is not. Raises StateError."""
-        listed = {path for service in new.services.values() for path in service.directories}
+    def _misplaced_edits(self, old: ServiceBundle, new: ServiceBundle) -> list[str]:
+        """Warn of edits of installed `node_files`, which no apply reads. Raises StateError."""
+        files = self._manager.services
+        if files is None:
+            return []
+        wanted = new.on_node(self._node).files
+        installed = old.on_node(self._node).files.keys() - old.files.keys()
         warnings = []
-        for name, service in new.services.items():
-            if service == old.services.get(name):
-                continue
-            for directory in service.directories:
-                listing = list_directory(directory)
-                if not listing.files:
-                    warnings.append(f"{directory} has no files here, so no gateway will have any")
-                warnings += [
-                    f"the subdirectory {path} is not copied unless you list it"
-                    for path in listing.subdirectories
-                    if path not in listed
-                ]
-        if files := self._manager.services:
-            installed = old.on_node(self._node).files
-            for service in config.services_of(self._node).values():
-                for path in files.installer.edited(installed.keys() & service.node_files):
-                    variant = variant_path(path, self._node)
-                    if file_digest(read_service_file(path)) != file_digest(new.files[variant]):
-                        warnings.append(f"the edit of {path} is not applied: make it in {variant}")
+        for path in files.installer.edited(sorted(installed & wanted.keys())):
+            if file_digest(read_service_file(path)) != file_digest(wanted[path]):
+                variant = variant_path(path, self._node)
+                warnings.append(f"the edit of {path} is not applied: make it in {variant}")
         return warnings
 
     async def from_history(self, head: Decision, name: str, number: int | None) -> ServicePlan:
@@ -203,6 +191,25 @@ class ServicePlanner:
             return await self._read(name)
         except StateError:
             return ServiceBundle()
+
+
+def _left_out(old: ServiceBundle, new: ServiceBundle) -> list[str]:
+    """Warn of subdirectories and empty directories of changed services. Raises StateError."""
+    listed = {path for service in new.services.values() for path in service.directories}
+    warnings = []
+    for name, service in new.services.items():
+        if service == old.services.get(name):
+            continue
+        for directory in service.directories:
+            listing = list_directory(directory)
+            if not listing.files:
+                warnings.append(f"{directory} has no files here, so no gateway will have any")
+            warnings += [
+                f"the subdirectory {path} is not copied unless you list it"
+                for path in listing.subdirectories
+                if path not in listed
+            ]
+    return warnings
 
 
 def _listed(bundle: ServiceBundle, services: Collection[str]) -> set[str]:

@@ -6,6 +6,7 @@ has its own lab, and can be run alone with ``-k``.
 
 import json
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -15,7 +16,13 @@ from hafw.config.running import recorded_config
 from hafw.lab import bgp
 from tests.support.changing_lab import DMZ_HOST, changing_lab
 from tests.support.commands import well
-from tests.support.config_series import LIVE_SERIES, REFUSED_EDITS, RESTART_SERIES, configs_of
+from tests.support.config_series import (
+    LIVE_SERIES,
+    NODE_FILE,
+    REFUSED_EDITS,
+    RESTART_SERIES,
+    configs_of,
+)
 from tests.support.probed_lab import on
 from tests.support.routed_series import LIVE_ROUTED, RESTART_ROUTED
 from tests.support.waiting import wait_for
@@ -103,6 +110,8 @@ def edits(tmp_path):
 def test_live_changes_lose_no_packet(tmp_path, edits, series):
     with changing_lab(tmp_path, KINDS) as cluster:
         before, holder = cluster.undisturbed(), cluster.active()
+        for node in cluster.gateways:
+            Path(f"{NODE_FILE}.{node}").write_text("hello\n")
         for number, config in enumerate(configs_of(LIVE_SERIES[series])[1:]):
             apply_well(cluster, config, edits, number)
             check_effects(cluster, config)
