@@ -122,6 +122,15 @@ WIREGUARD_DIFFERS = Kind(
     extra=["group"],
     follows=[Follows("service_failed", node="node")],
 )
+UNLISTED_FILES_DIFFER = Kind(
+    "unlisted_files_differ",
+    WARNING,
+    "service {service} reads files that differ between {peer} and {other}: {what}"
+    "[ and {count} more]",
+    "list them or their directory in cluster.yaml (services), or make them equal; a file that "
+    "should differ belongs in may_differ",
+    extra=["groups"],
+)
 PORTS_NOT_LISTENING = Kind(
     "ports_not_listening",
     WARNING,

@@ -17,6 +17,19 @@ class Preset(NamedTuple):
     """True if a reload would not make the program use all of a changed file."""
     has_dhcp_leases: bool = False
     """True if hafw replicates the program's lease file."""
+    reads: tuple[str, ...] = ()
+    """The files that the program reads. The gateways compare those that no revision carries."""
+    includes: str = ""
+    """A regular expression whose one group finds the paths of further files in those files.
+
+    Here and in `reads`, the last part of a path may have wildcards.
+    """
+    has_dnsmasq_options: bool = False
+    """True if hafw reads dnsmasq's options, to find its files and to judge what hosts get."""
+    test_command: tuple[str, ...] = ()
+    """The program's own check, to which hafw appends the arguments for the files."""
+    objection: str = ""
+    """Why a new service with this unit is refused, and what to do instead."""
     is_tunnel: bool = False
     """True if the unit's instance names a WireGuard interface."""
     service_settings: tuple[str, ...] = ()
@@ -30,7 +43,18 @@ class Preset(NamedTuple):
 GENERAL = Preset()
 PRESETS = {
     # SIGHUP does not make dnsmasq read its configuration.
-    "dnsmasq": Preset("dnsmasq", run_on="active", needs_restart=True, has_dhcp_leases=True),
+    "dnsmasq": Preset(
+        "dnsmasq",
+        run_on="active",
+        needs_restart=True,
+        has_dhcp_leases=True,
+        has_dnsmasq_options=True,
+        test_command=("dnsmasq", "--test"),
+    ),
+    "dnsmasq@": Preset(
+        objection="hafw cannot check an instance of dnsmasq or replicate its leases; write "
+        "`unit: dnsmasq`, and move the instance's options to /etc/dnsmasq.d/"
+    ),
     # These two go on with their former files if they cannot bind an address.
     "haproxy": Preset(replaces_workers=True),
     "nginx": Preset(replaces_workers=True),
@@ -39,6 +63,8 @@ PRESETS = {
         run_on="active",
         needs_restart=True,  # Its command line depends on whether it reads a copy of its file.
         radvd_file="/etc/radvd.conf",
+        reads=("/etc/radvd.conf", "/etc/default/radvd"),
+        test_command=("radvd", "--configtest", "--logmethod", "stderr_clean", "--config"),
         service_settings=(
             # With the idle policy of Debian's unit, a busy gateway would take seconds to start it.
             "CPUSchedulingPolicy=other",

@@ -726,6 +726,13 @@ class MayDifferConfig(Model):
         description="The entries of `devices` whose WireGuard keys and peers may differ.",
         exclude_if=operator.not_,
     )
+    files: list[Annotated[str, Field(pattern="^/", max_length=255)]] = Field(
+        [],
+        max_length=1024,
+        description="The files that a service's program reads and that may differ, such as a "
+        "block list that each gateway downloads. A path may contain `*`.",
+        exclude_if=operator.not_,
+    )
 
 
 class VoterSet(Model):

@@ -25,6 +25,8 @@ from hafw.node.runtime.component import ON_TICK, NextPass, Reconciler
 from hafw.paths import NodePaths
 from hafw.policy.loader.load_record import HostNeeds, read_loaded
 from hafw.process.runner import ProcessSpec, run_process
+from hafw.services.file_view import FileView
+from hafw.services.other_files import FileDigests, other_files
 from hafw.status.serving import READ_S, ServingReading, ServingTracker
 
 _DHCP_CLIENT_PORTS = (68, 546)
@@ -60,6 +62,8 @@ class ServingMonitor(Reconciler):
         self._needs_of: object = None
         """The record of the policy load from which `_needs` comes."""
         self._read_at = 0.0
+        self._view = FileView()
+        self._other_files: dict[str, FileDigests] = {}
 
     async def reconcile(self) -> NextPass:
         """Take a reading if one is due. A thread does it, since a disk or `wg` may block."""
@@ -89,12 +93,16 @@ class ServingMonitor(Reconciler):
         problems = list(missing_scripts(config, node))
         if is_hafwd_disabled():
             problems.append(hafwd.HAFWD_DISABLED())
+        if config.services and (not self._other_files or self._view.is_outdated()):
+            self._view = FileView()
+            self._other_files = other_files(config, self._paths, self._view)
         return ServingReading(
             read_served_ports(config, self._needs),
             read_tunnels(config, node),
             read_time_zone(),
             self._needs.uses_local_time,
             problems,
+            self._other_files,
         )
 
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from itertools import combinations
 
@@ -22,6 +22,8 @@ from hafw.status.model import ReportRow
 
 NAMES_MAX = 3
 """The most routes or sysctls that a text names. The rest are only counted."""
+FILES_MAX = 6
+"""The most files that a text names."""
 TUNNEL_PARTS = ("key", "port", "peers", "allowed addresses")
 ALIKE = 1.1
 """The ratio up to which two sysctls count as equal. Sizes that the kernel derives from the memory
@@ -36,7 +38,7 @@ class Difference(msgspec.Struct, frozen=True):
     others: tuple[str, ...]
     what: str
     """``policy``, ``cluster.yaml``, ``routes``, ``sizes``, ``MTU``, ``WireGuard``, ``ports``,
-    ``time zone``, or the ``MAC address``, which should differ."""
+    ``files``, ``time zone``, or the ``MAC address``, which should differ."""
     text: str
     do: str
     loses: bool = False
@@ -69,6 +71,7 @@ def find_differences(reports: Iterable[ReportRow]) -> list[Difference]:
         *_same_macs(rows),
         *_tunnel_differences(gateways),
         *_port_differences(gateways),
+        *_file_differences(gateways),
         *_find_outliers([row for row in gateways if _time_zone(row)], _time_zone, _never,
               "time zone", _time_zone_condition),
     ]  # fmt: skip
@@ -369,6 +372,60 @@ def _tunnel_condition(device: str, row: ReportRow, usual: ReportRow) -> Conditio
         device=device,
         group=usual["serving"]["wireguard"][device]["group"],
         what=" and ".join(parts),
+    )
+
+
+def differing_files(one: Mapping[str, list[str]], other: Mapping[str, list[str]]) -> list[str]:
+    """Return the paths whose files differ between two gateways, given their digests.
+
+    If either has had to combine some digests under "", a path that it lacks may be among those.
+    """
+    paths = []
+    for path in sorted({*one, *other}):
+        is_combined = any(path not in digests and "" in digests for digests in (one, other))
+        if set(one.get(path, ())).isdisjoint(other.get(path, ())):
+            paths.append("" if is_combined else path)
+    named = [path for path in paths if path]
+    return ["one of many other files"] if paths and not named else named
+
+
+def _file_differences(gateways: list[ReportRow]) -> Iterator[Difference]:
+    """Yield the differences in the files that each service reads but no revision carries."""
+    owners: dict[str, list[ReportRow]] = {}
+    for row in gateways:
+        for service in row.get("serving", {}).get("other_files", {}):
+            owners.setdefault(service, []).append(row)
+    for service, rows in owners.items():
+        key = partial(_files_key, service)
+        same = partial(_same_files, service)
+        yield from _find_outliers(rows, key, same, "files", partial(_files_condition, service))
+
+
+def _digests(service: str, row: ReportRow) -> dict[str, list[str]]:
+    """Return the digests of the other files that a service reads on a node."""
+    return row["serving"]["other_files"][service]["digests"]
+
+
+def _files_key(service: str, row: ReportRow) -> object:
+    """Return the value by which the nodes' other files of a service are compared."""
+    return str(sorted(_digests(service, row).items()))
+
+
+def _same_files(service: str, row: ReportRow, other: ReportRow) -> bool:
+    """Return True if a service's other files are alike on two nodes."""
+    return not differing_files(_digests(service, row), _digests(service, other))
+
+
+def _files_condition(service: str, row: ReportRow, usual: ReportRow) -> Condition:
+    """Return the condition for a node on which a service reads other files than on `usual`."""
+    paths = differing_files(_digests(service, row), _digests(service, usual))
+    return comparison.UNLISTED_FILES_DIFFER(
+        peer=row["of"],
+        other=usual["of"],
+        service=service,
+        groups=usual["serving"]["other_files"][service]["groups"],
+        what=", ".join(paths[:FILES_MAX]),
+        count=len(paths[FILES_MAX:]),
     )
 
 

@@ -553,6 +553,14 @@ class TunnelSummary(TypedDict):
     """A hash of each of ``key``, ``port``, ``peers`` and ``allowed addresses``."""
 
 
+class OtherFiles(TypedDict):
+    """The files that a service's program reads, but that no revision carries."""
+
+    groups: list[str]
+    digests: dict[str, list[str]]
+    """Keyed digests by path. The path "" stands for all files for which a report has no room."""
+
+
 class Serving(TypedDict, total=False):
     """What a gateway offers besides forwarding. A key is absent if it is unknown or unused."""
 
@@ -568,6 +576,8 @@ class Serving(TypedDict, total=False):
     """The ports whose programs are known to run on a BACKUP too."""
     wireguard: dict[str, TunnelSummary]
     """The groups' tunnels, by their names under ``devices``."""
+    other_files: dict[str, OtherFiles]
+    """The unlisted files of known programs, by service."""
     check_groups: dict[str, list[str]]
     """The groups of each check that does not count for all groups."""
 

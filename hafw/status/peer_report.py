@@ -128,7 +128,14 @@ def _group(group: GroupReport) -> GroupReport:
 
 
 def _serving(config: ClusterConfig, serving: Serving) -> Serving:
-    """Return what a peer serves, without the tunnels of unknown devices or groups."""
+    """Return what a peer serves, without the entries that name unknown devices or groups."""
+    if "other_files" in serving:
+        services = {
+            name: files
+            for name, files in serving["other_files"].items()
+            if _NAME.fullmatch(name) and config.groups.keys() >= set(files["groups"])
+        }
+        serving = {**serving, "other_files": services}
     if "wireguard" not in serving:
         return serving
     known = {

@@ -46,7 +46,11 @@ def service_loss(
     differences = differences_of(rows.values(), successor, holder)
     if any(difference.what == "cluster.yaml" for difference in differences):
         return None  # Services may differ until a rolling restart is complete.
-    harmful = [comparison.WIREGUARD_DIFFERS, comparison.PORTS_NOT_LISTENING]
+    harmful = [
+        comparison.WIREGUARD_DIFFERS,
+        comparison.PORTS_NOT_LISTENING,
+        comparison.UNLISTED_FILES_DIFFER,
+    ]
     if rows[successor].get("serving", {}).get("uses_local_time"):
         harmful.append(comparison.TIME_ZONES_DIFFER)
     for difference in differences:

@@ -6,6 +6,7 @@ for an instant. So a change counts only after `SETTLE_S`, by when every gateway 
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Hashable, Iterable, Mapping
 from typing import Generic, NamedTuple, TypeVar
 
@@ -21,6 +22,8 @@ STOP_S = 120.0
 """How long a program may outlive the ACTIVE role. systemd kills a unit after 90 s by default."""
 PORTS_MAX = 64
 """A gateway that listens on more ports does not compare them, because its report has no room."""
+FILES_BYTES_MAX = 1500
+"""The room in a report for the paths and digests of all services' other files."""
 _Item = TypeVar("_Item", bound=Hashable)
 
 
@@ -32,6 +35,7 @@ class ServingReading(NamedTuple):
     time_zone: str
     uses_local_time: bool
     problems: list[Condition]
+    other_files: Mapping[str, Mapping[str, list[str]]] = {}
 
 
 class _Lasting(Generic[_Item]):
@@ -59,6 +63,7 @@ class ServingTracker:
             stop_s += sum(command.timeout_s for command in group.on_role)
         self._problems = _Lasting[Condition](SETTLE_S)
         self._tunnels = _Lasting[tuple[str, tuple[str, ...]]](SETTLE_S)
+        self._files = _Lasting[tuple[str, str]](SETTLE_S)
         self._steady = _Lasting[str](SETTLE_S)
         self._as_backup = _Lasting[str](stop_s)
         self._standby: set[str] = set()
@@ -77,6 +82,12 @@ class ServingTracker:
             serving.setdefault("wireguard", {})[name] = {
                 "group": config.devices[name].group or "",
                 "hashes": dict(zip(TUNNEL_PARTS, hashes, strict=True)),
+            }
+        states = [(name, str(digests)) for name, digests in reading.other_files.items()]
+        for name, _ in self._files.update(states, now):
+            serving.setdefault("other_files", {})[name] = {
+                "groups": config.service_groups(config.services[name]),
+                "digests": _shortened(reading.other_files[name], FILES_BYTES_MAX // len(states)),
             }
         for name, check in config.checks.items():
             if check.groups:  # A witness does not get `checks`.
@@ -104,6 +115,21 @@ class ServingTracker:
             "steady_ports": sorted(steady),
             "standby_ports": sorted(self._standby if _follows_roles(self._config) else steady),
         }
+
+
+def _shortened(digests: Mapping[str, list[str]], room: int) -> dict[str, list[str]]:
+    """Return the digests of the shortest paths, and one digest for those that do not fit."""
+    kept = {}
+    rest = []
+    for path in sorted(digests, key=lambda path: (len(path), path)):
+        room -= len(path.encode()) + 30
+        if room >= 0:
+            kept[path] = digests[path]
+        else:
+            rest += digests[path]
+    if rest:
+        kept[""] = [hashlib.sha256("".join(rest).encode()).hexdigest()[:12]]
+    return kept
 
 
 def _follows_roles(config: ClusterConfig) -> bool:

@@ -187,6 +187,7 @@ def _service_details(n):
         "self_test.port": 7420 + n,
         "self_test.probe_port": 7430 + n,
         "may_differ.ports": [8000 + n],
+        "may_differ.files": [f"/var/lib/list{n}"],
         "may_differ.tunnels": [f"vpn{n}"],
         "may_differ.sysctls": [f"net.ipv{2 + 2 * n}.neigh.default.gc_thresh3"],
     }
