@@ -12,6 +12,7 @@ import msgspec
 from hafw.config.services import ServiceConfig
 from hafw.durable import replace_file
 from hafw.paths import NodePaths
+from hafw.services.unit_state import RunHistory
 
 
 class ServiceRecord(msgspec.Struct):
@@ -30,6 +31,7 @@ class ServiceRecord(msgspec.Struct):
     """How the service failed when the gateway was last ACTIVE, or ""."""
     held_until: float = 0.0
     """Until when `active_failure` counts without a failed unit, in CLOCK_MONOTONIC."""
+    runs: RunHistory = msgspec.field(default_factory=RunHistory)
 
 
 def service_digest(service: ServiceConfig, contents: Mapping[str, bytes]) -> str:

@@ -7,6 +7,7 @@ the units that the target wants.
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import time
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import closing, suppress
@@ -20,6 +21,7 @@ from hafw.process.instance import running_pid
 from hafw.roles.commands import has_systemd
 from hafw.services.checking import check_files, require_manager
 from hafw.services.commands import ServiceCommands, ServiceError
+from hafw.services.radvd_file import translated_file
 from hafw.services.record import (
     ServiceRecord,
     read_records,
@@ -27,7 +29,16 @@ from hafw.services.record import (
     save_record,
     service_digest,
 )
-from hafw.services.systemd import drop_ins, read_unit, systemctl, write_drop_ins
+from hafw.services.systemd import (
+    HANDOVER_UNIT,
+    child_processes,
+    drop_ins,
+    following_units,
+    read_unit,
+    systemctl,
+    write_drop_ins,
+)
+from hafw.services.unit_state import STABLE_S, RunHistory, UnitState
 from hafw.services.wireguard import Tunnel, remove_tunnel
 
 POLLS_TO_FAIL = 2
@@ -103,15 +114,38 @@ class ServiceRunner:
         """Write the drop-ins, and release the units that cluster.yaml no longer names."""
         if has_systemd():
             commands = ServiceCommands(self._paths, "systemd", SYSTEMD_S_MAX)
-            if await asyncio.to_thread(write_drop_ins, drop_ins(self._config, self._paths.node)):
+            units = {service.config.unit_name for service in self.services.values()} - {""}
+            # The drop-ins tell this even to a gateway that was off when the service was removed.
+            for unit in await asyncio.to_thread(following_units) - units:
+                await _retire(commands, unit)
+            files = await asyncio.to_thread(
+                drop_ins, self._config, self._paths.node, self._contents
+            )
+            if await asyncio.to_thread(write_drop_ins, files):
                 await systemctl(commands, "daemon-reload")
-            units = {service.config.unit_name for service in self.services.values()}
             for record in self._earlier.values():
                 if record.unit and record.unit not in units:
                     await _release(commands, record)
+            if units:  # The unit must not wait for a service that is still starting.
+                mode = "--job-mode=ignore-dependencies"
+                await commands.attempt(["systemctl", "start", "--no-block", mode, HANDOVER_UNIT])
         for name in self._earlier.keys() - self.services.keys():
             remove_record(self._paths, name)
         self._earlier = {}
+
+
+async def _retire(commands: ServiceCommands, unit: str) -> None:
+    """Disable and stop a unit that ran only on the ACTIVE gateway, lest it start on all of them.
+
+    A unit that the operator's own files bind to the role stays enabled.
+    """
+    bound_to = await commands.attempt(["systemctl", "show", "--property=BindsTo", unit])
+    if "hafw-active@" in bound_to.text:
+        return
+    enabled = await commands.attempt(["systemctl", "is-enabled", unit])
+    if enabled.text.strip() == "enabled":
+        await systemctl(commands, "disable", "--no-reload", unit)
+    await commands.attempt(["systemctl", "stop", unit])
 
 
 async def _release(commands: ServiceCommands, record: ServiceRecord) -> None:
@@ -140,6 +174,7 @@ class ManagedService:
         self.groups = cluster.service_groups(self.config)
         self.on_change: Callable[[], None] = lambda: None
         """Called when `failure` has changed."""
+        self._cluster = cluster
         self._group_index = cluster.groups[self.groups[0]].index
         self._paths = paths
         self._record = record
@@ -150,6 +185,7 @@ class ManagedService:
             self._tunnel = Tunnel(self.config, paths, name, record, tunnel_lock)
         self._lock = asyncio.Lock()
         self._contents: Mapping[str, bytes] | None = None
+        self._former_workers: set[int] | None = None
         self._failed_polls = 0
         self._retry_at = 0.0
         self._check_at = 0.0
@@ -164,6 +200,8 @@ class ManagedService:
         """Reload the service if it has changed, and return the error of its last reload or ""."""
         record = self._record
         digest = service_digest(self.config, contents)
+        if copy := translated_file(self._cluster, self._paths.node, self.config, contents):
+            digest += hashlib.sha256(copy).hexdigest()  # It also depends on cluster.yaml.
         if digest == record.digest and not any(map(self.config.covers, rewritten)):
             self._contents = contents
             if self._tunnel and not record.load_error:
@@ -177,6 +215,11 @@ class ManagedService:
             self._check_at = 0.0
             term = self._term()
             error = await self._outcome(self._reload if term else self._stand_by)
+            if term and not error:
+                # A failure of the former files must not move the group during their rollback.
+                record.runs.forget_crashes()
+                self._conclude("", term)
+                error = await self._outcome(self._watch, extra_s=STABLE_S)
             record.digest = digest
             record.load_error = error if self._term() == term else ""
             self._conclude(record.load_error, term)
@@ -192,8 +235,14 @@ class ManagedService:
             if self._term() != term:
                 return
             self._failed_polls = self._failed_polls + 1 if error else 0
-            if not error or self.failure or self._failed_polls >= POLLS_TO_FAIL:
-                self._conclude(error, term)
+            runs = self._record.runs
+            if runs.keeps_crashing:
+                self._conclude(error or f"{self._unit} keeps crashing", term)
+            elif error:
+                if self.failure or self._failed_polls >= POLLS_TO_FAIL:
+                    self._conclude(error, term)
+            elif runs.is_stable(now=time.monotonic()):
+                self._conclude("", term)
 
     def _term(self) -> int:
         """Return 0 if the service must not run now, or else a number that each takeover alters."""
@@ -203,11 +252,11 @@ class ManagedService:
             return gate.term(self._group_index)
         return 0
 
-    async def _outcome(self, step: Callable[[], Awaitable[None]]) -> str:
+    async def _outcome(self, step: Callable[[], Awaitable[None]], *, extra_s: float = 0.0) -> str:
         """Carry out a step within the service's time limit, and return its error or ""."""
         try:
             require_manager(self.config)
-            async with asyncio.timeout(self.config.timeout_s + STEP_S):
+            async with asyncio.timeout(self.config.timeout_s + STEP_S + extra_s):
                 await step()
         except TimeoutError:
             return f"it was not ready within {self.config.timeout_s:g} s"
@@ -253,6 +302,7 @@ class ManagedService:
         await self._wait_for_lease_unit()
         if not self._term():
             return
+        self._former_workers = None
         needs_restart = bool(self._unit) and await self._needs_restart()
         if self._tunnel:
             await self._tunnel.load(self._contents, self._restart, needs_restart=needs_restart)
@@ -261,7 +311,7 @@ class ManagedService:
         elif service.reload:
             await self._commands.run("the reload", ["/bin/sh", "-c", service.reload])
         elif self._unit:
-            await systemctl(self._commands, "reload-or-restart", self._unit)
+            await self._reload_unit()
         while self._term() and (self._unit or service.status):
             await asyncio.sleep(STEP_S)
             if error := await self._why_down():
@@ -270,6 +320,55 @@ class ManagedService:
                 await self._ask_status()
                 return
 
+    async def _reload_unit(self) -> None:
+        """Reload the unit, and wait for the new workers of a program that has some."""
+        if self.config.preset.replaces_workers:
+            self._former_workers = await self._workers()
+        await systemctl(self._commands, "reload-or-restart", self._unit)
+        deadline = time.monotonic() + self.config.timeout_s / 2
+        while time.monotonic() < deadline and await self._has_ignored_reload():
+            await asyncio.sleep(STEP_S)
+        await self._require_new_workers()
+
+    async def _require_new_workers(self) -> None:
+        """Require that the program has not ignored its last reload."""
+        if await self._has_ignored_reload():
+            hint = f"see journalctl -u {self._unit}"
+            raise ServiceError(f"{self._unit} still runs with its former files; {hint}")
+
+    async def _has_ignored_reload(self) -> bool:
+        """Return True if the last reload should have started new workers, and there are none."""
+        return self._former_workers is not None and await self._workers() <= self._former_workers
+
+    async def _workers(self) -> set[int]:
+        """Return the children of the unit's main process."""
+        state = await self._read_unit()
+        return await asyncio.to_thread(child_processes, state.main_pid)
+
+    async def _watch(self) -> None:
+        """Require that a unit which has just got new files stays up for `STABLE_S`."""
+        if not self._unit:
+            return
+        runs = self._record.runs
+        began_at = time.monotonic()
+        while self._term():
+            state = await self._read_unit()
+            if runs.crashes:
+                raise ServiceError(f"{self._unit} ended soon after it had got its files")
+            if not state.can_crash:
+                return
+            # A restart by hand, or for merged DHCP leases, is no crash.
+            if state.is_running and time.monotonic() >= max(began_at, state.started_at) + STABLE_S:
+                await self._require_new_workers()
+                return
+            await asyncio.sleep(STEP_S)
+
+    async def _read_unit(self) -> UnitState:
+        """Return the unit's state, and count a crash that it shows."""
+        state = await read_unit(self._commands, self._unit)
+        self._record.runs.observe(state, now=time.monotonic())
+        return state
+
     async def _needs_restart(self) -> bool:
         """Let systemd read changed unit files, and return True if a reload would not do."""
         listed = self.config.files + self.config.node_files
@@ -277,7 +376,7 @@ class ManagedService:
         commands = self._commands
         if has_unit_file or (await read_unit(commands, self._unit)).need_daemon_reload == "yes":
             await systemctl(commands, "daemon-reload")
-        if await self._why_down():
+        if await self._why_down() or self._record.runs.keeps_crashing:
             return True
         if self._tunnel:
             return False  # The tunnel knows which of its changes need a restart.
@@ -286,12 +385,13 @@ class ManagedService:
     async def _restart(self) -> None:
         """Start the unit afresh, whatever its state and its start limit."""
         await self._commands.attempt(["systemctl", "reset-failed", self._unit])
+        self._record.runs.expect_restart()
         await systemctl(self._commands, "restart", self._unit)
 
     async def _why_down(self) -> str:
         """Return why the unit or its tunnel is not up, or ""."""
         if self._unit:
-            state = await read_unit(self._commands, self._unit)
+            state = await self._read_unit()
             if state.active_state == "failed":
                 return f"{self._unit} has failed"
             if not state.is_running:
@@ -325,6 +425,7 @@ class ManagedService:
         """Keep the unit stopped, and raise ServiceError if a takeover could not start it."""
         record = self._record
         record.load_error = ""  # The next start reads the installed files.
+        record.runs = RunHistory()
         has_failed = False
         if self._unit:
             state = await read_unit(self._commands, self._unit)

@@ -2,21 +2,26 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple
 
 from hafw.config.model import ClusterConfig
-from hafw.config.presets import preset_of
 from hafw.durable import replace_file
 from hafw.services.commands import ServiceCommands, ServiceError
+from hafw.services.radvd_file import translated_file
+from hafw.services.unit_state import PROPERTIES, UnitState
 
 UNIT_DIRECTORY = Path("/etc/systemd/system")
 DROP_IN = "00-hafw-services.conf"
 """The name sorts first, so that an operator's drop-ins can override the settings."""
+COPY = "00-hafw-services.copy"
+"""The translated file of radvd. Like the drop-in beside it, it must exist from the boot on."""
+_RADVD_START = "ExecStart=\nExecStart=/usr/sbin/radvd --logmethod stderr_clean --config {file}\n"
 _HEADER = "# hafwd writes this file from `services` in cluster.yaml.\n"
+HANDOVER_UNIT = "hafw-handover.service"
+_SERVICE = f"[Unit]\nBefore={HANDOVER_UNIT}\n"
 _FOLLOWER = """\
-[Unit]
 PartOf=hafw-active@{group}.target
 After=hafw-active@{group}.target
 StartLimitIntervalSec=0
@@ -27,44 +32,33 @@ TimeoutStopSec=2
 """With BindsTo= instead of the condition, the start of an enabled unit would fail at each boot,
 and so would the upgrade of its package on a BACKUP.
 """
-_PROPERTIES = ("LoadState", "ActiveState", "SubState", "Job", "NeedDaemonReload")
-
-
-class UnitState(NamedTuple):
-    """The `_PROPERTIES` of a unit, as org.freedesktop.systemd1(5) defines them."""
-
-    load_state: str
-    active_state: str
-    sub_state: str
-    job: str
-    need_daemon_reload: str
-
-    @property
-    def is_running(self) -> bool:
-        """True if the unit has started, and has not ended since."""
-        return self.active_state in ("active", "reloading")
-
-    @property
-    def is_changing(self) -> bool:
-        """True while systemd starts or stops the unit. The pause after a crash does not count."""
-        if self.sub_state == "auto-restart":
-            return False
-        return bool(self.job) or self.active_state in ("activating", "deactivating")
+_FOLLOWER_MARK = b"\nPartOf=hafw-active@"
 
 
 async def read_unit(commands: ServiceCommands, unit: str) -> UnitState:
     """Return the state of a unit. Raises ServiceError, also if systemd could not start it."""
-    argv = ["systemctl", "show", "--property", ",".join(_PROPERTIES), unit]
+    argv = ["systemctl", "show", "--property", ",".join(PROPERTIES), unit]
     values = {}
     for line in (await commands.run("systemctl show", argv)).splitlines():
         key, _, value = line.partition("=")
         values[key] = value
-    state = UnitState(*(values.get(key, "") for key in _PROPERTIES))
+    state = UnitState(*(values.get(key, "") for key in PROPERTIES))
     if state.load_state == "not-found":
         raise ServiceError(f"{unit} is not installed")
     if state.load_state != "loaded":
         raise ServiceError(f"{unit} is {'masked' if state.load_state == 'masked' else 'invalid'}")
     return state
+
+
+def child_processes(parent: str) -> set[int]:
+    """Return the IDs of the living children of a process."""
+    children = set()
+    for file in Path("/proc").glob("[0-9]*/stat"):
+        with suppress(OSError, ValueError):
+            state, its_parent = file.read_bytes().rpartition(b")")[2].split()[:2]
+            if its_parent == parent.encode() and state != b"Z":
+                children.add(int(file.parent.name))
+    return children
 
 
 async def systemctl(commands: ServiceCommands, *arguments: str) -> None:
@@ -73,38 +67,58 @@ async def systemctl(commands: ServiceCommands, *arguments: str) -> None:
     await commands.run(" ".join(argv), argv)
 
 
-def drop_ins(config: ClusterConfig, node: str) -> dict[str, str]:
-    """Return the drop-in of each unit that needs one on a gateway, by the unit's name. Pure."""
-    texts = {}
+def drop_ins(config: ClusterConfig, node: str, contents: Mapping[str, bytes]) -> dict[Path, bytes]:
+    """Return the files that hafwd adds to a gateway's units, given the services' files. Pure."""
+    files = {}
+    for service in config.services_of(node).values():
+        if not service.unit:
+            continue
+        directory = UNIT_DIRECTORY / f"{service.unit_name}.d"
+        text = _HEADER + _SERVICE
+        if service.is_active_only:
+            text += _FOLLOWER.format(group=config.service_groups(service)[0])
+        else:
+            text += "[Service]\n"
+        for setting in service.preset.service_settings:
+            text += f"{setting}\n"
+        if copy := translated_file(config, node, service, contents):
+            files[directory / COPY] = copy
+            text += _RADVD_START.format(file=directory / COPY)
+        files[directory / DROP_IN] = text.encode()
     for group in config.followed_groups(node):
-        units = config.active_units(group)
-        if units:
-            texts[f"hafw-active@{group}.target"] = f"{_HEADER}[Unit]\nWants={' '.join(units)}\n"
-        for unit in units:
-            texts[unit] = _HEADER + _FOLLOWER.format(group=group)
-            for setting in preset_of(unit).service_settings:
-                texts[unit] += f"{setting}\n"
-    return texts
+        if units := config.active_units(group):
+            text = f"{_HEADER}[Unit]\nWants={' '.join(units)}\n"
+            files[UNIT_DIRECTORY / f"hafw-active@{group}.target.d" / DROP_IN] = text.encode()
+    return files
 
 
-def write_drop_ins(texts: dict[str, str]) -> bool:
+def following_units() -> set[str]:
+    """Return the units that the present drop-ins bind to a group's role. Raises OSError."""
+    units = set()
+    for file in UNIT_DIRECTORY.glob(f"*.service.d/{DROP_IN}"):
+        if _FOLLOWER_MARK in file.read_bytes():
+            units.add(file.parent.name.removesuffix(".d"))
+    return units
+
+
+def write_drop_ins(wanted: dict[Path, bytes]) -> bool:
     """Make these the only drop-ins of hafwd. Return True if a file has changed. Raises OSError."""
-    wanted = {UNIT_DIRECTORY / f"{unit}.d" / DROP_IN: text for unit, text in texts.items()}
-    present = set(UNIT_DIRECTORY.glob(f"*.d/{DROP_IN}"))
+    present = {*UNIT_DIRECTORY.glob(f"*.d/{DROP_IN}"), *UNIT_DIRECTORY.glob(f"*.d/{COPY}")}
     has_changed = False
     for file in present - wanted.keys():
         file.unlink()
         with suppress(OSError):
             file.parent.rmdir()
         has_changed = True
-    for file, text in wanted.items():
-        if file in present and file.read_bytes() == text.encode():
+    for file, content in wanted.items():
+        if file in present and file.read_bytes() == content:
             continue
         # hafwd's umask would hide the files, about which systemd warns.
         if not file.parent.exists():
             file.parent.mkdir()
             file.parent.chmod(0o755)
-        replace_file(file, text.encode(), mode=0o644)
-        file.chmod(0o644)
+        mode = 0o600 if file.name == COPY else 0o644
+        replace_file(file, content, mode=mode)
+        file.chmod(mode)
         has_changed = True
     return has_changed

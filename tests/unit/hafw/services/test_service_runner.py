@@ -168,11 +168,15 @@ def test_a_backup_checks_an_edited_file_at_once(tmp_path, monkeypatch):
 
 def test_drop_ins_are_written_once_and_removed(tmp_path, monkeypatch):
     monkeypatch.setattr(systemd, "UNIT_DIRECTORY", tmp_path)
-    texts = systemd.drop_ins(config_with(unit="radvd"), "gw1")
-    assert texts.keys() == {"radvd.service", "hafw-active@main.target"}
-    assert systemd.write_drop_ins(texts)
-    assert not systemd.write_drop_ins(texts)
+    files = systemd.drop_ins(config_with(unit="radvd"), "gw1", {})
+    assert {file.parent.stem for file in files} == {"radvd.service", "hafw-active@main.target"}
+    assert systemd.write_drop_ins(files)
+    assert not systemd.write_drop_ins(files)
+    assert systemd.following_units() == {"radvd.service"}
     own = tmp_path / "radvd.service.d/override.conf"
     own.touch()
-    assert systemd.write_drop_ins(systemd.drop_ins(config_with(unit="radvd", run_on="all"), "gw1"))
+    everywhere = config_with(unit="radvd", run_on="all")
+    assert systemd.write_drop_ins(systemd.drop_ins(everywhere, "gw1", {}))
+    assert systemd.following_units() == set()
+    assert systemd.write_drop_ins(systemd.drop_ins(config_with(), "gw1", {}))
     assert list(tmp_path.glob("*.d/*")) == [own]
