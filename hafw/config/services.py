@@ -146,7 +146,7 @@ class ServiceConfig(Model):
         elif not re.fullmatch(_UNIT, self.unit_name) or self.unit.endswith(_OTHER_UNIT_TYPES):
             message = "must be the name of a systemd service, such as dnsmasq or wg-quick@wg0"
             problems.append(Violation("unit", message))
-        elif re.match(r"hafwd\.|hafw-(boot\.|lease@)", self.unit_name):
+        elif re.match(r"hafwd\.|hafw-(boot\.|handover\.|lease@)", self.unit_name):
             problems.append(Violation("unit", "must not be one of hafw's own units"))
         elif self.tunnel and not self.covers(self.tunnel_file):
             problems.append(Violation("unit", f"needs {self.tunnel_file} in `files`"))

@@ -18,6 +18,7 @@ from hafw.durable import replace_file
 from hafw.paths import NodePaths
 from hafw.roles.commands import has_systemd
 from hafw.services.commands import ServiceCommands, ServiceError
+from hafw.services.radvd_file import radvd_problem
 from hafw.services.record import directory_of
 from hafw.services.systemd import read_unit
 from hafw.services.wireguard_file import check_tunnel
@@ -47,6 +48,7 @@ async def check_services(
         try:
             await _check_unit(commands, service, contents)
             await _check_copies(commands, service, contents, deleted, directory_of(paths))
+            _check_advertisements(config, paths.node, service, contents)
         except ServiceError as error:
             return f"service {name}: {error}"
         except OSError as error:
@@ -89,6 +91,14 @@ async def _check_unit(
     template = re.sub(r"@.*", "@.service", service.unit_name)
     if service.unit and has_systemd() and names.isdisjoint({service.unit_name, template}):
         await read_unit(commands, service.unit_name)
+
+
+def _check_advertisements(
+    config: ClusterConfig, node: str, service: ServiceConfig, contents: Mapping[str, bytes]
+) -> None:
+    """Raise ServiceError if radvd would not advertise the VIPs' router with these files."""
+    if problem := radvd_problem(config, node, service, contents, has_systemd=has_systemd()):
+        raise ServiceError(problem)
 
 
 async def _check_copies(

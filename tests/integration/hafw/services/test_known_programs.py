@@ -168,7 +168,7 @@ def test_dnsmasq_checks_the_new_files_together_with_the_others(tmp_path, monkeyp
 def test_radvd_checks_a_file_without_its_interface(tmp_path, monkeypatch):
     shell(f"dpkg -x {sys.prefix}/programs/radvd_*.deb {tmp_path}/radvd")
     monkeypatch.setattr(commands, "PATH", f"{tmp_path}/radvd/usr/sbin")
-    text = "interface hv9-lan {\nAdvSendAdvert on;\nprefix 2001:db8::/64 {};\n};\n"
+    text = "interface hv1-lan {\nAdvSendAdvert on;\nprefix 2001:db8::/64 {};\n};\n"
     assert problems("radvd", {"/etc/radvd.conf": text}) == []
     (problem,) = problems("radvd", {"/etc/radvd.conf": text.replace(" on", " yes")})
     assert "/etc/radvd.conf, line 2" in problem

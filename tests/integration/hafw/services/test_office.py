@@ -217,10 +217,11 @@ def test_the_backup_restores_dhcp_dns_and_the_vpn(office):
         backup.wait("systemctl is-active dnsmasq")
 
 
-def test_removed_services_are_left_to_systemd(office):
+def test_removed_services_run_on_no_gateway(office):
     active, backup = roles(office)
     active.run("sed -i '/^services:/,/^[a-z]/{/^services:/d;/^ /d}' /etc/hafw/cluster.yaml")
     active.run("hafwctl config apply")
     for host in (active, backup):
-        host.wait("systemctl is-active dnsmasq; ! ip link show wg0")
+        host.wait("! ip link show wg0")
+        assert host.tried("systemctl is-active dnsmasq || systemctl is-enabled dnsmasq").returncode
         assert host.run("find /etc/systemd/system -name '*hafw-services*'") == ""
