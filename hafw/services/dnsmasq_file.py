@@ -42,7 +42,8 @@ _NAMES = (
     "listen-address", "bind-interfaces", "no-dhcp-interface", "no-dhcpv4-interface",
     "no-dhcpv6-interface", "dhcp-range", "dhcp-option", "dhcp-option-force", "dhcp-host",
     "dhcp-relay", "dhcp-leasefile", "dhcp-lease-max", "enable-ra", "log-facility", "tftp-no-fail",
-    "dhcp-mac", "dhcp-match", "dhcp-vendorclass", "dhcp-userclass", "tag-if",
+    "dhcp-mac", "dhcp-match", "dhcp-vendorclass", "dhcp-userclass", "tag-if", "dhcp-boot",
+    "dhcp-ignore",
 )  # fmt: skip
 _OPTION = re.compile(rf"[ \t\r\f\v]*({'|'.join(_NAMES)})(?![\w-])")
 _PIECE = re.compile(r'"((?:[^"\\]|\\.)*)"|(?<!\S)(#.*)|(,)|([^",#]+|.)')
