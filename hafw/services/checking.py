@@ -9,6 +9,7 @@ import asyncio
 import os
 import re
 import tempfile
+from codecs import BOM_UTF8, BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Collection, Mapping
 from pathlib import Path
 
@@ -16,19 +17,20 @@ from hafw.config.model import ClusterConfig
 from hafw.config.services import ServiceConfig
 from hafw.durable import replace_file
 from hafw.paths import NodePaths
+from hafw.policy.store.generations import ServiceReview
 from hafw.roles.commands import has_systemd
+from hafw.services import dnsmasq_file
 from hafw.services.commands import ServiceCommands, ServiceError
+from hafw.services.dnsmasq_rules import dnsmasq_objections
+from hafw.services.file_view import FileView, printable
+from hafw.services.other_files import other_files
 from hafw.services.radvd_file import radvd_problem
 from hafw.services.record import directory_of
 from hafw.services.systemd import read_unit
 from hafw.services.wireguard_file import check_tunnel
 
-DNSMASQ_FILE = "/etc/dnsmasq.conf"
-DNSMASQ_DIRECTORY = "/etc/dnsmasq.d"
-_DNSMASQ_IGNORED = (".dpkg-dist", ".dpkg-old", ".dpkg-new")
-"""The endings that Debian's /etc/default/dnsmasq excludes."""
-_DNSMASQ_INCLUDE = re.compile(rb'(?m)^([ \t]*conf-(?:file|dir)[ \t]*=[ \t]*"?)(/[^\s,"]*)')
-RADVD_FILE = "/etc/radvd.conf"
+_PLACE = re.compile(r"(?m)at line (\d+) of (/.*)$|^(/[^:\n]*):(\d+) ")
+"""How dnsmasq and radvd name the line that they refuse."""
 
 
 async def check_services(
@@ -60,20 +62,35 @@ async def check_services(
     return [problem for problem in problems if problem]
 
 
-async def check_files(commands: ServiceCommands, service: ServiceConfig, root: str = "") -> None:
+async def check_files(
+    commands: ServiceCommands, service: ServiceConfig, root: str = "", view: FileView | None = None
+) -> None:
     """Test a service's files below `root`, or the installed ones. Raises ServiceError."""
     if service.check:
         listed = service.files + service.node_files
         first = root + listed[0] if listed else ""
         variables = {"HAFW_ROOT": root, "HAFW_FILE": first}
         await commands.run("the check", ["/bin/sh", "-c", service.check], variables=variables)
-    elif service.program == "wireguard":
+    elif service.tunnel:
         await asyncio.to_thread(_check_tunnel_file, root, service.tunnel_file)
-    elif service.program:
-        result = await commands.attempt(_test_command(service, root))
-        if result.error:
-            place = _place_of_error(result.error_output, service, root)
-            raise commands.failure(f"{service.program}'s check{place}", result)
+    elif service.preset.test_command:
+        await _run_own_test(commands, service, root, view or FileView())
+
+
+def own_reviews(
+    config: ClusterConfig, paths: NodePaths, view: FileView, changed: Collection[str]
+) -> dict[str, ServiceReview]:
+    """Return what speaks against this gateway's services, although their programs would start."""
+    digests = other_files(config, paths, view)
+    reviews = {}
+    for name, service in config.services_of(paths.node).items():
+        objections = [service.preset.objection] if service.preset.objection else []
+        if service.preset.has_dnsmasq_options:
+            objections += dnsmasq_objections(config, paths.node, service, view)
+        reviews[name] = ServiceReview(
+            name in changed, bool(service.check), tuple(objections), digests.get(name)
+        )
+    return reviews
 
 
 def require_manager(service: ServiceConfig) -> None:
@@ -109,68 +126,73 @@ async def _check_copies(
     parent: Path,
 ) -> None:
     """Test the files in a temporary directory. Raises ServiceError and OSError."""
-    if not (service.check or service.program):
+    if not (service.check or service.tunnel or service.preset.test_command):
         return
     await asyncio.to_thread(parent.mkdir, mode=0o700, parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=parent) as root:
-        await asyncio.to_thread(_stage, service, contents, deleted, root)
-        await check_files(commands, service, root)
+        view = FileView(contents, deleted)
+        await asyncio.to_thread(_stage, service, contents, view, root)
+        await check_files(commands, service, root, view)
 
 
 def _stage(
-    service: ServiceConfig, contents: Mapping[str, bytes], deleted: Collection[str], root: str
+    service: ServiceConfig, contents: Mapping[str, bytes], view: FileView, root: str
 ) -> None:
-    """Write the files that the check reads below `root`. Raises OSError."""
+    """Write the files that the check reads below `root`. Raises ServiceError and OSError."""
     files = {path: contents[path] for path in service.paths_in(contents) if path in contents}
-    for directory in service.directories:
+    directories = service.directories
+    if service.preset.has_dnsmasq_options:
+        found = dnsmasq_file.DnsmasqFiles(view)
+        if found.missing and not service.check:
+            include = found.missing[0]
+            raise ServiceError(
+                f"{include.place}: {printable(include.path)} does not exist; create and list it, "
+                "or remove the line"
+            )
+        directories += [dnsmasq_file.DIRECTORY, *(each.path for each in found.named("conf-dir"))]
+        files |= dict.fromkeys(found.repeated, b"")
+        for path in found.option_files:  # The unlisted ones may conflict with the new ones.
+            files[path] = dnsmasq_file.redirected(view.read(path) or b"", root)
+    for directory in directories:
         Path(root + directory).mkdir(parents=True, exist_ok=True)
-    if service.program == "dnsmasq":
-        Path(root + DNSMASQ_DIRECTORY).mkdir(parents=True, exist_ok=True)  # It may be empty.
-        files = _whole_dnsmasq_configuration(files, deleted, root)
     for path, content in files.items():
         copy = Path(root + path)
         copy.parent.mkdir(parents=True, exist_ok=True)
         replace_file(copy, content, mode=0o700, durable=False)
 
 
-def _whole_dnsmasq_configuration(
-    new: dict[str, bytes], deleted: Collection[str], root: str
-) -> dict[str, bytes]:
-    """Add dnsmasq's other files, which may conflict, and point all includes at the copies."""
-    installed = [Path(DNSMASQ_FILE), *Path(DNSMASQ_DIRECTORY).glob("*")]
-    files = {str(path): path.read_bytes() for path in installed if path.is_file()} | new
-    copied = {Path(path) for path in files} | {Path(path).parent for path in files}
-    for gone in deleted:  # An include of such a file still leads to the copies, and so fails.
-        files.pop(gone, None)
-
-    def redirect(include: re.Match[bytes]) -> bytes:
-        """Return an include with the path of the copy, if there is one."""
-        if Path(os.fsdecode(include[2])) not in copied:
-            return include[0]
-        return include[1] + os.fsencode(root) + include[2]
-
-    return {path: _DNSMASQ_INCLUDE.sub(redirect, content) for path, content in files.items()}
-
-
-def _test_command(service: ServiceConfig, root: str) -> list[str]:
-    """Return the command with which dnsmasq or radvd tests what Debian's unit would read."""
-    if service.program == "radvd":
-        file = root + RADVD_FILE if service.covers(RADVD_FILE) else RADVD_FILE
-        return ["radvd", "--configtest", "--logmethod", "stderr_clean", "--config", file]
-    file = root + DNSMASQ_FILE
-    argv = ["dnsmasq", "--test", f"--conf-file={file if Path(file).exists() else os.devnull}"]
-    if Path(root + DNSMASQ_DIRECTORY).is_dir():
-        argv.append(",".join([f"--conf-dir={root}{DNSMASQ_DIRECTORY}", *_DNSMASQ_IGNORED]))
-    return argv
+async def _run_own_test(
+    commands: ServiceCommands, service: ServiceConfig, root: str, view: FileView
+) -> None:
+    """Let a program test what Debian's unit would make it read. Raises ServiceError."""
+    arguments = await asyncio.to_thread(_file_arguments, service, root, view)
+    result = await commands.attempt([*service.preset.test_command, *arguments])
+    if not result.error:
+        return
+    if root:  # The copies are gone when somebody reads the output.
+        result = result._replace(stderr=result.stderr.replace(os.fsencode(root), b""))
+    place = ""
+    if found := _PLACE.search(result.error_output):
+        path = found[2] or found[3]
+        content = await asyncio.to_thread(view.read, path)
+        if content is not None:  # Anything else may be a quotation from a file.
+            place = f" of {printable(path)}, line {found[1] or found[4]},"
+            if content.startswith((BOM_UTF8, BOM_UTF16_LE, BOM_UTF16_BE)):
+                place += " which must be saved as UTF-8 without a byte order mark,"
+    raise commands.failure(f"{service.program}'s check{place}", result)
 
 
-def _place_of_error(output: str, service: ServiceConfig, root: str) -> str:
-    """Return the file and line that dnsmasq or radvd has named, as words for a message."""
-    for path in service.paths_in(re.findall(rf"(?m) of {re.escape(root)}(/.*)$", output)):
-        copy = re.escape(root + path)
-        if found := re.search(rf"(?m)at line (\d+) of {copy}$|^{copy}:(\d+) ", output):
-            return f" of {path}, line {found[1] or found[2]},"
-    return ""
+def _file_arguments(service: ServiceConfig, root: str, view: FileView) -> list[str]:
+    """Return the arguments with which a program's test finds its files."""
+    if not service.preset.has_dnsmasq_options:
+        main_file = service.preset.reads[0]
+        return [root + main_file if service.covers(main_file) else main_file]
+    arguments = [f"--conf-file={os.devnull}"]
+    for option in dnsmasq_file.arguments(view):
+        if option.name in dnsmasq_file.INCLUDES and option.path != os.devnull:
+            value = ",".join([root + option.path, *option.values[1:]])
+            arguments.append(f"--{option.name}={value}")
+    return arguments
 
 
 def _check_tunnel_file(root: str, path: str) -> None:

@@ -93,9 +93,7 @@ class DnsmasqFiles:
         """The files that dnsmasq skips, because it has read them under another name."""
         self.missing: list[Option] = []
         """The includes that lead nowhere, with which dnsmasq does not start."""
-        self.arguments = _arguments(view)
-        """The options of the command line, and the main file."""
-        for option in self.arguments:
+        for option in arguments(view):
             self._add(option, 0)
 
     def named(self, *names: str) -> list[Option]:
@@ -207,8 +205,11 @@ def _is_read(name: str, suffixes: tuple[str, ...]) -> bool:
     return (not wanted or name.endswith(wanted)) and not name.endswith(ignored)
 
 
-def _arguments(view: FileView) -> list[Option]:
-    """Return the options that Debian's /usr/share/dnsmasq/systemd-helper starts dnsmasq with."""
+def arguments(view: FileView) -> list[Option]:
+    """Return the options that Debian's /usr/share/dnsmasq/systemd-helper starts dnsmasq with.
+
+    The main file counts as one of them. hafw runs no shell, so it skips a value with a variable.
+    """
     content = view.read(DEFAULTS_FILE)
     if content is None:
         content = b""
@@ -229,15 +230,18 @@ def _arguments(view: FileView) -> list[Option]:
             pairs = [(_VARIABLE_OPTIONS[variable], word) for word in words]
         else:
             continue
-        options = [Option(name, split_values(text), DEFAULTS_FILE, number) for name, text in pairs]
+        options = []
+        for name, text in pairs:
+            if set(text).isdisjoint("$`"):
+                options.append(Option(name, split_values(text), DEFAULTS_FILE, number))
         if re.search(rf"\$\{{?{variable}", found[2]):
             options = by_variable.get(variable, []) + options
         by_variable[variable] = options
-    arguments = [option for options in by_variable.values() for option in options]
-    has_other_file = any(option.name == "conf-file" for option in arguments)
+    taken = [option for options in by_variable.values() for option in options]
+    has_other_file = any(option.name == "conf-file" for option in taken)
     if not has_other_file and view.size(MAIN_FILE) is not None:
-        arguments.append(Option("conf-file", (MAIN_FILE,), DEFAULTS_FILE, 0))
-    return arguments
+        taken.append(Option("conf-file", (MAIN_FILE,), DEFAULTS_FILE, 0))
+    return taken
 
 
 def _command_line(words: list[str]) -> Iterator[tuple[str, str]]:

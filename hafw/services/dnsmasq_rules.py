@@ -37,7 +37,7 @@ _OPTION_NAMES = {
     "121": _ROUTES,
     "249": _ROUTES,
 }
-_THIS_MACHINE = ("0.0.0.0", "[::]", "[fd00::]", "[fe80::]")  # noqa: S104
+_THIS_MACHINE = ("0.0.0.0", "[::]", "[fd00::]", "[fe80::]")
 """The values for which dnsmasq puts in an address of the interface."""
 _ADVERTISING = ("ra-only", "slaac", "ra-names", "ra-stateless", "ra-advrouter")
 _TAG_PREFIXES = ("tag:", "net:")
@@ -207,9 +207,8 @@ class _Judge:
         hosts = f"the hosts on {segment.name}"
         vips = segment.vips_of(4)
         if is_on_card:
-            defaults = [("router", _ROUTER, True), ("name server", _NAME_SERVER, self._serves_dns)]
-            for role, name, is_sent in defaults:
-                if self._names_the_card(name, pool, segment, by_default=is_sent):
+            for role, name in (("router", _ROUTER), ("name server", _NAME_SERVER)):
+                if self._names_the_card(name, pool, segment):
                     harm = f"{hosts} would get the gateway's own address as their {role}"
                     yield self._off_the_card(segment, harm, pool.option)
         elif not self._has_dhcp_at_vip(segment):
@@ -237,21 +236,19 @@ class _Judge:
                     addresses += [str(address.ip) for address in own if address.version == 6]
             remedy = f"add the line `listen-address={','.join(addresses)}`"
             yield pool.option, f"{hosts} would get no answer by DHCPv6; {remedy}"
-        elif is_on_card and self._service.is_active_only:
-            if self._names_the_card(_NAME_SERVER6, pool, segment, by_default=self._serves_dns):
-                harm = f"{hosts} would get the gateway's own address as their name server"
-                line = f"dhcp-option={_NAME_SERVER6},[{segment.vips_of(6)[0]}]"
-                yield pool.option, f"{harm}; name the VIP with `{line}`"
+        elif is_on_card and self._names_the_card(_NAME_SERVER6, pool, segment):
+            harm = f"{hosts} would get the gateway's own address as their name server"
+            line = f"dhcp-option={_NAME_SERVER6},[{segment.vips_of(6)[0]}]"
+            yield pool.option, f"{harm}; name the VIP with `{line}`"
 
-    def _names_the_card(
-        self, name: str, pool: _Range, segment: _Segment, *, by_default: bool
-    ) -> bool:
+    def _names_the_card(self, name: str, pool: _Range, segment: _Segment) -> bool:
         """Return True if a host that is served on the card may get its address in an option."""
         options = [option for option in self._options if option.name == name]
         if any(value in _THIS_MACHINE for option in options for value in option.values):
             return True
         tags = {segment.port.device, *map(_without_prefix, pool.labels)}
-        return by_default and not any(option.tags <= tags for option in options)
+        has_default = name == _ROUTER or self._serves_dns
+        return has_default and not any(option.tags <= tags for option in options)
 
     def _advertisements(self, pool: _Range, segment: _Segment) -> _Objections:
         """Refuse router advertisements, which would come from the card."""
@@ -289,13 +286,12 @@ class _Judge:
             names += [_NAME_SERVER, _NAME_SERVER6]
         for option in self._options:
             for address in _addresses(option.values) if option.name in names else ():
-                is_server = option.name in (_NAME_SERVER, _NAME_SERVER6)
+                is_own_server = option.name not in (_ROUTER, _ROUTES) and address in self._vips
                 if self._is_gateways(address):
                     yield option.option, self._not_a_vip(address)
-                elif is_server and address in self._vips:
-                    if not self._listens(self._vips[address], [address]):
-                        harm = f"the VIP {address} would answer no DNS queries"
-                        yield option.option, f"{harm}; add the line {_ALL_VIPS}"
+                elif is_own_server and not self._listens(self._vips[address], [address]):
+                    harm = f"the VIP {address} would answer no DNS queries"
+                    yield option.option, f"{harm}; add the line {_ALL_VIPS}"
         for relay in self._files.named("dhcp-relay"):
             for address in _addresses(relay.values[:1]):
                 is_shared = relay.file not in self._service.node_files
@@ -331,14 +327,11 @@ class _Judge:
     def _tag_users(self, tag: str) -> list[Option]:
         """Return the options for IPv4 hosts that depend on a tag."""
         forms = {tag, f"!{tag}"}
-        users = []
-        for each in self._options:
-            if forms & each.tags and not each.name.startswith("option6:"):
-                users.append(each.option)
-        for option in self._files.named("dhcp-host", "dhcp-boot", "dhcp-ignore", "tag-if"):
-            if any(f"tag:{form}" in option.values for form in forms):
-                users.append(option)
-        return users
+        ipv4 = [each for each in self._options if not each.name.startswith("option6:")]
+        users = [each.option for each in ipv4 if forms & each.tags]
+        others = self._files.named("dhcp-host", "dhcp-boot", "dhcp-ignore", "tag-if")
+        words = {f"tag:{form}" for form in forms}
+        return users + [option for option in others if words.intersection(option.values)]
 
     def _bindings(self) -> _Objections:
         """Refuse `bind-interfaces` with what this gateway may lack, since dnsmasq would end."""

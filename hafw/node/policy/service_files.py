@@ -26,8 +26,9 @@ from hafw.node.runtime.component import ON_TICK, WHEN_WOKEN, NextPass, Reconcile
 from hafw.policy.store.files import PolicyStore
 from hafw.policy.store.generations import Decision, PolicyAnswer, ReplacedFile
 from hafw.services.bundle import ServiceBundle, contents_of, diff_lines
-from hafw.services.checking import check_services
+from hafw.services.checking import check_services, own_reviews
 from hafw.services.disk import declared_paths, read_service_file, stored_bundle
+from hafw.services.file_view import FileView
 from hafw.services.installer import FileInstaller, InstallReport
 
 TOPIC = "service-files"
@@ -111,7 +112,11 @@ class ServiceFiles(Reconciler):
             shown = await asyncio.to_thread("\n".join, islice(lines, SHOWN_LINES_MAX))
             replaced.append(ReplacedFile(self._paths.node, path, shown))
         absent = tuple(path for path in bundle.files if _stamp(path) == errno.ENOENT)
-        return PolicyAnswer(replaced=tuple(replaced), absent=absent)
+        if _vips(config) != _vips(self._config):
+            changed = list(config.services)
+        view = FileView(contents, deleted)
+        reviews = await asyncio.to_thread(own_reviews, config, self._paths, view, changed)
+        return PolicyAnswer(replaced=tuple(replaced), absent=absent, reviews=reviews)
 
     async def take(
         self, head: Decision, fetch: Callable[[str], Awaitable[None]], *, is_late: bool = False
@@ -297,6 +302,11 @@ class ServiceFiles(Reconciler):
         for service, path in sorted(edited.items()):
             found.append(hafwd.SERVICE_FILE_EDITED(service=service, file=path))
         return found
+
+
+def _vips(config: ClusterConfig) -> list[object]:
+    """Return the VIPs and what names their interfaces. A service's files may depend on both."""
+    return [(group.vrid, group.vips) for group in config.groups.values()]
 
 
 def _is_rolled_back(head: Decision) -> bool:

@@ -40,6 +40,7 @@ from hafw.node.policy.requests import ChangeRequest, RevisionOperations, check_p
 from hafw.node.revision.edits import check_base, is_applied_again
 from hafw.node.revision.result import NodeProgress, RevisionResult
 from hafw.node.revision.service_plan import ServicePlan, ServicePlanner
+from hafw.node.revision.service_review import review_services
 from hafw.node.revision.witness import WitnessAnswer, WitnessClient
 from hafw.node.runtime.component import ON_TICK, NextPass, Reconciler
 from hafw.policy.store.generations import ALIASES, Decision, Generation, PolicyAnswer, TryRevision
@@ -237,6 +238,7 @@ class RevisionLeader(Reconciler):
             raise answers
         if isinstance(witnesses, BaseException):
             raise witnesses
+        warnings += review_services(answers, is_rollback=request.verb == "rollback")
         way_back = await self._services.way_back(head, new.services, answers)
         new = replace(new, services_back=way_back.bundle)
         states = {name: answer.cluster for name, answer in answers.items()}

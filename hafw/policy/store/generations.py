@@ -379,6 +379,17 @@ class ReplacedFile(msgspec.Struct, frozen=True):
     """The beginning of the difference. It may quote a secret, so only hafwctl shows it."""
 
 
+class ServiceReview(msgspec.Struct, frozen=True):
+    """What one gateway has found out about a service of a tested revision."""
+
+    is_changed: bool = False
+    """True if the revision changes the service, or the VIPs."""
+    has_own_check: bool = False
+    objections: tuple[str, ...] = ()
+    digests: dict[str, list[str]] | None = None
+    """The keyed digests of the files that the program reads and no revision carries, if known."""
+
+
 class PolicyAnswer(msgspec.Struct, frozen=True, omit_defaults=True):
     """A gateway's reply to any policy request.
 
@@ -397,5 +408,6 @@ class PolicyAnswer(msgspec.Struct, frozen=True, omit_defaults=True):
     replaced: tuple[ReplacedFile, ...] = ()
     absent: tuple[str, ...] = ()
     """The paths of a tested bundle at which the gateway has no file."""
+    reviews: dict[str, ServiceReview] = {}
     failing: tuple[str, ...] = ()
     """The services whose files were changed last, and that do not work on the gateway."""

@@ -11,7 +11,7 @@ import pytest
 
 from hafw.kernel.netns import entered
 from hafw.paths import NodePaths
-from hafw.services import checking, commands
+from hafw.services import checking, commands, dnsmasq_file
 from hafw.services.commands import ServiceCommands, ServiceError
 from hafw.services.wireguard import sync_peers
 from hafw.services.wireguard_file import check_tunnel, parse_tunnel
@@ -143,8 +143,9 @@ def test_peers_and_their_routes_follow_the_file(tunnel):
 def test_dnsmasq_checks_the_new_files_together_with_the_others(tmp_path, monkeypatch):
     main = tmp_path / "dnsmasq.conf"
     directory = tmp_path / "dnsmasq.d"
-    monkeypatch.setattr(checking, "DNSMASQ_FILE", str(main))
-    monkeypatch.setattr(checking, "DNSMASQ_DIRECTORY", str(directory))
+    monkeypatch.setattr(dnsmasq_file, "MAIN_FILE", str(main))
+    monkeypatch.setattr(dnsmasq_file, "DIRECTORY", str(directory))
+    monkeypatch.setattr(dnsmasq_file, "DEFAULTS_FILE", str(tmp_path / "default"))
     directory.mkdir()
     main.write_text(f"conf-dir={directory}/,*.conf\ndhcp-leasefile=/a\n")
     own = directory / "office.conf"
@@ -161,7 +162,21 @@ def test_dnsmasq_checks_the_new_files_together_with_the_others(tmp_path, monkeyp
     renamed = {directory / "renamed.conf": "cache-size=9"}
     assert problems("dnsmasq", renamed)
     assert problems("dnsmasq", renamed, deleted=[str(own)]) == []
-    assert problems("dnsmasq", {main: f"conf-file={own}"}, deleted=[str(own)])
+    (problem,) = problems("dnsmasq", {main: f"conf-file={own}"}, deleted=[str(own)])
+    assert f"{main}, line 1: {own} does not exist" in problem
+
+    main.write_text("")
+    forgotten = directory / "office.conf.bak"
+    forgotten.write_text("\n\nmistake")
+    (problem,) = problems("dnsmasq", {own: "cache-size=9"})
+    assert f"{forgotten}, line 3" in problem
+    assert f"line 3 of {forgotten}" in Path(problem.split()[-1]).read_text()
+
+    forgotten.unlink()
+    (directory / "link.conf").symlink_to(own)
+    assert problems("dnsmasq", {own: "cache-size=8"}) == []
+    (problem,) = problems("dnsmasq", {own: "\ufeffcache-size=8"})
+    assert "byte order mark" in problem
 
 
 @pytest.mark.long
