@@ -55,8 +55,8 @@ PLANS = {
     "lossy gw1 links; deploy gw2 no-smtp",
     "new-classifier": "helpers log_refused remote-witness: "
     "apply gw1 classifier; rollback gw2; trial gw2 netmap; detour",
-    "full-disk": "acknowledged may_differ.files may_differ.ports may_differ.routes "
-    "may_differ.tunnels: fill gw2 disk; fill wit disk; off gw1",
+    "full-disk": "acknowledged may_differ.ports may_differ.routes may_differ.tunnels: "
+    "fill gw2 disk; fill wit disk; off gw1",
     "missing-interface": "devices.mgmt link-local-vip pruning-cards self-test spare-mac: "
     "filter backups; compete backups; remove gw1 dmz; retire gw2",
     # Other faults.
