@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hafw.conditions.model import FAILURE, Kind
+from hafw.conditions.model import FAILURE, WARNING, Kind
 
 SERVICE_FAILED = Kind(
     "service_failed",
@@ -13,3 +13,11 @@ SERVICE_FAILED = Kind(
     extra=["groups"],
 )
 """The service has failed on this gateway, or could not start if the gateway took over."""
+
+ENDPOINT_UNRESOLVED = Kind(
+    "endpoint_unresolved",
+    WARNING,
+    "service {service} cannot dial the peer in {file}, because its name does not resolve",
+    "correct the Endpoint, or try its name on {node} with `getent ahosts`; hafwd keeps trying",
+)
+"""The tunnel works for its other peers. Only the first such peer of a service is reported."""

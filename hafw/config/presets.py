@@ -5,6 +5,7 @@ Code asks a service's preset for a property, and never compares the name of a pr
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Literal, NamedTuple
 
 
@@ -40,6 +41,7 @@ class Preset(NamedTuple):
     """The path of a file in radvd's syntax, in which hafw replaces the names of interfaces."""
 
 
+_WG_QUICK_STARTUP = Path(__file__).parent.with_name("services") / "wg-quick.bash"
 GENERAL = Preset()
 PRESETS = {
     # SIGHUP does not make dnsmasq read its configuration.
@@ -73,7 +75,12 @@ PRESETS = {
             "SuccessExitStatus=SIGKILL",
         ),
     ),
-    "wg-quick@": Preset("wireguard", is_tunnel=True),
+    # A host name that does not resolve would keep the tunnel down for all peers.
+    "wg-quick@": Preset(
+        "wireguard",
+        is_tunnel=True,
+        service_settings=(f'Environment="BASH_ENV={_WG_QUICK_STARTUP}"',),
+    ),
 }
 """The presets by the name of a unit, or of a template with its `@`."""
 

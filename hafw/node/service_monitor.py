@@ -50,9 +50,13 @@ class ServiceMonitor(Component):
 
     def conditions(self) -> list[Condition]:
         """Return a failure for each service that does not work or could not start."""
-        return [
-            _condition(service, service.failure) for service in self._services if service.failure
-        ]
+        found = []
+        for service in self._services:
+            if service.failure:
+                found.append(_condition(service, service.failure))
+            elif places := service.unresolved:
+                found.append(units.ENDPOINT_UNRESOLVED(service=service.name, file=places[0]))
+        return found
 
     async def _watch(self, service: ManagedService) -> None:
         """Poll a service on every second tick, until cancelled."""

@@ -27,7 +27,7 @@ from hafw.services.other_files import other_files
 from hafw.services.radvd_file import radvd_problem
 from hafw.services.record import directory_of
 from hafw.services.systemd import read_unit
-from hafw.services.wireguard_file import check_tunnel
+from hafw.services.wireguard_check import check_start, check_tunnel
 
 _PLACE = re.compile(r"(?m)at line (\d+) of (/.*)$|^(/[^:\n]*):(\d+) ")
 """How dnsmasq and radvd name the line that they refuse."""
@@ -128,6 +128,9 @@ async def _check_copies(
     """Test the files in a temporary directory. Raises ServiceError and OSError."""
     if not (service.check or service.tunnel or service.preset.test_command):
         return
+    if service.tunnel and not service.check:
+        await asyncio.to_thread(_check_new_tunnel, service, contents)
+        return
     await asyncio.to_thread(parent.mkdir, mode=0o700, parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=parent) as root:
         view = FileView(contents, deleted)
@@ -198,8 +201,16 @@ def _file_arguments(service: ServiceConfig, root: str, view: FileView) -> list[s
 def _check_tunnel_file(root: str, path: str) -> None:
     """Raise ServiceError unless wg-quick's file below `root` is valid."""
     try:
-        check_tunnel(Path(root + path).read_bytes().decode(errors="replace"))
+        check_start(path, {path: Path(root + path).read_bytes()})
     except OSError as error:
         raise ServiceError(f"{path}: {error.strerror}") from None
     except ValueError as error:
-        raise ServiceError(f"{path}: {error}") from None
+        raise ServiceError(str(error)) from None
+
+
+def _check_new_tunnel(service: ServiceConfig, contents: Mapping[str, bytes]) -> None:
+    """Raise ServiceError unless an apply may give a tunnel these files."""
+    try:
+        check_tunnel(service, contents, can_restart=has_systemd() or bool(service.reload))
+    except ValueError as error:
+        raise ServiceError(str(error)) from None

@@ -13,6 +13,7 @@ from hafw.config.services import ServiceConfig
 from hafw.durable import replace_file
 from hafw.paths import NodePaths
 from hafw.services.unit_state import RunHistory
+from hafw.services.wireguard_setup import LoadedTunnel
 
 
 class ServiceRecord(msgspec.Struct):
@@ -25,6 +26,7 @@ class ServiceRecord(msgspec.Struct):
     load_error: str = ""
     tunnel_digest: str = ""
     """The `restart_digest` of the file with which the tunnel was started."""
+    loaded_tunnel: LoadedTunnel | None = None
     failure: str = ""
     """Why the service counts as failed, or ""."""
     active_failure: str = ""

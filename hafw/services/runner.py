@@ -196,6 +196,11 @@ class ManagedService:
         """Why the service does not work here, or could not start. It is empty if all is well."""
         return self._record.failure
 
+    @property
+    def unresolved(self) -> list[str]:
+        """The file and line of each of a tunnel's peers whose name does not resolve."""
+        return self._tunnel.unresolved if self._tunnel else []
+
     async def load(self, contents: Mapping[str, bytes], rewritten: Collection[str]) -> str:
         """Reload the service if it has changed, and return the error of its last reload or ""."""
         record = self._record

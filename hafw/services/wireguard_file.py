@@ -1,4 +1,4 @@
-"""Parse and validate a file of wg-quick(8), or the output of ``wg showconf``. Pure.
+"""Parse a file of wg-quick(8), or the output of ``wg showconf``. Pure.
 
 `wg` cannot test a file without an interface and a name server, and its errors quote keys.
 """
@@ -8,14 +8,15 @@ from __future__ import annotations
 import hashlib
 import re
 from dataclasses import dataclass, field
-from ipaddress import ip_interface, ip_network
+from ipaddress import ip_address, ip_interface, ip_network
+from typing import NamedTuple
 
 from hafw.config.fields import Network
 
-_KEY = r"[A-Za-z0-9+/]{42}[AEIMQUYcgkosw048]="
+KEY = r"[A-Za-z0-9+/]{42}[AEIMQUYcgkosw048]="
 _SETTINGS = {
     "[interface]": {
-        "PrivateKey": _KEY,
+        "PrivateKey": KEY,
         "ListenPort": r"(?P<u16>[0-9]{1,5})",
         "FwMark": r"(?i:off)|[0-9]{1,10}|0x[0-9a-fA-F]{1,8}",
         "Address": r".*",
@@ -29,14 +30,22 @@ _SETTINGS = {
         "SaveConfig": r"(?i:true|false)",
     },
     "[peer]": {
-        "PublicKey": _KEY,
-        "PresharedKey": _KEY,
+        "PublicKey": KEY,
+        "PresharedKey": KEY,
         "AllowedIPs": r"[^,]+(,[^,]+)*",
         "Endpoint": r"(\[[\w:.%-]+\]|[\w:.-]+):(?P<u16>[0-9]{1,5})",
         "PersistentKeepalive": r"(?i:off)|(?P<u16>[0-9]{1,5})",
     },
 }
 """The pattern of each setting's value without its spaces, by section."""
+
+
+class Setting(NamedTuple):
+    """One line of [Interface]."""
+
+    line: int
+    name: str
+    value: str
 
 
 @dataclass
@@ -67,15 +76,20 @@ class TunnelPeer:
 class TunnelFile:
     """The settings of a tunnel's [Interface] in their order, and its peers by public key."""
 
-    settings: list[tuple[str, str]] = field(default_factory=list, repr=False)
+    settings: list[Setting] = field(default_factory=list, repr=False)
     connected: list[Network] = field(default_factory=list)
     """The networks of the interface's own addresses."""
     peers: dict[str, TunnelPeer] = field(default_factory=dict)
 
+    def value(self, name: str) -> str:
+        """Return the last value of a setting of [Interface], or ""."""
+        values = [setting.value for setting in self.settings if setting.name == name]
+        return values[-1] if values else ""
+
     @property
     def table(self) -> str:
         """The routing table of the peers' networks: a name, a number, "auto" or "off"."""
-        return dict(self.settings).get("Table") or "auto"
+        return self.value("Table") or "auto"
 
     @property
     def networks(self) -> set[Network]:
@@ -87,9 +101,10 @@ class TunnelFile:
 
     @property
     def restart_digest(self) -> str:
-        """A digest of what wg-quick sets up only at its start."""
+        """A digest of what wg-quick sets up only at its start, as 0.10.0 has stored it."""
+        settings = [(setting.name, setting.value) for setting in self.settings]
         defaults = sorted(network.version for network in self.networks if not network.prefixlen)
-        parts = (self.settings, defaults if self.table == "auto" else [])
+        parts = (settings, defaults if self.table == "auto" else [])
         return hashlib.sha256(repr(parts).encode()).hexdigest()
 
     def needs_route(self, network: Network) -> bool:
@@ -102,8 +117,20 @@ class TunnelFile:
         return network.prefixlen > 0
 
 
+def host_name(endpoint: str) -> str:
+    """Return the name in an endpoint, or "" if it has an address."""
+    host = endpoint.rpartition(":")[0].strip("[]")
+    try:
+        ip_address(host)
+    except ValueError:
+        return host
+    return ""
+
+
 def parse_tunnel(text: str) -> TunnelFile:
     """Parse a tunnel's file. Raises ValueError with the line, and never with its text."""
+    if text.startswith(("\ufeff", "\ufffd\ufffd")):
+        raise ValueError("line 1 has a byte order mark; save the file as UTF-8 without one")
     tunnel = TunnelFile()
     peers: list[TunnelPeer] = []
     section = ""
@@ -124,7 +151,7 @@ def parse_tunnel(text: str) -> TunnelFile:
                 if section == "[peer]":
                     _set_in_peer(peers[-1], key, compact)
                 else:
-                    _set_in_interface(tunnel, key, value.strip())
+                    _set_in_interface(tunnel, Setting(number, key, value.strip()))
             except ValueError:
                 raise ValueError(f"line {number} has an invalid {key}") from None
     for peer in peers:
@@ -137,23 +164,6 @@ def parse_tunnel(text: str) -> TunnelFile:
     return tunnel
 
 
-def check_tunnel(text: str) -> None:
-    """Raise ValueError unless a file is valid, and fit to be shared by the gateways."""
-    tunnel = parse_tunnel(text)
-    settings = dict(tunnel.settings)
-    if settings.get("SaveConfig", "").lower() == "true":
-        raise ValueError("SaveConfig would overwrite the applied file; remove it")
-    if not settings.keys() & {"PrivateKey", "PostUp"}:
-        raise ValueError("[Interface] has no PrivateKey")
-    lines: dict[Network, int] = {}
-    for peer in tunnel.peers.values():
-        for network in peer.networks:
-            # WireGuard would silently take the address away from the first peer.
-            first = lines.setdefault(network, peer.line)
-            if first != peer.line:
-                raise ValueError(f"the peers in lines {first} and {peer.line} share AllowedIPs")
-
-
 def _validated(pattern: str, value: str) -> str:
     """Return a value without its spaces, as `wg` reads it. Raises ValueError."""
     compact = re.sub(r"[ \t]", "", value)
@@ -163,11 +173,11 @@ def _validated(pattern: str, value: str) -> str:
     return compact
 
 
-def _set_in_interface(tunnel: TunnelFile, key: str, value: str) -> None:
+def _set_in_interface(tunnel: TunnelFile, setting: Setting) -> None:
     """Store a setting of [Interface]. Raises ValueError."""
-    tunnel.settings.append((key, value))
-    if key == "Address":
-        addresses = value.replace(",", " ").split()
+    tunnel.settings.append(setting)
+    if setting.name == "Address":
+        addresses = setting.value.replace(",", " ").split()
         tunnel.connected += [ip_interface(address).network for address in addresses]
 
 

@@ -9,12 +9,14 @@ from pathlib import Path
 
 import pytest
 
+from hafw.config.services import ServiceConfig
 from hafw.kernel.netns import entered
 from hafw.paths import NodePaths
-from hafw.services import checking, commands, dnsmasq_file
-from hafw.services.commands import ServiceCommands, ServiceError
-from hafw.services.wireguard import sync_peers
-from hafw.services.wireguard_file import check_tunnel, parse_tunnel
+from hafw.services import checking, commands, dnsmasq_file, wireguard
+from hafw.services.commands import ServiceError
+from hafw.services.record import ServiceRecord
+from hafw.services.wireguard import Tunnel
+from hafw.services.wireguard_file import parse_tunnel
 from tests.support.config_edits import edited
 from tests.support.waiting import wait_for
 
@@ -30,6 +32,7 @@ ONE_PEER = f"{INTERFACE}[Peer]\nPublicKey = {FIRST}\nAllowedIPs = 10.8.0.2, fd08
 def _run_directory(tmp_path, monkeypatch):
     monkeypatch.setenv("HAFW_RUN_ROOT", str(tmp_path))
     monkeypatch.setattr(checking, "has_systemd", lambda: False)
+    monkeypatch.setattr(wireguard, "has_systemd", lambda: False)
 
 
 def shell(script):
@@ -49,10 +52,6 @@ def tunnel():
         finally:
             process.terminate()
             shell(f"ip netns delete {TUNNEL}")
-
-
-def sync(text):
-    asyncio.run(sync_peers(ServiceCommands(PATHS, "vpn", 20), TUNNEL, parse_tunnel(text)))
 
 
 def peers():
@@ -96,29 +95,17 @@ def test_the_parser_reads_a_file_as_wg_quick_does(tunnel, tmp_path):
         assert parsed == (None if refused else peers()), line
 
 
-@pytest.mark.parametrize(
-    ("text", "words"),
-    [
-        ("", "no PrivateKey"),
-        (INTERFACE.replace("=\n", "\n"), "^line 2 has an invalid PrivateKey$"),
-        (f"{INTERFACE}{PRIVATE}", "^line 4 is not a setting of its section$"),
-        (f"{INTERFACE}SaveConfig = true", "SaveConfig"),
-        (f"{ONE_PEER}PublicKey = {SECOND}", "line 7"),
-        (f"{ONE_PEER}[Peer]\nPublicKey = {FIRST}", "same key"),
-        (f"{ONE_PEER}[Peer]\nPublicKey = {SECOND}\nAllowedIPs = fd08::2/128", "share AllowedIPs"),
-    ],
-    ids=["empty", "short-key", "bare-key", "saved", "no-header", "same-key", "same-address"],
-)
-def test_a_harmful_tunnel_file_is_refused(text, words):
-    with pytest.raises(ValueError, match=words):
-        check_tunnel(text)
-
-
 def test_peers_and_their_routes_follow_the_file(tunnel):
     def routes():
         shown = shell("ip route show proto boot; ip -6 route show proto boot")
         return [line.split()[0] for line in shown.splitlines()]
 
+    def sync(text):
+        asyncio.run(managed.load({path: text.encode()}, None, needs_restart=False))
+
+    path = f"/etc/wireguard/{TUNNEL}.conf"
+    service = ServiceConfig(unit=f"wg-quick@{TUNNEL}", files=[path])
+    managed = Tunnel(service, PATHS, "vpn", ServiceRecord(), asyncio.Lock())
     second = f"{ONE_PEER}[Peer]\nPublicKey = {SECOND}\n"
     sync(ONE_PEER)
     shell(f"wg set {TUNNEL} peer {FIRST} endpoint 192.0.2.7:7")
@@ -136,6 +123,8 @@ def test_peers_and_their_routes_follow_the_file(tunnel):
     shell("ip route add blackhole 10.6.0.0/16")
     with pytest.raises(ServiceError, match="ip route add"):
         sync(f"{second}AllowedIPs = 10.6.0.0/16")
+    with pytest.raises(ServiceError, match="needs a restart"):
+        sync(f"{INTERFACE}MTU = 1300")
     sync(INTERFACE)
     assert (peers(), routes()) == ({}, ["blackhole"])
 
