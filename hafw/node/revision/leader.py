@@ -238,7 +238,8 @@ class RevisionLeader(Reconciler):
             raise answers
         if isinstance(witnesses, BaseException):
             raise witnesses
-        warnings += review_services(answers, is_rollback=request.verb == "rollback")
+        edited = [each.path for each in wanted.services.changes]
+        warnings += review_services(answers, edited, is_rollback=request.verb == "rollback")
         way_back = await self._services.way_back(head, new.services, answers)
         new = replace(new, services_back=way_back.bundle)
         states = {name: answer.cluster for name, answer in answers.items()}

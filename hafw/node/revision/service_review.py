@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from itertools import pairwise
 
 from hafw.errors import RefusedError
@@ -14,11 +14,14 @@ LINES_MAX = 20
 """The most objections, and the most files, that are named for one service."""
 
 
-def review_services(answers: Mapping[str, PolicyAnswer], *, is_rollback: bool) -> list[str]:
+def review_services(
+    answers: Mapping[str, PolicyAnswer], edited: Sequence[str] = (), *, is_rollback: bool
+) -> list[str]:
     """Return the warnings about a tested revision's services. Raises RefusedError.
 
     Only a change of the service itself is refused. A flaw in one service must not hold up the
-    revocation of a VPN user, and a rollback may be the way out of a failure.
+    revocation of a VPN user, and a rollback may be the way out of a failure. `edited` has the
+    paths that the revision changes, which a program reads at its next start even after a refusal.
     """
     by_service: dict[str, dict[str, ServiceReview]] = {}
     for node in sorted(answers):
@@ -33,6 +36,8 @@ def review_services(answers: Mapping[str, PolicyAnswer], *, is_rollback: bool) -
         lines += [f"service {name}: {text}" for text in _objections(reviews)]
         lines = refusals if is_refused else warnings
         lines += [f"service {name}: {text}" for text in _differences(reviews)]
+    if refusals and edited:
+        refusals.append(f"the edits stay on this gateway only: {', '.join(edited[:LINES_MAX])}")
     if refusals:
         raise RefusedError("\n".join(refusals) + f" {UNCHANGED}")
     return warnings

@@ -160,8 +160,8 @@ def test_a_view_notices_a_new_file(tmp_path):
 )
 def test_only_an_apply_that_changes_the_service_is_refused(pair, keys, files, words):
     pair.configure(**keys)
-    with pytest.raises(RefusedError, match=words):
-        review_services(pair.answers(files, {}), is_rollback=False)
+    with pytest.raises(RefusedError, match=f"(?s){words}.*this gateway only: /etc/edited"):
+        review_services(pair.answers(files, {}), ["/etc/edited"], is_rollback=False)
     assert review_services(pair.answers(files, {}), is_rollback=True)
     assert review_services(pair.answers(files, {}, changed=()), is_rollback=False)
 
