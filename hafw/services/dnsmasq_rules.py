@@ -362,7 +362,7 @@ class _Judge:
         for option in self._files.named("dhcp-leasefile", "dhcp-lease-max"):
             is_usual = posixpath.dirname(option.file) == dnsmasq_file.DIRECTORY
             is_usual = is_usual or option.file == dnsmasq_file.MAIN_FILE
-            is_listed = self._service.covers(option.file)
+            is_listed = option.file in self._service.files
             if option.file == dnsmasq_file.DEFAULTS_FILE or not (is_usual or is_listed):
                 harm = f"hafw would not find {option.name} here when it replicates the leases"
                 yield option, f"{harm}; move it to a file in {dnsmasq_file.DIRECTORY}/"

@@ -22,7 +22,7 @@ ip -n {HOST} address add 192.0.2.10/24 dev eth0; ip -n {HOST} link set eth0 up
 ip netns exec {GATEWAY} sh -ec '
   ip link add hv1-lan link lan0 type macvlan mode bridge
   ip address add 192.0.2.1/24 dev lan0; ip address add {VIP}/32 dev hv1-lan
-  cd /proc/sys/net/ipv4/conf; echo 1 >all/arp_ignore
+  cd /proc/sys/net/ipv4/conf; echo 1 >all/arp_ignore; echo 2 >all/arp_announce
   for name in all lan0 hv1-lan; do echo 0 >$name/rp_filter; done
   for name in lo lan0 hv1-lan; do ip link set $name up; done'
 """
