@@ -159,7 +159,7 @@ class _HookChecker:
             self.peer_files[path] = tunnel
 
     def _check_path(self, place: str, path: str) -> None:
-        """Require that revisions carry a path, and queue it for `check_scripts` if it is one."""
+        """Require that revisions carry a path, and queue a script for `check_scripts`."""
         pattern = re.sub(r"\$\{?\w+\}?", "*", posixpath.normpath(path))
         if re.search(r"[*?\[]", path):
             directory = posixpath.dirname(pattern) + "/"
@@ -173,6 +173,6 @@ class _HookChecker:
             if pattern + "/" not in self._service.directories:
                 raise ValueError(f"{place} reads {path}; list it in `files`")
         content = self._contents.get(pattern, b"")
-        is_script = content.startswith(b"#!") or (content and pattern.endswith(".sh"))
-        if is_script and pattern not in self._scripts:
+        may_be_script = content and b"\0" not in content and not pattern.endswith(".conf")
+        if may_be_script and pattern not in self._scripts:
             self._scripts.append(pattern)

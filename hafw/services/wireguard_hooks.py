@@ -93,7 +93,8 @@ def paths_read(hook: str) -> list[str]:
     paths = []
     for words in commands_of(hook):
         if posixpath.basename(words[0]) not in _WRITERS:
-            paths += _OWN_PATH.findall(" ".join(words))
+            arguments = [word for word in words if not word.startswith("PATH=")]
+            paths += _OWN_PATH.findall(" ".join(arguments))
     return paths
 
 

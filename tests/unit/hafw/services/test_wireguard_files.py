@@ -118,7 +118,11 @@ def test_the_files_that_hooks_use_are_checked_too():
     others = {**OTHERS, SCRIPT: f"#!/bin/sh\nwg addconf $1 {PEERS}\n"}
     check_tunnel(*service_with(main, others))
     for path, text, words in (
-        (SCRIPT, "#!/bin/sh\nIPT=/sbin/iptables\n", f"{SCRIPT}: line 2 changes the firewall"),
+        (
+            SCRIPT,
+            "PATH=/usr/local/bin:/bin\nIPT=/sbin/iptables",
+            f"{SCRIPT}: line 2 changes the firewall",
+        ),
         (KEY, SHARED[1:], f"{KEY}: line 1"),
         (PEERS, "[Interface]\nMTU = 1300", f"{PEERS}: line 2: MTU"),
         (PEERS, PEER, f"line 1 of {PEERS} have the same key"),
