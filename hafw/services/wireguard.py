@@ -17,6 +17,7 @@ from ipaddress import ip_network
 from pathlib import Path
 
 from hafw.config.services import ServiceConfig
+from hafw.durable import replace_file
 from hafw.kernel.device_list import index_of
 from hafw.paths import NodePaths
 from hafw.roles.commands import has_systemd
@@ -196,7 +197,7 @@ class Tunnel:
             parent = directory_of(self._paths)
             with suppress(OSError), tempfile.TemporaryDirectory(dir=parent) as directory:
                 file = Path(directory, f"{self._interface}.conf")
-                file.write_text(loaded.stop_file, encoding="utf-8")
+                replace_file(file, loaded.stop_file.encode(), mode=0o600, durable=False)
                 await self._commands.attempt(["wg-quick", "down", str(file)])
         await systemctl(self._commands, "stop", self._service.unit_name)
         await remove_tunnel(self._commands, self._interface)
