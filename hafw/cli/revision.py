@@ -117,7 +117,7 @@ def _print_replaced(files: Iterable[ReplacedFile]) -> None:
         copies = NodePaths(file.node).replaced_files
         click.echo(
             f"hafwctl: warning: {file.node} has its own version of {file.path}. The revision "
-            f"replaces it, and keeps a copy under {copies}",
+            f"replaces or removes it, and keeps a copy under {copies}",
             err=True,
         )
         click.echo(file.diff, err=True)

@@ -50,7 +50,9 @@ def own_trees(monkeypatch):
     async def check(config, paths, contents, deleted):
         current_node().checked_without = deleted
         refused = f"invalid on {paths.node}".encode()
-        files = [path for service in config.services.values() for path in service.files]
+        files = [
+            path for service in config.services.values() for path in service.paths_in(contents)
+        ]
         return [f"{path} fails its check" for path in files if contents.get(path) == refused]
 
     os_path = SimpleNamespace(lexists=lambda path: os.path.lexists(own(path)))
@@ -353,12 +355,233 @@ def test_a_gateway_that_cannot_write_is_less_preferred_and_cannot_revert(world, 
     assert not world.gw2.faults
 
 
-def test_an_old_copy_that_is_saved_over_a_newer_file_gets_a_warning(world):
+@pytest.mark.parametrize("gateway", ["gw1", "gw2"])
+@pytest.mark.parametrize("later", [None, (DNS, "scanner\n"), (VPN, "ann\ndora\n")])
+def test_an_old_copy_that_is_saved_over_a_newer_file_is_refused(world, gateway, later):
+    node = world.nodes[gateway]
     write(world.gw1, VPN, "ann\n")
     change(world, world.gw1)
-    write(world.gw2, VPN, "ann\nbob\ncarl\n")
-    (warning,) = change(world, world.gw2, dry_run=True).warnings
+    if later:
+        write(world.gw1, *later)
+        change(world, world.gw1)
+    write(node, VPN, "ann\nbob\ncarl\n")
+    with pytest.raises(RefusedError, match=f"{VPN} is based on an older revision .*--force"):
+        change(world, node)
+    assert b"bob" not in node.loaded[VPN]
+    (warning,) = change(world, node, force=True).warnings
     assert VPN in warning
+    assert in_force(world, VPN) == "ann\nbob\ncarl\n"
+
+
+def test_second_thoughts_need_no_force(world):
+    for text in ("ann\nbob\ncral\n", "ann\nbob\ncarl\n", "ann\nbob\n", "ann\n"):
+        write(world.gw1, VPN, text)
+        change(world, world.gw1)
+    change(world, world.gw1, "rollback")
+    write(world.gw2, VPN, "ann\nbob\ndora\nemil\n")
+    change(world, world.gw2)
+    change(world, world.gw1, "rollback")
+    write(world.gw2, VPN, "ann\nbob\ndora\nemil\n")
+    change(world, world.gw2)
+    assert in_force(world, VPN) == "ann\nbob\ndora\nemil\n"
+
+
+def test_a_revision_that_adds_a_node_must_not_change_a_service(world):
+    links = "{sync0: {device: sync0, address: 203.0.113.10/25}}"
+    node = f"  wit2: {{id: 10, role: witness, links: {links}}}\n"
+    world.gw1.edit(BOTH.replace("\nnodes:\n", f"\nnodes:\n{node}"))
+    assert change(world, world.gw1, dry_run=True).restart
+    write(world.gw1, VPN, "fatal")
+    with pytest.raises(RefusedError, match=f"adds wit2 and also changes {VPN}"):
+        change(world, world.gw1)
+
+
+# ---- directories -------------------------------------------------------------------------------
+
+DIRECTORY = BOTH.replace(DNS, "/dns/")
+
+
+def names(node):
+    return sorted(file.name for file in on(node, "/dns").iterdir())
+
+
+@pytest.fixture
+def listed(world):
+    world.gw1.edit(DIRECTORY)
+    assert not change(world, world.gw1).warnings
+    return world
+
+
+def test_files_come_and_go_in_a_directory_from_either_gateway(listed):
+    write(listed.gw2, EXTRA, "scanner")
+    listed.run(2)
+    assert (codes(listed.gw1), codes(listed.gw2)) == ([], ["service_file_edited"])
+    result = change(listed, listed.gw2)
+    assert [entry["text"] for entry in result.changes] == [f"{EXTRA} is added"]
+    assert (result.warnings, result.replaced, codes(listed.gw2)) == ([], [], [])
+    assert in_force(listed, EXTRA) == "scanner"
+    on(listed.gw1, DNS).unlink()
+    listed.run(2)
+    assert codes(listed.gw1) == ["service_file_edited"]
+    change(listed, listed.gw1)
+    assert having(listed, DNS) == []
+    assert DNS not in listed.gw2.loaded
+    result = change(listed, listed.gw2, "rollback", number=2)
+    assert not result.warnings
+    assert names(listed.gw1) == names(listed.gw2) == ["hosts"]
+    assert not change(listed, listed.gw1).changed
+
+
+@pytest.mark.parametrize("cause", ["reload", "trial"])
+def test_an_undo_removes_a_file_that_was_added_to_a_directory(listed, cause):
+    write(listed.gw1, EXTRA, cause)
+    write(listed.gw2, EXTRA, "draft")
+    listed.gw1.fatal_content = b"reload"
+    assert not change(listed, listed.gw1, confirm_s=5.0 if cause == "trial" else 0.0).warnings
+    listed.run(10)
+    assert last(listed).undone
+    assert having(listed, EXTRA) == []
+    assert copies(listed.gw1) == {cause}
+    assert "draft" in copies(listed.gw2)
+
+
+@pytest.mark.parametrize("is_away", [False, True])
+def test_a_file_that_only_the_other_gateway_has_is_kept_as_a_copy(world, is_away):
+    write(world.gw2, EXTRA, "only here\n")
+    world.gw1.edit(DIRECTORY)
+    if is_away:
+        world.gw2.stop(power=True)
+        change(world, world.gw1)
+        world.later(0, world.gw2.start)
+        world.run(15)
+    else:
+        (replaced,) = change(world, world.gw1).replaced
+        assert (replaced.node, replaced.path) == ("gw2", EXTRA)
+        assert "-only here" in replaced.diff.splitlines()
+    assert having(world, EXTRA) == []
+    assert copies(world.gw2) == {"only here\n"}
+    write(world.gw1, DNS, "scanner\n")
+    change(world, world.gw1)
+    change(world, world.gw1, "rollback")
+    assert having(world, EXTRA) == []
+    change(world, world.gw1, "rollback", number=1)
+    assert having(world, EXTRA) == ["gw2"]
+
+
+def test_a_draft_in_a_directory_outlives_other_changes_until_it_is_discarded(listed):
+    write(listed.gw2, EXTRA, "draft")
+    write(listed.gw1, VPN, "ann\n")
+    change(listed, listed.gw1)
+    assert having(listed, EXTRA) == ["gw2"]
+    assert EXTRA not in listed.gw2.loaded
+    change(listed, listed.gw2, "discard")
+    assert (having(listed, EXTRA), copies(listed.gw2), codes(listed.gw2)) == ([], {"draft"}, [])
+
+
+def test_backups_and_subdirectories_stay_where_they_are(listed):
+    for name in (".hosts.swp", "hosts~", "#hosts#", "hosts.dpkg-old", "more/file"):
+        write(listed.gw1, f"/dns/{name}", "left alone")
+    on(listed.gw1, "/dns/.#hosts").symlink_to("an editor's lock")
+    before = names(listed.gw1)
+    assert not change(listed, listed.gw1).changed
+    assert not codes(listed.gw1)
+    write(listed.gw1, DNS, "scanner\n")
+    (warning,) = change(listed, listed.gw1).warnings
+    assert "subdirectory /dns/more/" in warning
+    change(listed, listed.gw2, "rollback")
+    assert (names(listed.gw1), names(listed.gw2)) == (before, ["hosts"])
+
+
+def test_a_link_in_a_directory_is_refused_or_fails_the_service_until_it_is_gone(listed):
+    on(listed.gw2, EXTRA).symlink_to("hosts")
+    write(listed.gw1, DNS, "scanner\n")
+    for node in (listed.gw1, listed.gw2):
+        with pytest.raises(RefusedError, match=f"{EXTRA} is a symbolic link"):
+            change(listed, node)
+    change(listed, listed.gw1, without=("gw2",))
+    listed.run(10)
+    assert "service_failed" in codes(listed.gw2)
+    on(listed.gw2, EXTRA).unlink()
+    listed.run(8)
+    assert not codes(listed.gw2)
+    assert in_force(listed, DNS) == "scanner\n"
+    assert not change(listed, listed.gw2).changed
+
+
+# ---- a variant for each gateway ----------------------------------------------------------------
+
+OSPF = "/ospf/conf"
+VARIANTS = f"{BOTH}  ospf: {{node_files: [{OSPF}]}}\n"
+
+
+def installed(world):
+    """Return the text that each gateway has at the real path, and has loaded."""
+    texts = [on(node, OSPF).read_text() for node in (world.gw1, world.gw2)]
+    assert texts == [node.loaded[OSPF].decode() for node in (world.gw1, world.gw2)]
+    return texts
+
+
+@pytest.fixture
+def varied(world):
+    for node in (world.gw1, world.gw2):
+        write(node, OSPF, f"old {node.name}")
+        write(world.gw1, f"{OSPF}.{node.name}", f"id {node.name}")
+    world.gw1.edit(VARIANTS)
+    assert {file.node for file in change(world, world.gw1).replaced} == {"gw1", "gw2"}
+    return world
+
+
+def test_each_gateway_installs_its_variant_whichever_gateway_edits_it(varied):
+    assert installed(varied) == ["id gw1", "id gw2"]
+    assert not change(varied, varied.gw2).changed
+    write(varied.gw2, f"{OSPF}.gw1", "new gw1")
+    varied.run(2)
+    assert codes(varied.gw2) == ["service_file_edited"]
+    result = change(varied, varied.gw2)
+    assert (result.warnings, result.replaced) == ([], [])
+    assert installed(varied) == ["new gw1", "id gw2"]
+    assert codes(varied.gw1) == codes(varied.gw2) == []
+    change(varied, varied.gw1, "rollback")
+    assert installed(varied) == ["id gw1", "id gw2"]
+    change(varied, varied.gw1, "rollback", number=1)
+    assert [on(node, OSPF).read_text() for node in (varied.gw1, varied.gw2)] == [
+        "old gw1",
+        "old gw2",
+    ]
+
+
+def test_each_gateway_checks_its_own_variant_and_none_may_be_missing(varied):
+    write(varied.gw1, f"{OSPF}.gw2", "invalid on gw2")
+    with pytest.raises(RefusedError, match=f"gw2: {OSPF} fails its check"):
+        change(varied, varied.gw1)
+    on(varied.gw1, f"{OSPF}.gw2").unlink()
+    with pytest.raises(RefusedError, match=f"{OSPF}.gw2 is missing"):
+        change(varied, varied.gw1)
+    assert installed(varied) == ["id gw1", "id gw2"]
+    write(varied.gw1, f"{OSPF}.gw2", "invalid on gw1")
+    assert change(varied, varied.gw1).decided
+
+
+def test_an_edit_of_the_installed_variant_is_reported_and_not_applied(varied):
+    write(varied.gw1, OSPF, "by hand")
+    result = change(varied, varied.gw1)
+    assert result.warnings == [f"the edit of {OSPF} is not applied: make it in {OSPF}.gw1"]
+    assert codes(varied.gw1) == ["service_file_edited"]
+    write(varied.gw1, f"{OSPF}.gw1", "by hand")
+    result = change(varied, varied.gw1)
+    assert (result.warnings, result.replaced, codes(varied.gw1)) == ([], [], [])
+    assert installed(varied) == ["by hand", "id gw2"]
+
+
+@pytest.mark.parametrize("text", [DIRECTORY, VARIANTS], ids=["directory", "variants"])
+def test_a_gateway_with_0_10_0_refuses_only_what_it_does_not_know(fresh, text):
+    del fresh.gw2.process.peers.channel._topics[b"\0service-layout\0"]
+    assert change(fresh, fresh.gw1, dry_run=True).changed
+    for node in ("gw1", "gw2"):
+        write(fresh.gw1, f"{OSPF}.{node}", node)
+    fresh.gw1.edit(text)
+    with pytest.raises(RefusedError, match=r"after 0\.10\.0 .* gw2 runs an earlier release"):
+        change(fresh, fresh.gw1)
 
 
 @pytest.mark.parametrize("name", ["gw2", "wit"])

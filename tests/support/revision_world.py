@@ -223,16 +223,15 @@ class Process:
 
     async def _load_services(self, contents, _rewritten):
         await asyncio.sleep(0.5)
-        self.node.loaded.update(contents)
+        self.node.loaded = dict(contents)
         return {
-            name: "the reload has failed"
-            for name, service in self.config.services.items()
-            if any(contents.get(path, b"") == self.node.fatal_content for path in service.files)
+            name: "the reload has failed" for name in self.config.services if not self._works(name)
         }
 
     def _works(self, name):
-        files = self.config.services[name].files
-        return all(self.node.loaded.get(path, b"") != self.node.fatal_content for path in files)
+        loaded = self.node.loaded
+        files = self.config.services[name].paths_in(loaded)
+        return all(loaded.get(path, b"") != self.node.fatal_content for path in files)
 
     async def _poll_raft(self):
         while True:

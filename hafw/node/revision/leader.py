@@ -39,7 +39,7 @@ from hafw.node.policy.peers import GatewayPeers
 from hafw.node.policy.requests import ChangeRequest, RevisionOperations, check_policy_base
 from hafw.node.revision.edits import check_base, is_applied_again
 from hafw.node.revision.result import NodeProgress, RevisionResult
-from hafw.node.revision.service_plan import ServicePlan, ServicePlanner
+from hafw.node.revision.service_plan import ServicePlan, ServicePlanner, require_undoable
 from hafw.node.revision.service_review import review_services
 from hafw.node.revision.witness import WitnessAnswer, WitnessClient
 from hafw.node.runtime.component import ON_TICK, NextPass, Reconciler
@@ -218,6 +218,8 @@ class RevisionLeader(Reconciler):
             raise RefusedError("\n".join(refused) + f" {UNCHANGED}")
         if request.confirm_s and self._cluster.lacks(head.cluster_id):
             raise RefusedError(f"{self._node} has not taken the last revision yet {UNCHANGED}")
+        if request.verb != "rollback":
+            require_undoable(old, wanted.config, wanted.services)
         if wanted.config.services:
             await self._services.require_support(wanted.config, request.without)
         pack, back = (manager.store.stage(text.encode()) for text in (wanted.text, in_force))
@@ -307,7 +309,8 @@ class RevisionLeader(Reconciler):
         warnings += await check_policy_base(
             manager, head, str(policy), "", refuse=not force, cluster_file=file
         )
-        services = await self._services.from_disk(head, config, force=request.force)
+        author = self._operations.author(request)
+        services = await self._services.from_disk(head, config, author, force=request.force)
         return _Candidate(
             Generation(0, pack, file=str(policy), cluster_file=str(file)), text, config, services
         )

@@ -17,7 +17,7 @@ from hafw.node.policy.generations import GenerationManager
 from hafw.node.policy.peers import TELL_S, GatewayPeers
 from hafw.node.policy.policy_files import reverts
 from hafw.node.policy.service_files import LAYOUT_TOPIC, TOPIC
-from hafw.policy.store.generations import Decision, PolicyAnswer
+from hafw.policy.store.generations import Decision, Generation, PolicyAnswer
 from hafw.services.bundle import (
     ServiceBundle,
     changed_paths,
@@ -27,6 +27,7 @@ from hafw.services.bundle import (
     file_digest,
 )
 from hafw.services.disk import collect_bundle, list_directory, read_service_file, stored_bundle
+from hafw.services.outdated import is_outdated_copy, replaces_one_line
 
 
 class ServicePlan(NamedTuple):
@@ -64,7 +65,7 @@ class ServicePlanner:
             raise RefusedError(f"{need}, and {error} {UNCHANGED}") from None
 
     async def from_disk(
-        self, head: Decision, config: ClusterConfig, *, force: bool
+        self, head: Decision, config: ClusterConfig, author: str, *, force: bool
     ) -> ServicePlan:
         """Store this gateway's files as a bundle. Raises RefusedError."""
         if not (config.services or head.services):
@@ -89,7 +90,9 @@ class ServicePlanner:
             if new.files[path] is None:
                 plan.warnings.append(f"{path} does not exist here, so no gateway will have it")
         plan.warnings.extend(left_out)
-        plan.warnings.extend(await self._reverted(head, old, new))
+        reverting = await self._reverted(head, old, new)
+        reverting |= await self._outdated(head, old, new, author, force=force)
+        plan.warnings.extend(reverting.values())
         return plan
 
     def _misplaced_edits(self, old: ServiceBundle, new: ServiceBundle) -> list[str]:
@@ -158,24 +161,59 @@ class ServicePlanner:
             return ""
         return await asyncio.to_thread(self._manager.store.stage, encode_bundle(bundle))
 
-    async def _reverted(self, head: Decision, old: ServiceBundle, new: ServiceBundle) -> list[str]:
-        """Warn of files that lack the last change, if that came from another gateway.
+    async def _outdated(
+        self, head: Decision, old: ServiceBundle, new: ServiceBundle, author: str, *, force: bool
+    ) -> dict[str, str]:
+        """Raise RefusedError if a file is an outdated copy, or else return warnings by path.
 
-        An editor that was open meanwhile saves such a file.
+        A warning is enough if the author corrects a line of their own, or repeats a change that
+        was rolled back.
         """
-        lasting = [revision for revision in head.history if not revision.undone]
-        changes = [revision for revision in lasting if revision.services != revision.services_back]
+        in_force = contents_of(old.files)
+        edits = contents_of(new.files)
+        suspects = [path for path in changed_paths(old.files, new.files) if path in edits]
+        rolled_back = set[str]()
+        warnings = {}
+        later = in_force
+        for revision in reversed(_lasting_changes(head) if suspects else []):
+            earlier = contents_of((await self._read_if_stored(revision.services_back)).files)
+            for path in suspects:
+                if path in warnings or earlier.get(path) == later.get(path):
+                    continue
+                if revision.is_rollback:
+                    rolled_back.add(path)
+                versions = earlier.get(path, b""), in_force.get(path, b""), edits[path]
+                if not (old.covers(path) and await asyncio.to_thread(is_outdated_copy, *versions)):
+                    continue
+                is_correction = revision.by == author and replaces_one_line(*versions[1:])
+                changes = f"changes of revision {revision.number} by {revision.by}"
+                if not (force or is_correction or path in rolled_back):
+                    raise RefusedError(
+                        f"{path} is based on an older revision and would revert {changes} "
+                        f"{UNCHANGED}. To compare: hafwctl config diff. To get the current files, "
+                        "save your edit, then: hafwctl config show --to /etc/hafw. To apply it "
+                        "all the same: --force"
+                    )
+                warnings[path] = f"{path} modifies or reverts {changes}"
+            later = earlier
+        return warnings
+
+    async def _reverted(
+        self, head: Decision, old: ServiceBundle, new: ServiceBundle
+    ) -> dict[str, str]:
+        """Warn of each file that lacks any of the last change, if another gateway made that."""
+        changes = _lasting_changes(head)
         if not changes or changes[-1].is_rollback or changes[-1].by.endswith(f"@{self._node}"):
-            return []
+            return {}
         newest = changes[-1]
         base = await self._read_if_stored(newest.services_back)
         versions = [contents_of(bundle.files) for bundle in (base, old, new)]
-        warnings = []
+        warnings = {}
         for path in changed_paths(old.files, new.files):
             texts = [{"": version.get(path, b"").decode("latin-1")} for version in versions]
             if path in base.files and await asyncio.to_thread(reverts, *texts):
                 what = f"revision {newest.number} by {newest.by}"
-                warnings.append(f"{path} modifies or reverts changes of {what}")
+                warnings[path] = f"{path} modifies or reverts changes of {what}"
         return warnings
 
     async def _read(self, name: str) -> ServiceBundle:
@@ -191,6 +229,36 @@ class ServicePlanner:
             return await self._read(name)
         except StateError:
             return ServiceBundle()
+
+
+def require_undoable(old: ClusterConfig, new: ClusterConfig, plan: ServicePlan) -> None:
+    """Raise RefusedError if a revision adds a node, and changes a service on the other gateways.
+
+    A new node may become a voter, so hafw could not undo that revision if the service failed.
+    """
+    added = sorted(new.nodes.keys() - old.nodes.keys())
+    if not added:
+        return
+    changed = []
+    new_variants = set[str]()
+    for name, service in new.services.items():
+        if service != old.services.get(name):
+            changed.append(f"service {name}")
+        for path in service.node_files:
+            new_variants.update(variant_path(path, node) for node in added)
+    changed += [change.path for change in plan.changes if change.path not in new_variants]
+    if changed:
+        raise RefusedError(
+            f"the revision adds {added[0]} and also changes {changed[0]}, which could not be "
+            f"undone if the service failed {UNCHANGED}. Apply the services' changes first, and "
+            "then add the node"
+        )
+
+
+def _lasting_changes(head: Decision) -> list[Generation]:
+    """Return the revisions that changed the services and were not undone, oldest first."""
+    lasting = [revision for revision in head.history if not revision.undone]
+    return [revision for revision in lasting if revision.services != revision.services_back]
 
 
 def _left_out(old: ServiceBundle, new: ServiceBundle) -> list[str]:

@@ -1,15 +1,31 @@
 """Test how the services' files are read, written and shown."""
 
+import json
 import os
 import shutil
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from hafw.config.load import parse_cluster
-from hafw.errors import StateError
-from hafw.services.bundle import BYTES_MAX, FileAccess, ServiceBundle, ServiceFile, diff_lines
-from hafw.services.disk import collect_bundle, read_service_file, write_service_file
+from hafw.errors import ConfigError, StateError
+from hafw.policy.store.generations import content_hash
+from hafw.services.bundle import (
+    BYTES_MAX,
+    FileAccess,
+    ServiceBundle,
+    ServiceFile,
+    diff_lines,
+    encode_bundle,
+    file_digest,
+)
+from hafw.services.disk import (
+    DIRECTORY_FILES_MAX,
+    collect_bundle,
+    read_service_file,
+    write_service_file,
+)
 from tests.support.own_lab import FOLDER
 
 OWN = FileAccess(os.getuid(), os.getgid(), 0o600)
@@ -82,3 +98,61 @@ def test_a_diff_has_neither_keys_nor_control_characters(text):
     lines = list(diff_lines({}, {"/file": ServiceFile(text.encode(), OWN)}, "old", "new"))
     assert len(lines) > 2
     assert not any(KEY in line or "\x1b" in line for line in lines)
+
+
+def config_with(services):
+    text = (FOLDER / "cluster.yaml").read_text()
+    return parse_cluster(Path("cluster.yaml"), f"{text}services: {{{services}}}\n")
+
+
+@pytest.mark.parametrize(
+    ("services", "message"),
+    [
+        ("a: {files: [/etc/]}", "only this service uses"),
+        ("a: {files: [/etc/hafw/gw1/]}", "hafw's own directories"),
+        ("a: {files: [/var/lib/hafw/]}", "must not be in"),
+        ("a: {files: [/etc/a//]}", "written without"),
+        ("a: {files: ['/etc/a/*.conf']}", "a directory with a final /"),
+        ("a: {files: [/etc/a/x]}, b: {files: [/etc/a/]}", "already in services.b, as part of"),
+        ("a: {files: [/etc/a/], node_files: [/etc/a/x]}", "as part of /etc/a/"),
+        ("a: {files: [/etc/x], node_files: [/etc/x]}", "already in"),
+        ("a: {files: [/etc/x.gw2]}, b: {node_files: [/etc/x]}", "x.gw2 is already in"),
+        ("a: {node_files: [/etc/a/]}", "must name one file"),
+        ("a: {node_files: [/etc/dnsmasq.d/x]}", "variants of all gateways"),
+    ],
+)
+def test_paths_that_cannot_work_are_refused(services, message):
+    with pytest.raises(ConfigError, match=message):
+        config_with(services)
+
+
+@pytest.mark.parametrize(
+    ("names", "message"),
+    [
+        (map(str, range(DIRECTORY_FILES_MAX + 1)), "more than 500 files"),
+        (["two\nlines"], r"two\\nlines' has a name that is not printable"),
+        ([os.fsdecode(b"caf\xe9")], "not printable"),
+    ],
+)
+def test_a_directory_with_too_many_files_or_an_odd_name_is_refused(tmp_path, names, message):
+    for name in names:
+        (tmp_path / name).touch()
+    with pytest.raises(StateError, match=message):
+        collect_bundle(config_with(f"a: {{files: [{tmp_path}/]}}"), ServiceBundle())
+
+
+def test_a_renamed_file_changes_its_service(tmp_path):
+    config = config_with(f"a: {{files: [{tmp_path}/]}}")
+    (tmp_path / "büro").touch()
+    before = collect_bundle(config, ServiceBundle())
+    (tmp_path / "büro").rename(tmp_path / "office")
+    assert collect_bundle(config, before).services["a"].digest != before.services["a"].digest
+
+
+def test_plain_files_make_the_same_bundle_as_in_0_10_0(tmp_path):
+    path = str(tmp_path / "file")
+    Path(path).touch()
+    bundle = collect_bundle(config_with(f"a: {{files: [{path}]}}"), ServiceBundle())
+    hashed = json.dumps([{"files": [path]}, [file_digest(bundle.files[path])]])
+    stored = msgspec.msgpack.decode(encode_bundle(bundle))["services"]
+    assert stored == {"a": {"paths": [path], "digest": content_hash(hashed.encode())}}
