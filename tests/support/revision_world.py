@@ -223,7 +223,10 @@ class Process:
 
     async def _load_services(self, contents, _rewritten):
         await asyncio.sleep(0.5)
-        self.node.loaded = dict(contents)
+        for service in self.config.services.values():
+            for path in service.paths_in(self.node.loaded):
+                self.node.loaded.pop(path, None)
+        self.node.loaded.update(contents)
         return {
             name: "the reload has failed" for name in self.config.services if not self._works(name)
         }
