@@ -66,8 +66,9 @@ class DhcpReplication(Component):
         self._group = config.service_groups(service)[0]
         self._session = os.urandom(8)
         self._table = DhcpTable()
+        listed = service.files + service.node_files
         self._file = LeaseFileReconciler(
-            self._table, service.files, self._is_active, self._restart, self._wake_senders, log
+            self._table, listed, self._is_active, self._restart, self._wake_senders, log
         )
         self._senders = {
             peer: DhcpSender(peer, peers, self._table, self._encode, lambda: self._file.is_active)

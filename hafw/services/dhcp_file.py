@@ -56,11 +56,14 @@ def stamp_of(path: Path) -> FileStamp:
 def option_files(declared: Iterable[str]) -> list[Path]:
     """Return the existing files that may have dnsmasq's options, the service's own ones last."""
     files = [MAIN_FILE]
-    with suppress(FileNotFoundError):
-        files += sorted(
-            file for file in _DIRECTORY.iterdir() if not _IGNORED_NAME.fullmatch(file.name)
-        )
-    files += map(Path, declared)
+    for path in (_DIRECTORY, *map(Path, declared)):
+        if not path.is_dir():
+            files.append(path)
+            continue
+        with suppress(FileNotFoundError):
+            files += sorted(
+                file for file in path.iterdir() if not _IGNORED_NAME.fullmatch(file.name)
+            )
     return [file for file in files if file.is_file()]
 
 

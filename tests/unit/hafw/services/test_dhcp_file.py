@@ -21,3 +21,10 @@ def test_only_a_writer_of_the_former_file_counts_as_dnsmasq(tmp_path, monkeypatc
     else:
         with found:
             assert found.read() == b"former"
+
+
+def test_the_options_may_be_in_a_listed_directory(tmp_path):
+    for name in ("leases.conf", "leases.conf~"):
+        (tmp_path / name).touch()
+    found = dhcp_file.option_files([f"{tmp_path}/"])
+    assert [file.name for file in found if file.parent == tmp_path] == ["leases.conf"]
