@@ -18,7 +18,7 @@ def is_outdated_copy(earlier: bytes, in_force: bytes, edit: bytes) -> bool:
     if earlier_lines == lines_in_force or edited_lines <= lines_in_force:
         return False
     if 2 * len(earlier_lines & edited_lines) <= len(earlier_lines):
-        return False  # The file was written anew.
+        return False  # It is a different file, and no copy.
     removed = earlier_lines - lines_in_force
     added = lines_in_force - earlier_lines
     return removed <= edited_lines and added.isdisjoint(edited_lines)

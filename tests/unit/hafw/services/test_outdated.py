@@ -39,6 +39,6 @@ def test_commenting_out_is_a_removal():
     assert not is_outdated_copy(b"ann\n", b"ann\nbob\n", b"ann\n# bob\n")
 
 
-def test_a_file_that_is_written_anew_is_not_outdated():
+def test_a_file_that_is_rewritten_is_not_outdated():
     assert not is_outdated_copy(b"a\nb\n", b"a\nb\nc\n", b"x\ny\n")
     assert not is_outdated_copy(b"", b"a\n", b"x\ny\n")
