@@ -13,7 +13,15 @@ from hafw.config.sections import NodeConfig
 
 CHECKS = {
     "kernel": ("features", "jit", "codec"),
-    "sysctls": ("sysctl", "sysctl-file", "log-invalid", "tcp-timeout", "neighbours", "backlog"),
+    "sysctls": (
+        "sysctl",
+        "sysctl-file",
+        "advertisements",
+        "log-invalid",
+        "tcp-timeout",
+        "neighbours",
+        "backlog",
+    ),
     "conntrack": ("table-full", "table-memory", "buckets"),
     "scaling": ("queues", "interrupts", "rps", "rfs", "xps"),
     "offloads": ("lro", "gro", "gso", "checksums", "source-pruning"),

@@ -20,11 +20,12 @@ from hafw.doctor.findings import (
     read,
 )
 from hafw.errors import StateError
-from hafw.kernel import sysctl
+from hafw.kernel import sysctl, uapi
 from hafw.kernel.bpf_loader import INSTALL_LIBBPF, require_libbpf
 from hafw.kernel.device_list import index_of
 from hafw.kernel.features import MissingModule, missing_features
 from hafw.kernel.hypervisor import VIRTUAL_LEASE_MS, detect_hypervisor
+from hafw.kernel.routes import MAIN_TABLE, routes_of_protocol
 from hafw.node.network.interfaces import uses_ipv6
 from hafw.node.network.sysctls import node_sysctls, virtual_sysctls
 from hafw.providers.requirements import missing_for_lines
@@ -111,6 +112,7 @@ def sysctls(examined: CheckedNode) -> CheckOutput:
     else:
         yield "hafwd sets the sysctls that it needs when it starts"
     yield from _sysctl_files(wanted)
+    yield from _advertisements(examined)
     if _number(key := "net.netfilter.nf_conntrack_log_invalid"):
         problem = "the kernel logs invalid packets: whoever sends them fills the log"
         yield Finding("log-invalid", problem, persistent_sysctl_commands(key, 0))
@@ -124,6 +126,24 @@ def sysctls(examined: CheckedNode) -> CheckOutput:
     yield from _neighbours("ipv4", "arp_cache")
     yield from _neighbours("ipv6", "ndisc_cache")
     yield from _backlog()
+
+
+def _advertisements(examined: CheckedNode) -> CheckOutput:
+    """Yield a finding for each segment with routes from advertisements that it should ignore.
+
+    systemd-networkd and NetworkManager read the advertisements themselves, whatever the sysctl is.
+    """
+    learning = {route.ifindex for route in routes_of_protocol(MAIN_TABLE, uapi.RTPROT_RA)}
+    for name, port in examined.node.segments.items():
+        if index_of(port.device) in learning and not port.accept_ra:
+            yield Finding(
+                "advertisements",
+                f"the system learns routes from router advertisements on {port.device}, which may "
+                f"be this cluster's own, although segment {name} has no accept_ra",
+                [],
+                "Turn that off in the system's network configuration. For systemd-networkd, add "
+                "IPv6AcceptRA=no to the section [Network].",
+            )
 
 
 def _sysctl_files(wanted: list[sysctl.Sysctl]) -> CheckOutput:

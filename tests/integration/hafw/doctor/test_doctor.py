@@ -34,6 +34,8 @@ MISTAKES = {
     "no events": ("gw1", f"{CT}_events=0", "sysctl", "fix"),
     "rp_filter": ("gw1", "sysctl -w net.ipv4.conf.hv1-lan.rp_filter=1", "sysctl", "fix"),
     "accept_ra": ("gw1", "sysctl -w net.ipv6.conf.wan0.accept_ra=2", "sysctl", "fix"),
+    "learnt route": ("gw1", "ip route add 2001:db8:77::/64 via fe80::1 dev lan0 proto ra",
+                     "advertisements", "ip -6 route flush proto ra"),
     "invalid is logged": ("gw1", f"{CT}_log_invalid=6", "log-invalid", "typed"),
     "short timeout": ("gw1", f"{CT}_tcp_timeout_established=600", "tcp-timeout", "typed"),
     "no GSO": ("gw1", "ethtool -K wan0 gso off", "gso", "fix"),
@@ -50,7 +52,7 @@ MISTAKES = {
     "deaf witness": ("wit", chain("input", "policy drop"), "drops-all", "typed"),
     "stray rule": ("gw1", chain("output", "tcp dport 25 drop"), "may-drop", "nft flush ruleset"),
     "legacy": ("gw1", "ip6tables-legacy -P FORWARD DROP", "legacy", "typed"),
-}
+}  # fmt: skip
 
 
 @pytest.fixture(scope="module", autouse=True)
