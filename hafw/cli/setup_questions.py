@@ -112,6 +112,8 @@ def plan_from_flags(
     node = _ask_name(flags.node, "This node's name", name_of_host(socket.gethostname()), answers)
     name = _ask_name(flags.name, "Name of the cluster", cluster_name_of(node), answers)
     first = _plan_first_node(machine, node, flags, answers)
+    if flags.no_witness and len(flags.gateways) < 2:
+        _require_own_link(first)
     outside, inner = _ask_outside(machine, first, answers)
     given = " ".join((*flags.vips, *flags.gateways, flags.witness or ""))
     line, password = plan_line(machine, first, outside, flags.line, answers, given)
@@ -422,6 +424,15 @@ def _plan_gateways(
     return planned[1:]
 
 
+def _require_own_link(node: NodePlan) -> None:
+    """Raise RefusedError if all links use a segment's device, which needs a third node."""
+    if node.links and node.links.keys() <= node.segment_links.keys():
+        raise RefusedError(
+            "without a witness, two gateways need a link with an interface of its own. Add a "
+            "cable or a VLAN between them, or use a witness"
+        )
+
+
 def _add_witness(
     nodes: Sequence[NodePlan], flags: SetupFlags, answers: Prompter, taken: set[Address]
 ) -> list[NodePlan]:
@@ -429,6 +440,8 @@ def _add_witness(
 
     def read(text: str) -> list[NodePlan]:
         if text == "-":
+            if len(nodes) == 2:
+                _require_own_link(nodes[0])
             return list(nodes)
         return _add_node(nodes, text, answers, taken, routed=flags.routed, witness=True)
 

@@ -27,6 +27,7 @@ ONE_ADDRESS = replace(
     machine({"eth0": "10.0.255.1/30", "eth1": "192.0.2.1/24"}),
     wan_networks=(ip_network("10.0.255.0/30"), ip_network("198.51.100.0/24")),
 )
+SHARED_LINK = {"segments": ("lan=eth1", "wan=eth0"), "links": ("eth1",)}
 HYPERVISOR = Hypervisor("KVM", "turn off the MAC filter")
 
 
@@ -83,6 +84,8 @@ def test_networks_behind_a_router_or_another_device_are_not_the_providers():
         ({"witness": "wit=192.0.3.5"}, "in no network"),
         ({"witness": "wit=192.0.2.5,192.0.2.6"}, "two addresses on lan"),
         ({"witness": None, "no_witness": True}, "need a network between them"),
+        ({"witness": None, "no_witness": True, **SHARED_LINK}, "or use a witness"),
+        ({"witness": "-", **SHARED_LINK}, "or use a witness"),
         ({"lease_ms": 1}, "from 40 to 60000 ms"),
         ({"own_mac": ("eth1",)}, "are lan, wan"),
     ],
