@@ -140,9 +140,9 @@ def _advertisements(examined: CheckedNode) -> CheckOutput:
                 "advertisements",
                 f"the system learns routes from router advertisements on {port.device}, which may "
                 f"be this cluster's own, although segment {name} has no accept_ra",
-                [],
-                "Turn that off in the system's network configuration. For systemd-networkd, add "
-                "IPv6AcceptRA=no to the section [Network].",
+                [f"ip -6 route show dev {quote(port.device)} proto ra"],
+                "If you need these routes, set accept_ra in cluster.yaml. Otherwise turn them off "
+                "in the system's network configuration: IPv6AcceptRA=no for systemd-networkd.",
             )
 
 
