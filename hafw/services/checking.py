@@ -27,7 +27,7 @@ from hafw.services.other_files import other_files
 from hafw.services.radvd_file import radvd_problem
 from hafw.services.record import directory_of
 from hafw.services.systemd import read_unit
-from hafw.services.wireguard_check import check_start, check_tunnel
+from hafw.services.wireguard_check import check_start, check_tunnel, revokes_in_flawed_tunnel
 
 _PLACE = re.compile(r"(?m)at line (\d+) of (/.*)$|^(/[^:\n]*):(\d+) ")
 """How dnsmasq and radvd name the line that they refuse."""
@@ -38,10 +38,12 @@ async def check_services(
     paths: NodePaths,
     contents: Mapping[str, bytes],
     deleted: Collection[str] = (),
+    earlier: Mapping[str, bytes] | None = None,
 ) -> list[str]:
     """Return why this gateway could not run the services with these files, given by path.
 
-    `deleted` has the paths of installed files that would be gone.
+    `deleted` has the paths of installed files that would be gone. `earlier` has the files of the
+    revision in force.
     """
 
     async def problem_of(name: str, service: ServiceConfig) -> str:
@@ -49,7 +51,10 @@ async def check_services(
         commands = ServiceCommands(paths, name, service.timeout_s)
         try:
             await _check_unit(commands, service, contents)
-            await _check_copies(commands, service, contents, deleted, directory_of(paths))
+            if service.tunnel and not service.check:
+                await asyncio.to_thread(_check_new_tunnel, service, earlier or {}, contents)
+            else:
+                await _check_copies(commands, service, contents, deleted, directory_of(paths))
             _check_advertisements(config, paths.node, service, contents)
         except ServiceError as error:
             return f"service {name}: {error}"
@@ -126,10 +131,7 @@ async def _check_copies(
     parent: Path,
 ) -> None:
     """Test the files in a temporary directory. Raises ServiceError and OSError."""
-    if not (service.check or service.tunnel or service.preset.test_command):
-        return
-    if service.tunnel and not service.check:
-        await asyncio.to_thread(_check_new_tunnel, service, contents)
+    if not (service.check or service.preset.test_command):
         return
     await asyncio.to_thread(parent.mkdir, mode=0o700, parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=parent) as root:
@@ -208,8 +210,12 @@ def _check_tunnel_file(root: str, path: str) -> None:
         raise ServiceError(str(error)) from None
 
 
-def _check_new_tunnel(service: ServiceConfig, contents: Mapping[str, bytes]) -> None:
+def _check_new_tunnel(
+    service: ServiceConfig, earlier: Mapping[str, bytes], contents: Mapping[str, bytes]
+) -> None:
     """Raise ServiceError unless an apply may give a tunnel these files."""
+    if revokes_in_flawed_tunnel(service, earlier, contents):
+        return
     try:
         check_tunnel(service, contents, can_restart=has_systemd() or bool(service.reload))
     except ValueError as error:

@@ -60,6 +60,31 @@ def check_tunnel(
     _check_peers(checker.peer_files)
 
 
+def revokes_in_flawed_tunnel(
+    service: ServiceConfig, earlier: Mapping[str, bytes], contents: Mapping[str, bytes]
+) -> bool:
+    """Return True if a change only deletes peers' lines from files that an apply would refuse.
+
+    An earlier release has accepted such files, and their flaw must not hold up a revocation.
+    """
+    for path in service.paths_in(contents):
+        lines = set(contents.get(path, b"").splitlines())
+        if not lines <= set(earlier.get(path, b"").splitlines()):
+            return False
+    try:
+        old = parse_file(service.tunnel_file, earlier).settings
+        new = check_start(service.tunnel_file, contents).settings
+    except ValueError:
+        return False
+    if [(each.name, each.value) for each in old] != [(each.name, each.value) for each in new]:
+        return False
+    try:
+        check_tunnel(service, earlier)
+    except ValueError:
+        return True
+    return False
+
+
 def _harm_of(setting: Setting) -> str:
     """Return how a setting other than a hook would harm a gateway, or ""."""
     if setting.name == "DNS" and setting.value:

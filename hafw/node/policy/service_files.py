@@ -103,7 +103,8 @@ class ServiceFiles(Reconciler):
         own = bundle.on_node(self._paths.node)
         contents = contents_of(own.files)
         deleted = await asyncio.to_thread(self.installer.deletions, bundle)
-        if problems := await check_services(narrowed, self._paths, contents, deleted):
+        earlier = await asyncio.to_thread(self._installed_contents)
+        if problems := await check_services(narrowed, self._paths, contents, deleted, earlier):
             raise RefusedError("\n".join(problems))
         replaced = []
         for path in endangered:
@@ -117,6 +118,14 @@ class ServiceFiles(Reconciler):
         view = FileView(contents, deleted)
         reviews = await asyncio.to_thread(own_reviews, config, self._paths, view, changed)
         return PolicyAnswer(replaced=tuple(replaced), absent=absent, reviews=reviews)
+
+    def _installed_contents(self) -> dict[str, bytes]:
+        """Return this gateway's files in the bundle that it has written, if that is stored."""
+        try:
+            bundle = stored_bundle(self._store, self.installer.record.bundle)
+        except StateError:
+            return {}
+        return contents_of(bundle.on_node(self._paths.node).files)
 
     async def take(
         self, head: Decision, fetch: Callable[[str], Awaitable[None]], *, is_late: bool = False

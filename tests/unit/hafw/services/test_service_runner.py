@@ -92,6 +92,23 @@ def test_a_unit_without_systemd_needs_a_reload_command():
     assert not asyncio.run(check_services(config_with(unit="app", reload="true"), PATHS, {}))
 
 
+def test_a_flaw_that_is_in_force_holds_up_every_change_of_a_tunnel_but_a_revocation():
+    path = "/etc/wireguard/wg0.conf"
+    config = config_with(unit="wg-quick@wg0", files=[path])
+    interface = f"[Interface]\nPrivateKey = {'A' * 43}=\n"
+    flaws = "DNS = 10.8.0.2\nPostUp = iptables -A FORWARD -j ACCEPT\n"
+    peer = f"[Peer]\nPublicKey = {'E' * 43}=\n"
+
+    def is_refused(old, new):
+        contents = {path: new.encode()}
+        return bool(asyncio.run(check_services(config, PATHS, contents, (), {path: old.encode()})))
+
+    assert not is_refused(interface + flaws + peer, interface + flaws)
+    assert is_refused(interface + flaws, interface + flaws + peer)
+    assert is_refused(interface + peer, interface + flaws)
+    assert is_refused(interface + flaws + peer, interface + flaws.partition("\n")[2])
+
+
 def test_only_a_change_reloads_even_after_hafwd_is_replaced(tmp_path):
     config = config_with(reload=f"printf x >>{tmp_path}/reloads")
     for content, reloads in ((b"1", "x"), (b"1", "x"), (b"2", "xx"), (b"1", "xxx")):
