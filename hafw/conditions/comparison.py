@@ -127,8 +127,8 @@ UNLISTED_FILES_DIFFER = Kind(
     WARNING,
     "service {service} reads files that differ between {peer} and {other}: {what}"
     "[ and {count} more]",
-    "list them or their directory in cluster.yaml (services), or make them equal; a file that "
-    "should differ belongs in may_differ",
+    "make them equal, or list them in cluster.yaml (services, or may_differ); move the names of "
+    "/etc/hosts to a listed file",
     extra=["groups"],
 )
 PORTS_NOT_LISTENING = Kind(
