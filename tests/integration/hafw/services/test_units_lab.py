@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from hafw.services.unit_state import STABLE_S
 from tests.support.booted_lab import HAFW_OF_THIS_TREE, booted_lab, from_the_page
 from tests.support.booted_office import write_file
 from tests.support.waiting import wait_for
@@ -27,12 +28,14 @@ ROUTER = "via fe80::200:5eff:fe00:101 "
 CLUSTER = "/etc/hafw/cluster.yaml"
 RADVD = "/etc/radvd.conf"
 KEA = "/etc/kea/kea-dhcp4.conf"
+HAPROXY = "/etc/haproxy/haproxy.cfg"
 PACKAGES = f"""
 cd {sys.prefix}/programs
-for package in $(ls | grep -E '^(radvd|kea|liblog4c|libmaria|(lib)?systemd)'); do
+for package in $(ls | grep -E '^(radvd|kea|haproxy|lib(log4c|maria|lua|opentr)|(lib)?systemd)'); do
   dpkg-deb --fsys-tarfile $package | tar -xC / --keep-directory-symlink
 done
 useradd --system --badname _kea
+mkdir -p /var/lib/haproxy/dev
 """
 LAPTOP = """
 ip netns add laptop
@@ -118,6 +121,10 @@ def kea_file(interface):
     return json.dumps({"Dhcp4": {"interfaces-config": sockets, "lease-database": leases}})
 
 
+def haproxy_file(address):
+    return f"frontend web\n  mode http\n  timeout client 5s\n  bind {address}\n"
+
+
 def find_active(site):
     """Follow a move. On a slow machine, a failed service moves the group before its rollback."""
     site.wait_healthy()
@@ -197,6 +204,38 @@ def test_a_revision_with_which_kea_dies_after_a_second_is_rolled_back(site):
     declare(site.active)
     site.active.run("hafwctl config apply --yes")
     assert_retired(site, unit)
+
+
+def test_a_reload_that_haproxy_ignores_is_rolled_back(site):
+    active = site.active
+    declare(active, proxy={"unit": "haproxy", "run_on": "active", "files": [HAPROXY]})
+    write_file(active, HAPROXY, haproxy_file("127.0.0.1:8001"))
+    active.run("hafwctl config apply --yes")
+    started = active.run("systemctl show -P InvocationID haproxy")
+
+    write_file(active, HAPROXY, haproxy_file("127.0.0.1:8001,192.0.2.77:8002"))
+    result = active.tried("hafwctl config apply")
+    assert result.returncode, result.stdout
+    assert "service proxy: haproxy" in result.stdout
+
+    write_file(active, HAPROXY, haproxy_file("127.0.0.1:8003"))
+    active.run("hafwctl config apply; ss -Hltn | grep :8003")
+    assert active.run("systemctl show -P InvocationID haproxy") == started
+
+
+def test_crashes_are_a_failure_although_systemd_repairs_them(site):
+    find_active(site)
+    active = site.active
+    proxy = {"unit": "haproxy", "run_on": "active", "files": [HAPROXY], "weight": 0}
+    declare(active, proxy=proxy)
+    write_file(active, HAPROXY, haproxy_file("127.0.0.1:8003"))
+    active.run("hafwctl config apply --yes")
+    for _ in range(3):
+        time.sleep(STABLE_S)  # Each run is long enough to look healthy by itself.
+        active.run("systemctl kill --signal=KILL haproxy")
+    active.wait("hafwctl status | grep 'haproxy.service keeps crashing'")
+    declare(active)
+    active.run("hafwctl config apply --yes")
 
 
 def test_every_shutdown_hands_over_first_and_keeps_the_hosts_route(site):
