@@ -9,6 +9,9 @@ A lease is one line of dnsmasq's lease file (`lease_update_file` in its lease.c)
 Each line has a *version*, which is odd while the lease is valid and even once it is withdrawn. A
 renewal withdraws one line and adds another. Merging keeps the higher version, so messages may
 arrive in any order and any number of times. A line is forgotten when its lease ends.
+
+Version 1 means that the line was only found in a file, which may be of any age. Such a lease does
+not displace one that the ACTIVE gateway serves.
 """
 
 from __future__ import annotations
@@ -23,6 +26,10 @@ LEASES_MAX = 50_000
 LINES_MAX = 3 * LEASES_MAX
 """The most lines in a table. Near the limit, the oldest withdrawn lines are forgotten."""
 VERSION_MAX = 1 << 62
+_FOUND = 1
+_GRANTED = 3
+_WITHDRAWN = 4
+"""The lowest versions of a line that was found in a file, seen to be granted, and withdrawn."""
 MISSING_S = 2.0
 """How long a lease must be missing from the file to count as released. dnsmasq empties the file
 for every change, so a reader may see only its beginning."""
@@ -146,7 +153,8 @@ class DhcpTable:
             if self._has_read and lease != self._in_file.get(address):
                 self._choose(lease)
             elif lease.line not in self._lines:
-                self._store(lease, 1)  # An old file must not revive what others have withdrawn.
+                # An old file must not revive what others have withdrawn.
+                self._store(lease, _FOUND)
         missing_since = {}
         for address in self._in_file.keys() - found.keys():
             lease = self._in_file[address]
@@ -178,6 +186,8 @@ class DhcpTable:
             if len(rivals) > 1:
                 wanted[address] = max(rivals, key=self._rank)
                 if is_active:
+                    current = filter(self._is_current, rivals)
+                    wanted[address] = max(current, key=self._rank, default=wanted[address])
                     self._choose(wanted[address])
         self._limit(wanted, leases_max, kept=in_file if is_active else ())
         if wanted == in_file or (is_active and all(map(self._is_served, wanted.values()))):
@@ -205,6 +215,10 @@ class DhcpTable:
         own = self._in_file.get(lease.address)
         return own is not None and own.binding == lease.binding
 
+    def _is_current(self, lease: DhcpLease) -> bool:
+        """Return True unless only another gateway's file, which may be old, has this binding."""
+        return self._is_served(lease) or self._version(lease) > _FOUND
+
     def _rank(self, lease: DhcpLease) -> tuple[float, bool, bytes]:
         """Return the key by which the highest of an address's leases wins."""
         return lease.ends, lease == self._in_file.get(lease.address), lease.line
@@ -229,7 +243,7 @@ class DhcpTable:
         """Make a lease valid or withdraw it, unless it already is so."""
         version = self._version(lease)
         if bool(version % 2) != is_valid:
-            self._store(lease, version + 1)
+            self._store(lease, max(version + 1, _GRANTED if is_valid else _WITHDRAWN))
 
     def _store(self, lease: DhcpLease, version: int) -> None:
         """Give a lease a new version. A full table takes no new lines."""

@@ -141,9 +141,32 @@ def test_a_returning_gateway_revives_no_released_or_shortened_lease():
     assert (returning.lines, active.writes) == ({lease(2, ends=500)}, 0)
 
 
+@pytest.mark.parametrize("old_end", [0, 5000])
+def test_a_lease_in_a_returning_gateways_file_displaces_no_served_one(old_end):
+    printer = lease(30, host=2)
+    active = Gateway(printer, is_active=True)  # Its hafwd has restarted since the withdrawal.
+    returning = Gateway(lease(30, host=1, ends=old_end))
+    exchange(returning, active)
+    assert (active.lines, returning.lines, active.writes) == ({printer}, {printer}, 0)
+
+
+def test_a_release_after_a_restart_of_hafwd_reaches_a_gateway_that_saw_the_grant():
+    active, backup = pair()
+    active.file = text(lease(1))
+    exchange(active, backup)
+    restarted = Gateway(lease(1), is_active=True)
+    restarted.file = b""
+    restarted.follow(0)
+    exchange(restarted, backup, now=MISSING_S)
+    assert restarted.lines == backup.lines == set()
+
+
 def test_a_split_ends_with_all_leases_and_the_later_of_two_rivals():
     active = Gateway(lease(1), lease(3, 31), lease(4, 41, 1001), b"duid 01", is_active=True)
-    other = Gateway(lease(2), lease(3, 32, 1001), lease(4, 42), b"duid 02")
+    other = Gateway(is_active=True)
+    other.file = text(lease(2), lease(3, 32, 1001), lease(4, 42), b"duid 02")
+    other.follow(0)
+    other.is_active = False
     exchange(other, active)
     merged = {lease(1), lease(2), lease(3, 32, 1001), lease(4, 41, 1001), b"duid 01"}
     assert (active.lines, other.lines, active.writes) == (merged, merged, 1)
@@ -178,11 +201,14 @@ def test_the_table_is_bounded(monkeypatch):
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_the_last_lease_of_each_address_outlasts_splits_restarts_and_old_messages(seed):
+@pytest.mark.parametrize("restarts", [False, True])
+def test_the_gateways_agree_after_splits_restarts_and_old_messages(restarts, seed):
+    """The last lease of each address stays, unless a restart has left only a file that has it."""
     rng = random.Random(seed)
     gateways = [Gateway(is_active=True), Gateway(), Gateway()]
     messages = [{}]
     last = {}
+    only_in_a_file = set()
     for now in range(150):
         gateway = rng.choice(gateways)
         match rng.choice(["lease", "lease", "role", "restart", "send", "receive"]):
@@ -193,7 +219,8 @@ def test_the_last_lease_of_each_address_outlasts_splits_restarts_and_old_message
                 gateway.file = text(last[address], *sorted(others))
             case "role":
                 gateway.is_active = not gateway.is_active
-            case "restart":
+            case "restart" if restarts:
+                only_in_a_file |= gateway.lines
                 gateway.table = DhcpTable()
             case "send":
                 messages.append(gateway.table.changes_since(0))
@@ -203,6 +230,9 @@ def test_the_last_lease_of_each_address_outlasts_splits_restarts_and_old_message
     for gateway in gateways:
         gateway.is_active = gateway is gateways[0]
     exchange(*gateways, now=150)
-    assert gateways[1].lines == gateways[2].lines == set(last.values())
+    agreed = gateways[1].lines
+    assert gateways[2].lines == agreed
+    assert len(agreed) == len(last)
+    assert set(last.values()) - only_in_a_file <= agreed
     served = {parse_lease(line).binding for line in gateways[0].lines}
-    assert served == {parse_lease(line).binding for line in last.values()}
+    assert served == {parse_lease(line).binding for line in agreed}
