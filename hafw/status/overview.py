@@ -5,10 +5,12 @@ A node that was not asked is shown from its report, so any node can show the who
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field
 from datetime import datetime
+from operator import itemgetter
 
-from hafw.conditions import aws, fitness, hafwd, providers, status, syncd
+from hafw.conditions import Condition, aws, fitness, hafwd, leased, providers, status, syncd
 from hafw.conditions.catalogue import UNFIT
 from hafw.conditions.model import FAILURE
 from hafw.conditions.notifications import ACKNOWLEDGED
@@ -228,7 +230,7 @@ def root_causes(problems: list[ProblemRow], *, failures: bool) -> list[RootCause
         condition = condition_of(problem)
         scope = problem["scope"]
         do = problem["do"]
-        text = headline(condition)
+        text = headline(_longest_damping(condition, problems))
         if (problem["severity"] == FAILURE) is not failures or text == SAID_ABOVE:
             continue
         fields = problem.get("fields", {})
@@ -242,6 +244,19 @@ def root_causes(problems: list[ProblemRow], *, failures: bool) -> list[RootCause
                 scopes = root.consequences.setdefault(headline(condition_of(row)), [])
                 _add_once(scopes, row["scope"])
     return list(found.values())
+
+
+def _longest_damping(condition: Condition, problems: list[ProblemRow]) -> Condition:
+    """Return one report for all nodes that damp a peer, because each counts by its own clock.
+
+    Any other condition is returned as it is.
+    """
+    if condition.kind is not leased.DAMPED:
+        return condition
+    subject = itemgetter("group", "peer")
+    dampings = [other for other in map(condition_of, problems) if other.kind is leased.DAMPED]
+    reports = [other for other in dampings if subject(other.fields) == subject(condition.fields)]
+    return max(reports, key=lambda report: report.fields["left_s"] or math.inf)
 
 
 def _add_once(names: list[str], name: str) -> None:

@@ -3,6 +3,7 @@
 from hafw.conditions import comparison, fitness, hafwd, keys, leased, raftd, status, syncd
 from hafw.status.causes import find_causes
 from hafw.status.condition_rows import problem_row as row
+from hafw.status.overview import root_causes
 
 
 def folded(*rows):
@@ -97,6 +98,15 @@ def test_who_else_counts_a_node_as_damped_is_a_consequence():
     other = row("wit", leased.DAMPED_BY_PEERS(group="main", peer="gw2", peers=["gw1"]))
     assert folded(other, first) == [("gw1", "damped", 1)]
     assert folded(other) == [("wit", "damped_by_peers", 0)]
+
+
+def test_nodes_that_damp_a_peer_share_one_warning_with_the_longest_wait():
+    damped = leased.DAMPED(group="main", peer="gw2", count=3, reason="a", left_s=233.0)
+    longest = damped.replace(left_s=237.0)
+    another = damped.replace(peer="gw1")
+    rows = [row("gw1", damped), row("wit", longest), row("wit", another)]
+    shown = [(root.text, root.scopes) for root in root_causes(rows, failures=False)]
+    assert shown == [(longest.text, ["gw1", "wit"]), (another.text, ["wit"])]
 
 
 def test_a_stopped_node_is_one_problem_and_an_outage_comes_first():
