@@ -173,7 +173,7 @@ vm-test: install box chromium ## package, systemd, ifupdown, cloud-init, reboots
 
 # What docs/reference/roles.md shows. Only fetched: the tests install them in copies of this machine.
 # Each program is fetched even if this machine has it, because some tests unpack its package. systemd is fetched only if it is missing.
-PROGRAMS := busybox charon-systemd dhcpcd-base dnsmasq frr haproxy isc-dhcp-server kea-dhcp4-server libcharon-extra-plugins libstrongswan-standard-plugins radvd strongswan-swanctl tayga
+PROGRAMS := bind9 busybox charon-systemd dhcpcd-base dnsmasq frr haproxy isc-dhcp-server kea-dhcp4-server libcharon-extra-plugins libstrongswan-standard-plugins radvd strongswan-swanctl tayga unbound
 $(VENV)/.programs: $(VENV)/.created Makefile
 	@$(call require_apt,systemd $(PROGRAMS))
 	rm -rf $(VENV)/programs && mkdir $(VENV)/programs

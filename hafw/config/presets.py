@@ -9,6 +9,19 @@ from pathlib import Path
 from typing import Literal, NamedTuple
 
 
+class Probing(NamedTuple):
+    """How a gateway asks a DNS or DHCP server as a host would."""
+
+    process: str
+    """The name of the process, as in /proc/PID/comm."""
+    remedy: str
+    """What to change in the program's files if hosts get a wrong answer."""
+    dns_name: str = ""
+    """A name for which the program asks no other server, or "" if it serves no DNS."""
+    dhcp: Literal["", "datagrams", "frames"] = ""
+    """Whether the program reads DHCP requests from a UDP socket, or may use a packet socket."""
+
+
 class Preset(NamedTuple):
     """The properties of one program, as Debian packages it. The defaults fit any program."""
 
@@ -29,12 +42,15 @@ class Preset(NamedTuple):
     """True if hafw reads dnsmasq's options, to find its files and to judge what hosts get."""
     test_command: tuple[str, ...] = ()
     """The program's own check, to which hafw appends the arguments for the files."""
+    test_settings: str = ""
+    """A last line for the copy of the main file, which the check reads."""
     objection: str = ""
     """Why a new service with this unit is refused, and what to do instead."""
     is_tunnel: bool = False
     """True if the unit's instance names a WireGuard interface."""
     service_settings: tuple[str, ...] = ()
     """More lines for the section [Service] of the unit's drop-in."""
+    probing: Probing | None = None
     replaces_workers: bool = False
     """True if the only sign of a successful reload is a new child of the main process."""
     radvd_file: str = ""
@@ -43,7 +59,26 @@ class Preset(NamedTuple):
 
 _WG_QUICK_STARTUP = Path(__file__).parent.with_name("services") / "wg-quick.bash"
 GENERAL = Preset()
+_BIND = Preset(probing=Probing("named", "name the VIPs in `listen-on`", dns_name="localhost"))
+_USE_THE_VIP = "set the options `routers` and `domain-name-servers` to the VIP"
 PRESETS = {
+    "bind9": _BIND,
+    "named": _BIND,
+    "isc-dhcp-server": Preset(probing=Probing("dhcpd", _USE_THE_VIP, dhcp="frames")),
+    "kea-dhcp4-server": Preset(probing=Probing("kea-dhcp4", _USE_THE_VIP, dhcp="frames")),
+    "unbound": Preset(
+        "unbound",
+        needs_restart=True,  # A reload keeps the former sockets.
+        reads=("/etc/unbound/unbound.conf", "/etc/default/unbound"),
+        includes=r"""(?m)^[^#\n]*?\binclude(?:-toplevel)?:[ \t]*["']?(/[^\s"']+)""",
+        test_command=("unbound-checkconf",),
+        test_settings='server: chroot: ""',  # The copies are outside any such directory.
+        probing=Probing(
+            "unbound",
+            "name the VIPs in `interface`, or set `interface-automatic: yes`",
+            dns_name="localhost",
+        ),
+    ),
     # SIGHUP does not make dnsmasq read its configuration.
     "dnsmasq": Preset(
         "dnsmasq",
@@ -52,6 +87,12 @@ PRESETS = {
         has_dhcp_leases=True,
         has_dnsmasq_options=True,
         test_command=("dnsmasq", "--test"),
+        probing=Probing(
+            "dnsmasq",
+            "replace the segments' cards with `interface=hv*` and `bind-dynamic`",
+            dns_name="version.bind",
+            dhcp="datagrams",
+        ),
     ),
     "dnsmasq@": Preset(
         objection="hafw cannot check an instance of dnsmasq or replicate its leases; write "

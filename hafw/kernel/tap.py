@@ -58,16 +58,17 @@ def bind_tap(tap: socket.socket, device: str, multicast_macs: Iterable[bytes]) -
     return True
 
 
-def open_global_tap(program: bytes) -> socket.socket:
+def open_global_tap(program: bytes, *, outgoing: bool = False) -> socket.socket:
     """Open a non-blocking tap on all interfaces. Raises OSError.
 
-    Its first frames may have come before the filter.
+    Its first frames may have come before the filter. With `outgoing`, it also receives the frames
+    that other sockets send.
     """
     kind = socket.SOCK_RAW | socket.SOCK_NONBLOCK
     tap = socket.socket(socket.AF_PACKET, kind, socket.htons(_ETH_P_ALL))
     try:
         attach_filter(tap, program)
-        tap.setsockopt(_SOL_PACKET, _PACKET_IGNORE_OUTGOING, 1)
+        tap.setsockopt(_SOL_PACKET, _PACKET_IGNORE_OUTGOING, not outgoing)
     except OSError:
         tap.close()
         raise

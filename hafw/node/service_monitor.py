@@ -1,7 +1,7 @@
 """The component that polls the `services` of cluster.yaml, and reports their failures. Shell.
 
 Like a failing check, a failed service is a soft fault: it lowers the gateway's rank, and never
-stops it from forwarding.
+stops it from forwarding. A wrong answer is no fault, because all gateways have the same files.
 """
 
 from __future__ import annotations
@@ -49,25 +49,29 @@ class ServiceMonitor(Component):
                 group.create_task(self._watch(service))
 
     def conditions(self) -> list[Condition]:
-        """Return a failure for each service that does not work or could not start."""
+        """Return a failure for each service that is down, answers wrongly or cannot start."""
         found = []
         for service in self._services:
-            if service.failure:
-                found.append(_condition(service, service.failure))
+            if service.problem:
+                found.append(_condition(service, service.problem))
             elif places := service.unresolved:
                 found.append(units.ENDPOINT_UNRESOLVED(service=service.name, file=places[0]))
         return found
 
     async def _watch(self, service: ManagedService) -> None:
         """Poll a service on every second tick, until cancelled."""
+        wrong_answer = ""
         while True:
             await asyncio.sleep(until_tick_s() + TICK_S)
             await service.poll()
+            if service.probe.wrong_answer != wrong_answer:
+                wrong_answer = service.probe.wrong_answer
+                self._on_change(service)
 
     def _on_change(self, service: ManagedService) -> None:
         """Log a service's new state, and tell hafw-leased."""
-        if service.failure:
-            self._log.warning("service_failed", service=service.name, reason=service.failure)
+        if service.problem:
+            self._log.warning("service_failed", service=service.name, reason=service.problem)
         else:
             self._log.info("service_became_ready", service=service.name)
         self._report_faults()

@@ -22,15 +22,16 @@ from hafw.roles.commands import has_systemd
 from hafw.services import dnsmasq_file
 from hafw.services.commands import ServiceCommands, ServiceError
 from hafw.services.dnsmasq_rules import dnsmasq_objections
-from hafw.services.file_view import FileView, printable
-from hafw.services.other_files import other_files
+from hafw.services.file_view import FileView, absolute, printable
+from hafw.services.other_files import files_read, other_files
 from hafw.services.radvd_file import radvd_problem
 from hafw.services.record import directory_of
 from hafw.services.systemd import read_unit
 from hafw.services.wireguard_check import check_start, check_tunnel, revokes_in_flawed_tunnel
 
-_PLACE = re.compile(r"(?m)at line (\d+) of (/.*)$|^(/[^:\n]*):(\d+) ")
-"""How dnsmasq and radvd name the line that they refuse."""
+_PLACE = re.compile(r"(?m)at line (\d+) of (/.*)$|^(/[^:\n]*):(\d+):? ")
+"""How dnsmasq, radvd and unbound name the line that they refuse."""
+_PATH = re.compile(r"""(?<![^\s"':])/[^\s"']+""")
 
 
 async def check_services(
@@ -158,12 +159,43 @@ def _stage(
         files |= dict.fromkeys(found.repeated, b"")
         for path in found.option_files:  # The unlisted ones may conflict with the new ones.
             files[path] = dnsmasq_file.redirected(view.read(path) or b"", root)
+    elif service.preset.includes and not service.check:
+        files |= _redirected_files(service, files, view, root)
     for directory in directories:
         Path(root + directory).mkdir(parents=True, exist_ok=True)
     for path, content in files.items():
         copy = Path(root + path)
         copy.parent.mkdir(parents=True, exist_ok=True)
         replace_file(copy, content, mode=0o700, durable=False)
+
+
+def _redirected_files(
+    service: ServiceConfig, listed: Collection[str], view: FileView, root: str
+) -> dict[str, bytes]:
+    """Return the files that a program reads, with includes and listed paths below `root`.
+
+    Raises OSError.
+    """
+    preset = service.preset
+    files = {}
+    for path in files_read(service, view):
+        content = view.read(path)
+        if content is None:
+            continue
+        text = os.fsdecode(content)
+        includes = re.findall(preset.includes, text)
+        for include in includes:  # A wildcard needs its directory, even if nothing matches.
+            Path(root + absolute(include)).parent.mkdir(parents=True, exist_ok=True)
+        moved = {name: root + absolute(name) for name in (*includes, *listed)}
+        if path == preset.reads[0]:
+            text += f"\n{preset.test_settings}\n"
+        files[path] = os.fsencode(_replace_paths(text, moved))
+    return files
+
+
+def _replace_paths(text: str, moved: Mapping[str, str]) -> str:
+    """Return a file's text in which these paths are replaced."""
+    return _PATH.sub(lambda found: moved.get(found[0], found[0]), text)
 
 
 async def _run_own_test(
@@ -191,7 +223,8 @@ def _file_arguments(service: ServiceConfig, root: str, view: FileView) -> list[s
     """Return the arguments with which a program's test finds its files."""
     if not service.preset.has_dnsmasq_options:
         main_file = service.preset.reads[0]
-        return [root + main_file if service.covers(main_file) else main_file]
+        is_copied = service.covers(main_file) or service.preset.includes
+        return [root + main_file if is_copied else main_file]
     arguments = [f"--conf-file={os.devnull}"]
     for option in dnsmasq_file.arguments(view):
         if option.name in dnsmasq_file.INCLUDES and option.path != os.devnull:

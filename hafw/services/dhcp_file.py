@@ -119,10 +119,9 @@ def open_replaced_file(path: Path) -> BinaryIO | None:
     """
     replaced = f"{path.resolve()} (deleted)"
     network = os.readlink("/proc/self/ns/net")
-    for process in _processes():
+    for process in processes_named("dnsmasq"):
         with suppress(FileNotFoundError, ProcessLookupError):
-            is_dnsmasq = (process / "comm").read_bytes() == b"dnsmasq\n"
-            if is_dnsmasq and os.readlink(process / "ns/net") == network:
+            if os.readlink(process / "ns/net") == network:
                 for descriptor in (process / "fd").iterdir():
                     with suppress(FileNotFoundError):
                         if file := _open_if_written(descriptor, replaced):
@@ -143,6 +142,14 @@ def _open_if_written(descriptor: Path, name: str) -> BinaryIO | None:
         return own.open("rb") if os.readlink(own) == name else None
     finally:
         os.close(pinned)
+
+
+def processes_named(name: str) -> Iterator[Path]:
+    """Yield the directories of a program's processes."""
+    for process in _processes():
+        with suppress(FileNotFoundError, ProcessLookupError):
+            if (process / "comm").read_bytes() == f"{name}\n".encode():
+                yield process
 
 
 def _processes() -> Iterator[Path]:

@@ -21,6 +21,7 @@ from hafw.process.instance import running_pid
 from hafw.roles.commands import has_systemd
 from hafw.services.checking import check_files, require_manager
 from hafw.services.commands import ServiceCommands, ServiceError
+from hafw.services.probe import ServiceProbe
 from hafw.services.radvd_file import translated_file
 from hafw.services.record import (
     ServiceRecord,
@@ -96,7 +97,7 @@ class ServiceRunner:
                 errors[""] = str(error)
             except OSError as error:
                 errors[""] = f"the services' drop-ins cannot be written: {error.strerror}"
-            loads = [service.load(contents, rewritten) for service in self.services.values()]
+            loads = [service.take(contents, rewritten) for service in self.services.values()]
             for name, failure in zip(self.services, await asyncio.gather(*loads), strict=True):
                 if failure:
                     errors[name] = f"service {name}: {failure}"
@@ -108,7 +109,7 @@ class ServiceRunner:
 
     def works(self, name: str) -> bool:
         """Return True if this gateway has a service of that name, and it has no failure."""
-        return name in self.services and not self.services[name].failure
+        return name in self.services and not self.services[name].problem
 
     async def _update_units(self) -> None:
         """Write the drop-ins, and release the units that cluster.yaml no longer names."""
@@ -174,6 +175,7 @@ class ManagedService:
         self.groups = cluster.service_groups(self.config)
         self.on_change: Callable[[], None] = lambda: None
         """Called when `failure` has changed."""
+        self.probe = ServiceProbe(cluster, paths.node, self.config)
         self._cluster = cluster
         self._group_index = cluster.groups[self.groups[0]].index
         self._paths = paths
@@ -201,6 +203,18 @@ class ManagedService:
         """The file and line of each of a tunnel's peers whose name does not resolve."""
         return self._tunnel.unresolved if self._tunnel else []
 
+    @property
+    def problem(self) -> str:
+        """The failure, or else what is wrong with the answers that hosts get."""
+        return self.failure or self.probe.wrong_answer
+
+    async def take(self, contents: Mapping[str, bytes], rewritten: Collection[str]) -> str:
+        """Load the files, and return the error of that, a wrong answer to hosts, or ""."""
+        if error := await self.load(contents, rewritten):
+            return error
+        await self.probe.ask(self._term())
+        return self.probe.wrong_answer
+
     async def load(self, contents: Mapping[str, bytes], rewritten: Collection[str]) -> str:
         """Reload the service if it has changed, and return the error of its last reload or ""."""
         record = self._record
@@ -218,6 +232,7 @@ class ManagedService:
             record.active_failure = ""
             save_record(self._paths, self.name, record)
             self._check_at = 0.0
+            self.probe.reset()
             term = self._term()
             error = await self._outcome(self._reload if term else self._stand_by)
             if term and not error:
@@ -237,6 +252,7 @@ class ManagedService:
                 return
             term = self._term()
             error = await self._outcome(self._keep_running if term else self._stand_by)
+            error = error or await self.probe.ask(term)
             if self._term() != term:
                 return
             self._failed_polls = self._failed_polls + 1 if error else 0

@@ -49,14 +49,17 @@ def add_ipv6(site):
 
 
 @contextmanager
-def dhcp_lab(folder, options=""):
-    """Yield a healthy BootedLab that serves IPv4. `options` are further lines for dnsmasq."""
+def dhcp_lab(folder, options="", packages=""):
+    """Yield a healthy BootedLab that serves IPv4.
+
+    `options` are further lines for dnsmasq, and the script `packages` installs further programs.
+    """
     text = PAGE.read_text().partition("## Add IPv6")[0]
     files = _files_in(text)
     # dnsmasq would ping each new address for three seconds.
     files[OPTIONS] = re.search(r"(?s)```ini\n(.*?)```", text)[1] + f"no-ping\nno-resolv\n{options}"
     with booted_lab(folder) as site:
-        site.install(_PACKAGES + HAFW_OF_THIS_TREE, files, "")
+        site.install(_PACKAGES + packages + HAFW_OF_THIS_TREE, files, "")
         for name in site.lab.config.nodes:
             site.hosts[name].boot()
         site.active.wait("hafwctl group move main gw1 --yes --wait 30", 90)

@@ -128,7 +128,8 @@ def set_up(site):
     packages = f"""
         printf '#!/bin/sh\\nexit 101\\n' >/usr/sbin/policy-rc.d; chmod +x /usr/sbin/policy-rc.d
         export DEBIAN_FRONTEND=noninteractive
-        dpkg --no-triggers --force-depends --install {PROGRAMS}/*.deb >/dev/null
+        packages=$(ls {PROGRAMS}/*.deb | grep -vE '/(bind9|dns-root|kea|unbound)[^/]*$')
+        dpkg --no-triggers --force-depends --install $packages >/dev/null
         [ -e /usr/bin/wireguard-go ] || ln -s wireguard /usr/bin/wireguard-go
     """
     site.install(packages + HAFW_OF_THIS_TREE, files, typed)
