@@ -25,7 +25,7 @@ pytestmark = [
 ]
 FILE = "/etc/unbound/unbound.conf.d/office.conf"
 PACKAGES = f"""
-for package in $(ls {sys.prefix}/programs/*.deb | grep -E '/(unbound|dns-root|libevent|libprot)'); do
+for package in $(ls {sys.prefix}/programs/*.deb | grep -E '/(unbound|dns-root|libev|libprot)'); do
   dpkg-deb --fsys-tarfile $package | tar -xC / --keep-directory-symlink
 done
 getent passwd unbound >/dev/null || useradd --system --user-group unbound
