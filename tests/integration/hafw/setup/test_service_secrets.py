@@ -1,6 +1,7 @@
 """Follow a secret in a service's file through setup, failed applies, a backup and a restore.
 
 The lab's gateways share the file itself. tests/simulation/test_service_files.py separates them.
+For the same reason, the variants of the file that may differ between the gateways are equal.
 """
 
 import base64
@@ -36,6 +37,11 @@ services:
     check: 'cat "$HAFW_FILE"; cat "$HAFW_FILE" >&2; ! grep invalid "$HAFW_FILE"'
     reload: 'tee {folder}/$HAFW_NODE.loaded <{file} >&2; ! grep fatal {file}'
     status: 'cat {file} >&2; test ! -e {folder}/$HAFW_NODE.down'
+  keys:
+    files: [{folder}/keys/]
+    node_files: [{folder}/node/identity]
+    check: 'cd "$HAFW_ROOT{folder}"; cat keys/* node/* >&2; ! grep -r invalid keys node'
+    reload: 'cd {folder}; cat keys/* node/identity >&2; ! grep -r fatal keys node/identity'
 """
 ON_ALL_NODES = ("/", "/metrics", "/api/v1/status", "/api/v1/overview", "/api/v1/history")
 ON_GATEWAYS = (
@@ -43,6 +49,8 @@ ON_GATEWAYS = (
     "/api/v1/revisions",
     "/api/v1/revisions/diff?old=0&new=1",
     "/api/v1/revisions/diff?old=1&new=2",
+    "/api/v1/revisions/diff?old=1&new=3",
+    "/api/v1/revisions/diff?old=1&new=4",
 )
 
 
@@ -100,9 +108,27 @@ def test_a_secret_stays_with_root_on_the_gateways_and_in_the_backup(site):
     file.write_text(good)
     file.chmod(0o640)
     shutil.chown(file, "daemon", "daemon")
+    member = folder / "keys" / "first"
+    identity = folder / "node" / "identity"
+    variants = [identity.with_suffix(f".{node}") for node in ("gw1", "gw2")]
+    for other in (member, *variants):
+        other.parent.mkdir(exist_ok=True)
+        other.write_text(good)
     site.set_up(CLUSTER + SETTINGS.format(folder=folder, file=file), "gw2", "wit")
 
+    assert identity.read_text() == good
+
     public = {}
+    added = member.with_name("second")
+    for fault in ("invalid", "fatal"):
+        for edited in ([added], variants):
+            for other in edited:
+                other.write_text(f"{fault} {secret}\n")
+            site.run("gw2", "config", "apply", code=1)
+            public[fault, edited[0]] = site.machines["gw2"].output.read_bytes()
+            assert b"service keys" in public[fault, edited[0]]
+            site.run("gw2", "config", "show", "--to", site.machines["gw2"].etc)
+            assert (added.exists(), identity.read_text()) == (False, good)
     for fault in ("invalid", "fatal"):
         file.write_text(f"{fault} {secret}\n")
         site.run("gw2", "config", "apply", code=1)
@@ -112,7 +138,10 @@ def test_a_secret_stays_with_root_on_the_gateways_and_in_the_backup(site):
     assert history[-1]["changes"] == ["services"]
     public["history"] = str(history).encode()
     file.write_text(f"draft {secret}\n")
-    assert f"+draft {secret}" in site.ask("gw1", "config", "diff")["diff"]
+    added.write_text(f"added {secret}\n")
+    diff = site.ask("gw1", "config", "diff")["diff"]
+    assert f"+draft {secret}" in diff
+    assert f"+added {secret}" in diff
     (folder / "gw1.down").touch()
     notified = folder / "notified"
     notified.touch()
@@ -134,16 +163,19 @@ def test_a_secret_stays_with_root_on_the_gateways_and_in_the_backup(site):
             assert (path.stat().st_uid, path.stat().st_mode & 0o077) == (0, 0), path
 
     backup = folder / "site.backup"
-    assert site.ask("gw2", "backup", backup)["service_files"] == [str(file)]
+    saved = site.ask("gw2", "backup", backup)["service_files"]
+    assert set(saved) - {str(added)} == set(map(str, (file, member, *variants)))
     assert backup.stat().st_mode & 0o777 == 0o600
     site.run("gw1", "config", "show", "--to", site.machines["gw1"].etc)
     assert file.read_text() == good
     site.lose(*site.machines)
-    shutil.rmtree(file.parent)
+    for directory in (file.parent, member.parent, identity.parent):
+        shutil.rmtree(directory)
     for name in ("gw1.down", "gw2.loaded"):
         (folder / name).unlink()
     site.build("gw1", ("gw2", "wit"), "restore", backup)
     assert (folder / "gw2.loaded").read_text() == good
+    assert (member.read_text(), identity.read_text(), added.exists()) == (good, good, False)
     assert (file.owner(), file.group(), file.stat().st_mode & 0o777) == ("daemon", "daemon", 0o640)
     assert holders(secret, files_below(NodePaths("gw2").generations))
     assert not holders(secret, files_below(witness.lib, witness.run, site.machines["wit"].etc))
