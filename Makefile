@@ -173,7 +173,7 @@ vm-test: install box chromium ## package, systemd, ifupdown, cloud-init, reboots
 
 # What docs/reference/roles.md shows. Only fetched: the tests install them in copies of this machine.
 # Each program is fetched even if this machine has it, because some tests unpack its package. systemd is fetched only if it is missing.
-PROGRAMS := bind9 busybox charon-systemd dhcpcd-base dnsmasq frr haproxy isc-dhcp-server kea-dhcp4-server libcharon-extra-plugins libstrongswan-standard-plugins radvd strongswan-swanctl tayga unbound
+PROGRAMS := bind9 bird2 busybox charon-systemd dhcpcd-base dnsmasq frr haproxy isc-dhcp-server kea-dhcp4-server libcharon-extra-plugins libstrongswan-standard-plugins openvpn radvd strongswan-swanctl tayga unbound
 $(VENV)/.programs: $(VENV)/.created Makefile
 	@$(call require_apt,systemd $(PROGRAMS))
 	rm -rf $(VENV)/programs && mkdir $(VENV)/programs
@@ -183,7 +183,8 @@ $(VENV)/.programs: $(VENV)/.created Makefile
 	@touch $@
 
 roles-test: install $(VENV)/.programs ## systemd, FRR, strongSwan and others follow the ACTIVE node through faults
-	tests/world -m pytest -x tests/integration/hafw/roles/test_role_programs.py tests/integration/hafw/roles/test_dhcp_wan.py
+	tests/world -m pytest -x tests/integration/hafw/roles/test_role_programs.py tests/integration/hafw/roles/test_dhcp_wan.py \
+	  tests/integration/hafw/services/test_recipes.py
 
 aws-test: install ## the loss of a zone under 10,000 flows, late calls and more, against a mock of EC2 (10 minutes)
 	tests/world -m pytest -sx tests/integration/hafw/aws

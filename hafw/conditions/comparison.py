@@ -95,6 +95,7 @@ ROUTES_LACKING = Kind(
     WARNING,
     "{peer} lacks {what}, which {other} has[, and has {text}]",
     "on {peer}: " + _ADD_ROUTE,
+    follows=[Follows("group_device_unusable", node="peer")],
 )
 ROUTES_EXTRA = Kind(
     "routes_extra", WARNING, "{peer} has {what}, which {other} lacks", "on {other}: " + _ADD_ROUTE

@@ -159,7 +159,10 @@ OWN_PACKETS_NOT_GATED = Kind(
 GROUP_DEVICE_UNUSABLE = Kind(
     "group_device_unusable",
     FAILURE,
-    "device {device}: {reason}, so its flows end here, or would after a failover: bring it up",
+    "device {device}: {reason}, so its flows end here, or would after a failover",
+    "on {node}: start the program that creates the interface. If only the ACTIVE gateway can have "
+    "it, as with a VPN client, set `run_on: active` for its service and `active_only: true` for "
+    "the device in cluster.yaml",
 )
 ACTIVE_DEVICE_UNUSABLE = Kind(
     "active_device_unusable",
@@ -170,6 +173,7 @@ BACKUP_DEVICE_UP = Kind(
     "backup_device_up",
     FAILURE,
     "device {device}: {reason} on a BACKUP, and may draw the ACTIVE node's traffic: take it down",
+    "if a service creates the interface, set `run_on: active` for it in cluster.yaml",
 )
 GROUP_DEVICES_CLOSED = Kind(
     "group_devices_closed", FAILURE, "the devices of groups are closed: {error}"

@@ -25,7 +25,11 @@ from tests.support.waiting import wait_for
 
 ROOT = Path(__file__).resolve().parents[2]
 TARGET = "hafw-active@main.target"
-FORMER_RECIPES = {"DHCP on the WAN": "dhcp_recipe.md", "PPPoE": "pppoe_recipe.md"}
+FORMER_RECIPES = {
+    "DHCP on the WAN": "dhcp_recipe.md",
+    "PPPoE": "pppoe_recipe.md",
+    "WireGuard with the group's routes": "wireguard_routes_recipe.md",
+}
 """The files of the sections that the manual no longer has, but that sites still use."""
 NOTHING_ENABLED = """
 rm -rf /etc/systemd/system/* /lib/systemd/system/*.wants /etc/rc?.d/* /etc/fstab /etc/resolv.conf

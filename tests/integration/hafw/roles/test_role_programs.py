@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.long]
 PROGRAMS = Path(sys.prefix) / "programs"
 SHOWN = (
     "radvd",
-    "WireGuard",
+    "WireGuard with the group's routes",
     "strongSwan",
     "Redistribution",
     "NAT64",

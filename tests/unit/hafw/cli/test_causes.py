@@ -153,3 +153,14 @@ def test_a_lost_own_address_is_no_cut_cable():
     silent = cut("gw1", "gw2", "lan")
     assert folded(silent, without("192.0.2.2/24", 4)) == [("gw2", "address_missing", 1)]
     assert len(folded(silent, without("2001:db8:1::2/64", 6))) == 2, "heartbeats go over IPv4"
+
+
+def test_a_backup_without_a_tunnel_is_told_about_run_on_and_not_to_add_the_routes():
+    missing = row("gw2", hafwd.GROUP_DEVICE_UNUSABLE(device="vpn", reason="there is no tun0"))
+    route = "the route 10.78.0.0/24 via 10.8.0.1"
+    lacking = comparison.ROUTES_LACKING(
+        peer="gw2", other="gw1", what=route, text="", command="", route=route
+    )
+    assert folded(row("gw2", lacking), missing) == [("gw2", "group_device_unusable", 1)]
+    assert "run_on: active" in missing["do"]
+    assert len(folded(row("gw1", lacking.replace(peer="gw1", other="gw2")), missing)) == 2

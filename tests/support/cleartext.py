@@ -1,0 +1,68 @@
+"""Count the packets for a tunnel's remote networks that the gateways send unencrypted.
+
+This module does not use pytest, because it also runs in a virtual machine.
+"""
+
+import re
+import socket
+import subprocess
+import threading
+from contextlib import ExitStack, contextmanager, suppress
+
+from hafw.kernel.netns import entered
+
+_TABLE = """
+table netdev cleartext {{
+  chain wan {{
+    type filter hook ingress devices = {{ gw1-wan0, gw2-wan0 }} priority -500
+    ip daddr {} counter
+    ip6 daddr {} counter
+  }}
+}}
+"""
+_NFT = ["ip", "netns", "exec", "hafw-sw", "nft"]
+DISCARD_PORT = 9
+
+
+def count_cleartext(far):
+    """Make the lab's switch count packets for an IPv4 and an IPv6 address on the WAN.
+
+    The gateways get default routes, by which such packets could leave.
+    """
+    for gateway in ("hafw-gw1", "hafw-gw2"):
+        for router in ("198.51.100.10", "2001:db8:2::10"):
+            route = ["ip", "-n", gateway, "route", "replace", "default", "via", router]
+            subprocess.run(route, check=True)
+    subprocess.run([*_NFT, "-f", "-"], input=_TABLE.format(*far), text=True, check=True)
+
+
+def cleartext():
+    """Return how many IPv4 and IPv6 packets the switch has counted."""
+    listed = subprocess.check_output([*_NFT, "list table netdev cleartext"], text=True)
+    return [int(count) for count in re.findall(r"packets (\d+)", listed)]
+
+
+@contextmanager
+def sending(hosts, far, pause_s):
+    """Keep sending datagrams from the namespaces of some hosts to each address in `far`."""
+    senders = []
+    has_ended = threading.Event()
+
+    def send():
+        while not has_ended.wait(pause_s):
+            for sender, address in senders:
+                with suppress(OSError):  # A gateway refuses its own packets.
+                    sender.sendto(b"secret", socket.MSG_DONTWAIT, (address, DISCARD_PORT))
+
+    with ExitStack() as stack:
+        for host in hosts:
+            for address in far:
+                family = socket.AF_INET6 if ":" in address else socket.AF_INET
+                with entered(f"hafw-{host}"):
+                    sender = stack.enter_context(socket.socket(family, socket.SOCK_DGRAM))
+                senders.append((sender, address))
+        thread = threading.Thread(target=send)
+        thread.start()
+        stack.callback(thread.join)
+        stack.callback(has_ended.set)
+        yield
