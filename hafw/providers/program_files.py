@@ -81,7 +81,8 @@ def pppd_file(name: str, provider: ProviderConfig, password: str, reports: Path)
         "lcp-restart 1 lcp-max-configure 20",
         # While pppd waits for a Terminate-Ack, a PADT replaces the exit code of a refused login.
         "lcp-max-terminate 0",
-        "lcp-echo-interval 1 lcp-echo-failure 5 lcp-echo-adaptive",
+        # As many requests as the router of another line may leave unanswered.
+        "lcp-echo-interval 1 lcp-echo-failure 4 lcp-echo-adaptive",
         f"set {_quoted(f'HAFW_REPORTS={reports}')}",
         f"ip-up-script {_quoted(str(HOOK))}",
         # The system's scripts would change resolv.conf. pppd 2.4.9 has no such option for IPv6.

@@ -29,7 +29,9 @@ _LOGIN_REFUSED = 19
 _HUNG_UP = 16
 _HANGUPS_AT_ONCE = 3
 """After this many hangups in a row, the provider may be refusing the login without saying so."""
-_LINE_TROUBLE = (8, 10, 12, 13, 15, _HUNG_UP, 17, _LOGIN_REFUSED)
+_UNANSWERED = (8, 15)
+"""The exit codes of pppd(8) after a dial, or its echo requests, have had no answer."""
+_LINE_TROUBLE = (*_UNANSWERED, 10, 12, 13, _HUNG_UP, 17, _LOGIN_REFUSED)
 """The exit codes of pppd(8) that the provider or the line causes."""
 _LEASE_FILES: dict[Subject, str] = {"lease": "lease", "prefix": "lease6"}
 
@@ -117,6 +119,10 @@ class KeptProgram:
         """Return True if the provider has refused pppd's last logins."""
         is_pppd = self.program.name == "pppd"
         return is_pppd and self.exit_code == _LOGIN_REFUSED and self.failures >= failures
+
+    def is_unanswered(self) -> bool:
+        """Return True if pppd has just given up waiting for the provider."""
+        return self.failures > 0 and self.exit_code in _UNANSWERED
 
     def problem(self) -> str:
         """Return why the program does not work on this gateway, or ""."""

@@ -285,7 +285,8 @@ class Line:
                 return "", False
             if self.clients.pppd.is_login_refused():
                 return "the login is refused", False
-            return "there is no PPPoE session", is_overdue and not self.clients.problem()
+            is_silent = is_overdue or self.clients.pppd.is_unanswered()
+            return "there is no PPPoE session", is_silent and not self.clients.problem()
         if not plan.address:
             return "there is no DHCP lease", is_overdue and not self.clients.problem()
         if self._unanswered > UNANSWERED_MAX:
