@@ -81,6 +81,9 @@ def timers(
                 "Add the time that the routers or the cloud take to follow the new ACTIVE node."
             )
             click.echo("\n" + _line("", later), nl=False)
+        if any(provider.pppoe for provider in config.providers.values()):
+            later = "On a line with PPPoE, add the time that a new ACTIVE node takes to dial."
+            click.echo("\n" + _line("", later), nl=False)
     ctx.exit(0 if all(row["holds"] for row in document["relations"]) else EXIT_REFUSED)
 
 
