@@ -19,6 +19,9 @@ BOUNDS_S = {
     "one-mac": 0,
     "lease": 10,
     "prefix": 10,
+    "session": 10,
+    "way-out": 10,
+    "line-status": 20,
     "holder": 10,
     "still-open": 10,
     "served": 10,
@@ -125,6 +128,10 @@ class Seen:
     """The source MACs of all frames that the provider has ever got from the gateways."""
     preferred: Mapping[str, frozenset[str]] = field(default_factory=dict)
     """The addresses that each segment's host has from advertisements, and prefers."""
+    dialled: frozenset[str] = frozenset()
+    """The gateways that have a PPPoE session."""
+    is_hung_up: bool = False
+    """True if the provider has ended a PPPoE session since the step began."""
 
 
 def check_packets(state, seen, permitted):
@@ -132,6 +139,7 @@ def check_packets(state, seen, permitted):
     found = [Finding("split-brain", f"two gates of {group} were open") for group in seen.overlaps]
     found += _check_wire(state, seen)
     found += _check_line(state, seen)
+    found += _check_session(state, seen)
     found += [Finding("leak", f"{probe} passed") for probe in seen.ever_arrived - permitted]
     found += [Finding("still-open", f"{probe} passes") for probe in seen.arrived - state.allowed]
     for group in state.groups:
@@ -185,6 +193,40 @@ def _check_line(state, seen):
             yield Finding("prefix", f"the host on {segment} prefers {sorted(preferred)}")
 
 
+def _check_session(state, seen):
+    """Require that the holder has the PPPoE session, and that no other gateway keeps one."""
+    holder = seen.active.get("main")
+    expected = {holder} if holder and state.works(holder, LINE.segment) else set()
+    if state.has_pppoe and seen.dialled != expected:
+        yield Finding("session", f"{sorted(seen.dialled)} have a session, and {holder} is ACTIVE")
+
+
+def check_ways_out(state, sources):
+    """Return the findings about the BACKUPs' own flows, whose sources are by node and family."""
+    return [
+        Finding("way-out", f"IPv{family} of {node} arrives from {source or 'nowhere'}")
+        for (node, family), source in sources.items()
+        if not state.lease.covers(source)
+    ]
+
+
+def _check_line_status(state, seen, statuses):
+    """Require that each gateway in contact with the holder shows a PPPoE line as it is."""
+    holder = seen.active.get("main")
+    if not (state.has_pppoe and holder in statuses):
+        return
+    is_up = state.works(holder, LINE.segment)
+    expected = ("up", state.lease.address) if is_up else ("down", "")
+    for node, status in statuses.items():
+        shown = [
+            (row["fields"]["state"], row["fields"].get("address", ""))
+            for row in status["notes"]
+            if row.get("code") == "provider_line" and row["node"] == node
+        ]
+        if state.linked(node, holder) and shown != [expected]:
+            yield Finding("line-status", f"{node} shows the line as {shown}, not {expected}")
+
+
 def _check_new_flows(state, seen, probe, holder):
     routes = state.routes(probe, holder)
     if not all(state.serves(holder, route) for route in routes.values()):
@@ -201,6 +243,7 @@ def _check_new_flows(state, seen, probe, holder):
 def check_status(state, seen, statuses: Mapping[str, Any]):
     """Return the findings about `hafwctl status --json` of each present gateway."""
     found = check_redundancy(state, seen, statuses)
+    found += _check_line_status(state, seen, statuses)
     if not state.failures:
         found += [
             Finding("healthy", f"{node} reports {row['code']}: {row['scope']}: {row['problem']}")

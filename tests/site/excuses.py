@@ -89,6 +89,8 @@ def waits_for_a_lease(before, after, probe):
     """
     path = probe.path
     if before.lease.address != after.lease.address:
+        if after.has_pppoe:  # The new address comes with the dial, but the branch must learn it.
+            return needs_a_new_session(probe)
         uses_line = {path.client.segment, path.target.segment} & {UPLINK, LINE.segment}
         return needs_a_new_session(probe) or (probe.family == 4 and bool(uses_line))
     ends = [before.lease.address_of(end, probe.family) for end in (path.client, path.target)]
@@ -101,12 +103,37 @@ def has_to_learn_the_prefix(states):
     return is_new or any(map(has_lost_all_copies, states))
 
 
-def may_be_flooded(*, has_lost_a_port):
+def needs_a_dial(state, probe, connection):
+    """A PPPoE session is in the memory of one pppd, so the line waits for the next one's dial.
+
+    `connection` is None for the probe's new flows.
+    """
+    if not state.has_pppoe:
+        return False
+    if connection:
+        return LINE.segment in state.route_of_connection(probe, connection.source)
+    return any(LINE.segment in route for route in state.routes(probe, "").values())
+
+
+def cannot_dial(step):
+    """Return the node whose hafwd the step stops during a move, or None.
+
+    The move cannot know of that fault, and only hafwd can dial and install the session's routes.
+    """
+    if step[0] == "strike" and step[4:7] == ("hafwd", "during", "move"):
+        return step[3]
+    return None
+
+
+def may_be_flooded(state, changed_ports, holders):
     """A switch forgets the MACs of a port that goes down, and floods the frames for them.
 
-    A gateway that tests its port must go on sending to its peer, so the provider gets copies.
+    The peer cannot know that at once, and a BACKUP must go on probing a holder to test the ports.
+    `changed_ports` and `holders` are the nodes whose port has changed, and that have held the
+    group, during the step.
     """
-    return has_lost_a_port
+    has_changed = not changed_ports.isdisjoint(state.gateways)
+    return has_changed or not all(state.passes(holder, LINE.segment) for holder in holders)
 
 
 def has_no_room(step, active):

@@ -73,6 +73,8 @@ LINE_NAME = "fibre"
 """The name of the first uplink, and of its entry in `providers`."""
 LINE_MAC = "02:6c:69:6e:65:01"
 """The only MAC that the provider's DHCP server serves."""
+LOGIN, PASSWORD = "office", 'two "words" \\ #1'
+PASSWORD_FILE = "/etc/hafw/fibre.secret"
 
 
 @dataclass
@@ -702,7 +704,17 @@ def provider(files):
         entry["on"] = LINE_NAME
 
 
-@feature(None, chance=0.75, needs=("provider",), excludes=("snat",), unreleased=True)
+@feature(None, chance=0.42, needs=("provider",), excludes=("snat",), unreleased=True)
+def provider_pppoe(files):
+    """Dial a provider that allows one session. pppd is a stand-in (`tests.site.pppoe`)."""
+    line = files.cluster["providers"][LINE_NAME]
+    del line["address"], line["router"]
+    line["pppoe"] = {"user": LOGIN, "password_file": PASSWORD_FILE}
+
+
+@feature(
+    None, chance=0.75, needs=("provider",), excludes=("snat", "provider-pppoe"), unreleased=True
+)
 def provider_dhcp(files):
     """Get the line's address from a DHCP server that serves one MAC."""
     line = files.cluster["providers"][LINE_NAME]

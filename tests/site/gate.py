@@ -1,7 +1,8 @@
 """The plans of the release gate. `python -m tests.site.gate` prints their names.
 
-Together they take every kind of step and use every feature, which `tests/unit/site/test_gate.py`
-checks. The longest plans come first, so that parallel runs end at about the same time.
+Together they take every kind of step and use every feature except PPPoE, which
+`tests/unit/site/test_gate.py` checks. The longest plans come first, so that parallel runs end at
+about the same time.
 """
 
 import sys

@@ -169,6 +169,15 @@ class State:
         return "provider" in self.features and "provider-prefix" not in self.features
 
     @property
+    def has_pppoe(self):
+        return "provider-pppoe" in self.features
+
+    @property
+    def line_families(self):
+        """The IP versions that the first uplink carries."""
+        return (4,) if self.lacks_ipv6 else (4, 6)
+
+    @property
     def has_expired(self):
         """True if the lease of the address has run out."""
         return self.has("expire", PROVIDER, LINE.segment)
@@ -482,6 +491,18 @@ class State:
             # It may have begun before there was a lease, and follows the default route since.
             segments.update(self.uplinks("", "main", probe.family))
         return segments
+
+    def backups_behind(self, holder):
+        """Return the gateways whose own traffic must leave through the holder's PPPoE session."""
+        if not (self.has_pppoe and holder and self.works(holder, LINE.segment)):
+            return []
+        return [
+            gateway
+            for gateway in self.present_gateways
+            if gateway != holder
+            and self.passes(gateway, LINE.segment)
+            and self.linked(gateway, holder)
+        ]
 
     def serves(self, holder, segments):
         return all(self.works(holder, segment) for segment in segments)

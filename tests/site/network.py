@@ -29,6 +29,7 @@ from tests.site.features import (
     BIRD_SOCKET,
     EXAMPLE,
     LINE_MAC,
+    LINE_NAME,
     OTHER_VRID,
     PROXY,
     PROXY_DOWN,
@@ -55,8 +56,11 @@ from tests.site.paths import (
     prefixes,
     transit,
 )
-from tests.site.provider import Provider
+from tests.site.pppoe import concentrator, frames
+from tests.site.pppoe import machine as pppoe_machine
+from tests.site.provider import SESSION_NETWORK, Provider
 from tests.support import inspection_engine
+from tests.support.paths import ROOT
 from tests.support.provider import unpacked_programs
 from tests.support.waiting import wait_for
 
@@ -98,10 +102,14 @@ add chain bridge line frames { type filter hook forward priority 10; }
 add rule bridge line frames oifname != internet-wan return
 add rule bridge line frames iifname != { gw1-wan, gw2-wan, gw3-wan } return
 add rule bridge line frames ether daddr & 01:00:00:00:00:00 == 00:00:00:00:00:00 \
-    ether daddr != $provider add @flooded { ether saddr } return
+    ether daddr != $provider ether saddr & ff:ff:ff:ff:00:00 != 02:68:61:66:00:00 \
+    add @flooded { ether saddr } return
 add rule bridge line frames add @addressed { ether saddr }
 """
-"""The rules that record the sources of the gateways' frames which reach the provider."""
+"""The rules that record the sources of the gateways' frames which reach the provider.
+
+`flooded` has those of the frames for other receivers, unless a gateway's card has sent them.
+"""
 INIT = """
 set -e
 hostname "$2"
@@ -359,11 +367,14 @@ class Network:
         self._has_strict_routers = "strict-routers" in state.features
         self._has_prefix = "provider-prefix" in state.features
         self._first_state = state
-        self.has_changed_ports = False
-        """True once the first uplink's switch has forgotten the MACs of some port."""
+        self._has_pppoe = state.has_pppoe
+        self.changed_line_ports = set()
+        """The hosts whose ports on the first uplink have come or gone since `forget_floods`."""
         self.provider = None
         if "provider" in state.features:
-            self.provider = Provider(folder / "provider", _enter(PROVIDER))
+            self.provider = Provider(
+                folder / "provider", _enter(PROVIDER), has_pppoe=state.has_pppoe
+            )
         self._carriers = state.carriers
         self._routed = {*state.routed_segments, *LINKS * ("routed-links" in state.features)}
         self.machines = {name: Machine(name, folder / name, programs) for name in self._nodes}
@@ -454,7 +465,7 @@ class Network:
                 # A node that was on both sides for a moment would report that the split is over.
                 commands.insert(0, f"link set {host}-{network} nomaster")
             if now != was:
-                self.has_changed_ports |= network == LINE.segment
+                self._note_change(host, network)
                 master = f"master {bridge}" if bridge else "nomaster"
                 commands.append(f"link set {host}-{network} {master} {'up' if now[0] else 'down'}")
         _ip(_enter(SWITCH), commands)
@@ -463,6 +474,10 @@ class Network:
             if machine.name != "wit":
                 self._start_services(machine)
         return booted
+
+    def _note_change(self, host, network):
+        if network == LINE.segment:
+            self.changed_line_ports.add(host)
 
     def drop_frames(self, state):
         """Let the switches drop the frames that a state's faults lose, and change nothing else."""
@@ -600,6 +615,14 @@ class Network:
         subnets = transit(network, 0)[place].network.supernet(8)
         return [f"route replace {subnets} via {routers[place]}"]
 
+    def _routes_of_uplink(self, network):
+        """Return the commands that give a node its default routes over an uplink.
+
+        Beside PPPoE the system has none, so that a BACKUP has to send through the line.
+        """
+        routes = _default_routes(Place(network, ROUTER), 2048 + UPLINKS.index(network))
+        return routes[len(self._first_state.line_families) :] if self._has_pppoe else routes
+
     def _add_bgp_router(self):
         """Start BIRD on the LAN. Without a learned route, its packets go to an unused address."""
         _ip(_enter(BGP_SEGMENT), _default_routes(Place(BGP_SEGMENT, 99)))
@@ -652,12 +675,12 @@ class Network:
                     continue
                 own += _interface(device, interface.get("addresses") or [interface["address"]])
                 if network in UPLINKS:
-                    own += _default_routes(Place(network, ROUTER), 2048 + UPLINKS.index(network))
+                    own += self._routes_of_uplink(network)
                 elif network in self._routed:
                     own += self._routes_of_node(node, network)
             elif not is_wanted and self._ports.pop((name, network), None):
                 switch.append(f"link del {name}-{network}")
-                self.has_changed_ports |= network == LINE.segment
+                self._note_change(name, network)
                 if network in self._bridged:
                     own.append(f"link del {device}")
         _ip(_enter(SWITCH), switch)
@@ -737,6 +760,24 @@ class Network:
 
     def _add_internet(self):
         """Add both providers and the Internet. A provider drops the other's IPv4 addresses."""
+        _set_sysctls(namespace_of(PROVIDER), {"net/ipv4/conf/all/rp_filter": 1})
+        routes = self._routes_to_the_session() if self._has_pppoe else self._routes_to_the_vips()
+        self._add_host(PROVIDER, [Place(uplink, ROUTER) for uplink in UPLINKS], routes)
+
+    def _routes_to_the_session(self):
+        """Return the commands that create the concentrator's interface, and route the site."""
+        device = concentrator.DEVICE
+        routed = [SITE_PREFIXES[0], prefixes("lan")[0], *(lease.address for lease in LEASES)]
+        if self._has_prefix:
+            routed += [SITE_PREFIXES[1], prefixes("lan")[1], *(lease.prefix for lease in LEASES)]
+        return [
+            f"tuntap add {device} mode tap",
+            f"link set {device} address {concentrator.DEVICE_MAC} mtu {frames.MTU} arp off",
+            *_interface(device, [SESSION_NETWORK.replace("/", "1/")]),
+            *(f"route add {to} dev {device}" for to in routed),
+        ]
+
+    def _routes_to_the_vips(self):
         routed = [(SITE_PREFIXES, "main"), (prefixes("lan"), "main")]
         if self._has_two_groups:
             routed.append((prefixes("guest"), "guests"))
@@ -750,8 +791,7 @@ class Network:
             ]
         if self._has_prefix:
             routes += [f"route add {lease.prefix} via {routers[1]}" for lease in LEASES]
-        _set_sysctls(namespace_of(PROVIDER), {"net/ipv4/conf/all/rp_filter": 1})
-        self._add_host(PROVIDER, [Place(uplink, ROUTER) for uplink in UPLINKS], routes)
+        return routes
 
     def _add_provider(self):
         """Start the provider's servers, record the line's MACs, and let hosts take a prefix."""
@@ -759,6 +799,11 @@ class Network:
         _run(*_enter(SWITCH), "nft", "-f", "-", stdin=rules)
         # A customer may send to the branch, which is in its subnet, through the router.
         _set_sysctls(namespace_of(PROVIDER), LINE_SYSCTLS)
+        if self._has_pppoe:
+            forwarding = {f"net/ipv4/conf/{concentrator.DEVICE}/forwarding": 1}
+            _set_sysctls(namespace_of(PROVIDER), forwarding)
+            router = Place(LINE.network, ROUTER).address(4)
+            _ip(_enter("branch"), [f"route add {at.address} via {router}" for at in LEASES])
         for machine in self.machines.values():
             machine.environment["PATH"] += f":{unpacked_programs()}"
         for host in DELEGATED if self._has_prefix else ():
@@ -785,6 +830,18 @@ class Network:
         sets = [entry["set"] for entry in json.loads(listed)["nftables"] if "set" in entry]
         return {entry["name"]: frozenset(entry.get("elem", ())) for entry in sets}
 
+    def forget_floods(self):
+        """Begin a new record of the line's ports, and of the frames that its switch floods."""
+        self.changed_line_ports.clear()
+        if self.provider:
+            _run(*_enter(SWITCH), "nft", "flush", "set", "bridge", "line", "flooded")
+
+    def dialled(self):
+        """Return the running machines that have the interface of a PPPoE session."""
+        interface = f"/sys/class/net/ppp-{LINE_NAME}"
+        running = [machine for machine in self.machines.values() if machine.pid is not None]
+        return frozenset(each.name for each in running if each.path_of(interface).exists())
+
     def preferred(self):
         """Return the addresses that each delegated segment's host has learnt, and prefers."""
         preferred = {}
@@ -799,7 +856,8 @@ class Network:
     def follow_address(self, lease):
         """Let the provider's routes and the branch use the line's new address."""
         networks = SITE_PREFIXES[0], prefixes("lan")[0]
-        _ip(_enter(PROVIDER), [f"route replace {to} via {lease.address}" for to in networks])
+        if not self._has_pppoe:
+            _ip(_enter(PROVIDER), [f"route replace {to} via {lease.address}" for to in networks])
         peer = "peer", self._keys["gateway"][1], "endpoint", f"{lease.address}:51820"
         _run(*_enter("branch"), "wg", "set", "wg-branch", *peer)
 
@@ -824,6 +882,9 @@ class Network:
 
     def _start_services(self, machine):
         """Start an inspection engine, and WireGuard and dnsmasq with the site's files."""
+        if self._has_pppoe:
+            install = sys.executable, "-m", pppoe_machine.__name__, machine.folder / "pppd.log"
+            machine.run("env", "-C", ROOT, *install)
         log = f"/run/hafw/{machine.name}/inspection.sock"
         machine.spawn(sys.executable, inspection_engine.__file__, log, "0", "1", name="engine")
         if self._bird_files:

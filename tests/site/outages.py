@@ -15,6 +15,8 @@ DIAGNOSIS_S = 10.0
 """For a fault that only repeated probes reveal, or that costs a voter or a replica as well."""
 SELF_TEST_S = 20
 """For a fault of forwarding that the self-test must find and confirm."""
+DIAL_S = 1.0
+"""What a new PPPoE session adds, on the paths that cross the line."""
 ROUTERS_S = 2.0
 LATE_ROUTERS_S = 3.0
 LEASE_END_S = 1.5
@@ -33,11 +35,12 @@ def healing_s(state):
     return (leases * state.lease_ms + 3 * state.heartbeat_ms) / 1000
 
 
-def check_outages(bound_s, states, earlier, seen, lapsed=None):
+def check_outages(bound_s, states, earlier, seen, lapsed=None, late_dialler=None):
     """Return the findings about a finished step.
 
     `states` are those before, during and after the step, and `earlier` was seen before it.
-    `lapsed` is a node that could not renew its lease during the step.
+    `lapsed` is a node that could not renew its lease during the step, and `late_dialler` one
+    that could not dial.
     """
     found = []
     for (probe, is_connection), outage_s in seen.outages_s.items():
@@ -50,7 +53,10 @@ def check_outages(bound_s, states, earlier, seen, lapsed=None):
         else:
             is_served = _keeps_path(states, probe, holders, lapsed)
         allowed_s = _allowed_s(bound_s, states[-1], probe, seen)
-        if excuses.waits_for_a_lease(states[0], states[-1], probe):
+        connection = earlier.connections.get(probe) if is_connection else None
+        allowed_s += dial_s(states[0], probe, connection, seen)
+        is_late = late_dialler == holders[1] and excuses.needs_a_dial(states[0], probe, connection)
+        if is_late or excuses.waits_for_a_lease(states[0], states[-1], probe):
             allowed_s = max(allowed_s, DIAGNOSIS_S)
         if is_served and outage_s > allowed_s:
             what = "its connection" if is_connection else "new flows"
@@ -63,6 +69,12 @@ def _allowed_s(bound_s, state, probe, seen):
     if excuses.needs_a_new_session(probe) and "main" in seen.interrupted:
         return inf  # The rule `tunnel` still applies.
     return bound_s + routers_s(state) if bound_s > PLANNED_S else bound_s
+
+
+def dial_s(state, probe, connection, seen):
+    """Return how long a connection, or for None new flows, may wait for a PPPoE session."""
+    is_due = "main" in seen.interrupted or seen.is_hung_up
+    return DIAL_S if is_due and excuses.needs_a_dial(state, probe, connection) else 0
 
 
 def routers_s(state):

@@ -5,7 +5,7 @@ The product makes the prediction here, and the model only says which traffic has
 
 from tests.site import excuses
 from tests.site.checker import Finding
-from tests.site.outages import PLANNED_S, routers_s
+from tests.site.outages import PLANNED_S, dial_s, routers_s
 
 POWER_CUT = "power cut or freeze of the ACTIVE node"
 NO_CARRIER = "a segment of the ACTIVE node loses its carrier"
@@ -55,11 +55,13 @@ def working_traffic(state, seen, broken=()):
     return working
 
 
-def check_survival(working, seen, bound_s):
+def check_survival(state, working, seen, timers_s):
     """Return a finding for each part of the traffic that has stopped for longer than promised."""
     found = []
     for probe, is_connection in _due(working, seen):
         outage_s = seen.outages_s.get((probe, is_connection), 0)
+        connection = seen.connections.get(probe) if is_connection else None
+        bound_s = timers_s + dial_s(state, probe, connection, seen)
         if outage_s > bound_s + _resolution_s(bound_s, is_connection):
             what = "its connection" if is_connection else "new flows"
             text = f"{probe} stopped {what} for {outage_s:.2f} s, but {bound_s:.2f} s was promised"

@@ -1,17 +1,22 @@
 """The provider of the first uplink: ISC's dhcpd leases the address and delegates the prefix.
 
-The provider goes on routing an address or a prefix that it has replaced, so that the checker
-notices a gateway that still uses one.
+With PPPoE, a stand-in for the access concentrator assigns the address. The provider goes on
+routing an address or a prefix that it has replaced, so that the checker notices a gateway that
+still uses one.
 """
 
+import re
 import shutil
 import subprocess
+import sys
 from ipaddress import IPv6Network
 
 from hafw.lab.timeouts import wait_until
 from tests.site.checker import BrokenRuleError, Finding
-from tests.site.features import LINE_MAC
+from tests.site.features import LINE_MAC, LOGIN, PASSWORD
 from tests.site.paths import LINE, ROUTER, Place, prefixes
+from tests.site.pppoe import concentrator
+from tests.support.paths import ROOT
 from tests.support.provider import unpacked_programs
 
 LEASE_S = 3600
@@ -20,6 +25,9 @@ SHORT_LEASE_S = 20
 RENEWAL_S = 4
 RETRY_S = 70
 """How long a client may wait before it asks a silent server again (RFC 2131, section 4.1)."""
+REDIAL_S = 10
+SESSION_NETWORK = "2001:db8:ffff::/64"
+"""The provider's network in a PPPoE session, by which dhcpd recognizes its interface."""
 _ROUTER = Place(LINE.network, ROUTER)
 _SETTINGS = f"""
 authoritative;
@@ -45,28 +53,37 @@ host customer {{ hardware ethernet {LINE_MAC}; fixed-address {lease.address}; }}
 """
 
 
-def _prefix_text(lease):
+def _prefix_text(lease, network):
     """Return the configuration of a DHCPv6 server that has one prefix."""
     prefix = IPv6Network(lease.prefix)
     first = prefix.network_address
     return f"""{_SETTINGS}{_lifetime(LEASE_S)}
-subnet6 {prefixes(LINE.network)[1]} {{ prefix6 {first} {first} /{prefix.prefixlen}; }}
+subnet6 {network} {{ prefix6 {first} {first} /{prefix.prefixlen}; }}
 """
 
 
 class Provider:
     """The provider's servers. `follow` gives them the lease and the faults of a state."""
 
-    def __init__(self, folder, enter):
+    def __init__(self, folder, enter, *, has_pppoe):
+        self.device = concentrator.DEVICE if has_pppoe else LINE.network
+        """The interface that carries the customer's packets."""
+        self._network = SESSION_NETWORK if has_pppoe else prefixes(LINE.network)[1]
         self._folder = folder
         self._enter = enter
         self._servers = {}
         """The process and the configuration of the server of each IP version."""
-        self._advertiser = None
+        self._advertiser = self._concentrator = None
 
     def start(self, state):
         self._folder.mkdir()
-        if "provider-prefix" in state.features:
+        if state.has_pppoe:
+            self._concentrator = self._spawn(
+                "pppoe.log", sys.executable, "-m", concentrator.__name__, LINE.network,
+                _ROUTER.address(4), LOGIN, PASSWORD, stdin=subprocess.PIPE,
+            )  # fmt: skip
+            self.assign(state.lease)
+        elif "provider-prefix" in state.features:
             self._advertiser = self._spawn(
                 "dnsmasq.log", "dnsmasq", "--keep-in-foreground", "--conf-file=/dev/null",
                 "--port=0", "--pid-file=", "--leasefile-ro", "--log-facility=-",
@@ -76,9 +93,9 @@ class Provider:
     def close(self):
         for family in list(self._servers):
             self._serve(family, None)
-        if self._advertiser:
-            self._advertiser.kill()
-            self._advertiser.wait()
+        for process in filter(None, (self._advertiser, self._concentrator)):
+            process.kill()
+            process.communicate()
 
     def save(self, logs):
         logs.mkdir(parents=True)
@@ -91,7 +108,30 @@ class Provider:
             is_off = faults & {"halt", "expire"}
             self._serve(4, None if is_off else _address_text(state.lease, LEASE_S))
         if "provider-prefix" in state.features:
-            self._serve(6, None if "halt" in faults else _prefix_text(state.lease))
+            self._serve(6, None if "halt" in faults else _prefix_text(state.lease, self._network))
+
+    def assign(self, lease):
+        """Give the next PPPoE session the address of a lease."""
+        self._command(f"assign {lease.address}")
+
+    def hang_up(self):
+        """End the PPPoE session."""
+        self._command("hangup")
+
+    def _command(self, line):
+        self._concentrator.stdin.write(f"{line}\n".encode())
+        self._concentrator.stdin.flush()
+
+    def sessions(self):
+        """Return the address of each PPPoE session so far."""
+        return re.findall(r"session \d+ has (\S+)", (self._folder / "pppoe.log").read_text())
+
+    def await_session(self, lease, earlier=()):
+        """Require a PPPoE session with the address of a lease, after the `earlier` sessions."""
+        if not wait_until(
+            REDIAL_S, lambda: lease.address in self.sessions()[len(earlier) :], poll_s=0.05
+        ):
+            raise BrokenRuleError(Finding("lease", f"no gateway dials for {lease.address}"))
 
     def shorten_lease(self, lease):
         """Replace the customer's lease of the address with a short one."""
@@ -123,12 +163,12 @@ class Provider:
         leases.touch()
         process = self._spawn(
             f"dhcpd{family}.log", unpacked_programs() / "dhcpd", f"-{family}", "-d", "--no-pid",
-            "-cf", configuration, "-lf", leases, LINE.network,
+            "-cf", configuration, "-lf", leases, self.device,
         )  # fmt: skip
         self._servers[family] = process, text
 
-    def _spawn(self, log, *command):
+    def _spawn(self, log, *command, stdin=subprocess.DEVNULL):
         with (self._folder / log).open("w") as file:
             return subprocess.Popen(
-                [*self._enter, *command], stdin=subprocess.DEVNULL, stdout=file, stderr=file
+                [*self._enter, *command], stdin=stdin, stdout=file, stderr=file, cwd=ROOT
             )

@@ -69,6 +69,14 @@ REVERTS = {
     "stale-pledge": {
         "cluster/lease/events.py": {"_look_segments(config, group_name),": "(),"},
     },
+    "pppoe-old-session": {
+        "hafw/node/providers/clients.py": {
+            'if session := self._facts.get("session"):': "if session := None:"
+        },
+    },
+    "pppoe-dead-port": {
+        "hafw/node/providers/line.py": {" or self.clients.pppd.is_unanswered()": ""},
+    },
 }
 """The source files of each fix, and the replacements that undo it."""
 SHORT_PLANS = {
@@ -78,8 +86,10 @@ SHORT_PLANS = {
     "reply-to-sender": ": mirror",
     "drain-to-a-dead-port": ": mute gw2 lan; retire gw1",
     "stale-pledge": "lease.alone_after_s: split stale-pledge together",
+    "pppoe-old-session": "provider provider-pppoe: redial move new",
+    "pppoe-dead-port": "provider provider-pppoe: mute gw1 wan",
 }
-"""A plan that passes with each fix, and breaks `promise` or `split-brain` without it."""
+"""A plan that passes with each fix, and breaks a rule without it."""
 
 
 def source_without(name, file):

@@ -19,6 +19,8 @@ from hafw.lab.timeouts import IdleTimeout, wait_until
 from tests.site import bgp, checker, excuses, promise
 from tests.site.checker import BOUNDS_S, BrokenRuleError, Finding
 from tests.site.features import (
+    PASSWORD,
+    PASSWORD_FILE,
     changed_by,
     cluster_text,
     features_in,
@@ -38,6 +40,7 @@ from tests.site.services import Services
 from tests.site.steps import KINDS
 from tests.site.surroundings import Surroundings
 from tests.site.traffic import Traffic
+from tests.site.way_out import own_source
 from tests.site.wire import Wire
 from tests.support import earlier_release
 from tests.support.paths import ROOT
@@ -137,7 +140,7 @@ class Site:
         self._machines = network.machines
         self.traffic = self._seen = self._routers = None
         self._deaf_gateways = []
-        self._has_booted = False
+        self._has_booted = self._is_hung_up = False
         self.expected_codes = frozenset()
 
     def start(self, state):
@@ -160,13 +163,18 @@ class Site:
             self.write_files(name, state.features)
             if name != "wit":
                 self.services.write(name, proxy_text(state.edition))
+            if name != "wit" and state.has_pppoe:
+                machine.path_of(PASSWORD_FILE).touch(0o600)
+                machine.path_of(PASSWORD_FILE).write_text(f"{PASSWORD}\n")
             machine.start_hafwd()
         self.await_holder(state.gateways, BOUNDS_S["holder"] + START_S)
         if "provider-dhcp" in state.features:
             self.await_lease(state, 4)
+        if state.has_pppoe:
+            self.network.provider.await_session(state.lease)
         self.network.connect_branch()  # It would repeat its first handshake only after 5 s.
         permitted = state.allowed.union(FORGED.probes)  # The prefix is not known at first.
-        if "services" in state.features:  # Setup would apply the service's file too.
+        if "services" in state.features or state.has_pppoe:  # Setup would apply their files too.
             self.expected_codes = frozenset({"service_file_edited"})
             self.settle(state, permitted, time.monotonic(), START_S)
             self.hafwctl("gw1", "config", "apply", "--yes")
@@ -196,12 +204,15 @@ class Site:
             (before, during, after),
             KINDS[name].outage_s(before, self.active, *arguments),
             lapsed=excuses.cannot_renew(step),
+            late_dialler=excuses.cannot_dial(step),
             has_no_room=excuses.has_no_room(step, self.active),
         ):
             KINDS[name].carry_out(self, before, *arguments)
 
     @contextmanager
-    def checked_change(self, states, bound_s, *, lapsed=None, has_no_room=False):
+    def checked_change(
+        self, states, bound_s, *, lapsed=None, late_dialler=None, has_no_room=False
+    ):
         """Check all rules for a block that takes the site through three states."""
         before, during, after = states
         earlier = self._seen
@@ -211,7 +222,7 @@ class Site:
             if excuses.has_lost_its_address(after, connection):
                 kept.discard(probe)
         self.traffic.begin_step(after.usable, kept)
-        self._has_booted = False
+        self._has_booted = self._is_hung_up = False
         yield
         permitted = before.allowed | during.allowed | after.allowed
         if excuses.has_to_learn_the_prefix(states):
@@ -223,8 +234,9 @@ class Site:
         if has_no_room:
             outages_s = {key: outage_s for key, outage_s in outages_s.items() if key[1]}
         seen = replace(self._seen, outages_s=outages_s)
-        if findings := check_outages(bound_s, states, earlier, seen, lapsed):
+        if findings := check_outages(bound_s, states, earlier, seen, lapsed, late_dialler):
             raise BrokenRuleError(*findings)
+        self.network.forget_floods()
         self.traffic.end_step()
         self.traffic.begin_step(after.usable, after.usable)  # An enclosing step goes on.
 
@@ -247,14 +259,14 @@ class Site:
         timeouts = {rule: IdleTimeout(s + extra_s) for rule, s in BOUNDS_S.items() if s}
         progress_at = time.monotonic() + PROGRESS_S
         while True:
-            seen = self._observe(since)
+            seen = self._observe(state, since)
             since = time.monotonic() - 0.3
             findings = checker.check_packets(state, seen, permitted)
             if not findings and (findings := self._check_status(state, seen)):
                 time.sleep(STATUS_PAUSE_S)
             if not findings:
                 # Packets are observed again, because the site may have changed meanwhile.
-                again = self._observe(since)
+                again = self._observe(state, since)
                 findings = checker.check_packets(state, again, permitted)
                 if not findings and again.active == seen.active:
                     break
@@ -266,15 +278,20 @@ class Site:
                 self._say(f"         waiting: {findings[0].text} ({len(findings)} in all)")
         self._seen = again
 
-    def _observe(self, since):
+    def _observe(self, state, since):
         """Return what the hosts, the gates and the provider have seen."""
         seen = self.traffic.observe(since)
         network = self.network
         macs = network.line_macs()
-        if excuses.may_be_flooded(has_lost_a_port=network.has_changed_ports):
+        if excuses.may_be_flooded(state, network.changed_line_ports, self.traffic.step_holders()):
             macs.pop("flooded", None)
-        line_macs = frozenset().union(*macs.values())
-        return replace(seen, line_macs=line_macs, preferred=network.preferred())
+        return replace(
+            seen,
+            line_macs=frozenset().union(*macs.values()),
+            preferred=network.preferred(),
+            dialled=network.dialled(),
+            is_hung_up=self._is_hung_up,
+        )
 
     def _check_status(self, state, seen, check=checker.check_status):
         if "bgp" in state.features and (
@@ -293,6 +310,12 @@ class Site:
         if "services" in state.features:
             copies = {name: self.services.copy_on(name) for name in gateways}
             findings += checker.check_services(state, statuses, copies)
+        backups = state.backups_behind(seen.active.get("main"))
+        sources = {
+            (name, family): own_source(self._machines[name], family)
+            for name, family in itertools.product(backups, state.line_families)
+        }
+        findings += checker.check_ways_out(state, sources)
         return findings
 
     def status(self, node):
@@ -352,7 +375,7 @@ class Site:
         working = promise.working_traffic(state, self._seen, [loss.network])
         self.traffic.forget_outages()
         self.follow(state.with_fault(*loss))
-        self._require_survival(working, bound_s)
+        self._require_survival(state, working, bound_s)
         self.follow(state)
 
     def retire(self, state, gateway, *, must_succeed):
@@ -369,7 +392,7 @@ class Site:
             working = promise.working_traffic(state, self._seen, broken)
             drained = state.with_fault("drain", gateway)
             self.follow(drained.with_fault("off", gateway))
-            self._require_survival(working, routers_s(state))
+            self._require_survival(state, working, routers_s(state))
             self.follow(drained)
             self.settle(drained, state.allowed, time.monotonic(), START_S)
         self.hafwctl(gateway, "node", "online", gateway, "--wait", "0")
@@ -383,13 +406,13 @@ class Site:
             most_s=NOTICE_S_MAX,
         )
 
-    def _require_survival(self, working, bound_s):
+    def _require_survival(self, state, working, bound_s):
         """Watch the traffic until it works, even after the leases from before the loss ended."""
         lapsed_at = time.monotonic() + LEASE_END_S
         while True:
             seen = self.traffic.observe(max(lapsed_at, time.monotonic()))
             seen = replace(seen, outages_s=self.traffic.outages_s())
-            if findings := promise.check_survival(working, seen, bound_s):
+            if findings := promise.check_survival(state, working, seen, bound_s):
                 raise BrokenRuleError(*findings)
             if promise.has_resumed(working, seen):
                 self._say(f"         survived within {bound_s:.2f} s")
@@ -471,6 +494,29 @@ class Site:
         if family == 4:
             self.network.follow_address(after.lease)
 
+    def redial(self, after, cause):
+        """End the PPPoE session by a `hangup`, a `move` or a `reboot`, and await the next one."""
+        provider = self.network.provider
+        earlier = provider.sessions()
+        provider.assign(after.lease)
+        if cause == "hangup":
+            self._is_hung_up = True
+            provider.hang_up()
+        with ThreadPoolExecutor() as pool:  # The hosts must learn the address meanwhile.
+            failover = pool.submit(self._fail_over, after, cause)
+            provider.await_session(after.lease, earlier)
+            self.traffic.lease = after.lease
+            self.network.follow_address(after.lease)
+            failover.result()
+        self.follow(after)
+
+    def _fail_over(self, state, cause):
+        if cause == "move":
+            backup = self.backup(state)
+            self.hafwctl(backup, "group", "move", "main", backup, "--yes", "--wait", "10")
+        elif cause == "reboot":
+            self.follow(state.with_fault("off", self.active["main"]))
+
     def expire(self, after):
         """Let the provider grant a short lease, and wait for its end."""
         self.network.provider.shorten_lease(after.lease)
@@ -551,7 +597,7 @@ class Site:
         timeout = IdleTimeout(BOUNDS_S["redundancy"] + START_S)
         permitted = before.allowed | after.allowed
         while True:
-            seen = self._observe(time.monotonic())
+            seen = self._observe(before, time.monotonic())
             options = [checker.check_packets(state, seen, permitted) for state in (before, after)]
             # The hosts open only the connections that are wanted after the step.
             options[0] = [finding for finding in options[0] if finding.rule != "connects"]

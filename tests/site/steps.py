@@ -919,6 +919,11 @@ class Set(_OnAGateway):
             site.hafwctl(gateway, "set", verb, name, *LISTED[name].addresses)
 
 
+def _other_lease(lease, part):
+    [other] = {getattr(each, part) for each in LEASES} - {getattr(lease, part)}
+    return lease._replace(**{part: other})
+
+
 class Renumber(_OnAGateway):
     """Let the provider replace the line's `address` or its `prefix` at the next renewal."""
 
@@ -932,12 +937,43 @@ class Renumber(_OnAGateway):
         return _each(part for part, name in self.FEATURES if name in state.features)
 
     def after(self, state, part):
-        [other] = {getattr(lease, part) for lease in LEASES} - {getattr(state.lease, part)}
         changed = self.changed(state, state.features, state.earlier_policy)
-        return replace(changed, lease=state.lease._replace(**{part: other}))
+        return replace(changed, lease=_other_lease(state.lease, part))
 
     def carry_out(self, site, state, part):
         site.renumber(self.after(state, part), 4 if part == "address" else 6)
+
+
+class Redial(_OnAGateway):
+    """End the PPPoE session, and give the next one the `same` address or a `new` one.
+
+    The cause is a `hangup` by the provider, a `move`, or a `reboot` of the ACTIVE gateway. The
+    steps of these names cover the last two with the same address.
+    """
+
+    weight = 14
+    needs = "provider-pppoe"
+
+    def choices(self, state):
+        holders = state.holders("main")
+        is_up = holders and all(state.works(gateway, LINE.segment) for gateway in holders)
+        if not (state.has_pppoe and state.is_connected and is_up):
+            return []
+        hangups = [("hangup", "same"), ("hangup", "new")]
+        return hangups if state.faults else [*hangups, ("move", "new"), ("reboot", "new")]
+
+    def after(self, state, cause, address):
+        changed = self.changed(state, state.features, state.earlier_policy)
+        if address == "same":
+            return state
+        return replace(changed, lease=_other_lease(state.lease, "address"))
+
+    def outage_s(self, state, active, cause, address):
+        return _voter_loss_s(state, active, active["main"]) if cause == "reboot" else PLANNED_S
+
+    def carry_out(self, site, state, cause, address):
+        site.await_failback(state)
+        site.redial(self.after(state, cause, address), cause)
 
 
 class Revise(_OnAGateway):

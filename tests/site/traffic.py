@@ -120,6 +120,7 @@ class Traffic(threading.Thread):
         self._apart = frozenset()
         self._open_gateways = set()
         self._interrupted = set()
+        self._holders = set()
         self._answers = []
         """The answered probes of each round since the step began."""
         self._dhcp = self._listen()
@@ -131,6 +132,7 @@ class Traffic(threading.Thread):
         with self._lock:
             self._ever_arrived.clear()
             self._interrupted.clear()
+            self._holders.clear()
             self._wanted = frozenset(probe for probe in wanted if probe.path.stream)
             for probe, stream in self._streams.items():
                 stream.must_survive &= probe in kept
@@ -197,6 +199,11 @@ class Traffic(threading.Thread):
     def holders(self):
         """Return the gateway whose gate was last seen open, for each group that has one."""
         return self._active
+
+    def step_holders(self):
+        """Return the gateways that have held a group since the step began."""
+        with self._lock:
+            return self._holders.union(self._active.values())
 
     def observe(self, since):
         """Wait for a complete round that began after `since` and after the last failover."""
@@ -291,6 +298,7 @@ class Traffic(threading.Thread):
                 self._changed_at = now
             open_gateways |= names
         self._open_gateways = open_gateways
+        self._holders |= open_gateways
         if active != self._active:
             self._interrupted.update(group for group, _ in active.items() ^ self._active.items())
             self._active, self._changed_at = active, now

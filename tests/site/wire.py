@@ -37,8 +37,10 @@ class Wire:
         attach_filter(self._tap, _TO_THE_OBSERVER)
         self._tap.setsockopt(_SOL_PACKET, _PACKET_IGNORE_OUTGOING, 1)
         self._tap.setblocking(False)
+        # PPPoE has no ARP. There the rule `session` shows who uses the line.
+        segments = SEGMENTS[:1] if state.has_pppoe else SEGMENTS
         for group, settings in state.groups.items():
-            for segment in SEGMENTS:
+            for segment in segments:
                 if segment in settings["vips"] and segment not in state.routed_segments:
                     self._add_asker(group, Place(segment, VIP[group]))
 

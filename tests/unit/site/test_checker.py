@@ -374,7 +374,7 @@ def test_an_outage_beyond_the_promised_time_is_caught(bound_s, is_connection, ke
     working = promise.working_traffic(State(), earlier)
     for outage_s, broken in ((kept_s, set()), (broken_s, {"promise"})):
         seen = replace(earlier, outages_s={(SSH, is_connection): outage_s})
-        assert rules(promise.check_survival(working, seen, bound_s)) == broken
+        assert rules(promise.check_survival(State(), working, seen, bound_s)) == broken
     assert promise.has_resumed(working, earlier)
     assert not promise.has_resumed(working, without(earlier, SSH))
 

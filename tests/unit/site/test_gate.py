@@ -1,4 +1,4 @@
-"""Test that the site plans of the release gate leave nothing out."""
+"""Test that the site plans of the release gate leave out nothing but PPPoE."""
 
 import pytest
 
@@ -18,14 +18,14 @@ def course():
 
 
 def test_the_plans_take_every_kind_of_step(course):
-    assert {step[0] for step, *_ in course} == KINDS.keys()
+    assert {step[0] for step, *_ in course} == KINDS.keys() - {"redial"}
 
 
 def test_the_plans_use_every_feature(course):
     used = set()
     for *_, after in course:
         used |= after.features
-    assert used == FEATURES.keys()
+    assert used == FEATURES.keys() - {"provider-pppoe"}
 
 
 def test_the_plans_interrupt_every_operation(course):

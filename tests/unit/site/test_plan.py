@@ -56,6 +56,12 @@ def test_many_ethernet_sites_have_a_provider(plans):
     assert 1 / 3 < sum("provider" in features for features in sites) / len(sites) < 1 / 2
 
 
+def test_a_third_of_the_providers_use_pppoe():
+    sites = [draw(seed, 0, "provider").features for seed in range(200)]
+    assert sum("provider-pppoe" in features for features in sites) > 200 / 3
+    assert sum("provider-dhcp" in features for features in sites) > 200 / 3
+
+
 def test_the_seeds_tell_every_story_and_return_in_every_order(plans):
     splits = [step for plan in plans for step in plan.steps if step[0] == "split"]
     assert {story for _, story, _ in splits} == STORIES.keys()

@@ -181,3 +181,18 @@ def test_status_must_name_the_provider_whose_lease_has_ended(problems, expected)
 def test_a_plan_that_the_provider_cannot_follow_is_refused(text):
     with pytest.raises(ValueError):
         parse(text)
+
+
+@pytest.mark.parametrize(
+    ("steps", "changed", "holders", "is_excused"),
+    [
+        ("", set(), {"gw1", "gw2"}, False),
+        ("", {"internet"}, {"gw1"}, False),
+        ("cut gw2 wan", {"gw2"}, {"gw1"}, True),
+        ("cut gw2 wan", set(), {"gw1"}, False),
+        ("cut gw2 wan", set(), {"gw1", "gw2"}, True),
+    ],
+)
+def test_flooding_is_excused_only_while_a_port_explains_it(steps, changed, holders, is_excused):
+    state = state_after(f"provider: {steps}")
+    assert excuses.may_be_flooded(state, changed, holders) == is_excused
