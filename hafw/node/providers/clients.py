@@ -13,7 +13,7 @@ from hafw.config.providers import line_interface
 from hafw.durable import replace_file
 from hafw.errors import StateError
 from hafw.providers import wire
-from hafw.providers.facts import Facts, Subject, current
+from hafw.providers.facts import Fact, Facts, Subject, current
 from hafw.providers.program_files import dhcpcd_file, parse_password, pppd_file
 from hafw.providers.programs import START_S_MAX, LineProgram
 
@@ -137,7 +137,8 @@ class KeptProgram:
 class LineClients:
     """The programs of one line.
 
-    `applied` returns a service's file as the revision in force has it, or None.
+    `applied` returns a service's file as the revision in force has it, or None. `origin` is that
+    of the facts which this gateway learns itself.
     """
 
     def __init__(
@@ -146,6 +147,7 @@ class LineClients:
         name: str,
         directory: Path,
         facts: Facts,
+        origin: str,
         applied: Callable[[str], bytes | None],
         clock: Callable[[], float],
     ) -> None:
@@ -155,6 +157,9 @@ class LineClients:
         self._interface = config.devices[name].device
         self._directory = directory
         self._facts = facts
+        self._origin = origin
+        self._ended: Fact | None = None
+        """The session that was ended before the last dial."""
         self._applied = applied
         self._clock = clock
         self.pppd = KeptProgram(LineProgram(directory, "pppd"), self._end_last_session)
@@ -188,6 +193,9 @@ class LineClients:
     async def dial(self) -> bool:
         """Keep pppd running if the line needs it. Return True to be called again at once."""
         self._error = ""
+        if self._dials_in_vain():
+            self.pppd.program.kill()
+            return True
         try:
             return await self._keep(self.pppd, self._pppd_file())
         except StateError as error:
@@ -235,9 +243,22 @@ class LineClients:
             raise StateError(f"{path} {error}") from None
         return pppd_file(self._name, self._provider, password, self._directory)
 
+    def _dials_in_vain(self) -> bool:
+        """Return True if pppd began to dial before another gateway's session became known.
+
+        That happens after a split. The provider may ignore the dial until that session is ended.
+        """
+        session = self._facts.get("session")
+        if session is None or session.origin == self._origin or session == self._ended:
+            return False
+        program = self.pppd.program
+        is_dialling = program.is_running() and not program.is_held()
+        return is_dialling and not wire.read_session(line_interface(self._name))
+
     def _end_last_session(self) -> None:
         """End the session that was dialled last, because the provider may allow only one."""
         if session := self._facts.get("session"):
+            self._ended = session
             interface = line_interface(self._name)
             wire.end_session(interface, self._mac, int(session.value), session.router)
 

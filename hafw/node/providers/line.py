@@ -80,7 +80,9 @@ class Line:
         self._planner = LinePlanner(config, paths.node, name)
         self._memory = LineMemory(paths, name, self.identity, now=boot_time())
         self.facts = self._memory.facts
-        self.clients = LineClients(config, name, self.directory, self.facts, applied, boot_time)
+        self.clients = LineClients(
+            config, name, self.directory, self.facts, self._origin, applied, boot_time
+        )
         self.plan = LinePlan()
         self.term = 0
         """The gate's term, or 0 on a BACKUP."""
