@@ -1116,7 +1116,9 @@ class Replace(Reboot):
     weight = 0.7
 
     def choices(self, state):
-        return _each(state.nodes if _can_restart(state) else ())
+        # Setup refuses a gateway whose kernel has no real PPPoE.
+        nodes = [node for node in state.nodes if node == "wit" or not state.has_pppoe]
+        return _each(nodes if _can_restart(state) else ())
 
     def after(self, state, node):
         return replace(state, earlier_policy=None)
