@@ -19,7 +19,8 @@ PROGRAMS = Path(sys.prefix) / "programs"
 PACKAGES = f"""
     printf '#!/bin/sh\\nexit 101\\n' >/usr/sbin/policy-rc.d; chmod +x /usr/sbin/policy-rc.d
     export DEBIAN_FRONTEND=noninteractive
-    dpkg --force-unsafe-io --no-triggers --force-depends --install {PROGRAMS}/*.deb >/dev/null
+    packages=$(ls {PROGRAMS}/*.deb | grep -vE '/(bind9|dns-root|haproxy|kea|unbound)[^/]*$')
+    dpkg --force-unsafe-io --no-triggers --force-depends --install $packages >/dev/null
 """
 OUTAGE_S = 15
 """Less than the 30 s for which an OpenVPN server may withhold its settings from a client."""
