@@ -398,6 +398,13 @@ SERVICE_FILE_EDITED = Kind(
     "`hafwctl config show --to /etc/hafw`",
 )
 """The other gateways lack the edit, so a failover would undo it."""
+NODE_FILE_EDITED = Kind(
+    "node_file_edited",
+    WARNING,
+    "{file} of service {service} has been edited, but an apply takes only its variants",
+    "make the change in {file}.{node}, then `hafwctl config apply`; or discard all edits with "
+    "`hafwctl config show --to /etc/hafw`",
+)
 CLUSTER_FILE_NOT_TAKEN = Kind(
     "cluster_file_not_taken",
     WARNING,

@@ -375,7 +375,8 @@ class ManagedService:
         while self._term():
             state = await self._read_unit()
             if runs.crashes:
-                raise ServiceError(f"{self._unit} ended soon after it had got its files")
+                hint = f"see journalctl -u {self._unit}"
+                raise ServiceError(f"{self._unit} ended soon after it had got its files; {hint}")
             if not state.can_crash:
                 return
             # A restart by hand, or for merged DHCP leases, is no crash.

@@ -18,6 +18,7 @@ from hafw.services.wireguard_setup import parse_file, parse_key
 
 _WG_SETTINGS = ("PrivateKey", "ListenPort", "FwMark")
 """`wg` refuses the other settings of [Interface], which are wg-quick's."""
+_PROBLEMS_MAX = 10
 _UPLINK_MARKS = 1 << 24
 """From this bit up, a packet's mark selects an uplink."""
 
@@ -47,15 +48,22 @@ def check_tunnel(
     tunnel = check_start(path, contents)
     _check_default_routes(path, tunnel)
     checker = _HookChecker(service, contents, tunnel)
+    problems = []
     for setting in tunnel.settings:
         place = f"{path}: line {setting.line}: {setting.name}"
         if harm := _harm_of(setting):
-            raise ValueError(f"{place} {harm}")
-        if setting.name in hooks.HOOKS:
+            problems.append(f"{place} {harm}")
+        elif setting.name in hooks.HOOKS:
             hook = setting.value.replace("%i", service.tunnel)
-            checker.check(place, hook)
+            try:
+                checker.check(place, hook)
+            except ValueError as error:
+                problems.append(str(error))
+                continue
             if not (can_restart or hooks.is_understood(hook, service.tunnel)):
-                raise ValueError(f"{place} may load peers, which needs systemd or `reload`")
+                problems.append(f"{place} may load peers, which needs systemd or `reload`")
+    if problems:
+        raise ValueError("\n".join(problems[:_PROBLEMS_MAX]))
     checker.check_scripts()
     _check_peers(checker.peer_files)
 

@@ -148,6 +148,8 @@ def changes_rules(hook: str, verbs: tuple[str, ...]) -> bool:
 
 def _firewall_harm(hook: str) -> str:
     """Return what takes the place of a firewall command in policy.yaml."""
+    if re.search(r"\s-D\s", hook) and not re.search(r"\s-[AI]\s", hook):
+        return "deletes firewall rules outside the policy; remove it"
     if re.search(r"(?i)\b(masquerade|snat)\b", hook):
         harm = "translates addresses outside the policy, so connections would end at a failover"
         remedy = "`nat: {masquerade: [{from: ZONE, to: wan}]}`"

@@ -47,7 +47,7 @@ def own_trees(monkeypatch):
         current_node().world.step()
         replace_file(*arguments, durable=False, **options)
 
-    async def check(config, paths, contents, deleted):
+    async def check(config, paths, contents, deleted, earlier):
         current_node().checked_without = deleted
         refused = f"invalid on {paths.node}".encode()
         files = [
@@ -566,7 +566,7 @@ def test_an_edit_of_the_installed_variant_is_reported_and_not_applied(varied):
     write(varied.gw1, OSPF, "by hand")
     result = change(varied, varied.gw1)
     assert result.warnings == [f"the edit of {OSPF} is not applied: make it in {OSPF}.gw1"]
-    assert codes(varied.gw1) == ["service_file_edited"]
+    assert codes(varied.gw1) == ["node_file_edited"]
     write(varied.gw1, f"{OSPF}.gw1", "by hand")
     result = change(varied, varied.gw1)
     assert (result.warnings, result.replaced, codes(varied.gw1)) == ([], [], [])

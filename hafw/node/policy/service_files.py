@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from itertools import islice
 
@@ -110,7 +110,7 @@ class ServiceFiles(Reconciler):
         for path in endangered:
             wanted = {path: own.files.get(path)}
             lines = diff_lines(endangered, wanted, f"({self._paths.node})", "(new)")
-            shown = await asyncio.to_thread("\n".join, islice(lines, SHOWN_LINES_MAX))
+            shown = await asyncio.to_thread(_beginning, lines)
             replaced.append(ReplacedFile(self._paths.node, path, shown))
         absent = tuple(path for path in bundle.files if _stamp(path) == errno.ENOENT)
         if _vips(config) != _vips(self._config):
@@ -309,8 +309,19 @@ class ServiceFiles(Reconciler):
         found = list(self._failures().values())
         edited = {self._watched[path]: path for path in reversed(self._edited)}
         for service, path in sorted(edited.items()):
-            found.append(hafwd.SERVICE_FILE_EDITED(service=service, file=path))
+            if path in self._config.services[service].node_files:
+                found.append(hafwd.NODE_FILE_EDITED(service=service, file=path))
+            else:
+                found.append(hafwd.SERVICE_FILE_EDITED(service=service, file=path))
         return found
+
+
+def _beginning(lines: Iterable[str]) -> str:
+    """Return the first lines of a diff, and say so if it has more."""
+    shown = list(islice(lines, SHOWN_LINES_MAX + 1))
+    if len(shown) > SHOWN_LINES_MAX:
+        shown[SHOWN_LINES_MAX - 1 :] = ["The rest of the difference is not shown."]
+    return "\n".join(shown)
 
 
 def _vips(config: ClusterConfig) -> list[object]:

@@ -30,6 +30,7 @@ HARMFUL = {
     "PreUp = sudo iptables -t nat -A PREROUTING -j DNAT --to 10.8.0.2": "nat.dnat",
     "PostUp = iptables -A FORWARD -p tcp --syn -j TCPMSS --clamp-mss-to-pmtu": "clamp_mss",
     "PostUp = sh -c 'nft add rule ip nat out oif wan0 masquerade'": "masquerade: ",
+    "PostDown = iptables -t nat -D POSTROUTING -o wan0 -j MASQUERADE": "deletes firewall rules",
     "PostDown = nft -f /etc/nftables.conf": "firewall",
     "PostUp = systemctl restart nftables": "firewall",
     "PostUp = ufw route allow in on %i": "firewall",
@@ -198,3 +199,9 @@ def test_damaged_files_are_accepted_or_refused_without_their_secrets():
             setup = read_setup(service, contents)
             assert not any(vars(plan_changes(setup.loaded(), setup, setup.peers)).values())
     assert outcomes == {True, False}
+
+
+def test_one_refusal_names_every_harmful_setting():
+    text = INTERFACE + "DNS = 10.8.0.2\nPostUp = ufw enable\nPostDown = ufw disable\n"
+    with pytest.raises(ValueError, match=r"(?s)line 4: .*line 5: .*line 6: "):
+        check_tunnel(ServiceConfig(unit="wg-quick@wg0", files=[MAIN]), {MAIN: text.encode()})
