@@ -54,7 +54,7 @@ PREFIX = "2001:db8:aa"
 """The first 48 bits of the delegated prefix."""
 
 
-def tell_lines(site, cable=CABLE, prefix=PREFIX, retired=()):
+def tell_lines(site, cable=CABLE, prefix=PREFIX, retired=(), dsl=DSL):
     """Give the ruleset the lines' addresses, as hafwd does."""
     networks = {"lan": f"{prefix}:1::/64", "guest": f"{prefix}:2::/64"}
     states = {
@@ -65,7 +65,7 @@ def tell_lines(site, cable=CABLE, prefix=PREFIX, retired=()):
             networks={segment: IPv6Network(text) for segment, text in networks.items()},
             retired={"lan": tuple(map(IPv6Network, retired))},
         ),
-        "dsl": LineState("ppp-dsl", addresses=(ip_interface(DSL),)),
+        "dsl": LineState("ppp-dsl", addresses=(ip_interface(dsl),)),
     }
     with entered(site.gateway):
         save_lines(NodePaths("gw1"), line_addresses(states))

@@ -18,6 +18,7 @@ from hafw.policy.store.line_addresses import (
     RETIRED_SET,
     address_set,
     network_set,
+    source_map,
 )
 
 _CHANGING = ["timeout"]
@@ -46,6 +47,9 @@ def add_line_sets(table: TableWriter, site: GatewayView) -> None:
     has_ipv6 = any(provider.delegate for provider in site.cluster.providers.values())
     for name, family in product(site.cluster.providers, (4, 6) if has_ipv6 else (4,)):
         table.set(address_set(name, family), f"ipv{family}_addr", [], flags=_CHANGING)
+    for name, provider in site.cluster.providers.items():
+        if provider.pppoe:
+            table.changing_map(source_map(name), "nf_proto", "ipv4_addr")
     table.set(EXTENDED_SETS["vips4"], "ipv4_addr", [], flags=_CHANGING)
     if has_ipv6:
         _add_ipv6_sets(table, site)

@@ -79,7 +79,7 @@ from hafw.policy.schema.nat import (
 )
 from hafw.policy.schema.nptv6 import NeutralMapping
 from hafw.policy.schema.places import lines_with
-from hafw.policy.store.line_addresses import address_set
+from hafw.policy.store.line_addresses import address_set, source_map
 
 _SEED = 0x68616677
 """Without a seed each kernel picks a random one. Changing it would move every sticky source."""
@@ -469,7 +469,9 @@ def _add_snat_rules(table: TableWriter, site: GatewayView, rule: Masquerade, com
             conditions,
             _snat_variants(part.address, rule.ports),
         ):
-            if family in (None, part.family):
+            if family not in (None, part.family):
+                continue
+            for statement in _source_nats(site, part, arguments):
                 table.rule(
                     "nat_postrouting",
                     *ingress,
@@ -479,16 +481,28 @@ def _add_snat_rules(table: TableWriter, site: GatewayView, rule: Masquerade, com
                     *(match for match in matches if match != of_family),
                     protocols,
                     count(),
-                    _source_nat(part.address, arguments),
+                    statement,
                     comment=comment,
                 )
 
 
-def _source_nat(pool: Pool, arguments: dict[str, Any]) -> Expression:
-    """Return the statement `snat`, or `masquerade` if only the kernel knows the address."""
-    if pool != LEASED_ADDRESS:
-        return {"snat": arguments}
-    return {"masquerade": {"port": arguments["port"]} if "port" in arguments else None}
+def _source_nats(
+    site: GatewayView, part: SourcePart, arguments: dict[str, Any]
+) -> Iterator[Expression]:
+    """Yield the statements to try: `snat`, or `masquerade` if only the kernel knows the address.
+
+    The kernel deletes masqueraded entries with their interface. Those of a PPPoE session must
+    outlast it, because the next session may get the same address, even on another gateway.
+    """
+    if part.address != LEASED_ADDRESS:
+        yield {"snat": arguments}
+        return
+    provider = site.cluster.providers.get(part.segment)
+    if provider and provider.pppoe:
+        key = {"meta": {"key": "nfproto"}}
+        address = {"map": {"key": key, "data": f"@{source_map(part.segment)}"}}
+        yield {"snat": arguments | {"addr": address}}
+    yield {"masquerade": {"port": arguments["port"]} if "port" in arguments else None}
 
 
 def _snat_variants(

@@ -5,6 +5,7 @@ of any ruleset without reading its policy.
 
 ============================= =================================================================
 line_address_PROVIDER_4, _6   the public addresses of one line
+line_source_PROVIDER          a map to the IPv4 address of one line, for source NAT
 line_network_SEGMENT          the segment's /64 of the delegated prefix
 line_host_SEGMENT_SUFFIX      one host in that /64, with its last 64 bits in hexadecimal
 line_prefix                   the whole delegated prefix
@@ -21,6 +22,7 @@ from ipaddress import IPv6Address, IPv6Network, collapse_addresses
 import msgspec
 
 from hafw.config.model import ClusterConfig
+from hafw.kernel import uapi
 
 PREFIX_SET = "line_prefix"
 RETIRED_SET = "line_retired"
@@ -37,9 +39,10 @@ EXTENDED_SETS = {
 _GATEWAY_HOSTS = 0x0141_0000
 """The last 64 bits of a gateway's address in a delegated network are this plus the node's id."""
 _IFNAMSIZ = 16
+_SOURCE_PREFIX = "line_source_"
 _SET_NAME = re.compile(
     r"line_(prefix|retired|vips[46]|gateways6|own6|adjacent6"
-    r"|network_[a-z0-9]+|address_[a-z0-9]+_[46]|host_[a-z0-9]+_[0-9a-f]{1,16})"
+    r"|(network|source)_[a-z0-9]+|address_[a-z0-9]+_[46]|host_[a-z0-9]+_[0-9a-f]{1,16})"
 )
 
 Element = tuple[bytes, bool]
@@ -81,6 +84,19 @@ def address_set(provider: str, family: int) -> str:
     return f"line_address_{provider}_{family}"
 
 
+def source_map(provider: str) -> str:
+    """Return the name of the map from `meta nfproto` to a line's IPv4 address."""
+    return f"{_SOURCE_PREFIX}{provider}"
+
+
+def mapped_address(name: str, lines: LineAddresses, cluster: ClusterConfig) -> bytes:
+    """Return the address that a `source_map` must have, or b"" without one and for any set."""
+    if not name.startswith(_SOURCE_PREFIX):
+        return b""
+    addresses = _public(lines, cluster, [name.removeprefix(_SOURCE_PREFIX)], 4)
+    return addresses[0] if addresses else b""
+
+
 def network_set(segment: str) -> str:
     """Return the name of the set with a segment's delegated network."""
     return f"line_network_{segment}"
@@ -108,6 +124,8 @@ def set_elements(
             keys = [lines.networks[segment][int(suffix, 16)].packed]
         case ["address", provider, family]:
             keys = _public(lines, cluster, [provider], int(family))
+        case ["source", _] if mapped_address(name, lines, cluster):
+            keys = [bytes([uapi.NFPROTO_IPV4])]
         case ["vips4" | "vips6"]:
             keys = _public(lines, cluster, list(cluster.providers), int(name[-1]))
         case ["gateways6" | "own6" | "adjacent6" as kind]:

@@ -26,6 +26,7 @@ from hafw.kernel.netlink import (
 from hafw.kernel.nft.batch import send_batch
 from hafw.kernel.nft.messages import (
     INTERVAL_END,
+    data_value,
     element_key,
     name_set,
     nft_request,
@@ -33,7 +34,13 @@ from hafw.kernel.nft.messages import (
     read_elements,
 )
 from hafw.paths import NodePaths
-from hafw.policy.store.line_addresses import Element, LineAddresses, is_line_set, set_elements
+from hafw.policy.store.line_addresses import (
+    Element,
+    LineAddresses,
+    is_line_set,
+    mapped_address,
+    set_elements,
+)
 
 _TABLE = "hafw_policy"
 
@@ -61,7 +68,8 @@ def fill_line_sets(batch: bytes, lines: LineAddresses, cluster: ClusterConfig, n
     created = (body[NFGENMSG_BYTES:] for kind, body in messages(batch) if kind == new_set)
     filled = b""
     for name in _names(created, cluster):
-        filled += _add(name, set_elements(name, lines, cluster, node))
+        elements = set_elements(name, lines, cluster, node)
+        filled += _add(name, elements, mapped_address(name, lines, cluster))
     return filled
 
 
@@ -71,13 +79,16 @@ def update_line_sets(lines: LineAddresses, cluster: ClusterConfig, node: str) ->
     batch = b""
     for name in _names(loaded, cluster):
         wanted = set_elements(name, lines, cluster, node)
+        address = mapped_address(name, lines, cluster)
         present = set()
+        present_address = b""
         for element in read_elements(_TABLE, name):
             is_end = any(element.get(uapi.NFTA_SET_ELEM_FLAGS, b""))
             present.add((element_key(element), is_end))
-        if present != set(wanted):
+            present_address = data_value(element.get(uapi.NFTA_SET_ELEM_DATA, b""))
+        if (present, present_address) != (set(wanted), address):
             batch += nft_request(uapi.NFT_MSG_DELSETELEM, name_set(_TABLE, name))
-            batch += _add(name, wanted)
+            batch += _add(name, wanted, address)
     if batch:
         send_batch(batch)
 
@@ -92,11 +103,17 @@ def _names(sets: Iterable[bytes], cluster: ClusterConfig) -> list[str]:
     return names
 
 
-def _add(name: str, elements: list[Element]) -> bytes:
-    """Return the netlink message that adds elements to a set, or b"" without elements."""
+def _add(name: str, elements: list[Element], address: bytes) -> bytes:
+    """Return the netlink message that adds elements to a set, or b"" without elements.
+
+    `address` is the elements' value if the set is a map.
+    """
     if not elements:
         return b""
-    packed = [pack_element(key, INTERVAL_END if is_end else b"") for key, is_end in elements]
+    value = b""
+    if address:
+        value = attribute(uapi.NFTA_SET_ELEM_DATA, attribute(uapi.NFTA_DATA_VALUE, address))
+    packed = [pack_element(key, INTERVAL_END if is_end else value) for key, is_end in elements]
     listed = attribute(uapi.NFTA_SET_ELEM_LIST_ELEMENTS, b"".join(packed))
     body = name_set(_TABLE, name) + listed
     return nft_request(uapi.NFT_MSG_NEWSETELEM, body, uapi.NLM_F_CREATE)

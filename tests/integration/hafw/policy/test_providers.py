@@ -3,6 +3,7 @@
 import errno
 import socket
 import sys
+import time
 from contextlib import closing
 
 import pytest
@@ -206,6 +207,28 @@ def test_a_fixed_address_is_used_only_on_its_own_line(site):
     assert site.accept(far)[0].getpeername() in [(CABLE, port) for port in range(20000, 20010)]
     assert source_seen(site, site.client, DSL_ROUTER, 80, site.listen(site.other, 4, 80)) == DSL
     assert source_seen(site, site.server, CABLE, 80, site.listen(site.client, 4, 80))
+
+
+@pytest.mark.parametrize("ports", ["", ", ports: 20000-20009"], ids=["any-port", "ports"])
+def test_a_translated_connection_outlasts_its_pppoe_session(site, ports):
+    load(site, OPEN + f"nat: {{masquerade: [{{from: lan, to: wan{ports}}}]}}")
+    far = site.listen(site.other, 4, 80)
+    near = site.connect(site.client, 4, DSL_ROUTER, 80)
+    accepted, source = site.accept(far)
+    assert source == DSL
+    for verb in ("delete", "add"):
+        run("ip", "-n", site.gateway, "address", verb, f"{DSL}/24", "dev", "ppp-dsl")
+    time.sleep(0.2)  # The kernel deletes masqueraded entries in the background.
+    near.send(b"!")
+    assert accepted.recv(1) == b"!"
+
+
+def test_the_source_address_follows_a_new_pppoe_session(site):
+    load(site, OFFICE)
+    tell_lines(site, dsl="203.0.113.51")
+    far = udp(site, site.other, 4, 53)
+    udp(site, site.client, 4, 5353).sendto(b"?", (DSL_ROUTER, 53))
+    assert far.recvfrom(1)[1][0] == "203.0.113.51"
 
 
 def test_masquerade_leaves_ipv6_alone(site):
