@@ -202,6 +202,10 @@ class LineClients:
             self._error = str(error)
             return False
 
+    def on_peer_returned(self) -> None:
+        """End a peer's session once more, because a split may have swallowed the first request."""
+        self._ended = None
+
     async def serve(self, *, has_interface: bool, radvd_file: str) -> bool:
         """Keep dhcpcd and radvd running as needed. Return True to be called again at once."""
         provider = self._provider
@@ -244,7 +248,7 @@ class LineClients:
         return pppd_file(self._name, self._provider, password, self._directory)
 
     def _dials_in_vain(self) -> bool:
-        """Return True if pppd began to dial before another gateway's session became known.
+        """Return True if pppd began to dial before another gateway's session could be ended.
 
         That happens after a split. The provider may ignore the dial until that session is ended.
         """

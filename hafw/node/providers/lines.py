@@ -81,6 +81,8 @@ class ProviderLines(Reconciler):
         super().__init__()
         config = self._config = peers.config
         paths = self._paths = peers.paths
+        self._peers = peers
+        self._heard: set[str] = set()
         self._faults = faults
         self._publish = publish
         self._log = log
@@ -152,6 +154,7 @@ class ProviderLines(Reconciler):
     async def reconcile(self) -> NextPass:
         """Follow the role, take in what was learnt, and bring kernel and programs up to date."""
         self._arm_watches()
+        self._notice_returns()
         is_urgent = False
         for line, term in zip(self._lines, self._terms(), strict=True):
             line.follow_role(term)
@@ -180,6 +183,14 @@ class ProviderLines(Reconciler):
             shutil.rmtree(self._paths.providers, ignore_errors=True)
             return WHEN_WOKEN
         return NextPass(rest_s=REST_S, poll_s=0.0 if is_urgent else None, on_tick=True)
+
+    def _notice_returns(self) -> None:
+        """Tell the lines' programs if another gateway is heard again."""
+        heard = {sender.peer for sender in self._senders}.intersection(self._peers.heard())
+        if heard - self._heard:
+            for line in self._lines:
+                line.clients.on_peer_returned()
+        self._heard = heard
 
     def _terms(self) -> list[int]:
         """Return the gate's term for each line, which is 0 on a BACKUP."""

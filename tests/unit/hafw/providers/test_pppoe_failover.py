@@ -28,7 +28,13 @@ def line(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize(
     ("case", "is_restarted"),
-    [("news", True), ("already ended", False), ("own", False), ("connected", False)],
+    [
+        ("news", True),
+        ("healed", True),
+        ("already ended", False),
+        ("own", False),
+        ("connected", False),
+    ],
 )
 def test_a_dial_begins_again_when_a_peers_session_becomes_known(
     line, monkeypatch, case, is_restarted
@@ -36,11 +42,13 @@ def test_a_dial_begins_again_when_a_peers_session_becomes_known(
     concentrator = "02:00:00:00:00:01"
     theirs = Fact("gw2", 1, 1, "7", concentrator)
     monkeypatch.setattr(wire, "end_session", lambda *_: None)
-    if case == "already ended":
+    if case in ("already ended", "healed"):
         line.facts["session"] = theirs
     asyncio.run(line.clients.dial())
     line.facts["session"] = theirs
     monkeypatch.setattr(wire, "read_session", lambda _interface: (8, concentrator))
+    if case == "healed":
+        line.clients.on_peer_returned()
     if case == "own":
         line.learn()
     if case != "connected":
