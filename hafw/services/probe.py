@@ -156,7 +156,7 @@ def _bound_sockets(name: str) -> tuple[set[int], set[tuple[Address, int]]]:
 
 def _kernel_address(text: str) -> Address:
     """Return an address of /proc/net/udp, which prints it as words in the machine's byte order."""
-    words = [int(text[at : at + 8], 16) for at in range(0, len(text), 8)]
+    words = [int(text[start : start + 8], 16) for start in range(0, len(text), 8)]
     return ip_address(b"".join(word.to_bytes(4, sys.byteorder) for word in words))
 
 

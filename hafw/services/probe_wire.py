@@ -119,4 +119,4 @@ def _options(field: bytes) -> dict[int, bytes]:
 
 def _addresses(value: bytes) -> tuple[IPv4Address, ...]:
     """Return the complete addresses in an option."""
-    return tuple(IPv4Address(value[at : at + 4]) for at in range(0, len(value) - 3, 4))
+    return tuple(IPv4Address(value[start : start + 4]) for start in range(0, len(value) - 3, 4))
