@@ -12,7 +12,7 @@ renewals cannot disturb them. The holder's own node may claim a higher epoch at 
 The acceptor keeps nothing over a restart. A restarted voter votes for nobody for M(1+ε), where M
 is at least the longest lease. It has also raised its era on disk, so it refuses every epoch
 granted before. The caller enforces the wait and raises the era, because both apply to the whole
-node. `cluster.lease.early_vote` says when the wait may begin before the process.
+node.
 """
 
 from __future__ import annotations

@@ -7,7 +7,6 @@ At most one node is ACTIVE for each group (ADR 0005), for these reasons:
 3. A voter votes for nobody for M(1+ε) after it starts. It also refuses every epoch of an era below
    its own, which it raised and stored on disk first (this module). M exceeds the longest lease
    that the voter may have granted, also under an earlier cluster.yaml (ADR 0051).
-   For its own leases, the only gateway may count M from before its start (`early_vote`).
 4. The gate takes absolute deadlines, so an effect that is carried out late can only end early.
 5. Only the holder releases a lease, for its own epoch, and after closing its announce gate.
 6. A group that leaves cluster.yaml keeps its acceptor, so a voter that gets the group back still
@@ -35,7 +34,6 @@ from typing import assert_never
 
 from msgspec.structs import replace
 
-from cluster.lease.early_vote import EarlyVote
 from cluster.lease.events import (
     NEWCOMER,
     NS_PER_MS,
@@ -176,7 +174,6 @@ class LeaseCore:
         self.stalls = StallWatch(self.view, self.groups)
         self._lone_takeover = LoneTakeover(self.view, self.groups, now_ns)
         self.lockout = LockoutWatch(self.view, self.groups)
-        self._early_vote = EarlyVote(self.view, self.groups, now_ns)
 
     # ---- the machine --------------------------------------------------------------------------
 
@@ -261,8 +258,6 @@ class LeaseCore:
                 effects += self._lone_takeover.tick(self._pledges, now_ns)
             effects += self._pledges.tick(now_ns)
         effects += self._change_voters(now_ns)
-        if now_ns < view.votes_from_ns:
-            self._review_early_vote(now_ns)
         for group in self.groups.values():
             effects += group.tick(now_ns)
         if view.beat_soon:
@@ -366,12 +361,6 @@ class LeaseCore:
         for group in self.groups.values():
             group.look.on_unreadable(now_ns)
         return []
-
-    def _review_early_vote(self, now_ns: int) -> None:
-        """Allow or forbid this node's vote for itself during the restart wait."""
-        is_allowed = self._early_vote.is_allowed(now_ns)
-        if is_allowed != self.params.votes_early:
-            self.params = self.view.params = replace(self.params, votes_early=is_allowed)
 
     def _wake_pledges(self) -> None:
         """Have the pledges reviewed in this tick."""

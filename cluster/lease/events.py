@@ -239,10 +239,6 @@ class LeaseParams(msgspec.Struct, frozen=True):
     """False if `longest_ns` could not be stored for the next process at the start."""
     pledges: PledgeParams | None = None
     """None if this node takes no part in pledges, as in two-node mode."""
-    downtime_ns: int = 0
-    """For how long before this process's start the node is known not to have voted for others."""
-    votes_early: bool = False
-    """True while `cluster.lease.early_vote` lets this node vote for itself. The core sets it."""
 
     @classmethod
     def from_config(cls, config: ClusterConfig, node_name: str) -> LeaseParams:

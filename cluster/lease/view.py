@@ -332,8 +332,6 @@ class NodeView:
 
     def may_vote_for_itself(self, now_ns: int) -> bool:
         """Return True if this node may vote for a new lease of its own (ADR 0055)."""
-        if self.params.votes_early and now_ns < self.votes_from_ns:
-            return True
         return self.may_renew(now_ns) if self.pledge.diskless else self.may_vote(now_ns)
 
     @property

@@ -145,7 +145,6 @@ from hafw.ipc.messages import (
 )
 from hafw.kernel.device_list import is_up
 from hafw.paths import NodePaths
-from hafw.process.downtime import proven_downtime_ns
 from hafw.process.instance import claim_instance
 from hafw.process.logs import configure_logs
 from hafw.process.privileges import Capability, drop_privileges, needed_to_bind, user_of
@@ -351,7 +350,6 @@ class Leased:
             LeaseParams.from_config(self._config, node_name),
             earlier_lease_ns=disk.longest_ms * NS_PER_MS,
             longest_is_stored=stored_ms >= self._config.lease.longest_ms,
-            downtime_ns=proven_downtime_ns(os.environ, now_boottime_ns()),
         )
         return LeaseCore(
             params,
@@ -427,7 +425,6 @@ class Leased:
         self._log_event(
             "started",
             era=self._core.view.era,
-            downtime_ms=self._core.params.downtime_ns // NS_PER_MS,
             realtime=self._realtime.realtime,
             refused=list(self._realtime.refused),
         )

@@ -38,7 +38,6 @@ from hafw.node.supervisor import (
     Supervisor,
 )
 from hafw.paths import NodePaths
-from hafw.process.downtime import DowntimeWatch
 from hafw.process.instance import running_pid
 
 STOP_POLL_S = 1.0
@@ -63,7 +62,6 @@ class Children(Reconciler):
         log: structlog.stdlib.BoundLogger,
         *,
         reaps_adopted: bool = False,
-        downtime: DowntimeWatch | None = None,
     ) -> None:
         super().__init__()
         self._log = log
@@ -72,10 +70,8 @@ class Children(Reconciler):
         self._commands = dict(commands)
         self._supervisor = Supervisor(self._main)
         self._processes = Processes(
-            paths, self._commands, cpus, self._on_exit, config,
-            reaps_adopted=reaps_adopted, downtime=downtime,
-        )  # fmt: skip
-        self._downtime = downtime
+            paths, self._commands, cpus, self._on_exit, config, reaps_adopted=reaps_adopted
+        )
         self._exit_callbacks: dict[str, Callable[[], None]] = {}
         self._events: deque[Event] = deque()
         self._signalled: set[str] = set()
@@ -132,12 +128,8 @@ class Children(Reconciler):
                     self.record_answer("leased")
 
     def on_event(self, event: NodeEvent) -> None:
-        """Measure hafw-leased's downtime, and end a lockout (`cluster.lease.lockout`)."""
-        if not isinstance(event, LeasedPolled):
-            return
-        if self._downtime is not None:
-            self._downtime.check()
-        if event.status is None:
+        """Restart the main daemons if the peers refuse them (`cluster.lease.lockout`)."""
+        if not isinstance(event, LeasedPolled) or event.status is None:
             return
         codes = {condition.code for condition in event.status.conditions}
         if LOCKOUT_ENDING.code in codes and "leased" not in self._signalled:

@@ -35,7 +35,6 @@ if TYPE_CHECKING:
     from hafw.config.model import ClusterConfig
     from hafw.node.node import Node
     from hafw.node.notify import Notifier
-    from hafw.process.downtime import DowntimeWatch
     from hafw.process.instance import Instance
 
 
@@ -84,10 +83,8 @@ def run_hafwd(arguments: argparse.Namespace, parts: HafwdDependencies) -> None:
     name: str = arguments.node
     paths = NodePaths(name)
     by_keys = role_by_keys(paths)
-    downtime = None
     if by_keys == "gateway":
         disable_unfiltered_forwarding(name, parts)
-        downtime = _watch_downtime(paths)
     config_file: Path = arguments.config.absolute()
     try:
         config, text = _load(config_file, paths)
@@ -112,14 +109,7 @@ def run_hafwd(arguments: argparse.Namespace, parts: HafwdDependencies) -> None:
     if role == "gateway":
         _require_trusted(config_file, config, text, paths)
     os.umask(0o077)
-    _serve(config, config_file, text, paths, parts, arguments.stop_children_on_exit, downtime)
-
-
-def _watch_downtime(paths: NodePaths) -> DowntimeWatch:
-    """Begin to check that hafw-leased is down, before the slow imports (ADR 0083)."""
-    from hafw.process.downtime import DowntimeWatch
-
-    return DowntimeWatch(paths)
+    _serve(config, config_file, text, paths, parts, arguments.stop_children_on_exit)
 
 
 def _require_trusted(
@@ -156,7 +146,6 @@ def _serve(
     paths: NodePaths,
     parts: HafwdDependencies,
     stop_children: bool,
-    downtime: DowntimeWatch | None,
 ) -> None:
     """Take hafwd's lock and run the node's event loop, then start a new hafwd if one is wanted."""
     with hidden_modules(ssl=None):  # No connection of hafwd uses TLS.
@@ -197,7 +186,6 @@ def _serve(
             node = Node(
                 config, config_file, name, paths, parts, cpus, log,
                 unsafe_gate=unsafe, own=own, notifier=notifier, config_text=config_text,
-                downtime=downtime,
             )  # fmt: skip
             for number in _SIGNALS:
                 asyncio.get_running_loop().add_signal_handler(

@@ -124,7 +124,6 @@ from hafw.node.web_requests import WebGuard, WebOperations
 from hafw.node.web_workers import WebWorkers
 from hafw.paths import NodePaths
 from hafw.policy.store.files import PolicyStore
-from hafw.process.downtime import DowntimeWatch
 from hafw.process.instance import Instance
 from hafw.services.runner import ServiceRunner
 from hafw.status.weights import WeightTracker
@@ -148,9 +147,7 @@ class Node:
         own: Instance | None = None,
         notifier: Notifier | None = None,
         config_text: str | None = None,
-        downtime: DowntimeWatch | None = None,
     ) -> None:
-        self._downtime = downtime
         self._config = config
         self._config_file = config_file
         self._name = name
@@ -202,11 +199,8 @@ class Node:
         repairs = RepairLog()
 
         self._children = children = add(
-            Children(
-                config, paths, cpus, self._commands(), log,
-                reaps_adopted=True, downtime=self._downtime,
-            )
-        )  # fmt: skip
+            Children(config, paths, cpus, self._commands(), log, reaps_adopted=True)
+        )
         daemons = add(DaemonClients(config, paths))
         self.switch = switch = add(self._config_switch(setup, policy, daemons))
         add(KernelSubscription(publish, with_nftables=self._is_gateway))

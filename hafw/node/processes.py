@@ -25,7 +25,6 @@ from hafw.config.running import RECORDED, record_config
 from hafw.errors import HafwError
 from hafw.node.supervisor import ChildStarted, StartFailed
 from hafw.paths import NodePaths
-from hafw.process.downtime import DowntimeWatch
 from hafw.process.instance import running_pid
 from hafw.process.runner import set_oom_score, temporary_affinity
 
@@ -63,7 +62,6 @@ class Processes:
 
     `on_exit(name, how)` is called from that loop when a child ends. With `reaps_adopted`, an
     adopted process is reaped if it is a child of this one, as it is after hafwd replaced itself.
-    The result of `downtime` is passed to hafw-leased.
     """
 
     def __init__(
@@ -75,11 +73,9 @@ class Processes:
         cluster: ClusterConfig | None = None,
         *,
         reaps_adopted: bool = False,
-        downtime: DowntimeWatch | None = None,
     ) -> None:
         self._paths = paths
         self._reaps_adopted = reaps_adopted
-        self._downtime = downtime
         self._commands = commands
         self._cpus = cpus
         self._on_exit = on_exit
@@ -138,9 +134,6 @@ class Processes:
         (self._paths.run / f"{name}.sock").unlink(missing_ok=True)
         if self._cluster and name in (*RECORDED, "healthd"):
             record_config(self._paths, name, self._cluster)
-        environment = os.environ | INHERIT_ON_STDIN
-        if name == "leased" and self._downtime is not None:
-            environment |= self._downtime.finish()
         log = self._log_file(name)
         offset = self._log_size(name)
         fd = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
@@ -155,7 +148,7 @@ class Processes:
                     stderr=fd,
                     cwd="/",
                     start_new_session=True,
-                    env=environment,
+                    env=os.environ | INHERIT_ON_STDIN,
                 )
         finally:
             os.close(fd)

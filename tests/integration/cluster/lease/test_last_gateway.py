@@ -18,7 +18,6 @@ from tests.support.commands import hafwctl
 from tests.support.earlier_release import TODAY, first_release_lab
 from tests.support.operated_site import FOLDER, POLICY, Site
 from tests.support.own_lab import own_lab
-from tests.support.time_bounds import assert_in_time
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.integration
@@ -268,18 +267,3 @@ def test_the_history_gets_a_takeover_that_has_ended_without_a_majority(lab_alone
             lab.start(node)
         takeover = (active, backup, f"{active} is silent on every link and segment")
         wait_for(lambda: str(moves()), lambda: takeover in moves()[:-1], 60)
-
-
-@pytest.mark.long
-def test_the_only_gateway_forwards_before_its_restart_wait_ends(lab_alone, tmp_path):
-    def status_if_active():
-        status = LocalClient(lab.paths(active)).ask_leased(2.0)
-        return any(group.active for group in getattr(status, "groups", ())) and status
-
-    with own_lab(tmp_path, "lease: {two_node_fallback: true}") as lab:
-        active, backup = active_and_backup()
-        lab.power_off(backup)
-        lab.power_off(active)
-        lab.start(active)
-        status = wait_for("the gateway forwards again", status_if_active, 30)
-        assert_in_time(status.now_ns < status.votes_from_ns, "it has waited for the whole of M")
