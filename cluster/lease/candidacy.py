@@ -280,8 +280,7 @@ class Candidacy:
             reports += view.in_set(peer) and view.alive(node, now_ns)
         # In two-node mode a silent peer reports nothing, so our own report must be enough.
         unheard = view.pair is not None and not view.alive_peers(now_ns)
-        is_enough = unheard or view.pledge.needs_no_vote
-        needed = 1 if is_enough else view.needed(index, now_ns, holding=False)
+        needed = 1 if unheard else view.needed(index, now_ns, holding=False)
         if reports + 1 < needed:
             return False
         own = view.is_voter and not self._acceptor.running_for(now_ns)

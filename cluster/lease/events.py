@@ -304,6 +304,13 @@ class LeaseParams(msgspec.Struct, frozen=True):
         return max(self.lease_ns, self.lease_ns_max)
 
     @property
+    def may_take_over_alone(self) -> bool:
+        """True if this gateway may use `Ground.WIRE`. That needs a look for each of its groups."""
+        if self.pledges is None or not self.pledges.lone_takeover:
+            return False
+        return all(group.look_segments for group in self.groups if self.node_id in group.order)
+
+    @property
     def step_ns(self) -> int:
         """The unit of waits that do not protect a lease: the lease, up to `lease_ns_max`."""
         return min(self.lease_ns, self.lease_ns_max)

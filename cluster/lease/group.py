@@ -24,6 +24,7 @@ import msgspec
 from cluster.lease.acceptor import Acceptor
 from cluster.lease.candidacy import UNSYNCED_LEASES, Candidacy
 from cluster.lease.events import NS_PER_MS, Announce, Effect, GroupParams, LogEvent, SetGate
+from cluster.lease.ground import Ground
 from cluster.lease.handover import NODE_STOPS, HandOver, HandOverTarget
 from cluster.lease.look import Look
 from cluster.lease.precedence import Precedence
@@ -464,7 +465,7 @@ class GroupCore:
             self.look.observe(self.role.holder, now_ns)
             if self.proposer.held is not None and self.look.is_unplugged(now_ns):
                 effects += self.stop(now_ns, "the holder has lost all its ports")
-        if self._view.pair is not None or self._view.pledge.sole:
+        if self._view.ground is not Ground.MAJORITY:
             effects += self.grant_alone(now_ns)
         if self.proposer.claim is not None:
             effects += self._advance_claim(now_ns)

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from cluster.lease.events import Effect, LogEvent
+from cluster.lease.ground import Ground
 from cluster.lease.group import GroupCore
 from cluster.lease.look import SILENT_LEASES
 from cluster.lease.pledges import Pledges
@@ -35,17 +36,14 @@ class LoneTakeover:
     def tick(self, pledges: Pledges, now_ns: int) -> list[Effect]:
         """Look while only the votes are missing, and take over once a group is orphaned."""
         view = self._view
-        if view.params.pledges is None or not view.params.pledges.lone_takeover:
+        if view.ground is not Ground.MAJORITY or not self._is_partner_silent(now_ns):
             return []
-        if view.pledge.sole or not self._is_partner_silent(now_ns):
+        if not (view.params.may_take_over_alone and view.able() and view.may_vote(now_ns)):
             return []
-        if not (view.able() and view.may_vote(now_ns)) or pledges.force_refusal(now_ns):
+        if pledges.force_refusal(now_ns):
             return []
         own = view.params.node_id
         groups = [group for group in self._groups.values() if own in group.params.order]
-        # The permission covers all groups, so each must be able to look for itself.
-        if not all(group.params.look_segments for group in groups):
-            return []
         if not any(group.look.finds_group_orphaned(now_ns) for group in groups):
             return []
         # The permission ends at once if this node's freed vote completes a majority.

@@ -15,6 +15,7 @@ worse rank stands back. If that one has already finished, the other's last round
 from __future__ import annotations
 
 from cluster.lease.events import NS_PER_MS, Effect, GroupParams, LogEvent, LookResult, LookRound
+from cluster.lease.ground import OWN_VOTE_SUFFICES, Ground
 from cluster.lease.proposer import Claim
 from cluster.lease.view import NodeView, PeerView
 from cluster.lease.wire import LeaseAccepted
@@ -137,7 +138,7 @@ class Look:
         if self.is_open or not self._applies():
             return True
         view = self._view
-        if view.pledge.sole:
+        if view.ground is not Ground.MAJORITY:
             self._sole_epoch = claim.epoch
         partner = self._partner()
         if partner is not None and (partner.forced_ns or 0) > self._open_ns:
@@ -168,7 +169,7 @@ class Look:
         """Return True if a sole voter has no carrier and no peer, and may be replaced unseen."""
         view = self._view
         return (
-            view.pledge.needs_no_vote
+            view.ground in OWN_VOTE_SUFFICES
             and self._applies()
             and self._has_only_dead_ports()
             and not view.alive_peers(now_ns)
@@ -240,7 +241,7 @@ class Look:
         view = self._view
         if self._has_only_dead_ports():
             self._has_been_away = True
-        elif self.is_open or (holder and not view.pledge.needs_no_vote):
+        elif self.is_open or (holder and view.ground not in OWN_VOTE_SUFFICES):
             self._has_been_away = False
         elif now_ns - self._ticked_ns > ABSENCE_NS + view.params.lease_ns:
             self._has_been_away = True
@@ -301,15 +302,15 @@ class Look:
         """Return True if the votes cannot show that no other gateway has taken over."""
         if now_ns < self._released_until_ns:
             return False
-        if self._has_been_away and self._view.pledge.sole:
+        if self._has_been_away and self._view.ground is not Ground.MAJORITY:
             return True
         is_failover = now_ns < self._peer_held_ns + self._view.params.lease_ns
         return now_ns < self._unreadable_until_ns and not is_failover
 
     def _doubts_ports(self) -> bool:
         """Return True if only a neighbour's answer shows that the VIPs' silence means anything."""
-        pledge = self._view.pledge
-        return pledge.sole and (self._has_been_away or pledge.paired)
+        ground = self._view.ground
+        return ground is Ground.SILENCE or (ground in OWN_VOTE_SUFFICES and self._has_been_away)
 
     def _partner(self) -> PeerView | None:
         """Return the other candidate, if it or this node has the fallback."""
@@ -336,7 +337,7 @@ class Look:
     def _is_bound(self, partner: PeerView, now_ns: int) -> bool:
         """Return True if both gateways need a majority, as they do in an ordinary failover."""
         view = self._view
-        if view.pledge.sole or partner.pledge.sole or not partner.pledge.term:
+        if {view.ground, partner.ground} != {Ground.MAJORITY} or not partner.pledge.term:
             return False
         silence_ns = SILENT_LEASES * view.params.shorter(view.params.lease_ns)
         if partner.forced_ns is not None and now_ns < partner.forced_ns + silence_ns:

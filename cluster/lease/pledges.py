@@ -10,7 +10,7 @@ gateway, so its own vote is enough: it is the *sole* voter (ADR 0054). A pledge 
 Safety rests on these rules, and not on when a pledge is requested or given back:
 
 1. A pledged voter grants only to its gateway. For its own leases, its vote counts only together
-   with the gateway's (`NodeView.votes`).
+   with the gateway's (`Quorum.is_met`).
 2. It shows the pledge only when that is on its disk, and its earlier grants to others have ended.
 3. A gateway counts only a pledge for its current term.
 4. It shows a higher term only when that is on its disk, and the leases that it held alone have
@@ -38,6 +38,7 @@ from msgspec.structs import replace
 from cluster.lease.absence import AbsenceTimers
 from cluster.lease.acceptor import Acceptor
 from cluster.lease.events import Effect, LogEvent, PledgeParams, PledgeRecord
+from cluster.lease.ground import OWN_VOTE_SUFFICES, WITHOUT_CONSENT, Ground, ground_of
 from cluster.lease.group import GroupCore
 from cluster.lease.two_node import PeerSilenceTimer
 from cluster.lease.view import COUNTER_MAX, NodeView, PeerView
@@ -143,7 +144,7 @@ class Pledges:
         ready = [peer.node_id for peer in present]
         if view.may_vote(now_ns):
             ready.append(self._own)
-        if not view.pledge.needs_no_vote and view.votes(ready) >= view.majority:
+        if view.ground not in OWN_VOTE_SUFFICES and view.quorum.is_met(ready):
             return "it reaches a majority of the voters"
         return ""
 
@@ -191,7 +192,7 @@ class Pledges:
         if any((peer.echoed_ns or 0) < since_ns for peer in staying):
             return False
         if asking := [peer for peer in staying if peer.pledge.asks]:
-            return any(peer.pledge.needs_no_vote for peer in asking)
+            return any(peer.ground in OWN_VOTE_SUFFICES for peer in asking)
         free = [peer for peer in staying if _votes(peer) and peer.pledge.to != self._own]
         return len(free) >= view.majority or not any(map(_is_able, staying))
 
@@ -289,7 +290,7 @@ class Pledges:
         """Make this node vote by its present state."""
         view = self._view
         view.pledge = self._report()
-        if not (view.pledge.paired and view.pledge.to == self._last_partner):
+        if view.ground is not Ground.SILENCE or view.pledge.to != self._last_partner:
             view.pair = None
         elif view.pair is None:
             view.pair = PeerSilenceTimer(view.params, now_ns)
@@ -407,7 +408,7 @@ class Pledges:
             # An older release votes only after its restart wait, and if its file has no pledge.
             is_downgraded = peer.pledge == NO_PLEDGE and _votes(peer)
             return is_downgraded or peer.pledge.term > self._wanted.to_term
-        return peer.pledge.forced
+        return peer.ground in WITHOUT_CONSENT
 
     # ---- the gateway --------------------------------------------------------------------------
 
@@ -631,7 +632,7 @@ def _votes(peer: PeerView) -> bool:
 
 def _vouches(peer: PeerView) -> bool:
     """Return True if the peer asks for a pledge, and so knows that all voters allow pledges."""
-    return peer.pledge.asks and not peer.pledge.forced
+    return peer.pledge.asks and peer.ground not in WITHOUT_CONSENT
 
 
 def _is_able(peer: PeerView) -> bool:
@@ -651,10 +652,14 @@ def _changes_to_log(before: PledgeReport, after: PledgeReport) -> list[Effect]:
         events.append(LogEvent("vote_taken_back", (("peer_id", before.to),)))
     if after.to and before.to != after.to:
         events.append(LogEvent("vote_pledged", (("peer_id", after.to),)))
-    if after.paired != before.paired:
-        events.append(LogEvent("two_node_rules_began" if after.paired else "two_node_rules_ended"))
-    if after.needs_no_vote and not before.needs_no_vote:
-        events.append(LogEvent("sole_voting_began", (("forced", after.forced),)))
-    if before.needs_no_vote and not after.needs_no_vote:
+    old = ground_of(before)
+    new = ground_of(after)
+    if new is Ground.SILENCE and old is not Ground.SILENCE:
+        events.append(LogEvent("two_node_rules_began"))
+    if old is Ground.SILENCE and new is not Ground.SILENCE:
+        events.append(LogEvent("two_node_rules_ended"))
+    if new in OWN_VOTE_SUFFICES and old not in OWN_VOTE_SUFFICES:
+        events.append(LogEvent("sole_voting_began", (("forced", new in WITHOUT_CONSENT),)))
+    if old in OWN_VOTE_SUFFICES and new not in OWN_VOTE_SUFFICES:
         events.append(LogEvent("sole_voting_ended"))
     return events

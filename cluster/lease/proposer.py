@@ -30,6 +30,7 @@ detail:
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from enum import Enum
 
 import msgspec
@@ -280,16 +281,15 @@ class Proposer:
         """Add our own promise if it completes a majority, and then start the propose phase."""
         view = self._view
         own = view.params.node_id
-        with_own = view.votes({*claim.promises, own})
-        needed = self._needed(now_ns)
-        if with_own >= needed and own not in claim.promises and view.may_vote_for_itself(now_ns):
+        completes = own not in claim.promises and self._is_enough({*claim.promises, own}, now_ns)
+        if completes and view.may_vote_for_itself(now_ns):
             ask = LeasePrepare(self._group, claim.epoch)
             answer = self._acceptor.prepare(own, ask, era=view.era, now_ns=now_ns)
             if isinstance(answer, Promise):
                 claim.promises[own] = answer
             elif answer.promised > claim.epoch:
                 claim.refused = True
-        if view.votes(claim.promises) < needed:
+        if not self._is_enough(claim.promises, now_ns):
             return []
         claim.succeeds = max(promise.last_epoch for promise in claim.promises.values())
         claim.contiguous = self._is_contiguous(claim)
@@ -303,9 +303,7 @@ class Proposer:
         """Add our own grant if it completes a majority. Return the claim if its lease extends."""
         view = self._view
         own = view.params.node_id
-        with_own = view.votes({*request.voters, own})
-        needed = self._needed(now_ns)
-        if with_own >= needed and own not in request.voters:
+        if own not in request.voters and self._is_enough({*request.voters, own}, now_ns):
             ask = Propose(self._group, claim.epoch, number, request.lease_ns, claim.opened)
             answer = self._own_answer(ask, now_ns)
             if isinstance(answer, LeaseAccepted):
@@ -314,7 +312,7 @@ class Proposer:
                 # We were outbid, or won while our acceptor was in its start-up wait and the era
                 # has risen since.
                 claim.refused = True
-        if view.votes(request.voters) < needed:
+        if not self._is_enough(request.voters, now_ns):
             return None
         deadline_ns = self.deadline_of(request, now_ns)
         # This request makes all earlier ones obsolete.
@@ -327,7 +325,7 @@ class Proposer:
             return None
         claim.deadline_ns = deadline_ns
         claim.refused = False
-        if needed < view.majority and view.votes(request.voters) < view.majority:
+        if not view.quorum.is_met(request.voters):
             claim.alone = True
             self._remember(claim.epoch, False)
         if claim is self.claim:
@@ -348,11 +346,12 @@ class Proposer:
 
     def _own_vote_suffices(self, now_ns: int) -> bool:
         """Return True if this node needs no other vote than its own."""
-        return self._view.pledge.needs_no_vote or self._needed(now_ns) == 1
+        return self._is_enough((self._view.params.node_id,), now_ns)
 
-    def _needed(self, now_ns: int) -> int:
-        """Return the number of votes needed now: a majority, or 1 for a node that is alone."""
-        return self._view.needed(self._group, now_ns, holding=self.held is not None)
+    def _is_enough(self, voters: Collection[int], now_ns: int) -> bool:
+        """Return True if these votes win or renew the lease now."""
+        is_alone = self._view.alone(self._group, now_ns, holding=self.held is not None)
+        return self._view.quorum.is_met(voters, is_alone=is_alone)
 
     def deadline_of(self, request: PendingPropose, now_ns: int) -> int:
         """Return when the lease from a granted request ends: its send time plus T(1-ε)."""
@@ -395,12 +394,12 @@ class Proposer:
 
     def _is_contiguous(self, claim: Claim) -> bool:
         """Return True if the promises show that no other node has held the group since we did."""
-        if self._view.votes(claim.promises) < self._view.majority:
+        if not self._view.quorum.is_met(claim.promises):
             return False
         if self.held is not None and self.held.opened and not self.held.alone:
             return True  # Our gate is open and a majority promised, so nobody succeeded us.
         voters = [node for node, p in claim.promises.items() if p.last_epoch and p.last_in_set]
-        if self._view.votes(voters) < self._view.majority:
+        if not self._view.quorum.is_met(voters):
             return False
         remembering = [claim.promises[node] for node in voters]
         top = max(remembering, key=lambda promise: promise.last_epoch)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 
 import msgspec
 
@@ -19,6 +19,13 @@ from cluster.lease.events import (
     SendEnvelope,
 )
 from cluster.lease.fitness import FitnessTracker
+from cluster.lease.ground import (
+    WITHOUT_CONSENT,
+    Ground,
+    Quorum,
+    ground_of,
+    quorum_of,
+)
 from cluster.lease.heartbeat_timer import HeartbeatTimer
 from cluster.lease.session import SessionTable, SessionVerdict
 from cluster.lease.two_node import PeerSilenceTimer, would_hear_peer
@@ -105,6 +112,11 @@ class PeerView(msgspec.Struct):
     """Those of `routes` that leave by a segment or a group's device, as far as it says so."""
 
     @property
+    def ground(self) -> Ground:
+        """The ground on which the peer may hold leases, as far as pledges determine it."""
+        return ground_of(self.pledge)
+
+    @property
     def typical_rtt_ns(self) -> int:
         """The median of the latest round trips, where missing ones count as 0."""
         longest_first = sorted(self.round_trips_ns, reverse=True)
@@ -144,7 +156,7 @@ class PeerView(msgspec.Struct):
         self.routes = advertised_routes(beat)
         self.group_routes = advertised_group_routes(beat)
         self.pledge = advertised_pledge(beat, sender=self.node_id)
-        if self.pledge.forced:
+        if self.ground in WITHOUT_CONSENT:
             self.forced_ns = now_ns
         # Most heartbeats have only one entry for node 0, and so no burdens to decode.
         if self.burdens or (len(beat.echoes) > 1 and not beat.echoes[-2][0]):
@@ -231,6 +243,19 @@ class NodeView:
         voters = self.advertised_voters
         return self.params.node_id in voters.members and voters.id > NEWCOMER
 
+    @property
+    def quorum(self) -> Quorum:
+        """The votes that this node needs for a lease."""
+        params = self.params
+        return quorum_of(
+            params.node_id, self.voters.members, self.pledge, two_node=params.two_node
+        )
+
+    @property
+    def ground(self) -> Ground:
+        """The ground on which this node may hold leases."""
+        return ground_of(self.pledge, two_node=self.params.two_node)
+
     # ---- alone with one peer ------------------------------------------------------------------
 
     def turn(self, now_ns: int) -> None:
@@ -259,7 +284,7 @@ class NodeView:
         """
         if self.pair is None or verdict not in (SessionVerdict.ACT, SessionVerdict.HELLO):
             return False
-        if self.pledge.paired and not self.sessions.belongs_to(envelope.session, self.pledge.to):
+        if self.pledge.to and not self.sessions.belongs_to(envelope.session, self.pledge.to):
             return False
         return self.pair.on_envelope(envelope, now_ns)
 
@@ -276,7 +301,7 @@ class NodeView:
         """
         return (
             self.pair is not None
-            and (len(self.peers) == 1 or self.pledge.paired)
+            and (len(self.peers) == 1 or not self.params.two_node)
             and (
                 not self.fitness.carrier(group)
                 or would_hear_peer(self.fitness.groups[group], self.fitness.faults.dead)
@@ -300,23 +325,12 @@ class NodeView:
         self.counters["leases_yielded"] += 1
         return True
 
-    def needed(self, group: int, now_ns: int, *, holding: bool) -> int:
-        """Return the number of votes needed for the group: a majority, or 1 if alone."""
-        return 1 if self.alone(group, now_ns, holding=holding) else self.majority
-
     # ---- voting -------------------------------------------------------------------------------
 
-    def votes(self, voters: Collection[int]) -> int:
-        """Return how many votes these voters have for a lease of this node (ADR 0054)."""
-        pledge = self.pledge
-        if pledge.paired:  # The partner may act alone whatever the witness grants.
-            return len({self.params.node_id, pledge.to}.intersection(voters))
-        if self.params.node_id in voters:
-            if pledge.sole:
-                return max(len(voters), self.majority)
-            if pledge.to and pledge.to not in voters:
-                return len(voters) - 1
-        return len(voters)
+    def needed(self, group: int, now_ns: int, *, holding: bool) -> int:
+        """Return the number of votes needed for the group: a majority, or only this node's."""
+        is_alone = self.alone(group, now_ns, holding=holding)
+        return 1 if self.quorum.is_met([self.params.node_id], is_alone=is_alone) else self.majority
 
     def may_vote_for(self, peer: int) -> bool:
         """Return False if this node's vote is pledged to another gateway than `peer`."""
@@ -375,7 +389,7 @@ class NodeView:
         # A vote that is pledged to this node cannot go to a successor.
         voting = self._voting_peers(now_ns)
         free = [peer for peer in voting if not peer.pledge.to]
-        return len(free) < self.majority and not any(peer.pledge.sole for peer in free)
+        return len(free) < self.majority and all(peer.ground is Ground.MAJORITY for peer in free)
 
     def lacks_votes(self, node: int, now_ns: int) -> bool:
         """Return True if too few nodes vote to elect a peer, as during that peer's restart wait.
@@ -384,9 +398,9 @@ class NodeView:
         """
         target = self.peers[node]
         votes = target.beat is not None and target.beat.votes
-        if votes and (target.pledge.sole or not self.pledge.forced):
+        if votes and (target.ground is not Ground.MAJORITY or self.ground not in WITHOUT_CONSENT):
             return False
-        if self.pledge.paired:
+        if self.ground is Ground.SILENCE and not self.params.two_node:
             return not votes  # Paired gateways ignore the witness.
         voting = self._voting_peers(now_ns)
         willing = sum(peer is target or peer.pledge.to in (0, node) for peer in voting)
@@ -397,7 +411,7 @@ class NodeView:
         if not (self.params.gateway and self.is_voter and self.has_usable_era):
             return False
         # Without a majority, Raft cannot end the maintenance of a gateway that must run alone.
-        is_out = self.params.node_id in self.standing.out and not self.pledge.forced
+        is_out = self.params.node_id in self.standing.out and self.ground not in WITHOUT_CONSENT
         return not (self.stopping or is_out)
 
     def order(self, group: GroupParams) -> tuple[int, ...]:
@@ -411,7 +425,7 @@ class NodeView:
         ready = [peer.node_id for peer in self._voting_peers(now_ns) if peer.pledge.to in (0, own)]
         if self.may_vote_for_itself(now_ns):
             ready.append(own)
-        return self.votes(ready) >= self.needed(group, now_ns, holding=False)
+        return self.quorum.is_met(ready, is_alone=self.alone(group, now_ns, holding=False))
 
     def claim_timeout_ns(self, now_ns: int) -> int:
         """Return how long a claim may take: two round trips, and a third after a refusal."""
@@ -853,7 +867,8 @@ class NodeView:
                 or peer.beat is None
                 or not receives_multicast_of(self.params.node_id, peer.beat, sender=peer.node_id)
             )
-        self.everywhere = rests or self.pledge.paired or now_ns < self._search_until_ns
+        is_paired = self.ground is Ground.SILENCE and not self.params.two_node
+        self.everywhere = rests or is_paired or now_ns < self._search_until_ns
 
     def echoes(
         self, now_ns: int, terms: int = 0, stall: StallReport | None = None, contested: int = 0

@@ -8,6 +8,13 @@ from cluster.lease.core import LeaseCore
 from cluster.lease.damping import NO_UPSTREAM
 from cluster.lease.events import NEWCOMER, NS_PER_MS
 from cluster.lease.fitting import fitting_lease_ms, is_too_distant
+from cluster.lease.ground import (
+    GROUND_CONDITIONS,
+    OWN_VOTE_SUFFICES,
+    WITHOUT_CONSENT,
+    Ground,
+    ground_of,
+)
 from cluster.lease.voters import founders_missing
 from cluster.lease.wire import advertised_files
 from cluster.leased.meters import LinkMeter
@@ -314,7 +321,7 @@ def _voter_conditions(core: LeaseCore, now_ns: int) -> Iterator[Condition]:
         yield leased.VOTER_NOT_CONFIGURED(node_id=node, voter_set=voter_set)
     if view.voters_lost and view.is_voter:
         yield leased.VOTERS_FILE_LOST()
-    if change.record.pledge.forced and not view.pledge.forced:
+    if change.record.pledge.forced and view.ground not in WITHOUT_CONSENT:
         if change.error:
             yield leased.RUN_ALONE_STILL_STORED()
         else:  # A disk that hangs reports no error.
@@ -331,28 +338,30 @@ def _pledge_conditions(core: LeaseCore, now_ns: int) -> Iterator[Condition]:
     label = core.params.label
     reports = {peer.node_id: peer.pledge for peer in view.alive_peers(now_ns)}
     reports[core.params.node_id] = view.pledge
-    paired = {node for node, report in reports.items() if report.paired and report.falls_back}
-    has_both_voters = len(view.voters.members) == 2 and reports.keys() >= set(view.voters.members)
-    sole_voter = leased.TWO_VOTERS if has_both_voters else leased.SOLE_VOTER
-    if view.pledge.paired and view.pair is not None and core.params.node_id not in paired:
+    grounds = {node: ground_of(report) for node, report in reports.items()}
+    paired = set()
+    for node, report in reports.items():
+        if grounds[node] is Ground.SILENCE and report.falls_back:
+            paired.add(node)
+    if view.pledge.to and view.pair is not None and core.params.node_id not in paired:
         # The key is gone, but the rules last until the partner returns or this process ends.
         pair = sorted((core.params.node_id, view.pledge.to))
         yield leased.TWO_NODE_FALLBACK(peers=map(label, pair))
+    has_both_voters = len(view.voters.members) == 2 and reports.keys() >= set(view.voters.members)
     for node, report in reports.items():
-        if node in paired:
-            if report.to in reports.keys() - paired:
-                yield sole_voter(peer=label(node))  # Its partner would not take over.
-            elif node == min(paired):
-                yield leased.TWO_NODE_FALLBACK(peers=map(label, sorted((node, report.to))))
-            continue
-        # A pledge that is being given back binds its voter for up to one more lease.
-        is_returning = not report.term and any(other.to == node for other in reports.values())
-        if report.needs_no_vote or (is_returning and not report.to):
-            kind = leased.RUNS_ALONE if report.forced else sole_voter
-            if report.by_wire:
-                kind = leased.TOOK_OVER_ALONE
-            yield kind(peer=label(node))
-        if report.to and report.to not in reports:
+        ground = grounds[node]
+        is_pledged_to = any(other.to == node for other in reports.values())
+        if node in paired and report.to in reports.keys() - paired:
+            ground = Ground.PLEDGE  # Its partner would not take over.
+        elif ground is Ground.MAJORITY and is_pledged_to and not (report.term or report.to):
+            ground = Ground.PLEDGE  # A pledge that is being given back binds for one more lease.
+        if ground is Ground.PLEDGE and has_both_voters:
+            yield leased.TWO_VOTERS(peer=label(node))
+        elif ground in OWN_VOTE_SUFFICES:
+            yield GROUND_CONDITIONS[ground](peer=label(node))
+        elif node in paired and node == min(paired):
+            yield leased.TWO_NODE_FALLBACK(peers=map(label, sorted((node, report.to))))
+        if report.to and report.to not in reports and node not in paired:
             yield leased.VOTE_PLEDGED(observer=label(node), peer=label(report.to))
 
 

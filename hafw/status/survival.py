@@ -18,10 +18,16 @@ from typing import NamedTuple
 from cluster.lease.burden import EXTENT_BITS
 from cluster.lease.damping import NO_UPSTREAM
 from cluster.lease.events import LeaseParams
+from cluster.lease.ground import GROUND_CONDITIONS, Ground, Quorum
 from cluster.lease.two_node import would_hear_peer
 from hafw.attraction.observed import FOLLOWED, STALE
 from hafw.conditions import Condition, fitness, hafwd
-from hafw.conditions.leased import ERA_FILE_UNWRITABLE, OPTIONAL_SEGMENT_FAULT, VOTER_TOO_DISTANT
+from hafw.conditions.leased import (
+    ERA_FILE_UNWRITABLE,
+    OPTIONAL_SEGMENT_FAULT,
+    TWO_VOTERS,
+    VOTER_TOO_DISTANT,
+)
 from hafw.conditions.model import Kind, as_condition
 from hafw.config.model import ClusterConfig
 from hafw.config.sections import GroupConfig
@@ -146,6 +152,17 @@ def _list_subjects(differences: Iterable[Difference]) -> str:
     return f"{', '.join(names[:-1])} and {names[-1]}"
 
 
+def reported_ground(leased: LeasedStatus, node: str) -> Ground:
+    """Return the ground on which a node may hold leases, according to hafw-leased."""
+    if leased.two_node or leased.has_fallen_back:
+        return Ground.SILENCE
+    for ground, kind in (*GROUND_CONDITIONS.items(), (Ground.PLEDGE, TWO_VOTERS)):
+        for condition in leased.conditions:
+            if condition.code == kind.code and condition.fields["peer"] == node:
+                return ground
+    return Ground.MAJORITY
+
+
 class _ClusterView:
     """One node's view of the cluster, from which the effect of each loss is predicted."""
 
@@ -178,15 +195,20 @@ class _ClusterView:
         self._own = {group.group: group for group in leased.groups}
         self._votes = leased.may_vote
         voters = config.voters.members if leased.voters is None else leased.voters.members
-        self._members = [config.node_name(node_id) for node_id in voters]
-        self._two_node = leased.two_node or leased.has_fallen_back
+        self._ids = {config.node_name(node_id): node_id for node_id in voters}
+        self._members = list(self._ids)
+        self._two_node = reported_ground(leased, node) is Ground.SILENCE
+        self._quorums = {
+            name: Quorum(reported_ground(leased, name), node_id, frozenset(voters))
+            for name, node_id in self._ids.items()
+        }
         if leased.has_fallen_back:  # The witness does not count, even if it is reachable.
-            self._members = [name for name, node in config.nodes.items() if node.role == "gateway"]
+            gateways = [name for name, node in config.nodes.items() if node.role == "gateway"]
+            self._members = [name for name in gateways if name in self._ids]
             self._peers = {
                 name: peer for name, peer in self._peers.items() if name in self._members
             }
         self._sole_voter = leased.sole_voter
-        self._majority = 1 if self._two_node else len(voters) // 2 + 1
         self._alive = [node, *(name for name, peer in self._peers.items() if peer.alive)]
 
     def losses(
@@ -242,7 +264,7 @@ class _ClusterView:
         left = [name for name in self._members if name not in lost and self._can_vote(name)]
         if self._sole_voter in lost:
             return SurvivalVerdict(False, f"no quorum without {self._sole_voter}, the sole voter")
-        if len(left) < self._majority and self._sole_voter not in left:
+        if not any(self._is_elected(name, left) for name in left):
             remaining = f"only {', '.join(left)}" if left else "none"
             cause = f"no quorum: {remaining} would be left of {len(self._members)} voters"
             # Under the two-node rules one gateway is enough, so a witness would not help here.
@@ -259,7 +281,7 @@ class _ClusterView:
 
     def _lone_survivor(self, lost: Collection[str], group: GroupConfig, holder: str) -> str:
         """Return the gateway that might keep the flows without a majority (ADR 0074), or ""."""
-        if not self._config.lease.lone_takeover or self._two_node or not holder:
+        if self._two_node or not holder:
             return ""
         left = [name for name in group.order if name in self._alive and name not in lost]
         if len(left) != 1:
@@ -267,15 +289,18 @@ class _ClusterView:
         name = left[0]
         if name != holder and not self._synced(name, group.index):
             return ""
-        params = LeaseParams.from_config(self._config, name)
-        can_look = all(own.look_segments for own in params.groups if params.node_id in own.order)
-        return name if can_look else ""
+        return name if LeaseParams.from_config(self._config, name).may_take_over_alone else ""
+
+    def _is_elected(self, name: str, voters: Collection[str]) -> bool:
+        """Return True if these voters could give a node a lease while all others are silent."""
+        granted = [self._ids[voter] for voter in voters]
+        return name in self._quorums and self._quorums[name].is_met(granted, is_alone=True)
 
     def _lacks_votes(
         self, name: str, loss: Loss, *, claims: bool = False
     ) -> SurvivalVerdict | None:
         """Return a verdict unless a node and a majority have shown that they hear each other."""
-        if self._majority == 1 or name == self._sole_voter:
+        if name not in self._quorums or self._is_elected(name, [name]):
             return None
         voters = set()
         obstacles = []
@@ -286,10 +311,10 @@ class _ClusterView:
                 obstacles.append(obstacle)
             else:
                 voters.add(voter)
-        if obstacles and len(voters) < self._majority:
+        if obstacles and not self._is_elected(name, voters):
             return obstacles[0]._replace(cause=f"no quorum: {obstacles[0].cause}")
         unknown = {name, *voters}.intersection(self._hearing.unknown)
-        if name in unknown or (unknown and len(voters - unknown) < self._majority):
+        if name in unknown or (unknown and not self._is_elected(name, voters - unknown)):
             cause = f"no current report from {' or '.join(sorted(unknown))}"
             return SurvivalVerdict(False, cause, unconfirmed=True)
         return None

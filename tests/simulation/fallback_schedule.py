@@ -9,8 +9,8 @@ from random import Random
 
 from msgspec.structs import replace
 
+from cluster.lease.ground import Ground, Quorum
 from cluster.lease.pledges import Pledges
-from cluster.lease.view import NodeView
 from tests.simulation import pledge_schedule
 from tests.simulation.lease_node import LEASE_NS, ViolationError
 from tests.simulation.pair_world import APART_NS, HEARTBEAT_NS, PAIR
@@ -135,22 +135,25 @@ class Schedule(pledge_schedule.Schedule):
         self._restart()
 
 
-def _counts_witness(view, nodes, votes=NodeView.votes):
-    return len(nodes) if view.pledge.paired else votes(view, nodes)
+def _counts_witness(quorum, granted, *, is_alone=False, is_met=Quorum.is_met):
+    if quorum.ground is Ground.SILENCE and len(granted) > 1:
+        return True
+    return is_met(quorum, granted, is_alone=is_alone)
 
 
-def _stays_sole(view, nodes, votes=NodeView.votes):
-    is_enough = view.pledge.sole and view.params.node_id in nodes
-    return view.majority if is_enough else votes(view, nodes)
+def _stays_sole(quorum, granted, *, is_alone=False, is_met=Quorum.is_met):
+    return is_met(quorum, granted, is_alone=True)
 
 
 def _freed_by_witness(pledges, peer, is_freed_by=Pledges._is_freed_by):
-    return (pledges._view.pledge.paired and peer.node_id == 9) or is_freed_by(pledges, peer)
+    return (pledges._view.ground is Ground.SILENCE and peer.node_id == 9) or is_freed_by(
+        pledges, peer
+    )
 
 
 PATCHES = {
-    "witness_counts": (NodeView, "votes", _counts_witness),
-    "silence_not_awaited": (NodeView, "votes", _stays_sole),
+    "witness_counts": (Quorum, "is_met", _counts_witness),
+    "silence_not_awaited": (Quorum, "is_met", _stays_sole),
     "ends_without_partner": (Pledges, "_is_freed_by", _freed_by_witness),
 }
 MISTAKES = {

@@ -12,6 +12,7 @@ from random import Random
 
 from cluster.lease import voters
 from cluster.lease.events import PledgeParams, RunAloneRequested, StopRequested, VoterRecord
+from cluster.lease.ground import Quorum
 from cluster.lease.pledges import Pledges
 from cluster.lease.view import NodeView
 from hafw.config.sections import VoterSet
@@ -362,14 +363,14 @@ def _founds_beside_sole_voter(change, beat, *, sole, on_beat=voters.VoterChange.
             peer.pledge = type(peer.pledge)(willing=True)
 
 
-def _counts_pledged_vote(view, nodes):
-    is_enough = view.pledge.sole and view.params.node_id in nodes
-    return view.majority if is_enough else len(nodes)
+def _counts_pledged_vote(quorum, granted, *, is_alone=False, is_met=Quorum.is_met):
+    unpledged = Quorum(quorum.ground, quorum.node, quorum.voters)
+    return is_met(unpledged, granted, is_alone=is_alone)
 
 
 PATCHES = {
     "grants_to_others": (NodeView, "may_vote_for", _always),
-    "elects_itself": (NodeView, "votes", _counts_pledged_vote),
+    "elects_itself": (Quorum, "is_met", _counts_pledged_vote),
     "pledge_not_stored": (Pledges, "_is_pledge_stored", _always),
     "grants_not_awaited": (Pledges, "_grants_have_ended", _always),
     "old_term_counts": (Pledges, "_is_current", lambda _pledges, term: term > 0),

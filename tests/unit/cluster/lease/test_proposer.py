@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from cluster.lease.events import EraPersisted, StopRequested, SyncdMessageReceived
-from cluster.lease.view import NodeView
+from cluster.lease.proposer import Proposer
 from cluster.lease.wire import LeaseAccepted, LeasePrepare, LeaseRelease, Promise, Propose
 from hafw.human import make_epoch
 from hafw.ipc.messages import NewEpochRequest
@@ -54,7 +54,6 @@ def test_after_a_restart(reports, contiguous):
     bench = Bench()
     bench.pass_time(1900 * MS, bench.calm)
     bench.core.view.votes_from_ns = 1 << 62  # The own voter abstains, so both others must vote.
-    bench.core.view.majority = 2
     bench.pass_time(100 * MS, bench.calm)
     assert claim(bench, reports) is contiguous
 
@@ -108,7 +107,6 @@ def test_claim_of_a_restarted_node_is_not_released(restarted):
     bench.pass_time(2000 * MS, bench.calm)
     if restarted:
         bench.core.view.votes_from_ns = 1 << 62
-        bench.core.view.majority = 2
     prepare = sent(bench.pass_time(100 * MS, bench.calm), LeasePrepare)[-1]
     asked = [bench.hear(node, Promise(1, prepare.epoch, 3, 0, 0, False, True)) for node in (2, 9)]
     assert sent(asked[0] + asked[1], Propose)
@@ -166,7 +164,7 @@ def test_who_held_by_its_own_vote_alone_does_not_know_who_held_beside_it(alone):
     assert held is not None
     with pytest.MonkeyPatch.context() as patch:
         if alone:
-            patch.setattr(NodeView, "needed", lambda *_, **__: 1)
+            patch.setattr(Proposer, "_is_enough", lambda _proposer, voters, _now_ns: bool(voters))
         asked = bench.calm() + bench.pass_time(HEARTBEAT)
         proposer.grant_alone(bench.now)
     bench.answer(asked)
@@ -187,7 +185,7 @@ def test_claim_alone_is_not_contiguous_even_while_the_gate_is_open():
     assert held is not None
     request = NewEpochRequest(group=1, held_epoch=held.epoch, reason="no registry")
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(NodeView, "needed", lambda *_, **__: 1)
+        patch.setattr(Proposer, "_is_enough", lambda _proposer, voters, _now_ns: bool(voters))
         bench.core.handle(SyncdMessageReceived(request), now_ns=bench.now)
     won = proposer.held if proposer.claim is None else proposer.claim
     assert won is not None
