@@ -119,8 +119,11 @@ def contents_of(files: FileMap) -> dict[str, bytes]:
     return {path: file.content for path, file in files.items() if file is not None}
 
 
-def changed_paths(old: FileMap, new: FileMap) -> dict[str, str]:
-    """Return a word for what `new` does to each path that it changes."""
+def changed_paths(old: FileMap, new: FileMap, *, with_dropped: bool = False) -> dict[str, str]:
+    """Return a word for what `new` does to each path that it changes.
+
+    `with_dropped` adds the files of `old` about which `new` says nothing.
+    """
     changes = {}
     for path, file in new.items():
         before = old.get(path)
@@ -130,22 +133,28 @@ def changed_paths(old: FileMap, new: FileMap) -> dict[str, str]:
             changes[path] = "deleted"
         else:
             changes[path] = "changed" if before else "added"
+    if with_dropped:
+        for path, file in old.items():
+            if file is not None and path not in new:
+                changes[path] = "no longer carried"
     return changes
 
 
-def file_changes(old: FileMap, new: FileMap) -> list[ConfigChange]:
+def file_changes(old: FileMap, new: FileMap, *, with_dropped: bool = False) -> list[ConfigChange]:
     """Return an entry for each changed file, in the form of a change of cluster.yaml."""
     return [
         ConfigChange(path=path, text=f"{path} is {word}", effect=Effect.LIVE, reason="")
-        for path, word in changed_paths(old, new).items()
+        for path, word in changed_paths(old, new, with_dropped=with_dropped).items()
     ]
 
 
-def diff_lines(old: FileMap, new: FileMap, old_name: str, new_name: str) -> Iterator[str]:
+def diff_lines(
+    old: FileMap, new: FileMap, old_name: str, new_name: str, *, with_dropped: bool = False
+) -> Iterator[str]:
     """Yield a unified diff for root's terminal. Private keys that hafw recognizes are hidden."""
-    for path, change in changed_paths(old, new).items():
+    for path, change in changed_paths(old, new, with_dropped=with_dropped).items():
         before = old.get(path)
-        after = new[path]
+        after = new.get(path)
         yield f"--- {path}\t{old_name} {before.access if before else 'absent'}"
         yield f"+++ {path}\t{new_name} {after.access if after else 'absent'}"
         old_content = before.content if before else b""

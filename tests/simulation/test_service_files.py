@@ -531,6 +531,30 @@ def varied(world):
     return world
 
 
+def reported_files(node):
+    return [(found.code, found.fields["file"]) for found in node.process.services.conditions()]
+
+
+def test_every_edited_file_of_a_service_is_named(varied):
+    for path in (OSPF, f"{OSPF}.gw1", f"{OSPF}.gw2"):
+        write(varied.gw2, path, "draft")
+    varied.run(2)
+    assert reported_files(varied.gw2) == [
+        ("node_file_edited", OSPF),
+        ("service_file_edited", f"{OSPF}.gw1"),
+        ("service_file_edited", f"{OSPF}.gw2"),
+    ]
+
+
+def test_edits_beyond_the_limit_are_counted_and_hide_no_other_service(listed):
+    paths = [f"/dns/{number:02}" for number in range(service_files.NAMED_EDITS_MAX + 3)]
+    for path in (*paths, VPN):
+        write(listed.gw2, path, "draft")
+    listed.run(2)
+    named = [file for _, file in reported_files(listed.gw2)]
+    assert named == [*paths[:-3], "each of 3 more files", VPN]
+
+
 def test_each_gateway_installs_its_variant_whichever_gateway_edits_it(varied):
     assert installed(varied) == ["id gw1", "id gw2"]
     assert not change(varied, varied.gw2).changed

@@ -84,9 +84,8 @@ def print_diff(scope: Scope, sides: tuple[str, ...], *, exit_code: bool) -> None
     new_name = sides[-1] if sides else scope.config_file.parent
     text = _differences(old, new, f"({both[0] or 'in force'})", f"({new_name})")
     changes = [change._asdict() for change in compare_configs(old.config, new.config)]
-    changes += [
-        change._asdict() for change in file_changes(old.services.files, new.services.files)
-    ]
+    files = file_changes(old.services.files, new.services.files, with_dropped=True)
+    changes += [change._asdict() for change in files]
     give_result(*text.splitlines(), *([""] if changes else []))
     print_changes(changes)
     give_result(differs=bool(text), changes=changes, diff=text)
@@ -282,7 +281,9 @@ def _read_revision(paths: NodePaths, number: int | None) -> tuple[RevisionFiles,
 def _differences(old: RevisionFiles, new: RevisionFiles, old_name: str, new_name: str) -> str:
     """Return a unified diff of all files, without characters that would control a terminal."""
     before, after = ({"cluster.yaml": files.cluster, **files.by_path()} for files in (old, new))
-    services = diff_lines(old.services.files, new.services.files, old_name, new_name)
+    services = diff_lines(
+        old.services.files, new.services.files, old_name, new_name, with_dropped=True
+    )
     text = "".join(
         f"{file_line(line)}\n"
         for name in after | before

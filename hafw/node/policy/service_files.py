@@ -39,6 +39,8 @@ RETRY_S = 5.0
 SETTLE_MS = 3000
 """How much later than this gateway another may fail to write the same files."""
 SHOWN_LINES_MAX = 40
+NAMED_EDITS_MAX = 8
+"""The most edited files of a service that `status` names, so that the node's report has room."""
 LoadServices = Callable[[Mapping[str, bytes], Collection[str]], Awaitable[Mapping[str, str]]]
 
 
@@ -305,14 +307,19 @@ class ServiceFiles(Reconciler):
         self._faults.report(faults)
 
     def conditions(self) -> list[Condition]:
-        """Return the files that could not be written, and each service's first edited file."""
+        """Return the files that could not be written, and the edited files."""
         found = list(self._failures().values())
-        edited = {self._watched[path]: path for path in reversed(self._edited)}
-        for service, path in sorted(edited.items()):
-            if path in self._config.services[service].node_files:
-                found.append(hafwd.NODE_FILE_EDITED(service=service, file=path))
-            else:
-                found.append(hafwd.SERVICE_FILE_EDITED(service=service, file=path))
+        edited: dict[str, list[str]] = {}
+        for path in sorted(self._edited):
+            edited.setdefault(self._watched[path], []).append(path)
+        for service, paths in sorted(edited.items()):
+            if len(paths) > NAMED_EDITS_MAX + 1:
+                paths[NAMED_EDITS_MAX:] = [f"each of {len(paths) - NAMED_EDITS_MAX} more files"]
+            for path in paths:
+                if path in self._config.services[service].node_files:
+                    found.append(hafwd.NODE_FILE_EDITED(service=service, file=path))
+                else:
+                    found.append(hafwd.SERVICE_FILE_EDITED(service=service, file=path))
         return found
 
 

@@ -126,6 +126,21 @@ def test_diff_apply_history_and_rollback(world):
     assert [row["summary"] for row in config(gw1, "history")] == [[], [], []]
 
 
+def test_a_diff_shows_a_service_file_that_only_one_side_has(world, tmp_path, monkeypatch):
+    for module in ("policy.cluster_follower", "revision.leader"):  # The test need not run as root.
+        monkeypatch.setattr(f"hafw.node.{module}.write_access_problem", lambda *_: "")
+    file = tmp_path / "hosts"
+    file.write_text("printer\n")
+    world.gw1.edit(f"{OLD}start_from: revision\nservices: {{dns: {{files: [{file}]}}}}\n")
+    config(world.gw1, "apply")
+    expected = {(0, 1): ("+printer", "added"), (1, 0): ("-printer", "no longer carried")}
+    for sides, (line, word) in expected.items():
+        found = config(world.gw1, "diff", *sides)
+        assert line in found["diff"].splitlines()
+        assert f"{file} is {word}" in [change["text"] for change in found["changes"]]
+    assert config(world.gw1, "diff", 1, 1)["differs"] is False
+
+
 def test_hafwctl_works_with_the_revision_on_trial(world):
     world.gw1.edit(*AFTER)
     assert 55 < config(world.gw1, "apply", "--confirm", "60s")["confirm_left_s"] <= 60
