@@ -20,6 +20,7 @@ from __future__ import annotations
 import zlib
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
+from typing import Annotated
 
 import msgspec
 
@@ -56,11 +57,11 @@ class WeighedFault(msgspec.Struct, frozen=True):
         return f"{self.segment}/{self.name}"
 
 
-class Cost(msgspec.Struct, frozen=True, gc=False):
+class Cost(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The cost of a set of faults, and a digest that tells sets of equal cost apart."""
 
-    amount: int = 0
-    digest: int = 0
+    amount: Annotated[int, msgspec.Meta(ge=0, lt=1 << WEIGHT_BITS + EXTENT_BITS)] = 0
+    digest: Annotated[int, msgspec.Meta(ge=0, lt=1 << DIGEST_BITS)] = 0
 
     @property
     def weight(self) -> int:
@@ -74,7 +75,7 @@ class Cost(msgspec.Struct, frozen=True, gc=False):
         return self.weight < other.weight
 
 
-class Burden(msgspec.Struct, frozen=True, gc=False):
+class Burden(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The cost of all faults of a node in one group, and that of its hard faults alone."""
 
     total: Cost = Cost()

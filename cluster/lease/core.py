@@ -89,9 +89,6 @@ from cluster.lease.wire import (
     MoveAnswer,
     Promise,
     Propose,
-    advertised_contest,
-    advertised_files,
-    advertised_stall,
 )
 from hafw.human import epoch_era
 from hafw.ipc.messages import NearlySynced, NewEpochRequest, Placement, PositionReply, SyncBeacon
@@ -470,10 +467,10 @@ class LeaseCore:
             view.flaps.check(running, now_ns)
         view.choose_paths(now_ns, rests=self.steady.rests)
         current, follows = self.voters.advertised()
-        contested = 0
-        for index, group in self.groups.items():
-            if group.precedence.is_contested(now_ns):
-                contested |= 1 << index
+        contested = tuple(
+            index for index, group in self.groups.items() if group.precedence.is_contested(now_ns)
+        )
+        stall = self.stalls.report(now_ns)
         beat = Beat(
             voters=current,
             next=follows,
@@ -481,7 +478,8 @@ class LeaseCore:
             votes=view.may_vote(now_ns),
             able=view.able(),
             groups=[group.beat(now_ns) for group in self.groups.values()],
-            echoes=view.echoes(now_ns, self.steady.digest, self.stalls.report(now_ns), contested),
+            echoes=view.echoes(now_ns),
+            report=view.report(now_ns, terms=self.steady.digest, stall=stall, contested=contested),
         )
         messages: list[Message] = [beat, *riding]
         for group in self.groups.values():
@@ -500,7 +498,7 @@ class LeaseCore:
         """Store a peer's heartbeat, and learn its era, voter sets and round trip from it."""
         view = self.view
         peer = self.view.peers[sender]
-        if peer.beat is not None and advertised_files(beat) != advertised_files(peer.beat):
+        if peer.beat is not None and beat.report.files_digest != peer.report.files_digest:
             peer.files_changed_ns = now_ns
             view.on_files_changed(now_ns)
         known_pledge = peer.pledge
@@ -515,20 +513,18 @@ class LeaseCore:
         if peer.pledge != known_pledge:
             self._wake_pledges()
             view.beat_soon = True  # A stopping peer waits for the acknowledgement.
-        if stall := advertised_stall(beat, sender=sender):
-            self.stalls.on_report(sender, stall, now_ns)
+        if beat.report.stall is not None:
+            self.stalls.on_report(sender, beat.report.stall, now_ns)
         for node, echoed_seq, held_ns in beat.echoes:
             if node == self.params.node_id and not self.lockout.is_ignored_by(sender):
                 self._on_echo(peer, echoed_seq, held_ns, now_ns)
 
     def _compare_revisions(self, peer: PeerView, beat: Beat, now_ns: int) -> list[Effect]:
         """Pass the revision in a peer's newest heartbeat to the groups that it contests."""
-        contested, revision = advertised_contest(beat, sender=peer.node_id)
         effects: list[Effect] = []
-        if contested and beat is peer.beat:
-            for index, group in self.groups.items():
-                if contested >> index & 1:
-                    effects += group.on_contest(peer, revision, now_ns)
+        for index in beat.report.contested:
+            if beat is peer.beat and index in self.groups:
+                effects += self.groups[index].on_contest(peer, beat.report.revision, now_ns)
         return effects
 
     def _on_echo(self, peer: PeerView, seq: int, held_ns: int, now_ns: int) -> None:

@@ -30,7 +30,6 @@ from cluster.lease.group import GroupCore
 from cluster.lease.move_requests import MoveRouter
 from cluster.lease.view import NodeView
 from cluster.lease.voters import VoterChange
-from cluster.lease.wire import advertised_terms
 from hafw.human import epoch_node
 from hafw.ipc.messages import SyncBeacon
 
@@ -258,10 +257,7 @@ class SteadyState:
         """Return True if all peers show this node's digest, and no pulse is overdue."""
         if self.rests and self.renewer is not None and now_ns >= self.renewer.doubt_ns():
             return False
-        return all(
-            peer.beat is not None and advertised_terms(peer.beat, sender=node) == self.digest
-            for node, peer in self._view.peers.items()
-        )
+        return all(peer.report.terms == self.digest for peer in self._view.peers.values())
 
     def _advance(self, situation: _Situation, now_ns: int) -> None:
         """Take the next of the steps in the module's docstring, if its condition is met."""

@@ -38,5 +38,5 @@ def _beat_for(peer: int, beat: Beat, params: LeaseParams) -> Beat:
     return replace(
         beat,
         groups=[entry for entry in beat.groups if entry.group in wanted or beat.next is not None],
-        echoes=[echo for echo in beat.echoes if echo[0] in (0, own, peer)],
+        echoes=[echo for echo in beat.echoes if echo[0] == peer],
     )

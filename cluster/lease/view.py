@@ -33,31 +33,20 @@ from cluster.lease.unicast import messages_for
 from cluster.lease.wire import (
     ECHOES_MAX,
     NO_PLEDGE,
-    NO_STALL,
+    NO_REPORT,
+    NO_ROUTES,
     REASON_CHARS_MAX,
     AdvertisedVoters,
     Beat,
+    Echo,
     Envelope,
     GroupBeat,
     LeasePrepare,
     Message,
+    NodeReport,
     PledgeReport,
     Propose,
     StallReport,
-    advertised_burdens,
-    advertised_files,
-    advertised_group_routes,
-    advertised_limits,
-    advertised_pledge,
-    advertised_routes,
-    burden_echo,
-    contest_echo,
-    limits_echo,
-    multicast_echo,
-    pledge_echo,
-    receives_multicast_of,
-    routes_echo,
-    stall_echo,
 )
 from hafw.conditions.fitness import POLICY_OUTDATED
 from hafw.config.sections import VoterSet
@@ -117,6 +106,11 @@ class PeerView(msgspec.Struct):
         return ground_of(self.pledge)
 
     @property
+    def report(self) -> NodeReport:
+        """What the peer's last heartbeat said about it, or the defaults if there is none."""
+        return NO_REPORT if self.beat is None else self.beat.report
+
+    @property
     def typical_rtt_ns(self) -> int:
         """The median of the latest round trips, where missing ones count as 0."""
         longest_first = sorted(self.round_trips_ns, reverse=True)
@@ -153,14 +147,15 @@ class PeerView(msgspec.Struct):
         self.beat_seq = seq
         self.beat_ns = now_ns
         self.groups = {group.group: group for group in beat.groups}
-        self.routes = advertised_routes(beat)
-        self.group_routes = advertised_group_routes(beat)
-        self.pledge = advertised_pledge(beat, sender=self.node_id)
+        self.routes = beat.report.routes
+        self.group_routes = beat.report.group_routes
+        self.pledge = beat.report.pledge
         if self.ground in WITHOUT_CONSENT:
             self.forced_ns = now_ns
-        # Most heartbeats have only one entry for node 0, and so no burdens to decode.
-        if self.burdens or (len(beat.echoes) > 1 and not beat.echoes[-2][0]):
-            self.burdens = advertised_burdens(beat)
+        self.burdens = {}
+        for group, (burden, synced) in beat.report.burdens.items():
+            if burden.total.amount and burden.hard.amount <= burden.total.amount:
+                self.burdens[group] = burden, synced
         return True
 
 
@@ -506,8 +501,8 @@ class NodeView:
         params = self.params
         if params.lease_ns > params.lease_ns_max:
             limits = [
-                advertised_limits(peer.beat, sender=node)[0]
-                for node, peer in self.peers.items()
+                peer.report.longest_lease_ns
+                for peer in self.peers.values()
                 if peer.beat is not None and now_ns - peer.heard_ns < params.lease_ns
             ]
             return max(params.lease_ns_max, min([params.lease_ns, *limits]))
@@ -521,10 +516,7 @@ class NodeView:
 
     def cluster_wait_ns(self, now_ns: int) -> int:
         """Return a wait that outlasts all grants of this node and of the reachable peers."""
-        peer_waits_ns = (
-            advertised_limits(peer.beat, sender=peer.node_id)[1]
-            for peer in self.alive_peers(now_ns)
-        )
+        peer_waits_ns = (peer.report.wait_ns for peer in self.alive_peers(now_ns))
         return max([self.own_wait_ns(now_ns), *peer_waits_ns])
 
     def wait_like_peers(self, now_ns: int) -> None:
@@ -568,7 +560,7 @@ class NodeView:
         beat = self.peers[node].beat
         if beat is None:
             return []
-        names_others = any(other not in (0, own, node) for other, _, _ in beat.echoes)
+        names_others = any(other != own for other, _, _ in beat.echoes)
         if not (names_others or self.peers[node].multicast_arrives):
             return []  # `cluster.lease.unicast` may have removed the other nodes.
         limit_ns = UNHEARD_NS + 2 * self.params.lease_ns
@@ -673,7 +665,7 @@ class NodeView:
         return own is not None
 
     def _has_room_for_burdens(self) -> bool:
-        """Return True unless the cluster has too many nodes for the echoes to hold all burdens."""
+        """Return True unless the cluster is too large for the burdens to fit old heartbeats."""
         return len(self.peers) + 3 + len(self.params.groups) <= ECHOES_MAX
 
     def _own_synced(self, group: int, now_ns: int) -> bool:
@@ -798,7 +790,7 @@ class NodeView:
 
     def settle(self, now_ns: int) -> None:
         """Advance the settling after a change of cluster.yaml, once per heartbeat."""
-        digests = {advertised_files(peer.beat) for peer in self.alive_peers(now_ns) if peer.beat}
+        digests = {peer.report.files_digest for peer in self.alive_peers(now_ns) if peer.beat}
         self.fitness.settle(agreed=digests <= {0, self.params.files_digest}, now_ns=now_ns)
 
     def sound(self, node: int, group: int, now_ns: int) -> bool:
@@ -864,54 +856,52 @@ class NodeView:
             peer.needs_unicast = (
                 self.pair is not None  # Two-node mode acts on silence, so it saves no copy.
                 or now_ns < peer.unicast_until_ns
-                or peer.beat is None
-                or not receives_multicast_of(self.params.node_id, peer.beat, sender=peer.node_id)
+                or self.params.node_id not in peer.report.multicast_from
             )
         is_paired = self.ground is Ground.SILENCE and not self.params.two_node
         self.everywhere = rests or is_paired or now_ns < self._search_until_ns
 
-    def echoes(
-        self, now_ns: int, terms: int = 0, stall: StallReport | None = None, contested: int = 0
-    ) -> list[tuple[int, int, int]]:
-        """Return the round trips, multicast reception, routes and burdens for a heartbeat."""
+    def echoes(self, now_ns: int) -> list[Echo]:
+        """Return the round trips for a heartbeat."""
         echoes = [
             (peer.node_id, peer.beat_seq, now_ns - peer.beat_ns)
             for peer in self.peers.values()
             if peer.beat is not None
         ]
-        heard = [peer.node_id for peer in self.peers.values() if peer.multicast_arrives]
-        wait_ns = self.own_wait_ns(now_ns)
-        has_long_leases = wait_ns > self.params.restart_wait_ns
-        room = ECHOES_MAX - len(self.peers) - 4 - len(self.params.groups)
-        if contested and stall is None:
-            stall = NO_STALL
-        has_pledge = room >= 0 and (self.pledge != NO_PLEDGE or stall is not None)
-        if heard or terms or has_long_leases or has_pledge:
-            echoes.append(multicast_echo(self.params.node_id, heard, terms))
-        if has_long_leases:
-            echoes.append(limits_echo(self.params.node_id, self.params.longest_ns, wait_ns))
-        elif has_pledge:
-            echoes.append(limits_echo(self.params.node_id, 0, 0))
-        if has_pledge:
-            echoes.append(pledge_echo(self.params.node_id, self.pledge))
-        if stall is not None and room > 0:
-            echoes.append(stall_echo(self.params.node_id, stall))
-        if contested and room > 1:
-            echoes.append(contest_echo(self.params.node_id, contested, self.fitness.revision))
-        if self.params.gateway:
-            digest = self.params.files_digest
-            echoes.append(routes_echo(self.fitness.routes, digest, self.fitness.group_routes))
-            if self.fitness.burdens and self._has_room_for_burdens():
-                echoes += [
-                    burden_echo(group, burden, synced=self._own_synced(group, now_ns))
-                    for group, burden in self.fitness.burdens.items()
-                ]
         for peer in self.peers.values():
             if peer.silence_echoes and len(echoes) < ECHOES_MAX:
                 peer.silence_echoes -= 1
                 seq, arrived_ns = peer.before_silence
                 echoes.insert(0, (peer.node_id, seq, now_ns - arrived_ns))
         return echoes
+
+    def report(
+        self, now_ns: int, *, terms: int, stall: StallReport | None, contested: tuple[int, ...]
+    ) -> NodeReport:
+        """Return what a heartbeat says about this node."""
+        params = self.params
+        fitness = self.fitness
+        heard = [peer.node_id for peer in self.peers.values() if peer.multicast_arrives]
+        wait_ns = self.own_wait_ns(now_ns)
+        has_long_leases = wait_ns > params.restart_wait_ns
+        burdens = {}
+        if params.gateway and fitness.burdens and self._has_room_for_burdens():
+            for group, burden in fitness.burdens.items():
+                burdens[group] = burden, self._own_synced(group, now_ns)
+        return NodeReport(
+            multicast_from=tuple(heard),
+            terms=terms,
+            longest_lease_ns=params.longest_ns if has_long_leases else 0,
+            wait_ns=wait_ns if has_long_leases else 0,
+            pledge=self.pledge,
+            stall=stall,
+            contested=contested,
+            revision=fitness.revision if contested else 0,
+            routes=fitness.routes if params.gateway else NO_ROUTES,
+            group_routes=fitness.group_routes if params.gateway else NO_ROUTES,
+            files_digest=params.files_digest if params.gateway else 0,
+            burdens=burdens,
+        )
 
     def send_heartbeat(self, messages: list[Message]) -> tuple[int, list[SendEnvelope]]:
         """Return the sequence number of a new heartbeat, and the effects that send it."""

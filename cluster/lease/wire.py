@@ -19,13 +19,11 @@ from __future__ import annotations
 import hashlib
 import hmac
 import struct
-from collections.abc import Collection, Iterable
-from functools import lru_cache
 from typing import Annotated
 
 import msgspec
 
-from cluster.lease.burden import DIGEST_BITS, EXTENT_BITS, WEIGHT_BITS, Burden, Cost
+from cluster.lease.burden import Burden
 from hafw.errors import PeerError
 from hafw.ipc.messages import Position
 
@@ -42,11 +40,7 @@ REASON_CHARS_MAX = 80
 ECHOES_MAX = 64
 TERM_BITS = 48
 TERM_MAX = (1 << TERM_BITS) - 1
-_COST_BITS = WEIGHT_BITS + EXTENT_BITS + DIGEST_BITS
-_ROUTE_BITS = {4: 1, 6: 2}
-_ROUTES = tuple(
-    frozenset(family for family, bit in _ROUTE_BITS.items() if bits & bit) for bits in range(4)
-)
+NO_ROUTES = frozenset[int]()
 
 U8 = Annotated[int, msgspec.Meta(ge=0, lt=1 << 8)]
 U24 = Annotated[int, msgspec.Meta(ge=0, lt=1 << 24)]
@@ -55,6 +49,9 @@ U63 = Annotated[int, msgspec.Meta(ge=0)]
 NodeId = Annotated[int, msgspec.Meta(ge=0, le=62)]
 GroupIndex = Annotated[int, msgspec.Meta(ge=1, le=15)]
 Text = Annotated[str, msgspec.Meta(max_length=400)]
+Term = Annotated[int, msgspec.Meta(ge=0, le=TERM_MAX)]
+Echo = tuple[NodeId, U63, U63]
+"""A node, the sequence number of its last heartbeat, and the nanoseconds since that arrived."""
 
 
 class LeaseMessageBase(
@@ -99,70 +96,7 @@ class AdvertisedVoters(
     members: Annotated[tuple[NodeId, ...], msgspec.Meta(min_length=1, max_length=62)]
 
 
-class Beat(LeaseMessageBase, frozen=True, tag="b"):
-    """A node's heartbeat. Like `LeaseRelease`, it is accepted whatever voter set its envelope
-    names.
-
-    `voters` is the sender's current set and `next` its stored pending set. `votes` is True if its
-    acceptor may vote, and `able` if it may hold groups. `echoes` measures round trips: each entry
-    is (node, seq of that node's last heartbeat, nanoseconds since it arrived). An entry for the
-    sender itself names the peers whose multicast it receives (`multicast_echo`), and a second one
-    its limits for long leases (`limits_echo`). A third has its part in pledges (`pledge_echo`),
-    a fourth its latest stall (`stall_echo`), and a fifth its revision (`contest_echo`).
-    The entries for node 0 come last.
-    The first of them carries the sender's default routes (`routes_echo`), and each further one
-    its faults in one group (`burden_echo`).
-    """
-
-    era: U24
-    votes: bool
-    able: bool
-    groups: Annotated[list[GroupBeat], msgspec.Meta(max_length=15)]
-    echoes: Annotated[list[tuple[NodeId, U63, U63]], msgspec.Meta(max_length=ECHOES_MAX)]
-    voters: AdvertisedVoters
-    next: AdvertisedVoters | None
-
-
-def multicast_echo(sender: int, peers: Iterable[int], terms: int = 0) -> tuple[int, int, int]:
-    """Encode the peers that need not send `sender` a unicast copy as a `Beat.echoes` entry.
-
-    Older releases ignore the entry and never send one, so they send and get both copies. The
-    entry also has the digest of the steady state's terms (`cluster.lease.steady`).
-    """
-    return sender, sum(1 << peer for peer in peers), terms
-
-
-def advertised_terms(beat: Beat, *, sender: int) -> int:
-    """Return the digest of the terms on which a heartbeat's sender would use pulses, or 0."""
-    for named, _, terms in beat.echoes:
-        if named == sender:
-            return terms
-    return 0
-
-
-def receives_multicast_of(node: int, beat: Beat, *, sender: int) -> bool:
-    """Return True if a heartbeat's sender reports that it receives the multicast of `node`."""
-    for named, peers, _ in beat.echoes:
-        if named == sender:
-            return bool(peers >> node & 1)
-    return False
-
-
-def limits_echo(sender: int, longest_ns: int, wait_ns: int) -> tuple[int, int, int]:
-    """Encode a node's longest lease, and a wait that outlasts its grants, for `Beat.echoes`.
-
-    The entry must follow `multicast_echo`. It is left out while both have their usual values.
-    """
-    return sender, longest_ns, wait_ns
-
-
-def advertised_limits(beat: Beat | None, *, sender: int) -> tuple[int, int]:
-    """Return the durations in a heartbeat's `limits_echo`, or zeros if there is none."""
-    own = [echo for echo in beat.echoes if echo[0] == sender] if beat else []
-    return own[1][1:] if len(own) > 1 else (0, 0)
-
-
-class PledgeReport(msgspec.Struct, frozen=True, gc=False):
+class PledgeReport(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """A node's part in pledges (`cluster.lease.pledges`). The defaults describe an older release.
 
     - `term`: its term as a gateway, or 0 while leases of an earlier term may still run.
@@ -175,13 +109,13 @@ class PledgeReport(msgspec.Struct, frozen=True, gc=False):
     - `wants_back`: whether it asks for the end of its pledge.
     - `leaving`: whether it is stopping in an orderly way.
     - `falls_back`: whether its cluster.yaml allows the two-node rules without the witness.
-    - `diskless`: whether an operator lets this process claim without a stored era. It is not sent.
+    - `diskless`: whether an operator lets this process claim without a stored era.
     - `by_wire`: whether it is `forced` by its own look on the wire, and not by an operator.
     """
 
-    term: int = 1
-    to: int = 0
-    to_term: int = 0
+    term: Term = 1
+    to: U8 = 0
+    to_term: Term = 0
     willing: bool = False
     asks: bool = False
     sole: bool = False
@@ -209,151 +143,68 @@ class PledgeReport(msgspec.Struct, frozen=True, gc=False):
 
 
 NO_PLEDGE = PledgeReport()
-_PLEDGE_FLAGS = (
-    "willing",
-    "asks",
-    "sole",
-    "forced",
-    "wants_back",
-    "leaving",
-    "falls_back",
-    "by_wire",
-)
-
-
-@lru_cache(maxsize=16)
-def pledge_echo(sender: int, report: PledgeReport) -> tuple[int, int, int]:
-    """Encode a `PledgeReport` as a `Beat.echoes` entry, which older releases ignore.
-
-    The entry must follow `limits_echo`. Each number has a term above its lowest byte. That byte
-    holds the flags in the first number, and the gateway in the second.
-    """
-    flags = sum(getattr(report, name) << bit for bit, name in enumerate(_PLEDGE_FLAGS))
-    return sender, report.term << 8 | flags, report.to_term << 8 | report.to
-
-
-def advertised_pledge(beat: Beat, *, sender: int) -> PledgeReport:
-    """Return the report in a heartbeat's `pledge_echo`, or `NO_PLEDGE` if there is none."""
-    own = [echo for echo in beat.echoes if echo[0] == sender]
-    return _decode_pledge(own[2][1], own[2][2]) if len(own) > 2 else NO_PLEDGE
-
-
-@lru_cache(maxsize=64)
-def _decode_pledge(first: int, second: int) -> PledgeReport:
-    """Return the report in the two numbers of a `pledge_echo`."""
-    flags = {name: bool(first >> bit & 1) for bit, name in enumerate(_PLEDGE_FLAGS)}
-    return PledgeReport(first >> 8 & TERM_MAX, second & 0xFF, second >> 8 & TERM_MAX, **flags)
 
 
 class StallReport(msgspec.Struct, frozen=True, gc=False):
     """A node's latest stall (`cluster.lease.stalls.Stall`), which ended `age_ms` ago."""
 
-    number: int
-    age_ms: int
-    length_ms: int
-    lost_groups: int
+    number: U63
+    age_ms: U63
+    length_ms: U63
+    lost_groups: U63
 
 
-NO_STALL = StallReport(0, 0, 0, 0)
-"""The placeholder before a `contest_echo`."""
+class NodeReport(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
+    """What a heartbeat says about its sender, in named and optional fields (ADR 0087).
 
-
-def stall_echo(sender: int, report: StallReport) -> tuple[int, int, int]:
-    """Encode a stall as a `Beat.echoes` entry after `pledge_echo`. Older releases ignore it."""
-    return sender, report.number << 16 | report.age_ms, report.length_ms << 16 | report.lost_groups
-
-
-def advertised_stall(beat: Beat, *, sender: int) -> StallReport | None:
-    """Return the report in a heartbeat's `stall_echo`, or None if there is none."""
-    own = [echo for echo in beat.echoes if echo[0] == sender]
-    if len(own) < 4:
-        return None
-    _, first, second = own[3]
-    report = StallReport(first >> 16, first & 0xFFFF, second >> 16, second & 0xFFFF)
-    return None if report == NO_STALL else report
-
-
-def contest_echo(sender: int, groups: int, revision: int) -> tuple[int, int, int]:
-    """Encode the groups held beside a rival, as a bit mask, and the sender's revision.
-
-    The entry of `Beat.echoes` must follow `stall_echo`. Older releases ignore it.
+    A receiver ignores names that it does not know, also in `pledge` and `stall`. A new field needs
+    a default that is safe: the receiver sees that default while either side speaks the old form
+    (`cluster.lease.old_heartbeats`). Never rename a field, or change its type or its default.
     """
-    return sender, groups, revision
+
+    multicast_from: Annotated[tuple[NodeId, ...], msgspec.Meta(max_length=62)] = ()
+    """The peers whose multicast arrives, so that they need not send a unicast copy."""
+    terms: U63 = 0
+    """The digest of the terms on which it would use pulses (`cluster.lease.steady`), or 0."""
+    longest_lease_ns: U63 = 0
+    """The longest lease that it grants, or 0 without long leases."""
+    wait_ns: U63 = 0
+    """A wait that outlasts all its grants, or 0 without long leases."""
+    pledge: PledgeReport = NO_PLEDGE
+    stall: StallReport | None = None
+    contested: Annotated[tuple[GroupIndex, ...], msgspec.Meta(max_length=15)] = ()
+    """The groups that it holds beside a rival."""
+    revision: U63 = 0
+    """Its revision while a group is contested, and otherwise 0."""
+    routes: frozenset[U8] = NO_ROUTES
+    """The address families (4, 6) in which it has a default route."""
+    group_routes: frozenset[U8] = NO_ROUTES
+    """Those of `routes` that leave by a segment or a group's device."""
+    files_digest: U63 = 0
+    """The digest of a gateway's cluster.yaml (`cluster.lease.settling`)."""
+    burdens: dict[GroupIndex, tuple[Burden, bool]] = {}
+    """Its burden in each group in which it has faults, and whether it is otherwise synced."""
 
 
-def advertised_contest(beat: Beat, *, sender: int) -> tuple[int, int]:
-    """Return the groups and the revision in a heartbeat's `contest_echo`, or zeros."""
-    own = [echo for echo in beat.echoes if echo[0] == sender]
-    return own[4][1:] if len(own) > 4 else (0, 0)
+NO_REPORT = NodeReport()
 
 
-def routes_echo(
-    families: Collection[int], files_digest: int = 0, group_families: Collection[int] = ()
-) -> tuple[int, int, int]:
-    """Encode the address families (4, 6) that have a default route as a `Beat.echoes` entry.
+class Beat(LeaseMessageBase, frozen=True, tag="b"):
+    """A node's heartbeat, which is accepted whatever voter set its envelope names.
 
-    The next two bits are `group_families`, whose route leaves by a segment or a group's device.
-    The entry also names the sender's cluster.yaml (`cluster.lease.settling`). Older releases
-    ignore those bits and that number, or the whole entry.
+    `voters` is the sender's current set and `next` its stored pending set. `votes` is True if its
+    acceptor may vote, and `able` if it may hold groups. `echoes` measures round trips. These
+    fields are positional and cannot grow, so new ones belong in `report`.
     """
-    bits = _ROUTES.index(frozenset(families)) | _ROUTES.index(frozenset(group_families)) << 2
-    return 0, bits, files_digest
 
-
-def advertised_files(beat: Beat) -> int:
-    """Return the digest of the sender's cluster.yaml, or 0 for a witness or an older release."""
-    for node, _, digest in beat.echoes:
-        if node == 0:
-            return digest
-    return 0
-
-
-def advertised_routes(beat: Beat) -> frozenset[int]:
-    """Return the address families in which a heartbeat's sender reports a default route."""
-    for node, bits, _ in beat.echoes:
-        if node == 0:
-            return _ROUTES[bits & 3]
-    return _ROUTES[0]
-
-
-def advertised_group_routes(beat: Beat) -> frozenset[int]:
-    """Return the `group_families` of a heartbeat's `routes_echo`. An older release has none."""
-    for node, bits, _ in beat.echoes:
-        if node == 0:
-            return _ROUTES[bits >> 2 & 3]
-    return _ROUTES[0]
-
-
-def burden_echo(group: int, burden: Burden, *, synced: bool) -> tuple[int, int, int]:
-    """Encode a node's burden in one group as a `Beat.echoes` entry, to follow `routes_echo`.
-
-    `synced` is what `GroupBeat.synced` would be without the faults. Older releases read only the
-    first entry for node 0. The first number is the group, then the total cost with its digest. The
-    second is `synced`, then the hard cost with its digest.
-    """
-    total, hard = (
-        cost.amount << DIGEST_BITS | cost.digest for cost in (burden.total, burden.hard)
-    )
-    return 0, group << _COST_BITS | total, synced << _COST_BITS | hard
-
-
-def advertised_burdens(beat: Beat) -> dict[int, tuple[Burden, bool]]:
-    """Return the burden of a heartbeat's sender, and whether it is synced, by group index.
-
-    Groups without faults are missing, and an older release reports none.
-    """
-    found = {}
-    for _, first, second in [echo for echo in beat.echoes if echo[0] == 0][1:]:
-        total = _decode_cost(first)
-        hard = _decode_cost(second)
-        if total.amount and hard.amount <= total.amount:
-            found[first >> _COST_BITS & 15] = Burden(total, hard), bool(second >> _COST_BITS & 1)
-    return found
-
-
-def _decode_cost(number: int) -> Cost:
-    """Return the cost in the low bits of a number of `burden_echo`."""
-    return Cost(*divmod(number % (1 << _COST_BITS), 1 << DIGEST_BITS))
+    era: U24
+    votes: bool
+    able: bool
+    groups: Annotated[list[GroupBeat], msgspec.Meta(max_length=15)]
+    echoes: Annotated[list[Echo], msgspec.Meta(max_length=ECHOES_MAX)]
+    voters: AdvertisedVoters
+    next: AdvertisedVoters | None
+    report: NodeReport = NO_REPORT
 
 
 class LeasePrepare(LeaseMessageBase, frozen=True, tag="p"):
@@ -524,7 +375,7 @@ class Codec:
     def seal(self, envelope: Envelope) -> bytes:
         """Encode and sign an envelope as one datagram."""
         header = HEADER.pack(MAGIC, VERSION, self._node_id, self._cluster_id)
-        text = header + self._encoder.encode(envelope)
+        text = header + self._encode(envelope)
         assert len(text) + TAG_BYTES <= DATAGRAM_BYTES_MAX, len(text)
         return text + self._tag(text)
 
@@ -549,6 +400,10 @@ class Codec:
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
             # The sender has our key, so this is a bug or an incompatible release.
             raise DatagramError("malformed") from None
+
+    def _encode(self, envelope: Envelope) -> bytes:
+        """Return the body of a datagram."""
+        return self._encoder.encode(envelope)
 
     def _tag(self, text: bytes) -> bytes:
         """Return the truncated HMAC-SHA256 of `text`."""

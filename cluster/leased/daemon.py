@@ -73,7 +73,8 @@ from cluster.lease.events import (
     VoterChangeRequested,
 )
 from cluster.lease.group import BATCH_GAP_NS, GroupCore
-from cluster.lease.wire import PULSE_MAGIC, VERSION, Codec, DatagramError, derive_key
+from cluster.lease.old_heartbeats import CompatibleCodec
+from cluster.lease.wire import PULSE_MAGIC, VERSION, DatagramError, derive_key
 from cluster.leased.disk_writer import DiskWriter
 from cluster.leased.heartbeat_paths import MulticastTracker
 from cluster.leased.input_budget import InputBudget
@@ -261,7 +262,7 @@ class Leased:
         node = config.nodes[node_name]
         self._node_id = node.id
         self._key = derive_key(read_key(self._paths.lease_key), cluster_id=config.cluster_id)
-        self._codec = Codec(self._key, cluster_id=config.cluster_id, node_id=node.id)
+        self._codec = CompatibleCodec(self._key, cluster_id=config.cluster_id, node_id=node.id)
         self._executor = BlockingCallExecutor()
         self._loader = PlanLoader(config, node_name, self._executor)
         plan = self._loader.plan

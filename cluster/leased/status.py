@@ -16,7 +16,6 @@ from cluster.lease.ground import (
     ground_of,
 )
 from cluster.lease.voters import founders_missing
-from cluster.lease.wire import advertised_files
 from cluster.leased.meters import LinkMeter
 from hafw.conditions import Condition, leased
 from hafw.conditions.model import as_condition, sentences
@@ -251,7 +250,7 @@ def _ahead_since_ns(core: LeaseCore, node: int, now_ns: int) -> int | None:
     params = core.params
     if peer.files_changed_ns is None or now_ns - peer.files_changed_ns >= params.settle_ns:
         return None
-    differs = peer.beat is not None and advertised_files(peer.beat) != params.files_digest
+    differs = peer.beat is not None and peer.report.files_digest != params.files_digest
     return peer.files_changed_ns if differs and core.view.alive(node, now_ns) else None
 
 

@@ -14,6 +14,8 @@ from cluster.blocking_calls import BlockingCallExecutor
 from cluster.gate import watch
 from cluster.gate.deadlines import GateWriter
 from cluster.lease.events import OwnFaults
+from cluster.lease.old_heartbeats import from_old_form
+from cluster.lease.wire import Beat
 from cluster.leased.realtime import RealtimeSetup, enter_realtime
 from hafw._compat.arguments import ReleasedFields, with_arguments
 from hafw.ipc import local_socket
@@ -115,3 +117,8 @@ def make_realtime(cpu: int) -> RealtimeSetup:
 def be_ordinary() -> None:
     """Give the calling thread the normal scheduling class."""
     os.sched_setscheduler(0, os.SCHED_OTHER, os.sched_param(0))
+
+
+def advertised_routes(beat: Beat) -> frozenset[int]:
+    """Return the address families in which a heartbeat of either form reports a default route."""
+    return beat.report.routes or from_old_form(beat, sender=-1)[0].report.routes

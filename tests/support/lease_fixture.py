@@ -31,10 +31,10 @@ from cluster.lease.wire import (
     LeaseAccepted,
     LeasePrepare,
     Message,
+    NodeReport,
     Promise,
     Propose,
     SessionAck,
-    routes_echo,
 )
 from cluster.leased.meters import FirstCopy, LinkMeter
 from cluster.leased.status import leased_status
@@ -144,8 +144,10 @@ class Bench:
             upstream=upstream,
             carrier=carrier,
         )
-        echoes = [] if routes is None else [routes_echo(routes, 0, group_routes)]
-        return self.hear(node, Beat(era, votes, gateway and able, [group], echoes, VOTED, None))
+        report = NodeReport(routes=frozenset(routes or ()), group_routes=frozenset(group_routes))
+        return self.hear(
+            node, Beat(era, votes, gateway and able, [group], [], VOTED, None, report)
+        )
 
     def beacon(self):
         beacon = SyncBeacon(

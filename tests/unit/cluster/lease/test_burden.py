@@ -7,17 +7,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from cluster.lease.burden import WHOLE_GROUP, Burden, WeighedFault, burden_of, cost_of
+from cluster.lease.burden import WHOLE_GROUP, Burden, Cost, WeighedFault, burden_of, cost_of
 from cluster.lease.core import LeaseCore
 from cluster.lease.events import GroupParams, LeaseParams, OwnFaults, SendEnvelope
 from cluster.lease.fitness import FitnessTracker
+from cluster.lease.view import PeerView
 from cluster.lease.wire import (
     Beat,
     Codec,
-    advertised_burdens,
-    advertised_routes,
-    burden_echo,
-    routes_echo,
+    NodeReport,
 )
 from hafw.conditions import fitness
 from hafw.config.load import load_cluster
@@ -41,8 +39,7 @@ SETS = st.sets(st.sampled_from(FAULTS))
 U63 = st.integers(0, (1 << 63) - 1)
 
 
-def beat(echoes):
-    return Beat(1, True, True, [], echoes, VOTED, None)
+COSTS = st.builds(Cost, st.integers(0, 2))
 
 
 @given(SETS, SETS)
@@ -78,20 +75,12 @@ def test_a_dead_segment_includes_its_other_faults_and_costs_more():
     assert cost_of([dead, *partial]) == cost_of([dead])
 
 
-@given(SETS.filter(bool), st.integers(1, 15), st.booleans())
-def test_a_burden_survives_the_wire_beside_the_routes(faults, group, synced):
-    burden = burden_of(faults)
-    echo = burden_echo(group, burden, synced=synced)
-    sent = beat([(2, 5, 6), routes_echo({6}), echo])
-    assert max(echo) < 1 << 63
-    assert advertised_burdens(sent) == {group: (burden, synced)}
-    assert advertised_routes(sent) == {6}
-
-
-@given(st.lists(st.tuples(st.integers(0, 2), U63, U63), max_size=6))
-def test_any_echoes_decode_to_consistent_burdens(echoes):
-    for burden, _ in advertised_burdens(beat(echoes)).values():
-        assert burden.hard.amount <= burden.total.amount > 0
+@given(st.builds(Burden, COSTS, COSTS))
+def test_only_consistent_burdens_of_a_peer_are_kept(burden):
+    peer = PeerView(2)
+    report = NodeReport(burdens={1: (burden, True)})
+    peer.take(Beat(1, True, True, [], [], VOTED, None, report), 1, START)
+    assert bool(peer.burdens) == (burden.hard.amount <= burden.total.amount > 0)
 
 
 def heartbeat_bytes(dead):

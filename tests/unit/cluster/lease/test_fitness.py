@@ -19,8 +19,6 @@ from cluster.lease.wire import (
     Beat,
     LeasePrepare,
     LeaseRelease,
-    advertised_group_routes,
-    advertised_routes,
 )
 from cluster.leased.daemon import local_event
 from hafw.conditions import fitness
@@ -252,7 +250,7 @@ def test_heartbeats_tell_which_default_routes_serve_the_groups(way):
     bench = Bench(2)
     see(bench, OwnFaults(**{way: frozenset({4})}))
     [*_, beat] = sent(bench.pass_time(2 * HEARTBEAT), Beat)
-    assert (advertised_routes(beat), advertised_group_routes(beat)) == (BOTH, {6})
+    assert (beat.report.routes, beat.report.group_routes) == (BOTH, {6})
 
 
 def test_a_router_that_is_seen_a_little_later_here_moves_nothing():
@@ -267,14 +265,13 @@ def test_a_router_that_is_seen_a_little_later_here_moves_nothing():
         assert done(effects, RequestPosition) == []
 
 
-def test_heartbeats_tell_the_default_routes_where_older_releases_look_for_nothing():
+def test_only_the_heartbeats_of_a_gateway_tell_its_default_routes():
     bench = Bench(2)
     see(bench, STRANDED)
     [*_, beat] = sent(bench.pass_time(2 * HEARTBEAT), Beat)
-    assert advertised_routes(beat) == {6}
-    assert beat.echoes[-1][0] == 0, "no node's id"
+    assert beat.report.routes == {6}
     witness = sent(Bench(9).pass_time(2 * HEARTBEAT), Beat)[-1]
-    assert witness.echoes == []
+    assert witness.report.routes == set()
 
 
 def test_each_change_is_noted_once():

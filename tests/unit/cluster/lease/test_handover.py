@@ -544,6 +544,6 @@ def test_a_heartbeat_that_was_cut_down_for_unicast_refuses_no_move():
     bench, _ = holder()
     view = bench.core.view
     view.use_voters(FOUR)
-    whole = replace(view.peers[2].beat, echoes=[(node, 1, 0) for node in (1, 3, 9, 2, 0)])
+    whole = replace(view.peers[2].beat, echoes=[(node, 1, 0) for node in (1, 3, 9)])
     [view.peers[2].beat] = messages_for(1, [whole], replace(view.params, node_id=2))
     assert bench.core.groups[1].handover.refusal(2, 0, bench.now) == ""

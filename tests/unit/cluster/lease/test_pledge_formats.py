@@ -1,4 +1,4 @@
-"""Test how pledges are written to heartbeats and to the voters file."""
+"""Test how pledges are written to the voters file."""
 
 import json
 import zlib
@@ -13,25 +13,6 @@ from cluster.leased.voters_file import read_voters, write_voters
 from hafw.config.sections import VoterSet
 
 VOTERS = VoterSet(id=1, members=(1, 2, 9))
-
-
-def beat_with(*echoes):
-    own = [wire.multicast_echo(1, ()), wire.limits_echo(1, 0, 0), *echoes]
-    return wire.Beat(1, True, True, [], own, wire.AdvertisedVoters(1, VOTERS.members), None)
-
-
-def test_any_numbers_decode_to_a_report_that_survives_a_round_trip():
-    rng = Random(0)
-    for _ in range(500):
-        beat = beat_with((1, rng.getrandbits(63), rng.getrandbits(63)))
-        report = wire.advertised_pledge(beat, sender=1)
-        assert max(report.term, report.to_term) <= wire.TERM_MAX
-        assert wire.advertised_pledge(beat_with(wire.pledge_echo(1, report)), sender=1) == report
-        assert wire.advertised_limits(beat, sender=1) == (0, 0)
-
-
-def test_an_older_release_is_not_willing():
-    assert not wire.advertised_pledge(beat_with(), sender=1).willing
 
 
 @pytest.mark.parametrize(

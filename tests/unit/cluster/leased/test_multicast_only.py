@@ -1,8 +1,6 @@
 """Test when the unicast copies of heartbeats are left out, and when they return."""
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from cluster.lease.events import MulticastReceived, SendEnvelope
@@ -10,11 +8,7 @@ from cluster.lease.two_node import PeerSilenceTimer
 from cluster.lease.view import ALL_PATHS_LEASES
 from cluster.lease.wire import (
     Beat,
-    advertised_burdens,
-    advertised_routes,
-    multicast_echo,
-    receives_multicast_of,
-    routes_echo,
+    NodeReport,
 )
 from cluster.leased.heartbeat_paths import (
     LOSSLESS_DATAGRAMS,
@@ -99,15 +93,6 @@ def test_segments_that_take_turns_lose_nothing(segments, tmp_path):
     assert trusted
 
 
-@given(st.integers(1, 62), st.frozensets(st.integers(1, 62)), st.integers(1, 62))
-def test_the_report_names_exactly_its_peers_and_disturbs_no_other_entry(sender, peers, node):
-    echoes = [multicast_echo(sender, peers), routes_echo([6])]
-    beat = Beat(3, True, True, [], echoes, VOTED, None)
-    assert echoes[0][1] < 1 << 63
-    assert receives_multicast_of(node, beat, sender=sender) == (node in peers)
-    assert (advertised_routes(beat), advertised_burdens(beat)) == ({6}, {})
-
-
 def exchange(bench, times=1, *, confirming=(2, 9), answering=(2, 9)):
     """Let node 1 send heartbeats that its peers answer, and return the last one."""
     for _ in range(times):
@@ -116,8 +101,8 @@ def exchange(bench, times=1, *, confirming=(2, 9), answering=(2, 9)):
         sent = [at for at in effects if isinstance(at, SendEnvelope) and not at.to][-1]
         for node in answering:
             echoes = [(1, sent.envelope.seq, 0)]
-            echoes += [multicast_echo(node, [1])] if node in confirming else []
-            bench.hear(node, Beat(3, True, True, [], echoes, VOTED, None))
+            report = NodeReport(multicast_from=(1,) if node in confirming else ())
+            bench.hear(node, Beat(3, True, True, [], echoes, VOTED, None, report))
     return sent
 
 
@@ -157,4 +142,4 @@ def test_heartbeats_report_whose_multicast_arrives():
     for peers in ({2}, {2, 9}, set()):
         bench.core.handle(MulticastReceived(frozenset(peers)), now_ns=bench.now)
         beat = exchange(bench).envelope.messages[0]
-        assert {node for node in (2, 9) if receives_multicast_of(node, beat, sender=1)} == peers
+        assert set(beat.report.multicast_from) == peers
