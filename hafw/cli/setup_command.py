@@ -152,12 +152,15 @@ _NO_START = click.option(
     "port security. --yes does not agree to this.  [default: asked at a terminal]",
 )
 @click.option(
-    "--two-node-fallback",
-    is_flag=True,
-    default=None,
-    help="Let a gateway that has lost both other nodes take over by itself. Each part of a split "
-    "network can then have an ACTIVE gateway. Setup recommends this on shared Ethernet, but --yes "
-    "does not agree to it.  [default: asked at a terminal]",
+    "--quorum",
+    type=click.Choice(["strict", "majority", "take-over"]),
+    metavar="VALUE",
+    help="What a gateway may do without a majority: strict, majority or take-over. Setup "
+    "recommends take-over on shared Ethernet, although each part of a split network can then have "
+    "an ACTIVE gateway. --yes chooses majority.  [default: asked at a terminal]",
+)
+@click.option(
+    "--two-node-fallback", is_flag=True, default=None, help="The same as --quorum take-over."
 )
 @click.option(
     "--own-mac",
@@ -236,7 +239,7 @@ def setup(
     from hafw.cli.setup_provider import LineFlags
     from hafw.cli.setup_questions import (
         SetupFlags,
-        ask_about_fallback,
+        ask_about_quorum,
         ask_about_surroundings,
         plan_from_flags,
     )
@@ -260,7 +263,7 @@ def setup(
         # Piped answers must meet the same questions on every machine.
         person = Prompter(by_terminal=not yes and sys.stdin.isatty())
         plan = ask_about_surroundings(plan, given, machine.hypervisor, person)
-        plan = ask_about_fallback(plan, given, person)
+        plan = ask_about_quorum(plan, given, person)
         if not plan.routed:
             plan = replace(plan, vrid=_choose_vrid(plan, given.vrid, force=force))
         files = _write(plan, yes=yes, force=force)

@@ -80,6 +80,7 @@ class SetupFlags:
     lease_ms: int | None = None
     spare_mac: bool | None = None
     own_mac: tuple[str, ...] = ()
+    quorum: str | None = None
     two_node_fallback: bool | None = None
     line: LineFlags = field(default_factory=LineFlags)
 
@@ -89,7 +90,8 @@ class SetupFlags:
         return any((self.name, self.segments, self.links, self.gateways, self.witness,
                     self.no_witness, self.vips, self.ssh_from, self.vrid, self.routed,
                     self.inside, self.lease_ms is not None, self.spare_mac,
-                    self.own_mac, self.two_node_fallback, self.line != LineFlags()))  # fmt: skip
+                    self.own_mac, self.quorum, self.two_node_fallback,
+                    self.line != LineFlags()))  # fmt: skip
 
 
 def plan_from_flags(
@@ -197,28 +199,49 @@ def ask_about_surroundings(
     return plan
 
 
-def ask_about_fallback(plan: ClusterPlan, flags: SetupFlags, answers: Prompter) -> ClusterPlan:
-    """Recommend the fallback with `lease.lone_takeover`. Raises RefusedError for a wrong flag.
+def ask_about_quorum(plan: ClusterPlan, flags: SetupFlags, answers: Prompter) -> ClusterPlan:
+    """Recommend `quorum: take-over`, or say what the site lacks for it.
 
-    Without a terminal only the flag counts, so an existing script keeps the stronger guarantee.
+    Without a terminal only the flags count, so an existing script keeps the stronger guarantee.
+    Raises RefusedError or UsageError for a wrong flag.
     """
-    obstacle = plan.why_no_fallback()
-    if obstacle and flags.two_node_fallback:
-        raise RefusedError(f"--two-node-fallback does not suit this cluster: {obstacle}")
-    if obstacle or flags.two_node_fallback is not None:
-        return replace(plan, two_node_fallback=bool(flags.two_node_fallback))
+    if flags.quorum or flags.two_node_fallback:
+        return replace(plan, quorum=_quorum_from_flags(plan, flags))
+    if plan.is_two_node:
+        return plan
+    if need := plan.take_over_need():
+        click.echo(
+            f"This cluster cannot use quorum: take-over, which needs {need}. If the ACTIVE "
+            "gateway fails while the witness or another node is away, traffic may stop until you "
+            "run hafwctl node run-alone.",
+            err=True,
+        )
+        return plan
     click.echo(
-        "With the two-node fallback, a gateway that has lost both other nodes takes over by "
-        "itself if its neighbours answer and the VIPs do not, instead of waiting for a command. "
-        "The price is that a network which is split in two can have an ACTIVE gateway in each "
-        "part until it heals.",
+        "With quorum: take-over, a gateway that has lost both other nodes takes over by itself "
+        "if its neighbours answer and the VIPs do not, instead of waiting for a command. The "
+        "price is that a network which is split in two can have an ACTIVE gateway in each part "
+        "until it heals.",
         err=True,
     )
     if not answers.by_terminal:
-        click.echo("Recommended: --two-node-fallback", err=True)
-        return plan
-    agrees = click.confirm("Use the two-node fallback (recommended)?", default=True, err=True)
-    return replace(plan, two_node_fallback=agrees)
+        click.echo("Recommended: --quorum take-over", err=True)
+    elif click.confirm("Use quorum: take-over (recommended)?", default=True, err=True):
+        return replace(plan, quorum="take-over")
+    return plan
+
+
+def _quorum_from_flags(plan: ClusterPlan, flags: SetupFlags) -> str:
+    """Return the quorum that the flags ask for. Raises RefusedError or UsageError."""
+    quorum = flags.quorum or "take-over"
+    if flags.two_node_fallback and quorum != "take-over":
+        raise click.UsageError("--two-node-fallback means --quorum take-over: leave one out")
+    flag = f"--quorum {quorum}" if flags.quorum else "--two-node-fallback"
+    if plan.is_two_node:
+        raise RefusedError(f"{flag} needs a witness; two gateways alone get quorum: two-node")
+    if quorum == "take-over" and (need := plan.take_over_need()):
+        raise RefusedError(f"{flag} does not suit this cluster: it needs {need}")
+    return quorum
 
 
 def _parse_lease_ms(text: str) -> int:

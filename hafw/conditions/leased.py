@@ -131,14 +131,14 @@ SOLE_VOTER = Kind(
     "sole_voter",
     WARNING,
     "a voter is absent, so {peer} may forward without a majority; if {peer} fails, another "
-    "gateway can take over by itself only with lease.lone_takeover",
+    "gateway can take over by itself only with quorum: take-over",
     "start or replace the absent node; full voting then returns by itself",
 )
 TWO_VOTERS = Kind(
     "two_voters",
     NOTE,
     "there are only two voters, so {peer} may forward without the other one; if {peer} fails, "
-    "another gateway can take over by itself only with lease.lone_takeover",
+    "another gateway can take over by itself only with quorum: take-over",
 )
 RUNS_ALONE = Kind(
     "runs_alone",
@@ -190,6 +190,11 @@ TWO_NODE_FALLBACK = Kind(
     "{peers: and } lost their witness and use the two-node rules: if all paths between them are "
     "cut, both may forward (split brain)",
     "start or replace the absent nodes; full voting then returns by itself",
+)
+TAKE_OVER_UNAVAILABLE = Kind(
+    "take_over_unavailable",
+    NOTE,
+    "this cluster cannot use quorum: take-over, which needs {what}",
 )
 TWO_NODE_QUORUM = Kind(
     "two_node_quorum",

@@ -20,6 +20,7 @@ from hafw.config.fields import Model
 from hafw.config.lease_changes import group_resources, moved_between_groups
 from hafw.config.model import ClusterConfig
 from hafw.config.provider_entries import is_derived
+from hafw.config.quorum import OLD_KEYS, quorum_name
 from hafw.config.replicas import omitted_groups
 from hafw.config.sections import GroupConfig
 from hafw.human import first_few
@@ -174,6 +175,7 @@ RULES: dict[str, Rule] = {
 """The rule of each key, where ``*`` stands for a name. A rule covers all keys below it, except
 that one which ends in ``*`` covers only adding and removing the whole entry.
 """
+_QUORUM_PATHS = ("quorum", *(f"lease.{key}" for key in OLD_KEYS))
 _UNQUOTED = ("on_role", "command", "http", "webhook")
 """The keys whose values often hold a secret."""
 
@@ -186,6 +188,7 @@ def compare_configs(old: ClusterConfig, new: ClusterConfig) -> list[ConfigChange
         if not is_derived(path, before, after, (old, new))
         for rule in [_rule_for(path, before, after)]
     ]
+    changes = _with_one_quorum_change(changes, old, new)
     changes += [*_moved_between_groups(old, new), *_cut_links(old, new), *_reused_ids(old, new)]
     changes += _converted_segments(old, new)
     changes += _converted_links(old, new)
@@ -315,6 +318,20 @@ def _text(value: Any) -> str:
     if isinstance(value, list | tuple):
         return f"[{', '.join(map(str, value))}]"
     return str(value).lower() if isinstance(value, bool) else str(value)
+
+
+def _with_one_quorum_change(
+    changes: list[ConfigChange], old: ClusterConfig, new: ClusterConfig
+) -> list[ConfigChange]:
+    """Replace the changes of `quorum` and its older keys by one, with the strongest effect."""
+    parts = [change for change in changes if change.path in _QUORUM_PATHS]
+    if not parts:
+        return changes
+    effect = overall_effect(parts)
+    reason = next(part.reason for part in parts if part.effect is effect)
+    text = f"quorum changes from {quorum_name(old)} to {quorum_name(new)}"
+    others = [change for change in changes if change not in parts]
+    return [*others, ConfigChange("quorum", text, effect, reason)]
 
 
 def _moved_between_groups(old: ClusterConfig, new: ClusterConfig) -> Iterator[ConfigChange]:

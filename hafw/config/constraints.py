@@ -64,7 +64,9 @@ CONSTRAINTS = (
     "A link on the interface of an Ethernet segment must use that segment on all gateways, with "
     "their addresses there. The link must not be routed, the segment must not be quiet, and the "
     "cluster can have neither routed segments nor `vrf`. `balance`, `quorum: two-node` and "
-    "`lease.two_node_fallback` need another link between the gateways.",
+    "`quorum: take-over` need another link between the gateways.",
+    "`quorum: take-over` requires exactly two gateways and one witness, a lease of at least four "
+    "heartbeats, and a segment that is not quiet. It cannot be combined with `aws`.",
     "`quorum: two-node` requires exactly two nodes, both of them gateways. `lease.lease_ms` must "
     "then be at least four times `lease.heartbeat_ms`.",
     "The nodes' addresses must be unique. An address may be a /32 or /128 only on a routed "

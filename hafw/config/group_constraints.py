@@ -12,6 +12,7 @@ from hafw.config.fields import (
     needs_scope,
 )
 from hafw.config.node_constraints import node_devices, node_interfaces
+from hafw.config.quorum import is_all_quiet
 from hafw.config.roles import (
     ActiveAddress,
     ActiveRoute,
@@ -212,15 +213,10 @@ def provider_problems(cluster: ClusterSections) -> Iterator[Violation]:
             yield Violation(f"quiet_segments.{place}", text)
         elif name in (cluster.sync.segments or []):
             yield Violation(f"quiet_segments.{place}", f"{name} is in sync.segments too")
-    beating = {name for name, port in ports if port.ipv4 is not None}
-    beating -= cluster.routed.segments.keys()
-    falls_back = cluster.lease.two_node_fallback
-    is_all_quiet = beating and beating <= set(cluster.quiet_segments)
-    if is_all_quiet and (falls_back or cluster.quorum == "two-node"):
-        setting = "lease.two_node_fallback" if falls_back else "quorum: two-node"
+    if cluster.quorum == "two-node" and is_all_quiet(cluster):
         yield Violation(
             "quiet_segments",
-            f"with {setting} some segment must carry heartbeats, or cutting the links "
+            "with quorum: two-node some segment must carry heartbeats, or cutting the links "
             "causes a split brain",
         )
 

@@ -38,3 +38,10 @@ def parse_cluster(file: Path, text: str) -> ClusterConfig:
 def parse_new_cluster(file: Path, text: str) -> ClusterConfig:
     """Parse and validate a text that an operator has supplied. Raises ConfigError."""
     return validate(parse_document(str(file), text), ClusterConfig)
+
+
+def written_quorum(text: str) -> object:
+    """Return the value of `quorum` as a valid cluster.yaml spells it, or None without the key."""
+    if "quorum" not in text:
+        return None  # Parsing a large file again takes long.
+    return parse_installed("cluster.yaml", text).value.get("quorum")

@@ -15,20 +15,7 @@ def recommended_lines(*, routed: bool, spare_mac: bool = False) -> list[str]:
     return lines
 
 
-def lease_lines(lease_ms: int | None, *, two_node_fallback: bool) -> list[str]:
-    """Return the section `lease` of a new cluster.yaml, or nothing if it has the defaults."""
-    keys = [_timer_keys(lease_ms)] if lease_ms else []
-    if two_node_fallback:
-        keys += ["two_node_fallback: true", "lone_takeover: true"]
-    return [f"lease: {{{', '.join(keys)}}}"] if keys else []
-
-
 def lease_line(lease_ms: int) -> str:
     """Return the line of cluster.yaml that sets a lease, with a heartbeat that suits it."""
-    return f"lease: {{{_timer_keys(lease_ms)}}}"
-
-
-def _timer_keys(lease_ms: int) -> str:
-    """Return the keys for a lease and a heartbeat that suits it."""
     heartbeat_ms = min(lease_ms // 5, 100)
-    return f"heartbeat_ms: {heartbeat_ms}, lease_ms: {lease_ms}"
+    return f"lease: {{heartbeat_ms: {heartbeat_ms}, lease_ms: {lease_ms}}}"

@@ -12,6 +12,7 @@ from itertools import combinations
 from hafw.config.fields import (
     needs_scope,
 )
+from hafw.config.quorum import lacks_own_link, take_over_problems
 from hafw.config.sections import ClusterSections, NodeConfig
 from hafw.errors import Violation
 
@@ -25,32 +26,9 @@ def port_problems(cluster: ClusterSections) -> Iterator[Violation]:
             yield Violation("raft.port", f"{port} is already {key}")
 
 
-def _fallback_problems(cluster: ClusterSections) -> Iterator[Violation]:
-    """Yield errors if the cluster could not fall back to the two-node rules."""
-    key = "lease.two_node_fallback"
-    lease = cluster.lease
-    if sorted(node.role for node in cluster.nodes.values()) != ["gateway", "gateway", "witness"]:
-        yield Violation(key, "two_node_fallback is for two gateways and one witness: leave it out")
-    if lease.strict_majority:
-        yield Violation(key, "two_node_fallback contradicts strict_majority: leave one out")
-    if lease.heartbeat_ms * 4 > lease.lease_ms:
-        yield Violation(
-            key,
-            f"with two_node_fallback heartbeat_ms * 4 must be <= lease_ms ({lease.heartbeat_ms} "
-            f"* 4 > {lease.lease_ms}), or a late heartbeat looks like a dead peer",
-        )
-    if any(group.aws for group in cluster.groups.values()):
-        yield Violation(key, "two_node_fallback cannot be combined with aws: leave it out")
-
-
 def quorum_problems(cluster: ClusterSections) -> Iterator[Violation]:
-    """Yield errors if two-node mode has the wrong nodes or too slow a heartbeat."""
-    if cluster.lease.two_node_fallback:
-        yield from _fallback_problems(cluster)
-    elif cluster.lease.lone_takeover:
-        yield Violation(
-            "lease.lone_takeover", "lone_takeover requires two_node_fallback: set both, or neither"
-        )
+    """Yield errors if the quorum does not suit the nodes, or the heartbeat is too slow for it."""
+    yield from take_over_problems(cluster)
     if cluster.quorum != "two-node":
         return
     witnesses = [name for name, node in cluster.nodes.items() if node.role == "witness"]
@@ -265,15 +243,12 @@ def segment_link_problems(cluster: ClusterSections) -> Iterator[Violation]:
                     f"cannot be combined with link {link} on segment {segment}; give the link an "
                     "interface of its own",
                 )
-    if cluster.quorum == "two-node" or cluster.lease.two_node_fallback:
-        for first, other in combinations(gateways.values(), 2):
-            common = first.links.keys() & other.links.keys()
-            if common and common.issubset(segment_links):
-                yield Violation(
-                    "quorum" if cluster.quorum == "two-node" else "lease.two_node_fallback",
-                    "gateways that decide without a witness need a link with an interface of its "
-                    "own, such as a cable or a VLAN",
-                )
+    if cluster.quorum == "two-node" and lacks_own_link(cluster):
+        yield Violation(
+            "quorum",
+            "gateways that decide without a witness need a link with an interface of its own, "
+            "such as a cable or a VLAN",
+        )
 
 
 def sync_segment_problems(cluster: ClusterSections) -> Iterator[Violation]:

@@ -450,22 +450,19 @@ class LeaseConfig(Model):
         "that the ACTIVE gateway may continue alone. A gateway that was stopped in an orderly way "
         "gets ten times as long, because it may be rebooting.",
     )
-    strict_majority: bool = Field(
-        False,
-        description="Always require a majority of the voters. Traffic then stops when two of "
-        "three nodes are down, but any two nodes restore it without a command.",
-    )
+    strict_majority: bool = Field(False, description="The older form of `quorum: strict`.")
     two_node_fallback: bool = Field(
         False,
-        description="When the witness of two gateways has been absent for `alone_after_s`, use "
-        "the rules of `quorum: two-node` until all nodes are back. A crash of either gateway is "
-        "then survived, but both may forward (split brain) if all paths between them are cut.",
+        description="With `lone_takeover`, the older form of `quorum: take-over`. Alone, it lets "
+        "either gateway continue only after the witness has been absent for `alone_after_s`. Both "
+        "may then forward (split brain) if all paths between them are cut, but never while the "
+        "witness takes part. The requirements are those of `take-over`.",
     )
     lone_takeover: bool = Field(
         False,
-        description="Let a gateway without a majority take over if a neighbour answers and the "
-        "VIPs do not. If the network is split between the gateways, both may forward (split "
-        "brain), even while the witness runs. This key requires `two_node_fallback`.",
+        description="With `two_node_fallback`, which it requires, the older form of "
+        "`quorum: take-over`. The three older keys override `quorum: majority`, and must not "
+        "contradict `strict` or `take-over`.",
         exclude_if=operator.not_,
     )
 
@@ -867,11 +864,15 @@ class ClusterSections(Model):
         description="Forwarding of established flows in BPF.",
         exclude_if=FastPathConfig().__eq__,
     )
-    quorum: Literal["majority", "two-node"] = Field(
+    # `ClusterConfig` turns "strict" and "take-over" into "majority" and keys of `lease`.
+    quorum: Literal["strict", "majority", "take-over", "two-node"] = Field(
         "majority",
-        description="`two-node` is for two gateways without a witness. Each then keeps forwarding "
-        "if the other fails. If all links and segments between them are cut, both forward (split "
-        "brain).",
+        description="What a gateway may do when it cannot reach a majority of the nodes. With "
+        "`strict` it never forwards. With `majority` it continues if another node has pledged its "
+        "vote to it. With `take-over` it also replaces a silent gateway by itself, so both may "
+        "forward (split brain) if the network is split. `two-node` is for two gateways without a "
+        "witness: each continues if the other fails, and both forward if all links and segments "
+        "between them are cut.",
     )
     policy: str = Field("policy.yaml", description="The policy file, relative to this file.")
     start_from: Literal["file", "revision"] = Field(

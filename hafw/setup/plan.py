@@ -26,6 +26,7 @@ from ipaddress import (
 
 from hafw.config.fields import NAME_PATTERN, PATTERN_DESCRIPTIONS, SEGMENT_PATTERN
 from hafw.config.providers import ProviderConfig
+from hafw.config.quorum import OWN_LINK
 from hafw.errors import RefusedError
 from hafw.kernel.hypervisor import Hypervisor
 
@@ -167,22 +168,27 @@ class ClusterPlan:
     lease_ms: int | None = None
     spare_mac: bool = False
     own_mac: tuple[str, ...] = ()
-    two_node_fallback: bool = False
+    quorum: str = "majority"
     lines: dict[str, ProviderConfig] = field(default_factory=dict)
     password: str = field(default="", repr=False)
 
-    def why_no_fallback(self) -> str:
-        """Return why `lease.two_node_fallback` does not suit this cluster, or an empty string."""
+    @property
+    def is_two_node(self) -> bool:
+        """Whether the cluster is two gateways without a witness, and gets `quorum: two-node`."""
+        return len(self.nodes) == 2 and not any(node.is_witness for node in self.nodes)
+
+    def take_over_need(self) -> str:
+        """Return what this cluster lacks for `quorum: take-over`, or an empty string."""
         gateways = [node for node in self.nodes if not node.is_witness]
         if self.routed:
-            return "the gateways must share an Ethernet segment"
+            return "an Ethernet segment that the gateways share"
         if (len(gateways), len(self.nodes)) != (2, 3):
-            return "it is for two gateways and one witness"
+            return "exactly two gateways and one witness"
         first, second = gateways
         if first.links.keys() & second.links.keys() <= first.segment_links.keys():
-            return "the gateways need a link with an interface of its own, such as a cable or VLAN"
+            return OWN_LINK
         if not any(map(_has_ipv4, first.segments.values())):
-            return "some segment must have IPv4 addresses, to carry heartbeats"
+            return "a segment with IPv4 addresses, to carry heartbeats"
         return ""
 
 

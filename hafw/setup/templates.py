@@ -5,10 +5,15 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Iterator
 
-from hafw.config.new_cluster import lease_lines, recommended_lines
+from hafw.config.new_cluster import lease_line, recommended_lines
 from hafw.config.providers import ProviderConfig
 from hafw.kernel.logins import SSH_PORT
 from hafw.setup.plan import ClusterPlan, FoundDevice, NodePlan
+
+_QUORUM_LINES = {
+    "strict": "quorum: strict                  # no gateway forwards without a majority",
+    "take-over": "quorum: take-over               # split brain if the network is split in two",
+}
 
 
 def cluster_text(plan: ClusterPlan) -> str:
@@ -17,7 +22,8 @@ def cluster_text(plan: ClusterPlan) -> str:
         "# The same file on every node. All keys: /usr/share/doc/hafw/reference/cluster.md",
         f"name: {plan.name}",
         *recommended_lines(routed=plan.routed, spare_mac=plan.spare_mac),
-        *lease_lines(plan.lease_ms, two_node_fallback=plan.two_node_fallback),
+        *([lease_line(plan.lease_ms)] if plan.lease_ms else ()),
+        *([_QUORUM_LINES[plan.quorum]] if plan.quorum in _QUORUM_LINES else ()),
         "nodes:",
     ]
     for number, node in enumerate(plan.nodes):
@@ -40,7 +46,7 @@ def cluster_text(plan: ClusterPlan) -> str:
         is_router = segment != plan.outside and not plan.routed
         lines.append(f"{line:<35} # the hosts' router" if is_router else line)
     lines += _provider_route(plan)
-    if len(plan.nodes) == 2 and len(gateways) == 2:
+    if plan.is_two_node:
         paths = "links" if plan.routed else "links and segments"
         lines.append(
             f"quorum: two-node              # no witness: split brain if all {paths} are cut"

@@ -70,8 +70,9 @@ def render_overview(
     for row in stall_note_rows(document["notes"]):
         if row["fields"]["lost"]:
             lines += paragraph(f"Note: {row['note']}", width)
-    accepted = [row["note"] for row in document["notes"] if row.get("code") == ACKNOWLEDGED.code]
-    for note in dict.fromkeys(accepted):
+    shown_codes = ACKNOWLEDGED.code, leased.TAKE_OVER_UNAVAILABLE.code
+    shown = [row["note"] for row in document["notes"] if row.get("code") in shown_codes]
+    for note in dict.fromkeys(shown):
         lines += paragraph(f"Note: {note}", width)
     if document["notes"] and not verbose:
         count = len(document["notes"])

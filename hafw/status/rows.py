@@ -17,6 +17,8 @@ from hafw.conditions.catalogue import FROM_LEASED, FROM_RAFTD, FROM_SYNCD
 from hafw.conditions.leased import (
     NOT_A_VOTER,
     PEERS_NOT_VOTERS,
+    SOLE_VOTER,
+    TAKE_OVER_UNAVAILABLE,
     TWO_NODE_LINKS_ONLY,
     TWO_NODE_QUORUM,
     VOTER_SET_CHANGING,
@@ -26,6 +28,7 @@ from hafw.conditions.notifications import ACKNOWLEDGED
 from hafw.conditions.status import PEER_UNREACHABLE, SEGMENT_OPTIONAL
 from hafw.conditions.syncd import KEY_ROTATION_UNDER_WAY, KEY_ROTATIONS_CONFLICT, SLOW_CODEC
 from hafw.config.model import ClusterConfig
+from hafw.config.quorum import take_over_needs
 from hafw.crypto.keyring import show_fingerprint, show_keys
 from hafw.human import format_epoch
 from hafw.ipc.messages import (
@@ -359,6 +362,10 @@ def add_leased(
         else:
             alarms.append(condition)
     add_counters_and_alarms(tables, node, "leased", leased.counters, alarms)
+    # The warning names `quorum: take-over`, which `config apply` refuses at some sites.
+    is_warned = any(alarm.kind is SOLE_VOTER for alarm in alarms)
+    if is_warned and (needs := ", and ".join(take_over_needs(config))):
+        tables["notes"].append(note_row(node, "quorum", TAKE_OVER_UNAVAILABLE(what=needs)))
 
 
 def _peer_row(node: str, name: str, peer: PeerStatus, state: str | None) -> PeerRow:

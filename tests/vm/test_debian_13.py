@@ -356,13 +356,11 @@ def set_up(machines):
                 assert [process.wait() for process in joining] == [0, 0], "".join(said)
     typed.communicate()
     assert (typed.returncode, len(joining)) == (0, 2), "".join(said)
-    # Setup has proposed a lease for a hypervisor, and the fallback. Only the timers are replaced.
-    fallback = "two_node_fallback: true, lone_takeover: true"
-    gw1.run(f"grep '^lease: .*{fallback}' /etc/hafw/cluster.yaml")
-    slow = SLOW.replace("lease: {", f"lease: {{{fallback}, ")
+    # Setup has proposed a lease for a hypervisor, and a quorum. Only the timers are replaced.
+    gw1.run("grep '^quorum: take-over' /etc/hafw/cluster.yaml")
     for machine in machines.values():
         machine.run("sed -i '/^lease: /d' /etc/hafw/cluster.yaml")
-        machine.run("cat >> /etc/hafw/cluster.yaml", given=slow)
+        machine.run("cat >> /etc/hafw/cluster.yaml", given=SLOW)
         machine.run("hafwctl config apply --local")
 
 

@@ -280,11 +280,11 @@ def cluster_text(trial: Trial) -> str:
     """Return the lab's cluster.yaml for a trial, with the settings that `setup` recommends."""
     text = default_config_file().read_text() + "self_test: {enabled: true}\n"
     if trial.system == "hafw-strict":
-        text += "lease: {strict_majority: true}\n"
+        text += "quorum: strict\n"
     elif trial.fault in NODE_OFF_FAULTS:
-        text += "lease: {two_node_fallback: true, lone_takeover: true, alone_after_s: 1}\n"
+        text += "quorum: take-over\nlease: {alone_after_s: 1}\n"
     else:
-        text += "lease: {two_node_fallback: true, lone_takeover: true}\n"
+        text += "quorum: take-over\n"
     return text
 
 

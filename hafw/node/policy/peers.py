@@ -27,7 +27,14 @@ from hafw.policy.store.generations import (
 
 TELL_S = 5.0
 SEND_S = 30.0
+QUORUM_TOPIC = "quorum-values"
+"""The topic on which a node shows that it knows `quorum: strict` and `quorum: take-over`."""
 RequestHandler = Callable[[Any], Awaitable[PolicyAnswer]]
+
+
+async def acknowledge(_request: bytes) -> bytes:
+    """Answer a request on a topic that has no data, and only shows what a release knows."""
+    return b""
 
 
 class GatewayPeers:
@@ -39,6 +46,7 @@ class GatewayPeers:
         self.names = [name for name, node in config.nodes.items() if node.role == "gateway"]
         self.others = [name for name in self.names if name != paths.node]
         self.channel = PolicyChannel(config, paths, self._serve)
+        self.channel.serve(QUORUM_TOPIC, acknowledge)
         self.leased: LeasedStatus | None = None
         """The latest status of hafw-leased, which knows whose heartbeats arrive."""
         self._handlers: dict[type[Request], RequestHandler] = {}

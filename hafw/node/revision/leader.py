@@ -20,9 +20,10 @@ from msgspec.structs import replace
 
 from hafw.clients.api import ConfigRequest, PolicyChange
 from hafw.config.changes import Effect, compare_configs, overall_effect
-from hafw.config.load import parse_cluster, parse_new_cluster, read_cluster_text
+from hafw.config.load import parse_cluster, parse_new_cluster, read_cluster_text, written_quorum
 from hafw.config.model import ClusterConfig
 from hafw.config.on_role_file import write_access_problem
+from hafw.config.quorum import overridden_majority
 from hafw.errors import ConfigError, HafwError, RefusedError, StateError
 from hafw.node.policy.changes import (
     GATHER_S,
@@ -38,6 +39,7 @@ from hafw.node.policy.generations import GenerationManager
 from hafw.node.policy.peers import GatewayPeers
 from hafw.node.policy.requests import ChangeRequest, RevisionOperations, check_policy_base
 from hafw.node.revision.edits import check_base, is_applied_again
+from hafw.node.revision.releases import require_quorum_value
 from hafw.node.revision.result import NodeProgress, RevisionResult
 from hafw.node.revision.service_plan import ServicePlan, ServicePlanner, require_undoable
 from hafw.node.revision.service_review import review_services
@@ -220,6 +222,10 @@ class RevisionLeader(Reconciler):
             raise RefusedError(f"{self._node} has not taken the last revision yet {UNCHANGED}")
         if request.verb != "rollback":
             require_undoable(old, wanted.config, wanted.services)
+        quorum = await asyncio.to_thread(written_quorum, wanted.text)
+        await require_quorum_value(self._peers, quorum, request.without)
+        if warning := overridden_majority(quorum, wanted.config):
+            warnings.append(warning)
         if wanted.config.services:
             await self._services.require_support(wanted.config, request.without)
         pack, back = (manager.store.stage(text.encode()) for text in (wanted.text, in_force))

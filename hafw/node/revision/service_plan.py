@@ -14,9 +14,10 @@ from hafw.config.services import variant_path
 from hafw.errors import RefusedError, StateError
 from hafw.node.policy.changes import UNCHANGED
 from hafw.node.policy.generations import GenerationManager
-from hafw.node.policy.peers import TELL_S, GatewayPeers
+from hafw.node.policy.peers import GatewayPeers
 from hafw.node.policy.policy_files import reverts
 from hafw.node.policy.service_files import LAYOUT_TOPIC, TOPIC
+from hafw.node.revision.releases import require_topic
 from hafw.policy.store.generations import Decision, Generation, PolicyAnswer
 from hafw.services.bundle import (
     ServiceBundle,
@@ -52,17 +53,12 @@ class ServicePlanner:
         for name in self._peers.heard():
             if name in without or name not in self._peers.config.nodes:
                 continue
-            await self._require(name, TOPIC, "`services` needs hafw 0.10.0 on all nodes")
+            await require_topic(
+                self._peers, name, TOPIC, "`services` needs hafw 0.10.0 on all nodes"
+            )
             if has_layout and name in self._peers.names:
                 need = "directories and `node_files` need a release after 0.10.0 on all gateways"
-                await self._require(name, LAYOUT_TOPIC, need)
-
-    async def _require(self, node: str, topic: str, need: str) -> None:
-        """Raise RefusedError unless a node serves a topic."""
-        try:
-            await self._peers.channel.ask_about(node, topic, b"", TELL_S)
-        except RefusedError as error:
-            raise RefusedError(f"{need}, and {error} {UNCHANGED}") from None
+                await require_topic(self._peers, name, LAYOUT_TOPIC, need)
 
     async def from_disk(
         self, head: Decision, config: ClusterConfig, author: str, *, force: bool

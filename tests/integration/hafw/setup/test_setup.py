@@ -81,7 +81,7 @@ def test_three_bare_machines_become_a_tested_cluster(machines):
     files = [(machine.etc / "cluster.yaml").read_text() for machine in machines]
     assert len(set(files)) == 1
     assert "sync0: {device: sync0, address: 203.0.113.9/25}" in files[0], "what wit has"
-    assert "two_node_fallback: true" in files[0]
+    assert "quorum: take-over" in files[0]
 
     again = gw2.hafwctl("setup", "--yes")
     gw2.says("^this is gw2 of office")

@@ -31,7 +31,7 @@ REFUSED = {
     "segments: cannot be combined": TWO_PORTS + "routed: {segments: {wan: {}}}",
     "vrf: cannot be combined": TWO_PORTS + "vrf: true",
     "not on a segment's interface": TWO_PORTS + BALANCE,
-    "decide without a witness": TWO_PORTS + FALLBACK,
+    "such as a cable": TWO_PORTS + FALLBACK,
 }
 
 

@@ -11,9 +11,10 @@ from hafw.cli import setup_macs
 from hafw.cli.setup_questions import (
     Prompter,
     SetupFlags,
-    ask_about_fallback,
+    ask_about_quorum,
     ask_about_surroundings,
 )
+from hafw.config.quorum import quorum_name
 from hafw.errors import RefusedError
 from hafw.kernel.hypervisor import Hypervisor, detect_hypervisor
 from hafw.setup.adapt import adapt_cluster, read_cluster, with_own_mac
@@ -145,7 +146,7 @@ def test_the_fallback_is_recommended_and_needs_an_answer(flag, typed, chosen):
     @click.command()
     def command():
         flags = SetupFlags(two_node_fallback=flag)
-        return ask_about_fallback(planned(lease_ms=40), flags, Prompter(bool(typed)))
+        return ask_about_quorum(planned(lease_ms=40), flags, Prompter(bool(typed)))
 
     result = CliRunner().invoke(command, input=typed, standalone_mode=False)
     lease = written(result.return_value).lease
@@ -161,9 +162,33 @@ def test_the_fallback_is_not_offered_where_it_cannot_work():
         replace(whole, nodes=whole.nodes[:2]),
         replace(whole, routed=True),
     ):
-        assert ask_about_fallback(plan, SetupFlags(), Prompter(by_terminal=True)) == plan
+        assert ask_about_quorum(plan, SetupFlags(), Prompter(by_terminal=True)) == plan
         with pytest.raises(RefusedError, match="--two-node-fallback"):
-            ask_about_fallback(plan, SetupFlags(two_node_fallback=True), Prompter(False))
+            ask_about_quorum(plan, SetupFlags(two_node_fallback=True), Prompter(False))
+
+
+@pytest.mark.parametrize("quorum", ["strict", "majority", "take-over"])
+def test_the_quorum_is_written_as_one_key(quorum):
+    plan = ask_about_quorum(planned(), SetupFlags(quorum=quorum), Prompter(False))
+    assert quorum_name(written(plan)) == quorum
+    assert "lease:" not in cluster_text(plan)
+
+
+def test_a_site_without_a_cable_is_told_what_it_lacks(capsys):
+    ask_about_quorum(planned(TWO_PORTS), SetupFlags(), Prompter(False))
+    message = capsys.readouterr().err
+    assert "cannot use quorum: take-over" in message
+    assert "cable" in message
+
+
+def test_flags_that_contradict_the_quorum_are_refused():
+    whole = planned()
+    both = SetupFlags(quorum="strict", two_node_fallback=True)
+    with pytest.raises(click.UsageError, match="leave one out"):
+        ask_about_quorum(whole, both, Prompter(False))
+    pair = replace(whole, nodes=whole.nodes[:2])
+    with pytest.raises(RefusedError, match="needs a witness"):
+        ask_about_quorum(pair, SetupFlags(quorum="strict"), Prompter(False))
 
 
 def test_own_mac_is_added_as_the_flag_writes_it():

@@ -78,7 +78,7 @@ def test_a_sole_voter_survives_every_node_but_itself():
 
 def test_a_takeover_without_a_majority_is_a_doubt_and_never_a_promise():
     warning = SOLE_VOTER(peer="gw1")
-    assert "only with lease.lone_takeover" in warning.text
+    assert "only with quorum: take-over" in warning.text
 
     def is_doubt(*, has_key=True, conditions=(warning,), **backup):
         keys = {"two_node_fallback": True, "lone_takeover": has_key}
