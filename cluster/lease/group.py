@@ -286,12 +286,14 @@ class GroupCore:
         """Compare revisions with a peer that has held the group beside a rival."""
         if self._own not in self.params.order or peer.node_id not in self.params.order:
             return []
-        if self.precedence.precedes(peer, revision, now_ns):
+        if self.precedence.precedes(revision, now_ns):
             self.force(now_ns + UNSYNCED_LEASES * self._view.params.step_ns)
         if not self.precedence.is_preceded_by(peer, revision, now_ns):
             return []
         self.precedence.stand_back(peer, revision, now_ns)
         if self.proposer.held is None and self.proposer.claim is None:
+            return []
+        if self.active and self.precedence.outdoes(peer, now_ns):
             return []
         effects = self.stop(now_ns, "another gateway has a later revision")
         facts = (("group", self.params.index), ("peer_id", peer.node_id))
@@ -567,6 +569,7 @@ class GroupCore:
             return []
         view = self._view
         view.counters["leases_lost"] += 1
+        self.precedence.on_expiry(now_ns)
         self.lost_ns = now_ns
         # Voters may have granted our unanswered renewals, including long ones.
         longest_ns = max(view.params.lease_ns, held.longest_ask_ns)

@@ -123,6 +123,52 @@ def test_the_earlier_revision_serves_if_its_successor_dies():
     assert site.do(site.power_cut, GW2) < 2 * LEASE_NS
 
 
+@EITHER
+@pytest.mark.parametrize("strict", [True, False])
+def test_a_gateway_whose_lease_has_run_out_deposes_nobody(strict, later):
+    site = Site(replace(PARAMS, enabled=not strict, absent_ns=10**12))
+    site.eras_lost = True
+    site._check_exclusive = returning(None)
+    site.isolate(GW2)
+    site.run(site.now + LEASE_NS)
+    site.do(site.run_alone, GW2)
+    load(site, later, 2)
+    if later == GW1:
+        site.isolate(GW1)
+    else:
+        site.cut({(GW1, GW2), (GW2, GW1)})
+    assert site.run_until(lambda: not site.served_by([later]), 2)
+    site.run(site.now + LEASE_NS // 2)
+    site.cut(())
+    for _ in range(SETTLE_NS // MS):
+        site.run(site.now + MS)
+        assert site.served_by([3 - later]), "the group moves again"
+
+
+@EITHER
+def test_the_later_revision_wins_between_gateways_with_different_dead_segments(later):
+    site, _ = split_by_the_command("runs on")
+    load(site, later, 2)
+    site.carrier(site.nodes[GW1], frozenset({"lan"}))
+    site.carrier(site.nodes[GW2], frozenset({"wan"}))
+    site.run(site.now + LEASE_NS)
+    site.cut(())
+    check_healing(site, later)
+
+
+def test_a_faulty_winner_hands_over_only_when_its_revision_is_loaded():
+    site, _ = split_by_the_command("runs on")
+    load(site, GW1, 2)
+    site.carrier(site.nodes[GW1], frozenset({"wan"}))
+    site.cut({(GW2, GW1)})
+    assert site.run_until(lambda: not site.served_by([GW2]), 4)
+    site.cut(())
+    check_healing(site, GW1)
+    load(site, GW2, 2)
+    assert site.outage_ns(SETTLE_NS) < LEASE_NS
+    assert site.served_by([GW2])
+
+
 def test_a_gateway_with_a_dead_segment_has_no_precedence():
     site, _ = split_by_the_command("runs on")
     load(site, GW2, 2)
