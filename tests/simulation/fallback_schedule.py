@@ -12,66 +12,24 @@ from msgspec.structs import replace
 from cluster.lease.ground import Ground, Quorum
 from cluster.lease.pledges import Pledges
 from tests.simulation import pledge_schedule
+from tests.simulation.guarantees import FallbackGuarantee
 from tests.simulation.lease_node import LEASE_NS, ViolationError
-from tests.simulation.pair_world import APART_NS, HEARTBEAT_NS, PAIR
 from tests.simulation.pledge_schedule import HEAL_LEASES, PARAMS, PledgeWorld
 from tests.simulation.runs import Simulation, patched
 
 
-class FallbackWorld(PledgeWorld):
-    """Gateways 1 and 2 with `lease.two_node_fallback`, and a witness.
-
-    Both may be ACTIVE only while each has a pledge to the other on its disk, and neither can
-    receive from the other.
-    """
+class FallbackWorld(PledgeWorld, FallbackGuarantee):
+    """Gateways 1 and 2 with `lease.two_node_fallback` on routed segments, and a witness."""
 
     allowing = (1, 2)
     """The gateways that have the key, from their next start."""
-
-    def __init__(self, rng, **shape):
-        super().__init__(rng, **shape)
-        self.heartbeat_ns = HEARTBEAT_NS
-        self._impaired_until = dict.fromkeys(PAIR, 0)
-        self._own_epochs = {}
 
     def start(self, node):
         self.pledges = replace(PARAMS, partner=3 - node.id if node.id in self.allowing else 0)
         super().start(node)
 
-    def run(self, until):
-        network = self.network
-        ends = until + (network.slow_ns if network.slow else 0)
-        for pair in PAIR:
-            if network.slow or pair in network.cut:
-                self._impaired_until[pair] = max(self._impaired_until[pair], ends)
-        super().run(until)
-
     def paired(self):
         return sorted(node for node, report in self.reports().items() if report.paired)
-
-    def _have_agreed(self):
-        return all(self.nodes[node].record.pledge.to == other for node, other in PAIR)
-
-    def _are_apart(self):
-        return self.now <= min(self._impaired_until.values()) + APART_NS
-
-    def _check_exclusive(self, node, group):
-        if not (self._have_agreed() and self._are_apart()):
-            super()._check_exclusive(node, group)
-
-    def _check_position(self, node, lane):
-        if self._have_agreed():
-            node.given.clear()  # The target may ask no voter.
-            if self._are_apart():
-                node.owed.clear()
-        super()._check_position(node, lane)
-
-    def _check_epoch(self, node, lane, epoch):
-        """Check the epoch. Under the two-node rules, it need only exceed the node's own."""
-        key = node.id, lane.index
-        if not self._have_agreed() or epoch <= self._own_epochs.get(key, 0):
-            super()._check_epoch(node, lane, epoch)
-        self._own_epochs[key] = epoch
 
 
 class Openings(pledge_schedule.Openings):

@@ -4,7 +4,7 @@ They see gate writes in true time, the epoch logged for each lease won, and rele
 They know nothing about how the core decides.
 """
 
-from cluster.lease.events import OwnFaults, VoterRecord
+from cluster.lease.events import NEWCOMER, OwnFaults, VoterRecord
 from cluster.lease.move_requests import FORCE_MS
 from cluster.lease.wire import LeaseRelease
 from hafw.config.sections import VoterSet
@@ -33,11 +33,11 @@ FIRST_SET = 3
 class Judged:
     """The simulated nodes and network, with the history that the checkers need."""
 
-    def __init__(self, rng, *, gateways, witnesses, spares=(), groups=1):
+    def __init__(self, rng, *, gateways, witnesses, spares=(), groups=1, first_set=FIRST_SET):
         """Create the nodes.
 
         `spares` are the nodes that are not voters at first. `groups` is 1, or 2 for a second group
-        with the gateways in reverse order.
+        with the gateways in reverse order. `first_set` is the id of the founders' voter set.
         """
         self.rng = rng
         self.now = 0
@@ -46,7 +46,7 @@ class Judged:
         self.gateways = gateways
         self.everybody = tuple(sorted((*gateways, *witnesses)))
         founders = tuple(node for node in self.everybody if node not in spares)
-        self.founders = VoterSet(id=FIRST_SET, members=founders)
+        self.founders = VoterSet(id=first_set, members=founders)
         self.asked_sets: dict[int, VoterSet] = {}
         """The voter sets that were requested, by id."""
         orders = (gateways, gateways[::-1])[:groups]
@@ -67,7 +67,7 @@ class Judged:
         for node in self.nodes.values():
             node.record = VoterRecord(self.founders)
             if node.id in spares:  # A spare's cluster.yaml lists all nodes, including the spare.
-                file = VoterSet(id=FIRST_SET, members=self.everybody)
+                file = VoterSet(id=first_set, members=self.everybody)
                 node.record = VoterRecord.newcomer(file)
         self.eras_lost = False
         """Whether an era file was lost. Epochs may then decrease, but leases must not overlap."""
@@ -96,6 +96,9 @@ class Judged:
     def announces(self, node, group=GROUP):
         return node.gates[group].announces_until > self.now
 
+    def holders(self, group=GROUP):
+        return [node for node in self.gateways if self.announces(self.nodes[node], group)]
+
     def is_held(self, lane):
         for node in self.nodes.values():
             if node.gates[lane.index].announces_until > self.now:
@@ -110,6 +113,30 @@ class Judged:
         return all(
             any(self.announces(self.nodes[node], group) for node in nodes) for group in self.lanes
         )
+
+    def is_served(self, nodes):
+        """Return True if `nodes`, which are cut off from the rest, have what `must_serve` says."""
+        return self.served_by(nodes)
+
+    def must_serve(self, nodes):
+        """Return True if the guarantee promises a holder among these healthy, connected nodes.
+
+        They need a gateway, and either a majority whose votes are not pledged to another node, or
+        a gateway that has stored a pledge to itself.
+        """
+        gateways = [node for node in nodes if node in self.gateways and self.in_all_sets(node)]
+        for gateway in gateways:
+            if self._is_pledged(self.nodes[gateway].stored_pledge.giver, gateway):
+                return True
+        free = [node for node in nodes if self.nodes[node].stored_pledge.to in (0, *nodes)]
+        return bool(set(gateways) & set(free)) and self.are_majority(free)
+
+    def _is_pledged(self, voter, gateway):
+        """Return True if the voter's disk has a pledge to the gateway, in the only voter set."""
+        if not voter or not self._remembers(self.nodes[gateway]):
+            return False
+        pledge = self.nodes[voter].stored_pledge
+        return pledge.to == gateway and pledge.voters_id == max(self._numbers_in_play())
 
     def sets_in_play(self):
         """Return the voter sets that nodes use or may come to use.
@@ -150,7 +177,8 @@ class Judged:
 
     @staticmethod
     def _remembers(node):
-        return node.record is not None and not node.record.lost
+        record = node.record
+        return record is not None and not record.lost and record.current.id != NEWCOMER
 
     # ---- checkers -----------------------------------------------------------------------------
 

@@ -80,11 +80,11 @@ class Engine(Judged):
     era_told_early = False
     voters_told_early = False
 
-    def __init__(self, rng, *, gateways, witnesses, spares=(), groups=1, on_the_wire=False):
+    def __init__(self, rng, *, on_the_wire=False, **shape):
         """Create the nodes. With `on_the_wire`, datagrams are sealed and opened as in the
         daemons.
         """
-        super().__init__(rng, gateways=gateways, witnesses=witnesses, spares=spares, groups=groups)
+        super().__init__(rng, **shape)
         if on_the_wire:
             for node in self.nodes.values():
                 node.codec = Codec(KEY, cluster_id=CLUSTER_ID, node_id=node.id)

@@ -10,7 +10,9 @@ from msgspec.structs import replace
 from cluster.lease.fitness import FAMILIES
 from cluster.lease.proposer import ClaimPhase
 from hafw.ipc.messages import Placement
+from tests.simulation.ethernet import EthernetWorld
 from tests.simulation.lease_node import (
+    ABSENT_NS,
     GROUP,
     LEASE_NS,
     MS,
@@ -19,14 +21,13 @@ from tests.simulation.lease_node import (
     UPSTREAM_NS,
     File,
 )
-from tests.simulation.lease_world import World
 
 
 class Faults:
     """Faults of the simulated nodes and of the network between them."""
 
     rng: Random
-    world: World
+    world: EthernetWorld
     mended: bool
 
     # ---- fault kinds --------------------------------------------------------------------------
@@ -208,6 +209,85 @@ class Faults:
         others = [node for node in self.world.nodes if node != holder]
         self._cut({(holder, node) for node in others} | {(node, holder) for node in others})
 
+    def _around(self, node):
+        """Return the directions from and to a node."""
+        others = [other for other in self.world.nodes if other != node.id]
+        return {(node.id, other) for other in others} | {(other, node.id) for other in others}
+
+    def _flicker(self):
+        """Cut the gateways apart repeatedly, at intervals close to the protocol's timeouts."""
+        world, rng = self.world, self.rng
+        pairs = rng.choice(({(1, 2), (2, 1)}, {(1, 2)}, {(2, 1)}))
+        at = world.now
+        for _ in range(4):
+            cut_ns = rng.randrange(LEASE_NS // 4, 3 * LEASE_NS // 2)
+            world.at(at, partial(self._unless_mended, self._cut_for, pairs, cut_ns))
+            at += cut_ns + rng.randrange(1, LEASE_NS // 2)
+
+    def _unless_mended(self, action, *arguments):
+        if not self.mended:
+            action(*arguments)
+
+    def _unplug(self):
+        """Unplug all cables of one gateway for a while."""
+        world, node = self.world, self._holder_or_any()
+        if node.gateway:
+            for_ns = self.rng.randrange(1, 12 * LEASE_NS)
+            world.carrier(node, frozenset(("lan", "wan")))
+            self._cut_for(self._around(node), for_ns)
+            plug = partial(self._unless_mended, world.carrier, node, frozenset())
+            world.at(world.now + for_ns, plug)
+
+    def _slow_and_deaf(self):
+        """Drop everything sent to a BACKUP, and delay its effects slightly."""
+        world, holder = self.world, self._holder_or_any()
+        deaf = world.nodes[self.rng.choice([n for n in world.gateways if n != holder.id])]
+        self._cut({(node, deaf.id) for node in world.nodes if node != deaf.id})
+        world.disturb(deaf.id)
+        deaf.late, deaf.late_ns = 0.2, world.heartbeat_ns * 5 // 4
+
+        def heal():
+            world.disturb(deaf.id)
+            deaf.late = 0.0
+
+        self._later(12 * LEASE_NS, heal)
+
+    def _split_ethernet(self):
+        """Split the Ethernet between the gateways, and mostly cut one of them off as well."""
+        world, rng = self.world, self.rng
+        for_ns = rng.randrange(1, 8 * LEASE_NS)
+        world.split_ethernet(rng.sample(world.gateways, rng.randint(1, len(world.gateways))))
+        if rng.random() < 0.8:
+            cut_ns = rng.choice((for_ns, rng.randrange(1, 8 * LEASE_NS)))
+            self._cut_for(self._around(world.nodes[rng.choice(world.gateways)]), cut_ns)
+        world.at(world.now + for_ns, partial(self._unless_mended, world.join_ethernet))
+
+    def _impostor(self):
+        """Let a host answer for the VIPs for a while."""
+        world = self.world
+
+        def answer(answers):
+            world.say(f"a host answers for the VIPs: {answers}")
+            world.network_disturbed_at = world.now
+            world.has_impostor = answers
+
+        answer(True)
+        self._later(6 * LEASE_NS, partial(answer, False))
+
+    def _long_absence(self):
+        """Switch a node off for long enough that a vote is pledged."""
+        world, node = self.world, self._any()
+        world.power_cut(node)
+        back_at = world.now + ABSENT_NS + self.rng.randrange(6 * LEASE_NS)
+        world.at(back_at, partial(world.start, node))
+
+    def _lose_two(self):
+        """Cut the power of two nodes at once."""
+        world = self.world
+        for node in self.rng.sample(list(world.nodes.values()), 2):
+            world.power_cut(node)
+            self._later(12 * LEASE_NS, partial(world.start, node))
+
     def _slow_network(self):
         world = self.world
         world.network_disturbed_at = world.now
@@ -312,11 +392,15 @@ class Faults:
         order = tuple(rng.sample(world.gateways, len(world.gateways)))
         weights, digest = (("wan", rng.choice((50, 200))),), rng.randrange(2, 1 << 32)
 
+        def with_new_segment(group):
+            segments = (*group.segments, ("dmz", "dmz0"))
+            subjects = (*group.subjects, ("segment dmz", 0))
+            return replace(group, weights=weights, segments=segments, subjects=subjects)
+
         def take(node):
             groups = world.first_file(node).groups
             if node.gateway:
-                new = {"segments": (*SEGMENTS, ("dmz", "dmz0")), "subjects": (("segment dmz", 0),)}
-                groups = [replace(group, weights=weights, **new) for group in groups]
+                groups = [with_new_segment(group) for group in groups]
             world.reconfigure(node, File(tuple(replace(at, order=order) for at in groups), digest))
 
         for node in world.nodes.values():

@@ -6,7 +6,15 @@ from collections import deque
 from dataclasses import dataclass, field
 
 from cluster.lease.core import LeaseCore
-from cluster.lease.events import Effect, Event, GroupParams, OwnFaults, VoterRecord
+from cluster.lease.events import (
+    Effect,
+    Event,
+    GroupParams,
+    LeaseParams,
+    OwnFaults,
+    PledgeRecord,
+    VoterRecord,
+)
 from cluster.lease.wire import Codec
 from hafw.ipc.messages import Position
 
@@ -22,6 +30,8 @@ RESTART_WAIT_NS = 120 * MS
 BEACON_NS = 50 * MS
 UPSTREAM_NS = 3 * HEARTBEAT_NS
 SETTLE_NS = 4 * LEASE_NS
+ABSENT_NS = 2 * LEASE_NS
+"""What `lease.alone_after_s` is shortened to."""
 DRIFT_PPM = 10_000
 CALM_NS = 8 * LEASE_NS + RESTART_WAIT_NS
 """After this long without a fault, the liveness checks apply in full."""
@@ -144,6 +154,7 @@ class Node:
         "lease_ns",
         "offset_ns",
         "owed",
+        "params",
         "paused_until",
         "ppm",
         "process",
@@ -179,6 +190,8 @@ class Node:
         """The additional time that a write of the voters file takes."""
         self.disk_hangs = False
         self.gates = {group: Gate() for group in groups}
+        self.params: LeaseParams | None = None
+        """The parameters from a parsed cluster.yaml, or None if a test sets them by hand."""
         self.file: File | None = None
         """The node's cluster.yaml, or None for the one that the cluster began with."""
         self.core: LeaseCore | None = None
@@ -227,6 +240,11 @@ class Node:
         return OwnFaults(
             self.segments_down, self.unanswered, unfit, self.unfiltered, self.routeless
         )
+
+    @property
+    def stored_pledge(self):
+        """What the voters file says about pledges."""
+        return PledgeRecord() if self.record is None else self.record.pledge
 
     @property
     def gate(self):

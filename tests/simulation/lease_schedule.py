@@ -1,19 +1,38 @@
-"""Seeded fault schedules for the lease simulation.
+"""Seeded fault schedules for the lease, in each configuration that cluster.yaml can select.
 
 Replay one with its trace, using the command that a failure prints:
     python -m tests.simulation.lease_schedule --seed N [--focus FOCUS] [--mistake MISTAKE]
 Count the schedules needed to catch each planted mistake, at most N:
     python -m tests.simulation.lease_schedule --table N
 Run N schedules starting at a seed, on one CPU, and report the violations:
-    python -m tests.simulation.lease_schedule --seed SEED --many N
+    python -m tests.simulation.lease_schedule --seed SEED --many N [--configuration NAME]
+Print N situations in words, and on stderr who forwards at the end of each:
+    python -m tests.simulation.lease_schedule --seed SEED --situations N [--configuration NAME]
 """
 
 from __future__ import annotations
 
+import dataclasses
+from functools import partial
 from random import Random
 
-from cluster.lease.events import DampingParams
+from msgspec.structs import replace
+
+from cluster.lease.events import DampingParams, PledgeRecord
 from hafw.ipc.messages import Placement
+from tests.simulation.configurations import (
+    ANY_SHAPE,
+    CONFIGURATIONS,
+    DEFAULT,
+    FALLBACK,
+    STRICT,
+    TAKE_OVER,
+    TWO_NODE,
+    ClusterFile,
+    configure,
+)
+from tests.simulation.guarantees import RARE_LOSS
+from tests.simulation.lease_checks import FIRST_SET
 from tests.simulation.lease_courses import Courses
 from tests.simulation.lease_mistakes import (
     COURSES,
@@ -27,6 +46,7 @@ from tests.simulation.lease_mistakes import (
     planted,
 )
 from tests.simulation.lease_node import (
+    ABSENT_NS,
     HEARTBEAT_NS,
     LEASE_NS,
     LEASE_NS_MAX,
@@ -34,8 +54,8 @@ from tests.simulation.lease_node import (
     RESTART_WAIT_NS,
     ViolationError,
 )
-from tests.simulation.lease_world import World
 from tests.simulation.runs import Simulation
+from tests.simulation.situations import print_situations
 
 HEAL_BOUND_NS = 2 * RESTART_WAIT_NS + 20 * LEASE_NS
 """A node must be ACTIVE this long after all faults are repaired. The bound covers the restart
@@ -48,41 +68,68 @@ KINDS = (
     "all_restart",
     "cannot_forward",
     "carrier",
-    "change_and_isolate",
-    "change_voters",
-    "change_voters",
-    "change_voters_twice",
     "clean_stop",
     "crash_while_writing",
     "cut_one_way",
     "deaf",
     "disk",
     "era_lost",
+    "flicker",
     "force",
     "isolate",
     "isolate_holder",
     "kill",
     "kill_then_stop",
     "late_effects",
-    "leave_behind",
-    "lose_voters_in_turn",
     "move",
     "moves_crossing",
     "new_epoch",
     "pause",
     "power_cut",
     "quick_restart",
-    "rival_voters",
+    "slow_and_deaf",
     "slow_disk_and_restart",
     "slow_network",
     "standing",
-    "stale_voters",
     "syncd_silent",
+    "unplug",
     "unsynced",
     "upstream",
-    "voters_lost",
 )
 """Kinds of faults: methods of `Schedule`. Each schedule draws four."""
+VOTER_KINDS = (
+    "change_and_isolate",
+    "change_voters",
+    "change_voters",
+    "change_voters_twice",
+    "leave_behind",
+    "lose_voters_in_turn",
+    "reinstall",
+    "rival_voters",
+    "stale_voters",
+    "voters_lost",
+)
+"""Further kinds, for all configurations but two-node mode, whose voters are fixed."""
+CHANGING_KINDS = {
+    "change_and_isolate",
+    "change_voters",
+    "change_voters_twice",
+    "leave_behind",
+    "rival_voters",
+}
+ALONE_KINDS = ("impostor", "long_absence", "lose_two", "split_ethernet")
+"""Further kinds, which concern a gateway that continues alone."""
+KINDS_OF = {
+    STRICT: (*KINDS, *VOTER_KINDS),
+    DEFAULT: (*KINDS, *VOTER_KINDS, *ALONE_KINDS, "long_absence"),
+    FALLBACK: (*KINDS, *VOTER_KINDS, *ALONE_KINDS * 2, *("split_ethernet",) * 4),
+    TAKE_OVER: (*KINDS, *VOTER_KINDS, *ALONE_KINDS * 2, *("split_ethernet",) * 4),
+    TWO_NODE: (*KINDS, "cut_one_way", "isolate_holder", "isolate_holder"),
+}
+TURNS = (STRICT, DEFAULT, FALLBACK, TWO_NODE, *(TAKE_OVER,) * 5)
+"""The configurations of consecutive seeds. Most have the one that `hafwctl setup` recommends."""
+ABSENCE_SHARE = 0.4
+"""The share of schedules with pledges that begin without one of three nodes."""
 GROUPS_SHARE = 0.1
 HEAVY_SHARE = 0.1
 FILES_SHARE = 0.1
@@ -100,48 +147,25 @@ REST_NS = 12 * HEARTBEAT_NS
 """The share of schedules with pulses, and their time to come to rest before a fault."""
 DAMPING = DampingParams(losses=2, quiet_ns=2 * LEASE_NS, quiet_ns_max=8 * LEASE_NS)
 """Damping for half of the schedules, short enough to take effect within one."""
-SHAPES: tuple[tuple[tuple[int, ...], tuple[int, ...]], ...] = (
-    ((1, 2), (9,)),
-    ((1, 2), (9,)),
-    ((1, 2), (9,)),
-    ((1, 2, 3), ()),
-    ((1, 2, 3), ()),
-    ((1, 2, 3), (9,)),
-    ((1, 2, 3), (9, 10)),
-)
 
 
 class Schedule(Courses):
     """One seed's random faults, followed by a repaired majority that must find a holder."""
 
-    def __init__(self, seed, focus=None):
-        """Draw the cluster and its faults. With `focus`, use only the faults listed in `FOCUS`."""
+    def __init__(self, seed, focus=None, configuration=None):
+        """Draw the cluster and its faults. With `focus`, use only the faults listed in `FOCUS`.
+
+        Without `configuration`, a focus has a strict majority, and other seeds take turns.
+        """
         self.rng = rng = Random(seed)
-        gateways, witnesses = rng.choice(SHAPES)
-        spares: tuple[int, ...] = ()
-        if len(gateways) + len(witnesses) > 3 and rng.random() < 0.4:
-            spares = (rng.choice((*gateways, *witnesses)),)
-        if focus in VOTER_FOCUS:
-            gateways, witnesses = SHAPES[-1]
-            many = rng.choice(VOTER_FOCUS[focus])
-            spares = tuple(rng.sample((*gateways, *witnesses), many))
-        self.world = World(
-            rng,
-            gateways=gateways,
-            witnesses=witnesses,
-            spares=spares,
-            groups=1 + (rng.random() < GROUPS_SHARE or focus in GROUPS_FOCUS),
-            on_the_wire=rng.random() < WIRE_SHARE or focus in WIRE_FOCUS,
-        )
-        self.world.damping = rng.choice((None, DAMPING))
-        self.world.network.loss = rng.choice((0.0, 0.0, 0.01, 0.1))
-        self.world.network.least_ns = rng.choice((10_000, 100_000, 500_000))
-        self.world.network.double = rng.choice((0.0, 0.1))
-        if rng.random() < 0.1:
-            self.world.nodes[rng.choice(gateways)].lease_ns = LEASE_NS_MAX
-        self.world.unicast = not focus and Random(f"unicast {seed}").random() < UNICAST_SHARE
+        self.extra_rng = Random(f"configuration {seed}")
+        in_turn = TURNS[seed % len(TURNS)]
+        self.configuration = configuration or (STRICT if focus else in_turn)
+        self._draw_cluster(seed, focus)
         self.mended = False
-        self.kinds = [getattr(self, f"_{kind}") for kind in rng.choices(KINDS, k=4)]
+        kinds = rng.choices(KINDS_OF[self.configuration], k=4)
+        self.changes_voters = not CHANGING_KINDS.isdisjoint(kinds)
+        self.kinds = [getattr(self, f"_{kind}") for kind in kinds]
         self.faulty_ns, self.gap_ns = rng.choices(
             ((200 * MS, 20 * MS), (400 * MS, 50 * MS), (2_000 * MS, 500 * MS)), (9, 6, 1)
         )[0]
@@ -157,48 +181,120 @@ class Schedule(Courses):
             self.world.pulses = True
             self.kinds += [self._cut_links, self._isolate_two]
         if focus == "pulses_forgotten":  # A short lease ends before its holder counts as dead.
-            for node in self.world.nodes.values():
-                node.lease_ns = LEASE_NS_MAX
+            configure(self.world, dataclasses.replace(self.file, lease_ns=LEASE_NS_MAX))
         if focus in FOCUS:
             self.kinds = [getattr(self, f"_{kind}") for kind in FOCUS[focus]]
             self.faulty_ns, self.gap_ns = FOCUS_PACE.get(
                 focus, (700 * MS, rng.choice((30, 60, 120)) * MS)
             )
 
+    def _draw_cluster(self, seed, focus):
+        """Draw the nodes, their cluster.yaml and the network."""
+        rng, configuration = self.rng, self.configuration
+        gateways, witnesses = rng.choice(configuration.shapes)
+        everybody = (*gateways, *witnesses)
+        spares: tuple[int, ...] = ()
+        if len(everybody) > 3 and rng.random() < 0.4:
+            spares = (rng.choice(everybody),)
+        if focus in VOTER_FOCUS:
+            gateways, witnesses = ANY_SHAPE[-1]
+            many = rng.choice(VOTER_FOCUS[focus])
+            spares = tuple(rng.sample((*gateways, *witnesses), many))
+        groups = 1 + (rng.random() < GROUPS_SHARE or focus in GROUPS_FOCUS)
+        self.world = world = configuration.world(
+            rng,
+            gateways=gateways,
+            witnesses=witnesses,
+            spares=spares,
+            groups=groups,
+            first_set=FIRST_SET if focus or len(everybody) > 3 else 1,
+            on_the_wire=rng.random() < WIRE_SHARE or focus in WIRE_FOCUS,
+        )
+        self.file = ClusterFile(
+            configuration,
+            gateways,
+            witnesses,
+            groups,
+            unicast=not focus and Random(f"unicast {seed}").random() < UNICAST_SHARE,
+            damping=rng.choice((False, True)),
+        )
+        configure(world, self.file)
+        losses = (0.0, 0.0, RARE_LOSS) if configuration is TWO_NODE else (0.0, 0.0, 0.01, 0.1)
+        world.network.loss = rng.choice(losses)
+        world.network.least_ns = rng.choice((10_000, 100_000, 500_000))
+        world.network.double = rng.choice((0.0, 0.1))
+        if rng.random() < 0.1:
+            longer = dataclasses.replace(self.file, lease_ns=LEASE_NS_MAX)
+            configure(world, longer, [rng.choice(gateways)])
+
     def run(self):
         """Run the schedule and return its world. Raise ViolationError if a check fails."""
         world = self.world
-        for node in world.nodes.values():
-            world.at(self.rng.randrange(20 * MS), lambda node=node: world.start(node))  # type: ignore[misc]
-        at = RESTART_WAIT_NS + REST_NS * world.pulses
+        at = self._boot()
         until = at + self.faulty_ns
         while (at := at + 1 + int(self.rng.expovariate(1 / self.gap_ns))) < until:
             world.at(at, self.rng.choice(self.kinds))
-        world.every(HEARTBEAT_NS // 5, until, world.look)
+        world.every(world.heartbeat_ns // 5, until, world.look)
         world.run(until)
-        well, nodes = self._mend(), world.nodes.values()
-        if not world.are_majority(well) or not any(
-            world.in_all_sets(node) for node in well if node in world.gateways
-        ):
-            return world  # A set in play lacks a healthy majority or a healthy gateway.
-        held = 0
-        while held < HELD_LEASES:
-            if world.now >= until + HEAL_BOUND_NS:
-                raise ViolationError(f"nobody is ACTIVE and stays so, although {well} are well")
-            world.run(world.now + LEASE_NS)
-            held = held + 1 if world.served_by(well) else 0
-        if well == sorted(world.nodes) and all(map(self._has_file, nodes)):
-            self._change_ends()
+        well = self._mend()
+        self._somebody_serves(well)
+        if well == sorted(world.nodes) and all(map(self._has_file, world.nodes.values())):
+            self._voting_settles()
         return world
 
-    def _change_ends(self):
-        """Check that every voter change completes once all nodes are healthy."""
+    def _boot(self):
+        """Schedule the start of the nodes, and return when the faults may begin."""
+        world, extra_rng = self.world, self.extra_rng
+        faults_at = RESTART_WAIT_NS + REST_NS * world.pulses
+        starts = {node: self.rng.randrange(20 * MS) for node in world.nodes}
+        if self.configuration is TWO_NODE:
+            faults_at += extra_rng.choice((0, 6 * LEASE_NS))
+        elif self.configuration is not STRICT and len(world.nodes) == 3:
+            for node in world.nodes.values():  # The nodes have met before.
+                agreed = PledgeRecord(voters_id=world.founders.id, agreed=True)
+                node.record = replace(node.record, pledge=agreed)
+            if extra_rng.random() < ABSENCE_SHARE:
+                faults_at += ABSENT_NS + extra_rng.randrange(2 * LEASE_NS)
+                absent = extra_rng.choice((*world.everybody, world.everybody[-1]))
+                starts[absent] = faults_at + extra_rng.randrange(2 * self.faulty_ns)
+        for node, at in starts.items():
+            world.at(at, partial(world.start, world.nodes[node]))
+        return faults_at
+
+    def _run_a_lease(self, well):
+        world = self.world
+        world.run(world.now + LEASE_NS)
+        for node in well:
+            world.start(world.nodes[node])  # It may have been stopping.
+
+    def _somebody_serves(self, well):
+        """Check that each group gets a holder, if the guarantee promises one to these nodes."""
+        world = self.world
+        until = world.now + HEAL_BOUND_NS
+        held = 0
+        while held < HELD_LEASES and world.must_serve(well):
+            if world.now >= until:
+                raise ViolationError(f"nobody is ACTIVE and stays so, although {well} are well")
+            self._run_a_lease(well)
+            held = held + 1 if world.is_served(well) else 0
+
+    def _voting_settles(self):
+        """Check that changes of the voters end, and full voting returns, once all are healthy."""
         world = self.world
         until = world.now + HEAL_BOUND_NS
         while not world.voters_settled():
             if world.now >= until:
                 raise ViolationError("a change of the voters does not end, although all are well")
-            world.run(world.now + LEASE_NS)
+            self._run_a_lease(world.nodes)
+        while not world.votes_in_full() and self._could_vote_in_full():
+            if world.now >= until:
+                raise ViolationError(f"full voting does not return: {world.reports()}")
+            self._run_a_lease(world.nodes)
+
+    def _could_vote_in_full(self):
+        """Return False for two voters, which never vote in full, or if one has lost its file."""
+        records = [node.record for node in self.world.nodes.values()]
+        return all(len(record.current.members) > 2 and not record.lost for record in records)
 
     def _barely_enough(self):
         """Return a gateway and just enough other nodes for a majority of every set in play."""
@@ -234,9 +330,17 @@ class Schedule(Courses):
         well = nodes
         if rng.random() < 0.5:
             well = self._barely_enough()
+        alone = [self.extra_rng.choice(world.gateways)]
+        if self.extra_rng.random() < 0.3 and world.must_serve(alone):
+            well = alone
         if not self._suffice_for_unwritten_sets(well):
             well = nodes
         world.say(f"{well} are mended")
+        world.has_impostor = False
+        if well != nodes and self.extra_rng.random() < 0.5:
+            world.split_ethernet(world.gateways)
+        else:
+            world.join_ethernet()
         network = world.network
         network.loss = network.slow = 0.0
         network.cut = {
@@ -261,11 +365,31 @@ class Schedule(Courses):
             node.disk_ns = MS
             world.start(node)
             world.pump(node)
-            world.start(node)  # A stop may have been waiting in its inbox.
         return well
 
 
 LEASE = Simulation("lease_schedule", Schedule, planted, MISTAKES, FOCUS, COURSES)
 
+
+def simulation_of(name):
+    """Return the simulation whose schedules all have this configuration."""
+    schedule = partial(Schedule, configuration=CONFIGURATIONS[name])
+    command = f"lease_schedule --configuration {name}"
+    return dataclasses.replace(LEASE, module=command, schedule=schedule)
+
+
+def main():
+    parser = LEASE.parser()
+    parser.add_argument("--configuration", choices=list(CONFIGURATIONS))
+    parser.add_argument("--situations", type=int, metavar="N")
+    arguments = parser.parse_args()
+    if arguments.situations:
+        seeds = range(arguments.seed, arguments.seed + arguments.situations)
+        print_situations(seeds, CONFIGURATIONS.get(arguments.configuration))
+        return
+    simulation = simulation_of(arguments.configuration) if arguments.configuration else LEASE
+    simulation.main(arguments)
+
+
 if __name__ == "__main__":
-    LEASE.main()
+    main()

@@ -10,6 +10,9 @@ from tests.simulation.lease_node import LEASE_NS, MS, RESTART_WAIT_NS
 class VoterFaults(Faults):
     """The general faults, plus those that concern the voter set."""
 
+    changes_voters: bool
+    """Whether the schedule has a kind of fault that changes the voters."""
+
     def _stale_voters(self):
         """Restart a node with an outdated voter set: three voters instead of five."""
         world = self.world
@@ -152,3 +155,11 @@ class VoterFaults(Faults):
         world.kill(node)
         node.record = None
         self._later(4 * LEASE_NS, lambda: world.start(node))
+
+    def _reinstall(self):
+        """Erase the disk of one of three founders, unless the voters have begun to change."""
+        world, node = self.world, self._any()
+        is_whole = all(self._has_file(each) for each in world.nodes.values())
+        if world.founders.id == 1 and is_whole and not (world.eras_lost or self.changes_voters):
+            world.reinstall(node)
+            self._later(4 * LEASE_NS, lambda: world.start(node))

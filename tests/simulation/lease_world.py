@@ -6,7 +6,10 @@ leaves its gate as it was, and a power cut closes it. `lease_engine` runs the no
 `lease_checks` has the checkers.
 """
 
+from functools import partial
 from random import Random
+
+from msgspec.structs import replace
 
 from cluster.lease.core import LeaseCore
 from cluster.lease.events import (
@@ -21,6 +24,7 @@ from cluster.lease.events import (
     PulsesAllowed,
     PulseSettings,
     Reconfigured,
+    RunAloneRequested,
     StopRequested,
     SyncdMessageReceived,
     VoterChangeRequested,
@@ -34,8 +38,10 @@ from tests.simulation.lease_node import (
     DRIFT_PPM,
     GROUP,
     HEARTBEAT_NS,
+    LEASE_NS,
     LEASE_NS_MAX,
     MS,
+    NOT_WON,
     RESTART_WAIT_NS,
     SEGMENTS,
     SETTLE_NS,
@@ -85,24 +91,10 @@ class World(Engine):
         if self.forget_era:
             era, durable, node.disk_era = 1, True, 0
         file = node.file or self.first_file(node)
-        params = LeaseParams(
-            node_id=node.id,
-            gateway=node.gateway,
-            voters=self.founders,
-            nodes=self.everybody,
+        params = replace(
+            node.params or self._params_by_hand(node),
             groups=file.groups,
             files_digest=file.digest,
-            settle_ns=SETTLE_NS,
-            heartbeat_ns=self.heartbeat_ns,
-            lease_ns=node.lease_ns,
-            restart_wait_ns=RESTART_WAIT_NS,
-            lease_ns_max=LEASE_NS_MAX,
-            beacon_ns=BEACON_NS,
-            drift_ppm=DRIFT_PPM,
-            unicast=self.unicast,
-            two_node=self.two_node,
-            damping=self.damping,
-            pledges=self.pledges,
             earlier_lease_ns=node.disk_longest_ns,
         )
         now_ns = node.local(self.now)
@@ -125,6 +117,27 @@ class World(Engine):
         self._beacon(node, node.process)
         self.pump(node)
 
+    def _params_by_hand(self, node):
+        """Return the parameters of a scripted test, which sets this world's attributes."""
+        return LeaseParams(
+            node_id=node.id,
+            gateway=node.gateway,
+            voters=self.founders,
+            nodes=self.everybody,
+            groups=(),
+            settle_ns=SETTLE_NS,
+            heartbeat_ns=self.heartbeat_ns,
+            lease_ns=node.lease_ns,
+            restart_wait_ns=RESTART_WAIT_NS,
+            lease_ns_max=LEASE_NS_MAX,
+            beacon_ns=BEACON_NS,
+            drift_ppm=DRIFT_PPM,
+            unicast=self.unicast,
+            two_node=self.two_node,
+            damping=self.damping,
+            pledges=self.pledges,
+        )
+
     def _store_longest_lease(self, node, process):
         """Raise the stored longest lease now, and lower it later, as `DiskWriter` does."""
         own_ns = max(node.lease_ns, LEASE_NS_MAX)
@@ -139,6 +152,8 @@ class World(Engine):
 
     def first_file(self, node):
         """Return the cluster.yaml that the node has until it is reconfigured."""
+        if node.params is not None:
+            return File(node.params.groups, node.params.files_digest)
         segments = self.segments if node.gateway else ()
         groups = (
             GroupParams(
@@ -181,6 +196,59 @@ class World(Engine):
             self.say(f"node {node.id} stops")
             node.inbox.append(StopRequested())
             self.pump(node)
+
+    def _finish(self, node, effects):
+        """Keep a stopping node running until its core may exit, as the daemon does."""
+        for effect in effects:
+            self._do(node, effect, node.local(self.now), NOT_WON)
+        self.at(self.now, partial(self._exit_when_done, node, node.process))
+
+    def _exit_when_done(self, node, process):
+        if node.process != process:
+            return
+        self.pump(node)
+        now_ns = node.local(self.now)
+        is_running = not node.todo and self.now >= node.paused_until
+        if is_running and node.core.may_exit(now_ns=now_ns):
+            super()._finish(node, node.core.handle(StopRequested(), now_ns=now_ns))
+        else:
+            self.at(self.now + 2 * MS, partial(self._exit_when_done, node, process))
+
+    def restart(self, *nodes):
+        for node in nodes:
+            self.kill(node)
+            self.start(node)
+
+    def reinstall(self, node):
+        """Switch a node off, and erase its disk."""
+        self.power_cut(node)
+        self.say(f"node {node.id} is erased")
+        self.eras_lost = True
+        node.disk_era = 0
+        node.record = VoterRecord.newcomer(self.founders)
+
+    def run_alone(self, node):
+        """Give the emergency command on a node."""
+        self._event(node, node.process, RunAloneRequested("token"))
+
+    def run_until(self, condition, leases):
+        """Run until the condition holds, or for that many leases. Return whether it holds."""
+        until = self.now + leases * LEASE_NS
+        while self.now < until and not condition():
+            self.run(self.now + MS)
+        return bool(condition())
+
+    def reports(self):
+        """Return each running node's part in pledges."""
+        return {node.id: node.core.view.pledge for node in self.nodes.values() if node.core}
+
+    def votes_in_full(self):
+        return not any(report.is_engaged for report in self.reports().values())
+
+    def store(self, node, group, announce_ns, accept_ns, won):
+        super().store(node, group, announce_ns, accept_ns, won)
+        if announce_ns:  # A sole voter can win and renew a lease in one call of its core.
+            won.pop(group, None)
 
     def move(self, node, target, wait_s, group=GROUP):
         if node.core is not None:

@@ -7,79 +7,35 @@ The options are those of `lease_schedule`:
 """
 
 from contextlib import nullcontext
-from functools import partial
 from random import Random
 
 from cluster.lease import voters
-from cluster.lease.events import PledgeParams, RunAloneRequested, StopRequested, VoterRecord
+from cluster.lease.events import PledgeParams
 from cluster.lease.ground import Quorum
 from cluster.lease.pledges import Pledges
 from cluster.lease.view import NodeView
 from hafw.config.sections import VoterSet
-from tests.simulation.lease_node import LEASE_NS, MS, NOT_WON, RESTART_WAIT_NS, ViolationError
+from tests.simulation.lease_node import (
+    ABSENT_NS,
+    LEASE_NS,
+    MS,
+    RESTART_WAIT_NS,
+    ViolationError,
+)
 from tests.simulation.lease_world import World
 from tests.simulation.runs import Simulation, patched
 
-ABSENT_NS = 2 * LEASE_NS
 PARAMS = PledgeParams(True, ABSENT_NS, 10 * ABSENT_NS, leave_ns_max=400 * MS, linger_ns=50 * MS)
 HEAL_LEASES = 50
 
 
 class PledgeWorld(World):
-    """A cluster in voter set 1 whose stopping nodes keep running until their cores may exit."""
+    """A cluster in voter set 1 with pledges, whose parameters a script may change."""
 
     pledges = PARAMS
 
     def __init__(self, rng, **shape):
-        super().__init__(rng, **shape)
-        self.founders = VoterSet(id=1, members=self.everybody)
-        for node in self.nodes.values():
-            node.record = VoterRecord(self.founders)
-
-    def store(self, node, group, announce_ns, accept_ns, won):
-        super().store(node, group, announce_ns, accept_ns, won)
-        if announce_ns:  # A sole voter can win and renew a lease in one call of its core.
-            won.pop(group, None)
-
-    def _finish(self, node, effects):
-        for effect in effects:
-            self._do(node, effect, node.local(self.now), NOT_WON)
-        self.at(self.now, partial(self._exit_if_done, node, node.process))
-
-    def _exit_if_done(self, node, process):
-        if node.process != process:
-            return
-        self.pump(node)
-        now_ns = node.local(self.now)
-        is_running = not node.todo and self.now >= node.paused_until
-        if is_running and node.core.may_exit(now_ns=now_ns):
-            super()._finish(node, node.core.handle(StopRequested(), now_ns=now_ns))
-        else:
-            self.at(self.now + 2 * MS, partial(self._exit_if_done, node, process))
-
-    def run_until(self, condition, leases):
-        """Run until the condition holds, or for that many leases. Return whether it holds."""
-        until = self.now + leases * LEASE_NS
-        while self.now < until and not condition():
-            self.run(self.now + MS)
-        return bool(condition())
-
-    def restart(self, *nodes):
-        for node in nodes:
-            self.kill(node)
-            self.start(node)
-
-    def run_alone(self, node):
-        """Give the emergency command on a node."""
-        self._event(node, node.process, RunAloneRequested("token"))
-
-    def reinstall(self, node):
-        """Switch a node off, and erase its disk."""
-        self.power_cut(node)
-        self.say(f"node {node.id} is erased")
-        self.eras_lost = True
-        node.disk_era = 0
-        node.record = VoterRecord.newcomer(self.founders)
+        super().__init__(rng, first_set=1, **shape)
 
     def cut(self, pairs):
         """Cut exactly these (from, to) pairs."""
@@ -92,15 +48,8 @@ class PledgeWorld(World):
         others = set(self.nodes) - {node_id}
         self.cut({(node_id, other) for other in others} | {(other, node_id) for other in others})
 
-    def reports(self):
-        """Return each running node's part in pledges."""
-        return {node.id: node.core.view.pledge for node in self.nodes.values() if node.core}
-
     def sole_voters(self):
         return [node for node, report in self.reports().items() if report.sole]
-
-    def votes_in_full(self):
-        return not any(report.is_engaged for report in self.reports().values())
 
 
 class Openings:

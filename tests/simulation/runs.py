@@ -125,14 +125,17 @@ class Simulation(Generic[W]):
             kinds = ", ".join(sorted(set(self.focus.get(self.focus_of(mistake), ("all",)))))
             yield f"| `{mistake}`: {sentence} | {took or f'not in {most}'} | {kinds} |"
 
-    def main(self):
+    def parser(self):
         parser = argparse.ArgumentParser(description="Replay one schedule with its trace.")
         parser.add_argument("--table", type=int, metavar="N")
         parser.add_argument("--many", type=int, metavar="N")
         parser.add_argument("--seed", type=int, default=0)
         parser.add_argument("--mistake", choices=sorted(self.mistakes))
         parser.add_argument("--focus", choices=sorted(self.focus))
-        arguments = parser.parse_args()
+        return parser
+
+    def main(self, arguments=None):
+        arguments = arguments or self.parser().parse_args()
         if arguments.table:
             for line in self.table(arguments.table):
                 sys.stdout.write(f"{line}\n")
@@ -162,6 +165,7 @@ class Simulation(Generic[W]):
                 except ViolationError as error:
                     found += 1
                     sys.stdout.write(f"{error}\n")
+                    sys.stdout.flush()
                 if seed % COLLECT_EVERY == 0:
                     gc.collect()
         took_ms = (time.process_time() - begun) * 1000 / many

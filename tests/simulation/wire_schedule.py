@@ -6,14 +6,13 @@ which keeps it short:
 """
 
 from contextlib import nullcontext
-from functools import partial
 from random import Random
 
 from msgspec.structs import replace
 
-from cluster.lease.events import LogEvent, LookResult, LookRound, PledgeRecord, UnreadableDatagram
+from cluster.lease.events import PledgeRecord, UnreadableDatagram
+from tests.simulation.guarantees import HEARTBEAT_NS, PAIR, TakeOverGuarantee
 from tests.simulation.lease_node import LEASE_NS, MS, RESTART_WAIT_NS, File, ViolationError
-from tests.simulation.pair_world import HEARTBEAT_NS, PAIR
 from tests.simulation.pledge_schedule import HEAL_LEASES, PARAMS, PledgeWorld
 from tests.simulation.runs import Simulation
 
@@ -39,28 +38,15 @@ FILES = {
 STALE_FILES = ("stale pledge", "stale command", "two permissions")
 
 
-class WireWorld(PledgeWorld):
+class WireWorld(PledgeWorld, TakeOverGuarantee):
     """Two gateways and a witness, on an Ethernet that can be split between the gateways."""
 
     def __init__(self, rng, files="full voting", *, fallback=True, **shape):
         super().__init__(rng, gateways=(GW1, GW2), witnesses=(WITNESS,), **shape)
-        self.heartbeat_ns = HEARTBEAT_NS
         self.allowing = (GW1, GW2) if fallback else ()
         self.lone_takeover = fallback
-        self.is_split = False
-        self.with_hosts = {GW1, GW2}
-        """The gateways whose neighbours answer."""
-        self.has_impostor = False
-        """Whether a host answers for the VIPs."""
         self.has_old_keys = False
-        self.cannot_ask = False
-        self.rounds = 0
-        self.overlaps = 0
-        self._apart_at = 0
-        self._unheard_at = 0
-        self._may_overlap = files in STALE_FILES
-        self._found = {}
-        self._latest = {}
+        self.may_overlap = files in STALE_FILES
         for node in self.nodes.values():
             pledge = replace(AGREED, **FILES[files].get(node.id, {}))
             node.record = replace(node.record, pledge=pledge)
@@ -77,99 +63,25 @@ class WireWorld(PledgeWorld):
 
     def split(self, node_id, with_hosts):
         """Cut a gateway off from the other nodes, on the Ethernet too."""
-        self.say(f"the Ethernet is split, and {with_hosts} have hosts")
         self.isolate(node_id)
-        self.is_split = True
-        self.with_hosts = set(with_hosts)
+        self.split_ethernet(with_hosts)
 
     def join(self):
-        """Connect the Ethernet. The heartbeats stay as they are."""
-        self.say("the Ethernet is whole")
-        self.is_split = False
-        self.with_hosts = {GW1, GW2}
+        """Connect the Ethernet, and plug all cables in. The heartbeats stay as they are."""
+        self.join_ethernet()
         for node in self.nodes.values():
             if node.segments_down:
                 self.carrier(node, frozenset())
 
-    def holders(self, group=1):
-        return [node for node in self.gateways if self.announces(self.nodes[node], group)]
-
-    def run(self, until):
-        if not self._is_connected():
-            self._apart_at = until
-        if self.has_old_keys or self.network.cut.intersection(PAIR):
-            self._unheard_at = until
-        super().run(until)
-
-    # ---- the wire -----------------------------------------------------------------------------
-
-    def _is_connected(self):
-        dead = self.nodes[GW1].segments_down | self.nodes[GW2].segments_down
-        return not self.is_split and dead != SEGMENTS
+    def observe(self):
+        super().observe()
+        if self.has_old_keys:
+            self._impair(PAIR, self.now)
 
     def _transmit(self, node, peer, sent):
         if self.has_old_keys and GW1 in (node.id, peer.id):
             sent = UnreadableDatagram(), False, b""
         super()._transmit(node, peer, sent)
-
-    def _do(self, node, effect, decided_ns, won):
-        if type(effect) is LogEvent and effect.event == "took_over_alone":
-            self._may_overlap = True
-        if type(effect) is not LookRound:
-            super()._do(node, effect, decided_ns, won)
-            return
-        self.rounds += 1
-        self._found.setdefault((node.id, effect.group), {})
-        self._latest[node.id, effect.group] = effect
-        self.at(self.now + self.rng.randrange(2 * MS), partial(self._ask, node, effect))
-        self.at(self.now + effect.length_ns, partial(self._end_round, node, node.process, effect))
-
-    def _ask(self, node, effect):
-        found = self._found.get((node.id, effect.group), {})
-        if self.cannot_ask:
-            found.update(unsent=True, neighbour=True)  # The requests of hosts still arrive.
-            return
-        other = self.nodes[3 - node.id]
-        live = set(effect.segments) - node.segments_down
-        if live and effect.asks_neighbours and node.id in self.with_hosts:
-            found["neighbour"] = True
-        reaches_other = live - other.segments_down and not self.is_split
-        if (live and self.has_impostor) or (reaches_other and self.announces(other, effect.group)):
-            found["vip"] = "192.0.2.254"
-        if reaches_other and effect.competes and node.id < other.id:
-            self._found.get((other.id, effect.group), {})["rival"] = True
-
-    def _end_round(self, node, process, effect):
-        if self._latest[node.id, effect.group] is not effect:
-            return
-        if self.now < node.paused_until:
-            self.at(node.paused_until, partial(self._end_round, node, process, effect))
-            return
-        found = self._found.pop((node.id, effect.group))
-        self.say(f"node {node.id} has looked for {effect.group}: {found}")
-        self._event(node, process, LookResult(effect.group, **found))
-
-    # ---- checkers -----------------------------------------------------------------------------
-
-    def store(self, node, group, announce_ns, accept_ns, won):
-        """Apply all of the lease's checkers until a gateway has used the weaker guarantee."""
-        if self._may_overlap or node.core.view.pledge.paired:
-            self._may_overlap = True
-            self.eras_lost = True  # Epochs need not grow from one side of a split to the other.
-            node.given.clear()
-            node.owed.clear()
-        was_open = self.announces(node, group)
-        super().store(node, group, announce_ns, accept_ns, won)
-        if len(self.holders(group)) == 2 and not was_open:
-            self.overlaps += 1
-            if self.now > self._apart_at + LOOK_NS:
-                raise ViolationError(f"both announce {group} on a connected Ethernet")
-
-    def _check_exclusive(self, node, group):
-        if not self._may_overlap:
-            super()._check_exclusive(node, group)
-        elif len(self.holders(group)) == 2 and self.now > self._unheard_at + OVERLAP_NS:
-            raise ViolationError(f"both announce {group}, and each can hear the other")
 
 
 RETURN_KINDS = ("boot", "boot", "crash", "impostor", "join", "restart", "restart_both", "stop")
