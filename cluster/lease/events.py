@@ -70,6 +70,8 @@ class GroupParams(msgspec.Struct, frozen=True):
     """The group's segments that carry heartbeats between all its candidates."""
     look_segments: tuple[str, ...] = ()
     """The Ethernet segments with VIPs, required ones first (`cluster.lease.look`)."""
+    upstream_segments: frozenset[str] = frozenset()
+    """The segments with an upstream check, through which the group reaches its providers."""
 
     @property
     def label(self) -> str:
@@ -276,6 +278,7 @@ class LeaseParams(msgspec.Struct, frozen=True):
                     subjects=group_subjects(config, group_name, node_name),
                     heartbeat_segments=_heartbeat_segments(config, group_name),
                     look_segments=_look_segments(config, group_name),
+                    upstream_segments=frozenset(group.upstream),
                 )
                 for group_name, group in config.groups.items()
             ),

@@ -11,6 +11,8 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from cluster.lease.burden import WHOLE_GROUP, Burden, WeighedFault, burden_of
 from cluster.lease.events import (
     NS_PER_MS,
@@ -28,6 +30,7 @@ from hafw.ipc.messages import SEGMENT_WEIGHT, Fault
 
 FAMILIES = (4, 6)
 MISSING_ROUTE_BEATS = 3
+_UPSTREAM = "upstream"
 _POLICY_WEIGHTS = {
     fitness.NO_POLICY.code: 8 * WHOLE_GROUP,
     fitness.POLICY_OUTDATED.code: SEGMENT_WEIGHT,
@@ -77,7 +80,7 @@ class FaultScale:
         why = leased.UPSTREAM_CHECK_FAILS(group=self._group.label, segment=segment)
         weight = self._weights.get(segment, SEGMENT_WEIGHT)
         settle_ns = self._group.upstream_ns
-        return WeighedFault("upstream", why, weight, segment, soft=True, settle_ns=settle_ns)
+        return WeighedFault(_UPSTREAM, why, weight, segment, soft=True, settle_ns=settle_ns)
 
     def reported(self, fault: Fault, stopped: Collection[int] = ()) -> WeighedFault:
         """Return a fault that hafwd has found, with its weight.
@@ -110,6 +113,24 @@ class FaultScale:
         if why.kind is fitness.GATE_MISSING and not weight:
             return WeighedFault(f"{name} {segment}", why, SEGMENT_WEIGHT)  # Never harmless.
         return WeighedFault(name, why, weight, segment)
+
+    def weigh_lost_providers(self, faults: list[WeighedFault]) -> list[WeighedFault]:
+        """Return the faults, made heavier than a lost address family if no provider is reached.
+
+        A gateway that lacks one of two families still forwards the other one to a provider.
+        """
+        uplinks = {name for name in self._group.upstream_segments if self._weights.get(name)}
+        broken = {fault.segment for fault in faults if fault.dead or fault.name == _UPSTREAM}
+        if len(self._group.families) < 2 or not uplinks or not uplinks <= broken:
+            return faults
+        missing = self._family_weight() + 1 - sum(self._weights[name] for name in uplinks)
+        if missing <= 0:
+            return faults
+        raised = min(uplinks)
+        return [
+            replace(fault, weight=fault.weight + missing) if fault.segment == raised else fault
+            for fault in faults
+        ]
 
     def subjects(self, fault: WeighedFault) -> set[str]:
         """Return the subjects whose change may explain a fault (`cluster.lease.settling`)."""
@@ -294,6 +315,7 @@ class FitnessTracker:
         self._recomputed = True
         for index in self.groups:
             found = self._without_waived(index, self._faults_of(index))
+            found = self._scales[index].weigh_lost_providers(found)
             self.optional += [fault for fault in found if not fault.weight]
             if faults := [fault for fault in found if fault.weight]:
                 self.burdens[index] = burden_of(faults)

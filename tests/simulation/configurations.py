@@ -143,6 +143,7 @@ class ClusterFile:
             f"    index: {index}",
             f"    vrid: {index}",
             f"    order: [{', '.join(map(self.name_of, order))}]",
+            "    upstream: {wan: {address: 198.51.100.100}}",
             "    vips:",
             f"      lan: [192.0.2.{host}, 'fd01::{host}']",
             f"      wan: [198.51.100.{host}, 'fd02::{host}']",

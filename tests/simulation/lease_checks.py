@@ -5,6 +5,7 @@ They know nothing about how the core decides.
 """
 
 from cluster.lease.events import NEWCOMER, OwnFaults, VoterRecord
+from cluster.lease.fitness import FAMILIES
 from cluster.lease.move_requests import FORCE_MS
 from cluster.lease.wire import LeaseRelease
 from hafw.config.sections import VoterSet
@@ -331,10 +332,18 @@ class Judged:
             or self.network_disturbed_at > calm_from
         ):
             return
-        if self._hard_faults(target) < self._hard_faults(node):
+        has_fewer_faults = self._hard_faults(target) < self._hard_faults(node)
+        if has_fewer_faults and not self._reaches_provider(node, group):
             return  # The target forwards what the holder cannot, so the group will not come back.
         if any(index == group for index, _ in target.unanswered):
             raise ViolationError(f"node {node.id} gave {group} to {target.id}, no better off")
+
+    @staticmethod
+    def _reaches_provider(node, group):
+        """Return True if the node forwards at least one address family to a provider."""
+        if node.unfit or node.unfiltered or node.routeless >= set(FAMILIES):
+            return False
+        return all(index != group for index, _ in node.unanswered)
 
     @staticmethod
     def _hard_faults(node):

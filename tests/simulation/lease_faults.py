@@ -17,7 +17,7 @@ from tests.simulation.lease_node import (
     LEASE_NS,
     MS,
     RESTART_WAIT_NS,
-    SEGMENTS,
+    UPLINK,
     UPSTREAM_NS,
     File,
 )
@@ -490,10 +490,10 @@ class Faults:
             self.world.move(holder, self.rng.choice(targets), 0.3, group)
 
     def _upstream(self):
-        """Fail a segment's upstream check on one gateway or all: once, repeatedly or for good."""
-        world, rng, segment = self.world, self.rng, self.rng.choice(SEGMENTS)[0]
+        """Fail the upstream check on one gateway or all: once, repeatedly or for good."""
+        world, rng = self.world, self.rng
         groups = rng.choice((tuple(world.lanes), (self._group(),)))
-        silent = frozenset((group, segment) for group in groups)
+        silent = frozenset((group, UPLINK) for group in groups)
         checked = [node for node in world.nodes.values() if node.gateway]
         if rng.random() < 0.6:
             checked = [rng.choice((self._holder_or_any(groups[0]), rng.choice(checked)))]

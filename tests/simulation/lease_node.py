@@ -23,6 +23,8 @@ PPM = 1_000_000
 GROUP = 1
 SECOND_GROUP = 2
 SEGMENTS = (("lan", "lan0"), ("wan", "wan0"))
+UPLINK = "wan"
+"""The segment with the upstream check."""
 HEARTBEAT_NS = 25 * MS
 LEASE_NS = 80 * MS
 LEASE_NS_MAX = 100 * MS

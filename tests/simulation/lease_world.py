@@ -45,6 +45,7 @@ from tests.simulation.lease_node import (
     RESTART_WAIT_NS,
     SEGMENTS,
     SETTLE_NS,
+    UPLINK,
     UPSTREAM_NS,
     File,
 )
@@ -164,6 +165,7 @@ class World(Engine):
                 FAMILIES,
                 weights=self.weights,
                 heartbeat_segments=frozenset(name for name, _ in segments),
+                upstream_segments=frozenset({UPLINK}),
             )
             for at in self.lanes.values()
         )

@@ -13,6 +13,7 @@ import pytest
 
 from cluster.lease import burden, switch_wait
 from cluster.lease.burden import Burden, Comparison, Cost
+from cluster.lease.fitness import FaultScale
 from cluster.lease.handover import HandOver
 from cluster.lease.view import NodeView
 from hafw.conditions.model import UNCLASSIFIED
@@ -369,3 +370,33 @@ def test_with_a_shared_upstream_failure_only_a_further_fault_moves_the_group(rou
     world.nodes[2].synced = True
     world.run(4000 * MS)
     assert [node for _, node, _ in world.takeovers] == holders
+
+
+def holders_beside_a_dead_uplink(segments):
+    """Take the holder's IPv6 route, while the BACKUP's upstream check fails."""
+    world = World(Random(1), gateways=(1, 2), witnesses=(9,))
+    world.segments += tuple((f"vlan{number}", f"vlan{number}") for number in range(segments - 2))
+    for node in world.nodes.values():
+        world.start(node)
+    world.run(400 * MS)
+    world.nodes[2].synced = False
+    world.upstream(world.nodes[2], frozenset({(GROUP, "wan")}))
+    world.lack(world.nodes[1], routeless=frozenset({6}))
+    world.run(1300 * MS)
+    world.nodes[2].synced = True
+    world.run(1800 * MS)
+    return [node for _, node, _ in world.takeovers]
+
+
+@pytest.mark.parametrize("segments", [2, 5])
+def test_a_gateway_that_lacks_one_family_is_not_left_for_one_without_a_provider(segments):
+    assert holders_beside_a_dead_uplink(segments) == [1]
+
+
+@pytest.mark.parametrize("segments", [2, 5])
+def test_a_move_to_a_gateway_without_a_provider_is_caught(segments):
+    with (
+        patched(FaultScale, "weigh_lost_providers", lambda _scale, faults: faults),
+        pytest.raises(AssertionError, match="no better off"),
+    ):
+        holders_beside_a_dead_uplink(segments)
