@@ -80,6 +80,7 @@ def ranked_successors(view: NodeView, group: GroupParams, now_ns: int) -> list[i
         and view.synced(node, index, now_ns)
         and not view.is_deaf(node)
         and not view.lacks_votes(node, now_ns)
+        and not _is_losing_its_vote(view, node, now_ns)
         and view.may_replace(node, own, index, now_ns)
     ]
     damped = view.flaps.damped(index, now_ns)
@@ -92,6 +93,22 @@ def ranked_successors(view: NodeView, group: GroupParams, now_ns: int) -> list[i
         )
 
     return sorted(fit, key=preference)
+
+
+def _is_losing_its_vote(view: NodeView, node: int, now_ns: int) -> bool:
+    """Return True if a voter set without `node` is stored by a reachable majority of that set.
+
+    Until then the removal may wait for ever, and must not keep a group on a faulty holder.
+    """
+    newest = {view.params.node_id: (view.voters_next or view.voters).members}
+    for peer in view.alive_peers(now_ns):
+        if peer.beat is not None:
+            newest[peer.node_id] = (peer.beat.next or peer.beat.voters).members
+    for members in newest.values():
+        stored_by = [voter for voter in members if newest.get(voter) == members]
+        if node not in members and 2 * len(stored_by) > len(members):
+            return True
+    return False
 
 
 class ConditionTimer:
