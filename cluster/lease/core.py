@@ -232,19 +232,22 @@ class LeaseCore:
                 return effects + self._stop(now_ns)
             case _:
                 assert_never(event)
-        return effects + self._tick(now_ns)
+        return effects + self._tick(now_ns, has_read_input=False)
 
     def tick(self, *, now_ns: int) -> list[Effect]:
-        """Advance the timers and return the effects. This is cheap, and safe at any time."""
+        """Advance the timers and return the effects. This is cheap, and safe at any time.
+
+        The caller first passes the datagrams that have arrived to `handle`.
+        """
         self.notice_stall(now_ns)
         self.steady.catch_up()
-        return self._tick(now_ns)
+        return self._tick(now_ns, has_read_input=True)
 
     def notice_stall(self, now_ns: int) -> None:
         """Record that the loop runs, and a stall if it has not run for too long."""
         self.stalls.on_turn(now_ns, self.steady.pulsed_ns())
 
-    def _tick(self, now_ns: int) -> list[Effect]:
+    def _tick(self, now_ns: int, *, has_read_input: bool) -> list[Effect]:
         """Advance the timers, once the native renewals have been applied."""
         view = self.view
         pace = self.view.pace
@@ -261,19 +264,19 @@ class LeaseCore:
             view.beat_soon = False
             if not self.steady.rests:  # Any news ends the rest, and is then sent at once.
                 pace.soon(now_ns)
+        reads_backlog = False
         if view.pair is not None:
+            reads_backlog = view.pair.reads_backlog(now_ns, has_read_input=has_read_input)
             holding = any(group.active for group in self.groups.values())
             if view.pair.retry_due(now_ns, holding=holding):
                 pace.immediately(now_ns)
-        if pace.unsent and view.pair is not None and now_ns < view.pair.caught_up_ns:
-            pace.immediately(view.pair.caught_up_ns)
-        elif pace.unsent:
+        if pace.unsent and not reads_backlog:
             for node, grant in pace.owed(now_ns, follows=self._follows()):
                 effects.append(view.send(node, grant))
         self.steady.review(now_ns)
-        if now_ns >= pace.next_ns:
+        if now_ns >= pace.next_ns and not (reads_backlog and self._follows()):
             effects += self._beat(now_ns)
-        view.ticked(now_ns, pace.next_ns)
+        view.ticked(now_ns, pace.due_ns)
         return effects + self._raise_era(now_ns)
 
     def deadline(self, *, now_ns: int) -> int:
@@ -282,6 +285,9 @@ class LeaseCore:
         A shell that allows pulses must also observe `SteadyState.deadline`.
         """
         first_ns = self.view.next_tick_ns(now_ns, self.view.pace.next_ns)
+        pledge_ns = None if self._pledges is None else self._pledges.deadline()
+        if pledge_ns is not None:
+            first_ns = min(first_ns, pledge_ns)
         change_ns = self.voters.deadline()
         if change_ns is not None and change_ns > now_ns:
             first_ns = min(first_ns, change_ns)
@@ -444,12 +450,7 @@ class LeaseCore:
     # ---- heartbeats ---------------------------------------------------------------------------
 
     def _follows(self) -> bool:
-        """Return True if this node may align its heartbeats with a holder's.
-
-        It may unless it holds or claims a lease itself, or is in two-node mode.
-        """
-        if self.view.pair is not None:
-            return False
+        """Return True if this node has no lease or claim, and so aligns with a holder."""
         for group in self.groups.values():
             if group.proposer.held is not None or group.proposer.claim is not None:
                 return False

@@ -39,6 +39,11 @@ class HeartbeatTimer:
         self.unsent: list[tuple[int, LeaseAccepted]] = []
         """The unsent grants, each with its recipient."""
 
+    @property
+    def due_ns(self) -> int:
+        """When the next heartbeat is due, not counting the sixteenth that an aligned node adds."""
+        return min(self.next_ns, self._last_ns + self._heartbeat_ns)
+
     def set_interval(self, heartbeat_ns: int, now_ns: int) -> None:
         """Make a heartbeat due now, and send the following ones at this interval."""
         self._heartbeat_ns = heartbeat_ns

@@ -15,6 +15,7 @@ Safety rests on these rules, and not on when a pledge is requested or given back
 3. A gateway counts only a pledge for its current term.
 4. It shows a higher term only when that is on its disk, and the leases that it held alone have
    ended. Only a higher term frees the voter, or a gateway that can no longer count pledges.
+   Until it shows that term, it may go back to the earlier one and count the pledge again.
 5. Promises and the era move with the vote, in both directions, so that epochs still grow.
 6. Neither node stores a next voter set while the pledge lasts, and no pledge begins during a
    change. No other set can therefore take effect, and a later set shows that the pledge is over.
@@ -85,6 +86,10 @@ class Pledges:
         """When the grants from before this node's pledge end, or 0 once they have ended."""
         self._leases_end_ns = view.votes_from_ns if stored.term > 1 else 0
         """When the leases of earlier terms end, or 0 once they have ended."""
+        self._reserve: PledgeRecord | None = None
+        """The pledge that this node no longer counts, until it shows the next term."""
+        self._renewals = 0
+        """How often this node's leases had been renewed at the last review of the reserve."""
         self._absences = AbsenceTimers(params.absent_ns, now_ns)
         self._last_partner = params.partner
         """The partner, also after the fallback was turned off: a survivor must keep forwarding."""
@@ -108,7 +113,7 @@ class Pledges:
     def tick(self, now_ns: int) -> list[Effect]:
         """Take the next step, and return the changes to log. `VoterChange` writes the file."""
         view = self._view
-        if now_ns < self._review_ns and not view.stopping:
+        if now_ns < self._review_ns and not view.stopping and self._reserve is None:
             return []
         self._review_ns = now_ns + view.params.heartbeat_ns // 2
         contacts = self._contacts(now_ns)
@@ -123,6 +128,14 @@ class Pledges:
             return []
         view.beat_soon = True
         return _changes_to_log(before, view.pledge)
+
+    def deadline(self) -> int | None:
+        """Return when a lease will need the pledge that is being given back, or None."""
+        if self._reserve is None:
+            return None
+        leases = [group.proposer.held for group in self._groups.values()]
+        margin_ns = self._view.params.heartbeat_ns // 2
+        return min((lease.deadline_ns - margin_ns for lease in leases if lease), default=None)
 
     def force_refusal(self, now_ns: int) -> str:
         """Return why an operator may not make this node the sole voter, or an empty string."""
@@ -417,6 +430,8 @@ class Pledges:
     ) -> None:
         """Ask for a pledge, count it, or give it back."""
         view = self._view
+        if self._reserve is not None:
+            self._review_reserve(self._reserve, now_ns)
         if self._is_sole() and self._is_overruled(contacts, present):
             self._giver = 0
             self._forget_history()
@@ -485,15 +500,41 @@ class Pledges:
     def _enter_stored_term(self, now_ns: int) -> None:
         """Stop counting a pledge once the next term is on disk, and then wait (rule 4)."""
         if self._stored_term() > self._term:
+            if self._giver and not self._pledged_to:
+                self._reserve = replace(self._wanted, term=self._term, giver=self._giver)
             self._term = self._stored_term()
             self._giver = 0
             self._leases_end_ns = max(self._view.votes_from_ns, self._last_grant_ns())
-        if self._leases_have_ended(now_ns):
+        if self.deadline() is None and self._leases_have_ended(now_ns):
             self._leases_end_ns = 0
+            self._reserve = None
+
+    def _review_reserve(self, reserve: PledgeRecord, now_ns: int) -> None:
+        """Count the pledge again before a lease ends, or give it up when a majority renews one.
+
+        The next term thus leaves just after an answer, when it is least likely to be lost.
+        """
+        renewals = sum(group.renewals for group in self._groups.values())
+        is_renewed = renewals > self._renewals
+        self._renewals = renewals
+        needed_ns = self.deadline()
+        if not self._voters.is_stable or reserve.voters_id != self._view.voters.id:
+            self._reserve = None  # Rule 6.
+        elif needed_ns is not None and now_ns >= needed_ns:
+            self._reserve = None
+            self._term = reserve.term
+            self._giver = reserve.giver
+            self._store(replace(self._wanted, term=reserve.term, giver=reserve.giver))
+        elif is_renewed and self._leases_have_ended(now_ns):
+            self._reserve = None
+            self._view.pace.immediately(now_ns)
 
     def _stored_term(self) -> int:
-        """Return the term that is on disk."""
-        return self._voters.record.pledge.term
+        """Return the term that is on disk, or 0 if a write may replace it by an earlier one."""
+        voters = self._voters
+        if voters.is_writing or voters.error or self._wanted.term < voters.record.pledge.term:
+            return 0
+        return voters.record.pledge.term
 
     def _leases_have_ended(self, now_ns: int) -> bool:
         """Return True if no lease of this node can rest on a pledge of an earlier term."""

@@ -34,11 +34,13 @@ heartbeats``.
 A node grants its own request only in the iteration after the one that sent it. Only then does it
 know that the request left in time, and so has restarted the timer of a peer that can receive.
 
-When the peer is heard again after a gap, less than T/2 of the lease may remain, so a second cut
-would end it. The holder therefore asks for a renewal at once. It also repeats its request quickly
-towards the end of the gap, in case the peer's heartbeat is the last datagram of a short contact.
-A node that was late first reads its backlog and then grants only the newest request, because each
-outdated grant would end the holder's silence without extending its lease.
+A datagram without a fresh grant ends the holder's silence but does not extend its lease, so a
+second gap could end that lease. Three rules avoid such datagrams:
+
+- A node without a lease sends its heartbeats with its grants (`cluster.lease.heartbeat_timer`).
+  The sixteenth of a heartbeat that it waits for a request counts towards its `late_ns`.
+- A node that was late reads its backlog first, and then grants only the newest request.
+- The holder repeats its request quickly towards the end of a gap, and at once after the gap.
 """
 
 from __future__ import annotations
@@ -52,8 +54,6 @@ if TYPE_CHECKING:
 
     from cluster.lease.events import GroupParams, LeaseParams
 
-BACKLOG_NS = 500_000
-"""How long a node that was late reads requests before it answers."""
 RETRIES_PER_HEARTBEAT = 8
 """How often a holder repeats its request shortly before it may continue alone."""
 
@@ -87,8 +87,8 @@ class PeerSilenceTimer:
         self._transit_ns = heartbeat_ns // 4 + 2 * self.late_ns
         self._heard_by_ns = now_ns
         """When the peer has read the heartbeat that followed our latest delay, if it can."""
-        self.caught_up_ns = now_ns
-        """Until when this node reads the requests that arrived during its latest delay."""
+        self._has_backlog = False
+        """True until this node has read the requests that arrived during its latest delay."""
         self._is_peer_bystander = False
         self._retry_from_ns = max(self._gap_ns, self._hold_ns - self._gap_ns)
         self._retry_interval_ns = heartbeat_ns // RETRIES_PER_HEARTBEAT
@@ -141,6 +141,14 @@ class PeerSilenceTimer:
         """Ask for another tick as soon as the effects of this one have been carried out."""
         self._again_ns = now_ns + 1
 
+    def reads_backlog(self, now_ns: int, *, has_read_input: bool) -> bool:
+        """Return True if grants must wait for the tick that follows the waiting datagrams."""
+        if has_read_input:
+            self._has_backlog = False
+        elif self._has_backlog:
+            self.tick_again(now_ns)
+        return self._has_backlog
+
     def wait(self, now_ns: int) -> int | None:
         """End a loop iteration. Return when `alone` may change or a retry is due, or None."""
         if self._iteration_overran(now_ns):
@@ -162,7 +170,7 @@ class PeerSilenceTimer:
         """Restart the silence timer, because the peer may have taken our delay for silence."""
         self._silent_since_ns = now_ns
         self._heard_by_ns = now_ns + self._transit_ns
-        self.caught_up_ns = now_ns + BACKLOG_NS
+        self._has_backlog = True
 
     # ---- answers ------------------------------------------------------------------------------
 

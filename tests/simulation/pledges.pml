@@ -31,6 +31,8 @@ byte votes[2];
 bool alone[2];          /* A lease runs that rests on the gateway's own vote only. */
 bool sole[2], disk_sole[2];
 byte term[2], disk_term[2], shown_term[2];
+bool reserve[2];        /* The gateway counted a pledge in the term before, and may go back to it. */
+bool goes_back[2];      /* A write of the earlier term is pending. */
 
 /* Voters. */
 byte to[3] = NOBODY, disk_to[3] = NOBODY;
@@ -61,7 +63,7 @@ proctype pair(byte n; byte g) {
         with_gateway[n] = true }
     :: d_step { GRANTS(n, g) -> expire(n, g) }
     /* Rule 2. The term may come from an old heartbeat. */
-    :: atomic { n != g && to[n] == NOBODY && disk_to[n] == NOBODY && (n == 2 || !sole[n]) ->
+    :: atomic { n != g && to[n] == NOBODY && disk_to[n] == NOBODY && (n == 2 || !(sole[n] || reserve[n])) ->
         to[n] = g;
         to_term[n] = 0;
         do
@@ -92,10 +94,15 @@ proctype gateway(byte g) {
     /* Rule 4: store the next term, stop counting, wait, and show the term. */
     :: d_step { disk_term[g] == term[g] && term[g] < TERMS ->
         disk_term[g]++; disk_sole[g] = false }
-    :: d_step { disk_term[g] > term[g] || (MISTAKE == 7 && term[g] < TERMS) ->
-        term[g]++; sole[g] = false }
+    :: d_step { (disk_term[g] > term[g] && (!goes_back[g] || MISTAKE == 10)) ||
+                (MISTAKE == 7 && term[g] < TERMS) ->
+        term[g]++; reserve[g] = sole[g]; sole[g] = false }
     :: d_step { shown_term[g] < term[g] && (!alone[g] || MISTAKE == 8) ->
-        shown_term[g] = term[g] }
+        shown_term[g] = term[g]; reserve[g] = reserve[g] && MISTAKE == 9 }
+    /* Rule 4: go back to the earlier term instead of showing the next. The disk follows later. */
+    :: d_step { reserve[g] && term[g] == disk_term[g] && !goes_back[g] ->
+        term[g]--; sole[g] = true; reserve[g] = false; goes_back[g] = true }
+    :: d_step { goes_back[g] -> disk_term[g]--; disk_sole[g] = true; goes_back[g] = false }
     /* The lease that was held alone ends, while a majority may have renewed it. */
     :: d_step { alone[g] -> alone[g] = false }
     od
@@ -108,7 +115,9 @@ proctype machine(byte n) {
         to[n] = disk_to[n];
         to_term[n] = disk_to_term[n];
         if
-        :: n < 2 -> sole[n] = disk_sole[n]; term[n] = disk_term[n]
+        :: n < 2 ->
+            sole[n] = disk_sole[n]; term[n] = disk_term[n];
+            reserve[n] = false; goes_back[n] = false
         :: else
         fi }
     od

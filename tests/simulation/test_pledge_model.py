@@ -17,6 +17,8 @@ MISTAKES = {
     6: "a voter takes its vote back unasked",
     7: "a term is shown but not stored",
     8: "a term is shown while a lease held alone runs",
+    9: "a gateway goes back to a pledge after it has shown the next term",
+    10: "a term is shown while a pending write replaces it by the earlier one",
 }
 
 
