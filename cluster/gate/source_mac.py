@@ -22,6 +22,7 @@ from typing import NamedTuple
 from cluster.gate.deadlines import pinned_map_id
 from cluster.gate.own_packets import address_key
 from cluster.gate.program import GROUP_INDEX_MAX, Hook
+from hafw.attraction.model import eui64_link_local
 from hafw.config.model import ClusterConfig
 from hafw.errors import KernelError
 from hafw.kernel import bpf
@@ -41,11 +42,14 @@ class SourceMacs(NamedTuple):
     sources: dict[IPv4Address | IPv6Address, int]
     """The group index of each of the cluster's addresses; 0 if it keeps the node's own MAC."""
 
+    def sources_on(self, own_mac: str) -> dict[IPv4Address | IPv6Address, int]:
+        """Return `sources` and the sender of `cluster.gate.look_answer`, which has no socket."""
+        return self.sources | {eui64_link_local(own_mac): 0}
+
     def program_name(self, own_mac: str) -> str:
         """Return the name of the program for an interface with this MAC."""
-        text = str(
-            (own_mac, sorted(self.virtual_macs.items()), sorted(self.sources.items(), key=str))
-        )
+        sources = sorted(self.sources_on(own_mac).items(), key=str)
+        text = str((own_mac, sorted(self.virtual_macs.items()), sources))
         return _PREFIX + hashlib.sha256(text.encode()).hexdigest()[:7]
 
 
@@ -91,9 +95,8 @@ def load_source_mac_program(settings: SourceMacs, own_mac: str, gate_fd: int) ->
     macs = [settings.virtual_macs.get(index, "00" * 6) for index in range(GROUP_INDEX_MAX + 1)]
     constants = _group_set(settings.virtual_macs)
     constants += bytes.fromhex("".join([own_mac, *macs]).replace(":", ""))
-    entries = {
-        address_key(address): _group_set([index]) for address, index in settings.sources.items()
-    }
+    sources = settings.sources_on(own_mac)
+    entries = {address_key(address): _group_set([index]) for address, index in sources.items()}
     with bpf.closing(bpf.create_hash("hafw_sources", entries)) as sources_fd:
         return load_compiled(
             "source_mac",

@@ -1,14 +1,15 @@
-"""The requests of a look on the wire (`cluster.lease.look`), and the filters for answers. Pure.
+"""The socket filters for the answers to a look on the wire (`cluster.lease.look`). Pure.
 
 A gateway's request for a VIP has a six-byte *mark*: `MAGIC` and a rank, of which the lowest is the
 best. The mark is in ARP's unused target MAC, or in a nonce option (RFC 3971, section 5.3.2).
+A holder answers such a request with one of the best rank (`cluster.gate.look_answer`).
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-from hafw.attraction.claims import Address, probe_frame
+from hafw.attraction.claims import Address
 from hafw.kernel.socket_filter import Line, assemble
 from hafw.neighbours.frames import (
     ARP_MARK,
@@ -20,15 +21,13 @@ from hafw.neighbours.frames import (
     MAGIC,
 )
 
-NO_RANK = 0xFFFFFFFF
-"""The rank of a gateway that does not compete for the VIPs."""
-
 _IPV6 = 0x86DD
 _ICMPV6 = 58
 _SOLICITATION = 135
 _ADVERTISEMENT = 136
 
 # Offsets in an Ethernet frame.
+_SOURCE_MAC = 6
 _ETHERTYPE = 12
 _IPV6_PROTOCOL = 20
 _IPV6_ADDRESSES = 22
@@ -49,24 +48,19 @@ _PACKET_TYPE, _VLAN_TAG, _VLAN_TAG_PRESENT = 0xFFFFF004, 0xFFFFF02C, 0xFFFFF030
 """SKF_AD_OFF plus SKF_AD_PKTTYPE, SKF_AD_VLAN_TAG and SKF_AD_VLAN_TAG_PRESENT."""
 
 
-def marked_probe(mac: str, vip: Address, rank: int) -> bytes:
-    """Build a request for a VIP that changes no host's cache, and shows the sender's rank."""
-    return probe_frame(mac, vip, MAGIC + rank.to_bytes(4))
-
-
-def obstacle_filter(vips: Sequence[Address], rank: int) -> bytes:
-    """Assemble a filter for claims to the VIPs, and for requests of a better rank than `rank`.
+def gateway_filter(vips: Sequence[Address], rank: int, group_mac: bytes) -> bytes:
+    """Assemble a filter for claims from `group_mac`, and requests of a better rank than `rank`.
 
     `vips` has at most one address of each family. The filter is exact, so no amount of other
-    traffic can push an obstacle out of the socket.
+    traffic can push a gateway's frame out of the socket.
     """
     return assemble(
         [
             *_by_message(),
             "advertisement",
-            *_if_vip(vips, 6, _ND_TARGET, "pass", "drop"),
+            *_if_vip(vips, 6, _ND_TARGET, "claim", "drop"),
             "arp",
-            *_if_vip(vips, 4, ARP_SENDER, "pass", ""),
+            *_if_vip(vips, 4, ARP_SENDER, "claim", ""),
             *_if_request(vips, marked="rank", unmarked="drop"),
             "rank 4",
             (_WORD, "", "", ARP_MARK + len(MAGIC)),
@@ -74,6 +68,26 @@ def obstacle_filter(vips: Sequence[Address], rank: int) -> bytes:
             "rank 6",
             (_WORD, "", "", _ND_MARK + len(MAGIC)),
             (_IF_AT_LEAST, "drop", "pass", rank),
+            "claim",
+            (_WORD, "", "", _SOURCE_MAC),
+            (_IF_EQUAL, "", "drop", int.from_bytes(group_mac[:4])),
+            (_HALF, "", "", _SOURCE_MAC + 4),
+            (_IF_EQUAL, "pass", "drop", int.from_bytes(group_mac[4:])),
+        ]
+    )
+
+
+def vip_filter(vips: Sequence[Address]) -> bytes:
+    """Assemble a filter for any machine's claims to the VIPs, at most one of each family."""
+    return assemble(
+        [
+            *_by_message(),
+            "advertisement",
+            *_if_vip(vips, 6, _ND_TARGET, "pass", "drop"),
+            "arp",
+            *_if_vip(vips, 4, ARP_SENDER, "pass", "drop"),
+            "solicitation",
+            (_IF_EQUAL, "drop", "drop", 0),
         ]
     )
 

@@ -18,10 +18,10 @@ import msgspec
 from msgspec.structs import replace
 
 from cluster.blocking_calls import BlockingCallExecutor
-from cluster.health.look_frames import NO_RANK, marked_probe, neighbour_filter, obstacle_filter
+from cluster.health.look_frames import gateway_filter, neighbour_filter, vip_filter
 from cluster.lease.events import LookResult, LookRound
 from hafw.attraction import group_interfaces
-from hafw.attraction.claims import FRAME_BYTES, parse_claim
+from hafw.attraction.claims import FRAME_BYTES, HOLDER_RANK, NO_RANK, marked_probe, parse_claim
 from hafw.config.model import ClusterConfig
 from hafw.errors import KernelError
 from hafw.kernel.device_list import index_of, mac_of
@@ -33,13 +33,16 @@ from hafw.neighbours.asking import (
     read_neighbours,
     segment_network,
 )
-from hafw.neighbours.frames import Address
+from hafw.neighbours.frames import Address, mac_octets
 
 READS_MAX = 32
 """More frames than fit into a socket with `_BUFFER_BYTES`."""
 TABLE_ENTRIES_MAX = 256
 """How much of the neighbour table is read."""
 HOSTS_PER_ROUND = 2
+HOLDER_ROUNDS = 3
+HOLDER_ROUND_S = 0.1
+"""How often `find_holder` asks, and how long it waits each time."""
 _BUFFER_BYTES = 4096
 _ALL_PROTOCOLS = 3
 
@@ -52,6 +55,7 @@ class LookPlan(msgspec.Struct, frozen=True):
     network: SegmentNetwork
     vips: tuple[bytes, ...]
     """The first VIP of each family."""
+    group_mac: bytes
 
 
 def plan_looks(config: ClusterConfig, node_name: str) -> list[LookPlan]:
@@ -63,7 +67,9 @@ def plan_looks(config: ClusterConfig, node_name: str) -> list[LookPlan]:
         segment = interface.segment
         first_vips = {vip.version: vip.packed for vip in reversed(interface.vips)}
         network = segment_network(config, node_name, segment)
-        plans.append(LookPlan(interface.group_index, segment, network, tuple(first_vips.values())))
+        vips = tuple(first_vips.values())
+        group_mac = mac_octets(interface.mac)
+        plans.append(LookPlan(interface.group_index, segment, network, vips, group_mac))
     return plans
 
 
@@ -80,7 +86,8 @@ class _Port:
             raise OSError(f"{plan.network.device} does not exist")
         self.mac = mac
         with ExitStack() as opened:
-            self.obstacles = self._listen(opened, obstacle_filter(self.vips, rank))
+            self.gateways = self._listen(opened, gateway_filter(self.vips, rank, plan.group_mac))
+            self.claims = self._listen(opened, vip_filter(self.vips))
             self.neighbours = self._listen(opened, neighbour_filter(self.vips))
             self.asker = NeighbourAsker(plan.network)
             opened.callback(self.asker.close)
@@ -89,7 +96,7 @@ class _Port:
     def send(self, frame: bytes) -> bool:
         """Send a request, and return False if the kernel refuses it."""
         try:
-            self.obstacles.send(frame)
+            self.gateways.send(frame)
         except OSError:
             return False
         return True
@@ -174,6 +181,29 @@ class LookSockets:
             self._executor.submit(port.close)
 
 
+def find_holder(plans: Iterable[LookPlan]) -> LookPlan | None:
+    """Ask for the VIPs without competing, and return a place where a holder answers, if any.
+
+    This blocks, and is meant for a command. Only the kernel's filter parses what arrives. Raises
+    OSError.
+    """
+    with ExitStack() as opened:
+        ports = []
+        for plan in plans:
+            if index_of(plan.network.device):
+                ports.append(_Port(plan, HOLDER_RANK + 1))
+                opened.callback(ports[-1].close)
+        for _ in range(HOLDER_ROUNDS):
+            for port in ports:
+                for vip in port.vips:
+                    port.send(marked_probe(port.mac, vip, NO_RANK))
+            time.sleep(HOLDER_ROUND_S)
+            for port in ports:
+                if _drain(port.gateways):
+                    return port.plan
+    return None
+
+
 def _read_result(group: int, look: _Look) -> LookResult:
     """Read what has arrived during a round."""
     if look.asking is not None and look.asking.done():
@@ -183,7 +213,7 @@ def _read_result(group: int, look: _Look) -> LookResult:
     for port in look.ports.values():
         if _drain(port.neighbours):
             result = replace(result, neighbour=True)
-        for frame in _drain(port.obstacles):
+        for frame in _drain(port.claims) + _drain(port.gateways):
             claim = parse_claim(frame)
             if claim is not None and claim.address in port.vips:
                 vip = str(claim.address)

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from hafw.attraction.model import eui64_link_local
 from hafw.kernel.socket_filter import Line, assemble
-from hafw.neighbours.frames import NO_ADDRESS, mac_octets, request_frame
+from hafw.neighbours.frames import MAGIC, NO_ADDRESS, mac_octets, request_frame
 
 Address = IPv4Address | IPv6Address
 
@@ -25,6 +25,10 @@ FRAME_BYTES = 256
 """How much of a frame the parser needs."""
 RANGES_MAX = 48
 """The most address ranges in a socket filter, whose jumps reach only 255 instructions."""
+HOLDER_RANK = 0
+"""The rank with which a holder answers a look. It is better than that of any gateway's look."""
+NO_RANK = 0xFFFFFFFF
+"""The rank of a gateway that does not compete for the VIPs."""
 
 _VIRTUAL_PREFIX = bytes.fromhex("00005e0001")
 _ETH_BYTES = 14
@@ -249,3 +253,8 @@ def probe_frame(mac: str, address: Address, mark: bytes = b"") -> bytes:
     """
     sender = NO_ADDRESS if address.version == 4 else eui64_link_local(mac)
     return request_frame(mac_octets(mac), sender, address, mark)
+
+
+def marked_probe(mac: str, vip: Address, rank: int) -> bytes:
+    """Build a request for a VIP that changes no host's cache, and shows the sender's rank."""
+    return probe_frame(mac, vip, MAGIC + rank.to_bytes(4))

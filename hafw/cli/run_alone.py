@@ -6,6 +6,7 @@ import time
 
 import click
 
+from cluster.health.look_sockets import find_holder, plan_looks
 from hafw.attraction import group_interfaces
 from hafw.cli.scope import Scope
 from hafw.cli.show.outcome import changing, confirm
@@ -80,7 +81,8 @@ def _request(name: str, *, dry_run: bool) -> None:
 def _listen(config: ClusterConfig, name: str, seconds: float) -> None:
     """Raise RefusedError if another machine announces the virtual MAC of one of the groups.
 
-    On a segment in `own_mac`, only the VIPs show a holder.
+    On a segment in `own_mac`, only the VIPs show a holder. A card may prune the announcements, so
+    the holder is also asked.
     """
     vips = {
         (interface.parent, vip): config.groups[interface.group].vrid or 0
@@ -92,6 +94,7 @@ def _listen(config: ClusterConfig, name: str, seconds: float) -> None:
     try:
         with node_namespace(name, NodePaths(name)):
             vrids = listen_for_vrids(devices, seconds, vips)
+            answered = find_holder(plan_looks(config, name))
     except OSError as error:
         raise StateError(
             f"cannot listen on the segments: {error.strerror}; --listen 0 skips this check"
@@ -103,6 +106,11 @@ def _listen(config: ClusterConfig, name: str, seconds: float) -> None:
                 f"another machine uses {used} of group {group_name}, so a gateway is "
                 "probably ACTIVE; nothing was changed. If that machine is an unrelated router, "
                 "--listen 0 skips this check"
+            )
+        if answered is not None and answered.group == group.index:
+            raise RefusedError(
+                f"another gateway answers for group {group_name} on {answered.segment}, so it is "
+                "ACTIVE; nothing was changed"
             )
 
 

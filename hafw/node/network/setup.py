@@ -41,6 +41,7 @@ from cluster.gate.device_plan import (
     is_own_device,
     plan,
 )
+from cluster.gate.look_answer import outdated_look_answers
 from cluster.gate.open_mark import mark_open
 from cluster.gate.own_mac import MacTranslation, remove_mac_translation
 from cluster.gate.own_packets import (
@@ -130,6 +131,7 @@ def prepare_node(
         changes += segments.translate_macs(MacTranslation(config, paths))
         changes += segments.carry_out([step for step in steps if step not in removals])
         after = links.devices()
+        changes += segments.answer_looks(after)
         changes += segments.apply_sysctls(after)
         found = _observe(paths, wanted, after, always_pass=gate_always_pass)
         unsettled = {*segments.refused, *_replaced(devices, after)}
@@ -258,6 +260,10 @@ def inspect_node(
         for line in _lines_with_port_mac(wanted, devices)
     ]
     problems += MacTranslation(config, paths).faults(devices)
+    problems += [  # The card's MAC may change in normal operation, as that of a bond does.
+        Adjustment(f"{answer.interface.name} does not answer looks from the card's MAC")
+        for answer in outdated_look_answers(wanted, devices)
+    ]
     if not blocks_exactly(paths, _indexes_to_block(config, node_name, devices)):
         problems.append("an interface was renamed")
     if lacking := why_no_own_gate():
@@ -371,6 +377,18 @@ class _SegmentSetup:
                 interface = translation.wanted.get(device.name)
                 if interface and is_up(interface.name):
                     changes += self.carry_out([SetDown(interface.name, "own_mac has failed")])
+        return changes
+
+    def answer_looks(self, devices: list[DeviceState]) -> list[str]:
+        """Bring the programs that answer other gateways' looks up to date."""
+        changes = []
+        for answer in outdated_look_answers(self._wanted, devices):
+            try:
+                answer.attach()
+            except KernelError as error:
+                self.refused.setdefault(answer.interface.parent, error)
+            else:
+                changes.append(f"let {answer.interface.name} answer looks from {answer.card_mac}")
         return changes
 
     def interface_of(self, step: DeviceStep) -> str | None:

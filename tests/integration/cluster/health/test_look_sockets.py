@@ -16,6 +16,7 @@ from tests.integration.cluster.health.test_upstream import segment as segment
 from tests.support.waiting import wait_for
 
 VIPS = {FAR4: "192.0.2.254", FAR6: "2001:db8:1::fe"}
+GROUP_MAC = bytes.fromhex("00005e000101")
 NOTHING = LookResult(1, expects_neighbour=False)
 pytestmark = [
     pytest.mark.integration,
@@ -30,7 +31,7 @@ class Gateway:
     def __init__(self, namespace, device, node_id, vip):
         self.namespace = namespace
         network = SegmentNetwork(device, ("192.0.2.1/24", "2001:db8:1::1/64"))
-        self.plan = LookPlan(1, "lan", network, (ip_address(vip).packed,))
+        self.plan = LookPlan(1, "lan", network, (ip_address(vip).packed,), GROUP_MAC)
         self.sockets = LookSockets(node_id, BlockingCallExecutor())
         self.close = self.sockets.close
 

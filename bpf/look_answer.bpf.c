@@ -1,0 +1,81 @@
+// Answer another gateway's look from the card's own MAC, which no card prunes (ADR 0092).
+//
+// The program runs on the ingress of a virtual MAC device. The answer leaves by the same device, so
+// the gate decides whether it is sent. cluster/gate/look_answer.py builds the answers.
+#include "packet.h"
+
+#define MAGIC        0x6866 // "hf", the start of a gateway's mark.
+#define SOLICITATION 135
+
+// The requests of hafw/neighbours/frames.py. An answer has the same layout as its request.
+#define ARP_MARK    32
+#define ARP_TARGET  38
+#define ARP_BYTES   42
+#define ND_PROTOCOL 20
+#define ND_TYPE     54
+#define ND_TARGET   62
+#define ND_MARK     88
+#define ND_BYTES    94
+
+// The answer for each VIP. An IPv4 address is ::ffff:a.b.c.d.
+struct {
+	__uint(type, BPF_MAP_TYPE_HASH);
+	__type(key, struct in6_addr);
+	__type(value, __u8[ND_BYTES]);
+} answers SEC(".maps");
+
+static __always_inline bool has_mark(const __u8 *request, __u32 offset)
+{
+	return (request[offset] << 8 | request[offset + 1]) == MAGIC;
+}
+
+// Send the answer for a VIP to the request's sender. The request itself goes on to the stack.
+static __always_inline int answer(struct __sk_buff *skb, const __u8 *request, __u32 length,
+				  const struct in6_addr *vip)
+{
+	const __u8 *sender = &request[ETH_ALEN];
+	const __u8 *frame = bpf_map_lookup_elem(&answers, vip);
+
+	if (!frame || sender[0] & 1 || bpf_skb_store_bytes(skb, 0, frame, length, 0))
+		return VERDICT_NEXT;
+	if (!bpf_skb_store_bytes(skb, 0, sender, ETH_ALEN, 0))
+		bpf_clone_redirect(skb, skb->ifindex, 0);
+	return bpf_skb_store_bytes(skb, 0, request, length, 0) ? VERDICT_DROP : VERDICT_NEXT;
+}
+
+static __always_inline int answer_arp(struct __sk_buff *skb)
+{
+	struct in6_addr vip = {};
+	__u8 request[ARP_BYTES];
+
+	if (bpf_skb_load_bytes(skb, 0, request, ARP_BYTES) || !has_mark(request, ARP_MARK))
+		return VERDICT_NEXT;
+	vip.in6_u.u6_addr16[5] = 0xffff;
+	__builtin_memcpy(&vip.in6_u.u6_addr8[12], &request[ARP_TARGET], 4);
+	return answer(skb, request, ARP_BYTES, &vip);
+}
+
+static __always_inline int answer_solicitation(struct __sk_buff *skb)
+{
+	struct in6_addr vip;
+	__u8 request[ND_BYTES];
+
+	if (bpf_skb_load_bytes(skb, 0, request, ND_BYTES) || request[ND_PROTOCOL] != IPPROTO_ICMPV6 ||
+	    request[ND_TYPE] != SOLICITATION || !has_mark(request, ND_MARK))
+		return VERDICT_NEXT;
+	__builtin_memcpy(&vip, &request[ND_TARGET], sizeof(vip));
+	return answer(skb, request, ND_BYTES, &vip);
+}
+
+SEC("tc")
+int hafw_answer_look(struct __sk_buff *skb)
+{
+	// Requests are broadcast or multicast, and answers are unicast. No answer is thus answered.
+	if (skb->pkt_type == PACKET_HOST)
+		return VERDICT_NEXT;
+	if (skb->protocol == bpf_htons(ETH_P_ARP))
+		return answer_arp(skb);
+	if (skb->protocol == bpf_htons(ETH_P_IPV6))
+		return answer_solicitation(skb);
+	return VERDICT_NEXT;
+}
