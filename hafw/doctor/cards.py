@@ -134,7 +134,7 @@ def _source_pruning(examined: CheckedNode) -> CheckOutput:
         elif flag[1] == "off":
             yield Finding(
                 "source-pruning",
-                f"{prunes}: this gateway does not hear the ACTIVE one answer for a VIP",
+                f"{prunes}: the self-test then needs a host on each segment",
                 [f"ethtool --set-priv-flags {quote(card.name)} {_NO_PRUNING} on"],
                 _RESETS,
             )
