@@ -19,7 +19,7 @@ from cluster.gate.deadlines import Deadlines, GateReader, GateWriter, check_bpff
 from hafw.config.load import load_cluster
 from hafw.errors import StateError
 from hafw.kernel import bpf, sysctl
-from hafw.kernel.device_list import mtu_of
+from hafw.kernel.device_list import mac_of, mtu_of
 from hafw.kernel.features import missing_features
 from hafw.node.network.drift import SETTINGS_EACH, DriftDetector
 from hafw.node.network.setup import (
@@ -381,6 +381,7 @@ def test_a_removed_vip_a_removed_segment_a_removed_group(node, tmp_path):
         "removed hv7-wan: no longer configured",
         "removed the pins of hv7-wan",
         f"removed {VIP4}/32 from {DEVICE}",
+        f"let {DEVICE} answer looks from {mac_of('lan0')}",
     ]
     assert socket.if_nametoindex(DEVICE) == before
     other = {"index": 4, "vrid": 8, "order": ["gw1"], "vips": {"lan": [VIP4]}}
