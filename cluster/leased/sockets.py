@@ -101,6 +101,8 @@ class _PathSocket:
         self.socket: socket.socket | None = None
         self._ifindex = 0
         self._filter = b""
+        self._admitted = plan.peers
+        """The peers whose addresses the filter of a link on a segment lets pass."""
         self.use(plan)
 
     def use(self, plan: PathPlan) -> None:
@@ -120,6 +122,8 @@ class _PathSocket:
             self.close()
             return
         if ifindex == self._ifindex and (self.socket is not None or not ifindex):
+            if self.plan.on_segment and self._admitted != self.plan.peers:
+                self._replace_filter(self._filter, counters)
             return
         self.close()
         self._ifindex = ifindex
@@ -148,6 +152,7 @@ class _PathSocket:
                 opened.setsockopt(socket.IPPROTO_IP, socket.IP_TOS, _TOS_CS6)
             if self.plan.on_segment:
                 attach_filter(opened, peer_filter(self.plan.peers.values()))
+                self._admitted = self.plan.peers
             if source:
                 opened.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)  # It may be added later.
                 opened.bind((source, self._port))
@@ -205,7 +210,12 @@ class _PathSocket:
 
     def set_filter(self, program: bytes, counters: Counter[str]) -> None:
         """Attach a socket filter, or detach it if `program` is empty. The peer filter stays."""
-        if self.socket is None or program == self._filter:
+        if program != self._filter:
+            self._replace_filter(program, counters)
+
+    def _replace_filter(self, program: bytes, counters: Counter[str]) -> None:
+        """Give the socket a filter for `program` and, on a segment, for the plan's peers."""
+        if self.socket is None:
             return
         try:
             if self.plan.on_segment:
@@ -218,6 +228,7 @@ class _PathSocket:
             counters["receive_errors"] += 1
         else:
             self._filter = program
+            self._admitted = self.plan.peers
 
     def close(self) -> None:
         """Close this heartbeat path's socket in the background, since closing may block."""

@@ -12,12 +12,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from enum import StrEnum
-from itertools import combinations
 from typing import Any, NamedTuple
 
 from hafw.config.balance import handoff_segments, segments_without_ipv4_handoff
 from hafw.config.fields import Model
 from hafw.config.lease_changes import group_resources, moved_between_groups
+from hafw.config.link_addresses import readdressed_node, separated_pairs
 from hafw.config.model import ClusterConfig
 from hafw.config.provider_entries import is_derived
 from hafw.config.quorum import OLD_KEYS, quorum_name
@@ -189,11 +189,18 @@ def compare_configs(old: ClusterConfig, new: ClusterConfig) -> list[ConfigChange
         for rule in [_rule_for(path, before, after)]
     ]
     changes = _with_one_quorum_change(changes, old, new)
-    changes += [*_moved_between_groups(old, new), *_cut_links(old, new), *_reused_ids(old, new)]
+    readdressed = readdressed_node(old, new)
+    if readdressed:
+        changes = _with_live_links(changes, readdressed)
+    changes += [*_moved_between_groups(old, new), *_reused_ids(old, new)]
     changes += _converted_segments(old, new)
     changes += _converted_links(old, new)
     if overall_effect(changes) is Effect.LIVE:
         changes += _handoff_changes(old, new)
+    if not readdressed:
+        changes += _cut_links(old, new, _without_live_address(old))
+    elif overall_effect(changes) is Effect.RESTART:
+        changes += _cut_links(old, new, "change the address in a revision that needs no restart")
     if overall_effect(changes) is Effect.RESTART and not (old.sync.enabled and new.sync.enabled):
         text = "the change needs a rolling restart, and sync.enabled is false before or after it"
         changes.append(ConfigChange("sync.enabled", text, *_UNREPLICATED))
@@ -219,7 +226,8 @@ def replication_settings(config: ClusterConfig) -> object:
     """Return a comparable value of the settings that hafw-syncd reads only when it starts."""
     return (
         config.name,
-        {name: (node.id, node.role, node.links) for name, node in config.nodes.items()},
+        {name: (node.id, node.role) for name, node in config.nodes.items()},
+        {name: node.links for name, node in config.nodes.items() if node.role == "gateway"},
         config.sync.model_copy(update={"segments": None, "gather_ms": 0, "postpone": True}),
         config.cpus,
         config.vrf,
@@ -352,23 +360,33 @@ def _moved_between_groups(old: ClusterConfig, new: ClusterConfig) -> Iterator[Co
             yield ConfigChange(f"groups.{taker}", text, *_TWO_GROUPS)
 
 
-def _cut_links(old: ClusterConfig, new: ClusterConfig) -> Iterator[ConfigChange]:
-    """Yield a change for two nodes that keep no link with the same addresses."""
+def _with_live_links(changes: list[ConfigChange], node: str) -> list[ConfigChange]:
+    """Make the changes of a node's links live. See `hafw.config.link_addresses`."""
+    prefix = f"nodes.{node}.links."
+    return [
+        ConfigChange(change.path, change.text, *_LIVE)
+        if change.path.startswith(prefix)
+        else change
+        for change in changes
+    ]
 
-    def links(config: ClusterConfig, first: str, other: str) -> set[object]:
-        first_links = config.nodes[first].links
-        other_links = config.nodes[other].links
-        return {
-            (link, first_links[link].address.ip, other_links[link].address.ip)
-            for link in first_links
-            if link in other_links
-        }
 
-    reason = f"change one link per revision, or {_STOP_ALL}"
-    for first, other in combinations([name for name in old.nodes if name in new.nodes], 2):
-        if not links(old, first, other) & links(new, first, other):
-            text = f"{first} and {other} keep no link with the same addresses"
-            yield ConfigChange(f"nodes.{other}.links", text, Effect.REFUSED, reason)
+def _without_live_address(config: ClusterConfig) -> str:
+    """Return the ways to change links that no single revision can change."""
+    ways = ["keep one link unchanged, which you may add in an earlier revision"]
+    if len(config.nodes) >= 3:
+        if config.segment_links:
+            ways.append("or change only one node's address on a segment per revision")
+        elif any(node.role == "witness" for node in config.nodes.values()):
+            ways.append("or change only the witness's addresses")
+    return "; ".join([*ways, f"or {_STOP_ALL}"])
+
+
+def _cut_links(old: ClusterConfig, new: ClusterConfig, advice: str) -> Iterator[ConfigChange]:
+    """Yield a refusal for two nodes that keep no link with the same addresses."""
+    for first, other in separated_pairs(old, new):
+        text = f"{first} and {other} keep no link with the same addresses"
+        yield ConfigChange(f"nodes.{other}.links", text, Effect.REFUSED, advice)
 
 
 def _converted_links(old: ClusterConfig, new: ClusterConfig) -> Iterator[ConfigChange]:

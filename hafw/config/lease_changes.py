@@ -12,6 +12,7 @@ from collections.abc import Iterator, Mapping
 
 from hafw.config.fields import needs_scope
 from hafw.config.inherited import encode_cluster, encode_part
+from hafw.config.link_addresses import link_layout
 from hafw.config.model import ClusterConfig
 from hafw.config.sections import GroupConfig
 
@@ -31,7 +32,7 @@ def fixed_settings(config: ClusterConfig) -> dict[str, bytes]:
         "sync.beacon_ms": config.sync.beacon_ms,
         "cpus": config.cpus,
         "nodes": {name: (node.id, node.role) for name, node in config.nodes.items()},
-        "links": {name: node.links for name, node in config.nodes.items()},
+        "links": {name: link_layout(node) for name, node in config.nodes.items()},
         "routed.links": sorted(config.routed.links),
     }
     return {key: encode_part(value) for key, value in parts.items()}

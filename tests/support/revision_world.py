@@ -17,6 +17,7 @@ from unittest.mock import AsyncMock
 import msgspec
 
 from hafw.clients.api import ConfigRequest, PolicyChange
+from hafw.config.link_addresses import separated_pairs
 from hafw.config.load import parse_cluster
 from hafw.errors import HafwError, RefusedError
 from hafw.node.policy.channel import PolicyChannel
@@ -94,6 +95,8 @@ class _Channel(PolicyChannel):
             world.step()
         peer = world.nodes[name].process
         if peer is None or peer.node.is_cut or own.node.is_cut:
+            return None
+        if {own.node.name, name} in map(set, separated_pairs(own.config, peer.config)):
             return None
         task = peer.spawn(peer.peers.channel._dispatch(request))
         await asyncio.wait([task])

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import cached_property
 from pathlib import Path
@@ -21,6 +21,7 @@ from msgspec.structs import replace
 
 from hafw.conditions import Condition, hafwd
 from hafw.config.changes import Effect, compare_configs, overall_effect
+from hafw.config.link_addresses import readdressed_node
 from hafw.config.load import parse_cluster
 from hafw.config.model import ClusterConfig
 from hafw.config.on_role_file import has_commands, without_commands, write_access_problem
@@ -102,6 +103,8 @@ class ClusterFollower:
         self._store = PolicyStore(paths)
         self._open_requests = 0
         self._write_error = ""
+        self.before_separation: Callable[[str, str], Awaitable[None]] | None = None
+        """Is called with the id and the text before a switch that separates two nodes."""
         self.starts_from_revision = config.start_from == "revision"
         stored = read_record(paths)
         self._is_recorded = stored is not None
@@ -241,6 +244,8 @@ class ClusterFollower:
         """Return the first change that a timer could not undo safely, if there is one."""
         added = sorted(new.nodes.keys() - self._config.nodes.keys())
         reasons = [f"the new node {name} may be a voter by then" for name in added]
+        if name := readdressed_node(self._config, new):
+            reasons.append(f"{name} may be ACTIVE or lack its old address by then")
         reasons += [
             f"{change.text}: {change.reason}"
             for change in compare_configs(new, self._config)
@@ -287,7 +292,10 @@ class ClusterFollower:
 
     async def _take_another(self, id_: str, text: str, *, on_trial: bool) -> None:
         """Record a text that is new to this node, and switch to it."""
-        changes = compare_configs(self._config, await self._parse(text))
+        new = await self._parse(text)
+        changes = compare_configs(self._config, new)
+        if self.before_separation and readdressed_node(self._config, new):
+            await self.before_separation(id_, text)
         if changes:
             await self._wait_for_answers()
         before = self.record

@@ -29,6 +29,8 @@ TELL_S = 5.0
 SEND_S = 30.0
 QUORUM_TOPIC = "quorum-values"
 """The topic on which a node shows that it knows `quorum: strict` and `quorum: take-over`."""
+READDRESS_TOPIC = "link-address"
+"""The topic on which a node shows that it can take another address of a link live."""
 RequestHandler = Callable[[Any], Awaitable[PolicyAnswer]]
 
 
@@ -47,6 +49,7 @@ class GatewayPeers:
         self.others = [name for name in self.names if name != paths.node]
         self.channel = PolicyChannel(config, paths, self._serve)
         self.channel.serve(QUORUM_TOPIC, acknowledge)
+        self.channel.serve(READDRESS_TOPIC, acknowledge)
         self.leased: LeasedStatus | None = None
         """The latest status of hafw-leased, which knows whose heartbeats arrive."""
         self._handlers: dict[type[Request], RequestHandler] = {}

@@ -20,10 +20,11 @@ from msgspec.structs import replace
 
 from hafw.clients.api import ConfigRequest, PolicyChange
 from hafw.config.changes import Effect, compare_configs, overall_effect
+from hafw.config.link_addresses import readdressed_node
 from hafw.config.load import parse_cluster, parse_new_cluster, read_cluster_text, written_quorum
 from hafw.config.model import ClusterConfig
 from hafw.config.on_role_file import write_access_problem
-from hafw.config.quorum import overridden_majority
+from hafw.config.quorum import NEW_VALUES, overridden_majority
 from hafw.errors import ConfigError, HafwError, RefusedError, StateError
 from hafw.node.policy.changes import (
     GATHER_S,
@@ -36,10 +37,11 @@ from hafw.node.policy.changes import (
 from hafw.node.policy.cluster_follower import ClusterFollower
 from hafw.node.policy.exchange import ROUND_S
 from hafw.node.policy.generations import GenerationManager
-from hafw.node.policy.peers import GatewayPeers
+from hafw.node.policy.peers import QUORUM_TOPIC, READDRESS_TOPIC, GatewayPeers
 from hafw.node.policy.requests import ChangeRequest, RevisionOperations, check_policy_base
 from hafw.node.revision.edits import check_base, is_applied_again
-from hafw.node.revision.releases import require_quorum_value
+from hafw.node.revision.readdress import why_not_spared
+from hafw.node.revision.releases import require_everywhere
 from hafw.node.revision.result import NodeProgress, RevisionResult
 from hafw.node.revision.service_plan import ServicePlan, ServicePlanner, require_undoable
 from hafw.node.revision.service_review import review_services
@@ -129,6 +131,7 @@ class RevisionLeader(Reconciler):
         self._told = ""
         self._tell_at = 0.0
         self._busy = asyncio.Lock()
+        cluster.before_separation = self._pass_on
 
     # ---- requests ------------------------------------------------------------------------------
 
@@ -223,9 +226,15 @@ class RevisionLeader(Reconciler):
         if request.verb != "rollback":
             require_undoable(old, wanted.config, wanted.services)
         quorum = await asyncio.to_thread(written_quorum, wanted.text)
-        await require_quorum_value(self._peers, quorum, request.without)
+        if quorum in NEW_VALUES:
+            feature = f"`quorum: {quorum}`"
+            await require_everywhere(self._peers, QUORUM_TOPIC, feature, request.without)
         if warning := overridden_majority(quorum, wanted.config):
             warnings.append(warning)
+        readdressed = readdressed_node(self._peers.config, wanted.config)
+        if readdressed:
+            feature = f"changing the link address of {readdressed}"
+            await require_everywhere(self._peers, READDRESS_TOPIC, feature, request.without)
         if wanted.config.services:
             await self._services.require_support(wanted.config, request.without)
         pack, back = (manager.store.stage(text.encode()) for text in (wanted.text, in_force))
@@ -252,6 +261,13 @@ class RevisionLeader(Reconciler):
         new = replace(new, services_back=way_back.bundle)
         states = {name: answer.cluster for name, answer in answers.items()}
         states |= {name: answer.cluster for name, answer in witnesses.items()}
+        if readdressed:
+            await self._require_spared(readdressed)
+        if readdressed and readdressed not in states:
+            warnings.append(
+                f"{readdressed} is away, and cannot fetch this revision from its old address: "
+                "change its cluster.yaml too, and run hafwctl config apply --local there"
+            )
         if in_force != wanted.text or any(state.differs for state in states.values()):
             new = replace(new, cluster=pack, cluster_back=back, cluster_id=change.id)
         restart = [name for name, state in states.items() if state.restart]
@@ -408,7 +424,26 @@ class RevisionLeader(Reconciler):
             )
         await self._restarts.start(restart, why="a revision", dry_run=True)
 
+    async def _require_spared(self, name: str) -> None:
+        """Raise RefusedError unless traffic continues while a node changes its link address."""
+        until = self._manager.now() + GATHER_S  # The status may be older than a drain.
+        while reason := why_not_spared(self._peers.config, name, self._peers.leased):
+            if self._manager.now() >= until:
+                raise RefusedError(
+                    f"the new address cuts {name} off for a moment, and {reason} {UNCHANGED}"
+                )
+            await self._manager.sleep(POLL_S)
+
     # ---- after the decision --------------------------------------------------------------------
+
+    async def _pass_on(self, cluster_id: str, text: str) -> None:
+        """Tell all nodes the head while this gateway still has their old link addresses."""
+        head = self._gateway.head
+        witnesses = self._witnesses if head.cluster_id == cluster_id else []
+        await asyncio.gather(
+            self._gateway.exchange(self._peers.others),
+            *(self._client.send(name, head, text) for name in witnesses),
+        )
 
     async def _progress(self, names: Sequence[str]) -> RevisionResult:
         """Return the newest decision, and how far these nodes are with it."""

@@ -7,10 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from hafw.config.quorum import NEW_VALUES
 from hafw.errors import RefusedError
 from hafw.node.policy.changes import UNCHANGED
-from hafw.node.policy.peers import QUORUM_TOPIC, TELL_S, GatewayPeers
+from hafw.node.policy.peers import TELL_S, GatewayPeers
 
 
 async def require_topic(peers: GatewayPeers, node: str, topic: str, need: str) -> None:
@@ -21,13 +20,11 @@ async def require_topic(peers: GatewayPeers, node: str, topic: str, need: str) -
         raise RefusedError(f"{need}, and {error} {UNCHANGED}") from None
 
 
-async def require_quorum_value(
-    peers: GatewayPeers, written: object, without: Collection[str]
+async def require_everywhere(
+    peers: GatewayPeers, topic: str, feature: str, without: Collection[str]
 ) -> None:
-    """Raise RefusedError if a running node does not know the value that `quorum` has in a file."""
-    if written not in NEW_VALUES:
-        return
-    need = f"`quorum: {written}` needs a release after 0.10.0 on all nodes"
+    """Raise RefusedError if a running node lacks a feature that is newer than 0.10.0."""
+    need = f"{feature} needs a release after 0.10.0 on all nodes"
     for name in peers.heard():
         if name in peers.config.nodes and name not in without:
-            await require_topic(peers, name, QUORUM_TOPIC, need)
+            await require_topic(peers, name, topic, need)

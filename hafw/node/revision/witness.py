@@ -124,10 +124,14 @@ class WitnessClient:
         record = self._cluster.record
         has_head = head.cluster_id and head.cluster_id == (record.next_id or record.id)
         if answer and has_head and (answer.rank < head.rank or answer.error):
-            text = await asyncio.to_thread(_witness_text, record.next_text or record.text)
-            request = WitnessRequest(text, head.cluster_on_trial, head.cluster_id, head.rank)
-            return await self._ask(name, request, ASK_S)
+            return await self.send(name, head, record.next_text or record.text)
         return answer
+
+    async def send(self, name: str, head: Decision, text: str) -> WitnessAnswer | None:
+        """Have a witness take its part of the head's text."""
+        text = await asyncio.to_thread(_witness_text, text)
+        request = WitnessRequest(text, head.cluster_on_trial, head.cluster_id, head.rank)
+        return await self._ask(name, request, ASK_S)
 
     async def _ask(
         self, name: str, request: WitnessRequest, within_s: float

@@ -7,10 +7,11 @@ import pytest
 
 from cluster.lease.wire import HEADER, MAGIC, VERSION
 from hafw.kernel.netns import entered
+from hafw.lab.bench.harness import run_in
 from hafw.lab.drills.faults import ClusterObserver, FaultInjector
 from hafw.lab.namespaces import namespace_of
 from tests.support.busy_connections import connections
-from tests.support.commands import hafwctl
+from tests.support.commands import hafwctl, well
 from tests.support.own_lab import own_lab
 from tests.support.small_office import TWO_PORTS, WITH_CABLE
 from tests.support.waiting import wait_for
@@ -97,3 +98,75 @@ def test_a_link_on_the_lan(lab_alone, tmp_path, layout):
         FaultInjector(lab).unplug(holder.node, "lan0")
         others = observer.others(holder.node)
         wait_for(lambda: hafwctl("status").stdout, lambda: observer.open_gateways() == others)
+
+
+class Readdressing:
+    """The steps by which an operator gives a node another address on the LAN."""
+
+    def __init__(self, directory):
+        self.draft = directory / "draft"
+        self.draft.mkdir()
+        self.text = (directory / "cluster.yaml").read_text()
+        (self.draft / "policy.yaml").write_text(POLICY)
+
+    def add(self, node, old, new):
+        """Add the new address to the interface, and write it into the draft."""
+        space = namespace_of(node)
+        run_in(space, "sysctl", "-w", "net.ipv4.conf.lan0.promote_secondaries=1")
+        run_in(space, "ip", "address", "add", f"{new}/24", "dev", "lan0")
+        self.text = self.text.replace(f"{old}/24", f"{new}/24")
+        (self.draft / "cluster.yaml").write_text(self.text)
+
+    def remove(self, node, old):
+        run_in(namespace_of(node), "ip", "address", "del", f"{old}/24", "dev", "lan0")
+
+    def apply(self, node, *options, code=0):
+        done = hafwctl("config", "apply", str(self.draft), *options, machine=node)
+        assert done.returncode == code, done.stdout + done.stderr
+        return done.stdout + done.stderr
+
+
+def wait_until_healthy():
+    wait_for(lambda: hafwctl("status").stdout, lambda: status()["healthy"], 60)
+
+
+def test_the_only_link_gets_another_address_without_an_outage(lab_alone, tmp_path):
+    settings = f"{SETTINGS}\nstart_from: revision"
+    with own_lab(tmp_path, settings, POLICY, CLUSTERS["two-ports"]) as lab, connections():
+        observer = ClusterObserver(lab)
+        steps = Readdressing(tmp_path)
+        wait_until_healthy()
+        holder = observer.holder()
+        first = holder.node
+        [second] = observer.others(first)
+
+        steps.add("wit", "192.0.2.9", "192.0.2.19")
+        steps.apply(first)
+        steps.remove("wit", "192.0.2.9")
+        wait_until_healthy()
+        assert observer.holder().has_held_since(holder)
+
+        # This time the witness has lost its address before the apply.
+        steps.add("wit", "192.0.2.19", "192.0.2.29")
+        steps.remove("wit", "192.0.2.19")
+        wait_for("the witness is missed", lambda: not status()["healthy"], 30)
+        assert "config apply --local" in steps.apply(second)
+        steps.apply("wit", "--local")
+        wait_until_healthy()
+        assert observer.holder().has_held_since(holder)
+
+        old = link_address(lab, first)
+        steps.add(first, old, "192.0.2.31")
+        assert f"hafwctl node drain {first}" in steps.apply(first, code=1)
+        well("node", "drain", first, "--yes")
+        holder = observer.holder()
+        assert holder.node == second
+        steps.apply(first)
+        steps.remove(first, old)
+        well("node", "online", first)
+        wait_until_healthy()
+        assert observer.holder().has_held_since(holder)
+
+        # The takeover needs the link between the two new addresses.
+        FaultInjector(lab).unplug(second, "lan0")
+        wait_for(lambda: hafwctl("status").stdout, lambda: observer.open_gateways() == [first])

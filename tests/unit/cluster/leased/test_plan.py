@@ -117,7 +117,7 @@ def test_configurations_are_taken_in_turn_and_again(paths):
         [("checks:", "sync: {beacon_ms: 50}\nchecks:")],
         [("checks:", "cpus: {lease: 0}\nchecks:")],
         [("id: 9", "id: 8")],
-        [("203.0.113.9/", "203.0.113.8/")],
+        [("sync0, address: 203.0.113.9/", "eth7, address: 203.0.113.9/")],
         [("index: 2", "index: 3")],
         [("vrid: 2", "vrid: 3")],
         [("device: lan0", "device: lan1")],
