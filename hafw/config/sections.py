@@ -455,8 +455,8 @@ class LeaseConfig(Model):
         False,
         description="With `lone_takeover`, the older form of `quorum: take-over`. Alone, it lets "
         "either gateway continue only after the witness has been absent for `alone_after_s`. Both "
-        "may then forward (split brain) if all paths between them are cut, but never while the "
-        "witness takes part. The requirements are those of `take-over`.",
+        "may then forward (split brain) if all paths between them are cut before all three nodes "
+        "are back. The requirements are those of `take-over`.",
     )
     lone_takeover: bool = Field(
         False,
