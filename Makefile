@@ -235,8 +235,9 @@ browser-test: install chromium ## the web page in Chromium, also against a lab; 
 
 # A file for each block of the long simulations that has passed, until a source of theirs changes.
 PASSED := build/schedules
+# Five of nine lease schedules have the configuration that setup recommends.
 BLOCKS := $(addprefix $(PASSED)/,$(shell seq -f lease-%.0f 0 10000 999999) \
-  $(shell seq -f pair-%.0f 200 2500 99999) $(shell seq -f pledges-%.0f 0 1000 29999))
+  $(shell seq -f pledges-%.0f 0 1000 29999))
 $(BLOCKS): $(PASSED)/%: requirements/dev.txt $(wildcard cluster/lease/*.py cluster/native/renewer.pxi tests/simulation/*.py) | install
 	$(BIN)/pytest -q 'tests/simulation/test_$(subst -,.py::test_many_more_schedules[,$*)]'
 	@mkdir -p $(PASSED) && touch $@
@@ -302,7 +303,8 @@ gate-api:
 # The seeds lie above those of the soak. They depend on the version alone, so that a repeat runs the schedule that failed.
 gate-schedules: install
 	first=$$(echo $(VERSION) | cksum | cut -d' ' -f1)000000; \
-	printf 'tests.simulation.%s_schedule --many %s\n' lease 4000 pair 4000 pledge 2000 | sed "s/$$/ --seed $$first/" \
+	{ printf 'lease_schedule --configuration %s --many %s\n' take-over 5000 default 1000 fallback 1000 two-node 1000 strict 1000; \
+	  printf '%s --many 500\n' pledge_schedule situations; } | sed "s/^/tests.simulation./; s/$$/ --seed $$first/" \
 	  | xargs -t -P2 -L1 $(BIN)/python -m
 
 # These test the files that the target `release` has built. After a fix of the product, repeat that target too.

@@ -46,8 +46,8 @@ class Configuration:
     world: type[World]
     shapes: tuple[tuple[tuple[int, ...], tuple[int, ...]], ...]
     """The ids of the gateways and of the witnesses, of which a schedule draws one entry."""
-    lease_keys: tuple[str, ...] = ()
     quorum: str = "majority"
+    lease_keys: tuple[str, ...] = ()
     heartbeat_ms: int = 20
 
     @property
@@ -58,21 +58,14 @@ class Configuration:
         )
 
 
-STRICT = Configuration(
-    "strict", EthernetWorld, ANY_SHAPE, ("strict_majority: true",), heartbeat_ms=25
-)
+STRICT = Configuration("strict", EthernetWorld, ANY_SHAPE, "strict", heartbeat_ms=25)
 DEFAULT = Configuration("default", EthernetWorld, ANY_SHAPE, heartbeat_ms=25)
 FALLBACK = Configuration(
-    "fallback", FallbackGuarantee, (WITH_WITNESS,), ("two_node_fallback: true",)
+    "fallback", FallbackGuarantee, (WITH_WITNESS,), lease_keys=("two_node_fallback: true",)
 )
-TAKE_OVER = Configuration(
-    "take-over",
-    TakeOverGuarantee,
-    (WITH_WITNESS,),
-    ("two_node_fallback: true", "lone_takeover: true"),
-)
+TAKE_OVER = Configuration("take-over", TakeOverGuarantee, (WITH_WITNESS,), "take-over")
 """The configuration that `hafwctl setup` recommends."""
-TWO_NODE = Configuration("two-node", TwoNodeGuarantee, (((1, 2), ()),), quorum="two-node")
+TWO_NODE = Configuration("two-node", TwoNodeGuarantee, (((1, 2), ()),), "two-node")
 CONFIGURATIONS = {
     configuration.name: configuration
     for configuration in (STRICT, DEFAULT, FALLBACK, TAKE_OVER, TWO_NODE)

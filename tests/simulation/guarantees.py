@@ -27,6 +27,8 @@ class TwoGateways(EthernetWorld):
         super().__init__(rng, **shape)
         self.heartbeat_ns = HEARTBEAT_NS
         self.impaired_until = dict.fromkeys(PAIR, 0)
+        self.overlaps = 0
+        """How often a gate has opened beside the other one."""
 
     def run(self, until):
         """Run as `Engine` does, and observe the state in which each event finds the world."""
@@ -50,6 +52,16 @@ class TwoGateways(EthernetWorld):
         for pair in pairs:
             self.impaired_until[pair] = max(self.impaired_until[pair], until)
 
+    def store(self, node, group, announce_ns, accept_ns, won):
+        was_open = self.announces(node, group)
+        super().store(node, group, announce_ns, accept_ns, won)
+        if not was_open and len(self.holders(group)) == 2:
+            self.overlaps += 1
+            self._check_second_gate(node, group)
+
+    def _check_second_gate(self, node, group):
+        """Check a gate that has just opened beside the other one."""
+
     def _lease_ns(self):
         return max(self.nodes[1].lease_ns, self.nodes[2].lease_ns)
 
@@ -72,8 +84,6 @@ class TwoNodeGuarantee(TwoGateways):
         """When the two directions last differed, or datagrams were delayed."""
         self.carriers_at = {1: 0, 2: 0}
         self.both_at = -CALM_NS
-        self.both_ns = 0
-        """For about how long both have been ACTIVE."""
         self.active_at = dict.fromkeys(self.lanes, 0)
         """When a check last saw each group with an ACTIVE node."""
         self.epochs: dict[tuple[int, int], list[int]] = {}
@@ -111,7 +121,6 @@ class TwoNodeGuarantee(TwoGateways):
 
     def _check_apart(self):
         """Check that a split brain is allowed: both directions are cut and both have a carrier."""
-        self.both_ns += min(self.now - self.both_at, HEARTBEAT_NS // 10)
         self.both_at = self.now
         apart_ns = self._lease_ns() + 3 * HEARTBEAT_NS
         for node in self.nodes.values():
@@ -175,7 +184,6 @@ class LookGuarantee(TwoGateways):
 
     def __init__(self, rng, **shape):
         super().__init__(rng, **shape)
-        self.overlaps = 0
         self._blind_at = 0
         """When a look could last miss a holder."""
 
@@ -190,12 +198,7 @@ class LookGuarantee(TwoGateways):
         """Accept any holder that `nodes` would find on the Ethernet."""
         return self.served_by(nodes if self.is_split else self.gateways)
 
-    def store(self, node, group, announce_ns, accept_ns, won):
-        was_open = self.announces(node, group)
-        super().store(node, group, announce_ns, accept_ns, won)
-        if was_open or len(self.holders(group)) < 2:
-            return
-        self.overlaps += 1
+    def _check_second_gate(self, node, group):
         has_stalled = node.busy_until > self.now - LOOK_NS and node.late_ns > 10 * MS
         if self._looks(node) and self.now > self._blind_at + LOOK_NS and not has_stalled:
             raise ViolationError(f"both announce {group} on a connected Ethernet")

@@ -12,6 +12,7 @@ from cluster.lease.candidacy import Candidacy, ranked_successors
 from cluster.lease.core import LeaseCore
 from cluster.lease.events import LeaseParams, SetGate
 from cluster.lease.fitness import FaultScale
+from cluster.lease.ground import Quorum
 from cluster.lease.group import GroupCore
 from cluster.lease.handover import HandOver, HandOverTarget
 from cluster.lease.proposer import ClaimPhase, Proposer
@@ -20,10 +21,13 @@ from cluster.lease.view import NodeView
 from cluster.lease.voters import VoterChange
 from cluster.lease.wire import Beat, Codec, LeaseAccepted, LeaseRelease, Message, Promise
 from hafw.human import epoch_node, make_epoch
+from tests.simulation import two_node_mistakes
 from tests.simulation.lease_node import LEASE_NS, MS
 from tests.simulation.runs import patched
 
 FOCUS: dict[str, tuple[str, ...]] = {
+    "grants_to_another": ("isolate", "cut_one_way", "deaf"),
+    "era_not_persisted": ("all_restart",),
     "no_restart_wait": ("quick_restart", "quick_restart", "pause", "isolate", "cut_one_way"),
     "lease_from_receipt": ("slow_network", "isolate_holder"),
     "relative_deadline": ("late_effects", "pause"),
@@ -106,6 +110,7 @@ PULSE_FOCUS = {
 }
 """The focuses in which the nodes use pulses."""
 FOCUS.update(PULSE_FOCUS)
+FOCUS.update(two_node_mistakes.FOCUS)
 UP_TO_TWO = (0, 1, 2)
 VOTER_FOCUS = {
     "anybody_votes": UP_TO_TWO,
@@ -137,6 +142,7 @@ WIRE_FOCUS = frozenset(("position_lost_on_the_wire",))
 """The focuses whose datagrams are sealed and opened."""
 FOCUS_PACE = {
     **dict.fromkeys(PULSE_FOCUS, (1_500 * MS, 400 * MS)),
+    **dict.fromkeys(two_node_mistakes.FOCUS, (800 * MS, 120 * MS)),
     "unsynced_at_once": (2_400 * MS, 1_100 * MS),
     "renewals_of_old_era_refused": (2_400 * MS, 1_100 * MS),
     "renewal_needs_a_disk": (2_400 * MS, 1_100 * MS),
@@ -255,6 +261,10 @@ def _highest(self):
 
 def _votes_anyway(self, now_ns):
     return self.era_durable and now_ns >= self.votes_from_ns
+
+
+def _counts_anybody(self, granted, **_facts):
+    return 2 * len(granted) > len(self.voters)
 
 
 def _waives_for_all(self, _ask, now_ns):
@@ -413,6 +423,7 @@ MISTAKES: dict[str, str] = {
     "removed_group_forgotten": "a group that is added again starts with a new acceptor",
     "grant_ends_with_its_group": "a voter's grant ends when the group leaves its file",
     "removed_gate_left_open": "a holder releases a removed group without closing its gate",
+    **two_node_mistakes.MISTAKES,
 }
 
 
@@ -429,7 +440,7 @@ def _order_with(**changes):
 def planted(mistake, world=None):
     """Patch one mistake into the code. Mistakes of the shell are switched on in `world`."""
     if world is not None:
-        world.no_restart_wait = mistake == "no_restart_wait"
+        world.no_restart_wait = mistake in ("no_restart_wait", "partner_votes_at_once")
         world.relative_deadlines = mistake == "relative_deadline"
         world.forget_era = mistake == "era_not_persisted"
         world.era_told_early = mistake == "era_told_early"
@@ -484,6 +495,7 @@ def planted(mistake, world=None):
         "pulse_lease_too_long": (SteadyState, "_order", _order_with(usable_ns=LEASE_NS + 10 * MS)),
         "pulse_without_majority": (SteadyState, "_order", _order_with(votes_needed=1)),
         "pulses_forgotten": (Acceptor, "extend", lambda *_: None),
+        **two_node_mistakes.PATCHES,
     }
     with ExitStack() as stack:
         if mistake in patches:
@@ -500,6 +512,7 @@ def planted(mistake, world=None):
             stack.enter_context(patched(Acceptor, "release", _releases_unopened))
         if mistake == "anybody_votes":
             stack.enter_context(patched(NodeView, "may_vote", _votes_anyway))
+            stack.enter_context(patched(Quorum, "is_met", _counts_anybody))
         if mistake == "drift_ignored":
             exact = (LeaseParams, "longer", lambda _self, duration_ns: duration_ns)
             stack.enter_context(patched(*exact))

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from cluster.lease.events import DampingParams, PledgeRecord
 from hafw.ipc.messages import Placement
+from tests.simulation import two_node_mistakes
 from tests.simulation.configurations import (
     ANY_SHAPE,
     CONFIGURATIONS,
@@ -149,18 +150,21 @@ DAMPING = DampingParams(losses=2, quiet_ns=2 * LEASE_NS, quiet_ns_max=8 * LEASE_
 """Damping for half of the schedules, short enough to take effect within one."""
 
 
+def _configuration_of(seed, focus):
+    """Return the configuration of a schedule for which none was chosen."""
+    if focus in two_node_mistakes.FOCUS:
+        return TWO_NODE
+    return STRICT if focus else TURNS[seed % len(TURNS)]
+
+
 class Schedule(Courses):
     """One seed's random faults, followed by a repaired majority that must find a holder."""
 
     def __init__(self, seed, focus=None, configuration=None):
-        """Draw the cluster and its faults. With `focus`, use only the faults listed in `FOCUS`.
-
-        Without `configuration`, a focus has a strict majority, and other seeds take turns.
-        """
+        """Draw the cluster and its faults. With `focus`, use only the faults listed in `FOCUS`."""
         self.rng = rng = Random(seed)
         self.extra_rng = Random(f"configuration {seed}")
-        in_turn = TURNS[seed % len(TURNS)]
-        self.configuration = configuration or (STRICT if focus else in_turn)
+        self.configuration = configuration or _configuration_of(seed, focus)
         self._draw_cluster(seed, focus)
         self.mended = False
         kinds = rng.choices(KINDS_OF[self.configuration], k=4)

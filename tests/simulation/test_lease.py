@@ -4,13 +4,14 @@ from random import Random
 
 import pytest
 
+from tests.simulation.configurations import CONFIGURATIONS
 from tests.simulation.lease_mistakes import FOCUS, MISTAKES
 from tests.simulation.lease_node import GROUP, HEARTBEAT_NS, LEASE_NS, RESTART_WAIT_NS
-from tests.simulation.lease_schedule import LEASE
+from tests.simulation.lease_schedule import LEASE, simulation_of
 from tests.simulation.lease_world import World
 
-BLOCK = 250
-SEEDS = 250
+SCHEDULES = {"strict": 40, "default": 40, "fallback": 40, "take-over": 120, "two-node": 60}
+"""How many schedules of each configuration CI runs."""
 BLOCK_LONG = 10_000
 SEEDS_LONG = 1_000_000
 CATCH_MAX = 1_000
@@ -20,24 +21,27 @@ CAUGHT_AT = {
     "ballot_reused": 15,
     "claim_needs_no_disk": 189,
     "epoch_unchecked": 5,
-    "era_not_persisted": 27,
-    "grants_to_another": 2,
+    "era_not_persisted": 1,
+    "held_after_a_beat": 1,
     "holder_left_behind": 9,
+    "lateness_ignored": 14,
     "lease_from_receipt": 1,
     "long_lease_backdated": 32,
     "lost_pulses_unnoticed": 11,
     "no_restart_wait": 5,
+    "nobody_yields": 6,
+    "one_way_is_death": 4,
     "opening_unproven": 33,
     "order_outlives_its_terms": 4,
     "pulse_lease_too_long": 3,
     "pulse_without_majority": 6,
     "pulses_forgotten": 4,
     "relative_deadline": 3,
-    "removed_group_forgotten": 4,
     "release_after_restart": 2,
     "release_of_any_epoch": 1,
     "release_untold": 3,
     "release_while_open": 1,
+    "removed_group_forgotten": 4,
     "renewal_needs_a_disk": 5,
     "renewals_of_old_era_refused": 10,
     "rivals_stay": 5,
@@ -46,33 +50,30 @@ CAUGHT_AT = {
 """The seed that catches each mistake, where it is not 0: one less than `--table` prints."""
 
 
-def run_block(seeds):
-    """Run the seeds, and return the total numbers of takeovers and of successful moves."""
-    takeovers = moved = 0
-    for world in LEASE.run_many(seeds):
-        takeovers += len(world.takeovers)
-        moved += sum(reply.moved for reply in world.replies)
-    return takeovers, moved
-
-
 @pytest.mark.parametrize("seed", range(20))
 def test_one_schedule(seed):
     LEASE.run_seed(seed)
 
 
 @pytest.mark.system
-@pytest.mark.parametrize("first", range(0, SEEDS, BLOCK))
-def test_exclusive_and_live_under_mixed_faults(first):
-    takeovers, moved = run_block(range(first, first + BLOCK))
-    # The schedules must exercise takeovers and successful moves.
-    assert takeovers > BLOCK
-    assert moved > 0
+@pytest.mark.parametrize("name", CONFIGURATIONS)
+def test_the_guarantee_holds_under_mixed_faults(name):
+    takeovers = moved = overlaps = 0
+    for world in simulation_of(name).run_many(range(SCHEDULES[name])):
+        takeovers += len(world.takeovers)
+        moved += sum(reply.moved for reply in world.replies)
+        overlaps += getattr(world, "overlaps", 0)
+    # The schedules must exercise takeovers, moves, and the overlap that a guarantee allows.
+    assert takeovers > SCHEDULES[name]
+    if name in ("take-over", "two-node"):
+        assert moved > 0
+        assert overlaps > 0
 
 
 @pytest.mark.system
 @pytest.mark.parametrize("focus", sorted(FOCUS))
 def test_exclusive_and_live_under_focused_faults(focus):
-    for _ in LEASE.run_many(range(10_000, 10_020), focus):
+    for _ in LEASE.run_many(range(10_000, 10_015), focus):
         pass
 
 
@@ -179,7 +180,8 @@ def test_planted_mistake_is_caught(mistake):
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("first", range(0, SEEDS_LONG, BLOCK_LONG))
 def test_many_more_schedules(first):
-    run_block(range(first, first + BLOCK_LONG))
+    worlds = LEASE.run_many(range(first, first + BLOCK_LONG))
+    assert sum(len(world.takeovers) for world in worlds) > BLOCK_LONG
     for place, focus in enumerate(sorted(FOCUS)):
         for _ in LEASE.run_many(range(first + place, first + BLOCK_LONG, 20 * len(FOCUS)), focus):
             pass

@@ -1,4 +1,4 @@
-"""Two gateways without a witness under faults: the guarantees, and mistakes that break them."""
+"""Two gateways without a witness in scripted cases. `test_lease.py` has the random schedules."""
 
 from random import Random
 
@@ -7,62 +7,7 @@ import pytest
 from cluster.lease.core import ERA_RETRY_MS
 from cluster.lease.wire import LeaseAccepted, LeasePrepare
 from tests.simulation.lease_node import BEACON_NS, GROUP, LEASE_NS, MS, RESTART_WAIT_NS
-from tests.simulation.pair_schedule import FOCUS, MISTAKES, PAIR_ALONE
 from tests.simulation.pair_world import APART_NS, HEARTBEAT_NS, PAIR, PairWorld
-
-BLOCK = 100
-SEEDS = 200
-BLOCK_LONG = 2_500
-SEEDS_LONG = 100_000
-CATCH_MAX = 400
-"""Schedules within which a planted mistake must be caught."""
-CAUGHT_AT = {
-    "held_after_a_beat": 2,
-    "hello_ignored": 72,
-    "lateness_ignored": 3,
-    "no_restart_wait": 92,
-    "nobody_yields": 4,
-    "one_way_is_death": 3,
-    "slow_work_ignored": 90,
-    "voting_not_awaited": 21,
-}
-"""The seed that catches each mistake, where it is not 0: one less than `--table` prints."""
-
-
-def run_block(first, many):
-    """Run `many` seeds, and return the total takeovers and the total time with both ACTIVE."""
-    takeovers = both_ns = 0
-    for world in PAIR_ALONE.run_many(range(first, first + many)):
-        takeovers += len(world.takeovers)
-        both_ns += world.both_ns
-    return takeovers, both_ns
-
-
-@pytest.mark.parametrize("seed", range(10))
-def test_one_schedule(seed):
-    PAIR_ALONE.run_seed(seed)
-
-
-@pytest.mark.parametrize("first", range(0, SEEDS, BLOCK))
-def test_promise_is_kept_under_mixed_faults(first):
-    takeovers, both_ns = run_block(first, BLOCK)
-    # The schedules must exercise takeovers, and split brain during a full cut.
-    assert takeovers > BLOCK
-    assert both_ns > 0
-
-
-@pytest.mark.parametrize("focus", sorted(FOCUS))
-def test_promise_is_kept_under_focused_faults(focus):
-    for _ in PAIR_ALONE.run_many(range(10_000, 10_010), focus):
-        pass
-
-
-@pytest.mark.parametrize("mistake", sorted(MISTAKES))
-def test_planted_mistake_is_caught(mistake):
-    took, said = PAIR_ALONE.first_caught(mistake, CATCH_MAX, CAUGHT_AT.get(mistake, 0))
-    assert took, f"not caught in {CATCH_MAX} schedules: {MISTAKES[mistake]}"
-    assert PAIR_ALONE.replay_line(took - 1, mistake, mistake) in said
-    PAIR_ALONE.run_seed(took - 1, focus=mistake)  # Correct code passes the same schedule.
 
 
 def settled(seed):
@@ -303,13 +248,6 @@ def test_the_group_moves_to_a_returning_node_only_when_that_votes(is_planned):
     world.run(world.now + LEASE_NS // 2)
     assert other.core.groups[GROUP].proposer.held is not None
     until(world, "active", other, BEACON_NS)  # The gate waits for the simulated replication.
-
-
-@pytest.mark.long
-@pytest.mark.timeout(3600)
-@pytest.mark.parametrize("first", range(SEEDS, SEEDS_LONG, BLOCK_LONG))
-def test_many_more_schedules(first):
-    run_block(first, BLOCK_LONG)
 
 
 @pytest.mark.parametrize("unplugged_first", [False, True])
