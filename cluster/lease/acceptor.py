@@ -73,7 +73,7 @@ class Acceptor:
     ) -> Promise | LeaseNack:
         """Answer a prepare request with a promise or a refusal. Repeats get the same answer."""
         if self._refuses(sender, ask.epoch, era=era, now_ns=now_ns):
-            return self._nack(ask.epoch, era=era, now_ns=now_ns)
+            return self._nack(ask.epoch, era=era, left_ns=self.blocks(sender, now_ns))
         self.promised = ask.epoch
         return Promise(
             group=self.group,
@@ -95,7 +95,7 @@ class Acceptor:
             # A renewal that was in flight when its lease was released.
             or ask.epoch <= self._dead_epoch
         ):
-            return self._nack(ask.epoch, era=era, now_ns=now_ns)
+            return self._nack(ask.epoch, era=era, left_ns=self.blocks(sender, now_ns))
         until_ns = now_ns + self._params.longer(ask.lease_ns)
         if self.holder == sender:
             # A node may still use an earlier, longer grant.
@@ -137,14 +137,7 @@ class Acceptor:
 
     def refuse(self, epoch: int, *, era: int, now_ns: int) -> LeaseNack:
         """Return the refusal for a second process with the holder's id while the lease runs."""
-        return LeaseNack(
-            group=self.group,
-            epoch=epoch,
-            era=era,
-            promised=max(self.promised, self._dead_epoch),
-            leased_to=self.holder,
-            left_ns=max(0, self.until_ns - now_ns),
-        )
+        return self._nack(epoch, era=era, left_ns=max(0, self.until_ns - now_ns))
 
     def release(self, sender: int, release: LeaseRelease) -> bool:
         """Record that the sender gave up its lease. Return False if it is not the granted one."""
@@ -170,9 +163,8 @@ class Acceptor:
         old = epoch >> 40 < era and epoch != self.accepted_epoch
         return old or epoch < self.promised or self.blocks(sender, now_ns) > 0
 
-    def _nack(self, epoch: int, *, era: int, now_ns: int) -> LeaseNack:
+    def _nack(self, epoch: int, *, era: int, left_ns: int) -> LeaseNack:
         """Build the refusal of a lease request, with the time for which this voter stays bound."""
-        left_ns = self.blocks(epoch_node(epoch), now_ns)
         return LeaseNack(
             group=self.group,
             epoch=epoch,

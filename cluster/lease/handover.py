@@ -578,18 +578,17 @@ class HandOver:
             return []
         # Only time with a successor counts. When hafw-syncd resumes, a peer can hear it before
         # this node does, and calls itself synced although it lacks the flows of the pause.
-        if not view.syncd_silent_ns(now_ns) or not heirs_of(view, group.params, now_ns):
+        heirs = heirs_of(view, group.params, now_ns) if view.syncd_silent_ns(now_ns) else []
+        if not heirs:
             self._silent_since_ns = None
             return []
         if self._silent_since_ns is None:
             self._silent_since_ns = now_ns
         if now_ns - self._silent_since_ns < SYNCD_SILENT_MS * NS_PER_MS:
             return []
-        for node in heirs_of(view, group.params, now_ns):
-            self._silent_since_ns = None
-            view.counters["moves_syncd_silent"] += 1
-            move = _Move(None, node, HandOverPhase.POSITION, now_ns, epoch=held.epoch)
-            self._move = move
-            shut = self._close_announce(now_ns)
-            return [shut, *self._release(move, None, now_ns)]
-        return []
+        self._silent_since_ns = None
+        view.counters["moves_syncd_silent"] += 1
+        move = _Move(None, heirs[0], HandOverPhase.POSITION, now_ns, epoch=held.epoch)
+        self._move = move
+        shut = self._close_announce(now_ns)
+        return [shut, *self._release(move, None, now_ns)]
