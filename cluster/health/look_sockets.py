@@ -19,9 +19,16 @@ from msgspec.structs import replace
 
 from cluster.blocking_calls import BlockingCallExecutor
 from cluster.health.look_frames import gateway_filter, neighbour_filter, vip_filter
-from cluster.lease.events import LookResult, LookRound
+from cluster.lease.events import ForeignAnswer, LookResult, LookRound
 from hafw.attraction import group_interfaces
-from hafw.attraction.claims import FRAME_BYTES, HOLDER_RANK, NO_RANK, marked_probe, parse_claim
+from hafw.attraction.claims import (
+    FRAME_BYTES,
+    HOLDER_RANK,
+    NO_RANK,
+    marked_probe,
+    parse_claim,
+    vrid_of,
+)
 from hafw.config.model import ClusterConfig
 from hafw.errors import KernelError
 from hafw.kernel.device_list import index_of, mac_of
@@ -56,6 +63,7 @@ class LookPlan(msgspec.Struct, frozen=True):
     vips: tuple[bytes, ...]
     """The first VIP of each family."""
     group_mac: bytes
+    own_mac: bool = False
 
 
 def plan_looks(config: ClusterConfig, node_name: str) -> list[LookPlan]:
@@ -69,7 +77,9 @@ def plan_looks(config: ClusterConfig, node_name: str) -> list[LookPlan]:
         network = segment_network(config, node_name, segment)
         vips = tuple(first_vips.values())
         group_mac = mac_octets(interface.mac)
-        plans.append(LookPlan(interface.group_index, segment, network, vips, group_mac))
+        plans.append(
+            LookPlan(interface.group_index, segment, network, vips, group_mac, interface.own_mac)
+        )
     return plans
 
 
@@ -213,7 +223,7 @@ def _read_result(group: int, look: _Look) -> LookResult:
     for port in look.ports.values():
         if _drain(port.neighbours):
             result = replace(result, neighbour=True)
-        for frame in _drain(port.claims) + _drain(port.gateways):
+        for frame in _drain(port.gateways):
             claim = parse_claim(frame)
             if claim is not None and claim.address in port.vips:
                 vip = str(claim.address)
@@ -221,7 +231,26 @@ def _read_result(group: int, look: _Look) -> LookResult:
             elif not result.vip:
                 mac = frame[6:12].hex(":")
                 result = replace(result, segment=port.plan.segment, rival=True, mac=mac)
+        result = replace(result, foreign=(*result.foreign, *_foreign_answers(port)))
     return result
+
+
+def _foreign_answers(port: _Port) -> list[ForeignAnswer]:
+    """Read the claims to the VIPs from other MACs than the group's, and return each one once."""
+    plan = port.plan
+    answers = []
+    for frame in _drain(port.claims):
+        claim = parse_claim(frame)
+        if frame[6:12] == plan.group_mac:
+            continue
+        if claim is None or claim.address not in port.vips:
+            continue
+        # The other gateway's cluster.yaml may have another VRID.
+        may_be_gateway = plan.own_mac or bool(vrid_of(claim.mac))
+        answer = ForeignAnswer(plan.segment, str(claim.address), claim.mac, may_be_gateway)
+        if answer not in answers:
+            answers.append(answer)
+    return answers
 
 
 def _drain(sock: socket.socket) -> list[bytes]:

@@ -70,6 +70,8 @@ class GroupParams(msgspec.Struct, frozen=True):
     """The group's segments that carry heartbeats between all its candidates."""
     look_segments: tuple[str, ...] = ()
     """The Ethernet segments with VIPs, required ones first (`cluster.lease.look`)."""
+    ignore_conflicts: frozenset[str] = frozenset()
+    """The segments on which other machines than gateways are known to answer for the VIPs."""
     upstream_segments: frozenset[str] = frozenset()
     """The segments with an upstream check, through which the group reaches its providers."""
 
@@ -278,6 +280,7 @@ class LeaseParams(msgspec.Struct, frozen=True):
                     subjects=group_subjects(config, group_name, node_name),
                     heartbeat_segments=_heartbeat_segments(config, group_name),
                     look_segments=_look_segments(config, group_name),
+                    ignore_conflicts=frozenset(group.ignore_conflicts),
                     upstream_segments=frozenset(group.upstream),
                 )
                 for group_name, group in config.groups.items()
@@ -513,12 +516,25 @@ class PulsesAllowed(msgspec.Struct, frozen=True):
     settings: PulseSettings | None
 
 
+class ForeignAnswer(msgspec.Struct, frozen=True):
+    """A claim to a VIP that was not sent from the group's virtual MAC.
+
+    It `may_be_gateway` if a holder's claim can look like it, as on a segment in `own_mac`.
+    """
+
+    segment: str
+    vip: str
+    mac: str
+    may_be_gateway: bool
+
+
 class LookResult(msgspec.Struct, frozen=True):
     """The event that a group's latest `LookRound` is over. Nothing in it is authenticated.
 
-    - `vip`: a VIP for which another machine has answered, or empty.
-    - `rival`: True if a gateway with a better rank looks too.
-    - `segment`, `mac`: where that machine or gateway is.
+    - `vip`: a VIP that was claimed from the group's virtual MAC, or empty.
+    - `rival`: True if a holder has answered with its mark, or a gateway of a better rank looks.
+    - `segment`, `mac`: where that gateway is.
+    - `foreign`: the other claims to the VIPs, of which `cluster.lease.look` disregards some.
     - `neighbour`: True if a host has answered this node, or has asked for a VIP.
     - `expects_neighbour`: False if this node knows of no router that should have answered.
     - `unsent`: True if no request could be sent, so that the silence means nothing.
@@ -532,6 +548,7 @@ class LookResult(msgspec.Struct, frozen=True):
     neighbour: bool = False
     expects_neighbour: bool = True
     unsent: bool = False
+    foreign: tuple[ForeignAnswer, ...] = ()
 
 
 Event = (

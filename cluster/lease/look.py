@@ -10,11 +10,24 @@ Anybody can forge the answers, so they never close a gate. A gate needs a clear 
 
 The requests of a short round carry a rank. Of two gateways that look at once, the one with the
 worse rank stands back. If that one has already finished, the other's last round finds its VIPs.
+
+A gateway's answer is always an obstacle. So is a host's or an ARP proxy's, unless its segment is
+in `ignore_conflicts`, or most voters are reachable and know no holder (ADR 0092).
 """
 
 from __future__ import annotations
 
-from cluster.lease.events import NS_PER_MS, Effect, GroupParams, LogEvent, LookResult, LookRound
+from msgspec.structs import replace
+
+from cluster.lease.events import (
+    NS_PER_MS,
+    Effect,
+    ForeignAnswer,
+    GroupParams,
+    LogEvent,
+    LookResult,
+    LookRound,
+)
 from cluster.lease.ground import OWN_VOTE_SUFFICES, Ground
 from cluster.lease.proposer import Claim
 from cluster.lease.view import NodeView, PeerView
@@ -182,12 +195,9 @@ class Look:
 
     def is_only_obstacle(self, now_ns: int) -> bool:
         """Return True if a claim that is held back has its votes, and no peer knows a holder."""
-        view = self._view
-        for peer in view.alive_peers(now_ns):
-            beat = peer.groups.get(self.group.index)
-            if beat is not None and (beat.active or beat.holder not in (0, view.params.node_id)):
-                return False
-        return self.obstacle is not None and view.voters_ready(self.group.index, now_ns)
+        if self.obstacle is None or self._peer_knows_holder(now_ns):
+            return False
+        return self._view.voters_ready(self.group.index, now_ns)
 
     # ---- events -------------------------------------------------------------------------------
 
@@ -220,6 +230,9 @@ class Look:
         rounds = self.rounds
         if rounds is None or not rounds.is_running:
             return []
+        for answer in result.foreign:
+            if not (result.vip or result.rival) and self._is_obstacle(answer, now_ns):
+                result = replace(result, segment=answer.segment, vip=answer.vip, mac=answer.mac)
         was_stuck = rounds.is_stuck
         if self._unpermitted_ns is not None:
             needs_neighbour = True
@@ -297,6 +310,33 @@ class Look:
         if self._view.active_peer(self.group.index, now_ns)[0]:
             return False
         return self.rounds is not None and self.rounds.is_clear(now_ns)
+
+    def _is_obstacle(self, answer: ForeignAnswer, now_ns: int) -> bool:
+        """Return True if an answer without a gateway's MAC or mark keeps the gate closed."""
+        ignored = self.group.ignore_conflicts
+        if answer.segment in ignored and not ignored.issuperset(self._segments):
+            return False
+        if answer.may_be_gateway and not self._holder_would_mark(now_ns):
+            return True
+        if answer.segment in ignored:
+            return False
+        return self._peer_knows_holder(now_ns) or not self._view.reaches_most_voters(now_ns)
+
+    def _holder_would_mark(self, now_ns: int) -> bool:
+        """Return True if each gateway that may hold the group is known to mark its answers."""
+        if now_ns < self._unreadable_until_ns:
+            return False
+        peers = self._view.peers
+        return all(peers[node].report.marks_answers for node in self.group.order if node in peers)
+
+    def _peer_knows_holder(self, now_ns: int) -> bool:
+        """Return True if a reachable peer holds the group, or knows another node that does."""
+        view = self._view
+        for peer in view.alive_peers(now_ns):
+            beat = peer.groups.get(self.group.index)
+            if beat is not None and (beat.active or beat.holder not in (0, view.params.node_id)):
+                return True
+        return False
 
     def _may_be_replaced(self, now_ns: int) -> bool:
         """Return True if the votes cannot show that no other gateway has taken over."""

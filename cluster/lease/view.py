@@ -422,6 +422,11 @@ class NodeView:
             ready.append(own)
         return self.quorum.is_met(ready, is_alone=self.alone(group, now_ns, holding=False))
 
+    def reaches_most_voters(self, now_ns: int) -> bool:
+        """Return True if this node and its voting peers are a majority, whatever the pledges."""
+        present = len(self._voting_peers(now_ns)) + self.is_voter
+        return 2 * present > len(self.voters.members)
+
     def claim_timeout_ns(self, now_ns: int) -> int:
         """Return how long a claim may take: two round trips, and a third after a refusal."""
         params = self.params
@@ -901,6 +906,7 @@ class NodeView:
             group_routes=fitness.group_routes if params.gateway else NO_ROUTES,
             files_digest=params.files_digest if params.gateway else 0,
             burdens=burdens,
+            marks_answers=params.gateway,
         )
 
     def send_heartbeat(self, messages: list[Message]) -> tuple[int, list[SendEnvelope]]:

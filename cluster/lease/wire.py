@@ -184,6 +184,8 @@ class NodeReport(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """The digest of a gateway's cluster.yaml (`cluster.lease.settling`)."""
     burdens: dict[GroupIndex, tuple[Burden, bool]] = {}
     """Its burden in each group in which it has faults, and whether it is otherwise synced."""
+    marks_answers: bool = False
+    """True if it answers a look with its mark while it is ACTIVE (ADR 0092)."""
 
 
 NO_REPORT = NodeReport()

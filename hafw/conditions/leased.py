@@ -158,8 +158,8 @@ VIP_ANSWERED = Kind(
     "vip_answered",
     FAILURE,
     "this gateway does not take group {group}, because {mac} claims its VIP on {segment}",
-    "if that is another gateway, repair the keys or links between the two; if it is not, on "
-    "{node}: `hafwctl node run-alone`",
+    "if that is another gateway, repair the keys or links between the two; if it is not, "
+    "start the absent nodes, or on {node}: `hafwctl node run-alone`",
 )
 NO_NEIGHBOUR_ANSWERS = Kind(
     "no_neighbour_answers",

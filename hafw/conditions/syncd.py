@@ -178,7 +178,8 @@ VIP_CONFLICT = Kind(
     "vip_conflict",
     FAILURE,
     "segment {segment}: the host {mac} uses the VIP {address}[ and {count} more] of group {group}",
-    "find {mac} in the switch's address table, and remove {address} from that host",
+    "find {mac} in the switch's address table, and remove {address} from that host; if it is "
+    "an ARP proxy, add {segment} to the group's ignore_conflicts",
 )
 CONFLICTS_NOT_DETECTED = Kind(
     "conflicts_not_detected",

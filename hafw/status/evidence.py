@@ -87,6 +87,7 @@ EVIDENCE = (
     status.OPTIONAL_LINK_UNREACHABLE,
     hafwd.RELAY_LINK_BLOCKED,
     hafwd.STILL_RELAYING,
+    syncd.VIP_CONFLICT,
 )
 """All conditions that the prediction reads. A node reports them even if they are acknowledged."""
 

@@ -29,6 +29,7 @@ from hafw.conditions.leased import (
     VOTER_TOO_DISTANT,
 )
 from hafw.conditions.model import Kind, as_condition
+from hafw.conditions.syncd import VIP_CONFLICT
 from hafw.config.model import ClusterConfig
 from hafw.config.sections import GroupConfig
 from hafw.ipc.messages import SEGMENT_WEIGHT, GroupLeaseStatus, LeasedStatus, PeerStatus
@@ -208,6 +209,7 @@ class _ClusterView:
             self._peers = {
                 name: peer for name, peer in self._peers.items() if name in self._members
             }
+        self._has_fallen_back = leased.has_fallen_back
         self._sole_voter = leased.sole_voter
         self._alive = [node, *(name for name, peer in self._peers.items() if peer.alive)]
 
@@ -240,6 +242,10 @@ class _ClusterView:
         """Return whether the group would survive a loss."""
         if verdict := self._too_few_voters(loss.nodes, group):
             if name := self._lone_survivor(loss.nodes, group, holder):
+                left = [other for other in self._members if other not in loss.nodes]
+                has_company = any(self._can_vote(other) for other in left if other != name)
+                if not has_company and (held_back := self._held_back(group, holder, name)):
+                    return held_back
                 cause = f"{verdict.cause}; {name} goes on alone only if a neighbour answers it"
                 return verdict._replace(cause=cause, unconfirmed=True)
             return verdict
@@ -354,6 +360,8 @@ class _ClusterView:
                 hindered.append(SurvivalVerdict(False, why))
             elif self._synced(name, index) and not self._why_worse(name, index, holder):
                 obstacle = self._out_of_reach(holder, name, loss) if is_handed else None
+                if self._has_fallen_back and not is_handed:
+                    obstacle = self._held_back(group, holder, name)
                 if obstacle := obstacle or self._lacks_votes(name, loss, claims=True):
                     hindered.append(obstacle)
                     continue
@@ -368,6 +376,24 @@ class _ClusterView:
                 return worst._replace(unconfirmed=True)
             return worst
         return hindered[0] if hindered else self._no_successor(candidates, index, holder)
+
+    def _held_back(self, group: GroupConfig, holder: str, name: str) -> SurvivalVerdict | None:
+        """Return a verdict if a host's answer would stop the look of `name` (ADR 0092)."""
+        for conflict in self._evidence.of(holder, VIP_CONFLICT):
+            fields = conflict.fields
+            if fields["group"] != self._group_names[group.index]:
+                continue
+            segment = fields["segment"]
+            cause = (
+                f"without the witness, {name} does not take over while {fields['mac']} answers "
+                f"for a VIP on {segment}"
+            )
+            do = (
+                f"start the witness, or remove {fields['address']} from that host; if it is an "
+                f"ARP proxy, add {segment} to the group's ignore_conflicts"
+            )
+            return SurvivalVerdict(False, cause, do=do)
+        return None
 
     def _out_of_reach(self, holder: str, name: str, loss: Loss) -> SurvivalVerdict | None:
         """Return a verdict if the holder would keep its lease, but lose touch with a successor.
@@ -428,6 +454,12 @@ class _ClusterView:
         """Return what a takeover by the gateway `name` relies on, and how to test that."""
         assumed = []
         test = ""
+        unprobed = set(self._config.quiet_segments).intersection(group.vips)
+        unprobed.difference_update(group.ignore_conflicts, self._config.routed.segments)
+        if unprobed and self._has_fallen_back:
+            segments = " and ".join(sorted(unprobed))
+            assumed.append(f"no other machine answers for the VIPs on {segments}")
+            test = f"take {segments} out of quiet_segments for a minute"
         if any(segment in group.vips for segment in self._evidence.untested.get(name, ())):
             assumed.append(f"the ports of {name} pass the virtual MAC")
             test = "switch over once with hafwctl group move, or set self_test.spare_mac"

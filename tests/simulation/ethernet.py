@@ -5,9 +5,11 @@ It fails independently of the heartbeats. The model loses no single ARP frames.
 
 from functools import partial
 
-from cluster.lease.events import LookResult, LookRound
+from cluster.lease.events import ForeignAnswer, LookResult, LookRound
 from tests.simulation.lease_node import MS
 from tests.simulation.lease_world import World
+
+VIP = "192.0.2.254"
 
 
 class EthernetWorld(World):
@@ -20,6 +22,10 @@ class EthernetWorld(World):
         """The gateways whose neighbours answer."""
         self.has_impostor = False
         """Whether a host answers for the VIPs."""
+        self.impostor_segments = {"lan", "wan"}
+        self.uses_own_mac = False
+        self.unmarked = set()
+        """The gateways whose answers lack the mark, as those of 0.10.0 do."""
         self.cannot_ask = False
         self.rounds = 0
         self._found = {}
@@ -61,15 +67,23 @@ class EthernetWorld(World):
         live = set(effect.segments) - node.segments_down
         if live and effect.asks_neighbours and node.id in self.with_hosts:
             found["neighbour"] = True
-        if live and self.has_impostor:
-            found["vip"] = "192.0.2.254"
+        if self.has_impostor:
+            self._answer_like_a_host(found, live & self.impostor_segments)
         for other in self.nodes.values():
             if other is node or self.is_split or not live - other.segments_down:
                 continue
             if self.announces(other, effect.group):
-                found["vip"] = "192.0.2.254"
+                if self.uses_own_mac and other.id in self.unmarked:
+                    self._answer_like_a_host(found, live - other.segments_down)
+                else:
+                    found["vip"] = VIP
             if effect.competes and node.id < other.id:
                 self._found.get((other.id, effect.group), {})["rival"] = True
+
+    def _answer_like_a_host(self, found, segments):
+        for segment in sorted(segments):
+            answer = ForeignAnswer(segment, VIP, "02:00:00:00:00:07", self.uses_own_mac)
+            found["foreign"] = (*found.get("foreign", ()), answer)
 
     def _end_round(self, node, process, effect):
         if self._latest[node.id, effect.group] is not effect:

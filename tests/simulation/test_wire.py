@@ -9,8 +9,9 @@ from cluster.lease import look
 from cluster.lease.lone_takeover import LoneTakeover
 from cluster.lease.look import LONG_ROUND_NS, Look, Rounds
 from cluster.lease.pledges import Pledges
+from cluster.lease.view import NodeView
 from cluster.leased.status import _group_conditions, _pledge_conditions
-from tests.simulation.lease_node import LEASE_NS, MS, RESTART_WAIT_NS
+from tests.simulation.lease_node import LEASE_NS, MS, RESTART_WAIT_NS, File
 from tests.simulation.pledge_schedule import PledgeWorld
 from tests.simulation.wire_schedule import (
     GW1,
@@ -321,6 +322,74 @@ def test_each_part_of_a_split_network_has_a_holder_until_it_heals():
     assert site.votes_in_full()
 
 
+# ---- hosts and ARP proxies ----------------------------------------------------------------------
+
+
+class ProxiedSite(Site):
+    """Paired gateways whose provider answers for the VIP on the WAN."""
+
+    def __init__(self, *running, ignored=(), own_mac=False):
+        self.ignored = frozenset(ignored)
+        super().__init__("paired", *running)
+        self.uses_own_mac = own_mac
+        self.has_impostor = True
+        self.impostor_segments = {"wan"}
+
+    def first_file(self, node):
+        file = super().first_file(node)
+        groups = [replace(group, ignore_conflicts=self.ignored) for group in file.groups]
+        return File(tuple(groups), file.digest)
+
+
+def test_a_proxy_on_an_ignored_segment_does_not_stop_a_takeover():
+    for own_mac in (False, True):
+        for ignored in (["wan"], ["lan", "wan"]):
+            site = ProxiedSite(GW1, GW2, ignored=ignored, own_mac=own_mac)
+            [holder] = site.holders()
+            assert site.do(site.power_cut, holder, wait_ns=LEASE_NS * 3 // 2) == [3 - holder]
+        site = ProxiedSite(ignored=["wan"], own_mac=own_mac)
+        assert site.do(site.start, GW2) == [GW2]
+
+
+def test_a_host_stops_a_takeover_only_until_the_witness_returns():
+    for own_mac in (False, True):
+        site = ProxiedSite(GW1, GW2, ignored=["lan"], own_mac=own_mac)
+        [holder] = site.holders()
+        assert site.do(site.power_cut, holder) == []
+        assert "vip_answered" in site.codes(3 - holder)
+        assert site.do(site.start, WITNESS) == [3 - holder]
+
+
+def test_the_witness_helps_a_gateway_that_has_never_heard_its_partner():
+    site = ProxiedSite()
+    assert site.do(site.start, GW2) == []
+    assert site.do(site.start, WITNESS) == [GW2]
+
+
+def test_neither_the_witness_nor_the_setting_overrides_the_partners_answer():
+    for own_mac in (False, True):
+        site = ProxiedSite(GW1, GW2, ignored=["lan", "wan"], own_mac=own_mac)
+        [holder] = site.holders()
+        site.isolate(holder)
+        assert site.do(site.start, WITNESS) == [holder]
+
+
+def test_an_answer_that_may_be_the_partners_stops_a_takeover_beside_the_witness():
+    for ignored in ([], ["wan"], ["lan", "wan"]):
+        site = ProxiedSite(GW1, ignored=ignored, own_mac=True)
+        site.has_impostor = False
+        site.unmarked = {GW1}
+        site.isolate(GW1)
+        assert site.do(site.start, GW2, WITNESS) == [GW1]
+
+
+def test_a_host_counts_while_the_witness_knows_a_holder():
+    site = ProxiedSite(GW1, WITNESS)
+    site.split(GW1, [GW1, GW2])
+    site.cut({(GW1, GW2), (GW2, GW1)})
+    assert site.do(site.start, GW2) == [GW1]
+
+
 # ---- planted mistakes ---------------------------------------------------------------------------
 
 
@@ -341,6 +410,42 @@ def never_late(rounds, result, now_ns, end=Rounds.end, **options):
 
 
 MISTAKES = [
+    (
+        Look,
+        "_is_obstacle",
+        returning(True),
+        test_a_proxy_on_an_ignored_segment_does_not_stop_a_takeover,
+    ),
+    (
+        NodeView,
+        "reaches_most_voters",
+        returning(True),
+        test_a_host_stops_a_takeover_only_until_the_witness_returns,
+    ),
+    (
+        Look,
+        "_holder_would_mark",
+        returning(False),
+        test_a_host_stops_a_takeover_only_until_the_witness_returns,
+    ),
+    (
+        Look,
+        "_holder_would_mark",
+        returning(True),
+        test_an_answer_that_may_be_the_partners_stops_a_takeover_beside_the_witness,
+    ),
+    (
+        Look,
+        "_peer_knows_holder",
+        returning(False),
+        test_a_host_counts_while_the_witness_knows_a_holder,
+    ),
+    (
+        Rounds,
+        "end",
+        misreading(vip=""),
+        test_neither_the_witness_nor_the_setting_overrides_the_partners_answer,
+    ),
     (
         Look,
         "is_only_obstacle",

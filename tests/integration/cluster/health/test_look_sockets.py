@@ -4,10 +4,11 @@ from contextlib import ExitStack, closing
 from ipaddress import ip_address
 
 import pytest
+from msgspec.structs import replace
 
 from cluster.blocking_calls import BlockingCallExecutor
 from cluster.health.look_sockets import LookPlan, LookSockets
-from cluster.lease.events import LookResult, LookRound
+from cluster.lease.events import ForeignAnswer, LookResult, LookRound
 from hafw.attraction.claims import probe_frame
 from hafw.kernel.netns import entered
 from hafw.neighbours.asking import SegmentNetwork
@@ -49,7 +50,31 @@ def test_the_router_and_the_vip_are_found_but_not_the_nodes_own_address(host):
         ip("-n", NODE, "route", "add", "default", "via", host)
         wait_for("the router answers", lambda: gateway.look() == LookResult(1, neighbour=True), 10)
         ip("-n", FAR, "address", "add", VIPS[host], "dev", "far0", "nodad")
-        wait_for("the VIP answers", lambda: gateway.look().vip == VIPS[host], 10)
+        wait_for("the VIP answers", lambda: gateway.look().foreign, 10)
+
+
+def test_only_an_answer_from_the_groups_mac_is_certainly_a_gateways(host):
+    vip = VIPS[host]
+    ip("-n", FAR, "address", "add", vip, "dev", "far0", "nodad")
+
+    def answers_from(mac, *, own_mac=False):
+        def answers():
+            result = gateway.look()
+            return (result.vip or result.foreign) and (result.vip, result.foreign)
+
+        ip("-n", FAR, "link", "set", "far0", "address", mac)
+        with closing(Gateway(NODE, "lan0", 1, vip)) as gateway:
+            gateway.plan = replace(gateway.plan, own_mac=own_mac)
+            return wait_for("the VIP answers", answers, 10)
+
+    assert answers_from(GROUP_MAC.hex(":")) == (vip, ())
+    for mac, own_mac, may_be_gateway in (
+        ("02:00:00:00:01:01", False, False),
+        ("02:00:00:00:01:01", True, True),
+        ("00:00:5e:00:01:02", False, True),
+    ):
+        answer = ForeignAnswer("lan", vip, mac, may_be_gateway)
+        assert answers_from(mac, own_mac=own_mac) == ("", (answer,))
 
 
 def test_a_round_without_a_request_says_so(host):

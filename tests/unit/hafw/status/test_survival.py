@@ -5,6 +5,7 @@ from msgspec import structs
 from hafw.conditions.fitness import NO_CARRIER
 from hafw.conditions.leased import SOLE_VOTER, TWO_NODE_FALLBACK
 from hafw.conditions.status import LINK_UNREACHABLE
+from hafw.conditions.syncd import VIP_CONFLICT
 from hafw.ipc.messages import LinkStatus
 from hafw.status.differences import Difference
 from hafw.status.evidence import Evidence
@@ -103,6 +104,45 @@ def test_after_the_fallback_either_gateway_survives_the_other():
     told = ask("gw1", structs.replace(degraded, conditions=conditions))
     assert told["node gw1"] == (True, "gw2 takes over")
     assert told["node gw2"] == (True, "gw1 stays ACTIVE")
+
+
+def losing_gw1(conditions, *, has_witness=False, conflict_in="main", **changes):
+    """Return the row for the holder's loss with `quorum: take-over`, beside a host with a VIP."""
+    lease = CONFIG.lease.model_copy(update={"two_node_fallback": True, "lone_takeover": True})
+    config = CONFIG.model_copy(update={"lease": lease, **changes})
+    peers = changed("gw1", "wit", alive=has_witness)
+    status = structs.replace(view("gw1", peers), conditions=conditions)
+    conflict = VIP_CONFLICT(
+        segment="wan",
+        group=conflict_in,
+        address="198.51.100.254",
+        mac="02:00:00:00:00:07",
+        count=0,
+    )
+    rows = survival_rows(config, "gw1", status, evidence=Evidence({"gw1": [conflict]}))
+    assert all(row["survives"] for row in rows if row["losing"] == "wan")
+    (row,) = [row for row in rows if row["losing"] == "gw1"]
+    return row
+
+
+def test_no_takeover_is_promised_that_a_hosts_answer_would_stop():
+    paired = [TWO_NODE_FALLBACK(peers=["gw1", "gw2"])]
+    for conditions in (paired, []):
+        row = losing_gw1(conditions)
+        assert not row["survives"]
+        assert not row["unconfirmed"]
+        assert "02:00:00:00:00:07" in row["cause"]
+        assert "ignore_conflicts" in row["do"]
+    assert losing_gw1(paired, conflict_in="other")["survives"]
+    assert losing_gw1([], has_witness=True)["survives"]
+    assert losing_gw1([SOLE_VOTER(peer="gw1")], has_witness=True)["unconfirmed"]
+
+
+def test_the_fallbacks_promise_names_the_segments_that_are_not_probed():
+    paired = [TWO_NODE_FALLBACK(peers=["gw1", "gw2"])]
+    quiet = {"conflict_in": "other", "quiet_segments": ["wan"]}
+    assert losing_gw1(paired, **quiet)["assumes"] == "no other machine answers for the VIPs on wan"
+    assert losing_gw1([], has_witness=True, **quiet)["assumes"] == ""
 
 
 def test_the_last_gateway_under_the_fallback_is_not_told_to_add_a_witness():
