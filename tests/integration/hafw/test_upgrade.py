@@ -3,15 +3,22 @@
 import json
 import os
 import signal
+import socket
 
+import msgspec
 import pytest
 
+from cluster.lease.wire import HEADER, MAGIC, TAG_BYTES
 from cluster.leased.voters_file import read_voters
+from hafw.clients.client import LocalClient
 from hafw.lab.drills.conductor import Conductor
 from hafw.lab.drills.steps import all_restarted
+from hafw.lab.namespaces import call_in, namespace_of
 from hafw.lab.probes.loop import now_ns
+from hafw.lab.readiness import not_ready
 from hafw.paths import NodePaths
 from tests.support.earlier_release import PREVIOUS, READY_S, TODAY, first_release_lab
+from tests.support.own_lab import FOLDER
 from tests.support.time_bounds import assert_drill_passed
 from tests.support.waiting import wait_for
 
@@ -21,8 +28,9 @@ KINDS = frozenset({"snat udp", "snat tcp-echo", "snat tcp-idle", "snat tcp-down"
 
 
 class Operator:
-    def __init__(self, conductor):
+    def __init__(self, conductor, await_recovery=None):
         self._conductor, self._lab = conductor, conductor.lab
+        self._await_recovery = await_recovery or conductor.await_recovery
 
     def change_over(self, node, programs):
         """Switch a node to another release.
@@ -43,7 +51,7 @@ class Operator:
             takeover="stays",
             hold_s=0.0,
         )
-        conductor.await_recovery(lambda: all_restarted(before, lab.pids(node)))
+        self._await_recovery(lambda: all_restarted(before, lab.pids(node)))
         if is_gateway:
             lab.hafwctl(node, "node", "online", node)
 
@@ -59,20 +67,26 @@ def changed_over(folder, commit, releases, kinds=KINDS, families=(4,)):
         return change_under_traffic(lab, releases, kinds, families)
 
 
+def lossless_drill(lab, kinds=KINDS, families=(4,)):
+    """Return a drill that requires strict TCP, an answer to every packet, and one open gate."""
+    return Conductor(
+        lab, print, octets_s=OCTETS_S, frames=kinds is None, kinds=kinds, families=families,
+        lossless=True,
+    )  # fmt: skip
+
+
 def change_under_traffic(lab, releases, kinds=KINDS, families=(4,), check=None):
     """Take all nodes of a lab through `releases`, and return the drill's result.
 
     `check` is called with each release, once all nodes run it.
     """
-    with Conductor(
-        lab, print, octets_s=OCTETS_S, frames=kinds is None, kinds=kinds, families=families,
-        lossless=True,
-    ) as conductor:  # fmt: skip
+    with lossless_drill(lab, kinds, families) as conductor:
         conductor.establish()
         operator = Operator(conductor)
+        witnesses = [node for node in lab.config.nodes if node not in lab.gateways]
         for release in releases:
             active = conductor.observer.holder().node
-            for node in (*conductor.observer.others(active), active, "wit"):
+            for node in (*conductor.observer.others(active), active, *witnesses):
                 operator.change_over(node, TODAY if release == "today" else lab.first)
             if check:
                 check(release)
@@ -131,26 +145,38 @@ def voters_line(node):
     return NodePaths(node).voters.read_text().splitlines()[0]
 
 
-def make_and_end_a_pledge(lab):
-    """Stop the witness and gw2, which pledges its vote to gw1, and start both again."""
+def stop(lab, node):
+    lab.hold(node)
+    os.kill(lab.pids(node)["hafwd"], signal.SIGTERM)
+    wait_for(f"{node} has stopped", lambda: not lab.pids(node), 30)
+
+
+def wait_until_pledges_are_allowed(lab):
     wait_for(
         "all nodes allow pledges",
         lambda: all(pledge.agreed for pledge in stored_pledges(lab).values()),
         30,
     )
-    for node in ("wit", "gw2"):
-        lab.hold(node)
-        os.kill(lab.pids(node)["hafwd"], signal.SIGTERM)
-        wait_for(f"{node} has stopped", lambda node=node: not lab.pids(node), 30)
-    wait_for("gw1 holds a pledge", lambda: stored_pledges(lab)["gw1"].giver, 30)
-    lab.start("gw2")
-    lab.start("wit")
+
+
+def wait_for_full_voting(lab):
     wait_for(
         "the pledge has ended",
         lambda: not any(pledge.is_engaged for pledge in stored_pledges(lab).values()),
         READY_S,
     )
     lab.wait_ready(READY_S)
+
+
+def make_and_end_a_pledge(lab):
+    """Stop the witness and gw2, which pledges its vote to gw1, and start both again."""
+    wait_until_pledges_are_allowed(lab)
+    for node in ("wit", "gw2"):
+        stop(lab, node)
+    wait_for("gw1 holds a pledge", lambda: stored_pledges(lab)["gw1"].giver, 30)
+    lab.start("gw2")
+    lab.start("wit")
+    wait_for_full_voting(lab)
 
 
 @pytest.mark.long
@@ -179,3 +205,117 @@ def test_an_upgrade_and_a_downgrade_keep_traffic_and_terms(lab_alone, tmp_path, 
 def test_a_downgrade_and_a_second_upgrade_lose_no_packet(lab_alone, tmp_path):
     releases = ["today", "first", "today"]
     assert_drill_passed(changed_over(tmp_path / "lab", PREVIOUS, releases, None, (4, 6)))
+
+
+# ---- from the last build without named heartbeat fields, in each voting configuration ---------
+
+UNNAMED = "c0cf4af1"
+LEASE_PORT = 7410
+ETH_P_IP = 0x0800
+
+
+def unnamed_lab(folder, lease_keys, *, has_witness=True):
+    """Return the context of a lab of `UNNAMED`, with these additional keys under `lease`."""
+    cluster = (FOLDER / "cluster.yaml").read_text()
+    if not has_witness:
+        witness = cluster[cluster.index("  wit:") : cluster.index("groups:")]
+        cluster = cluster.replace(witness, "quorum: two-node\n")
+    lease = {"heartbeat_ms": 100, "lease_ms": 1000, **lease_keys}
+    file = folder / "cluster.yaml"
+    file.write_text(f"{cluster}lease: {json.dumps(lease)}\n")
+    file.with_name("policy.yaml").write_text((FOLDER / "policy.yaml").read_text())
+    return first_release_lab(folder / "release", UNNAMED, file)
+
+
+def next_heartbeat_is_named():
+    """Return True if the next heartbeat that arrives in this namespace has named fields."""
+    with socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM) as capture:
+        capture.bind(("sync0", ETH_P_IP))
+        capture.settimeout(READY_S)
+        while True:
+            packet = capture.recv(65535)
+            is_lease = packet[9] == socket.IPPROTO_UDP and packet[22:24] == LEASE_PORT.to_bytes(2)
+            if is_lease and packet[28:].startswith(MAGIC):
+                *_, messages = msgspec.msgpack.decode(packet[28 + HEADER.size : -TAG_BYTES])
+                if messages and messages[0][0] == "b":
+                    return isinstance(messages[0][-1], dict)
+
+
+def wait_for_named_heartbeats(lab):
+    for node in lab.gateways:
+        wait_for(
+            f"{node} receives named heartbeats",
+            lambda node=node: call_in(namespace_of(node), next_heartbeat_is_named),
+            READY_S,
+        )
+
+
+def unreadable_datagrams(node):
+    return LocalClient(NodePaths(node)).ask_leased(5.0).counters.get("malformed", 0)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    ("lease_keys", "has_witness", "releases"),
+    [
+        pytest.param({"strict_majority": True}, True, ["today"], id="strict"),
+        pytest.param({"two_node_fallback": True}, True, ["today"], id="fallback"),
+        pytest.param(
+            {"two_node_fallback": True, "lone_takeover": True},
+            True,
+            ["today", "first"],
+            id="takeover-and-downgrade",
+        ),
+        pytest.param({}, False, ["today"], id="two-node"),
+    ],
+)
+def test_an_upgrade_from_c0cf4af1(lab_alone, tmp_path, lease_keys, has_witness, releases):
+    def check_form(release):
+        if release == "today":
+            wait_for_named_heartbeats(lab)
+
+    with unnamed_lab(tmp_path, lease_keys, has_witness=has_witness) as lab:
+        assert_drill_passed(change_under_traffic(lab, releases, check=check_form))
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_an_upgrade_from_c0cf4af1_with_the_default_and_a_pledge(lab_alone, tmp_path):
+    """The witness is down, so each gateway restarts while its partner is the sole voter."""
+
+    def await_gateways(has_restarted):
+        nodes = {node: lab.config.nodes[node] for node in lab.gateways}
+        gateways = lab.config.model_copy(update={"nodes": nodes})
+        wait_for("the gateway has restarted", has_restarted, READY_S)
+        wait_for("both are ready", lambda: not not_ready(gateways, with_sync=True), READY_S)
+
+    def has_pledged(giver, to):
+        pledges = stored_pledges(lab)
+        ids = {node: lab.config.nodes[node].id for node in lab.gateways}
+        return (pledges[giver].to, pledges[to].giver) == (ids[to], ids[giver])
+
+    with unnamed_lab(tmp_path, {"alone_after_s": 1}) as lab, lossless_drill(lab) as conductor:
+        conductor.establish()
+        active = conductor.observer.holder().node
+        [backup] = conductor.observer.others(active)
+        wait_until_pledges_are_allowed(lab)
+        stop(lab, "wit")
+        wait_for("the BACKUP has pledged its vote", lambda: has_pledged(backup, active), READY_S)
+        before = stored_pledges(lab)
+        operator = Operator(conductor, await_gateways)
+
+        operator.change_over(backup, TODAY)
+        assert has_pledged(backup, active)
+        assert stored_pledges(lab)[active].term == before[active].term, "it is the same pledge"
+        assert unreadable_datagrams(active) == 0
+
+        operator.change_over(active, TODAY)
+        wait_for("the pledge has followed the group", lambda: has_pledged(active, backup), READY_S)
+
+        lab.choose("wit", TODAY)
+        lab.start("wit")
+        wait_for_full_voting(lab)
+        conductor.await_recovery()
+        wait_for_named_heartbeats(lab)
+        assert_drill_passed(conductor.finish("upgrade", ""))
