@@ -1,10 +1,13 @@
 """Test the rules for a link that uses the interface of an Ethernet segment."""
 
+import select
+import socket
 from collections import Counter
+from contextlib import closing
 
 import pytest
 
-from cluster.leased.heartbeat_paths import plan_paths
+from cluster.leased.heartbeat_paths import PathPlan, plan_paths
 from cluster.leased.sockets import LinkSockets
 from hafw.config.changes import Effect, compare_configs, overall_effect
 from hafw.config.segments import segment_paths
@@ -60,6 +63,27 @@ def test_only_the_cable_shows_that_a_peer_with_another_key_is_alive():
     assert sockets.could_be_forged("sync0", "bad_tag")
     assert not sockets.could_be_forged("cable", "bad_tag")
     assert not sockets.could_be_forged("wan", "malformed")
+
+
+def test_a_running_link_admits_the_new_address_of_a_peer_instead_of_the_old_one():
+    def plans(peer):
+        own = "127.0.0.1"
+        return [PathPlan("sync0", "lo", {9: peer}, link=True, unicast_from=own, on_segment=True)]
+
+    sockets = LinkSockets(plans("127.0.0.9"), multicast="224.0.0.141", port=0, counters=Counter())
+    with closing(sockets):
+        sockets.check(0)
+        sockets.use(plans("127.0.0.19"))
+        sockets.check(0)
+        [descriptor] = sockets.link_fds()
+        with socket.fromfd(descriptor, socket.AF_INET, socket.SOCK_DGRAM) as link:
+            target = link.getsockname()
+        for source in ("127.0.0.9", "127.0.0.19"):
+            with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as peer:
+                peer.bind((source, 0))
+                peer.sendto(source.encode(), target)
+        select.select([descriptor], [], [], 5)
+        assert sockets.receive([descriptor]) == [(b"127.0.0.19", "sync0")]
 
 
 def test_a_segment_cannot_join_the_interface_of_a_running_link():
