@@ -21,7 +21,7 @@ from hafw.config.model import ClusterConfig
 from hafw.errors import RefusedError, StateError
 from hafw.ipc.messages import Fault
 from hafw.node.local.faults import FaultSource
-from hafw.node.policy.peers import GatewayPeers
+from hafw.node.policy.peers import GatewayPeers, acknowledge
 from hafw.node.runtime.component import ON_TICK, WHEN_WOKEN, NextPass, Reconciler
 from hafw.policy.store.files import PolicyStore
 from hafw.policy.store.generations import Decision, PolicyAnswer, ReplacedFile
@@ -89,8 +89,8 @@ class ServiceFiles(Reconciler):
         """Set while no service is waiting to load its files."""
         self._edited: list[str] = []
         self._compared: object = None
-        peers.channel.serve(TOPIC, _acknowledge)
-        peers.channel.serve(LAYOUT_TOPIC, _acknowledge)
+        peers.channel.serve(TOPIC, acknowledge)
+        peers.channel.serve(LAYOUT_TOPIC, acknowledge)
 
     async def check(self, config: ClusterConfig, name: str) -> PolicyAnswer:
         """Test a stored bundle's changed services, and return what it would overwrite or create.
@@ -342,11 +342,6 @@ def _is_rolled_back(head: Decision) -> bool:
         if not revision.undone and revision.services != revision.services_back:
             return revision.is_rollback
     return False
-
-
-async def _acknowledge(_request: bytes) -> bytes:
-    """Answer a request on `TOPIC`."""
-    return b""
 
 
 def _stamp(path: str) -> object:

@@ -40,7 +40,7 @@ from hafw.node.policy.generations import GenerationManager
 from hafw.node.policy.peers import QUORUM_TOPIC, READDRESS_TOPIC, GatewayPeers
 from hafw.node.policy.requests import ChangeRequest, RevisionOperations, check_policy_base
 from hafw.node.revision.edits import check_base, is_applied_again
-from hafw.node.revision.readdress import why_not_spared
+from hafw.node.revision.readdress import absence_warnings, why_not_spared
 from hafw.node.revision.releases import require_everywhere
 from hafw.node.revision.result import NodeProgress, RevisionResult
 from hafw.node.revision.service_plan import ServicePlan, ServicePlanner, require_undoable
@@ -263,11 +263,8 @@ class RevisionLeader(Reconciler):
         states |= {name: answer.cluster for name, answer in witnesses.items()}
         if readdressed:
             await self._require_spared(readdressed)
-        if readdressed and readdressed not in states:
-            warnings.append(
-                f"{readdressed} is away, and cannot fetch this revision from its old address: "
-                "change its cluster.yaml too, and run hafwctl config apply --local there"
-            )
+            if readdressed not in states:
+                warnings += absence_warnings(self._peers.config, wanted.config, readdressed)
         if in_force != wanted.text or any(state.differs for state in states.values()):
             new = replace(new, cluster=pack, cluster_back=back, cluster_id=change.id)
         restart = [name for name, state in states.items() if state.restart]

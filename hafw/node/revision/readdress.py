@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from hafw.config.link_addresses import separated_pairs
 from hafw.config.model import ClusterConfig
 from hafw.ipc.messages import LeasedStatus
 
@@ -27,3 +28,15 @@ def why_not_spared(config: ClusterConfig, name: str, leased: LeasedStatus | None
             f"online {name}"
         )
     return ""
+
+
+def absence_warnings(old: ClusterConfig, new: ClusterConfig, name: str) -> list[str]:
+    """Return a warning if an absent node keeps no link over which it could get the revision."""
+    separated = [set(pair) for pair in separated_pairs(old, new)]
+    for other, node in new.nodes.items():
+        if node.role == "gateway" and other != name and {other, name} not in separated:
+            return []
+    return [
+        f"{name} is away, and cannot fetch this revision from its old address: change its "
+        "cluster.yaml too, and run hafwctl config apply --local there"
+    ]

@@ -4,6 +4,7 @@ import pytest
 
 from cluster.leased.plan import LeasedPlan
 from hafw.config.changes import Effect, compare_configs, overall_effect, restarts_syncd
+from hafw.node.revision.readdress import absence_warnings
 from hafw.setup.adapt import read_cluster
 from tests.support.config_edits import edited
 from tests.support.small_office import TWO_PORTS, WITH_CABLE
@@ -36,6 +37,12 @@ def test_one_node_gets_another_address_live(old, new):
     for node in before.nodes:
         plan = LeasedPlan.from_config(before, node)
         assert plan.refusal(LeasedPlan.from_config(after, node)) == ""
+
+
+def test_an_absent_gateway_needs_a_command_only_without_a_cable():
+    assert absence_warnings(read_cluster(TWO_PORTS), read_cluster(NEW_GATEWAY), "gw2")
+    moved = read_cluster(WITH_CABLE.replace("1::2/", "1::12/"))
+    assert absence_warnings(read_cluster(WITH_CABLE), moved, "gw2") == []
 
 
 def test_replication_restarts_only_for_a_gateway():
