@@ -40,6 +40,8 @@ CUT_BEACONS = 5
 DOUBTED_PROBES = 8
 """The extra probes per silence, one with each beacon, so that one passes even a lossy segment."""
 BACK_S = 1.0
+LINGER_S = 3.0
+"""How long a node listens on segments after its detour, because the peer's may end later."""
 HEARD_S = 3.5 * PROBE_S
 TOLD_S = OBSERVE_S + 3 * PROBE_S
 """A peer keeps reporting a path as working for `OBSERVE_S` after the path has failed."""
@@ -88,6 +90,8 @@ class _Peer(msgspec.Struct):
     """The number of extra probes sent during this silence."""
     good_s: float = 0.0
     away: bool = False
+    listens_until: float = 0.0
+    """Until when the peer may connect over a segment, as far as this node can tell."""
     proven: bool = False
     """True if a segment worked while the links did not, which no stall can explain."""
     over: str = ""
@@ -205,10 +209,12 @@ class Detour:
             peer.over = self._choose(peer_id, peer, now) if peer.away else ""
             is_cut = deaf or (peer.reports_cut and now >= self._stale_until)
             peer.proven = bool(peer.over) and (peer.proven or is_cut)
+            if peer.away:
+                peer.listens_until = now + LINGER_S
             peer.heard = frozenset(
                 name
                 for name, way in peer.segments.items()
-                if peer.over and now - way.heard_at <= HEARD_S
+                if now < peer.listens_until and now - way.heard_at <= HEARD_S
             )
 
     def _choose(self, peer_id: int, peer: _Peer, now: float) -> str:

@@ -10,6 +10,7 @@ from sync.peers.detour import (
     CUT_S,
     DOUBTED_PROBES,
     HEARD_S,
+    LINGER_S,
     TOLD_S,
     Detour,
     is_segment,
@@ -329,8 +330,27 @@ def test_ends_that_use_different_segments_are_ready_for_each_other_on_both():
     two.run(HEARD_S + 2 * PROBE_S, lambda _sender, way: way == WAN)
     for number in (1, 2):
         assert two[number].asked_over == {WAN}
-    two.run(BACK_S + 1)
+    two.run(BACK_S + 1 + LINGER_S)
     assert two[1].asked_over == two[2].asked_over == set()
+
+
+@pytest.mark.parametrize("late_s", [0.1, 0.3, 0.5, 0.8])
+def test_after_a_split_each_end_listens_while_the_other_may_connect_over_a_segment(late_s):
+    def only_segments_and_links_from_1(sender, way):
+        return is_segment(way) or sender == 1
+
+    two = Two()
+    two.run(4 * PROBE_S)
+    two.run(5 + late_s, lambda _sender, _way: False)
+    two.run(PROBE_S + late_s, only_segments_and_links_from_1)
+    used = set()
+    for _ in range(150):
+        two.run(0.02)
+        for client, server in ((1, 2), (2, 1)):
+            if is_segment(segment := two.over(client)):
+                used.add(segment)
+                assert segment in two[server].asked_over
+    assert used
 
 
 def test_a_detour_outlasts_a_change_of_the_segments_unless_its_own_goes():
