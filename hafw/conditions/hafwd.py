@@ -270,6 +270,13 @@ REVISION_OVERRULED = Kind(
     "`hafwctl config diff {generation}`; to restore it: `hafwctl config rollback {generation}`; "
     "to end this warning: `hafwctl config acknowledge {generation}`",
 )
+REVISION_CONFLICT = Kind(
+    "revision_conflict",
+    WARNING,
+    "the changes that overruled revision {generation} made to {file} could not be merged",
+    "`hafwctl config diff {generation}`, and repeat what is missing, such as a revocation; then: "
+    "`hafwctl config acknowledge {generation}`",
+)
 CLUSTER_FILE_OVERRULED = Kind(
     "cluster_file_overruled",
     WARNING,

@@ -28,8 +28,10 @@ from hafw.services.bundle import (
     BYTES_MAX,
     BundledService,
     FileAccess,
+    FileMap,
     ServiceBundle,
     ServiceFile,
+    contents_of,
     decode_bundle,
     file_digest,
 )
@@ -126,22 +128,29 @@ def collect_bundle(config: ClusterConfig, in_force: ServiceBundle) -> ServiceBun
         if path not in files and path not in node_files and not os.path.lexists(path):
             files[path] = None  # The deletion must also reach a gateway that is away.
     services = {}
-    for name, service in config.services.items():
+    for name in config.services:
         for path, node in _variants(config, name).items():
             if files[path] is None:
                 raise StateError(
                     f"{path} is missing: service {name} needs this variant of its file for {node}"
                 )
-        paths = [path for path in owners if owners[path] == name]
-        declaration = service.model_dump(mode="json", exclude_defaults=True)
-        hashed: list[object] = [declaration, [file_digest(files[path]) for path in paths]]
-        if paths != service.files:
-            hashed.append(paths)
-        digest = content_hash(json.dumps(hashed, sort_keys=True).encode())
-        services[name] = BundledService(
-            tuple(paths), digest, tuple(service.directories), tuple(service.node_files)
-        )
+        services[name] = bundled_service(config, name, files)
     return ServiceBundle(services, files)
+
+
+def bundled_service(config: ClusterConfig, name: str, files: FileMap) -> BundledService:
+    """Return a service's entry in a bundle that has these files."""
+    service = config.services[name]
+    owners = declared_paths(config, contents_of(files))
+    paths = [path for path in owners if owners[path] == name]
+    declaration = service.model_dump(mode="json", exclude_defaults=True)
+    hashed: list[object] = [declaration, [file_digest(files.get(path)) for path in paths]]
+    if paths != service.files:
+        hashed.append(paths)
+    digest = content_hash(json.dumps(hashed, sort_keys=True).encode())
+    return BundledService(
+        tuple(paths), digest, tuple(service.directories), tuple(service.node_files)
+    )
 
 
 def read_service_file(path: str) -> ServiceFile | None:

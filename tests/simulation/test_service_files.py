@@ -14,7 +14,7 @@ from hafw.errors import HafwError, RefusedError
 from hafw.node.policy import service_files
 from hafw.policy.store.files import LEDGER, PolicyStore, encode_with_checksum
 from hafw.services import disk
-from tests.support.revision_world import OLD, OLD_POLICY, World, current_node
+from tests.support.revision_world import NEW, NEW_POLICY, OLD, OLD_POLICY, World, current_node
 
 VPN = "/vpn/peers"
 DNS = "/dns/hosts"
@@ -639,18 +639,134 @@ def test_a_kill_at_any_step_of_a_trial_leaves_the_old_files(tmp_path, monkeypatc
                 return
 
 
-def test_an_overruled_revocation_is_restored_from_the_other_gateway(world, monkeypatch):
+# ---- revisions on both sides of a split ---------------------------------------------------------
+
+LOST_POLICY = f"{OLD_POLICY}# lost\n"
+WON_POLICY = f"{OLD_POLICY}# won\n"
+
+
+@pytest.fixture
+def split(world, monkeypatch):
+    """Return a cluster whose gateways are separated, and may each apply revisions."""
     monkeypatch.setattr("hafw.node.policy.peers.GatewayPeers.may_decide_alone", True)
-    monkeypatch.setattr("hafw.node.policy.requests.now_ms", lambda: 1e3 * world.clock.now)
+    for module in ("policy.requests", "revision.merge"):
+        monkeypatch.setattr(f"hafw.node.{module}.now_ms", lambda: 1e3 * world.clock.now)
     world.gw1.is_cut = world.gw2.is_cut = True
-    for node, peers in ((world.gw1, "ann\n"), (world.gw2, "ann\nbob\neve\n")):
-        write(node, VPN, peers)
-        change(world, node, without=("wit",))
+    return world
+
+
+def apply_alone(world, node, files, cluster=None, policy=None):
+    for path, text in files.items():
+        write(node, path, text)
+    node.edit(cluster, policy)
+    change(world, node, without=("wit",))
+
+
+def heal(world, seconds=25):
     world.gw1.is_cut = world.gw2.is_cut = False
-    world.run(25)
-    assert in_force(world, VPN) == "ann\nbob\neve\n"
-    store = PolicyStore(world.gw2.paths)
+    world.run(seconds)
+
+
+def conflicts(world):
+    """Return the files that both gateways name in their warning, or None without a warning."""
+    found = []
+    for node in (world.gw1, world.gw2):
+        conditions = node.process.context.run(node.process.manager.conditions)
+        warnings = {each.code: each.fields for each in conditions}
+        assert ("revision_overruled" in warnings) == ("revision_conflict" in warnings)
+        found.append(warnings.get("revision_conflict", {}).get("file"))
+    assert found[0] == found[1]
+    return found[0]
+
+
+@pytest.mark.parametrize(("loser", "winner"), [("gw1", "gw2"), ("gw2", "gw1")])
+def test_what_only_the_overruled_side_has_changed_is_kept(split, loser, winner):
+    apply_alone(split, split.nodes[loser], {VPN: "ann\n"}, policy=LOST_POLICY)
+    apply_alone(split, split.nodes[winner], {DNS: "scanner\n"})
+    heal(split)
+    assert (in_force(split, VPN), in_force(split, DNS)) == ("ann\n", "scanner\n")
+    assert split.in_force() == (BOTH, LOST_POLICY)
+    assert conflicts(split) is None
+    for node in (split.gw1, split.gw2):
+        assert node.policy_file.read_text() == LOST_POLICY
+        assert not change(split, node, dry_run=True).changed
+
+
+def test_a_stale_copy_cannot_revert_a_merged_revocation(split):
+    apply_alone(split, split.gw1, {VPN: "ann\n"})
+    apply_alone(split, split.gw2, {}, policy=WON_POLICY)
+    heal(split)
+    assert split.in_force()[1] == WON_POLICY
+    write(split.gw2, VPN, "ann\nbob\n")
+    with pytest.raises(RefusedError, match="older revision"):
+        change(split, split.gw2)
+
+
+def test_files_of_one_directory_are_merged(split):
+    heal(split, 1)
+    for name in ("ann", "bob"):
+        write(split.gw1, f"/users/{name}", name)
+    split.gw1.edit(f"{BOTH}  users: {{files: [/users/]}}\n")
+    change(split, split.gw1)
+    split.gw1.is_cut = split.gw2.is_cut = True
+    on(split.gw1, "/users/bob").unlink()
+    apply_alone(split, split.gw1, {})
+    apply_alone(split, split.gw2, {"/users/eve": "eve"})
+    heal(split)
+    assert (having(split, "/users/bob"), in_force(split, "/users/eve")) == ([], "eve")
+    assert conflicts(split) is None
+    assert not change(split, split.gw1, dry_run=True).changed
+
+
+def test_a_file_that_both_sides_have_changed_is_named_until_it_is_acknowledged(split):
+    apply_alone(split, split.gw1, {VPN: "ann\n", DNS: "scanner\n"})
+    apply_alone(split, split.gw2, {VPN: "ann\nbob\neve\n"})
+    heal(split)
+    assert (in_force(split, VPN), in_force(split, DNS)) == ("ann\nbob\neve\n", "scanner\n")
+    assert conflicts(split) == VPN
+    store = PolicyStore(split.gw2.paths)
     [overruled] = store.ledger().overruled
     assert store.on_disk(overruled.generation.services)
-    change(world, world.gw2, "rollback", number=overruled.generation.alias)
-    assert in_force(world, VPN) == "ann\n"
+    change(split, split.gw2, "rollback", number=overruled.generation.alias)
+    assert (in_force(split, VPN), conflicts(split)) == ("ann\n", VPN)
+    change(split, split.gw2, "acknowledge", number=overruled.generation.alias)
+    assert conflicts(split) is None
+
+
+@pytest.mark.parametrize("failure", ["check", "reload"])
+def test_a_merge_that_fails_is_a_conflict(split, failure):
+    text = "invalid on gw2" if failure == "check" else "fatal"
+    split.gw2.fatal_content = b"fatal"
+    apply_alone(split, split.gw1, {VPN: text})
+    apply_alone(split, split.gw2, {DNS: "scanner\n"})
+    heal(split, 40)
+    assert (in_force(split, VPN), conflicts(split)) == ("ann\nbob\n", VPN)
+
+
+def test_a_change_of_the_cluster_file_does_not_hold_a_revocation_back(split):
+    apply_alone(split, split.gw1, {VPN: "ann\n"}, BOTH.replace(OLD, NEW), NEW_POLICY)
+    apply_alone(split, split.gw2, {DNS: "scanner\n"})
+    heal(split, 50)
+    assert split.in_force() == (BOTH, OLD_POLICY)
+    assert (in_force(split, VPN), conflicts(split)) == ("ann\n", "cluster.yaml, the policy")
+
+
+@pytest.mark.long
+def test_a_kill_at_any_step_of_a_merge_keeps_the_revocation(tmp_path, monkeypatch):
+    monkeypatch.setattr("hafw.node.policy.peers.GatewayPeers.may_decide_alone", True)
+    for module in ("policy.requests", "revision.merge"):
+        monkeypatch.setattr(f"hafw.node.{module}.now_ms", lambda: 1e3 * world.clock.now)
+    for step in count(1):
+        with closing(prepared(tmp_path / str(step), monkeypatch)) as world:
+            change(world, world.gw1)
+            world.gw1.is_cut = world.gw2.is_cut = True
+            apply_alone(world, world.gw1, {VPN: "ann\n"})
+            apply_alone(world, world.gw2, {DNS: "scanner\n"})
+            world.kill_at = world.steps + step
+            world.power = bool(step % 2)
+            heal(world, 30)
+            assert (in_force(world, VPN), in_force(world, DNS)) == ("ann\n", "scanner\n"), step
+            assert conflicts(world) is None, step
+            if not world.killed:
+                assert step > 10
+                return

@@ -67,7 +67,7 @@ PLANS = {
     "resync; strike 1 kill gw1 hafwd during resync; retire gw1",
     "blackout": "groups.main.index lan-link lan-witness mac-filters nft-file repair_policy: "
     "set gw1 banned blocked; blackout; replug gw1 lan",
-    "partition": "lease.heartbeat_ms one-uplink vrf: "
+    "partition": "lease.heartbeat_ms one-uplink services vrf: "
     "isolate gw1; undo isolate gw1; delay 60; split rack-edits-first gateway-first",
     "daemons": "cpus.lease lease.two_node_fallback sync.segments: "
     "freeze gw1 leased; kill gw2 syncd; pause gw2; split rack-boots-apart together",

@@ -6,7 +6,7 @@ from math import inf
 
 from tests.site import excuses, splits
 from tests.site.checker import BrokenRuleError, Finding
-from tests.site.features import features_in
+from tests.site.features import features_in, proxy_text
 from tests.site.outages import FAILOVER_S, FALLBACK_S, LEASE_END_S, PLANNED_S, healing_s, loss_s
 
 TEMPTATION_S = 4
@@ -27,8 +27,8 @@ class Partition:
     def play(self, order):
         for state in splits.parting(self._state, self._story, self._roles):
             self._part(state)
-        features = self._edit() if self._story.editors else self._state.features
-        for state in splits.returning(self._state, order, self._roles, features):
+        met = self._edit() if self._story.editors else self._state
+        for state in splits.returning(self._state, order, self._roles, met):
             self._join(state)
         if self._story.editors:
             self._acknowledge()
@@ -71,7 +71,7 @@ class Partition:
         self._site.await_claim(f"{gateway} has started", votes)
 
     def _edit(self):
-        """Apply a different revision on each side. Return the features of the later one."""
+        """Apply a different revision on each side. Return the state once they are merged."""
         site = self._site
         before = self._state
         edits = {}
@@ -79,14 +79,20 @@ class Partition:
         for role, name in zip(self._story.editors, names, strict=True):
             edits[getattr(self._roles, role)] = before.features ^ {name}
         after = replace(before, features=edits[self._roles.backup])
+        met = splits.merged(before)
+        earlier = next(iter(edits))
+        if earlier == self._roles.backup:
+            after = replace(after, edition=met.edition)
         with site.checked_change((before, after, after), PLANNED_S):
+            if "services" in before.features:
+                site.services.write(earlier, proxy_text(met.edition))
             for gateway, features in edits.items():
                 site.write_files(gateway, features)
                 site.hafwctl(gateway, "config", "apply", "--yes")
         self._state = after
         self._rack_features = edits[self._roles.active]
-        site.expected_codes = frozenset({"revision_overruled"})
-        return before.features ^ {splits.PREVAILING}
+        site.expected_codes = frozenset({"revision_overruled", "revision_conflict"})
+        return met
 
     def _join(self, after):
         """Let nodes return. Only a gateway that holds a group of its own may disturb the hosts."""
@@ -111,10 +117,12 @@ class Partition:
         """Require that all gateways report the earlier revision, and that the winner has it."""
         site = self._site
         for gateway in self._state.gateways:
-            site.await_code(gateway, "revision_overruled")
+            site.await_code(gateway, "revision_conflict")
         winner = getattr(self._roles, self._story.editors[-1])
         problems = {row["code"]: row["fields"] for row in site.status(winner)["problems"]}
         number = problems["revision_overruled"]["generation"]
+        if (files := problems["revision_conflict"]["file"]) != "the policy":
+            raise BrokenRuleError(Finding("command", f"the conflict is said to be in {files}"))
         copy = site.network.machines[winner].folder / f"overruled-{number}"
         site.hafwctl(winner, "config", "show", number, "--to", copy)
         found = features_in((copy / "policy.yaml").read_text())

@@ -107,13 +107,24 @@ def parting(state, story, roles):
     return states
 
 
-def returning(state, order, roles, features):
-    """Return the state after each return. Once two gateways have met, `features` are in force."""
-    whole = replace(state, features=features, faults=frozenset(), alone="")
+def merged(state):
+    """Return the state once both sides' revisions are known.
+
+    Both have changed the policy, so the later one prevails. Only the earlier one has changed the
+    service's file, so that change stays.
+    """
+    edition = state.edition + ("services" in state.features)
+    return replace(state, features=state.features ^ {PREVAILING}, edition=edition)
+
+
+def returning(state, order, roles, met):
+    """Return the state after each return. Once two gateways meet, they have the files of `met`."""
+    files = {"features": met.features, "edition": met.edition}
+    whole = replace(state, faults=frozenset(), alone="", **files)
     if order == "together" or len(state.faults) == 1:
         return [whole]
     third = frozenset(fault for fault in state.faults if fault.node == roles.third)
     partly = replace(state, faults=third if order == "gateway-first" else state.faults - third)
     if len(partly.present_gateways) > 1:
-        partly = replace(partly, features=features)
+        partly = replace(partly, **files)
     return [partly, whole]

@@ -805,7 +805,7 @@ class Split(Kind):
     def after(self, state, story, order):
         if not splits.STORIES[story].editors:
             return state
-        return replace(state, features=state.features ^ {splits.PREVAILING}, earlier_policy=None)
+        return replace(splits.merged(state), earlier_policy=None)
 
     def perform(self, site, state, story, order):
         site.await_failback(state)

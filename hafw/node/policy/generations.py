@@ -672,14 +672,19 @@ class GenerationManager(Component):
         ]
 
     def _overruled_warning(self) -> list[Condition]:
-        """Return a warning about the newest overruled revision that nobody has acknowledged."""
+        """Warn of the newest unacknowledged overruled revision, and of each with conflicts."""
         overruled = self.gateway.ledger.overruled
-        pending = [revision.generation for revision in overruled if not revision.acknowledged_by]
+        pending = [revision for revision in overruled if not revision.acknowledged_by]
         if not pending:
             return []
-        newest = pending[-1]
+        newest = pending[-1].generation
         more = len(pending) - 1
-        return [hafwd.REVISION_OVERRULED(generation=newest.alias, text=newest.by, count=more)]
+        found = [hafwd.REVISION_OVERRULED(generation=newest.alias, text=newest.by, count=more)]
+        for revision in pending:
+            if files := ", ".join(revision.conflicts):
+                alias = revision.generation.alias
+                found.append(hafwd.REVISION_CONFLICT(generation=alias, file=files))
+        return found
 
     def _overruled_cluster_warning(self) -> list[Condition]:
         """Return a warning if the head has no cluster.yaml to replace an overruled one."""

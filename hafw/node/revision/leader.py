@@ -40,6 +40,7 @@ from hafw.node.policy.generations import GenerationManager
 from hafw.node.policy.peers import QUORUM_TOPIC, READDRESS_TOPIC, GatewayPeers
 from hafw.node.policy.requests import ChangeRequest, RevisionOperations, check_policy_base
 from hafw.node.revision.edits import check_base, is_applied_again
+from hafw.node.revision.merge import OverruledMerge
 from hafw.node.revision.readdress import absence_warnings, why_not_spared
 from hafw.node.revision.releases import require_everywhere
 from hafw.node.revision.result import NodeProgress, RevisionResult
@@ -120,6 +121,7 @@ class RevisionLeader(Reconciler):
         self._witnesses = [name for name in peers.config.nodes if name not in peers.names]
         self._client = WitnessClient(cluster, peers.channel)
         self._services = ServicePlanner(manager, peers)
+        self._merge = OverruledMerge(manager, peers, operations, self._services, log)
         self._last_sign = dict.fromkeys(peers.config.nodes, manager.now())
         self._watched = ""
         self._deadline = 0.0
@@ -533,7 +535,7 @@ class RevisionLeader(Reconciler):
             return False
 
     async def reconcile(self) -> NextPass:
-        """Watch the revision that this gateway leads, and bring the witnesses up to date."""
+        """Watch the revision that this gateway leads, merge others, and update the witnesses."""
         if self._must_lead_undo:
             everyone = tuple(self._peers.config.nodes)
             await self._gateway.note(leads=self._gateway.head.id, led_nodes=everyone)
@@ -543,6 +545,8 @@ class RevisionLeader(Reconciler):
         # A reboot loses the rolling restart, so the ledger keeps the revision until its end.
         if self._leads and self._roll and self._roll.state != "running":
             await self._after_restart(self._gateway.head, self._roll.error)
+        if not self._leads:
+            await self._merge_overruled()
         head = self._gateway.head
         now = self._manager.now()
         if head.cluster_id and (self._told != head.rank or now >= self._tell_at):
@@ -551,6 +555,13 @@ class RevisionLeader(Reconciler):
             self._told = head.rank if settled else ""
             self._tell_at = now + ROUND_S
         return ON_TICK
+
+    async def _merge_overruled(self) -> None:
+        """Take the next step of a merge, if one is due. A missing file only postpones it."""
+        with suppress(StateError, ConfigError):
+            if await self._merge.is_due() and not (self._leads or self._busy.locked()):
+                async with self._busy, self._cluster.answering():
+                    await self._merge.advance(await self._text_of(self._gateway.head, None))
 
     async def _watch(self) -> None:
         """Ask the nodes once, and undo the revision, restart them or finish, if it is time."""

@@ -78,7 +78,7 @@ class ServicePlanner:
             new = await asyncio.to_thread(collect_bundle, config, old)
             left_out = await asyncio.to_thread(_left_out, old, new)
             left_out += await asyncio.to_thread(self._misplaced_edits, old, new)
-            name = await self._stage(new)
+            name = await self.stage(new)
         except StateError as error:
             raise RefusedError(f"{error} {UNCHANGED}") from None
         plan = _plan(name, old, new, "stays on each gateway as it is")
@@ -111,7 +111,7 @@ class ServicePlanner:
         `number` is None for the revision before the last one.
         """
         old = await self._read_if_stored(head.services)
-        target = await self._read(name)
+        target = await self.read(name)
         # An earlier deletion must still reach a gateway that is away.
         deleted = {path for path, file in old.files.items() if file is None}
         added = _listed(old, target.services) - target.files.keys()
@@ -123,7 +123,7 @@ class ServicePlanner:
                 added -= before.keys()
         new = _with_deletions(target, deleted)
         fate = "stays only on the gateways that had it before it was listed"
-        return _plan(await self._stage(new), old, new, fate)
+        return _plan(await self.stage(new), old, new, fate)
 
     async def way_back(
         self, head: Decision, name: str, answers: Mapping[str, PolicyAnswer]
@@ -137,7 +137,7 @@ class ServicePlanner:
         if name == head.services:
             return plan
         old = await self._read_if_stored(head.services)
-        new = await self._read(name)
+        new = await self.read(name)
         others = [answer for node, answer in answers.items() if node != self._node]
         created = []
         for path in sorted(_listed(new, old.services) - old.files.keys()):
@@ -149,9 +149,9 @@ class ServicePlanner:
                 )
         if not created:
             return plan
-        return plan._replace(bundle=await self._stage(_with_deletions(old, created)))
+        return plan._replace(bundle=await self.stage(_with_deletions(old, created)))
 
-    async def _stage(self, bundle: ServiceBundle) -> str:
+    async def stage(self, bundle: ServiceBundle) -> str:
         """Store a bundle and return its name, which is "" for an empty one. Raises StateError."""
         if bundle == ServiceBundle():
             return ""
@@ -212,7 +212,7 @@ class ServicePlanner:
                 warnings[path] = f"{path} modifies or reverts changes of {what}"
         return warnings
 
-    async def _read(self, name: str) -> ServiceBundle:
+    async def read(self, name: str) -> ServiceBundle:
         """Return a bundle, from another gateway if need be. Raises StateError."""
         if not name:
             return ServiceBundle()
@@ -222,7 +222,7 @@ class ServicePlanner:
     async def _read_if_stored(self, name: str) -> ServiceBundle:
         """Return a bundle to compare with, or an empty one if no gateway has it."""
         try:
-            return await self._read(name)
+            return await self.read(name)
         except StateError:
             return ServiceBundle()
 

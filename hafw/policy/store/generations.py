@@ -19,6 +19,8 @@ from hafw.policy.store.refreshes import RefreshRecord
 HISTORY_MAX = 20
 ANCESTORS_MAX = 1000
 ALIASES = range(10_000_000, 100_000_000)
+MERGE_AUTHOR = "automatic merge"
+"""The author of a revision that repeats the changes of overruled ones."""
 UNDONE = " undone"
 """The ending of a `Decision.cluster_id` that stands for the text before an undone revision."""
 PackName = Annotated[str, msgspec.Meta(pattern=r"^([0-9a-f]{64})?\Z")]
@@ -216,12 +218,23 @@ class OverruledRevision(msgspec.Struct, frozen=True):
 
     generation: Generation
     acknowledged_by: str = ""
+    is_mergeable: bool = False
+    """False if an earlier release has found it. Its operator may have given the changes up."""
+    conflicts: tuple[str, ...] = ()
+    """The files whose changes could not be merged."""
+
+    @property
+    def awaits_merge(self) -> bool:
+        """True until its changes have been merged, found to conflict, or acknowledged."""
+        return self.is_mergeable and not (self.conflicts or self.acknowledged_by)
 
     @property
     def state(self) -> str:
         """The revision's state for the history."""
         state = f"overruled: was revision {self.generation.number}"
-        if self.acknowledged_by:
+        if self.acknowledged_by == MERGE_AUTHOR:
+            state += ", merged"
+        elif self.acknowledged_by:
             state += f", acknowledged by {self.acknowledged_by}"
         return state
 

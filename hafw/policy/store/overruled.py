@@ -1,8 +1,9 @@
-"""Find the revisions that a decision overrules, and merge the gateways' lists of them. Pure."""
+"""Find the revisions that a decision overrules, and merge their lists and changes. Pure."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -10,6 +11,14 @@ from hafw.policy.store.generations import HISTORY_MAX, Decision, OverruledRevisi
 
 OVERRULED_MAX = 2 * HISTORY_MAX
 """At the limit, acknowledged revisions are dropped first, and then the oldest ones."""
+
+
+class Edit(NamedTuple):
+    """A revision's change of one file, or of the whole policy, between two digests."""
+
+    part: str
+    before: str
+    after: str
 
 
 def find_overruled(loser: Decision, winner: Decision) -> list[OverruledRevision]:
@@ -24,7 +33,8 @@ def find_overruled(loser: Decision, winner: Decision) -> list[OverruledRevision]
         is_lasting = not (generation.undone or generation.confirm_s)
         if is_lasting and generation.number >= first and generation.alias not in inherited:
             cluster = loser.cluster_during(generation.number) or loser.cluster
-            found.append(OverruledRevision(replace(generation, cluster=cluster)))
+            kept = replace(generation, cluster=cluster)
+            found.append(OverruledRevision(kept, is_mergeable=True))
     return found
 
 
@@ -48,11 +58,42 @@ def merge_overruled(
         generation = max(known.generation, revision.generation, key=lambda copy: len(copy.packs))
         if not generation.cluster:  # The original cluster.yaml is stored by its first change.
             generation = replace(generation, cluster=head.cluster_during(0))
-        acknowledged_by = max(known.acknowledged_by, revision.acknowledged_by)
-        merged[alias] = OverruledRevision(generation, acknowledged_by)
+        merged[alias] = OverruledRevision(
+            generation,
+            max(known.acknowledged_by, revision.acknowledged_by),
+            known.is_mergeable or revision.is_mergeable,
+            tuple(sorted({*known.conflicts, *revision.conflicts})),
+        )
     ranked = sorted(merged.values(), key=_chronological)
     ranked.sort(key=lambda revision: not revision.acknowledged_by)
     return tuple(sorted(ranked[-OVERRULED_MAX:], key=_chronological))
+
+
+def merge_edits(
+    current: Mapping[str, str], edits: Iterable[Edit]
+) -> tuple[dict[str, str], set[str]]:
+    """Return the new digests of the parts that only `edits` have changed, and the conflicts.
+
+    `current` has the digests in force, and `edits` are oldest first. Successive edits of a part
+    count as one, so that an edit that was taken back does not revert the same edit in `current`.
+    """
+    chains: dict[str, list[Edit]] = {}
+    for edit in edits:
+        chain = chains.setdefault(edit.part, [])
+        if chain and chain[-1].after == edit.before:
+            chain[-1] = chain[-1]._replace(after=edit.after)
+        else:
+            chain.append(edit)
+    taken = {}
+    conflicts = set()
+    for part, chain in chains.items():
+        in_force = current.get(part, "")
+        changes = {edit for edit in chain if edit.after not in (edit.before, in_force)}
+        if len(set(chain)) == 1 and changes and chain[0].before == in_force:
+            taken[part] = chain[0].after
+        elif changes:
+            conflicts.add(part)
+    return taken, conflicts
 
 
 def _lineage(decision: Decision) -> set[int]:

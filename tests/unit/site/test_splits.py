@@ -21,7 +21,7 @@ BOTH = {"gw1", "gw2"}
 def test_who_may_hold_the_group_in_each_scene_if_gw2_was_active(name, order, holders):
     roles = splits.roles_of(State(), "gw2")
     states = splits.parting(State(), splits.STORIES[name], roles)
-    states += splits.returning(states[-1], order, roles, frozenset())
+    states += splits.returning(states[-1], order, roles, states[0])
     assert ", ".join(" ".join(state.holders("main")) or "none" for state in states) == holders
     assert states[-1] == State()
 

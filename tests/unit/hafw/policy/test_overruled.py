@@ -10,7 +10,13 @@ from hafw.policy.store.generations import (
     Generation,
     OverruledRevision,
 )
-from hafw.policy.store.overruled import OVERRULED_MAX, find_overruled, merge_overruled
+from hafw.policy.store.overruled import (
+    OVERRULED_MAX,
+    Edit,
+    find_overruled,
+    merge_edits,
+    merge_overruled,
+)
 
 BASE = Decision(1, "base", (Generation(0, "first"), Generation(1, "shared")))
 
@@ -64,3 +70,29 @@ def test_at_the_limit_acknowledged_revisions_go_first():
     assert merge_overruled(BASE, [*pending, OverruledRevision(newest, "root")]) == tuple(pending)
     pending.append(OverruledRevision(newest))
     assert merge_overruled(BASE, pending) == tuple(pending[1:])
+
+
+@pytest.mark.parametrize(
+    ("current", "edits", "taken", "is_conflict"),
+    [
+        ("a", "ab", "b", False),
+        ("a", "ab bc", "c", False),
+        ("b", "ab", None, False),
+        ("b", "ab ba", None, False),
+        ("c", "ab", None, True),
+        ("a", "ab ac", None, True),
+        ("a", "ab ab", "b", False),
+    ],
+)
+def test_a_part_is_taken_only_if_one_side_has_changed_it(current, edits, taken, is_conflict):
+    found, conflicts = merge_edits({"f": current}, [Edit("f", *pair) for pair in edits.split()])
+    assert (found.get("f"), "f" in conflicts) == (taken, is_conflict)
+
+
+def test_a_revision_is_merged_once_and_only_if_this_release_has_found_it():
+    [found] = find_overruled(after(BASE, "lost"), after(BASE, "won"))
+    relayed = OverruledRevision(found.generation)
+    examined = replace(found, conflicts=("f",))
+    assert not relayed.awaits_merge
+    assert merge_overruled(BASE, [found, relayed])[0].awaits_merge
+    assert not merge_overruled(BASE, [examined, found, relayed])[0].awaits_merge
