@@ -18,6 +18,7 @@ import time
 from collections.abc import Callable, Container, Mapping
 from contextlib import closing, suppress
 from ipaddress import ip_interface, ip_network
+from pathlib import Path
 
 import structlog
 
@@ -59,6 +60,15 @@ SETTLE_MS = 5000
 """How long a holder waits for another gateway to find that it cannot use a line either."""
 PACKAGES_S = 5.0
 """How often the gateway looks whether the programs are installed."""
+
+
+def write_resolv_conf(file: Path, text: str) -> None:
+    """Replace the file with the name servers. Raises OSError.
+
+    All users can read the file from the moment it appears, because dnsmasq does not try again.
+    """
+    owner = os.geteuid(), os.getegid()
+    replace_file(file, text.encode(), mode=0o644, durable=False, owner=owner)
 
 
 class ProviderLines(Reconciler):
@@ -316,8 +326,7 @@ class ProviderLines(Reconciler):
         text = "".join(f"nameserver {server}\n" for server in servers)
         if text and text != self._resolv_conf:
             with suppress(OSError):
-                replace_file(self._paths.resolv_conf, text.encode(), mode=0o644, durable=False)
-                self._paths.resolv_conf.chmod(0o644)
+                write_resolv_conf(self._paths.resolv_conf, text)
                 self._resolv_conf = text
 
     def _why_unusable(self, line: Line) -> str:
