@@ -210,8 +210,9 @@ class Look:
         self._renewal = request, now_ns
 
     def on_grant(self, sender: int, grant: LeaseAccepted) -> None:
-        """Record a voter's grant, if the voter is another candidate."""
-        if sender in self.group.order:
+        """Record a voter's grant, if the voter is the partner."""
+        partner = self._partner()
+        if partner is not None and sender == partner.node_id:
             self._granted_epoch = grant.epoch
             request, sent_ns = self._renewal
             if grant.request == request:
@@ -353,11 +354,14 @@ class Look:
         return ground is Ground.SILENCE or (ground in OWN_VOTE_SUFFICES and self._has_been_away)
 
     def _partner(self) -> PeerView | None:
-        """Return the other candidate, if it or this node has the fallback."""
+        """Return the other gateway, if it or this node has the fallback.
+
+        It need not be a candidate in this node's cluster.yaml, because its own may be older.
+        """
         view = self._view
-        for node in self.group.order:
-            peer = view.peers.get(node)
-            if peer is not None and (view.pledge.falls_back or peer.pledge.falls_back):
+        partner = view.params.pledges.partner if view.params.pledges else 0
+        for peer in view.peers.values():
+            if peer.node_id == partner or peer.pledge.falls_back:
                 return peer
         return None
 
@@ -382,6 +386,8 @@ class Look:
         silence_ns = SILENT_LEASES * view.params.shorter(view.params.lease_ns)
         if partner.forced_ns is not None and now_ns < partner.forced_ns + silence_ns:
             return False
+        if 0 < partner.report.lease_ns < view.params.lease_ns:  # The lease is being changed.
+            silence_ns = SILENT_LEASES * view.params.shorter(partner.report.lease_ns)
         return partner.echoed_ns is not None and now_ns < partner.echoed_ns + silence_ns
 
     def _is_about_to_claim_alone(self, now_ns: int) -> bool:

@@ -899,6 +899,7 @@ class NodeView:
             longest_lease_ns=params.longest_ns if has_long_leases else 0,
             wait_ns=wait_ns if has_long_leases else 0,
             pledge=self.pledge,
+            lease_ns=params.lease_ns if params.may_take_over_alone else 0,
             stall=stall,
             contested=contested,
             revision=fitness.revision if contested else 0,

@@ -186,6 +186,8 @@ class NodeReport(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """Its burden in each group in which it has faults, and whether it is otherwise synced."""
     marks_answers: bool = False
     """True if it answers a look with its mark while it is ACTIVE (ADR 0092)."""
+    lease_ns: U63 = 0
+    """Its `lease.lease_ms` if it may take over alone, which sets how soon it would, or else 0."""
 
 
 NO_REPORT = NodeReport()

@@ -40,7 +40,10 @@ class Situation:
     def __init__(self, rng, configuration, alone_after_s):
         self.rng = rng
         gateways, witnesses = rng.choice(configuration.shapes)
-        self.world = configuration.world(rng, gateways=gateways, witnesses=witnesses, first_set=1)
+        timing = Random(rng.random())  # A change of the product must not change the events.
+        self.world = configuration.world(
+            timing, gateways=gateways, witnesses=witnesses, first_set=1
+        )
         self.file = ClusterFile(configuration, gateways, witnesses, alone_after_s=alone_after_s)
         configure(self.world, self.file)
         self.off = set()
@@ -58,14 +61,17 @@ class Situation:
         return [node for node in self.world.everybody if node not in self.off]
 
     def names(self, nodes):
-        return " and ".join(map(self.file.name_of, nodes))
+        names = [self.file.name_of(node) for node in nodes]
+        if len(names) > 2:
+            names = [", ".join(names[:-1]), names[-1]]
+        return " and ".join(names)
 
     def happen(self, events):
-        """Let one of these events happen, and return its sentence."""
+        """Let one of these events happen, and return its sentence, or "" if none can."""
         for event in self.rng.sample(events, len(events)):
             if sentence := event(self):
                 return sentence
-        return "nothing happens"
+        return ""
 
     # ---- events, which return "" if they are impossible now -------------------------------------
 
@@ -162,8 +168,9 @@ def describe(seed, configuration=None):
     for _ in range(rng.choice((1, 1, 2, 2, 3))):
         gap = rng.choice(list(GAPS))
         situation.wait(GAPS[gap])
-        events = LATER_EVENTS if GAPS[gap] else FAULTS
-        sentences.append(f"{gap}, {situation.happen(events)}.")
+        sentence = situation.happen(LATER_EVENTS if GAPS[gap] else FAULTS)
+        if sentence:
+            sentences.append(f"{gap}, {sentence}.")
     situation.wait(2 * SETTLE_NS)
     sentences.append("Who forwards twenty seconds after that?")
     return " ".join(sentences), situation.names(world.holders()) or "nobody"
@@ -208,17 +215,17 @@ class Prediction:
         for _ in range(rng.choice((0, 1, 1, 2, 2, 3))):
             world.say(situation.happen(SETTLED_EVENTS))
             situation.wait(SETTLE_NS)
-        has_hosts = rng.random() < 0.7
-        world.with_hosts = set(world.gateways if has_hosts else ())
         lost = rng.choice(situation.running())
         rows = {node: self._prediction(node, lost) for node in situation.running()}
+        # The only doubt that these situations leave is whether a neighbour will answer.
+        if any(row["unconfirmed"] for row in rows.values()) and rng.random() < 0.3:
+            world.with_hosts = set()
         was_served = bool(world.holders())
         world.power_cut(world.nodes[lost])
         situation.wait(SETTLE_NS)
         is_survived = was_served and bool(world.holders())
         for node, row in rows.items():
-            # The only doubt that these situations leave is whether a neighbour will answer.
-            promised = has_hosts if row["unconfirmed"] else row["survives"]
+            promised = bool(world.with_hosts) if row["unconfirmed"] else row["survives"]
             if promised != is_survived:
                 outcome = "is survived" if is_survived else "is not survived"
                 raise ViolationError(f"the loss of {lost} {outcome}; {node} said: {row['why']}")

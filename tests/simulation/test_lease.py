@@ -19,10 +19,12 @@ CATCH_MAX = 1_000
 CAUGHT_AT = {
     "anybody_votes": 3,
     "ballot_reused": 15,
+    "bystander_waited_for": 113,
     "claim_needs_no_disk": 189,
     "epoch_unchecked": 5,
     "era_not_persisted": 1,
     "held_after_a_beat": 1,
+    "hello_ignored": 14,
     "holder_left_behind": 9,
     "lateness_ignored": 14,
     "lease_from_receipt": 1,
@@ -33,6 +35,7 @@ CAUGHT_AT = {
     "one_way_is_death": 4,
     "opening_unproven": 33,
     "order_outlives_its_terms": 4,
+    "partner_votes_at_once": 41,
     "pulse_lease_too_long": 3,
     "pulse_without_majority": 6,
     "pulses_forgotten": 4,
@@ -42,10 +45,12 @@ CAUGHT_AT = {
     "release_untold": 3,
     "release_while_open": 1,
     "removed_group_forgotten": 4,
-    "renewal_needs_a_disk": 5,
+    "renewal_needs_a_disk": 10,
     "renewals_of_old_era_refused": 10,
     "rivals_stay": 5,
+    "slow_work_ignored": 6,
     "voter_not_rejoined": 6,
+    "voting_not_awaited": 7,
 }
 """The seed that catches each mistake, where it is not 0: one less than `--table` prints."""
 

@@ -1,0 +1,46 @@
+"""With `quorum: take-over`, no gate opens beside another while the gateways' files differ."""
+
+from dataclasses import replace
+from random import Random
+
+from msgspec import structs
+
+from tests.simulation.configurations import TAKE_OVER, ClusterFile, configure
+from tests.simulation.lease_node import LEASE_NS, File
+
+FILE = ClusterFile(TAKE_OVER, (1, 2), (9,), alone_after_s=86_400)
+AROUND_GW1 = {(1, 2), (2, 1), (1, 9), (9, 1)}
+
+
+def cluster():
+    world = TAKE_OVER.world(Random(1), gateways=(1, 2), witnesses=(9,), first_set=1)
+    configure(world, FILE)
+    return world
+
+
+def test_a_gateway_with_a_longer_lease_looks_once_its_partner_may_have_taken_over():
+    world = cluster()
+    configure(world, replace(FILE, lease_ns=5 * LEASE_NS), [2])
+    for node in world.nodes.values():
+        world.start(node)
+    world.run(20 * LEASE_NS)
+    world.nodes[2].synced = False  # It claims later than gw1 takes over alone.
+    world.run(22 * LEASE_NS)
+    world.network.cut = set(AROUND_GW1)
+    world.run(40 * LEASE_NS)
+    assert world.may_overlap
+    assert world.holders() == [1]
+
+
+def test_a_gateway_looks_although_its_partner_is_no_candidate_in_its_own_file():
+    world = cluster()
+    world.network.cut = set(AROUND_GW1)
+    world.start(world.nodes[1])
+    world.run(8 * LEASE_NS)
+    assert world.holders() == [1]
+    for node in (world.nodes[2], world.nodes[9]):
+        [group] = world.first_file(node).groups
+        node.file = File((structs.replace(group, order=(2,)),), digest=2)
+        world.start(node)
+    world.run(20 * LEASE_NS)
+    assert world.holders() == [1]
