@@ -432,7 +432,7 @@ class Pledges:
         view = self._view
         if self._reserve is not None:
             self._review_reserve(self._reserve, now_ns)
-        if self._is_sole() and self._is_overruled(contacts, present):
+        if self._is_sole() and self._is_overruled(contacts, present, now_ns):
             self._giver = 0
             self._forget_history()
             self._end_term(self._term)
@@ -593,7 +593,9 @@ class Pledges:
         others = set(self._view.voters.members) - {self._own}
         return any(others.intersection(group.order) for group in self._view.params.groups)
 
-    def _is_overruled(self, contacts: list[PeerView], present: list[PeerView]) -> bool:
+    def _is_overruled(
+        self, contacts: list[PeerView], present: list[PeerView], now_ns: int
+    ) -> bool:
         """Return True if an emergency is over, or an operator has replaced this sole voter."""
         view = self._view
         electors = len(present) + 1
@@ -605,11 +607,18 @@ class Pledges:
         for peer in contacts:
             if peer.node_id == self._giver and _votes(peer) and peer.pledge.to != self._own:
                 return True
+        for peer in (*contacts, *self._peers_in_later_sets(now_ns)):
             is_rival = any(beat.active for beat in peer.groups.values() if beat.group in held)
             # Between paired gateways, the higher epoch decides instead.
             if is_rival and not self._pledged_to and self._is_newer(peer):
                 return True
         return False
+
+    def _peers_in_later_sets(self, now_ns: int) -> list[PeerView]:
+        """Return the reachable peers in a voter set that this node has not been able to store."""
+        view = self._view
+        peers = view.alive_peers(now_ns)
+        return [peer for peer in peers if peer.beat and peer.beat.voters.id > view.voters.id]
 
     def _is_newer(self, peer: PeerView) -> bool:
         """Return True if the peer's heartbeat was sent after this node had claimed its leases."""

@@ -26,6 +26,8 @@ from tests.simulation.lease_node import (
 from tests.simulation.lease_world import World
 
 MINUTE_S = 60
+STOP_WAIT_NS = 800 * MS
+"""The longest that a stopping node waits for a gateway that needs its vote."""
 WITH_WITNESS = ((1, 2), (9,))
 ANY_SHAPE = (
     WITH_WITNESS,
@@ -166,7 +168,7 @@ def lease_params(file, node):
             reboot_ns=_shortened(pledges.reboot_ns),
             leave_ns_max=400 * MS,
             linger_ns=50 * MS,
-            needed_ns_max=800 * MS,
+            needed_ns_max=STOP_WAIT_NS,
         )
     damping = params.damping
     if damping is not None:

@@ -19,6 +19,7 @@ from random import Random
 from msgspec.structs import replace
 
 from cluster.lease.events import DampingParams, PledgeRecord
+from cluster.lease.look import LONG_ROUND_NS
 from hafw.ipc.messages import Placement
 from tests.simulation import two_node_mistakes
 from tests.simulation.configurations import (
@@ -26,6 +27,7 @@ from tests.simulation.configurations import (
     CONFIGURATIONS,
     DEFAULT,
     FALLBACK,
+    STOP_WAIT_NS,
     STRICT,
     TAKE_OVER,
     TWO_NODE,
@@ -63,6 +65,8 @@ HEAL_BOUND_NS = 2 * RESTART_WAIT_NS + 20 * LEASE_NS
 wait, an unsynced candidate's five leases of patience, one lease for each candidate before it, and
 as much again for competing claims and messages in flight.
 """
+PLEDGE_WAITS_NS = STOP_WAIT_NS + LONG_ROUND_NS
+"""What pledges add: a stopping node waits to hand over its vote, and a look ends a long round."""
 HELD_LEASES = 2
 """The number of consecutive checks, one lease apart, at which a node must be ACTIVE."""
 KINDS = (
@@ -260,10 +264,25 @@ class Schedule(Courses):
             if extra_rng.random() < ABSENCE_SHARE:
                 faults_at += ABSENT_NS + extra_rng.randrange(2 * LEASE_NS)
                 absent = extra_rng.choice((*world.everybody, world.everybody[-1]))
-                starts[absent] = faults_at + extra_rng.randrange(2 * self.faulty_ns)
+                back_at = faults_at + extra_rng.randrange(2 * self.faulty_ns)
+                if absent in world.gateways and extra_rng.random() < 0.5:
+                    self._split_off(world.nodes[absent], back_at)
+                else:
+                    starts[absent] = back_at
         for node, at in starts.items():
             world.at(at, partial(world.start, world.nodes[node]))
         return faults_at
+
+    def _split_off(self, node, for_ns):
+        """Cut a gateway off from the other nodes, on the Ethernet too."""
+        world = self.world
+        world.split_ethernet(world.gateways)
+        self._cut_for(self._around(node), for_ns)
+        world.at(world.now + for_ns, partial(self._unless_mended, world.join_ethernet))
+
+    def _heal_bound_ns(self):
+        has_pledges = self.configuration not in (STRICT, TWO_NODE)
+        return HEAL_BOUND_NS + (PLEDGE_WAITS_NS if has_pledges else 0)
 
     def _run_a_lease(self, well):
         world = self.world
@@ -274,7 +293,7 @@ class Schedule(Courses):
     def _somebody_serves(self, well):
         """Check that each group gets a holder, if the guarantee promises one to these nodes."""
         world = self.world
-        until = world.now + HEAL_BOUND_NS
+        until = world.now + self._heal_bound_ns()
         held = 0
         while held < HELD_LEASES and world.must_serve(well):
             if world.now >= until:
@@ -285,7 +304,7 @@ class Schedule(Courses):
     def _voting_settles(self):
         """Check that changes of the voters end, and full voting returns, once all are healthy."""
         world = self.world
-        until = world.now + HEAL_BOUND_NS
+        until = world.now + self._heal_bound_ns()
         while not world.voters_settled():
             if world.now >= until:
                 raise ViolationError("a change of the voters does not end, although all are well")

@@ -1,10 +1,11 @@
-"""With `quorum: take-over`, no gate opens beside another while the gateways' files differ."""
+"""With `quorum: take-over`, the guarantee holds while the gateways' files differ."""
 
 from dataclasses import replace
 from random import Random
 
 from msgspec import structs
 
+from hafw.config.sections import VoterSet
 from tests.simulation.configurations import TAKE_OVER, ClusterFile, configure
 from tests.simulation.lease_node import LEASE_NS, File
 
@@ -43,4 +44,21 @@ def test_a_gateway_looks_although_its_partner_is_no_candidate_in_its_own_file():
         node.file = File((structs.replace(group, order=(2,)),), digest=2)
         world.start(node)
     world.run(20 * LEASE_NS)
+    assert world.holders() == [1]
+
+
+def test_a_gateway_that_took_over_yields_although_it_cannot_store_the_new_voters():
+    world = cluster()
+    for node in world.nodes.values():
+        world.start(node)
+    world.run(4 * LEASE_NS)
+    world.split_ethernet((1, 2))
+    world.network.cut = {(2, 1), (1, 2), (2, 9), (9, 2)}
+    world.ask_voters(world.nodes[1], VoterSet(id=2, members=(1, 9)))
+    world.run(12 * LEASE_NS)
+    assert world.holders() == [1, 2]
+    world.nodes[2].disk_fails = True
+    world.join_ethernet()
+    world.network.cut = set()
+    world.run(18 * LEASE_NS)
     assert world.holders() == [1]
