@@ -327,8 +327,12 @@ class Look:
         """Return True if each gateway that may hold the group is known to mark its answers."""
         if now_ns < self._unreadable_until_ns:
             return False
-        peers = self._view.peers
-        return all(peers[node].report.marks_answers for node in self.group.order if node in peers)
+        partner = self._partner()
+        for peer in self._view.peers.values():
+            may_hold = peer is partner or peer.node_id in self.group.order
+            if may_hold and not peer.report.marks_answers:
+                return False
+        return True
 
     def _peer_knows_holder(self, now_ns: int) -> bool:
         """Return True if a reachable peer holds the group, or knows another node that does."""
