@@ -127,16 +127,6 @@ class PledgeReport(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     by_wire: bool = False
 
     @property
-    def paired(self) -> bool:
-        """True if the node counts the pledge of a gateway to which it has pledged its own vote."""
-        return self.sole and bool(self.to)
-
-    @property
-    def needs_no_vote(self) -> bool:
-        """True if the node's own vote is enough, whether or not its peers are silent."""
-        return self.sole and not self.to
-
-    @property
     def is_engaged(self) -> bool:
         """True if the node gives, wants or counts a pledge, or is giving one back."""
         return bool(self.to or self.asks or self.sole or not self.term)

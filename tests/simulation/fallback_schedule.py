@@ -9,7 +9,7 @@ from random import Random
 
 from msgspec.structs import replace
 
-from cluster.lease.ground import Ground, Quorum
+from cluster.lease.ground import Ground, Quorum, ground_of
 from cluster.lease.pledges import Pledges
 from tests.simulation import pledge_schedule
 from tests.simulation.guarantees import FallbackGuarantee
@@ -29,7 +29,8 @@ class FallbackWorld(PledgeWorld, FallbackGuarantee):
         super().start(node)
 
     def paired(self):
-        return sorted(node for node, report in self.reports().items() if report.paired)
+        reports = self.reports()
+        return sorted(node for node in reports if ground_of(reports[node]) is Ground.SILENCE)
 
 
 class Openings(pledge_schedule.Openings):
