@@ -83,6 +83,8 @@ class TwoNodeGuarantee(TwoGateways):
         self.one_way_at = 0
         """When the two directions last differed, or datagrams were delayed."""
         self.carriers_at = {1: 0, 2: 0}
+        self.held_up_at = {1: (0, 0), 2: (0, 0)}
+        """The last two times at which each node was held up between a decision and its effect."""
         self.both_at = -CALM_NS
         self.active_at = dict.fromkeys(self.lanes, 0)
         """When a check last saw each group with an ACTIVE node."""
@@ -99,6 +101,10 @@ class TwoNodeGuarantee(TwoGateways):
     def carrier(self, node, down):
         self.carriers_at[node.id] = self.now
         super().carrier(node, down)
+
+    def _resume_later(self, node, process):
+        self.held_up_at[node.id] = self.held_up_at[node.id][1], node.busy_until
+        super()._resume_later(node, process)
 
     def must_serve(self, _nodes):
         return True
@@ -165,14 +171,26 @@ class TwoNodeGuarantee(TwoGateways):
         ):
             return
         slow_disk = any(
-            node.disk_ns > 20 * MS or node.disk_fails or node.disk_hangs or node.late
+            node.disk_ns > 20 * MS or node.disk_fails or node.disk_hangs
             for node in self.nodes.values()
         )
         holder = self.nodes.get(lane.holder)
         if holder is None or slow_disk or not self._is_calm(holder):
             return
+        if self._seems_deaf(self.nodes[3 - holder.id]):
+            return
         if not (holder.segments_down or holder.unfiltered):
             raise ViolationError(f"node {holder.id} lost its lease, and is well")
+
+    def _seems_deaf(self, peer):
+        """Return True if the peer has just sent an outdated datagram, next to another gap.
+
+        The holder cannot tell that from a cut in one direction (ADR 0014).
+        """
+        since = self.now - self._lease_ns() - HEARTBEAT_NS
+        earlier, latest = self.held_up_at[peer.id]
+        gaps = [earlier, peer.paused_until, *self.impaired_until.values()]
+        return latest > since and (peer.core is None or max(gaps) > since)
 
 
 class LookGuarantee(TwoGateways):
