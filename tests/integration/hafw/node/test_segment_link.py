@@ -165,7 +165,11 @@ def test_the_only_link_gets_another_address_without_an_outage(lab_alone, tmp_pat
         steps.remove(first, old)
         well("node", "online", first)
         wait_until_healthy()
-        assert observer.holder().has_held_since(holder)
+        # hafw-syncd has restarted, for which the holder takes a new epoch with its gate open.
+        after = observer.holder()
+        added = after.counters - holder.counters
+        assert after.node == second
+        assert (added["leases_lost"], added["new_epochs_asked"], added["takeovers"]) == (0, 1, 1)
 
         # The takeover needs the link between the two new addresses.
         FaultInjector(lab).unplug(second, "lan0")
