@@ -405,6 +405,14 @@ class FitnessTracker:
         """Describe the group's required segments that have no carrier. Return "" for none."""
         return self._summaries.get(group, _NO_FAULTS).carrier
 
+    def has_only_dead_ports(self, group: int) -> bool:
+        """Return True if none of the group's segments has a carrier, on probation or not."""
+        dead = self.faults.dead
+        if not dead or group not in self.groups:
+            return False
+        segments = self.groups[group].segments
+        return bool(segments) and all(name in dead for name, _ in segments)
+
     def upstream(self, group: int) -> str:
         """Describe the group's first failing upstream check. Return "" if none fails."""
         return self._summaries.get(group, _NO_FAULTS).upstream

@@ -184,7 +184,7 @@ class Look:
         return (
             view.ground in OWN_VOTE_SUFFICES
             and self._applies()
-            and self._has_only_dead_ports()
+            and view.fitness.has_only_dead_ports(self.group.index)
             and not view.alive_peers(now_ns)
         )
 
@@ -241,7 +241,7 @@ class Look:
             is_patient = result.expects_neighbour and now_ns < rounds.started_ns + PATIENCE_NS
             needs_neighbour = is_patient and self._doubts_ports()
         else:
-            needs_neighbour = self._has_only_dead_ports()
+            needs_neighbour = self._view.fitness.has_only_dead_ports(self.group.index)
         rounds.end(result, now_ns, needs_neighbour=needs_neighbour)
         if was_stuck or not rounds.is_stuck:
             return []
@@ -253,7 +253,7 @@ class Look:
     def observe(self, holder: int, now_ns: int) -> None:
         """Note what this node has missed or caught up with. Call this before any question."""
         view = self._view
-        if self._has_only_dead_ports():
+        if view.fitness.has_only_dead_ports(self.group.index):
             self._has_been_away = True
         elif self.is_open or (holder and view.ground not in OWN_VOTE_SUFFICES):
             self._has_been_away = False
@@ -261,7 +261,7 @@ class Look:
             self._has_been_away = True
         self._ticked_ns = now_ns
         if self._is_waived:
-            is_used = holder and not self._has_only_dead_ports()
+            is_used = holder and not view.fitness.has_only_dead_ports(self.group.index)
             self._is_waived = not is_used and view.voters_ready(self.group.index, now_ns)
         if self.is_open:
             self._open_ns = now_ns
@@ -405,11 +405,6 @@ class Look:
             and view.pair.alone(now_ns + CLEAR_ROUNDS * self._round_ns, holding=False)
             and view.synced(view.params.node_id, index, now_ns)
         )
-
-    def _has_only_dead_ports(self) -> bool:
-        """Return True if none of the group's segments has a carrier."""
-        dead = self._view.fitness.faults.dead
-        return bool(dead) and all(name in dead for name, _ in self.group.segments)
 
     def _live_segments(self) -> tuple[str, ...]:
         """Return the segments on which to look."""

@@ -14,7 +14,7 @@ that it does not know, and weighs a fault by its own file. Two rules prevent a m
 
 Any other fault, such as a pulled cable on an unchanged segment, moves the group as fast as ever.
 Mutual exclusion depends on neither rule. In two-node mode, a segment on probation is like an
-optional one: its carrier is not required for continuing alone.
+optional one: its carrier is not required for continuing alone, as long as some segment has one.
 """
 
 from __future__ import annotations

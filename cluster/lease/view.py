@@ -297,6 +297,7 @@ class NodeView:
         return (
             self.pair is not None
             and (len(self.peers) == 1 or not self.params.two_node)
+            and not self.fitness.has_only_dead_ports(group)
             and (
                 not self.fitness.carrier(group)
                 or would_hear_peer(self.fitness.groups[group], self.fitness.faults.dead)

@@ -1,4 +1,4 @@
-"""With `quorum: take-over`, the guarantee holds while the gateways' files differ."""
+"""The guarantees without a majority hold while the gateways' files differ."""
 
 from dataclasses import replace
 from random import Random
@@ -6,7 +6,7 @@ from random import Random
 from msgspec import structs
 
 from hafw.config.sections import VoterSet
-from tests.simulation.configurations import TAKE_OVER, ClusterFile, configure
+from tests.simulation.configurations import TAKE_OVER, TWO_NODE, ClusterFile, configure
 from tests.simulation.lease_node import LEASE_NS, File
 
 FILE = ClusterFile(TAKE_OVER, (1, 2), (9,), alone_after_s=86_400)
@@ -62,3 +62,18 @@ def test_a_gateway_that_took_over_yields_although_it_cannot_store_the_new_voters
     world.network.cut = set()
     world.run(18 * LEASE_NS)
     assert world.holders() == [1]
+
+
+def test_an_unplugged_gateway_does_not_take_a_new_group_whose_segments_are_on_probation():
+    world = TWO_NODE.world(Random(1), gateways=(1, 2), witnesses=())
+    configure(world, ClusterFile(TWO_NODE, (1, 2), ()))
+    for node in world.nodes.values():
+        node.file = File((), digest=2)
+        world.start(node)
+    world.run(6 * LEASE_NS)
+    for node in world.nodes.values():
+        world.reconfigure(node, world.first_file(node))
+    world.carrier(world.nodes[2], frozenset({"lan", "wan"}))
+    world.network.cut = {(1, 2), (2, 1)}
+    world.run(18 * LEASE_NS)
+    assert {node for _, node, _ in world.takeovers} == {1}

@@ -5,7 +5,7 @@ import pytest
 from tests.simulation.configurations import CONFIGURATIONS, STRICT
 from tests.simulation.situations import MISTAKES, PREDICTIONS, describe
 
-CAUGHT_AT = {"dead_voters_count": 17, "ground_unreported": 12}
+CAUGHT_AT = {"dead_voters_count": 17, "ground_unreported": 21}
 """The seed that catches each mistake: one less than `--table` prints."""
 
 
