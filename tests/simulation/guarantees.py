@@ -59,6 +59,13 @@ class TwoGateways(EthernetWorld):
             self.overlaps += 1
             self._check_second_gate(node, group)
 
+    def look(self):
+        for lane in self.lanes.values():
+            holders = self.holders(lane.index)
+            if len(holders) == 1:
+                lane.holder = holders[0]  # After a split brain, it need not have opened last.
+        super().look()
+
     def _check_second_gate(self, node, group):
         """Check a gate that has just opened beside the other one."""
 
@@ -118,8 +125,6 @@ class TwoNodeGuarantee(TwoGateways):
             self.active_at[lane.index] = self.now
             if len(holders) == 2:
                 self._check_apart()
-            else:
-                lane.holder = holders[0]  # This is the node that stayed after a split brain.
 
     def _check_exclusive(self, node, group):
         if self.announces(self.nodes[3 - node.id], group):
@@ -130,7 +135,9 @@ class TwoNodeGuarantee(TwoGateways):
         self.both_at = self.now
         apart_ns = self._lease_ns() + 3 * HEARTBEAT_NS
         for node in self.nodes.values():
-            unplugged = len(node.segments_down) == len(self.segments)
+            groups = (node.file or self.first_file(node)).groups
+            segments = {name for group in groups for name, _ in group.segments}
+            unplugged = segments and segments <= node.segments_down
             if unplugged and self.now - self.carriers_at[node.id] > apart_ns:
                 raise ViolationError(f"both announce, and {node.id} has no carrier")
         if not self._are_apart():
@@ -236,7 +243,13 @@ class FallbackGuarantee(LookGuarantee):
         self._own_epochs = {}
 
     def _have_agreed(self):
-        return all(self.nodes[node].stored_pledge.to == other for node, other in PAIR)
+        return all(self._has_pledged(self.nodes[node], other) for node, other in PAIR)
+
+    def _has_pledged(self, node, other):
+        """Return True if a gateway's disk has a pledge to the other, or had one that was lost."""
+        if self._remembers(node):
+            return node.stored_pledge.to == other
+        return self.nodes[other].stored_pledge.giver == node.id
 
     def _check_exclusive(self, node, group):
         if not (self._have_agreed() and self._are_apart()):
