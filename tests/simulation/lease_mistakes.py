@@ -11,7 +11,7 @@ from cluster.lease.burden import WeighedFault
 from cluster.lease.candidacy import Candidacy, ranked_successors
 from cluster.lease.core import LeaseCore
 from cluster.lease.events import LeaseParams, SetGate
-from cluster.lease.fitness import FaultScale
+from cluster.lease.fitness import FaultScale, FitnessTracker
 from cluster.lease.ground import Quorum
 from cluster.lease.group import GroupCore
 from cluster.lease.handover import HandOver, HandOverTarget
@@ -513,6 +513,8 @@ def planted(mistake, world=None):
         if mistake == "anybody_votes":
             stack.enter_context(patched(NodeView, "may_vote", _votes_anyway))
             stack.enter_context(patched(Quorum, "is_met", _counts_anybody))
+        if mistake == "carrier_ignored":
+            stack.enter_context(patched(FitnessTracker, "has_only_dead_ports", lambda *_: False))
         if mistake == "drift_ignored":
             exact = (LeaseParams, "longer", lambda _self, duration_ns: duration_ns)
             stack.enter_context(patched(*exact))
