@@ -295,15 +295,18 @@ def test_only_lone_takeover_allows_two_holders_while_the_witness_runs(apart, lon
     assert site.wait(2 * SETTLE_NS) == ([GW1, GW2] if lone_takeover else [3 - apart])
 
 
+@pytest.mark.parametrize("has_shown_term", [False, True])
 @pytest.mark.parametrize("lone_takeover", [False, True])
-def test_a_gateway_is_cut_off_as_it_gives_a_pledge_back(lone_takeover):
+def test_a_gateway_is_cut_off_as_it_gives_a_pledge_back(lone_takeover, has_shown_term):
     site = Site("witness pledged")
     site.lone_takeover = lone_takeover
     assert site.do(site.start, GW1, WITNESS) == [GW1]
     site.start(site.nodes[GW2])
     assert site.run_until(lambda: site.nodes[GW1].record.pledge.term > 1, 10)
+    if has_shown_term:
+        assert site.run_until(lambda: site.reports()[GW1].term > 1, 10)
     site.split(GW1, [GW1])
-    assert site.wait() == ([GW1] if lone_takeover else [])
+    assert (GW1 in site.wait()) == (lone_takeover or not has_shown_term)
 
 
 def test_a_routed_group_is_not_taken_over(monkeypatch):
