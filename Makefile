@@ -23,7 +23,7 @@ APT_DOWNLOAD := apt-get download -qq -o APT::Sandbox::User=root
 HAS_APT := command -v apt-get >/dev/null
 require_apt = $(HAS_APT) || { echo "This target needs apt, to fetch these Debian packages: $(1)" >&2; exit 1; }
 
-.PHONY: help bench-pppoe bench-balance api-fuzz install install-lab peers debian bpf drill drill-all drill-slow-path drill-balance drill-shards drill-routed compose-drill box vagrant-drill vm-test ansible-test aws-test roles-test suricata-test pppoe-test vrf-test fast-path-test rows-test chromium browser-test site-test site-seeds test test-system test-all test-release install-system durations planted-test schedules check format docs requirements wheel pure-wheel deb release bench-failover bench-sync bench-scale bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-bad-days bench-flood bench-watching churn clean
+.PHONY: help bench-pppoe bench-balance api-fuzz install install-lab peers debian bpf drill drill-all drill-slow-path drill-balance drill-shards drill-routed compose-drill box vagrant-drill vm-test ansible-test aws-test roles-test suricata-test pppoe-test ipsec-test vrf-test fast-path-test rows-test chromium browser-test site-test site-seeds test test-system test-all test-release install-system durations planted-test schedules check format docs requirements wheel pure-wheel deb release bench-failover bench-sync bench-scale bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-bad-days bench-flood bench-watching churn clean
 
 help:
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{ printf "%-16s %s\n", $$1, $$2 }'
@@ -211,6 +211,10 @@ pppoe-test: install box ## a site with PPPoE and DHCP loses a line or a gateway,
 	tests/vm/package
 	tests/world -m pytest -x tests/vm/test_pppoe.py
 
+ipsec-test: install box ## the manual's strongSwan recipe through failovers, with the kernel's ESP, in one virtual machine
+	tests/vm/package
+	tests/world -m pytest -s tests/vm/test_ipsec_recipe.py
+
 vrf-test: install box ## a cluster moves into a VRF and fails over there, in one virtual machine
 	tests/vm/package
 	tests/world -m pytest -s tests/vm/test_vrf.py
@@ -366,7 +370,7 @@ soak-site/%:
 	$(MAKE) site-seeds SEED=$$((($(or $(ROUND),0) * 64 + $*) * 3 + 1)) SEEDS=3 JOBS=3 $$([ $$(($* % 4)) != 3 ] || echo ROUTED=1)
 
 SOAK_TARGETS = $(SOAK_FILES) $(addprefix soak-site/,$(shell seq 0 63)) api-fuzz lowest-test platform-test \
-  drill-slow-path drill-balance drill-routed drill-shards compose-drill vagrant-drill paused-guest-test pppoe-test rows-test vrf-test vm-test $(BLOCKS)
+  drill-slow-path drill-balance drill-routed drill-shards compose-drill vagrant-drill paused-guest-test pppoe-test ipsec-test rows-test vrf-test vm-test $(BLOCKS)
 .PHONY: soak bench-help paused-guest-test
 soak: ## all that CI and the gate leave out, for MINUTES=; continues where it stopped (TARGETS=names, REPEAT=names, TABLE=1)
 	@$(PYTHON) -m tests.soak $(or $(TARGETS),$(SOAK_TARGETS)) $(if $(MINUTES),--minutes '$(MINUTES)') $(RUNNER_OPTIONS)

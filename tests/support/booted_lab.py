@@ -27,6 +27,7 @@ ROOT = Path(__file__).resolve().parents[2]
 TARGET = "hafw-active@main.target"
 FORMER_RECIPES = {
     "DHCP on the WAN": "dhcp_recipe.md",
+    "IPsec in user space": "libipsec_recipe.md",
     "PPPoE": "pppoe_recipe.md",
     "WireGuard with the group's routes": "wireguard_routes_recipe.md",
 }

@@ -24,15 +24,20 @@ _NFT = ["ip", "netns", "exec", "hafw-sw", "nft"]
 DISCARD_PORT = 9
 
 
+def route_by_default(gateway):
+    """Give a gateway default routes, by which packets could leave unencrypted."""
+    for router in ("198.51.100.10", "2001:db8:2::10"):
+        route = ["ip", "-n", f"hafw-{gateway}", "route", "replace", "default", "via", router]
+        subprocess.run(route, check=True)
+
+
 def count_cleartext(far):
     """Make the lab's switch count packets for an IPv4 and an IPv6 address on the WAN.
 
     The gateways get default routes, by which such packets could leave.
     """
-    for gateway in ("hafw-gw1", "hafw-gw2"):
-        for router in ("198.51.100.10", "2001:db8:2::10"):
-            route = ["ip", "-n", gateway, "route", "replace", "default", "via", router]
-            subprocess.run(route, check=True)
+    for gateway in ("gw1", "gw2"):
+        route_by_default(gateway)
     subprocess.run([*_NFT, "-f", "-"], input=_TABLE.format(*far), text=True, check=True)
 
 

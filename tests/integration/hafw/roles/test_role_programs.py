@@ -1,7 +1,8 @@
 """Test Debian's packages of the programs in docs/reference/roles.md under systemd.
 
 Run with `make roles-test`. The tests build on each other and must run in order. The server is the
-remote end for every program.
+remote end for every program. Not every kernel has ESP, so strongSwan runs in user space here, and
+tests/vm/test_ipsec_recipe.py tests the manual's recipe.
 """
 
 import re
@@ -23,7 +24,7 @@ PROGRAMS = Path(sys.prefix) / "programs"
 SHOWN = (
     "radvd",
     "WireGuard with the group's routes",
-    "strongSwan",
+    "IPsec in user space",
     "Redistribution",
     "NAT64",
     "A webhook",
