@@ -149,7 +149,7 @@ class NodeReport(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
 
     A receiver ignores names that it does not know, also in `pledge` and `stall`. A new field needs
     a default that is safe: the receiver sees that default while either side speaks the old form
-    (`cluster.lease.old_heartbeats`). Never rename a field, or change its type or its default.
+    (`cluster.leased.old_heartbeats`). Never rename a field, or change its type or its default.
     """
 
     multicast_from: Annotated[tuple[NodeId, ...], msgspec.Meta(max_length=62)] = ()

@@ -73,7 +73,6 @@ from cluster.lease.events import (
     VoterChangeRequested,
 )
 from cluster.lease.group import BATCH_GAP_NS, GroupCore
-from cluster.lease.old_heartbeats import CompatibleCodec
 from cluster.lease.wire import PULSE_MAGIC, VERSION, DatagramError, derive_key
 from cluster.leased.disk_writer import DiskWriter
 from cluster.leased.heartbeat_paths import MulticastTracker
@@ -81,6 +80,7 @@ from cluster.leased.input_budget import InputBudget
 from cluster.leased.longest_file import read_longest_ms
 from cluster.leased.mac_refresh import MacRefreshTimer
 from cluster.leased.meters import ClockRate, DelayMeter, FirstCopy, LinkMeter
+from cluster.leased.old_heartbeats import CompatibleCodec
 from cluster.leased.placement_file import read_placement
 from cluster.leased.plan import LeasedPlan, PlanLoader
 from cluster.leased.pulses import REST_HEARTBEAT_NS, PulseWaiter, pulse_settings

@@ -14,8 +14,8 @@ from cluster.blocking_calls import BlockingCallExecutor
 from cluster.gate import watch
 from cluster.gate.deadlines import GateWriter
 from cluster.lease.events import OwnFaults
-from cluster.lease.old_heartbeats import from_old_form
 from cluster.lease.wire import Beat
+from cluster.leased.old_heartbeats import from_old_form
 from cluster.leased.realtime import RealtimeSetup, enter_realtime
 from hafw._compat.arguments import ReleasedFields, with_arguments
 from hafw.ipc import local_socket

@@ -13,7 +13,6 @@ from hypothesis import strategies as st
 from msgspec.structs import asdict, replace
 
 from cluster.lease.burden import DIGEST_BITS, EXTENT_BITS, WEIGHT_BITS, Burden, Cost
-from cluster.lease.old_heartbeats import FIRST_DATAGRAMS, READERS_MAX, CompatibleCodec
 from cluster.lease.wire import (
     DATAGRAM_BYTES_MAX,
     ECHOES_MAX,
@@ -34,6 +33,7 @@ from cluster.lease.wire import (
     SessionAck,
     StallReport,
 )
+from cluster.leased.old_heartbeats import FIRST_DATAGRAMS, READERS_MAX, CompatibleCodec
 from tests.support.earlier_release import ROOT
 
 KEY = bytes(32)
