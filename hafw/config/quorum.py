@@ -76,7 +76,7 @@ def lacks_own_link(cluster: ClusterSections) -> bool:
 
 def is_all_quiet(cluster: ClusterSections) -> bool:
     """Return True if every segment that could carry heartbeats is in `quiet_segments`."""
-    beating = set()
+    beating: set[str] = set()
     for node in cluster.nodes.values():
         beating.update(name for name, port in node.segments.items() if port.ipv4 is not None)
     beating -= cluster.routed.segments.keys()
