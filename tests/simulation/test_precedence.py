@@ -9,6 +9,7 @@ from cluster.lease.events import RevisionReported
 from cluster.lease.precedence import Precedence
 from cluster.lease.view import NodeView
 from hafw.policy.store.generations import Decision, rank_number
+from tests.simulation import lease_world
 from tests.simulation.lease_node import GROUP, LEASE_NS, MS
 from tests.simulation.pair_world import PAIR
 from tests.simulation.pledge_schedule import PARAMS, PledgeWorld
@@ -146,11 +147,12 @@ def test_a_gateway_whose_lease_has_run_out_deposes_nobody(strict, later):
 
 
 @EITHER
-def test_the_later_revision_wins_between_gateways_with_different_dead_segments(later):
+def test_the_later_revision_wins_between_gateways_with_different_dead_segments(monkeypatch, later):
+    monkeypatch.setattr(lease_world, "SEGMENTS", (*lease_world.SEGMENTS, ("dmz", "dmz0")))
     site, _ = split_by_the_command("runs on")
     load(site, later, 2)
     site.carrier(site.nodes[GW1], frozenset({"lan"}))
-    site.carrier(site.nodes[GW2], frozenset({"wan"}))
+    site.carrier(site.nodes[GW2], frozenset({"dmz"}))
     site.run(site.now + LEASE_NS)
     site.cut(())
     check_healing(site, later)
