@@ -454,8 +454,11 @@ class _ClusterView:
         """Return what a takeover by the gateway `name` relies on, and how to test that."""
         assumed = []
         test = ""
-        unprobed = set(self._config.quiet_segments).intersection(group.vips)
-        unprobed.difference_update(group.ignore_conflicts, self._config.routed.segments)
+        ethernet = set(group.vips).difference(self._config.routed.segments)
+        if ethernet and self._has_fallen_back:
+            assumed.append(f"a router or host answers {name} by ARP")
+            test = f"ping a router from {name}"
+        unprobed = ethernet.intersection(self._config.quiet_segments) - {*group.ignore_conflicts}
         if unprobed and self._has_fallen_back:
             segments = " and ".join(sorted(unprobed))
             assumed.append(f"no other machine answers for the VIPs on {segments}")

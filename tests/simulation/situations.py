@@ -218,14 +218,15 @@ class Prediction:
         lost = rng.choice(situation.running())
         rows = {node: self._prediction(node, lost) for node in situation.running()}
         # The only doubt that these situations leave is whether a neighbour will answer.
-        if any(row["unconfirmed"] for row in rows.values()) and rng.random() < 0.3:
+        if rng.random() < 0.3:
             world.with_hosts = set()
         was_served = bool(world.holders())
         world.power_cut(world.nodes[lost])
         situation.wait(SETTLE_NS)
         is_survived = was_served and bool(world.holders())
         for node, row in rows.items():
-            promised = bool(world.with_hosts) if row["unconfirmed"] else row["survives"]
+            needs_neighbour = row["unconfirmed"] or row["assumes"]
+            promised = bool(world.with_hosts) if needs_neighbour else row["survives"]
             if promised != is_survived:
                 outcome = "is survived" if is_survived else "is not survived"
                 raise ViolationError(f"the loss of {lost} {outcome}; {node} said: {row['why']}")

@@ -141,7 +141,10 @@ def test_no_takeover_is_promised_that_a_hosts_answer_would_stop():
 def test_the_fallbacks_promise_names_the_segments_that_are_not_probed():
     paired = [TWO_NODE_FALLBACK(peers=["gw1", "gw2"])]
     quiet = {"conflict_in": "other", "quiet_segments": ["wan"]}
-    assert losing_gw1(paired, **quiet)["assumes"] == "no other machine answers for the VIPs on wan"
+    neighbour = "a router or host answers gw2 by ARP"
+    assert losing_gw1(paired, conflict_in="other")["assumes"] == neighbour
+    both = f"{neighbour} and no other machine answers for the VIPs on wan"
+    assert losing_gw1(paired, **quiet)["assumes"] == both
     assert losing_gw1([], has_witness=True, **quiet)["assumes"] == ""
 
 
