@@ -436,6 +436,7 @@ class GroupCore:
         if self._own not in self.params.order:
             return []
         self._candidacy = Candidacy(self.params, self._view, self.acceptor)
+        self.look.rounds = None  # A removed group does not get the result of its round.
         self.gate_ns = 0
         # The gate may be open without a lease: after a move, or from the previous process.
         closed = SetGate(self.params.index, 0, 0)

@@ -77,3 +77,15 @@ def test_an_unplugged_gateway_does_not_take_a_new_group_whose_segments_are_on_pr
     world.network.cut = {(1, 2), (2, 1)}
     world.run(18 * LEASE_NS)
     assert {node for _, node, _ in world.takeovers} == {1}
+
+
+def test_a_group_that_is_removed_during_a_look_gets_a_holder_when_it_returns():
+    world = cluster()
+    node = world.nodes[1]
+    world.start(node)
+    assert world.run_until(lambda: node.core.groups[1].look.rounds is not None, 10)
+    world.reconfigure(node, File((), digest=2))
+    world.run(world.now + LEASE_NS)
+    world.reconfigure(node, world.first_file(node))
+    world.run(world.now + 10 * LEASE_NS)
+    assert world.holders() == [1]
