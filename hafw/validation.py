@@ -21,6 +21,7 @@ from hafw.config.document import Document, locate, read_document, validate
 from hafw.config.model import ClusterConfig
 from hafw.config.on_role_file import read_access_note, write_access_problem
 from hafw.config.providers import ProviderConfig
+from hafw.config.quorum import overridden_majority, quorum_name
 from hafw.config.sections import GroupConfig
 from hafw.errors import ConfigError, ConfigProblem, HafwError, StateError
 from hafw.human import first_few
@@ -162,6 +163,8 @@ def _check_cluster(file: Path, document: Document) -> CheckReport:
     cluster = validate(document, ClusterConfig)
     report = CheckReport(str(file), "cluster", facts=_cluster_facts(cluster))
     report.warnings += [*_cluster_warnings(cluster), *_non_host_vips(cluster)]
+    if warning := overridden_majority(document.value.get("quorum"), cluster):
+        report.warnings.append(warning)
     report.notes += _cluster_notes(cluster)
     # This is only a warning, because the file may be a working copy that no hafwd reads.
     if problem := write_access_problem(file, cluster):
@@ -195,6 +198,7 @@ def _cluster_facts(cluster: ClusterConfig) -> list[tuple[str, str]]:
             f"{len(voters.members)}, majority {voters.majority}, hash {voters.hash} (later: "
             "hafwctl cluster voters)",
         ),
+        ("quorum", quorum_name(cluster)),
         (
             "timers",
             f"{cluster.lease.heartbeat_ms} ms heartbeat, {cluster.lease.lease_ms} ms lease",

@@ -1,5 +1,6 @@
 """Test how `hafwctl check` recognizes a file's kind and reports its errors and warnings."""
 
+import json
 import os
 import shutil
 
@@ -7,6 +8,7 @@ import pytest
 from click.testing import CliRunner
 
 from hafw.cli.main import cli
+from hafw.config.document import read_document
 from hafw.validation import check_file
 from tests.support.paths import ROOT
 
@@ -30,6 +32,16 @@ def test_the_lab_cluster_and_its_policy_are_right(lab):
     assert report.also is not None
     assert report.also.kind == "policy"
     assert dict(report.also.facts)["compiled for gw1"].endswith(" nft rules")
+
+
+def test_check_names_the_quorum_that_older_keys_select(tmp_path):
+    cluster = read_document(LAB / "cluster.yaml").value
+    lease = {**cluster.get("lease", {}), "two_node_fallback": True, "lone_takeover": True}
+    file = tmp_path / "cluster.yaml"
+    file.write_text(json.dumps({**cluster, "quorum": "majority", "lease": lease}))
+    report = check_file(file)
+    assert ("quorum", "take-over") in report.facts
+    assert any("lease.lone_takeover" in warning for warning in report.warnings)
 
 
 def test_a_policy_is_checked_against_the_cluster_beside_it(lab):
