@@ -386,6 +386,10 @@ def _group_conditions(core: LeaseCore, index: int, now_ns: int) -> Iterator[Cond
             )
         else:
             yield leased.DAMPED_BY_PEERS(group=group, peer=peer, peers=map(label, damped.told_by))
+    params = core.groups[index].params
+    has_router = params.upstream_segments or view.fitness.group_routes & {*params.families}
+    if core.params.may_take_over_alone and core.params.node_id in params.order and not has_router:
+        yield leased.NO_ROUTER_TO_ASK(group=group)
     if (found := core.groups[index].look.obstacle) is not None:
         if found.vip or found.rival:
             yield leased.VIP_ANSWERED(group=group, segment=found.segment, mac=found.mac)

@@ -166,8 +166,14 @@ NO_NEIGHBOUR_ANSWERS = Kind(
     FAILURE,
     "this gateway does not take group {group}, because no neighbour answers, so it may be cut off "
     "from an ACTIVE gateway",
-    "check its cables and switch ports; if no other gateway forwards, on {node}: "
+    "check its cables, switch ports and default router; if no other gateway forwards, on {node}: "
     "`hafwctl node run-alone`",
+)
+NO_ROUTER_TO_ASK = Kind(
+    "no_router_to_ask",
+    NOTE,
+    "this gateway may fail to take over without a majority, because it has no router to ask: give "
+    "it a default router on a segment of group {group}, or give that group an upstream check",
 )
 RUN_ALONE_STILL_STORED = Kind(
     "run_alone_still_stored",

@@ -5,6 +5,7 @@ from random import Random
 
 from msgspec import structs
 
+from cluster.leased.status import _group_conditions
 from hafw.config.sections import VoterSet
 from tests.simulation.configurations import TAKE_OVER, TWO_NODE, ClusterFile, configure
 from tests.simulation.lease_node import LEASE_NS, File
@@ -89,3 +90,20 @@ def test_a_group_that_is_removed_during_a_look_gets_a_holder_when_it_returns():
     world.reconfigure(node, world.first_file(node))
     world.run(world.now + 10 * LEASE_NS)
     assert world.holders() == [1]
+
+
+def test_status_names_a_gateway_that_has_no_router_to_ask():
+    def codes():
+        return [found.code for found in _group_conditions(node.core, 1, node.local(world.now))]
+
+    world = cluster()
+    for node in world.nodes.values():
+        world.start(node)
+    world.run(4 * LEASE_NS)
+    node = world.nodes[2]
+    [group] = world.first_file(node).groups
+    unchecked = structs.replace(group, upstream_segments=frozenset())
+    world.reconfigure(node, File((unchecked,), digest=2))
+    assert "no_router_to_ask" not in codes()
+    world.lack(node, routeless=frozenset({4, 6}))
+    assert "no_router_to_ask" in codes()
