@@ -78,6 +78,7 @@ def ranked_successors(view: NodeView, group: GroupParams, now_ns: int) -> list[i
         for node in view.order(group)
         if node != own
         and view.synced(node, index, now_ns)
+        and not _has_just_rejoined(view, node, now_ns)
         and not view.is_deaf(node)
         and not view.lacks_votes(node, now_ns)
         and not _is_losing_its_vote(view, node, now_ns)
@@ -93,6 +94,13 @@ def ranked_successors(view: NodeView, group: GroupParams, now_ns: int) -> list[i
         )
 
     return sorted(fit, key=preference)
+
+
+def _has_just_rejoined(view: NodeView, node: int, now_ns: int) -> bool:
+    """Return True if the peer's claim to be synced may date from before it was cut off."""
+    rejoined_ns = view.peers[node].rejoined_ns
+    doubt_ns = view.beacon_lifetime_ns() + view.params.heartbeat_ns
+    return rejoined_ns is not None and now_ns - rejoined_ns < doubt_ns
 
 
 def _is_losing_its_vote(view: NodeView, node: int, now_ns: int) -> bool:

@@ -98,6 +98,8 @@ ERA_STALL_MS = 2000
 """A write of the era file that takes longer counts as failed until it ends."""
 BEATS_SENT_MAX = 64
 SESSION_ID_BITS = 63
+CUT_OFF_NS = 1_000_000_000
+"""A peer that has been silent for longer may have missed flows without knowing it."""
 SILENCE_ECHOES = 3
 """How many heartbeats tell a peer that has returned for how long it was silent."""
 
@@ -590,6 +592,8 @@ class LeaseCore:
             peer.silence_echoes = SILENCE_ECHOES
             if now_ns - peer.heard_ns > self.params.lease_ns // 2:
                 peer.returned_ns = now_ns
+            if now_ns - peer.heard_ns > CUT_OFF_NS:
+                peer.rejoined_ns = now_ns
         peer.heard_ns = now_ns
         self._announce_after_rival(peer, now_ns)
         messages = envelope.messages

@@ -97,6 +97,8 @@ class PeerView(msgspec.Struct):
     """How many more of our heartbeats echo that one, to show the peer how long it was away."""
     returned_ns: int = 0
     """When the peer was last heard again after a silence of more than half a lease."""
+    rejoined_ns: int | None = None
+    """When the peer was last heard again after it had been cut off."""
     group_routes: frozenset[int] = frozenset()
     """Those of `routes` that leave by a segment or a group's device, as far as it says so."""
 

@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
+from cluster.lease.candidacy import ranked_successors
 from cluster.lease.events import (
     Effect,
     MoveRequested,
@@ -507,6 +508,22 @@ def test_holder_keeps_the_group_if_the_peer_is_the_first_to_hear_its_syncd_again
         effects += bench.pass_time(HEARTBEAT)
         assert sent(effects, LeaseRelease) == []
         bench.answer(effects)
+
+
+def test_a_peer_that_was_cut_off_is_no_successor_until_its_syncd_has_reported_again():
+    bench, _ = holder()
+    view = bench.core.view
+    group = bench.core.groups[1].params
+    for _ in range(75):
+        effects = [*bench.beacon(), *bench.beat(9)]
+        effects += bench.pass_time(HEARTBEAT)
+        bench.answer(effects)
+    bench.beat(2)
+    assert ranked_successors(view, group, bench.now) == []
+    doubt_ends_ns = bench.now + view.beacon_lifetime_ns() + HEARTBEAT
+    while bench.now < doubt_ends_ns:
+        bench.renew()
+    assert ranked_successors(view, group, bench.now) == [2]
 
 
 def test_holder_with_a_silent_syncd_keeps_the_group_if_nobody_is_synced():
