@@ -109,6 +109,8 @@ class TunnelTakeover(Reconciler):
         self._awaited: dict[str, set[str]] = {}
         """The keys of each tunnel's peers that have lost their session in a takeover, and have no
         new one yet. A line that is still dialling cannot reach them."""
+        self._lines_up: set[str] = set()
+        """The lines that had an address in the last pass."""
 
     def on_event(self, event: NodeEvent) -> None:
         """Follow a change of a line in the next pass."""
@@ -132,9 +134,17 @@ class TunnelTakeover(Reconciler):
         if taken or time.monotonic() - self._peers_read_at >= PEERS_S:
             self._peers_read_at = time.monotonic()
             moved = await self._write_dialled(settled=active - taken)
+            if self._has_new_line():
+                moved.update(name for name, peers in self._awaited.items() if peers)
             if active:
                 await self._serve_tunnels(active, taken, moved)
         return NextPass(poll_s=GATE_POLL_S)
+
+    def _has_new_line(self) -> bool:
+        """Return True if a line has got an address since the last call."""
+        before = self._lines_up
+        self._lines_up = {name for name, line in self._lines().items() if line.addresses}
+        return bool(self._lines_up - before)
 
     async def _serve_tunnels(
         self, active: frozenset[int], taken: frozenset[int], moved: Collection[str] = ()
