@@ -264,8 +264,20 @@ def check_status(state, seen, statuses: Mapping[str, Any]):
     return found
 
 
-def check_services(state, statuses, copies):
-    """Return the findings about the service. `copies` were read after `statuses`."""
+def awaits_merge(statuses):
+    """Return True if a revision has been overruled, and its merge has not been loaded yet."""
+    for status in statuses.values():
+        codes = {row["code"] for row in status["problems"]}
+        if "revision_overruled" in codes and "revision_conflict" not in codes:
+            return True
+    return False
+
+
+def check_services(state, statuses, copies, *, is_merging=False):
+    """Return the findings about the service. `copies` were read after `statuses`.
+
+    While a merge is awaited, equal copies keep the promise, although their text is still to change.
+    """
     found = []
     promisers = [node for node, status in statuses.items() if status["survives_any_loss"]]
     text = proxy_text(state.edition)
@@ -273,6 +285,8 @@ def check_services(state, statuses, copies):
         if copy != ServiceCopy(text, PROXY_MODE, text):
             # A gateway must catch up before it counts as ready.
             is_promised = promisers and len(state.gateways) == 2
+            if is_merging and copy and all(other == copy for other in copies.values()):
+                is_promised = False
             rule = "promise" if is_promised and (not copy or copy.text != text) else "services"
             found.append(Finding(rule, f"{node} has {copy}, instead of {text!r}"))
     failed = [node for node in statuses if state.has("crash", node, PROXY)]

@@ -303,13 +303,14 @@ class Site:
             statuses = dict(zip(gateways, pool.map(self.status, gateways), strict=True))
         if silent := [name for name, status in statuses.items() if status is None]:
             return [Finding("redundancy", f"{name} has no status") for name in silent]
+        is_merging = checker.awaits_merge(statuses)
         for status in statuses.values():
             rows = status["problems"]
             status["problems"] = [row for row in rows if row["code"] not in self.expected_codes]
         findings = check(state, seen, statuses)
         if "services" in state.features:
             copies = {name: self.services.copy_on(name) for name in gateways}
-            findings += checker.check_services(state, statuses, copies)
+            findings += checker.check_services(state, statuses, copies, is_merging=is_merging)
         backups = state.backups_behind(seen.active.get("main"))
         sources = {
             (name, family): own_source(self._machines[name], family)

@@ -262,6 +262,18 @@ def test_an_outdated_or_failed_service_is_caught(fault, mistake, problems, promi
     assert rules(check_services(state, statuses, copies)) == broken
 
 
+@pytest.mark.parametrize(("edition", "broken"), [(0, {"services"}), (1, {"promise"})])
+def test_only_equal_copies_keep_the_promise_while_a_merge_is_awaited(edition, broken):
+    state = state_after("services: revise gw1 valid")
+    reported = {"problems": [], "survives_any_loss": True}
+    statuses = {"gw1": reported, "gw2": reported}
+    copies = {
+        "gw1": ServiceCopy(proxy_text(edition), PROXY_MODE, proxy_text(edition)),
+        "gw2": ServiceCopy(proxy_text(0), PROXY_MODE, proxy_text(0)),
+    }
+    assert rules(check_services(state, statuses, copies, is_merging=True)) == broken
+
+
 def test_a_holder_that_keeps_its_group_beside_a_better_gateway_is_caught():
     state = state_after(": dead guest; cut gw1 wan")
     assert rules(check_packets(state, correct(state, "gw1"), state.allowed)) == {"holder"}
