@@ -276,7 +276,7 @@ def awaits_merge(statuses):
 def check_services(state, statuses, copies, *, is_merging=False):
     """Return the findings about the service. `copies` were read after `statuses`.
 
-    While a merge is awaited, equal copies keep the promise, although their text is still to change.
+    While a merge is awaited, equal copies keep the promise, although their text will change.
     """
     found = []
     promisers = [node for node, status in statuses.items() if status["survives_any_loss"]]
