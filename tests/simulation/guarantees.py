@@ -280,10 +280,14 @@ class TakeOverGuarantee(FallbackGuarantee):
     may_overlap = False
 
     def must_serve(self, nodes):
-        for node in set(nodes).intersection(self.gateways):
-            if self.in_all_sets(node) and self._remembers(self.nodes[node]):
-                return True
+        """Require a holder unless a gateway runs without a vote, and so is not silent."""
+        gateways = set(nodes).intersection(self.gateways)
+        if gateways and all(self._has_its_vote(node) for node in gateways):
+            return True
         return super().must_serve(nodes)
+
+    def _has_its_vote(self, node):
+        return self.in_all_sets(node) and self._remembers(self.nodes[node])
 
     def _do(self, node, effect, decided_ns, won):
         if type(effect) is LogEvent and effect.event == "took_over_alone":
