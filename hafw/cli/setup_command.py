@@ -70,6 +70,13 @@ def handing_options(command: Callable[..., Any]) -> Callable[..., Any]:
 _NO_START = click.option(
     "--no-start", is_flag=True, help="Only write the files and keys; do not start hafwd."
 )
+_PREPARE = click.option(
+    "--prepare/--no-prepare",
+    default=None,
+    help="Change the settings of this machine that conflict with hafw: IP forwarding at boot, "
+    "nftables.service, closed ports, a small connection table and chrony's slew rate.  "
+    "[default: asked at a terminal, or else only shown]",
+)
 
 
 @click.group(invoke_without_command=True)
@@ -215,26 +222,33 @@ _NO_START = click.option(
     help="Ask the provider for an IPv6 prefix, and give each inner segment a /64 of it.  "
     "[default: yes with DHCP and PPPoE]",
 )
-@click.option("--yes", is_flag=True, help="Accept the proposals without asking.")
+@click.option(
+    "--yes",
+    is_flag=True,
+    help="Accept the proposals without asking. This does not include --prepare.",
+)
 @click.option("--force", is_flag=True, help="Replace existing files.")
+@_PREPARE
 @_NO_START
 @handing_options
 @click.pass_context
 def setup(
     ctx: click.Context, /, yes: bool, force: bool, no_start: bool, by_hand: bool, minutes: int,
-    own_mac_if_needed: bool = False, **flags: Any,
+    own_mac_if_needed: bool = False, prepare: bool | None = None, **flags: Any,
 ) -> None:  # fmt: skip
     """Configure, start and test a new cluster of this machine and others.
 
-    Setup inspects this machine, proposes a configuration and asks for the rest. It then prints a
-    command for you to run on each other node. When the nodes have joined, setup starts hafwd and
-    tests a switchover. If setup is interrupted, run it again. No file is replaced without --force.
+    Setup inspects this machine, proposes a configuration and asks for the rest. It offers to
+    change the system's settings that conflict with hafw, and then prints a command for you to run
+    on each other node. When the nodes have joined, setup starts hafwd and tests a switchover. If
+    setup is interrupted, run it again. No file of hafw is replaced without --force.
     """
     if ctx.invoked_subcommand is not None:
         return
     require_root()
     _require_python()
     from hafw.cli.setup_handover import hand_over_ports, require_programs
+    from hafw.cli.setup_prepare import Preparation
     from hafw.cli.setup_prompter import Prompter
     from hafw.cli.setup_provider import LineFlags
     from hafw.cli.setup_questions import (
@@ -250,7 +264,8 @@ def setup(
         raise click.UsageError("--own-mac-if-needed tests a running cluster: leave out --no-start")
     line = LineFlags(**{key.name: flags.pop(key.name, None) for key in fields(LineFlags)})
     given = SetupFlags(**flags, line=line)
-    if (config_directory() / CLUSTER).exists() and not given.any and not force:
+    resumes = (config_directory() / CLUSTER).exists() and not given.any and not force
+    if resumes:
         files = existing_files(given.node, yes=yes)
         if files.policy:
             _require_gateway_machine()
@@ -267,6 +282,8 @@ def setup(
         if not plan.routed:
             plan = replace(plan, vrid=_choose_vrid(plan, given.vrid, force=force))
         files = _write(plan, yes=yes, force=force)
+    preparation = Preparation(prepare, may_ask=not yes, has_asked=not resumes)
+    preparation.prepare_node(files.cluster, files.node, serves=not by_hand)
     if no_start:
         say("Pass --no-start to the other nodes too, or hafwd starts there when they join.")
     files = distribute(files, by_hand=by_hand, minutes=minutes)
@@ -279,6 +296,7 @@ def setup(
         _warn_if_nothing_is_forwarded(files.cluster, files.policy)
     if given.routed:
         say("Now make the routers send to the gateways: /usr/share/doc/hafw/operating/routed.md")
+    preparation.require_success()
 
 
 def _require_python() -> None:
@@ -564,9 +582,10 @@ def _serve_files(files: NodeFiles, others: list[str], minutes: int) -> NodeFiles
 @setup.command()
 @click.argument("given", metavar="[TOKEN]", required=False)
 @click.option("--force", is_flag=True, help="Replace existing files.")
+@_PREPARE
 @_NO_START
-def join(given: str | None, force: bool, no_start: bool) -> None:
-    """Fetch this node's files from the first node, and start hafwd.
+def join(given: str | None, force: bool, no_start: bool, prepare: bool | None = None) -> None:
+    """Fetch this node's files from the first node, prepare this machine, and start hafwd.
 
     You get TOKEN when you run hafwctl setup, restore, node add or node replace on a gateway. A
     token is valid once, for one node. If TOKEN is omitted, it is read from standard input, which
@@ -578,6 +597,7 @@ def join(given: str | None, force: bool, no_start: bool) -> None:
     _require_own_directories()
     _require_python()
     from hafw.cli.setup_handover import hand_over_ports, require_programs
+    from hafw.cli.setup_prepare import Preparation
     from hafw.cli.setup_start import start_hafwd
     from hafw.setup import node_files
     from hafw.setup.discovery import read_machine
@@ -585,6 +605,7 @@ def join(given: str | None, force: bool, no_start: bool) -> None:
     from hafw.setup.token import decode_token
 
     machine = read_machine()
+    preparation = Preparation(prepare, may_ask=given != "-", has_asked=given is None)
 
     def before(texts: JoinFiles) -> None:
         """Refuse received files that are invalid, overwrite others or would lock out ssh."""
@@ -613,11 +634,15 @@ def join(given: str | None, force: bool, no_start: bool) -> None:
         place(files)
     else:
         token = decode_token(_read_token() if given is None else given)
+        if token.listens:
+            preparation.open_port(token.port, token.addresses)
         files = fetch(token, machine, before=before, say=say, place=place)
     say(f"{files.node} has its files, in {node_files.config_directory()}")
+    preparation.prepare_node(files.cluster, files.node)
     hand_over_ports(files.cluster, files.node, wait=not no_start)
     if not no_start:
         start_hafwd(files.node, say)
+    preparation.require_success()
 
 
 def _require_own_directories() -> None:

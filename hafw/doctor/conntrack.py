@@ -20,6 +20,7 @@ from hafw.doctor.findings import (
     persistent_sysctl_commands,
     read,
 )
+from hafw.doctor.system import sysctl_lines
 from hafw.kernel import sysctl
 from hafw.kernel.counters import conntrack_failures
 from hafw.kernel.nft.tables import open_query_socket
@@ -31,6 +32,8 @@ FULL = 0.8
 SOON_S = 600
 BUCKETS_USUAL = 262_144
 """The most buckets that the kernel allocates by default."""
+LIMIT_USUAL = 262_144
+"""The kernel's limit on a machine with more than 4 GiB."""
 _BUCKET_NS, _ENTRY_NS = 10, 200
 """The estimated costs of a scan. Buckets are contiguous, and an entry costs two cache misses."""
 _MAX = "net.netfilter.nf_conntrack_max"
@@ -69,7 +72,7 @@ def conntrack(examined: CheckedNode) -> CheckOutput:
         failures = conntrack_failures(netlink)
         count = _size("count")
         growth = (count - first) / (time.monotonic() - begun)
-    memory = int(read("/proc/meminfo").split()[1]) * 1024
+    memory = _memory_bytes()
     evicts = failures.get("early_drop") != before.get("early_drop")
     peak = max(examined.peak, first, count)
     yield from check_usage(
@@ -80,6 +83,40 @@ def conntrack(examined: CheckedNode) -> CheckOutput:
             f"so far {failures['early_drop']:,} entries dropped early, {failures['drop']:,} "
             "packets dropped"
         )
+
+
+def default_limit() -> CheckOutput:
+    """Yield a finding if nobody has chosen a limit, and the kernel's is below `LIMIT_USUAL`.
+
+    The kernel derives its limit from the memory. The proposal is a power of two, so that similar
+    gateways get the same one. Raises KernelError or StateError.
+    """
+    if any(line.key.endswith("nf_conntrack_max") for line in sysctl_lines()):
+        return
+    with open_query_socket() as netlink:
+        conntrack_failures(netlink)  # The kernel loads conntrack's module for this query.
+    table = ConntrackUsage(0, 0, _size("max"), _size("buckets"), _memory_bytes())
+    wanted = min(LIMIT_USUAL, 1 << table.room.bit_length() - 1)
+    if not 0 < table.limit < wanted:
+        return
+    commands = persistent_sysctl_commands(_MAX, wanted)
+    advice = f"{wanted:,} entries take up to {wanted * FLOW_BYTES >> 20} MiB."
+    if table.buckets < wanted:
+        commands += persistent_sysctl_commands(_BUCKETS, wanted)
+        advice += " Packets may be lost for a moment while the table is rebuilt."
+    yield Finding(
+        "table-full",
+        f"the connection table is limited to {table.limit:,} entries, and must hold the "
+        "connections of the whole cluster",
+        list(dict.fromkeys(commands)),
+        advice,
+        machine=True,
+    )
+
+
+def _memory_bytes() -> int:
+    """Read the size of the machine's memory."""
+    return int(read("/proc/meminfo").split()[1]) * 1024
 
 
 def _size(name: str) -> int:

@@ -28,7 +28,7 @@ CHECKS = {
     "links": ("interface", "mtu", "path-mtu", "snooping", "provider-port"),
     "clock": ("clock-rate", "chrony", "clocksource"),
     "keys": ("key-mode", "key-file", "witness-key", "writable"),
-    "rules": ("drops-all", "may-drop", "legacy", "service"),
+    "rules": ("drops-all", "ports", "may-drop", "legacy", "service"),
     "aws": ("aws-api", "aws-permissions", "aws-routes", "source-check", "secondary-address"),
     "cluster": ("differs", "status"),
 }
@@ -144,6 +144,12 @@ def read(file: str | Path) -> str:
         return Path(file).read_text(errors="replace").rstrip()
     except OSError:
         return ""
+
+
+def is_enabled(unit: str) -> bool:
+    """Return True if systemd starts the service with this name at boot."""
+    wanted_by = Path("/etc/systemd/system").glob("*.wants")
+    return any((directory / f"{unit}.service").is_symlink() for directory in wanted_by)
 
 
 def persistent_sysctl_commands(key: str, value: int) -> list[str]:

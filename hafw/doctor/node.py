@@ -9,7 +9,8 @@ from shlex import quote
 
 from hafw.conditions.model import FAILURE
 from hafw.crypto.keyring import KEY_NAMES, KeyAccessError, KeyFileError, read_key, read_key_file
-from hafw.doctor.findings import CheckedNode, CheckOutput, Finding, read
+from hafw.doctor.findings import CheckedNode, CheckOutput, Finding, is_enabled, read
+from hafw.doctor.firewall import closed_ports, nftables_service
 from hafw.errors import KernelError, StateError
 from hafw.kernel.device_list import mtu_of
 from hafw.kernel.nft.foreign_chains import foreign_base_chains
@@ -23,7 +24,6 @@ from sync.peers.link_state import HEADERS_BYTES, SIZES
 
 MTU_MIN = SIZES[0] + HEADERS_BYTES
 _SERVICES = {
-    "nftables": "flushes hafw's tables when it is stopped or restarted",
     "firewalld": "drops what hafw's policy accepts",
     "keepalived": "may claim the VIPs while another gateway is ACTIVE",
     "conntrackd": "may overwrite the connections that hafw replicates",
@@ -105,9 +105,12 @@ def rules(examined: CheckedNode) -> CheckOutput:
         yield "skipped: reading them takes CAP_NET_ADMIN, which a witness does not need"
         return
     for end in ends:
+        if end.ports:
+            continue
         remedy = end.condition.command(examined.name)
         assert remedy is not None, "the remedy of each dead end is a command"
         yield Finding("drops-all", end.condition.text, [remedy.line], remedy.advice, FAILURE)
+    yield from closed_ports(examined, ends)
     chains = foreign_base_chains((*OWN_TABLES, ANCHOR_TABLE))
     yield f"foreign base chains: {len(chains) or 'none'}"
     if not examined.is_gateway:  # A witness has no policy, so it may have its own rules.
@@ -118,9 +121,9 @@ def rules(examined: CheckedNode) -> CheckOutput:
             problem = f"chain {chain} may drop what the policy accepts"
             command = f"nft -a list chain {' '.join(map(quote, place))}"
             yield Finding("may-drop", problem, [command], _INTO_POLICY)
+    yield from nftables_service()
     for unit, harm in _SERVICES.items():
-        wanted_by = Path("/etc/systemd/system").glob("*.wants")
-        if any((directory / f"{unit}.service").is_symlink() for directory in wanted_by):
+        if is_enabled(unit):
             problem = f"{unit}.service is enabled, and {harm}"
             now = "--now " if unit in _RIVALS else ""
             yield Finding("service", problem, [f"systemctl disable {now}{unit}"], machine=True)

@@ -175,7 +175,7 @@ def mount_private_sysfs() -> None:
 def _check_and_fix(examined: CheckedNode, checks: set[str]) -> NodeCheckResult:
     """Run the checks, apply the safe fixes, and check again to see whether they worked."""
     before = _examine(examined, checks)
-    tried = [(finding, _run(finding)) for finding in before.findings if finding.safe]
+    tried = [(finding, run_commands(finding)) for finding in before.findings if finding.safe]
     if not tried:
         return before
     after = _examine(examined, checks)
@@ -187,7 +187,7 @@ def _check_and_fix(examined: CheckedNode, checks: set[str]) -> NodeCheckResult:
     return after
 
 
-def _run(finding: Finding) -> str:
+def run_commands(finding: Finding) -> str:
     """Run a finding's commands exactly as they are shown. Return the error, or "" on success."""
     script = ["sh", "-ec", "\n".join(finding.commands)]
     return run_process(ProcessSpec(script, timeout_s=60)).error_output

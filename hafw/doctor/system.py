@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import platform
 import re
+from collections.abc import Iterator
 from pathlib import Path
 from shlex import quote
+from typing import NamedTuple
 
 from cluster.gate.own_packets import why_no_own_gate
 from hafw.attraction import created_interfaces, group_interfaces
@@ -38,6 +40,29 @@ _CHRONY_PPM = 83_333.0
 """chrony's default for maxslewrate."""
 _CLOCKSOURCE = "/sys/devices/system/clocksource/clocksource0"
 _POOR_CLOCKS = {"jiffies", "refined-jiffies", "acpi_pm", "hpet", "pit"}
+_UNFILTERED = "if hafwd is ever disabled, this node boots as an unfiltered router"
+_NETWORKD_FORWARDING = {
+    "networkd.conf": ("IPv4Forwarding", "IPv6Forwarding"),
+    "networkd.conf.d/*.conf": ("IPv4Forwarding", "IPv6Forwarding"),
+    "network/*.network": ("IPForward", "IPv4Forwarding"),
+    "network/*.network.d/*.conf": ("IPForward", "IPv4Forwarding"),
+}
+"""The keys that turn forwarding on, by file. An interface's IPv6Forwarding alone does not."""
+_NETWORKD_OFF = ("", "0", "no", "n", "false", "f", "off")
+
+
+class SysctlLine(NamedTuple):
+    """An assignment in a configuration file. `number` counts the lines from 1."""
+
+    file: Path
+    number: int
+    key: str
+    value: str
+
+    @property
+    def path(self) -> str:
+        """The key as a path below /proc/sys."""
+        return self.key if self.key.startswith("net/") else sysctl.dotted_name(self.key)
 
 
 def _number(key: str) -> int | None:
@@ -146,27 +171,51 @@ def _advertisements(examined: CheckedNode) -> CheckOutput:
             )
 
 
-def _sysctl_files(wanted: list[sysctl.Sysctl]) -> CheckOutput:
-    """Yield a finding for each line in sysctl's files that sets forwarding or contradicts
-    hafwd.
-    """
-    right = {setting.key: setting.value for setting in wanted}
+def sysctl_lines() -> Iterator[SysctlLine]:
+    """Yield the assignments in the administrator's sysctl files."""
     files = [Path("/etc/sysctl.conf"), *Path("/etc/sysctl.d").glob("*.conf")]
     for file in sorted({file.resolve() for file in files}):
         for number, line in enumerate(read(file).split("\n"), 1):
             key, _, value = (part.strip() for part in line.lstrip("- \t").partition("="))
-            path = key if key.startswith("net/") else sysctl.dotted_name(key)
-            if value and re.fullmatch(r"net/ipv[46]/(ip_forward|conf/all/forwarding)", path):
-                harm = "if hafwd is ever disabled, this node boots as an unfiltered router"
-                if value == "0":
-                    harm = "each `sysctl --system` stops the traffic for a moment"
-            elif value and right.get(path, value) != value:
-                harm = f"hafwd needs {right[path]}, and has to restore it each time"
-            else:
-                continue
-            command = f"sed -i '{number}s/^/# /' {quote(str(file))}"
-            problem = f"{file} sets {key} to {value}: {harm}"
-            yield Finding("sysctl-file", problem, [command], machine=True)
+            if value:
+                yield SysctlLine(file, number, key, value)
+
+
+def _sysctl_files(wanted: list[sysctl.Sysctl]) -> CheckOutput:
+    """Yield a finding for each line in the system's files that sets forwarding or contradicts
+    hafwd.
+    """
+    yield from forwarding_settings()
+    right = {setting.key: setting.value for setting in wanted}
+    for line in sysctl_lines():
+        if right.get(line.path, line.value) != line.value:
+            harm = f"hafwd needs {right[line.path]}, and has to restore it each time"
+            yield _unwanted_line(line, harm)
+
+
+def forwarding_settings() -> Iterator[Finding]:
+    """Yield a finding for each line by which sysctl or systemd-networkd sets IP forwarding."""
+    for line in sysctl_lines():
+        is_global = re.fullmatch(r"net/ipv[46]/(ip_forward|conf/all/forwarding)", line.path)
+        of_interface = re.fullmatch(r"net/ipv4/conf/[^/]+/forwarding", line.path)
+        if (is_global or of_interface) and line.value != "0":
+            yield _unwanted_line(line, _UNFILTERED)
+        elif is_global:
+            yield _unwanted_line(line, "each `sysctl --system` stops the traffic for a moment")
+    for pattern, keys in _NETWORKD_FORWARDING.items():
+        for file in sorted(Path("/etc/systemd").glob(pattern)):
+            for number, text in enumerate(read(file).split("\n"), 1):
+                key, _, value = (part.strip() for part in text.partition("="))
+                if key in keys and value.lower() not in _NETWORKD_OFF:
+                    line = SysctlLine(file.resolve(), number, key, value)
+                    yield _unwanted_line(line, _UNFILTERED)
+
+
+def _unwanted_line(line: SysctlLine, harm: str) -> Finding:
+    """Return the finding for a line, whose fix turns the line into a comment."""
+    command = f"sed -i '{line.number}s/^/# /' {quote(str(line.file))}"
+    problem = f"{line.file} sets {line.key} to {line.value}: {harm}"
+    return Finding("sysctl-file", problem, [command], machine=True)
 
 
 def _neighbours(family: str, cache: str) -> CheckOutput:
@@ -224,6 +273,11 @@ def clock(_examined: CheckedNode) -> CheckOutput:
             "To make it persistent, remove clocksource= from the kernel's command line.",
             machine=True,
         )
+    yield from chrony()
+
+
+def chrony() -> CheckOutput:
+    """Check that a running chrony cannot slew the clock too fast. Raises OSError without root."""
     files = [Path("/etc/chrony/chrony.conf"), Path("/etc/chrony.conf")]
     file = next(filter(Path.exists, files), None)
     if file and Path("/run/chrony/chronyd.pid").exists():

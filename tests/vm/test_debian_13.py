@@ -317,10 +317,10 @@ BUILT_BEFORE = {"make deb", "scp dist/hafw_*.deb gw1:"}
 def commands(page):
     """Return the page's commands in order, as (machine, command).
 
-    They come from ``gw1# command`` lines in its blocks, and from its list and its table.
+    They come from ``gw1# command`` lines in its blocks, and from its table.
     """
     in_block = r"^ *(?:(\w+)[#$]|\$) (.+?)(?: {2,}#.*)?$"
-    in_text = r"^(?:\||- \*\*).*?`((?:systemctl|apt-get) .+?)`"
+    in_text = r"^\|.*?`((?:systemctl|apt-get) .+?)`"
     found = re.findall(f"{in_block}|{in_text}", page.read_text(), re.MULTILINE)
     return [(name, typed or named) for name, typed, named in found]
 
@@ -339,7 +339,7 @@ def set_up(machines):
     """
     gw1 = machines["gw1"]
     typed = gw1.start_command(
-        f"hafwctl setup {ROLES} --no-start", "-tt",
+        f"hafwctl setup {ROLES} --prepare --no-start", "-tt",
         stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
     )  # fmt: skip
     typed.stdin.write("\n" * 40)
@@ -350,12 +350,15 @@ def set_up(machines):
         if found := re.match(r"On (\w+):", line):
             other = machines[found[1]]
         elif line.startswith("hafwctl setup join"):
-            command = f"echo {shlex.quote(line.strip())} | hafwctl setup join --no-start"
+            command = f"echo {shlex.quote(line.strip())} | hafwctl setup join --prepare --no-start"
             joining.append(other.start_command(command, stdin=subprocess.DEVNULL))
             if len(joining) == 2:
                 assert [process.wait() for process in joining] == [0, 0], "".join(said)
     typed.communicate()
     assert (typed.returncode, len(joining)) == (0, 2), "".join(said)
+    for gateway in (gw1, machines["gw2"]):
+        gateway.run("! systemctl is-enabled nftables && ! grep ^net /etc/sysctl.d/90-router.conf")
+        assert gateway.run("sysctl -n net.netfilter.nf_conntrack_max") == "262144\n"
     # Setup has proposed a lease for a hypervisor, and a quorum. Only the timers are replaced.
     gw1.run("grep '^quorum: take-over' /etc/hafw/cluster.yaml")
     for machine in machines.values():
@@ -370,6 +373,7 @@ def test_every_command_of_the_install_page_works(machines):
     on_all(
         machines, Machine.run, "systemctl enable --now nftables && mv hafw.deb hafw_1_amd64.deb"
     )
+    on_all(machines, Machine.run, FORWARD_AT_BOOT)
     ran = []
     for name, command in commands(PAGE):
         ran.append(command)
@@ -378,12 +382,12 @@ def test_every_command_of_the_install_page_works(machines):
         if command == "hafwctl setup":
             set_up(machines)
             continue
+        if command == "hafwctl status" and "systemctl enable --now hafwd" not in ran:
+            continue  # `set_up` has started nothing.
         if command.startswith("hafwctl"):
             machines[name].run(command)
             continue
-        words = command.replace("eth2, eth3", "sync0, sync1")
-        codes = (0, 1, 2) if words.startswith("grep") else (0,)  # Debian 13 has no sysctl.conf.
-        on_all(machines, Machine.run, words, codes=codes, given="y\n")
+        on_all(machines, Machine.run, command, given="y\n")
         if command == "systemctl enable --now hafwd":
             wait_healthy(machines)
-    assert len(ran) == 16
+    assert len(ran) == 13

@@ -108,6 +108,27 @@ def chains_blocking_heartbeats(
     ]
 
 
+def chains_blocking_port(
+    ours: Collection[str],
+    devices: Collection[str],
+    protocol: int,
+    port: int,
+    versions: Collection[int],
+) -> list[BlockingChain]:
+    """Return the chains of other programs that drop a first packet to this port of the machine.
+
+    The packet arrives on any of `devices`, over the IP `versions`. Raises KernelError."""
+    packets = [
+        PacketKind(protocol, state, frozenset(devices), frozenset([""]), port)
+        for state in (NEW, UNTRACKED)
+    ]
+    return [
+        replace(chain, ports=(port,))
+        for chain in _blocking(ours, uapi.NF_INET_LOCAL_IN, packets)
+        if any(version in versions for version in chain.drops)
+    ]
+
+
 def _blocking(
     ours: Collection[str], hook: int, packets: list[PacketKind]
 ) -> Iterator[BlockingChain]:

@@ -470,6 +470,9 @@ def _xtables_match(match: Expression, packet: PacketKind) -> bool | None:
     if name == "tcp" and packet.is_midstream:  # struct xt_tcp
         mask, wanted, inverted = struct.unpack_from("=9xBBB", info)
         may_match = bool(inverted & 4) or not (wanted ^ _TCP_ACK) & mask & TCP_CONTROL_FLAGS
+    if name == "tcp" and packet.port is not None:
+        low, high, inverted = struct.unpack_from("=4xHH3xB", info)
+        may_match = may_match and bool(low <= packet.port <= high) != bool(inverted & 2)
     if name == "udp" and packet.port is not None:  # struct xt_udp
         low, high, inverted = struct.unpack_from("=4xHHB", info)
         may_match = bool(low <= packet.port <= high) != bool(inverted & 2)

@@ -50,6 +50,8 @@ MISTAKES = {
     "Docker": ("gw1", "iptables -P FORWARD DROP", "drops-all", "typed"),
     "old firewall": ("gw1", chain("forward", "policy drop"), "drops-all", "typed"),
     "deaf witness": ("wit", chain("input", "policy drop"), "drops-all", "typed"),
+    "no revisions": ("wit", "iptables -P INPUT DROP; iptables -A INPUT -p udp -j ACCEPT; "
+                     "iptables -A INPUT -p tcp --dport 22 -j ACCEPT", "ports", "typed"),
     "stray rule": ("gw1", chain("output", "tcp dport 25 drop"), "may-drop", "nft flush ruleset"),
     "legacy": ("gw1", "ip6tables-legacy -P FORWARD DROP", "legacy", "typed"),
 }  # fmt: skip

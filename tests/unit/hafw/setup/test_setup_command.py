@@ -4,8 +4,9 @@ from ipaddress import ip_address, ip_interface
 
 import pytest
 
-from hafw.cli import setup_command
+from hafw.cli import setup_command, setup_prepare
 from hafw.cli.main import main
+from hafw.doctor.findings import Finding
 from hafw.errors import RefusedError
 from hafw.paths import NodePaths
 from hafw.policy.store.cluster_text import starting_text
@@ -92,6 +93,31 @@ def test_a_draft_after_setup_is_neither_started_nor_packed(setup, tmp_path):
     assert starting_text(NodePaths("gw1"), files[0]) == written[0]
     packed = setup_command.stored_files()
     assert [packed.cluster, packed.policy] == written
+
+
+@pytest.mark.parametrize(
+    ("flags", "command", "code", "is_changed"),
+    [
+        ((), "touch", 0, False),
+        (("--no-prepare",), "touch", 0, False),
+        (("--prepare",), "touch", 0, True),
+        (("--prepare",), "false", 1, False),
+    ],
+)
+def test_only_prepare_lets_a_script_change_the_machine(
+    setup, tmp_path, monkeypatch, flags, command, code, is_changed
+):
+    setting = tmp_path / "setting"
+
+    def check():
+        if not setting.exists():
+            yield Finding("chrony", "a wrong setting", [f"{command} {setting}"])
+
+    monkeypatch.setattr(setup_prepare, "node_checks", lambda _examined: {"a setting": check})
+    ended, said = setup(*PLAN, *flags)
+    assert (ended, setting.exists()) == (code, is_changed)
+    assert f"    {command} {setting}\n" in said
+    assert "Run these here" in said, "setup goes on in every case"
 
 
 def written_vrid(tmp_path):

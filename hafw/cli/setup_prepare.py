@@ -1,0 +1,154 @@
+"""Show how setup would change this machine's settings, and change them if the user agrees."""
+
+from __future__ import annotations
+
+import os
+import select
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+import click
+
+from hafw.doctor.findings import CheckedNode, Finding
+from hafw.doctor.preparation import Checks, find, node_checks, setup_port_checks
+from hafw.doctor.runner import run_commands
+from hafw.errors import RefusedError
+from hafw.ipc.untrusted import one_line
+from hafw.kernel.device_list import read_devices
+from hafw.paths import NodePaths
+from hafw.process.instance import running_pid
+from hafw.setup.adapt import read_cluster
+from hafw.setup.join_server import PORT
+from hafw.setup.node_files import CLUSTER, config_directory
+from hafw.setup.plan import Address
+
+ANSWER_S = 60.0
+"""How long the question waits if the terminal may belong to a script, as with ``ssh -t``."""
+_REMAINS = "the commands above have not corrected it"
+
+
+@dataclass(slots=True)
+class Preparation:
+    """The preparation of this machine by one command.
+
+    `agreed` is the value of ``--prepare``, or None without that option. `has_asked` is True if
+    the command has had an answer already, so that a person is at its terminal.
+    """
+
+    agreed: bool | None
+    may_ask: bool
+    has_asked: bool
+    failed: list[Finding] = field(default_factory=list)
+
+    def prepare_node(self, cluster: str, node: str, *, serves: bool = False) -> None:
+        """Offer the changes that a node needs. If it `serves` the others, they must reach it."""
+        examined = CheckedNode(read_cluster(cluster), config_directory() / CLUSTER, node)
+        checks = node_checks(examined)
+        if serves and examined.is_gateway and running_pid(NodePaths(node), "hafwd") is None:
+            links = examined.node.links.values()
+            devices = [link.device for link in links]
+            checks |= setup_port_checks(devices, PORT, {link.address.version for link in links})
+        self._offer(checks)
+
+    def open_port(self, port: int, addresses: Sequence[Address]) -> None:
+        """Offer to open the port on which this machine will wait for a running gateway."""
+        wanted = set(map(str, addresses))
+        devices = [
+            device.name
+            for device in read_devices()
+            if any(address.text.partition("/")[0] in wanted for address in device.addresses)
+        ]
+        if devices:
+            versions = {address.version for address in addresses}
+            self._offer(setup_port_checks(devices, port, versions))
+
+    def require_success(self) -> None:
+        """Raise RefusedError if an agreed change has failed.
+
+        This comes last, because the other nodes wait for this one, and its token is used up.
+        """
+        if self.failed:
+            problems = "; ".join(one_line(finding.problem) for finding in self.failed)
+            raise RefusedError(
+                f"this node is set up, but its machine is not prepared: {problems}. Correct that "
+                "by hand, and check with: hafwctl doctor"
+            )
+
+    def _offer(self, checks: Checks) -> None:
+        """Show the findings with their commands, and run those once the user has agreed."""
+        findings, notes = find(checks)
+        for note in notes:
+            _say(note)
+        if not findings:
+            return
+        _say("This machine needs these changes:")
+        for finding in findings:
+            lines = [f"  {one_line(finding.problem)}", *finding.commands, finding.advice]
+            _say("\n    ".join(lines).rstrip())
+        if self._agrees():
+            self._fix(checks, findings)
+        else:
+            _say(
+                "warning: these changes were not made. Run the commands as root, or run "
+                "`hafwctl setup --prepare` here once hafwd runs"
+            )
+
+    def _agrees(self) -> bool:
+        """Return True if the option or a person has agreed. No answer counts as a refusal."""
+        if self.agreed is not None:
+            return self.agreed
+        if not (self.may_ask and os.geteuid() == 0 and _is_at_terminal()):
+            return False
+        if _has_input(0):  # What was typed ahead is a script's answer to another question.
+            return False
+        while True:
+            click.echo("Make these changes? [y/N]: ", nl=False, err=True)
+            if not self.has_asked and not _has_input(ANSWER_S):
+                _say(f"\nno answer within {ANSWER_S:.0f} s")
+                self.may_ask = False
+                return False
+            self.has_asked = True
+            answer = sys.stdin.readline().strip().lower()
+            if answer in ("y", "yes", "n", "no", ""):
+                return answer in ("y", "yes")
+
+    def _fix(self, checks: Checks, shown: list[Finding]) -> None:
+        """Run the commands that were shown, and check that they have worked."""
+        # A file may have been edited during the question, and the commands have line numbers.
+        current, _ = find(checks)
+        errors = [(finding, run_commands(finding)) for finding in shown if finding in current]
+        left, _ = find(checks)
+        failed = [(finding, error) for finding, error in errors if error]
+        reported = [finding.problem for finding, _ in failed]
+        failed += [(finding, _REMAINS) for finding in left if finding.problem not in reported]
+        for finding, error in failed:
+            _say(f"NOT FIXED: {one_line(finding.problem)}: {one_line(error)}")
+            self.failed.append(finding)
+        if not failed:
+            _say("the changes are made")
+
+
+def _is_at_terminal() -> bool:
+    """Return True if a person can see a question and answer it.
+
+    Ansible passes its terminal on as standard input, but captures the output. A background job
+    would be stopped when it reads.
+    """
+    if not (sys.stdin.isatty() and sys.stderr.isatty()):
+        return False
+    try:
+        return os.tcgetpgrp(sys.stdin.fileno()) == os.getpgrp()
+    except OSError:  # It is not the controlling terminal, so there is no job control.
+        return True
+
+
+def _has_input(timeout_s: float) -> bool:
+    """Wait for a line on standard input, and return True if there is one."""
+    readable, _, _ = select.select([sys.stdin], [], [], timeout_s)
+    return bool(readable)
+
+
+def _say(text: str) -> None:
+    """Print a message to stderr."""
+    click.echo(text, err=True)
