@@ -22,4 +22,3 @@ nat:
 helpers:
   ftp: [21]
   tftp: [69]
-  sip: [5060]

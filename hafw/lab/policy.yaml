@@ -17,4 +17,3 @@ nat:
 helpers:
   ftp: [21]
   tftp: [69]
-  sip: [5060]

@@ -585,7 +585,7 @@ def inspect(files):
 
 key("apply", "log_refused", True)
 key("apply", "clamp_mss", False)
-key("apply", "helpers", {"ftp": [21], "sip": [5060]})
+key("apply", "helpers", {"ftp": [21], "tftp": [69]})
 key("apply", "ssh_from", ["10.0.3.0/24"])
 
 # ---- routed sites -------------------------------------------------------------------------------

@@ -9,6 +9,7 @@ import socket
 import struct
 from ipaddress import ip_address
 
+from tests.support.kernel_helpers import HAS_H323, HAS_SIP
 from tests.support.nat_cases import Case, at
 
 HELPED = {
@@ -20,9 +21,11 @@ HELPED = {
 IPV4_ONLY = ("irc", "netbios-ns", "pptp", "snmp", "snmp_trap")
 SPOKEN = ("amanda", "ftp", "irc", "sane")
 """The helpers whose protocols `announce` speaks. TFTP and SIP have their own tests."""
+MISSING = (() if HAS_SIP else ("sip",)) + (() if HAS_H323 else ("Q.931", "RAS"))
 EVERY = {
     (family, protocol, port, helper)
     for (protocol, port), helper in HELPED.items()
+    if helper not in MISSING
     for family in ((4,) if helper in IPV4_ONLY else (4, 6))
 }
 TRAP = bytes.fromhex("3025020101040170a71d0201010201000201003012301006082b060102010101004004")

@@ -26,6 +26,7 @@ from hafw.kernel.netns import entered
 from sync.codecs import CODEC_VARIABLE
 from sync.groups.holder_expectations import AGAIN_S
 from tests.support.ct_namespaces import inside, run, spaces
+from tests.support.kernel_helpers import HAS_SIP
 from tests.support.syncd_fixture import World, syncd_world
 from tests.support.waiting import wait_for
 
@@ -39,17 +40,12 @@ RULES = """
 table inet helpers {
   ct helper ftp { type "ftp" protocol tcp; }
   ct helper tftp { type "tftp" protocol udp; }
-  ct helper sip { type "sip" protocol udp; }
-  ct helper sip_tcp { type "sip" protocol tcp; }
   chain choose {
     type filter hook prerouting priority mangle;
     iifname "sync*" accept
     ct mark and 0xffff0000 == 0 ct state new ct mark set %(mark)#x
     ct state new tcp dport 21 ct helper set "ftp"
     ct state new udp dport 69 ct helper set "tftp"
-    ct state new udp dport 5060 ct helper set "sip"
-    ct state new tcp dport 5060 ct helper set "sip_tcp"
-    ct state related meta l4proto udp ct helper "sip" @th,64,3 2 ct helper set "sip"
   }
   chain pre {
     type nat hook prerouting priority dstnat;
@@ -70,6 +66,17 @@ table inet helpers {
     ct state new udp dport { 69, 5060, 9000 } accept
     ct state new icmp type echo-request accept
     ct state new icmpv6 type echo-request accept
+  }
+}
+"""
+SIP_RULES = """
+table inet helpers {
+  ct helper sip { type "sip" protocol udp; }
+  ct helper sip_tcp { type "sip" protocol tcp; }
+  chain choose {
+    ct state new udp dport 5060 ct helper set "sip"
+    ct state new tcp dport 5060 ct helper set "sip_tcp"
+    ct state related meta l4proto udp ct helper "sip" @th,64,3 2 ct helper set "sip"
   }
 }
 """
@@ -219,6 +226,8 @@ def helper_world(*, forgets="", strict_replicas=False, timers=None, slow=False):
             _join(far, space, number, 2, OUTSIDE, VIP)
             rules = RULES % {"mark": hafw_mark(1, number, number)}
             inside(space, "nft", "-f", "-", stdin=rules)
+            if HAS_SIP:
+                inside(space, "nft", "-f", "-", stdin=SIP_RULES)
         world = HelperWorld(cluster, near, far)
         if forgets:
             cluster[1].program = "tests.support.forgetful_syncd"

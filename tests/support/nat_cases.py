@@ -60,6 +60,7 @@ def cluster_text():
     return text + spelled("      wan2: [<wan2.vip>]\n")
 
 
+_TELEPHONY = ("h323: [1719, 1720], " if HAS_H323 else "") + ("sip: 5060" if HAS_SIP else "")
 POLICY = spelled("""
 zones: {lan: [lan], wan: [wan, wan2]}
 services:
@@ -75,8 +76,8 @@ services:
   ftp: {tcp: 2121}
   irc: {tcp: 6667}
   helped: {tcp: [1720, 1723, 5060, 6566], udp: [69, 137, 161, 162, 1719, 5060, 10080]}
-helpers: {amanda: 10080, h323: [1719, 1720], netbios-ns: 137, pptp: 1723, sane: 6566, sip: 5060,
-          snmp: 161, snmp-trap: 162, tftp: 69}
+helpers: {amanda: 10080, netbios-ns: 137, pptp: 1723, sane: 6566, snmp: 161, snmp-trap: 162,
+          tftp: 69, TELEPHONY}
 rules:
   - {source: [<lan.21>], services: irc, action: accept, helper: irc}
   - {from: wan, to: lan, services: ftp, action: accept, helper: ftp}

@@ -9,7 +9,7 @@ share of all    kind
 =============== =====================================================================
 60 %            TCP: SNAT, DNAT or none; 1 in 8 not ASSURED yet; 3 % through SYNPROXY
 3 %             TCP with the helper ftp, half of them with sequence adjustment
-25 %            UDP: SNAT or DNAT; of it 4 % with the helpers tftp and sip
+25 %            UDP: SNAT or DNAT; of it 4 % with the helper tftp
 12 %            ICMP echo, GRE, SCTP, UDP-Lite, ESP
 40 % of these   IPv6
 10 %            in zones 1 to 5
@@ -198,8 +198,7 @@ def _protocol(kind: float, rng: Random, *, v6: bool) -> tuple[int, int, str | No
     if kind < 0.87:
         return IPPROTO_UDP, rng.choice((53, 123, 4500)), None
     if kind < 0.88:
-        port, helper = rng.choice(((69, "tftp"), (5060, "sip")))
-        return IPPROTO_UDP, port, helper
+        return IPPROTO_UDP, 69, "tftp"
     return (
         rng.choice((IPPROTO_ICMPV6 if v6 else IPPROTO_ICMP, _GRE, _ESP, _SCTP, _UDPLITE)),
         7,

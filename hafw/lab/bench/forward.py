@@ -659,8 +659,6 @@ table inet equivalent {{
   set blocked6 {{ type ipv6_addr; flags interval, timeout; }}
   ct helper ftp_tcp {{ type "ftp" protocol tcp; }}
   ct helper tftp_udp {{ type "tftp" protocol udp; }}
-  ct helper sip_udp {{ type "sip" protocol udp; }}
-  ct helper sip_tcp {{ type "sip" protocol tcp; }}
   chain sources {{ type filter hook prerouting priority raw;
     ip saddr @blocked4 counter drop
     ip6 saddr @blocked6 counter drop
@@ -672,8 +670,6 @@ table inet equivalent {{
   chain first_packets {{ type nat hook prerouting priority dstnat;
     tcp dport 21 ct helper set "ftp_tcp"
     udp dport 69 ct helper set "tftp_udp"
-    udp dport 5060 ct helper set "sip_udp"
-    tcp dport 5060 ct helper set "sip_tcp"
     iifname "{wan}" ip daddr {_VIPS[4][1]} {forwarded} dnat ip to 192.0.2.20
     iifname "{wan}" ip6 daddr {_VIPS[6][1]} {forwarded} dnat ip6 to 2001:db8:1::20
   }}

@@ -27,6 +27,7 @@ from tests.support.helper_fixture import (
     helper_world,
     listener,
 )
+from tests.support.kernel_helpers import HAS_SIP, needs_sip
 from tests.support.sip_calls import RTP_PACKETS_MIN, Sipp
 from tests.support.waiting import wait_for
 
@@ -37,8 +38,9 @@ FLOODED_PORT = 5062
 """A second port for the helpers, because SIPp's callees use 5060."""
 SOURCE_PORTS = range(10_000, 32_000)
 BURST_S = 0.05
+UDP_HELPER = "sip" if HAS_SIP else "tftp"
 RULES = f"""
-    add rule inet helpers choose ct state new udp dport {FLOODED_PORT} ct helper set "sip"
+    add rule inet helpers choose ct state new udp dport {FLOODED_PORT} ct helper set {UDP_HELPER}
     add rule inet helpers choose ct state new tcp dport {FLOODED_PORT} ct helper set "ftp"
     add rule inet helpers forward ct state new th dport {FLOODED_PORT} accept
 """
@@ -138,6 +140,7 @@ def fail_over(world, warning):
     world.power_cut()
 
 
+@needs_sip
 @pytest.mark.parametrize(
     ("kind", "warning", "codec"),
     [

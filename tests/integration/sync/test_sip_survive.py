@@ -12,6 +12,7 @@ from itertools import product
 import pytest
 
 from tests.support.helper_fixture import INSIDE, OUTSIDE, VIP, helper_world
+from tests.support.kernel_helpers import needs_sip
 from tests.support.sip_calls import (
     CALLEE_PORT,
     CALLER_PORT,
@@ -24,7 +25,7 @@ from tests.support.sip_calls import (
 )
 from tests.support.waiting import wait_for
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(600), needs_sip]
 
 EXPECTED_PER_CALL = 4
 """RTP and RTCP, each way."""

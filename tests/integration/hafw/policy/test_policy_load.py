@@ -313,7 +313,7 @@ nat:
   masquerade: [{from: lan, to: wan, except_destination: 10.2.0.0/16}]
   dnat: [{on: [wan, lan], ports: 443, to: ["192.0.2.20:8443", "[2001:db8:1::20]:8443"]}]
   redirect: [{on: lan, protocol: [udp, tcp], ports: 53, to: [192.0.2.53, "2001:db8:1::53"]}]
-helpers: {ftp: 21, sip: 5060, tftp: 69}
+helpers: {ftp: 21, tftp: 69}
 """
 
 

@@ -166,6 +166,7 @@ def test_ftp_in_active_mode_goes_through_with_its_helper(site, family):
             server.stdout.close()
 
 
+@needs_sip
 @both
 def test_a_call_that_a_replica_expects_gets_the_sip_helper_and_its_media_do_not(site, family):
     """The test creates the expectation as a peer's hafw-syncd would.

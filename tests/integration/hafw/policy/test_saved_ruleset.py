@@ -15,7 +15,7 @@ addresses:
   some: [192.0.2.20, 203.0.113.0/24, "2001:db8:1::20"]
 clamp_mss: true
 log_refused: true
-helpers: {ftp: 21, sip: 5060}
+helpers: {ftp: 21, tftp: 69}
 notrack: [{from: lan, to: wan, services: ntp, source: some}]
 rules:
 - {from: wan, source: banned, action: drop}

@@ -93,7 +93,7 @@ def test_of_postponed_flows_only_a_sample_of_the_beginnings_is_queued(table, v6)
     table.filtered.attach_filter(table.own.port_id, (1, 3))
     for number in range(1500):
         entry = flow(number, v6=v6, proto=IPPROTO_UDP, group=(1, 3)[number % 2])
-        helper = "sip" if number % 3 else None
+        helper = "tftp" if number % 3 else None
         life(table.other, replace(entry, status=IPS_CONFIRMED, helper=helper))
     everything, rest = table.heard()
     beginnings = [event for event in everything if event.kind is EventKind.NEW]
