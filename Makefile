@@ -219,6 +219,10 @@ vrf-test: install box ## a cluster moves into a VRF and fails over there, in one
 	tests/vm/package
 	tests/world -m pytest -s tests/vm/test_vrf.py
 
+vlan-test: install box ## a VLAN with DHCP is added, changed, moved and rolled back, in one virtual machine
+	tests/vm/package
+	tests/world -m pytest -s tests/vm/test_vlan.py
+
 fast-path-test: install box ## the fast path on Debian's kernel, with VLANs on bonds, in one virtual machine
 	tests/vm/package
 	tests/world -m pytest -s tests/vm/test_fast_path.py
@@ -370,8 +374,8 @@ soak-site/%:
 	$(MAKE) site-seeds SEED=$$((($(or $(ROUND),0) * 64 + $*) * 3 + 1)) SEEDS=3 JOBS=3 $$([ $$(($* % 4)) != 3 ] || echo ROUTED=1)
 
 SOAK_TARGETS = $(SOAK_FILES) $(addprefix soak-site/,$(shell seq 0 63)) api-fuzz lowest-test platform-test \
-  drill-slow-path drill-balance drill-routed drill-shards compose-drill vagrant-drill paused-guest-test pppoe-test ipsec-test rows-test vrf-test vm-test $(BLOCKS)
-.PHONY: soak bench-help paused-guest-test
+  drill-slow-path drill-balance drill-routed drill-shards compose-drill vagrant-drill paused-guest-test pppoe-test ipsec-test rows-test vrf-test vlan-test vm-test $(BLOCKS)
+.PHONY: soak bench-help paused-guest-test vlan-test
 soak: ## all that CI and the gate leave out, for MINUTES=; continues where it stopped (TARGETS=names, REPEAT=names, TABLE=1)
 	@$(PYTHON) -m tests.soak $(or $(TARGETS),$(SOAK_TARGETS)) $(if $(MINUTES),--minutes '$(MINUTES)') $(RUNNER_OPTIONS)
 

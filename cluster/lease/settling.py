@@ -25,6 +25,7 @@ from collections.abc import Iterable, Mapping
 from hafw.attraction import attraction_method
 from hafw.config.inherited import encode_part
 from hafw.config.model import ClusterConfig
+from hafw.config.vlan_entries import vlan_interfaces
 
 Subjects = tuple[tuple[str, int], ...]
 """The things that can have faults in a group, each with a checksum of its configuration."""
@@ -42,8 +43,12 @@ def group_subjects(config: ClusterConfig, group_name: str, node_name: str) -> Su
         return ()
     parts: dict[str, object] = {f"family {family}": None for family in config.families_of(group)}
     ingress = attraction_method(config, group_name).ingress(config.nodes[node_name])
+    vlans = vlan_interfaces(config, node_name)
     for name in group.segments:
-        parts[f"segment {name}"] = ports[name].device, name in group.optional_segments
+        # hafwd creates a VLAN's interface anew, under the same name, if its port or ID changes.
+        vlan = vlans.get(name)
+        interface = (vlan.parent, vlan.vlan_id) if vlan else ports[name].device
+        parts[f"segment {name}"] = interface, name in group.optional_segments
         parts[f"addresses {name}"] = (
             ingress[name].interface,
             [

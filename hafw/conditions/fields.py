@@ -46,7 +46,7 @@ _NAMES = {
     FieldType.FOREIGN_CHAIN: "chain",
     FieldType.NUMBER: "cpu era family generation key lease_ms log_group mtu next_voter_set "
     "node_id own_era own_version pid port ports priority size table uplink version voter_set "
-    "voters vrid",
+    "vlan voters vrid",
     FieldType.MEASURE: "fitting_ms round_trip_ms stall_ms "
     "age_s count left_s limit needed_ms other_count percent",
     FieldType.FLAG: "answers fast ipv6 isolated lost more newer several settled witness",

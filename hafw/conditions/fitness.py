@@ -25,16 +25,20 @@ def _reason(
 
 _HAFWD_REPAIRS = "hafwd repairs it, or: `systemctl restart hafwd`"
 
+_VLAN_NOT_SET_UP = Follows("vlan_not_set_up", node="node", segment="segment")
+
 NO_CARRIER = _reason(
     "segment_no_carrier",
     "segment {segment}: no carrier on {interface}",
     "`ip link set {interface} up`; if it is up, check the cable and the switch port",
+    _VLAN_NOT_SET_UP,
     inline=False,
 )
 NO_INTERFACE = _reason(
     "segment_no_interface",
     "segment {segment}: there is no interface {interface}",
     "`ip -br link`; create {interface} again, or correct or remove it in cluster.yaml",
+    _VLAN_NOT_SET_UP,
     inline=False,
 )
 NO_POLICY = _reason(

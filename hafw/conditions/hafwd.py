@@ -143,6 +143,23 @@ INTERFACE_RENAMED = Kind(
     "{text} has the address of the missing interface {interface}; rename it "
     "(ip link set {text} name {interface}) or correct cluster.yaml",
 )
+VLAN_NOT_SET_UP = Kind(
+    "vlan_not_set_up",
+    FAILURE,
+    "VLAN {vlan} ({segment}) cannot be set up: {reason}",
+    "on {node}: correct the system's network configuration, or vlans.{segment} in cluster.yaml",
+)
+VLAN_NOT_CARRIED = Kind(
+    "vlan_not_carried",
+    FAILURE,
+    "VLAN {vlan} ({segment}) carries no frames from {peer}",
+    "allow VLAN {vlan}, tagged, on the switch ports of {node} and {peer}, and between them",
+    follows=[
+        Follows(code, node=side, segment="segment")
+        for side in ("node", "peer")
+        for code in ("segment_no_carrier", "segment_no_interface", "address_missing")
+    ],
+)
 DEVICE_SETUP_FAILED = Kind(
     "device_setup_failed", FAILURE, "the node's interfaces cannot be set up: {error}"
 )

@@ -143,6 +143,7 @@ LINK_UNREACHABLE = Kind(
             Follows("segment_no_carrier", node=side, segment="link"),
             Follows("segment_no_interface", node=side, segment="link"),
             Follows("self_test_port", node=side, segment="link"),
+            Follows("vlan_not_carried", node=side, segment="link"),
             # Heartbeats go over IPv4.
             Follows("address_missing", where={"family": 4}, node=side, segment="link"),
             Follows("interface_missing", node=side, segment="link"),

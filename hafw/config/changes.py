@@ -23,6 +23,7 @@ from hafw.config.provider_entries import is_derived
 from hafw.config.quorum import OLD_KEYS, quorum_name
 from hafw.config.replicas import omitted_groups
 from hafw.config.sections import GroupConfig
+from hafw.config.vlan_entries import follows_from_vlans
 from hafw.human import first_few
 
 
@@ -114,6 +115,7 @@ RULES: dict[str, Rule] = {
     "groups.*.systemd_target": _LIVE,
     "groups.*.on_role": _LIVE,
     "devices": _LIVE,
+    "vlans": _LIVE,
     "providers.*": _LIVE,
     "providers.*.segment": _NEW_LINE,
     "providers.*.mac": _NEW_LINE,
@@ -186,6 +188,7 @@ def compare_configs(old: ClusterConfig, new: ClusterConfig) -> list[ConfigChange
         ConfigChange(".".join(path), _describe(path, before, after), *rule)
         for path, before, after in _differences((), old, new)
         if not is_derived(path, before, after, (old, new))
+        and not follows_from_vlans(path, before, after, (old, new))
         for rule in [_rule_for(path, before, after)]
     ]
     changes = _with_one_quorum_change(changes, old, new)

@@ -114,6 +114,8 @@ CONSTRAINTS = (
     "A provider must have a name that no segment or device has, and a segment of its own that is "
     "neither routed, nor in `own_mac`, nor used by a link. Only one provider may have `delegate`. "
     "Its group cannot use `balance`, and the cluster cannot use `vrf`.",
+    "An entry of `vlans` must not be on another VLAN, carry a link, overlap a link's network, or "
+    "be routed. Two VLANs on one port need different IDs. The cluster cannot use `vrf`.",
     "An entry of `devices` must not have the name of a segment, and its interface must not belong "
     "to a segment, a link or another entry.",
     "`own_next_hop` may list only segments that all gateways of the group have. Two groups must "

@@ -218,6 +218,8 @@ def _key_hint(key: str, schema: dict[str, Any]) -> str | None:
         return "for a destination port, write tcp: 8080 or udp: 8080"
     if re.fullmatch(r"[\d./:-]+", key):  # Between braces, a comma begins the next key.
         return f"several values need brackets, as in [..., {key}]"
+    if key in ("true", "True") and "on" in known:
+        return 'a tool for YAML 1.1, such as Ansible, has read `on` as true; write "on" there'
     if "\u00a0" in key:
         return "there is a no-break space: write a plain one"
     if key in ("description", "desc", "descr", "remark", "note") and "comment" in known:

@@ -53,6 +53,7 @@ from hafw.config.routed import (
 )
 from hafw.config.self_test import SelfTestConfig
 from hafw.config.services import SERVICES_MAX, ServiceConfig
+from hafw.config.vlans import VLANS_MAX, VlanConfig
 from hafw.errors import ConstraintError, Violation
 from hafw.ipc.messages import SEGMENT_WEIGHT
 from hafw.ipc.messages import WEIGHT_MAX as FAULT_WEIGHT_MAX
@@ -770,6 +771,12 @@ class ClusterSections(Model):
         max_length=64,
         description="Interfaces that carry traffic but belong to no segment, such as tunnels, by "
         "name.",
+    )
+    vlans: dict[SegmentName, VlanConfig] = Field(
+        default={},
+        max_length=VLANS_MAX,
+        description="Segments on VLANs whose interfaces hafwd creates, by name.",
+        exclude_if=operator.not_,
     )
     providers: dict[SegmentName, ProviderConfig] = Field(
         default={},

@@ -64,6 +64,9 @@ class DeviceState:
     vrf_table: int = 0
     """The index and the routing table of the VRF that the interface is in, or 0."""
     mtu: int = 0
+    group: int = 0
+    vlan_id: int = 0
+    """The device group, and the ID of an 802.1Q VLAN interface or else 0."""
 
 
 def is_up(device: str) -> bool | None:
@@ -177,6 +180,8 @@ def parse_devices(links: Iterable[bytes], addresses: Iterable[bytes]) -> list[De
             vrf_index=link.vrf_index,
             vrf_table=link.vrf_table,
             mtu=link.mtu,
+            group=link.group,
+            vlan_id=link.vlan_id,
         )
         for link in filter(None, map(parse_link, links))
     ]

@@ -68,6 +68,17 @@ def missing_features(
     return [*_missing_bpf(probe), *_missing_netlink(probe)]
 
 
+def missing_for_vlans(probes: FeatureProbes | None = None) -> list[str]:
+    """Return a message if the kernel cannot create VLAN interfaces."""
+    probe = probes or FeatureProbes()
+    # Without an ID, the driver gives EINVAL (vlan_validate), and creates nothing.
+    flags = uapi.NLM_F_CREATE | uapi.NLM_F_EXCL
+    body = link_header() + link_info("vlan")
+    if probe.netlink(uapi.NETLINK_ROUTE, uapi.RTM_NEWLINK, flags, body) != errno.EOPNOTSUPP:
+        return []
+    return [_missing_module("VLANs are unknown to this kernel", "CONFIG_VLAN_8021Q", "8021q")]
+
+
 def missing_from_python() -> list[str]:
     """Return a message if this interpreter lacks system calls that every node needs."""
     names = [

@@ -1,4 +1,4 @@
-"""Create, change and delete the groups' interfaces and their addresses, by rtnetlink."""
+"""Create, change and delete hafw's interfaces and their addresses, by rtnetlink."""
 
 from __future__ import annotations
 
@@ -71,6 +71,21 @@ class LinkEditor:
         )
         address = attribute(uapi.IFLA_ADDRESS, bytes.fromhex(mac.replace(":", "")))
         self.create_standalone(name, "vxlan", address, data)
+
+    def create_vlan(self, name: str, parent: str, vlan_id: int, group: int) -> None:
+        """Create an 802.1Q VLAN interface in a device group, and leave it down."""
+        body = (
+            link_header()
+            + string(uapi.IFLA_IFNAME, name)
+            + u32(uapi.IFLA_LINK, self.ifindex(parent))
+            + u32(uapi.IFLA_GROUP, group)
+            + link_info("vlan", attribute(uapi.IFLA_VLAN_ID, struct.pack("=H", vlan_id)))
+        )
+        if code := try_request(uapi.NETLINK_ROUTE, uapi.RTM_NEWLINK, _CREATE, body):
+            hint = None
+            if code == errno.EOPNOTSUPP:
+                hint = "it needs an Ethernet port, and the kernel module 8021q"
+            raise KernelError(code, f"the creation of VLAN {vlan_id} on {parent}", name, hint)
 
     def set_up(self, name: str, up: bool) -> None:
         """Set an interface administratively up or down."""

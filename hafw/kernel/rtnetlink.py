@@ -67,6 +67,7 @@ ALL_DEVICES = uapi.NETCONFA_IFINDEX_ALL
 """The interface index that stands for the sysctls in ``conf/all``."""
 IP_VERSIONS: dict[int, int] = {socket.AF_INET: 4, socket.AF_INET6: 6}
 
+_ETH_P_8021Q = b"\x81\x00"
 _OPERATIONAL = uapi.IFF_UP | uapi.IFF_RUNNING | uapi.IFF_LOWER_UP
 _UNASSIGNED = {4: "240.0.0.1", 6: "3000::1"}
 """Addresses that nobody has, so that only a default route leads to them."""
@@ -102,6 +103,10 @@ class LinkMessage(msgspec.Struct, frozen=True):
     vrf_table: int = 0
     """The routing table of the VRF that the interface is in, or 0."""
     mtu: int = 0
+    group: int = 0
+    """The device group, as in ``ip link set group``."""
+    vlan_id: int = 0
+    """The ID of an 802.1Q VLAN interface, or 0."""
 
     @property
     def vrf_index(self) -> int:
@@ -139,6 +144,8 @@ def parse_link(body: bytes, *, gone: bool = False) -> LinkMessage | None:
     info = attributes(found.get(uapi.IFLA_LINKINFO, b""))
     kind = text(info.get(uapi.IFLA_INFO_KIND, b""))
     macvlan = attributes(info.get(uapi.IFLA_INFO_DATA, b"")) if kind == "macvlan" else {}
+    vlan = attributes(info.get(uapi.IFLA_INFO_DATA, b"")) if kind == "vlan" else {}
+    is_8021q = vlan.get(uapi.IFLA_VLAN_PROTOCOL) == _ETH_P_8021Q
     master_kind = text(info.get(uapi.IFLA_INFO_SLAVE_KIND, b""))
     as_port = attributes(info.get(uapi.IFLA_INFO_SLAVE_DATA, b""))
     port, in_vrf = (
@@ -158,6 +165,8 @@ def parse_link(body: bytes, *, gone: bool = False) -> LinkMessage | None:
         bridge_port_state=host_number(port.get(uapi.IFLA_BRPORT_STATE)) if port else None,
         vrf_table=host_number(in_vrf.get(uapi.IFLA_VRF_PORT_TABLE)),
         mtu=host_number(found.get(uapi.IFLA_MTU)),
+        group=host_number(found.get(uapi.IFLA_GROUP)),
+        vlan_id=host_number(vlan.get(uapi.IFLA_VLAN_ID)) if is_8021q else 0,
     )
 
 

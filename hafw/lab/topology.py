@@ -39,6 +39,8 @@ from typing import Any, NamedTuple
 from pyroute2 import IPRoute, NetlinkError
 
 from hafw.config.model import ClusterConfig
+from hafw.config.node_constraints import node_devices
+from hafw.config.vlan_entries import vlan_interfaces
 from hafw.errors import ConfigError, ConfigProblem, KernelError, StateError
 from hafw.lab.namespaces import (
     SWITCH,
@@ -235,9 +237,15 @@ def _ethernet_cables(
 ) -> Iterator[_Cable]:
     """Yield the connections to the segments and links that are not routed."""
     for name, node in config.nodes.items():
+        vlans = vlan_interfaces(config, name)
         for segment, port in node.segments.items():
-            if segment not in config.routed.segments:
+            if segment not in config.routed.segments and segment not in vlans:
                 yield _Cable(name, port.device, segment, tuple(port.addresses))
+        cabled = {device for _, device in node_devices(name, node)}
+        for vlan in vlans.values():
+            if vlan.parent not in cabled:  # A port with only tagged frames.
+                cabled.add(vlan.parent)
+                yield _Cable(name, vlan.parent, config.vlans[vlan.segment].on, ())
         for link_name, link in node.links.items():
             if carrier := config.segment_links.get(link_name):
                 if node.role == "witness":

@@ -14,6 +14,7 @@ import socket
 from pyroute2 import IPRoute, NetlinkError
 
 from cluster.gate.own_mac import remove_mac_translation
+from hafw.config.vlans import VLAN_PREFIX
 from hafw.errors import KernelError, StateError
 from hafw.kernel import netlink, uapi
 from hafw.kernel.device_list import read_devices
@@ -32,13 +33,13 @@ def remove_vmac_devices(namespace: str) -> list[str]:
 
 
 def _remove_macvlans() -> list[str]:
-    """Delete the macvlans and the relay of the current namespace, and return their names."""
+    """Delete the macvlans, VLANs and relay of the current namespace; return their names."""
     removed = []
     with IPRoute() as ipr:
         for link in list(ipr.link("dump")):
             linkinfo = link.get("linkinfo")
             is_macvlan = linkinfo is not None and linkinfo.get("kind") == "macvlan"
-            if not (is_macvlan or link.get("ifname").startswith("hafw-relay")):
+            if not (is_macvlan or link.get("ifname").startswith(("hafw-relay", VLAN_PREFIX))):
                 continue
             try:
                 ipr.link("del", index=link["index"])

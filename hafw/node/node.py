@@ -78,6 +78,7 @@ from hafw.node.network.strict_routers import ArpResolver
 from hafw.node.network.tunnels import TunnelTakeover
 from hafw.node.network.uplinks import UplinkRouting
 from hafw.node.network.upstream_checks import FallbackUpstreamChecks
+from hafw.node.network.vlans import VlanMonitor
 from hafw.node.notifications import NotificationSender
 from hafw.node.notify import Notifier, ServiceStatus
 from hafw.node.own_status import DaemonClients, StatusCollector
@@ -225,6 +226,7 @@ class Node:
         add(Transit(self._peers, lines.states, uplinks.states, faults.source("ports"), log))
         add(FlowCleanup(config, switch.old, paths, uplinks.states, log, lines.public_addresses))
         add(GroupDevices(config, name, paths, log, switch.unsettled))
+        add(VlanMonitor(config, lambda: daemons.leased))
         reporter = add(ReportExchange(config, config_file, name, daemons.raft))
         add(ServingMonitor(config, paths, policy, reporter, lambda: daemons.leased))
         self._add_segment_upkeep(faults, repairs, reporter)

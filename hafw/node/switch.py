@@ -3,14 +3,14 @@
 hafwd replaces itself and reads the new file. The new hafwd finds a record of the configuration
 that was last in force, and takes these steps::
 
-    1. remove the group interfaces that go, and add the new VIPs to those that stay
+    1. set up the VLANs, remove the group interfaces that go, and add new VIPs to those that stay
     2. load the policy
     3. create the new group interfaces
     4. hafw-syncd, then hafw-leased, take the configuration
     5. remove the VIPs that go
     6. hafw-roled and hafw-raftd take the configuration, and hafw-probed starts again
 
-So no interface is up that the policy in force does not know, and no NAT rule names a missing VIP.
+So no group interface is up that the loaded policy does not know, and NAT names no missing VIP.
 hafw-leased must not miss an interface that it watches, so it comes first if step 1 removes one,
 or if an earlier switch did not finish. It also comes first if the checks or `own_mac` change, so
 that the peers know of the new file before a fault begins or ends because of it.
@@ -57,12 +57,15 @@ from hafw.config.running import (
     recorded_config,
     withdraw_offer,
 )
+from hafw.config.vlan_entries import vlan_interfaces
 from hafw.errors import KernelError, RefusedError, StateError
 from hafw.kernel.device_list import DeviceState
+from hafw.kernel.features import missing_for_vlans
 from hafw.node.children import Children
 from hafw.node.local.configure import Configured
 from hafw.node.network.devices import DeviceSetup
-from hafw.node.network.interfaces import interface_conditions, require_free_names
+from hafw.node.network.interfaces import require_free_names, system_interface_conditions
+from hafw.node.network.vlans import new_vlan_problems
 from hafw.node.policy.manager import PolicyManager
 from hafw.node.runtime.component import TICK_S, Component, ConfigTaken, DevicesChecked, Publish
 from hafw.paths import NodePaths
@@ -141,20 +144,27 @@ def new_interface_problems(
     old: ClusterConfig, new: ClusterConfig, node: str, devices: list[DeviceState]
 ) -> list[str]:
     """Return the faults of the system's interfaces that only `new` would bring about. Pure."""
-    known = interface_conditions(old.nodes[node], devices)
+    known = system_interface_conditions(old, node, devices)
     for name, port in new.nodes[node].segments.items():
         if not port.addresses:  # hafwd sets the port of a provider up.
             known.append(hafwd.INTERFACE_DOWN(segment=name, link="", interface=port.device))
     found = [
         str(fault)
-        for fault in interface_conditions(new.nodes[node], devices)
+        for fault in system_interface_conditions(new, node, devices)
         if fault not in known and fault.fields["segment"] not in new.optional_segments
     ]
+    found += new_vlan_problems(old, new, node, devices)
     try:
         require_free_names(node, created_interfaces(new, node), devices)
     except StateError as error:
         found.append(str(error))
     return found
+
+
+def new_kernel_problems(old: ClusterConfig, new: ClusterConfig, node: str) -> list[str]:
+    """Return what the kernel lacks for the VLANs that only `new` has."""
+    added = vlan_interfaces(new, node).keys() - vlan_interfaces(old, node).keys()
+    return missing_for_vlans() if added else []
 
 
 def new_route_problems(old: ClusterConfig, new: ClusterConfig, node: str) -> list[str]:
@@ -209,6 +219,11 @@ def changes_faults(old: ClusterConfig, new: ClusterConfig) -> bool:
         for config in (old, new)
     )
     return old.checks != new.checks or old_own != new_own
+
+
+def changes_vlans(old: ClusterConfig, new: ClusterConfig, node: str) -> bool:
+    """Return True if one of a node's VLAN interfaces goes, or changes. Pure."""
+    return not vlan_interfaces(old, node).items() <= vlan_interfaces(new, node).items()
 
 
 def switch_obstacle(old: ClusterConfig, new: ClusterConfig, paths: NodePaths) -> str:
@@ -307,6 +322,7 @@ class ConfigSwitch(Component):
         node = self._paths.node
         services = self._services
         yield from services.missing_features(new, node)
+        yield from new_kernel_problems(old, new, node)
         yield from new_interface_problems(old, new, node, services.read_devices())
         yield from new_route_problems(old, new, node)
         yield from new_program_problems(old, new, node)
@@ -393,7 +409,8 @@ class ConfigSwitch(Component):
         # The kernel is asked, because an unfinished switch may have left any mixture of files.
         present = await self._read_vips()
         removes = present.keys() - {interface.name for interface in created_interfaces(new, node)}
-        if removes or self._is_resumed or changes_faults(self.old, new):
+        disturbs = changes_faults(self.old, new) or changes_vlans(self.old, new, node)
+        if removes or disturbs or self._is_resumed:
             await self._update_leased()
         if not self.settled.is_set():  # Otherwise hafw-leased has refused, and was restarted.
             first = with_present_vips(new, node, present, new_interfaces=False)

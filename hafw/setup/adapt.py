@@ -18,6 +18,7 @@ from ruamel.yaml import YAML
 from hafw.config.document import parse_installed, validate
 from hafw.config.model import ClusterConfig
 from hafw.config.on_role_file import has_commands
+from hafw.config.vlan_entries import vlan_interfaces
 from hafw.errors import ConfigError, RefusedError
 from hafw.kernel.logins import SSH_PORT
 from hafw.policy.schema.model import Policy
@@ -46,6 +47,7 @@ def adapt_cluster(
     present = {found.device: set(found.addresses) for found in configured}
     cluster = read_cluster(text)
     config = cluster.nodes[node]
+    created = vlan_interfaces(cluster, node)
     wanted = [
         (
             f"nodes.{node}.segments.{name}",
@@ -54,7 +56,7 @@ def adapt_cluster(
             FoundDevice(port.device, tuple(port.addresses)),
         )
         for name, port in config.segments.items()
-        if port.addresses
+        if port.addresses and name not in created
     ] + [
         (f"nodes.{node}.links.{name}", link_line, name, FoundDevice(link.device, (link.address,)))
         for name, link in config.links.items()

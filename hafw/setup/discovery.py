@@ -15,7 +15,7 @@ from hafw.kernel.routes import read_routes
 from hafw.kernel.sshd import ssh_connection, sshd_ports
 from hafw.setup.plan import Address, FoundDevice, FoundPort, Interface, MachineInventory
 
-_NO_SEGMENT = ("docker", "virbr", "lxcbr", "lxdbr", "br-", "hv", "hp-", "hb-", "veth")
+_NO_SEGMENT = ("docker", "virbr", "lxcbr", "lxdbr", "br-", "hv", "hp-", "hb-", "hq-", "veth")
 """Name prefixes of devices that hafw or other programs create."""
 _NOT_ETHERNET = frozenset(("wireguard", "tun", "ppp", "ipip", "gre", "sit", "ip6tnl", "dummy"))
 _MAC_LENGTH = len("00:00:00:00:00:00")

@@ -194,6 +194,11 @@ class Connections:
         self._streams[name] = near, self._stack.enter_context(far)
         return seen[0]
 
+    def forget(self, prefix):
+        """Stop using the connections whose names begin with `prefix`."""
+        for name in [name for name in self._streams if name.startswith(prefix)]:
+            del self._streams[name]
+
     def ends(self, name):
         """Return the two sockets of a connection."""
         return self._streams[name]

@@ -29,7 +29,7 @@ from hafw.doctor.status_findings import findings_from_status
 from hafw.errors import HafwError, KernelError, StateError
 from hafw.kernel import netns
 from hafw.kernel.device_list import read_devices
-from hafw.node.network.interfaces import interface_conditions
+from hafw.node.network.interfaces import system_interface_conditions
 from hafw.paths import NodePaths
 from hafw.status.causes import find_causes
 from hafw.status.condition_rows import problem_row
@@ -116,7 +116,7 @@ def diagnose(scope: Scope, checks: set[str], *, fix: bool = False) -> Diagnosis:
             with suppress(KernelError):  # A witness may lack the privilege; `run_checks` checks.
                 stack.enter_context(node_namespace(name, NodePaths(name)))
             if name in unwatched:  # Do the check that its hafwd would do.
-                found = interface_conditions(examined.node, read_devices())
+                found = system_interface_conditions(config, name, read_devices())
                 interfaces.extend(problem_row(name, condition) for condition in found)
             return run_checks(examined, checks, fix=fix)
 

@@ -33,7 +33,12 @@ from hafw.kernel.device_list import read_devices
 from hafw.kernel.features import missing_features
 from hafw.node.network.interfaces import uses_ipv6
 from hafw.node.policy.changes import GATHER_S, LOADED_S, UNCHANGED
-from hafw.node.switch import new_interface_problems, new_route_problems, switch_obstacle
+from hafw.node.switch import (
+    new_interface_problems,
+    new_kernel_problems,
+    new_route_problems,
+    switch_obstacle,
+)
 from hafw.paths import NodePaths
 from hafw.policy.reader import pack
 from hafw.policy.sources import may_have_tests
@@ -221,6 +226,7 @@ def _problems(
         return [f"the revision has no node {paths.node}"]
     with node_namespace(paths.node, paths):
         problems = missing_features(new.nodes[paths.node].role, ipv6=uses_ipv6(new, paths.node))
+        problems += new_kernel_problems(old, new, paths.node)
         problems += new_interface_problems(old, new, paths.node, read_devices())
         problems += new_route_problems(old, new, paths.node)
     if policy:

@@ -1,6 +1,7 @@
 """Check that the interfaces of a node's segments and links exist, are up and have addresses. Pure.
 
 The operating system provides them. hafw creates devices on top of them, but never configures them.
+The exception is an entry of `vlans` (`hafw.node.network.vlans`).
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from hafw.conditions import Condition, hafwd
 from hafw.config.gated_devices import name_matches
 from hafw.config.model import ClusterConfig
 from hafw.config.sections import NodeConfig
+from hafw.config.vlan_entries import vlan_interfaces
 from hafw.errors import StateError
 from hafw.kernel.device_list import DeviceState
 
@@ -73,6 +75,15 @@ def interface_conditions(node: NodeConfig, devices: list[DeviceState]) -> list[C
         if interface in down:
             are_down.append(hafwd.INTERFACE_DOWN(**place))
     return unusable + are_down
+
+
+def system_interface_conditions(
+    config: ClusterConfig, node_name: str, devices: list[DeviceState]
+) -> list[Condition]:
+    """Return the result of `interface_conditions`, without the VLANs that hafwd creates."""
+    created = vlan_interfaces(config, node_name)
+    found = interface_conditions(config.nodes[node_name], devices)
+    return [fault for fault in found if fault.fields["segment"] not in created]
 
 
 def interface_problems(node_name: str, node: NodeConfig, devices: list[DeviceState]) -> list[str]:

@@ -1,4 +1,4 @@
-"""Set up a node's sysctls, its group interfaces behind their gate, and its VIPs. Shell.
+"""Set up a node's sysctls and VLANs, its group interfaces behind their gate, and its VIPs. Shell.
 
 This runs in the node's network namespace and the machine's mount namespace, as a worker process of
 hafwd or by hand::
@@ -69,15 +69,25 @@ from hafw.kernel.links import LinkEditor
 from hafw.node.network.inspection_path import remove_inspection_path
 from hafw.node.network.interfaces import (
     PARTLY_PREPARED,
-    interface_conditions,
     renamed_interfaces,
     require_free_names,
+    system_interface_conditions,
     uses_ipv6,
     with_node,
 )
 from hafw.node.network.proxy_arp import proxy_repairs
 from hafw.node.network.relay_path import remove_relay_path
 from hafw.node.network.sysctls import interface_sysctls, node_sysctls, virtual_sysctls
+from hafw.node.network.vlans import (
+    OWN_GROUP,
+    CreateVlan,
+    SetVlanUp,
+    VlanStep,
+    is_own_vlan,
+    plan_vlans,
+    require_free_vlan_names,
+    vlan_conditions,
+)
 from hafw.node.runtime.repair_log import Adjustment
 from hafw.paths import NodePaths
 from hafw.process.instance import ensure_run_directory, running_pid
@@ -109,10 +119,14 @@ def prepare_node(
         devices = links.devices()
         wanted = created_interfaces(config, node_name)
         require_free_names(node_name, wanted, devices)
+        require_free_vlan_names(config, node_name, devices)
         changes = _apply_sysctls(sysctl.GATEWAY)
         segments = _SegmentSetup(node, wanted, links, paths, always_pass=gate_always_pass)
         changes += segments.apply_sysctls(devices)  # First: an address may need them.
         changes += segments.free_line_macs(devices)
+        if vlan_steps := plan_vlans(config, node_name, devices):
+            changes += segments.set_up_vlans(vlan_steps)
+            devices = links.devices()
         if gate_page.ensure_map(paths):
             changes.append("pinned a closed gate")
         if gate_always_pass and gate_page.set_always_pass(paths, True):
@@ -150,14 +164,16 @@ def prepare_node(
             changes.append("the gate drops again")
         # An interface that disappeared meanwhile is a missing one, which is no failure.
         if refused := [
-            f"{device}: {why}" for device, why in segments.refused.items() if index_of(device)
+            f"{device}: {why}"
+            for device, why in segments.refused.items()
+            if index_of(device) or device in segments.not_created
         ]:
             raise SegmentSetupError(f"node {node_name}, interface " + "; ".join(refused))
     return changes + [f"left for later: {_describe_fault(s)}: leased is running" for s in deferred]
 
 
 def teardown_node(config: ClusterConfig, node_name: str) -> list[str]:
-    """Remove a node's group interfaces, then its BPF pins; describe each thing removed.
+    """Remove a node's group interfaces and VLANs, then its BPF pins; describe each removal.
 
     The devices go first, because a device without its pins would be open. Raises StateError while
     hafw-leased runs, which would go on renewing a lease for a gate that no longer exists.
@@ -182,6 +198,9 @@ def teardown_node(config: ClusterConfig, node_name: str) -> list[str]:
         for device in own:
             links.delete(device.name)
         changes = [f"removed {device.name}" for device in own]
+        for vlan in filter(is_own_vlan, links.devices()):
+            links.delete(vlan.name)
+            changes.append(f"removed {vlan.name}")
         changes += _return_line_macs(node_name, created_interfaces(config, node_name), links)
         mark_open(paths, {})  # Devices that stay.
         remove_inspection_path(paths)
@@ -234,9 +253,11 @@ def inspect_node(
     wanted = created_interfaces(config, node_name)
     try:
         require_free_names(node_name, wanted, devices)
+        require_free_vlan_names(config, node_name, devices)
     except StateError as error:
         return [str(error)], []
-    others = interface_conditions(node, devices)
+    others = system_interface_conditions(config, node_name, devices)
+    others += vlan_conditions(config, node_name, devices)
     others += [
         hafwd.INTERFACE_RENAMED(interface=name, text=device.name)
         for device, name in renamed_interfaces(config, node_name, devices).items()
@@ -254,6 +275,7 @@ def inspect_node(
     found = _observe(paths, wanted, devices, always_pass=gate_always_pass)
     steps, _ = _defer_gate_writes(paths, plan(wanted, found))
     missing = {step.device.name for step in steps if isinstance(step, CreateDevice)}
+    problems += map(_describe_fault, plan_vlans(config, node_name, devices))
     problems += [text for text in map(_describe_fault, steps) if text]
     problems += [
         f"{line.parent} has the MAC of provider {line.provider}"
@@ -311,6 +333,8 @@ class _SegmentSetup:
         self._parents = {device.name: device.parent for device in wanted}
         self.refused: dict[str, KernelError] = {}
         """The kernel's first refusal for each segment's interface."""
+        self.not_created: set[str] = set()
+        """The VLAN interfaces that the kernel has refused to create."""
 
     def apply_sysctls(self, devices: list[DeviceState]) -> list[str]:
         """Apply the settings of those interfaces and group interfaces that are in `devices`."""
@@ -327,6 +351,22 @@ class _SegmentSetup:
                 changes += _apply_sysctls(settings)
             except KernelError as error:
                 self.refused.setdefault(interface, error)
+        return changes
+
+    def set_up_vlans(self, steps: list[VlanStep]) -> list[str]:
+        """Carry out the steps for VLANs. After a refusal, that VLAN's other steps are left out."""
+        changes = []
+        for step in steps:
+            if step.name in self.refused:
+                continue
+            try:
+                if isinstance(step, SetVlanUp):  # First, or it would accept router advertisements.
+                    changes += _apply_sysctls(interface_sysctls(self._node_config, step.name))
+                changes.append(_carry_out(step, self._links, self._paths, self._always_pass))
+            except KernelError as error:
+                self.refused[step.name] = error
+                if isinstance(step, CreateVlan):
+                    self.not_created.add(step.name)
         return changes
 
     def free_line_macs(self, devices: list[DeviceState]) -> list[str]:
@@ -546,7 +586,9 @@ def _observe(
     )
 
 
-def _carry_out(step: DeviceStep, links: LinkEditor, paths: NodePaths, always_pass: bool) -> str:
+def _carry_out(
+    step: DeviceStep | VlanStep, links: LinkEditor, paths: NodePaths, always_pass: bool
+) -> str:
     """Carry out one step of the set-up plan in the kernel, and describe what was done."""
     match step:
         case SetDown(name, reason):
@@ -561,6 +603,12 @@ def _carry_out(step: DeviceStep, links: LinkEditor, paths: NodePaths, always_pas
         case CreateDevice(device):
             links.create(device, links.ifindex(device.parent))
             return f"created {device.name} on {device.parent} with {device.mac}"
+        case CreateVlan(name, parent, vlan_id):
+            links.create_vlan(name, parent, vlan_id, OWN_GROUP)
+            return f"created {name} as VLAN {vlan_id} on {parent}"
+        case SetVlanUp(name):
+            links.set_up(name, up=True)
+            return f"took {name} up"
         case SetMtu(name, mtu):
             links.set_mtu(name, mtu)
             return f"raised the MTU of {name} to {mtu}"
@@ -591,7 +639,7 @@ def _carry_out(step: DeviceStep, links: LinkEditor, paths: NodePaths, always_pas
             assert_never(step)
 
 
-def _describe_fault(step: DeviceStep) -> str:
+def _describe_fault(step: DeviceStep | VlanStep) -> str:
     """Return a sentence that names the fault which a step of the set-up plan would repair."""
     match step:
         case SetDown(name, reason) | DeleteDevice(name, reason):
@@ -600,6 +648,10 @@ def _describe_fault(step: DeviceStep) -> str:
             return f"{name} is gone or not configured, its pins are still there"
         case CreateDevice(device):
             return f"{device.name} is missing (group {device.group}, segment {device.segment})"
+        case CreateVlan(name, parent, vlan_id):
+            return f"{name} is missing (VLAN {vlan_id} on {parent})"
+        case SetVlanUp(name):
+            return f"{name} is not up"
         case SetMtu(name, mtu):
             return Adjustment(f"{name} has a smaller MTU than its parent, which has {mtu}")
         case AttachGate(device):

@@ -67,10 +67,10 @@ def test_what_the_network_page_adds_to_them_is_right(added, tmp_path):
 
 
 def test_each_step_of_adding_a_vlan_leaves_valid_files(tmp_path):
-    segment, rules = examples("vlan.md")
-    cluster = merged(CLUSTER, segment)
-    for policy in (POLICY, merged(POLICY, rules)):
-        for report in check(tmp_path, cluster, policy):
+    blocks = re.findall(r"(?ms)^```yaml\n(.*?)^```", (FOLDER / "vlan.md").read_text())
+    entry, rules, with_addresses = map(YAML(typ="safe").load, blocks)
+    for vlans, policy in ((entry, POLICY), (with_addresses, merged(POLICY, rules))):
+        for report in check(tmp_path, merged(CLUSTER, vlans), policy):
             assert report.problems == [], report.file
     assert check(tmp_path, CLUSTER, merged(POLICY, rules))[1].problems, "the order matters"
 
