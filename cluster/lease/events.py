@@ -9,7 +9,7 @@ import msgspec
 
 from cluster.lease.settling import SETTLE_MS, Subjects, files_digest, group_subjects
 from cluster.lease.wire import TERM_MAX, AdvertisedVoters, Envelope, NodeId
-from hafw.attraction import group_interfaces
+from hafw.attraction import created_interfaces
 from hafw.conditions import Condition
 from hafw.config.model import ClusterConfig
 from hafw.config.sections import DRIFT, LEASE_MS_MAX, RESTART_WAIT_MS, VoterSet
@@ -248,7 +248,7 @@ class LeaseParams(msgspec.Struct, frozen=True):
     def from_config(cls, config: ClusterConfig, node_name: str) -> LeaseParams:
         """Derive one node's lease parameters from cluster.yaml."""
         node = config.nodes[node_name]
-        created = group_interfaces(config, node_name)
+        created = created_interfaces(config, node_name)
         return cls(
             node_id=node.id,
             gateway=node.role == "gateway",

@@ -275,12 +275,15 @@ class FitnessTracker:
         self,
         routes: Mapping[int, frozenset[int]],
         group_routes: Mapping[int, frozenset[int]] | None = None,
+        *,
+        only_known: bool = False,
     ) -> None:
         """Count, once per heartbeat, the default routes that a peer has and this node lacks.
 
         `routes` maps each reachable peer to the families in which it has a default route, and
         `group_routes` to its `group_routes`. Only those outdo a management port's route, because
-        an older release does not say where its route leads.
+        an older release does not say where its route leads. With `only_known`, no further route
+        begins to count.
         """
         rivals = dict.fromkeys(self.faults.by_management, group_routes or {})
         rivals |= dict.fromkeys(self.faults.routeless, routes)
@@ -291,6 +294,7 @@ class FitnessTracker:
             if self._own in group.order
             for family in group.families
             if family in rivals
+            and ((index, family) in before or not only_known)
             and any(family in rivals[family].get(node, ()) for node in group.order)
         }
         if self._outdone != before:

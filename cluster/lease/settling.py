@@ -11,6 +11,8 @@ that it does not know, and weighs a fault by its own file. Two rules prevent a m
 2. *Old faults are excused.* When this node or a peer changes its file, the faults that this node
    has in a group in which a peer has faults too start no move until just after `settle_ns`.
    Neither do faults whose probation has just ended, because the peer's may end a heartbeat later.
+   While the files differ in that time, a default route that only a peer reports is no new fault,
+   because a gateway with `providers` reports routes that it does not have.
 
 Any other fault, such as a pulled cable on an unchanged segment, moves the group as fast as ever.
 Mutual exclusion depends on neither rule. In two-node mode, a segment on probation is like an
@@ -124,6 +126,10 @@ class Settling:
     def excuse(self, faults: Mapping[int, Iterable[str]], now_ns: int) -> None:
         """Excuse these faults, by group and identity, because some node has changed its file."""
         self._excuse(faults, now_ns + self._settle_ns + self._margin_ns)
+
+    def is_recent(self, now_ns: int) -> bool:
+        """Return True while the last change of any node's file still excuses faults."""
+        return now_ns < self._excused_until_ns
 
     def advance(self, waived: Mapping[int, Iterable[str]], *, agreed: bool, now_ns: int) -> bool:
         """End what is over, once per heartbeat. Return True if a probation has just ended.

@@ -782,9 +782,11 @@ class NodeView:
         fitness = self.fitness
         if fitness.compares_routes:
             peers = self.alive_peers(now_ns)
+            is_changing = fitness.settling.is_recent(now_ns) and not self._files_agree(now_ns)
             fitness.compare(
                 {peer.node_id: peer.routes for peer in peers},
                 {peer.node_id: peer.group_routes for peer in peers},
+                only_known=is_changing,
             )
         for group, burden in fitness.burdens.items():
             for peer in self.peers.values():
@@ -798,8 +800,12 @@ class NodeView:
 
     def settle(self, now_ns: int) -> None:
         """Advance the settling after a change of cluster.yaml, once per heartbeat."""
+        self.fitness.settle(agreed=self._files_agree(now_ns), now_ns=now_ns)
+
+    def _files_agree(self, now_ns: int) -> bool:
+        """Return True if all reachable peers run this node's file, as far as they tell."""
         digests = {peer.report.files_digest for peer in self.alive_peers(now_ns) if peer.beat}
-        self.fitness.settle(agreed=digests <= {0, self.params.files_digest}, now_ns=now_ns)
+        return digests <= {0, self.params.files_digest}
 
     def sound(self, node: int, group: int, now_ns: int) -> bool:
         """Return True if `node` is reachable and all its upstream checks for the group pass."""

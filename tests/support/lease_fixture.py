@@ -129,6 +129,7 @@ class Bench:
         carrier=True,
         routes=None,
         group_routes=(),
+        files_digest=0,
     ):
         """Deliver a heartbeat from a peer to the core, and return the effects."""
         gateway = node != 9
@@ -144,7 +145,11 @@ class Bench:
             upstream=upstream,
             carrier=carrier,
         )
-        report = NodeReport(routes=frozenset(routes or ()), group_routes=frozenset(group_routes))
+        report = NodeReport(
+            routes=frozenset(routes or ()),
+            group_routes=frozenset(group_routes),
+            files_digest=files_digest,
+        )
         return self.hear(
             node, Beat(era, votes, gateway and able, [group], [], VOTED, None, report)
         )

@@ -30,9 +30,10 @@ def site(lab_alone, tmp_path, monkeypatch):
         yield ProviderLab(lab, provider, stack)
 
 
-def test_each_conversion_takes_one_apply(site, tmp_path):
+def test_each_conversion_takes_one_apply_and_no_failover(site, tmp_path):
     (edits := tmp_path / "edits").mkdir()
     site.run("gw1", RECIPE)
+    epoch = site.status("gw1")["groups"][0]["epoch"]
     for number, config in enumerate(LIVE_PROVIDERS[1:]):
         line = config.providers.get("cable")
         for name in site.lab.gateways:
@@ -49,3 +50,4 @@ def test_each_conversion_takes_one_apply(site, tmp_path):
         assert source == (ADDRESS if line and line.dhcp else "198.51.100.254")
         for name in site.lab.gateways:
             site.wait(name, "hafwctl status", 90)
+        assert site.status("gw1")["groups"][0]["epoch"] == epoch, f"step {number} moved the group"

@@ -6,6 +6,7 @@ from cluster.lease.events import (
     Announce,
     BlockedReported,
     Effect,
+    LeaseParams,
     LogEvent,
     MoveRequested,
     OwnFaults,
@@ -14,7 +15,7 @@ from cluster.lease.events import (
     SetGate,
     SyncdMessageReceived,
 )
-from cluster.lease.fitness import MISSING_ROUTE_BEATS
+from cluster.lease.fitness import MISSING_ROUTE_BEATS, FitnessTracker
 from cluster.lease.wire import (
     Beat,
     LeasePrepare,
@@ -25,6 +26,7 @@ from hafw.conditions import fitness
 from hafw.conditions.model import UNCLASSIFIED
 from hafw.ipc.messages import Blocked, MoveRequest, Position, PositionReply
 from tests.support.lease_fixture import HEARTBEAT, MS, Alone, Bench, T, done, holder, sent
+from tests.support.provider_series import LIVE_PROVIDERS
 
 OFF = fitness.FORWARDING_OFF(ipv6=False)
 WHY = OFF.text
@@ -219,6 +221,35 @@ def test_holder_whose_default_route_is_gone_hands_over_to_a_peer_that_has_one():
     see(bench, STRANDED)
     effects = beat_after_beat(bench, MISSING_ROUTE_BEATS + 2, lambda: bench.beat(2, routes=BOTH))
     assert done(effects, RequestPosition) == [RequestPosition(1, epoch)]
+
+
+def test_the_routes_of_a_peer_with_another_file_count_only_once_the_change_has_settled():
+    """A gateway that has just got `providers` reports both default routes."""
+    bench, epoch = holder()
+    see(bench, STRANDED)
+
+    def with_new_file():
+        return bench.beat(2, routes=BOTH, files_digest=7)
+
+    assert done(beat_after_beat(bench, 20, with_new_file), RequestPosition) == []
+    beats = 2 * bench.core.params.settle_ns // HEARTBEAT
+    effects = []
+    while beats and not done(effects, RequestPosition):
+        beats -= 1
+        bench.beat(9)
+        effects = beat_after_beat(bench, 1, with_new_file)
+    assert done(effects, RequestPosition) == [RequestPosition(1, epoch)]
+
+
+@pytest.mark.parametrize(("old", "new", "interface"), [(0, 1, "hp-cable"), (1, 2, "hv1-wan")])
+def test_the_interface_that_replaces_another_may_be_missing_at_first(old, new, interface):
+    before, after = (LeaseParams.from_config(LIVE_PROVIDERS[n], "gw1") for n in (old, new))
+    tracker = FitnessTracker(before)
+    missing = OwnFaults(unfit=((1, fitness.VMAC_MISSING(interface=interface)),))
+    tracker.reconfigure(after, missing, now_ns=0)
+    assert tracker.burdens == {}
+    tracker.settle(agreed=True, now_ns=after.settle_ns)
+    assert [fault.segment for fault in tracker.weighed[1]] == ["wan"]
 
 
 @pytest.mark.parametrize("routes", [None, (), (6,)])
