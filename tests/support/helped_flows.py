@@ -9,7 +9,8 @@ import socket
 import struct
 from ipaddress import ip_address
 
-from tests.support.kernel_helpers import HAS_H323, HAS_SIP
+from hafw.policy.schema.helpers import KERNEL_HELPERS
+from tests.support.kernel_helpers import OPTIONAL_HELPERS, PRESENT_HELPERS
 from tests.support.nat_cases import Case, at
 
 HELPED = {
@@ -21,7 +22,9 @@ HELPED = {
 IPV4_ONLY = ("irc", "netbios-ns", "pptp", "snmp", "snmp_trap")
 SPOKEN = ("amanda", "ftp", "irc", "sane")
 """The helpers whose protocols `announce` speaks. TFTP and SIP have their own tests."""
-MISSING = (() if HAS_SIP else ("sip",)) + (() if HAS_H323 else ("Q.931", "RAS"))
+MISSING = set()
+for optional in OPTIONAL_HELPERS.keys() - PRESENT_HELPERS.keys():
+    MISSING.update(KERNEL_HELPERS[optional].values())
 EVERY = {
     (family, protocol, port, helper)
     for (protocol, port), helper in HELPED.items()

@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 from hafw.kernel.netns import entered
 from tests.support.ct_namespaces import inside, run
+from tests.support.kernel_helpers import PRESENT_HELPERS
 from tests.support.policy_namespaces import FAMILY, LAB, WAIT_S
 
 NETWORKS = {
@@ -60,7 +61,7 @@ def cluster_text():
     return text + spelled("      wan2: [<wan2.vip>]\n")
 
 
-_TELEPHONY = ("h323: [1719, 1720], " if HAS_H323 else "") + ("sip: 5060" if HAS_SIP else "")
+_OPTIONAL = ", ".join(f"{name}: {ports}" for name, ports in PRESENT_HELPERS.items())
 POLICY = spelled("""
 zones: {lan: [lan], wan: [wan, wan2]}
 services:
@@ -76,8 +77,8 @@ services:
   ftp: {tcp: 2121}
   irc: {tcp: 6667}
   helped: {tcp: [1720, 1723, 5060, 6566], udp: [69, 137, 161, 162, 1719, 5060, 10080]}
-helpers: {amanda: 10080, netbios-ns: 137, pptp: 1723, sane: 6566, snmp: 161, snmp-trap: 162,
-          tftp: 69, TELEPHONY}
+helpers: {amanda: 10080, netbios-ns: 137, pptp: 1723, sane: 6566, snmp: 161, tftp: 69,
+          OPTIONAL}
 rules:
   - {source: [<lan.21>], services: irc, action: accept, helper: irc}
   - {from: wan, to: lan, services: ftp, action: accept, helper: ftp}
@@ -122,7 +123,7 @@ marks:
   - {from: lan, source: [<lan.12>], services: marked, mark: 5}
   - {from: lan, services: marked, mark: 6}
 nft: [own.nft]
-""")
+""").replace("OPTIONAL", _OPTIONAL)
 NFT_FILE = """
 table inet own {
   chain out {

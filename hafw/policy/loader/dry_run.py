@@ -7,6 +7,7 @@ laptop may lack a gateway's interfaces, so the check can be inconclusive.
 
 from __future__ import annotations
 
+import errno
 import os
 import pickle
 import re
@@ -143,7 +144,11 @@ class DryRun:
             return (
                 self._rule_error(int(parts[1]), "nft", message) if parts[0] == "rules" else error
             )
-        return ConfigError(self.source.file, [locate(self.source, parts, message, None)])
+        hint = None
+        if parts[0] == "helpers" and os.strerror(errno.ENOENT) in error.message:
+            message = "this kernel lacks the conntrack helper"
+            hint = "remove the helper, or use a kernel that has it, such as Debian's"
+        return ConfigError(self.source.file, [locate(self.source, parts, message, hint)])
 
     def _refused(self, nft: Nftables, policy: Policy) -> bool:
         """Return True if nft refuses the compiled policy in a dry run."""

@@ -28,6 +28,7 @@ from hafw.policy.loader.client import (
     worker_command,
 )
 from hafw.policy.loader.kernel_state import kernel_contents, loaded_marker
+from tests.support.kernel_helpers import HAS_SIP
 from tests.support.policy_namespaces import LAB, SERVER
 from tests.support.time_bounds import assert_in_time
 
@@ -550,3 +551,9 @@ def _worst_tick_ms(site, policy, cpu):
         ticks.kill()
         text, _ = ticks.communicate()
     return max(float(line) for line in text.split())
+
+
+def test_a_helper_is_loaded_or_its_absence_is_named(site):
+    result = site.apply(f"{SMALL}helpers: {{sip: 5060}}", check=True)
+    assert result.ok == HAS_SIP
+    assert result.ok or "helpers.sip: this kernel lacks the conntrack helper" in result.error

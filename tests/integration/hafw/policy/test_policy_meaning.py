@@ -14,7 +14,7 @@ import pytest
 from hafw.policy.schema.fields import ICMP_TYPES, ICMPV6_TYPES
 from hafw.policy.schema.services import BUILT_IN
 from hafw.validation import check_file
-from tests.support.kernel_helpers import HAS_SIP
+from tests.support.kernel_helpers import PRESENT_HELPERS
 from tests.support.policy_namespaces import CLIENT, INNER, SERVER, VIP_WAN, WAIT_S, silent
 
 pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("afresh")]
@@ -283,7 +283,7 @@ def test_the_kernel_takes_whatever_check_calls_fine(site):
         "addresses": LISTS,
         "rules": [r for r in _every_rule() if _has_a_family(r)],
         "nat": _every_translation(),
-        "helpers": {"ftp": [21, "5070-5080"], "tftp": 69} | ({"sip": 5060} if HAS_SIP else {}),
+        "helpers": {"ftp": [21, "5070-5080"], "tftp": 69} | PRESENT_HELPERS,
         "ssh_from": ["0.0.0.0/0", "::/0", "mixed"],
         "log_refused": True,
         "clamp_mss": True,

@@ -13,6 +13,7 @@ from hafw.flow import IPPROTO_UDP, Expectation, ExpectNat, FlowKey, Tuple, hafw_
 from hafw.kernel.netns import entered
 from sync.conntrack.expectations import build_expect_create
 from sync.conntrack.sockets import RequestSocket
+from tests.support.kernel_helpers import needs_sip
 from tests.support.policy_namespaces import (
     CLIENT,
     FAMILY,
