@@ -16,6 +16,7 @@ from hafw.lab.namespaces import SWITCH, namespace_of
 from tests.support.commands import hafwctl
 from tests.support.ct_namespaces import batch, inside, spaces
 from tests.support.helped_flows import EVERY, SPOKEN, announce, begin, helpers_in, said, trap
+from tests.support.kernel_helpers import PRESENT_HELPERS
 from tests.support.nat_cases import (
     NEUTRAL_PUBLIC,
     NFT_FILE,
@@ -100,9 +101,10 @@ def test_every_kind_lives_through_a_power_cut(tmp_path):
             assert alive({"announced before": flows.connect(case, family)}), case
         for n, one in enumerate(spoken):
             assert alive({"announced after": flows.connect(announce(*one, 9100 + n), one[1])}), one
-        for port, helper in ((161, "snmp"), (162, "snmp_trap")):
-            near, far = helped[4, "udp", port, helper]
-            assert said(near, far, trap("lan.21")) == trap("wan.vip")
+        if "snmp-trap" in PRESENT_HELPERS:  # Its module translates for the helper snmp too.
+            for port, helper in ((161, "snmp"), (162, "snmp_trap")):
+                near, far = helped[4, "udp", port, helper]
+                assert said(near, far, trap("lan.21")) == trap("wan.vip")
         controls = {key: ends for key, ends in helped.items() if key[1] == "tcp"}
         assert alive(controls) == controls.keys()
         assert alive(every_kind(flows)) == held.keys(), "new ones"
