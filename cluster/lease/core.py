@@ -69,7 +69,6 @@ from cluster.lease.events import (
 )
 from cluster.lease.group import GroupCore
 from cluster.lease.lockout import LockoutWatch
-from cluster.lease.lone_takeover import LoneTakeover
 from cluster.lease.move_requests import MoveRouter
 from cluster.lease.pledges import Pledges
 from cluster.lease.session import SessionTable, SessionVerdict
@@ -171,7 +170,6 @@ class LeaseCore:
         self._asks = MoveRouter(self.view, self.groups)
         self.steady = SteadyState(self.view, self.groups, self.voters, self._asks)
         self.stalls = StallWatch(self.view, self.groups)
-        self._lone_takeover = LoneTakeover(self.view, self.groups, now_ns)
         self.lockout = LockoutWatch(self.view, self.groups)
 
     # ---- the machine --------------------------------------------------------------------------
@@ -256,8 +254,6 @@ class LeaseCore:
         view.turn(now_ns)
         effects: list[Effect] = []
         if self._pledges is not None:
-            if view.pledge.falls_back:
-                effects += self._lone_takeover.tick(self._pledges, now_ns)
             effects += self._pledges.tick(now_ns)
         effects += self._change_voters(now_ns)
         for group in self.groups.values():
@@ -362,7 +358,8 @@ class LeaseCore:
             looking = self.groups.get(event.group)
             return [] if looking is None else looking.look.on_result(event, now_ns)
         self.view.doubt(now_ns)
-        self._lone_takeover.on_unreadable(now_ns)
+        if self._pledges is not None:
+            self._pledges.on_unreadable(now_ns)
         for group in self.groups.values():
             group.look.on_unreadable(now_ns)
         return []
@@ -568,8 +565,8 @@ class LeaseCore:
         view.beat_soon = view.beat_soon or soon
         if view.on_peer_envelope(verdict, envelope, now_ns):
             view.pace.immediately(now_ns)
-        if verdict is SessionVerdict.HELLO:
-            self._lone_takeover.on_envelope(sender, now_ns)
+        if verdict is SessionVerdict.HELLO and self._pledges is not None:
+            self._pledges.on_unverified(sender, now_ns)
         if verdict is not SessionVerdict.ACT:
             view.counters["unproven" if verdict is SessionVerdict.HELLO else verdict.value] += 1
             if verdict is SessionVerdict.RETIRED:

@@ -372,7 +372,7 @@ class Look:
     def _votes(self, partner: PeerView, now_ns: int) -> bool:
         """Return True if the partner can be expected to grant a claim."""
         view = self._view
-        if partner.beat is None or partner.echoed_ns is None or not partner.beat.votes:
+        if partner.echoed_ns is None or not partner.votes:
             return False
         return view.alive(partner.node_id, now_ns) and not view.is_deaf(partner.node_id)
 

@@ -247,7 +247,7 @@ class MoveRouter:
             silent = [
                 node
                 for node, peer in sorted(view.peers.items())
-                if not view.alive(node, now_ns) or peer.beat is None or not peer.beat.votes
+                if not view.alive(node, now_ns) or not peer.votes
             ]
             return (
                 "no majority of the voters is reachable and may vote (unreachable, or just "

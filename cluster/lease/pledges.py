@@ -28,6 +28,10 @@ if no other gateway forwards, and it ends as soon as the gateway reaches a major
 With `lease.two_node_fallback`, a sole voter whose witness is absent pledges its own vote in return
 (ADR 0059). A gateway that both gives and counts a pledge is *paired*. It follows the rules of
 `cluster.lease.two_node` and ignores the witness. Each of the two pledges follows the rules above.
+
+With `lease.lone_takeover`, a gateway that lacks votes does what an operator would do (ADR 0074).
+Its partner must have been silent on every path, and a look must find a neighbour but no VIP
+(`cluster.lease.look`).
 """
 
 from __future__ import annotations
@@ -41,6 +45,7 @@ from cluster.lease.acceptor import Acceptor
 from cluster.lease.events import Effect, LogEvent, PledgeParams, PledgeRecord
 from cluster.lease.ground import OWN_VOTE_SUFFICES, WITHOUT_CONSENT, Ground, ground_of
 from cluster.lease.group import GroupCore
+from cluster.lease.look import SILENT_LEASES
 from cluster.lease.two_node import PeerSilenceTimer
 from cluster.lease.view import COUNTER_MAX, NodeView, PeerView
 from cluster.lease.voters import VoterChange
@@ -93,6 +98,8 @@ class Pledges:
         self._absences = AbsenceTimers(params.absent_ns, now_ns)
         self._last_partner = params.partner
         """The partner, also after the fallback was turned off: a survivor must keep forwarding."""
+        self._unverified_ns = dict.fromkeys(view.peers, now_ns)
+        """When each peer may last have sent a datagram that could not be verified."""
         self._leaving_ns: int | None = None
         self._review_ns = now_ns
         self._drop_outdated()
@@ -110,11 +117,24 @@ class Pledges:
         self._last_partner = params.partner or self._last_partner
         self.wake()
 
+    def on_unverified(self, sender: int, now_ns: int) -> None:
+        """Record a sign of life from a peer whose session is not verified."""
+        self._unverified_ns[sender] = now_ns
+
+    def on_unreadable(self, now_ns: int) -> None:
+        """Record a datagram that may be the partner's, with another key."""
+        self._unverified_ns = dict.fromkeys(self._view.peers, now_ns)
+
     def tick(self, now_ns: int) -> list[Effect]:
         """Take the next step, and return the changes to log. `VoterChange` writes the file."""
         view = self._view
+        effects: list[Effect] = []
+        if view.pledge.falls_back and self._finds_partner_gone(now_ns):
+            # The permission ends at once if this node's freed vote completes a majority.
+            self._run_alone(by_wire=True)
+            effects.append(LogEvent("took_over_alone"))
         if now_ns < self._review_ns and not view.stopping and self._reserve is None:
-            return []
+            return effects
         self._review_ns = now_ns + view.params.heartbeat_ns // 2
         contacts = self._contacts(now_ns)
         present = [peer for peer in contacts if self._is_present(peer)]
@@ -125,9 +145,9 @@ class Pledges:
         before = view.pledge
         self._publish(now_ns)
         if view.pledge == before:
-            return []
+            return effects
         view.beat_soon = True
-        return _changes_to_log(before, view.pledge)
+        return effects + _changes_to_log(before, view.pledge)
 
     def deadline(self) -> int | None:
         """Return when a lease will need the pledge that is being given back, or None."""
@@ -165,15 +185,12 @@ class Pledges:
         """Make this node the sole voter on an operator's word, without waiting for the disk."""
         self._view.voters_lost = False
         self._commanded = True
-        self._by_wire = False
-        self._pledged_to = 0
-        self._store(replace(self._wanted, forced=True, to=0, to_term=0))
-        self._forget_history()
-        self.wake()
+        self._store(replace(self._wanted, forced=True))
+        self._run_alone(by_wire=False)
 
-    def take_over(self) -> None:
-        """Make this process the sole voter, because a look has found that its partner is gone."""
-        self._by_wire = True
+    def _run_alone(self, *, by_wire: bool) -> None:
+        """Take this node's vote back and be the sole voter, on a look or an operator's word."""
+        self._by_wire = by_wire
         self._pledged_to = 0
         self._store(replace(self._wanted, to=0, to_term=0))
         self._forget_history()
@@ -199,24 +216,24 @@ class Pledges:
         lingers = now_ns < since_ns + self._params.linger_ns
         if self._pledged_to and lingers and view.alive(self._pledged_to, now_ns):
             return False  # If the whole cluster is stopping, the pledge is about to come back.
-        if not any(_is_able(peer) or _is_active(peer) for peer in staying):
+        if not any(map(_can_serve, staying)):
             return True
         # Of two nodes that stop at once, at least one learns of the other by waiting for this.
         if any((peer.echoed_ns or 0) < since_ns for peer in staying):
             return False
         if asking := [peer for peer in staying if peer.pledge.asks]:
             return any(peer.ground in OWN_VOTE_SUFFICES for peer in asking)
-        free = [peer for peer in staying if _votes(peer) and peer.pledge.to != self._own]
-        return len(free) >= view.majority or not any(map(_is_able, staying))
+        free = [peer for peer in staying if peer.votes and peer.pledge.to != self._own]
+        return len(free) >= view.majority or not any(peer.able for peer in staying)
 
     def _longest_stay_ns(self, staying: list[PeerView]) -> int:
         """Return how long this stopping node waits: long only if its exit would stop a gateway."""
-        free = [peer for peer in staying if _votes(peer) and peer.pledge.to != self._own]
+        free = [peer for peer in staying if peer.votes and peer.pledge.to != self._own]
         if len(free) >= self._view.majority or any(peer.pledge.sole for peer in staying):
             return self._params.leave_ns_max
         for peer in staying:
             can_help = peer.pledge.to in (0, self._own) and self._pledged_to in (0, peer.node_id)
-            if can_help and (_is_able(peer) or _is_active(peer)) and self._may_need_vote(peer):
+            if can_help and _can_serve(peer) and self._may_need_vote(peer):
                 return self._params.needed_ns_max
         return self._params.leave_ns_max
 
@@ -274,7 +291,7 @@ class Pledges:
 
     def _is_present(self, peer: PeerView) -> bool:
         """Return True if a contact could vote for this node, and is not stopping."""
-        return _votes(peer) and not peer.pledge.leaving and peer.pledge.to in (0, self._own)
+        return peer.votes and not peer.pledge.leaving and peer.pledge.to in (0, self._own)
 
     def _observe(self, contacts: list[PeerView], present: list[PeerView], now_ns: int) -> None:
         """Record when the voters were last present, and whether all nodes allow pledges."""
@@ -370,7 +387,7 @@ class Pledges:
             if view.voters_lost and self._pledged_to == peer.node_id and peer.pledge.sole:
                 view.voters_lost = False  # Rule 7.
                 self._store(self._wanted)
-        staying = [peer for peer in contacts if _votes(peer) and not peer.pledge.leaving]
+        staying = [peer for peer in contacts if peer.votes and not peer.pledge.leaving]
         sees_all = len(staying) + 1 >= REDUNDANT_VOTERS and not view.stopping
         objects = sees_all or not (self._is_enabled() and self._voters.is_stable)
         self._wants_back = bool(self._pledged_to) and objects and not view.stopping
@@ -419,7 +436,7 @@ class Pledges:
         """Return True if the peer has ended the pledge's term, or an operator has replaced it."""
         if peer.node_id == self._wanted.to:
             # An older release votes only after its restart wait, and if its file has no pledge.
-            is_downgraded = peer.pledge == NO_PLEDGE and _votes(peer)
+            is_downgraded = peer.pledge == NO_PLEDGE and peer.votes
             return is_downgraded or peer.pledge.term > self._wanted.to_term
         return peer.ground in WITHOUT_CONSENT
 
@@ -565,11 +582,11 @@ class Pledges:
         """Return True if this gateway holds the first group, or no other has a better right."""
         if holder := self._first_holder(contacts):
             return holder == self._own
-        return self._view.able() and (self._is_sole() or not any(map(_is_able, contacts)))
+        return self._view.able() and (self._is_sole() or not any(peer.able for peer in contacts))
 
     def _first_holder(self, contacts: list[PeerView]) -> int:
         """Return the holder of the first group that this node or a contact holds, or 0."""
-        others = {peer.node_id for peer in contacts if _is_able(peer)}
+        others = {peer.node_id for peer in contacts if peer.able}
         for index in sorted(self._groups):
             holder = self._groups[index].role.holder
             if holder == self._own or holder in others:
@@ -582,7 +599,7 @@ class Pledges:
         """Return True if ending the term costs no lease, and can help another node."""
         view = self._view
         if view.stopping:
-            is_heard = any(peer.node_id == self._giver or _is_able(peer) for peer in contacts)
+            is_heard = any(peer.node_id == self._giver or peer.able for peer in contacts)
             return is_heard and self._has_other_candidate()
         # A voter that has restarted grants only an epoch of its own era.
         can_claim = view.may_vote(now_ns) and view.era_wanted <= view.era
@@ -605,7 +622,7 @@ class Pledges:
             return True
         held = {index for index, group in self._groups.items() if group.active}
         for peer in contacts:
-            if peer.node_id == self._giver and _votes(peer) and peer.pledge.to != self._own:
+            if peer.node_id == self._giver and peer.votes and peer.pledge.to != self._own:
                 return True
         for peer in (*contacts, *self._peers_in_later_sets(now_ns)):
             is_rival = any(beat.active for beat in peer.groups.values() if beat.group in held)
@@ -674,10 +691,28 @@ class Pledges:
         peer_lags = peer.beat is None or peer.beat.era < view.era
         return agrees or peer_lags or self._first_holder(contacts) == self._own
 
+    # ---- the takeover without a majority ------------------------------------------------------
 
-def _votes(peer: PeerView) -> bool:
-    """Return True if the peer's last heartbeat says that it votes."""
-    return peer.beat is not None and peer.beat.votes
+    def _finds_partner_gone(self, now_ns: int) -> bool:
+        """Look while only the votes are missing, and return True once a group is orphaned."""
+        view = self._view
+        if view.ground is not Ground.MAJORITY or not self._is_partner_silent(now_ns):
+            return False
+        if not (view.params.may_take_over_alone and view.able() and view.may_vote(now_ns)):
+            return False
+        if self.force_refusal(now_ns):
+            return False
+        groups = [group for group in self._groups.values() if self._own in group.params.order]
+        return any(group.look.finds_group_orphaned(now_ns) for group in groups)
+
+    def _is_partner_silent(self, now_ns: int) -> bool:
+        """Return True if the partner is silent, and was not last heard without the fallback."""
+        params = self._view.params
+        partner = self._view.peers.get(self._params.partner)
+        if partner is None or (partner.beat is not None and not partner.pledge.falls_back):
+            return False
+        heard_ns = max(partner.heard_ns, self._unverified_ns[partner.node_id])
+        return now_ns >= heard_ns + SILENT_LEASES * params.longer(params.lease_ns)
 
 
 def _vouches(peer: PeerView) -> bool:
@@ -685,14 +720,9 @@ def _vouches(peer: PeerView) -> bool:
     return peer.pledge.asks and peer.ground not in WITHOUT_CONSENT
 
 
-def _is_able(peer: PeerView) -> bool:
-    """Return True if the peer's last heartbeat says that it may hold groups."""
-    return peer.beat is not None and peer.beat.able
-
-
-def _is_active(peer: PeerView) -> bool:
-    """Return True if the peer's last heartbeat says that it holds a group."""
-    return any(beat.active for beat in peer.groups.values())
+def _can_serve(peer: PeerView) -> bool:
+    """Return True if the peer's last heartbeat says that it holds a group, or may hold one."""
+    return peer.able or any(beat.active for beat in peer.groups.values())
 
 
 def _changes_to_log(before: PledgeReport, after: PledgeReport) -> list[Effect]:

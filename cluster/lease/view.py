@@ -99,13 +99,21 @@ class PeerView(msgspec.Struct):
     """When the peer was last heard again after a silence of more than half a lease."""
     rejoined_ns: int | None = None
     """When the peer was last heard again after it had been cut off."""
-    group_routes: frozenset[int] = frozenset()
-    """Those of `routes` that leave by a segment or a group's device, as far as it says so."""
 
     @property
     def ground(self) -> Ground:
         """The ground on which the peer may hold leases, as far as pledges determine it."""
         return ground_of(self.pledge)
+
+    @property
+    def votes(self) -> bool:
+        """True if the peer's last heartbeat says that it votes."""
+        return self.beat is not None and self.beat.votes
+
+    @property
+    def able(self) -> bool:
+        """True if the peer's last heartbeat says that it may hold groups."""
+        return self.beat is not None and self.beat.able
 
     @property
     def report(self) -> NodeReport:
@@ -150,7 +158,6 @@ class PeerView(msgspec.Struct):
         self.beat_ns = now_ns
         self.groups = {group.group: group for group in beat.groups}
         self.routes = beat.report.routes
-        self.group_routes = beat.report.group_routes
         self.pledge = beat.report.pledge
         if self.ground in WITHOUT_CONSENT:
             self.forced_ns = now_ns
@@ -395,7 +402,7 @@ class NodeView:
         A holder that runs alone would otherwise release the group to nobody.
         """
         target = self.peers[node]
-        votes = target.beat is not None and target.beat.votes
+        votes = target.votes
         if votes and (target.ground is not Ground.MAJORITY or self.ground not in WITHOUT_CONSENT):
             return False
         if self.ground is Ground.SILENCE and not self.params.two_node:
@@ -427,8 +434,7 @@ class NodeView:
 
     def reaches_most_voters(self, now_ns: int) -> bool:
         """Return True if this node and its voting peers are a majority, whatever the pledges."""
-        present = len(self._voting_peers(now_ns)) + self.is_voter
-        return 2 * present > len(self.voters.members)
+        return len(self._voting_peers(now_ns)) + self.is_voter >= self.majority
 
     def claim_timeout_ns(self, now_ns: int) -> int:
         """Return how long a claim may take: two round trips, and a third after a refusal."""
@@ -439,8 +445,7 @@ class NodeView:
 
     def _voting_peers(self, now_ns: int) -> list[PeerView]:
         """Return the reachable peers that vote in this node's voter set."""
-        reachable = self.alive_peers(now_ns)
-        return [peer for peer in reachable if peer.beat and peer.beat.votes and self.in_set(peer)]
+        return [peer for peer in self.alive_peers(now_ns) if peer.votes and self.in_set(peer)]
 
     def counts(self, node: int) -> bool:
         """Return True if `node` is a member of the current voter set."""
@@ -602,9 +607,7 @@ class NodeView:
         if node == self.params.node_id:
             return self.able()
         peer = self.peers.get(node)
-        if peer is None or peer.beat is None or not peer.beat.able:
-            return False
-        return self._is_reachable(peer, now_ns)
+        return peer is not None and peer.able and self._is_reachable(peer, now_ns)
 
     def synced(self, node: int, group: int, now_ns: int) -> bool:
         """Return True if `node` is ready to take the group (`cluster.lease.burden`).
@@ -774,8 +777,8 @@ class NodeView:
         dead = self.fitness.faults.dead
         self.fitness.take(faults)
         self.beat_soon = True
-        if self.pair is not None and self.fitness.faults.dead != dead:
-            self.pair.doubt(now_ns)
+        if self.fitness.faults.dead != dead:
+            self.doubt(now_ns)
 
     def compare_routes(self, now_ns: int) -> None:
         """Compare this node's default routes and faults with the peers', once per heartbeat."""
@@ -785,7 +788,7 @@ class NodeView:
             is_changing = fitness.settling.is_recent(now_ns) and not self._files_agree(now_ns)
             fitness.compare(
                 {peer.node_id: peer.routes for peer in peers},
-                {peer.node_id: peer.group_routes for peer in peers},
+                {peer.node_id: peer.report.group_routes for peer in peers},
                 only_known=is_changing,
             )
         for group, burden in fitness.burdens.items():

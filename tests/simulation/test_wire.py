@@ -6,7 +6,6 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.lease import look
-from cluster.lease.lone_takeover import LoneTakeover
 from cluster.lease.look import LONG_ROUND_NS, Look, Rounds
 from cluster.lease.pledges import Pledges
 from cluster.lease.view import NodeView
@@ -506,18 +505,18 @@ MISTAKES = [
         test_the_partners_grant_expires_while_a_move_waits,
     ),
     (
-        LoneTakeover,
-        "on_envelope",
+        Pledges,
+        "on_unverified",
         returning(None),
         test_a_gateway_that_hears_its_partner_does_not_take_over,
     ),
     (
-        LoneTakeover,
+        Pledges,
         "on_unreadable",
         returning(None),
         test_a_gateway_with_old_keys_does_not_take_over,
     ),
-    (LoneTakeover, "_is_partner_silent", returning(True), test_both_gateways_must_have_the_key),
+    (Pledges, "_is_partner_silent", returning(True), test_both_gateways_must_have_the_key),
     (
         Pledges,
         "force_refusal",
