@@ -142,7 +142,8 @@ class Candidacy:
     """The timers that decide when this node may claim one free group. Polled at every tick."""
 
     def __init__(self, group: GroupParams, view: NodeView, acceptor: Acceptor) -> None:
-        self._group = group
+        self.group = group
+        """The group's settings. The timers keep running when they are replaced."""
         self._view = view
         self._acceptor = acceptor
         self._own = view.params.node_id
@@ -157,10 +158,6 @@ class Candidacy:
         """Until when this node is known to lack only a few of the group's flows."""
         self.at_ns: int | None = None
         """When a claim will be due if nothing changes."""
-
-    def configure(self, group: GroupParams) -> None:
-        """Rank by the group's new settings. The timers keep running."""
-        self._group = group
 
     def reset(self) -> None:
         """Forget since when the group has been free, which restarts the delay by rank."""
@@ -179,7 +176,7 @@ class Candidacy:
         `busy` means that it already holds or claims the group. No claim starts before `retry_ns`.
         """
         self.at_ns = None
-        if self._own not in self._group.order or busy:
+        if self._own not in self.group.order or busy:
             self._free_since_ns = None
             self._cold_start_timer.observe(False, now_ns)
             self._last_resort_timer.observe(False, now_ns)
@@ -204,25 +201,22 @@ class Candidacy:
 
     def synced_seen(self, now_ns: int) -> bool:
         """Return True if any candidate, including this node, is reachable and synced."""
-        for node in self._group.order:
-            if self._view.synced(node, self._group.index, now_ns):
-                return True
-        return False
+        return any(self._view.synced(node, self.group.index, now_ns) for node in self.group.order)
 
     def _due_ns(self, now_ns: int, free_since_ns: int, retry_ns: int) -> int | None:
         """Return when our rank and sync state allow a claim, or None if no wait is running."""
         view = self._view
-        index = self._group.index
-        order = view.order(self._group)
+        index = self.group.index
+        order = view.order(self.group)
         alive = [node for node in order if view.can_carry(node, now_ns)]
         synced = [node for node in alive if view.synced(node, index, now_ns)]
         place = rank(
             self._own, order, alive=alive, synced=synced, last=view.standing.last,
-            damped=view.flaps.damped(index, now_ns), costs=view.costs(self._group, now_ns),
+            damped=view.flaps.damped(index, now_ns), costs=view.costs(self.group, now_ns),
         )  # fmt: skip
         assert place is not None
         given = self._acceptor.released and self._acceptor.released_to == self._own
-        if given or self._voters_count_our_lease(now_ns):
+        if given or view.peer_counts_our_lease(index, now_ns):  # Of an earlier process.
             place = 0
         at_ns = max(free_since_ns + place * view.params.heartbeat_ns, retry_ns)
         if now_ns < self._forced_until_ns:
@@ -248,10 +242,10 @@ class Candidacy:
         view = self._view
         if self._acceptor.promised or self.synced_seen(now_ns):
             return False
-        beats = [peer.groups.get(self._group.index) for peer in view.alive_peers(now_ns)]
+        beats = [peer.groups.get(self.group.index) for peer in view.alive_peers(now_ns)]
         if any(beat is None or beat.promised for beat in beats):
             return False
-        return all(view.can_carry(node, now_ns) for node in self._group.order)
+        return all(view.can_carry(node, now_ns) for node in self.group.order)
 
     def _all_lack_carrier(self, alive: list[int], now_ns: int) -> bool:
         """Return True if we are synced but lack a carrier, and no other node can forward either.
@@ -260,7 +254,7 @@ class Candidacy:
         matters only beside an older release, where a node with a fault is never ready.
         """
         view = self._view
-        index = self._group.index
+        index = self.group.index
         beats = (view.peers[node].groups.get(index) for node in alive if node != self._own)
         return (
             bool(view.fitness.carrier(index))
@@ -281,22 +275,14 @@ class Candidacy:
             and acceptor.released_to not in (0, self._own)
         ):
             return False  # Released to another node, which has until the lease's end.
-        if view.active_peer(self._group.index, now_ns)[0]:
+        if view.active_peer(self.group.index, now_ns)[0]:
             return False
-        return view.voters_ready(self._group.index, now_ns)
-
-    def _voters_count_our_lease(self, now_ns: int) -> bool:
-        """Return True if a voter still counts a lease of an earlier process of this node."""
-        return any(
-            peer.groups[self._group.index].holder == self._own
-            for peer in self._view.alive_peers(now_ns)
-            if self._group.index in peer.groups
-        )
+        return view.voters_ready(self.group.index, now_ns)
 
     def _nobody_synced(self, now_ns: int) -> bool:
         """Return True if a majority of voters reports no holder and no synced candidate."""
         view = self._view
-        index = self._group.index
+        index = self.group.index
         reports = 0
         for node, peer in view.peers.items():
             beat = peer.groups.get(index)

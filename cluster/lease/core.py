@@ -67,7 +67,7 @@ from cluster.lease.events import (
     VotersFailed,
     VotersPersisted,
 )
-from cluster.lease.group import GroupCore
+from cluster.lease.group import GroupCore, Vote
 from cluster.lease.lockout import LockoutWatch
 from cluster.lease.move_requests import MoveRouter
 from cluster.lease.pledges import Pledges
@@ -80,13 +80,11 @@ from cluster.lease.wire import (
     Beat,
     Envelope,
     ForwardedMove,
-    LeaseAccepted,
     LeaseNack,
     LeasePrepare,
     LeaseRelease,
     Message,
     MoveAnswer,
-    Promise,
     Propose,
 )
 from hafw.human import epoch_era
@@ -211,8 +209,11 @@ class LeaseCore:
                 effects += self._on_faults(event, now_ns)
             case Reconfigured():
                 effects += self._reconfigure(event, now_ns)
-            case UnreadableDatagram() | LookResult():
-                effects += self._on_unauthenticated(event, now_ns)
+            case UnreadableDatagram():
+                self._on_unreadable(now_ns)
+            case LookResult():
+                if event.group in self.groups:
+                    effects += self.groups[event.group].look.on_result(event, now_ns)
             case MulticastReceived(peers):
                 self.view.on_multicast_received(peers)
             case PulsesAllowed(settings):
@@ -350,19 +351,13 @@ class LeaseCore:
             group.look.waive()
         return ""
 
-    def _on_unauthenticated(
-        self, event: UnreadableDatagram | LookResult, now_ns: int
-    ) -> list[Effect]:
+    def _on_unreadable(self, now_ns: int) -> None:
         """Take evidence about another gateway that no shared key vouches for."""
-        if isinstance(event, LookResult):
-            looking = self.groups.get(event.group)
-            return [] if looking is None else looking.look.on_result(event, now_ns)
         self.view.doubt(now_ns)
         if self._pledges is not None:
             self._pledges.on_unreadable(now_ns)
         for group in self.groups.values():
             group.look.on_unreadable(now_ns)
-        return []
 
     def _wake_pledges(self) -> None:
         """Have the pledges reviewed in this tick."""
@@ -652,7 +647,7 @@ class LeaseCore:
         return isinstance(message, Beat | LeaseRelease)
 
     def _on_message(self, sender: int, message: Message, seq: int, now_ns: int) -> list[Effect]:
-        """Dispatch one peer message. A vote request of a higher era waits until that is stored."""
+        """Dispatch one peer message."""
         view = self.view
         match message:
             case Beat():
@@ -664,40 +659,36 @@ class LeaseCore:
                 return self._asks.on_ask(sender, message, now_ns)
             case MoveAnswer():
                 return self._asks.on_answer(sender, message, now_ns)
-            case (
-                LeasePrepare()
-                | Propose()
-                | Promise()
-                | LeaseAccepted()
-                | LeaseNack()
-                | LeaseRelease()
-            ):
-                group = self.groups.get(message.group)
-                if group is None:
-                    view.counters["unknown_group"] += 1
-                    return []
-                if isinstance(message, LeasePrepare | Propose) and (
-                    epoch_era(message.epoch) > view.era or not view.era_durable
-                ):
-                    view.want_era(epoch_era(message.epoch))
-                    if not view.waives_era(message, now_ns):
-                        # Answered once the era is durable here (`_on_era`).
-                        view.counters["votes_awaiting_era"] += 1
-                        self._awaiting_era[sender, message.group] = message
-                        return []
-                if isinstance(message, LeaseRelease):
-                    # Ignore earlier heartbeats, which still show the sender as ACTIVE.
-                    peer = view.peers[sender]
-                    peer.beat_seq = max(peer.beat_seq, seq)
-                    peer.groups.pop(message.group, None)
-                effects = group.on_message(sender, message, now_ns)
-                is_taken = isinstance(message, LeaseNack) and message.leased_to
-                if is_taken and self.stalls.is_overdrawn(now_ns):
-                    # The successor itself may be out of reach.
-                    effects += group.yield_lease(message.epoch, now_ns)
-                return effects
             case _:
-                assert_never(message)
+                return self._on_vote(sender, message, seq, now_ns)
+
+    def _on_vote(self, sender: int, message: Vote, seq: int, now_ns: int) -> list[Effect]:
+        """Pass a message to its group. A request of a higher era waits until that is stored."""
+        view = self.view
+        group = self.groups.get(message.group)
+        if group is None:
+            view.counters["unknown_group"] += 1
+            return []
+        if isinstance(message, LeasePrepare | Propose) and (
+            epoch_era(message.epoch) > view.era or not view.era_durable
+        ):
+            view.want_era(epoch_era(message.epoch))
+            if not view.waives_era(message, now_ns):
+                # Answered once the era is durable here (`_on_era`).
+                view.counters["votes_awaiting_era"] += 1
+                self._awaiting_era[sender, message.group] = message
+                return []
+        if isinstance(message, LeaseRelease):
+            # Ignore earlier heartbeats, which still show the sender as ACTIVE.
+            peer = view.peers[sender]
+            peer.beat_seq = max(peer.beat_seq, seq)
+            peer.groups.pop(message.group, None)
+        effects = group.on_message(sender, message, now_ns)
+        is_taken = isinstance(message, LeaseNack) and message.leased_to
+        if is_taken and self.stalls.is_overdrawn(now_ns):
+            # The successor itself may be out of reach.
+            effects += group.yield_lease(message.epoch, now_ns)
+        return effects
 
     # ---- era ----------------------------------------------------------------------------------
 

@@ -179,8 +179,6 @@ class FitnessTracker:
         """The faults of optional segments, which do not count."""
         self._shared: dict[int, set[str]] = {}
         """The identities of the faults that a peer was seen to have too, by group."""
-        self._unmarked: set[int] = set()
-        self._reasons: dict[int, list[Condition]] = {}
         self._summaries: dict[int, _Summary] = {}
         self._noted = "", ""
         self._recomputed = False
@@ -218,19 +216,14 @@ class FitnessTracker:
         self.take(faults)
         return changed
 
-    def excuse(self, groups: Collection[int], now_ns: int) -> None:
-        """Excuse the present faults in these groups, because some node has changed its file."""
-        faults = {
-            group: [fault.identity for fault in self.weighed.get(group, ())] for group in groups
-        }
-        self.settling.excuse(faults, now_ns)
+    def identities(self, group: int) -> set[str]:
+        """Return the identities of the faults that count in the group."""
+        return {fault.identity for fault in self.weighed.get(group, ())}
 
     def is_excused(self, group: int) -> bool:
         """Return True if a change of cluster.yaml may explain all faults in the group."""
         excused = self.settling.excused.get(group)
-        return excused is not None and all(
-            fault.identity in excused for fault in self.weighed[group]
-        )
+        return excused is not None and self.identities(group) <= excused
 
     def settle(self, *, agreed: bool, now_ns: int) -> None:
         """Advance the probation of new subjects, and count their faults once it has ended."""
@@ -302,9 +295,7 @@ class FitnessTracker:
 
     def mark_shared(self, group: int) -> None:
         """Record that a peer has the same faults, so that later ones are named before them."""
-        if group in self._unmarked:
-            self._unmarked.remove(group)
-            self._shared[group] = {fault.identity for fault in self.weighed[group]}
+        self._shared[group] = self.identities(group)
 
     def _recompute(self) -> None:
         """Recompute each group's faults, their cost and their descriptions."""
@@ -313,7 +304,6 @@ class FitnessTracker:
         self.weighed = {}
         self.burdens = {}
         self.optional = []
-        self._reasons = {}
         self._summaries = {}
         self.waived = {}
         self._recomputed = True
@@ -324,12 +314,8 @@ class FitnessTracker:
             if faults := [fault for fault in found if fault.weight]:
                 self.burdens[index] = burden_of(faults)
                 self.weighed[index] = faults
-                self._shared[index] = shared.get(index, set()) & {
-                    fault.identity for fault in faults
-                }
-                self._reasons[index] = [fault.condition for fault in faults if not fault.soft]
+                self._shared[index] = shared.get(index, set()) & self.identities(index)
                 self._summaries[index] = _summarize(faults, self._shared[index])
-        self._unmarked = set(self.weighed)
 
     def _without_waived(self, index: int, faults: list[WeighedFault]) -> list[WeighedFault]:
         """Return a group's faults that are not on probation, and note the others in `waived`."""
@@ -378,7 +364,8 @@ class FitnessTracker:
 
     def conditions(self) -> list[Condition]:
         """Return the distinct reasons for being unfit, over all groups."""
-        return list(dict.fromkeys(why for whys in self._reasons.values() for why in whys))
+        hard = [fault for faults in self.weighed.values() for fault in faults if not fault.soft]
+        return list(dict.fromkeys(fault.condition for fault in hard))
 
     def all_reasons(self) -> list[str]:
         """Return the reasons for being unfit as sentences."""

@@ -19,8 +19,6 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from itertools import zip_longest
 
-import msgspec
-
 from cluster.lease.acceptor import Acceptor
 from cluster.lease.candidacy import UNSYNCED_LEASES, Candidacy
 from cluster.lease.events import NS_PER_MS, Announce, Effect, GroupParams, LogEvent, SetGate
@@ -134,13 +132,6 @@ class AnnounceTimer:
 Vote = LeasePrepare | Propose | Promise | LeaseAccepted | LeaseNack | LeaseRelease
 
 
-class _Lost(msgspec.Struct, frozen=True):
-    """A lease of ours that expired, and the time until which voters may still count it."""
-
-    epoch: int
-    until_ns: int
-
-
 class GroupCore:
     """The lease state machine of one group on one node.
 
@@ -169,14 +160,15 @@ class GroupCore:
         """When a lease of this node last expired or yielded to a successor, or 0."""
         self._candidacy = Candidacy(params, view, self.acceptor)
         self._takeover = HandOverTarget(view.params, self.role)
-        self._lost: _Lost | None = None
-        self._announces = AnnounceTimer(view.params.announce_interval_ns)
+        self._expired_epoch = 0
+        self._expired_until_ns = 0
+        """Until when voters may still count that lease of ours, which has expired here."""
+        self.announces = AnnounceTimer(view.params.announce_interval_ns)
 
     @property
     def active(self) -> bool:
         """True if this node holds the lease and has opened the gate under it."""
-        held = self.proposer.held
-        return held is not None and held.opened
+        return self.proposer.active_epoch != 0
 
     @property
     def is_settled(self) -> bool:
@@ -217,10 +209,8 @@ class GroupCore:
             case LeaseNack():
                 return self.proposer.on_nack(message, now_ns)
             case LeaseRelease():
-                if message.to or self.acceptor.running_for(now_ns) == sender:
-                    self.role.released(message.epoch)
-                    self.look.on_release(now_ns)
-                return self._on_release(sender, message)
+                self._on_release(sender, message, now_ns)
+                return []
 
     def _vote(self, sender: int, ask: LeasePrepare | Propose, now_ns: int) -> list[Effect]:
         """Answer a candidate's `LeasePrepare` or `Propose`, if this node may vote."""
@@ -265,14 +255,16 @@ class GroupCore:
             and self._view.peers[sender].session != self._granted_to
         )
 
-    def _on_release(self, sender: int, release: LeaseRelease) -> list[Effect]:
+    def _on_release(self, sender: int, release: LeaseRelease, now_ns: int) -> None:
         """Record a holder's release, and allow an immediate claim if it is addressed to us."""
+        if release.to or self.acceptor.running_for(now_ns) == sender:
+            self.role.released(release.epoch)
+            self.look.on_release(now_ns)
         if not self.acceptor.release(sender, release):
             self._view.counters["releases_stale"] += 1
         self._takeover.take(release)
         if release.to == self._own:
             self.proposer.retry_ns = 0
-        return []
 
     def _learn(self, promise: Promise) -> None:
         """Learn from a promise which lease last opened, and of any release to this node."""
@@ -316,14 +308,8 @@ class GroupCore:
 
     def new_epoch(self, request: NewEpochRequest, now_ns: int) -> list[Effect]:
         """Claim a higher epoch for a restarted hafw-syncd. The gate stays open meanwhile."""
-        held = self.proposer.held
-        if (
-            held is None
-            or not held.opened
-            or held.epoch != request.held_epoch
-            or self.proposer.claim is not None
-            or self.handover.busy
-        ):
+        is_current = self.active and self.proposer.active_epoch == request.held_epoch
+        if not is_current or self.proposer.claim is not None or self.handover.busy:
             return []
         self._view.counters["new_epochs_asked"] += 1
         note = LogEvent("new_epoch_asked", (("group", self.params.index), ("why", request.reason)))
@@ -358,16 +344,11 @@ class GroupCore:
         self.announce_again(now_ns)  # The closed gate may have dropped them all.
         return self.store_gate(held.deadline_ns)
 
-    @property
-    def is_in_announce_burst(self) -> bool:
-        """True while the announcements follow a takeover or a change, and are not yet periodic."""
-        return self._announces.is_in_burst
-
     def announce_again(self, now_ns: int) -> None:
         """Start a new burst of announcements if this node is ACTIVE."""
         if self.active:
-            self._announces.stop()
-            self._announces.start(now_ns)
+            self.announces.stop()
+            self.announces.start(now_ns)
 
     def store_gate(self, deadline_ns: int) -> list[Effect]:
         """Return the effect that sets both gate deadlines. Without a policy they are 0."""
@@ -383,7 +364,7 @@ class GroupCore:
         self.proposer.mark_opened(claim)
         self.role.won(claim.epoch, now_ns)
         self.look.is_open = True
-        self._lost = None
+        self._expired_until_ns = 0
         self._takeover.settle()
         self.moves += 1
         view.beat_soon = True
@@ -392,8 +373,8 @@ class GroupCore:
         if claim.unsynced:
             view.counters["unsynced_claims"] += 1
         effects = self.store_gate(claim.deadline_ns)
-        self._announces.start(now_ns)
-        if self._announces.due(now_ns):
+        self.announces.start(now_ns)
+        if self.announces.due(now_ns):
             effects.append(Announce(index))
         facts: tuple[tuple[str, int | str | bool], ...] = (
             ("group", index),
@@ -408,7 +389,7 @@ class GroupCore:
         self.proposer.held = None
         self.role.tenure = None
         self.look.is_open = False
-        self._announces.stop()
+        self.announces.stop()
         self._candidacy.reset()
         self._view.beat_soon = True
 
@@ -427,7 +408,7 @@ class GroupCore:
         """Take new settings. A node that is no longer a candidate gives its lease up."""
         effects = [] if self._own in params.order else self.withdraw(now_ns)
         self.params = params
-        self._candidacy.configure(params)
+        self._candidacy.group = params
         self.look.group = params
         return effects
 
@@ -481,7 +462,7 @@ class GroupCore:
         effects += self._claim_if_due(now_ns)
         if looks:
             effects += self.look.tick(now_ns, is_free=not self.role.holder)
-        if self._announces.due(now_ns):
+        if self.announces.due(now_ns):
             effects.append(Announce(self.params.index))
         if self.role.due(now_ns):
             effects += self.role.report(now_ns)
@@ -503,13 +484,12 @@ class GroupCore:
         Our gate is closed, so the others need not wait. A node that does reach a majority claims
         again instead.
         """
-        lost = self._lost
         index = self.params.index
-        if lost is None or self.proposer.held is not None or now_ns >= lost.until_ns:
+        if self.proposer.held is not None or now_ns >= self._expired_until_ns:
             return []
         if self._view.voters_ready(index, now_ns):
             return []
-        release = LeaseRelease(index, lost.epoch, 0, None)
+        release = LeaseRelease(index, self._expired_epoch, 0, None)
         self.acceptor.release(self._own, release)
         return [release]
 
@@ -520,7 +500,7 @@ class GroupCore:
         times = [
             self.acceptor.until_ns,
             self._candidacy.at_ns,
-            self._announces.at_ns,
+            self.announces.at_ns,
             self.handover.deadline(),
         ]
         held = self.proposer.held
@@ -538,18 +518,17 @@ class GroupCore:
 
     def deadline_at_rest(self, first_ns: int) -> int:
         """Do as `deadline`, but leave out the end of the lease, which pulses postpone."""
-        return min(first_ns, self._announces.at_ns or first_ns)
+        return min(first_ns, self.announces.at_ns or first_ns)
 
     def beat(self, now_ns: int) -> GroupBeat:
         """Build this group's entry for the next heartbeat."""
         view = self._view
         index = self.params.index
         synced, reason = view.own_readiness(index, now_ns)
-        held = self.proposer.held
         return GroupBeat(
             group=index,
             promised=self.acceptor.promised,
-            active=held.epoch if held is not None and held.opened else 0,
+            active=self.proposer.active_epoch,
             holder=self.acceptor.running_for(now_ns),
             synced=synced and view.able(),
             synced_seen=self._candidacy.synced_seen(now_ns),
@@ -574,7 +553,8 @@ class GroupCore:
         self.lost_ns = now_ns
         # Voters may have granted our unanswered renewals, including long ones.
         longest_ns = max(view.params.lease_ns, held.longest_ask_ns)
-        self._lost = _Lost(held.epoch, now_ns + view.params.longer(longest_ns))
+        self._expired_epoch = held.epoch
+        self._expired_until_ns = now_ns + view.params.longer(longest_ns)
         return self._close_gate("lease_lost", now_ns)
 
     def yield_lease(self, epoch: int, now_ns: int) -> list[Effect]:

@@ -17,6 +17,14 @@ waits, a lease counts as at most one second.
 The new holder opens its gate only after it has applied the old holder's last change. The release
 that carries this position may be lost on the way. But only voters that received it may vote for
 the new holder, so the promises of a majority carry it too (`Promise.given`).
+
+The ports of a switch do not change at the same instant, so the holder may briefly be the only node
+with a dead segment. A move to a peer without faults does no harm then. But a peer that has another
+fault would interrupt traffic that never used the switch. Before such a move, the holder waits:
+
+1. A carrier that it has just lost gets `LOSS_BEATS` heartbeats to fail on the peer too.
+2. If the peer has just recovered from a fault, the holder's broken segments get two seconds to
+   recover too. Ports negotiate separately, and Linux may report a carrier up to a second late.
 """
 
 from __future__ import annotations
@@ -29,6 +37,7 @@ import msgspec
 
 from cluster.lease.acceptor import Acceptor
 from cluster.lease.burden import Cost, WeighedFault, cost_of
+from cluster.lease.candidacy import ConditionTimer
 from cluster.lease.candidacy import ranked_successors as heirs_of
 from cluster.lease.events import (
     NS_PER_MS,
@@ -42,7 +51,6 @@ from cluster.lease.events import (
 )
 from cluster.lease.proposer import Claim, Proposer
 from cluster.lease.role import Role
-from cluster.lease.switch_wait import SwitchWait
 from cluster.lease.view import NodeView
 from cluster.lease.wire import LeaseRelease, Message, MoveAnswer
 from hafw.human import epoch_node
@@ -107,6 +115,9 @@ of the lease must suffice for the target to open (`hafw.status.worst_case`).
 """
 SYNCD_SILENT_MS = 3000
 """A holder whose hafw-syncd has been silent for this long gives the group to a synced peer."""
+LOSS_BEATS = 2
+RECOVERY_DIVISOR = 5
+"""The wait after a peer's recovery is `LeaseParams.settle_ns` divided by this."""
 WAIT_MS_MAX = 600_000
 NODE_STOPS = "the node stops"
 NOT_HELD = "this node does not hold the group"
@@ -129,6 +140,11 @@ def no_candidate(
     """Return the refusal for a move to a node that is not a candidate of the group."""
     order = ", ".join(map(label, group.order))
     return f"{label(node)} is not a candidate for group {group.label}; candidates are {order}"
+
+
+def not_moved(reason: str, *, released: bool = False) -> MoveReply:
+    """Return the reply that no node is known to have taken the group."""
+    return MoveReply(moved=False, released=released, epoch=0, reason=reason)
 
 
 class HandOverPhase(Enum):
@@ -176,14 +192,16 @@ class HandOver:
         self._group = group
         self._view = view
         self._move: _Move | None = None
-        self._silent_since_ns: int | None = None
+        self._syncd_timer = ConditionTimer(SYNCD_SILENT_MS * NS_PER_MS)
         self._worse_since_ns: int | None = None
         """Since when a peer that could take the group has had lighter faults than ours."""
         self._drained_despite: set[str] = set()
         """The faults that this node has had without a break since a gateway was last drained."""
         self._tolerated: Sequence[WeighedFault] = ()
         """This node's faults when there last was no such peer."""
-        self._switch_wait = SwitchWait(view)
+        self._peer_costs: dict[int, Cost] = {}
+        self._recovered_ns: dict[int, int] = {}
+        """The peers' recent recoveries, as this node has seen them as a holder with faults."""
 
     @property
     def gate_frozen(self) -> bool:
@@ -214,7 +232,7 @@ class HandOver:
         """
         if refusal := self.refusal(target, wait_ms, now_ns, force=force):
             self._view.counters["moves_refused"] += 1
-            return self._answer(origin, moved=False, released=False, epoch=0, reason=refusal)
+            return self._answer(origin, not_moved(refusal))
         wait_ns = min(wait_ms, WAIT_MS_MAX) * NS_PER_MS
         self._move = _Move(origin, target, HandOverPhase.WAIT_SYNC, now_ns + wait_ns, force=force)
         return self.tick(now_ns)
@@ -235,8 +253,7 @@ class HandOver:
         """
         view = self._view
         group = self._group.params
-        held = self._group.proposer.held
-        if held is None or not held.opened:
+        if not self._group.proposer.active_epoch:
             return NOT_HELD
         if target == view.params.node_id:
             return "that node is already the holder"
@@ -281,13 +298,13 @@ class HandOver:
     def tick(self, now_ns: int) -> list[Effect]:
         """Advance the move in progress, or start one if a local fault requires it."""
         if self._drained_despite:
-            self._drained_despite &= self._fault_identities()
+            self._drained_despite &= self._view.fitness.identities(self._group.params.index)
         move = self._move
         if move is None:
             if self._group.proposer.held is None:
-                self._worse_since_ns = self._silent_since_ns = None
-                self._tolerated = ()
-                self._switch_wait.reset()
+                self._worse_since_ns = None
+                self._syncd_timer.observe(False, now_ns)
+                self._forget_faults()
                 return []
             return self._watch_fitness(now_ns) or self._watch_syncd(now_ns)
         match move.step:
@@ -325,7 +342,7 @@ class HandOver:
         move = self._move
         if move is None or move.step is HandOverPhase.RELEASED:
             return []
-        return self._end(move, moved=False, released=False, epoch=0, reason=reason)
+        return self._end(move, not_moved(reason))
 
     def stop(self, reason: str = NODE_STOPS) -> list[Effect]:
         """End any move because the node leaves the group, and answer its requester."""
@@ -333,7 +350,7 @@ class HandOver:
         if move is None:
             return []
         released = move.step is HandOverPhase.RELEASED
-        return self._end(move, moved=False, released=released, epoch=0, reason=reason)
+        return self._end(move, not_moved(reason, released=released))
 
     def _wait_sync(self, move: _Move, now_ns: int) -> list[Effect]:
         """Once the target is synced, close the announce gate and ask for the stream position.
@@ -346,7 +363,7 @@ class HandOver:
             if refusal and now_ns < move.until_ns:
                 return []
         if refusal:
-            return self._end(move, moved=False, released=False, epoch=0, reason=refusal)
+            return self._end(move, not_moved(refusal))
         view = self._view
         index = self._group.params.index
         proposer = self._group.proposer
@@ -378,7 +395,7 @@ class HandOver:
         self._view.counters["moves_without_position"] += 1
         if move.origin is None or move.force:  # Forced, or escaping a fault.
             return self._release(move, None, now_ns)
-        effects = self._end(move, moved=False, released=False, epoch=0, reason=POSITION_LATE)
+        effects = self._end(move, not_moved(POSITION_LATE))
         # The lease was renewed meanwhile, so the gate may open again.
         return [*self._group.store_gate(held.deadline_ns), *effects]
 
@@ -413,32 +430,24 @@ class HandOver:
             reason = (
                 "" if moved else f"{self._view.params.label(epoch_node(epoch))} took it instead"
             )
-            return self._end(move, moved=moved, released=True, epoch=epoch, reason=reason)
+            return self._end(move, MoveReply(moved, released=True, epoch=epoch, reason=reason))
         if now_ns < move.until_ns:
             return []
         target = self._view.params.label(move.target)
         reason = f"{target} did not take the lease in time; the best-ranked node will claim it"
-        return self._end(move, moved=False, released=True, epoch=0, reason=reason)
+        return self._end(move, not_moved(reason, released=True))
 
-    def _end(
-        self, move: _Move, *, moved: bool, released: bool, epoch: int, reason: str
-    ) -> list[Effect]:
+    def _end(self, move: _Move, reply: MoveReply) -> list[Effect]:
         """Clear the move in progress, and send the outcome to its requester if it has one."""
         self._move = None
-        if move.origin is None:
-            return []
-        return self._answer(
-            move.origin, moved=moved, released=released, epoch=epoch, reason=reason
-        )
+        return [] if move.origin is None else self._answer(move.origin, reply)
 
-    def _answer(
-        self, origin: MoveOrigin, *, moved: bool, released: bool, epoch: int, reason: str
-    ) -> list[Effect]:
+    def _answer(self, origin: MoveOrigin, reply: MoveReply) -> list[Effect]:
         """Send a move's outcome to the local client or to the forwarding node."""
         if not origin.node:
-            reply = MoveReply(moved=moved, released=released, epoch=epoch, reason=reason)
             return [ReplyMove(origin.token, reply)]
-        answer = MoveAnswer(origin.request, moved, released, epoch, reason[:400])
+        reason = reply.reason[:400]
+        answer = MoveAnswer(origin.request, reply.moved, reply.released, reply.epoch, reason)
         self._group.answered[origin.node] = answer
         return [self._view.send(origin.node, answer)]
 
@@ -446,12 +455,7 @@ class HandOver:
 
     def on_drain(self) -> None:
         """Record that the operator has drained a gateway in spite of this node's faults."""
-        self._drained_despite = self._fault_identities()
-
-    def _fault_identities(self) -> set[str]:
-        """Return the identities of this node's faults in the group."""
-        faults = self._view.fitness.weighed.get(self._group.params.index, ())
-        return {fault.identity for fault in faults}
+        self._drained_despite = self._view.fitness.identities(self._group.params.index)
 
     def _watch_fitness(self, now_ns: int) -> list[Effect]:
         """Start a move if a peer has lighter faults, once the difference has lasted long enough.
@@ -464,14 +468,13 @@ class HandOver:
         group = self._group
         index = self._group.params.index
         faults = view.fitness.weighed.get(index, ())
-        held = group.proposer.held
-        if not faults or held is None or not held.opened or group.proposer.claim is not None:
+        epoch = group.proposer.active_epoch
+        if not faults or not epoch or group.proposer.claim is not None:
             self._worse_since_ns = None
             if not faults:
-                self._tolerated = ()
-                self._switch_wait.reset()
+                self._forget_faults()
             return []
-        self._switch_wait.observe(index, now_ns)
+        self._note_recoveries(now_ns)
         if view.all_share(index) or view.fitness.is_excused(index):
             self._worse_since_ns = None
             self._tolerated = faults
@@ -496,10 +499,10 @@ class HandOver:
         if not outdone:
             view.counters["moves_no_upstream"] += 1
             fault = view.fitness.upstream(index) or unfit
-            return self._start_fault_move(heirs[0], held.epoch, fault, now_ns)
+            return self._start_fault_move(heirs[0], epoch, fault, now_ns)
         cause = "no_carrier" if unfit == view.fitness.carrier(index) else "cannot_forward"
         view.counters[f"moves_{cause}"] += 1
-        return self._start_fault_move(heirs[0], held.epoch, unfit, now_ns)
+        return self._start_fault_move(heirs[0], epoch, unfit, now_ns)
 
     def _lighter_heirs(self, now_ns: int) -> list[int]:
         """Return the peers that rank above this node by the cost of their faults, best first."""
@@ -531,12 +534,46 @@ class HandOver:
             is_new and node not in self._view.standing.out and cost.is_lighter(cost_of(blocking))
         )
 
+    def _note_recoveries(self, now_ns: int) -> None:
+        """Record the cost of each peer's faults, and the time if that cost has fallen."""
+        for node, peer in self._view.peers.items():
+            advertised = peer.burdens.get(self._group.params.index)
+            earlier = self._peer_costs.pop(node, None)
+            if advertised is None:
+                continue
+            cost = advertised[0].total
+            self._peer_costs[node] = cost
+            if earlier is not None and cost.amount < earlier.amount:
+                self._recovered_ns[node] = now_ns
+
+    def _forget_faults(self) -> None:
+        """Forget the faults of all nodes, because this one has none or does not hold the group."""
+        self._tolerated = ()
+        self._peer_costs.clear()
+        self._recovered_ns.clear()
+
     def _has_settled(self, fault: WeighedFault, target: int, now_ns: int) -> bool:
         """Return True if a fault has had time to begin on `target` too, or to end here."""
+        params = self._view.params
         since_ns = self._worse_since_ns
         assert since_ns is not None
-        ends_ns = self._switch_wait.ends_ns(fault, target, self._tolerated, since_ns)
-        return now_ns >= max(since_ns + fault.settle_ns, ends_ns)
+        if now_ns < since_ns + fault.settle_ns:
+            return False
+        cost = self._peer_costs.get(target)
+        if cost is None or not fault.segment:
+            return True
+        if self._is_new(fault):
+            may_spread = fault.dead and cost != cost_of(self._tolerated)
+            return not may_spread or now_ns >= since_ns + LOSS_BEATS * params.heartbeat_ns
+        if target not in self._recovered_ns:
+            return True
+        # A peer whose faults come and go must not prolong the wait.
+        began_ns = min(self._recovered_ns[target], since_ns)
+        return now_ns >= began_ns + params.settle_ns // RECOVERY_DIVISOR
+
+    def _is_new(self, fault: WeighedFault) -> bool:
+        """Return True if this node did not have the fault when no peer was lighter."""
+        return all(fault.identity != earlier.identity for earlier in self._tolerated)
 
     def _is_certain(self, settled: Sequence[WeighedFault], peer_cost: Cost) -> bool:
         """Return True if the settled faults alone justify a move, whatever the others turn out as.
@@ -544,9 +581,7 @@ class HandOver:
         They do if one of them is new, or if they cost more than all faults of the peer. A shared
         check therefore neither moves the group nor delays a move away from a pulled cable.
         """
-        tolerated = {fault.identity for fault in self._tolerated}
-        is_new = any(fault.identity not in tolerated for fault in settled)
-        return is_new or peer_cost.is_lighter(cost_of(settled))
+        return any(map(self._is_new, settled)) or peer_cost.is_lighter(cost_of(settled))
 
     def _start_fault_move(self, node: int, epoch: int, fault: str, now_ns: int) -> list[Effect]:
         """Start an immediate hand-over to `node` because of a local fault."""
@@ -571,24 +606,19 @@ class HandOver:
     def _watch_syncd(self, now_ns: int) -> list[Effect]:
         """Give the group to a synced peer if the local hafw-syncd has been silent too long."""
         view = self._view
-        group = self._group
-        held = group.proposer.held
-        if held is None or not held.opened or group.proposer.claim is not None:
-            self._silent_since_ns = None
-            return []
+        proposer = self._group.proposer
+        heirs = []
+        if proposer.active_epoch and proposer.claim is None and view.syncd_silent_ns(now_ns):
+            heirs = heirs_of(view, self._group.params, now_ns)
         # Only time with a successor counts. When hafw-syncd resumes, a peer can hear it before
         # this node does, and calls itself synced although it lacks the flows of the pause.
-        heirs = heirs_of(view, group.params, now_ns) if view.syncd_silent_ns(now_ns) else []
-        if not heirs:
-            self._silent_since_ns = None
+        self._syncd_timer.observe(bool(heirs), now_ns)
+        expires_ns = self._syncd_timer.expires_ns()
+        if expires_ns is None or now_ns < expires_ns:
             return []
-        if self._silent_since_ns is None:
-            self._silent_since_ns = now_ns
-        if now_ns - self._silent_since_ns < SYNCD_SILENT_MS * NS_PER_MS:
-            return []
-        self._silent_since_ns = None
+        self._syncd_timer.observe(False, now_ns)
         view.counters["moves_syncd_silent"] += 1
-        move = _Move(None, heirs[0], HandOverPhase.POSITION, now_ns, epoch=held.epoch)
+        move = _Move(None, heirs[0], HandOverPhase.POSITION, now_ns, epoch=proposer.active_epoch)
         self._move = move
         shut = self._close_announce(now_ns)
         return [shut, *self._release(move, None, now_ns)]

@@ -12,19 +12,15 @@ for a majority, the running lease of an unreachable node, or maintenance.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
 
 import msgspec
 
 from cluster.lease.events import NS_PER_MS, Effect, LeaseParams, LogEvent, ReplyMove
-from cluster.lease.handover import NOT_HELD, WAIT_MS_MAX, MoveOrigin, no_candidate
+from cluster.lease.group import GroupCore
+from cluster.lease.handover import NOT_HELD, WAIT_MS_MAX, MoveOrigin, no_candidate, not_moved
 from cluster.lease.view import NodeView
 from cluster.lease.wire import ForwardedDryRun, ForwardedMove, MoveAnswer
 from hafw.ipc.messages import MoveReply, MoveRequest
-
-if TYPE_CHECKING:
-    from cluster.lease.group import GroupCore
-
 
 HOLDER_MS = 1000
 """How long beyond one lease a move waits if the group has no holder, as during a failover."""
@@ -259,8 +255,7 @@ class MoveRouter:
     def _refuse(self, token: str, reason: str) -> list[Effect]:
         """Reply to the client that nothing moved. An empty reason answers a successful dry run."""
         self._view.counters["moves_refused"] += reason != ""
-        reply = MoveReply(moved=False, released=False, epoch=0, reason=reason)
-        return [ReplyMove(token, reply)]
+        return [ReplyMove(token, not_moved(reason))]
 
 
 def _not_won(params: LeaseParams, group: GroupCore, now_ns: int) -> str:

@@ -115,6 +115,11 @@ class Proposer:
         """True after a voter refused our era. Until that is raised, claim once per heartbeat."""
         self._was_own: dict[int, bool] = {}
 
+    @property
+    def active_epoch(self) -> int:
+        """The epoch of the held lease if the gate has opened under it, or 0."""
+        return self.held.epoch if self.held is not None and self.held.opened else 0
+
     # ---- asking -------------------------------------------------------------------------------
 
     def start(self, now_ns: int, *, unsynced: bool = False) -> list[Effect]:
@@ -133,16 +138,8 @@ class Proposer:
 
     def repeat(self, now_ns: int) -> list[Message]:
         """Return the renewal and any unanswered request, to send with the next heartbeat."""
-        messages: list[Message] = []
-        if self.held is not None:
-            messages.append(self._propose(self.held, now_ns))
-        if self.claim is not None:
-            messages.append(
-                LeasePrepare(self._group, self.claim.epoch)
-                if self.claim.phase is ClaimPhase.PREPARE
-                else self._propose(self.claim, now_ns)
-            )
-        return messages
+        claims = (self.held, self.claim)
+        return [self._request(claim, now_ns) for claim in claims if claim is not None]
 
     def resend(self, now_ns: int) -> list[Effect]:
         """Repeat the claim's request once the lease that blocked it at a voter has ended."""
@@ -173,14 +170,16 @@ class Proposer:
         return [self._view.send(0, release)]
 
     def _ask(self, claim: Claim, now_ns: int) -> list[Effect]:
-        """Send the claim's `LeasePrepare` or `Propose` to all nodes, depending on its phase."""
+        """Send the claim's request to all nodes, and count the promises if it needs any."""
+        effects: list[Effect] = [self._view.send(0, self._request(claim, now_ns))]
         if claim.phase is ClaimPhase.PREPARE:
-            effects: list[Effect] = [self._view.send(0, LeasePrepare(self._group, claim.epoch))]
-            return effects + self._count_promises(claim, now_ns)
-        return [self._view.send(0, self._propose(claim, now_ns))]
+            effects += self._count_promises(claim, now_ns)
+        return effects
 
-    def _propose(self, claim: Claim, now_ns: int) -> Propose:
-        """Create a numbered `Propose` for the claim, and record when it was sent."""
+    def _request(self, claim: Claim, now_ns: int) -> LeasePrepare | Propose:
+        """Create the request of the claim's phase. A `Propose` is numbered, and its time kept."""
+        if claim.phase is ClaimPhase.PREPARE:
+            return LeasePrepare(self._group, claim.epoch)
         request = self._view.next_request()
         lease_ns = self._view.lease_asked_ns(now_ns, opened=claim.opened)
         claim.requests[request] = PendingPropose(now_ns, lease_ns)

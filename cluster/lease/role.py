@@ -42,15 +42,15 @@ class Role:
 
     def update(self, now_ns: int) -> None:
         """Update holder and epoch from the peers' heartbeats, our acceptor and our own lease."""
-        held = self._proposer.held
+        own_epoch = self._proposer.active_epoch
         acceptor = self._acceptor
         node, epoch = self._view.active_peer(self._group, now_ns)
         if acceptor.opened and acceptor.accepted_epoch > epoch:
             node = acceptor.running_for(now_ns)
             epoch = acceptor.accepted_epoch
-        if held is not None and held.opened and held.epoch >= epoch:
+        if own_epoch and own_epoch >= epoch:
             node = self._view.params.node_id
-            epoch = held.epoch
+            epoch = own_epoch
         elif node == self._view.params.node_id:
             node = 0  # Our acceptor granted it, but the lease is already lost or released.
         if epoch > self.epoch:

@@ -69,7 +69,6 @@ class SessionTable:
         self._draw = draw
         self._known: dict[int, dict[int, _Session]] = {}
         self._proven: dict[int, int] = {}
-        self._count = 0
         self.own = draw()
         self.redrawn = 0
         self._seq = 0
@@ -121,11 +120,10 @@ class SessionTable:
         session = sessions.get(envelope.session)
         changed = session is None
         if session is None:
-            if self._count >= SESSIONS_MAX:
+            if sum(map(len, self._known.values())) >= SESSIONS_MAX:
                 self._redraw()
             session = _Session()
             self._known.setdefault(sender, {})[envelope.session] = session
-            self._count += 1
             self._heard_cache = None
         if session.retired:
             return SessionVerdict.RETIRED, False
@@ -158,4 +156,3 @@ class SessionTable:
         self._known.clear()
         self._proven.clear()
         self._heard_cache = None
-        self._count = 0

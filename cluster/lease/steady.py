@@ -154,10 +154,7 @@ class SteadyState:
         """Return when the core needs a tick unless pulses and beacons arrive, or `first_ns`."""
         if self.renewer is None or not self.rests:
             return first_ns
-        return self.beacon_deadline(min(first_ns, self.renewer.doubt_ns()))
-
-    def beacon_deadline(self, first_ns: int) -> int:
-        """Return when the next beacon is overdue, or `first_ns` if that is earlier."""
+        first_ns = min(first_ns, self.renewer.doubt_ns())
         view = self._view
         return min(first_ns, view.beacon_overdue_ns()) if view.params.gateway else first_ns
 

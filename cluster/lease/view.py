@@ -745,6 +745,11 @@ class NodeView:
                 found = peer.node_id, beat.active
         return found
 
+    def peer_counts_our_lease(self, group: int, now_ns: int) -> bool:
+        """Return True if a reachable peer's acceptor counts a lease of this node as running."""
+        beats = (peer.groups.get(group) for peer in self.alive_peers(now_ns))
+        return any(beat is not None and beat.holder == self.params.node_id for beat in beats)
+
     # ---- own syncd ----------------------------------------------------------------------------
 
     def syncd_silent_ns(self, now_ns: int) -> int:
@@ -799,7 +804,8 @@ class NodeView:
     def on_files_changed(self, now_ns: int) -> None:
         """Excuse the faults that peers may share. Call this before their new burdens are known."""
         groups = {group for peer in self.peers.values() for group in peer.burdens}
-        self.fitness.excuse(groups, now_ns)
+        faults = {group: self.fitness.identities(group) for group in groups}
+        self.fitness.settling.excuse(faults, now_ns)
 
     def settle(self, now_ns: int) -> None:
         """Advance the settling after a change of cluster.yaml, once per heartbeat."""

@@ -191,8 +191,7 @@ def _holder(view: NodeView, acceptor: Acceptor, now_ns: int) -> int:
     if acceptor.running_for(now_ns) == own:
         return own
     # This node may also hold the group without its own vote, for example if it is not a voter.
-    beats = (peer.groups.get(acceptor.group) for peer in view.alive_peers(now_ns))
-    is_granted = any(beat is not None and beat.holder == own for beat in beats)
+    is_granted = view.peer_counts_our_lease(acceptor.group, now_ns)
     return view.active_peer(acceptor.group, now_ns)[0] or (own if is_granted else 0)
 
 
@@ -227,7 +226,8 @@ class VoterChange:
         self._founding_set: VoterSet | None = None  # Set 1, once all its nodes agree to found it.
         self._era_floor = 0
         self._raise_ns = 0  # When the floor may next be raised above the granted eras.
-        self._writing = False
+        self.is_writing = False
+        """True while a write of the voters file is in progress."""
         self._retry_ns = 0
         self.idle = False
         """True if `tick` has nothing to do until a heartbeat or a request arrives."""
@@ -244,11 +244,6 @@ class VoterChange:
     def is_stable(self) -> bool:
         """True if the current set is on disk, and no other set is stored, requested or known."""
         return self._free() and self._higher is None and self.record.current == self._view.voters
-
-    @property
-    def is_writing(self) -> bool:
-        """True while a write of the voters file is in progress."""
-        return self._writing
 
     def _find_next(self) -> None:
         """Recompute the view's pending set after the stored record or the current set changed."""
@@ -350,7 +345,7 @@ class VoterChange:
             self.settles_ns = None
         self.record = record
         self._find_next()
-        self._writing = False
+        self.is_writing = False
         self.error = ""
         self.idle = False
         self._view.beat_soon = True
@@ -359,7 +354,7 @@ class VoterChange:
 
     def on_failed(self, error: str, now_ns: int) -> None:
         """Record a failed write of the voters file, and schedule a retry."""
-        self._writing = False
+        self.is_writing = False
         self.error = error
         self._retry_ns = now_ns + RETRY_MS * NS_PER_MS
         self._view.counters["voters_write_failed"] += 1
@@ -376,9 +371,9 @@ class VoterChange:
         as_wanted = (wanted is self.record or wanted == self.record) and not self.error
         rests = self.next is None and self._higher is None and self._view.voters.id > NEWCOMER
         self.idle = as_wanted and rests and self._asked is None
-        if as_wanted or self._writing or now_ns < self._retry_ns:
+        if as_wanted or self.is_writing or now_ns < self._retry_ns:
             return switched, []
-        self._writing = True
+        self.is_writing = True
         return switched, [PersistVoters(wanted)]
 
     def deadline(self) -> int | None:
@@ -404,13 +399,8 @@ class VoterChange:
 
     def _found(self) -> bool:
         """Switch a new node to voter set 1, once that is on disk. Return True if switched."""
-        view = self._view
         written = self.record.current
-        if (
-            view.voters.id > NEWCOMER
-            or self._founding_set is None
-            or written != self._founding_set
-        ):
+        if self._view.voters.id > NEWCOMER or written != self._founding_set:
             return False
         self._switch(written)
         return True
@@ -487,15 +477,10 @@ class VoterChange:
 
     def _has(self, beat: Beat, voters: VoterSet) -> bool:
         """Return True if the heartbeat's sender has stored `voters` as current or pending set."""
+        wanted = AdvertisedVoters(voters.id, voters.members)
         if beat.voters.id == voters.id:
-            return beat.voters.members == voters.members
-        next_voters = beat.next
-        return (
-            beat.voters == self._view.advertised_voters
-            and next_voters is not None
-            and next_voters.id == voters.id
-            and next_voters.members == voters.members
-        )
+            return beat.voters == wanted
+        return beat.voters == self._view.advertised_voters and beat.next == wanted
 
     def _era_reached(self, era: int) -> bool:
         """Return True if our stored era is at least `era` and above our grants. Else raise it."""

@@ -54,15 +54,15 @@ Echo = tuple[NodeId, U63, U63]
 """A node, the sequence number of its last heartbeat, and the nanoseconds since that arrived."""
 
 
-class LeaseMessageBase(
-    msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=True
-):
+class _Array(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
+    """The base of the structs that are encoded as msgpack arrays, and so cannot grow."""
+
+
+class LeaseMessageBase(_Array, frozen=True, tag=True):
     """The base of lease messages, each encoded as a msgpack array that starts with its tag."""
 
 
-class GroupBeat(
-    msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False
-):
+class GroupBeat(_Array, frozen=True):
     """The sender's state of one group, as part of a heartbeat.
 
     - `promised`: the highest epoch that its acceptor has promised.
@@ -87,9 +87,7 @@ class GroupBeat(
     damped: Annotated[list[NodeId], msgspec.Meta(max_length=62)] = []
 
 
-class AdvertisedVoters(
-    msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False
-):
+class AdvertisedVoters(_Array, frozen=True):
     """A voter set as it is sent in heartbeats, with `members` in ascending order."""
 
     id: U63
@@ -311,9 +309,7 @@ Message = (
 )
 
 
-class SessionAck(
-    msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False
-):
+class SessionAck(_Array, frozen=True):
     """A session acknowledgement: the sender has received from `session` of `node`.
 
     `mutual` is True if that session has in turn acknowledged the sender's.

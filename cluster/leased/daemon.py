@@ -765,7 +765,7 @@ class Leased:
                         self._roles.wake(group)
                 case Announce(group):
                     self._announcers[group].announce()
-                    is_burst = self._core.groups[group].is_in_announce_burst
+                    is_burst = self._core.groups[group].announces.is_in_burst
                     self._routers.send(group, self._loader.plan.senders, is_burst=is_burst)
                     self._mac_refresh.start(now_boottime_ns())
                 case LookRound():

@@ -11,6 +11,7 @@ from typing import Any
 
 from hafw.conditions import Severity
 from hafw.conditions.model import sentences
+from hafw.ipc.messages import MoveReply
 
 
 def alarms(component: Any) -> list[str]:
@@ -121,7 +122,7 @@ def on_word(group: Any, sender: int, session: int, word: Any, *, now: float) -> 
 def refuse(handover: Any, origin: Any, reason: str) -> Any:
     """Count a refused move, and return the effects that answer its requester."""
     handover._view.counters["moves_refused"] += 1
-    return handover._answer(origin, moved=False, released=False, epoch=0, reason=reason)
+    return handover._answer(origin, MoveReply(moved=False, released=False, epoch=0, reason=reason))
 
 
 def compact(log: Any) -> None:

@@ -11,7 +11,7 @@ from random import Random
 
 import pytest
 
-from cluster.lease import burden, switch_wait
+from cluster.lease import burden, handover
 from cluster.lease.burden import Burden, Comparison, Cost
 from cluster.lease.fitness import FaultScale
 from cluster.lease.handover import HandOver
@@ -210,8 +210,8 @@ MISTAKES = {
     "all_faults_count_alike": (burden, "cost_of", _one_bit),
     "equal_faults_outdo": (Comparison, "is_outdone", _ties_outdo),
     "checks_not_awaited": (HandOver, "_is_certain", lambda *_: True),
-    "failing_switch_not_awaited": (switch_wait, "LOSS_BEATS", 0),
-    "returning_switch_not_awaited": (switch_wait, "RECOVERY_DIVISOR", 10**12),
+    "failing_switch_not_awaited": (handover, "LOSS_BEATS", 0),
+    "returning_switch_not_awaited": (handover, "RECOVERY_DIVISOR", 10**12),
     "mover_ignores_faults": (mover, "_faults", lambda *_: (0, False)),
     "faults_not_compared": (NodeView, "comparison", lambda *_: None),
     "lighter_hard_faults_suffice": (Burden, "outdoes", lambda a, b: a.hard.amount < b.hard.amount),
