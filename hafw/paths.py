@@ -104,6 +104,16 @@ class NodePaths:
         return self.lib / "replaced"
 
     @property
+    def upgrade(self) -> Path:
+        """The directory with the plan, the packages and the output of an upgrade."""
+        return self.lib / "upgrade"
+
+    @property
+    def upgrade_consent(self) -> Path:
+        """The file with which the owner of a witness allows upgrades."""
+        return self.etc / "allow-upgrades"
+
+    @property
     def staged(self) -> Path:
         """The directory of policies that are staged for loading."""
         return self.run / "policy"

@@ -13,6 +13,7 @@ from hafw.cli.restart import restart
 from hafw.cli.scope import find_scope, require_root, scope_options
 from hafw.cli.show.outcome import change_options, give_result
 from hafw.cli.show.render import format_option, render
+from hafw.cli.upgrade import allow_upgrades, upgrade
 from hafw.cli.voters import voters
 from hafw.paths import NodePaths
 
@@ -21,10 +22,12 @@ TOKEN_MINUTES_MAX = 7 * 24 * 60
 
 @click.group()
 def cluster() -> None:
-    """Show members, voters and the history of moves, restart all nodes, create join tokens."""
+    """Show members, voters and past moves, restart or upgrade all nodes, create join tokens."""
 
 
+cluster.add_command(allow_upgrades)
 cluster.add_command(restart)
+cluster.add_command(upgrade)
 cluster.add_command(voters)
 
 

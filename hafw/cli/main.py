@@ -51,7 +51,7 @@ _COMMANDS: dict[str, tuple[str, str]] = {
     ),
     "timers": ("hafw.cli.timers:timers", "Show the worst-case outage after each fault."),
     "group": ("hafw.cli.group:group", "Manage groups: move, force-active, order, preempt."),
-    "cluster": ("hafw.cli.cluster:cluster", "Show members, voters and moves; restart all nodes."),
+    "cluster": ("hafw.cli.cluster:cluster", "Show members and moves; restart or upgrade nodes."),
     "node": ("hafw.cli.node:node", "Manage a node: drain, maintenance, online, add, replace."),
     "backup": ("hafw.cli.backup:backup", "Save the configuration and live lists in one file."),
     "restore": ("hafw.cli.backup:restore", "Build a cluster on bare machines from a backup."),

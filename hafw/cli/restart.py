@@ -28,8 +28,11 @@ ANSWER_S = 30.0
 REPORT_AFTER_S = 10.0
 """What a step waits for is printed only once the step has lasted this long."""
 _STEPS = {
+    "prepare": "checking the upgrade on {}",
     "drain": "draining {}",
+    "install": "installing on {}",
     "restart": "restarting {}",
+    "reboot": "rebooting {}",
     "ready": "waiting until {} is ready",
 }
 
@@ -62,7 +65,8 @@ def restart(
 
     paths = running_gateway(find_scope(node, config_file))
     roll = read_roll(paths)
-    if roll and roll.state == "running" and set(names) <= {*roll.pending, *roll.done}:
+    is_running = roll is not None and roll.state == "running" and roll.upgrade is None
+    if roll and is_running and set(names) <= {*roll.pending, *roll.done}:
         click.echo(f"a rolling restart is under way: {roll.why}", err=True)
         with changing(lambda: False):
             follow_roll(paths)
@@ -93,43 +97,70 @@ def ask_own_hafwd(paths: NodePaths, request: Request) -> dict[str, Any]:
 
 
 def read_roll(paths: NodePaths) -> Roll | None:
-    """Return the newest rolling restart that a local gateway has led since its boot, or None."""
+    """Return the newest rolling restart or upgrade that a local gateway has led, or None."""
     from hafw.node.restart.roll_file import read_roll_file
 
     return read_roll_file(paths)
 
 
 def follow_roll(paths: NodePaths) -> None:
-    """Print the progress of a local gateway's rolling restart, until that has ended.
+    """Print the progress of a local gateway's rolling restart or upgrade, until that has ended.
 
     Raises RefusedError if it fails, and StateError if hafwd does not continue it.
     """
-    from hafw.node.restart.roll_file import boot_seconds
+    from hafw.node.restart.roll import after_absence, current_node
+    from hafw.node.restart.roll_file import boot_identity, boot_seconds
 
     printed: set[str] = set()
+    begun_s = boot_seconds()
+    roll = None
     try:
         while roll := read_roll(paths):
-            lines = [f"{name} has restarted and is ready" for name in roll.done]
+            lines = _achieved(roll)
             if roll.state == "running":
+                roll = after_absence(roll, boot_identity(), now=begun_s)
                 late_s = boot_seconds() - roll.deadline
                 if late_s > ANSWER_S:
                     raise StateError(
-                        f"hafwd on {paths.node} does not continue the rolling restart at "
+                        f"hafwd on {paths.node} does not continue the {roll.title} at "
                         f"{roll.pending[0]}: see hafwctl status, and journalctl -u hafwd"
                     )
-                lines.append(_STEPS.get(roll.step, "").format(roll.pending[0]))
+                lines.append(_STEPS.get(roll.step, "").format(current_node(roll)))
+                if roll.upgrade and roll.step != "prepare" and roll.pending[0] == paths.node:
+                    lines.append("if this session ends, follow with: hafwctl cluster upgrade")
                 if roll.waiting and late_s + roll.step_s > REPORT_AFTER_S:
                     lines.append(f"waiting: {roll.waiting}")
             for line in (line for line in lines if line and line not in printed):
                 click.echo(line, err=True)
             printed.update(lines)
             give_result(restarted=list(roll.done))
+            if roll.upgrade:
+                give_result(rebooted=list(roll.upgrade.rebooted), remaining=roll.upgrade.remaining)
             if roll.error:
                 raise UnknownOutcomeError(roll.error)
             if roll.state == "done":
                 return
             time.sleep(POLL_S)
     except KeyboardInterrupt:
-        click.echo("the restart goes on; to follow it: hafwctl cluster restart", err=True)
+        command = "upgrade" if roll and roll.upgrade else "restart"
+        click.echo(f"the {command} goes on; to follow it: hafwctl cluster {command}", err=True)
         raise
     raise StateError(f"{paths.node} has no record of a rolling restart: see hafwctl status")
+
+
+def _achieved(roll: Roll) -> list[str]:
+    """Return a line for each result of a roll so far."""
+    upgrade = roll.upgrade
+    if upgrade is None:
+        return [f"{name} has restarted and is ready" for name in roll.done]
+    lines = []
+    for name, summary in upgrade.prepared.items():
+        lines.append(f"{name} has passed the check; to install: {summary}")
+    for name in roll.done:
+        action = "rebooted" if name in upgrade.rebooted else "restarted"
+        lines.append(f"{name} has {action} and is ready")
+    if roll.state == "done":
+        lines.append(f"the upgrade of {', '.join(roll.done)} is complete")
+    if roll.state != "running":
+        lines += upgrade.remaining.values()
+    return lines

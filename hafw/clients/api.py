@@ -159,6 +159,46 @@ class RestartNodes(_Request, frozen=True):
     dry_run: bool = False
 
 
+class Package(msgspec.Struct, frozen=True):
+    """A .deb file on the gateway that leads an upgrade."""
+
+    path: str
+    name: str
+    version: str = ""
+    architecture: str = ""
+    size: int = 0
+    sha256: str = ""
+
+
+class Work(msgspec.Struct, frozen=True):
+    """What an upgrade does on each node: install `packages` or the `system`'s updates."""
+
+    packages: tuple[Package, ...] = ()
+    system: bool = False
+    reboot: bool = False
+    """If True, a node reboots even if no update needs that."""
+    allow_downgrades: bool = False
+
+    @property
+    def installs(self) -> bool:
+        """True unless the nodes only reboot."""
+        return bool(self.packages or self.system)
+
+
+class UpgradeNodes(_Request, frozen=True):
+    """A request to begin an upgrade of some nodes, or of all if none is named.
+
+    The result has the ``steps`` of each node in their order, and what is ``remaining`` for the
+    nodes that are left out. The request is refused unless it includes just the `confirmed` nodes.
+    """
+
+    work: Work
+    nodes: tuple[str, ...]
+    step_s: float
+    confirmed: tuple[str, ...] = ()
+    dry_run: bool = False
+
+
 class SendTestMessage(_Request, frozen=True):
     """A request to notify one receiver, or all. The result has ``errors`` by receiver."""
 
@@ -170,6 +210,7 @@ Request = (
     | SendTestMessage
     | RunningFile
     | RestartNodes
+    | UpgradeNodes
     | Status
     | Metrics
     | PolicyShow

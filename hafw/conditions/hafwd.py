@@ -454,6 +454,12 @@ RESTART_ABANDONED = Kind(
     "went down",
     "`hafwctl cluster restart`, or to end only the drain: hafwctl node online {node}",
 )
+UPGRADE_RUNNING = Kind(
+    "upgrade_running",
+    NOTE,
+    "this gateway leads an upgrade, which has reached {peer}",
+    "to follow it, on {node}: `hafwctl cluster upgrade`",
+)
 REPAIRED = Kind("repaired", WARNING, "{text} ({age_s:.0f} s ago[, {count} times so far])")
 """hafwd has undone somebody's change. `count` is 0 after the first time."""
 WG_MISSING = Kind(

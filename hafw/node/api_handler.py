@@ -88,6 +88,9 @@ class ApiHandler:
                     step_s=step_s,
                 )  # fmt: skip
                 return {"nodes": list(roll.pending)}
+            case api.UpgradeNodes():
+                steps, remaining = await self._restarts.start_upgrade(request)
+                return {"steps": steps, "remaining": remaining}
             case api.Metrics():
                 return {"page": await self._metrics.page()}
             case api.PolicyShow():

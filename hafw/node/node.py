@@ -96,6 +96,7 @@ from hafw.node.providers.lines import ProviderLines
 from hafw.node.providers.transit import Transit
 from hafw.node.readiness import Readiness
 from hafw.node.reporter import ReportExchange
+from hafw.node.restart.machine import Machine
 from hafw.node.restart.manager import RestartManager
 from hafw.node.restart.state import StateReader
 from hafw.node.revision.leader import RevisionLeader
@@ -394,11 +395,12 @@ class Node:
     def _add_restarts(self, daemons: DaemonClients) -> RestartManager:
         """Add the component that leads rolling restarts, and restarts this node for them."""
         state = StateReader(self._config, self._config_file, self._name, self.status.full_facts)
+        machine = Machine(self._paths, self._config_file, is_witness=not self._is_gateway)
         return self.components.add(
             RestartManager(
                 self._config, self._paths, self._peers.channel, daemons.raft, state.read,
                 lambda variables: self.replace(stop_children=True, environment=variables),
-                os.environ, self.components.publish, self._log,
+                os.environ, self.components.publish, self._log, machine,
             )
         )  # fmt: skip
 

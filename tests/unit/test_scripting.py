@@ -37,6 +37,7 @@ CHANGES = {
     "policy apply", "policy confirm", "policy rollback", "policy show", "set add", "set del",
     "set refresh", "set replace", "sync resync",
     "cluster restart", "node add", "node replace", "node run-alone", "restore",
+    "cluster upgrade", "cluster allow-upgrades",
 }  # fmt: skip
 """The commands that can change something. They use `hafw.cli.show.outcome.changing`."""
 EXEMPT = {

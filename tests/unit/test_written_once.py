@@ -48,6 +48,8 @@ MAY_WRITE_IN_PLACE = {
     "hafw/accounting/files.py": "logs",
     "hafw/node/log_copier.py": "logs",
     "hafw/node/processes.py": "logs",
+    "hafw/node/restart/installer.py": "a log",
+    "hafw/node/restart/machine.py": "the chunks of a package, whose hash is checked before use",
     "hafw/web/audit.py": "a log",
     "cluster/gate/deadlines.py": "a lock",
     "hafw/node/network/setup.py": "a lock",

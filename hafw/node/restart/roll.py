@@ -4,12 +4,16 @@ One gateway leads the restart, and takes each node through these steps::
 
     check ──► drain ──► restart ──► ready ──► online ──► the next node
 
+An upgrade begins with ``prepare`` on all nodes. It has ``install`` after the drain, and ``reboot``
+in place of the restart where that is wanted or needed.
+
 `advance` compares the `Roll` with what the nodes say about themselves, and repeats its effect
 until that shows. All effects are idempotent, so the leading hafwd may end at any point, as it does
 when its own turn comes. A step that takes too long stops the whole restart.
 
 Invariant: a node is asked to restart only while it holds no group, the other voters are a majority
-without it, and all other nodes of the restart are ready.
+without it, and all other nodes of the restart are ready. An upgrade also requires that no gateway
+predicts an outage for the loss of that node.
 """
 
 from __future__ import annotations
@@ -22,13 +26,29 @@ from msgspec.structs import replace
 
 from cluster.raft.state import ClusterMember, SetMemberState, State
 from cluster.raft.state_machine import apply, find_member
+from hafw.clients.api import Package
+from hafw.node.restart.upgrade import (
+    Action,
+    Job,
+    MachineState,
+    Reboot,
+    RunJob,
+    Upgrade,
+    command_line,
+    file_name,
+    job_order,
+    packages_for,
+    way_back,
+)
 
 DRAINED_WHY = "rolling restart"
 """The reason that marks a drain as a restart's. Any other drain is an operator's, and stays."""
 STEP_S = 180.0
 """The default limit for one step, in which a gateway may load a policy and fetch all flows."""
+ABSENT_S = 60.0
+"""A leader that notices a deadline this late has not been running."""
 
-Step = Literal["check", "drain", "restart", "ready", "online"]
+Step = Literal["prepare", "check", "drain", "install", "restart", "reboot", "ready", "online"]
 
 
 class NodeState(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -51,6 +71,12 @@ class NodeState(msgspec.Struct, frozen=True, omit_defaults=True):
     """Why no other gateway could take over this node's traffic."""
     not_arrived: str = ""
     """Why the traffic of a group is not known to reach the other gateway that holds it."""
+    losses: dict[str, str] = {}
+    """Why the loss of a node would not be survived, by that node's name. Only gateways tell."""
+    awaits: str = ""
+    """The id of the upgrade whose leader this gateway has heard within the limit of one step."""
+    machine: MachineState | None = None
+    """None unless an upgrade has asked, and this node's release knows upgrades."""
 
 
 class ClusterView(msgspec.Struct, frozen=True):
@@ -80,6 +106,12 @@ class Roll(msgspec.Struct, frozen=True):
     waiting: str = ""
     """What `step` is waiting for."""
     error: str = ""
+    upgrade: Upgrade | None = None
+
+    @property
+    def title(self) -> str:
+        """What messages call this roll."""
+        return "upgrade" if self.upgrade else "rolling restart"
 
     @property
     def state(self) -> Literal["running", "done", "failed"]:
@@ -93,7 +125,22 @@ class RestartNode(msgspec.Struct, frozen=True):
     name: str
 
 
-Effect = SetMemberState | RestartNode
+class SendPackage(msgspec.Struct, frozen=True):
+    """The effect of sending a node more of a package, from `offset` on."""
+
+    name: str
+    package: Package
+    offset: int
+
+
+class GiveOrder(msgspec.Struct, frozen=True):
+    """The effect of having a node start a job or reboot."""
+
+    name: str
+    order: RunJob | Reboot
+
+
+Effect = SetMemberState | RestartNode | SendPackage | GiveOrder
 
 
 def restart_order(names: Collection[str], view: ClusterView) -> tuple[str, ...]:
@@ -130,11 +177,13 @@ def start_problem(roll: Roll, view: ClusterView) -> str:
 def advance(roll: Roll, view: ClusterView, *, now: float) -> tuple[Roll, Effect | None]:
     """Take every step that the view allows. Store the new roll before carrying out the effect."""
     while roll.state == "running":
+        if failure := _upgrade_failure(roll, view):
+            return stopped(roll, view, failure), None
         waiting, effect = _waits_for(roll, view)
         if waiting:
-            yields = roll.step == "check" and not roll.done and _other_leader(roll, view)
-            if now >= roll.deadline or yields:
-                return replace(roll, waiting="", error=_failure(roll, view, waiting)), None
+            is_first = roll.step in ("prepare", "check") and not roll.done
+            if now >= roll.deadline or (is_first and _other_leader(roll, view)):
+                return stopped(roll, view, waiting), None
             return replace(roll, waiting=waiting), effect
         roll = replace(_next_step(roll, view), deadline=now + roll.step_s, waiting="")
         if roll.step == "check":
@@ -142,29 +191,54 @@ def advance(roll: Roll, view: ClusterView, *, now: float) -> tuple[Roll, Effect 
     return roll, None
 
 
+def stopped(roll: Roll, view: ClusterView, reason: str) -> Roll:
+    """Return the roll after it has failed for a reason."""
+    return replace(roll, waiting="", error=_failure(roll, view, reason))
+
+
+def after_absence(roll: Roll, boot: str, *, now: float) -> Roll:
+    """Return a running roll as its leader takes it up, which may have booted or been stopped."""
+    if roll.upgrade is None:
+        return roll
+    if roll.upgrade.leader_boot == boot and now < roll.deadline + ABSENT_S:
+        return roll
+    # If only its own return is left, the leader can do no harm however late it is.
+    is_last = roll.pending == (roll.leader,) and roll.step in ("reboot", "ready", "online")
+    upgrade = replace(roll.upgrade, leader_boot=boot, is_resuming=not is_last)
+    return replace(roll, upgrade=upgrade, deadline=now + roll.step_s)
+
+
+def current_node(roll: Roll) -> str:
+    """Return the node that the step of a running roll is about."""
+    if roll.upgrade and roll.step == "prepare":
+        return next(name for name in roll.pending if name not in roll.upgrade.prepared)
+    return roll.pending[0]
+
+
 def _waits_for(roll: Roll, view: ClusterView) -> tuple[str, Effect | None]:
     """Return what the current step still waits for, or "", and the effect that brings it about."""
-    name = roll.pending[0]
+    if roll.upgrade and roll.upgrade.is_resuming:
+        if _is_awaited(roll, view):
+            return "", None
+        return f"{roll.leader} was away, and no other gateway says that it may go on", None
+    name = current_node(roll)
     state = view.nodes.get(name)
     member = find_member(view.raft, name) if view.raft else None
     if roll.step == "check":
         return _obstacle(roll, view), None
+    if state is None and roll.step == "reboot":
+        return f"{name} has not come back from its reboot", None
     if state is None:
         return f"{name} does not answer", None
     match roll.step:
+        case "prepare" | "install" | "reboot":
+            return _waits_for_machine(roll, view, name)
         case "drain" | "restart":
             if state.restarted_for == roll.id:
                 return "", None
-            if obstacle := _obstacle(roll, view):
-                return obstacle, None
-            if _is_online_gateway(member):
-                return f"{name} is not drained", SetMemberState(name, "draining", DRAINED_WHY)
-            if state.not_drained:
-                return f"{name} is not drained: {state.not_drained}", None
-            if state.not_arrived and is_drained_by_roll(member):
-                return state.not_arrived, None
-            if roll.step == "drain":
-                return "", None
+            waiting, effect = _waits_for_drain(roll, view)
+            if waiting or roll.step == "drain":
+                return waiting, effect
             return f"{name} has not restarted", RestartNode(name)
         case "ready":
             new = (text for key, text in state.failures.items() if key not in roll.known)
@@ -178,13 +252,110 @@ def _waits_for(roll: Roll, view: ClusterView) -> tuple[str, Effect | None]:
             assert_never(roll.step)
 
 
+def _waits_for_drain(roll: Roll, view: ClusterView) -> tuple[str, Effect | None]:
+    """Return why the current node, which answers, is not safely out of service, or ""."""
+    name = roll.pending[0]
+    state = view.nodes[name]
+    member = find_member(view.raft, name) if view.raft else None
+    if obstacle := _obstacle(roll, view):
+        return obstacle, None
+    if _is_online_gateway(member):
+        return f"{name} is not drained", SetMemberState(name, "draining", DRAINED_WHY)
+    if state.not_drained:
+        return f"{name} is not drained: {state.not_drained}", None
+    if state.not_arrived and is_drained_by_roll(member):
+        return state.not_arrived, None
+    return "", None
+
+
+def _waits_for_machine(roll: Roll, view: ClusterView, name: str) -> tuple[str, Effect | None]:
+    """Do the work of `_waits_for` in the steps that only an upgrade has."""
+    assert roll.upgrade is not None
+    work = roll.upgrade.work
+    machine = view.nodes[name].machine
+    if machine is None:
+        return f"the version of hafw on {name} does not know upgrades", None
+    if roll.step == "reboot" and machine.boot != roll.upgrade.node_boot:
+        return "", None
+    if job := _own_job(roll, machine):
+        return "" if job.is_done else f"apt or the check still runs on {name}", None
+    if machine.is_busy:
+        return f"a job of an earlier upgrade still runs on {name}", None
+    if roll.step == "prepare":
+        for package in packages_for(work, machine):
+            offset = machine.received.get(file_name(roll.id, package.sha256), 0)
+            if not 0 <= offset < package.size:
+                continue
+            return f"{name} has not received {package.name}", SendPackage(name, package, offset)
+    else:
+        waiting, effect = _waits_for_drain(roll, view)
+        if waiting:
+            return waiting, effect
+    if roll.step == "reboot":
+        return f"{name} has not rebooted", GiveOrder(name, Reboot(machine.boot))
+    action: Action = "prepare" if roll.step == "prepare" else "install"
+    order = job_order(roll.id, action, work, machine)
+    return f"{name} has not begun to {action} the upgrade", GiveOrder(name, order)
+
+
+def _own_job(roll: Roll, machine: MachineState | None) -> Job | None:
+    """Return a machine's job if it belongs to the roll's current step."""
+    job = machine.job if machine else None
+    return job if job and (job.roll, job.action) == (roll.id, roll.step) else None
+
+
+def _upgrade_failure(roll: Roll, view: ClusterView) -> str:
+    """Return a failure of an upgrade that no waiting can repair, or ""."""
+    if roll.upgrade and roll.upgrade.is_resuming and view.raft and not _is_awaited(roll, view):
+        gateways = {member.name for member in view.raft.members if member.role == "gateway"}
+        if gateways <= view.nodes.keys():
+            return f"{roll.leader}, which leads it, was away for too long"
+    name = current_node(roll)
+    job = _own_job(roll, view.nodes.get(name, NodeState()).machine)
+    if job and job.error:
+        what = "check" if job.action == "prepare" else "installation"
+        return f"the {what} on {name} has failed: {job.error}"
+    return ""
+
+
+def _is_awaited(roll: Roll, view: ClusterView) -> bool:
+    """Return True if another gateway has heard the leader recently. Clocks may jump at a boot."""
+    others = (state for name, state in view.nodes.items() if name != roll.leader)
+    return any(state.awaits == roll.id for state in others)
+
+
+def _next_upgrade_step(roll: Roll, upgrade: Upgrade, view: ClusterView) -> Roll | None:
+    """Do the work of `_next_step` where an upgrade differs from a restart; else return None."""
+    if upgrade.is_resuming:
+        return replace(roll, upgrade=replace(upgrade, is_resuming=False))
+    name = current_node(roll)
+    machine = view.nodes[name].machine or MachineState()
+    if roll.step == "prepare":
+        assert machine.job is not None
+        prepared = upgrade.prepared | {name: machine.job.summary}
+        step: Step = "check" if len(prepared) == len(roll.pending) else "prepare"
+        return replace(roll, step=step, upgrade=replace(upgrade, prepared=prepared))
+    if roll.step == "drain" and upgrade.work.installs:
+        return replace(roll, step="install")
+    if roll.step in ("drain", "install") and (upgrade.work.reboot or machine.needs_reboot):
+        return replace(roll, step="reboot", upgrade=replace(upgrade, node_boot=machine.boot))
+    if roll.step == "reboot":
+        rebooted = (*upgrade.rebooted, name)
+        return replace(roll, step="ready", upgrade=replace(upgrade, rebooted=rebooted))
+    return None
+
+
 def _next_step(roll: Roll, view: ClusterView) -> Roll:
     """Return the roll after its current step is complete."""
+    if roll.upgrade and (upgraded := _next_upgrade_step(roll, roll.upgrade, view)):
+        return upgraded
     name, *later = roll.pending
     match roll.step:
+        case "prepare" | "reboot":
+            raise AssertionError(f"only an upgrade has the step {roll.step}")
         case "check":
             return replace(roll, step="drain", known=tuple(view.nodes[name].failures))
-        case "drain":
+        case "drain" | "install":
             return replace(roll, step="restart")
         case "restart":
             return replace(roll, step="ready")
@@ -201,7 +372,7 @@ def _obstacle(roll: Roll, view: ClusterView) -> str:
     """Return why the next node must not be taken out of service now, or ""."""
     name, *later = roll.pending
     if other := _other_leader(roll, view):
-        return f"{other} is leading another rolling restart"
+        return f"{other} is leading another rolling restart or upgrade"
     for participant in (*roll.pending, *roll.done):
         if participant not in view.nodes:
             return (
@@ -215,7 +386,20 @@ def _obstacle(roll: Roll, view: ClusterView) -> str:
             return f"{participant} is not ready: {view.nodes[participant].not_ready}"
     state = view.nodes[name]
     problem = state.cannot_start or state.needed or _drain_refusal(view.raft, name, state)
+    if roll.upgrade and not problem:
+        problem = _upgrade_obstacle(name, view)
     return problem and f"{name} cannot be restarted: {problem}"
+
+
+def _upgrade_obstacle(name: str, view: ClusterView) -> str:
+    """Return why a node must not be away for as long as an upgrade takes, or ""."""
+    for state in view.nodes.values():
+        if name in state.losses:
+            return state.losses[name]
+    machine = view.nodes[name].machine
+    if machine and machine.is_on_trial:
+        return "a reboot would undo the revision that is on trial: hafwctl config confirm"
+    return ""
 
 
 def _other_leader(roll: Roll, view: ClusterView) -> str:
@@ -247,13 +431,20 @@ def is_drained_by_roll(member: ClusterMember | None) -> bool:
 def _failure(roll: Roll, view: ClusterView, waiting: str) -> str:
     """Say why a rolling restart has stopped, and in which state it leaves the nodes."""
     name, *later = roll.pending
-    untouched = later if roll.step in ("restart", "ready", "online") else roll.pending
-    parts = [f"the rolling restart has stopped: {waiting}"]
+    is_touched = roll.step not in ("prepare", "check", "drain")
+    untouched = later if is_touched else roll.pending
+    parts = [f"the {roll.title} has stopped: {waiting}"]
     if untouched:
-        parts.append(f"Not restarted: {', '.join(untouched)}")
+        parts.append(f"Not {'changed' if roll.upgrade else 'restarted'}: {', '.join(untouched)}")
     if view.raft and is_drained_by_roll(find_member(view.raft, name)):
         parts.append(
             f"{name} stays drained until the next restart, or: hafwctl node online {name}"
         )
-    parts.append(f"After a repair, go on with: hafwctl cluster restart {' '.join(roll.pending)}")
-    return ". ".join(parts)
+    if roll.upgrade is None:
+        command = f"hafwctl cluster restart {' '.join(roll.pending)}"
+        return ". ".join([*parts, f"After a repair, go on with: {command}"])
+    work = roll.upgrade.work
+    parts.append(f"After a repair, go on with: {command_line(work, roll.pending)}")
+    if back := way_back(work, (*roll.done, name) if is_touched else roll.done):
+        parts.append(back)
+    return "\n".join(parts)

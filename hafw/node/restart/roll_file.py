@@ -1,16 +1,20 @@
-"""The file in /run in which a gateway keeps the rolling restart that it leads. Shell.
+"""The file in which a gateway keeps the rolling restart or upgrade that it leads. Shell.
 
-The file outlasts hafwd, but not a boot: nodes must not restart because of a command of long ago.
+A restart's file is in /run. It outlasts hafwd, but not a boot: nodes must not restart because of a
+command of long ago. An upgrade reboots its leader, so its file is on the disk (ADR 0097).
 """
 
 from __future__ import annotations
 
 import time
 from contextlib import suppress
+from functools import cache
+from pathlib import Path
 
 import msgspec
 
 from hafw.durable import write_atomically
+from hafw.errors import StateError
 from hafw.node.restart.roll import Roll
 from hafw.paths import NodePaths
 
@@ -22,13 +26,35 @@ def boot_seconds() -> float:
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
+@cache
+def boot_identity() -> str:
+    """Return a text that changes with each boot, also with that of a container."""
+    identity = ""
+    with suppress(OSError):
+        identity = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+        fields = Path("/proc/1/stat").read_text().rpartition(")")[2].split()
+        identity += f"-{fields[19]}"  # The start time of process 1, see proc_pid_stat(5).
+    return identity
+
+
 def read_roll_file(paths: NodePaths) -> Roll | None:
-    """Return the stored rolling restart, or None if there is none or its file is damaged."""
+    """Return the newest stored roll, or None if there is none or its file is damaged."""
+    file = paths.run / FILE_NAME
     with suppress(OSError, ValueError, msgspec.MsgspecError):
-        return msgspec.json.decode((paths.run / FILE_NAME).read_bytes(), type=Roll)
+        if not file.exists():
+            file = paths.upgrade / FILE_NAME
+        return msgspec.json.decode(file.read_bytes(), type=Roll)
     return None
 
 
 def write_roll_file(paths: NodePaths, roll: Roll) -> None:
-    """Store a rolling restart. Raises StateError."""
-    write_atomically(paths.run / FILE_NAME, msgspec.json.encode(roll), mode=0o600)
+    """Store a roll. Raises StateError."""
+    if roll.upgrade is None:
+        write_atomically(paths.run / FILE_NAME, msgspec.json.encode(roll), mode=0o600)
+        return
+    try:
+        paths.upgrade.mkdir(mode=0o700, parents=True, exist_ok=True)
+        (paths.run / FILE_NAME).unlink(missing_ok=True)
+    except OSError as error:
+        raise StateError(f"cannot write {error.filename}: {error.strerror}") from None
+    write_atomically(paths.upgrade / FILE_NAME, msgspec.json.encode(roll), mode=0o600)

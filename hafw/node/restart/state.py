@@ -27,7 +27,7 @@ from hafw.policy.store.cluster_text import (
 )
 from hafw.status.attraction import attraction_states, why_not_arrived
 from hafw.status.condition_rows import condition_of
-from hafw.status.departure import drain_refusal
+from hafw.status.departure import drain_refusal, why_still_needed
 from hafw.status.document import merge
 from hafw.status.facts import NodeFacts
 from hafw.status.flood import lag_warnings
@@ -105,7 +105,14 @@ def node_state(config: ClusterConfig, node: str, status: StatusDocument) -> Node
         not_drained=f"it holds {', '.join(held)}" if held else _why_not_drained(node, status),
         not_ready=_why_not_ready(node, status),
         failures=_failures(status),
+        losses=_losses(config, status) if config.nodes[node].role == "gateway" else {},
     )
+
+
+def _losses(config: ClusterConfig, status: StatusDocument) -> dict[str, str]:
+    """Return why the loss of a node would not be survived, for each node of which that is true."""
+    reasons = {name: why_still_needed(config, status, name, ()) for name in config.nodes}
+    return {name: reason for name, reason in reasons.items() if reason}
 
 
 def _without_differences(status: StatusDocument) -> StatusDocument:

@@ -311,13 +311,16 @@ def state_of(tmp_path, monkeypatch):
 
 
 def test_a_healthy_backup_has_no_reason_against_a_restart_and_the_holder_one(state_of):
-    assert state_of(1, 2, 9) == NodeState()
+    backup = state_of(1, 2, 9)
+    assert backup == NodeState(losses=backup.losses)
+    assert "gw1" not in backup.losses
     holder = state_of(1, 2, 9, active=True)
     assert (holder.groups, bool(holder.not_drained)) == (1, True)
 
 
 def test_a_vote_is_needed_unless_the_others_are_a_majority_or_two_nodes_run_alone(state_of):
     assert state_of(1, 2, 9, silent=[IDS["wit"]]).needed
+    assert "gw1" in state_of(1, 2, 9, silent=[IDS["wit"]]).losses
     assert state_of(1, 2).needed
     two_node = CONFIG.model_copy(update={"quorum": "two-node"})
     assert not state_of(1, 2, config=two_node).needed

@@ -1,0 +1,196 @@
+"""The job that checks or installs an upgrade with apt, in the unit hafw-upgrade. Shell.
+
+It runs outside of hafwd, whose sandbox does not suit dpkg and which hafw's package replaces. It
+imports all modules at its start, because it may replace their files.
+
+``prepare`` downloads what is needed and changes nothing else. The postinst of hafw's package
+starts the new hafwd, so the new version checks the configuration before that, from an unpacked
+copy. The commands' output may quote secrets, and stays in a file on this machine.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+import shutil
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from hafw.durable import write_atomically
+from hafw.errors import HafwError, StateError
+from hafw.human import first_few
+from hafw.node.restart.upgrade import Job, RunJob, file_name
+from hafw.paths import NodePaths
+from hafw.policy.store.cluster_text import starting_text, text_or_nothing
+from hafw.process.runner import ProcessResult, ProcessSpec, run_process
+
+JOB_FILE = "job.json"
+ORDER_FILE = "order.json"
+LOG_FILE = "output.log"
+COMMAND_S_MAX = 24 * 3600.0
+"""An interrupted dpkg leaves a broken system, so only the leader gives up on a slow command."""
+_APT = (
+    "apt-get", "--yes", "--quiet", "--no-remove",
+    "-o", "DPkg::Lock::Timeout=120",
+    "-o", "Dpkg::Use-Pty=0",
+    "-o", "Dpkg::Options::=--force-confdef",
+    "-o", "Dpkg::Options::=--force-confold",
+)  # fmt: skip
+_ENVIRONMENT = {
+    "LC_ALL": "C.UTF-8",
+    "DEBIAN_FRONTEND": "noninteractive",
+    "APT_LISTCHANGES_FRONTEND": "none",
+    "NEEDRESTART_SUSPEND": "1",  # It would restart hafwd behind the leader's back.
+}
+_SIMULATED_INSTALL = re.compile(r"^Inst (\S+) (?:\[\S+\] )?\((\S+) ", re.MULTILINE)
+
+
+class Installer:
+    """One job on this node. Its methods raise StateError with a text that other nodes may see."""
+
+    def __init__(self, paths: NodePaths, config_file: Path, order: RunJob) -> None:
+        self._paths = paths
+        self._config_file = config_file
+        self._order = order
+        self._log = paths.upgrade / LOG_FILE
+        self._scratch = paths.upgrade / "scratch"
+        self._checked = paths.upgrade / "checked-version"
+        self._files = {
+            digest: paths.upgrade / file_name(order.roll, digest) for digest in order.packages
+        }
+
+    def run(self) -> Job:
+        """Carry out the order, and return the result."""
+        order = self._order
+        try:
+            self._verify_files()
+            summary = self._prepare() if order.action == "prepare" else self._install()
+            job = Job(order.roll, order.action, is_done=True, summary=summary)
+        except (HafwError, OSError) as error:
+            job = Job(order.roll, order.action, error=str(error))
+        shutil.rmtree(self._scratch, ignore_errors=True)
+        if job.error or order.action == "install":
+            for file in self._files.values():
+                file.unlink(missing_ok=True)
+        return job
+
+    def _verify_files(self) -> None:
+        """Check that the packages are those that the operator has given."""
+        for digest, file in self._files.items():
+            with file.open("rb") as stream:
+                if hashlib.file_digest(stream, "sha256").hexdigest() != digest:
+                    raise StateError("a package has changed since the upgrade began")
+
+    def _prepare(self) -> str:
+        """Download and check the upgrade, and return what it would install."""
+        self._log.unlink(missing_ok=True)
+        self._checked.unlink(missing_ok=True)
+        if self._run("systemctl", "is-enabled", "hafwd").error:
+            raise StateError("hafwd would not start after a reboot; there: systemctl enable hafwd")
+        if not (self._files or self._order.system):
+            return "nothing"
+        if self._order.system:
+            self._apt("update", "--error-on=any")
+        pending = self._pending()
+        self._apt(*self._request(), "--download-only")
+        if "hafw" in pending:
+            self._check_with(pending["hafw"])
+            write_atomically(self._checked, pending["hafw"].encode(), mode=0o600)
+        return first_few([f"{name} {version}" for name, version in pending.items()]) or "nothing"
+
+    def _install(self) -> str:
+        """Install what `_prepare` has checked."""
+        version = self._pending().get("hafw")
+        if version and version != text_or_nothing(self._checked):
+            raise StateError(f"hafw {version} has appeared since the check")
+        self._apt(*self._request())
+        return ""
+
+    def _request(self) -> list[str]:
+        """Return the arguments of apt-get for the order. A new kernel is a new package."""
+        if self._order.system:
+            words = ["upgrade", "--with-new-pkgs"]
+        else:
+            words = ["install", *map(str, self._files.values())]
+        if self._order.allow_downgrades:
+            words.append("--allow-downgrades")
+        return words
+
+    def _pending(self) -> dict[str, str]:
+        """Return the version of each package that apt would install."""
+        return dict(_SIMULATED_INSTALL.findall(self._apt(*self._request(), "--simulate")))
+
+    def _check_with(self, version: str) -> None:
+        """Have a version of hafw that is not installed yet check this node's configuration."""
+        shutil.rmtree(self._scratch, ignore_errors=True)
+        self._scratch.mkdir()
+        root = self._scratch / "root"
+        if error := self._run("dpkg-deb", "--extract", self._hafw_file(version), root).error:
+            raise StateError(f"hafw {version} cannot be unpacked: {error}")
+        programs = root / "usr/lib/hafw/bin"
+        hafwctl = (programs / "python3", programs / "hafwctl")
+        if self._run(*hafwctl, "cluster", "upgrade", "--help").error:
+            raise StateError(
+                f"hafw {version} does not run there, or is too old to finish an upgrade: "
+                f"install it by hand ({self._log} there has the details)"
+            )
+        for file in self._cluster_files():
+            if self._run(*hafwctl, "check", file).error:
+                raise StateError(
+                    f"hafw {version} refuses the configuration ({self._log} there has the errors)"
+                )
+
+    def _hafw_file(self, version: str) -> Path:
+        """Return hafw's package: one of the given files, or else a download."""
+        for file in self._files.values():
+            if self._run("dpkg-deb", "--field", file, "Package").text.strip() == "hafw":
+                return file
+        self._apt("download", f"hafw={version}", directory=self._scratch)
+        for file in self._scratch.glob("*.deb"):
+            return file
+        raise StateError(f"apt has not downloaded hafw {version}")
+
+    def _cluster_files(self) -> list[Path]:
+        """Return cluster.yaml, and a copy of the revision if hafwd would start with that."""
+        files = [self._config_file] if self._config_file.exists() else []
+        text = starting_text(self._paths, self._config_file, cold=True)
+        if text != text_or_nothing(self._config_file):
+            files.append(self._scratch / "cluster.yaml")
+            write_atomically(files[-1], text.encode(), mode=0o600)
+        return files
+
+    def _apt(self, *words: str, directory: Path | None = None) -> str:
+        """Run apt-get, and return its output."""
+        result = self._run(*_APT, *words, directory=directory)
+        if result.error:
+            errors = re.findall(r"^E: (.+)", result.error_output, re.MULTILINE)
+            reason = errors[0].rstrip(".") if errors else result.error
+            raise StateError(f"apt-get: {reason} ({self._log} there has its output)")
+        return result.text
+
+    def _run(self, *words: str | Path, directory: Path | None = None) -> ProcessResult:
+        """Run a command, and append its output to the log."""
+        argv = [str(word) for word in words]
+        environment = {**os.environ, **_ENVIRONMENT, "HAFW_NODE": self._paths.node}
+        spec = ProcessSpec(argv, COMMAND_S_MAX, b"", environment, str(directory or "/"))
+        result = run_process(spec)
+        with suppress(OSError), self._log.open("ab") as log:
+            log.write(f"# {' '.join(argv)}\n".encode() + result.stdout + result.stderr)
+        return result
+
+
+def main() -> None:
+    """Carry out the stored order of the node that the arguments name, and store the result."""
+    node, config_file = sys.argv[1:]
+    paths = NodePaths(node)
+    order = msgspec.json.decode((paths.upgrade / ORDER_FILE).read_bytes(), type=RunJob)
+    job = Installer(paths, Path(config_file), order).run()
+    write_atomically(paths.upgrade / JOB_FILE, msgspec.json.encode(job), mode=0o600)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,276 @@
+"""Test `hafwctl cluster upgrade` with the Debian package, on lab hosts that systemd has booted."""
+
+import hashlib
+import json
+import os
+import re
+import shutil
+import subprocess
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+
+import pytest
+
+from tests.packaging.conftest import built, deb, wheel  # noqa: F401
+from tests.support.booted_lab import booted_lab
+from tests.support.busy_connections import connections
+from tests.support.own_lab import FOLDER
+from tests.support.waiting import wait_for
+
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.long,
+    pytest.mark.online,
+    pytest.mark.alone,
+    pytest.mark.timeout(1800),
+]
+NODES = ("gw1", "gw2", "wit")
+UPGRADE_S = 600
+ONLY_OWN_MIRROR = """
+rm -rf /var/lib/apt/lists/*_* /var/lib/man-db/auto-update /etc/apt/sources.list.d/*
+rm -f /usr/sbin/policy-rc.d /run/reboot-required
+mkdir /mirror
+echo 'deb [trusted=yes] copy:/mirror ./' >/etc/apt/sources.list
+"""
+JOURNAL_OF_ALL_BOOTS = """
+mkdir /var/log/journal
+systemctl add-wants sysinit.target systemd-journal-flush.service
+"""
+LEASED_PID = "pgrep -f 'hafw-[l]eased|cluster[.]leased'"
+STRICT_HAFWCTL = 'import sys\nsys.exit(sys.argv[1] == "check")\n'
+
+
+def pack(tree, file):
+    subprocess.run(["dpkg-deb", "-Zzstd", "-z1", "--build", tree, file], check=True)
+    shutil.rmtree(tree)
+    return file
+
+
+def later_hafw(package, folder, version):
+    """Return a copy of hafw's package that has another version, for dpkg and for `status`."""
+    tree = folder / "tree"
+    subprocess.run(["dpkg-deb", "--raw-extract", package, tree], check=True)
+    (metadata,) = tree.glob("usr/lib/hafw/lib/*/site-packages/hafw-*.dist-info/METADATA")
+    for file in (metadata, tree / "DEBIAN/control"):
+        text = re.sub(r"(?m)^Version: .*", f"Version: {version}", file.read_text(), count=1)
+        file.write_text(text)
+    return pack(tree, folder / f"hafw-{version}.deb")
+
+
+def small_package(folder, name, version, files):
+    """Return a package with these executable files."""
+    tree = folder / "tree"
+    control = (
+        f"Package: {name}\nVersion: {version}\nArchitecture: all\n"
+        "Maintainer: test <test@hafw.invalid>\nDescription: test\n"
+    )
+    for path, text in {"DEBIAN/control": control, **files}.items():
+        (tree / path).parent.mkdir(parents=True, exist_ok=True)
+        (tree / path).write_text(text)
+        (tree / path).chmod(0o755)
+    return pack(tree, folder / f"{name}-{version}.deb")
+
+
+def copy_to(host, file, directory="/root"):
+    shutil.copy(file, f"/proc/{host.pid}/root{directory}")
+    return f"{directory}/{file.name}"
+
+
+def publish(host, files):
+    """Make packages the pending updates of a host."""
+    index = ""
+    for file in files:
+        copy_to(host, file, "/mirror")
+        content = file.read_bytes()
+        index += subprocess.check_output(["dpkg-deb", "--field", file], text=True)
+        index += f"Filename: ./{file.name}\nSize: {len(content)}\n"
+        index += f"SHA256: {hashlib.sha256(content).hexdigest()}\n\n"
+    host.run(f"cat >/mirror/Packages <<'END'\n{index}END")
+
+
+def document(output):
+    """Return the JSON object among a command's messages."""
+    return json.JSONDecoder().raw_decode(output, re.search(r"(?m)^\{", output).start())[0]
+
+
+class Cluster:
+    """The three booted nodes, with a power supply that starts a host again after its reboot."""
+
+    def __init__(self, site):
+        self.site = site
+        self.hosts = {name: site.hosts[name] for name in NODES}
+        self.boots = []
+        self.broken = set()
+        """The hosts that hang at the end of their shutdown, with their ports up."""
+        self._mounts = {}
+
+    def boot(self, host):
+        """Boot a host, and keep its pinned gates beyond its last process, as a kernel does."""
+        host.boot()
+        self._mounts[host.name] = os.open(f"/proc/{host.pid}/ns/mnt", os.O_RDONLY)
+
+    def close(self):
+        for mounts in self._mounts.values():
+            os.close(mounts)
+
+    def start_again(self):
+        off = [host for host in self.hosts.values() if not host.is_on]
+        assert len(off) <= 1
+        for host in off:
+            if host.name not in self.broken:
+                self.site.lab.power_off(host.name)  # The network namespace outlasts the host.
+                os.close(self._mounts.pop(host.name))
+                self.boot(host)
+                self.boots.append(host.name)
+
+    def roles(self):
+        """Return the ACTIVE gateway and the BACKUP."""
+        status = document(self.hosts["gw1"].tried("hafwctl status --json").stdout)
+        (holder,) = {row["holder"] for row in status["groups"]}
+        return self.hosts[holder], self.hosts["gw2" if holder == "gw1" else "gw1"]
+
+    def upgrade(self, leader, arguments):
+        """Begin an upgrade and end the command, as a lost session does. Return the result."""
+        self.boots.clear()
+        leader.run(
+            f"hafwctl cluster upgrade --yes {arguments} >/root/plan 2>&1 &\n"
+            "while kill -0 $! && ! grep -q '^checking' /root/plan; do sleep 0.2; done\n"
+            "kill -HUP $! || { cat /root/plan; false; }"
+        )
+        file = leader.disk / f"upper/var/lib/hafw/{leader.name}/upgrade/restart.json"
+
+        def has_ended():
+            self.start_again()
+            time.sleep(0.2)
+            roll = json.loads(file.read_text())
+            return roll["error"] or not roll["pending"]
+
+        wait_for(lambda: f"the upgrade ends: {file.read_text()}", has_ended, UPGRADE_S)
+        shown = leader.tried("cat /root/plan; hafwctl cluster upgrade --json")
+        print(shown.stdout)  # noqa: T201
+        result = document(shown.stdout)
+        assert shown.returncode == int("error" in result)
+        return result
+
+    def each(self, script):
+        with ThreadPoolExecutor() as pool:
+            return list(pool.map(lambda host: host.run(script).strip(), self.hosts.values()))
+
+    def versions(self):
+        """Return the version that each node's hafwd runs."""
+        status = document(self.hosts["gw1"].tried("hafwctl status --json").stdout)
+        return {row["of"]: row["release"] for row in status["reports"]}
+
+
+def states(gateway):
+    rows = json.loads(gateway.run("hafwctl cluster members --json"))
+    return {row["member"]: row["state"] for row in rows}
+
+
+def agree_on_the_witness(cluster, package):
+    gw1, _, wit = cluster.hosts.values()
+    refused = wit.tried("hafwctl cluster upgrade --reboot --yes")
+    assert refused.returncode == 1
+    assert "run this on a gateway" in refused.stdout
+    plan = document(gw1.run(f"hafwctl cluster upgrade {copy_to(gw1, package)} --dry-run --json"))
+    assert sorted(plan["nodes"]) == ["gw1", "gw2"]
+    wit.run("test ! -e /var/lib/hafw/wit/upgrade")
+    wit.run(re.search(r"hafwctl cluster allow-upgrades \w+", plan["remaining"]["wit"])[0])
+
+
+def stop_for_a_refused_configuration(cluster, folder):
+    files = {
+        "usr/lib/hafw/bin/python3": '#!/bin/sh\nexec /usr/bin/python3 "$@"\n',
+        "usr/lib/hafw/bin/hafwctl": STRICT_HAFWCTL,
+    }
+    active, _ = cluster.roles()
+    before = cluster.each("dpkg-query -W hafw; systemctl show -p MainPID hafwd")
+    package = small_package(folder, "hafw", "90", files)
+    result = cluster.upgrade(active, copy_to(active, package))
+    assert "hafw 90 refuses the configuration" in result["error"]
+    assert cluster.each("dpkg-query -W hafw; systemctl show -p MainPID hafwd") == before
+    assert set(states(active).values()) == {"online"}
+
+
+def upgrade_and_reboot(cluster, package):
+    active, backup = cluster.roles()
+    # The leader reboots first, and so must take the upgrade up again.
+    result = cluster.upgrade(backup, f"{copy_to(backup, package)} --reboot")
+    assert "error" not in result
+    assert result["rebooted"] == cluster.boots == [backup.name, active.name, "wit"]
+    cluster.site.wait_healthy()
+    assert cluster.versions() == dict.fromkeys(NODES, "91")
+    assert cluster.each("find /var/lib/hafw -name '*.deb'") == [""] * 3
+
+
+def stop_for_a_package_that_does_not_install(cluster, folder):
+    package = small_package(folder, "sample", "1", {"DEBIAN/postinst": "#!/bin/sh\nexit 1\n"})
+    active, backup = cluster.roles()
+    daemons = cluster.each(LEASED_PID)
+    result = cluster.upgrade(active, f"{copy_to(active, package)} --reboot")
+    assert f"the installation on {backup.name} has failed" in result["error"]
+    assert (result["restarted"], cluster.boots) == ([], [])
+    assert cluster.each(LEASED_PID) == daemons
+    assert states(active) == {active.name: "online", backup.name: "draining", "wit": "online"}
+    for host in (active, cluster.hosts["wit"]):
+        host.run("! dpkg-query -W sample")
+
+
+def repair_with_the_pending_updates(cluster, folder, package):
+    """Only the BACKUP has the broken package, whose update brings a kernel."""
+    kernel = small_package(folder, "sample", "2", {"boot/vmlinuz-99": ""})
+    active, backup = cluster.roles()
+    for host in cluster.hosts.values():
+        publish(host, [kernel, package])
+    daemons = active.run(LEASED_PID)
+    result = cluster.upgrade(active, "--system")
+    assert "error" not in result
+    assert result["restarted"] == [backup.name, active.name, "wit"]
+    assert result["rebooted"] == cluster.boots == [backup.name]
+    assert active.run(LEASED_PID) != daemons
+    cluster.site.wait_healthy()
+    assert cluster.versions() == dict.fromkeys(NODES, "92")
+
+
+def stop_for_a_gateway_that_does_not_come_back(cluster):
+    active, backup = cluster.roles()
+    daemons = active.run(LEASED_PID)
+    cluster.broken.add(backup.name)
+    result = cluster.upgrade(active, "--reboot --wait 30")
+    assert f"{backup.name} has not come back" in result["error"]
+    assert (result["restarted"], cluster.boots, backup.is_on) == ([], [], False)
+    assert active.run(LEASED_PID) == daemons
+    assert states(active)[active.name] == "online"
+    # The cluster would not survive the loss of another node now.
+    for name in (active.name, "wit"):
+        refused = active.tried(f"hafwctl cluster upgrade --reboot --yes --only {name}")
+        assert refused.returncode == 1
+        assert "no node was changed" in refused.stdout
+
+
+def test_one_command_upgrades_and_reboots_all_nodes_and_stops_safely(lab_alone, deb, tmp_path):  # noqa: F811
+    first, second = (later_hafw(deb, tmp_path, version) for version in ("91", "92"))
+    timers = "lease: {heartbeat_ms: 100, lease_ms: 1000}\n"
+    files = {
+        "/etc/hafw/cluster.yaml": (FOLDER / "cluster.yaml").read_text() + timers,
+        "/etc/hafw/policy.yaml": (FOLDER / "policy.yaml").read_text().partition("helpers:")[0],
+    }
+    with booted_lab(tmp_path) as site, closing(Cluster(site)) as cluster:
+        site.install(f"{ONLY_OWN_MIRROR}dpkg -i {deb}\n", files, "")
+        for host in cluster.hosts.values():
+            host.prepare(JOURNAL_OF_ALL_BOOTS)
+            cluster.boot(host)
+        site.wait_healthy()
+        assert site.connect("idle", "client", "server", "198.51.100.10") == "198.51.100.254"
+        with connections():
+            agree_on_the_witness(cluster, first)
+            stop_for_a_refused_configuration(cluster, tmp_path)
+            upgrade_and_reboot(cluster, first)
+            for gateway in cluster.roles():
+                assert gateway.run("cat /proc/sys/net/netfilter/nf_conntrack_tcp_loose") == "0\n"
+            site.speak(5)
+            stop_for_a_package_that_does_not_install(cluster, tmp_path)
+            repair_with_the_pending_updates(cluster, tmp_path, second)
+            stop_for_a_gateway_that_does_not_come_back(cluster)
+            site.speak(5)

@@ -1,0 +1,324 @@
+"""Test an upgrade: real managers and machines, whose commands act on a fake cluster."""
+
+import asyncio
+import hashlib
+import os
+from contextlib import suppress
+from contextvars import ContextVar
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import msgspec
+import pytest
+import structlog
+from click.testing import CliRunner
+from msgspec.structs import replace
+
+from hafw.cli.main import cli
+from hafw.clients.api import Package, UpgradeNodes, Work
+from hafw.errors import HafwError, PeerError, RefusedError
+from hafw.node.restart import consent, machine, manager
+from hafw.node.restart.installer import JOB_FILE, ORDER_FILE
+from hafw.node.restart.machine import Machine
+from hafw.node.restart.manager import ORDER_TOPIC, RestartManager, SignedOrder
+from hafw.node.restart.roll_file import FILE_NAME
+from hafw.node.restart.upgrade import CHUNK_BYTES, Job, Reboot, RunJob, StoreChunk, file_name
+from hafw.paths import NodePaths
+from hafw.process.runner import ProcessResult
+from tests.support.node_facts import CONFIG
+from tests.unit.hafw.node.test_restart import ALL, Cluster
+
+NODE: ContextVar[str] = ContextVar("node")
+"""The node whose code is running."""
+REBOOT = Work(reboot=True)
+SYSTEM = Work(system=True)
+
+
+class Manager(RestartManager):
+    async def reconcile(self):
+        NODE.set(self._paths.node)
+        return await super().reconcile()
+
+
+class Machines(Cluster):
+    """A cluster whose nodes have a real `Machine` each, with a fake systemd and apt."""
+
+    def __init__(self, old=()):
+        self.old = old
+        self.boots = dict.fromkeys(ALL, 0)
+        self.events: list[str] = []
+        self.failing: set[str] = set()
+        self.wants_reboot: set[str] = set()
+        self.absence_ticks = 2
+        self.machines: dict[str, Machine] = {}
+        super().__init__()
+
+    def start_hafwd(self, name):
+        async def describe():
+            return self.state(name)
+
+        def serve(topic, handler):
+            self.handlers[f"{name} {topic}"] = handler
+
+        paths = NodePaths(name)
+        self.machines[name] = Machine(paths, Path("cluster.yaml"), is_witness=name == "wit")
+        self.managers[name] = Manager(
+            CONFIG, paths, cast(Any, SimpleNamespace(serve=serve, ask_about=self.ask)),
+            cast(Any, self), describe, lambda environment: self.restart(name, environment),
+            self.environments[name], lambda _event: None, structlog.get_logger(),
+            None if name in self.old else self.machines[name],
+        )  # fmt: skip
+
+    async def ask(self, name, topic, request, _timeout_s):
+        token = NODE.set(name)
+        try:
+            with suppress(HafwError):
+                if name not in self.down:
+                    return await self.handlers[f"{name} {topic}"](request)
+            return None
+        finally:
+            NODE.reset(token)
+
+    async def run(self, *argv):
+        name = NODE.get()
+        if argv[0] == "systemd-run":
+            self.run_job(name)
+        if argv[-1] == "reboot":
+            self.restart(name, {})
+            self.boot(name)
+            self.events.append(f"reboot {name}")
+        return ProcessResult(0, b"amd64" if argv[0] == "dpkg" else b"inactive")
+
+    def boot(self, name):
+        self.boots[name] += 1
+        self.down[name] = self.absence_ticks
+        (NodePaths(name).run / FILE_NAME).unlink(missing_ok=True)
+
+    def run_job(self, name):
+        directory = NodePaths(name).upgrade
+        order = msgspec.json.decode((directory / ORDER_FILE).read_bytes(), type=RunJob)
+        for digest in order.packages:
+            content = (directory / file_name(order.roll, digest)).read_bytes()
+            assert hashlib.sha256(content).hexdigest() == digest
+        if order.action == "install":
+            assert name != self.holder
+            assert name == "wit" or self.states()[name] == "draining"
+        self.events.append(f"{order.action} {name}")
+        error = "apt-get has failed" if self.events[-1] in self.failing else ""
+        job = Job(order.roll, order.action, not error, error=error)
+        (directory / JOB_FILE).write_bytes(msgspec.json.encode(job))
+
+    def agree(self):
+        NodePaths("wit").upgrade_consent.write_text(consent.public_key(NodePaths("gw1")))
+
+    def plan(self, work, leader="gw1", nodes=(), confirmed=None):
+        NODE.set(leader)
+        request = UpgradeNodes(work, nodes, 30, confirmed or (), dry_run=confirmed is None)
+        return asyncio.run(self.managers[leader].start_upgrade(request))
+
+    def begin(self, work, leader="gw1", nodes=()):
+        self.plan(work, leader, nodes, tuple(self.plan(work, leader, nodes)[0]))
+
+    def upgrade(self, work, leader="gw1", nodes=()):
+        self.begin(work, leader, nodes)
+        return self.finish(leader)
+
+    def order_witness(self, order, signature=b""):
+        request = msgspec.msgpack.encode(SignedOrder(msgspec.msgpack.encode(order), signature))
+        return asyncio.run(self.ask("wit", ORDER_TOPIC, request, 1))
+
+
+@pytest.fixture
+def cluster(tmp_path, monkeypatch):
+    for root in ("RUN", "LIB", "ETC"):
+        monkeypatch.setenv(f"HAFW_{root}_ROOT", str(tmp_path / root))
+    for name in ALL:
+        paths = NodePaths(name)
+        paths.etc.mkdir(parents=True)
+        for key in (paths.lease_key, paths.raft_key, *([] if name == "wit" else [paths.sync_key])):
+            key.write_bytes(hashlib.sha256(key.name.encode()).digest())
+            key.chmod(0o600)
+    (tmp_path / "cgroup").write_text("0::/system.slice/hafwd.service\n")
+    made = Machines()
+    monkeypatch.setattr("os.fsync", lambda _fd: None)
+    monkeypatch.setattr(machine, "_run", made.run)
+    monkeypatch.setattr(machine, "CGROUPS", tmp_path / "cgroup")
+    monkeypatch.setattr(machine, "running_version", lambda: "1")
+    monkeypatch.setattr(machine, "needs_reboot", lambda: NODE.get() in made.wants_reboot)
+    for module in (machine, manager):
+        monkeypatch.setattr(module, "boot_identity", lambda: str(made.boots[NODE.get()]))
+    monkeypatch.setattr(manager, "boot_seconds", lambda: made.now)
+    monkeypatch.setattr(manager, "SETTLE_S", 0.0)
+    return made
+
+
+@pytest.fixture
+def package(tmp_path):
+    content = os.urandom(2 * CHUNK_BYTES + 1)
+    file = tmp_path / "my sample.deb"
+    file.write_bytes(content)
+    digest = hashlib.sha256(content).hexdigest()
+    return Package(str(file), "sample", "2", "amd64", len(content), digest)
+
+
+@pytest.mark.parametrize("leader", ["gw1", "gw2"])
+def test_all_nodes_check_first_and_the_leader_goes_on_after_its_reboot(cluster, package, leader):
+    cluster.agree()
+    roll = cluster.upgrade(Work((package,), reboot=True), leader)
+    assert (roll.error, roll.upgrade.rebooted) == ("", ("gw2", "gw1", "wit"))
+    assert cluster.events == [
+        "prepare gw2", "prepare gw1", "prepare wit", "install gw2", "reboot gw2",
+        "install gw1", "reboot gw1", "install wit", "reboot wit",
+    ]  # fmt: skip
+    assert set(cluster.states().values()) == {"online"}
+
+
+def test_only_a_node_that_needs_it_reboots(cluster):
+    cluster.wants_reboot = {"gw1"}
+    roll = cluster.upgrade(SYSTEM)
+    assert (roll.error, cluster.restarts, roll.upgrade.rebooted) == ("", ["gw2", "gw1"], ("gw1",))
+
+
+def test_a_leader_that_was_away_for_too_long_takes_no_further_node(cluster):
+    cluster.absence_ticks = 40
+    roll = cluster.upgrade(REBOOT, "gw2")
+    assert "away for too long" in roll.error
+    assert cluster.restarts == ["gw2"]
+
+
+def test_a_leader_that_reboots_by_accident_goes_on(cluster):
+    cluster.begin(SYSTEM, "gw2")
+    asyncio.run(cluster.tick())
+    cluster.boot("gw2")
+    assert cluster.finish("gw2").done == ("gw2", "gw1")
+
+
+def test_a_failed_check_on_the_last_node_changes_no_node(cluster):
+    cluster.agree()
+    cluster.failing = {"prepare wit"}
+    assert "the check on wit has failed" in cluster.upgrade(SYSTEM).error
+    assert cluster.events == ["prepare gw2", "prepare gw1", "prepare wit"]
+    assert set(cluster.states().values()) == {"online"}
+
+
+def test_a_failed_installation_says_how_to_go_on_and_back(cluster, package):
+    cluster.failing = {"install gw1"}
+    roll = cluster.upgrade(Work((package,)))
+    assert f"hafwctl cluster upgrade '{package.path}' --only gw1\n" in roll.error
+    assert roll.error.endswith("OLD-sample.deb --allow-downgrades --only gw2 --only gw1")
+    assert (cluster.restarts, cluster.states()["gw1"]) == (["gw2"], "draining")
+    cluster.failing = set()
+    assert cluster.upgrade(Work((package,)), nodes=("gw1",)).error == ""
+    assert set(cluster.states().values()) == {"online"}
+
+
+def test_a_package_that_vanishes_stops_the_upgrade(cluster, package):
+    cluster.begin(Work((package,)))
+    Path(package.path).unlink()
+    assert "cannot read" in cluster.finish().error
+    assert cluster.events == []
+
+
+def test_a_gateway_that_does_not_come_back_stops_the_upgrade(cluster):
+    cluster.absence_ticks = 1000
+    assert "gw2 has not come back" in cluster.upgrade(REBOOT).error
+    assert (cluster.restarts, cluster.holder) == (["gw2"], "gw1")
+
+
+def test_no_node_is_taken_while_its_loss_would_not_be_survived(cluster):
+    cluster.faults["wit"] = {"losses": {"gw2": "only the witness says so"}}
+    cluster.faults_after_restart["gw2"] = {"losses": {"gw1": "a port is dead"}}
+    assert "a port is dead" in cluster.upgrade(REBOOT).error
+    assert (cluster.restarts, cluster.states()["gw1"]) == (["gw2"], "online")
+    with pytest.raises(RefusedError, match="a port is dead"):
+        cluster.plan(REBOOT, nodes=("gw1",))
+
+
+def test_a_witness_without_consent_is_named_and_not_touched(cluster):
+    roll = cluster.upgrade(SYSTEM)
+    assert roll.done == ("gw2", "gw1")
+    assert (
+        f"allow-upgrades {consent.public_key(NodePaths('gw2'))}" in roll.upgrade.remaining["wit"]
+    )
+    assert cluster.order_witness(Reboot("0"))
+    assert "wit" not in cluster.restarts
+    assert not NodePaths("wit").upgrade.exists()
+
+
+def test_a_witness_takes_only_a_current_order_of_a_gateway(cluster):
+    def signed(order):
+        challenge = cluster.machines["wit"]._challenge
+        encoded = msgspec.msgpack.encode(order)
+        return order, consent.sign(NodePaths("gw1"), "wit", challenge, encoded)
+
+    cluster.agree()
+    earlier = signed(Reboot("0"))
+    cluster.order_witness(Reboot("0"))
+    cluster.order_witness(Reboot("0"), signed(Reboot("1"))[1])
+    cluster.order_witness(*signed(RunJob("a" * 32, "prepare")))
+    cluster.order_witness(*earlier)
+    assert cluster.events == ["prepare wit"]
+    cluster.order_witness(*signed(Reboot("0")))
+    assert cluster.events == ["prepare wit", "reboot wit"]
+
+
+def test_a_witness_cannot_begin_an_upgrade(cluster):
+    with pytest.raises(RefusedError, match="is a witness"):
+        cluster.plan(REBOOT, "wit")
+
+
+def test_a_chunk_cannot_name_another_file(cluster):
+    order = msgspec.msgpack.encode(StoreChunk("a" * 32, "../x", 0, b"x"))
+    with pytest.raises(PeerError):
+        asyncio.run(cluster.handlers["gw2 upgrade"](msgspec.msgpack.encode(SignedOrder(order))))
+
+
+def test_a_node_of_an_older_version_is_named_with_its_steps(cluster, package):
+    cluster.old = ("gw2",)
+    cluster.start_hafwd("gw2")
+    roll = cluster.upgrade(Work((package,), reboot=True))
+    assert (roll.error, cluster.restarts) == ("", ["gw1"])
+    assert "install sample there, then run hafwctl node drain gw2" in roll.upgrade.remaining["gw2"]
+
+
+def test_a_node_is_left_out_unless_a_package_fits_and_it_owns_its_machine(cluster, package):
+    with pytest.raises(RefusedError, match="fits its architecture"):
+        cluster.plan(Work((replace(package, architecture="arm64"),)))
+    machine.CGROUPS.write_text("0::/user.slice/lab.scope\n")
+    with pytest.raises(RefusedError, match="does not run as root in systemd"):
+        cluster.plan(REBOOT)
+
+
+def test_only_the_confirmed_plan_begins_and_excludes_another(cluster):
+    with pytest.raises(RefusedError, match="plan has changed"):
+        cluster.plan(REBOOT, confirmed=("gw1",))
+    cluster.begin(REBOOT)
+    assert [note.code for note in cluster.managers["gw1"].conditions()] == ["upgrade_running"]
+    for leader in ("gw1", "gw2"):
+        with pytest.raises(RefusedError, match="upgrade"):
+            cluster.start(leader)
+
+
+def test_a_kernel_from_after_the_boot_needs_a_reboot(tmp_path, monkeypatch):
+    monkeypatch.setattr(machine, "KERNELS", tmp_path)
+    monkeypatch.setattr(machine, "REBOOT_REQUIRED", tmp_path / "reboot-required")
+    assert not machine.needs_reboot()
+    (tmp_path / "vmlinuz-7").touch()
+    assert machine.needs_reboot()
+    monkeypatch.setattr(machine, "boot_seconds", lambda: -5.0)
+    assert not machine.needs_reboot()
+    machine.REBOOT_REQUIRED.touch()
+    assert machine.needs_reboot()
+
+
+def test_the_owner_gives_and_withdraws_the_consent(cluster):
+    def allow(node, word):
+        return (
+            CliRunner().invoke(cli, ["cluster", "allow-upgrades", word, "--node", node]).exit_code
+        )
+
+    key = consent.public_key(NodePaths("gw1"))
+    assert (allow("gw1", key), allow("wit", key[1:])) == (1, 1)
+    assert (allow("wit", key), "wit" in cluster.plan(SYSTEM)[0]) == (0, True)
+    assert (allow("wit", "--revoke"), "wit" in cluster.plan(SYSTEM)[0]) == (0, False)
