@@ -225,8 +225,13 @@ class RestartManager(Reconciler):
                 steps = manual_steps(request.work, name, is_gateway=self._is_gateway(name))
                 remaining[name] = f"{name} is left out: {reason}. By hand: {steps}"
         order = restart_order(set(nodes) - remaining.keys(), view)
+        own = self._paths.node
+        gateways = [name for name in view.nodes if name != own and self._is_gateway(name)]
+        if not any(view.nodes[name].machine for name in gateways):
+            # No gateway could tell this one to go on after its reboot, so it comes last.
+            order = tuple(sorted(order, key=lambda name: name == own))
         roll = Roll(
-            uuid4().hex, self._paths.node, "an upgrade", order, boot_seconds() + request.step_s,
+            uuid4().hex, own, "an upgrade", order, boot_seconds() + request.step_s,
             request.step_s, step="prepare",
             upgrade=Upgrade(request.work, boot_identity(), remaining),
         )  # fmt: skip

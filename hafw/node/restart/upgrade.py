@@ -148,7 +148,9 @@ def manual_steps(work: Work, name: str, *, is_gateway: bool) -> str:
         steps.append(f"install {', '.join(names)} there")
     if work.system:
         steps.append("install the updates there")
-    if not work.reboot:
+    if work.system and not work.reboot:
+        steps.append(f"run hafwctl cluster restart {name}, or reboot it for a new kernel")
+    elif not work.reboot:
         steps.append(f"run hafwctl cluster restart {name}")
     elif is_gateway:
         steps += [f"run hafwctl node drain {name}", "reboot it", f"run hafwctl node online {name}"]

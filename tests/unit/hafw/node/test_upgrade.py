@@ -277,8 +277,9 @@ def test_a_chunk_cannot_name_another_file(cluster):
 def test_a_node_of_an_older_version_is_named_with_its_steps(cluster, package):
     cluster.old = ("gw2",)
     cluster.start_hafwd("gw2")
+    cluster.agree()
     roll = cluster.upgrade(Work((package,), reboot=True))
-    assert (roll.error, cluster.restarts) == ("", ["gw1"])
+    assert (roll.error, cluster.restarts) == ("", ["wit", "gw1"])
     assert "install sample there, then run hafwctl node drain gw2" in roll.upgrade.remaining["gw2"]
 
 
