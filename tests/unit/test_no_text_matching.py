@@ -35,6 +35,7 @@ ALLOWED = (
     "_POSITION.sub('', error)",
     "_UNKNOWN_PROTOCOL not in error.message",
     "message.endswith(os.strerror(n))",
+    "os.strerror(errno.ENOENT) in error.message",
     "re.findall(f'^{name}:",
     "'does not appear to be an IP' in str(error)",
     # URLs are removed from the output of an operator's command.

@@ -113,8 +113,10 @@ def test_the_code_counts_in_the_hash(load):
     assert policy_hash(load(DECLARED)[0]) != policy_hash(load(DECLARED, code="classify = id")[0])
 
 
-def test_without_these_keys_hash_and_record_are_those_of_older_releases():
-    assert policy_hash(load_policy(LAB / "policy.yaml")) == "d388375c6fb12dd9"
+def test_without_these_keys_hash_and_record_are_those_of_older_releases(tmp_path):
+    file = tmp_path / "policy.yaml"
+    file.write_text((LAB / "policy.yaml").read_text() + "  sip: [5060]\n")  # As in those releases.
+    assert policy_hash(load_policy(file)) == "d388375c6fb12dd9"
     record = PolicyRecord("", "", "", 0, 0.0, 0, "")
     assert msgspec.json.encode(record).endswith(b'"loaded_at":"","warnings":[]}')
 

@@ -79,7 +79,7 @@ def test_counts_name_what_a_load_leaves():
     assert counts["rule"] == document_rules(made)
     assert set(counts) == {"chain", "rule", "set", "object"}
     objects = [word for c in made["nftables"] for word in c.get("add", {}) if " " in word]
-    assert objects == ["ct helper"] * 4
+    assert objects == ["ct helper"] * 2
     assert counts["object"] > 4, "counters are objects too"
 
 

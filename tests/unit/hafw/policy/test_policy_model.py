@@ -41,7 +41,6 @@ def test_the_lab_policy_says_what_the_lab_promises():
     assert {name: list(ports) for name, ports in lab.helpers.items()} == {
         "ftp": [(21, 21)],
         "tftp": [(69, 69)],
-        "sip": [(5060, 5060)],
     }
     (dnat,) = lab.nat.dnat
     assert dnat.protocol == ["tcp", "udp"]
