@@ -241,13 +241,13 @@ class MoveRouter:
             return "this node cannot carry groups now (stopping, or its era file fails)"
         if not view.voters_ready(index, now_ns):
             silent = [
-                node
+                view.params.label(node)
                 for node, peer in sorted(view.peers.items())
-                if not view.alive(node, now_ns) or not peer.votes
+                if not view.alive(node, now_ns) or not peer.votes or peer.pledge.to
             ]
             return (
-                "no majority of the voters is reachable and may vote (unreachable, or just "
-                f"started: nodes {', '.join(map(str, silent)) or 'none'}), and without it two "
+                "no majority of the voters is reachable and may vote (unreachable, pledged or "
+                f"just started: {', '.join(silent) or 'none'}), and without it two "
                 "nodes could be ACTIVE. If the other gateways are off: hafwctl node run-alone"
             )
         return ""

@@ -266,6 +266,12 @@ def _no_holder(tables: StatusTables) -> Condition:
         # The voters that were not asked may have a majority and a holder.
         peer = minorities[0].node
         return status.NO_MAJORITY(peer=peer, observer=observer, voters=voters, peers=peers)
+    for row in tables["alarms"]:
+        is_pledged = row.get("code") == leased.VOTE_PLEDGED.code
+        if is_pledged and condition_of_alarm(row).fields["peer"] not in asked:
+            # The gateway that has the pledge needs no other vote, and may be ACTIVE.
+            peer = row["node"]
+            return status.NO_MAJORITY(peer=peer, observer=observer, voters=voters, peers=peers)
     return status.NO_ACTIVE_NODE(observer=observer, voters=voters, peers=peers)
 
 

@@ -44,7 +44,7 @@ def test_without_a_majority_nothing_is_forced():
     [reply] = replies(effects)
     assert not reply.moved
     assert "hafwctl node run-alone" in reply.reason
-    assert "nodes 2, 9" in reply.reason
+    assert "node 2, node 9" in reply.reason
     assert sent(effects + bench.pass_time(FORCE_MS * MS), LeasePrepare) == []
 
 

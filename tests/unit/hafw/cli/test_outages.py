@@ -7,6 +7,7 @@ from msgspec import structs
 from msgspec.structs import replace
 
 from hafw.conditions import fitness
+from hafw.conditions.leased import VOTE_PLEDGED
 from hafw.conditions.model import sentences
 from hafw.conditions.status import GATES_UNKNOWN, NO_ACTIVE_NODE
 from hafw.status import report_rows
@@ -126,3 +127,11 @@ def test_a_long_problem_ends_with_a_word_and_no_command_is_cut():
     assert len(said.problem) <= report_rows.TEXT_CHARS
     assert said.problem.removesuffix(" ...").split()[-1] in words.split()
     assert said.do == "on gw1: hafwctl status"
+
+
+def test_no_outage_is_claimed_while_a_gateway_that_was_not_asked_has_a_pledge():
+    pledged = VOTE_PLEDGED(observer="wit", peer="gw2")
+    answer = replace(leased("gw1", holder="-"), conditions=[pledged], alarms=[pledged.text])
+    result = merge("lab", [build_tables(CONFIG, replace(facts("gw1"), leased=answer))])
+    assert {row["code"] for row in result["problems"]} == {"no_majority", "vote_pledged"}
+    assert "OUTAGE" not in first_line(result)
