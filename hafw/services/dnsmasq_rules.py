@@ -144,6 +144,7 @@ class _Judge:
                 if placed := _on_segment(pool, segment):
                     yield from self._advertisements(placed, segment)
                     yield from self._range(placed, segment)
+        yield from self._foreign_ranges()
         yield from self._name_service()
         yield from self._announced_addresses()
         yield from self._fixed_addresses()
@@ -184,6 +185,20 @@ class _Judge:
         return fallback, f"{harm}; add the line {_ALL_VIPS}"
 
     # ---- ranges --------------------------------------------------------------------------------
+
+    def _foreign_ranges(self) -> _Objections:
+        """Object if no IPv4 range is for a segment, or has the netmask that a relay needs."""
+        ports = self._config.nodes[self._node].segments.values()
+        networks = [address.network for port in ports for address in port.addresses]
+        ranges = _ranges(self._files.named("dhcp-range"))
+        pools = [pool for pool in ranges if pool.first.version == 4]
+        for pool in pools:
+            has_netmask = any(_addresses(pool.words[1:2]))
+            if has_netmask or any(pool.first in network for network in networks):
+                return
+        for pool in pools:
+            harm = "no host would get an address, because this range is in no segment's network"
+            yield pool.option, f"{harm}; correct it, or add its netmask if it is for a relay"
 
     def _range(self, pool: _Range, segment: _Segment) -> _Objections:
         """Judge a range in a segment's network."""

@@ -36,6 +36,7 @@ REFUSED = HARMFUL | {
     "a relay": (f"{VIPS}\ndhcp-relay=192.0.2.1,10.0.0.9", 2, "the VIP 192.0.2.254"),
     "a reservation": ("dhcp-host=02:00:00:00:00:09,192.0.2.2,nas", 1, "the address of gw2"),
     "an option's tag": (f"{VIPS}\n{RANGE}\ndhcp-option=lan0,6,192.0.2.53", 3, "`set:lan0`"),
+    "an old network": (f"{VIPS}\ndhcp-range=192.168.1.100,192.168.1.199,12h", 2, "no segment's"),
     "a lease file": ("dhcp-leasefile=/no/such/leases", 1, "does not exist"),
     "a script": ("conf-script=/bin/list", 1, "`conf-file`"),
 }
