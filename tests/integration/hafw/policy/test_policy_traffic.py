@@ -18,6 +18,7 @@ from tests.support.policy_namespaces import (
     CLIENT,
     FAMILY,
     INNER,
+    LAB,
     OWN_LAN,
     SERVER,
     SILENCE_S,
@@ -174,6 +175,8 @@ def test_a_call_that_a_replica_expects_gets_the_sip_helper_and_its_media_do_not(
 
     ctnetlink gives the expected flows no helper, so the policy has to assign it.
     """
+    result = site.apply((LAB / "policy.yaml").read_text() + "  sip: [5060]\n")
+    assert result.ok, result.error
     phone = site.socket(site.client, family, socket.SOCK_DGRAM, port=5062)
     phone.sendto(b"registers", (SERVER[family], 5060))
     (master,) = site.flows("-p", "udp", "--dport", "5060")
