@@ -34,6 +34,8 @@ from cluster.lease.view import NodeView, PeerView
 from cluster.lease.wire import LeaseAccepted
 
 CLEAR_ROUNDS = 3
+ROUNDS_AFTER_RIVAL = 8
+"""A rival may stall while it opens its gate. With the default timers, these outlast its lease."""
 ROUND_NS_MIN = 20 * NS_PER_MS
 ROUND_NS_MAX = 100 * NS_PER_MS
 LONG_ROUND_NS = 500 * NS_PER_MS
@@ -62,6 +64,7 @@ class Rounds:
         self.is_running = False
         self._round_ns = round_ns
         self._clear = 0
+        self._needed = CLEAR_ROUNDS
         self._failed = 0
         self._sent_ns = now_ns
         self._fresh_until_ns = 0
@@ -73,7 +76,7 @@ class Rounds:
 
     def is_clear(self, now_ns: int) -> bool:
         """Return True if no other gateway has the VIPs, or is about to take them."""
-        return self._clear >= CLEAR_ROUNDS and now_ns < self._fresh_until_ns
+        return self._clear >= self._needed and now_ns < self._fresh_until_ns
 
     def begin(
         self, group: int, segments: tuple[str, ...], now_ns: int, *, needs_neighbour: bool
@@ -100,6 +103,7 @@ class Rounds:
             self.obstacle = result
             self.has_neighbour = False  # The obstacle may vanish only because the port dies.
             self._failed += 1
+            self._needed = ROUNDS_AFTER_RIVAL if result.rival and not result.vip else CLEAR_ROUNDS
             self._clear = 0
         else:
             self.obstacle = None

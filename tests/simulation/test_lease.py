@@ -86,6 +86,10 @@ def test_a_holder_that_is_no_voter_waits_for_the_slow_disk_of_another_holder():
     LEASE.run_seed(21331, focus="holder_left_behind")
 
 
+def test_a_gateway_waits_for_a_rival_that_stalls_while_it_opens_its_gate():
+    simulation_of("take-over").run_seed(86201423)
+
+
 @pytest.mark.parametrize("hangs", [False, True])
 def test_synced_candidate_that_cannot_claim_is_not_waited_for_for_ever(hangs):
     for seed in range(5):
