@@ -26,7 +26,7 @@ from cluster.gate.deadlines import GateReader
 from cluster.leased.role_publisher import lines_wake_socket
 from hafw.conditions import Condition, providers
 from hafw.durable import replace_file
-from hafw.errors import HafwError
+from hafw.errors import HafwError, KernelError
 from hafw.ipc.local_socket import bind_local
 from hafw.ipc.messages import SEGMENT_WEIGHT, Fault
 from hafw.kernel import sysctl
@@ -34,6 +34,7 @@ from hafw.kernel.device_list import DeviceState, read_devices
 from hafw.kernel.links import LinkEditor
 from hafw.kernel.routes import read_routes
 from hafw.node.local.faults import FaultSource
+from hafw.node.network import line_sets
 from hafw.node.policy.peers import GatewayPeers
 from hafw.node.providers.line import Line, boot_time
 from hafw.node.providers.sharing import TOPIC, FactExchange, FactSender
@@ -46,6 +47,7 @@ from hafw.node.runtime.component import (
     Publish,
     Reconciler,
 )
+from hafw.policy.store.line_sets import update_line_sets
 from hafw.providers.facts import Facts
 from hafw.providers.kernel import LineInstaller, line_addresses
 from hafw.providers.plan import Network, configured_networks
@@ -180,6 +182,7 @@ class ProviderLines(Reconciler):
             site = self._site + _networks_of(devices, leased, but=own)
             line.update(devices.get(line.interface), site, self._routed)
         self._share()
+        await self._prepare_source_nat()
         await self._install(leased)
         self._announce()
         for line in self._lines:
@@ -295,6 +298,23 @@ class ProviderLines(Reconciler):
             self._shared = facts
             for sender in self._senders:
                 sender.wake()
+
+    async def _prepare_source_nat(self) -> None:
+        """Tell the ruleset the address of a new PPPoE session, before the session gets routes.
+
+        Earlier connections would be masqueraded, and the kernel deletes those with the session.
+        """
+        states = {line.name: line.state() for line in self._lines}
+        for line in self._lines:
+            addresses = states[line.name].addresses
+            known = self._states.get(line.name)
+            if line.provider.pppoe and addresses and known and addresses != known.addresses:
+                lines = line_sets.line_addresses(states)
+                with suppress(KernelError):  # `LineSets` tries again, and reports the error.
+                    await asyncio.to_thread(
+                        update_line_sets, lines, self._config, self._paths.node
+                    )
+                return
 
     async def _install(self, present: list[tuple[str, str]]) -> None:
         """Give the kernel the lines' addresses and routes. Raises KernelError."""
