@@ -12,7 +12,6 @@ CASES = [
     "test_a_call_that_a_replica_expects_gets_the_sip_helper_and_its_media_do_not",
     "sync/test_sip_survive.py",
     "sync/test_helper_flood.py::test_calls_made_in_a_flood_have_media_after_a_power_cut",
-    "hafw/policy/test_nat_lab.py::test_every_kind_lives_through_a_power_cut",
 ]
 INSIDE = f"""
 dpkg --force-unsafe-io --no-triggers --install build/vm/sip-tester/*.deb >/dev/null

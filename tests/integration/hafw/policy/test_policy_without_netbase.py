@@ -1,5 +1,6 @@
 """Test that a policy loads on a minimal system that has no /etc/protocols."""
 
+import re
 import subprocess
 import sys
 
@@ -7,6 +8,7 @@ import pytest
 
 from hafw.kernel.nft.libnftables import PROTOCOL_NUMBERS, with_protocol_numbers
 from hafw.policy.schema.fields import IP_PROTOCOLS
+from tests.support.kernel_helpers import HAS_SIP
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.integration
@@ -25,7 +27,11 @@ def loaded(preparation):
     """Return the digest of the rules in the kernel of a machine that is prepared in this way."""
     script = f'{preparation}; exec "$0" -c "$1"'
     command = ["unshare", "--mount", "--net", "sh", "-ec", script, sys.executable, LOAD]
-    return subprocess.check_output(command, input=GOLDEN.read_bytes())
+    commands = GOLDEN.read_bytes()
+    if not HAS_SIP:
+        commands = re.sub(rb'"sip"(?=, "protocol": "udp")', b'"tftp"', commands)
+        commands = commands.replace(b'"type": "sip"', b'"type": "ftp"')
+    return subprocess.check_output(command, input=commands)
 
 
 def test_the_kernel_gets_the_same_rules():
