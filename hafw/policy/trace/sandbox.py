@@ -79,6 +79,14 @@ WAIT_S_MAX = 10.0
 COPIED_ELEMENTS_MAX = 2048
 """A live set with more elements is not copied whole, because a dump takes quadratic time."""
 
+_SOL_PACKET = 263
+_PACKET_VNET_HDR = 15
+_NO_OFFLOAD = bytes(10)
+_TCP6_OFFLOAD = struct.pack("=BxxxxxHH", 1, 14 + 40, 16)
+"""The virtio_net_hdr that leaves the checksum of TCP over IPv6 to the card.
+
+Without offloading, nft_synproxy_do_eval in some kernels verifies that checksum as one of IPv4.
+"""
 _LINK = uapi.RTM_NEWLINK
 _ADDRESS = uapi.RTM_NEWADDR
 _ROUTE = uapi.RTM_NEWROUTE
@@ -137,6 +145,7 @@ class Sandbox:
             self._far_netlink = stack.enter_context(open_socket(uapi.NETLINK_ROUTE))
             _rename_fallback_devices(self._far_netlink)
             self._wire = self._socket(socket.AF_PACKET)
+            self._wire.setsockopt(_SOL_PACKET, _PACKET_VNET_HDR, 1)
         self._netlink = stack.enter_context(open_socket(uapi.NETLINK_ROUTE))
         _rename_fallback_devices(self._netlink)
         self._fence = self._socket(socket.AF_PACKET, socket.htons(_FENCE))
@@ -412,7 +421,9 @@ class Sandbox:
     def _send_frame(self, way: str, mac: bytes, kind: int, content: bytes) -> None:
         """Send an Ethernet frame to one of the sandbox's interfaces from its veth peer."""
         frame = self._macs[way] + mac + kind.to_bytes(2) + content
-        self._wire.sendto(frame, (self.carrier(way), kind))
+        is_tcp6 = kind == 0x86DD and content[6] == socket.IPPROTO_TCP
+        offload = _TCP6_OFFLOAD if is_tcp6 else _NO_OFFLOAD
+        self._wire.sendto(offload + frame, (self.carrier(way), kind))
 
     def drain(self, listener: socket.socket) -> Iterator[dict[int, bytes]]:
         """Yield the attributes of all netfilter messages that a listener received for the packets
