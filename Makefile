@@ -231,7 +231,7 @@ paused-guest-test: install box ## qemu stops and resumes the ACTIVE gateway, whi
 	tests/world -m pytest -s tests/vm/test_paused_guest.py
 
 .PHONY: helpers-test
-helpers-test: install box ## the helpers for SIP, H.323 and SNMP, which small kernels lack, in one virtual machine
+helpers-test: install box ## the helpers for SIP, H.323 and SNMP and the target SNPT, which small kernels lack, in one virtual machine
 	tests/vm/package
 	tests/world -m pytest -s tests/vm/test_helpers.py
 

@@ -23,6 +23,7 @@ PROBES = {
     "esp": f"ip xfrm state add src 192.0.2.1 dst 192.0.2.2 {ESP}",
     "cake": "tc qdisc add dev lo root cake",
     "ctinfo": f"{CLSACT.format('lo')} egress {UDP_ONLY} action ctinfo cpmark",
+    "snpt": "ip6tables -t mangle -A POSTROUTING -j SNPT --src-pfx fd01::/48 --dst-pfx 3fff::/48",
 }
 """Commands that fail on a kernel without the feature."""
 FOREIGN_TABLES = "nft list tables | grep -v -e hafw_policy -e hafw_state"

@@ -1,12 +1,19 @@
-"""Run the tests of the conntrack helpers that small kernels lack. Run `make helpers-test`."""
+"""Run the tests of the helpers and targets that small kernels lack. Run `make helpers-test`."""
 
 import pytest
 
 from tests.vm.machines import run_in_one
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]
-NEEDED = ["build/vm/hafw.deb", "build/vm/sip-tester", "pyproject.toml", "tests"]
+NEEDED = [
+    "build/vm/hafw.deb",
+    "build/vm/iptables",
+    "build/vm/sip-tester",
+    "pyproject.toml",
+    "tests",
+]
 CASES = [
+    "hafw/policy/test_nptv6.py::test_packets_and_replies_leave_as_from_the_kernels_targets",
     "hafw/policy/test_nat.py::test_each_helper_gets_its_flows_and_no_others",
     "hafw/policy/test_policy_traffic.py::"
     "test_a_call_that_a_replica_expects_gets_the_sip_helper_and_its_media_do_not",
@@ -14,7 +21,7 @@ CASES = [
     "sync/test_helper_flood.py::test_calls_made_in_a_flood_have_media_after_a_power_cut",
 ]
 INSIDE = f"""
-dpkg --force-unsafe-io --no-triggers --install build/vm/sip-tester/*.deb >/dev/null
+dpkg --force-unsafe-io --no-triggers --install build/vm/{{iptables,sip-tester}}/*.deb >/dev/null
 dpkg --force-unsafe-io --no-triggers --install build/vm/hafw.deb >/dev/null
 modprobe -a nf_nat_{{amanda,ftp,h323,irc,pptp,sip,snmp_basic,tftp}}
 packages=$(echo /usr/lib/hafw/lib/python3*/site-packages)

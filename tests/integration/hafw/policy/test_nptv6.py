@@ -10,6 +10,7 @@ import pytest
 from hafw.config.load import load_cluster
 from hafw.migrate.firewall.importer import import_policy
 from hafw.policy.reader import load_policy
+from tests.support.fast_path_machines import kernel_has
 from tests.support.policy_namespaces import LAB, _with_checksum, ip_frame
 from tests.support.tap_routers import Packet, addresses_of, gateway, load, plain_router
 
@@ -48,6 +49,8 @@ def packet(place, source, destination, protocol=6, port=443):
 @pytest.fixture(scope="module")
 def pair(tmp_path_factory):
     """Yield a router with SNPT and DNPT, a gateway that has imported its rules, and the policy."""
+    if not kernel_has("snpt"):
+        pytest.skip("this kernel lacks the target SNPT; `make helpers-test` runs the case")
     folder = tmp_path_factory.mktemp("import")
     lines = ["*filter", ":INPUT ACCEPT", ":FORWARD ACCEPT", ":OUTPUT ACCEPT", "COMMIT", "*raw"]
     for inside, outside in PREFIXES.items():
