@@ -47,7 +47,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from cluster.lease.wire import Beat, Envelope, ForwardedMove, MoveAnswer
+from cluster.lease.wire import Beat, Envelope, ForwardedMove, MoveAnswer, Propose
 
 if TYPE_CHECKING:
     from collections.abc import Set
@@ -80,6 +80,9 @@ class PeerSilenceTimer:
         self._gap_ns = heartbeat_ns + heartbeat_ns // 2
         self._hold_ns = params.lease_ns // 2
         self._claim_ns = params.longer(params.lease_ns)
+        self._params = params
+        self._peer_lease_ends_ns = now_ns
+        """When the peer's own vote stops covering its last request, whose lease may be longer."""
         self._voting_ns = 2 * params.longer(params.lease_ns + heartbeat_ns)
         self.late_ns = (self._hold_ns - heartbeat_ns - heartbeat_ns // 4) // 3
         assert self.late_ns > 0, "lease >= 4 heartbeats"
@@ -112,6 +115,10 @@ class PeerSilenceTimer:
             self._is_peer_bystander = _is_bystander(envelope)
         if self._is_peer_bystander:
             return False
+        for message in envelope.messages:
+            if isinstance(message, Propose):
+                ends_ns = now_ns + self._params.longer(message.lease_ns)
+                self._peer_lease_ends_ns = max(self._peer_lease_ends_ns, ends_ns)
         ends_gap = now_ns - self._silent_since_ns > self._gap_ns
         self._silent_since_ns = now_ns
         return ends_gap
@@ -208,7 +215,7 @@ class PeerSilenceTimer:
         if self._voting_since_ns is None:
             return None
         silent_ns = max(self._silent_since_ns, self._heard_by_ns) + self._claim_ns
-        return max(silent_ns, self._voting_since_ns + self._voting_ns)
+        return max(silent_ns, self._peer_lease_ends_ns, self._voting_since_ns + self._voting_ns)
 
 
 def _is_about_moves(envelope: Envelope) -> bool:

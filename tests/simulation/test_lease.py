@@ -90,6 +90,10 @@ def test_a_gateway_waits_for_a_rival_that_stalls_while_it_opens_its_gate():
     simulation_of("take-over").run_seed(86201423)
 
 
+def test_one_of_two_nodes_waits_for_the_longer_lease_of_a_peer_that_it_has_not_granted():
+    simulation_of("two-node").run_seed(86208439)
+
+
 @pytest.mark.parametrize("hangs", [False, True])
 def test_synced_candidate_that_cannot_claim_is_not_waited_for_for_ever(hangs):
     for seed in range(5):
