@@ -453,6 +453,10 @@ class Pledges:
             self._giver = 0
             self._forget_history()
             self._end_term(self._term)
+        is_unpairing = self._giver and self._pledged_to and self._wanted.term > self._term
+        if is_unpairing and self._wants_pair(contacts, present):
+            # The partner may have died while the next term was being written.
+            self._stay_in_term(self._term, self._giver)
         self._enter_stored_term(now_ns)
         is_ending = self._wanted.term > self._term
         wants = not is_ending and self._wants_pledge(contacts, present)
@@ -514,6 +518,12 @@ class Pledges:
         self._asks = False
         self._store(replace(self._wanted, term=following, giver=0, forced=False, asks=False))
 
+    def _stay_in_term(self, term: int, giver: int) -> None:
+        """Go on counting the giver's pledge. No heartbeat may have had a later term (rule 4)."""
+        self._term = term
+        self._giver = giver
+        self._store(replace(self._wanted, term=term, giver=giver))
+
     def _enter_stored_term(self, now_ns: int) -> None:
         """Stop counting a pledge once the next term is on disk, and then wait (rule 4)."""
         if self._stored_term() > self._term:
@@ -539,9 +549,7 @@ class Pledges:
             self._reserve = None  # Rule 6.
         elif needed_ns is not None and now_ns >= needed_ns:
             self._reserve = None
-            self._term = reserve.term
-            self._giver = reserve.giver
-            self._store(replace(self._wanted, term=reserve.term, giver=reserve.giver))
+            self._stay_in_term(reserve.term, reserve.giver)
         elif is_renewed and self._leases_have_ended(now_ns):
             self._reserve = None
             self._view.pace.immediately(now_ns)

@@ -94,6 +94,10 @@ def test_one_of_two_nodes_waits_for_the_longer_lease_of_a_peer_that_it_has_not_g
     simulation_of("two-node").run_seed(86208439)
 
 
+def test_a_paired_gateway_keeps_the_pledge_if_its_partner_dies_while_it_gives_it_back():
+    simulation_of("fallback").run_seed(86501445)
+
+
 @pytest.mark.parametrize("hangs", [False, True])
 def test_synced_candidate_that_cannot_claim_is_not_waited_for_for_ever(hangs):
     for seed in range(5):
