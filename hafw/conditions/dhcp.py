@@ -20,3 +20,9 @@ DHCP_LEASES_LEFT_OUT = Kind(
     "the gateways have {count} DHCP leases, but dnsmasq gets only {limit} of them",
     "raise dhcp-lease-max in dnsmasq's file",
 )
+DHCP_LEASES_MANY = Kind(
+    "dhcp_leases_many",
+    WARNING,
+    "with {count} DHCP leases, dnsmasq may need seconds to answer DNS and DHCP after a takeover",
+    "shorten the lease time in dhcp-range, or relay large networks to another DHCP server",
+)

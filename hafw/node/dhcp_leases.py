@@ -43,6 +43,8 @@ LATE_S = 15.0
 """How long leases may be held up before that is reported. A hafwd restarts in less."""
 CLOCK_OFFSET_S_MAX = 120.0
 """The largest difference between two gateways' clocks. It is dnsmasq's shortest lease."""
+MANY_LEASES = 5_000
+"""Above this number of leases, dnsmasq's start takes about a second or more (ADR 0080)."""
 
 
 class DhcpMessage(msgspec.Struct, frozen=True):
@@ -84,7 +86,7 @@ class DhcpReplication(Component):
                 tasks.create_task(loop.run())
 
     def conditions(self) -> list[Condition]:
-        """Return why a takeover would lose leases."""
+        """Return why a takeover would lose leases, or would serve them late."""
         table = self._table
         found = []
         if error := self._file.problem():
@@ -92,6 +94,8 @@ class DhcpReplication(Component):
         if table.left_out:
             limit = self._file.settings.leases_max
             found.append(dhcp.DHCP_LEASES_LEFT_OUT(count=table.count, limit=limit))
+        if table.count > MANY_LEASES and self._file.is_active:
+            found.append(dhcp.DHCP_LEASES_MANY(count=table.count))
         for peer, sender in self._senders.items():
             reason = sender.problem()
             if reason and table.count and self._file.is_active:

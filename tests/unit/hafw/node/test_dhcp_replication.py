@@ -125,6 +125,18 @@ def test_either_gateway_gets_the_leases_back_after_losing_its_disk(run):
     run(scenario)
 
 
+def test_the_active_gateway_warns_of_leases_that_slow_down_a_takeover(run, monkeypatch):
+    monkeypatch.setattr(dhcp_leases, "MANY_LEASES", 1)
+
+    async def scenario(active, backup):
+        assert active.codes() == []
+        active.file.write_bytes(FIRST + SECOND)
+        await until(lambda: backup.has(FIRST + SECOND))
+        assert (active.codes(), backup.codes()) == (["dhcp_leases_many"], [])
+
+    run(scenario)
+
+
 def test_leases_that_do_not_arrive_are_reported_and_sent_later(run, monkeypatch):
     monkeypatch.setattr(dhcp_leases, "LATE_S", 0.1)
 
