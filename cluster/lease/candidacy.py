@@ -22,7 +22,7 @@ then claims after `COLD_START_NS`, however long the lease is.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 
 from cluster.lease.acceptor import Acceptor
 from cluster.lease.events import GroupParams
@@ -35,36 +35,25 @@ COLD_START_NS = 500_000_000
 """As long as `UNSYNCED_LEASES` default leases. It begins when a majority may vote."""
 
 
-def rank(
-    node: int,
-    order: tuple[int, ...],
+def best_first(
+    nodes: Iterable[int],
     *,
-    alive: Collection[int],
     synced: Collection[int],
-    last: Collection[int] = (),
-    sound: Collection[int] = (),
-    damped: Collection[int] = (),
-    costs: Mapping[int, int] | None = None,
-) -> int | None:
-    """Return the 0-based rank of `node` among the live candidates, or None if it is none.
+    last: Collection[int],
+    damped: Collection[int],
+    costs: Mapping[int, int],
+) -> list[int]:
+    """Sort candidates by `Preference`, and else as they are given. `last` are the drained ones."""
 
-    `Preference` has the criteria. `last` are the drained nodes. Without `costs`, the nodes in
-    `sound` are the lighter ones. `node` itself always counts as alive.
-    """
-    if node not in order:
-        return None
-    present = [candidate for candidate in order if candidate == node or candidate in alive]
-    cost = costs or {node: node not in sound for node in present}
-
-    def preference(candidate: int) -> Preference:
+    def preference(node: int) -> Preference:
         return Preference(
-            is_unready=candidate not in synced,
-            is_drained=candidate in last,
-            fault_cost=cost[candidate],
-            is_damped=candidate in damped,
+            is_unready=node not in synced,
+            is_drained=node in last,
+            fault_cost=costs[node],
+            is_damped=node in damped,
         )
 
-    return sorted(present, key=preference).index(node)
+    return sorted(nodes, key=preference)
 
 
 def ranked_successors(view: NodeView, group: GroupParams, now_ns: int) -> list[int]:
@@ -85,15 +74,8 @@ def ranked_successors(view: NodeView, group: GroupParams, now_ns: int) -> list[i
         and view.may_replace(node, own, index, now_ns)
     ]
     damped = view.flaps.damped(index, now_ns)
-    last = view.standing.last
     costs = view.costs(group, now_ns)
-
-    def preference(node: int) -> Preference:
-        return Preference(
-            is_drained=node in last, fault_cost=costs[node], is_damped=node in damped
-        )
-
-    return sorted(fit, key=preference)
+    return best_first(fit, synced=fit, last=view.standing.last, damped=damped, costs=costs)
 
 
 def _has_just_rejoined(view: NodeView, node: int, now_ns: int) -> bool:
@@ -124,18 +106,18 @@ class ConditionTimer:
 
     def __init__(self, wait_ns: int) -> None:
         self._wait_ns = wait_ns
-        self._since_ns: int | None = None
+        self.since_ns: int | None = None
 
     def observe(self, true: bool, now_ns: int) -> None:
         """Record the condition's current value: True starts the timer, and False resets it."""
         if not true:
-            self._since_ns = None
-        elif self._since_ns is None:
-            self._since_ns = now_ns
+            self.since_ns = None
+        elif self.since_ns is None:
+            self.since_ns = now_ns
 
     def expires_ns(self) -> int | None:
         """Return when the timer expires, or None while the condition is false."""
-        return None if self._since_ns is None else self._since_ns + self._wait_ns
+        return None if self.since_ns is None else self.since_ns + self._wait_ns
 
 
 class Candidacy:
@@ -152,7 +134,6 @@ class Candidacy:
         self._unsynced_timer = ConditionTimer(max(UNSYNCED_LEASES * step_ns, lease_ns))
         self._cold_start_timer = ConditionTimer(COLD_START_NS)
         self._last_resort_timer = ConditionTimer(max(LAST_RESORT_LEASES * step_ns, 2 * lease_ns))
-        self._free_since_ns: int | None = None
         self._forced_until_ns = 0
         self.nearly_synced_until_ns = 0
         """Until when this node is known to lack only a few of the group's flows."""
@@ -161,7 +142,7 @@ class Candidacy:
 
     def reset(self) -> None:
         """Forget since when the group has been free, which restarts the delay by rank."""
-        self._free_since_ns = None
+        self._last_resort_timer.since_ns = None
 
     def force(self, until_ns: int) -> None:
         """Until `until_ns`, claim the group as soon as it is free, whatever our rank or sync.
@@ -177,7 +158,6 @@ class Candidacy:
         """
         self.at_ns = None
         if self._own not in self.group.order or busy:
-            self._free_since_ns = None
             self._cold_start_timer.observe(False, now_ns)
             self._last_resort_timer.observe(False, now_ns)
             return False
@@ -188,12 +168,10 @@ class Candidacy:
         is_cold_start = nobody_synced and claimable and self._is_cold_start(now_ns)
         self._cold_start_timer.observe(is_cold_start, now_ns)
         self._last_resort_timer.observe(claimable, now_ns)
-        if not claimable:
-            self._free_since_ns = None
+        free_since_ns = self._last_resort_timer.since_ns
+        if free_since_ns is None:
             return False
-        if self._free_since_ns is None:
-            self._free_since_ns = now_ns
-        at_ns = self._due_ns(now_ns, self._free_since_ns, retry_ns)
+        at_ns = self._due_ns(now_ns, free_since_ns, retry_ns)
         if at_ns is None or now_ns < at_ns:
             self.at_ns = at_ns
             return False
@@ -210,11 +188,11 @@ class Candidacy:
         order = view.order(self.group)
         alive = [node for node in order if view.can_carry(node, now_ns)]
         synced = [node for node in alive if view.synced(node, index, now_ns)]
-        place = rank(
-            self._own, order, alive=alive, synced=synced, last=view.standing.last,
-            damped=view.flaps.damped(index, now_ns), costs=view.costs(self.group, now_ns),
-        )  # fmt: skip
-        assert place is not None
+        damped = view.flaps.damped(index, now_ns)
+        costs = view.costs(self.group, now_ns)
+        last = view.standing.last
+        ranked = best_first(alive, synced=synced, last=last, damped=damped, costs=costs)
+        place = ranked.index(self._own)
         given = self._acceptor.released and self._acceptor.released_to == self._own
         if given or view.peer_counts_our_lease(index, now_ns):  # Of an earlier process.
             place = 0
@@ -269,11 +247,8 @@ class Candidacy:
         acceptor = self._acceptor
         if not view.able() or acceptor.blocks(self._own, now_ns):
             return False
-        if (
-            acceptor.live(now_ns)
-            and acceptor.released
-            and acceptor.released_to not in (0, self._own)
-        ):
+        is_given_away = acceptor.released and acceptor.released_to not in (0, self._own)
+        if is_given_away and acceptor.live(now_ns):
             return False  # Released to another node, which has until the lease's end.
         if view.active_peer(self.group.index, now_ns)[0]:
             return False

@@ -453,11 +453,9 @@ class GroupCore:
             effects += self.grant_alone(now_ns)
         if self.proposer.claim is not None:
             effects += self._advance_claim(now_ns)
-        if self.proposer.held is not None:
-            effects += self._advance_takeover(now_ns)
+        effects += self._advance_takeover(now_ns)
         effects += self.handover.tick(now_ns)
-        if self.proposer.held is not None:
-            effects += self._reclaim_if_refused(now_ns)
+        effects += self._reclaim_if_refused(now_ns)
         effects += self._watch_rivals(now_ns)
         effects += self._claim_if_due(now_ns)
         if looks:
@@ -577,13 +575,9 @@ class GroupCore:
             return self.proposer.drop(retry_ns=now_ns)
         if claim.refused:
             # Two nodes claim at once and each has the other's vote, so one must start again.
-            view.counters["claims_outbid"] += 1
-            pause_ns = view.rng.randrange(view.params.heartbeat_ns)
-            return self.proposer.drop(retry_ns=now_ns + pause_ns)
+            return self.proposer.back_off("claims_outbid", now_ns)
         if now_ns - claim.started_ns > view.claim_timeout_ns(now_ns):
-            view.counters["claims_timed_out"] += 1
-            pause_ns = view.rng.randrange(view.params.heartbeat_ns)
-            return self.proposer.drop(retry_ns=now_ns + pause_ns)
+            return self.proposer.back_off("claims_timed_out", now_ns)
         return self.proposer.resend(now_ns)
 
     def _reclaim_if_refused(self, now_ns: int) -> list[Effect]:

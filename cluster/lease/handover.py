@@ -37,8 +37,7 @@ import msgspec
 
 from cluster.lease.acceptor import Acceptor
 from cluster.lease.burden import Cost, WeighedFault, cost_of
-from cluster.lease.candidacy import ConditionTimer
-from cluster.lease.candidacy import ranked_successors as heirs_of
+from cluster.lease.candidacy import ConditionTimer, ranked_successors
 from cluster.lease.events import (
     NS_PER_MS,
     Effect,
@@ -301,11 +300,6 @@ class HandOver:
             self._drained_despite &= self._view.fitness.identities(self._group.params.index)
         move = self._move
         if move is None:
-            if self._group.proposer.held is None:
-                self._worse_since_ns = None
-                self._syncd_timer.observe(False, now_ns)
-                self._forget_faults()
-                return []
             return self._watch_fitness(now_ns) or self._watch_syncd(now_ns)
         match move.step:
             case HandOverPhase.WAIT_SYNC:
@@ -339,10 +333,8 @@ class HandOver:
 
     def cancel(self, reason: str) -> list[Effect]:
         """Fail the move in progress with `reason`, unless it has already released the lease."""
-        move = self._move
-        if move is None or move.step is HandOverPhase.RELEASED:
-            return []
-        return self._end(move, not_moved(reason))
+        has_released = self._move is not None and self._move.step is HandOverPhase.RELEASED
+        return [] if has_released else self.stop(reason)
 
     def stop(self, reason: str = NODE_STOPS) -> list[Effect]:
         """End any move because the node leaves the group, and answer its requester."""
@@ -460,7 +452,7 @@ class HandOver:
     def _watch_fitness(self, now_ns: int) -> list[Effect]:
         """Start a move if a peer has lighter faults, once the difference has lasted long enough.
 
-        The target must rank above this node (`candidacy.rank`), or two nodes would pass the group
+        The target must rank above this node (`Preference`), or two nodes would pass the group
         back and forth. So a drained node is chosen only if it outdoes this one, or if it can serve
         a segment that has died here since the drain.
         """
@@ -471,7 +463,7 @@ class HandOver:
         epoch = group.proposer.active_epoch
         if not faults or not epoch or group.proposer.claim is not None:
             self._worse_since_ns = None
-            if not faults:
+            if not faults or group.proposer.held is None:
                 self._forget_faults()
             return []
         self._note_recoveries(now_ns)
@@ -483,7 +475,9 @@ class HandOver:
         own = view.params.node_id
         unfit = view.fitness.why_not(index)
         outdone = bool(unfit) if comparison is None else comparison.is_outdone(own)
-        heirs = heirs_of(view, group.params, now_ns) if outdone else self._lighter_heirs(now_ns)
+        heirs = ranked_successors(view, group.params, now_ns)
+        if not outdone:
+            heirs = self._lighter_heirs(heirs, now_ns)
         if not heirs:
             self._worse_since_ns = None
             self._tolerated = faults
@@ -504,18 +498,15 @@ class HandOver:
         view.counters[f"moves_{cause}"] += 1
         return self._start_fault_move(heirs[0], epoch, unfit, now_ns)
 
-    def _lighter_heirs(self, now_ns: int) -> list[int]:
-        """Return the peers that rank above this node by the cost of their faults, best first."""
+    def _lighter_heirs(self, heirs: list[int], now_ns: int) -> list[int]:
+        """Return those of the heirs that rank above this node by the cost of their faults."""
         view = self._view
         group = self._group.params
         own = self._view.params.node_id
         costs = view.costs(group, now_ns)
-        if min(costs.values()) == costs[own]:
-            return []
         stays = {*view.standing.last, *view.standing.out}
         if own in stays:
             stays = set()
-        heirs = heirs_of(view, group, now_ns)
         if (comparison := view.comparison(group.index, now_ns)) is not None:
             burdens = comparison.burdens
             heirs = [node for node in heirs if burdens[node].total.is_lighter(burdens[own].total)]
@@ -609,7 +600,7 @@ class HandOver:
         proposer = self._group.proposer
         heirs = []
         if proposer.active_epoch and proposer.claim is None and view.syncd_silent_ns(now_ns):
-            heirs = heirs_of(view, self._group.params, now_ns)
+            heirs = ranked_successors(view, self._group.params, now_ns)
         # Only time with a successor counts. When hafw-syncd resumes, a peer can hear it before
         # this node does, and calls itself synced although it lacks the flows of the pause.
         self._syncd_timer.observe(bool(heirs), now_ns)
@@ -618,7 +609,4 @@ class HandOver:
             return []
         self._syncd_timer.observe(False, now_ns)
         view.counters["moves_syncd_silent"] += 1
-        move = _Move(None, heirs[0], HandOverPhase.POSITION, now_ns, epoch=proposer.active_epoch)
-        self._move = move
-        shut = self._close_announce(now_ns)
-        return [shut, *self._release(move, None, now_ns)]
+        return self._start_fault_move(heirs[0], proposer.active_epoch, "syncd silent", now_ns)

@@ -86,8 +86,7 @@ class LockoutWatch:
 
     def _hears_all_voters(self, now_ns: int) -> bool:
         """Return True if the heartbeats of all other voters arrive."""
-        heard = {peer.node_id for peer in self._view.alive_peers(now_ns)}
-        return heard >= set(self._view.voters.members) - {self._own}
+        return all(self._view.alive(node, now_ns) for node in self._view.voters.members)
 
     def _has_lost_other_machine(self, peer: PeerView) -> bool:
         """Return True if the peer has long had no heartbeat of the session that it accepts."""

@@ -163,6 +163,12 @@ class Proposer:
             return []
         return self.give_up(claim.epoch)
 
+    def back_off(self, counter: str, now_ns: int) -> list[Effect]:
+        """Abandon the pending claim for a random part of a heartbeat, and count the cause."""
+        self._view.counters[counter] += 1
+        pause_ns = self._view.rng.randrange(self._view.params.heartbeat_ns)
+        return self.drop(retry_ns=now_ns + pause_ns)
+
     def give_up(self, epoch: int) -> list[Effect]:
         """Release the lease `epoch` to any node. Its gate must already be closed."""
         release = LeaseRelease(self._group, epoch, 0, None)
@@ -271,9 +277,7 @@ class Proposer:
             claim.resend_ns = at_ns if claim.resend_ns is None else min(claim.resend_ns, at_ns)
             return []
         if nack.promised > claim.epoch:
-            self._view.counters["claims_outbid"] += 1
-            pause_ns = self._view.rng.randrange(self._view.params.heartbeat_ns)
-            return self.drop(retry_ns=now_ns + pause_ns)
+            return self.back_off("claims_outbid", now_ns)
         return []
 
     def _count_promises(self, claim: Claim, now_ns: int) -> list[Effect]:

@@ -56,10 +56,7 @@ class Role:
         if epoch > self.epoch:
             self.opened(epoch)
             self._since_ns = now_ns
-        if epoch == self.epoch:
-            self.holder = node
-        else:
-            self.holder = 0
+        self.holder = node if epoch == self.epoch else 0
 
     def opened(self, epoch: int) -> None:
         """Record that a gate has opened under `epoch`, as a release or a promise proves."""
@@ -83,11 +80,10 @@ class Role:
 
     def due(self, now_ns: int) -> bool:
         """Return True if the role has changed, or its periodic report to hafw-syncd is due."""
-        gateway = self._view.params.gateway
-        return gateway and (
-            (now_ns >= self._reported_ns + REPEAT_MS * NS_PER_MS and self._is_replicated())
-            or self._reported != self._current()
-        )
+        if not self._view.params.gateway:
+            return False
+        is_old = now_ns >= self._reported_ns + REPEAT_MS * NS_PER_MS
+        return (is_old and self._is_replicated()) or self._reported != self._current()
 
     def _is_replicated(self) -> bool:
         """Return False if this node is no candidate, and its hafw-syncd ignores the group."""

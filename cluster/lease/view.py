@@ -606,8 +606,7 @@ class NodeView:
         """Return True if `node` is reachable and reports that it may hold groups."""
         if node == self.params.node_id:
             return self.able()
-        peer = self.peers.get(node)
-        return peer is not None and peer.able and self._is_reachable(peer, now_ns)
+        return self.alive(node, now_ns) and self.peers[node].able
 
     def synced(self, node: int, group: int, now_ns: int) -> bool:
         """Return True if `node` is ready to take the group (`cluster.lease.burden`).
@@ -639,8 +638,6 @@ class NodeView:
                     break
             else:
                 return None
-        if not self._has_room_for_burdens():
-            return None
         burdens = {}
         synced = []
         for node in fitness.groups[group].order:
@@ -674,10 +671,6 @@ class NodeView:
                 if advertised is None or advertised[0] != own:
                     return False
         return own is not None
-
-    def _has_room_for_burdens(self) -> bool:
-        """Return True unless the cluster is too large for the burdens to fit old heartbeats."""
-        return len(self.peers) + 3 + len(self.params.groups) <= ECHOES_MAX
 
     def _own_synced(self, group: int, now_ns: int) -> bool:
         """Return True if this node has the group's flows and the cluster's policy."""
@@ -908,7 +901,7 @@ class NodeView:
         wait_ns = self.own_wait_ns(now_ns)
         has_long_leases = wait_ns > params.restart_wait_ns
         burdens = {}
-        if params.gateway and fitness.burdens and self._has_room_for_burdens():
+        if params.gateway:
             for group, burden in fitness.burdens.items():
                 burdens[group] = burden, self._own_synced(group, now_ns)
         return NodeReport(

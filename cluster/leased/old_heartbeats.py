@@ -40,6 +40,8 @@ FIRST_DATAGRAMS = 40
 READERS_MAX = 1024
 """At this many sessions all are forgotten. The live ones return with their next heartbeat."""
 _READS_NAMES = 1
+_FIXED_ENTRIES = 3
+"""The entries that older releases keep free beside those of the peers and the burdens."""
 _NO_NUMBERS = (0, 0)
 _ABSENT = (_NO_NUMBERS, _NO_NUMBERS, (1 << 8, 0), _NO_NUMBERS, _NO_NUMBERS)
 """What each of the sender's own entries means if it is missing."""
@@ -96,11 +98,13 @@ def to_old_form(beat: Beat, sender: int) -> tuple[object, ...]:
     """Return the array that an older release reads as this heartbeat."""
     report = beat.report
     last = [routes_echo(report.routes, report.files_digest, report.group_routes)]
-    for group, (burden, synced) in report.burdens.items():
-        total = group << _COST_BITS | _cost_number(burden.total)
-        hard = synced << _COST_BITS | _cost_number(burden.hard)
-        last.append((0, total, hard))
     peers = {node for node, _, _ in beat.echoes}
+    # Older releases compare no burdens in a cluster of this size either.
+    if len(peers) + _FIXED_ENTRIES + len(beat.groups) <= ECHOES_MAX:
+        for group, (burden, synced) in report.burdens.items():
+            total = group << _COST_BITS | _cost_number(burden.total)
+            hard = synced << _COST_BITS | _cost_number(burden.hard)
+            last.append((0, total, hard))
     room = ECHOES_MAX - len(peers) - len(last)
     own = [(sender, first, second) for first, second in _own_numbers(report)[:room]]
     # The first echoes only repeat a peer's entry after a silence, so they give way first.

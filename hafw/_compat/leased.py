@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -13,6 +13,7 @@ import msgspec
 from cluster.blocking_calls import BlockingCallExecutor
 from cluster.gate import watch
 from cluster.gate.deadlines import GateWriter
+from cluster.lease.candidacy import best_first
 from cluster.lease.events import OwnFaults
 from cluster.lease.wire import Beat
 from cluster.leased.old_heartbeats import from_old_form
@@ -122,3 +123,22 @@ def be_ordinary() -> None:
 def advertised_routes(beat: Beat) -> frozenset[int]:
     """Return the address families in which a heartbeat of either form reports a default route."""
     return beat.report.routes or from_old_form(beat, sender=-1)[0].report.routes
+
+
+def rank(
+    node: int,
+    order: tuple[int, ...],
+    *,
+    alive: Collection[int],
+    synced: Collection[int],
+    last: Collection[int] = (),
+    sound: Collection[int] = (),
+    damped: Collection[int] = (),
+    costs: Mapping[int, int] | None = None,
+) -> int | None:
+    """Return the 0-based rank of `node` among the live candidates, or None if it is none."""
+    if node not in order:
+        return None
+    present = [candidate for candidate in order if candidate == node or candidate in alive]
+    costs = costs or {candidate: candidate not in sound for candidate in present}
+    return best_first(present, synced=synced, last=last, damped=damped, costs=costs).index(node)

@@ -8,7 +8,7 @@ import msgspec
 
 from cluster.lease.acceptor import Acceptor
 from cluster.lease.burden import WeighedFault
-from cluster.lease.candidacy import Candidacy, ranked_successors
+from cluster.lease.candidacy import Candidacy
 from cluster.lease.core import LeaseCore
 from cluster.lease.events import LeaseParams, SetGate
 from cluster.lease.fitness import FaultScale, FitnessTracker
@@ -338,8 +338,8 @@ def _heard_active(self, given, claim):
     return given.epoch in (claim.succeeds, self._role.epoch)
 
 
-def _any_heirs(self, now_ns):
-    return ranked_successors(self._view, self._group.params, now_ns)
+def _any_heirs(self, heirs, now_ns):
+    return heirs
 
 
 def _weighs_nothing(self, why):

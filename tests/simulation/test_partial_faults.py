@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from random import Random
 
 import pytest
+from msgspec.structs import replace
 
 from cluster.lease import burden, handover
 from cluster.lease.burden import Burden, Comparison, Cost
@@ -101,7 +102,13 @@ class Site(Moves):
         """Make a gateway neither report nor compare burdens."""
         core = self.world.nodes[node].core
         assert core is not None
-        vars(core.view)["_has_room_for_burdens"] = lambda: False
+        report = core.view.report
+
+        def report_without_burdens(*arguments, **options):
+            return replace(report(*arguments, **options), burdens={})
+
+        vars(core.view)["report"] = report_without_burdens
+        vars(core.view)["comparison"] = lambda _group, _now_ns: None
 
 
 def draw_faults(rng, share):

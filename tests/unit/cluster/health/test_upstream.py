@@ -8,7 +8,6 @@ from hypothesis import strategies as st
 
 import hafw.lab
 from cluster.health.upstream import UpstreamChecks, UpstreamPlan, plan_checks
-from cluster.lease.candidacy import rank
 from cluster.lease.events import (
     BlockedReported,
     Effect,
@@ -17,6 +16,7 @@ from cluster.lease.events import (
     OwnFaults,
     RequestPosition,
 )
+from hafw._compat.leased import rank
 from hafw.conditions.checks import CHECK_FAILS
 from hafw.config.load import load_cluster
 from hafw.ipc.messages import Fault

@@ -12,13 +12,13 @@ from cluster.lease.candidacy import (
     UNSYNCED_LEASES,
     Candidacy,
     ConditionTimer,
-    rank,
     ranked_successors,
 )
 from cluster.lease.core import LeaseCore
 from cluster.lease.events import GroupParams, SyncdMessageReceived
 from cluster.lease.view import COUNTER_MAX
 from cluster.lease.wire import AdvertisedVoters, Beat, GroupBeat, LeasePrepare
+from hafw._compat.leased import rank
 from hafw.config.sections import VoterSet
 from hafw.human import make_epoch
 from hafw.ipc.messages import NearlySynced, Placement, SyncBeacon

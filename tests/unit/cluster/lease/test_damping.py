@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 import tests.support.lease_fixture as lease_bench
-from cluster.lease.candidacy import Candidacy, rank, ranked_successors
+from cluster.lease.candidacy import Candidacy, ranked_successors
 from cluster.lease.core import LeaseCore
 from cluster.lease.damping import DampedState, Damping
 from cluster.lease.events import (
@@ -21,6 +21,7 @@ from cluster.lease.events import (
 )
 from cluster.lease.view import REACHABLE_BEATS
 from cluster.lease.wire import Beat, GroupBeat, LeaseRelease, Propose
+from hafw._compat.leased import rank
 from hafw.conditions.leased import DAMPED
 from hafw.config.load import load_cluster
 from hafw.config.sections import VoterSet

@@ -179,7 +179,7 @@ def test_any_named_fields_are_refused_or_give_a_valid_heartbeat(fields):
 
 
 @pytest.mark.parametrize("kind", [Codec, CompatibleCodec], ids=["named", "old"])
-@pytest.mark.parametrize(("peers", "burdened"), [(61, 0), (46, 15), (2, 15)])
+@pytest.mark.parametrize(("peers", "burdened"), [(61, 0), (61, 15), (46, 15), (2, 15)])
 def test_the_largest_heartbeats_fit_and_keep_round_trips_and_burdens(kind, peers, burdened):
     heaviest = Cost(AMOUNT_MAX, (1 << DIGEST_BITS) - 1)
     burdens = dict.fromkeys(range(1, burdened + 1), (Burden(heaviest, heaviest), True))
@@ -195,6 +195,8 @@ def test_the_largest_heartbeats_fit_and_keep_round_trips_and_burdens(kind, peers
     assert len(datagram) < DATAGRAM_BYTES_MAX - 1000  # The rest is for renewals and grants.
     beat = opened_beat(datagram)
     assert beat.echoes[-peers:] == latest
+    if kind is CompatibleCodec and peers > 46:
+        burdens = {}  # The old form has no room for them.
     assert (beat.report.burdens, beat.report.routes, beat.report.wait_ns) == (burdens, {4, 6}, 7)
 
 
