@@ -4,10 +4,6 @@ Run as `python -m hafw.lab.checkers.arp --config FILE --switch hafw-sw --vip V4`
 it sends one numbered request to each gateway (`hafw.lab.checkers.injection`). If two gateways
 answer the same number, both are ACTIVE, whatever they report themselves.
 
-There is one exception. A macvlan queues up to 1,000 broadcasts for a kernel thread, in front of
-the gate (`macvlan_broadcast_enqueue`). If that thread is held up across a takeover, the successor
-answers requests that its predecessor answered long ago. `late_answers` recognizes these.
-
 The request carries the number in its sender MAC and has no sender IP address (an RFC 5227 probe),
 so it creates no neighbour entry. The replies are captured and then dropped before the bridge, so
 that the checker does not teach the switch where the virtual MAC is.
@@ -17,21 +13,14 @@ from __future__ import annotations
 
 import argparse
 import struct
-from collections import Counter
-from collections.abc import Sequence
 from ipaddress import ip_address
-from itertools import groupby, pairwise
 from pathlib import Path
-from typing import NamedTuple
-
-import msgspec
 
 from hafw.config.daemon_main import load_cluster
 from hafw.config.model import ClusterConfig
 from hafw.kernel.nft.libnftables import Nftables
 from hafw.kernel.socket_filter import assemble
-from hafw.lab.checkers.injection import FrameRecord, SequenceInjector, port_of
-from hafw.lab.checkers.overlap import FRAME_TOGETHER_NS
+from hafw.lab.checkers.injection import SequenceInjector, port_of
 from hafw.lab.namespaces import call_in
 from hafw.lab.probes.loop import Loop
 
@@ -78,36 +67,6 @@ def parse_answer(frame: bytes, vip: str) -> int | None:
     return int(seq) if is_ours else None
 
 
-class ArpAnswer(NamedTuple):
-    """One gateway's reply to a numbered request, with the time at which it reached the switch."""
-
-    stamp_ns: int
-    gateway: int
-    seq: int
-
-
-def late_answers(answers: Sequence[ArpAnswer]) -> set[int]:
-    """Return the numbers that a successor answered again only after its predecessor fell silent.
-
-    A *turn* is a series of answers from one gateway, with none from another in between. While two
-    gateways are ACTIVE, their turns alternate, and both answer every request. A turn therefore
-    follows a takeover only if it has a request that no other gateway has answered.
-    """
-    answer_counts = Counter(answer.seq for answer in answers)
-    turns = [list(turn) for _, turn in groupby(sorted(answers), lambda answer: answer.gateway)]
-    late = set()
-    for previous, turn in pairwise(turns):
-        if all(answer_counts[answer.seq] > 1 for answer in turn):
-            continue
-        answered_ns = {answer.seq: answer.stamp_ns for answer in previous}
-        for answer in turn:
-            if answer_counts[answer.seq] != 2 or answer.seq not in answered_ns:
-                continue
-            if answer.stamp_ns - answered_ns[answer.seq] > FRAME_TOGETHER_NS:
-                late.add(answer.seq)
-    return late
-
-
 class ArpInjector(SequenceInjector):
     """An injector that sends each gateway a numbered ARP request per tick and records who
     replies.
@@ -116,7 +75,6 @@ class ArpInjector(SequenceInjector):
     def __init__(self, loop: Loop, config: ClusterConfig, switch: str, vip: str) -> None:
         self._vip = vip
         self._sent_ns: dict[int, int] = {}
-        self._answers: list[ArpAnswer] = []
         super().__init__(loop, config, switch, "lan", _FILTER)
         ports = [port_of(config, name, "lan") for name in self.gateways]
         call_in(switch, lambda: _drop_answers(ports))
@@ -125,17 +83,6 @@ class ArpInjector(SequenceInjector):
         """Forget the ARP requests and answers that were recorded so far."""
         super().reset()
         self._sent_ns.clear()
-        self._answers = []
-
-    def take(self) -> FrameRecord:
-        """Return and reset the record, in which a successor's late answers are not dual."""
-        answers = self._answers
-        record = super().take()
-        if not record.dual:
-            return record
-        late = late_answers(answers)
-        dual = [frame for frame in record.dual if frame.seq not in late]
-        return msgspec.structs.replace(record, dual=dual)
 
     def frames(self, seq: int, now: int) -> list[bytes]:
         """Return one ARP request with this sequence number for each gateway."""
@@ -148,7 +95,6 @@ class ArpInjector(SequenceInjector):
         # Ignore replies to requests from before the last report.
         if seq is not None and seq in self._sent_ns:
             self.note(seq, self._sent_ns[seq], number, stamp_ns)
-            self._answers.append(ArpAnswer(stamp_ns, number, seq))
 
 
 def _drop_answers(ports: list[str]) -> None:
