@@ -36,6 +36,7 @@ _BY_FIRMWARE = {
     "KVM": _KVM,
 }
 """The hypervisors by a part of the firmware's vendor and product. The first match counts."""
+_OTHER_VIRTUAL_FIRMWARE = ("Amazon EC2", "Google Compute Engine", "Parallels", "Apple Virtual")
 
 
 def detect_hypervisor(root: Path = Path("/")) -> Hypervisor | None:
@@ -45,9 +46,24 @@ def detect_hypervisor(root: Path = Path("/")) -> Hypervisor | None:
     for mark, hypervisor in _BY_FIRMWARE.items():
         if mark in f"{vendor} {product}":
             return hypervisor
-    if "hypervisor" in _read(root / "proc/cpuinfo").split():
+    if _is_virtual(root, f"{vendor} {product}"):
         return Hypervisor("an unknown hypervisor", _ANY_SETTING)
     return None
+
+
+def _is_virtual(root: Path, firmware: str) -> bool:
+    """Return True if the CPU, the device tree or the firmware shows a virtual machine.
+
+    Only x86 has a CPU flag for that. An arm64 guest that boots without UEFI has a device tree.
+    """
+    if "hypervisor" in _read(root / "proc/cpuinfo").split():
+        return True
+    tree = root / "sys/firmware/devicetree/base"
+    if "linux,dummy-virt" in _read(tree / "compatible") or _read(tree / "hypervisor/compatible"):
+        return True
+    if ".metal" in firmware:  # An EC2 instance that is a whole physical machine.
+        return False
+    return any(mark in firmware for mark in _OTHER_VIRTUAL_FIRMWARE)
 
 
 def _read(file: Path) -> str:

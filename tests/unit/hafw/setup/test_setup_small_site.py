@@ -119,6 +119,31 @@ def test_the_hypervisor_is_detected(tmp_path, vendor, product, flags, name):
 
 
 @pytest.mark.parametrize(
+    ("file", "text", "is_virtual"),
+    [
+        ("firmware/devicetree/base/compatible", "linux,dummy-virt\0", True),
+        ("firmware/devicetree/base/hypervisor/compatible", "xen,xen-4.17\0xen,xen\0", True),
+        ("firmware/devicetree/base/compatible", "raspberrypi,4-model-b\0brcm,bcm2711\0", False),
+        ("class/dmi/id/sys_vendor", "Amazon EC2\n", True),
+        ("class/dmi/id/product_name", "Google Compute Engine\n", True),
+    ],
+)
+def test_a_virtual_machine_is_detected_without_the_cpu_flag(tmp_path, file, text, is_virtual):
+    path = tmp_path / "sys" / file
+    path.parent.mkdir(parents=True)
+    path.write_text(text)
+    assert (detect_hypervisor(tmp_path) is not None) == is_virtual
+
+
+def test_a_metal_instance_of_ec2_is_hardware(tmp_path):
+    firmware = tmp_path / "sys/class/dmi/id"
+    firmware.mkdir(parents=True)
+    (firmware / "sys_vendor").write_text("Amazon EC2\n")
+    (firmware / "product_name").write_text("c7g.metal\n")
+    assert detect_hypervisor(tmp_path) is None
+
+
+@pytest.mark.parametrize(
     ("hypervisor", "typed", "lease_ms", "spare_mac"),
     [
         (HYPERVISOR, "\n\n", 1000, False),
