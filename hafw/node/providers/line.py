@@ -40,9 +40,9 @@ ASK_S = 0.9
 UNANSWERED_MAX = 4
 """How many of them in a row the router may leave unanswered."""
 CONNECT_S = 10.0
-"""How long a line may be without its lease or session before that is a failure."""
+"""How long a line may wait for a lease or a session before that is a failure."""
 PREFIX_S = 30.0
-"""How long a working line may lack its IPv6 prefix or router before that is reported."""
+"""How long a line that has come up may wait for its IPv6 prefix and router without a warning."""
 RENEWAL_OVERDUE = 0.75
 """The part of a lease after which it should have been renewed. A client tries from 0.5 on."""
 NETWORKS_MAX = 8
@@ -53,6 +53,11 @@ _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 def boot_time() -> float:
     """Return the clock of the facts, which goes on while the machine is suspended."""
     return time.clock_gettime(time.CLOCK_BOOTTIME)
+
+
+def _is_renewal_overdue(lease: Fact, now: float) -> bool:
+    """Return True if the lease of an address or a prefix should have been renewed by now."""
+    return now - lease.learnt_at >= RENEWAL_OVERDUE * lease.valid_s
 
 
 class Line:
@@ -94,7 +99,9 @@ class Line:
         self._asked_at = 0.0
         self._unanswered = 0
         self._down_since = 0.0
-        self._ipv6_right_at = 0.0
+        self._awaits_ipv6_until = 0.0
+        self._was_not_renewed = False
+        """True if the renewal of the last IPv4 lease was overdue."""
 
     def follow_role(self, term: int) -> None:
         """Note the gateway's role. A new holder takes over its predecessor's view of the line."""
@@ -103,7 +110,8 @@ class Line:
             health = self.facts.get("health")
             self._unanswered = UNANSWERED_MAX + 1 if health and health.is_silent else 0
             self._asked_at = 0.0
-            self._down_since = self._ipv6_right_at = now
+            self._down_since = now
+            self._awaits_ipv6_until = now + PREFIX_S
             self.close_probe()
         self.term = term
 
@@ -130,14 +138,18 @@ class Line:
         )
         if self._has_session and self.plan.refusal:
             self.clients.pppd.pause()  # The session has a route to the address of its peer.
+        if lease := current(self.facts, "lease", now=now):
+            self._was_not_renewed = _is_renewal_overdue(lease, now)
         if self.term:
             self._ask_router(now)
             reason, is_silent = self._why_down(now)
             self._record("health", value=reason, is_silent=is_silent)
-            if not reason:
+            if reason:
+                self._awaits_ipv6_until = now + PREFIX_S
+            else:
                 self._down_since = now
-            if reason or not self._ipv6_problems():
-                self._ipv6_right_at = now
+                if not self._ipv6_problems():
+                    self._awaits_ipv6_until = now
         if self._knows_prefix():
             self._memory.prefix = self.plan.prefix
             self._memory.advertised = advertised_networks(
@@ -290,7 +302,8 @@ class Line:
             is_silent = is_overdue or self.clients.pppd.is_unanswered()
             return "there is no PPPoE session", is_silent and not self.clients.problem()
         if not plan.address:
-            return "there is no DHCP lease", is_overdue and not self.clients.problem()
+            is_silent = is_overdue or self._was_not_renewed
+            return "there is no DHCP lease", is_silent and not self.clients.problem()
         if self._unanswered > UNANSWERED_MAX:
             return f"its router {plan.router} does not reply to ARP", True
         return "", False
@@ -302,10 +315,10 @@ class Line:
             return [providers.PROVIDER_REFUSES_LOGIN(provider=name)]
         if state.is_silent:
             return [providers.PROVIDER_SILENT(provider=name, reason=state.why_down, mac=self._mac)]
-        found = self._ipv6_problems() if now - self._ipv6_right_at >= PREFIX_S else []
+        found = self._ipv6_problems() if now >= self._awaits_ipv6_until else []
         for subject in ("lease", "prefix"):
             fact = current(self.facts, subject, now=now)
-            if fact and now - fact.learnt_at >= RENEWAL_OVERDUE * fact.valid_s:
+            if fact and _is_renewal_overdue(fact, now):
                 left_s = int(fact.valid_until - now)
                 found.append(
                     providers.PROVIDER_NOT_RENEWING(
