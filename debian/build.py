@@ -366,7 +366,7 @@ def depends(python: tuple[int, int]) -> list[str]:
         libraries += ["libzmq5 (>= 4.3.5)", "python3-cryptography (>= 43)"]
     return [
         *("adduser", "conntrack", "iproute2", "libnftables1", f"libssl3{time64}", "nftables"),
-        *("ethtool", "libbpf1", "libnetfilter-queue1", "libnfnetlink0", "netbase"),
+        *("ethtool", "kmod", "libbpf1", "libnetfilter-queue1", "libnfnetlink0", "netbase"),
         *libraries,
         f"libc6 (>= {libc})",
         # Not a range of `python3`: a release upgrade of Debian would then remove hafw. The old
