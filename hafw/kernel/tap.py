@@ -11,13 +11,13 @@ import socket
 import struct
 from collections.abc import Iterable
 
+from hafw.kernel import uapi
 from hafw.kernel.device_list import index_of, is_up
 from hafw.kernel.socket_filter import attach_filter
 
 RCVBUF_BYTES = 16 << 10
 """Room for a few dozen frames. The kernel drops the rest of a flood."""
 _ETH_P_ALL = 3
-_SOL_PACKET = 263
 _PACKET_ADD_MEMBERSHIP = 1
 _PACKET_DROP_MEMBERSHIP = 2
 _PACKET_STATISTICS = 6
@@ -34,7 +34,7 @@ def open_tap(program: bytes) -> socket.socket:
     tap = socket.socket(socket.AF_PACKET, socket.SOCK_RAW | socket.SOCK_NONBLOCK, 0)
     try:
         tap.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RCVBUF_BYTES)
-        tap.setsockopt(_SOL_PACKET, _PACKET_IGNORE_OUTGOING, 1)
+        tap.setsockopt(uapi.SOL_PACKET, _PACKET_IGNORE_OUTGOING, 1)
         attach_filter(tap, program)
     except OSError:
         tap.close()
@@ -54,7 +54,7 @@ def bind_tap(tap: socket.socket, device: str, multicast_macs: Iterable[bytes]) -
     tap.bind((device, _ETH_P_ALL))
     for mac in multicast_macs:
         request = struct.pack("=iHH8s", index, _PACKET_MR_MULTICAST, len(mac), mac)
-        tap.setsockopt(_SOL_PACKET, _PACKET_ADD_MEMBERSHIP, request)
+        tap.setsockopt(uapi.SOL_PACKET, _PACKET_ADD_MEMBERSHIP, request)
     return True
 
 
@@ -68,7 +68,7 @@ def open_global_tap(program: bytes, *, outgoing: bool = False) -> socket.socket:
     tap = socket.socket(socket.AF_PACKET, kind, socket.htons(_ETH_P_ALL))
     try:
         attach_filter(tap, program)
-        tap.setsockopt(_SOL_PACKET, _PACKET_IGNORE_OUTGOING, not outgoing)
+        tap.setsockopt(uapi.SOL_PACKET, _PACKET_IGNORE_OUTGOING, not outgoing)
     except OSError:
         tap.close()
         raise
@@ -82,10 +82,10 @@ def accept_unicast(sock: socket.socket, index: int, mac: bytes, *, accepted: boo
     """
     option = _PACKET_ADD_MEMBERSHIP if accepted else _PACKET_DROP_MEMBERSHIP
     request = struct.pack("=iHH8s", index, _PACKET_MR_UNICAST, len(mac), mac)
-    sock.setsockopt(_SOL_PACKET, option, request)
+    sock.setsockopt(uapi.SOL_PACKET, option, request)
 
 
 def count_drops(tap: socket.socket) -> int:
     """Return how many frames a packet socket's full queue has lost since the last call."""
-    statistics = tap.getsockopt(_SOL_PACKET, _PACKET_STATISTICS, 8)
+    statistics = tap.getsockopt(uapi.SOL_PACKET, _PACKET_STATISTICS, 8)
     return int(struct.unpack("=II", statistics)[1])

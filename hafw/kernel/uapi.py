@@ -29,6 +29,9 @@ NLM_F_CREATE = 0x400
 NLM_F_APPEND = 0x800
 SOL_NETLINK = 270
 
+# linux/socket.h
+SOL_PACKET = 263
+
 # linux/rtnetlink.h
 RTA_DST = 1
 RTA_SRC = 2

@@ -21,6 +21,7 @@ from contextlib import ExitStack, suppress
 
 import msgspec
 
+from hafw.kernel import uapi
 from hafw.kernel.socket_filter import Line, assemble, attach_filter
 from hafw.lab.balance.load import MAGIC, PORT
 from hafw.lab.probes.datagrams import SO_RCVBUFFORCE
@@ -32,7 +33,6 @@ HOLES_MAX = 16
 _READ_S = 0.02
 _HEAD_BYTES = 128
 _BUFFER_BYTES = 64 << 20
-_SOL_PACKET = 263
 _PACKET_STATISTICS = 6
 _PACKET_IGNORE_OUTGOING = 23
 _ETH_P_ALL = 3
@@ -140,7 +140,7 @@ def _tap(port: str, program: bytes) -> socket.socket:
     """Open a packet socket that captures the filtered frames entering the switch at a port."""
     tap = socket.socket(socket.AF_PACKET, socket.SOCK_RAW | socket.SOCK_NONBLOCK, 0)
     attach_filter(tap, program)
-    tap.setsockopt(_SOL_PACKET, _PACKET_IGNORE_OUTGOING, 1)
+    tap.setsockopt(uapi.SOL_PACKET, _PACKET_IGNORE_OUTGOING, 1)
     tap.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, _BUFFER_BYTES)
     tap.bind((port, _ETH_P_ALL))
     return tap
@@ -202,7 +202,7 @@ class _SwitchCapture:
         """Find the gateways of `flows` flows, return the report, and reset the counters."""
         gateways, bulk = self._sample_gateways(flows) if flows else ({}, set())
         self.read_endpoints()
-        counts = [tap.getsockopt(_SOL_PACKET, _PACKET_STATISTICS, 8) for tap in self._ends]
+        counts = [tap.getsockopt(uapi.SOL_PACKET, _PACKET_STATISTICS, 8) for tap in self._ends]
         missed = sum(struct.unpack("=II", count)[1] for count in counts)
         captured = CaptureReport(gateways, bulk, self._tcp.segments, self._tcp.repeated, missed)
         self._tcp.segments = 0

@@ -17,13 +17,13 @@ from functools import partial
 import msgspec
 
 from hafw.config.model import ClusterConfig
+from hafw.kernel import uapi
 from hafw.kernel.socket_filter import attach_filter
 from hafw.lab.checkers.overlap import DualFrame
 from hafw.lab.namespaces import PASS_MARK, SO_MARK, call_in
 from hafw.lab.probes.loop import TICK_NS, Loop, become_realtime, now_ns, write_line
 from hafw.lab.topology import port_name
 
-_SOL_PACKET = 263
 _PACKET_IGNORE_OUTGOING = 23
 _SO_TIMESTAMPNS = 35
 _ETH_P_ALL = 3
@@ -196,7 +196,7 @@ def _open_capture(port: str, program: bytes) -> socket.socket:
     """Open a socket that captures, with timestamps, the filtered frames entering a port."""
     sock = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, 0)
     attach_filter(sock, program)
-    sock.setsockopt(_SOL_PACKET, _PACKET_IGNORE_OUTGOING, 1)
+    sock.setsockopt(uapi.SOL_PACKET, _PACKET_IGNORE_OUTGOING, 1)
     sock.setsockopt(socket.SOL_SOCKET, _SO_TIMESTAMPNS, 1)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 20)
     sock.bind((port, _ETH_P_ALL))

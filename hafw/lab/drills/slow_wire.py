@@ -27,11 +27,11 @@ from pathlib import Path
 import msgspec
 
 from hafw.config.load import load_cluster
+from hafw.kernel import uapi
 from hafw.lab import topology
 from hafw.lab.namespaces import PASS_MARK, SO_MARK, SWITCH, call_in, namespace_of
 from hafw.lab.probes.loop import Loop, become_realtime, now_ns
 
-_SOL_PACKET = 263
 _PACKET_VNET_HDR = 15
 _PACKET_IGNORE_OUTGOING = 23
 _VNET_HDR_BYTES = 10
@@ -113,7 +113,7 @@ def _tap(port: str, *, through: bool) -> socket.socket:
     def opened() -> socket.socket:
         sock = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, 0)
         for option in (_PACKET_VNET_HDR, _PACKET_IGNORE_OUTGOING):
-            sock.setsockopt(_SOL_PACKET, option, 1)
+            sock.setsockopt(uapi.SOL_PACKET, option, 1)
         if through:
             sock.setsockopt(socket.SOL_SOCKET, SO_MARK, PASS_MARK)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4 << 20)

@@ -79,7 +79,6 @@ WAIT_S_MAX = 10.0
 COPIED_ELEMENTS_MAX = 2048
 """A live set with more elements is not copied whole, because a dump takes quadratic time."""
 
-_SOL_PACKET = 263
 _PACKET_VNET_HDR = 15
 _NO_OFFLOAD = bytes(10)
 _TCP6_OFFLOAD = struct.pack("=BxxxxxHH", 1, 14 + 40, 16)
@@ -145,7 +144,7 @@ class Sandbox:
             self._far_netlink = stack.enter_context(open_socket(uapi.NETLINK_ROUTE))
             _rename_fallback_devices(self._far_netlink)
             self._wire = self._socket(socket.AF_PACKET)
-            self._wire.setsockopt(_SOL_PACKET, _PACKET_VNET_HDR, 1)
+            self._wire.setsockopt(uapi.SOL_PACKET, _PACKET_VNET_HDR, 1)
         self._netlink = stack.enter_context(open_socket(uapi.NETLINK_ROUTE))
         _rename_fallback_devices(self._netlink)
         self._fence = self._socket(socket.AF_PACKET, socket.htons(_FENCE))
