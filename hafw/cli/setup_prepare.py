@@ -88,10 +88,15 @@ class Preparation:
             _say("\n    ".join(lines).rstrip())
         if self._agrees():
             self._fix(checks, findings)
-        else:
+            return
+        _say(
+            "warning: these changes were not made. Run the commands as root, or run "
+            "`hafwctl setup --prepare` here once hafwd runs"
+        )
+        if any(finding.check in ("drops-all", "ports") for finding in findings):
             _say(
-                "warning: these changes were not made. Run the commands as root, or run "
-                "`hafwctl setup --prepare` here once hafwd runs"
+                "warning: the nodes cannot work together while these ports are closed. Open them "
+                "now, in another terminal"
             )
 
     def _agrees(self) -> bool:

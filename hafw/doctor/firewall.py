@@ -11,7 +11,11 @@ from socket import IPPROTO_TCP, IPPROTO_UDP
 from hafw.conditions.fields import is_valid
 from hafw.conditions.model import FAILURE
 from hafw.doctor.findings import CheckedNode, Finding, is_enabled, read
-from hafw.kernel.nft.blocking_chains import BlockingChain, chains_blocking_port
+from hafw.kernel.nft.blocking_chains import (
+    BlockingChain,
+    chains_blocking_port,
+    chains_blocking_replies,
+)
 from hafw.kernel.nft.nat_anchor import ANCHOR_TABLE
 from hafw.kernel.nft.tables import OWN_TABLES
 from hafw.process.runner import ProcessSpec, run_process
@@ -78,6 +82,14 @@ def closed_ports(examined: CheckedNode, dead_ends: Sequence[BlockingChain]) -> I
             )
             commands, advice = _remedy(examined, chain)
             yield Finding("ports", problem, commands, advice)
+    for port in _reply_ports(examined):
+        for chain in chains_blocking_replies(_OURS, devices, port, versions):
+            if _name(chain) in reported:
+                continue
+            reported.add(_name(chain))
+            problem = f"chain {_name(chain)} drops the other nodes' replies from TCP port {port}"
+            commands, advice = _remedy(examined, chain)
+            yield Finding("ports", problem, commands, advice)
 
 
 def closed_setup_port(
@@ -117,28 +129,32 @@ def _ports(examined: CheckedNode) -> list[int]:
     return sorted(set(ports))
 
 
+def _reply_ports(examined: CheckedNode) -> list[int]:
+    """Return the TCP ports whose replies a gateway's policy leaves untracked."""
+    if not examined.is_gateway:
+        return []
+    return [examined.config.sync.snapshot_port, examined.config.raft.port]
+
+
 def _remedy(examined: CheckedNode, chain: BlockingChain) -> tuple[list[str], str]:
     """Return the commands that open the cluster's ports in a chain, and advice on the next boot.
 
-    Snapshots are not tracked, so their replies need a rule too. IGMP keeps multicast working
-    behind a snooping switch.
+    IGMP keeps multicast working behind a snooping switch.
     """
     name = _name(chain)
     ports = ",".join(map(str, _ports(examined)))
-    snapshot_port = examined.config.sync.snapshot_port
     if not is_valid("chain", name):
         return ["nft list ruleset"], f"Accept TCP and UDP to the ports {ports} in that chain."
     if name in _IPTABLES:
         matches = [f"-p {protocol} -m multiport --dports {ports}" for protocol in ("udp", "tcp")]
-        if examined.is_gateway:
-            matches.append(f"-p tcp --sport {snapshot_port} ! --syn")
+        matches += [f"-p tcp --sport {port} ! --syn" for port in _reply_ports(examined)]
         if chain.family == "ip":
             matches.append("-p igmp")
         commands = [f"{_IPTABLES[name]} -I INPUT {match} -j ACCEPT" for match in matches]
         return commands, _NOT_PERSISTENT
     matches = [f"meta l4proto {{ tcp, udp }} th dport {{ {ports} }}"]
-    if examined.is_gateway:
-        matches.append(f"tcp sport {snapshot_port} tcp flags & (syn | ack) != syn")
+    for port in _reply_ports(examined):
+        matches.append(f"tcp sport {port} tcp flags & (syn | ack) != syn")
     if chain.family != "ip6":
         matches.append("ip protocol igmp")
     rules = [f"insert rule {name} {match} accept" for match in matches]

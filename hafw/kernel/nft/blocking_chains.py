@@ -37,6 +37,8 @@ _FAMILIES = {
 }
 """The number of each family, and the IP versions that it filters."""
 _UNCONDITIONAL = {"counter", "log", "immediate", "reject", "target"}
+_EPHEMERAL_PORT = 50_000
+"""A port within the kernel's default ip_local_port_range."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,6 +127,23 @@ def chains_blocking_port(
     return [
         replace(chain, ports=(port,))
         for chain in _blocking(ours, uapi.NF_INET_LOCAL_IN, packets)
+        if any(version in versions for version in chain.drops)
+    ]
+
+
+def chains_blocking_replies(
+    ours: Collection[str], devices: Collection[str], port: int, versions: Collection[int]
+) -> list[BlockingChain]:
+    """Return the chains of other programs that drop untracked replies from this TCP port.
+
+    The replies arrive on any of `devices`, over the IP `versions`. Raises KernelError."""
+    inputs = frozenset(devices)
+    packet = PacketKind(
+        socket.IPPROTO_TCP, UNTRACKED, inputs, frozenset([""]), _EPHEMERAL_PORT, source_port=port
+    )
+    return [
+        replace(chain, ports=(port,))
+        for chain in _blocking(ours, uapi.NF_INET_LOCAL_IN, [packet])
         if any(version in versions for version in chain.drops)
     ]
 

@@ -87,6 +87,8 @@ class PacketKind:
     is_midstream: bool = False
     """If True, the packets may have NAT, and ACK is their only TCP control flag. Otherwise they
     have no DNAT."""
+    source_port: int | None = None
+    """The source port of TCP packets, or None for any."""
 
     def union(self, parts: Sequence[PacketKind]) -> PacketKind:
         """Return the smallest kind that includes all of these parts of this kind."""
@@ -409,6 +411,8 @@ def _payload(payload: Expression, packet: PacketKind) -> _Value | None:
         return _Value(bytes([_TCP_ACK]), 0xFF ^ TCP_CONTROL_FLAGS)
     if place in _PROTOCOL_FIELDS and packet.family in (None, _PROTOCOL_FIELDS[place]):
         return _Value(bytes([packet.protocol]))
+    if packet.source_port is not None and place == (uapi.NFT_PAYLOAD_TRANSPORT_HEADER, 0, 2):
+        return _Value(packet.source_port.to_bytes(2))
     if packet.port is not None and place == (uapi.NFT_PAYLOAD_TRANSPORT_HEADER, 2, 2):
         return _Value(packet.port.to_bytes(2))
     if packet.port is not None and place == (uapi.NFT_PAYLOAD_TRANSPORT_HEADER, 0, 4):
@@ -473,6 +477,9 @@ def _xtables_match(match: Expression, packet: PacketKind) -> bool | None:
     if name == "tcp" and packet.port is not None:
         low, high, inverted = struct.unpack_from("=4xHH3xB", info)
         may_match = may_match and bool(low <= packet.port <= high) != bool(inverted & 2)
+    if name == "tcp" and packet.source_port is not None:
+        low, high, inverted = struct.unpack_from("=HH7xB", info)
+        may_match = may_match and bool(low <= packet.source_port <= high) != bool(inverted & 1)
     if name == "udp" and packet.port is not None:  # struct xt_udp
         low, high, inverted = struct.unpack_from("=4xHHB", info)
         may_match = bool(low <= packet.port <= high) != bool(inverted & 2)

@@ -54,7 +54,9 @@ def test_a_gateway_is_changed_only_with_agreement_and_only_once(capsys):
     before = state()
     prepare(agreed=None)
     assert state() == before
-    assert "    systemctl disable nftables\n" in capsys.readouterr().err
+    said = capsys.readouterr().err
+    assert "    systemctl disable nftables\n" in said
+    assert "while these ports are closed" in said
 
     prepare()
     assert found(look()) == ["may-drop"]
@@ -65,6 +67,27 @@ def test_a_gateway_is_changed_only_with_agreement_and_only_once(capsys):
     capsys.readouterr()
     prepare()
     assert capsys.readouterr().err == ""
+
+
+SNAPSHOT_REPLIES_ONLY = {
+    "nft": "nft -f /etc/nftables.conf; "
+    "nft add rule inet filter input th dport 7410-7416 accept; "
+    "nft add rule inet filter input tcp sport 7412 accept",
+    "iptables": "ln -s /usr/sbin/xtables-nft-multi /run/bin/iptables; "
+    "nft flush ruleset; iptables -P INPUT DROP; iptables -A INPUT -p udp -j ACCEPT; "
+    "iptables -A INPUT -p tcp --dport 7410:7416 -j ACCEPT; "
+    "iptables -A INPUT -p tcp --sport 7412 -j ACCEPT",
+}
+
+
+@pytest.mark.parametrize("firewall", SNAPSHOT_REPLIES_ONLY)
+@on_a_made_machine
+def test_a_gateway_gets_the_untracked_replies_about_revisions(firewall, capsys):
+    shell(UNPREPARED)
+    shell(SNAPSHOT_REPLIES_ONLY[firewall])
+    prepare()
+    assert "replies from TCP port 7413" in capsys.readouterr().err
+    assert "sport 7413" in shell("nft list ruleset")
 
 
 @on_a_made_machine
