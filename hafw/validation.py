@@ -23,6 +23,7 @@ from hafw.config.on_role_file import read_access_note, write_access_problem
 from hafw.config.providers import ProviderConfig
 from hafw.config.quorum import overridden_majority, quorum_name
 from hafw.config.sections import GroupConfig
+from hafw.config.vlan_entries import vlan_interfaces
 from hafw.errors import ConfigError, ConfigProblem, HafwError, StateError
 from hafw.human import first_few
 from hafw.policy.compiler.compile import compile_policy, document_rules, policy_hash
@@ -216,6 +217,7 @@ def _cluster_facts(cluster: ClusterConfig) -> list[tuple[str, str]]:
             shares = ", ".join(f"{node} {group.weight(node) / total:.0%}" for node in group.order)
             after = f"after {group.handoff_packets} packets"
             facts.append((f"balance of {name}", f"{shares}, {after}"))
+    facts += [(f"VLAN {name}", _vlan_summary(cluster, name)) for name in cluster.vlans]
     for name, provider in cluster.providers.items():
         facts.append((f"provider {name}", _provider_summary(provider, cluster.line_mac(name))))
     devices = [
@@ -226,6 +228,16 @@ def _cluster_facts(cluster: ClusterConfig) -> list[tuple[str, str]]:
     if devices:
         facts.append(("devices", first_few(devices)))
     return facts
+
+
+def _vlan_summary(cluster: ClusterConfig, name: str) -> str:
+    """Describe a VLAN with each gateway's port and addresses, which its entry only implies."""
+    parts = [f"ID {cluster.vlans[name].id}"]
+    for node in cluster.nodes:
+        if vlan := vlan_interfaces(cluster, node).get(name):
+            addresses = ", ".join(map(str, vlan.addresses))
+            parts.append(f"{node} on the interface {vlan.parent} with {addresses}")
+    return "; ".join(parts)
 
 
 def _provider_summary(provider: ProviderConfig, mac: str) -> str:

@@ -235,6 +235,11 @@ def _address_problems(cluster: ClusterSections, name: str) -> Iterator[tuple[str
         for network, addresses in by_network.items():
             if not addresses:
                 yield "", f"{network} is too small for the id of {gateway}; give it `addresses`"
+            for other, given in vlan.addresses.items():
+                is_default = addresses and addresses[0] not in vlan.addresses.get(gateway, ())
+                if is_default and addresses[0] in given:
+                    taken = f"{addresses[0].ip} is the default address of {gateway}"
+                    yield f"addresses.{other}", f"{taken}; give {gateway} another one"
         if sum(map(len, by_network.values())) > 8:
             yield f"addresses.{gateway}", "a gateway can have at most 8 addresses on a segment"
 

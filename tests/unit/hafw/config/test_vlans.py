@@ -14,6 +14,7 @@ from hafw.errors import ConfigError
 from hafw.lab.config_files import default_config_file
 from hafw.setup.adapt import adapt_cluster
 from hafw.setup.plan import FoundDevice
+from hafw.validation import check_file
 from tests.support.config_edits import SECOND, edited
 
 LAB = default_config_file().read_text()
@@ -98,7 +99,7 @@ def test_a_provider_can_delegate_to_a_vlan():
         ("id: 30, on: lan, vip: [10.0.2.254/24], group: other", "group"),
         ("id: 30, on: lan, vip: [10.0.2.254/24], addresses: {wit: []}", "addresses.wit"),
         ("id: 3, on: lan, vip: [10.0.2.9/24], addresses: {gw1: [10.0.3.1/24]}", "addresses.gw1.0"),
-        ("id: 30, on: lan, vip: [10.0.2.254/24], addresses: {gw1: [10.0.2.2/24]}", ""),
+        ("id: 3, on: lan, vip: [10.0.2.9/24], addresses: {gw1: [10.0.2.2/24]}", "addresses.gw1"),
     ],
 )
 def test_a_mistake_is_reported_once_at_the_entry(keys, path):
@@ -161,3 +162,12 @@ def test_a_machine_that_joins_or_is_restored_needs_no_vlan_interface():
     devices = [FoundDevice(port.device, tuple(port.addresses)) for port in node.segments.values()]
     devices += [FoundDevice(link.device, (link.address,)) for link in node.links.values()]
     assert adapt_cluster(text, "gw2", devices) == (text, [])
+
+
+def test_check_shows_the_port_and_the_addresses_that_the_entry_implies(tmp_path):
+    file = tmp_path / "cluster.yaml"
+    file.write_text(f"{LAB}vlans:\n  guest: {{id: 30, on: lna, vip: [10.0.2.1/24]}}\n")
+    assert dict(check_file(file).facts)["VLAN guest"] == (
+        "ID 30; gw1 on the interface lna with 10.0.2.2/24; "
+        "gw2 on the interface lna with 10.0.2.3/24"
+    )
