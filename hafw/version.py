@@ -28,7 +28,7 @@ def running_version() -> str:
     root = Path(__file__).resolve().parents[1]
     if not (root / "setup.py").exists():
         for file in root.glob("hafw-*.dist-info/METADATA"):
-            if found := _from_metadata(file):
+            if found := metadata_version(file):
                 return found
         from importlib.metadata import PackageNotFoundError, version  # It takes 1.5 MiB.
 
@@ -39,7 +39,7 @@ def running_version() -> str:
 
 def source_version(root: Path) -> str:
     """Return the version of a checkout, an unpacked sdist or a plain copy of the sources."""
-    return _from_git(root) or _from_metadata(root / "PKG-INFO") or _from_contents(root)
+    return _from_git(root) or metadata_version(root / "PKG-INFO") or _from_contents(root)
 
 
 def _from_git(root: Path) -> str | None:
@@ -68,7 +68,7 @@ def _from_git(root: Path) -> str | None:
     return f"{RELEASE}.post{count}+g{commit}{dirty}"
 
 
-def _from_metadata(file: Path) -> str | None:
+def metadata_version(file: Path) -> str | None:
     """Return the version in a PKG-INFO or METADATA file, or None if there is none."""
     try:
         found = re.search(r"(?m)^Version: (\S+)$", file.read_text("utf-8"))

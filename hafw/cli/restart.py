@@ -110,9 +110,11 @@ def follow_roll(paths: NodePaths) -> None:
     """
     from hafw.node.restart.roll import after_absence, current_node
     from hafw.node.restart.roll_file import boot_identity, boot_seconds
+    from hafw.process.instance import running_pid
 
     printed: set[str] = set()
     begun_s = boot_seconds()
+    hafwd_seen_s = begun_s
     roll = None
     try:
         while roll := read_roll(paths):
@@ -121,14 +123,15 @@ def follow_roll(paths: NodePaths) -> None:
                 roll = after_absence(roll, boot_identity(), now=begun_s)
                 late_s = boot_seconds() - roll.deadline
                 if late_s > ANSWER_S:
-                    raise StateError(
-                        f"hafwd on {paths.node} does not continue the {roll.title} at "
-                        f"{roll.pending[0]}: see hafwctl status, and journalctl -u hafwd"
-                    )
+                    raise StateError(_not_continued(roll))
                 lines.append(_STEPS.get(roll.step, "").format(current_node(roll)))
                 if roll.upgrade and roll.step != "prepare" and roll.pending[0] == paths.node:
                     lines.append("if this session ends, follow with: hafwctl cluster upgrade")
-                if roll.waiting and late_s + roll.step_s > REPORT_AFTER_S:
+                if running_pid(paths, "hafwd") is not None:
+                    hafwd_seen_s = boot_seconds()
+                if boot_seconds() - hafwd_seen_s > REPORT_AFTER_S:
+                    lines.append(f"waiting: hafwd on {paths.node} is down: journalctl -u hafwd")
+                elif roll.waiting and late_s + roll.step_s > REPORT_AFTER_S:
                     lines.append(f"waiting: {roll.waiting}")
             for line in (line for line in lines if line and line not in printed):
                 click.echo(line, err=True)
@@ -144,8 +147,25 @@ def follow_roll(paths: NodePaths) -> None:
     except KeyboardInterrupt:
         command = "upgrade" if roll and roll.upgrade else "restart"
         click.echo(f"the {command} goes on; to follow it: hafwctl cluster {command}", err=True)
+        if command == "upgrade":
+            click.echo("to stop it: hafwctl cluster upgrade --stop", err=True)
         raise
     raise StateError(f"{paths.node} has no record of a rolling restart: see hafwctl status")
+
+
+def _not_continued(roll: Roll) -> str:
+    """Return the error about a running roll whose leader has missed its deadline."""
+    from hafw.node.restart.upgrade import way_back_by_hand
+
+    lines = [
+        f"hafwd on {roll.leader} does not continue the {roll.title} at {roll.pending[0]}: "
+        "see hafwctl status, and journalctl -u hafwd"
+    ]
+    if roll.upgrade:
+        lines.append("To keep it from going on later: hafwctl cluster upgrade --stop")
+        if roll.pending[0] == roll.leader:
+            lines.append(way_back_by_hand(roll.upgrade.work, roll.leader))
+    return "\n".join(lines).rstrip()
 
 
 def _achieved(roll: Roll) -> list[str]:

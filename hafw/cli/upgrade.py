@@ -9,13 +9,14 @@ from typing import TYPE_CHECKING
 import click
 
 from hafw.cli.restart import ask_own_hafwd, follow_roll, read_roll
-from hafw.cli.scope import find_scope, require_root, running_gateway, scope_options
+from hafw.cli.scope import Scope, find_scope, require_root, running_gateway, scope_options
 from hafw.cli.show.outcome import change_options, changing, confirm, give_result, outcome
 from hafw.errors import RefusedError, StateError
 from hafw.paths import NodePaths
 
 if TYPE_CHECKING:
     from hafw.clients.api import Package
+    from hafw.node.restart.roll import Roll
 
 READ_S = 60.0
 
@@ -31,6 +32,7 @@ READ_S = 60.0
 @click.option("--reboot", is_flag=True, help="Reboot each node, even if no update needs that.")
 @click.option("--only", "names", metavar="NODE", multiple=True, help="Take only this node.")
 @click.option("--allow-downgrades", is_flag=True, help="Accept a PACKAGE of an older version.")
+@click.option("--stop", is_flag=True, help="Have the running upgrade take no further step.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @click.option(
     "--wait",
@@ -49,6 +51,7 @@ def upgrade(
     reboot: bool,
     names: tuple[str, ...],
     allow_downgrades: bool,
+    stop: bool,
     yes: bool,
     step_s: float,
     node: str | None,
@@ -62,29 +65,33 @@ def upgrade(
 
     Run the command on a gateway. Its hafwd does the work, so the upgrade goes on if the command is
     interrupted or the gateway reboots. Without PACKAGE, --system and --reboot, the command shows
-    the progress or the result of this gateway's last upgrade.
+    the progress or the result of this gateway's last upgrade. --stop interrupts neither apt nor a
+    reboot, and undoes nothing.
     """
     require_root()
     from hafw.clients import api
 
     if files and system:
         raise click.UsageError("give either PACKAGE or --system")
-    paths = running_gateway(find_scope(node, config_file))
-    work = api.Work(_read_packages(files), system, reboot, allow_downgrades)
     is_given = bool(files or system or reboot)
+    if stop and (is_given or names):
+        raise click.UsageError("--stop takes no PACKAGE, --system, --reboot or --only")
+    scope = find_scope(node, config_file)
+    if not is_given:
+        paths, last = _last_upgrade(scope)
+        if stop:
+            _stop(paths, last)
+        else:
+            _show(paths, last)
+        return
+    paths = running_gateway(scope)
+    work = api.Work(_read_packages(files), system, reboot, allow_downgrades)
     roll = read_roll(paths)
     if roll and roll.upgrade:
         is_same = roll.state == "running" and roll.upgrade.work == work
-        if not is_given or (is_same and set(names) <= {*roll.pending, *roll.done}):
-            click.echo(f"the last upgrade that {paths.node} has led:", err=True)
-            if not outcome().dry_run:
-                follow_roll(paths)
+        if is_same and set(names) <= {*roll.pending, *roll.done}:
+            _show(paths, roll)
             return
-    if not is_given:
-        raise RefusedError(
-            f"{paths.node} has no upgrade to show. To begin one, give a PACKAGE, --system or "
-            "--reboot"
-        )
     plan = ask_own_hafwd(paths, api.UpgradeNodes(work, names, step_s, dry_run=True))
     give_result(nodes=list(plan["steps"]), remaining=plan["remaining"])
     click.echo("the plan, one node at a time:", err=True)
@@ -96,6 +103,55 @@ def upgrade(
     with changing():
         ask_own_hafwd(paths, api.UpgradeNodes(work, names, step_s, tuple(plan["steps"])))
     follow_roll(paths)
+
+
+def _last_upgrade(scope: Scope) -> tuple[NodePaths, Roll]:
+    """Return a local gateway, and the cluster's newest upgrade if it has led that one.
+
+    hafwd need not run, because the upgrade may have broken it. Raises HafwError.
+    """
+    from hafw.node.restart.roll_file import read_last_upgrade
+
+    try:
+        paths = running_gateway(scope)
+    except StateError:
+        paths = next(own for own in map(NodePaths, scope.local_nodes()) if own.sync_key.exists())
+    roll = read_roll(paths)
+    if roll and roll.upgrade and roll.state == "running":
+        return paths, roll
+    leader = read_last_upgrade(paths).leader
+    if leader not in ("", paths.node):
+        raise RefusedError(f"the leader of the newest upgrade is {leader}: run this command there")
+    if roll is None or roll.upgrade is None:
+        raise RefusedError(
+            f"{paths.node} has no upgrade to show. To begin one, give a PACKAGE, --system or "
+            "--reboot"
+        )
+    return paths, roll
+
+
+def _show(paths: NodePaths, roll: Roll) -> None:
+    """Print the progress or the result of an upgrade. Raises HafwError if that has failed."""
+    if roll.state == "running":
+        click.echo(f"{paths.node} leads an upgrade, which is under way", err=True)
+    else:
+        click.echo(f"the last upgrade that {paths.node} has led has ended", err=True)
+    if not outcome().dry_run:
+        follow_roll(paths)
+
+
+def _stop(paths: NodePaths, roll: Roll) -> None:
+    """Have an upgrade take no further step. Raises StateError."""
+    from hafw.node.restart.roll_file import is_stop_requested, request_stop
+
+    is_running = roll.state == "running"
+    with changing(lambda: is_running and not is_stop_requested(paths, roll)):
+        if is_running:
+            request_stop(paths, roll)
+    if is_running:
+        give_result("the upgrade takes no further step; for its result: hafwctl cluster upgrade")
+    else:
+        give_result("no upgrade is under way")
 
 
 @click.command("allow-upgrades")

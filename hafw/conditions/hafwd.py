@@ -454,11 +454,20 @@ RESTART_ABANDONED = Kind(
     "went down",
     "`hafwctl cluster restart`, or to end only the drain: hafwctl node online {node}",
 )
+RESTART_RUNNING = Kind(
+    "restart_running", NOTE, "{leader} leads a rolling restart, which has reached {peer}"
+)
 UPGRADE_RUNNING = Kind(
     "upgrade_running",
     NOTE,
-    "this gateway leads an upgrade, which has reached {peer}",
-    "to follow it, on {node}: `hafwctl cluster upgrade`",
+    "{leader} leads an upgrade, which has reached {peer}",
+    "on {leader}: `hafwctl cluster upgrade` shows its progress",
+)
+UPGRADE_STOPPED = Kind(
+    "upgrade_stopped",
+    WARNING,
+    "an upgrade has stopped, and has left this gateway drained",
+    "on {leader}: `hafwctl cluster upgrade` shows why, and how to go on or back",
 )
 REPAIRED = Kind("repaired", WARNING, "{text} ({age_s:.0f} s ago[, {count} times so far])")
 """hafwd has undone somebody's change. `count` is 0 after the first time."""

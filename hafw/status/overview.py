@@ -57,11 +57,7 @@ def render_overview(
         lines += ["", *paragraph(survival_sentence(document), width)]
         for advice in survival_advice(document):
             lines += paragraph(advice, width, first="  -> ", rest="     ")
-    lines += [
-        f"When {node} may carry groups again: hafwctl node online {node}"
-        for node, state in _offline_nodes(document)
-        if state != "left"
-    ]
+    lines += _return_lines(document, width)
     for line in drill_lines(newest_reports(document), now):
         lines += paragraph(line, width)
     for row in document["notes"]:
@@ -201,6 +197,23 @@ def _roles_now(document: StatusDocument, report: ReportRow) -> dict[str, str | N
         else role
         for group, role in report["roles"].items()
     }
+
+
+def _return_lines(document: StatusDocument, width: int) -> list[str]:
+    """Return how each offline node comes back: by a running upgrade or restart, or by hand."""
+    lines = []
+    current = None
+    for row in document["notes"]:
+        if row.get("code") in (hafwd.UPGRADE_RUNNING.code, hafwd.RESTART_RUNNING.code):
+            current = row["fields"]["peer"]
+            lines = paragraph(f"Note: {row['note']}.", width)
+            if row["code"] == hafwd.UPGRADE_RUNNING.code:
+                leader = row["fields"]["leader"]
+                lines.append(f"To follow it, on {leader}: hafwctl cluster upgrade")
+    for node, state in _offline_nodes(document):
+        if state != "left" and (node, state) != (current, "draining"):
+            lines.append(f"When {node} may carry groups again: hafwctl node online {node}")
+    return lines
 
 
 def _offline_nodes(document: StatusDocument) -> list[tuple[str, str]]:

@@ -27,6 +27,7 @@ from hafw.node.restart.upgrade import Job, RunJob, file_name
 from hafw.paths import NodePaths
 from hafw.policy.store.cluster_text import starting_text, text_or_nothing
 from hafw.process.runner import ProcessResult, ProcessSpec, run_process
+from hafw.version import metadata_version
 
 JOB_FILE = "job.json"
 ORDER_FILE = "order.json"
@@ -46,6 +47,9 @@ _ENVIRONMENT = {
     "APT_LISTCHANGES_FRONTEND": "none",
     "NEEDRESTART_SUSPEND": "1",  # It would restart hafwd behind the leader's back.
 }
+PACKAGE_PREFIX = Path("/usr/lib/hafw")
+"""The virtual environment of the Debian package."""
+_UNFINISHED = re.compile(r"^(?:half-\w+|unpacked|triggers-\w+) (\S+)$", re.MULTILINE)
 _SIMULATED_INSTALL = re.compile(r"^Inst (\S+) (?:\[\S+\] )?\((\S+) ", re.MULTILINE)
 
 
@@ -68,8 +72,10 @@ class Installer:
         order = self._order
         try:
             self._verify_files()
-            summary = self._prepare() if order.action == "prepare" else self._install()
-            job = Job(order.roll, order.action, is_done=True, summary=summary)
+            if order.action == "prepare":
+                job = Job(order.roll, order.action, is_done=True, summary=self._prepare())
+            else:
+                job = Job(order.roll, order.action, is_done=True, version=self._install())
         except (HafwError, OSError) as error:
             job = Job(order.roll, order.action, error=str(error))
         shutil.rmtree(self._scratch, ignore_errors=True)
@@ -92,10 +98,16 @@ class Installer:
         if self._run("systemctl", "is-enabled", "hafwd").error:
             raise StateError("hafwd would not start after a reboot; there: systemctl enable hafwd")
         if not (self._files or self._order.system):
+            # A kernel whose installation has failed may lack its initrd.
+            if unfinished := self._unfinished():
+                raise StateError(
+                    f"dpkg has not finished installing {first_few(unfinished)}, so the machine "
+                    "may not boot; there: dpkg --configure --pending"
+                )
             return "nothing"
         if self._order.system:
             self._apt("update", "--error-on=any")
-        pending = self._pending()
+        pending, _ = self._pending()
         self._apt(*self._request(), "--download-only")
         if "hafw" in pending:
             self._check_with(pending["hafw"])
@@ -103,12 +115,15 @@ class Installer:
         return first_few([f"{name} {version}" for name, version in pending.items()]) or "nothing"
 
     def _install(self) -> str:
-        """Install what `_prepare` has checked."""
-        version = self._pending().get("hafw")
+        """Install what `_prepare` has checked. Return the new version of hafw, or ""."""
+        pending, repeated = self._pending()
+        version = pending.get("hafw")
         if version and version != text_or_nothing(self._checked):
             raise StateError(f"hafw {version} has appeared since the check")
+        if repeated and (error := self._run("dpkg", "--unpack", *repeated).error):
+            raise StateError(f"dpkg: {error} ({self._log} there has its output)")
         self._apt(*self._request())
-        return ""
+        return _packaged_version() if version else ""
 
     def _request(self) -> list[str]:
         """Return the arguments of apt-get for the order. A new kernel is a new package."""
@@ -120,9 +135,26 @@ class Installer:
             words.append("--allow-downgrades")
         return words
 
-    def _pending(self) -> dict[str, str]:
-        """Return the version of each package that apt would install."""
-        return dict(_SIMULATED_INSTALL.findall(self._apt(*self._request(), "--simulate")))
+    def _pending(self) -> tuple[dict[str, str], list[Path]]:
+        """Return the version of each package to install, and the files that apt would ignore.
+
+        After a failed installation, apt does not unpack a repaired file of the same version.
+        """
+        pending = dict(_SIMULATED_INSTALL.findall(self._apt(*self._request(), "--simulate")))
+        repeated = []
+        unfinished = self._unfinished()
+        for file in self._files.values():
+            shown = self._run("dpkg-deb", "--show", file).text
+            name, _, version = shown.strip().partition("\t")
+            if name in unfinished and name not in pending:
+                pending[name] = version
+                repeated.append(file)
+        return pending, repeated
+
+    def _unfinished(self) -> list[str]:
+        """Return the packages whose installation has failed or was interrupted."""
+        query = ["dpkg-query", "--show", "--showformat=${db:Status-Status} ${Package}\\n"]
+        return _UNFINISHED.findall(run_process(ProcessSpec(query, COMMAND_S_MAX)).text)
 
     def _check_with(self, version: str) -> None:
         """Have a version of hafw that is not installed yet check this node's configuration."""
@@ -181,6 +213,17 @@ class Installer:
         with suppress(OSError), self._log.open("ab") as log:
             log.write(f"# {' '.join(argv)}\n".encode() + result.stdout + result.stderr)
         return result
+
+
+def _packaged_version() -> str:
+    """Return the version of hafw on the disk, or "" unless this node runs the Debian package.
+
+    The new code is not asked, because it may be broken.
+    """
+    files = list(PACKAGE_PREFIX.glob("lib/python*/site-packages/hafw-*.dist-info/METADATA"))
+    if Path(sys.prefix) != PACKAGE_PREFIX or len(files) != 1:
+        return ""
+    return metadata_version(files[0]) or ""
 
 
 def main() -> None:

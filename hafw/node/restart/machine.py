@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from hafw.durable import write_atomically
 from hafw.errors import RefusedError, StateError
 from hafw.node.restart import consent
-from hafw.node.restart.installer import JOB_FILE, ORDER_FILE
+from hafw.node.restart.installer import JOB_FILE, ORDER_FILE, PACKAGE_PREFIX
 from hafw.node.restart.roll_file import boot_identity, boot_seconds
 from hafw.node.restart.upgrade import (
     Job,
@@ -64,7 +64,7 @@ class Machine:
         return replace(
             state,
             architecture=self._architecture,
-            is_packaged=sys.prefix == "/usr/lib/hafw",
+            is_packaged=Path(sys.prefix) == PACKAGE_PREFIX,
             needs_reboot=needs_reboot(),
             is_on_trial=bool(record and record.on_trial),
             allowed_key=consent.allowed_key(self._paths) if self._is_witness else "",

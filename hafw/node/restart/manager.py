@@ -51,9 +51,13 @@ from hafw.node.restart.roll import (
     stopped,
 )
 from hafw.node.restart.roll_file import (
+    LastUpgrade,
     boot_identity,
     boot_seconds,
+    is_stop_requested,
+    read_last_upgrade,
     read_roll_file,
+    write_last_upgrade,
     write_roll_file,
 )
 from hafw.node.restart.upgrade import (
@@ -102,6 +106,10 @@ class RestartRequest(msgspec.Struct, frozen=True):
     upgrade: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{0,32}\Z")] = ""
     """The id of the sender's upgrade. The sender may now be silent for `absence_s`."""
     absence_s: float = 0.0
+    leader: str = ""
+    """The sender, if it leads a roll. That is an upgrade if `with_machine` is set."""
+    result: str = ""
+    """``done`` or ``failed``, in the one request that follows the end of the sender's roll."""
 
 
 class SignedOrder(msgspec.Struct, frozen=True):
@@ -147,6 +155,9 @@ class RestartManager(Reconciler):
         self._starting = asyncio.Lock()
         self._last_request_s = boot_seconds()
         self._is_abandoned = False
+        self._progress: tuple[Condition, float] | None = None
+        """The note about the roll that is under way, and when it expires without news."""
+        self._last_upgrade = read_last_upgrade(paths)
         self.roll = read_roll_file(paths)
         """The newest rolling restart that this gateway has led since its boot, or upgrade."""
         channel.serve(TOPIC, self._serve)
@@ -244,7 +255,10 @@ class RestartManager(Reconciler):
     def _why_left_out(self, name: str, work: Work, view: ClusterView) -> str:
         """Return why an upgrade cannot include a node, or ""."""
         if name not in view.nodes:
-            return "its hafwd does not answer, or its version of hafw does not know this command"
+            return (
+                f"its hafwd does not answer on TCP port {self._config.raft.port} "
+                "(on both nodes: hafwctl doctor), or is too old for this command"
+            )
         key = "" if self._is_gateway(name) else consent.public_key(self._paths)
         return why_left_out(work, view.nodes[name].machine, witness_key=key)
 
@@ -281,6 +295,9 @@ class RestartManager(Reconciler):
         stored = self.roll
         self.roll = after_absence(stored, boot_identity(), now=boot_seconds())
         view = await self._view(with_machines=stored.upgrade is not None)
+        if stored.upgrade and is_stop_requested(self._paths, stored):
+            await self._keep(stopped(self.roll, view, "an operator has asked for that"), stored)
+            return NextPass(rest_s=POLL_S, poll_s=0.0)
         roll, effect = advance(self.roll, view, now=boot_seconds())
         roll = await self._keep(roll, stored)
         if not roll.error and (refusal := await self._carry_out(effect, roll, view)):
@@ -301,13 +318,25 @@ class RestartManager(Reconciler):
         elif not roll.pending:
             message = f"the {roll.title} of {', '.join(roll.done)} is complete"
             self._log.info("rolling_restart_completed", message=message)
+        if roll.state != "running":
+            request = RestartRequest(result=roll.state)
+            await asyncio.gather(*(self._ask(name, request) for name in self._config.nodes))
         return roll
 
     def conditions(self) -> list[Condition]:
-        """Return a note during an upgrade, or a warning about a drain that nobody will end."""
-        if self.roll and self.roll.upgrade and self._leads:
-            return [hafwd.UPGRADE_RUNNING(peer=current_node(self.roll))]
-        return [hafwd.RESTART_ABANDONED()] if self._is_abandoned else []
+        """Return a note during a roll, or a warning about a drain that nobody will end."""
+        if self.roll and self._leads:
+            kind = hafwd.UPGRADE_RUNNING if self.roll.upgrade else hafwd.RESTART_RUNNING
+            return [kind(leader=self.roll.leader, peer=current_node(self.roll))]
+        if self._progress:
+            note, expires_at = self._progress
+            if boot_seconds() < expires_at:
+                return [note]
+        if not self._is_abandoned:
+            return []
+        if self._last_upgrade.is_newest_roll:
+            return [hafwd.UPGRADE_STOPPED(leader=self._last_upgrade.leader)]
+        return [hafwd.RESTART_ABANDONED()]
 
     async def _check_own_drain(self) -> NextPass:
         """Find out whether a rolling restart has left this node drained, once it is silent."""
@@ -412,7 +441,7 @@ class RestartManager(Reconciler):
         names = list(self._config.nodes)
         request = RestartRequest(with_machine=with_machines)
         if (roll := self.roll) and self._leads:
-            request = replace(request, turn=roll.pending[0])
+            request = replace(request, turn=roll.pending[0], leader=roll.leader)
             if roll.upgrade and not roll.upgrade.is_resuming:
                 request = replace(request, upgrade=roll.id, absence_s=roll.step_s)
         states = await asyncio.gather(*(self._ask(name, request) for name in names))
@@ -452,8 +481,7 @@ class RestartManager(Reconciler):
 
     async def _answer(self, request: RestartRequest) -> NodeState:
         """Return this node's state, and begin to restart if that is asked for and still safe."""
-        self._last_request_s = boot_seconds()
-        self._is_abandoned = False
+        await self._note_progress(request)
         self.wake()
         if request.turn in self._config.nodes:
             self._publish(RestartAnnounced(request.turn))
@@ -469,6 +497,30 @@ class RestartManager(Reconciler):
             self._log.info("restarting", message="all daemons restart for a rolling restart")
             self._restart({RESTARTED_FOR: request.roll})
         return replace(state, restarted_for=self._restarted_for, leads=self._leads)
+
+    async def _note_progress(self, request: RestartRequest) -> None:
+        """Keep what a request says about the sender's roll, for `conditions` and `hafwctl`."""
+        now = boot_seconds()
+        if request.result:
+            self._progress = None
+        if request.result == "failed" and self._last_upgrade.is_newest_roll:
+            self._last_request_s = now - ABANDONED_S
+        elif request.turn or not request.with_machine:  # The plan of an upgrade ends no drain.
+            self._last_request_s = now
+            self._is_abandoned = False
+        if not {request.leader, request.turn} <= self._config.nodes.keys():
+            return
+        kind = hafwd.UPGRADE_RUNNING if request.with_machine else hafwd.RESTART_RUNNING
+        silence_s = ABANDONED_S
+        if request.turn == request.leader:
+            silence_s = max(silence_s, request.absence_s)
+        self._progress = kind(leader=request.leader, peer=request.turn), now + silence_s
+        last = replace(self._last_upgrade, is_newest_roll=False)
+        if request.with_machine:
+            last = LastUpgrade(request.leader, is_newest_roll=True)
+        if last != self._last_upgrade and self._is_gateway(self._paths.node):
+            self._last_upgrade = last
+            await asyncio.to_thread(write_last_upgrade, self._paths, last)
 
 
 def _may_stop(state: NodeState) -> bool:

@@ -39,6 +39,7 @@ from hafw.node.restart.upgrade import (
     job_order,
     packages_for,
     way_back,
+    way_back_by_hand,
 )
 
 DRAINED_WHY = "rolling restart"
@@ -229,7 +230,7 @@ def _waits_for(roll: Roll, view: ClusterView) -> tuple[str, Effect | None]:
     if state is None and roll.step == "reboot":
         return f"{name} has not come back from its reboot", None
     if state is None:
-        return f"{name} does not answer", None
+        return f"hafwd on {name} does not answer", None
     match roll.step:
         case "prepare" | "install" | "reboot":
             return _waits_for_machine(roll, view, name)
@@ -311,10 +312,16 @@ def _upgrade_failure(roll: Roll, view: ClusterView) -> str:
         if gateways <= view.nodes.keys():
             return f"{roll.leader}, which leads it, was away for too long"
     name = current_node(roll)
-    job = _own_job(roll, view.nodes.get(name, NodeState()).machine)
+    machine = view.nodes.get(name, NodeState()).machine
+    job = _own_job(roll, machine)
     if job and job.error:
         what = "check" if job.action == "prepare" else "installation"
         return f"the {what} on {name} has failed: {job.error}"
+    if roll.step == "ready" and machine and machine.job and machine.job.roll == roll.id:
+        # An operator has revived the node with the old package. The next node would fail too.
+        installed = machine.job.version
+        if installed not in ("", machine.version):
+            return f"{name} runs hafw {machine.version}, but the upgrade has installed {installed}"
     return ""
 
 
@@ -437,14 +444,14 @@ def _failure(roll: Roll, view: ClusterView, waiting: str) -> str:
     if untouched:
         parts.append(f"Not {'changed' if roll.upgrade else 'restarted'}: {', '.join(untouched)}")
     if view.raft and is_drained_by_roll(find_member(view.raft, name)):
-        parts.append(
-            f"{name} stays drained until the next restart, or: hafwctl node online {name}"
-        )
+        parts.append(f"{name} stays drained until you go on, or run: hafwctl node online {name}")
     if roll.upgrade is None:
         command = f"hafwctl cluster restart {' '.join(roll.pending)}"
         return ". ".join([*parts, f"After a repair, go on with: {command}"])
     work = roll.upgrade.work
-    parts.append(f"After a repair, go on with: {command_line(work, roll.pending)}")
+    parts.append(f"After a repair, go on with: {command_line(work, roll.pending, roll.step_s)}")
     if back := way_back(work, (*roll.done, name) if is_touched else roll.done):
         parts.append(back)
+    if is_touched and name not in view.nodes and (by_hand := way_back_by_hand(work, name)):
+        parts.append(by_hand)
     return "\n".join(parts)

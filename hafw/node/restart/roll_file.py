@@ -19,6 +19,16 @@ from hafw.node.restart.roll import Roll
 from hafw.paths import NodePaths
 
 FILE_NAME = "restart.json"
+LAST_UPGRADE_FILE = "last-upgrade.json"
+STOP_FILE = "stop"
+
+
+class LastUpgrade(msgspec.Struct, frozen=True):
+    """What each gateway keeps about the newest upgrade, whichever gateway has led it."""
+
+    leader: str = ""
+    is_newest_roll: bool = False
+    """False once a rolling restart has followed."""
 
 
 def boot_seconds() -> float:
@@ -58,3 +68,30 @@ def write_roll_file(paths: NodePaths, roll: Roll) -> None:
     except OSError as error:
         raise StateError(f"cannot write {error.filename}: {error.strerror}") from None
     write_atomically(paths.upgrade / FILE_NAME, msgspec.json.encode(roll), mode=0o600)
+
+
+def read_last_upgrade(paths: NodePaths) -> LastUpgrade:
+    """Return what a gateway has stored about the newest upgrade, which may be nothing."""
+    with suppress(OSError, ValueError, msgspec.MsgspecError):
+        content = (paths.upgrade / LAST_UPGRADE_FILE).read_bytes()
+        return msgspec.json.decode(content, type=LastUpgrade)
+    return LastUpgrade()
+
+
+def write_last_upgrade(paths: NodePaths, last: LastUpgrade) -> None:
+    """Store the newest upgrade's leader. It serves only messages, so a failure is ignored."""
+    with suppress(OSError, StateError):
+        paths.upgrade.mkdir(mode=0o700, parents=True, exist_ok=True)
+        write_atomically(paths.upgrade / LAST_UPGRADE_FILE, msgspec.json.encode(last), mode=0o600)
+
+
+def request_stop(paths: NodePaths, roll: Roll) -> None:
+    """Have an upgrade take no further step, even if hafwd starts later. Raises StateError."""
+    write_atomically(paths.upgrade / STOP_FILE, roll.id.encode(), mode=0o600)
+
+
+def is_stop_requested(paths: NodePaths, roll: Roll) -> bool:
+    """Return True if the operator has asked to stop this upgrade."""
+    with suppress(OSError):
+        return (paths.upgrade / STOP_FILE).read_bytes() == roll.id.encode()
+    return False

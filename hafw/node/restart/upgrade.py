@@ -13,6 +13,9 @@ from hafw.clients.api import Package, Work
 CHUNK_BYTES = 256 << 10
 """The part of a package that one request carries. Heartbeats may have to queue behind it."""
 
+UPGRADE_STEP_S = 900.0
+"""The default of the command's ``--wait``."""
+
 Action = Literal["prepare", "install"]
 RollId = Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{32}\Z")]
 Digest = Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{64}\Z")]
@@ -43,6 +46,8 @@ class Job(msgspec.Struct, frozen=True):
     is_done: bool = False
     summary: str = ""
     error: str = ""
+    version: str = ""
+    """The version of hafw that the job has installed, if any, as `MachineState` would name it."""
 
 
 class MachineState(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -174,7 +179,7 @@ def planned_steps(work: Work, machine: MachineState, *, is_gateway: bool) -> str
     return f"{', '.join(steps)} (now hafw {machine.version})"
 
 
-def command_line(work: Work, nodes: Collection[str]) -> str:
+def command_line(work: Work, nodes: Collection[str], step_s: float = UPGRADE_STEP_S) -> str:
     """Return the command that does this work on these nodes."""
     words = ["hafwctl", "cluster", "upgrade"]
     words += [package.path for package in work.packages]
@@ -184,9 +189,21 @@ def command_line(work: Work, nodes: Collection[str]) -> str:
         words.append("--reboot")
     if work.allow_downgrades:
         words.append("--allow-downgrades")
+    if step_s != UPGRADE_STEP_S:
+        words += ["--wait", f"{step_s:g}"]
     for name in nodes:
         words += ["--only", name]
     return shlex.join(words)
+
+
+def way_back_by_hand(work: Work, name: str) -> str:
+    """Return how to undo the work on a node whose hafwd takes no orders, or ""."""
+    if not work.packages:
+        return ""
+    names = dict.fromkeys(package.name for package in work.packages)
+    files = [f"./OLD-{package}.deb" for package in names]
+    command = shlex.join(["apt-get", "install", "--allow-downgrades", *files])
+    return f"If hafwd does not start on {name} (journalctl -u hafwd), first run there: {command}"
 
 
 def way_back(work: Work, changed: Collection[str]) -> str:

@@ -201,6 +201,8 @@ def upgrade_and_reboot(cluster, package):
     assert result["rebooted"] == cluster.boots == [backup.name, active.name, "wit"]
     cluster.site.wait_healthy()
     assert cluster.versions() == dict.fromkeys(NODES, "91")
+    for job in cluster.each("cat /var/lib/hafw/*/upgrade/job.json"):
+        assert json.loads(job)["version"] == "91"
     assert cluster.each("find /var/lib/hafw -name '*.deb'") == [""] * 3
 
 
@@ -215,6 +217,15 @@ def stop_for_a_package_that_does_not_install(cluster, folder):
     assert states(active) == {active.name: "online", backup.name: "draining", "wit": "online"}
     for host in (active, cluster.hosts["wit"]):
         host.run("! dpkg-query -W sample")
+    backup.wait("hafwctl status --json | grep upgrade_stopped")
+    result = cluster.upgrade(active, "--reboot")
+    assert "dpkg has not finished installing sample" in result["error"]
+    # apt alone would run the old script again, because the version is the same.
+    script = "#!/bin/sh\ntouch /root/second-script\nexit 1\n"
+    package = small_package(folder, "sample", "1", {"DEBIAN/postinst": script})
+    result = cluster.upgrade(active, copy_to(active, package))
+    assert f"the installation on {backup.name} has failed" in result["error"]
+    backup.run("test -e /root/second-script")
 
 
 def repair_with_the_pending_updates(cluster, folder, package):

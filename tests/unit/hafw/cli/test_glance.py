@@ -7,7 +7,7 @@ from msgspec import structs
 from msgspec.structs import replace
 
 from hafw._compat.layout import records
-from hafw.conditions.hafwd import CHILD_EXITED
+from hafw.conditions.hafwd import CHILD_EXITED, UPGRADE_RUNNING
 from hafw.human import format_ago_s
 from hafw.status.document import merge, unknown_tables
 from hafw.status.facts import DaemonFacts, PeerReportFacts
@@ -112,6 +112,18 @@ def test_a_node_that_rests_is_named_with_how_it_comes_back():
     assert "\nWhen gw2 may carry groups again: hafwctl node online gw2\n" in text
     result["nodes"][0]["state"] = "draining"
     assert "; gw1 is being drained;" in shown(result)
+
+
+def test_a_node_that_a_running_upgrade_has_drained_needs_no_command():
+    result = asked_on_gw1(report("gw2"))
+    for row in result["peers"]:
+        row["state"] = "draining" if row["peer"] == "gw2" else "online"
+    note = UPGRADE_RUNNING(leader="gw1", peer="gw2")
+    row = {"node": "gw1", "source": "hafwd", "note": note.text}
+    result["notes"].append(row | {"code": note.code, "fields": note.fields})
+    text = shown(result)
+    assert "node online" not in text
+    assert "\nTo follow it, on gw1: hafwctl cluster upgrade\n" in text
 
 
 def test_a_node_that_is_gone_is_not_shown_by_its_last_word():

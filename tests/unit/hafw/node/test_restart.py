@@ -385,14 +385,19 @@ def test_a_drain_is_reported_once_its_leader_has_rebooted(cluster):
     def reporting_after(ticks):
         for _ in range(ticks):
             asyncio.run(cluster.tick())
-        return [name for name in ALL if cluster.managers[name].conditions()]
+        return [name for name in ALL if "restart_abandoned" in codes(name)]
+
+    def codes(name):
+        return [condition.code for condition in cluster.managers[name].conditions()]
 
     cluster.faults["gw2"] = {"not_drained": "it still has flows"}
     asyncio.run(cluster.managers["gw1"].start(ALL, why="test"))
     assert reporting_after(70) == []
+    assert [codes(name) for name in ALL] == [["restart_running"]] * 3
     (NodePaths("gw1").run / FILE_NAME).unlink()
     cluster.start_hafwd("gw1")
     assert reporting_after(70) == ["gw2"]
+    assert [codes(name) for name in ALL] == [[], ["restart_abandoned"], []]
     cluster.raft = agreed(cluster.raft, SetMemberState("gw2", "online"))
     assert reporting_after(1) == []
     cluster.raft = agreed(cluster.raft, SetMemberState("gw2", "draining", "new disk"))

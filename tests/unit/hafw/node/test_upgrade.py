@@ -15,10 +15,11 @@ import structlog
 from click.testing import CliRunner
 from msgspec.structs import replace
 
+from cluster.raft.state import SetMemberState
 from hafw.cli.main import cli
 from hafw.clients.api import Package, UpgradeNodes, Work
 from hafw.errors import HafwError, PeerError, RefusedError
-from hafw.node.restart import consent, machine, manager
+from hafw.node.restart import consent, installer, machine, manager
 from hafw.node.restart.installer import JOB_FILE, ORDER_FILE
 from hafw.node.restart.machine import Machine
 from hafw.node.restart.manager import ORDER_TOPIC, RestartManager, SignedOrder
@@ -26,7 +27,7 @@ from hafw.node.restart.roll_file import FILE_NAME
 from hafw.node.restart.upgrade import CHUNK_BYTES, Job, Reboot, RunJob, StoreChunk, file_name
 from hafw.paths import NodePaths
 from hafw.process.runner import ProcessResult
-from tests.support.node_facts import CONFIG
+from tests.support.node_facts import CONFIG, agreed
 from tests.unit.hafw.node.test_restart import ALL, Cluster
 
 NODE: ContextVar[str] = ContextVar("node")
@@ -51,6 +52,8 @@ class Machines(Cluster):
         self.failing: set[str] = set()
         self.wants_reboot: set[str] = set()
         self.absence_ticks = 2
+        self.installed_version = "1"
+        """The version of hafw that a job installs. Every hafwd runs version 1."""
         self.machines: dict[str, Machine] = {}
         super().__init__()
 
@@ -107,6 +110,8 @@ class Machines(Cluster):
         self.events.append(f"{order.action} {name}")
         error = "apt-get has failed" if self.events[-1] in self.failing else ""
         job = Job(order.roll, order.action, not error, error=error)
+        if order.action == "install":
+            job = replace(job, version=self.installed_version)
         (directory / JOB_FILE).write_bytes(msgspec.json.encode(job))
 
     def agree(self):
@@ -123,6 +128,21 @@ class Machines(Cluster):
     def upgrade(self, work, leader="gw1", nodes=()):
         self.begin(work, leader, nodes)
         return self.finish(leader)
+
+    def tick_until(self, event):
+        for _ in range(100):
+            if event in self.events:
+                return
+            asyncio.run(self.tick())
+        raise AssertionError(self.events)
+
+    def conditions(self):
+        """Return the code and the fields of the condition of each node that has one."""
+        found = {}
+        for name in ALL:
+            for condition in self.managers[name].conditions():
+                found[name] = (condition.code, condition.fields)
+        return found
 
     def order_witness(self, order, signature=b""):
         request = msgspec.msgpack.encode(SignedOrder(msgspec.msgpack.encode(order), signature))
@@ -205,12 +225,82 @@ def test_a_failed_check_on_the_last_node_changes_no_node(cluster):
 def test_a_failed_installation_says_how_to_go_on_and_back(cluster, package):
     cluster.failing = {"install gw1"}
     roll = cluster.upgrade(Work((package,)))
-    assert f"hafwctl cluster upgrade '{package.path}' --only gw1\n" in roll.error
+    assert f"hafwctl cluster upgrade '{package.path}' --wait 30 --only gw1\n" in roll.error
     assert roll.error.endswith("OLD-sample.deb --allow-downgrades --only gw2 --only gw1")
     assert (cluster.restarts, cluster.states()["gw1"]) == (["gw2"], "draining")
     cluster.failing = set()
     assert cluster.upgrade(Work((package,)), nodes=("gw1",)).error == ""
     assert set(cluster.states().values()) == {"online"}
+
+
+@pytest.mark.parametrize("leader", ["gw1", "gw2"])
+def test_a_node_that_was_revived_with_the_old_version_stops_the_upgrade(cluster, package, leader):
+    cluster.installed_version = "2"
+    roll = cluster.upgrade(Work((package,)), leader)
+    assert "gw2 runs hafw 1, but the upgrade has installed 2" in roll.error
+    assert "install gw1" not in cluster.events
+
+
+def test_the_way_back_does_not_need_a_hafwd_that_the_package_has_broken(cluster, package):
+    cluster.begin(Work((package,)))
+    cluster.tick_until("install gw2")
+    cluster.down["gw2"] = 1000
+    assert cluster.finish().error.endswith("apt-get install --allow-downgrades ./OLD-sample.deb")
+
+
+def run_command(node, *words):
+    """Run `cluster upgrade` on a node, and return its error, or ""."""
+    result = CliRunner().invoke(cli, ["cluster", "upgrade", *words, "--node", node])
+    return str(result.exception or "")
+
+
+def test_an_operator_stops_the_upgrade_although_its_hafwd_does_not_run(cluster):
+    cluster.begin(REBOOT, "gw2")
+    cluster.tick_until("reboot gw2")
+    assert "is gw2: run this command there" in run_command("gw1", "--stop")
+    assert run_command("gw2", "--stop") == ""
+    assert "an operator has asked" in cluster.finish("gw2").error
+    assert cluster.restarts == ["gw2"]
+    assert "go on with: hafwctl cluster upgrade --reboot" in run_command("gw2")
+    cluster.starting.clear()
+    assert cluster.upgrade(REBOOT, "gw2").error == ""
+
+
+def test_a_gateway_does_not_show_its_own_upgrade_in_place_of_a_newer_one(cluster):
+    cluster.upgrade(SYSTEM, "gw1")
+    assert run_command("gw1") == ""
+    cluster.upgrade(SYSTEM, "gw2")
+    assert "is gw2: run this command there" in run_command("gw1")
+
+
+def test_all_nodes_know_of_an_upgrade_until_it_ends(cluster):
+    cluster.begin(SYSTEM)
+    cluster.tick_until("install gw2")
+    running = ("upgrade_running", {"leader": "gw1", "peer": "gw2"})
+    assert cluster.conditions() == dict.fromkeys(ALL, running)
+    cluster.finish()
+    assert cluster.conditions() == {}
+
+
+def test_a_gateway_that_a_failed_upgrade_leaves_drained_warns_at_once(cluster):
+    cluster.failing = {"install gw2"}
+    cluster.upgrade(SYSTEM)
+    cluster.plan(SYSTEM)
+    asyncio.run(cluster.tick())
+    assert cluster.conditions() == {"gw2": ("upgrade_stopped", {"leader": "gw1"})}
+    cluster.raft = agreed(cluster.raft, SetMemberState("gw2", "online"))
+    asyncio.run(cluster.tick())
+    assert cluster.conditions() == {}
+
+
+def test_a_machine_with_a_half_installed_package_is_not_rebooted(cluster, monkeypatch):
+    def check(listing):
+        monkeypatch.setattr(installer, "run_process", lambda _spec: ProcessResult(0, listing))
+        order = RunJob("a" * 32, "prepare")
+        return installer.Installer(NodePaths("gw1"), Path("cluster.yaml"), order).run().error
+
+    assert check(b"installed bash\nconfig-files old\n") == ""
+    assert "installing linux-image-7," in check(b"installed bash\nhalf-configured linux-image-7\n")
 
 
 def test_a_package_that_vanishes_stops_the_upgrade(cluster, package):
