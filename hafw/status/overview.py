@@ -401,6 +401,8 @@ def _last_move(document: StatusDocument, node: str, now: datetime) -> str:
         return "-"
     move = max(moves, key=lambda row: row["when"])
     verb = "took" if move["to"] == node else "gave" if move["planned"] else "lost"
+    if move["from"] == move["to"]:
+        verb = "new lease for"
     ago = format_ago_s((now - datetime.fromisoformat(move["when"])).total_seconds())
     return f"{verb} {move['group']} {ago}"
 

@@ -226,6 +226,13 @@ def test_who_has_just_taken_a_group_is_not_said_to_have_given_it():
     assert rows["gw2"].endswith("  took main")
 
 
+def test_a_holder_that_was_elected_again_is_not_said_to_have_taken_its_group():
+    result = document(healthy())
+    for move in result["moves"]:
+        move["from"] = move["to"]
+    assert "  new lease for main 3 h ago\n" in shown(result)
+
+
 def test_whom_nobody_hears_is_neither_fit_nor_synced():
     result = document(healthy())
     for row in result["peers"]:
