@@ -594,7 +594,7 @@ class Pledges:
 
     def _first_holder(self, contacts: list[PeerView]) -> int:
         """Return the holder of the first group that this node or a contact holds, or 0."""
-        others = {peer.node_id for peer in contacts if peer.able}
+        others = {peer.node_id for peer in contacts if _can_serve(peer)}
         for index in sorted(self._groups):
             holder = self._groups[index].role.holder
             if holder == self._own or holder in others:

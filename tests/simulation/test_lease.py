@@ -98,6 +98,10 @@ def test_a_paired_gateway_keeps_the_pledge_if_its_partner_dies_while_it_gives_it
     simulation_of("fallback").run_seed(86501445)
 
 
+def test_a_backup_takes_no_pledge_beside_a_holder_whose_disk_has_failed():
+    simulation_of("default").run_seed(87008122)
+
+
 @pytest.mark.parametrize("hangs", [False, True])
 def test_synced_candidate_that_cannot_claim_is_not_waited_for_for_ever(hangs):
     for seed in range(5):
