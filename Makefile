@@ -235,6 +235,13 @@ helpers-test: install box ## the helpers for SIP, H.323 and SNMP and the target 
 	tests/vm/package
 	tests/world -m pytest -s tests/vm/test_helpers.py
 
+.PHONY: arm64-test
+arm64-test: install box ## the package for arm64, built in emulation, and power cuts between an arm64 and an amd64 gateway
+	$(MAKE) debian DEBIAN_PACKAGES="$(MACHINES) qemu-system-arm"
+	tests/vm/package
+	tests/vm/arm64
+	tests/world -m pytest -svx tests/vm/test_arm64.py
+
 rows-test: install box ## each match and target of iptables with real packets, in one virtual machine
 	tests/vm/package
 	tests/world -m pytest -s tests/vm/test_iptables_rows.py
@@ -379,7 +386,7 @@ soak-site/%:
 	$(MAKE) site-seeds SEED=$$((($(or $(ROUND),0) * 64 + $*) * 3 + 1)) SEEDS=3 JOBS=3 $$([ $$(($* % 4)) != 3 ] || echo ROUTED=1)
 
 SOAK_TARGETS = $(SOAK_FILES) $(addprefix soak-site/,$(shell seq 0 63)) api-fuzz lowest-test platform-test \
-  drill-slow-path drill-balance drill-routed drill-shards compose-drill vagrant-drill paused-guest-test pppoe-test ipsec-test helpers-test rows-test vrf-test vlan-test vm-test $(BLOCKS)
+  drill-slow-path drill-balance drill-routed drill-shards compose-drill vagrant-drill paused-guest-test pppoe-test ipsec-test helpers-test rows-test vrf-test vlan-test vm-test arm64-test $(BLOCKS)
 .PHONY: soak bench-help paused-guest-test vlan-test
 soak: ## all that CI and the gate leave out, for MINUTES=; continues where it stopped (TARGETS=names, REPEAT=names, TABLE=1)
 	@$(PYTHON) -m tests.soak $(or $(TARGETS),$(SOAK_TARGETS)) $(if $(MINUTES),--minutes '$(MINUTES)') $(RUNNER_OPTIONS)

@@ -16,12 +16,13 @@ DISK = BUILD / "box/disk.qcow2"
 BOOT_S = 600
 """Without hardware's help a machine is some twenty times slower."""
 BY_HARDWARE = bool({"vmx", "svm"} & set(Path("/proc/cpuinfo").read_text().split()))
-SECOND_S = 1 if BY_HARDWARE else 5
+EMULATED_SECOND_S = 5
+SECOND_S = 1 if BY_HARDWARE else EMULATED_SECOND_S
 """An emulated machine's second lasts five. Else the daemons at rest take all of its CPU, and the
 times that no file sets (Raft's elections, the bounds of workers) are too short."""
 SLOW_CLOCK = {
     "LD_PRELOAD": "/usr/$LIB/faketime/libfaketimeMT.so.1",
-    "FAKETIME": f"+0 x{1 / SECOND_S}",
+    "FAKETIME": f"+0 x{1 / EMULATED_SECOND_S}",
 }
 EMULATED_CPU = "qemu64,+ssse3,+sse4.1,+sse4.2,+popcnt"
 """One of AMD's. On Intel's, Linux changes page tables in each system call (against Meltdown), and
@@ -46,6 +47,9 @@ def make_network(name):
 class Machine:
     """`wires` are the networks of its other devices."""
 
+    disk = DISK
+    is_emulated = not BY_HARDWARE
+
     def __init__(self, folder, key, name, number, wires):
         self.name, self._folder, self._key = name, folder, key
         self.macs = [f"52:54:00:00:{number:02x}:{place:02x}" for place in range(len(wires))]
@@ -61,7 +65,7 @@ class Machine:
             "-F",
             "qcow2",
             "-b",
-            DISK,
+            self.disk,
             self._file("disk"),
         )
         for tap, wire in zip(self._taps, wires, strict=True):
@@ -71,23 +75,26 @@ class Machine:
     def _file(self, kind):
         return self._folder / f"{self.name}.{kind}"
 
+    def _qemu(self, public_key):
+        """Return the start of qemu's command line, which lets root log in with a key in base64."""
+        credential = f"io.systemd.credential.binary:ssh.authorized_keys.root={public_key}"
+        how = f"-accel tcg -cpu {EMULATED_CPU}" if self.is_emulated else "-accel kvm -cpu host"
+        return ["qemu-system-x86_64", *how.split(), "-smbios", f"type=11,value={credential}"]
+
     def start(self):
         public = base64.b64encode(self._key.with_suffix(".pub").read_bytes()).decode()
-        credential = f"io.systemd.credential.binary:ssh.authorized_keys.root={public}"
-        how = "-accel kvm -cpu host" if BY_HARDWARE else f"-accel tcg -cpu {EMULATED_CPU}"
         argv = [
-            "qemu-system-x86_64", *how.split(),
+            *self._qemu(public),
             "-m", "1000", "-display", "none", "-serial", f"file:{self._file('console')}",
             "-monitor", f"unix:{self._file('monitor')},server,nowait",
             "-drive", f"file={self._file('disk')},if=virtio,cache=unsafe",
-            "-smbios", f"type=11,value={credential}",
             "-nic", f"user,model=virtio-net-pci,hostfwd=tcp:127.0.0.1:{self._port}-:22",
         ]  # fmt: skip
         for tap, mac in zip(self._taps, self.macs, strict=True):
             argv += ["-netdev", f"tap,id={tap},ifname={tap},script=no,downscript=no"]
             argv += ["-device", f"virtio-net-pci,netdev={tap},mac={mac},id=device-{tap}"]
         self._process = subprocess.Popen(
-            argv, env=None if BY_HARDWARE else os.environ | SLOW_CLOCK
+            argv, env=os.environ | SLOW_CLOCK if self.is_emulated else None
         )
 
     def cut(self):
