@@ -1,7 +1,9 @@
 """Convert a running site from its own addresses to `providers` and back, by one apply each."""
 
 import os
+import sys
 from contextlib import ExitStack
+from pathlib import Path
 
 import pytest
 
@@ -23,7 +25,8 @@ def text_of(config):
 
 @pytest.fixture
 def site(lab_alone, tmp_path, monkeypatch):
-    monkeypatch.setenv("PATH", f"{os.environ['PATH']}:{unpacked_programs()}")
+    scripts = Path(sys.executable).parent
+    monkeypatch.setenv("PATH", f"{scripts}:{os.environ['PATH']}:{unpacked_programs()}")
     with ExitStack() as stack:
         lab = stack.enter_context(own_lab(tmp_path, "", OWN_POLICY, text_of(LIVE_PROVIDERS[0])))
         provider = stack.enter_context(running_provider("hafw-server", "wan0", MAC, tmp_path))
