@@ -25,7 +25,9 @@ from hafw.policy.loader.kernel_state import send_ruleset
 from tests.support.policy_namespaces import FAMILY, _sum, _with_checksum, datagram, ip_frame
 from tests.support.waiting import wait_for
 
-TUNSETIFF, TAP_WITHOUT_HEAD = 0x400454CA, 0x1002
+TUNSETIFF, TAP_WITH_OFFLOAD_HEADER = 0x400454CA, 0x5002
+NO_OFFLOAD = bytes(10)
+"""The virtio_net_hdr of a frame whose checksums the kernel must verify itself."""
 SETTINGS = {
     "ipv4/ip_forward": 1,
     "ipv6/conf/all/forwarding": 1,
@@ -123,7 +125,7 @@ class Router:
                 fcntl.ioctl(
                     self.taps[place],
                     TUNSETIFF,
-                    struct.pack("16sH22x", name.encode(), TAP_WITHOUT_HEAD),
+                    struct.pack("16sH22x", name.encode(), TAP_WITH_OFFLOAD_HEADER),
                 )
         for family in (4, 6):
             self._sockets += [
@@ -177,12 +179,12 @@ class Router:
     def counter(self, name):
         return int(re.search(r"packets (\d+)", self.nft.text_cmd(f"list counter {name}", name))[1])
 
-    def send(self, packet, frame=None):
+    def send(self, packet, frame=None, offload=NO_OFFLOAD):
         """Send a packet, and return all packets that result from it."""
         frame = frame or packet.frame()
         self.arrived()
         if packet.place != "self":
-            os.write(self.taps[packet.place], frame)
+            os.write(self.taps[packet.place], offload + frame)
         else:
             with suppress(PermissionError):  # A local sender sees a drop as EPERM.
                 self._own[packet.family].sendto(frame[14:], (packet.destination, 0))
@@ -193,7 +195,8 @@ class Router:
         while ready := select.select([*self._sockets, *places], [], [], 0)[0]:
             for end in ready:
                 if end in places:
-                    found += _parsed(places[end], os.read(end, 2048)[14:])
+                    frame = os.read(end, 2048)[len(NO_OFFLOAD) :]
+                    found += _parsed(places[end], frame[14:])
                     continue
                 text, (source, *_) = end.recvfrom(2048)
                 text = text[(text[0] & 15) * 4 :] if end.family == socket.AF_INET else text

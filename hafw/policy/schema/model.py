@@ -561,7 +561,8 @@ class Log(Model):
 class Synproxy(Model):
     """The TCP options that SYNPROXY announces on behalf of the servers. Set them to the values
     that `tcpdump -v` shows in a SYN-ACK from the servers. The servers must have TCP timestamps and
-    SACK enabled. Write `synproxy: true` to use the defaults of all keys.
+    SACK enabled. Write `synproxy: true` to use the defaults of all keys. For IPv6, the network
+    card must verify checksums, or the kernel must have the fix a311a8981727 of September 2026.
     """
 
     mss: int = Field(1440, ge=536, le=65535, description="Maximum segment size.")

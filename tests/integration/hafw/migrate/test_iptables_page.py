@@ -24,13 +24,15 @@ from hafw.policy.compiler.handoff_hints import classifier_queues
 from hafw.policy.reader import load_policy
 from tests.support.paths import ROOT
 from tests.support.policy_namespaces import LAB, _sum, datagram, ip_frame
-from tests.support.tap_routers import Packet, gateway, load
+from tests.support.tap_routers import NO_OFFLOAD, Packet, gateway, load
 
 pytestmark = pytest.mark.integration
 CLUSTER = load_cluster(LAB / "cluster.yaml")
 PAGE = (ROOT / "docs/reference/iptables.md").read_text()
 OPEN = "zones: {lan: lan, wan: wan}\nrules: [{to: [any, self], action: accept}]\nnft: row.nft\n"
 SOURCE_PORTS = count(2000)
+TCP6_OFFLOAD = struct.pack("=BxxxxxHH", 1, 14 + 40, 16)
+"""The virtio_net_hdr of TCP over IPv6 that `synproxy` needs on some kernels (kernel-facts.md)."""
 BESIDE = """table inet beside {
   ct helper tftp { type "tftp" protocol udp; }
   chain label { type filter hook prerouting priority -180; }
@@ -99,7 +101,8 @@ def probe(router, family, source="192.0.2.10", to="198.51.100.10", protocol=17, 
         frame[14:16] = 0x45 + len(before) // 4, tos
         frame[21], frame[22], frame[24:26] = odd.get("offset", 0), odd.get("hops", 64), bytes(2)
         frame[24:26] = _sum(frame[14 : 34 + len(before)])
-    seen = router.send(packet, bytes(frame))
+    offload = TCP6_OFFLOAD if family == 6 and odd.get("is_offloaded") else NO_OFFLOAD
+    seen = router.send(packet, bytes(frame), offload)
     return [each for each in seen if packet.source_port in each.packet[4:]]
 
 
@@ -342,7 +345,9 @@ def test_a_target_acts_on_its_packets_alone(router, name, column, tmp_path):
     with watching(router, sign) if isinstance(sign, str) else nullcontext():
         for family in FAMILIES.get(name, (4, 6)):
             for port in (80, 81):
-                seen = probe(router, family, protocol=6, port=port)
+                seen = probe(
+                    router, family, protocol=6, port=port, is_offloaded=name == "SYNPROXY"
+                )
                 assert (sign(seen) if callable(sign) else router.logged()) == (port == 81), seen
 
 
