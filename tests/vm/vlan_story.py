@@ -57,8 +57,8 @@ ip netns add hafw-guest
 ip -n hafw-client link add link lan0 name guest0 address 02:00:00:00:30:01 type vlan id 30
 ip -n hafw-client link set guest0 netns hafw-guest
 ip -n hafw-guest link set guest0 up
-ip -n hafw-guest address add 2001:db8:3::50/64 dev guest0 nodad
-ip -n hafw-guest route add ::/0 via 2001:db8:3::fe
+ip -n hafw-guest address add 2001:db8:30::50/64 dev guest0 nodad
+ip -n hafw-guest route add ::/0 via 2001:db8:30::fe
 """
 DHCP = """
 ip -n hafw-guest -4 address flush dev guest0
@@ -191,7 +191,7 @@ def one_apply_on_the_backup_adds_it(site, cluster):
         wait_healthy(site)
     for number in (1, 2):
         host = site.hosts[f"gw{number}"]
-        assert own_addresses(host) == [f"10.0.2.{number}", f"2001:db8:3::{number}"]
+        assert own_addresses(host) == [f"10.0.2.{number}", f"2001:db8:30::{number}"]
     say(f"one apply on the BACKUP has added the VLAN, and the guest has {address}")
     return address
 
@@ -256,7 +256,7 @@ def life(site):
 
 def system_vlan(number):
     """Return the part of cluster.yaml with which a gateway uses the system's VLAN interface."""
-    addresses = [f"10.0.2.{number}/24", f"2001:db8:3::{number}/64"]
+    addresses = [f"10.0.2.{number}/24", f"2001:db8:30::{number}/64"]
     port = {"device": "lan0.30", "addresses": addresses}
     return {"nodes": {f"gw{number}": {"segments": {"guest": port}}}}
 
@@ -313,7 +313,7 @@ def another_id_and_address_are_live(site, cluster):
 
 def move(site):
     page = from_the_page()
-    vips = {"groups": {"main": {"vips": {"guest": ["10.0.2.254", "2001:db8:3::fe"]}}}}
+    vips = {"groups": {"main": {"vips": {"guest": ["10.0.2.254", "2001:db8:30::fe"]}}}}
     cluster = added(CLUSTER, vips)
     for number in (1, 2):
         cluster = added(cluster, system_vlan(number))
@@ -321,7 +321,7 @@ def move(site):
         shell(
             f"{ip} link add link lan0 name lan0.30 up type vlan id 30\n"
             f"{ip} address add 10.0.2.{number}/24 dev lan0.30\n"
-            f"{ip} address add 2001:db8:3::{number}/64 dev lan0.30 nodad\n"
+            f"{ip} address add 2001:db8:30::{number}/64 dev lan0.30 nodad\n"
         )
     shell("ip -n hafw-guest address add 10.0.2.50/24 dev guest0")
     shell("ip -n hafw-guest route add default via 10.0.2.254")
