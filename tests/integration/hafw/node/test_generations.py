@@ -554,7 +554,7 @@ class TestWithAWitness:
         cluster.current_files()
         with cluster.with_a_spare_device():
             cluster.configured.write_text(policy("older"))  # An edited file follows no generation.
-            newer = cluster.file("newer")
+            newer = cluster.file("with-spare")
             newer.write_text(newer.read_text().replace("[lan]", "[lan]\n  more: [spare]"))
             cluster.type("gw1", f"policy apply {newer}")
             cluster.lab.power_off(node)
