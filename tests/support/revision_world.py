@@ -322,7 +322,7 @@ class Restarts:
     def roll(self):
         return self.node.roll
 
-    async def start(self, nodes, *, why, key="", dry_run=False):
+    async def start(self, nodes, *, why, key="", dry_run=False, new=None):
         if any(node.is_cut or not node.process for node in self.node.world.nodes.values()):
             raise RefusedError("a node does not answer")
         if self.roll and self.roll.state == "running":

@@ -172,10 +172,12 @@ class RestartManager(Reconciler):
         key: str = "",
         dry_run: bool = False,
         step_s: float = STEP_S,
+        new: ClusterConfig | None = None,
     ) -> Roll:
         """Check and begin a rolling restart, which then runs by itself. Raises HafwError.
 
-        If the newest one has the same `key`, that one is returned, whatever its state.
+        If the newest one has the same `key`, that one is returned, whatever its state. `new` is
+        the configuration of the revision that needs the restart.
         """
         own = self._paths.node
         self._require_nodes(nodes)
@@ -189,7 +191,7 @@ class RestartManager(Reconciler):
                 order = restart_order(set(nodes), view)
                 now = boot_seconds()
                 roll = Roll(uuid4().hex, own, why, order, now + step_s, step_s, key)
-                if not (problem := start_problem(roll, view)):
+                if not (problem := start_problem(roll, view, new)):
                     break
                 if now >= settled_at:
                     raise RefusedError(f"{problem}; no node was restarted")

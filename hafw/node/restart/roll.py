@@ -27,6 +27,7 @@ from msgspec.structs import replace
 from cluster.raft.state import ClusterMember, SetMemberState, State
 from cluster.raft.state_machine import apply, find_member
 from hafw.clients.api import Package
+from hafw.config.model import ClusterConfig
 from hafw.node.restart.upgrade import (
     Action,
     Job,
@@ -68,6 +69,8 @@ class NodeState(msgspec.Struct, frozen=True, omit_defaults=True):
     not_ready: str = ""
     failures: dict[str, str] = {}
     """The text of each failure in the node's status, by a key that outlasts a restart."""
+    missing_interfaces: tuple[str, ...] = ()
+    """The interfaces of its segments that do not exist."""
     keeps_traffic: str = ""
     """Why no other gateway could take over this node's traffic."""
     not_arrived: str = ""
@@ -157,8 +160,12 @@ def restart_order(names: Collection[str], view: ClusterView) -> tuple[str, ...]:
     return tuple(sorted(names, key=rank))
 
 
-def start_problem(roll: Roll, view: ClusterView) -> str:
-    """Return why a rolling restart could not be completed from this view on, or ""."""
+def start_problem(roll: Roll, view: ClusterView, new: ClusterConfig | None = None) -> str:
+    """Return why a rolling restart could not be completed from this view on, or "".
+
+    `new` is the configuration that the nodes will start with, if the restart is a revision's.
+    This is a forecast: each node is checked again when its turn comes.
+    """
     first, *later = roll.pending
     if problem := _obstacle(roll, view):
         return problem
@@ -166,13 +173,24 @@ def start_problem(roll: Roll, view: ClusterView) -> str:
     raft = view.raft
     if is_drained_by_roll(find_member(raft, first)):
         raft = apply(raft, SetMemberState(first, "online"))[0]
+    is_repair = new is not None and _loses_missing_interfaces(first, view.nodes[first], new)
     for name in later:
         state = view.nodes[name]
+        if is_repair:  # The first node cannot take any traffic until it has restarted.
+            state = replace(state, keeps_traffic="")
         # The first node may be the missing vote, which its restart is to bring back.
         needed = "" if view.nodes[first].not_ready else state.needed
         if problem := state.cannot_start or needed or _drain_refusal(raft, name, state):
             return f"{name} cannot be restarted: {problem}"
     return ""
+
+
+def _loses_missing_interfaces(name: str, state: NodeState, new: ClusterConfig) -> bool:
+    """Return True if a node lacks interfaces, and needs none of them with `new`."""
+    if not state.missing_interfaces or name not in new.nodes:
+        return False
+    needed = {port.device for port in new.nodes[name].segments.values()}
+    return needed.isdisjoint(state.missing_interfaces)
 
 
 def advance(roll: Roll, view: ClusterView, *, now: float) -> tuple[Roll, Effect | None]:

@@ -9,6 +9,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from hafw.conditions import comparison, hafwd, raftd
+from hafw.conditions.fitness import NO_INTERFACE
 from hafw.conditions.model import FAILURE
 from hafw.conditions.status import PEER_UNREACHABLE
 from hafw.config.changes import Effect, compare_configs
@@ -105,7 +106,17 @@ def node_state(config: ClusterConfig, node: str, status: StatusDocument) -> Node
         not_drained=f"it holds {', '.join(held)}" if held else _why_not_drained(node, status),
         not_ready=_why_not_ready(node, status),
         failures=_failures(status),
+        missing_interfaces=_missing_interfaces(node, status),
         losses=_losses(config, status) if config.nodes[node].role == "gateway" else {},
+    )
+
+
+def _missing_interfaces(node: str, status: StatusDocument) -> tuple[str, ...]:
+    """Return the interfaces without which a gateway cannot forward, and which do not exist."""
+    return tuple(
+        str(row["fields"]["interface"])
+        for row in status["problems"]
+        if row["scope"] == node and row.get("code") == NO_INTERFACE.code
     )
 
 

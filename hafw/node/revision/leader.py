@@ -81,8 +81,9 @@ class Restarts(Protocol):
         """The newest rolling restart that this gateway has led since its boot."""
 
     async def start(
-        self, nodes: Collection[str], *, why: str, key: str = "", dry_run: bool = False
-    ) -> object:
+        self, nodes: Collection[str], *, why: str, key: str = "", dry_run: bool = False,
+        new: ClusterConfig | None = None,
+    ) -> object:  # fmt: skip
         """Check and begin a rolling restart, once for each `key`. Raises HafwError."""
 
 
@@ -421,7 +422,7 @@ class RevisionLeader(Reconciler):
                 f"the revision needs a restart of every node, and {' and '.join(away)} does not "
                 f"take part {UNCHANGED}"
             )
-        await self._restarts.start(restart, why="a revision", dry_run=True)
+        await self._restarts.start(restart, why="a revision", dry_run=True, new=new)
 
     async def _require_spared(self, name: str) -> None:
         """Raise RefusedError unless traffic continues while a node changes its link address."""
@@ -591,7 +592,7 @@ class RevisionLeader(Reconciler):
             return
         if restart := [name for name, node in nodes.items() if node.state == "restart"]:
             try:
-                await self._restarts.start(restart, why=f"revision {head.in_force}", key=head.rank)
+                await self._begin_restart(restart, head)
             except HafwError as error:
                 if not is_late and head.last.cluster_file:  # Its checks have passed a moment ago.
                     return
@@ -600,6 +601,15 @@ class RevisionLeader(Reconciler):
                 await self._finish(head, str(error))
         else:
             await self._finish(head)
+
+    async def _begin_restart(self, names: list[str], head: Decision) -> None:
+        """Begin the rolling restart for a decision, unless it has begun. Raises HafwError."""
+        roll = self._restarts.roll
+        if roll and roll.key == head.rank:
+            return
+        text = await self._text_of(head, None)
+        new = await asyncio.to_thread(parse_cluster, Path("cluster.yaml"), text)
+        await self._restarts.start(names, why=f"revision {head.in_force}", key=head.rank, new=new)
 
     async def _ask_nodes(
         self, names: Sequence[str], *, restart_trial: bool = False

@@ -7,6 +7,7 @@ import json
 import os
 import signal
 import socket
+import subprocess
 import sys
 import time
 from contextlib import ExitStack, contextmanager, suppress
@@ -350,6 +351,46 @@ def test_new_timers_are_rolled_out_with_the_rest(tmp_path):
         assert nodes.texts("gw1") == (slower, DMZ_POLICY)
         wait_for(lambda: f"healthy: {nodes.codes('gw1')}", lambda: not nodes.codes("gw1"), 40)
         cluster.pings(*DMZ_HOST)
+        cluster.check_flows()
+
+
+def rename_dmz(node):
+    """Give a gateway's dmz0 the name port2. The kernel drops its IPv6 address meanwhile."""
+    for words in (
+        "link set dmz0 down",
+        "link set dmz0 name port2 up",
+        f"address replace 2001:db8:3::{node[-1]}/64 dev port2 nodad",
+    ):
+        subprocess.run(["ip", "-n", f"hafw-{node}", *words.split()], check=True)
+
+
+@long
+@pytest.mark.timeout(600)
+def test_a_backup_whose_interface_is_gone_moves_to_another(tmp_path):
+    with own_files(tmp_path) as nodes:
+        cluster = nodes.cluster
+        nodes.edit("gw1", DMZ, DMZ_POLICY)
+        nodes.type("gw1", "config", "apply")
+        nodes.settle()
+        text = DMZ
+        for _ in cluster.gateways:
+            holder = nodes.type("gw1", "status")["groups"][0]["holder"]
+            (backup,) = set(cluster.gateways) - {holder}
+            rename_dmz(backup)
+            wait_for("it is unfit", lambda n=backup: "segment_no_interface" in nodes.codes(n), 30)
+            nodes.edit(backup, text.replace("lease_ms: 1000", "lease_ms: 900"))
+            refused = nodes.type(backup, "config", "apply", "--yes", code=1)
+            assert "there is no interface dmz0" in refused["error"]
+
+            addresses = f", addresses: [198.18.3.{backup[-1]}/"
+            assert f"dmz0{addresses}" in text
+            text = text.replace(f"dmz0{addresses}", f"port2{addresses}")
+            nodes.edit(backup, text)
+            assert nodes.type(backup, "config", "apply", "--yes")["nodes"] == ALL_TAKEN
+            nodes.settle()
+            nodes.type(backup, "group", "move", "main", backup, "--yes")
+            cluster.pings(*DMZ_HOST)
+        assert nodes.runs(text, DMZ_POLICY)
         cluster.check_flows()
 
 

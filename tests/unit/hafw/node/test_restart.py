@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from cluster.raft.state import SetMemberState, encode
 from cluster.raft.state_machine import apply
 from hafw.conditions import raftd, status, syncd
+from hafw.config.load import parse_cluster
 from hafw.errors import HafwError, PeerError, RefusedError
 from hafw.node.restart import manager
 from hafw.node.restart.manager import RestartManager, RestartRequest
@@ -244,6 +245,26 @@ def test_what_would_stop_it_halfway_is_refused_at_once(cluster, name, fault):
 def test_a_witness_leads_none_and_names_must_be_known(cluster, leader, nodes):
     with pytest.raises(RefusedError):
         cluster.start(leader, nodes)
+
+
+def test_a_revision_may_replace_the_interface_that_the_backup_lacks(cluster):
+    def start(new):
+        asyncio.run(cluster.managers["gw1"].start(ALL, why="test", new=new))
+
+    cluster.faults["gw2"] = {"missing_interfaces": ("lan0",)}
+    cluster.faults["gw1"] = {"keeps_traffic": "gw2 cannot forward"}
+    for unrepaired in (None, CONFIG):
+        with pytest.raises(RefusedError, match="gw2 cannot forward"):
+            start(unrepaired)
+    start(parse_cluster(ROOT / "cluster.yaml", LAB.replace("lan0", "lan1")))
+    for _ in range(60):
+        asyncio.run(cluster.tick())
+    assert cluster.restarts == ["gw2"], "the holder stays until the BACKUP can take its traffic"
+    assert cluster.states()["gw1"] == "online"
+    del cluster.faults["gw1"]
+    for _ in range(60):
+        asyncio.run(cluster.tick())
+    assert cluster.restarts == ["gw2", "gw1", "wit"]
 
 
 def test_one_restart_at_a_time_and_a_key_makes_the_request_idempotent(cluster):
