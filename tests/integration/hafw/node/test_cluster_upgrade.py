@@ -133,8 +133,10 @@ class Cluster:
     def upgrade(self, leader, arguments):
         """Begin an upgrade and end the command, as a lost session does. Return the result."""
         self.boots.clear()
+        leader.run(": >/root/plan")  # Or the loop could read the previous upgrade's output.
+        hafwctl = "env --default-signal=HUP hafwctl"  # The tests may run under nohup.
         leader.run(
-            f"hafwctl cluster upgrade --yes {arguments} >/root/plan 2>&1 &\n"
+            f"{hafwctl} cluster upgrade --yes {arguments} >/root/plan 2>&1 &\n"
             "while kill -0 $! && ! grep -q '^checking' /root/plan; do sleep 0.2; done\n"
             "kill -HUP $! || { cat /root/plan; false; }"
         )
