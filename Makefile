@@ -372,7 +372,7 @@ RELEASE_TARGETS = gate-schedules release+planted-test+gate-api $(SITE_PLANS) $(G
   gate-install gate-vm-cluster gate-vm-ipsec+gate-vm-fast-path
 RUNNER_OPTIONS = $(if $(TABLE),--table) $(if $(REPEAT),--repeat $(REPEAT))
 # The installation comes first, or targets that run side by side would all start it.
-test-release: ## the release gate, about two hours; resumes, and prints a table (TARGETS=names, REPEAT=names, TABLE=1)
+test-release: ## the release gate, two to three hours; resumes, and prints a table (TARGETS=names, REPEAT=names, TABLE=1)
 	@mkdir -p build && flock build/install.lock $(MAKE) -s $(if $(TABLE),install,install-system)
 	@$(PYTHON) -m tests.release $(or $(TARGETS),$(RELEASE_TARGETS)) --background gate-schedules $(RUNNER_OPTIONS)
 
