@@ -364,6 +364,17 @@ def rename_dmz(node):
         subprocess.run(["ip", "-n", f"hafw-{node}", *words.split()], check=True)
 
 
+def wait_until_the_holder_misses_dmz(nodes, holder, backup):
+    """The forecast of a restart asks the holder, which learns of the fault after the BACKUP."""
+    expected = {(backup, "segment_no_interface"), (holder, "link_unreachable")}
+
+    def is_known():
+        problems = nodes.type(holder, "status", code=None)["problems"]
+        return expected <= {(row["scope"], row["code"]) for row in problems}
+
+    wait_for("the holder knows the fault", is_known, 30)
+
+
 @long
 @pytest.mark.timeout(600)
 def test_a_backup_whose_interface_is_gone_moves_to_another(tmp_path):
@@ -377,7 +388,7 @@ def test_a_backup_whose_interface_is_gone_moves_to_another(tmp_path):
             holder = nodes.type("gw1", "status")["groups"][0]["holder"]
             (backup,) = set(cluster.gateways) - {holder}
             rename_dmz(backup)
-            wait_for("it is unfit", lambda n=backup: "segment_no_interface" in nodes.codes(n), 30)
+            wait_until_the_holder_misses_dmz(nodes, holder, backup)
             nodes.edit(backup, text.replace("lease_ms: 1000", "lease_ms: 900"))
             refused = nodes.type(backup, "config", "apply", "--yes", code=1)
             assert "there is no interface dmz0" in refused["error"]
