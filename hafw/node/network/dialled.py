@@ -28,7 +28,7 @@ from hafw.kernel.nft.messages import (
     read_elements,
 )
 from hafw.node.network.flow_cleanup import uplink_grace_s
-from hafw.policy.compiler.dialled import REMEMBERED_S, DialledSet, dialled_sets
+from hafw.policy.compiler.dialled_sets import REMEMBERED_S, DialledSet, dialled_sets
 from hafw.policy.compiler.names import POLICY_TABLE
 from hafw.policy.loader.uplink_routes import LoadedUplink
 from hafw.providers.state import LineState

@@ -11,10 +11,7 @@ a map. While the map is empty, as during a dial, the members get no packets.
 
 from __future__ import annotations
 
-from collections.abc import Collection
-from typing import NamedTuple
-
-from hafw.config.model import ClusterConfig
+from hafw.policy.compiler.dialled_sets import REMEMBERED_S, DialledSet, dialled_sets
 from hafw.policy.compiler.expressions import (
     ACCEPT,
     DROP,
@@ -26,73 +23,12 @@ from hafw.policy.compiler.expressions import (
     payload,
     payload_set,
 )
-from hafw.policy.compiler.gateway_view import GatewayView, Ip
-from hafw.policy.compiler.names import DIALLED_PREFIX
+from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.zones import leaves_by
 
-VIPS_MAX = 4
-"""How many VIPs of a segment and IP version are told apart. Each costs a lookup per packet."""
 SENDERS_MAX = 8192
 """The size of a set. While it is full, a new peer is answered from the VIP of its route."""
-REMEMBERED_S = 86_400
-"""How long a silent peer stays in a set."""
 _RECORD = "record_dialled"
-
-
-class DialledSet(NamedTuple):
-    """The set of the senders that have dialled one VIP or provider at the port of one tunnel."""
-
-    name: str
-    segment: str
-    """The VIP's segment, or the provider."""
-    vip: Ip | None
-    """None for a provider."""
-
-    @property
-    def label(self) -> str:
-        """What the gateways report as `dialled` for a member."""
-        return str(self.vip or self.segment)
-
-    @property
-    def family(self) -> int:
-        """The IP version of the members."""
-        return self.vip.version if self.vip else 4
-
-    @property
-    def source_map(self) -> str:
-        """The name of the map from the tunnel's port to a provider's address."""
-        return f"{self.name}_source"
-
-    def to_members(self, port: int) -> list[Expression]:
-        """Return the conditions for the packets that the tunnel sends to the set's members."""
-        receiver = _endpoint("ip" if self.family == 4 else "ip6", "daddr", "dport")
-        return [payload("udp", "sport", port), in_set(receiver, self.name)]
-
-
-def dialled_sets(
-    cluster: ClusterConfig, device: str, uplink_segments: Collection[str]
-) -> list[DialledSet]:
-    """Return the sets of an entry of `devices`.
-
-    A segment's first VIP is the source of the packets that leave there anyway. It needs a set only
-    on an uplink, where the source decides the route.
-    """
-    config = cluster.devices[device]
-    if config.group is None or config.vip_port is None:
-        return []
-    found = []
-    for segment, vips in cluster.groups[config.group].routable_vips.items():
-        first = 0 if segment in uplink_segments else 1
-        for family in (4, 6):
-            of_family = [vip for vip in vips if vip.version == family]
-            for vip in of_family[first:VIPS_MAX]:
-                name = f"{DIALLED_PREFIX}{device}_{vip.packed.hex()}"
-                found.append(DialledSet(name, segment, vip))
-    for provider in cluster.providers:
-        if provider in uplink_segments and cluster.provider_group(provider) == config.group:
-            name = f"{DIALLED_PREFIX}{device}_{provider}"
-            found.append(DialledSet(name, provider, None))
-    return found
 
 
 def _tunnel_sets(site: GatewayView) -> list[tuple[int, DialledSet]]:
@@ -149,8 +85,10 @@ def _answer_from_line(table: TableWriter, chain: str, dialled: DialledSet, port:
     table.changing_map(dialled.source_map, "inet_service", "ipv4_addr")
     own_port = {"payload": {"protocol": "udp", "field": "sport"}}
     address = {"map": {"key": own_port, "data": f"@{dialled.source_map}"}}
-    table.rule(chain, *dialled.to_members(port), payload_set("ip", "saddr", address), ACCEPT)
-    table.rule(chain, *dialled.to_members(port), DROP)
+    receiver = _endpoint("ip", "daddr", "dport")
+    to_members = [payload("udp", "sport", port), in_set(receiver, dialled.name)]
+    table.rule(chain, *to_members, payload_set("ip", "saddr", address), ACCEPT)
+    table.rule(chain, *to_members, DROP)
 
 
 def _endpoint(protocol: str, address: str, port: str) -> Expression:

@@ -1,4 +1,4 @@
-"""Test that hafwd reads its configuration without the modules of pydantic's plugin search."""
+"""Test that hafwd starts without large modules that it does not need."""
 
 import subprocess
 import sys
@@ -14,10 +14,12 @@ from hafw.version import running_version
 _load(Path(sys.argv[1]), NodePaths("absent"))
 import hafw.node.node
 running_version()
-print(sorted({"importlib.metadata", "email"} & sys.modules.keys()))
+print(*sys.modules)
 """
 
 
-def test_hafwd_does_not_load_importlib_metadata():
+def test_hafwd_loads_neither_importlib_metadata_nor_the_schema_of_the_policy():
     command = [sys.executable, "-c", LOADED, str(default_config_file())]
-    assert subprocess.check_output(command, text=True) == "[]\n"
+    loaded = set(subprocess.check_output(command, text=True).split())
+    assert "hafw.node.node" in loaded
+    assert not loaded & {"importlib.metadata", "email", "hafw.policy.schema.model"}
