@@ -206,7 +206,14 @@ def test_unbound_must_answer_from_the_vip(gateway, options, answering, words):
 def test_unbound_checks_the_new_files_in_their_places(programs, tmp_path, monkeypatch):
     monkeypatch.setenv("HAFW_RUN_ROOT", str(tmp_path))
     monkeypatch.setattr(checking, "has_systemd", lambda: False)
-    monkeypatch.setattr(commands, "PATH", f"{programs}/usr/sbin")
+    # hafw passes no LD_LIBRARY_PATH on, and this machine may lack the program's libraries.
+    libraries = ":".join(map(str, programs.glob("usr/lib/*-linux-gnu")))
+    checker = tmp_path / "unbound-checkconf"
+    checker.write_text(
+        f'#!/bin/sh\nLD_LIBRARY_PATH={libraries} exec {programs}/usr/sbin/unbound-checkconf "$@"\n'
+    )
+    checker.chmod(0o755)
+    monkeypatch.setattr(commands, "PATH", str(tmp_path))
     main = f'include-toplevel: "{tmp_path}/*.conf"\ninclude: {tmp_path}/empty/*.conf'
     own = f'server:\r\n username: ""\r\n directory: {tmp_path}\r\n chroot: {tmp_path}\r\n'
     files = {
