@@ -34,6 +34,10 @@
 #define TAG_GENERATION_SHIFT 4
 #define TAG_GENERATION_MASK  0x1ff0
 
+// The lowest bits of a decision's expiry count its changes. The count is odd during a change.
+#define SEQUENCE_MASK    0xffffULL
+#define COPIED_WORDS_MAX 5 // clang unrolls only a loop with a constant bound.
+
 #define PADDED_FRAME_BYTES    64
 #define FULL_SEGMENT_BYTES    1200 // A payload of this size is probably followed by more.
 #define EXTENSION_HEADERS_MAX 16
@@ -49,6 +53,17 @@ struct windows {
 	bool has_drifted;     // It has forgotten the ACKs, and would take any RST for an exact one.
 };
 
+// What the slow path did to a packet. It is valid only in this generation.
+struct decision {
+	__u32 generation;
+	__u32 in_ifindex, out_ifindex;
+	__u32 mark, priority;
+	__u32 macs[3];
+	__u16 size_max; // The largest IP packet that has passed, which stands in for the MTU.
+	__u16 address_diff, port_diff; // What the translation adds to a checksum.
+	__u8 dscp;
+} __attribute__((aligned(8)));
+
 // One direction of a flow. Its key is the tuple with which the direction's packets arrive.
 // With an IPv6 key, a map element fills 256 bytes. Another member would double its memory.
 struct direction {
@@ -61,17 +76,18 @@ struct direction {
 	// Only the reply direction has the windows, because downloads have most of the packets.
 	struct windows windows;
 
-	// What the slow path did. It is valid until this time, and only in this generation.
-	__u64 until_ns;
-	__u32 generation;
-	__u32 in_ifindex, out_ifindex;
-	__u32 mark, priority;
-	__u32 macs[3];
-	__u16 size_max; // The largest IP packet that has passed, which stands in for the MTU.
-	__u16 address_diff, port_diff; // What the translation adds to a checksum.
-	__u8 dscp;
+	// Use these through read_decision and write_decision.
+	__u64 until_ns; // The decision's expiry, with its sequence counter in SEQUENCE_MASK.
+	struct decision decision;
 
 	__u64 packets, bytes; // What went fast, and has not been given to accounting.
+};
+
+// A consistent copy of what a direction needs to forward a packet.
+struct cached {
+	__u64 until_ns;
+	struct decision decision;
+	struct tuple peer;
 };
 
 enum report_kind {
@@ -127,6 +143,7 @@ _Static_assert(sizeof(struct direction) == 160, "DIRECTION_BYTES");
 _Static_assert(offsetof(struct direction, is_reply) == 40, "_IS_REPLY_OFFSET");
 _Static_assert(offsetof(struct direction, windows.sides[0].has_closed) == 66, "_HAS_CLOSED_OFFSETS");
 _Static_assert(offsetof(struct direction, windows.sides[1].has_closed) == 90, "_HAS_CLOSED_OFFSETS");
+_Static_assert(sizeof(struct decision) == 8 * COPIED_WORDS_MAX, "copy_words");
 _Static_assert(offsetof(struct direction, peer) == 0, "_PEER_OFFSET");
 _Static_assert(sizeof(struct report) == 48, "REPORT_BYTES");
 _Static_assert(offsetof(struct fast_page, review_tuples) == 4288, "REVIEW_TUPLES");
@@ -349,6 +366,68 @@ static __always_inline bool last_accepted_reset(const struct nf_conn *ct)
 	return BPF_CORE_READ(ct, proto.tcp.last_index) == TCP_RST_SET;
 }
 
+// ---- cached decisions ---------------------------------------------------------------------------
+
+// Return a pointer through which no load can happen before those that gave `loaded`.
+//
+// BPF has no read barrier before Linux 6.15, and an atomic operation would cost each packet a locked
+// instruction. But every CPU keeps a load behind those on which its address depends, and the JIT
+// compilers do not optimize. The assembly hides from clang that the address stays the same.
+static __always_inline const struct direction *after_loads(const struct direction *self, __u64 loaded)
+{
+	asm volatile("%1 &= 0; %0 += %1" : "+r"(self), "+r"(loaded));
+	return self;
+}
+
+// Copy words with one load each, and return a value that depends on all of them.
+static __always_inline __u64 copy_words(void *to, const void *from, int bytes)
+{
+	__u64 loaded = 0;
+
+#pragma unroll
+	for (int n = 0; n < COPIED_WORDS_MAX; n++) {
+		if (n >= bytes / 8)
+			break;
+
+		__u64 word = READ_ONCE(((const __u64 *)from)[n]);
+
+		((__u64 *)to)[n] = word;
+		loaded |= word;
+	}
+	return loaded;
+}
+
+// Copy a direction's decision. Return false if it has expired, or if another CPU is changing it.
+static __always_inline bool read_decision(const struct direction *self, struct cached *copy,
+					  __u64 now_ns, bool ipv6)
+{
+	copy->until_ns = READ_ONCE(self->until_ns);
+	if (now_ns >= copy->until_ns)
+		return false;
+	self = after_loads(self, copy->until_ns);
+
+	// The peer changes too if the flow is released, and another one gets its map element.
+	__u64 loaded = copy_words(&copy->peer, &self->peer, ipv6 ? sizeof(self->peer) : IPV4_TUPLE_BYTES);
+
+	loaded |= copy_words(&copy->decision, &self->decision, sizeof(self->decision));
+	self = after_loads(self, loaded);
+	return READ_ONCE(self->until_ns) == copy->until_ns;
+}
+
+// Store a decision, unless another CPU has begun to do so since read_decision made this copy.
+// Both atomic operations are full barriers.
+static __always_inline void write_decision(struct direction *self, const struct cached *copy,
+					   __u64 until_ns)
+{
+	__u64 seen = copy->until_ns;
+	__u64 changing = (seen + 1) & SEQUENCE_MASK; // As an expiry, this is long past.
+
+	if (seen & 1 || __sync_val_compare_and_swap(&self->until_ns, seen, changing) != seen)
+		return;
+	self->decision = copy->decision;
+	__sync_lock_test_and_set(&self->until_ns, (until_ns & ~SEQUENCE_MASK) | ((seen + 2) & SEQUENCE_MASK));
+}
+
 // ---- parsing ------------------------------------------------------------------------------------
 
 // What the parser has found in a frame, besides its tuple.
@@ -531,15 +610,17 @@ static __noinline void release_if_replaced(struct __sk_buff *skb, const struct t
 		release(tuple, self);
 }
 
-// Return whether the cached decision applies to an ordinary packet.
+// Copy the cached decision, and return whether it applies to an ordinary packet.
 static __always_inline bool is_cached(const struct __sk_buff *skb, const struct direction *self,
-				      const struct packet *packet)
+				      const struct packet *packet, struct cached *copy, bool ipv6)
 {
+	const struct decision *decision = &copy->decision;
 	__u64 now_ns = bpf_ktime_get_coarse_ns();
 
-	return now_ns < READ_ONCE(self->until_ns) && now_ns < READ_ONCE(page.deadline_ns) &&
-	       self->generation == READ_ONCE(page.generation) && self->in_ifindex == skb->ifindex &&
-	       packet->dscp == self->dscp && wire_bytes(skb, packet) <= self->size_max;
+	return read_decision(self, copy, now_ns, ipv6) && now_ns < READ_ONCE(page.deadline_ns) &&
+	       decision->generation == READ_ONCE(page.generation) &&
+	       decision->in_ifindex == skb->ifindex && packet->dscp == decision->dscp &&
+	       wire_bytes(skb, packet) <= decision->size_max;
 }
 
 // Check and record a TCP segment. Return whether it may bypass conntrack.
@@ -560,24 +641,25 @@ static __always_inline bool may_bypass(struct direction *self, struct windows *w
 
 // Translate a frame, decrement its TTL, give it the cached MAC addresses, and send it.
 static __always_inline int send_cached(struct __sk_buff *skb, struct direction *self,
-				       const struct packet *packet, bool ipv6)
+				       const struct cached *copy, const struct packet *packet, bool ipv6)
 {
+	const struct decision *decision = &copy->decision;
 	int words = address_words(ipv6), transport_at = ETH_HLEN + ip_header_bytes(ipv6);
 	void *start = packet_start(skb);
 	struct iphdr *ip4 = start + ETH_HLEN;
 	struct ipv6hdr *ip6 = start + ETH_HLEN;
 	__be32 *addresses = start + transport_at - 8 * words, *ports = start + transport_at;
-	__u32 address_diff = self->address_diff, port_diff = self->port_diff;
+	__u32 address_diff = decision->address_diff, port_diff = decision->port_diff;
 
 	if ((void *)(ports + 1) > packet_end(skb))
 		return VERDICT_DROP; // Not reached: the frame has been parsed.
-	__builtin_memcpy(start, self->macs, sizeof(self->macs));
+	__builtin_memcpy(start, decision->macs, sizeof(decision->macs));
 #pragma unroll
 	for (int n = 0; n < words; n++) {
-		addresses[n] = self->peer.words[words + n];
-		addresses[words + n] = self->peer.words[n];
+		addresses[n] = copy->peer.words[words + n];
+		addresses[words + n] = copy->peer.words[n];
 	}
-	*ports = swap_ports(self->peer.ports);
+	*ports = swap_ports(copy->peer.ports);
 	if (ipv6) {
 		ip6->hop_limit--;
 		// The driver's sum over the packet must follow. bpf_l4_csum_replace subtracts the
@@ -596,8 +678,8 @@ static __always_inline int send_cached(struct __sk_buff *skb, struct direction *
 		bpf_l4_csum_replace(skb, check_at, 0, address_diff, flags | BPF_F_PSEUDO_HDR);
 	if (port_diff)
 		bpf_l4_csum_replace(skb, check_at, 0, port_diff, flags);
-	skb->mark = self->mark;
-	skb->priority = self->priority;
+	skb->mark = decision->mark;
+	skb->priority = decision->priority;
 	skb->tc_index = 0;
 	if (page.keeps_counts) {
 		count(&self->packets);
@@ -609,7 +691,7 @@ static __always_inline int send_cached(struct __sk_buff *skb, struct direction *
 	}
 	self->is_active = true;
 	page.cpus[bpf_get_smp_processor_id() % CPUS].fast++;
-	return bpf_redirect(self->out_ifindex, 0);
+	return bpf_redirect(decision->out_ifindex, 0);
 }
 
 static __always_inline int forward(struct __sk_buff *skb, bool ipv6)
@@ -631,10 +713,11 @@ static __always_inline int forward(struct __sk_buff *skb, bool ipv6)
 		return take_slow_path(skb, packet.segment.flags & TCP_SYN ? learn_tag(skb, &packet) : 0);
 
 	struct windows *windows = find_windows(&tuple, self, ipv6);
+	struct cached copy;
 
-	if (is_ordinary(skb, &packet) && is_cached(skb, self, &packet) &&
+	if (is_ordinary(skb, &packet) && is_cached(skb, self, &packet, &copy, ipv6) &&
 	    (!packet.is_tcp || may_bypass(self, windows, &packet.segment)))
-		return send_cached(skb, self, &packet, ipv6);
+		return send_cached(skb, self, &copy, &packet, ipv6);
 	if (packet.is_tcp)
 		release_if_replaced(skb, &tuple, self);
 	return take_slow_path(skb, learn_tag(skb, &packet));
@@ -745,27 +828,29 @@ static __always_inline void remember(struct __sk_buff *skb, struct direction *se
 {
 	__u64 now_ns = bpf_ktime_get_coarse_ns();
 	__u32 size = min(wire_bytes(skb, packet), 0xffff), address_bytes = 8 * address_words(ipv6);
+	struct cached copy = {};
+	struct decision *decision = &copy.decision;
 
-	if (self->generation == generation && now_ns < self->until_ns) {
-		if (self->out_ifindex == skb->ifindex && size > self->size_max)
-			self->size_max = size;
+	if (read_decision(self, &copy, now_ns, ipv6) && decision->generation == generation) {
+		if (decision->out_ifindex == skb->ifindex && size > decision->size_max) {
+			decision->size_max = size;
+			write_decision(self, &copy, copy.until_ns);
+		}
 		return;
 	}
-	self->until_ns = 0;
-	if (bpf_skb_load_bytes(skb, 0, self->macs, sizeof(self->macs)))
+	if (bpf_skb_load_bytes(skb, 0, decision->macs, sizeof(decision->macs)))
 		return;
-	self->in_ifindex = skb->ingress_ifindex;
-	self->out_ifindex = skb->ifindex;
-	self->mark = skb->mark;
-	self->priority = skb->priority;
-	self->size_max = size;
-	self->dscp = packet->dscp;
+	decision->generation = generation;
+	decision->in_ifindex = skb->ingress_ifindex;
+	decision->out_ifindex = skb->ifindex;
+	decision->mark = skb->mark;
+	decision->priority = skb->priority;
+	decision->size_max = size;
+	decision->dscp = packet->dscp;
 	// Both 0 and 0xffff mean that a checksum stays as it is.
-	self->address_diff = fold((__u32)bpf_csum_diff(before->words, address_bytes, after->words, address_bytes, 0)) % 0xffff;
-	self->port_diff = fold((__u64)(__u32)~before->ports + after->ports) % 0xffff;
-	self->generation = generation;
-	// The atomic operation keeps other CPUs from seeing this store before the others.
-	__sync_lock_test_and_set(&self->until_ns, now_ns + READ_ONCE(page.life_ns));
+	decision->address_diff = fold((__u32)bpf_csum_diff(before->words, address_bytes, after->words, address_bytes, 0)) % 0xffff;
+	decision->port_diff = fold((__u64)(__u32)~before->ports + after->ports) % 0xffff;
+	write_decision(self, &copy, now_ns + READ_ONCE(page.life_ns));
 }
 
 static __always_inline void learn(struct __sk_buff *skb, __u16 tag, __u32 generation, bool ipv6)
@@ -1103,7 +1188,7 @@ static __always_inline void add_counts(struct query *query, struct direction *se
 		query->counts.bytes[side] += self->bytes;
 	}
 	if (now_ns < self->until_ns && now_ns < page.deadline_ns &&
-	    self->generation == page.generation &&
+	    self->decision.generation == page.generation &&
 	    (protocol_of(&query->original) != IPPROTO_TCP ||
 	     (self->is_offloaded && windows && !windows->sides[side].has_closed)))
 		query->cached |= 1 << side;

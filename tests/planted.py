@@ -153,7 +153,7 @@ MISTAKES = (
         "fast path",
         "cache-outlives-a-change",
         "bpf/fast_path.bpf.c",
-        "self->generation == READ_ONCE(page.generation) &&",
+        "decision->generation == READ_ONCE(page.generation) &&",
         "",
         "tests/integration/sync/fastpath/test_fast_path_frames.py",
     ),

@@ -2,12 +2,14 @@
 
 import re
 import select
+import struct
 import time
 from pathlib import Path
 
 import pytest
 
 from hafw.ipc.messages import FastPathPermit
+from hafw.kernel.bpf_tuple import pack_tuple
 from hafw.kernel.fast_flows import FastFlows
 from hafw.kernel.netns import entered
 from hafw.paths import NodePaths
@@ -139,6 +141,35 @@ def test_a_change_applies_to_the_next_packet(gateways, version, change):
         assert comparable(fast.send(packet)) == comparable(outputs[-1])
     assert outputs[0] == outputs[2] != outputs[1]
     assert fast.goes_fast(packet)
+
+
+@both_versions
+def test_a_decision_that_another_cpu_is_changing_is_neither_used_nor_overwritten(fast, version):
+    def sequence():
+        return expiry.unpack_from(flows.get(key))[0] & 0xFFFF
+
+    def set_expiry(until_ns):
+        direction = flows.get(key)
+        flows.put(key, direction[:96] + struct.pack("=Q", until_ns) + direction[expiry.size :])
+
+    expiry = struct.Struct("=96xQ")  # until_ns in struct direction
+    flow = opened([fast], version)
+    flows = fast.fast_path.programs._flows[flow.key.orig.family]
+    key = pack_tuple(flow.key.orig)
+    before = sequence()
+    assert fast.send(flow.packet(0, size=1300))  # This raises the decision's size.
+    assert sequence() == before + 2
+
+    set_expiry(before + 3)
+    changing = flows.get(key)[96:144]
+    assert fast.send(flow.packet(0))
+    assert not fast.goes_fast(flow.packet(0))
+    assert flows.get(key)[96:144] == changing
+
+    set_expiry(before + 4)
+    assert not fast.goes_fast(flow.packet(0))
+    assert sequence() == before + 6
+    assert fast.goes_fast(flow.packet(0))
 
 
 def test_nothing_goes_fast_after_the_deadline_or_against_the_verdict_of_hafwd(fast):
