@@ -4,5 +4,3 @@
 this node can forward at all. `leased` is the daemon that runs the three. `raft` replicates what
 operators decide: members and group orders.
 """
-
-import hafw  # noqa: F401  # Installs the import hook for released names.

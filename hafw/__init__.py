@@ -3,7 +3,3 @@
 Programs import `hafw.api`. docs/internals/overview.md describes the packages. The other top-level
 modules are shared by all daemons: errors, flow types and paths.
 """
-
-from hafw.old_names import install
-
-install()

@@ -6,5 +6,3 @@ transfer of a group), `groups` (holding or following a group) and `handoff` (act
 `native` is the per-flow hot path, in Cython. The top-level modules are the daemon, whose parts
 `assembly` connects.
 """
-
-import hafw  # noqa: F401  # Installs the import hook for released names.

@@ -19,7 +19,6 @@ from sync.peers.transport import Transport
 from sync.snapshots.server import SnapshotServer
 from sync.wire.control import PathProbe, padded
 from sync.wire.datagram import HEADER_BYTES, TAG_BYTES
-from sync.wire.socket_options import TCP_HEADERS_BYTES as TCP_HEADERS_BYTES  # A released name.
 from sync.wire.socket_options import is_ipv6, segment_bytes
 
 _IPV6_EXTRA_BYTES = 20

@@ -65,17 +65,6 @@ TCX_DROP = 2
 
 OPEN_MARK_PREFIX = "hafw_open_"
 
-RELEASED_TAGS = {
-    "hafw_gate_in": ("28baeaed74f73a72", "5d268e4668601b88"),
-    "hafw_gate_out": ("471865aed7f0f070", "13afe86886c89c11"),
-    "hafw_open": ("0727975e66635011", "9f9b33ae2d01cc88"),
-}
-"""The kernel's tags of the programs that earlier releases assembled, by name without the group.
-
-They do the same as the programs in ``bpf/``, so they may stay attached, and a rollback then finds
-its own. Remove an entry when its program's behaviour changes. The first tag is from SHA-1, and the
-second from SHA-256, which newer kernels use."""
-
 
 class Hook(Enum):
     """The ingress or egress tcx hook of a device. The value is the attach type in linux/bpf.h."""
@@ -128,11 +117,8 @@ def _pack_group_index(group_index: int) -> bytes:
 def is_equivalent(existing: ProgramInfo, fresh: ProgramInfo, gate_id: int | None) -> bool:
     """Return True if an existing program does the same as a freshly loaded one, and may stay.
 
-    It must have the same name, use the map `gate_id`, and have the same instructions or those of
-    an earlier release. The same source from another compiler counts as different."""
-    released = RELEASED_TAGS.get(fresh.name.rpartition("_")[0], ())
+    It must have the same name and instructions, and use the map `gate_id`. The same source from
+    another compiler counts as different."""
     return (
-        existing.name == fresh.name
-        and gate_id in existing.map_ids
-        and existing.tag.hex() in (fresh.tag.hex(), *released)
+        existing.name == fresh.name and gate_id in existing.map_ids and existing.tag == fresh.tag
     )

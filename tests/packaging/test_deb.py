@@ -11,7 +11,6 @@ from itertools import pairwise
 
 import pytest
 
-from cluster.gate.program import RELEASED_TAGS
 from tests.packaging.building import ROOT, run
 from tests.support.mock_ec2 import ENIS, INSIDE, MockEc2, dummy_credentials
 from tests.support.waiting import wait_for
@@ -37,12 +36,6 @@ groups:
       lan: [192.0.2.254]
 """
 POLICY = "zones: {lan: [lan], wan: [wan]}\nrules:\n  - {from: lan, to: wan, action: accept}\n"
-PRINT_GATE_TAG = """
-from pathlib import Path
-from hafw.kernel import bpf
-(pin,) = Path("/sys/fs/bpf").rglob("prog-*-in")
-print(bpf.program_info(bpf.open_pin(pin)).tag.hex())
-"""
 
 
 @pytest.fixture(scope="module")
@@ -216,15 +209,6 @@ def test_what_it_does_to_a_machine(deb, machine):
     assert hafwd.poll() is None
     assert machine.sh(pid) == leased
     assert machine.run(*forwarding) == "1\n"
-
-    # Only a downgrade to the first releases attaches their gate.
-    tag = ("/usr/lib/hafw/bin/python3", "-c", PRINT_GATE_TAG)
-    prerm = ("/var/lib/dpkg/info/hafw.prerm", "upgrade")
-    assert machine.run(*prerm, "0.9.0~dev1743+g0ea2237+deb12") == ""
-    assert "not supported" in machine.run(*prerm, "0.1.0.post1453+g406c472+deb12")
-    assert machine.run(*tag).strip() not in RELEASED_TAGS["hafw_gate_in"]
-    assert "VIPs down" not in machine.run(*prerm, "0.1.0+deb12")
-    assert machine.run(*tag).strip() in RELEASED_TAGS["hafw_gate_in"]
 
     enabled = "/etc/systemd/system/multi-user.target.wants/hafwd.service"
     machine.sh(f"""

@@ -106,7 +106,6 @@ def test_no_module_searches_the_text_of_a_message():
         search: path.name
         for top in ("hafw", "cluster", "sync")
         for path in (ROOT / top).rglob("*.py")
-        if "_compat" not in path.parts
         for search in searched(path.read_text())
     }
     wrong = {

@@ -10,7 +10,7 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 LAYERS = """
-hafw._compat hafw.api
+hafw.api
 hafw.cli.live hafw.cli.policy
 hafw.cli.doctor hafw.cli.traffic
 hafw.cli
@@ -280,7 +280,6 @@ def test_docstrings_and_class_names_have_no_retired_words():
     found = [
         f"{path.relative_to(ROOT)}:{line}: {word}"
         for path in modules("hafw", "cluster", "sync")
-        if not path.is_relative_to(ROOT / "hafw/_compat")
         for line, word in retired_words(path.read_text())
     ]
     assert found == []

@@ -25,7 +25,6 @@ from hafw.config.text_file import read_text, text_of
 from hafw.errors import RefusedError
 from hafw.human import format_ago_s
 from hafw.operations.lists import ask_live_sets, expiry_ms, plan_list_change, sets_of_list
-from hafw.policy.lint.own_networks import WIDE_RANGE_SIZE as WIDE_RANGE_SIZE  # A released name.
 from hafw.policy.schema.addresses import AddressList, union_of
 from hafw.policy.schema.list_files import read_entries, read_list
 from hafw.policy.store.files import PolicyStore

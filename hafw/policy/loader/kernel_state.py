@@ -37,7 +37,7 @@ def send_ruleset(batch: bytes, *, commit: bool = True) -> None:
     send_batch(delete_tables_batch(file_tables()) + batch, commit=commit)
 
 
-def loaded_marker(nft: object = None) -> str | None:  # noqa: ARG001  (a released argument)
+def loaded_marker() -> str | None:
     """Return the hash of the loaded ruleset from its marker chain, without listing any rules.
 
     Returns None if no ruleset is loaded or one of hafw's tables is missing. Raises KernelError.

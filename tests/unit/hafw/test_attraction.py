@@ -5,7 +5,6 @@ A structure test lists the modules that may know about virtual MACs."""
 import ast
 import json
 import re
-from dataclasses import astuple
 from ipaddress import ip_address
 from pathlib import Path
 
@@ -22,7 +21,6 @@ from cluster.gate.device_plan import (
 )
 from cluster.health.needs import ForwardingRequirements, InterfaceModel
 from hafw import attraction
-from hafw._compat import attraction as released
 from hafw.attraction import gated_device_groups, group_interfaces, node_methods
 from hafw.attraction.model import GroupInterface, Ingress
 from hafw.config.load import load_cluster
@@ -177,7 +175,6 @@ MAY_KNOW_PACKAGES = {
     "hafw.migrate.keepalived": "converts VRRP instances",
     "hafw.setup": "writes the key `vrid`",
     "hafw.lab": "builds and checks Ethernet clusters",
-    "hafw._compat": "has the released names",
 }
 
 
@@ -226,12 +223,3 @@ def test_only_the_listed_modules_know_about_virtual_macs():
 )
 def test_such_knowledge_is_noticed(mistake):
     assert code_knowing_virtual_macs(mistake)
-
-
-def test_the_released_functions_agree_with_the_method():
-    devices, wanted = released.virtual_devices(LAB, "gw1"), group_interfaces(LAB, "gw1")
-    assert [astuple(one) for one in devices] == [astuple(one) for one in wanted]
-    assert devices[0].link_local == released.virtual_link_local(1)
-    ports = released.announced_ports(LAB, "main", "gw1")
-    frames = node_methods(LAB, "gw1")["main"].announcements(LAB.nodes["gw1"])
-    assert {port.ifname: released.port_frames(port) for port in ports} == frames

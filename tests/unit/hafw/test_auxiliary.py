@@ -11,9 +11,7 @@ import msgspec
 import pytest
 import structlog
 
-from hafw._compat.hafwd import AccountingKeeper
 from hafw.accounting.contract import REPORT_FILE, AcctdReport, config_id
-from hafw.config.accounting import AccountingConfig
 from hafw.config.cpus import plan_cpus, usable_cpus
 from hafw.config.load import load_cluster
 from hafw.config.sections import CpuConfig
@@ -69,24 +67,6 @@ def test_it_is_stopped_for_good_if_accounting_was_taken_out(acctd):
 
     report = asyncio.run(asyncio.wait_for(run(), 20))
     assert (report.adopted, report.wanted, report.crashes) == (True, False, 0)
-    assert acctd.wait(10) == -signal.SIGTERM
-
-
-def test_the_released_class_adopts_a_current_one_and_stops_it(acctd, monkeypatch):
-    monkeypatch.setattr("hafw.kernel.sysctl.apply", lambda _: [])
-    config = CONFIG.model_copy(update={"accounting": AccountingConfig(folder="/var/log/flows")})
-    write_report(config_id(config))
-
-    async def run():
-        keeper = AccountingKeeper(config, NodePaths("gw1"), CPUS, [], structlog.get_logger())
-        with pytest.raises(TimeoutError):
-            await asyncio.wait_for(keeper.run(), 0.2)
-        assert acctd.poll() is None
-        assert (keeper.alarms(), keeper.counters()) == ([], {"accounting_flows": 3})
-        await asyncio.wait_for(keeper.stop(), 20)
-        keeper.close()
-
-    asyncio.run(run())
     assert acctd.wait(10) == -signal.SIGTERM
 
 

@@ -1,7 +1,4 @@
-"""Test the gate's BPF programs on single frames with BPF_PROG_TEST_RUN.
-
-Each program is compared with its specification and with the program of earlier releases.
-"""
+"""Test the gate's BPF programs on single frames with BPF_PROG_TEST_RUN."""
 
 import errno
 import mmap
@@ -29,11 +26,9 @@ from cluster.gate.program import (
     is_equivalent,
     load_gate_program,
     load_open_mark_program,
-    open_mark_name,
     program_name,
 )
 from cluster.gate.renamed import load_blocking_program
-from hafw._compat import gate_programs as released
 from hafw.errors import KernelError, StateError
 from hafw.kernel import bpf, bpf_loader
 from hafw.kernel.netns import entered
@@ -179,52 +174,37 @@ def test_the_open_mark_shows_the_state_of_the_gate(own, announce, accept, destin
     assert run_tc(own(load_open_mark_program(2, page.fd)), destination) == (TCX_NEXT, mark)
 
 
-def program_pairs(own, group, new, old):
-    """Return each tc program of a group: from C on the page `new`, and assembled on `old`."""
-    pairs = [
-        (
-            load_gate_program(hook, group, new.fd, always_pass=False),
-            program_name(hook, group, always_pass=False),
-            released.program_bytes(hook, group, old.fd, always_pass=False),
-        )
-        for hook in Hook
-    ]
-    mark = released.open_mark_program(group, old.fd)
-    pairs.append((load_open_mark_program(group, new.fd), open_mark_name(group), mark))
-    return [(own(fd), own(released.load_program(name, code))) for fd, name, code in pairs]
-
-
-def test_the_tc_programs_do_what_the_released_ones_do(own):
-    rng, new, old = random.Random(1), Page(own), Page(own)
+@pytest.mark.parametrize("hook", Hook)
+def test_each_group_obeys_only_its_own_deadline(own, hook):
+    rng, page = random.Random(1), Page(own)
     groups = range(1, GROUP_INDEX_MAX + 1)
-    pairs = [pair for group in groups for pair in program_pairs(own, group, new, old)]
-    outcomes = set()
-    for number in range(5000):
-        deadlines = rng.choice(groups), draw_deadline(rng), draw_deadline(rng)
-        new.set(*deadlines)
-        old.set(*deadlines)
-        destination = rng.choice([TO_HOST, TO_HOST, TO_OTHER, TO_ALL])
-        ours, theirs = (run_tc(fd, destination) for fd in rng.choice(pairs))
-        assert (ours, new.memory[:]) == (theirs, old.memory[:]), number
-        outcomes.add(ours)
-    assert len(outcomes) == 4
+    programs = {
+        group: own(load_gate_program(hook, group, page.fd, always_pass=False)) for group in groups
+    }
+    deadlines = dict.fromkeys(groups, 0)
+    for _ in range(2000):
+        changed, tried = rng.choice(groups), rng.choice(groups)
+        deadlines[changed] = draw_deadline(rng)
+        page.set(changed, deadlines[changed], deadlines[changed])
+        is_open = deadlines[tried] > time.clock_gettime_ns(time.CLOCK_BOOTTIME)
+        assert run_tc(programs[tried])[0] == (TCX_NEXT if is_open else TCX_DROP)
 
 
-@pytest.mark.parametrize("group", [1, GROUP_INDEX_MAX])
-def test_only_the_same_program_and_its_released_form_are_equivalent(own, group):
+def test_only_the_same_program_on_the_same_map_is_equivalent(own):
     page, other = Page(own), Page(own)
     gate_id = bpf.map_id(page.fd)
-    pairs = [tuple(map(bpf.program_info, pair)) for pair in program_pairs(own, group, page, page)]
-    again = [bpf.program_info(fd) for fd, _ in program_pairs(own, group, page, page)]
-    for (fresh, assembled), same in zip(pairs, again, strict=True):
-        assert is_equivalent(same, fresh, gate_id)
-        assert is_equivalent(assembled, fresh, gate_id)
-        assert not is_equivalent(same, fresh, bpf.map_id(other.fd))
-    ingress = pairs[0][0]
-    other_group = own(load_gate_program(Hook.IN, 7, page.fd, always_pass=False))
-    egress_code = released.program_bytes(Hook.OUT, group, page.fd, always_pass=False)
-    for fd in (other_group, own(released.load_program(ingress.name, egress_code))):
-        assert not is_equivalent(bpf.program_info(fd), ingress, gate_id)
+    fresh, same, other_group = (
+        bpf.program_info(own(load_gate_program(Hook.IN, group, page.fd, always_pass=False)))
+        for group in (1, 1, 7)
+    )
+    assert is_equivalent(same, fresh, gate_id)
+    assert not is_equivalent(same, fresh, bpf.map_id(other.fd))
+    assert not is_equivalent(other_group, fresh, gate_id)
+    group = struct.pack("=I", 1)
+    impostor = bpf_loader.load_compiled(
+        "gate", "hafw_always_pass", fresh.name, page=page.fd, constants=group
+    )
+    assert not is_equivalent(bpf.program_info(own(impostor)), fresh, gate_id)
 
 
 @pytest.mark.parametrize("group", [0, GROUP_INDEX_MAX + 1])
@@ -246,31 +226,15 @@ def test_a_packet_from_a_vip_needs_an_open_gate_unless_it_stays_here(own, output
 
 
 @pytest.mark.parametrize(("family", "first"), [(2, "192.0.2.1"), (10, "2001:db8::1")])
-def test_own_packets_are_gated_as_by_the_released_program(own, output_hook, family, first):
-    rng, new, old = random.Random(2), Page(own), Page(own)
-    addresses = [ip_address(first) + number for number in range(40)]
-    vips = {vip: rng.randint(1, GROUP_INDEX_MAX) for vip in addresses[:30]}
-    prefix = bytes(10) + b"\xff\xff" if family == 2 else b""
-    offsets = {
-        prefix + vip.packed: struct.pack("=I", group * layout.SLOT_BYTES)
-        for vip, group in vips.items()
-    }
-    code = released.own_packets_program(family, old.fd, own(bpf.create_hash("vips", offsets)))
-    pair = (
-        own(load_own_packets_program(family, new.fd, vips)),
-        own(released.load_program("assembled", code, netfilter=True)),
-    )
-    senders = [output_hook(fd, family) for fd in pair]
-    verdicts = set()
-    for number in range(500):
-        deadlines = rng.randint(1, GROUP_INDEX_MAX), draw_deadline(rng), draw_deadline(rng)
-        new.set(*deadlines)
-        old.set(*deadlines)
-        source, by_loopback = rng.choice(addresses), rng.random() < 0.2
-        ours, theirs = (may_leave(source, by_loopback=by_loopback) for may_leave in senders)
-        assert (ours, new.memory[:]) == (theirs, old.memory[:]), number
-        verdicts.add(ours)
-    assert verdicts == {False, True}
+def test_each_vip_obeys_the_gate_of_its_own_group(own, output_hook, family, first):
+    rng, page = random.Random(2), Page(own)
+    vips = {ip_address(first) + number: rng.randint(1, GROUP_INDEX_MAX) for number in range(30)}
+    may_leave = output_hook(own(load_own_packets_program(family, page.fd, vips)), family)
+    open_groups = set(rng.sample(range(1, GROUP_INDEX_MAX + 1), GROUP_INDEX_MAX // 2))
+    for group in open_groups:
+        page.set(group, FUTURE, FUTURE)
+    for vip, group in vips.items():
+        assert may_leave(vip) == (group in open_groups)
 
 
 @pytest.mark.parametrize(("indexes", "verdict"), [([1, 9], NF_DROP), ([2, 9], NF_ACCEPT)])

@@ -1,43 +1,34 @@
-"""Test that an upgrade or downgrade never opens a closed gate or interrupts an open one.
-
-The earlier releases run from this checkout's history, while packets flow through the gate."""
+"""Test that an upgrade or downgrade never opens a closed gate or interrupts an open one."""
 
 import mmap
+import runpy
 import socket
 import struct
-import subprocess
 import sys
 import threading
 import time
 from contextlib import closing, contextmanager, suppress
+from unittest import mock
 
 import pytest
 
 from cluster.gate import attachment
 from cluster.gate.deadlines import pinned_map_id
-from cluster.gate.open_mark import attached_programs, mark_open
+from cluster.gate.open_mark import mark_open
 from cluster.gate.program import (
     GATE_OPEN_MARK,
     MAP_BYTES,
     SLOT_BYTES,
     Hook,
-    open_mark_name,
-    program_name,
+    load_gate_program,
 )
-from hafw._compat import gate_programs as released
-from hafw._compat.bpf_assembler import assemble, mov_imm
-from hafw.kernel import bpf
+from hafw.kernel import bpf, bpf_loader
 from hafw.node.network.setup import check_node, prepare_node, teardown_node
-from tests.support.earlier_release import ROOT
 from tests.support.gate_env import GROUP, MAC, VIP4, built_net
+from tests.support.paths import ROOT
 from tests.support.waiting import wait_20s
 
 pytestmark = pytest.mark.integration
-SETUP_MODULES = {
-    "17b8730": ("hafw", "node", "setup"),
-    "52ede1a": ("hafw", "node", "machine", "setup"),
-}
-"""The set-up worker of each release, in parts, because these names must never be rewritten."""
 DEVICE, GATEWAY, CLIENT = "hv7-lan", "192.0.2.1", "192.0.2.10"
 ETHERTYPE, PORT, SO_RCVMARK, SO_RCVBUFFORCE = 0x88B5, 5000, 75, 33
 STATES = pytest.mark.parametrize("is_open", [True, False], ids=["open", "closed"])
@@ -55,16 +46,36 @@ def net(built):
         teardown_node(built.config, "gw1")
 
 
-@pytest.fixture(scope="module", params=SETUP_MODULES)
-def earlier_setup(request, built, tmp_path_factory):
-    """Return a function that prepares gw1 with an earlier release, and returns its output."""
-    tree = tmp_path_factory.mktemp(request.param)
-    git = ["git", "-C", ROOT, "-c", f"safe.directory={ROOT}", "archive", request.param]
-    archive = subprocess.check_output([*git, "hafw", "cluster", "sync"])
-    subprocess.run(["tar", "-x", "-C", tree], input=archive, check=True)
-    module = ".".join(SETUP_MODULES[request.param])
-    command = [sys.executable, "-m", module, "--node", "gw1", "--config", built.file]
-    return lambda: subprocess.check_output(built.command("gw1", *command), cwd=tree, text=True)
+@pytest.fixture(scope="module")
+def other_objects(tmp_path_factory):
+    """Return the programs as another compiler might build them, with other instructions."""
+    directory = tmp_path_factory.mktemp("objects")
+    build = runpy.run_path(str(ROOT / "bpf/build.py"))
+    build["FLAGS"].append("-mcpu=v1")
+    for source in ("gate", "open_mark"):
+        build["compile_program"](ROOT / f"bpf/{source}.bpf.c", directory / f"{source}.bpf.o")
+    return directory
+
+
+@pytest.fixture
+def attach_other_build(net, other_objects):
+    """Return a function that replaces the programs with those of the other compiler."""
+
+    def read_object(source):
+        return (other_objects / f"{source}.bpf.o").read_bytes()
+
+    def attach():
+        paths = net.paths("gw1")
+        with (
+            mock.patch.object(bpf_loader, "_read_object", read_object),
+            bpf.closing(bpf.open_pin(paths.bpf / "gate")) as page,
+        ):
+            for hook in Hook:
+                with bpf.closing(load_gate_program(hook, GROUP, page, always_pass=False)) as fd:
+                    attachment.replace_program(paths, GROUP, hook, fd)
+            assert mark_lan(net) == ["lan0"]
+
+    return attach
 
 
 def set_gate(net, *, is_open):
@@ -74,11 +85,6 @@ def set_gate(net, *, is_open):
         mmap.mmap(fd, MAP_BYTES) as page,
     ):
         struct.pack_into("=QQ", page, GROUP * SLOT_BYTES, *[is_open << 62] * 2)
-
-
-def program_ids():
-    index = socket.if_nametoindex(DEVICE)
-    return [bpf.query_tcx(index, hook.value, DEVICE)[0][0] for hook in Hook]
 
 
 def drain(receiver):
@@ -156,76 +162,25 @@ def mark_lan(net):
     return mark_open(net.paths("gw1"), {"lan0": GROUP})
 
 
-def attach_other_build(net):
-    """Replace the programs with equivalent ones that have one more instruction."""
-    paths, prefix = net.paths("gw1"), assemble([mov_imm(0, 0)])
-    index = socket.if_nametoindex("lan0")
-    with bpf.closing(bpf.open_pin(paths.bpf / "gate")) as page:
-        for hook in Hook:
-            name = program_name(hook, GROUP, always_pass=False)
-            code = prefix + released.program_bytes(hook, GROUP, page, always_pass=False)
-            with bpf.closing(released.load_program(name, code)) as fd:
-                attachment.replace_program(paths, GROUP, hook, fd)
-        code = prefix + released.open_mark_program(GROUP, page)
-        with bpf.closing(released.load_program(open_mark_name(GROUP), code)) as fd:
-            for old_fd, _ in attached_programs(index, "lan0"):
-                bpf.tcx_replace(old_fd, fd, index, bpf.TCX_INGRESS, "lan0")
-
-
-def prepare_downgrade(net):
-    net.run("gw1", sys.executable, "-m", "hafw._compat.downgrade", "--node", "gw1")
-
-
 @STATES
-def test_an_upgrade_keeps_the_released_gate_so_a_rollback_finds_it(net, earlier_setup, is_open):
-    earlier_setup()
-    mark_lan(net)
-    programs = program_ids()
-    with flowing(net, is_open=is_open):
-        prepare_node(net.config, "gw1")
-        assert check_node(net.config, "gw1") == []
-        assert "attached" not in earlier_setup()
-    assert program_ids() == programs
-
-
-@STATES
-def test_a_prepared_downgrade_changes_the_programs_and_nothing_else(net, earlier_setup, is_open):
-    prepare_node(net.config, "gw1")
-    mark_lan(net)
-    compiled = program_ids()
-    with flowing(net, is_open=is_open):
-        prepare_downgrade(net)
-        assembled = program_ids()
-        assert (prepare_node(net.config, "gw1"), mark_lan(net)) == ([], []), "hafwd keeps them"
-        assert "attached" not in earlier_setup()
-    assert program_ids() == assembled
-    assert not set(compiled) & set(assembled)
-
-
-def test_an_unprepared_downgrade_never_opens_a_closed_gate(net, earlier_setup):
-    prepare_node(net.config, "gw1")
-    with flowing(net, is_open=False):
-        assert f"took {DEVICE} down" in earlier_setup()
-    assert attachment.attached(net.paths("gw1"), DEVICE, enforcing=True)
-
-
-@STATES
-def test_programs_of_another_compiler_are_replaced_atomically(net, is_open):
+def test_programs_of_another_compiler_are_replaced_atomically(net, attach_other_build, is_open):
     prepare_node(net.config, "gw1")
     mark_lan(net)
     with flowing(net, is_open=is_open):
         for _ in range(10):
-            attach_other_build(net)
+            attach_other_build()
             assert check_node(net.config, "gw1") != []
             assert prepare_node(net.config, "gw1") == ["replaced the gate's programs"]
             assert mark_lan(net) == ["lan0"]
     assert (check_node(net.config, "gw1"), mark_lan(net)) == ([], [])
 
 
-def test_an_interrupted_replacement_is_completed_without_loss(net, monkeypatch):
+def test_an_interrupted_replacement_is_completed_without_loss(
+    net, attach_other_build, monkeypatch
+):
     prepare_node(net.config, "gw1")
     mark_lan(net)
-    attach_other_build(net)
+    attach_other_build()
 
     def interrupt(*_):
         raise InterruptedError

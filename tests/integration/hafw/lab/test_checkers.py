@@ -15,9 +15,9 @@ import pytest
 
 from cluster.gate.program import Hook, program_name
 from cluster.leased.realtime import FIFO_PRIORITY
-from hafw._compat.gate_programs import load_program, program_bytes
 from hafw.config.cpus import lease_cpu, usable_cpus
 from hafw.kernel import bpf
+from hafw.kernel.bpf_loader import load_compiled
 from hafw.lab.checkers.forwarding import TEST_MAC
 from hafw.lab.checkers.gate_record import SAMPLER_PRIORITY
 from hafw.lab.checkers.overlap import DEVICE_CHECK_GAP_NS_MAX, MoveWindow
@@ -180,11 +180,12 @@ def test_programs_that_always_pass_are_no_gate(nodes, judge):
 def test_a_program_that_only_has_the_gates_name_is_no_gate(nodes, judge):
     paths = nodes.paths("gw2")
     with nodes.inside("gw2"), bpf.closing(bpf.open_pin(paths.bpf / "gate")) as page:
-        code = program_bytes(Hook.IN, GROUP, page, always_pass=True)
         name = program_name(Hook.IN, GROUP, always_pass=False)
         pin = paths.bpf / f"prog-{GROUP}-in"
         pin.unlink()
-        with bpf.closing(load_program(name, code)) as program:
+        group = GROUP.to_bytes(4, sys.byteorder)
+        program = load_compiled("gate", "hafw_always_pass", name, page=page, constants=group)
+        with bpf.closing(program):
             bpf.pin(program, pin)
             for device in ("hv7-lan", DEVICE):
                 link_pin = paths.bpf / f"link-{device}-in"

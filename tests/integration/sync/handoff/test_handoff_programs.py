@@ -1,7 +1,4 @@
-"""Test the dispatch and admit programs on single frames with BPF_PROG_TEST_RUN.
-
-Each program is checked on examples and compared with the program of earlier releases.
-"""
+"""Test the dispatch and admit programs on single frames with BPF_PROG_TEST_RUN."""
 
 import mmap
 import random
@@ -11,8 +8,6 @@ from contextlib import ExitStack
 
 import pytest
 
-from hafw._compat import handoff_programs as released
-from hafw._compat.gate_programs import load_program
 from hafw.flow import AF_INET, AF_INET6, Tuple
 from hafw.kernel import bpf
 from sync.handoff import programs as p
@@ -73,7 +68,7 @@ def run(fd, frame):
 class Dispatch:
     """A dispatch program with maps of its own."""
 
-    def __init__(self, own, *, assembled=False, ipv4=True):
+    def __init__(self, own, *, ipv4=True):
         page = own(bpf.create_array("hafw_test", p.DIRECTOR_PAGE_BYTES))
         self.page = mmap.mmap(page, p.DIRECTOR_PAGE_BYTES)
         self.known = {f: bpf.Map("known", "hash", p.TUPLE_BYTES[f], 4, 1024) for f in FAMILIES}
@@ -81,11 +76,7 @@ class Dispatch:
         self.reports = bpf.Map("reports", "queue", 0, 40, 64)
         known = {family: own(table.fd) for family, table in self.known.items()}
         maps = p.Maps(page, known, own(self.young.fd), own(self.reports.fd))
-        if assembled:
-            code = released.dispatch_program(maps, ADDRESS, ipv4=ipv4, with_segment=True)
-            self.fd = own(load_program("assembled", code))
-        else:
-            self.fd = own(load_dispatch_program("compiled", maps, ADDRESS, ipv4=ipv4))
+        self.fd = own(load_dispatch_program("compiled", maps, ADDRESS, ipv4=ipv4))
         struct.pack_into("=I", self.page, p.REPORT_FROM, 4)
         lanes = b"".join(map(lane, range(p.LANES)))
         struct.pack_into("=Q56x64s", self.page, p.OWNERS + OWNER * p.OWNER_BYTES, FUTURE, lanes)
@@ -179,40 +170,32 @@ def draw_frame(rng, one):
 
 
 @pytest.mark.parametrize("ipv4", [True, False])
-def test_dispatch_does_what_the_released_program_does(own, ipv4):
-    rng = random.Random(1)
-    new, old = Dispatch(own, ipv4=ipv4), Dispatch(own, assembled=True, ipv4=ipv4)
+def test_a_random_frame_stays_unchanged_or_goes_to_a_valid_owner(own, ipv4):
+    rng, dispatch = random.Random(1), Dispatch(own, ipv4=ipv4)
     protocols = (TCP, UDP, ICMP, ICMPV6, GRE)
     flows = [tuple_of(f, proto, n) for f in FAMILIES for proto in protocols for n in range(8)]
-    echoes = [
-        Tuple(one.family, one.proto, one.src, one.dst, one.sport, kind << 8)
-        for one in flows
-        if one.proto in (ICMP, ICMPV6)
-        for kind in (0, 8, 128, 129)
-    ]
-    known = [one for one in flows + echoes if one.sport < 5]
-    used = p.SLOTS + len(known) * p.SLOT_BYTES
-    seen: Counter[object] = Counter()
+    known = [one for one in flows if one.sport < 5]
+    verdicts = Counter()
     for number in range(10_000):
         if number % 200 == 0:  # Start the stopped flows again.
+            owners = {one: rng.choice([OWNER, OWNER, OWNER, EXPIRED_OWNER, 0]) for one in known}
             for slot, one in enumerate(known):
-                owner = rng.choice([OWNER, OWNER, OWNER, EXPIRED_OWNER, 0])
-                new.add(one, slot, owner)
-                old.add(one, slot, owner)
-        frame = draw_frame(rng, rng.choice(flows))
-        ours, theirs = (
-            (run(side.fd, frame), side.page[p.SLOTS : used], side.reports.pop())
-            for side in (new, old)
-        )
-        assert ours == theirs, (number, frame.hex())
-        seen.update([ours[0][0], "report" if ours[2] else "none"])
-    assert new.page[:] == old.page[:]
-    counters = [new.counter(one) for one in flows + echoes]
-    assert counters == [old.counter(one) for one in flows + echoes]
-    assert min(seen[REDIRECT], seen[NEXT], seen["report"], sum(map(bool, counters))) >= 9, seen
+                dispatch.add(one, slot, owners[one])
+        flow = rng.choice(flows)
+        frame = draw_frame(rng, flow)
+        verdict, sent, _, _ = run(dispatch.fd, frame)
+        verdicts[verdict] += 1
+        if verdict == NEXT:
+            assert sent == frame, frame.hex()
+            continue
+        assert (verdict, sent[12:]) == (REDIRECT, frame[12:]), frame.hex()
+        assert ipv4 or flow.family == AF_INET6
+        if frame == frame_of(flow):
+            assert owners[flow] == OWNER
+    assert min(verdicts[REDIRECT], verdicts[NEXT]) >= 9, verdicts
 
 
-def admit(own, *, assembled=False):
+def admit(own):
     """Return an admit program that accepts `DIRECTOR`, and its page."""
     fd = own(bpf.create_array("hafw_test", p.OWNER_PAGE_BYTES))
     page = mmap.mmap(fd, p.OWNER_PAGE_BYTES)
@@ -220,8 +203,6 @@ def admit(own, *, assembled=False):
     for segment in range(p.SEGMENTS_MAX):
         row = bytes((2, 0, 0, 0, 0, segment)), 1, 1000 + segment
         struct.pack_into("=6sxxII", page, p.SEGMENTS + segment * p.SEGMENT_BYTES, *row)
-    if assembled:
-        return own(load_program("assembled", released.admit_program(fd, TAG))), page
     return own(load_admit_program("compiled", fd, TAG)), page
 
 
@@ -256,9 +237,9 @@ def test_other_frames_are_not_admitted(own, frame, verdict):
     assert run(admit(own)[0], frame) == (verdict, frame, 0, 0)
 
 
-def test_admit_does_what_the_released_program_does(own):
+def test_a_random_frame_is_admitted_only_from_the_director_and_in_time(own):
     rng = random.Random(2)
-    sides = admit(own), admit(own, assembled=True)
+    fd, page = admit(own)
     verdicts = set()
     for number in range(5000):
         state = rng.choice([FUTURE] * 4 + [0, 1]), rng.choice([DIRECTOR] * 4 + [2, 256 + DIRECTOR])
@@ -268,9 +249,9 @@ def test_admit_does_what_the_released_program_does(own):
             frame[rng.randrange(14)] ^= 1 << rng.randrange(8)
         if frame[12:14] == p.PROBE.to_bytes(2):
             del frame[rng.choice([27, 28, 60]) :]
-        for _, page in sides:
-            struct.pack_into("=QI", page, 0, *state)
-        ours, theirs = (run(fd, bytes(frame)) for fd, _ in sides)
-        assert ours == theirs, (number, frame.hex())
-        verdicts.add(ours[0])
+        struct.pack_into("=QI", page, 0, *state)
+        verdict = run(fd, bytes(frame))[0]
+        verdicts.add(verdict)
+        if verdict == REDIRECT and frame[12:14] in (b"\x08\x00", b"\x86\xdd"):
+            assert state == (FUTURE, DIRECTOR), frame.hex()
     assert verdicts == {NEXT, DROP, REDIRECT}

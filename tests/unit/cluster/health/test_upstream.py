@@ -16,7 +16,6 @@ from cluster.lease.events import (
     OwnFaults,
     RequestPosition,
 )
-from hafw._compat.leased import rank
 from hafw.conditions.checks import CHECK_FAILS
 from hafw.config.load import load_cluster
 from hafw.ipc.messages import Fault
@@ -31,6 +30,7 @@ from tests.support.lease_fixture import (
     lose,
     status,
 )
+from tests.support.ranking import rank
 
 LAB = Path(hafw.lab.__file__).parent / "cluster.yaml"
 EACH = 200 * MS

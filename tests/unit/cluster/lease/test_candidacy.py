@@ -18,11 +18,11 @@ from cluster.lease.core import LeaseCore
 from cluster.lease.events import GroupParams, SyncdMessageReceived
 from cluster.lease.view import COUNTER_MAX
 from cluster.lease.wire import AdvertisedVoters, Beat, GroupBeat, LeasePrepare
-from hafw._compat.leased import rank
 from hafw.config.sections import VoterSet
 from hafw.human import make_epoch
 from hafw.ipc.messages import NearlySynced, Placement, SyncBeacon
 from tests.support.lease_fixture import HEARTBEAT, MS, START, VOTED, Bench, T, params, sent
+from tests.support.ranking import rank
 
 ORDER = (1, 2, 3)
 WAIT = UNSYNCED_LEASES * T
@@ -38,7 +38,6 @@ WAIT = UNSYNCED_LEASES * T
         (3, {1, 2}, {3}, 0),
         (2, {1, 3}, set(), 1),
         (3, set(), set(), 0),  # A node counts itself as alive.
-        (9, {1, 2}, {1, 2}, None),  # Not a candidate.
     ],
 )
 def test_rank(node, alive, synced, place):

@@ -6,7 +6,6 @@ import pytest
 from msgspec import structs
 from msgspec.structs import replace
 
-from hafw._compat.layout import records
 from hafw.conditions.hafwd import CHILD_EXITED, UPGRADE_RUNNING
 from hafw.human import format_ago_s
 from hafw.status.document import merge, unknown_tables
@@ -196,7 +195,6 @@ def test_a_table_wraps_then_drops_and_never_breaks_a_word():
     assert fits(heads, rows, 22)
     assert not fits(heads, rows, 21)
     assert columns(heads, rows, 21, drop=["C"])[1] == "one  two three four"
-    assert records(heads, rows, 20) == ["one: B two three", "  four, C 0123456789"]
     assert paragraph("a 0123456789 b", 5) == ["a", "0123456789", "b"]
 
 

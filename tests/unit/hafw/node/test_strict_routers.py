@@ -2,9 +2,9 @@
 
 from ipaddress import IPv4Address
 
-from hafw._compat.strict_routers import arp_request, strict_ports
 from hafw.config.document import parse_document, validate
 from hafw.config.model import ClusterConfig
+from hafw.neighbours.frames import request_frame
 from hafw.node.network.strict_routers import strict_senders
 from tests.support.paths import ROOT
 
@@ -18,15 +18,15 @@ def test_only_a_segment_whose_vip_is_elsewhere_is_meant():
         "198.51.100.2/24", "10.255.0.2/24"
     )
     config = validate(parse_document("c", private), ClusterConfig)
-    assert [sender.interface for sender in strict_senders(config, "gw2")] == ["hv1-wan"]
-    (port,) = strict_ports(config, "gw2")
-    assert (port.device, port.virtual, str(port.own)) == ("wan0", "hv1-wan", "10.255.0.2")
-    assert (str(port.vip), port.virtual_mac.hex()) == ("198.51.100.254", "00005e000101")
+    (sender,) = strict_senders(config, "gw2")
+    assert (sender.network.device, sender.interface) == ("wan0", "hv1-wan")
+    assert sender.mac.hex() == "00005e000101"
+    assert IPv4Address("198.51.100.254").packed in sender.vips
 
 
 def test_a_request_is_as_rfc_826_has_it():
     mac = bytes.fromhex("00005e000101")
-    frame = arp_request(mac, IPv4Address("198.51.100.254"), IPv4Address("198.51.100.1"))
+    frame = request_frame(mac, IPv4Address("198.51.100.254"), IPv4Address("198.51.100.1"))
     assert frame.hex() == (
         "ffffffffffff" "00005e000101" "0806"
         "0001" "0800" "06" "04" "0001"
