@@ -4,8 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from hafw.cli.show.causes import causes
-
+from hafw.status.causes import find_causes
 from tests.site import excuses
 from tests.site.features import BGP_SEGMENT, LINE_NAME, PROXY, PROXY_MODE, proxy_text
 from tests.site.model import ALL_LINKS, DISK, ORDERS, PROVIDER
@@ -315,7 +314,7 @@ def _check_promise_is_made(state, statuses):
 
 def names_all_faults(state, status):
     """Return True if `status` has noticed each of the site's faults."""
-    rows = [*status["problems"], *causes(status["problems"])]
+    rows = [*status["problems"], *find_causes(status["problems"])]
     return all(any(_names(state, row, fault) for row in rows) for fault in state.failures)
 
 
@@ -395,7 +394,9 @@ def _has_settled_its_votes(state, status):
 
 def _check_cause(state, seen, failed, node, problems):
     """Require that the first problem is a real fault, and that each failed probe is explained."""
-    roots = [row for row in causes(problems) if row["code"] not in HEADLINES | _lingering(state)]
+    roots = [
+        row for row in find_causes(problems) if row["code"] not in HEADLINES | _lingering(state)
+    ]
     roots.sort(key=lambda row: row["severity"] != "failure")  # Warnings are shown last.
     if not roots:
         yield Finding("true-cause", f"{min(map(str, failed))} fails, and {node} names no cause")

@@ -18,10 +18,10 @@ import pytest
 from hafw.lab.lab import Lab
 from tests.support.own_lab import TOLERANT_TIMERS
 
-RELEASES = ("17b8730", "52ede1a", "406c472b", "0ea2237b", "04a005b4", "61e51ca1")
+RELEASES = ("17b8730", "52ede1a", "406c472b", "0ea2237b", "04a005b4", "61e51ca1", "c50caa9e")
 """The releases from which an upgrade must work, the oldest first.
 
-04a005b4 is 0.9.0, and 61e51ca1 is 0.10.0.
+04a005b4 is 0.9.0, 61e51ca1 is 0.10.0, and c50caa9e is 0.11.0.
 """
 PREVIOUS = RELEASES[-1]
 """The only release to which a downgrade must work."""

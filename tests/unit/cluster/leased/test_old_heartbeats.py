@@ -246,15 +246,6 @@ def test_every_entry_of_c0cf4af1_is_read(old, report):
     assert (beat.echoes, beat.report) == ([(2, 8, 40)], report)
 
 
-@pytest.mark.parametrize(
-    "release", [("17b8730", "cluster/heartbeat.py"), ("52ede1a",), ("406c472b",), ("61e51ca1",)]
-)
-def test_earlier_releases_accept_the_old_form(release):
-    earlier = codec(2, released_wire(*release).Codec)
-    _, envelope = earlier.open(codec(1).seal(heartbeat(echoes=[(2, 8, 40)])))
-    assert [echo for echo in envelope.messages[0].echoes if echo[0] == 2] == [(2, 8, 40)]
-
-
 # ---- the choice of the form -------------------------------------------------------------------
 
 

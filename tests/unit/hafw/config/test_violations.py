@@ -1,4 +1,4 @@
-"""Test violated constraints as values, and as the text that released functions exchange."""
+"""Test violated constraints as values."""
 
 import copy
 import pickle
@@ -6,7 +6,7 @@ import pickle
 import pytest
 from pydantic import BaseModel, ValidationError, model_validator
 
-from hafw.config import fields, problems
+from hafw.config import problems
 from hafw.errors import ConstraintError, Violation
 
 
@@ -15,8 +15,6 @@ class Pair(BaseModel):
 
     @model_validator(mode="after")
     def _check(self):
-        if self.low == 1:
-            fields.refuse(["low: is odd: try 2", "no key: at all"])
         if self.low == 2:
             raise ConstraintError(Violation("low", "first\nlow: second"))
         raise ValueError("low: only looks like a path")
@@ -38,11 +36,3 @@ def test_a_violation_is_its_text_and_survives_a_copy():
 def test_the_text_of_a_message_does_not_decide_its_path():
     assert problems_for(2) == [(("low",), "first\nlow: second", None)]
     assert problems_for(3) == [((), "low: only looks like a path", None)]
-
-
-def test_released_functions_still_take_text():
-    expected = [(("low",), "is odd: try 2", None), ((), "no key: at all", None)]
-    assert problems_for(1) == expected
-    text = "low: is odd: try 2\nno key: at all"
-    assert list(problems.relation_problems(text, (), Pair)) == expected
-    fields.refuse([])

@@ -4,7 +4,6 @@ import asyncio
 from typing import cast
 
 import structlog
-from hafw.cli.show.causes import causes
 from msgspec import structs
 from msgspec.structs import replace
 
@@ -13,6 +12,7 @@ from hafw.kernel.nft.blocking_chains import BlockingChain
 from hafw.node.network import foreign_chains
 from hafw.node.network.foreign_chains import ForeignChainMonitor, blocked_groups
 from hafw.node.runtime.component import ForeignRulesChanged, LeasedPolled
+from hafw.status.causes import find_causes
 from tests.support.node_facts import CONFIG, document, healthy, leased
 
 FOUR = BlockingChain("ip", "filter", "FORWARD", (4,))
@@ -84,6 +84,6 @@ def test_a_node_whose_own_filter_drops_heartbeats_is_the_one_to_mend():
     status = structs.replace(status, peers=silent)
     nodes = healthy()
     nodes["gw2"] = replace(nodes["gw2"], leased=status, conditions=alarms(status))
-    found = [row for row in causes(document(nodes)["problems"]) if row["scope"] != "main"]
+    found = [row for row in find_causes(document(nodes)["problems"]) if row["scope"] != "main"]
     assert [(row["scope"], row["code"]) for row in found] == [("gw2", "chain_drops_heartbeats")]
     assert found[0]["do"].startswith("on gw2: nft 'insert rule inet mine input ")

@@ -1,7 +1,6 @@
 """Test which change of the voter set hafwd requests next, and how status reports it."""
 
 import pytest
-from hafw.node.status.daemon_rows import voter_conditions
 from msgspec import structs
 from msgspec.structs import replace
 
@@ -27,7 +26,7 @@ from hafw.membership.voters import (
     redundancy_warning,
 )
 from hafw.status.raft_rows import member_rows, target_problem
-from hafw.status.rows import build_tables
+from hafw.status.rows import build_tables, voter_conditions
 from hafw.status.survival import survival_rows
 from hafw.status.verdict import find_problems
 from tests.support.node_facts import CONFIG, FOUNDED, acting, agreed, facts, raft
