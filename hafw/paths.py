@@ -149,9 +149,14 @@ class NodePaths:
         return self.run / "outdated"
 
     @property
-    def boot_guard_ended(self) -> Path:
-        """The file that the boot guard leaves if it ends without a policy. `run` may not exist."""
-        return Path(f"{self.run.parent}-{self.node}-boot-guard-ended")
+    def access(self) -> Path:
+        """The file that says who may reach this gateway while it has no policy."""
+        return self.lib / "access.json"
+
+    @property
+    def torn_down(self) -> Path:
+        """A marker file that exists from a teardown until hafwd starts. `run` may not exist."""
+        return Path(f"{self.run.parent}-{self.node}-torn-down")
 
     @property
     def inspection_socket(self) -> Path:

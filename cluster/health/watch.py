@@ -43,7 +43,7 @@ from hafw.conditions import Condition, fitness
 from hafw.errors import KernelError
 from hafw.kernel import netlink, rtnetlink, uapi
 from hafw.kernel.nft.nat_anchor import create_nat_anchor
-from hafw.kernel.nft.tables import open_query_socket, own_tables_exist
+from hafw.kernel.nft.tables import open_query_socket, open_transaction_socket, own_tables_exist
 from hafw.kernel.rtnetlink import InterfaceMessage
 from hafw.kernel.socket_filter import assemble
 
@@ -60,13 +60,9 @@ _DUMPS = (
     (uapi.RTM_GETNETCONF, bytes([socket.AF_INET, 0, 0, 0])),
     (uapi.RTM_GETNETCONF, bytes([socket.AF_INET6, 0, 0, 0])),
 )
-_LOAD_HALF = 0x28
 _LOAD_BYTE = 0x30
 _IF_EQUAL = 0x15
 _IF_ABOVE = 0x25
-_NEWGEN = socket.htons(netlink.NFTABLES | uapi.NFT_MSG_NEWGEN)
-"""The type of the datagram that ends a transaction. BPF loads numbers in network byte order."""
-_TRANSACTION_FILTER = assemble([(_LOAD_HALF, "", "", 4), (_IF_EQUAL, "pass", "drop", _NEWGEN)])
 _ROUTE_FILTER = assemble(
     [
         (_LOAD_BYTE, "", "", netlink.HEADER_BYTES + 1),  # rtm_dst_len, or a rule's dst_len
@@ -100,9 +96,7 @@ class HealthMonitor:
         """The result of the last poll. It does not include the upstream checks."""
         self._devices = _subscribe(uapi.NETLINK_ROUTE, rtnetlink.INTERFACE_GROUPS)
         self._routes = _subscribe(uapi.NETLINK_ROUTE, rtnetlink.ROUTING_GROUPS, _ROUTE_FILTER)
-        self._tables = _subscribe(
-            uapi.NETLINK_NETFILTER, [uapi.NFNLGRP_NFTABLES], _TRANSACTION_FILTER
-        )
+        self._tables = open_transaction_socket()
         self._queries = open_query_socket()
         self._dump_due = self._routes_due = self._tables_due = True
         self._routes_ns = self._window_ns = 0

@@ -176,6 +176,7 @@ def _serve(
         unsafe = os.environ.get(UNSAFE_GATE, "") not in ("", "0")
         if unsafe:
             log.error("unsafe_gate_always_passes", variable=UNSAFE_GATE)
+        paths.torn_down.unlink(missing_ok=True)
         try:
             _close_ports_at_boot(config, name, parts)
         except KernelError as error:  # The policy must be loaded all the same.
@@ -220,7 +221,7 @@ def _close_ports_at_boot(config: ClusterConfig, name: str, parts: HafwdDependenc
     """
     gateways = [other for other, node in config.nodes.items() if node.role == "gateway"]
     if name in gateways and len(gateways) > 1 and not parts.policy_in_kernel():
-        parts.close_ports(config.raft.port)
+        parts.close_ports(NodePaths(name), config)
 
 
 def _take_lock(paths: NodePaths) -> Instance:

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from hafw.conditions import Condition
     from hafw.config.model import ClusterConfig
     from hafw.kernel.nft.blocking_chains import BlockingChain
+    from hafw.paths import NodePaths
 
 
 class HafwdDependencies(msgspec.Struct, frozen=True):
@@ -52,8 +53,8 @@ class HafwdDependencies(msgspec.Struct, frozen=True):
     """Called in a thread before `check_node`. It returns a function that tells whether another
     check could find something new.
     """
-    close_ports: Callable[[int], None] = lambda _: None
-    """Drops new connections to this machine, except to a TCP port. Raises KernelError."""
+    close_ports: Callable[[NodePaths, ClusterConfig], None] = lambda *_: None
+    """Drops new connections, except those of `ssh_from` and other nodes. Raises KernelError."""
 
 
 def real_dependencies() -> HafwdDependencies:
@@ -147,14 +148,24 @@ def _set_forwarding(enabled: bool, devices: Sequence[str]) -> list[str]:
     """
     from hafw.kernel import sysctl
 
-    return sysctl.enable_forwarding(devices) if enabled else sysctl.disable_forwarding()
+    if not enabled:
+        return sysctl.disable_forwarding()
+    from hafw.kernel.nft.guard import open_ports
+    from hafw.kernel.nft.tables import BOOT_TABLE, REMOVED_TABLE, own_tables_exist
+
+    changed = sysctl.enable_forwarding(devices)
+    # Whoever loads these tables switches forwarding off, and may have ended since.
+    if changed and own_tables_exist():
+        open_ports(BOOT_TABLE, REMOVED_TABLE)
+    return changed
 
 
-def _close_ports(channel_port: int) -> None:
+def _close_ports(paths: NodePaths, config: ClusterConfig) -> None:
     """Load the table that guards a starting gateway."""
-    from hafw.kernel.nft.start_guard import close_ports
+    from hafw.kernel.nft.tables import START_TABLE
+    from hafw.policy.loader.stored_access import close_gateway
 
-    close_ports(channel_port)
+    close_gateway(START_TABLE, paths, config)
 
 
 def _dead_ends(config: ClusterConfig, node: str) -> Sequence[BlockingChain]:

@@ -26,7 +26,6 @@ from hafw.process.instance import process_state
 from hafw.status.facts import DaemonFacts, NodeFacts
 from hafw.status.gather import (
     SYNC_DISABLED,
-    boot_guard_alarms,
     daemon_facts,
     now_ns,
     read_devices,
@@ -183,7 +182,7 @@ class StatusCollector:
             daemons.append(self._child_facts("syncd", syncd) if has_syncd else SYNC_DISABLED)
         daemons.append(self._child_facts("raftd", raft))
         policy = self._generations.facts() if self._is_gateway else None
-        alarms = boot_guard_alarms(self._paths) if policy and not policy.hash else []
+        alarms: list[Condition] = []
         return NodeFacts(
             node=self._node,
             now_ns=now_ns(),

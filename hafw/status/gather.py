@@ -19,7 +19,7 @@ from hafw.clients.client import LocalClient, Unavailable
 from hafw.clients.namespace import node_namespace as node_namespace
 from hafw.clients.raft import RaftClient
 from hafw.conditions import Condition
-from hafw.conditions.status import BOOT_GUARD_ENDED, GATE_ALWAYS_PASSES, GATE_UNREADABLE
+from hafw.conditions.status import GATE_ALWAYS_PASSES, GATE_UNREADABLE
 from hafw.config.model import ClusterConfig
 from hafw.errors import HafwError
 from hafw.ipc.messages import PolicyFacts, ReportsReply, ReportsRequest
@@ -73,7 +73,6 @@ def gather_directly(
     gates = read_gates(config, node, paths, alarms)
     host = HostFacts()
     with suppress(HafwError), node_namespace(node, paths):
-        alarms += boot_guard_alarms(paths)
         host = HostReader(config, None, node).read()
     return NodeFacts(
         node=node,
@@ -91,14 +90,6 @@ def gather_directly(
         host=host,
         heard=_peer_reports(config, RaftClient(paths).reports(ReportsRequest())),
     )
-
-
-def boot_guard_alarms(paths: NodePaths) -> list[Condition]:
-    """Return an alarm if the boot guard has given up, and the kernel still has no policy."""
-    with suppress(HafwError, OSError):
-        if paths.boot_guard_ended.exists() and not own_tables_exist():
-            return [BOOT_GUARD_ENDED()]
-    return []
 
 
 def _peer_reports(

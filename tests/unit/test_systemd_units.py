@@ -63,9 +63,15 @@ def test_the_boot_guard_starts_before_the_network_and_after_the_sysctls():
     assert "network-pre.target" in settings("hafw-boot.service")["Wants"]
     order = predecessors()
     assert "systemd-sysctl.service" in order["hafw-boot.service"]
-    # The guard's condition uses basic.target to recognize a boot.
+    # The guard's command uses basic.target to recognize a boot.
     for unit in ("networking.service", "systemd-networkd.service", "basic.target"):
         assert "hafw-boot.service" in order[unit]
+
+
+def test_the_guard_outlasts_the_flush_of_nftables_service_at_a_shutdown():
+    unit = settings("hafw-boot.service")
+    assert (unit["DefaultDependencies"], unit["Conflicts"]) == (["no"], [])
+    assert unit["Restart"] == ["always"]
 
 
 def test_no_other_service_can_stop_hafwd_by_starting():

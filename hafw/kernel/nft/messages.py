@@ -93,9 +93,9 @@ def pack_equals(kind: str, key: int, value: bytes, mask: bytes = b"") -> bytes:
     return pack_expression(kind, load) + pack_comparison(value, mask)
 
 
-def pack_comparison(value: bytes, mask: bytes = b"") -> bytes:
-    """Encode the condition that the first register, after any mask, begins with `value`."""
-    compare = {uapi.NFTA_CMP_SREG: uapi.NFT_REG_1, uapi.NFTA_CMP_OP: uapi.NFT_CMP_EQ}
+def pack_comparison(value: bytes, mask: bytes = b"", operator: int = uapi.NFT_CMP_EQ) -> bytes:
+    """Encode the comparison of the first register's start, after any mask, with `value`."""
+    compare = {uapi.NFTA_CMP_SREG: uapi.NFT_REG_1, uapi.NFTA_CMP_OP: operator}
     data = {uapi.NFTA_CMP_DATA: attribute(uapi.NFTA_DATA_VALUE, value)}
     masked: dict[int, bytes | int] = {
         uapi.NFTA_BITWISE_SREG: uapi.NFT_REG_1,
@@ -108,9 +108,10 @@ def pack_comparison(value: bytes, mask: bytes = b"") -> bytes:
     return masking + pack_expression("cmp", {**compare, **data})
 
 
-def pack_verdict(code: int) -> bytes:
-    """Encode the statement that accepts or drops a packet."""
-    verdict = attribute(uapi.NFTA_DATA_VERDICT, be32(uapi.NFTA_VERDICT_CODE, code))
+def pack_verdict(code: int, chain: str = "") -> bytes:
+    """Encode the statement that accepts or drops a packet, or jumps to a chain."""
+    target = string(uapi.NFTA_VERDICT_CHAIN, chain) if chain else b""
+    verdict = attribute(uapi.NFTA_DATA_VERDICT, be32(uapi.NFTA_VERDICT_CODE, code) + target)
     fields: dict[int, bytes | int] = {
         uapi.NFTA_IMMEDIATE_DREG: uapi.NFT_REG_VERDICT,
         uapi.NFTA_IMMEDIATE_DATA: verdict,

@@ -12,13 +12,14 @@ from contextlib import nullcontext
 from hafw.errors import KernelError
 from hafw.kernel import netlink, uapi
 from hafw.kernel.netlink import attributes, dump_nftables, text
+from hafw.kernel.socket_filter import assemble
 
 OWN_TABLES = ("hafw_policy", "hafw_state")
 """The inet tables of a policy. They are loaded in one transaction."""
 BOOT_TABLE = "hafw_boot"
-"""The inet table that protects a booting gateway. It disappears once a policy is in force."""
 START_TABLE = "hafw_start"
-"""The inet table of `hafw.kernel.nft.start_guard`."""
+REMOVED_TABLE = "hafw_removed"
+"""The inet tables of `hafw.kernel.nft.guard`."""
 INSPECTION_TABLE = "hafw_inspection"
 """The ip and ip6 tables of `hafw.kernel.nft.inspection_device`."""
 FILE_TABLE_PREFIX = "hafw_nft_"
@@ -31,6 +32,21 @@ FAMILIES = {
     uapi.NFPROTO_BRIDGE: "bridge",
     uapi.NFPROTO_IPV6: "ip6",
 }
+_LOAD_HALF = 0x28
+_IF_EQUAL = 0x15
+_NEWGEN = socket.htons(netlink.NFTABLES | uapi.NFT_MSG_NEWGEN)
+"""The type of the datagram that ends a transaction. BPF loads numbers in network byte order."""
+_TRANSACTION_FILTER = assemble([(_LOAD_HALF, "", "", 4), (_IF_EQUAL, "pass", "drop", _NEWGEN)])
+
+
+def open_transaction_socket() -> socket.socket:
+    """Open a non-blocking socket that receives one datagram after each nftables transaction."""
+    return netlink.open_socket(
+        uapi.NETLINK_NETFILTER,
+        [uapi.NFNLGRP_NFTABLES],
+        timeout_s=0,
+        filter_program=_TRANSACTION_FILTER,
+    )
 
 
 def open_query_socket() -> socket.socket:

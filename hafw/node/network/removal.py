@@ -4,7 +4,8 @@
 
 The node's daemons are stopped first, including those that a dead hafwd left behind. Then
 forwarding is switched off, and only then are the rules removed, so that nothing passes unfiltered.
-Where hafw has no rules, as on a witness, forwarding stays as it is. No files are deleted.
+The table hafw_removed keeps the gateway's ports closed. Where hafw has no rules, as on a witness,
+forwarding and the ports stay as they are. No files are deleted.
 """
 
 from __future__ import annotations
@@ -25,12 +26,20 @@ from hafw.kernel import sysctl
 from hafw.kernel.nft.batch import delete_tables_batch, send_batch
 from hafw.kernel.nft.dump import INET
 from hafw.kernel.nft.synproxy_anchor import SYNPROXY_TABLE
-from hafw.kernel.nft.tables import OWN_TABLES, file_tables, inet_table_exists
+from hafw.kernel.nft.tables import (
+    BOOT_TABLE,
+    OWN_TABLES,
+    REMOVED_TABLE,
+    START_TABLE,
+    file_tables,
+    inet_table_exists,
+)
 from hafw.node.network.bridge_netfilter import restore_sysctls
 from hafw.node.network.own_route import set_detours
 from hafw.node.network.setup import teardown_node
 from hafw.node.network.transit_path import remove_transit
 from hafw.paths import NodePaths
+from hafw.policy.loader.stored_access import close_gateway
 from hafw.policy.loader.uplink_routes import update_uplink_routes
 from hafw.policy.store.cluster_text import current_text
 from hafw.process.instance import running_pid
@@ -70,17 +79,24 @@ def stop_daemons(paths: NodePaths) -> Iterator[str]:
         yield f"stopped {daemon} (pid {pid})"
 
 
-def remove_rules() -> Iterator[str]:
-    """Switch forwarding off and delete hafw's nftables tables, yielding a line for each step.
+def remove_rules(paths: NodePaths) -> Iterator[str]:
+    """Switch forwarding off and replace hafw's tables by an input filter; yield a line per step.
 
     Nothing is changed if there are no such tables. Raises HafwError.
     """
-    own = (*OWN_TABLES, SYNPROXY_TABLE)
+    own = (*OWN_TABLES, SYNPROXY_TABLE, BOOT_TABLE, START_TABLE)
     tables = [(INET, table) for table in own if inet_table_exists(table)] + file_tables()
     if not tables:
         return
     sysctl.disable_forwarding()
     yield "forwarding is off"
+    close_gateway(REMOVED_TABLE, paths)
+    yield (
+        "until the next boot, only ssh_from can connect to this machine; to open its ports: "
+        f"nft delete table inet {REMOVED_TABLE}"
+    )
+    with suppress(OSError):
+        paths.torn_down.touch()
     send_batch(delete_tables_batch(tables))
     for _, table in tables:
         yield f"removed the nftables table {table}"
@@ -116,7 +132,7 @@ def main(argv: list[str] | None = None) -> int:
     options = parser.parse_args(argv)
     steps: list[Callable[[], Iterator[str]]] = [
         lambda: stop_daemons(NodePaths(options.node)),
-        remove_rules,
+        lambda: remove_rules(NodePaths(options.node)),
         _remove_uplink_routes,
         lambda: iter(remove_transit()),
         lambda: _remove_lines(installed_config(options.node, options.config), options.node),

@@ -692,6 +692,7 @@ def main(argv: list[str] | None = None) -> int:
             problems = check_node(config, options.node, gate_always_pass=options.gate_always_pass)
             return _print_result(ok=not problems, problems=problems)
         if options.teardown:
+            NodePaths(options.node).torn_down.touch()  # Other rules may replace the policy.
             return _print_result(ok=True, changes=teardown_node(config, options.node))
         changes = prepare_node(config, options.node, gate_always_pass=options.gate_always_pass)
         return _print_result(ok=True, changes=changes)

@@ -15,6 +15,7 @@ from hafw.durable import write_atomically
 from hafw.errors import KernelError, StateError
 from hafw.paths import NodePaths
 from hafw.policy.loader.kernel_state import loaded_marker
+from hafw.policy.loader.stored_access import Access
 
 PLACES_MAX = 3
 """Maximum number of locations that one warning names."""
@@ -47,6 +48,7 @@ class HostNeeds(msgspec.Struct, frozen=True):
 
     open_ranges: tuple[tuple[str, int, int], ...] = ()
     uses_local_time: bool = False
+    access: Access = Access()
 
 
 class LoadedPolicy(msgspec.Struct, frozen=True):

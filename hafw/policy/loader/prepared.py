@@ -46,6 +46,7 @@ from hafw.policy.loader.load_record import (
     write_loaded,
 )
 from hafw.policy.loader.new_classifiers import start_new_classifiers
+from hafw.policy.loader.stored_access import opening_for_nodes, write_access
 from hafw.policy.store.kernel_sets import BLOCKED, fill_messages, lists_are_long, live_sets
 from hafw.process.instance import claim_instance
 
@@ -125,6 +126,7 @@ def load_prepared(
         begin()
         install_prepared(paths, prepared, lists)
     record_load(paths, before, prepared)
+    write_access(paths, replace(prepared.needs.access, nodes=opening_for_nodes(cluster)))
     try:
         write_atomically(paths.loaded_pack, prepared.pack, mode=0o600)
     except StateError:

@@ -1,10 +1,11 @@
-"""Test the process of hafw-boot.service, and the start guard of hafwd, against a real kernel."""
+"""Test hafw-boot.service's process, and the other guards of a gateway, against a real kernel."""
 
 import os
 import socket
 import subprocess
 import sys
 from contextlib import contextmanager
+from ipaddress import ip_address
 
 import pytest
 
@@ -12,15 +13,24 @@ from hafw.kernel import sysctl
 from hafw.kernel.netns import empty_namespace, entered
 from hafw.kernel.nft.blocking_chains import chains_blocking_flows
 from hafw.kernel.nft.foreign_chains import foreign_base_chains
-from hafw.kernel.nft.start_guard import close_ports, open_ports
+from hafw.kernel.nft.guard import Opening, open_ports
 from hafw.kernel.nft.tables import BOOT_TABLE, OWN_TABLES, START_TABLE, inet_table_exists
+from hafw.node.dependencies import _set_forwarding
+from hafw.node.network.removal import remove_rules
 from hafw.paths import NodePaths
-from hafw.status.gather import boot_guard_alarms
+from hafw.policy.loader.stored_access import Access, close_gateway, write_access
+from hafw.policy.store.files import LISTS, PolicyStore, encode_with_checksum
+from hafw.policy.store.kernel_sets import StoredLists
+from hafw.policy.store.spans import FOREVER, spans_of
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.integration
 FORWARDING = ("net/ipv4/ip_forward", "net/ipv6/conf/all/forwarding")
 GATEWAY, NEIGHBOUR = ("192.0.2.1", "2001:db8::1"), ("192.0.2.2", "2001:db8::2")
+PATHS = NodePaths("gw1")
+NEIGHBOURS = ("192.0.2.0", "192.0.2.2"), ("2001:db8::2", "2001:db8:1::")
+STRANGERS = ("192.0.2.3", "192.0.3.1"), ("2001:db7::5", "2001:db8::1")
+LOAD_POLICY = "; ".join(f"nft add table inet {table}" for table in OWN_TABLES)
 
 
 def sh(script):
@@ -34,8 +44,13 @@ def configure(addresses):
 
 
 @pytest.fixture(autouse=True)
-def _run_root(tmp_path, monkeypatch):
-    monkeypatch.setenv("HAFW_RUN_ROOT", str(tmp_path / "run"))
+def _roots(tmp_path, monkeypatch):
+    for root in ("RUN", "LIB", "ETC"):
+        monkeypatch.setenv(f"HAFW_{root}_ROOT", str(tmp_path / root))
+    PATHS.lib.mkdir(parents=True)
+    PATHS.etc.mkdir(parents=True)
+    PATHS.lease_key.touch()
+    PATHS.sync_key.touch()
 
 
 @pytest.fixture
@@ -52,16 +67,14 @@ def hosts():
 
 
 @contextmanager
-def guard(directory, key, wait_s=60):
-    """Start the guard on a node that has this key, and wait until it reports that it is ready."""
-    (directory / "gw1").mkdir()
-    (directory / "gw1" / key).touch()
-    argv = [sys.executable, "-m", "hafw.node.boot_guard", "--node=gw1", "--config=/missing"]
+def guard(*options, node="gw1"):
+    """Start the guard, and wait until it reports that it is ready."""
+    argv = [sys.executable, "-m", "hafw.node.boot_guard", f"--node={node}", "--config=/missing"]
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind("\0notify")
         systemd.settimeout(60)
-        environment = os.environ | {"NOTIFY_SOCKET": "@notify", "HAFW_ETC_ROOT": str(directory)}
-        with subprocess.Popen([*argv, f"--wait={wait_s}"], env=environment) as process:
+        environment = os.environ | {"NOTIFY_SOCKET": "@notify"}
+        with subprocess.Popen([*argv, *options], env=environment) as process:
             try:
                 assert systemd.recv(100) == b"READY=1"
                 yield process
@@ -78,72 +91,136 @@ def connects(caller, called, address, timeout_s, port=0):
         return client.connect_ex(listener.getsockname()) == 0
 
 
-def test_a_gateway_is_closed_until_its_policy_is_loaded(hosts, tmp_path):
+def store(*, ssh_from=(), nodes=(), live_lists=()):
+    ssh = Opening(ssh_from, tcp=(22,))
+    write_access(PATHS, Access(ssh, live_lists, Opening(nodes, tcp=(7413,))))
+
+
+def expect_ports(hosts, *wanted):
+    """Check that the neighbour reaches exactly these of three ports, in both families."""
     own, neighbour = hosts
-    with guard(tmp_path, "sync.key") as process:
-        sh("nft flush ruleset")  # As nftables.service does.
-        assert [sysctl.read(key) for key in FORWARDING] == ["0", "0"]
+    for address in GATEWAY:
+        for port in (22, 5432, 7413):
+            timeout_s = 10 if port in wanted else 0.03
+            assert connects(neighbour, own, address, timeout_s, port) == (port in wanted), port
+
+
+def forwards():
+    return "1" in map(sysctl.read, FORWARDING)
+
+
+def test_a_gateway_is_closed_until_its_policy_is_loaded(hosts):
+    own, neighbour = hosts
+    with guard("--boot"):
+        assert not forwards()
         assert all(connects(own, neighbour, address, 10) for address in NEIGHBOUR)
-        assert not any(connects(neighbour, own, address, 0.2) for address in GATEWAY)
+        expect_ports(hosts, 22)  # No policy has ever said who may log in.
         assert foreign_base_chains(OWN_TABLES) == []
         assert chains_blocking_flows(OWN_TABLES, ["eth0"]) == []
 
-        sh("; ".join(f"nft add table inet {table}" for table in OWN_TABLES))
-        assert process.wait(30) == 0
-        assert all(connects(neighbour, own, address, 10) for address in GATEWAY)
+        sh(LOAD_POLICY)
+        wait_for("the guard opens", lambda: not inet_table_exists(BOOT_TABLE))
+        expect_ports(hosts, 22, 5432, 7413)
 
 
-def test_without_a_policy_the_operator_gets_in_again_and_nothing_is_forwarded(hosts, tmp_path):
-    with guard(tmp_path, "sync.key", wait_s=0.2) as process:
-        assert process.wait(30) == 1
+@pytest.mark.parametrize(
+    ("node", "ssh_from", "nodes", "port"),
+    [("renamed", NEIGHBOURS, STRANGERS, 22), ("GW1.example.org", STRANGERS, NEIGHBOURS, 7413)],
+)
+def test_a_failed_boot_stays_closed_when_the_guard_has_ended(hosts, node, ssh_from, nodes, port):
+    store(ssh_from=ssh_from, nodes=nodes)
+    with guard("--boot", node=node):
+        pass
+    expect_ports(hosts, port)
+
+    sh(LOAD_POLICY)
+    _set_forwarding(True, ())
     assert not inet_table_exists(BOOT_TABLE)
-    assert [sysctl.read(key) for key in FORWARDING] == ["0", "0"]
 
 
-def test_open_ports_are_reported_until_a_policy_is_loaded(hosts, tmp_path, capfd):
-    paths = NodePaths("gw1")
-    assert boot_guard_alarms(paths) == []
-    with guard(tmp_path, "sync.key", wait_s=0) as process:
-        process.wait(30)
-    assert "own ports are now open" in capfd.readouterr().err
-    assert [alarm.code for alarm in boot_guard_alarms(paths)] == ["boot_guard_ended"]
-    sh("; ".join(f"nft add table inet {table}" for table in OWN_TABLES))
-    assert boot_guard_alarms(paths) == []
+def test_each_flush_closes_the_ports_and_stops_forwarding_without_hafwd(hosts):
+    store(ssh_from=NEIGHBOURS)
+    sh(LOAD_POLICY)
+    with guard():
+        assert forwards()
+        for _ in range(2):
+            sh("nft flush ruleset")
+            wait_for("the guard", lambda: inet_table_exists(BOOT_TABLE) and not forwards())
+        expect_ports(hosts, 22)
 
 
-def test_a_witness_is_left_alone(hosts, tmp_path):
-    with guard(tmp_path, "lease.key") as process:
+def test_a_datagram_that_got_in_during_a_flush_opens_no_flow(hosts):
+    _, neighbour = hosts
+    sh("nft 'add table inet t; add chain inet t c; add rule inet t c ct state new'")
+    with entered(neighbour):
+        client = socket.socket(type=socket.SOCK_DGRAM)
+    with client, socket.socket(type=socket.SOCK_DGRAM) as server:
+        server.bind((GATEWAY[0], 5353))
+        server.settimeout(10)
+        client.sendto(b"x", server.getsockname())
+        server.sendto(*server.recvfrom(1))
+        close_gateway(BOOT_TABLE, PATHS)
+        client.sendto(b"x", server.getsockname())
+        server.settimeout(0.1)
+        with pytest.raises(TimeoutError):
+            server.recv(1)
+
+
+def test_the_entries_of_a_live_list_in_ssh_from_can_log_in(hosts):
+    lists = {}
+    for address in map(ip_address, NEIGHBOUR):
+        ranges = [(int(address), int(address))]
+        lists[f"live_admins_{address.version}"] = spans_of(ranges, address.version, (1, FOREVER))
+    PolicyStore(PATHS).write(LISTS, encode_with_checksum(StoredLists(lists=lists)))
+    store(live_lists=("admins",))
+    close_gateway(BOOT_TABLE, PATHS)
+    expect_ports(hosts, 22)
+
+
+def test_a_running_machine_that_has_never_had_a_policy_is_left_alone(hosts):
+    with guard():
+        assert forwards()
+        assert not inet_table_exists(BOOT_TABLE)
+
+
+def test_a_witness_is_left_alone(hosts):
+    PATHS.sync_key.unlink()
+    with guard("--boot", node="renamed") as process:
         assert process.wait(30) == 0
-    assert [sysctl.read(key) for key in FORWARDING] == ["1", "1"]
+    assert forwards()
+    assert not inet_table_exists(BOOT_TABLE)
 
 
-def test_a_starting_gateway_takes_only_the_policy_channel_and_old_sessions(hosts):
+def test_a_starting_gateway_takes_only_ssh_from_the_other_nodes_and_old_sessions(hosts):
     own, neighbour = hosts
     sh("ip link set lo up")
-    with socket.create_server((GATEWAY[0], 22)) as sshd:
+    store(ssh_from=NEIGHBOURS, nodes=NEIGHBOURS)
+    with socket.create_server((GATEWAY[0], 2222)) as sshd:
         with entered(neighbour):
-            ssh = socket.create_connection((GATEWAY[0], 22), 10)
+            ssh = socket.create_connection((GATEWAY[0], 2222), 10)
         with ssh, sshd.accept()[0] as session:
-            close_ports(7413)
+            close_gateway(START_TABLE, PATHS)
             session.settimeout(10)
             ssh.send(b"x")
             assert session.recv(1) == b"x"
-    for address in GATEWAY:
-        assert not connects(neighbour, own, address, 0.2)
-        assert connects(neighbour, own, address, 10, port=7413)
-        assert connects(own, own, address, 10)
+    expect_ports(hosts, 22, 7413)
+    assert all(connects(own, own, address, 10) for address in GATEWAY)
     assert all(connects(own, neighbour, address, 10) for address in NEIGHBOUR)
     assert foreign_base_chains(OWN_TABLES) == []
-    sh(f"nft list table inet {START_TABLE} | grep -q 'meta nfproto @closed drop'")
+    sh(f"nft list table inet {START_TABLE} | grep -q 'tcp dport 22 jump ssh'")
+    sh("! nft list ruleset | grep -E 'timeout|owner'")
 
-    open_ports()
-    assert not inet_table_exists(START_TABLE)
-    assert all(connects(neighbour, own, address, 10) for address in GATEWAY)
+    open_ports(START_TABLE)
+    expect_ports(hosts, 22, 5432, 7413)
 
 
-def test_a_hafwd_that_keeps_failing_does_not_lock_the_operator_out(hosts):
-    own, neighbour = hosts
-    close_ports(7413, closed_s=0.3)
-    close_ports(7413)
-    for address in GATEWAY:
-        wait_for("a login", lambda address=address: connects(neighbour, own, address, 0.2))
+def test_a_removal_leaves_the_ports_closed_and_lets_other_rules_take_over(hosts):
+    store(ssh_from=NEIGHBOURS)
+    sh(LOAD_POLICY)
+    list(remove_rules(PATHS))
+    assert not forwards()
+    expect_ports(hosts, 22)
+
+    sh("nft flush ruleset")
+    with guard():
+        expect_ports(hosts, 22, 5432, 7413)

@@ -29,8 +29,6 @@ def test_without_a_policy_leased_is_not_started_until_one_loads(world):
     leased = world.daemons()["leased"]
     assert leased["state"] == "down"
     assert "no policy is in force" in leased["reason"]
-    world.paths.boot_guard_ended.touch()
-    assert "boot_guard_ended" in [row["code"] for row in world.status()["alarms"]]
     # Fixing the file is enough; no command is needed.
     (world.stubs / "policy.error").unlink()
     world.policy_file.write_text("two\n")

@@ -218,4 +218,5 @@ def test_hafwd_follows_the_uplinks_and_mends_and_removes_their_routes(tmp_path):
         code, output = cluster.run(node, sys.executable, *removal, "--node", node)
         assert code == 0, output
         assert not ours(node)
-        assert not inside(namespace_of(node), "nft", "list", "tables")
+        tables = inside(namespace_of(node), "nft", "list", "tables")
+        assert tables.strip() == "table inet hafw_removed"

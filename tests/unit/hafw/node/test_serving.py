@@ -8,7 +8,6 @@ from hafw.config.roles import RoleCommand
 from hafw.config.sections import DeviceConfig
 from hafw.node import serving
 from hafw.policy.loader.host_needs import host_needs
-from hafw.policy.loader.load_record import HostNeeds
 from hafw.policy.schema.model import Policy
 from hafw.status.differences import TUNNEL_PARTS, find_differences
 from hafw.status.peer_report import accept_report
@@ -97,9 +96,30 @@ def test_only_rules_that_accept_to_self_open_ports():
         {"to": "lan", "tcp": 25, "action": "accept", "nft": 'meta hour "08:00"-"18:00"'},
     ]
     policy = Policy.model_validate({"zones": {"lan": ["lan"]}, "rules": rules})
-    assert host_needs(policy) == HostNeeds(
-        (("tcp", 53, 53), ("udp", 53, 53)), uses_local_time=True
+    needs = host_needs(policy)
+    assert needs.open_ranges == (("tcp", 53, 53), ("udp", 53, 53))
+    assert needs.uses_local_time
+
+
+def test_the_guards_admit_ssh_from_on_the_ports_that_setup_opens_for_it():
+    admins = ["192.0.2.0/24", "2001:db8::5", "office"]
+    rules = [
+        {"to": "self", "source": admins, "tcp": 2222, "action": "accept"},
+        {"to": "self", "source": "10.0.0.0/8", "tcp": 80, "action": "accept"},
+        {"to": "self", "source": admins, "tcp": 23, "action": "drop"},
+        {"to": "self", "tcp": 443, "action": "accept"},
+    ]
+    lists = {"office": {"live": True}}
+    policy = Policy.model_validate(
+        {"zones": {"lan": ["lan"]}, "addresses": lists, "ssh_from": admins, "rules": rules}
     )
+    access = host_needs(policy).access
+    assert access.ssh.tcp == (22, 2222)
+    assert access.ssh.sources == (
+        ("192.0.2.0", "192.0.2.255"),
+        ("2001:db8::5", "2001:db8::5"),
+    )
+    assert access.live_lists == ("office",)
 
 
 @pytest.mark.parametrize(
