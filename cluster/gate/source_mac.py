@@ -1,6 +1,7 @@
-"""Send a group's packets from its virtual MAC, on the segments that ask for it. Shell.
+"""Send a group's packets from its virtual MAC. Shell.
 
-Forwarded packets leave through a segment's own interface, with the node's own MAC. A switch that
+Forwarded packets leave through a segment's own interface, with the node's own MAC. A host that
+replies to the sender's MAC would lose its connections when the group moves, and a switch that
 binds the public address to one MAC drops them. ``bpf/source_mac.bpf.c`` therefore rewrites their
 source MAC on that interface's egress, for as long as the group's gate is open (ADR 0035).
 
@@ -14,17 +15,18 @@ from __future__ import annotations
 import errno
 import hashlib
 import struct
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from functools import partial
-from ipaddress import IPv4Address, IPv6Address
 from typing import NamedTuple
 
 from cluster.gate.deadlines import pinned_map_id
 from cluster.gate.own_packets import address_key
 from cluster.gate.program import GROUP_INDEX_MAX, Hook
-from hafw.attraction.model import eui64_link_local
+from hafw.attraction import group_interfaces
 from hafw.config.model import ClusterConfig
 from hafw.errors import KernelError
+from hafw.human import first_few
 from hafw.kernel import bpf
 from hafw.kernel.bpf_loader import load_compiled
 from hafw.kernel.device_list import DeviceState
@@ -32,80 +34,113 @@ from hafw.paths import NodePaths
 
 _PREFIX = "hafw_as_"
 _EGRESS = Hook.OUT.value
+_OTHER_GATEWAY = struct.pack("=H", 1)
+
+
+class Senders(NamedTuple):
+    """What tells the programs of all segments to which group a packet belongs."""
+
+    addresses: dict[bytes, bytes]
+    """The entries of the map ``addresses``. The node's own addresses belong to no group."""
+    interfaces: dict[str, int]
+    """The group index of each group's interface. It is empty if there is only one group."""
 
 
 class SourceMacs(NamedTuple):
     """The settings of the program on one segment's interface."""
 
     virtual_macs: dict[int, str]
-    """The MAC of each group that sends from it on this segment, by group index."""
-    sources: dict[IPv4Address | IPv6Address, int]
-    """The group index of each of the cluster's addresses; 0 if it keeps the node's own MAC."""
+    """The MAC of each group that uses its virtual MAC on this segment, by group index."""
+    required: list[int]
+    """The groups that list the segment in `send_from_virtual_mac`."""
+    senders: Senders
+    """The same object for all segments."""
 
-    def sources_on(self, own_mac: str) -> dict[IPv4Address | IPv6Address, int]:
-        """Return `sources` and the sender of `cluster.gate.look_answer`, which has no socket."""
-        return self.sources | {eui64_link_local(own_mac): 0}
-
-    def program_name(self, own_mac: str) -> str:
-        """Return the name of the program for an interface with this MAC."""
-        sources = sorted(self.sources_on(own_mac).items(), key=str)
-        text = str((own_mac, sorted(self.virtual_macs.items()), sources))
-        return _PREFIX + hashlib.sha256(text.encode()).hexdigest()[:7]
+    def constants(self, own_mac: str) -> bytes:
+        """Return the program's constants for an interface with this MAC."""
+        macs = [self.virtual_macs.get(index, "00" * 6) for index in range(GROUP_INDEX_MAX + 1)]
+        groups = _group_set(self.virtual_macs) + _group_set(self.required)
+        return groups + bytes.fromhex("".join([own_mac, *macs]).replace(":", ""))
 
 
 def wanted_source_macs(config: ClusterConfig, node_name: str) -> dict[str, SourceMacs]:
     """Return the settings for each of a node's interfaces that needs the program. Pure."""
-    ports = config.nodes[node_name].segments
-    groups = config.groups.values()
-    found = {}
-    for segment, port in ports.items():
-        macs = {
-            group.index: group.virtual_mac
-            for group in groups
-            if node_name in group.order and segment in group.send_from_virtual_mac
-        }
-        if macs:
-            sources = {own.ip: 0 for own_port in ports.values() for own in own_port.addresses}
-            for group in groups:
-                vips = [vip for vips in group.routable_vips.values() for vip in vips]
-                addresses = [*vips, *group.proxied_on(segment)]
-                sources |= dict.fromkeys(addresses, group.index if group.index in macs else 0)
-            found[port.device] = SourceMacs(macs, sources)
+    senders = Senders(_addresses(config, node_name), {})
+    found: dict[str, SourceMacs] = {}
+    for interface in group_interfaces(config, node_name):
+        group = config.groups[interface.group]
+        if len(config.groups) > 1:
+            senders.interfaces[interface.name] = group.index
+        if interface.routed or interface.own_mac:
+            continue
+        settings = found.setdefault(interface.parent, SourceMacs({}, [], senders))
+        settings.virtual_macs[group.index] = interface.mac
+        if interface.segment in group.send_from_virtual_mac:
+            settings.required.append(group.index)
     return found
 
 
-def source_mac_repairs(
-    paths: NodePaths, wanted: Mapping[str, SourceMacs], devices: Iterable[DeviceState]
-) -> Iterator[tuple[str, Callable[[], None]]]:
-    """Yield the fault and its repair for each interface whose program is not the wanted one."""
-    gate_id = pinned_map_id(paths) if wanted else None
+def _addresses(config: ClusterConfig, node_name: str) -> dict[bytes, bytes]:
+    """Return the entries for the addresses of the gateways, the VIPs and the proxied hosts."""
+    entries = {}
+    for name, node in config.nodes.items():
+        if node.role != "gateway":
+            continue
+        for port in node.segments.values():
+            for own in port.addresses:
+                entries[address_key(own.ip)] = (
+                    _group_set([]) if name == node_name else _OTHER_GATEWAY
+                )
+    for group in config.groups.values():
+        for segment, vips in group.routable_vips.items():
+            for address in (*vips, *group.proxied_on(segment)):
+                entries[address_key(address)] = _group_set([group.index])
+    return entries
+
+
+def map_entries(senders: Senders, devices: Iterable[DeviceState]) -> dict[str, dict[bytes, bytes]]:
+    """Return the entries of each map that the programs share, by the map's name."""
+    interfaces = {struct.pack("=I", 0): _group_set([])}  # A map cannot be empty.
     for device in devices:
-        settings = wanted.get(device.name)
+        if index := senders.interfaces.get(device.name):
+            interfaces[struct.pack("=I", device.ifindex)] = _group_set([index])
+    return {"addresses": senders.addresses, "interfaces": interfaces}
+
+
+def source_mac_repairs(
+    paths: NodePaths, wanted: Mapping[str, SourceMacs], devices: Sequence[DeviceState]
+) -> Iterator[tuple[str, Callable[[], None]]]:
+    """Yield the fault and the repair of the interfaces whose program is not the wanted one."""
+    gate_id = pinned_map_id(paths) if wanted else None
+    entries = map_entries(next(iter(wanted.values())).senders, devices) if wanted else {}
+    digest = hashlib.sha256(str([sorted(rows.items()) for rows in entries.values()]).encode())
+    outdated = {}
+    for device in devices:
         found = [(info.name, gate_id in info.map_ids) for info in _attached(device).values()]
-        if found != ([(settings.program_name(device.mac), True)] if settings else []):
-            fault = "does not send" if settings else "still sends"
-            yield (
-                f"{device.name} {fault} from the virtual MAC",
-                partial(_set_program, paths, device, settings),
-            )
+        if settings := wanted.get(device.name):
+            constants = settings.constants(device.mac)
+            name = _PREFIX + hashlib.sha256(digest.digest() + constants).hexdigest()[:7]
+            if found != [(name, True)]:
+                outdated[device] = name, constants
+        elif found:
+            yield f"{device.name} still sends from the virtual MAC", partial(_remove, device)
+    if outdated:
+        names = first_few([device.name for device in outdated])
+        yield f"the source MAC is not set on {names}", partial(_replace, paths, outdated, entries)
 
 
-def load_source_mac_program(settings: SourceMacs, own_mac: str, gate_fd: int) -> int:
-    """Load the program for an interface with this MAC. Return its descriptor."""
-    macs = [settings.virtual_macs.get(index, "00" * 6) for index in range(GROUP_INDEX_MAX + 1)]
-    constants = _group_set(settings.virtual_macs)
-    constants += bytes.fromhex("".join([own_mac, *macs]).replace(":", ""))
-    sources = settings.sources_on(own_mac)
-    entries = {address_key(address): _group_set([index]) for address, index in sources.items()}
-    with bpf.closing(bpf.create_hash("hafw_sources", entries)) as sources_fd:
-        return load_compiled(
-            "source_mac",
-            "hafw_set_source_mac",
-            settings.program_name(own_mac),
-            page=gate_fd,
-            maps={"sources": sources_fd},
-            constants=constants,
-        )
+@contextmanager
+def program_loader(
+    paths: NodePaths, entries: Mapping[str, Mapping[bytes, bytes]]
+) -> Iterator[Callable[..., int]]:
+    """Create the maps, and yield a function that loads a program from its name and `constants`."""
+    with ExitStack() as stack:
+        gate_fd = stack.enter_context(bpf.closing(bpf.open_pin(paths.bpf / "gate")))
+        maps = {
+            name: stack.enter_context(bpf.closing(bpf.create_hash(f"hafw_{name}", rows)))
+            for name, rows in entries.items()
+        }
+        yield partial(load_compiled, "source_mac", "hafw_set_source_mac", page=gate_fd, maps=maps)
 
 
 def _group_set(indexes: Iterable[int]) -> bytes:
@@ -129,15 +164,28 @@ def _attached(device: DeviceState) -> dict[int, bpf.ProgramInfo]:
     }
 
 
-def _set_program(paths: NodePaths, device: DeviceState, settings: SourceMacs | None) -> None:
-    """Attach a program with these settings, if any, and then remove the earlier programs."""
-    earlier = _attached(device)
-    if settings is not None:
-        with (
-            bpf.closing(bpf.open_pin(paths.bpf / "gate")) as gate_fd,
-            bpf.closing(load_source_mac_program(settings, device.mac, gate_fd)) as fd,
-        ):
-            bpf.tcx_add(fd, device.ifindex, _EGRESS, device.name)
-    for program_id in earlier:
+def _replace(
+    paths: NodePaths,
+    programs: Mapping[DeviceState, tuple[str, bytes]],
+    entries: Mapping[str, Mapping[bytes, bytes]],
+) -> None:
+    """Attach a program with each name and constants. A failure does not stop the others."""
+    errors = []
+    with program_loader(paths, entries) as load:
+        for device, (name, constants) in programs.items():
+            try:
+                with bpf.closing(load(name, constants=constants)) as fd:
+                    earlier = list(_attached(device))
+                    bpf.tcx_add(fd, device.ifindex, _EGRESS, device.name)
+                _remove(device, earlier)
+            except KernelError as error:
+                errors.append(error)
+    if errors:
+        raise errors[0]
+
+
+def _remove(device: DeviceState, program_ids: Iterable[int] | None = None) -> None:
+    """Remove these programs from an interface, or else all programs of this module."""
+    for program_id in _attached(device) if program_ids is None else program_ids:
         with bpf.closing(bpf.open_program(program_id)) as fd:
             bpf.tcx_remove(fd, device.ifindex, _EGRESS, device.name)

@@ -103,7 +103,7 @@ def wanted_programs(
         for address in port.addresses
         if peer is not node and not address.ip.is_link_local
     }
-    is_tested = config.self_test.enabled and config.self_test.routed
+    is_tested = config.runs_self_test and config.self_test.routed
     ports = [0] * (GROUP_INDEX_MAX + 1)
     for group in config.groups.values():
         ports[group.index] = group.health_port or 0

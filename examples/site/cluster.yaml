@@ -3,7 +3,6 @@ name: office
 start_from: revision  # An edit takes effect with hafwctl config apply, and not at a boot.
 
 # The gateways send probes through each other, and so notice a port that drops all frames.
-self_test: {enabled: true}
 
 nodes:
   gw1:

@@ -2,7 +2,7 @@
 
 On each segment with VIPs, every candidate has a macvlan in private mode with the MAC
 00:00:5e:00:01:VRID. It receives the group's frames and handles ARP and ND. Forwarded packets leave
-by the parent interface, with the node's own MAC unless `cluster.gate.source_mac` replaces it.
+by the parent interface, where `cluster.gate.source_mac` replaces the node's own MAC.
 On the segments in `own_mac`, the virtual MAC exists only inside the gateway, and
 `cluster.gate.own_mac` translates it to the card's own.
 

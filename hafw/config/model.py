@@ -6,6 +6,7 @@ path, value and remedy.
 
 from __future__ import annotations
 
+import json
 from typing import Self
 
 from hafw.config.constraints import cluster_problems
@@ -38,3 +39,37 @@ class ClusterConfig(ClusterSections):
         if self.quorum in NEW_VALUES:  # Last, so that errors name the key that the file has.
             vars(self)["quorum"] = "majority"
         return self
+
+    @property
+    def runs_self_test(self) -> bool:
+        """Whether the self-test runs. By default it does, wherever it has something to test."""
+        config = self.self_test
+        if config.enabled is not None:
+            return config.enabled
+        # A file from 0.11.0 may use the self-test's ports for something else.
+        if {config.port, config.probe_port} & {self.lease.port, self.sync.port, self.raft.port}:
+            return False
+        gateways = [node for node in self.nodes.values() if node.role == "gateway"]
+        probed = {name for node in gateways for name in node.segments} - self.unprobed_segments
+        return len(gateways) > 1 and bool(probed)
+
+    @property
+    def unprobed_segments(self) -> frozenset[str]:
+        """The segments that carry no probes of the self-test."""
+        silent = self.silent_segments
+        if self.self_test.routed:
+            silent -= self.routed.segments.keys() - set(self.quiet_segments)
+        return silent.union(self.self_test.skip)
+
+    def compared_settings(self) -> bytes:
+        """Return the settings whose hash the nodes compare, without comments and formatting.
+
+        Defaults are left out, because a later release has more keys. So is
+        ``self_test.enabled: false``, which 0.11.0 leaves out as its default.
+        """
+        config = self
+        if self.self_test.enabled is False:
+            self_test = self.self_test.model_copy(update={"enabled": None})
+            config = self.model_copy(update={"self_test": self_test})
+        settings = config.model_dump(mode="json", exclude_defaults=True)
+        return json.dumps(settings, sort_keys=True).encode()

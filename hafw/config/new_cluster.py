@@ -1,18 +1,10 @@
-"""The settings that `hafwctl setup` and `hafwctl import` write for every new cluster. Pure.
-
-They are not the schema's defaults, because an upgrade must not turn them on in existing clusters.
-"""
+"""The lines that both `hafwctl setup` and `hafwctl import` write into a cluster.yaml. Pure."""
 
 from __future__ import annotations
 
-
-def recommended_lines(*, routed: bool, spare_mac: bool = False) -> list[str]:
-    """Return the recommended top-level lines of a new cluster.yaml."""
-    lines = ["start_from: revision            # an edit takes effect with hafwctl config apply"]
-    if not routed:  # Routed segments carry no probes.
-        keys = "enabled: true, spare_mac: true" if spare_mac else "enabled: true"
-        lines.append(f"self_test: {{{keys}}}      # the gateways send probes through each other")
-    return lines
+START_FROM_LINE = (
+    "start_from: revision            # an edit takes effect with hafwctl config apply"
+)
 
 
 def lease_line(lease_ms: int) -> str:

@@ -304,8 +304,9 @@ class GroupConfig(Model):
     )
     send_from_virtual_mac: list[SegmentName] = Field(
         default=[],
-        description="Segments on which the gateway sends from the virtual MAC instead of its own "
-        "MAC. This applies to forwarded packets and to packets from a VIP.",
+        description="Segments that drop the group's packets unless they come from the virtual "
+        "MAC. The ACTIVE node sends from that MAC on all segments. On these, it also does so "
+        "towards the other gateways, and `balance` hands off no flows.",
         exclude_if=operator.not_,
     )
     proxy_arp: list[ProxiedHost] = Field(

@@ -13,7 +13,10 @@ class SelfTestConfig(Model):
     gateway, the way a host's packets go.
     """
 
-    enabled: bool = Field(False, description="Run the self-test.")
+    # Read `ClusterConfig.runs_self_test` instead. `compared_settings` needs to know of a `true`.
+    enabled: bool | None = Field(
+        None, description="With `false`, the self-test does not run. It runs by default."
+    )
     skip: tuple[SegmentName, ...] = Field(
         (), max_length=256, description="The segments that carry no probes."
     )

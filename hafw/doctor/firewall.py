@@ -122,7 +122,7 @@ def _ports(examined: CheckedNode) -> list[int]:
     ports = [config.lease.port, config.raft.port]
     if examined.is_gateway:
         ports += [config.sync.port, config.sync.snapshot_port]
-        if config.self_test.enabled:
+        if config.runs_self_test:
             ports += [config.self_test.port, config.self_test.probe_port]
         if config.routed.segments:
             ports.append(config.routed.relay_port)

@@ -45,7 +45,7 @@ _UNKNOWN = "self-test: hafw-probed reports an unknown condition"
 
 
 class SelfTestDaemon(AuxiliaryDaemon):
-    """The component that runs hafw-probed if cluster.yaml enables `self_test`.
+    """The component that runs hafw-probed unless cluster.yaml turns the self-test off.
 
     It passes the daemon's resignations on to hafw-leased. `arguments` are ``--node`` and
     ``--config`` with their values. No hafw-probed runs until `settled` is set, because its probes
@@ -62,7 +62,7 @@ class SelfTestDaemon(AuxiliaryDaemon):
         arguments: Sequence[str],
         settled: asyncio.Event | None = None,
     ) -> None:
-        wanted = config.self_test.enabled and config.nodes[paths.node].role == "gateway"
+        wanted = config.runs_self_test and config.nodes[paths.node].role == "gateway"
         super().__init__(SPEC, paths, children, arguments, wanted=wanted)
         self._settled = settled
         self._config = config

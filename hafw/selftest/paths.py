@@ -53,18 +53,10 @@ class ReachPlan(NamedTuple):
     """The families in which each peer can take part."""
 
 
-def skipped_segments(cluster: ClusterConfig) -> set[str]:
-    """Return the segments that carry no probes."""
-    silent = cluster.silent_segments
-    if cluster.self_test.routed:
-        silent -= cluster.routed.segments.keys() - set(cluster.quiet_segments)
-    return {*cluster.self_test.skip, *silent}
-
-
 def probe_address(cluster: ClusterConfig, node: str, segment: str, family: int) -> Ip | None:
     """Return a gateway's address for probes on a segment, or None if it carries none."""
     port = cluster.nodes[node].segments.get(segment)
-    if port is None or segment in skipped_segments(cluster):
+    if port is None or segment in cluster.unprobed_segments:
         return None
     routable = (address.ip for address in port.addresses if not address.ip.is_link_local)
     return next((address for address in routable if address.version == family), None)
@@ -164,5 +156,5 @@ def message_detour(cluster: ClusterConfig, node: str) -> SegmentPath | None:
     """
     if cluster.nodes[node].links.keys() - cluster.segment_links.keys():
         return None
-    unusable = {*skipped_segments(cluster), *cluster.segment_links.values()}
+    unusable = {*cluster.unprobed_segments, *cluster.segment_links.values()}
     return next((way for way in segment_paths(cluster, node) if way.segment not in unusable), None)

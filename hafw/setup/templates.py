@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Iterator
 
-from hafw.config.new_cluster import lease_line, recommended_lines
+from hafw.config.new_cluster import START_FROM_LINE, lease_line
 from hafw.config.providers import ProviderConfig
 from hafw.kernel.logins import SSH_PORT
 from hafw.setup.plan import ClusterPlan, FoundDevice, NodePlan
@@ -14,6 +14,7 @@ _QUORUM_LINES = {
     "strict": "quorum: strict                  # no gateway forwards without a majority",
     "take-over": "quorum: take-over               # split brain if the network is split in two",
 }
+_SPARE_MAC_LINE = "self_test: {spare_mac: true}    # tests a BACKUP's ports for MAC filters"
 
 
 def cluster_text(plan: ClusterPlan) -> str:
@@ -21,7 +22,8 @@ def cluster_text(plan: ClusterPlan) -> str:
     lines = [
         "# The same file on every node. All keys: /usr/share/doc/hafw/reference/cluster.md",
         f"name: {plan.name}",
-        *recommended_lines(routed=plan.routed, spare_mac=plan.spare_mac),
+        START_FROM_LINE,
+        *([_SPARE_MAC_LINE] if plan.spare_mac else ()),
         *([lease_line(plan.lease_ms)] if plan.lease_ms else ()),
         *([_QUORUM_LINES[plan.quorum]] if plan.quorum in _QUORUM_LINES else ()),
         "nodes:",

@@ -6,7 +6,6 @@ The routes and sysctls are those of the calling thread's network namespace.
 from __future__ import annotations
 
 import hashlib
-import json
 from contextlib import suppress
 from ipaddress import IPv4Network, IPv6Network, ip_network
 from pathlib import Path
@@ -44,8 +43,10 @@ class HostReader:
         if config_file is not None:
             with suppress(OSError):
                 self._cluster_file = _hash(config_file.read_bytes())
-        self._cluster_hash = _config_hash(config)
-        self._witness_hash = _config_hash(without_commands(config)) if has_commands(config) else ""
+        self._cluster_hash = _hash(config.compared_settings())
+        self._witness_hash = ""
+        if has_commands(config):
+            self._witness_hash = _hash(without_commands(config).compared_settings())
         self._release = running_version()
 
     def read(self) -> HostFacts:
@@ -235,12 +236,6 @@ def _cluster_names(config: ClusterConfig, node: str) -> dict[str, str]:
         own.links[name].device: name for name in own.links if name not in config.segment_links
     }
     return places | {device.on(node): name for name, device in config.devices.items()}
-
-
-def _config_hash(config: ClusterConfig) -> str:
-    """Hash the configuration without its defaults, because a later release has more keys."""
-    settings = config.model_dump(mode="json", exclude_defaults=True)
-    return _hash(json.dumps(settings, sort_keys=True).encode())
 
 
 def _hash(content: bytes) -> str:

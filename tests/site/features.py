@@ -154,7 +154,8 @@ def key(changed_by, name, value, **keys):
 def files_of(features):
     """Return the reference site's files with these features."""
     files = Files(copy.deepcopy(_CLUSTER | TEST_SETTINGS), copy.deepcopy(_POLICY))
-    del files.cluster["self_test"]  # It is a feature here, so that sites without it are tested.
+    # The self-test is a feature here, so that sites without it are tested.
+    files.cluster["self_test"] = {"enabled": False}
     del files.cluster["start_from"]  # So is this one.
     files.cluster.pop("services", None)  # The example's services need systemd.
     for each in FEATURES.values():

@@ -2,7 +2,6 @@
 
 A daemon's figures include its root helper. For the baseline, all nodes are powered off, and the
 bare loops of `idle_floor` run on the same links, at the same pace and for the same time.
-A last lab has the self-test, and gives the wake-ups of all threads of all nodes.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ from hafw.lab.bench.harness import (
 from hafw.lab.bench.idle_floor import FloorResult
 from hafw.lab.bench.memory import node_memory_mib
 from hafw.lab.bench.systems import SETTLE_S
-from hafw.lab.config_files import default_config_file, generated_lab_files
+from hafw.lab.config_files import generated_lab_files
 from hafw.lab.drills.run import lab_for_drills
 from hafw.lab.lab import Lab
 
@@ -58,33 +57,21 @@ class RestReport(msgspec.Struct):
 
 
 def run_rest_bench(seconds: float, segments: int, say: Progress) -> RestReport:
-    """Measure the idle daemons in the default lab, with more segments, and with the self-test."""
+    """Measure the idle daemons in the default lab, and with more segments."""
     with lab_for_drills(Lab(), say) as lab:
         say("waiting for the cluster to settle")
         time.sleep(LAB_SETTLE_S)
+        say(f"counting the wake-ups of all threads for {seconds:g} s")
+        rate = total_wakeups(lab, seconds)
         report = measure_rest(lab, seconds, say)
+    report.figures.append(Figure("wake-ups of all threads", "all nodes", rate, "1/s"))
     if segments > 2:
         with scratch_directory() as directory:
             larger = lab_from_files(generated_lab_files(directory, 2, 1, segments))
             with lab_for_drills(larger, say):
                 time.sleep(LAB_SETTLE_S)
                 report.figures += measure_segments(report, larger, seconds, say)
-    if Lab().exists():
-        say("skipping the lab with the self-test, because another lab is up")
-        return report
-    with scratch_directory() as directory, lab_for_drills(_self_test_lab(directory), say) as lab:
-        time.sleep(LAB_SETTLE_S)
-        say(f"counting the wake-ups with the self-test for {seconds:g} s")
-        rate = total_wakeups(lab, seconds)
-    report.figures.append(Figure("wake-ups with the self-test", "all nodes", rate, "1/s"))
     return report
-
-
-def _self_test_lab(directory: Path) -> Lab:
-    """Return the default lab with the self-test, whose files are written to `directory`."""
-    cluster = default_config_file().read_text() + "self_test: {enabled: true}\n"
-    policy = default_config_file().with_name("policy.yaml").read_text()
-    return lab_from_files({directory / "cluster.yaml": cluster, directory / "policy.yaml": policy})
 
 
 def total_wakeups(lab: Lab, seconds: float) -> float:

@@ -62,7 +62,7 @@ def find_dead_ends(config: ClusterConfig, node: str) -> Sequence[BlockingChain]:
     sync = (config.sync.port, config.sync.snapshot_port)
     ports: tuple[int, ...] = (config.lease.port, *sync, config.raft.port)
     gateway = own.role == "gateway"
-    if gateway and config.self_test.enabled:
+    if gateway and config.runs_self_test:
         ports += (config.self_test.port, config.self_test.probe_port)
     return [
         *(chains_blocking_flows(ours, devices_used(config, node), hairpins) if gateway else ()),

@@ -1,4 +1,4 @@
-"""Keep up what `proxy_arp`, `send_from_virtual_mac` and `own_mac` need on the segments. Shell.
+"""Keep up what `proxy_arp`, the virtual source MAC and `own_mac` need on the segments. Shell.
 
 This is not left to the set-up worker, because these things are lost in normal operation and must
 be back at once, without a warning. The kernel deletes an interface's proxy entries when it loses

@@ -8,7 +8,6 @@ file. A text that cannot be taken live is only recorded as the next one.
 from __future__ import annotations
 
 import asyncio
-import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import cached_property
@@ -196,8 +195,7 @@ class ClusterFollower:
     @cached_property
     def _meaning(self) -> str:
         """A hash of the running configuration that ignores comments and formatting."""
-        values = self._config.model_dump(mode="json", exclude_defaults=True)
-        return content_hash(json.dumps(values, sort_keys=True).encode())
+        return content_hash(self._config.compared_settings())
 
     def state(self) -> ClusterState:
         """Return how far this node is with the revision that it has learnt last."""

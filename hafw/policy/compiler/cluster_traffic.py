@@ -223,7 +223,7 @@ def protect_cluster_ports(table: TableWriter, site: GatewayView) -> None:
                 table.rule("input", to_us, own, *refuse, comment="hafw's ports are for gateways")
     cluster = site.cluster
     udp_ports = {cluster.lease.port, cluster.sync.port, cluster.raft.port}
-    if cluster.self_test.enabled:
+    if cluster.runs_self_test:
         udp_ports.add(cluster.self_test.port)
     for name in sorted(site.node.links.keys() & cluster.segment_links):
         address = site.node.links[name].address.ip

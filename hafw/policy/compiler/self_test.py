@@ -8,11 +8,12 @@ conntrack.
 ================== ===========================================================================
 self_test_raw      Drops markers, and admits messages and probes for this node untracked.
 self_test_ticket   Checks the ticket of a probe to be forwarded, and assigns `PROBE_ZONE`.
+self_test_ends     Tells a probe to be forwarded from a host's packet to the same port.
 self_test_forward  Accepts it, and keeps its entry from being replicated or accounted.
 self_test_nat      Gives it the source address that the hosts of its segment would get.
 ================== ===========================================================================
 
-Without `self_test` in cluster.yaml, these functions add nothing.
+Without the self-test, these functions add nothing.
 """
 
 from __future__ import annotations
@@ -52,14 +53,14 @@ from hafw.policy.compiler.expressions import (
 from hafw.policy.compiler.gateway_view import GatewayView, Ip
 from hafw.policy.compiler.nat import source_parts
 from hafw.selftest.contract import TICKET_S
-from hafw.selftest.paths import message_detour, probe_address, probe_paths, skipped_segments
+from hafw.selftest.paths import message_detour, probe_address, probe_paths
 from hafw.selftest.wire import HOP_LIMIT, ROUTED_HOP_LIMIT_MIN, Marker
 
 COUNTERS = {"self_test_forged": "packets that look like probes of the self-test and lack a ticket"}
 TICKETS = "self_test_tickets"
 TICKETS_MAX = 4096
-_RAW, _TICKET, _FORWARD, _NAT = (
-    f"self_test_{suffix}" for suffix in ("raw", "ticket", "forward", "nat")
+_RAW, _TICKET, _ENDS, _FORWARD, _NAT = (
+    f"self_test_{suffix}" for suffix in ("raw", "ticket", "ends", "forward", "nat")
 )
 _PROTOCOLS = {4: "ip", 6: "ip6"}
 _NOTRACK: Expression = {"notrack": None}
@@ -78,15 +79,16 @@ def backup_probes(site: GatewayView) -> list[list[Expression]]:
 
     Their tickets are checked afterwards, like all others.
     """
-    config = site.cluster.self_test
-    probe = payload("udp", "dport", config.probe_port)
-    return [[probe, *ends, _OF_BACKUP] for ends in _between_gateways() if config.enabled]
+    if not site.cluster.runs_self_test:
+        return []
+    probe = payload("udp", "dport", site.cluster.self_test.probe_port)
+    return [[probe, *ends, _OF_BACKUP] for ends in _between_gateways()]
 
 
 def add_probe_raw_rules(table: TableWriter, site: GatewayView) -> None:
     """Add the rules that run before conntrack. Call it before adding the anti-spoofing rules."""
     config = site.cluster.self_test
-    if not config.enabled:
+    if not site.cluster.runs_self_test:
         return
     for name in COUNTERS:
         table.counter(name)
@@ -145,7 +147,7 @@ def _incoming_matches(site: GatewayView) -> Iterator[tuple[list[Expression], Exp
         from_peer = peer(detour.own.version, "in", "segments")
         to_us = payload(_PROTOCOLS[detour.own.version], "daddr", str(detour.own))
         yield [payload("udp", "dport", config.port), from_peer, to_us], None
-    skipped = skipped_segments(site.cluster)
+    skipped = site.cluster.unprobed_segments
     hop_limit = ROUTED_HOP_LIMIT_MIN if config.routed else HOP_LIMIT - 1
     devices = sorted(site.device(segment) for segment in site.segments if segment not in skipped)
     for family, protocol in _PROTOCOLS.items():
@@ -161,14 +163,15 @@ def _incoming_matches(site: GatewayView) -> Iterator[tuple[list[Expression], Exp
 
 def accept_probes(table: TableWriter, site: GatewayView) -> None:
     """Add the filter rules. Call it before adding the rules that drop misdirected packets."""
-    if not site.cluster.self_test.enabled:
+    if not site.cluster.runs_self_test:
         return
     for matches, _ in _incoming_matches(site):
         table.rule("input", *matches, ACCEPT)
+    table.chain(_ENDS)
     table.chain(_FORWARD)
-    probe = payload("udp", "dport", site.cluster.self_test.probe_port)
+    table.rule("forward", payload("udp", "dport", site.cluster.self_test.probe_port), jump(_ENDS))
     for ends in _between_gateways():  # Only packets with a ticket get this far.
-        table.rule("forward", probe, *ends, goto(_FORWARD))
+        table.rule(_ENDS, *ends, goto(_FORWARD))
     # A host's flow fails without its group or its entry, as with br_netfilter. So must a probe.
     table.rule(_FORWARD, iifname("@unforwarded", "!="), ct_mark_is(GROUP_MASK, 0), DROP)
     table.rule(_FORWARD, ct_state("new"), event_set(), mark_set(0, 0), ACCEPT)
@@ -180,7 +183,7 @@ def add_probe_nat_rules(table: TableWriter, site: GatewayView) -> None:
 
     A probe through a BACKUP gets the node's own address, because a VIP must not appear there.
     """
-    if not site.cluster.self_test.enabled:
+    if not site.cluster.runs_self_test:
         return
     sources = _translated_sources(site)
     table.chain(_NAT)

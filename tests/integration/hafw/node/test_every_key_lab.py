@@ -73,7 +73,7 @@ def check_effects(cluster, config):
     wait_for("the ports", lambda: all(f":{at} " in on(holder, "ss -ltn") for at in ports))
     daemons = {
         "acctd": config.accounting,
-        "probed": config.self_test.enabled,
+        "probed": config.runs_self_test,
         "syncd": config.sync.enabled,
     }
     expected = {(node, at) for node in cluster.gateways for at, runs in daemons.items() if runs}

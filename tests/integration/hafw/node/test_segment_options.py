@@ -4,7 +4,7 @@ daemons.
 
 import asyncio
 import socket
-from contextlib import closing
+from contextlib import closing, contextmanager
 from ipaddress import ip_address
 
 import pytest
@@ -12,9 +12,10 @@ import structlog
 from ruamel.yaml import YAML
 
 from cluster.gate.deadlines import GateWriter
-from cluster.gate.source_mac import load_source_mac_program, wanted_source_macs
+from cluster.gate.source_mac import map_entries, program_loader, wanted_source_macs
 from hafw.config.model import ClusterConfig
 from hafw.kernel import bpf
+from hafw.kernel.device_list import read_devices
 from hafw.node.network import group_devices
 from hafw.node.network.segment_options import SegmentOptions
 from hafw.node.network.setup import prepare_node, teardown_node
@@ -74,9 +75,7 @@ def test_each_change_leaves_only_what_is_configured(net):
         assert repair(net, config) == ""
         assert proxied(net) == [sorted([foreign, *addresses]), addresses]
         attached = {name: programs(f"{name}0") for name in ("lan", "wan")}
-        assert {name: len(ids) for name, ids in attached.items() if ids} == dict.fromkeys(
-            segments, 1
-        )
+        assert [len(ids) for ids in attached.values()] == [1, 1]
         assert repair(net, config) == ""
         assert attached == {name: programs(f"{name}0") for name in attached}
     net.ip("gw1", f"link set lan0 address {OTHER}")
@@ -100,22 +99,47 @@ def test_a_refusal_is_reported_and_stops_nothing_else(net):
     assert options.conditions() == []
 
 
-def frame(source, mac=OWN, to=OTHER):
+def frame(source, mac=OWN, to=OTHER, destination=None):
     address = ip_address(source)
+    ends = address.packed + ip_address(destination or source).packed
     head = bytes.fromhex((to + mac).replace(":", ""))
     if address.version == 4:
-        return head + b"\x08\x00\x45" + bytes(11) + address.packed + bytes(30)
-    return head + b"\x86\xdd\x60" + bytes(7) + address.packed + bytes(30)
+        return head + b"\x08\x00\x45" + bytes(11) + ends + bytes(30)
+    return head + b"\x86\xdd\x60" + bytes(7) + ends + bytes(30)
+
+
+@contextmanager
+def wan_program(net, config):
+    """Yield the gate, and the program that gw1 would attach on the WAN."""
+    settings, paths = wanted_source_macs(config, "gw1")["wan0"], net.paths("gw1")
+    with (
+        closing(GateWriter.open(paths)) as gate,
+        program_loader(paths, map_entries(settings.senders, read_devices())) as load,
+        bpf.closing(load("hafw_as_test", constants=settings.constants(OWN))) as fd,
+    ):
+        yield gate, fd
+
+
+@pytest.mark.parametrize(("listed", "mac"), [([], OWN), (["wan"], MAC)])
+def test_another_gateway_gets_the_virtual_mac_only_where_it_is_required(net, listed, mac):
+    with wan_program(net, cluster(send_from_virtual_mac=listed)) as (gate, fd):
+        until = now_ns() + 2 * 10**9
+        gate.store(GROUP, announce_ns=until, accept_ns=until)
+        for vip, peer in (("198.51.100.254", "198.51.100.2"), ("2001:db8:2::fe", "2001:db8:2::2")):
+            sent = bpf.run_program(fd, frame(vip, destination=peer)).frame
+            assert sent == frame(vip, mac, destination=peer)
+
+
+def test_a_segment_with_own_mac_gets_no_program():
+    assert list(wanted_source_macs(cluster(own_mac=["wan"]), "gw1")) == ["lan0"]
 
 
 def test_only_an_open_gate_lets_a_frame_have_its_groups_mac(net):
     order = ["gw1", "gw2"]
     second = {"index": 15, "vrid": 8, "order": order, "vips": {"wan": ["198.51.100.253"]}}
     third = {"index": 1, "vrid": 9, "order": order, "vips": {"wan": ["198.51.100.252"]}}
-    groups = {"second": second | {"send_from_virtual_mac": ["wan"]}, "third": third}
-    config = cluster(
-        {"groups": groups}, send_from_virtual_mac=["wan"], proxy_arp=hosts("198.51.100.50")
-    )
+    groups = {"second": second, "third": third | {"order": ["gw2"]}}
+    config = cluster({"groups": groups}, proxy_arp=hosts("198.51.100.50"))
     senders = {
         "198.51.100.254": (GROUP, MAC),
         "2001:db8:2::fe": (GROUP, MAC),
@@ -125,12 +149,7 @@ def test_only_an_open_gate_lets_a_frame_have_its_groups_mac(net):
         "198.51.100.1": (0, OWN),
         "fe80::9": (0, OWN),  # In a test run every frame has a socket, like the node's own.
     }
-    settings, paths = wanted_source_macs(config, "gw1")["wan0"], net.paths("gw1")
-    with (
-        closing(GateWriter.open(paths)) as gate,
-        bpf.closing(bpf.open_pin(paths.bpf / "gate")) as gate_fd,
-        bpf.closing(load_source_mac_program(settings, OWN, gate_fd)) as fd,
-    ):
+    with wan_program(net, config) as (gate, fd):
         for held in ((), (GROUP,), (15,), (1, GROUP, 15)):
             for source, (group, mac) in senders.items():
                 for index in (1, GROUP, 15):

@@ -172,7 +172,10 @@ def test_what_a_forwarded_packet_meets_does_not_grow_with_the_segments():
         chains = ("raw_prerouting", "from_lan_network", "from_s9_network")
         met.append([accepting, *(len(rules(made, "hafw_policy", chain)) for chain in chains)])
     assert met[0] == met[1]
-    assert sum(met[0]) < 20
+    on_the_way = [*forward[:accepting], *rules(made, "hafw_policy", "raw_prerouting")]
+    of_self_test = [rule for rule in on_the_way if "self_test" in json.dumps(rule)]
+    assert len(of_self_test) == 2
+    assert sum(met[0]) - len(of_self_test) < 20
 
 
 def test_only_sources_with_the_prefix_of_the_peers_are_looked_up_among_them():
@@ -481,7 +484,7 @@ def test_a_large_ruleset_has_no_anonymous_sets():
     forward = [json.dumps(expr) for expr in rules(made, "hafw_policy", "forward")]
     for source, destination in (("10.0.5.1", "10.1.5.9"), ("10.0.5.9", "10.1.5.1")):
         assert len([e for e in forward if f'"{source}"' in e and f'"{destination}"' in e]) == 1
-    assert len([expr for expr in forward if '"dport"' in expr]) == 1
+    assert len([expr for expr in forward if '"dport"' in expr and "self_test" not in expr]) == 1
     elements = [c["add"]["set"].get("elem") for c in made["nftables"] if "set" in c.get("add", {})]
     assert [7, 9] in elements
     assert [f"10.2.{n}.1" for n in range(9)] in elements

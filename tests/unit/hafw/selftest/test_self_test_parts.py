@@ -64,13 +64,26 @@ def ruleset(cluster):
     return json.dumps(compile_policy(load_policy(FOLDER / "policy.yaml", cluster), cluster, "gw1"))
 
 
-def test_without_the_key_nothing_changes(load):
-    assert "self_test" not in load("").model_dump_json()
-    assert "self_test" not in ruleset(load(""))
-    assert ruleset(load("self_test: {enabled: false, skip: [wan]}")) == ruleset(load(""))
-    assert "self_test" in ruleset(load(ENABLED))
-    assert "spare_mac" not in load(ENABLED).model_dump_json()
-    load("lease: {port: 7415}")
+def test_the_self_test_runs_unless_it_is_turned_off_or_impossible(load):
+    assert "self_test" in ruleset(load(""))
+    assert ruleset(load(ENABLED)) == ruleset(load(""))
+    for more in ("self_test: {enabled: false}", "self_test: {skip: [lan, wan]}"):
+        assert "self_test" not in ruleset(load(more))
+    assert not load("lease: {port: 7415}").runs_self_test
+
+
+@pytest.mark.parametrize(
+    ("section", "in_0_11_0"),
+    [
+        ("{}", None),
+        ("{enabled: true}", {"enabled": True}),
+        ("{enabled: false}", None),
+        ("{enabled: false, skip: [wan]}", {"skip": ["wan"]}),
+    ],
+)
+def test_nodes_compare_the_section_as_the_previous_release_does(load, section, in_0_11_0):
+    settings = json.loads(load(f"self_test: {section}").compared_settings())
+    assert settings.get("self_test") == in_0_11_0
 
 
 def test_tickets_are_admitted_only_from_an_ipv4_socket_that_root_has_opened(load):

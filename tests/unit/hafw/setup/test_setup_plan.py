@@ -71,7 +71,7 @@ def test_the_files_of_the_install_page_come_out(tmp_path):
     (tmp_path / "policy.yaml").write_text(policy_text(plan))
     cluster = load_cluster(tmp_path / "cluster.yaml")
     assert list(cluster.nodes) == [*cluster.groups["main"].order, "wit"]
-    assert cluster.self_test.enabled
+    assert cluster.runs_self_test
     gw2 = cluster.nodes["gw2"]
     assert str(gw2.segments["wan"].ipv4) == "198.51.100.12/24"
     assert str(gw2.links["sync1"].address) == "10.99.1.2/24"
