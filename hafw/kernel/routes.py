@@ -1,7 +1,7 @@
 """Read the configured routes, and set the routes of uplinks, in the calling thread's namespace.
 
-Routes of routing daemons are never read. With NETLINK_GET_STRICT_CHK the kernel filters a dump by
-table and protocol (ip_valid_fib_dump_req), so a full Internet table costs nothing in this process.
+With NETLINK_GET_STRICT_CHK the kernel filters a dump by table, protocol and interface
+(ip_valid_fib_dump_req), so a routing daemon's full Internet table costs nothing in this process.
 """
 
 from __future__ import annotations
@@ -116,6 +116,15 @@ def routes_of_protocol(table: int, protocol: int) -> list[KernelRoute]:
     return [route for family in FAMILIES.values() for route in _dump(family, table, protocol, {})]
 
 
+def routes_by_interface(ifindex: int) -> list[KernelRoute]:
+    """Return the routes of all tables and protocols that use an interface. Raises KernelError."""
+    return [
+        route
+        for family in FAMILIES.values()
+        for route in _dump(family, uapi.RT_TABLE_UNSPEC, uapi.RTPROT_UNSPEC, {}, ifindex)
+    ]
+
+
 def uplink_route(family: int, table: int) -> tuple[int, str] | None:
     """Return the interface index and router of an uplink table's route. Raises KernelError."""
     for route in _dump(FAMILIES[family], table, UPLINK_PROTOCOL, {}):
@@ -146,9 +155,12 @@ def set_uplink_route(
     change_routing(kind, flags, body, f"the IPv{family} default route of table {table}")
 
 
-def _dump(family: int, table: int, protocol: int, names: dict[int, str]) -> list[KernelRoute]:
-    """Read the routes of one address family, table and protocol. Raises KernelError."""
+def _dump(
+    family: int, table: int, protocol: int, names: dict[int, str], ifindex: int = 0
+) -> list[KernelRoute]:
+    """Read the routes of one address family, table, protocol and interface. Raises KernelError."""
     query = route_header(family, protocol=protocol) + u32(uapi.RTA_TABLE, table)
+    query += u32(uapi.RTA_OIF, ifindex) if ifindex else b""
     found: list[KernelRoute] = []
     try:
         with open_socket(uapi.NETLINK_ROUTE, timeout_s=1) as sock:
@@ -158,8 +170,8 @@ def _dump(family: int, table: int, protocol: int, names: dict[int, str]) -> list
                 if len(found) >= ROUTES_MAX:
                     break
     except OSError as error:
-        # ENOENT means that the table has never had a route.
-        if error.errno not in (errno.ENOENT, errno.EAFNOSUPPORT):
+        # ENOENT means that the table has never had a route, and ENODEV that the interface is gone.
+        if error.errno not in (errno.ENOENT, errno.ENODEV, errno.EAFNOSUPPORT):
             code = error.errno or errno.EIO
             raise KernelError(code, "a list of the routes", f"table {table}") from None
     return found

@@ -6,6 +6,8 @@ This process starts before the network, and runs until the machine is off, with 
 While the policy's tables are missing, at a boot or after a flush, it keeps the table hafw_boot
 loaded and switches forwarding off. The table is also a defence against network managers that
 switch forwarding on again. It stays if this process ends.
+
+At a boot it also guards the tunnels' networks, before any program can send to them.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NoReturn
 
-from hafw.errors import HafwError, RefusedError
+from hafw.errors import HafwError, KernelError, RefusedError
 from hafw.kernel import netlink, sysctl
 from hafw.kernel.nft.guard import open_ports
 from hafw.kernel.nft.tables import (
@@ -29,6 +31,7 @@ from hafw.kernel.nft.tables import (
     own_tables_exist,
 )
 from hafw.node.forwarding_off import role_by_keys
+from hafw.node.network.tunnel_rules import guard_stored_networks
 from hafw.node.notify import Notifier
 from hafw.paths import NodePaths
 from hafw.policy.loader.stored_access import close_gateway
@@ -83,6 +86,11 @@ def guard(paths: NodePaths, notifier: Notifier, *, is_boot: bool) -> NoReturn:
                 _say("no policy is loaded: nothing is forwarded, and only ssh_from can log in")
 
         reconcile()
+        if is_boot and not paths.torn_down.exists():
+            try:
+                guard_stored_networks(paths)
+            except KernelError as error:
+                _say(f"cannot guard the tunnels' networks until hafwd runs: {error}")
         notifier.ready()
         while True:
             select.select([transactions], [], [])

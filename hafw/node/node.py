@@ -121,6 +121,7 @@ from hafw.node.self_test import SelfTestDaemon
 from hafw.node.service_monitor import ServiceMonitor
 from hafw.node.serving import ServingMonitor
 from hafw.node.switch import LEASED_S_MAX, ConfigSwitch, SwitchServices
+from hafw.node.tunnel_guard import TunnelGuard
 from hafw.node.web import WebDaemon
 from hafw.node.web_requests import WebGuard, WebOperations
 from hafw.node.web_workers import WebWorkers
@@ -236,6 +237,7 @@ class Node:
         add(
             InspectionMonitor(config, paths, faults.source("inspection"), self._peers.channel, log)
         )
+        add(TunnelGuard(self._peers, self._services, lambda: generations.gateway.head, log))
         lock = self._services.tunnel_lock
         tunnels = add(TunnelTakeover(config, name, paths, log, lock, uplinks.states, lines.states))
         forwarding = add(ForwardingSwitch(self._set_forwarding, repairs, log))

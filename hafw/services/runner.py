@@ -41,6 +41,7 @@ from hafw.services.systemd import (
 )
 from hafw.services.unit_state import STABLE_S, RunHistory, UnitState
 from hafw.services.wireguard import Tunnel, remove_tunnel
+from hafw.services.wireguard_setup import TunnelSetup
 
 POLLS_TO_FAIL = 2
 RETRY_S = 10.0
@@ -65,6 +66,7 @@ class ServiceRunner:
         self._paths = paths
         self._loading = asyncio.Lock()
         self._contents: Mapping[str, bytes] = {}
+        self._has_loaded = False
         self.tunnel_lock = asyncio.Lock()
         """Held by whoever reads the peers of a tunnel in order to write them."""
         self._earlier = read_records(paths)
@@ -90,6 +92,7 @@ class ServiceRunner:
         """
         async with self._loading:
             self._contents = contents
+            self._has_loaded = True
             errors = {}
             try:
                 await self._update_units()
@@ -106,6 +109,21 @@ class ServiceRunner:
     def applied(self, path: str) -> bytes | None:
         """Return a service's file as it was loaded last, or None if none has been loaded."""
         return self._contents.get(path)
+
+    def tunnel_setups(self) -> dict[str, TunnelSetup]:
+        """Return what the applied files of each WireGuard service ask for, by interface."""
+        return {
+            service.config.tunnel: service.tunnel_setup
+            for service in self.services.values()
+            if service.tunnel_setup
+        }
+
+    def has_loaded_tunnels(self) -> bool:
+        """Return True if the interfaces have no peers but those of `tunnel_setups`."""
+        if self._loading.locked() or not self._has_loaded:
+            return False
+        tunnels = [service for service in self.services.values() if service.config.tunnel]
+        return all(service.tunnel_setup for service in tunnels)
 
     def works(self, name: str) -> bool:
         """Return True if this gateway has a service of that name, and it has no failure."""
@@ -185,6 +203,8 @@ class ManagedService:
         self._tunnel: Tunnel | None = None
         if self.config.tunnel:
             self._tunnel = Tunnel(self.config, paths, name, record, tunnel_lock)
+        self.tunnel_setup: TunnelSetup | None = None
+        """What the applied files of a WireGuard service ask for, if they are valid."""
         self._lock = asyncio.Lock()
         self._contents: Mapping[str, bytes] | None = None
         self._former_workers: set[int] | None = None
@@ -218,6 +238,9 @@ class ManagedService:
     async def load(self, contents: Mapping[str, bytes], rewritten: Collection[str]) -> str:
         """Reload the service if it has changed, and return the error of its last reload or ""."""
         record = self._record
+        if self._tunnel:
+            with suppress(ServiceError):  # The reload reports it.
+                self.tunnel_setup = await self._tunnel.setup_of(contents)
         digest = service_digest(self.config, contents)
         if copy := translated_file(self._cluster, self._paths.node, self.config, contents):
             digest += hashlib.sha256(copy).hexdigest()  # It also depends on cluster.yaml.

@@ -73,7 +73,7 @@ class Tunnel:
         if self._record.loaded_tunnel or self.why_down():
             return
         with suppress(ServiceError):
-            setup = await self._setup_of(contents)
+            setup = await self.setup_of(contents)
             loaded = setup.loaded(index_of(self._interface))
             # 0.10.0 has undone what hooks had loaded, and has ignored changes of other files.
             for peer in loaded.peers.values():
@@ -88,7 +88,7 @@ class Tunnel:
             return
         with suppress(ServiceError):  # The peers that have their endpoints are still served.
             await self._watch_files(contents)
-            await self._set_endpoints(await self._setup_of(contents), wait_s=0.0)
+            await self._set_endpoints(await self.setup_of(contents), wait_s=0.0)
 
     async def load(
         self,
@@ -108,7 +108,7 @@ class Tunnel:
                 await self._commands.run("the reload", ["/bin/sh", "-c", self._service.reload])
             return
         contents = contents or {}
-        wanted = await self._setup_of(contents)
+        wanted = await self.setup_of(contents)
         if needs_restart or self._needs_restart(wanted):
             # wg-quick reads the disk, which may have an edit that nobody has applied.
             started = await self._installed(contents) or wanted
@@ -131,7 +131,7 @@ class Tunnel:
         self._record.loaded_tunnel = loaded
         save_record(self._paths, self._name, self._record)
 
-    async def _setup_of(self, contents: Mapping[str, bytes]) -> TunnelSetup:
+    async def setup_of(self, contents: Mapping[str, bytes]) -> TunnelSetup:
         """Return the setup of the applied files. Raises ServiceError."""
         if self._parsed is None or self._parsed[0] != contents:
             try:

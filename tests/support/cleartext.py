@@ -11,6 +11,8 @@ from contextlib import ExitStack, contextmanager, suppress
 
 from hafw.kernel.netns import entered
 
+UNGUARD = "ip -4 rule flush protocol 142; ip -6 rule flush protocol 142"
+"""The command that deletes the rules for tunnels' networks, until hafwd restores them."""
 _TABLE = """
 table netdev cleartext {{
   chain wan {{

@@ -11,7 +11,7 @@ from pathlib import Path
 from ruamel.yaml import YAML
 
 from tests.support.booted_lab import booted_lab, from_the_page
-from tests.support.cleartext import cleartext, count_cleartext, route_by_default, sending
+from tests.support.cleartext import UNGUARD, cleartext, count_cleartext, route_by_default, sending
 from tests.support.waiting import wait_for
 from tests.vm.pppoe_site import SLOW, as_yaml, say, wait_logged
 
@@ -42,7 +42,7 @@ RemainAfterExit=yes
 ExecStart=-ping -c1 -W0.1 {PARTNER[0]}
 ExecStart=-ping -c1 -W0.1 {PARTNER[1]}
 """
-"""A program on a booting gateway that sends before hafwd has loaded tunnels.nft."""
+"""A program on a booting gateway that sends before hafwd has started."""
 
 
 def mirrored(swanctl):
@@ -54,7 +54,7 @@ def mirrored(swanctl):
 
 def recipe():
     """Return the files in /etc/hafw, and the services' files, each by path."""
-    files, _ = from_the_page("No cleartext", "strongSwan", more=SLOW | {"quorum": "two-node"})
+    files, _ = from_the_page("strongSwan", more=SLOW | {"quorum": "two-node"})
     cluster = YAML(typ="safe").load(files["/etc/hafw/cluster.yaml"])
     del cluster["nodes"]["wit"]
     files["/etc/hafw/cluster.yaml"] = as_yaml(cluster)
@@ -159,12 +159,12 @@ def a_revision_changes_the_secret_and_the_interface(site):
 
 def the_switch_would_see_cleartext(site):
     def is_seen():
-        site.backup.run("nft flush chain inet hafw_nft_tunnels remote")  # hafwd restores it.
+        site.backup.run(UNGUARD)
         site.backup.tried("ip link set xfrm0 down")
         return all(cleartext()) or time.sleep(SEND_PAUSE_S)
 
     wait_for("cleartext in both IP versions", is_seen, WAIT_S)
-    say("the control: without the routes and the nft file, the switch sees cleartext")
+    say("the control: without the routes and the ip rules, the switch sees cleartext")
 
 
 def tell(site, own_files, service_files):

@@ -38,6 +38,7 @@ from hafw.node.network.bridge_netfilter import restore_sysctls
 from hafw.node.network.own_route import set_detours
 from hafw.node.network.setup import teardown_node
 from hafw.node.network.transit_path import remove_transit
+from hafw.node.network.tunnel_rules import guard_networks
 from hafw.paths import NodePaths
 from hafw.policy.loader.stored_access import close_gateway
 from hafw.policy.loader.uplink_routes import update_uplink_routes
@@ -107,8 +108,10 @@ def installed_config(node: str, file: Path) -> ClusterConfig:
     return parse_cluster(file, current_text(NodePaths(node), file))
 
 
-def _remove_uplink_routes() -> Iterator[str]:
-    """Remove the ip rules and routes of uplinks, and yield a line if there were any."""
+def _remove_routing_rules() -> Iterator[str]:
+    """Remove the ip rules and routes of tunnels and uplinks, and say so if there were any."""
+    if guard_networks([]):
+        yield "removed the rules for tunnels' networks"
     had_detours = set_detours({})
     if update_uplink_routes([]).changed or had_detours:
         yield "removed the routes of uplinks"
@@ -133,7 +136,7 @@ def main(argv: list[str] | None = None) -> int:
     steps: list[Callable[[], Iterator[str]]] = [
         lambda: stop_daemons(NodePaths(options.node)),
         lambda: remove_rules(NodePaths(options.node)),
-        _remove_uplink_routes,
+        _remove_routing_rules,
         lambda: iter(remove_transit()),
         lambda: _remove_lines(installed_config(options.node, options.config), options.node),
         lambda: iter(teardown_node(installed_config(options.node, options.config), options.node)),

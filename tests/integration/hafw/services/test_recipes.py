@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.booted_lab import HAFW_OF_THIS_TREE, booted_lab, from_the_page
-from tests.support.cleartext import cleartext, count_cleartext, sending
+from tests.support.cleartext import UNGUARD, cleartext, count_cleartext, sending
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.integration
@@ -107,7 +107,7 @@ def certificates(folder):
 def site(lab_alone, tmp_path_factory):
     assert PROGRAMS.is_dir(), "the programs are not here: make roles-test"
     more = {"lease": {"heartbeat_ms": 100, "lease_ms": 1000}, "damping": {"losses": 0}}
-    files, typed = from_the_page("No cleartext", "OpenVPN client", "OSPF", more=more)
+    files, typed = from_the_page("OpenVPN client", "OSPF", more=more)
     policy = "/etc/hafw/policy.yaml"
     rule = "- {from: wan, to: lan, source: [10.79.0.2, 'fd00:79::2'], action: accept}\n"
     files[policy] = files[policy].replace("\nrules:\n", f"\nrules:\n{rule}")
@@ -122,8 +122,10 @@ def site(lab_alone, tmp_path_factory):
         server.run("mkdir /run/openvpn-server; systemctl start openvpn-server@head")
         server.wait(TUNNEL_ROUTES)
         count_cleartext(HEAD_OFFICE)
+        made.boot()
+        for gateway in (made.active, made.backup):  # Only the server knows the networks at first.
+            gateway.wait("ip rule | grep 10.78.0.0/24 && ip -6 rule | grep fd00:78::/64", 60)
         with sending(["client"], HEAD_OFFICE, 0.05):
-            made.boot()
             yield made
 
 
@@ -192,9 +194,9 @@ def test_nothing_leaves_unencrypted_while_the_tunnel_is_down(site):
     assert cleartext() == [0, 0]
 
 
-def test_the_control_without_the_nft_file_the_switch_sees_cleartext(site):
+def test_the_control_without_the_ip_rules_the_switch_sees_cleartext(site):
     def is_seen():
-        site.backup.run("nft flush chain inet hafw_nft_tunnels remote")  # hafwd restores it.
+        site.backup.run(UNGUARD)
         return all(cleartext())
 
     with sending([site.backup.name], HEAD_OFFICE, 0.01):

@@ -58,7 +58,7 @@ def test_a_file_without_the_keys_is_as_it_was():
 
 def test_the_examples_of_the_page_fit_together(tmp_path):
     files, _ = from_the_page()
-    for name in ("cluster.yaml", "policy.yaml", "tunnels.nft"):
+    for name in ("cluster.yaml", "policy.yaml"):
         text = files[f"/etc/hafw/{name}"]
         (tmp_path / name).write_text(text.replace("/etc/bird", str(tmp_path)))
     for gateway in ("gw1", "gw2"):
