@@ -1,4 +1,4 @@
-"""Warn of rules that lead to the BACKUP's services on its management port. Pure.
+"""Find rules that lead to the BACKUP's services on its management port. Pure.
 
 cluster.yaml does not have the gateways' addresses on `devices`. The ACTIVE gateway therefore
 forwards to them as to any other host, and the BACKUP takes the sender for a neighbour.
@@ -9,11 +9,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import product
 
+from hafw.policy.lint.gap import Gap
 from hafw.policy.lint.samples import RuleSampler, SamplePacket
 
 
-def exposed_management_ports(sampler: RuleSampler) -> Iterator[str]:
-    """Yield a warning for each rule that gives senders more rights on the BACKUP than here."""
+def exposed_management_ports(sampler: RuleSampler) -> Iterator[Gap]:
+    """Yield a gap for each rule that gives senders more rights on the BACKUP than here."""
     site = sampler.site
     if not (site.other_gateways(4) or site.other_gateways(6)):
         return
@@ -22,10 +23,11 @@ def exposed_management_ports(sampler: RuleSampler) -> Iterator[str]:
     for port, sender in product(ports, senders):
         zone = sampler.zone_of(port)
         for number in _exposing_rules(sampler, sender, port):
-            yield (
+            yield Gap(
+                (f"rules.{number}",),
                 f"rules.{number} also reaches the BACKUP's address on {port}, where its senders "
                 f"get the rights of zone {zone}. Add the gateways' addresses on {port} to its "
-                "except_destination"
+                "except_destination",
             )
 
 

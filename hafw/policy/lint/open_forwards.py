@@ -1,4 +1,4 @@
-"""Warn of port forwards that take more traffic than the rules suggest. Pure.
+"""Find port forwards that take more traffic than the rules suggest. Pure.
 
 Rules see the translated destination, and a port forward accepts what no rule refuses. So neither
 an accept rule nor a rule for the public address or port limits a port forward.
@@ -11,6 +11,7 @@ from itertools import product
 from operator import attrgetter
 
 from hafw.policy.compiler.gateway_view import GatewayView
+from hafw.policy.lint.gap import Gap
 from hafw.policy.lint.samples import (
     Port,
     RuleSampler,
@@ -39,8 +40,8 @@ _USUAL_OWN_PORTS = (("udp", 53), ("tcp", 53), ("udp", 123), _SSH)
 """The ports on which a gateway is assumed to serve if a rule accepts all ports."""
 
 
-def missed_port_forwards(sampler: RuleSampler) -> Iterator[str]:
-    """Yield a warning for each rule that seems to limit a port forward, but does not."""
+def missed_port_forwards(sampler: RuleSampler) -> Iterator[Gap]:
+    """Yield a gap for each rule that seems to limit a port forward, but does not."""
     policy = sampler.site.policy
     if not policy.nat.dnat:
         return
@@ -50,7 +51,8 @@ def missed_port_forwards(sampler: RuleSampler) -> Iterator[str]:
             forward = _Forward(sampler, f"nat.dnat.{index}", dnat, place, target)
             for number, rule in limits:
                 if warning := forward.check(number, rule):
-                    yield warning + forward.split_note(rule)
+                    paths = f"rules.{number}", f"nat.dnat.{index}"
+                    yield Gap(paths, warning + forward.split_note(rule))
 
 
 def _may_be_a_limit(rule: Rule) -> bool:
@@ -320,8 +322,8 @@ class _Forward:
         return f"`{{from: {self._from_zone}, {self._translated_keys()}, action: drop}}`"
 
 
-def diverted_services(sampler: RuleSampler) -> Iterator[str]:
-    """Yield a warning for each hairpin forward that takes a port from the gateway's own service.
+def diverted_services(sampler: RuleSampler) -> Iterator[Gap]:
+    """Yield a gap for each hairpin forward that takes a port from the gateway's own service.
 
     Without `vip`, a port forward translates the VIPs of all segments in `on`.
     """
@@ -336,9 +338,10 @@ def diverted_services(sampler: RuleSampler) -> Iterator[str]:
         public = [vip for vip in site.vips_on(outside) if vip.version in families]
         for place in dnat.on if public else ():
             if place not in outside and (taken := _own_service(sampler, dnat, place)):
-                yield (
+                yield Gap(
+                    (f"nat.dnat.{index}",),
                     f"nat.dnat.{index} also forwards {taken}: to forward only the public "
-                    f"address, add `vip: {yaml_list(public)}`"
+                    f"address, add `vip: {yaml_list(public)}`",
                 )
 
 

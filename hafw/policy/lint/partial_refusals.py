@@ -1,4 +1,4 @@
-"""Warn of rules that keep out less than they seem to: one IP version, or some interfaces. Pure."""
+"""Find rules that keep out less than they seem to: one IP version, or some interfaces. Pure."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from itertools import chain, product
 from typing import Literal
 
 from hafw.policy.compiler.gateway_view import Net
+from hafw.policy.lint.gap import Gap
 from hafw.policy.lint.samples import (
     EVERYTHING,
     UNDECLARED,
@@ -28,8 +29,8 @@ _SIDES: tuple[Side, Side] = ("source", "destination")
 _OTHER_FAMILY = {4: 6, 6: 4}
 
 
-def missed_families(sampler: RuleSampler) -> Iterator[str]:
-    """Yield a warning for each rule that keeps out a dual-stack segment in only one IP version.
+def missed_families(sampler: RuleSampler) -> Iterator[Gap]:
+    """Yield a gap for each rule that keeps out a dual-stack segment in only one IP version.
 
     Only whole networks count. A single host may have no address of the other version.
     """
@@ -44,7 +45,7 @@ def missed_families(sampler: RuleSampler) -> Iterator[str]:
                 side: _missed_segments(sampler, rule, side, family, segments) for side in _SIDES
             }
             if any(missed.values()) and len(service_families(policy, rule)) == 2:
-                yield from _family_warning(sampler, number, family, missed)
+                yield from _family_gap(sampler, number, family, missed)
 
 
 def _excluding_key(rule: Rule, side: Side) -> str:
@@ -83,10 +84,10 @@ def _covers_any(ranges: Sequence[Range], networks: Sequence[Net], family: int) -
     return False
 
 
-def _family_warning(
+def _family_gap(
     sampler: RuleSampler, number: int, family: int, missed: dict[Side, list[str]]
-) -> Iterator[str]:
-    """Yield one warning for a rule if packets from or to its missed segments are accepted."""
+) -> Iterator[Gap]:
+    """Yield one gap for a rule if packets from or to its missed segments are accepted."""
     site = sampler.site
     rule = site.policy.rules[number]
     sampler.spend(10 * len(site.segments))
@@ -112,10 +113,11 @@ def _family_warning(
             f"`{yaml_list(net for net in networks if net.version == family)}` to `{key}`"
         )
     if additions:
-        yield (
+        yield Gap(
+            (f"rules.{number}",),
             f"rules.{number} excludes only the IPv{_OTHER_FAMILY[family]} addresses of "
             f"{', '.join(sorted(names))}, so IPv{family} still passes: "
-            f"add {' and '.join(additions)}"
+            f"add {' and '.join(additions)}",
         )
 
 
@@ -176,8 +178,8 @@ def _is_accepted(
     return False
 
 
-def missed_interfaces(sampler: RuleSampler) -> Iterator[str]:
-    """Yield a warning for each accept rule that reaches undeclared interfaces past a refusal.
+def missed_interfaces(sampler: RuleSampler) -> Iterator[Gap]:
+    """Yield a gap for each accept rule that reaches undeclared interfaces past a refusal.
 
     `any` includes those interfaces only in a rule from `any` to `any`.
     """
@@ -197,12 +199,13 @@ def missed_interfaces(sampler: RuleSampler) -> Iterator[str]:
             for later in [other for other in accepts if other > number]:
                 if _is_accepted(sampler, rule, later, zones, family, hosts):
                     accepts.remove(later)
-                    yield (
+                    yield Gap(
+                        (f"rules.{number}",),
                         f"rules.{number} does not refuse traffic "
                         f"{'from' if way[0] == UNDECLARED else 'to'} interfaces that cluster.yaml "
                         f"does not declare, and rules.{later} accepts it: write "
                         f"`from: {yaml_list(policy.zones)}` in rules.{later}, and declare under "
-                        "`devices` the interfaces that need to pass traffic"
+                        "`devices` the interfaces that need to pass traffic",
                     )
 
 

@@ -13,6 +13,7 @@ from functools import cache, partial
 from itertools import product
 
 from hafw.config.model import ClusterConfig
+from hafw.policy.lint.gap import Gap
 from hafw.policy.schema.addresses import list_of
 from hafw.policy.schema.conditions import TRANSPORTS, Conditions, enabled
 from hafw.policy.schema.fields import merge_ports
@@ -46,6 +47,10 @@ class _RuleSummary:
     ports: str = ""
     """The protocol and ports of a DNAT rule, as text for the warning."""
     services: Services = None
+    passes: bool = False
+    """True for a filter rule that accepts."""
+    restricts: bool = False
+    """True for a filter rule that refuses all or some of its traffic."""
 
     def covers(self, other: _RuleSummary) -> bool:
         """Return True if this rule's conditions match everything that the other rule's match."""
@@ -93,14 +98,21 @@ def _resolve_services(service: Callable[[str], Service], names: Sequence[str]) -
     return {key: merge_ports(ranges) for key, ranges in found.items()}
 
 
-def shadowed_rules(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
-    """Yield a warning for each filter, NAT or mark rule that an earlier one shadows."""
+def shadowed_rules(policy: Policy, cluster: ClusterConfig) -> Iterator[str | Gap]:
+    """Yield a warning for each filter, NAT or mark rule that an earlier one shadows.
+
+    A refusal behind an accept rule is a gap.
+    """
     for summaries in (_rules(policy), _snat_rules(policy, cluster), _marks(policy)):
         for late, first in _shadowed(summaries):
-            yield (
+            text = (
                 f"{late.path} does nothing: {first.path} comes first and matches all of its "
                 "traffic"
             )
+            if late.restricts and first.passes:
+                yield Gap((late.path,), f"{text}; move {late.path} before it")
+            else:
+                yield text
     for late, first in _shadowed(_dnat_rules(policy, cluster)):
         yield f"{late.path} does nothing for {late.ports}: {first.path} comes first"
 
@@ -153,6 +165,8 @@ def _rules(policy: Policy) -> Iterator[_RuleSummary]:
             (accepts, rule.sync, str(rule.limit_per_source), *handling),
             has_more=rule.is_narrowed,
             services=services(rule),
+            passes=accepts,
+            restricts=rule.action in ("drop", "reject") or bool(rule.limit_per_source),
         )
 
 

@@ -28,6 +28,7 @@ ONE, TWO = (
         "  second: {index: 2, vrid: 2, order: [gw2, gw1], vips: {lan: [lan.251], wan: [wan.251]}}",
     )
 )
+SINGLE_VIP = validate(parse_document("c", at(cluster_text(), 4)), ClusterConfig)
 BY_PORT = "marks: [{services: %s, source_ports: 5, mark: 1}]"
 UPLINK = "uplinks: {isp: {segment: wan2, via: wan2.10}}\n"
 
@@ -109,7 +110,7 @@ def test_what_is_refused(text, words):
     assert words in str(caught.value)
 
 
-WEB, HOST = "ports: 80, to: lan.20", "protocol: any, to: lan.21"
+WEB, HOST = "vip: wan.vip, ports: 80, to: lan.20", "vip: wan.vip, protocol: any, to: lan.21"
 
 
 @pytest.mark.parametrize(
@@ -118,7 +119,8 @@ WEB, HOST = "ports: 80, to: lan.20", "protocol: any, to: lan.21"
         (ONE, snat("address: wan.70-wan.77"), "no node answers ARP"),
         (ONE, snat("address: '2001:db8:2::70'"), "no node answers neighbour"),
         (ONE, netmap("wan.70/31"), "no node answers ARP"),
-        (ONE, dnat(f"destination: wan.70, {HOST}"), "no node answers ARP"),
+        (ONE, dnat("destination: wan.70, protocol: any, to: lan.21"), "no node answers ARP"),
+        (ONE, dnat("ports: 80, to: lan.20"), "nat.dnat.0 opens its port on each of"),
         (ONE, snat("address: wan.252-wan.254"), None),
         (ONE, netmap("wan.252/31"), None),
         (ONE, snat("address: routed.1"), None),
@@ -152,7 +154,8 @@ def test_what_is_warned_of(cluster, text, words):
 
 @pytest.mark.parametrize("text", re.findall(r"(?s)```yaml\n(.*?)```", PAGE), ids=len)
 def test_the_recipes_pass_without_a_warning(text):
-    assert policy_warnings(read(text), ONE) == []
+    cluster = SINGLE_VIP if "dnat:" in text else ONE
+    assert policy_warnings(read(text, cluster), cluster) == []
 
 
 def test_a_vip_that_any_translation_uses_resets_no_unknown_connection():
