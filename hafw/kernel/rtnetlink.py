@@ -403,6 +403,15 @@ def neighbour_mac(body: bytes) -> bytes | None:
     return attributes(body[_NDMSG.size :]).get(uapi.NDA_LLADDR)
 
 
+def ethernet_neighbour(body: bytes) -> tuple[bytes, bytes, bool] | None:
+    """Return the packed address, the MAC and the router flag of a resolved unicast neighbour."""
+    family, _, address = parse_neighbour(body) or (0, 0, b"")
+    mac = neighbour_mac(body) or b""
+    if family not in IP_VERSIONS or len(mac) != 6 or mac[0] & 1 or not any(mac):
+        return None
+    return address, mac, bool(body[_NDMSG.size - 2] & uapi.NTF_ROUTER)
+
+
 def neighbour_body(
     index: int, address: bytes, mac: bytes, state: int = uapi.NUD_REACHABLE
 ) -> bytes:

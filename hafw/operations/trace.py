@@ -19,9 +19,11 @@ from hafw.kernel.nft.foreign_chains import foreign_base_chains
 from hafw.kernel.nft.messages import set_contains
 from hafw.kernel.nft.nat_anchor import ANCHOR_TABLE
 from hafw.kernel.nft.tables import open_query_socket
+from hafw.neighbours.hosts import Neighbours
 from hafw.operations import fast_path
 from hafw.operations.flow_query import FlowRow, flow_row, parse_flow
 from hafw.operations.gateways import GatewayTables
+from hafw.operations.hosts import ask_hosts, known_neighbours
 from hafw.operations.steering import why_steered
 from hafw.paths import NodePaths
 from hafw.policy.compiler.declared_block_list import DECLARED_BLOCKED
@@ -35,7 +37,7 @@ from hafw.policy.store.line_sets import saved_lines
 from hafw.policy.testing.network import described_sandbox, gateway_at, route_remote_addresses
 from hafw.policy.trace.follow import PacketTrace, trace_packet
 from hafw.policy.trace.packets import WITH_PORTS, build
-from hafw.policy.trace.reach import looked_up_addresses
+from hafw.policy.trace.reach import looked_up_addresses, names_macs
 from hafw.policy.trace.sandbox import (
     FENCE_DEVICE,
     SELF,
@@ -43,6 +45,7 @@ from hafw.policy.trace.sandbox import (
     Sandbox,
     gateway_sandbox,
     live_elements,
+    named_macs,
 )
 from hafw.status.gather import node_namespace
 from sync.conntrack.selection import ICMP
@@ -63,7 +66,8 @@ def trace_flow(
     """Return the document of `hafwctl trace --json` for a flow's first packet. Raises HafwError.
 
     `way` is the segment or device on which the packet arrives, and `file` a policy to use instead
-    of the one in force. `header` goes to `hafw.policy.trace.packets.build`.
+    of the one in force. `mac` replaces the sender's real MAC. `header` goes to
+    `hafw.policy.trace.packets.build`.
     """
     cluster.group_index(group)
     packet, notes = _with_vip(cluster.config, packet)
@@ -79,14 +83,24 @@ def trace_flow(
         node = direct
     local_node = node if node in cluster.local else cluster.local[0]
     policy = file or _loaded_policy(NodePaths(local_node))
+    loaded = load_policy(policy)
     with node_namespace(local_node, NodePaths(local_node)):
-        lists = live_elements(lambda: looked_up_addresses(load_policy(policy), [packet]))
+        lists = live_elements(lambda: looked_up_addresses(loaded, [packet]))
+        compares_macs = bool(named_macs()) or names_macs(loaded)
+    neighbours = Neighbours()
+    if compares_macs:
+        neighbours.add(cluster.table(node).network())
+        ask_hosts(cluster, neighbours, [packet.src, packet.dst])
 
     def trace_on(gateway: str) -> tuple[Sandbox, str, PacketTrace]:
         """Return a gateway's closed sandbox, the incoming device and the packet's way there."""
         with gateway_sandbox(cluster.config, gateway, cluster.table(gateway).network()) as copy:
             device = _ingress_device(copy, packet, way, group)
-            return copy, device, trace_packet(copy, policy, lists, device, data, mac or SOME_MAC)
+            copy.neighbours |= neighbours.macs
+            sender = mac or copy.mac_of(packet.src)
+            journey = trace_packet(copy, policy, lists, device, data, sender or SOME_MAC)
+            journey.mac = sender if compares_macs and device != SELF else None
+            return copy, device, journey
 
     sandbox, device, journey = trace_on(node)
     # A packet for a gateway, also after NAT, may reach it only through the ACTIVE one.
@@ -98,10 +112,15 @@ def trace_flow(
             sandbox, device, journey = trace_on(node)
     with node_namespace(local_node, NodePaths(local_node)):
         notes += _caveats(cluster, node, packet, steered)
+    if compares_macs and device != SELF and not journey.mac:
+        notes.append(
+            f"the MAC of {ip_address(packet.src)} is not known, so this assumes a host whose MAC "
+            "no rule or list names: give its MAC with --mac"
+        )
     receiver = gateway_at(cluster.config, journey.left.dst, lines)
     if receiver and journey.verdict == "forwarded":
         peer, segment = receiver
-        view = GatewayView(load_policy(policy), cluster.config, peer)
+        view = GatewayView(loaded, cluster.config, peer)
         with described_sandbox(view, sandbox.devices.keys() - {FENCE_DEVICE}, lines) as copy:
             route_remote_addresses(view, segment)
             data = build(journey.left, **header | {"ttl": journey.ttl})
@@ -113,7 +132,9 @@ def trace_flow(
             journey.why = f"on {peer}, to which {node} forwards it: {arrival.why}"
             journey.steps += arrival.steps
     with node_namespace(local_node, NodePaths(local_node)):
-        if journey.verdict in ("forwarded", "sent") and _is_blocked(journey.left.dst):
+        if journey.verdict in ("forwarded", "sent") and _is_blocked(
+            journey.left.dst, neighbours.macs.get(journey.left.dst)
+        ):
             notes.append("the destination is in the list `blocked`, so its replies are dropped")
     if sandbox.left_out:
         notes.append(f"{sandbox.left_out} addresses, routes or routing rules could not be copied")
@@ -256,14 +277,32 @@ def _loaded_policy(paths: NodePaths) -> Path:
     return paths.loaded_pack if paths.loaded_pack.exists() else Path(ruleset.file)
 
 
-def _is_blocked(address: bytes) -> bool:
-    """Return True if the gateway drops all packets from an address. Raises KernelError."""
-    family = 4 if len(address) == 4 else 6
+def _is_blocked(address: bytes, mac: bytes | None) -> bool:
+    """Return True if the gateway drops all packets from an address or its MAC. Raises
+    KernelError.
+    """
+    keys = {"4" if len(address) == 4 else "6": address} | ({"mac": mac} if mac else {})
     with open_query_socket() as sock:
-        if set_contains(sock, POLICY_TABLE, f"{DECLARED_BLOCKED}{family}", address):
-            return True
-        sets = (f"blocked{family}", f"live_blocked{family}")
-        return any(set_contains(sock, "hafw_state", name, address) for name in sets)
+        for suffix, key in keys.items():
+            if set_contains(sock, POLICY_TABLE, DECLARED_BLOCKED + suffix, key):
+                return True
+            sets = (f"blocked{suffix}", f"live_blocked{suffix}")
+            if any(set_contains(sock, "hafw_state", name, key) for name in sets):
+                return True
+    return False
+
+
+def with_address_of(cluster: GatewayTables, packet: Tuple, mac: bytes) -> Tuple:
+    """Return a packet with a known address of a MAC as its source. Raises RefusedError."""
+    for address in known_neighbours(cluster).addresses_of(mac):
+        if len(address) == len(packet.dst) and not ip_address(address).is_link_local:
+            return Tuple(
+                packet.family, packet.proto, address, packet.dst, packet.sport, packet.dport
+            )
+    raise RefusedError(
+        f"no gateway knows an IPv{ip_address(packet.dst).version} address of {mac.hex(':')}: name "
+        f"an address of its segment as the source, and add --mac {mac.hex(':')}"
+    )
 
 
 def _caveats(cluster: GatewayTables, node: str, packet: Tuple, steered: str | None) -> list[str]:
@@ -335,6 +374,7 @@ def _row(
         "why": journey.why,
         "node": node,
         "in": way,
+        "mac": journey.mac and journey.mac.hex(":"),
         "out": journey.way_out,
         **row,
         **_ownership(cluster, node, entry),

@@ -78,7 +78,14 @@ def _read_list(sources: Sources, file: str, declared: AddressList) -> AddressLis
     if not read.addresses.count:
         warnings.append(f"{shown} has no entries: did a download fail?")
     both = union_of([read.addresses, declared]) if declared.count else read.addresses
-    return replace(declared, ipv4=both.ipv4, ipv6=both.ipv6, file=shown, warnings=tuple(warnings))
+    return replace(
+        declared,
+        ipv4=both.ipv4,
+        ipv6=both.ipv6,
+        macs=both.macs,
+        file=shown,
+        warnings=tuple(warnings),
+    )
 
 
 def _read_code(sources: Sources, classifier: Classifier) -> Classifier:

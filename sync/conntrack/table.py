@@ -27,7 +27,13 @@ from sync.conntrack.sockets import Gather, RequestSocket
 _Byte = Annotated[int, msgspec.Meta(ge=0, le=0xFF)]
 _Port = Annotated[int, msgspec.Meta(ge=0, le=0xFFFF)]
 _Word = Annotated[int, msgspec.Meta(ge=0, le=0xFFFFFFFF)]
-_NETWORK = (uapi.RTM_GETLINK, uapi.RTM_GETADDR, uapi.RTM_GETROUTE, uapi.RTM_GETRULE)
+_NETWORK = (
+    uapi.RTM_GETLINK,
+    uapi.RTM_GETADDR,
+    uapi.RTM_GETROUTE,
+    uapi.RTM_GETRULE,
+    uapi.RTM_GETNEIGH,
+)
 _MESSAGES_PER_CHUNK = 200
 
 
@@ -129,7 +135,7 @@ class LocalConntrackTable:
         return codes.count(0)
 
     def network(self) -> Iterator[bytes]:
-        """Yield rtnetlink dumps of the devices, addresses, routes and routing rules.
+        """Yield rtnetlink dumps of the devices, addresses, routes, routing rules and neighbours.
 
         `hafw.policy.trace.sandbox` needs them to reproduce how flows are routed.
         """

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 from itertools import groupby
 from pathlib import Path
 from typing import Any
@@ -16,7 +15,8 @@ from hafw.cli.traffic.filters import comma_list
 from hafw.cli.traffic.gateways import ClusterTables
 from hafw.cli.traffic.rows import format_endpoints, labelled_lines
 from hafw.operations.flow_query import FlowRow
-from hafw.operations.trace import parse_packet, trace_flow
+from hafw.operations.trace import parse_packet, trace_flow, with_address_of
+from hafw.policy.schema.addresses import parse_mac
 from hafw.policy.trace.sandbox import SELF, SOME_MAC
 from hafw.status.layout import paragraph
 
@@ -26,9 +26,22 @@ _EXAMPLE = "hafwctl trace tcp 192.0.2.7 198.51.100.9:443"
 
 def _parse_mac(text: str) -> bytes:
     """Parse a MAC address from the command line. Raises ValueError."""
-    if not re.fullmatch(r"[0-9a-f]{2}([:-][0-9a-f]{2}){5}", text.lower()):
+    if not (mac := parse_mac(text)):
         raise ValueError(f"{text} is not a MAC address, such as {SOME_MAC.hex(':')}")
-    return bytes.fromhex(re.sub("[:-]", "", text))
+    return mac.to_bytes(6)
+
+
+def _without_mac(words: tuple[str, ...]) -> tuple[tuple[str, ...], bytes | None]:
+    """Return the words of a packet with a placeholder for a MAC as its source, and that MAC.
+
+    Raises ValueError.
+    """
+    if len(words) >= 3 and parse_mac(words[-1]):
+        raise ValueError("a MAC cannot be a destination: name the host's address")
+    if len(words) < 3 or not (mac := parse_mac(words[1])):
+        return words, None
+    placeholder = "::" if words[-1].count(":") > 1 else "0.0.0.0"
+    return (words[0], placeholder, *words[2:]), mac.to_bytes(6)
 
 
 @click.command(context_settings={"ignore_unknown_options": True})  # "->" is not an option.
@@ -76,7 +89,12 @@ def _parse_mac(text: str) -> bytes:
     metavar="BYTES",
     help="The packet's length, including the IP header.",
 )
-@click.option("--mac", type=_parse_mac, metavar="MAC", help="The source MAC address.")
+@click.option(
+    "--mac",
+    type=_parse_mac,
+    metavar="MAC",
+    help="The source MAC address.  [default: the real one]",
+)
 @click.option("--all", "every", is_flag=True, help="Show hafw's own rules too, in nft syntax.")
 @scope_options
 @format_option
@@ -89,17 +107,20 @@ def trace(
 
     PACKET is a protocol, a source and a destination, such as `tcp 192.0.2.7 198.51.100.9:443` or
     `ping 2001:db8::7 2001:db8:2::9`. It can also be a quoted line from conntrack, `tcpdump -n` or
-    an nftables log. The packet is sent through an isolated copy of this gateway. The exit code is
-    1 if it is dropped or rejected.
+    an nftables log. The source can be a MAC. The packet is sent through an isolated copy of this
+    gateway. The exit code is 1 if it is dropped or rejected.
     """
     try:
+        words, host = _without_mac(words)
         packet = parse_packet(words, icmp_type, icmp_code)
     except ValueError as error:
         raise click.UsageError(f"{error}; for example: {_EXAMPLE}") from None
     require_root()
     cluster = ClusterTables(find_scope(node, config_file))
+    if host:
+        packet = with_address_of(cluster, packet, host)
     header["flags"] = sum(1 << bit for bit, flag in enumerate(_FLAGS) if flag in flags)
-    row = trace_flow(cluster, packet, way=way, group=group, file=file, mac=mac, **header)
+    row = trace_flow(cluster, packet, way=way, group=group, file=file, mac=mac or host, **header)
     if fmt == "pretty":
         click.echo(_format_trace(row, every=every))
     else:
@@ -134,6 +155,7 @@ def _format_trace(row: FlowRow, *, every: bool) -> str:
             format_endpoints(row, "nat_") != format_endpoints(row)
             and format_endpoints(row, "nat_"),
         ),
+        ("source MAC", row["mac"]),
         ("way out", row["out"] != SELF and row["out"]),
         ("steered", row.get("steered")),
         *((key, row[key]) for key in ("group", "owner", "handoff", "sync", "mark", "helper")),

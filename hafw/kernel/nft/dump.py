@@ -27,6 +27,8 @@ from hafw.kernel.nft.messages import TABLE_ATTRIBUTE, parsing
 from hafw.kernel.nft.tables import all_tables
 
 INET = uapi.NFPROTO_INET
+MAC_HOOK_CHAIN = "while_macs_are_blocked"
+"""The chain that comes and goes with the entries of a live list. `read_tables` leaves it out."""
 # The attributes that create each kind of object.
 _CHAIN = (
     uapi.NFTA_CHAIN_TABLE, uapi.NFTA_CHAIN_NAME, uapi.NFTA_CHAIN_HOOK, uapi.NFTA_CHAIN_POLICY,
@@ -144,7 +146,11 @@ def read_tables(
     tables = [name for name in tables if (family, name) in all_tables()]
     with parsing("nftables"):
         sets = list(_dump(uapi.NFT_MSG_GETSET, tables, family))
-        chains = list(_dump(uapi.NFT_MSG_GETCHAIN, tables, family))
+        chains = [
+            chain
+            for chain in _dump(uapi.NFT_MSG_GETCHAIN, tables, family)
+            if text(chain[uapi.NFTA_CHAIN_NAME]) != MAC_HOOK_CHAIN
+        ]
         wanted = [nft_set for nft_set in sets if text(nft_set[uapi.NFTA_SET_NAME]) not in unlisted]
         wanted = [
             nft_set for nft_set in wanted if changing or not _is_dynamic(_select(nft_set, _SET))

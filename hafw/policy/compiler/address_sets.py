@@ -3,12 +3,16 @@
 Short lists are written inline in their rules. Named and long lists become nftables sets, declared
 once however many rules use them. A live list has a second set for the elements that `hafwctl set`
 adds.
+
+MACs are always in named sets. They are compared only for packets from an Ethernet segment. nft
+would otherwise skip the whole rule for a packet without a MAC, even if the comparison is negated.
 """
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from functools import cached_property
 from itertools import chain, product
 
 from hafw.policy.compiler.expressions import (
@@ -16,17 +20,33 @@ from hafw.policy.compiler.expressions import (
     TableWriter,
     address_in,
     either,
+    family_is,
+    iifname,
     in_network,
     negated,
     payload,
 )
-from hafw.policy.schema.addresses import AddressList, Entry, Range, list_of, set_elements, union_of
+from hafw.policy.schema.addresses import (
+    FAMILIES,
+    MAC,
+    SET_SUFFIXES,
+    AddressList,
+    Entry,
+    Range,
+    list_of,
+    set_elements,
+    union_of,
+)
+from hafw.policy.schema.macs import why_no_mac
 from hafw.policy.schema.model import Policy, conditions
 from hafw.policy.store.line_addresses import host_set
 
 INLINE_ADDRESSES_MAX = 64
 """Maximum number of addresses in a list that is written inline in its rules."""
-_TYPES = {4: "ipv4_addr", 6: "ipv6_addr"}
+ETHERNET_SET = "ethernet"
+"""The set of the interfaces on which a packet's source MAC is compared."""
+ON_ETHERNET = iifname(f"@{ETHERNET_SET}")
+_TYPES = {4: "ipv4_addr", 6: "ipv6_addr", MAC: "ether_addr"}
 
 
 def add_address_set(table: TableWriter, name: str, ranges: tuple[Range, ...], family: int) -> None:
@@ -70,7 +90,63 @@ class AddressSets:
         """Return the IP versions for which a list has addresses or a live set."""
         if not self.is_set(entries):
             return {entry.version for entry in entries if not isinstance(entry, str)}
+        if self.resolved(entries).macs:
+            return {4, 6}
         return {family for family in (4, 6) if self._matches("saddr", entries, family)}
+
+    def sources(
+        self,
+        only: Sequence[Entry] | None,
+        excepted: Sequence[Entry] | None,
+        family: int,
+        *,
+        macs: bool = True,
+    ) -> Iterator[list[Expression]]:
+        """Yield alternative conditions for the senders of `source` and `except_source`.
+
+        No packet meets two of them. Each that is not empty implies the IP version.
+        """
+        cases: list[list[Expression]] = []
+        if (by_address := self.only("saddr", only, family)) is not None:
+            cases.append(by_address)
+        if macs and (by_mac := self._mac_matches(only)):
+            others = self.none_of("saddr", only, family)
+            cases.append([ON_ETHERNET, either(by_mac), family_is(family), *others])
+        exceptions = self.none_of("saddr", excepted, family)
+        unlisted = [negated(match) for match in self._mac_matches(excepted) if macs]
+        for case in cases:
+            if not unlisted:
+                yield [*case, *exceptions]
+            elif ON_ETHERNET in case:
+                yield [ON_ETHERNET, *unlisted, *case[1:], *exceptions]
+            else:
+                by_ip = [*case, *exceptions] or [family_is(family)]
+                yield [ON_ETHERNET, *unlisted, *by_ip]
+                yield [negated(ON_ETHERNET), *by_ip]
+
+    def _mac_matches(self, entries: Sequence[Entry] | None) -> list[Expression]:
+        """Return the alternative matches for the MACs of a list: fixed ones, then live ones."""
+        if not entries or not self.is_set(entries):
+            return []
+        name, found = self._name_and_addresses(entries)
+        stems = [name] if found.macs else []
+        stems += [f"live_{live}_" for live in self._live_with_macs if live in entries]
+        return [payload("ether", "saddr", f"@{stem}{SET_SUFFIXES[MAC]}") for stem in stems]
+
+    @cached_property
+    def _live_with_macs(self) -> list[str]:
+        """The live lists to which `hafwctl set` can add a MAC."""
+        return []
+
+    @cached_property
+    def has_macs(self) -> bool:
+        """True if a condition of the policy compares MACs."""
+        named = (
+            entries
+            for path, entries in conditions(self._policy)
+            if self.is_set(entries) and not why_no_mac(path)
+        )
+        return any(map(self._mac_matches, named))
 
     def only(
         self, field: str, entries: Sequence[Entry] | None, family: int
@@ -116,16 +192,18 @@ class AddressSets:
 
     def declare(self, table: TableWriter) -> None:
         """Add to the table every address set that the policy's rules or nft files refer to."""
-        for live, family in product(self._live, (4, 6)):
-            table.set(f"live_{live}_{family}", _TYPES[family], [], flags=["interval", "timeout"])
+        for live, family in product(self._live, FAMILIES):
+            if family != MAC or live in self._live_with_macs:
+                name = f"live_{live}_{SET_SUFFIXES[family]}"
+                table.set(name, _TYPES[family], [], flags=["interval", "timeout"])
         declared = set()
         for entries in chain(self._for_files, (e for _, e in conditions(self._policy))):
             if not self.is_set(entries):
                 continue
             name, found = self._name_and_addresses(entries)
-            for family in (4, 6) if name not in declared else ():
-                if (ranges := found.of(family)) or entries in self._for_files:
-                    add_address_set(table, f"{name}{family}", ranges, family)
+            for family in FAMILIES if name not in declared else ():
+                if (ranges := found.of(family)) or (family != MAC and entries in self._for_files):
+                    add_address_set(table, f"{name}{SET_SUFFIXES[family]}", ranges, family)
             declared.add(name)
 
     def _name_and_addresses(self, entries: Sequence[Entry]) -> tuple[str, AddressList]:
@@ -133,9 +211,9 @@ class AddressSets:
         if id(entries) not in self._known:
             names = sorted({entry for entry in entries if isinstance(entry, str)})
             plain = [entry for entry in entries if not isinstance(entry, str)]
-            lists = [self._policy.addresses[name] for name in names]
+            lists = [self._policy.listed(name) for name in names]
             found = union_of([*lists, list_of(plain)] if plain else lists)
-            if len(names) == 1 and not plain:
+            if len(names) == 1 and not plain and names[0] in self._policy.addresses:
                 name = f"list_{names[0]}_"
             else:
                 text = " ".join([*names, *sorted(map(str, plain))])

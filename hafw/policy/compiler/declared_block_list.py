@@ -12,15 +12,25 @@ from collections.abc import Iterator
 from hafw.config.model import ClusterConfig
 from hafw.human import first_few
 from hafw.policy.compiler.address_sets import add_address_set
-from hafw.policy.compiler.expressions import DROP, TableWriter, count, payload
+from hafw.policy.compiler.expressions import DROP, TableWriter, count, jump, payload
 from hafw.policy.compiler.gateway_view import GatewayView, Net
 from hafw.policy.compiler.segment_networks import segment_networks
-from hafw.policy.schema.addresses import BLOCK_LIST_NAMES, AddressList, Range, list_of, union_of
+from hafw.policy.compiler.state_table import add_blocked_mac_chain
+from hafw.policy.schema.addresses import (
+    BLOCK_LIST_NAMES,
+    MAC,
+    SET_SUFFIXES,
+    AddressList,
+    Range,
+    list_of,
+    union_of,
+)
 from hafw.policy.schema.model import Policy
+from hafw.policy.store.blocked_hosts import MAC_CHAIN
 from hafw.policy.store.kernel_sets import unblockable_addresses
 
 DECLARED_BLOCKED = "declared_blocked"
-"""The name of the two sets, without their IP version."""
+"""The name of the sets, without their family."""
 
 
 def add_declared_block_rules(table: TableWriter, site: GatewayView) -> None:
@@ -37,6 +47,11 @@ def add_declared_block_rules(table: TableWriter, site: GatewayView) -> None:
             add_address_set(table, name, ranges, family)
             listed = payload(protocol, "saddr", f"@{name}")
             table.prepend("raw_prerouting", listed, count("blocked"), DROP)
+    if blocked.macs:
+        name = DECLARED_BLOCKED + SET_SUFFIXES[MAC]
+        add_address_set(table, name, blocked.macs, MAC)
+        add_blocked_mac_chain(table, name)
+        table.prepend("raw_prerouting", jump(MAC_CHAIN))
 
 
 def block_list_warnings(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:

@@ -20,6 +20,7 @@ Otherwise the first load would cut every ssh session whose start conntrack had n
 
 from __future__ import annotations
 
+from hafw.policy.compiler.address_sets import ETHERNET_SET
 from hafw.policy.compiler.cluster_rules import (
     add_cluster_rules,
     add_early_forward_rules,
@@ -105,6 +106,8 @@ def add_filter_rules(table: TableWriter, site: GatewayView, *, merged: bool = Tr
         table.fixed_set(f"gateways{family}", address_type, gateways)
     add_peer_sets(table, site)
     site.lists.declare(table)
+    if site.lists.has_macs:
+        table.fixed_set(ETHERNET_SET, "ifname", site.ethernet_interfaces)
     add_zone_sets(table, site)
     table.base_chain("forward", "forward", 0, policy="drop")
     table.base_chain("input", "input", 0, policy="drop")
@@ -192,9 +195,11 @@ def _add_builtin_rules(table: TableWriter, site: GatewayView) -> None:
     table.rule("input", payload("icmpv6", "type", one_of(_ICMPV6_ERRORS)), ACCEPT)
     table.rule("input", meta("l4proto", "igmp"), ACCEPT)
     for family in (4, 6):
-        if sources := site.lists.match("saddr", site.policy.ssh_from, family):
-            not_vip = payload("ip" if family == 4 else "ip6", "daddr", f"@vips{family}", "!=")
-            ssh = payload("tcp", "dport", 22)
-            table.rule("input", sources, not_vip, ssh, ACCEPT, comment="ssh_from")
-            table.rule("forward", sources, to_gateway(family), ssh, ACCEPT, comment="ssh_from")
+        not_vip = payload("ip" if family == 4 else "ip6", "daddr", f"@vips{family}", "!=")
+        ssh = payload("tcp", "dport", 22)
+        for sources in site.lists.sources(site.policy.ssh_from, None, family):
+            table.rule("input", *sources, not_vip, ssh, ACCEPT, comment="ssh_from")
+            table.rule("forward", *sources, to_gateway(family), ssh, ACCEPT, comment="ssh_from")
+        if site.policy.macs_in(site.policy.ssh_from):  # The ACTIVE gateway has seen the MAC.
+            table.rule(ROUTED, not_vip, ssh, ACCEPT, comment="ssh_from")
     protect_cluster_ports(table, site)

@@ -18,6 +18,7 @@ from hafw.policy.compiler.expressions import Expression
 from hafw.policy.compiler.rule_names import RuleNumbers
 from hafw.policy.compiler.segment_networks import segment_networks, shared_interfaces
 from hafw.policy.schema.addresses import AddressList, list_of
+from hafw.policy.schema.macs import ethernet_segments
 from hafw.policy.schema.model import Policy, Service
 from hafw.policy.schema.nat import Pool
 from hafw.policy.schema.places import bare_segments
@@ -112,6 +113,14 @@ class GatewayView:
         return [
             interface.name for interface in self.group_interfaces if interface.segment == segment
         ]
+
+    @property
+    def ethernet_interfaces(self) -> list[str]:
+        """The interfaces on which the packets of this node's Ethernet segments arrive."""
+        found = set()
+        for segment in self.node.segments.keys() & ethernet_segments(self.cluster):
+            found |= {self.device(segment), *self.virtual_devices(segment)}
+        return sorted(found)
 
     def ingress_devices(self, places: Iterable[str]) -> list[str]:
         """Return the interfaces on which packets from these places arrive to be forwarded for a

@@ -17,33 +17,33 @@ Matches = tuple[int | None, list[Expression]]
 """The IP version that the conditions of one nft rule imply (None for both), and the conditions."""
 
 
-def rule_matches(site: GatewayView, rule: Conditions) -> Iterator[Matches]:
+def rule_matches(site: GatewayView, rule: Conditions, *, macs: bool = True) -> Iterator[Matches]:
     """Yield the address and service conditions of each nft rule that a policy rule needs.
 
-    No packet matches more than one of them.
+    No packet matches more than one of them. Without `macs`, those of live lists are ignored.
     """
     names = rule.all_services
     key = tuple(names or ()), tuple(rule.source_ports or ())
     if (services := site.compiled_services.get(key)) is None:
         services = list(service_matches(site, names, rule.source_ports))
         site.compiled_services[key] = services
-    for family, addresses in _address_matches(site, rule):
+    for family, addresses in _address_matches(site, rule, macs=macs):
         for service_family, service in services:
             if family is None or service_family is None or family == service_family:
                 yield family or service_family, [*addresses, *service]
 
 
-def _address_matches(site: GatewayView, rule: Conditions) -> Iterator[Matches]:
+def _address_matches(site: GatewayView, rule: Conditions, *, macs: bool) -> Iterator[Matches]:
     """Yield the source and destination conditions of a rule, once per possible IP version."""
     if not (rule.source or rule.destination or rule.except_source or rule.except_destination):
         yield None, []
         return
     for family in (4, 6):
-        sources = site.lists.only("saddr", rule.source, family)
         destinations = site.lists.only("daddr", rule.destination, family)
-        if sources is not None and destinations is not None:
-            sources += site.lists.none_of("saddr", rule.except_source, family)
-            destinations += site.lists.none_of("daddr", rule.except_destination, family)
+        if destinations is None:
+            continue
+        destinations += site.lists.none_of("daddr", rule.except_destination, family)
+        for sources in site.lists.sources(rule.source, rule.except_source, family, macs=macs):
             yield family, [*sources, *destinations] or [family_is(family)]
 
 

@@ -214,16 +214,14 @@ def _add_dnat_rules(
     """Add the nat_prerouting rules for one DNAT or redirect rule."""
     for part in destination_parts(site, rule):
         family = part.target.address.version
-        sources = _source_matches(site, rule, family)
-        if sources is None:
-            continue
+        senders = site.lists.sources(rule.source, rule.except_source, family)
         arguments: dict[str, object] = {
             "family": _protocol(family),
             "addr": str(part.target.address),
         }
         if part.target.port is not None:
             arguments["port"] = part.target.port
-        for protocol in rule.protocol:
+        for sources, protocol in product(senders, rule.protocol):
             matches = [
                 iifname(one_of(site.ingress_devices(part.segments))),
                 *sources,
@@ -235,14 +233,6 @@ def _add_dnat_rules(
             if isinstance(rule, Dnat) and (hint := hint_jump(site, rule)):
                 table.rule("nat_prerouting", *matches, hint, comment=comment)
             table.rule("nat_prerouting", *matches, count(), {"dnat": arguments}, comment=comment)
-
-
-def _source_matches(
-    site: GatewayView, rule: Dnat | Redirect, family: int
-) -> list[Expression] | None:
-    """Return a DNAT rule's source conditions, or None if no source of the family can match."""
-    only = site.lists.only("saddr", rule.source, family)
-    return None if only is None else only + site.lists.none_of("saddr", rule.except_source, family)
 
 
 def _service_match(
@@ -584,13 +574,11 @@ def _accept_translated(
         target = part.target
         family = target.address.version
         to_self = target.address in site.all_vips(family)
-        sources = _source_matches(site, dnat, family)
-        if sources is None:
-            continue
+        senders = site.lists.sources(dnat.source, dnat.except_source, family)
         ports = dnat.ports if target.port is None else [(target.port, target.port)]
         # nf_nat_core.c, nf_nat_setup_info: a flow with unchanged address and port lacks `dnat`.
         unchanged = target.address in part.vips and ports == dnat.ports
-        for protocol in dnat.protocol:
+        for sources, protocol in product(senders, dnat.protocol):
             table.rule(
                 "input" if to_self else "forward",
                 iifname(one_of(site.ingress_devices(part.segments))),

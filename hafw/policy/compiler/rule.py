@@ -18,6 +18,7 @@ that are named after the rule's content, so that a load keeps it (`hafw.policy.l
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from itertools import product
 
 from hafw.policy.compiler.expressions import (
@@ -45,7 +46,7 @@ from hafw.policy.compiler.expressions import (
 from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.handoff_hints import accept_verdict
 from hafw.policy.compiler.helpers import assign_helper
-from hafw.policy.compiler.matches import TRANSPORTS, rule_matches, service_matches
+from hafw.policy.compiler.matches import TRANSPORTS, Matches, rule_matches, service_matches
 from hafw.policy.compiler.zones import ROUTED, rule_placements, to_gateway
 from hafw.policy.schema.conditions import enabled
 from hafw.policy.schema.fields import Rate
@@ -69,7 +70,7 @@ def write_rule(table: TableWriter, site: GatewayView, number: int, rule: Rule) -
     marked = [ct_mark_is(site.names.mark_mask, rule.mark)] if rule.mark else []
     conditions = list(rule_matches(site, rule))
     for chain, way, only in rule_placements(site, rule):
-        for family, matches in conditions:
+        for family, matches in _behind_active(site, rule) if chain == ROUTED else conditions:
             if only is not None and family not in (None, only):
                 continue
             if shared is not None:
@@ -79,6 +80,17 @@ def write_rule(table: TableWriter, site: GatewayView, number: int, rule: Rule) -
             if rule.action == "reject" and chain == "input":
                 _no_reject_to_vips(table, chain, family or only, expressions, rule, comment)
             _add_verdict(table, site, chain, expressions, rule, comment)
+
+
+def _behind_active(site: GatewayView, rule: Rule) -> Iterator[Matches]:
+    """Yield a rule's conditions for packets that the ACTIVE gateway has forwarded to this one.
+
+    They have lost their senders' MACs, but the ACTIVE gateway has already applied the same rules.
+    """
+    if rule.action == "accept" and site.policy.macs_in(rule.source):
+        rule = rule.model_copy(update={"source": None})
+    if rule.action == "accept" or not site.policy.macs_in(rule.except_source):
+        yield from rule_matches(site, rule, macs=False)
 
 
 def _json_conditions(rule: Rule) -> list[Expression]:

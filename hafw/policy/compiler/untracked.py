@@ -48,7 +48,7 @@ def add_notrack_rules(table: TableWriter, site: GatewayView) -> None:
         table.rule(chain, verdict)
     for number, item in items:
         comment = f"notrack.{number}" + (f": {item.comment}" if item.comment else "")
-        for family, request in rule_matches(site, item):
+        for family, request in rule_matches(site, item, macs=False):
             for ingress, egress, matches, untrack, accept in (
                 (item.from_, item.to, request, {"notrack": None}, ACCEPT),
                 (

@@ -95,6 +95,8 @@ def parse_feed(content: bytes, local: AddressList) -> FetchResult:
         raise RefusedError(f"it {error.problems[0].message}") from None
     if bad := read.problems + read.doubts:
         raise RefusedError(f"line {min(bad).number} is not one address, network or range")
+    if read.addresses.macs:
+        raise RefusedError("it has a MAC address, which a list with a url cannot take")
     if not read.addresses.count:
         raise RefusedError("it has no entries")
     if local.count and (wide := too_wide(read.addresses)):

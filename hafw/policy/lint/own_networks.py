@@ -210,5 +210,5 @@ def _blocking_ends(rule: Rule) -> Iterator[tuple[str, list[str], list[Entry], li
 
 def _resolved(policy: Policy, entries: list[Entry]) -> AddressList:
     """Return all addresses of a rule's list, including those of the named lists in it."""
-    named = [policy.addresses[entry] for entry in entries if isinstance(entry, str)]
+    named = [policy.listed(entry) for entry in entries if isinstance(entry, str)]
     return union_of([*named, list_of(entry for entry in entries if not isinstance(entry, str))])

@@ -1,7 +1,8 @@
 """Find sample packets that rules match, and the rule that decides about each. Pure.
 
 A check that warns only when it has a packet which passes stays silent if another rule closes the
-gap. Live lists count with their fixed entries only, and nft files are not evaluated.
+gap. Live lists count with their fixed entries only, and nft files are not evaluated. A sample
+comes from a host whose MAC the policy does not name.
 """
 
 from __future__ import annotations
@@ -176,12 +177,14 @@ class RuleSampler:
         return self._addresses[id(entries)].of(family)
 
     def possible(self, entries: Entries) -> Entries:
-        """Return a condition, or None if it has a live list, which may get any address."""
+        """Return a condition, or None if a live list or a MAC lets it match any address."""
+        if self.site.policy.macs_in(entries):
+            return None
         return entries if self._live_lists.isdisjoint(entries or ()) else None
 
     def _join_lists(self, names: frozenset[str]) -> AddressList:
         """Return the addresses of some named lists."""
-        return union_of(self.site.policy.addresses[name] for name in names)
+        return union_of(self.site.policy.listed(name) for name in names)
 
     def addresses(
         self,

@@ -1,7 +1,8 @@
 """Named address lists of policy.yaml, written inline or in a file of their own. Pure.
 
 A list can have hundreds of thousands of entries, so it is kept as ranges of integers rather than
-as network objects. It becomes one nft set. `hafw.policy.schema.list_files` reads the files.
+as network objects. It becomes one nft set for each family. MAC addresses are
+a third family beside IPv4 and IPv6. `hafw.policy.schema.list_files` reads the files.
 """
 
 from __future__ import annotations
@@ -35,12 +36,22 @@ BLOCK_LIST_NAMES = ("blocked", "blocked4", "blocked6")
 """The names of the built-in block list. A list that is declared with one of them joins it."""
 PROBLEMS_MAX = 20
 """Maximum number of problems reported for one list, which may not be a list file at all."""
+MAC = 48
+"""The family of MAC addresses, which stands beside the IP versions 4 and 6."""
+FAMILIES = (4, 6, MAC)
+SET_SUFFIXES = {4: "4", 6: "6", MAC: "mac"}
+"""How the name of an nftables set ends, by its family."""
 
+_MAC = re.compile(
+    r"(?i)[0-9a-f]{1,2}([:-])[0-9a-f]{1,2}(?:\1[0-9a-f]{1,2}){4}"
+    r"|[0-9a-f]{4}([.-])[0-9a-f]{4}\2[0-9a-f]{4}|[0-9a-f]{6}-[0-9a-f]{6}"
+)
 _COMMENT = re.compile("[#;].*")
 _NAME = re.compile(NAME_PATTERN)
 Range = tuple[int, int]
 Entry = IPv4Network | IPv6Network | str
-"""An entry of `source` or `destination`: a network, or the name of a list."""
+"""An entry of `source` or `destination`: a network, or the name of a list. A MAC is the name of
+a list that has only this MAC (`hafw.policy.schema.model.Policy.listed`)."""
 _FAMILY = {4: socket.AF_INET, 6: socket.AF_INET6}
 _BITS = {4: 32, 6: 128}
 
@@ -54,10 +65,11 @@ class DelegatedHost(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class AddressList:
-    """A set of IPv4 and IPv6 addresses, stored as sorted ranges that do not overlap."""
+    """A set of IPv4, IPv6 and MAC addresses, stored as sorted ranges that do not overlap."""
 
     ipv4: tuple[Range, ...] = ()
     ipv6: tuple[Range, ...] = ()
+    macs: tuple[Range, ...] = field(default=(), kw_only=True)
     live: bool = False
     """True if the list gets entries at run time, from `hafwctl set` or from its `source`."""
     file: str = field(default="", compare=False)
@@ -72,15 +84,17 @@ class AddressList:
     @property
     def count(self) -> int:
         """The number of ranges in the list."""
-        return len(self.ipv4) + len(self.ipv6)
+        return len(self.ipv4) + len(self.ipv6) + len(self.macs)
 
     def without(self, other: AddressList) -> AddressList:
         """Return the addresses that are not in the other list."""
-        ipv4, ipv6 = (tuple(_subtract(self.of(f), other.of(f))) for f in (4, 6))
-        return AddressList(ipv4, ipv6)
+        ipv4, ipv6, macs = (tuple(_subtract(self.of(f), other.of(f))) for f in FAMILIES)
+        return AddressList(ipv4, ipv6, macs=macs)
 
     def of(self, family: int) -> tuple[Range, ...]:
-        """Return the ranges of one IP version."""
+        """Return the ranges of one family."""
+        if family == MAC:
+            return self.macs
         return self.ipv4 if family == 4 else self.ipv6
 
     def __contains__(self, address: IPv4Address | IPv6Address) -> bool:
@@ -93,7 +107,7 @@ class AddressList:
         """Return the list as address, network and range strings in policy.yaml syntax."""
         return [
             str(element) if isinstance(element, str) else _text(element)
-            for family in (4, 6)
+            for family in FAMILIES
             for element in set_elements(self.of(family), family)
         ]
 
@@ -134,6 +148,35 @@ def parse_range(text: str) -> tuple[int, Range]:
     return network.version, (int(network.network_address), int(network.broadcast_address))
 
 
+def parse_mac(text: str) -> int | None:
+    """Parse a host's MAC address in one of its usual spellings; return None for other text.
+
+    Raises ValueError for a MAC that no host sends from.
+    """
+    if not _MAC.fullmatch(text):
+        return None
+    groups = re.split("[:.-]", text)
+    mac = int("".join(group.zfill(12 // len(groups)) for group in groups), 16)
+    if not mac or mac >> 40 & 1:
+        raise ValueError("is not the MAC of a host: it is zero, or its first byte is odd")
+    return mac
+
+
+def mac_text(mac: int) -> str:
+    """Format a MAC address as hafw writes it: in lower case and with colons."""
+    return mac.to_bytes(6).hex(":")
+
+
+def parse_member(text: str) -> tuple[int, Range]:
+    """Parse a member of a list, which may be a MAC, like `parse_range`. Raises ValueError."""
+    try:
+        return parse_range(text)
+    except ValueError:
+        if mac := parse_mac(text):
+            return MAC, (mac, mac)
+        raise
+
+
 def _merged(ranges: list[Range]) -> tuple[Range, ...]:
     """Sort ranges and join those that overlap or touch.
 
@@ -151,8 +194,8 @@ def _merged(ranges: list[Range]) -> tuple[Range, ...]:
 
 
 def from_ranges(ranges: dict[int, list[Range]]) -> AddressList:
-    """Build an address list from ranges by IP version, which may overlap and be in any order."""
-    return AddressList(_merged(ranges[4]), _merged(ranges[6]))
+    """Build an address list from ranges by family, which may overlap and be in any order."""
+    return AddressList(_merged(ranges[4]), _merged(ranges[6]), macs=_merged(ranges.get(MAC, [])))
 
 
 def _subtract(ranges: tuple[Range, ...], holes: tuple[Range, ...]) -> Iterator[Range]:
@@ -176,8 +219,7 @@ def union_of(lists: Iterable[AddressList]) -> AddressList:
     found = list(lists)
     if len(found) == 1:
         return found[0]
-    ipv4, ipv6 = (_merged([r for addresses in found for r in addresses.of(f)]) for f in (4, 6))
-    return AddressList(ipv4, ipv6)
+    return from_ranges({f: [r for addresses in found for r in addresses.of(f)] for f in FAMILIES})
 
 
 def list_of(networks: Iterable[IPv4Network | IPv6Network]) -> AddressList:
@@ -194,6 +236,8 @@ def set_elements(ranges: tuple[Range, ...], family: int) -> list[Any]:
     """Convert ranges to libnftables JSON set elements. Cached, since every gateway's ruleset needs
     them.
     """
+    if family == MAC:
+        return [mac_text(mac) for first, last in ranges for mac in range(first, last + 1)]
     return [_element(first, last, family) for first, last in ranges]
 
 
@@ -302,12 +346,12 @@ def _parse_entries(entries: list[Any], path: str | None) -> tuple[AddressList, l
 
     An error is reported at `path` and the entry's position, or without `path` at the list itself.
     """
-    ranges: dict[int, list[Range]] = {4: [], 6: []}
+    ranges: dict[int, list[Range]] = {4: [], 6: [], MAC: []}
     problems = []
     hosts = []
     for place, entry in enumerate(entries):
         try:
-            family, ends = parse_range(entry if isinstance(entry, str) else "")
+            family, ends = parse_member(entry if isinstance(entry, str) else "")
             ranges[family].append(ends)
         except ValueError as error:
             if name := host_name(entry):
@@ -340,8 +384,8 @@ NamedAddresses = Annotated[
                     "title": "AddressFile",
                     "description": "A list whose entries come from a file, from `hafwctl set`, "
                     "from a URL or from DNS ([address lists](address-lists.md)). A file has one "
-                    "address, network or range (192.0.2.10-192.0.2.19) per line. Further columns "
-                    "are ignored, and `#` and `;` begin a comment.",
+                    "address, network, range (192.0.2.10-192.0.2.19) or MAC per line. Further "
+                    "columns are ignored, and `#` and `;` begin a comment.",
                     "type": "object",
                     "properties": {
                         "file": {
@@ -410,9 +454,11 @@ def _parse_entry(value: Any) -> Entry | list[Entry]:
 
 @lru_cache(maxsize=4096)
 def _entry(text: str) -> Entry | list[Entry]:
-    """Parse text as a list name, a network, or a range (returned as networks)."""
+    """Parse text as a list name, a MAC, a network, or a range (returned as networks)."""
     if _NAME.match(text) and text not in RESERVED_LIST_NAMES:
         return text  # Whether the list exists is checked later, with the whole policy.
+    if mac := parse_mac(text):
+        return mac_text(mac)
     if host_name(text):
         raise ValueError(
             "must be an IPv4 or IPv6 address or network; put a host name into a list under "

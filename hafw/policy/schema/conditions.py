@@ -152,11 +152,14 @@ class Conditions(Model):
     """Conditions on addresses and services. A packet must meet all that are given."""
 
     source: Only = Field(
-        None, description="Source addresses, networks, ranges and list names, IPv4 or IPv6."
+        None,
+        description="Source addresses, networks, ranges and list names, IPv4 or IPv6, and "
+        "[MAC addresses](../operating/policy.md#name-a-host-by-its-mac).",
     )
-    except_source: Only = optional_field("Addresses to exclude.")
+    except_source: Only = optional_field("Addresses and MACs to exclude.")
     destination: Only = Field(
-        None, description="Destination addresses, written as for `source` and matched after DNAT."
+        None,
+        description="Destination addresses, networks, ranges and list names, matched after DNAT.",
     )
     except_destination: Only = optional_field("Addresses to exclude.")
     services: OnlyServices = Field(None, description=SERVICES_DESCRIPTION)

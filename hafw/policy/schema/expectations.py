@@ -27,8 +27,10 @@ class PolicyTest(Model):
         description="Zones the packets are addressed to; by default all, and `self`. `self` is "
         "the gateways' addresses and the VIPs, even if a port forward then takes the packet.",
     )
-    source: Only = Field(None, description="Source addresses, networks, ranges and list names.")
-    except_source: Only = Field(None, description="Addresses to exclude.")
+    source: Only = Field(
+        None, description="Source addresses, networks, ranges, MACs and list names."
+    )
+    except_source: Only = Field(None, description="Addresses and MACs to exclude.")
     destination: Only = Field(None, description="Destination addresses, before DNAT.")
     except_destination: Only = Field(None, description="Addresses to exclude.")
     services: OnlyServices = Field(

@@ -1,8 +1,8 @@
 """Parse address lists as block list feeds publish them and spreadsheets save them. Pure.
 
-This serves the list files of policy.yaml and `hafwctl set --from`. A line has one address, network
-or range in its first column; further columns and comments are ignored. No address is lost
-silently: a line is reported if its rest may be a second address, a mask or a prefix length.
+This serves the list files of policy.yaml and `hafwctl set --from`. A line has one address,
+network, range or MAC in its first column; further columns and comments are ignored. No address is
+lost silently: a line is reported if its rest may be a second address, a mask or a prefix length.
 """
 
 from __future__ import annotations
@@ -15,7 +15,15 @@ from typing import NamedTuple
 
 import msgspec
 
-from hafw.policy.schema.addresses import PROBLEMS_MAX, AddressList, Range, from_ranges, parse_range
+from hafw.policy.schema.addresses import (
+    MAC,
+    PROBLEMS_MAX,
+    AddressList,
+    Range,
+    from_ranges,
+    parse_member,
+    parse_range,
+)
 
 SHOWN_LENGTH_MAX = 80
 """Maximum number of characters of a bad line that a message quotes."""
@@ -29,7 +37,8 @@ _SECOND_ADDRESS = re.compile(rf"""(?<![\w.])(?:{_ADDRESS})|^[\s,|"']*+[/\u2013-]
 _AFTER_SEMICOLON = re.compile(rf""";[\s,|"']*+(?:{_ADDRESS}|/\d)""")
 _HEADER = re.compile(
     r"""(?i)sep=.$|["']?(?:(?:src|source|dst)[ _]?)?"""
-    r"""(?:ip(?:v[46])?(?:[ _-]?ad+ress?e?)?|address|cidr|net(?:work|block)?|prefix|start|host)"""
+    r"""(?:ip(?:v[46])?(?:[ _-]?ad+ress?e?)?|address|cidr|net(?:work|block)?|prefix"""
+    r"""|start|host|mac(?:[ _-]?address)?)"""
     r"""["']?(?:$| *[\t,;|]|\s+End\b)"""
 )
 _DSHIELD = re.compile(r"([\d.]+)\t([\d.]+)\t(\d{1,2})(?:\t|$)")
@@ -81,19 +90,19 @@ def read_entries(lines: Iterable[str], *, may_have_header: bool = False) -> List
     """Parse lines of a list file, or entries from the command line, into addresses and bad
     lines.
     """
-    ranges: dict[int, list[Range]] = {4: [], 6: []}
+    ranges: dict[int, list[Range]] = {4: [], 6: [], MAC: []}
     read = ListFile()
     for number, line in enumerate(lines, 1):
         is_plain = _PLAIN.fullmatch(line)
         content = line if is_plain else _without_comment(line)
         if not content:
             continue
-        if may_have_header and not (ranges[4] or ranges[6]) and _is_header(content):
+        if may_have_header and not any(ranges.values()) and _is_header(content):
             continue
         try:
             entry = content if is_plain else _entry_of(content)
             if entry is not None:
-                family, ends = parse_range(entry)
+                family, ends = parse_member(entry)
                 ranges[family].append(ends)
         except ValueError as error:
             read.problems.append(BadLine(number, _shown(content), str(error)))
@@ -142,7 +151,7 @@ def _entry_of(line: str) -> str | None:
         return line
     rest = line[first.end() :].partition(";")[0]
     if rest:
-        parse_range(first[1])  # An invalid first column is the more useful error.
+        parse_member(first[1])  # An invalid first column is the more useful error.
         if _SECOND_ADDRESS.search(rest):
             raise ValueError(f"has a second address, a mask or a length; {_ONE_A_LINE}")
         if first[1] in ("0.0.0.0", "127.0.0.1", "::", "::1") and re.match(r"\s+[a-zA-Z]", rest):

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated, Literal, Self
 
 from pydantic import AfterValidator, Field, model_validator
@@ -21,8 +22,10 @@ from hafw.errors import Violation
 from hafw.policy.schema.addresses import (
     RESERVED_LIST_NAMES,
     AddressEntry,
+    AddressList,
     NamedAddresses,
     flattened,
+    parse_mac,
 )
 from hafw.policy.schema.conditions import (
     Comment,
@@ -52,6 +55,7 @@ from hafw.policy.schema.fields import (
 from hafw.policy.schema.helpers import HELPER_PROTOCOLS as HELPER_PROTOCOLS
 from hafw.policy.schema.helpers import HelperName
 from hafw.policy.schema.list_sources import SOURCES_MAX, ListSource
+from hafw.policy.schema.macs import mac_place_problems, misplaced_macs
 from hafw.policy.schema.marks import (
     Mark,
     Uplinks,
@@ -82,6 +86,8 @@ RELATIONS = (
     "`except_from` and `except_to` must leave at least one zone. A policy that uses them must "
     "have every segment and device in a zone.",
     "The source, destination and services of a rule must have an address family in common.",
+    "A MAC address can be only a source, and not in `notrack`. Its entry must be for packets from "
+    "an Ethernet segment.",
     "NAT rules cannot translate the packets that a gateway sends itself.",
     "`sync` requires a rule that accepts forwarded packets. `limit_per_source` requires a rule "
     "with `action: accept`.",
@@ -149,6 +155,7 @@ def site_problems(policy: Policy, cluster: ClusterConfig) -> list[Violation]:
         *_segment_problems(policy, cluster),
         *_unzoned_problems(policy, cluster),
         *delegated_host_problems(policy.addresses, cluster),
+        *mac_place_problems(policy, cluster),
         *nat_site_problems(policy, cluster),
         *marks_site_problems(policy, cluster),
     ]
@@ -178,9 +185,17 @@ def _list_problems(policy: Policy) -> Iterator[Violation]:
     for name in policy.list_sources.keys() & {"blocked", "blocked4", "blocked6"}:
         yield Violation(f"addresses.{name}", "is the name of a built-in list; choose another")
     for path, entries in conditions(policy, disabled_too=True):
-        for entry in entries:
-            if isinstance(entry, str) and entry not in policy.addresses:
-                yield _unknown_list(path, entry, policy)
+        yield from _entry_problems(policy, path, entries)
+
+
+def _entry_problems(policy: Policy, path: str, entries: Sequence[Entry]) -> Iterator[Violation]:
+    """Yield errors for the undeclared lists and the misplaced MACs of an address condition."""
+    names = [entry for entry in entries if isinstance(entry, str)]
+    for name in names:
+        if name not in policy.addresses and not policy.listed(name).macs:
+            yield _unknown_list(path, name, policy)
+    if names:
+        yield from misplaced_macs(policy, path, names)
 
 
 def _unknown_list(path: str, name: str, policy: Policy) -> Violation:
@@ -245,9 +260,7 @@ def _test_problems(policy: Policy) -> Iterator[Violation]:
                 if name not in known:
                     yield unknown_name(f"{path}.{key}", kind, name, known)
         for key in ("source", "destination", "except_source", "except_destination"):
-            for entry in getattr(test, key) or ():
-                if isinstance(entry, str) and entry not in policy.addresses:
-                    yield _unknown_list(f"{path}.{key}", entry, policy)
+            yield from _entry_problems(policy, f"{path}.{key}", getattr(test, key) or ())
 
 
 def _snat_and_mark_problems(policy: Policy) -> Iterator[Violation]:
@@ -709,8 +722,8 @@ class Policy(Model):
     )
     addresses: dict[Name, NamedAddresses] = Field(
         default={},
-        description="Named lists of addresses, networks, ranges and host names, which you can use "
-        "in place of addresses. An empty list matches nothing.",
+        description="Named lists of addresses, networks, ranges, MACs and host names, which you "
+        "can use in place of addresses. An empty list matches nothing.",
         exclude_if=operator.not_,
     )
     rules: list[Rule] = Field(
@@ -792,6 +805,23 @@ class Policy(Model):
         return self.services.get(name) or Service.model_validate(
             {protocol: ports} if ports else BUILT_IN[name]
         )
+
+    def listed(self, name: str) -> AddressList:
+        """Return a declared list, or the list of the one MAC that `name` spells.
+
+        The result is empty for any other name.
+        """
+        if name in self.addresses:
+            return self.addresses[name]
+        with suppress(ValueError):
+            if mac := parse_mac(name):
+                return AddressList(macs=((mac, mac),))
+        return AddressList()
+
+    def macs_in(self, entries: Iterable[Entry] | None) -> set[int]:
+        """Return the MACs that an address condition names, directly or in a list."""
+        names = (entry for entry in entries or () if isinstance(entry, str))
+        return {mac for name in names for mac, _ in self.listed(name).macs}
 
     @property
     def sections(self) -> list[tuple[str, Sequence[Conditions | Dnat | Redirect | Netmap]]]:

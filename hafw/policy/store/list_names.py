@@ -15,7 +15,7 @@ Sets = dict[int, str]
 def sets_by_list(set_names: Sequence[str]) -> dict[str, Sets]:
     """Group nftables set names by live list and IP version, and add blocked4 and blocked6."""
     declared = set(set_names).difference(BLOCKED.values(), BLOCKED_COPIES)
-    names = {name[len("live_") : -len("_4")] for name in declared}
+    names = {name[len("live_") : -len("_4")] for name in declared if name[-1] in "46"}
     built_in = {f"blocked{family}": {family: name} for family, name in BLOCKED.items()}
     return built_in | {name: {f: f"live_{name}_{f}" for f in (4, 6)} for name in sorted(names)}
 

@@ -11,6 +11,7 @@ import errno
 import socket  # noqa: TID251 - a shell
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
+from itertools import chain
 from typing import NamedTuple
 
 from hafw.config.document import Document, locate
@@ -24,6 +25,7 @@ from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.names import FORMER_TABLES, KEPT_TABLES, REPLACED_TABLES
 from hafw.policy.loader.dry_run import DryRun
 from hafw.policy.loader.large_sets import restore_large_sets, strip_large_sets
+from hafw.policy.schema.addresses import mac_text
 from hafw.policy.schema.expectations import PolicyTest
 from hafw.policy.schema.fields import IP_PROTOCOLS
 from hafw.policy.schema.model import Policy
@@ -34,11 +36,12 @@ from hafw.policy.testing.network import (
     ways_in,
 )
 from hafw.policy.testing.ranges import FAMILIES, address_of, common, contains
-from hafw.policy.testing.samples import Alternatives, Sample, Sampler
+from hafw.policy.testing.samples import Alternatives, Sample, Sampler, sender_macs
 from hafw.policy.testing.traffic import GATEWAYS, SiteTraffic
 from hafw.policy.trace.changed import Arrival, PacketTester
 from hafw.policy.trace.follow import PacketTrace, PacketTracer
 from hafw.policy.trace.packets import WITH_PORTS, build
+from hafw.policy.trace.sandbox import SOME_MAC
 
 SAMPLES_MAX = 250_000
 
@@ -132,13 +135,15 @@ class _TestRun:
 
     def _plan(self) -> list[list[Alternatives]]:
         """Return the samples of each test. Raises FailedTestsError for none or too many."""
-        sampler = Sampler(self._site)
+        macs = sender_macs(self._policy)[1:]
+        sites = [self._site, *(SiteTraffic(self._policy, self._cluster, mac) for mac in macs)]
+        samplers = list(map(Sampler, sites))
         planned = []
         problems = []
         count = 0
         for number, test in enumerate(self._policy.tests):
             cases: dict[Alternatives, None] = {}
-            for alternatives in sampler.samples(number):
+            for alternatives in chain.from_iterable(each.samples(number) for each in samplers):
                 count += 0 if alternatives in cases else len(alternatives)
                 cases[alternatives] = None
                 if count > SAMPLES_MAX:
@@ -146,6 +151,7 @@ class _TestRun:
                     problem = self._problem(number, message, "name zones, addresses or ports")
                     raise FailedTestsError(self._document.file, [problem])
             named = [*(test.source or ()), *(test.destination or ())]
+            named = [entry for entry in named if not self._policy.macs_in([entry])]
             if empty := [entry for entry in named if not self._site.addresses([entry])]:
                 hint = "tests do not see live entries, so name addresses instead"
                 problems.append(self._problem(number, f"{empty[0]} has no samples", hint))
@@ -200,10 +206,11 @@ class _TestRun:
         by_way_out = defaultdict(list)
         for sample in samples:
             if place := self._way_out(gateway, sample):
-                by_way_out[place].append(sample)
+                by_way_out[place, sample.mac].append(sample)
         with described_sandbox(gateway, self._other_devices) as sandbox:
             tester = PacketTester(sandbox, self._ruleset(gateway.name, merged=True))
-            for place, batch in by_way_out.items():
+            for (place, mac), batch in by_way_out.items():
+                sandbox.other_mac = _frame_mac(mac)
                 route_remote_addresses(gateway, place)
                 unsent = []
                 for sample in batch:
@@ -378,6 +385,7 @@ class _TestRun:
             for number, outcome in failures.items():
                 sample = outcome.sample
                 route_remote_addresses(gateway, self._remote_place(gateway, outcome))
+                sandbox.other_mac = _frame_mac(sample.mac)
                 way, sent, ttl = outcome.arrival
                 trace = tracer.trace(way, build(sent, ttl=ttl))
                 fate = f"is {trace.verdict}: {trace.why}"
@@ -446,6 +454,11 @@ def _tested(tester: PacketTester, unsent: list[_Outcome]) -> Iterator[_Outcome]:
         )
 
 
+def _frame_mac(mac: int) -> bytes:
+    """Return the source MAC of the frames for `Sample.mac`."""
+    return mac.to_bytes(6) if mac else SOME_MAC
+
+
 def _endpoint(protocol: int, value: int, port: int) -> str:
     """Return an address, with the port if the protocol has ports."""
     address = address_of(value)
@@ -459,6 +472,8 @@ def _describe(sample: Sample, places: str) -> str:
     names = {number: name for name, number in IP_PROTOCOLS.items()}
     names |= {IPPROTO_ICMP: f"icmp type {port}", IPPROTO_ICMPV6: f"icmpv6 type {port}"}
     source = _endpoint(protocol, sample.source, sample.source_port)
+    if sample.mac:
+        source += f" at {mac_text(sample.mac)}"
     destination = _endpoint(protocol, sample.destination, port)
     name = names.get(protocol, f"protocol {protocol}")
     return f"{name} {source} to {destination} ({places})"

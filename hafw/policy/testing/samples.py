@@ -3,7 +3,7 @@
 The addresses and ports that the policy mentions cut each field into pieces. A value from each
 piece gets a bit mask of the entries that match it. Of all combinations of values, one is kept for
 each set of entries that match together. This keeps the samples few, and includes the combination
-that no entry mentions.
+that no entry mentions. This is repeated for each kind of MAC that the policy tells apart.
 """
 
 from __future__ import annotations
@@ -14,8 +14,10 @@ from itertools import pairwise, product
 from typing import NamedTuple
 
 from hafw.flow import AF_INET, AF_INET6, IPPROTO_ICMP, IPPROTO_ICMPV6, Tuple
+from hafw.policy.schema.addresses import BLOCK_LIST_NAMES
 from hafw.policy.schema.conditions import TRANSPORTS
 from hafw.policy.schema.expectations import PolicyTest
+from hafw.policy.schema.model import Policy, conditions
 from hafw.policy.testing.ranges import (
     EVERYTHING,
     FAMILIES,
@@ -62,6 +64,8 @@ class Sample(NamedTuple):
     destination: int
     service: int
     source_port: int
+    mac: int = 0
+    """The sender's MAC, or 0 for one that the policy does not name."""
 
     @property
     def packet(self) -> Tuple:
@@ -90,12 +94,25 @@ class _End(NamedTuple):
     addresses: Ranges
 
 
+def sender_macs(policy: Policy) -> list[int]:
+    """Return 0, and one of each kind of MAC that the conditions of a policy tell apart."""
+    named = [entries for _, entries in conditions(policy)]
+    named += [[name] for name in BLOCK_LIST_NAMES]
+    for test in policy.tests:
+        named += filter(None, (test.source, test.except_source))
+    kinds: dict[int, list[int]] = {}
+    for number, entries in enumerate(named):
+        for mac in policy.macs_in(entries):
+            kinds.setdefault(mac, []).append(number)
+    return [0, *sorted({tuple(numbers): mac for mac, numbers in kinds.items()}.values())]
+
+
 class Sampler:
-    """The source of the samples for the tests of one policy."""
+    """The source of the samples for the tests of one policy, from senders with one MAC."""
 
     def __init__(self, site: SiteTraffic) -> None:
         self._site = site
-        self._tests = [(test, site.traffic_of(test)) for test in site.policy.tests]
+        self._tests = [(test, self._traffic_of(test)) for test in site.policy.tests]
         self._families = {place: site.families(place) for place in site.networks}
         self._families[GATEWAYS] = EVERYTHING
         protocols = [of_ports(name) for name in TRANSPORTS]
@@ -111,13 +128,42 @@ class Sampler:
             "refused": union([ordinary, common(mentioned, _ICMP_MESSAGES)]),
         }
 
+    def _traffic_of(self, test: PolicyTest) -> Traffic:
+        """Return the traffic of a test.
+
+        A named MAC takes part in the tests that name it, and in those about a whole segment. A
+        blocked one takes part only in the former.
+        """
+        site = self._site
+        traffic = site.traffic_of(test)
+        if not site.mac:
+            return traffic
+        segments = [site.hosts[place] for place in site.ethernet]
+        whole = [common(hosts, family) for hosts, family in product(segments, FAMILIES.values())]
+        if not site.names_mac(test.source):
+            if site.names_mac(BLOCK_LIST_NAMES):
+                whole = []
+            elif test.source:
+                named = site.addresses(test.source)
+                whole = [hosts for hosts in whole if not without(hosts, named)]
+        return traffic._replace(sources=common(traffic.sources, union(whole)))
+
+    def _is_narrower(self, number: int, than: int) -> bool:
+        """Return True if a test is narrower than another. A MAC is narrower than any addresses."""
+        (test, traffic), (other, its_traffic) = self._tests[number], self._tests[than]
+        if self._site.names_mac(test.source) and not self._site.names_mac(other.source):
+            any_sender = its_traffic._replace(sources=EVERYTHING, from_places=frozenset())
+            return _is_within(traffic, any_sender)
+        if self._site.names_mac(other.source) and not self._site.names_mac(test.source):
+            return False
+        return _is_within(traffic, its_traffic) and not _is_within(its_traffic, traffic)
+
     def samples(self, number: int) -> Iterator[Alternatives]:
         """Yield the samples of a test, except those that a narrower test is about."""
         test, traffic = self._tests[number]
         exceptions = []
-        for other, its_traffic in self._tests:
-            is_within = other.expect != test.expect and _is_within(its_traffic, traffic)
-            if is_within and not _is_within(traffic, its_traffic):
+        for other_number, (other, its_traffic) in enumerate(self._tests):
+            if other.expect != test.expect and self._is_narrower(other_number, than=number):
                 exceptions.append(its_traffic)
         pairs = list(product(self._senders(test, traffic), self._receivers(test, traffic)))
         # The hosts of one place do not need a gateway to reach each other.
@@ -143,6 +189,12 @@ class Sampler:
     def _senders(self, test: PolicyTest, traffic: Traffic) -> list[_End]:
         """Return the senders of a test. A refusal must hold for remote sources from any place."""
         site = self._site
+        if site.mac:
+            places = site.ethernet & (traffic.from_places or site.ethernet)
+            if not traffic.from_places and site.names_mac(test.source):
+                places = places - site.outside or places
+            hosts = without(traffic.sources, site.blocked)
+            return self._ends(places, hosts, (), frozenset()) if places else []
         named = common(traffic.sources, site.usable) if test.source else ()
         if test.expect == "refused":
             everywhere = frozenset(site.networks)
@@ -271,7 +323,7 @@ class Sampler:
                 targets = [(-1, gateways)]
             for index, source, service, port in _combine(domain, part, targets, may_translate):
                 yield [
-                    Sample(way_in, way_out, source, destination, service, port)
+                    Sample(way_in, way_out, source, destination, service, port, self._site.mac)
                     for destination, (way_in, way_out) in product(targets[index][1], ways)
                 ]
 

@@ -15,6 +15,7 @@ from hafw.policy.compiler.segment_networks import segment_networks
 from hafw.policy.schema.addresses import BLOCK_LIST_NAMES, AddressList, Entry, list_of
 from hafw.policy.schema.conditions import TRANSPORTS, Conditions, enabled
 from hafw.policy.schema.expectations import PolicyTest
+from hafw.policy.schema.macs import ethernet_segments
 from hafw.policy.schema.model import Policy
 from hafw.policy.schema.nat import Dnat, Netmap, Redirect
 from hafw.policy.schema.places import bare_segments
@@ -90,10 +91,14 @@ class SiteTraffic:
     `hosts` are the addresses in each place's networks, and `remote` those of no place. `outside`
     are the places that lead to remote addresses. `gateways` maps each VIP and each address of a
     gateway to its group or node, and its segment.
+
+    The senders have the MAC `mac`, which may go with any address of an Ethernet segment. 0 stands
+    for a MAC that the policy does not name.
     """
 
-    def __init__(self, policy: Policy, cluster: ClusterConfig) -> None:
+    def __init__(self, policy: Policy, cluster: ClusterConfig, mac: int = 0) -> None:
         self.policy = policy
+        self.mac = mac
         self.cluster = cluster
         lines = example_lines(cluster)
         self._lists = {name: _listed(entries, lines) for name, entries in policy.addresses.items()}
@@ -119,6 +124,7 @@ class SiteTraffic:
         reserved += self._add_lines(lines)
         self.usable = without(_UNICAST, of_values([*reserved, *self.gateways]))
         self.hosts = {place: common(own, self.usable) for place, own in self.networks.items()}
+        self.ethernet = frozenset(ethernet_segments(cluster)).intersection(self.hosts)
         prefix = of_networks([lines.prefix] if lines.prefix else [])
         self.remote = without(self.usable, union([*self.networks.values(), prefix]))
         self.outside = self._uplinks() | self._nat_exits() | frozenset(cluster.devices)
@@ -207,11 +213,19 @@ class SiteTraffic:
         networks = [entry for entry in entries if not isinstance(entry, str)]
         return union([*lists, of_networks(networks)])
 
+    def names_mac(self, entries: Sequence[Entry] | None) -> bool:
+        """Return True if a condition names the senders' MAC."""
+        return bool(self.mac) and self.mac in self.policy.macs_in(entries)
+
     def _matched(self, item: object, key: str) -> Ranges:
         """Return the addresses that an entry's `source` or `destination` matches."""
         entries = getattr(item, key, None)
         found = self.addresses(entries) if entries else EVERYTHING
         excepted = getattr(item, f"except_{key}", None)
+        if self.names_mac(entries):
+            found = EVERYTHING
+        if self.names_mac(excepted):
+            return ()
         return without(found, self.addresses(excepted)) if excepted else found
 
     def _service(self, name: str) -> Ranges:

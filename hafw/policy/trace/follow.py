@@ -53,7 +53,8 @@ class PacketTrace:
     """The result of tracing one packet: the rules that it matched, its verdict and the reason.
 
     `verdict` is forwarded, delivered, sent, dropped, rejected or taken. `left` is the packet's
-    tuple as last seen, `ttl` its TTL there, and `entry` its conntrack entry.
+    tuple as last seen, `ttl` its TTL there, and `entry` its conntrack entry. `mac` is the
+    sender's, if it is known and may matter.
     """
 
     left: Tuple
@@ -64,6 +65,7 @@ class PacketTrace:
     mark: int = 0
     steps: list[TraceStep] = field(default_factory=list)
     ttl: int = TTL
+    mac: bytes | None = None
 
     @property
     def passes(self) -> bool:

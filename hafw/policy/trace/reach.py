@@ -37,6 +37,16 @@ def looked_up_addresses(policy: Policy, packets: Iterable[Tuple]) -> set[bytes] 
     return found
 
 
+def names_macs(policy: Policy) -> bool:
+    """Return True if a policy names a MAC, or has nft syntax that may name one."""
+    code = policy.nft_text.code + str([rule.nft for rule in policy.rules if rule.nft])
+    if re.search(r"\bether\b|@ll\b", code):
+        return True
+    if any(listed.macs for listed in policy.addresses.values()):
+        return True
+    return any(policy.macs_in(entries) for _, entries in conditions(policy))
+
+
 def _has_live_destination(policy: Policy) -> bool:
     """Return True if a condition on the destination names a live list."""
     return any(

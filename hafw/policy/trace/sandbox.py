@@ -73,6 +73,7 @@ LAST = 2**31 - 2
 SELF = "self"
 """The pseudo-interface for packets that the gateway sends itself."""
 SOME_MAC = bytes.fromhex("02005e005301")
+"""The MAC of a sender whose own is not known."""
 FAMILY = 0
 """The key under which `Sandbox.drain` puts a message's address family among its attributes."""
 WAIT_S_MAX = 10.0
@@ -90,6 +91,7 @@ _LINK = uapi.RTM_NEWLINK
 _ADDRESS = uapi.RTM_NEWADDR
 _ROUTE = uapi.RTM_NEWROUTE
 _RULE = uapi.RTM_NEWRULE
+_NEIGHBOUR = uapi.RTM_NEWNEIGH
 _CREATE_APPEND = uapi.NLM_F_CREATE | uapi.NLM_F_APPEND
 _DEVICE_SETTINGS = {
     "rp_filter": uapi.IPV4_DEVCONF_RP_FILTER,
@@ -114,7 +116,9 @@ def gateway_sandbox(
     `network` is the rtnetlink dump from `sync.conntrack.table.LocalConntrackTable`. Raises
     KernelError.
     """
-    dumped: dict[int, list[bytes]] = {_LINK: [], _ADDRESS: [], _ROUTE: [], _RULE: []}
+    dumped: dict[int, list[bytes]] = {
+        kind: [] for kind in (_LINK, _ADDRESS, _ROUTE, _RULE, _NEIGHBOUR)
+    }
     for kind, body in (message for chunk in network for message in messages(chunk)):
         if kind in dumped and (kind == _LINK or body[0] in (AF_INET, AF_INET6)):
             dumped[kind].append(body)
@@ -127,7 +131,7 @@ class Sandbox:
     packets.
 
     `own` maps the gateway's addresses to their interfaces. `left_out` counts the addresses, routes
-    and routing rules that could not be copied.
+    and routing rules that could not be copied. `neighbours` has the known MAC of each address.
     """
 
     def __init__(
@@ -155,6 +159,10 @@ class Sandbox:
         self._macs: dict[str, bytes] = {}
         self._members: dict[int, socket.socket] = {}
         self._routed: dict[bytes, str | None] = {}
+        self.other_mac = SOME_MAC
+        self._routers: dict[bytes, bytes] = {}
+        known = filter(None, map(rtnetlink.ethernet_neighbour, said.get(_NEIGHBOUR, ())))
+        self.neighbours = {address: mac for address, mac, _ in known}
         sysctl.apply(sysctl.GATEWAY)
         sysctl.apply(sysctl.device_sysctls((*sysctl.VIRTUAL, *sysctl.WITH_IPV6), "default"))
         sysctl.write("net/netfilter/nf_conntrack_checksum", "0")
@@ -282,7 +290,8 @@ class Sandbox:
         """Load a prepared ruleset into the sandbox, with its uplink routes and the live list
         elements that it has sets for.
         """
-        send_ruleset(batch + fill_line_sets(batch, self._lines, self.cluster, self.node))
+        lines = fill_line_sets(batch, self._lines, self.cluster, self.node)
+        send_ruleset(batch + lines)
         for elements in lists:
             try:
                 send_batch(elements)
@@ -299,6 +308,15 @@ class Sandbox:
         update_uplink_routes(ways, down)
 
     # -- packets
+
+    def last_hop(self, source: bytes) -> bytes:
+        """Return the address of the neighbour from which a source's packets probably arrive."""
+        self.route_to(source)
+        return self._routers.get(source) or source
+
+    def mac_of(self, source: bytes) -> bytes | None:
+        """Return the MAC with which a source's packets arrive, if the gateway knows it."""
+        return self.neighbours.get(self.last_hop(source)) if self.neighbours else None
 
     def route_to(self, address: bytes) -> str | None:
         """Return the interface through which an address is routed, or None if there is no
@@ -325,7 +343,9 @@ class Sandbox:
             with suppress(OSError):
                 look_up = partial(lookup_route, self._netlink, address, u32(uapi.RTA_MARK, table))
                 if (length := look_up(flags=uapi.RTM_F_FIB_MATCH).prefix_length) > best[1]:
-                    best = self.names.get(look_up().ifindex), length
+                    route = look_up()
+                    best = self.names.get(route.ifindex), length
+                    self._routers[address] = route.next_hops()[0][1]
         return best
 
     def carrier(self, device: str) -> str:
@@ -384,9 +404,11 @@ class Sandbox:
             return None
         return self._steering.group_of(segment, ip_address(of.src), ip_address(of.dst))
 
-    def send(self, way: str, of: Tuple, packet: bytes, mac: bytes = SOME_MAC) -> int:
+    def send(self, way: str, of: Tuple, packet: bytes, mac: bytes | None = None) -> int:
         """Inject a packet on interface `way`, or send it from the gateway itself; return 0 or an
         errno.
+
+        Without `mac`, it has the MAC of its source or of the router to it, or else `other_mac`.
         """
         try:
             if way == SELF:
@@ -398,7 +420,7 @@ class Sandbox:
                 kind = 0x0800 if of.family == AF_INET else 0x86DD
                 if _is_multicast(of):
                     self._join(way, of)
-                self._send_frame(way, mac, kind, packet)
+                self._send_frame(way, mac or self.mac_of(of.src) or self.other_mac, kind, packet)
         except OSError as error:
             return error.errno or errno.EIO
         return 0
@@ -468,7 +490,9 @@ def live_elements(needed: Callable[[], Collection[bytes] | None] = lambda: None)
         if f"{table} {name}".startswith(("hafw_policy live_", "hafw_state ")):
             rest = read_elements(table, name, family)
             first = list(islice(rest, COPIED_ELEMENTS_MAX + 1))
-            if len(first) > COPIED_ELEMENTS_MAX and (addresses := needed()) is not None:
+            is_of_macs = int.from_bytes(fields[uapi.NFTA_SET_KEY_LEN]) == len(SOME_MAC)
+            is_long = len(first) > COPIED_ELEMENTS_MAX and not is_of_macs
+            if is_long and (addresses := needed()) is not None:
                 members = _members_among(fields, addresses)
             else:
                 members = _members([*first, *rest])
@@ -480,6 +504,22 @@ def live_elements(needed: Callable[[], Collection[bytes] | None] = lambda: None)
             flags = uapi.NLM_F_CREATE
             found.append(b"".join(nft_request(add, body, flags, family) for body in bodies))
     return list(filter(None, found))
+
+
+def named_macs() -> list[bytes]:
+    """Return one of each kind of MAC that the sets tell apart. Raises KernelError.
+
+    They are read in the calling thread's network namespace.
+    """
+    sets_of: dict[bytes, list[str]] = {}
+    for _, content in dump_nftables(uapi.NFT_MSG_GETSET, uapi.NFPROTO_INET):
+        fields = attributes(content)
+        if int.from_bytes(fields[uapi.NFTA_SET_KEY_LEN]) == len(SOME_MAC):
+            name = text(fields[uapi.NFTA_SET_NAME])
+            for element in read_elements(text(fields[uapi.NFTA_SET_TABLE]), name):
+                if not any(element.get(uapi.NFTA_SET_ELEM_FLAGS, b"")):
+                    sets_of.setdefault(element_key(element), []).append(name)
+    return list({tuple(names): mac for mac, names in sets_of.items() if mac}.values())
 
 
 def _members_among(of_set: Attributes, addresses: Collection[bytes]) -> Iterator[bytes]:

@@ -1,0 +1,90 @@
+"""The MACs in the list `blocked`, and the hook by which the kernel compares them (ADR 0101). Pure.
+
+A MAC is blocked if an operator has added it, or for as long as an address of its host is blocked.
+Each such host has a stored list of its own, which has no kernel set. The list is named after the
+MAC, and holds the addresses that stand for it. Gateways of every release merge and save it like
+any other list, and whatever lifts the block of the address also lifts that of the MAC.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+
+from hafw.kernel import uapi
+from hafw.kernel.netlink import attribute, be32, pack_attributes, string
+from hafw.kernel.nft.dump import MAC_HOOK_CHAIN
+from hafw.kernel.nft.messages import TABLE_ATTRIBUTE, name_chain, nft_request, pack_expression
+from hafw.policy.schema.addresses import MAC
+from hafw.policy.store.spans import DELETED, Lists, Span, active_spans, range_of, within
+
+MAC_SET = "live_blockedmac"
+BLOCKED = {4: "live_blocked4", 6: "live_blocked6", MAC: MAC_SET}
+"""The sets of the built-in list `blocked`, by family."""
+MAC_CHAIN = "blocked_macs"
+"""The chain that drops the packets from blocked MACs."""
+_TABLE = "hafw_state"
+_PRIORITY = -311
+_HOST_LIST = re.compile(r"live_host_([0-9a-f]{12})_([46])")
+
+
+def host_list(mac: int, family: int) -> str:
+    """Return the name of the list with the blocked addresses that stand for a MAC."""
+    return f"live_host_{mac:012x}_{family}"
+
+
+def is_host_list(name: str) -> bool:
+    """Return True for a name from `host_list`."""
+    return _HOST_LIST.fullmatch(name) is not None
+
+
+def blocked_hosts(lists: Lists) -> Iterator[tuple[int, int, Span]]:
+    """Yield the MAC, the IP version and the span of each address that stands for a host.
+
+    The span ends with the address's block. It may have expired.
+    """
+    for name, spans in lists.items():
+        if named := _HOST_LIST.fullmatch(name):
+            family = int(named[2])
+            for span in active_spans(spans, DELETED):
+                for start, end, (at, until) in within(lists.get(BLOCKED[family], []), [span]):
+                    if until != DELETED:
+                        yield int(named[1], 16), family, (start, end, (at, min(until, span[2][1])))
+
+
+def blocked_macs(lists: Lists) -> list[Span]:
+    """Return a span for each MAC that is blocked by itself or by an address."""
+    ends: dict[int, int] = {}
+    for span in active_spans(lists.get(MAC_SET, []), DELETED):
+        first, last = range_of(span)
+        ends |= dict.fromkeys(range(first, last + 1), span[2][1])
+    for mac, _, (_, _, (_, until)) in blocked_hosts(lists):
+        ends[mac] = max(until, ends.get(mac, DELETED))
+    return [(mac.to_bytes(6), (mac + 1).to_bytes(6), (0, ends[mac])) for mac in sorted(ends)]
+
+
+def hook_messages(*, is_needed: bool) -> bytes:
+    """Return the netlink messages that add or remove the base chain which calls `MAC_CHAIN`.
+
+    They succeed whether or not the chain exists.
+    """
+    named = string(TABLE_ATTRIBUTE, _TABLE) + string(uapi.NFTA_CHAIN_NAME, MAC_HOOK_CHAIN)
+    hook = {
+        uapi.NFTA_HOOK_HOOKNUM: uapi.NF_INET_PRE_ROUTING,
+        uapi.NFTA_HOOK_PRIORITY: _PRIORITY % (1 << 32),
+    }
+    chain = named + string(uapi.NFTA_CHAIN_TYPE, "filter")
+    chain += attribute(uapi.NFTA_CHAIN_HOOK, pack_attributes(hook))
+    rules = name_chain(_TABLE, MAC_HOOK_CHAIN)
+    emptied = nft_request(uapi.NFT_MSG_NEWCHAIN, chain, uapi.NLM_F_CREATE)
+    emptied += nft_request(uapi.NFT_MSG_DELRULE, rules)
+    if not is_needed:
+        return emptied + nft_request(uapi.NFT_MSG_DELCHAIN, named)
+    verdict = be32(uapi.NFTA_VERDICT_CODE, uapi.NFT_JUMP % (1 << 32))
+    verdict += string(uapi.NFTA_VERDICT_CHAIN, MAC_CHAIN)
+    statement: dict[int, bytes | int] = {
+        uapi.NFTA_IMMEDIATE_DREG: uapi.NFT_REG_VERDICT,
+        uapi.NFTA_IMMEDIATE_DATA: attribute(uapi.NFTA_DATA_VERDICT, verdict),
+    }
+    jump = attribute(uapi.NFTA_RULE_EXPRESSIONS, pack_expression("immediate", statement))
+    return emptied + nft_request(uapi.NFT_MSG_NEWRULE, rules + jump, uapi.NLM_F_CREATE)
