@@ -132,8 +132,9 @@ def _collect(paths: NodePaths, *, keys: bool) -> Backup:
 
     from cluster.raft.state import decode_state
     from hafw.clients.raft import LEADER_S
+    from hafw.policy.store.clock import ClusterClock
     from hafw.policy.store.files import PolicyStore
-    from hafw.policy.store.kernel_sets import now_ms, read_lists
+    from hafw.policy.store.kernel_sets import read_lists
     from hafw.setup.backup_file import VERSION, ApiFile, Backup, saved_groups, saved_lists
     from hafw.version import running_version
 
@@ -155,7 +156,7 @@ def _collect(paths: NodePaths, *, keys: bool) -> Backup:
     }
     return Backup(
         VERSION, running_version(), datetime.now(UTC).isoformat(timespec="seconds"), paths.node,
-        files.cluster, files.policy, files.named, saved_lists(lists, now_ms()),
+        files.cluster, files.policy, files.named, saved_lists(lists, ClusterClock(store).read()),
         saved_groups(state), files.keys if keys else {}, api, _service_files(paths, files.cluster),
     )  # fmt: skip
 

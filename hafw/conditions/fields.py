@@ -48,7 +48,7 @@ _NAMES = {
     "node_id own_era own_version pid port ports priority size table uplink version voter_set "
     "vlan voters vrid",
     FieldType.MEASURE: "fitting_ms round_trip_ms stall_ms "
-    "age_s count left_s limit needed_ms other_count percent",
+    "age_s count left_s limit needed_ms offset_s other_count percent",
     FieldType.FLAG: "answers fast ipv6 isolated lost more newer several settled witness",
     FieldType.TEXT: "command directory error file reason route text what",
 }

@@ -328,12 +328,12 @@ POLICY_CHANNEL_FAILED = Kind("policy_channel_failed", FAILURE, "{error}")
 """hafwd cannot listen for the other gateways' policies and live lists."""
 LIVE_LISTS_REFUSED = Kind("live_lists_refused", FAILURE, "{error}")
 """The kernel has refused the entries of a live list."""
-LIST_ENTRIES_REVIVED = Kind(
-    "list_entries_revived",
+CLOCKS_DIFFER = Kind(
+    "clocks_differ",
     WARNING,
-    "list {list}: a gateway that was away for over 30 days has brought back {count} entries that "
-    "were probably deleted, such as {what}",
-    "`hafwctl set list {list}`, then delete these entries, or add them again to keep them",
+    "the clock of {peer} is {offset_s} s [ahead of{fast}|behind] this one, which disturbs DHCP "
+    "leases, VPN handshakes and logs",
+    "`timedatectl` on both gateways shows which one is not synchronized",
 )
 POLICY_GENERATION_LOST = Kind(
     "policy_generation_lost",

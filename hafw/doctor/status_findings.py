@@ -21,6 +21,7 @@ _CHECKS: dict[str, tuple[Kind, ...]] = {
     "path-mtu": (syncd.SYNC_PATH_MTU,),
     "snooping": (syncd.SYNC_MULTICAST_LOST,),
     "clock-rate": (leased.CLOCK_RATE,),
+    "clocks-differ": (hafwd.CLOCKS_DIFFER,),
     "table-full": (capacity.CONNECTIONS_NEAR_LIMIT, capacity.CONNECTIONS_DROPPED),
     "may-drop": (hafwd.FOREIGN_CHAINS_MAY_DROP,),
     "drops-all": (

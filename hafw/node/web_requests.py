@@ -36,7 +36,7 @@ from hafw.operations.raft import commit, member_state_command, would_change
 from hafw.paths import NodePaths
 from hafw.policy.schema.addresses import list_of
 from hafw.policy.schema.list_files import read_entries
-from hafw.policy.store.kernel_sets import BLOCKED, live_sets, now_ms
+from hafw.policy.store.kernel_sets import BLOCKED, live_sets
 from hafw.policy.store.list_names import Sets, entries_with_timeouts, sets_by_list
 from hafw.policy.store.spans import active_spans
 from hafw.process.logs import LogRateLimiter
@@ -396,7 +396,7 @@ class WebOperations:
         """Return the sets of each live list, and the sets in the kernel. Call it in a thread."""
         self._require_gateway("live lists")
         in_use = live_sets()
-        now = now_ms()
+        now = self._generations.lists.clock.now_ms()
         stored = self._generations.lists.spans
         filled = [name for name, spans in stored.items() if active_spans(spans, now)]
         return sets_by_list([*in_use, *filled]), in_use
@@ -411,7 +411,8 @@ class WebOperations:
         """Return the live lists with their sizes."""
         (known, in_use) = self._known_lists()
         stored = self._generations.lists.spans
-        counts = {name: len(active_spans(spans, now_ms())) for name, spans in stored.items()}
+        now = self._generations.lists.clock.now_ms()
+        counts = {name: len(active_spans(spans, now)) for name, spans in stored.items()}
         return {
             "lists": [
                 {
@@ -426,7 +427,7 @@ class WebOperations:
     def _entries(self, name: str, limit: int) -> model.ListEntries:
         """Return the first entries of a live list, IPv4 before IPv6."""
         sets = self._sets_of(name)
-        now = now_ms()
+        now = self._generations.lists.clock.now_ms()
         entries: list[model.ListEntry] = []
         for family, set_name in sets.items():
             spans = active_spans(self._generations.lists.spans.get(set_name, []), now)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from math import ceil
 from tempfile import NamedTemporaryFile
 from typing import Any
 
@@ -26,8 +27,9 @@ from hafw.policy.lint.own_networks import (
     too_wide,
 )
 from hafw.policy.schema.addresses import AddressList, list_of
+from hafw.policy.store.clock import ClusterClock
 from hafw.policy.store.files import PolicyStore
-from hafw.policy.store.kernel_sets import BLOCKED, never_blocked, now_ms, read_lists
+from hafw.policy.store.kernel_sets import BLOCKED, never_blocked, read_lists
 from hafw.policy.store.list_names import Sets, sets_by_list, span_texts
 from hafw.policy.store.spans import (
     DELETED,
@@ -82,16 +84,16 @@ class ListPlan:
         return ListDelivery(result["errors"], result["away"])
 
 
-def expiry_ms(timeout_s: float | None) -> int:
-    """Return when entries that are added now expire, or `FOREVER` without a timeout."""
-    return now_ms() + round(1000 * timeout_s) if timeout_s else FOREVER
+def lifetime_ms(timeout_s: float | None) -> int:
+    """Return how long entries stay listed, or `FOREVER` without a timeout."""
+    return ceil(1000 * timeout_s) if timeout_s else FOREVER
 
 
 def plan_list_change(
     scope: Scope,
     name: str,
     given: AddressList,
-    until: int,
+    lifetime: int,
     *,
     replaces: bool,
     except_local: bool,
@@ -101,11 +103,11 @@ def plan_list_change(
 ) -> ListPlan:
     """Check the addition, replacement or removal of entries. Raises HafwError.
 
-    `until` is the result of `expiry_ms`, or `DELETED`. With `force`, the entries of `blocked` may
-    cut off the site.
+    `lifetime` is the result of `lifetime_ms`, or `DELETED`. With `force`, the entries of `blocked`
+    may cut off the site.
     """
     paths = local_gateway(scope)
-    before = read_lists(PolicyStore(paths)) if until == DELETED else {}
+    before = read_lists(PolicyStore(paths)) if lifetime == DELETED else {}
     in_use, sources = ask_live_sets(paths)
     if name in sources:
         raise RefusedError(
@@ -113,13 +115,14 @@ def plan_list_change(
             f"set refresh {name}. For entries of your own, use a second list with live: true"
         )
     sets = sets_of_list(name, sets_by_list([*in_use, *before]))
-    now = now_ms()
     for family in (family for family in (4, 6) if given.of(family) and family not in sets):
         raise RefusedError(f"{name} takes no IPv{family}: blocked{family} does")
     if except_local:
         given = _except_local(scope, given, warn, note)
-    if not force and until != DELETED and set(sets.values()) <= set(BLOCKED.values()):
+    if not force and lifetime != DELETED and set(sets.values()) <= set(BLOCKED.values()):
         _refuse_cutting_off(scope, given, None if replaces else paths, warn)
+    now = ClusterClock(PolicyStore(paths)).now_ms()
+    until = lifetime if lifetime in (DELETED, FOREVER) else now + lifetime
     wanted: Lists = {}
     for family in (family for family in sets if given.of(family) or replaces):
         spans = wanted[sets[family]] = spans_of(given.of(family), family, (now, until))
@@ -164,7 +167,7 @@ def _refuse_cutting_off(
     `adds_to` is the gateway whose current entries stay and are counted with the new ones.
     """
     stored = read_lists(PolicyStore(adds_to)) if adds_to else {}
-    now = now_ms()
+    now = ClusterClock(PolicyStore(adds_to)).now_ms() if adds_to else 0
     ipv4, ipv6 = (
         tuple(map(range_of, active_spans(stored.get(BLOCKED[f], []), now))) for f in (4, 6)
     )

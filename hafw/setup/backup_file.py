@@ -37,6 +37,7 @@ from hafw.errors import ConfigError, RefusedError
 from hafw.ipc.untrusted import one_line
 from hafw.policy.reader import read_policy
 from hafw.policy.sources import Sources
+from hafw.policy.store.cluster_time import ClockReading
 from hafw.policy.store.spans import FOREVER, SPANS_MAX, Lists, active_spans, range_of, spans_of
 from hafw.services.bundle import BYTES_MAX as SERVICE_BYTES_MAX
 from hafw.services.bundle import ServiceFile, contents_of
@@ -240,14 +241,18 @@ def _check_groups(backup: Backup, config: ClusterConfig) -> None:
 # ---- live lists and groups ---------------------------------------------------------------------
 
 
-def saved_lists(lists: Lists, now_ms: int) -> dict[str, list[SavedEntry]]:
-    """Convert the entries of live lists that are neither deleted nor expired."""
+def saved_lists(lists: Lists, clock: ClockReading) -> dict[str, list[SavedEntry]]:
+    """Convert the entries that are neither deleted nor expired, and time them by the system clock.
+
+    An update keeps its cluster time, which orders it among those of the other gateways.
+    """
     saved: dict[str, list[SavedEntry]] = {}
     for name, spans in lists.items():
-        for span in active_spans(spans, now_ms):
+        for span in active_spans(spans, clock.now_ms):
             start, _, (added_ms, until_ms) = span
             first, last = (str(ip_address(bound.to_bytes(len(start)))) for bound in range_of(span))
-            entry = SavedEntry(first, last, added_ms, None if until_ms == FOREVER else until_ms)
+            ends_ms = None if until_ms == FOREVER else until_ms - clock.now_ms + clock.system_ms
+            entry = SavedEntry(first, last, added_ms, ends_ms)
             saved.setdefault(name, []).append(entry)
     return saved
 

@@ -15,10 +15,11 @@ from pathlib import Path
 from hafw.config.model import ClusterConfig
 from hafw.durable import write_atomically
 from hafw.errors import ConfigError, RefusedError, StateError
+from hafw.kernel.clock import system_ms
 from hafw.paths import NodePaths
 from hafw.policy.sources import is_pattern
-from hafw.policy.store.files import LISTS, PolicyStore, encode_with_checksum
-from hafw.policy.store.kernel_sets import StoredLists, now_ms
+from hafw.policy.store.files import CLOCK, LISTS, PolicyStore, encode_with_checksum
+from hafw.policy.store.kernel_sets import StoredLists
 from hafw.policy.store.spans import active_spans
 from hafw.process.instance import running_pid
 from hafw.services.bundle import contents_of, file_digest
@@ -170,12 +171,13 @@ def install_backup(backup: Backup, files: NodeFiles, digest: str) -> list[Path]:
     were written. Raises StateError.
     """
     paths = NodePaths(files.node)
-    now = now_ms()
+    now = system_ms()
     written = install_files(files, with_named=True)
     lists = {name: active_spans(spans, now) for name, spans in restored_lists(backup).items()}
     stored = StoredLists({name: spans for name, spans in sorted(lists.items()) if spans})
     paths.lib.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
     paths.lib.mkdir(mode=0o700, exist_ok=True)
+    PolicyStore(paths).remove(CLOCK)  # Cluster time starts again at the system clock.
     PolicyStore(paths).write(LISTS, encode_with_checksum(stored))
     written += _install_services(backup, paths)
     write_atomically(_marker(paths), digest.encode(), mode=0o600)

@@ -43,7 +43,7 @@ def carry_out(scope: Scope, request: contract.WorkerRequest) -> object:
 
 def _change_list(scope: Scope, name: str, change: contract.ListChange) -> model.Changed:
     """Change a live list. hafwd has checked that the entries are valid."""
-    from hafw.operations.lists import expiry_ms, plan_list_change
+    from hafw.operations.lists import lifetime_ms, plan_list_change
     from hafw.policy.schema.list_files import read_entries
     from hafw.policy.store.spans import DELETED
 
@@ -53,7 +53,7 @@ def _change_list(scope: Scope, name: str, change: contract.ListChange) -> model.
         scope,
         name,
         read_entries(change.entries).addresses,
-        DELETED if removes else expiry_ms(change.timeout_s),
+        DELETED if removes else lifetime_ms(change.timeout_s),
         replaces=change.action == "replace",
         except_local=change.except_local and not removes,
         force=False,

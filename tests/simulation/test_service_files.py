@@ -649,8 +649,6 @@ WON_POLICY = f"{OLD_POLICY}# won\n"
 def split(world, monkeypatch):
     """Return a cluster whose gateways are separated, and may each apply revisions."""
     monkeypatch.setattr("hafw.node.policy.peers.GatewayPeers.may_decide_alone", True)
-    for module in ("policy.requests", "revision.merge"):
-        monkeypatch.setattr(f"hafw.node.{module}.now_ms", lambda: 1e3 * world.clock.now)
     world.gw1.is_cut = world.gw2.is_cut = True
     return world
 
@@ -754,8 +752,6 @@ def test_a_change_of_the_cluster_file_does_not_hold_a_revocation_back(split):
 @pytest.mark.long
 def test_a_kill_at_any_step_of_a_merge_keeps_the_revocation(tmp_path, monkeypatch):
     monkeypatch.setattr("hafw.node.policy.peers.GatewayPeers.may_decide_alone", True)
-    for module in ("policy.requests", "revision.merge"):
-        monkeypatch.setattr(f"hafw.node.{module}.now_ms", lambda: 1e3 * world.clock.now)
     for step in count(1):
         with closing(prepared(tmp_path / str(step), monkeypatch)) as world:
             change(world, world.gw1)

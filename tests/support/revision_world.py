@@ -36,6 +36,7 @@ from hafw.node.runtime.worker import WorkerResult
 from hafw.paths import NodePaths
 from hafw.policy.loader.client import PolicyResult
 from hafw.policy.sources import Sources
+from hafw.policy.store.clock import ClusterClock
 from hafw.policy.store.cluster_text import starting_text
 from hafw.policy.store.files import PolicyStore
 from hafw.policy.store.generations import content_hash
@@ -66,6 +67,16 @@ class _NoLists:
     hash = ""
     entries = 0
     blocked = 0
+    has_timeouts = False
+
+    def __init__(self, store):
+        self.clock = ClusterClock(store)
+
+    async def set_clock(self, reading, boot_ms, _shift):
+        self.clock.set(reading, boot_ms)
+
+    async def forget(self, *, is_urgent):
+        pass
 
     async def refresh(self):
         pass
@@ -182,7 +193,7 @@ class Process:
             peers,
             store,
             self.policy,
-            _NoLists(),
+            _NoLists(store),
             self._decide,
             self._withhold,
             log,
@@ -389,6 +400,8 @@ class World:
             return (process.node if process else self.gw1).uptime_s()
 
         node, store = "hafw.node.policy", "hafw.policy.store"
+        for name in ("boot_ms", "system_ms"):
+            monkeypatch.setattr(f"hafw.kernel.clock.{name}", lambda: int(1e3 * self.clock.now))
         clock = SimpleNamespace(CLOCK_BOOTTIME=0, clock_gettime=uptime_s)
         flush = AsyncMock(return_value=WorkerResult(b"0", ""))
         for targets, value in (

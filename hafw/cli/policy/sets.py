@@ -24,11 +24,12 @@ from hafw.clients import api
 from hafw.config.text_file import read_text, text_of
 from hafw.errors import RefusedError
 from hafw.human import format_ago_s
-from hafw.operations.lists import ask_live_sets, expiry_ms, plan_list_change, sets_of_list
+from hafw.operations.lists import ask_live_sets, lifetime_ms, plan_list_change, sets_of_list
 from hafw.policy.schema.addresses import AddressList, union_of
 from hafw.policy.schema.list_files import read_entries, read_list
+from hafw.policy.store.clock import ClusterClock
 from hafw.policy.store.files import PolicyStore
-from hafw.policy.store.kernel_sets import now_ms, read_lists
+from hafw.policy.store.kernel_sets import read_lists
 from hafw.policy.store.list_names import entries_with_timeouts, sets_by_list
 from hafw.policy.store.spans import (
     DELETED,
@@ -87,8 +88,7 @@ _except_local_option = click.option(
 @change_options
 def add(timeout: int | None, node: str | None, config_file: Path | None, **what: Any) -> None:
     """Add entries to a list. Adding an entry again never shortens its timeout."""
-    until = expiry_ms(timeout)
-    _change(find_scope(node, config_file), until, **what)
+    _change(find_scope(node, config_file), lifetime_ms(timeout), **what)
 
 
 @set_.command()
@@ -109,8 +109,7 @@ def replace(timeout: int | None, node: str | None, config_file: Path | None, **w
     content stays listed throughout. As with `add`, the timeout of an entry that is already listed
     is never shortened.
     """
-    until = expiry_ms(timeout)
-    _change(find_scope(node, config_file), until, replaces=True, **what)
+    _change(find_scope(node, config_file), lifetime_ms(timeout), replaces=True, **what)
 
 
 @set_.command("del")
@@ -167,8 +166,9 @@ def list_(
     With ENTRY, only the entries within that address or network are shown.
     """
     paths = local_gateway(find_scope(node, config_file))
-    now = now_ms()
-    stored = read_lists(PolicyStore(paths))
+    store = PolicyStore(paths)
+    now = ClusterClock(store).now_ms()
+    stored = read_lists(store)
     lists = {set_name: active_spans(spans, now) for set_name, spans in stored.items()}
     in_use, sources = ask_live_sets(paths)
     known = sets_by_list([*in_use, *(set_name for set_name in lists if lists[set_name])])
@@ -208,7 +208,7 @@ def _with_sources(
 
 def _change(
     scope: Scope,
-    until: int,
+    lifetime: int,
     name: str,
     entries: Sequence[str],
     file: str | None,
@@ -219,7 +219,7 @@ def _change(
 ) -> None:
     """Add, replace or delete entries of a live list on all gateways, after safety checks.
 
-    `until` is the entries' expiry in Unix milliseconds, or `FOREVER` or `DELETED`.
+    `lifetime` is the result of `lifetime_ms`, or `DELETED`.
     """
     if not entries and file is None:
         raise click.UsageError("name an address, a network or a range, or a file with --from")
@@ -235,7 +235,7 @@ def _change(
         scope,
         name,
         given,
-        until,
+        lifetime,
         replaces=replaces,
         except_local=except_local,
         force=yes,
@@ -249,7 +249,7 @@ def _change(
         give_result(gateways=list(delivery.errors), away=delivery.away)
         delivery.check(warn)
     gateways = ", ".join(delivery.errors)
-    verb = "in all" if replaces else "added" if until else "removed"
+    verb = "in all" if replaces else "added" if lifetime else "removed"
     click.echo(
         f"{name}: {count} {'entry' if count == 1 else 'entries'} {verb} on {gateways}", err=True
     )

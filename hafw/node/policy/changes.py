@@ -65,6 +65,7 @@ class GenerationChange:
     names: Sequence[str]
     id: str
     at_s: float
+    """The cluster time, which ranks a decision that lacks a gateway."""
     two_node: bool = False
     dry_run: bool = False
     planned: Decision | None = None
@@ -77,6 +78,8 @@ class GenerationChange:
     command: str = "policy"
     """The command of hafwctl that messages suggest."""
     _restarting: list[str] = field(default_factory=list)
+    dated_s: float = 0.0
+    """The system clock, which dates the revision in the history."""
     skips_nodes: bool = False
     """True if the operator has left nodes out, which `names` therefore lacks."""
     _raft_step: int = 0
@@ -154,7 +157,8 @@ class GenerationChange:
             wanted = replace(wanted, cluster=head.cluster, cluster_id=head.cluster_id)
         facts = next(iter(tried.values()))
         generation = replace(wanted, back=back, hash=facts.hash, rules=facts.rules)
-        return (*history, replace(generation, number=max(number, 1), at_s=self.at_s))
+        at_s = self.dated_s or self.at_s
+        return (*history, replace(generation, number=max(number, 1), at_s=at_s))
 
     async def confirm(self) -> dict[str, CompileSummary]:
         """Make the generation that is on trial permanent."""
@@ -267,6 +271,8 @@ class GenerationChange:
         machine = self.gateway.machine
         decision = self._base.successor(self._step, self.id, history)
         await self._ask_all(OfferDecision(decision))
+        if len(self._present) == 1 and decision.step > self._raft_step:
+            await gateway.note(decided_alone=decision.id)
         if self._alone:
             await gateway.learn(decision)
         until = machine.now() + AGREE_S

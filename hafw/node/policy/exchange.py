@@ -13,6 +13,7 @@ from hafw.conditions import Condition, fitness, hafwd
 from hafw.node.policy.gateway import GenerationFollower
 from hafw.node.policy.live_lists import LiveLists
 from hafw.node.policy.peers import GatewayPeers
+from hafw.node.policy.timekeeper import Timekeeper
 from hafw.node.runtime.component import (
     ON_TICK,
     WHEN_WOKEN,
@@ -54,6 +55,7 @@ class PeerExchange(Reconciler):
         self._peers = peers
         self._gateway = gateway
         self._lists = lists
+        self._timekeeper = peers.timekeeper = Timekeeper(lists, gateway)
         self._withhold = withhold
         self._each_round = each_round
         self._now = gateway.machine.now
@@ -86,10 +88,11 @@ class PeerExchange(Reconciler):
             self.wake()
 
     def conditions(self) -> list[Condition]:
-        """Return a warning if Raft names a decision that no gateway has."""
+        """Return a warning if Raft names a decision that no gateway has, or clocks differ."""
+        found = self._timekeeper.conditions(list(self._answers))
         if self.raft_step > self._gateway.head.step and self._now() - self._known_at > ROUND_S:
-            return [hafwd.POLICY_GENERATION_LOST()]
-        return []
+            found.append(hafwd.POLICY_GENERATION_LOST())
+        return found
 
     async def reconcile(self) -> NextPass:
         """Exchange heads and live lists with gateways that may differ, and periodically all."""
@@ -101,6 +104,9 @@ class PeerExchange(Reconciler):
                 await self._exchange(
                     [n for n in self._peers.others if ask_all or not self._is_in_step(n)]
                 )
+            elif ask_all:  # Only the clocks are compared.
+                await self._exchange(self._peers.others)
+            await self._timekeeper.maintain()
             if ask_all:
                 self._round_at = self._now() + ROUND_S
                 await self._peers.channel.listen()
@@ -146,16 +152,28 @@ class PeerExchange(Reconciler):
         answers = await self._gateway.exchange(names)
         self._answers = {name: old for name, old in before.items() if name not in names} | answers
         self._withhold_groups()
-        for name, answer in answers.items():
+        lists = self._lists
+        hashes = {name: answer.lists for name, answer in answers.items()}
+        for name in answers:
             # A change that is being made reaches the others without sending all lists.
-            if answer.lists != self._lists.hash and not (
-                self.has_asked and self._lists.is_changing
-            ):
-                reply = await self._peers.ask_gateway(
-                    name, ShareLists(self._lists.encoded(), fetch=True)
-                )
-                if reply and reply.content:
-                    await self._lists.merge(reply.content)
+            if hashes[name] != lists.hash and not (self.has_asked and lists.is_changing):
+                hashes[name] = await self._share_lists(name)
+        if all(hashes.get(name) == lists.hash for name in self._peers.others):
+            was_equal = all(answer.lists == lists.hash for answer in answers.values())
+            await lists.forget(is_urgent=not was_equal)
+
+    async def _share_lists(self, name: str) -> str:
+        """Merge all lists with a gateway. Return the hash of those that it is known to have."""
+        lists = self._lists
+        sent = lists.hash
+        request = ShareLists(
+            lists.encoded(), fetch=True, clock=lists.clock.read(), horizon_ms=lists.horizon_ms
+        )
+        reply = await self._peers.ask_gateway(name, request)
+        if not (reply and reply.content):
+            return ""
+        await lists.merge(reply.content, reply.clock, reply.horizon_ms)
+        return sent
 
     def _withhold_groups(self) -> None:
         """Keep this gateway from carrying groups while it lacks a generation that a peer has

@@ -107,6 +107,7 @@ class GenerationFollower:
             if self.head.on_trial:  # The trial's remaining time is lost.
                 undone = self.head.undo("a gateway booted before it was confirmed")
                 self.ledger = replace(ledger, head=undone)
+            self.ledger = replace(self.ledger, decided_alone="")
             if not ledger.own_file:
                 self.ledger = replace(self.ledger, followed="")
 
@@ -202,6 +203,22 @@ class GenerationFollower:
         for offer in self.ledger.offers:
             if offer.id == id_ and offer.step >= step:
                 await self.learn(offer)
+
+    async def postpone(self, seconds: int) -> None:
+        """Raise the rank of a head that was decided alone, by the time that the clock was behind.
+
+        It then compares with another gateway's decision by which of them was really made later.
+        """
+        head = self.head
+        if seconds > 0 and head.step and head.id == self.ledger.decided_alone:
+            later = replace(head, step=head.step + seconds)
+            followed = self.ledger.followed if self.behind else later.rank
+            await self.note(head=later, followed=followed)
+
+    async def note_meeting(self) -> None:
+        """Fix the head's rank, because another gateway may know it from now on."""
+        if self.ledger.decided_alone:
+            await self.note(decided_alone="")
 
     async def _restart_trial(self) -> None:
         """Start the confirmation time of the policy on trial again, unless it is over."""

@@ -32,7 +32,6 @@ from hafw.policy.schema.addresses import list_of
 from hafw.policy.schema.list_sources import ListSource
 from hafw.policy.store.files import SOURCES, PolicyStore, encode_with_checksum
 from hafw.policy.store.generations import PolicyAnswer, RefreshList, Request, ShareLists
-from hafw.policy.store.kernel_sets import now_ms
 from hafw.policy.store.refreshes import (
     FetchResult,
     FetchTask,
@@ -125,6 +124,7 @@ class ListRefresher:
         self._node = node
         self._store = store
         self._live = live
+        self._clock = live.clock
         self._log = log
         self.sources = sources
         self._gateways = gateways
@@ -190,7 +190,7 @@ class ListRefresher:
         """Make a list due if its entries are not those of its record. They may have been lost, or
         been changed by hand while the list had no source."""
         record = self._record(name, progress.source)
-        digest = await asyncio.to_thread(digest_of, self._live.spans, name, now_ms())
+        digest = await asyncio.to_thread(digest_of, self._live.spans, name, self._clock.now_ms())
         progress.is_compared = record.digest in ("", digest)
         progress.wrong_version = None if progress.is_compared else record.version
 
@@ -277,7 +277,7 @@ class ListRefresher:
     async def _remove_local(self, name: str, source: ListSource) -> None:
         """Delete the site's networks from a list's old entries, which may predate a segment."""
         local = list_of(map(ip_network, source.local))
-        now = now_ms()
+        now = self._clock.now_ms()
         change: Lists = {}
         for family, set_name in set_names(name).items():
             stored = self._live.spans.get(set_name, [])
@@ -313,7 +313,7 @@ class ListRefresher:
         if record.left_out:
             warnings.append(f"left out as local: {record.left_out}")
         if fetch != "dry run":
-            version = max(now_ms(), self._record(name, source).version + 1)
+            version = max(self._clock.now_ms(), self._record(name, source).version + 1)
             record = replace(record, source=source.key, version=version, by=self._node)
             await self._learn(name, record)
             await self._send(self._gateways(), name, source, "no")
@@ -326,19 +326,21 @@ class ListRefresher:
         RefusedError."""
         old = self._record(name, source)
         # The validators are worthless unless this gateway has the content that they stand for.
-        digest = await asyncio.to_thread(digest_of, self._live.spans, name, now_ms())
+        digest = await asyncio.to_thread(digest_of, self._live.spans, name, self._clock.now_ms())
         known = old.validators if digest == old.digest and not is_forced else Validators()
         async with nullcontext() if is_forced else self._downloads:
             result = await self._fetch(FetchTask(source, known))
         if result.error:
             raise RefusedError(result.error)
         if result.unmodified and known != Validators():
-            return replace(old, at_ms=now_ms()), None
+            return replace(old, at_ms=self._clock.now_ms()), None
         try:
             ranges = await asyncio.to_thread(unpack_ranges, result)
         except ValueError:
             raise RefusedError(client.INVALID) from None
-        new = RefreshRecord(at_ms=now_ms(), validators=result.validators, left_out=result.left_out)
+        new = RefreshRecord(
+            at_ms=self._clock.now_ms(), validators=result.validators, left_out=result.left_out
+        )
         return new, ranges
 
     async def _resolve(
@@ -351,7 +353,7 @@ class ListRefresher:
         due = tuple(
             host
             for host, known in hosts.items()
-            if is_forced or is_older(known.resolved_ms, source.refresh_s / 2, now_ms())
+            if is_forced or is_older(known.resolved_ms, source.refresh_s / 2, self._clock.now_ms())
         )
         result = FetchResult()
         if due:
@@ -361,7 +363,7 @@ class ListRefresher:
         missing = HostAnswer((), (4, 6), result.error or client.INVALID)
         answers = {host: result.hosts.get(host, missing) for host in due}
         for host, answer in answers.items():
-            hosts[host] = updated_host(hosts[host], answer, source.keep_s, now_ms())
+            hosts[host] = updated_host(hosts[host], answer, source.keep_s, self._clock.now_ms())
             if answer.failed:
                 failed[answer.error].append(host)
         error = ", ".join(f"{why} ({first_few(names, 3)})" for why, names in failed.items())
@@ -380,7 +382,7 @@ class ListRefresher:
         """Return the encoded change that replaces a list's entries, their digest, and whether
         they differ from the present ones. Raises RefusedError if they are too many."""
         stored = self._live.spans
-        now = now_ms()
+        now = self._clock.now_ms()
         names = set_names(name)
         stamps = (
             span[2][0] + 1 for set_name in names.values() for span in stored.get(set_name, ())
@@ -420,7 +422,7 @@ class ListRefresher:
         has lost its entries."""
         record = self._record(name, source)
         is_wrong = record.version == self._progress_of(name, source).wrong_version
-        return is_wrong or is_older(record.at_ms, source.refresh_s, now_ms())
+        return is_wrong or is_older(record.at_ms, source.refresh_s, self._clock.now_ms())
 
     async def _learn(self, name: str, record: RefreshRecord) -> None:
         """Adopt and store a record if it is for the list's source, and newer than the own one."""
@@ -433,7 +435,7 @@ class ListRefresher:
         self._records = {
             other: kept
             for other, kept in self._records.items()
-            if other in sources or not is_older(kept.version, REMEMBER_S, now_ms())
+            if other in sources or not is_older(kept.version, REMEMBER_S, self._clock.now_ms())
         } | {name: record}
         if not self._is_due(name, sources[name]):
             self._progress_of(name, sources[name]).errors = {}
@@ -447,7 +449,7 @@ class ListRefresher:
     def _age_s(self, name: str, source: ListSource) -> int | None:
         """Return the age of a list's oldest part, or None if a part has never been fetched."""
         at_ms = self._record(name, source).at_ms
-        return max(0, now_ms() - at_ms) // 1000 if at_ms else None
+        return max(0, self._clock.now_ms() - at_ms) // 1000 if at_ms else None
 
     def rows(self) -> dict[str, dict[str, Any]]:
         """Return the source, age and last error of each refreshed list, for `hafwctl set list`."""

@@ -71,8 +71,8 @@ class ListSharing(Component):
         return await send_list_change(self._peers, self._lists, request)
 
     def conditions(self) -> list[Condition]:
-        """Return the lists that the kernel refuses, have revived entries, or fail to refresh."""
-        found = self._lists.conditions(self._policy.list_sources)
+        """Return the lists that the kernel refuses, or that fail to refresh."""
+        found: list[Condition] = []
         if self._lists.error:
             found.append(hafwd.LIVE_LISTS_REFUSED(error=self._lists.error))
         return found + self.refresher.conditions()
@@ -80,8 +80,11 @@ class ListSharing(Component):
     async def _merge(self, request: ShareLists) -> PolicyAnswer:
         """Merge a gateway's entries, and return all lists if it asks for them."""
         lists = self._lists
-        await lists.merge(request.lists)
-        return PolicyAnswer(lists.error, content=lists.encoded() if request.fetch else b"")
+        if not request.fetch:
+            await lists.merge(request.lists, request.clock)
+            return PolicyAnswer(lists.error)
+        await lists.merge(request.lists, request.clock, request.horizon_ms)
+        return PolicyAnswer(lists.error, content=lists.encoded(), horizon_ms=lists.horizon_ms)
 
     async def _update_kernel(self) -> NextPass:
         """Update the live lists in the kernel. Long ones take long, so no load waits for this."""
@@ -106,7 +109,8 @@ async def send_list_change(
         wanted = msgspec.msgpack.decode(Path(request.file).read_bytes(), type=Lists)
     except (OSError, ValueError) as error:
         raise RefusedError(f"cannot read the entries: {error}") from None
-    answers = await peers.ask(peers.names, ShareLists(await lists.stamped(wanted)))
+    clock = lists.clock.read()
+    answers = await peers.ask(peers.names, ShareLists(await lists.stamped(wanted), clock=clock))
     return {
         "errors": {name: answer.error for name, answer in answers.items()},
         "away": [name for name in peers.names if name not in answers],

@@ -8,31 +8,34 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 
 import msgspec
 
-from hafw.conditions import Condition, hafwd
 from hafw.config.model import ClusterConfig
 from hafw.errors import KernelError, RefusedError, StateError
 from hafw.kernel.nft.batch import send_batch
 from hafw.node.policy.manager import PolicyManager
 from hafw.policy.store import kernel_sets
+from hafw.policy.store.clock import ClusterClock
+from hafw.policy.store.cluster_time import ClockReading, Shift, meet
 from hafw.policy.store.files import LISTS, PolicyStore, encode_with_checksum
-from hafw.policy.store.kernel_sets import StoredLists, now_ms, stored_spans
-from hafw.policy.store.list_names import sets_by_list, span_texts
+from hafw.policy.store.generations import content_hash
+from hafw.policy.store.kernel_sets import StoredLists, stored_spans
 from hafw.policy.store.spans import (
     DELETED,
+    FOREVER,
+    REMEMBER_S,
     SPANS_MAX,
     Lists,
     Span,
     active_spans,
     is_whole,
     merged,
-    revived,
+    remembered,
     stamped_update,
-    unchanged,
+    updated_since,
 )
 
 RESERVED_SPANS = 100_000
@@ -41,10 +44,9 @@ HEAVY_SPANS = 1024
 """Changing longer lists is heavy work (`hafw.node.policy.long_lease`), even by one address,
 because the kernel walks the whole set.
 """
-CLOCK_STEP_S = 5.0
 COUNT_S = 10.0
-EXAMPLES_MAX = 3
-"""The number of entries of each IP version that a warning names."""
+FORGET_MS = 86_400_000
+"""Old removals are collected for this long, so that forgetting seldom rewrites the lists."""
 
 
 class LiveLists:
@@ -57,19 +59,20 @@ class LiveLists:
         self._config = config
         self._store = store
         self._policy = policy
-        self._lists = kernel_sets.read_lists(store)
+        self.clock = ClusterClock(store)
+        stored = store.read(LISTS, StoredLists) or StoredLists()
+        self._lists = kernel_sets.with_block_lists_joined(stored.lists)
+        self.horizon_ms = stored.horizon_ms
         self._lock = asyncio.Lock()
         self._stale = policy.in_force and bool(self._lists)
         """True if the kernel's sets may differ, for example because the last hafwd died in a
         change.
         """
-        self._clock = time.time() - time.monotonic()
         self._count_at = 0.0
-        self.hash = _hash(self._lists, encode_with_checksum(StoredLists(self._lists)))
+        self.hash = _hash(self._lists)
+        self._first_end_ms, self._last_end_ms = _ends(self._lists)
         self.error = ""
         self.entries = self.blocked = 0
-        self.revived: Lists = {}
-        """The entries that a long absent gateway has brought back, until they are changed."""
 
     @property
     def spans(self) -> Lists:
@@ -80,6 +83,11 @@ class LiveLists:
     def is_changing(self) -> bool:
         """True while a change is merged or written."""
         return self._lock.locked()
+
+    @property
+    def has_timeouts(self) -> bool:
+        """True if an entry has yet to expire."""
+        return self._last_end_ms > self.clock.now_ms()
 
     def require_room(self, contents: Lists) -> None:
         """Raise RefusedError if the lists would be too large with these sets replaced."""
@@ -114,22 +122,47 @@ class LiveLists:
             }
         )
 
-    async def merge(self, encoded: bytes) -> None:
-        """Merge encoded lists into this gateway's, and write any change to the disk and the
-        kernel.
+    async def merge(
+        self, encoded: bytes, clock: ClockReading | None = None, horizon_ms: int | None = None
+    ) -> None:
+        """Merge encoded lists into this gateway's, and write any change to disk and kernel.
+
+        `clock` is the one by which they are timed. They come with a horizon if they are all of
+        the sender's lists.
         """
         async with self._lock:
-            old = self._lists
-            self._lists, self.hash = await asyncio.to_thread(self._merged, encoded)
-            if self._lists != old:
-                await self._write(None if self._stale else old)
+            shift = meet(clock, self.clock.read()).shift if clock else None
+            lists = await asyncio.to_thread(self._merged, encoded, shift, horizon_ms)
+            await self._replace(lists, max(self.horizon_ms, horizon_ms or 0))
+
+    async def forget(self, *, is_urgent: bool) -> None:
+        """Forget old removals. Call this only while every gateway is known to have these lists.
+
+        It is urgent if a gateway's lists keep differing, because 0.11.0 forgets by itself.
+        """
+        horizon_ms = self.clock.now_ms() - REMEMBER_S * 1000
+        if self._first_end_ms >= horizon_ms - (0 if is_urgent else FORGET_MS) or self.is_changing:
+            return
+        async with self._lock:
+            lists = {
+                name: kept
+                for name, spans in self._lists.items()
+                if (kept := await asyncio.to_thread(remembered, spans, horizon_ms))
+            }
+            await self._replace(lists, max(self.horizon_ms, horizon_ms))
+
+    async def set_clock(self, reading: ClockReading, boot_ms: int, shift: Shift | None) -> None:
+        """Set the clock as `ClusterClock.set` does, and shift the entries that it has timed."""
+        async with self._lock:
+            if shift:
+                lists = await asyncio.to_thread(shift.moved, self._lists)
+                await self._keep(lists, self.horizon_ms)
+            self.clock.set(reading, boot_ms)
+            # The kernel's timeouts are relative. `refresh` corrects them.
+            self._stale |= bool(self._lists)
 
     async def refresh(self) -> None:
         """Rewrite the kernel's sets if they may be stale, and recount the entries now and then."""
-        clock = self._clock
-        self._clock = time.time() - time.monotonic()
-        # The kernel's timeouts are relative, so they are wrong after a step of the clock.
-        self._stale |= bool(self._lists) and abs(clock - self._clock) > CLOCK_STEP_S
         due = time.monotonic() >= self._count_at
         if self._stale and not self._policy.loading and (due or not self.error):
             async with self._lock:
@@ -140,63 +173,54 @@ class LiveLists:
     def _count(self) -> None:
         """Recount the current entries of all lists, and those of the block lists."""
         self._count_at = time.monotonic() + COUNT_S
-        counts = {name: len(active_spans(spans, now_ms())) for name, spans in self._lists.items()}
+        now = self.clock.now_ms()
+        counts = {name: len(active_spans(spans, now)) for name, spans in self._lists.items()}
         self.entries = sum(
             counts[name] for name in counts.keys() - kernel_sets.BLOCKED_COPIES.keys()
         )
         self.blocked = sum(counts.get(name, 0) for name in kernel_sets.BLOCKED.values())
 
-    def _merged(self, encoded: bytes) -> tuple[Lists, str]:
-        """Merge encoded lists with the current ones and save them; return the result and its
-        hash.
-        """
+    def _merged(self, encoded: bytes, shift: Shift | None, horizon_ms: int | None) -> Lists:
+        """Return the current lists merged with encoded ones."""
+        own = self._lists
         others = msgspec.msgpack.decode(encoded, type=Lists)
-        now = now_ms()
+        if shift:
+            others = shift.moved(others)
+        # Up to the later horizon, what only the other side has is deleted and forgotten.
+        if horizon_ms is not None and horizon_ms > self.horizon_ms:
+            own = updated_since(own, horizon_ms)
+        elif horizon_ms is not None and horizon_ms < self.horizon_ms:
+            others = updated_since(others, self.horizon_ms)
         lists = {
             name: spans
-            for name in sorted(self._lists.keys() | others.keys())
-            if (spans := merged(self._lists.get(name, []), others.get(name, []), now))
+            for name in sorted(own.keys() | others.keys())
+            if (spans := merged(own.get(name, []), others.get(name, [])))
         }
-        lists = kernel_sets.with_block_lists_joined(lists)
-        content = encode_with_checksum(StoredLists(lists))
-        if lists != self._lists:
-            self.revived = self._find_revived(lists, now)
-            # The store raises an alarm; the addresses are still blocked.
-            with suppress(StateError):
-                self._store.write(LISTS, content)
-        return lists, _hash(lists, content)
+        return kernel_sets.with_block_lists_joined(lists)
 
-    def _find_revived(self, lists: Lists, now: int) -> Lists:
-        """Return the revived entries of the lists that are about to replace the stored ones."""
-        try:
-            stored_ms = int(self._store.path(LISTS).stat().st_mtime * 1000)
-        except OSError:
-            return {}  # A new gateway learns all entries, however old.
-        found = {}
-        for name, spans in lists.items():
-            old = self._lists.get(name, [])
-            entries = self.revived.get(name, [])
-            if spans != old:
-                entries = sorted(unchanged(entries, spans) + revived(old, spans, stored_ms, now))
-            if entries:
-                found[name] = entries
-        return found
+    async def _replace(self, lists: Lists, horizon_ms: int) -> None:
+        """Write new lists to the disk, and then their changes to the kernel."""
+        old = self._lists
+        await self._keep(lists, horizon_ms)
+        if self._lists is not old:
+            await self._write(None if self._stale else old)
 
-    def conditions(self, refreshed: Collection[str]) -> list[Condition]:
-        """Return a warning for each list with revived entries, unless it is `refreshed`."""
-        found = []
-        entries = self.revived
-        for name, sets in sets_by_list(list(entries)).items():
-            examples = []
-            count = 0
-            for family, set_name in sets.items():
-                spans = active_spans(entries.get(set_name, []), now_ms())
-                examples += span_texts(spans[:EXAMPLES_MAX], family)
-                count += len(spans)
-            if count and name not in refreshed:
-                what = ", ".join(examples)
-                found.append(hafwd.LIST_ENTRIES_REVIVED(list=name, count=count, what=what))
-        return found
+    async def _keep(self, lists: Lists, horizon_ms: int) -> None:
+        """Replace the lists on the disk and in memory, if they differ."""
+        if (lists, horizon_ms) != (self._lists, self.horizon_ms):
+            self.hash, ends = await asyncio.to_thread(self._save, lists, horizon_ms)
+            self._first_end_ms, self._last_end_ms = ends
+            self._lists = lists
+            self.horizon_ms = horizon_ms
+
+    def _save(self, lists: Lists, horizon_ms: int) -> tuple[str, tuple[int, int]]:
+        """Store lists, and return their `_hash` and their `_ends`."""
+        self.clock.save()  # After a boot, the time must resume later than these updates.
+        # The store raises an alarm; the addresses are still blocked.
+        with suppress(StateError):
+            stored = StoredLists(lists, horizon_ms=horizon_ms)
+            self._store.write(LISTS, encode_with_checksum(stored))
+        return _hash(lists), _ends(lists)
 
     async def _write(self, old: Lists | None, *, refill_all: bool = False) -> None:
         """Write the lists to the kernel's sets, and retry more thoroughly if that is refused.
@@ -234,7 +258,7 @@ class LiveLists:
         room = kernel_sets.ATOMIC_SPANS_MAX
         for name in kernel_sets.live_sets():
             if self._differs(old, name):
-                now = now_ms()
+                now = self.clock.now_ms()
                 before, after = (
                     self._in_kernel(lists, name, now) for lists in (old or {}, self._lists)
                 )
@@ -264,8 +288,13 @@ class LiveLists:
         return [(start, end, (0, until)) for start, end, (_, until) in spans]
 
 
-def _hash(lists: Lists, content: bytes) -> str:
-    """Return the checksum at the start of the lists' stored content, or "" if there are no
-    lists.
-    """
-    return content[:16].decode() if lists else ""
+def _hash(lists: Lists) -> str:
+    """Return the hash by which gateways of all releases compare lists; "" if there are none."""
+    content = msgspec.msgpack.encode({"lists": lists, "version": 1}, order="deterministic")
+    return content_hash(content)[:16] if lists else ""
+
+
+def _ends(lists: Lists) -> tuple[int, int]:
+    """Return the earliest and the latest time at which an entry was deleted or expires."""
+    ends = [max(stamp) for spans in lists.values() for _, _, stamp in spans if stamp[1] != FOREVER]
+    return min(ends, default=FOREVER), max(ends, default=0)

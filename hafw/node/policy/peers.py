@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
-from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -12,8 +11,10 @@ import msgspec
 from hafw.config.model import ClusterConfig
 from hafw.ipc.messages import LeasedStatus
 from hafw.ipc.untrusted import one_line
+from hafw.kernel.clock import boot_ms
 from hafw.node.policy.channel import PolicyChannel
 from hafw.node.policy.list_refresh import REFRESH_S_MAX
+from hafw.node.policy.timekeeper import Timekeeper
 from hafw.paths import NodePaths
 from hafw.policy.loader.client import LOAD_S_MAX
 from hafw.policy.store.generations import (
@@ -21,6 +22,7 @@ from hafw.policy.store.generations import (
     PolicyAnswer,
     RefreshList,
     Request,
+    ShareLists,
     TryPack,
     TryRevision,
 )
@@ -52,6 +54,8 @@ class GatewayPeers:
         self.channel.serve(READDRESS_TOPIC, acknowledge)
         self.leased: LeasedStatus | None = None
         """The latest status of hafw-leased, which knows whose heartbeats arrive."""
+        self.timekeeper: Timekeeper | None = None
+        """It gets the clock readings that come with requests and answers."""
         self._handlers: dict[type[Request], RequestHandler] = {}
 
     def register(self, handler: RequestHandler, *kinds: type[Request]) -> None:
@@ -91,19 +95,32 @@ class GatewayPeers:
         within_s += LOAD_S_MAX if isinstance(request, TryPack | TryRevision) else 0.0
         if isinstance(request, RefreshList) and request.fetch != "no":
             within_s = REFRESH_S_MAX
+        keeper = self.timekeeper
+        if keeper and isinstance(request, AnnounceDecision | ShareLists) and not request.clock:
+            request = msgspec.structs.replace(request, clock=keeper.read())
+        asked_ms = boot_ms()
         encoded = await self.channel.ask(name, msgspec.msgpack.encode(request), within_s)
-        with suppress(ValueError):
+        try:
             answer = msgspec.msgpack.decode(encoded or b"", type=PolicyAnswer)
-            error = "\n".join(map(one_line, answer.error.split("\n")))
-            return msgspec.structs.replace(answer, error=error)
-        return None
+        except ValueError:
+            return None
+        if keeper:
+            await keeper.on_answer(name, answer.clock, boot_ms() - asked_ms)
+        error = "\n".join(map(one_line, answer.error.split("\n")))
+        return msgspec.structs.replace(answer, error=error)
 
     async def _serve(self, encoded: bytes) -> bytes:
         """Decode another gateway's request, handle it, and return the encoded answer."""
+        keeper = self.timekeeper
         try:
-            answer = await self._answer(msgspec.msgpack.decode(encoded, type=Request))
+            request: Request = msgspec.msgpack.decode(encoded, type=Request)
+            if keeper and isinstance(request, AnnounceDecision | ShareLists) and request.clock:
+                await keeper.meet(request.clock)
+            answer = await self._answer(request)
         except msgspec.DecodeError as error:
             answer = PolicyAnswer(f"its release does not understand this: {error}")
+        if keeper:
+            answer = msgspec.structs.replace(answer, clock=keeper.read())
         return msgspec.msgpack.encode(answer)
 
     async def _answer(self, request: Request) -> PolicyAnswer:

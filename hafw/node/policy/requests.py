@@ -18,13 +18,13 @@ import msgspec
 
 from hafw.clients import api
 from hafw.errors import RefusedError, StateError
+from hafw.kernel.clock import system_ms
 from hafw.node.policy.changes import UNCHANGED, CannotDecideError, GenerationChange
 from hafw.node.policy.generations import GenerationManager
 from hafw.node.policy.manager import PolicyManager
 from hafw.node.policy.peers import GatewayPeers
 from hafw.policy.loader.load_record import read_loaded
 from hafw.policy.store.generations import CompileSummary, Decision, Generation
-from hafw.policy.store.kernel_sets import now_ms
 
 ChangeRequest = api.PolicyChange | api.ConfigRequest
 
@@ -76,10 +76,11 @@ class RevisionOperations:
         if unknown := sorted(set(request.without) - set(others)):
             raise RefusedError(f"--without {unknown[0]}: the other {kind} are {', '.join(others)}")
         names = [name for name in peers.names if name not in request.without]
+        now_s = self._manager.lists.clock.now_ms() / 1e3
         return GenerationChange(
-            self._gateway, names, uuid4().hex, now_ms() / 1e3, peers.may_decide_alone,
+            self._gateway, names, uuid4().hex, now_s, peers.may_decide_alone,
             request.dry_run, command="config" if kind == "nodes" else "policy",
-            skips_nodes=len(names) < len(peers.names),
+            dated_s=system_ms() / 1e3, skips_nodes=len(names) < len(peers.names),
         )  # fmt: skip
 
     def author(self, request: ChangeRequest) -> str:

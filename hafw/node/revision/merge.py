@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from hafw.config.load import parse_cluster
 from hafw.config.model import ClusterConfig
 from hafw.errors import HafwError, RefusedError
+from hafw.kernel.clock import system_ms
 from hafw.node.policy.changes import LOADED_S, CannotDecideError, GenerationChange
 from hafw.node.policy.generations import GenerationManager
 from hafw.node.policy.peers import GatewayPeers
@@ -31,7 +32,6 @@ from hafw.policy.store.generations import (
     TryPack,
     TryRevision,
 )
-from hafw.policy.store.kernel_sets import now_ms
 from hafw.policy.store.overruled import Edit, merge_edits
 from hafw.services.bundle import ServiceBundle, ServiceFile, changed_paths, file_digest
 from hafw.services.disk import bundled_service, declared_paths
@@ -152,9 +152,11 @@ class OverruledMerge:
         """Have the gateways check a plan, and decide on it. Raises HafwError."""
         manager = self._manager
         peers = self._peers
+        now_s = manager.lists.clock.now_ms() / 1e3
         change = GenerationChange(
-            self._gateway, peers.names, uuid4().hex, now_ms() / 1e3, peers.may_decide_alone
-        )
+            self._gateway, peers.names, uuid4().hex, now_s, peers.may_decide_alone,
+            dated_s=system_ms() / 1e3,
+        )  # fmt: skip
         if (await change.begin()).rank != head.rank:
             return
         if plan.pack != head.pack:

@@ -71,8 +71,9 @@ from hafw.policy.nft_files.load import uses_nft_syntax
 from hafw.policy.reader import read_policy
 from hafw.policy.schema.model import Policy
 from hafw.policy.sources import MAGIC, Sources
+from hafw.policy.store.clock import ClusterClock
 from hafw.policy.store.files import SOURCES, PolicyStore
-from hafw.policy.store.kernel_sets import now_ms, read_lists
+from hafw.policy.store.kernel_sets import read_lists
 from hafw.policy.store.refreshes import StoredRefreshes, set_names
 from hafw.policy.store.spans import active_spans
 
@@ -196,11 +197,12 @@ def _empty_list_warnings(paths: NodePaths, prepared: PreparedPolicy) -> list[str
     records = (store.read(SOURCES, StoredRefreshes) or StoredRefreshes()).records
     new = [name for name in prepared.refreshed_lists if name not in records]
     stored = read_lists(store) if new else {}  # Reading long lists takes a second.
+    now = ClusterClock(store).now_ms()
     return [
         f"{prepared.refreshed_lists[name]}: list {name} is empty until its first refresh, so it "
         "neither blocks nor admits any address yet; `hafwctl set list` shows when it has entries"
         for name in new
-        if not any(active_spans(stored.get(key, []), now_ms()) for key in set_names(name).values())
+        if not any(active_spans(stored.get(key, []), now) for key in set_names(name).values())
     ]
 
 

@@ -86,15 +86,18 @@ def close_gateway(table: str, paths: NodePaths, cluster: ClusterConfig | None = 
 
 def _listed(paths: NodePaths, names: Iterable[str]) -> tuple[tuple[str, str], ...]:
     """Return the current entries of live lists."""
+    from hafw.policy.store.clock import ClusterClock
     from hafw.policy.store.files import PolicyStore
-    from hafw.policy.store.kernel_sets import now_ms, read_lists
+    from hafw.policy.store.kernel_sets import read_lists
     from hafw.policy.store.refreshes import set_names
     from hafw.policy.store.spans import active_spans, range_of
 
-    lists = read_lists(PolicyStore(paths))
+    store = PolicyStore(paths)
+    now_ms = ClusterClock(store).now_ms()
+    lists = read_lists(store)
     found: tuple[tuple[str, str], ...] = ()
     for name in names:
         for family, key in set_names(name).items():
-            spans = active_spans(lists.get(key, []), now_ms())
+            spans = active_spans(lists.get(key, []), now_ms)
             found += as_sources(family, map(range_of, spans))
     return found

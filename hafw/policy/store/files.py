@@ -22,6 +22,7 @@ from hafw.policy.store.generations import PolicyLedger, content_hash
 
 LEDGER = "ledger"
 LISTS = "lists"
+CLOCK = "clock"
 BASES = "bases"
 SOURCES = "sources"
 CLUSTER = "cluster"
@@ -29,7 +30,7 @@ LOCAL = "local-revision"
 SERVICE_FILES = "service-files"
 OWN_POLICY = "own-policy"
 """The pack with which a gateway starts while its policy is not a generation."""
-_CHANGING = (LEDGER, LISTS, BASES, SOURCES, CLUSTER, LOCAL, OWN_POLICY, SERVICE_FILES)
+_CHANGING = (LEDGER, LISTS, CLOCK, BASES, SOURCES, CLUSTER, LOCAL, OWN_POLICY, SERVICE_FILES)
 UNUSED_S = 600.0
 """An unreferenced file is kept this long, because it may belong to a change in progress."""
 Stored = TypeVar("Stored")

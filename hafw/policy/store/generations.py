@@ -14,6 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from hafw.errors import RefusedError
+from hafw.policy.store.cluster_time import ClockReading, Time
 from hafw.policy.store.refreshes import RefreshRecord
 
 HISTORY_MAX = 20
@@ -270,6 +271,10 @@ class PolicyLedger(msgspec.Struct, frozen=True):
     """Until when, in seconds of CLOCK_BOOTTIME, this gateway may restart that revision's trial."""
     overruled: tuple[OverruledRevision, ...] = ()
     """The revisions that have lost against another decision, oldest first."""
+    decided_alone: str = ""
+    """The id of a decision that this gateway has ranked by its cluster time, until it meets
+    another gateway or boots.
+    """
 
     def decision_with(self, number: int | None) -> Decision:
         """Return the decision in which to look up a revision's number and its files.
@@ -296,6 +301,7 @@ class AnnounceDecision(_Request, frozen=True, tag="Tell"):
     restart_trial: bool = False
     """The apply is still waiting for gateways to load `head`, so its trial period starts again."""
     overruled: tuple[OverruledRevision, ...] = ()
+    clock: ClockReading | None = None
 
 
 class TryPack(_Request, frozen=True, tag="Try"):
@@ -331,12 +337,15 @@ class GetPack(_Request, frozen=True):
 
 
 class ShareLists(_Request, frozen=True):
-    """A request to merge these live list entries. With `fetch`, the answer has all of the
-    receiver's.
+    """A request to merge these live list entries. With `fetch`, they are all of the sender's, and
+    the answer has all of the receiver's.
     """
 
     lists: bytes
     fetch: bool = False
+    clock: ClockReading | None = None
+    """The clock by which the entries are timed."""
+    horizon_ms: Time = 0
 
 
 class RefreshList(_Request, frozen=True):
@@ -424,3 +433,6 @@ class PolicyAnswer(msgspec.Struct, frozen=True, omit_defaults=True):
     reviews: dict[str, ServiceReview] = {}
     failing: tuple[str, ...] = ()
     """The services whose files were changed last, and that do not work on the gateway."""
+    clock: ClockReading | None = None
+    horizon_ms: Time = 0
+    """The horizon of the live lists in `content`."""

@@ -6,7 +6,6 @@ timeout, and the address after its last with NFT_SET_ELEM_INTERVAL_END.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from ipaddress import ip_network
@@ -35,6 +34,7 @@ from hafw.kernel.nft.messages import (
 )
 from hafw.paths import NodePaths
 from hafw.policy.schema.addresses import BLOCK_LIST_NAMES, AddressList, list_of
+from hafw.policy.store.clock import ClusterClock
 from hafw.policy.store.files import LISTS, PolicyStore
 from hafw.policy.store.line_sets import fill_line_sets, saved_lines
 from hafw.policy.store.spans import (
@@ -79,11 +79,8 @@ class StoredLists(msgspec.Struct, frozen=True):
 
     lists: Lists = {}
     version: int = 1
-
-
-def now_ms() -> int:
-    """Return the wall-clock time in milliseconds since 1970."""
-    return time.time_ns() // 1_000_000
+    horizon_ms: int = 0
+    """The lists have all updates from before this time, except those that are forgotten."""
 
 
 def read_lists(store: PolicyStore) -> Lists:
@@ -103,7 +100,7 @@ def with_block_lists_joined(lists: Lists) -> Lists:
     joined = dict(lists)
     for copy in copies:
         built_in = BLOCKED_COPIES[copy]
-        joined[built_in] = merged(joined.get(built_in, []), lists[copy], now_ms())
+        joined[built_in] = merged(joined.get(built_in, []), lists[copy])
     for copy in copies:
         joined[copy] = joined[BLOCKED_COPIES[copy]]
     return {name: spans for name, spans in sorted(joined.items()) if spans}
@@ -131,8 +128,9 @@ def fill_messages(
     new_set = NFTABLES | uapi.NFT_MSG_NEWSET
     created = _live(body[NFGENMSG_BYTES:] for kind, body in messages(batch) if kind == new_set)
     created = [name for name in created if name not in filled]
-    lists = read_lists(PolicyStore(paths)) if created else {}
-    now = now_ms()
+    store = PolicyStore(paths)
+    now = ClusterClock(store).now_ms()
+    lists = read_lists(store) if created else {}
     lines = fill_line_sets(batch, saved_lines(paths), config, paths.node)
     return lines + b"".join(
         refill(name, effective_spans(config, name, spans, now), now)

@@ -15,6 +15,7 @@ import msgspec
 from msgspec import Meta
 
 from hafw.policy.schema.list_sources import HOSTS_MAX, ListSource
+from hafw.policy.store.cluster_time import Time
 from hafw.policy.store.spans import Lists, active_spans
 
 ENTRIES_MAX = 400_000
@@ -26,8 +27,6 @@ CLOCK_SKEW_MS = 60_000
 SIZES = {4: 4, 6: 16}
 
 Line = Annotated[str, Meta(pattern=r"^[ -~]{0,300}\Z")]
-Time = Annotated[int, Meta(ge=0, lt=1 << 60)]
-"""Milliseconds since 1970."""
 Packed = Annotated[bytes, Meta(min_length=4, max_length=16)]
 """An address in network byte order."""
 Ranges = dict[int, list[tuple[int, int]]]

@@ -1,8 +1,8 @@
 """Live address lists as sorted spans that any two gateways can merge. Pure.
 
 For each address the newest update wins. Merging is therefore commutative and idempotent, and needs
-no quorum. Deleted and expired entries are remembered for `REMEMBER_S`, so that a gateway that was
-offline cannot bring them back.
+no quorum. Deleted and expired entries are remembered for `REMEMBER_S`, and until every gateway
+knows of them, so that a gateway that was offline cannot bring them back.
 
 A list that is refreshed from a URL or from DNS is replaced by one update of all addresses
 (`whole_content`). Two contents therefore never mix, and old entries leave no deletions behind.
@@ -16,7 +16,7 @@ from itertools import pairwise
 from operator import itemgetter
 
 UpdateStamp = tuple[int, int]
-"""When an update was made, and when its addresses expire, in milliseconds since 1970."""
+"""When an update was made, and when its addresses expire, in cluster time."""
 Span = tuple[bytes, bytes, UpdateStamp]
 """The first address, the address after the last (both in network byte order), and their stamp."""
 Lists = dict[str, list[Span]]
@@ -75,20 +75,27 @@ def range_of(span: Span) -> tuple[int, int]:
     return int.from_bytes(start), after - 1
 
 
-def merged(spans: list[Span], others: list[Span], now_ms: int) -> list[Span]:
-    """Merge two lists, taking the newest update for each address and forgetting long expired
-    spans.
-    """
+def merged(spans: list[Span], others: list[Span]) -> list[Span]:
+    """Merge two lists, taking the newest update for each address."""
     # Combining long lists takes seconds, and gateways mostly send each other what both have.
     if spans == others or (others and _supersedes(spans, others)):
-        whole = spans
-    elif _supersedes(others, spans):
-        whole = others
-    else:
-        low, high = _window(spans, others)
-        whole = spans[:low] + _combined(spans[low:high], others, max) + spans[high:]
-    forgotten = now_ms - REMEMBER_S * 1000
-    return [span for span in whole if span[2][1] > forgotten or span[2][0] > forgotten]
+        return spans
+    if _supersedes(others, spans):
+        return others
+    low, high = _window(spans, others)
+    return spans[:low] + _combined(spans[low:high], others, max) + spans[high:]
+
+
+def remembered(spans: list[Span], horizon_ms: int) -> list[Span]:
+    """Return the spans without those that were deleted or had expired before `horizon_ms`."""
+    return [span for span in spans if max(span[2]) >= horizon_ms]
+
+
+def updated_since(lists: Lists, horizon_ms: int) -> Lists:
+    """Return the lists without the updates that were made before `horizon_ms`."""
+    return {
+        name: [span for span in spans if span[2][0] >= horizon_ms] for name, spans in lists.items()
+    }
 
 
 def _supersedes(spans: list[Span], others: list[Span]) -> bool:
@@ -140,24 +147,6 @@ def within(spans: list[Span], others: list[Span]) -> list[Span]:
     """Return the parts of `spans` that `others` also cover."""
     near = spans[slice(*_window(spans, others))]
     return _combined(near, others, lambda own, other: _NOTHING if other == _NOTHING else own)
-
-
-def revived(old: list[Span], new: list[Span], stored_ms: int, now_ms: int) -> list[Span]:
-    """Return the entries of `new` that were probably deleted so long ago that `old` has forgotten.
-
-    They are missing from `old`, although they were added before it was stored at `stored_ms`.
-    """
-    limit_ms = min(stored_ms, now_ms - REMEMBER_S * 1000)
-    aged = {span for span in new if span[2][0] < limit_ms and span[2][1] > now_ms}
-    unknown = sorted(aged.difference(old)) if aged else []
-    near = old[slice(*_window(old, unknown))]
-    return _combined(unknown, near, lambda own, other: own if other == _NOTHING else _NOTHING)
-
-
-def unchanged(spans: list[Span], current: list[Span]) -> list[Span]:
-    """Return the parts of `spans` that have the same stamp in `current`."""
-    near = current[slice(*_window(current, spans))]
-    return _combined(spans, near, lambda own, other: own if own == other else _NOTHING)
 
 
 def without(spans: list[Span], few: list[Span]) -> list[Span]:

@@ -13,6 +13,7 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
+from hafw.kernel.clock import system_ms
 from hafw.kernel.netns import empty_namespace, entered
 from hafw.kernel.nft.batch import send_batch
 from hafw.kernel.nft.tables import ruleset_generation
@@ -26,10 +27,10 @@ from hafw.policy.store.list_names import sets_by_list
 from hafw.policy.store.spans import (
     DELETED,
     FOREVER,
-    REMEMBER_S,
     active_spans,
     merged,
     range_of,
+    remembered,
     spans_of,
     stamped_update,
     whole_content,
@@ -79,7 +80,7 @@ def test_overlaps_timeouts_and_holes(family, low, monkeypatch):
             changes.append(
                 stamped_update(spans, spans_of([(first, last)], family, (clock, until)))
             )
-            old, spans = active_spans(spans, NOW), merged(spans, changes[-1], NOW)
+            old, spans = active_spans(spans, NOW), merged(spans, changes[-1])
             former = dict(table)
             for address in range(first, last + 1):
                 table[address] = until and max(until, table.get(address, 0))
@@ -92,8 +93,8 @@ def test_overlaps_timeouts_and_holes(family, low, monkeypatch):
             assert kernel_sets.read_set(name, new, NOW) == new
             assert in_kernel(name) == {address: until for address, until in table.items() if until}
     rng.shuffle(changes)
-    assert reduce(lambda have, more: merged(have, more, NOW), changes * 2, []) == spans
-    later = merged(spans, [], NOW + 3 * HOUR + 1000 * REMEMBER_S)
+    assert reduce(lambda have, more: merged(have, more), changes * 2, []) == spans
+    later = remembered(spans, NOW + 3 * HOUR)
     assert [*map(range_of, later)] == [range_of(span) for span in spans if span[2][1] == FOREVER]
 
 
@@ -115,7 +116,7 @@ def test_a_long_list_changes_in_short_transactions_and_a_restart_writes_what_dif
     async def run():
         lists = started()
         for ranges, until in ((hosts, FOREVER), ([(0, 18_000)], FOREVER), (hosts, DELETED)):
-            wanted = {name: spans_of(ranges, 4, (kernel_sets.now_ms(), until))}
+            wanted = {name: spans_of(ranges, 4, (system_ms(), until))}
             await lists.merge(await lists.stamped(wanted))
         assert max(sizes) < 50_000 < sum(sizes) / 10
         sizes.clear()
@@ -136,7 +137,7 @@ def test_a_refresh_replaces_both_families_in_one_transaction(tmp_path, monkeypat
     policy = SimpleNamespace(
         in_force=True, loading=False, loads=0, own_change=lambda **_: nullcontext()
     )
-    rng, now = random.Random(1), kernel_sets.now_ms()
+    rng, now = random.Random(1), system_ms()
     pools = {4: [*range(12), 2**32 - 2, 2**32 - 1], 6: [*range(12), 2**128 - 2, 2**128 - 1]}
 
     async def run():
@@ -171,14 +172,14 @@ def test_a_declared_list_named_blocked_joins_the_built_in_one(tmp_path, monkeypa
     )
     sets = {"live_blocked4": "hafw_state", "live_blocked_4": "hafw_policy"}
     store = PolicyStore(NodePaths("gw1"))
-    earlier = {"live_blocked_4": spans_of([(1, 1)], 4, (kernel_sets.now_ms(), FOREVER))}
+    earlier = {"live_blocked_4": spans_of([(1, 1)], 4, (system_ms(), FOREVER))}
     store.write(LISTS, encode_with_checksum(kernel_sets.StoredLists(earlier)))
 
     async def run():
         lists = live_lists.LiveLists(SimpleNamespace(nodes={}), store, policy)
         target = sets_of_list("blocked", sets_by_list(kernel_sets.live_sets()))[4]
         for address, until, listed in ((5, FOREVER, {1, 5}), (1, DELETED, {5})):
-            change = spans_of([(address, address)], 4, (kernel_sets.now_ms(), until))
+            change = spans_of([(address, address)], 4, (system_ms(), until))
             await lists.merge(await lists.stamped({target: change}))
             await lists.merge(msgspec.msgpack.encode(earlier))
             for name, table in sets.items():

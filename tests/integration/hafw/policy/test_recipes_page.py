@@ -8,11 +8,12 @@ import time
 import pytest
 
 from hafw.config.load import load_cluster
+from hafw.kernel.clock import system_ms
 from hafw.kernel.netns import entered
 from hafw.kernel.nft.batch import send_batch
 from hafw.policy.fetch.feed import Feed
 from hafw.policy.schema.list_sources import ListSource
-from hafw.policy.store.kernel_sets import now_ms, refill
+from hafw.policy.store.kernel_sets import refill
 from hafw.policy.store.refreshes import FetchTask, Validators, unpack_ranges
 from hafw.policy.store.spans import FOREVER, spans_of
 from tests.support.paths import ROOT
@@ -101,8 +102,8 @@ def test_a_country_is_blocked_only_inbound(router, apply, tmp_path, family, netw
     zone.write_text(f"{network}\n")
     with entered(router.space):
         fetched = Feed(FetchTask(ListSource(60, zone.as_uri()), Validators())).read()
-        spans = spans_of(unpack_ranges(fetched)[family], family, (now_ms(), FOREVER))
-        send_batch(refill(f"live_country{family}_{family}", spans, now_ms()))
+        spans = spans_of(unpack_ranges(fetched)[family], family, (system_ms(), FOREVER))
+        send_batch(refill(f"live_country{family}_{family}", spans, system_ms()))
     assert not any(reached(host, 2001))
     assert all(reached(f"{WAN[family]}10", 2002))
     request = outgoing(family, 2003)._replace(destination=host)

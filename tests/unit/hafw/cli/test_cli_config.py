@@ -391,7 +391,6 @@ def test_flows_cannot_be_ended_on_trial(world):
 
 def test_an_overruled_cluster_file_is_reported_until_the_next_apply(world, monkeypatch):
     monkeypatch.setattr("hafw.node.policy.peers.GatewayPeers.may_decide_alone", True)
-    monkeypatch.setattr("hafw.node.policy.requests.now_ms", lambda: 1e3 * world.clock.now)
     won = OLD, f"{OLD_POLICY}# won\n"
     world.gw1.is_cut = world.gw2.is_cut = True
     for gateway, edit in ((world.gw1, AFTER), (world.gw2, won)):
@@ -423,7 +422,6 @@ def overruled_on(node):
 )
 def test_an_overruled_revision_is_reported_and_restored(world, monkeypatch, lost, won, asked):
     monkeypatch.setattr("hafw.node.policy.peers.GatewayPeers.may_decide_alone", True)
-    monkeypatch.setattr("hafw.node.policy.requests.now_ms", lambda: 1e3 * world.clock.now)
     gateways = world.gw1, world.gw2
     node = world.nodes[asked]
 
@@ -476,7 +474,6 @@ def test_a_cluster_file_of_only_the_loser_is_reported_until_an_apply(
     world, monkeypatch, asked, text
 ):
     monkeypatch.setattr("hafw.node.policy.peers.GatewayPeers.may_decide_alone", True)
-    monkeypatch.setattr("hafw.node.policy.requests.now_ms", lambda: 1e3 * world.clock.now)
     won = f"{OLD_POLICY}# won\n"
     world.gw1.edit(NEW)
     world.gw2.edit(policy=won)

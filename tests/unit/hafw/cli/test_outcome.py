@@ -194,7 +194,7 @@ def test_a_live_list_differs_exactly_if_some_address_gets_another_expiry():
         wanted = spans_of([(first, first + rng.randrange(4))], 4, (now, until))
         if until != DELETED and rng.random() < 0.3:
             wanted = replacement(stored, wanted, now)
-        after = merged(stored, stamped_update(stored, wanted), now)
+        after = merged(stored, stamped_update(stored, wanted))
         differs = _differs({"set": stored}, {"set": wanted}, now)
         assert differs == (expiries(stored, now) != expiries(after, now))
         stored = after

@@ -1,7 +1,6 @@
 """Test how two gateways refresh lists, with real stores and a fake clock, worker and kernel."""
 
 import asyncio
-import os
 from contextlib import nullcontext
 from ipaddress import ip_address
 from types import SimpleNamespace
@@ -11,6 +10,7 @@ import pytest
 import structlog
 
 from hafw.errors import RefusedError
+from hafw.kernel import clock
 from hafw.node.policy import list_refresh, live_lists
 from hafw.node.policy.list_refresh import ListRefresher
 from hafw.paths import NodePaths
@@ -21,11 +21,7 @@ from hafw.policy.store.generations import PolicyAnswer, Request, ShareLists
 from hafw.policy.store.list_names import span_texts
 from hafw.policy.store.refreshes import FetchResult, HostAnswer, HostRecord, Validators
 from hafw.policy.store.spans import (
-    DELETED,
-    FOREVER,
-    REMEMBER_S,
     active_spans,
-    spans_of,
     whole_content,
 )
 
@@ -45,8 +41,8 @@ class Site:
         self.fetches, self.batches, self.heavy, self.nodes = [], [], [], {}
         self.cut, self.on_step = False, lambda: None
         monkeypatch.setattr(list_refresh, "time", SimpleNamespace(monotonic=lambda: self.now_s))
-        for module in (list_refresh, live_lists):
-            monkeypatch.setattr(module, "now_ms", lambda: int(self.now_s * 1000))
+        for name in ("boot_ms", "system_ms"):
+            monkeypatch.setattr(clock, name, lambda: int(self.now_s * 1000))
         monkeypatch.setattr(kernel_sets, "live_sets", SETS.values)
         monkeypatch.setattr(live_lists, "send_batch", self.batches.append)
         for name in self.order:
@@ -419,36 +415,3 @@ async def test_a_new_segment_leaves_the_list_even_while_the_download_fails(site)
     site.use(FEED)
     await site.tick(1)
     assert site.entries() == [A, B, SIX]
-
-
-@scenario
-async def test_entries_that_an_absent_gateway_revives_are_reported_until_they_are_changed(site):
-    async def change(names, text, until):
-        site.now_s += 1
-        address = ip_address(text)
-        stamp = (int(site.now_s * 1000), until)
-        spans = spans_of([(int(address), int(address))], address.version, stamp)
-        for name in names:
-            node = site.nodes[name]
-            await node.live.merge(msgspec.msgpack.encode({SETS[address.version]: spans}))
-            os.utime(node.store.path(LISTS), (site.now_s, site.now_s))
-
-    def reported(name):
-        return [found.fields["what"] for found in site.nodes[name].live.conditions(())]
-
-    for address in (A, SIX):
-        await change(["gw1", "gw2"], address, FOREVER)
-        await change(["gw1"], address, DELETED)
-    await change(["gw1"], B, FOREVER)
-    site.now_s += REMEMBER_S
-    await change(["gw1"], C, FOREVER)
-    await site.exchange_lists()
-    assert reported("gw1") == [f"{A}, {SIX}"]
-    assert site.nodes["gw1"].live.conditions(refreshed=["x"]) == []
-    site.start("new")
-    await site.nodes["new"].live.merge(site.nodes["gw1"].live.encoded())
-    assert reported("gw2") == reported("new") == []
-    await change(["gw1"], A, DELETED)
-    assert reported("gw1") == [SIX]
-    await change(["gw1"], SIX, FOREVER)
-    assert reported("gw1") == []

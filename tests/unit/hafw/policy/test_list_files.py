@@ -131,7 +131,7 @@ def test_without_is_the_difference(one, other):
 def test_a_replacement_leaves_just_the_new_entries(old, new, until):
     stored = spans_of(old.ipv4, 4, (2000, 4000))  # Stored by a clock that is ahead.
     change = replacement(stored, spans_of(new.ipv4, 4, (1000, until)), 1000)
-    after = active_spans(merged(stored, stamped_update(stored, change), 1000), 1000)
+    after = active_spans(merged(stored, stamped_update(stored, change)), 1000)
     assert members(AddressList(tuple(map(range_of, after)))) == members(new)
     assert {span[2][1] for span in after} <= {until}
 

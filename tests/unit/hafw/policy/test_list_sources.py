@@ -160,7 +160,7 @@ def test_the_newest_content_wins_completely_in_any_order(versions, by_hand, rng)
     newest = updates[-1]
     updates.append(spans.spans_of([(n, n) for n in by_hand], 4, (1, FOREVER)))
     rng.shuffle(updates)
-    assert reduce(lambda have, more: merged(have, more, 9), updates, []) == newest
+    assert reduce(lambda have, more: merged(have, more), updates, []) == newest
     assert reduce(lambda have, more: spans._combined(have, more, max), updates, []) == newest
     ranges = map(range_of, active_spans(newest, 9))
     assert [n for first, last in ranges for n in range(first, last + 1)] == versions[-1]
@@ -169,11 +169,11 @@ def test_the_newest_content_wins_completely_in_any_order(versions, by_hand, rng)
 def test_a_later_change_by_hand_is_merged_into_a_whole_content():
     content = whole_content([(5, 9)], 6, 2)
     change = spans.spans_of([(7, 7)], 6, (3, DELETED))
-    for both in (merged(content, change, 9), merged(change, content, 9)):
+    for both in (merged(content, change), merged(change, content)):
         assert [*map(range_of, active_spans(both, 9))] == [(5, 6), (8, 9)]
 
 
 def test_what_a_gateway_has_already_is_not_combined_again(monkeypatch):
     monkeypatch.delattr(spans, "_combined")
     added = spans.spans_of([(1, 1), (3, 3)], 4, (1, FOREVER))
-    assert merged(added, list(added), 9) == added
+    assert merged(added, list(added)) == added

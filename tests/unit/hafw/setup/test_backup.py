@@ -17,12 +17,13 @@ from hafw.cli import backup as command
 from hafw.cli import setup_start
 from hafw.cli.main import main
 from hafw.errors import RefusedError, StateError
+from hafw.kernel.clock import system_ms
 from hafw.node.membership.keys import init_keys
 from hafw.paths import NodePaths
 from hafw.policy.reader import pack
 from hafw.policy.store.files import LEDGER, LISTS, PolicyStore, encode_with_checksum
 from hafw.policy.store.generations import Decision, Generation, PolicyLedger
-from hafw.policy.store.kernel_sets import StoredLists, now_ms, read_lists
+from hafw.policy.store.kernel_sets import StoredLists, read_lists
 from hafw.policy.store.revisions import read_revision
 from hafw.policy.store.spans import DELETED, FOREVER, spans_of
 from hafw.services.bundle import ServiceBundle, encode_bundle
@@ -42,7 +43,7 @@ SETTINGS = [
     SetWeights("main", {"gw1": 3}),
 ]
 SECRET = b"key\r\n\xff\0"
-NOW = now_ms()
+NOW = system_ms()
 LIVE = {
     "live_blocked4": spans_of([(5, 9)], 4, (NOW, FOREVER))
     + spans_of([(2**32 - 2, 2**32 - 1)], 4, (NOW, NOW + 3_600_000)),
