@@ -13,6 +13,7 @@ from tests.site.paths import DELEGATED, LINE, LINKS, Probe, delegated_host
 BOUNDS_S = {
     "split-brain": 0,
     "leak": 0,
+    "cleartext": 0,
     "connection-reset": 0,
     "outage": 0,
     "one-mac": 0,
@@ -23,6 +24,7 @@ BOUNDS_S = {
     "line-status": 20,
     "holder": 10,
     "still-open": 10,
+    "old-connection": 10,
     "served": 10,
     "connects": 10,
     "tunnel": 25,  # A WireGuard peer replaces a lost session after 15 s, and retries after 5 s.
@@ -131,6 +133,11 @@ class Seen:
     """The gateways that have a PPPoE session."""
     is_hung_up: bool = False
     """True if the provider has ended a PPPoE session since the step began."""
+    old_arrived: frozenset[Probe] = frozenset()
+    """The probes on whose UDP flow or TCP connection from before the step data has arrived in the
+    last round, in either direction."""
+    cleartext: frozenset[str] = frozenset()
+    """The addresses behind the tunnel for which a provider has ever got a packet."""
 
 
 def check_packets(state, seen, permitted):
@@ -141,6 +148,10 @@ def check_packets(state, seen, permitted):
     found += _check_session(state, seen)
     found += [Finding("leak", f"{probe} passed") for probe in seen.ever_arrived - permitted]
     found += [Finding("still-open", f"{probe} passes") for probe in seen.arrived - state.allowed]
+    for probe in seen.old_arrived & state.refused:
+        found.append(Finding("old-connection", f"{probe} goes on, although it is refused"))
+    for address in seen.cleartext:
+        found.append(Finding("cleartext", f"a packet for {address} has left by an uplink"))
     for group in state.groups:
         holder, expected = seen.active.get(group), state.holders(group)
         if holder not in (expected or [None]):

@@ -156,3 +156,8 @@ def cannot_renew(step):
 def needs_a_new_session(probe):
     """WireGuard never reveals its session keys, so another gateway has to shake hands again."""
     return "branch" in (probe.path.client.host, probe.path.server.host)
+
+
+def judges_only_new_flows(feature):
+    """A classifier and an inspection engine decide by packets that an old flow has long sent."""
+    return feature.name in ("classifier", "inspect")

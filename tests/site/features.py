@@ -56,6 +56,8 @@ BIRD_SOCKET = "/run/bird.ctl"
 MAPPED = Path(INTERNET, Place("mapped", 11), 7009, Place("dmz", 11), stream=True)
 PROXIED = Path(INTERNET, Place("wan", 60), 7010, Place("public", 60), stream=True)
 SYNPROXIED = Path(LAN, DMZ, 7008, stream=True)
+SECOND_VIP = Place("wan", 200)
+SECOND_FORWARD = port_forward("wan", SECOND_VIP.number, stream=True)
 TROUBLED_SEGMENT = "dmz"
 """The segment whose surroundings some steps change. The group `main` always requires it."""
 REMOTE_WITNESS = Place("wan", 9)
@@ -161,6 +163,10 @@ def files_of(features):
     for each in FEATURES.values():
         if each.name in features:
             each.configure(files)
+    if "provider" not in features:  # With `second-vip`, the port forward must name its VIPs.
+        numbers = [VIP[group] for group in files.cluster["groups"]]
+        places = [Place(uplink, number) for uplink in UPLINKS for number in numbers]
+        files.policy["nat"]["dnat"][0]["vip"] = [vip for each in places for vip in each.addresses]
     return files
 
 
@@ -245,7 +251,7 @@ def public_server(files):
     files.add_rule("fibre", "dmz", "accept", destination=PROXIED.server.addresses)
 
 
-@feature(None, chance=0.3, excludes=("vrf", "sync.segments"), unreleased=True)
+@feature(None, chance=0.3, excludes=("vrf", "sync.segments"))
 def lan_link(files):
     """Put the second link onto the LAN's interface."""
     for node in files.cluster["nodes"].values():
@@ -256,13 +262,13 @@ def lan_link(files):
 _WITHOUT_WITNESS = ("three-gateways", "two-node")
 
 
-@feature(None, chance=0.5, needs=("lan-link",), excludes=_WITHOUT_WITNESS, unreleased=True)
+@feature(None, chance=0.5, needs=("lan-link",), excludes=_WITHOUT_WITNESS)
 def lan_witness(files):
     """Connect the witness only to the LAN."""
     del files.cluster["nodes"]["wit"]["links"][LINKS[0]]
 
 
-@feature(None, chance=0.2, excludes=(*_WITHOUT_WITNESS, "lan-link", "vrf"))
+@feature(None, chance=0.4, excludes=(*_WITHOUT_WITNESS, "lan-link", "vrf"))
 def remote_witness(files):
     """Put the witness behind the first uplink, at the end of a tunnel from each gateway."""
     nodes = files.cluster["nodes"]
@@ -274,7 +280,7 @@ def remote_witness(files):
     files.add_rule("fibre", ["fibre", "self"], "accept", services=files.service(VXLAN_PORT))
 
 
-@feature(None, chance=0.9, unreleased=True)
+@feature(None, chance=0.9)
 def services(files):
     """Declare a service whose file can make the check or the reload fail on one gateway."""
     proxy = {
@@ -298,7 +304,6 @@ FEATURES["lease.two_node_fallback"] = Feature(
     None,
     lambda files: files.cluster["lease"].update(two_node_fallback=True, lone_takeover=True),
     chance=0.55,
-    unreleased=True,
     excludes=(*_WITHOUT_WITNESS, "lease.strict_majority", "routed"),
 )
 key(None, "lease.multicast", "224.0.0.142")
@@ -327,9 +332,9 @@ def routes(files):
     files.main["routes"] = [{"to": prefix, "via": router} for prefix, router in pairs]
 
 
-@feature("edit", weight=12, opens=(port_forward("wan", 200),))
+@feature("edit", weight=12)
 def second_vip(files):
-    files.main["vips"]["wan"] += Place("wan", 200).addresses
+    files.main["vips"]["wan"] += SECOND_VIP.addresses
 
 
 @feature("edit", chance=0.4, weight=3)
@@ -372,7 +377,7 @@ def self_test(files):
     files.cluster["self_test"] = {"enabled": True}
 
 
-@feature("edit", chance=0.6, needs=("self-test",), unreleased=True)
+@feature("edit", chance=0.6, needs=("self-test",))
 def spare_mac(files):
     files.cluster["self_test"]["spare_mac"] = True
 
@@ -380,7 +385,7 @@ def spare_mac(files):
 _WITHOUT_OWN_MAC = ("balance", "own-next-hop")
 
 
-@feature("edit", chance=0.4, excludes=_WITHOUT_OWN_MAC, unreleased=True)
+@feature("edit", chance=0.4, excludes=_WITHOUT_OWN_MAC)
 def own_mac(files):
     files.main["own_mac"] = ["lan", "dmz"]
 
@@ -389,14 +394,13 @@ def own_mac(files):
     None,
     chance=0.5,
     excludes=(*_WITHOUT_OWN_MAC, "two-groups", "send-from-virtual-mac"),
-    unreleased=True,
 )
 def mac_filters(files):
     """All ports of the gateways pass only the card's own MAC, so every segment uses that."""
     files.main["own_mac"] = list(files.main["vips"])
 
 
-@feature(None, chance=0.4, unreleased=True)
+@feature(None, chance=0.4)
 def pruning_cards(_files):
     """The gateways' cards drop incoming frames from a virtual MAC, as i40e and ice do."""
 
@@ -468,8 +472,8 @@ key("edit", "cpus.lease", 0)
 key("edit", "damping.losses", 0)
 key("edit", "may_differ.routes", ["10.20.0.0/16"])
 key("edit", "may_differ.sysctls", ["net.netfilter.nf_conntrack_buckets"])
-key("edit", "may_differ.ports", [8080], unreleased=True)
-key("edit", "may_differ.tunnels", ["branch"], unreleased=True)
+key("edit", "may_differ.ports", [8080])
+key("edit", "may_differ.tunnels", ["branch"])
 key("edit", "metrics.listen", ["lan"])
 key("edit", "metrics.port", 7424)
 key("edit", "metrics.rules_max", 2)
@@ -504,6 +508,12 @@ def guest_printing(files):
 def vlan_zone(files):
     files.policy["zones"]["vlan"] = ["vlan"]
     files.add_rule("vlan", "dmz", "accept")
+
+
+@feature("apply", weight=3, needs=("second-vip",), opens=(SECOND_FORWARD,))
+def second_forward(files):
+    entry = {"on": "wan", "protocol": ["tcp", "udp"], "ports": 443, "to": DMZ.addresses}
+    files.policy["nat"]["dnat"].append(entry | {"vip": SECOND_VIP.addresses})
 
 
 @feature("apply", excludes=("one-uplink",))
@@ -678,7 +688,7 @@ _WITH_VIPS_ON_THE_UPLINK = (
 )  # fmt: skip
 
 
-@feature(None, chance=0.55, excludes=_WITH_VIPS_ON_THE_UPLINK, unreleased=True)
+@feature(None, chance=0.45, excludes=_WITH_VIPS_ON_THE_UPLINK)
 def provider(files):
     """Make the first uplink a provider's line with one fixed address, and no IPv6."""
     segment = LINE.segment
@@ -705,7 +715,7 @@ def provider(files):
         entry["on"] = LINE_NAME
 
 
-@feature(None, chance=0.42, needs=("provider",), excludes=("snat",), unreleased=True)
+@feature(None, chance=0.42, needs=("provider",), excludes=("snat",))
 def provider_pppoe(files):
     """Dial a provider that allows one session. pppd is a stand-in (`tests.site.pppoe`)."""
     line = files.cluster["providers"][LINE_NAME]
@@ -713,9 +723,7 @@ def provider_pppoe(files):
     line["pppoe"] = {"user": LOGIN, "password_file": PASSWORD_FILE}
 
 
-@feature(
-    None, chance=0.75, needs=("provider",), excludes=("snat", "provider-pppoe"), unreleased=True
-)
+@feature(None, chance=0.75, needs=("provider",), excludes=("snat", "provider-pppoe"))
 def provider_dhcp(files):
     """Get the line's address from a DHCP server that serves one MAC."""
     line = files.cluster["providers"][LINE_NAME]
@@ -723,7 +731,7 @@ def provider_dhcp(files):
     line.update(dhcp=True, mac=LINE_MAC)
 
 
-@feature(None, chance=0.6, needs=("provider",), unreleased=True)
+@feature(None, chance=0.6, needs=("provider",))
 def provider_prefix(files):
     """Get an IPv6 prefix for the LAN and the guests. The site's own prefix is routed too."""
     files.cluster["providers"][LINE_NAME].update(delegate=dict(DELEGATED), mac=LINE_MAC)
@@ -732,7 +740,7 @@ def provider_prefix(files):
     files.add_rule(LINE_NAME, "any", "accept", destination="server", tcp=port, udp=port)
 
 
-@feature(None, chance=0.4, excludes=("routed",), unreleased=True)
+@feature(None, chance=0.4, excludes=("routed",))
 def strict_routers(_files):
     """The providers' routers ignore announcements, and ARP requests from foreign addresses."""
 
@@ -743,5 +751,5 @@ LISTED = {"banned": Place("internet", 66), "blocked": Place("internet", 67)}
 """The source that the step `set` adds to each live list."""
 for _name, _source in LISTED.items():
     FEATURES[_name] = Feature(
-        _name, "set", chance=0, closes=(port_forward("wan", client=_source),)
+        _name, "set", chance=0, closes=(port_forward("wan", client=_source, stream=True),)
     )

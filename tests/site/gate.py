@@ -25,7 +25,10 @@ PLANS = {
     # Operations.
     "upgrade": "balance classifier routes self-test start_from: upgrade; reboot gw1",
     "edit": "groups.main.addresses sync.transport: "
-    "edit own-mac second-vip vlan; apply gw1 vlan-zone",
+    "edit own-mac second-vip vlan; apply gw1 second-forward vlan-zone",
+    "old-connections": "second-forward second-vip: "
+    "set gw2 banned blocked; deploy gw1 no-smtp second-forward; rollback gw2",
+    "tunnel-routes": ": unroute; move main gw2; unroute",
     "trials": "start_from two-node: draft gw1 on-trial blackout; draft gw2 expired reboot",
     "replace": "balance lan-link name raft.port services start_from: "
     "mute gw2 lan; undo mute gw2 lan; revise gw1 valid; replace gw2; rotate",

@@ -208,6 +208,15 @@ class State:
         )
 
     @cached_property
+    def refused(self):
+        """The probes that the policy's rules and lists refuse. Their old flows must end."""
+        paths = set()
+        for each in FEATURES.values():
+            if each.changed_by in ("apply", "set") and not excuses.judges_only_new_flows(each):
+                paths.update(each.closes if each.name in self.features else each.opens)
+        return frozenset(probe for probe in self.probes if probe.path in paths) - self.allowed
+
+    @cached_property
     def usable(self):
         """The allowed probes that are answered when there is no fault."""
         return frozenset(

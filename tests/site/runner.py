@@ -41,7 +41,7 @@ from tests.site.steps import KINDS
 from tests.site.surroundings import Surroundings
 from tests.site.traffic import Traffic
 from tests.site.way_out import own_source
-from tests.site.wire import Wire
+from tests.site.wire import CleartextTap, Wire
 from tests.support import earlier_release
 from tests.support.paths import ROOT
 from tests.support.waiting import wait_for
@@ -56,6 +56,7 @@ STALE_ALARM_S = 4.0
 """How long the status may still show the alarm that a gateway raised while it was ACTIVE."""
 WRITE_BACK_S = 5
 STRAY_S = 0.4
+UNROUTED_S = 1
 TRIAL_S = 2
 REVISION_TRIAL_S = 8
 DRAFT_CODES = frozenset({"cluster_file_edited", "cluster_file_invalid"})
@@ -138,7 +139,7 @@ class Site:
         self.services = Services(self)
         self._stack, self._say = stack, say
         self._machines = network.machines
-        self.traffic = self._seen = self._routers = None
+        self.traffic = self._seen = self._routers = self._cleartext = None
         self._deaf_gateways = []
         self._has_booted = self._is_hung_up = False
         self.expected_codes = frozenset()
@@ -148,6 +149,8 @@ class Site:
         self.network.build()
         self.network.follow(state)
         gateways = [self._machines[name] for name in state.gateways]
+        self._cleartext = CleartextTap()
+        self._stack.callback(self._cleartext.close)
         wire = Wire(state)
         self._stack.callback(wire.close)
         self.traffic = Traffic(gateways, state, wire.poll)
@@ -221,7 +224,7 @@ class Site:
         for probe, connection in earlier.connections.items():
             if excuses.has_lost_its_address(after, connection):
                 kept.discard(probe)
-        self.traffic.begin_step(after.usable, kept)
+        self.traffic.begin_step(after.usable, kept, refused=after.refused)
         self._has_booted = self._is_hung_up = False
         yield
         permitted = before.allowed | during.allowed | after.allowed
@@ -291,6 +294,7 @@ class Site:
             preferred=network.preferred(),
             dialled=network.dialled(),
             is_hung_up=self._is_hung_up,
+            cleartext=self._cleartext.destinations(),
         )
 
     def _check_status(self, state, seen, check=checker.check_status):
@@ -620,6 +624,12 @@ class Site:
             for host in ("lan", "dmz"):
                 self.network.route(host, number)
             time.sleep(STRAY_S)
+
+    def unroute(self, state):
+        for verb in ("del", "add"):
+            for name, prefix in itertools.product(state.present_gateways, prefixes("branch")):
+                self._machines[name].run("ip", "route", verb, prefix, "dev", "wg0")
+            time.sleep(UNROUTED_S)
 
     def await_code(self, node, code, *, is_shown=True):
         if not wait_until(

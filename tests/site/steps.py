@@ -545,6 +545,18 @@ class Stray(Kind):
         site.stray(state)
 
 
+class Unroute(Kind):
+    """Remove the tunnel's routes for a moment, as a restart of the tunnel does."""
+
+    weight = 2
+
+    def outage_s(self, state, active):
+        return DIAGNOSIS_S
+
+    def perform(self, site, state):
+        site.unroute(state)
+
+
 class Misexport(Kind):
     """Omit a prefix from a gateway's export filters, until the group avoids that gateway."""
 
@@ -893,6 +905,8 @@ class Trial(_OnAGateway):
 
 class Rollback(_OnAGateway):
     """Return to the policy before the last apply."""
+
+    weight = 6
 
     def choices(self, state):
         return [] if state.earlier_policy is None else super().choices(state)

@@ -24,7 +24,7 @@ from hafw.kernel.netns import entered
 from tests.site.checker import Connection, Seen
 from tests.site.network import namespace_of
 from tests.site.overlaps import Overlaps
-from tests.site.paths import DHCP_PORT, LEASES, NETWORKS, REOPENED
+from tests.site.paths import DHCP_PORT, LEASES, NETWORKS, REOPENED, Probe
 from tests.site.promise import ROUND_S
 
 TICK_S = 0.04
@@ -34,6 +34,8 @@ ROUNDS_KEPT = 4
 FEED_TICKS = 2
 """How often the connections send. Outages are counted in ticks too, so a pause here is none."""
 FIRST_PORT = 10000
+OLD_FLOW = 1 << 31
+"""The bit that tells the token of an old UDP flow from that of a new one."""
 PORT_TRIES_MAX = 100
 SPARE_SOCKETS = 12
 """Sockets are created in batches, because entering a namespace costs more than a probe."""
@@ -59,7 +61,21 @@ class _Round:
     """The probes by the token that their payload starts with."""
     arrived: set = field(default_factory=set)
     answered: dict = field(default_factory=dict)
+    servers: dict = field(default_factory=dict)
+    """The server's socket of each probe that has arrived, and the source that it saw."""
     on_wire: dict = field(default_factory=dict)
+
+
+@dataclass
+class _OldFlow:
+    """A UDP flow that has been answered once, and on which both ends go on sending."""
+
+    probe: Probe
+    client: socket.socket
+    server: socket.socket
+    source: tuple
+    """The client's address and port, as the server sees them."""
+    arrived_at: float
 
 
 @dataclass
@@ -111,7 +127,9 @@ class Traffic(threading.Thread):
         self._spares = {}
         self._rounds = []
         self._streams = {}
-        self._wanted = frozenset()
+        self._old_flows = {}
+        """The old UDP flows, by the token of their datagrams."""
+        self._wanted = self._refused = frozenset()
         self._active, self._changed_at = {}, 0.0
         self._observed = {}
         self._ever_arrived = set()
@@ -127,9 +145,13 @@ class Traffic(threading.Thread):
 
     # ---- for the test ---------------------------------------------------------------------------
 
-    def begin_step(self, wanted, kept):
-        """Keep connections open on the probes `wanted`. Only those in `kept` must survive."""
+    def begin_step(self, wanted, kept, refused=frozenset()):
+        """Keep connections open on the probes `wanted`. Only those in `kept` must survive.
+
+        The hosts go on using their connections on the probes `refused`, which hafw must end.
+        """
         with self._lock:
+            self._refused = refused
             self._ever_arrived.clear()
             self._interrupted.clear()
             self._holders.clear()
@@ -150,6 +172,7 @@ class Traffic(threading.Thread):
         with self._lock:
             for stream in self._observed.values():
                 stream.must_survive = True
+            self._refused = frozenset()
 
     def replace_some_connections(self):
         """Close the connections on the paths `REOPENED`, and open new ones."""
@@ -240,6 +263,7 @@ class Traffic(threading.Thread):
                 stream.opened_at < last.sent_at
                 and stream.moved_since(last.sent_at)
                 and not stream.is_reset
+                and probe not in self._refused
             )
         }
         connections = {
@@ -252,11 +276,19 @@ class Traffic(threading.Thread):
             )
             for probe, stream in self._observed.items()
         }
+        old_arrived = {
+            flow.probe for flow in self._old_flows.values() if flow.arrived_at >= last.sent_at
+        }
+        old_arrived.update(
+            probe
+            for probe, stream in self._streams.items()
+            if max(stream.received_at.values()) >= last.sent_at
+        )
         return Seen(
             dict(self._active), dict(last.answered), frozenset(last.arrived), connections,
             frozenset(self._ever_arrived), frozenset(self._overlaps.of_gates),
             frozenset(self._interrupted), on_wire=last.on_wire,
-            wire_overlaps=frozenset(self._overlaps.on_wire),
+            wire_overlaps=frozenset(self._overlaps.on_wire), old_arrived=frozenset(old_arrived),
         )  # fmt: skip
 
     # ---- the loop -------------------------------------------------------------------------------
@@ -374,6 +406,7 @@ class Traffic(threading.Thread):
         if len(self._rounds) == ROUNDS_KEPT:
             for client in self._rounds.pop(0).sockets:
                 self._close(client)
+        self._feed_old_flows()
         this = _Round(now)
         self._rounds.append(this)
         self._answers.append(this.answered)
@@ -392,15 +425,40 @@ class Traffic(threading.Thread):
 
     def _on_request(self, server):
         request, source = server.recvfrom(2000)
+        if flow := self._old_flows.get(request[:4]):
+            flow.arrived_at = time.monotonic()
+            return
         for each in self._rounds:
             if probe := each.probes.get(request[:4]):
                 each.arrived.add(probe)
+                each.servers[probe] = server, source
                 if each.sent_at > self._disregarded_until.get(probe, 0):
                     self._ever_arrived.add(probe)
                 server.sendto(source[0].encode().ljust(len(request)), source)
 
     def _on_reply(self, this, probe, client):
         this.answered[probe] = client.recv(2000).decode().strip()
+        token = struct.pack("!I", OLD_FLOW | self._probes.index(probe))
+        old = self._old_flows.get(token)
+        if old is None or old.arrived_at < self._rounds[0].sent_at:
+            if old:
+                self._close(old.client)
+            this.sockets.remove(client)
+            flow = _OldFlow(probe, client, *this.servers[probe], time.monotonic())
+            self._old_flows[token] = flow
+            self._selector.modify(client, selectors.EVENT_READ, partial(self._on_old_reply, flow))
+
+    def _feed_old_flows(self):
+        """Send from both ends, because a flow must end in both directions."""
+        for token, flow in self._old_flows.items():
+            with suppress(OSError):
+                flow.client.send(token)
+            with suppress(OSError):
+                flow.server.sendto(token, flow.source)
+
+    def _on_old_reply(self, flow, client):
+        client.recv(2000)
+        flow.arrived_at = time.monotonic()
 
     def _on_offer(self, client):
         """Count a DHCP offer as an answer if it has the fixed lease, and the VIP as the router."""
@@ -418,7 +476,8 @@ class Traffic(threading.Thread):
             oldest = self._rounds[0].sent_at if len(self._rounds) == ROUNDS_KEPT else 0.0
             is_stuck = stream.opened_at < oldest and not stream.moved_since(oldest)
             is_unwanted = stream.is_outdated or probe not in self._wanted
-            if not stream.must_survive and (is_stuck or is_unwanted):
+            is_watched = stream.must_survive or probe in self._refused
+            if not is_watched and (is_stuck or is_unwanted):
                 self._abort(probe)
                 continue
             stream.count_silence(now)

@@ -1,17 +1,19 @@
-"""Ask for the VIPs by ARP, and see from which switch ports the answers come.
+"""Watch the wire: which gateways answer for the VIPs, and what reaches the providers.
 
-The requests must not help the product. They are probes without a sender's address (RFC 5227), so
-no gateway learns a neighbour. The switches drop the answers before they learn from them.
+The requests for the VIPs must not help the product. They are ARP probes without a sender's address
+(RFC 5227), so no gateway learns a neighbour. The switches drop the answers before they
+learn from them.
 """
 
 import socket
 import struct
 from contextlib import suppress
+from ipaddress import ip_address
 
 from hafw.kernel.netns import entered
 from hafw.kernel.socket_filter import assemble, attach_filter
 from tests.site.network import OBSERVER_MAC, SWITCH, namespace_of
-from tests.site.paths import LEASES, VIP, Place
+from tests.site.paths import BRANCH, LEASES, VIP, Place
 
 SEGMENTS = ("lan", "wan")
 _OBSERVER = bytes.fromhex(OBSERVER_MAC.replace(":", ""))
@@ -22,6 +24,7 @@ _TO_THE_OBSERVER = assemble(
     [(_LOAD_WORD, "", "", 0), (_IF_EQUAL, "pass", "drop", int.from_bytes(_OBSERVER[:4]))]
 )
 _SENDER_ADDRESS = slice(28, 32)
+_DESTINATION = {_ETH_P_IP: slice(16, 20), 0x86DD: slice(24, 40)}
 
 
 class Wire:
@@ -69,3 +72,36 @@ class Wire:
     def close(self):
         for each in (self._tap, *self._askers.values()):
             each.close()
+
+
+class CleartextTap:
+    """An observer on the providers' router, of packets for the branch outside the tunnel."""
+
+    def __init__(self):
+        self._found = set()
+        with entered(namespace_of("internet")):
+            self._tap = socket.socket(
+                socket.AF_PACKET, socket.SOCK_DGRAM, socket.htons(_ETH_P_ALL)
+            )
+        ipv4 = int(ip_address(BRANCH.address(4)))
+        ipv6_network = int.from_bytes(ip_address(BRANCH.address(6)).packed[4:8])
+        lines = [
+            (_LOAD_WORD, "", "", 16),
+            (_IF_EQUAL, "pass", "", ipv4),
+            (_LOAD_WORD, "", "", 28),
+            (_IF_EQUAL, "pass", "drop", ipv6_network),
+        ]
+        attach_filter(self._tap, assemble(lines))
+        self._tap.setblocking(False)
+
+    def destinations(self):
+        """Return the branch's addresses to which a packet has ever been seen."""
+        with suppress(BlockingIOError):
+            while True:
+                packet, (_, protocol, *_) = self._tap.recvfrom(40)
+                if field := _DESTINATION.get(protocol):
+                    self._found.add(str(ip_address(packet[field])))
+        return frozenset(self._found.intersection(BRANCH.addresses))
+
+    def close(self):
+        self._tap.close()

@@ -404,3 +404,16 @@ def test_the_promise_covers_what_worked_except_on_a_lost_optional_port(plan, los
     state = state_after(plan)
     working = promise.working_traffic(state, correct(state), [lost])
     assert any(probe.path.client == GUEST for probe, _ in working) == is_covered
+
+
+def test_an_old_flow_must_end_only_if_the_policy_refuses_it():
+    for plan, broken in ((":", set()), ("no-smtp:", {"old-connection"})):
+        state = state_after(plan)
+        seen = replace(correct(state), old_arrived=frozenset({MAIL, WEB}))
+        assert rules(check_packets(state, seen, state.allowed)) == broken
+
+
+def test_cleartext_for_the_branch_is_found():
+    state = State()
+    seen = replace(correct(state), cleartext=frozenset({"10.0.9.10"}))
+    assert rules(check_packets(state, seen, state.allowed)) == {"cleartext"}

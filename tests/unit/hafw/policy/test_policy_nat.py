@@ -171,7 +171,7 @@ def test_a_vip_that_any_translation_uses_resets_no_unknown_connection():
     assert silent(read("")) == []
     assert silent(read(snat("address: wan.252/31"))) == pair
     assert silent(read(netmap("wan.252/31"))) == pair
-    assert silent(read(dnat(f"destination: wan.252/31, {HOST}"))) == pair
+    assert silent(read(dnat("destination: wan.252/31, protocol: any, to: lan.21"))) == pair
     by_file = read("").with_nft_text(NftText((Line("a.nft", 1, "snat ip to $wan_vip4"),)))
     assert set(silent(by_file)) > set(pair)
 
