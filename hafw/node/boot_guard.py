@@ -34,7 +34,7 @@ from hafw.node.forwarding_off import role_by_keys
 from hafw.node.network.tunnel_rules import guard_stored_networks
 from hafw.node.notify import Notifier
 from hafw.paths import NodePaths
-from hafw.policy.loader.stored_access import close_gateway
+from hafw.policy.loader.stored_access import close_gateway, write_access
 
 _UNKNOWN_NODE = NodePaths("node")
 
@@ -63,6 +63,21 @@ def is_witness(paths: NodePaths, config_file: Path) -> bool:
     return own is not None and own.role == "witness"
 
 
+def recover_access(paths: NodePaths) -> None:
+    """Store the access of a policy that no hafwd of this release has loaded. Raises HafwError."""
+    from hafw.policy.loader.host_needs import host_needs
+    from hafw.policy.reader import read_policy
+    from hafw.policy.sources import Sources, unpack
+    from hafw.policy.store.cluster_text import waiting_revision
+    from hafw.policy.store.revisions import running_policy
+
+    local = waiting_revision(paths)
+    if pack := local.policy if local else running_policy(paths):
+        file = Path("policy.yaml")
+        _, policy = read_policy(file, sources=Sources(file, unpack(pack)))
+        write_access(paths, host_needs(policy).access)
+
+
 def guard(paths: NodePaths, notifier: Notifier, *, is_boot: bool) -> NoReturn:
     """Close or open the gateway after each nftables transaction. Raises KernelError.
 
@@ -86,6 +101,10 @@ def guard(paths: NodePaths, notifier: Notifier, *, is_boot: bool) -> NoReturn:
                 _say("no policy is loaded: nothing is forwarded, and only ssh_from can log in")
 
         reconcile()
+        if inet_table_exists(BOOT_TABLE, queries) and not paths.access.exists():
+            with suppress(HafwError):
+                recover_access(paths)
+                close_gateway(BOOT_TABLE, paths)
         if is_boot and not paths.torn_down.exists():
             try:
                 guard_stored_networks(paths)

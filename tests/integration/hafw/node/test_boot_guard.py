@@ -19,8 +19,10 @@ from hafw.node.dependencies import _set_forwarding
 from hafw.node.network.removal import remove_rules
 from hafw.paths import NodePaths
 from hafw.policy.loader.stored_access import Access, close_gateway, write_access
+from hafw.policy.reader import pack
 from hafw.policy.store.files import LISTS, PolicyStore, encode_with_checksum
 from hafw.policy.store.kernel_sets import StoredLists
+from hafw.policy.store.revisions import store_local_revision
 from hafw.policy.store.spans import FOREVER, spans_of
 from tests.support.waiting import wait_for
 
@@ -136,6 +138,17 @@ def test_a_failed_boot_stays_closed_when_the_guard_has_ended(hosts, node, ssh_fr
     sh(LOAD_POLICY)
     _set_forwarding(True, ())
     assert not inet_table_exists(BOOT_TABLE)
+
+
+@pytest.mark.parametrize(
+    ("ssh_from", "ports"), [("10.0.0.0/8", ()), (", ".join(NEIGHBOUR), (22,))]
+)
+def test_a_policy_that_is_only_stored_says_who_may_log_in(hosts, tmp_path, ssh_from, ports):
+    file = tmp_path / "policy.yaml"
+    file.write_text(f"zones: {{lan: [lan]}}\nssh_from: [{ssh_from}]\n")
+    store_local_revision(PATHS, "", pack(file), is_live=False)
+    with guard("--boot"):
+        expect_ports(hosts, *ports)
 
 
 def test_each_flush_closes_the_ports_and_stops_forwarding_without_hafwd(hosts):
