@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import click
+from msgspec.structs import replace
 
 from hafw.cli.raft import own_node
 from hafw.cli.scope import find_scope, require_root, scope_options
@@ -34,7 +35,7 @@ def api() -> None:
 
 @api.group()
 def token() -> None:
-    """Manage this node's tokens. Each node has its own, and changes apply at once."""
+    """Manage this node's tokens. Each node has its own, and a revocation reaches all."""
 
 
 @token.command()
@@ -74,7 +75,7 @@ def add(
     new = StoredToken(name, access, tokens.hash_secret(secret), now)
     nodes = _local_nodes(node, config_file)
 
-    def with_token(stored: list[StoredToken]) -> list[StoredToken]:
+    def with_token(paths: NodePaths, stored: list[StoredToken]) -> list[StoredToken]:
         """Return a node's tokens with the new one. Raises RefusedError."""
         for old in stored:
             is_same = old.sha256 == new.sha256
@@ -87,7 +88,8 @@ def add(
                 )
         if len(stored) >= tokens.TOKENS_MAX:
             raise RefusedError(f"a node has at most {tokens.TOKENS_MAX} tokens")
-        return [*stored, new]
+        revocations = tokens.read_revocations(paths).get(new.sha256, 0)
+        return [*stored, replace(new, revocations=revocations)]
 
     give_result(name=name, scope=access)
     changed = _change_tokens(nodes, with_token, "token_added", token=name, scope=access)
@@ -104,13 +106,14 @@ def add(
 def revoke(name: str, node: str | None, config_file: Path | None) -> None:
     """Remove a token, and close the event streams that were opened with it.
 
+    Other nodes that have the same token remove it within seconds, or when they return.
     The command also succeeds if the token does not exist.
     """
     give_result(name=name)
     nodes = _local_nodes(node, config_file)
     changed = _change_tokens(
         nodes,
-        lambda stored: [token for token in stored if token.name != name],
+        lambda _paths, stored: [token for token in stored if token.name != name],
         "token_revoked",
         token=name,
     )
@@ -211,7 +214,7 @@ def _local_nodes(node: str | None, config_file: Path | None) -> list[NodePaths]:
 
 def _change_tokens(
     nodes: list[NodePaths],
-    change: Callable[[list[StoredToken]], list[StoredToken]],
+    change: Callable[[NodePaths, list[StoredToken]], list[StoredToken]],
     event: str,
     **facts: str,
 ) -> list[str]:
@@ -221,10 +224,13 @@ def _change_tokens(
         for paths in nodes:
             locks.enter_context(audit_log.locked_directory(paths.etc))
             stored = tokens.read_tokens(paths)
-            if (after := change(stored)) != stored:
+            if (after := change(paths, stored)) != stored:
                 wanted[paths] = after
         with changing(lambda: bool(wanted)):
             for paths, after in wanted.items():
+                removed = [old for old in tokens.read_tokens(paths) if old not in after]
+                revocations = {old.sha256: old.revocations + 1 for old in removed}
+                tokens.revoke(paths, revocations, is_own=True)
                 tokens.write_tokens(paths, after)
                 try:
                     audit_log.record(paths, event, **facts, user=environ.get("SUDO_USER", "root"))

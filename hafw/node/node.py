@@ -121,6 +121,7 @@ from hafw.node.self_test import SelfTestDaemon
 from hafw.node.service_monitor import ServiceMonitor
 from hafw.node.serving import ServingMonitor
 from hafw.node.switch import LEASED_S_MAX, ConfigSwitch, SwitchServices
+from hafw.node.token_revocations import RevocationSharing
 from hafw.node.tunnel_guard import TunnelGuard
 from hafw.node.web import WebDaemon
 from hafw.node.web_requests import WebGuard, WebOperations
@@ -422,6 +423,7 @@ class Node:
         operations = WebOperations(config, paths, status, generations, metrics, workers)
         guard = WebGuard(paths, operations, log, enabled=config.api.enabled)
         add(WebDaemon(config, paths, guard.answer, log))
+        add(RevocationSharing(self._peers))
         return metrics
 
     async def run(self) -> None:

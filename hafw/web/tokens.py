@@ -2,6 +2,9 @@
 
 A token is long and random, so a plain SHA-256 cannot be reversed by guessing. Only hafwd and
 hafwctl read the file; hafw-webd does not.
+
+Revocations have a file of their own, which the nodes merge (`hafw.node.token_revocations`). It
+counts them for each hash, so that a token can be added again without any clock.
 """
 
 from __future__ import annotations
@@ -9,7 +12,9 @@ from __future__ import annotations
 import hashlib
 import hmac
 import secrets
+from contextlib import suppress
 from pathlib import Path
+from typing import Annotated
 
 import msgspec
 
@@ -19,6 +24,12 @@ from hafw.paths import NodePaths
 from hafw.web.contract import Scope
 
 TOKENS_MAX = 100
+REVOCATIONS_MAX = 10_000
+"""The number of stored revocations beyond which those of other nodes are not passed on."""
+Revocations = dict[
+    Annotated[str, msgspec.Meta(max_length=64)], Annotated[int, msgspec.Meta(ge=1, lt=1 << 62)]
+]
+"""How often each token has been revoked, by its hash."""
 
 
 class StoredToken(msgspec.Struct, frozen=True):
@@ -28,6 +39,8 @@ class StoredToken(msgspec.Struct, frozen=True):
     scope: Scope
     sha256: str
     created: str
+    revocations: int = 0
+    """How often the same value had been revoked when it was added."""
 
 
 def tokens_file(paths: NodePaths) -> Path:
@@ -62,6 +75,38 @@ def write_tokens(paths: NodePaths, tokens: list[StoredToken]) -> None:
     """Replace a node's tokens durably, so that a power cut cannot undo a revocation."""
     content = msgspec.json.format(msgspec.json.encode(tokens)) + b"\n"
     write_atomically(tokens_file(paths), content, mode=0o600)
+
+
+def _revocations_file(paths: NodePaths) -> Path:
+    """Return the path of the revocations that a node knows."""
+    return paths.etc / "api-revocations.json"
+
+
+def read_revocations(paths: NodePaths) -> Revocations:
+    """Return the revocations that a node knows. The other nodes restore a damaged file."""
+    with suppress(OSError, ValueError):
+        return msgspec.json.decode(_revocations_file(paths).read_bytes(), type=Revocations)
+    return {}
+
+
+def revoke(paths: NodePaths, revocations: Revocations, *, is_own: bool) -> list[StoredToken]:
+    """Store revocations, and remove and return the tokens that they end. Raises StateError.
+
+    The caller holds the lock of the directory.
+    """
+    known = read_revocations(paths)
+    merged = dict(known)
+    for sha256, count in revocations.items():
+        if is_own or sha256 in merged or len(merged) < REVOCATIONS_MAX:
+            merged[sha256] = max(count, merged.get(sha256, 0))
+    if merged != known:
+        write_atomically(_revocations_file(paths), msgspec.json.encode(merged), mode=0o600)
+    counts = revocations | merged
+    stored = read_tokens(paths)
+    ended = [token for token in stored if token.revocations < counts.get(token.sha256, 0)]
+    if ended:
+        write_tokens(paths, [token for token in stored if token not in ended])
+    return ended
 
 
 def find_token(tokens: list[StoredToken], secret: str) -> StoredToken | None:

@@ -354,8 +354,9 @@ def test_the_api_switches_over_and_drains(lab, api):
     api.until(200, "wit", f"/api/v1/nodes/{new}/online", {})
     history = partial(api.until, 200, old, "/api/v1/history")
     wait_for("the history has the reason", lambda: "a new disk" in str(history()))
-    well("api", "token", "revoke", "test")
-    api.until(401, old, "/api/v1/status")
+    well("api", "token", "revoke", "test", "--node", new)
+    for node in (new, old, "wit"):
+        api.until(401, node, "/api/v1/status")
     lab.wait_ready(60)
 
 
