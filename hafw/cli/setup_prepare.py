@@ -1,4 +1,4 @@
-"""Show how setup would change this machine's settings, and change them if the user agrees."""
+"""Show setup's changes to this machine's settings, and make them unless the user declines."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ class Preparation:
             )
 
     def _offer(self, checks: Checks) -> None:
-        """Show the findings with their commands, and run those once the user has agreed."""
+        """Show the findings with their commands, and run those unless the user declines."""
         findings, notes = find(checks)
         for note in notes:
             _say(note)
@@ -100,23 +100,27 @@ class Preparation:
             )
 
     def _agrees(self) -> bool:
-        """Return True if the option or a person has agreed. No answer counts as a refusal."""
+        """Return True unless the option or a person declines, or the changes need root."""
         if self.agreed is not None:
             return self.agreed
-        if not (self.may_ask and os.geteuid() == 0 and _is_at_terminal()):
+        if os.geteuid() != 0:
             return False
-        if _has_input(0):  # What was typed ahead is a script's answer to another question.
-            return False
+        # What was typed ahead is a script's answer to another question.
+        if not (self.may_ask and _is_at_terminal()) or _has_input(0):
+            return True
         while True:
-            click.echo("Make these changes? [y/N]: ", nl=False, err=True)
+            click.echo("Make these changes? [Y/n]: ", nl=False, err=True)
             if not self.has_asked and not _has_input(ANSWER_S):
-                _say(f"\nno answer within {ANSWER_S:.0f} s")
+                _say(f"\nno answer within {ANSWER_S:.0f} s, which means yes")
                 self.may_ask = False
-                return False
+                return True
             self.has_asked = True
-            answer = sys.stdin.readline().strip().lower()
+            line = sys.stdin.readline()
+            if not line:  # Ctrl-D, or the terminal is gone.
+                return False
+            answer = line.strip().lower()
             if answer in ("y", "yes", "n", "no", ""):
-                return answer in ("y", "yes")
+                return answer not in ("n", "no")
 
     def _fix(self, checks: Checks, shown: list[Finding]) -> None:
         """Run the commands that were shown, and check that they have worked."""

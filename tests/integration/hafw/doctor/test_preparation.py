@@ -1,4 +1,4 @@
-"""Test what `hafwctl setup` changes on a machine, and that it needs agreement for that.
+"""Test what `hafwctl setup` changes on a machine, and that the user can decline.
 
 The machine is that of `test_doctor_machine`, with real nftables.
 """
@@ -49,10 +49,10 @@ def prepare(node="gw1", agreed=True):
 
 
 @on_a_made_machine
-def test_a_gateway_is_changed_only_with_agreement_and_only_once(capsys):
+def test_a_gateway_is_changed_unless_declined_and_only_once(capsys):
     shell(UNPREPARED)
     before = state()
-    prepare(agreed=None)
+    prepare(agreed=False)
     assert state() == before
     said = capsys.readouterr().err
     assert "    systemctl disable nftables\n" in said
@@ -176,7 +176,7 @@ def prepare_at_terminal(monkeypatch, answers, *, ahead="", meanwhile=lambda: Non
     def person():
         for answer in answers:
             said = b""
-            while not said.endswith(b"[y/N]: ") and select.select([master], [], [], 10)[0]:
+            while not said.endswith(b"[Y/n]: ") and select.select([master], [], [], 10)[0]:
                 said += os.read(master, 4096)
             meanwhile()
             os.write(master, f"{answer}\n".encode())
@@ -201,18 +201,18 @@ def prepare_at_terminal(monkeypatch, answers, *, ahead="", meanwhile=lambda: Non
 
 @pytest.mark.parametrize(
     ("answers", "ahead", "stays"),
-    [(["what?", "y"], "", False), ([""], "", True), ([], "", True), ([], "y\n", True)],
-    ids=["yes", "enter", "nobody", "typed ahead"],
+    [(["what?", "n"], "", True), ([""], "", False), ([], "", False), ([], "n\n", False)],
+    ids=["no", "enter", "nobody", "typed ahead"],
 )
 @on_a_made_machine
-def test_only_a_yes_to_the_question_agrees(monkeypatch, answers, ahead, stays):
+def test_only_a_no_to_the_question_declines(monkeypatch, answers, ahead, stays):
     assert prepare_at_terminal(monkeypatch, answers, ahead=ahead) == stays
 
 
 @on_a_made_machine
 def test_nothing_is_asked_if_the_output_is_captured(monkeypatch, capsys):
-    assert prepare_at_terminal(monkeypatch, [], shows=False)
-    assert "[y/N]" not in capsys.readouterr().err
+    assert not prepare_at_terminal(monkeypatch, [], shows=False)
+    assert "[Y/n]" not in capsys.readouterr().err
 
 
 @on_a_made_machine

@@ -1,5 +1,6 @@
 """Test `hafwctl setup` from the command line up to the files that it writes."""
 
+import os
 from ipaddress import ip_address, ip_interface
 
 import pytest
@@ -98,13 +99,13 @@ def test_a_draft_after_setup_is_neither_started_nor_packed(setup, tmp_path):
 @pytest.mark.parametrize(
     ("flags", "command", "code", "is_changed"),
     [
-        ((), "touch", 0, False),
+        ((), "touch", 0, os.geteuid() == 0),
         (("--no-prepare",), "touch", 0, False),
         (("--prepare",), "touch", 0, True),
         (("--prepare",), "false", 1, False),
     ],
 )
-def test_only_prepare_lets_a_script_change_the_machine(
+def test_yes_prepares_the_machine_unless_no_prepare_is_given(
     setup, tmp_path, monkeypatch, flags, command, code, is_changed
 ):
     setting = tmp_path / "setting"
