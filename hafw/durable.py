@@ -66,6 +66,17 @@ def _copy_access(old: os.stat_result, path: Path, *, private: bool) -> None:
         os.close(fd)
 
 
+def make_private(*paths: Path) -> None:
+    """Make files unreadable for all but their owner and group, ignoring errors.
+
+    A permission to write stays, because hafw refuses the commands in a file that had it.
+    """
+    for path in paths:
+        with suppress(OSError):
+            if path.is_file() and (mode := path.stat().st_mode) & 0o004:
+                path.chmod(mode & 0o772)
+
+
 def replace_file(
     path: Path,
     content: bytes,

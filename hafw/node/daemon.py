@@ -24,6 +24,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
 
+from hafw.durable import make_private
 from hafw.errors import HafwError, KernelError, StateError
 from hafw.node.dependencies import HafwdDependencies, real_dependencies
 from hafw.node.forwarding_off import disable_unfiltered_forwarding, role_by_keys
@@ -108,6 +109,7 @@ def run_hafwd(arguments: argparse.Namespace, parts: HafwdDependencies) -> None:
         raise StateError("\n".join(f"cannot be a {role}: {line}" for line in lacking))
     if role == "gateway":
         _require_trusted(config_file, config, text, paths)
+    make_private(config_file, config_file.parent / config.policy)
     os.umask(0o077)
     _serve(config, config_file, text, paths, parts, arguments.stop_children_on_exit)
 

@@ -238,23 +238,22 @@ def closed_ssh_ports(text: str, ports: Iterable[int]) -> list[int]:
 
 
 def for_witness(text: str) -> str:
-    """Return cluster.yaml without `on_role`, `checks`, `notify` and `services`.
+    """Return cluster.yaml without comments, and without the sections that may have commands.
 
-    The file is regenerated from its values, so that no comment or anchor keeps a command.
+    The file is regenerated from its values, so that no comment or anchor keeps a secret.
     """
-    if not has_commands(read_cluster(text)):
-        return text
     value = json.loads(json.dumps(parse_installed("cluster.yaml", text).value))
-    value.pop("checks", None)
-    value.pop("notify", None)
-    value.pop("services", None)
-    for group in value["groups"].values():
-        group.pop("on_role", None)
+    if has_commands(read_cluster(text)):  # Otherwise the nodes compare all values.
+        value.pop("checks", None)
+        value.pop("notify", None)
+        value.pop("services", None)
+        for group in value["groups"].values():
+            group.pop("on_role", None)
     writer = YAML(typ="safe", pure=True)
     written = io.StringIO()
     writer.representer.sort_base_mapping_type_on_output = False
     writer.dump(value, written)
-    comment = "The gateways' file without on_role and checks, which a witness never runs."
+    comment = "The gateways' file without comments and commands."
     return f"# {comment}\n{written.getvalue()}"
 
 

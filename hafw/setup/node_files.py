@@ -17,11 +17,10 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from hafw.config.on_role_file import has_commands
 from hafw.config.parsed import IgnoredInput
 from hafw.config.text_file import read_text
 from hafw.crypto.keyring import KEY_BYTES, KEY_NAMES, fingerprint
-from hafw.durable import fsync_directory, staged_file
+from hafw.durable import fsync_directory, make_private, staged_file
 from hafw.errors import ConfigError, ConfigProblem, RefusedError, StateError
 from hafw.paths import NodePaths
 from hafw.policy.loader.dry_run import check_nft_syntax
@@ -56,7 +55,7 @@ class NodeFiles:
 
 
 def files_for(node: str, files: NodeFiles) -> NodeFiles:
-    """Select what another node gets. A witness gets no policy, no `on_role` and no sync.key."""
+    """Select what another node gets. A witness gets no policy, comments, commands or sync.key."""
     role = read_cluster(files.cluster).nodes[node].role
     keys = {name: files.keys[name] for name in KEY_NAMES[role]}
     if role == "witness":
@@ -194,48 +193,34 @@ def refuse_if_hafwd_runs(node: str) -> None:
         )
 
 
-def _cluster_mode(text: str) -> int:
-    """Return the file mode of a cluster.yaml: private if it may hold the secrets of commands."""
-    with suppress(ConfigError):
-        if not has_commands(read_cluster(text)):
-            return 0o644
-    return 0o600
-
-
 def install_files(files: NodeFiles, *, with_named: bool = False) -> list[Path]:
     """Install a node's new or changed files, all or none, and return their paths.
 
-    They are also stored as its first revision. Raises StateError.
+    They are private, and are also stored as its first revision. Raises StateError.
     """
     directory = config_directory()
     keys = NodePaths(files.node).etc
-    wanted = [(keys / name, key, 0o600) for name, key in files.keys.items()]
-    if with_named:  # Their permissions on the first node are unknown, so keep them private.
-        wanted += [
-            (path, text.encode(), 0o600) for path, text in _outdated_files(files.named).items()
-        ]
+    wanted = {keys / name: key for name, key in files.keys.items()}
+    if with_named:
+        wanted |= {path: text.encode() for path, text in _outdated_files(files.named).items()}
     if files.policy != NO_POLICY:
-        mode = 0o600 if "://" in files.policy else 0o644  # A list's URL may have a password.
-        wanted.append((directory / POLICY, files.policy.encode(), mode))
-    cluster_mode = _cluster_mode(files.cluster)
-    wanted.append((directory / CLUSTER, files.cluster.encode(), cluster_mode))
-    new = [(path, content, mode) for path, content, mode in wanted if _read(path) != content]
+        wanted[directory / POLICY] = files.policy.encode()
+    wanted[directory / CLUSTER] = files.cluster.encode()
+    new = {path: content for path, content in wanted.items() if _read(path) != content}
     written: list[tuple[Path, Path]] = []
     try:
         directory.mkdir(mode=0o755, parents=True, exist_ok=True)
         keys.mkdir(mode=0o700, exist_ok=True)
         with _block_signals(), ExitStack() as staging:
-            for path, content, mode in new:
+            for path, content in new.items():
                 path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
-                temporary = staging.enter_context(staged_file(path, content, mode=mode))
-                temporary.chmod(mode)  # The umask must not apply.
+                temporary = staging.enter_context(staged_file(path, content, mode=0o600))
                 written.append((temporary, path))
             if any(path.parent == keys for _, path in written):
                 _delete_generations(NodePaths(files.node))
             for temporary, path in written:
                 os.replace(temporary, path)
-            if cluster_mode == 0o600:  # Also if the file was there with the same text.
-                (directory / CLUSTER).chmod(cluster_mode)
+            make_private(*wanted)  # A file may have been there with the same text.
             for parent in {path.parent for _, path in written}:
                 fsync_directory(parent)
     except OSError as error:
@@ -243,7 +228,7 @@ def install_files(files: NodeFiles, *, with_named: bool = False) -> list[Path]:
     # A resumed setup must not turn the draft of a node that has run into its revision.
     if new or with_named or not NodePaths(files.node).era.exists():
         _store_revision(files)
-    return [path for path, _, _ in new]
+    return list(new)
 
 
 def _store_revision(files: NodeFiles) -> None:

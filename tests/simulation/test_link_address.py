@@ -26,7 +26,9 @@ def world(tmp_path, monkeypatch):
 
 
 def running_texts(world):
-    return {node.process.text for node in world.nodes.values()}
+    """Return the gateways' texts, after checking that the witness runs the same values."""
+    assert world.wit.process.config == world.gw1.process.config
+    return {world.gw1.process.text, world.gw2.process.text}
 
 
 @pytest.mark.parametrize("name", ["gw2", "wit"])

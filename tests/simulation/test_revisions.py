@@ -7,6 +7,7 @@ from itertools import count
 import pytest
 
 from hafw.errors import HafwError, RefusedError
+from hafw.setup.adapt import for_witness
 from tests.support import revision_world
 from tests.support.revision_world import NEW, NEW_POLICY, OLD, OLD_POLICY, SLOWER, World
 
@@ -65,6 +66,11 @@ def rolled(world):
     return {BEFORE, (SLOWER, "# other\n")}
 
 
+def witness_texts(text):
+    """Return what a witness's file may be. It has begun with `OLD`, as a copy made by hand."""
+    return {for_witness(text), text} if text == OLD else {for_witness(text)}
+
+
 def kill_at_each_step(directory, monkeypatch, scenario, *, power, first=True):
     seen = Counter()
     # Until an apply has made its first note, the edit is one by hand, which a start takes.
@@ -91,7 +97,7 @@ def kill_at_each_step(directory, monkeypatch, scenario, *, power, first=True):
                 raise
             assert found in allowed, where
             assert files(world.gw2) == found, where
-            assert world.wit.file.read_text() == found[0], where
+            assert world.wit.file.read_text() in witness_texts(found[0]), where
             seen[found] += 1
             seen[world.killed] += 1
     raise AssertionError
@@ -132,7 +138,11 @@ def test_revisions_from_both_gateways_reach_every_node_and_file(world):
     assert not apply(world, world.gw2, None).changed
     assert apply(world, world.gw2, THIRD, OLD_POLICY).head.in_force == 2
     assert world.in_force() == files(world.gw1) == (THIRD, OLD_POLICY)
-    assert (world.wit.file.read_text(), world.withheld, world.rolls) == (THIRD, set(), {})
+    assert (world.wit.file.read_text(), world.withheld, world.rolls) == (
+        for_witness(THIRD),
+        set(),
+        {},
+    )
 
 
 def test_a_comment_replaces_no_hafwd(world):
@@ -297,7 +307,8 @@ def test_a_trial_begins_after_its_restart_and_is_undone_by_another(world, verb):
     for _ in range(28):
         world.run(1)
         assert files(world.gw2) == wanted
-    assert (world.in_force(), world.wit.file.read_text()) == (wanted, wanted[0])
+    assert world.in_force() == wanted
+    assert world.wit.file.read_text() in witness_texts(wanted[0])
     assert len(world.rolls) == (1 if verb == "confirm" else 2)
 
 
@@ -456,7 +467,8 @@ def test_a_new_machine_keeps_a_file_that_was_edited_after_the_revision(world, na
     revision_world.shutil.rmtree(node.paths.lib)
     world.later(0, node.start)
     world.run(SETTLED_S)
-    assert world.in_force()[0] == node.file.read_text() == SLOWER
+    assert world.in_force()[0] == SLOWER
+    assert node.file.read_text() == (for_witness(SLOWER) if name == "wit" else SLOWER)
 
 
 def test_a_refused_edit_can_be_made_by_hand(world):

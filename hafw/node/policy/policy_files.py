@@ -20,7 +20,7 @@ from pathlib import Path, PurePath
 
 import msgspec
 
-from hafw.durable import fsync_directory, write_atomically
+from hafw.durable import fsync_directory, make_private, write_atomically
 from hafw.errors import HafwError, StateError
 from hafw.paths import NodePaths
 from hafw.policy.sources import Sources, is_pattern, unpack
@@ -97,6 +97,7 @@ class PolicyFiles:
     def update(self, head: Decision) -> bool:
         """Replace the configured files with the generation in force, unless they were edited.
         Return whether they equal it afterwards. Raises StateError if they cannot be written."""
+        make_private(self._config_file, self.configured)
         current = head.generation_of(head.pack)
         wanted = self._texts(head.pack)
         if head.on_trial or current is None or wanted is None:
@@ -317,7 +318,7 @@ def write_file(file: Path, text: str, policy: Path) -> None:
     if before is not None:
         with suppress(PermissionError):
             shutil.chown(file, before.st_uid, before.st_gid)
-    mode = stat.S_IMODE(before.st_mode) if before else 0o644
+    mode = stat.S_IMODE(before.st_mode) if before else 0o600
     file.chmod(mode & 0o770 if _URL_KEY.search(text) else mode)
     fsync_directory(file.parent)
 

@@ -100,10 +100,11 @@ def _end(config: ClusterConfig, node: str, entry: DrillEntry, drill: ThereAndBac
     content = page(f"Drill of cluster {config.name}", entry.state, _parts(node, entry, drill))
     why = list(drill.problems)
     written = ""
+    mode = 0o600 if entry.check else 0o644  # The command or its output may hold a secret.
     for file in filter(None, (entry.report, str(diary.file(entry, "html")))):
         try:
             # The path was resolved when the drill was scheduled. A newer link is not followed.
-            write_atomically(Path(file), content, mode=0o644)
+            write_atomically(Path(file), content, mode=mode)
         except StateError as error:
             why.append(str(error))
         else:

@@ -13,6 +13,7 @@ import pytest
 from hafw.kernel.netns import entered
 from hafw.lab.lab import Lab
 from hafw.lab.namespaces import namespace_of
+from hafw.setup.adapt import for_witness
 from tests.support.bare_machine import READY_S, Machine
 from tests.support.waiting import wait_for
 
@@ -79,7 +80,7 @@ def test_three_bare_machines_become_a_tested_cluster(machines):
     gw1.says("^group main is ACTIVE on gw[12] with epoch")
     assert gw1.says("^all nodes are healthy$")
     files = [(machine.etc / "cluster.yaml").read_text() for machine in machines]
-    assert len(set(files)) == 1
+    assert files == [files[0], files[0], for_witness(files[0])]
     assert "sync0: {device: sync0, address: 203.0.113.9/25}" in files[0], "what wit has"
     assert "quorum: take-over" in files[0]
 

@@ -105,6 +105,13 @@ def test_other_users_cannot_read_a_url_that_is_written_back(gw2):
     assert gw2.file.stat().st_mode & 0o777 == 0o640
 
 
+def test_a_file_that_needs_no_update_becomes_private_too(gw2):
+    assert gw2.gw1_applies(policy(1))
+    gw2.file.chmod(0o644)
+    assert gw2.files.update(gw2.head)
+    assert gw2.file.stat().st_mode & 0o777 == 0o640
+
+
 def test_a_gateway_that_was_away_for_longer_than_the_history_catches_up(gw2):
     gw2.gw1_applies(policy(1))
     for host in range(2, HISTORY_MAX + 5):

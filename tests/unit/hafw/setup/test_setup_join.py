@@ -20,7 +20,7 @@ from hafw.paths import NodePaths
 from hafw.policy.compiler.compile import policy_hash
 from hafw.policy.reader import load_policy
 from hafw.setup import discovery, join_server
-from hafw.setup.adapt import adapt_cluster
+from hafw.setup.adapt import adapt_cluster, for_witness
 from hafw.setup.join_client import fetch, pack
 from hafw.setup.join_server import JoinServer
 from hafw.setup.node_files import (
@@ -147,9 +147,10 @@ def test_all_get_files_that_fit_each_and_the_witness_no_sync_key_and_no_policy()
     own = one.handing.files
     assert got["gw2"].keys == own.keys
     assert got["wit"].keys.keys() == {"lease.key", "raft.key"}
-    for name, policy in (("gw2", own.policy), ("wit", "")):
+    wanted = {"gw2": (own.cluster, own.policy), "wit": (for_witness(own.cluster), "")}
+    for name, texts in wanted.items():
         assert got[name].node == name
-        assert (got[name].cluster, got[name].policy) == (own.cluster, policy)
+        assert (got[name].cluster, got[name].policy) == texts
     assert "lan: {device: ens2, addresses: [192.0.2.2/24]}" in own.cluster
     assert "ssh_from: [192.0.2.0/24, 203.0.113.7]" in own.policy
     assert (NodePaths("gw1").etc.parent / "cluster.yaml").read_text() == own.cluster

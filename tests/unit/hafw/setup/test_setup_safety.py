@@ -35,6 +35,7 @@ from tests.unit.hafw.setup.test_setup_join import CLUSTER, GW2, POLICY, WIT, _et
 
 __all__ = ["_etc"]
 
+EXAMPLES = sorted(Path(__file__).parents[4].glob("examples/**/cluster.yaml"))
 SECRET = "https://hooks.example/s3cr3t"
 WITH_COMMANDS = f"{CLUSTER}    # Was: {SECRET}\n    on_role:\n      - run: curl {SECRET}\n"
 
@@ -140,8 +141,27 @@ def test_the_witness_gets_no_policy_no_code_and_no_commands(tmp_path, monkeypatc
     assert setup_command.existing_files("wit").policy == ""
 
 
+def test_a_witness_gets_no_comment_of_a_file_without_commands():
+    files = own_files("gw1", f"{CLUSTER}# notify: https://{SECRET}\n", POLICY, "gateway")
+    assert SECRET not in msgspec.json.decode(pack("wit", files))["cluster"]
+
+
+@pytest.mark.parametrize("file", EXAMPLES, ids=lambda file: file.parent.name)
+def test_a_witness_gets_the_same_values(file):
+    text = file.read_text()
+    assert read_cluster(for_witness(text)) == without_commands(read_cluster(text))
+
+
+def test_both_files_are_private_even_if_they_were_there(tmp_path):
+    files = [tmp_path / "etc/cluster.yaml", tmp_path / "etc/policy.yaml"]
+    for mode in (0o600, 0o640):
+        install_files(own_files("gw1", CLUSTER, POLICY, "gateway"))
+        for file in files:
+            assert file.stat().st_mode & 0o777 == mode
+            file.chmod(0o644)
+
+
 def test_a_witness_without_the_commands_does_not_differ():
-    assert for_witness(CLUSTER) == CLUSTER
     full, stripped = map(read_cluster, (WITH_COMMANDS, for_witness(WITH_COMMANDS)))
     assert stripped == without_commands(full)
 
