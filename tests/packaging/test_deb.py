@@ -217,12 +217,12 @@ def test_what_it_does_to_a_machine(deb, machine):
       mkdir -p /run/systemd/system /usr/local/fake
       printf '#!/bin/sh\\necho "$@" >>/tmp/systemctl\\n' >/usr/local/fake/systemctl
       chmod +x /usr/local/fake/systemctl""")
-    assert "NOT FILTERED" in machine.sh("PATH=/usr/local/fake:$PATH dpkg --no-triggers -r hafw")
+    assert "only ssh_from" in machine.sh("PATH=/usr/local/fake:$PATH dpkg --no-triggers -r hafw")
     machine.sh(f"rm -r /run/systemd; test -L {enabled}; ! grep disable /tmp/systemctl")
     assert hafwd.wait(timeout=30) == 0
     hafwd.stdout.close()
     assert machine.run(*forwarding) == "0\n"
-    assert machine.run("nft", "list", "tables") == ""
+    assert machine.run("nft", "list", "tables") == "table inet hafw_removed\n"
     assert "hv51" not in machine.run("ip", "link")
     assert machine.sh("ps -e | grep hafw || true") == ""
     machine.sh(
@@ -231,5 +231,6 @@ def test_what_it_does_to_a_machine(deb, machine):
 
     said = machine.run("dpkg", "--no-triggers", "-P", "hafw")
     assert "/etc/hafw, with the keys" in said
+    assert machine.run("nft", "list", "tables") == ""
     machine.sh("test ! -e /etc/hafw && test ! -e /var/lib/hafw && test ! -e /etc/default/hafw")
     machine.sh(f"test ! -L {enabled}")

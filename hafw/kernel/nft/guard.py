@@ -57,6 +57,8 @@ _REPLY = b"\x01"
 _DHCP_CLIENT_PORTS = 68, 546
 _SOURCE_AT = {4: (uapi.NFPROTO_IPV4, 12), 6: (uapi.NFPROTO_IPV6, 8)}
 """The family of each IP version, and the offset of the source address in its header."""
+_ARPHRD_ETHER = 1
+_SOURCE_MAC_AT = 6
 _DPORT_AT = 2
 _TCP_FLAGS_AT = 13
 _SYN = b"\x02"
@@ -68,6 +70,8 @@ class Opening(msgspec.Struct, frozen=True):
     sources: tuple[tuple[str, str], ...] = ()
     tcp: tuple[int, ...] = ()
     udp: tuple[int, ...] = ()
+    macs: tuple[tuple[int, int], ...] = ()
+    """Further sources, as ranges of MAC addresses."""
 
 
 def close_ports(table: str, openings: Mapping[str, Opening]) -> None:
@@ -84,6 +88,7 @@ def close_ports(table: str, openings: Mapping[str, Opening]) -> None:
     for name, opening in openings.items():
         batch.append(_chain(table, name))
         batch += [_rule(table, name, _source_in(*source) + accept) for source in opening.sources]
+        batch += [_rule(table, name, _source_mac_in(*macs) + accept) for macs in opening.macs]
         matches = [_port_is(socket.IPPROTO_TCP, port) for port in opening.tcp]
         matches += [_port_is(socket.IPPROTO_UDP, port) for port in opening.udp]
         jump = pack_verdict(uapi.NFT_JUMP, name)
@@ -157,9 +162,22 @@ def _source_in(first: str, last: str) -> bytes:
     high = ip_address(last)
     family, offset = _SOURCE_AT[low.version]
     match = pack_equals("meta", uapi.NFT_META_NFPROTO, bytes([family]))
-    match += _load(uapi.NFT_PAYLOAD_NETWORK_HEADER, offset, len(low.packed))
-    match += pack_comparison(low.packed, operator=uapi.NFT_CMP_GTE)
-    return match + pack_comparison(high.packed, operator=uapi.NFT_CMP_LTE)
+    return match + _field_in(uapi.NFT_PAYLOAD_NETWORK_HEADER, offset, low.packed, high.packed)
+
+
+def _source_mac_in(first: int, last: int) -> bytes:
+    """Encode the condition ``ether saddr FIRST-LAST``."""
+    match = pack_equals("meta", uapi.NFT_META_IIFTYPE, struct.pack("=H", _ARPHRD_ETHER))
+    return match + _field_in(
+        uapi.NFT_PAYLOAD_LL_HEADER, _SOURCE_MAC_AT, first.to_bytes(6), last.to_bytes(6)
+    )
+
+
+def _field_in(header: int, offset: int, first: bytes, last: bytes) -> bytes:
+    """Encode the condition that a field of a header is within a range."""
+    match = _load(header, offset, len(first))
+    match += pack_comparison(first, operator=uapi.NFT_CMP_GTE)
+    return match + pack_comparison(last, operator=uapi.NFT_CMP_LTE)
 
 
 def _load(header: int, offset: int, length: int) -> bytes:

@@ -24,6 +24,7 @@ from hafw.config.link_addresses import readdressed_node
 from hafw.config.load import parse_cluster
 from hafw.config.model import ClusterConfig
 from hafw.config.on_role_file import has_commands, without_commands, write_access_problem
+from hafw.durable import make_private
 from hafw.errors import HafwError, RefusedError, StateError
 from hafw.node.policy.gateway import RestartNeededError
 from hafw.node.policy.manager import hash_of_files
@@ -388,6 +389,7 @@ class ClusterFollower:
 
     def update_file(self) -> None:
         """Write the running text to the file, if the text is agreed and the file is unedited."""
+        make_private(self.file, self.file.parent / self._config.policy)
         record = self.record
         if record.never_applied or record.on_trial:
             return
@@ -398,8 +400,6 @@ class ClusterFollower:
             record.agreed or self._belongs_to_gateway()
         ):
             try:
-                if has_commands(self._config):  # They may hold secrets.
-                    self.file.chmod(self.file.stat().st_mode & 0o660)
                 write_file(self.file, record.text, self.file)
             except (OSError, StateError, RuntimeError) as error:  # RuntimeError: a symlink loop.
                 if str(error) != self._write_error:

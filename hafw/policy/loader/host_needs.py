@@ -39,4 +39,4 @@ def _ssh_access(policy: Policy) -> Access:
     listed = AddressSets(policy).resolved(policy.ssh_from)
     sources = as_sources(4, listed.ipv4) + as_sources(6, listed.ipv6)
     live_lists = tuple(name for name in policy.live_lists if name in policy.ssh_from)
-    return Access(Opening(sources, tcp=tuple(sorted(ports))), live_lists)
+    return Access(Opening(sources, tcp=tuple(sorted(ports)), macs=listed.macs), live_lists)

@@ -29,6 +29,7 @@ from tests.support.waiting import wait_for
 pytestmark = pytest.mark.integration
 FORWARDING = ("net/ipv4/ip_forward", "net/ipv6/conf/all/forwarding")
 GATEWAY, NEIGHBOUR = ("192.0.2.1", "2001:db8::1"), ("192.0.2.2", "2001:db8::2")
+MAC = "02:00:00:00:00:02"
 PATHS = NodePaths("gw1")
 NEIGHBOURS = ("192.0.2.0", "192.0.2.2"), ("2001:db8::2", "2001:db8:1::")
 STRANGERS = ("192.0.2.3", "192.0.3.1"), ("2001:db7::5", "2001:db8::1")
@@ -60,7 +61,7 @@ def hosts():
     """Run the test on a machine whose sysctl.d enables forwarding; yield it and its neighbour."""
     with empty_namespace() as own, empty_namespace() as neighbour, entered(own):
         far_end = f"/proc/{os.getpid()}/fd/{neighbour.name}"
-        sh(f"ip link add eth0 type veth peer name eth0 netns {far_end}")
+        sh(f"ip link add eth0 type veth peer name eth0 address {MAC} netns {far_end}")
         configure(GATEWAY)
         sysctl.enable_forwarding()
         with entered(neighbour):
@@ -141,7 +142,8 @@ def test_a_failed_boot_stays_closed_when_the_guard_has_ended(hosts, node, ssh_fr
 
 
 @pytest.mark.parametrize(
-    ("ssh_from", "ports"), [("10.0.0.0/8", ()), (", ".join(NEIGHBOUR), (22,))]
+    ("ssh_from", "ports"),
+    [("10.0.0.0/8, '02:00:00:00:00:03'", ()), (", ".join(NEIGHBOUR), (22,)), (f"'{MAC}'", (22,))],
 )
 def test_a_policy_that_is_only_stored_says_who_may_log_in(hosts, tmp_path, ssh_from, ports):
     file = tmp_path / "policy.yaml"
