@@ -20,6 +20,11 @@ class Probing(NamedTuple):
     """A name for which the program asks no other server, or "" if it serves no DNS."""
     dhcp: Literal["", "datagrams", "frames"] = ""
     """Whether the program reads DHCP requests from a UDP socket, or may use a packet socket."""
+    declaration: str = ""
+    """A regular expression whose one group has addresses or subnets that the program serves."""
+    requirement: str = ""
+    restriction: str = ""
+    """The program may be silent there unless its files match the first, and not the second."""
 
 
 class Preset(NamedTuple):
@@ -59,13 +64,38 @@ class Preset(NamedTuple):
 
 _WG_QUICK_STARTUP = Path(__file__).parent.with_name("services") / "wg-quick.bash"
 GENERAL = Preset()
-_BIND = Preset(probing=Probing("named", "name the VIPs in `listen-on`", dns_name="localhost"))
+_BIND = Preset(
+    probing=Probing(
+        "named",
+        "name the VIPs in `listen-on`",
+        dns_name="localhost",
+        declaration=r"\blisten-on(?:-v6)?\s+(?:port\s+53\s*)?\{([^{}!]*)\}",
+        restriction=r"\bblackhole\b|\brate-limit\b|\bport\s+(?!53\b)\d+\s*;",
+    )
+)
 _USE_THE_VIP = "set the options `routers` and `domain-name-servers` to the VIP"
 PRESETS = {
     "bind9": _BIND,
     "named": _BIND,
-    "isc-dhcp-server": Preset(probing=Probing("dhcpd", _USE_THE_VIP, dhcp="frames")),
-    "kea-dhcp4-server": Preset(probing=Probing("kea-dhcp4", _USE_THE_VIP, dhcp="frames")),
+    "isc-dhcp-server": Preset(
+        probing=Probing(
+            "dhcpd",
+            _USE_THE_VIP,
+            dhcp="frames",
+            declaration=r"\bsubnet\s+([\d.]+)\s+netmask\s[^}]*?\brange\b",
+            requirement=r"\bauthoritative\s*;",  # Otherwise it ignores a DHCPINFORM.
+            restriction=r"\bfailover\b|\bnot\s+authoritative\b|\b(?:deny|ignore)\b",
+        )
+    ),
+    "kea-dhcp4-server": Preset(
+        probing=Probing(
+            "kea-dhcp4",
+            _USE_THE_VIP,
+            dhcp="frames",
+            declaration=r'"subnet"\s*:\s*"([\d.]+)/',
+            restriction=r'"(?:hooks-libraries|client-class(?:es)?|relay)"',
+        )
+    ),
     "unbound": Preset(
         "unbound",
         needs_restart=True,  # A reload keeps the former sockets.
@@ -77,6 +107,8 @@ PRESETS = {
             "unbound",
             "name the VIPs in `interface`, or set `interface-automatic: yes`",
             dns_name="localhost",
+            declaration=r"""(?<![\w-])interface:\s*["']?([\w.:]+)(?:@53\b|(?![\w.:@]))""",
+            restriction=r"""\bdeny|\bdo-(?:udp|ip[46]):\s*["']?no|(?<![\w-])port:(?!\s*53\b)""",
         ),
     ),
     # SIGHUP does not make dnsmasq read its configuration.

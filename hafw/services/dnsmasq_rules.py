@@ -20,6 +20,7 @@ from hafw.config.services import ServiceConfig
 from hafw.services import dnsmasq_file
 from hafw.services.dnsmasq_file import DnsmasqFiles, Option
 from hafw.services.file_view import FileView, real_path
+from hafw.services.probe_judge import Question
 
 _Address = IPv4Address | IPv6Address
 _Objections = Iterator[tuple[Option, str]]
@@ -104,6 +105,17 @@ def dnsmasq_objections(
     return [f"{place}: {text}" for place, text in by_place.items()]
 
 
+def dnsmasq_promises(
+    config: ClusterConfig,
+    node: str,
+    service: ServiceConfig,
+    view: FileView,
+    questions: Iterable[Question],
+) -> Iterator[Question]:
+    """Yield those of the questions that dnsmasq's options say it answers."""
+    return filter(_Judge(config, node, service, DnsmasqFiles(view), view).promises, questions)
+
+
 class _Judge:
     """The rules for one gateway. Each yields the option at fault, with the harm and the remedy."""
 
@@ -151,6 +163,21 @@ class _Judge:
         yield from self._interface_tags()
         yield from self._bindings()
         yield from self._paths()
+
+    def promises(self, question: Question) -> bool:
+        """Return True if the options name a question's interface or address, or have its range."""
+        if question.protocol == "DNS":
+            is_limited = bool(self._names or self._addresses)
+            listens = self._listens(question.device, [question.server])
+            return self._serves_dns and is_limited and listens
+        if self._files.named("dhcp-ignore") or "ignore" in self._files.values("dhcp-host"):
+            return False
+        return self._has_dhcp(question.device, [question.server], 4) and any(
+            pool.first.version == 4 and _on_segment(pool, segment)
+            for pool in _ranges(self._files.named("dhcp-range"))
+            for segment in self._segments
+            if segment.name == question.segment
+        )
 
     # ---- where dnsmasq listens (src/network.c, `iface_check`) ----------------------------------
 

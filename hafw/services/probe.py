@@ -13,8 +13,9 @@ import selectors
 import socket
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import ExitStack, suppress
+from functools import partial
 from ipaddress import IPv4Address, ip_address, ip_interface
 from pathlib import Path
 
@@ -28,7 +29,7 @@ from hafw.kernel.socket_filter import assemble
 from hafw.kernel.tap import open_global_tap
 from hafw.neighbours.frames import mac_octets
 from hafw.services.dhcp_file import processes_named
-from hafw.services.probe_judge import AnswerJudge, Answers, DnsAnswer, Question
+from hafw.services.probe_judge import RETRY_S, AnswerJudge, Answers, DnsAnswer, Question
 from hafw.services.probe_wire import (
     DHCP_AT,
     DHCP_SERVER_PORT,
@@ -40,10 +41,13 @@ from hafw.services.probe_wire import (
     parse_dhcp_ack,
     parse_dns_response,
 )
+from hafw.services.promises import promised_questions
 
 FIRST_ANSWER_S = 3.0
 NEXT_ANSWER_S = 1.0
 """How long to wait for the other answers, once the program has shown that it is ready."""
+LOAD_ROUNDS = 3
+"""How often a program that has just got its files is asked, before its silence fails the load."""
 PACE_S = 0.005
 """The pause after a question, so that those of many segments do not overflow a socket."""
 _PORTS = {"DNS": DNS_PORT, "DHCP": DHCP_SERVER_PORT}
@@ -74,6 +78,7 @@ class ServiceProbe:
     def __init__(self, config: ClusterConfig, node: str, service: ServiceConfig) -> None:
         self._probing = None if service.status else service.preset.probing
         self._judge = AnswerJudge(config, node, service)
+        self._find_promises = partial(promised_questions, config, node, service)
         self._term = 0
         self._lock = asyncio.Lock()
 
@@ -86,8 +91,23 @@ class ServiceProbe:
         """Forget the answers, because the service has other files or does not run here."""
         self._judge.reset()
 
+    async def read_files(self, contents: Mapping[str, bytes]) -> None:
+        """Find out where the service must answer with these files."""
+        if self._probing:
+            self._judge.promised = await asyncio.to_thread(self._find_promises, contents)
+
+    async def verify(self, term: Callable[[], int]) -> str:
+        """Return where a service that has just been loaded answers wrongly or never, or ""."""
+        await self.ask(term())
+        for _ in range(LOAD_ROUNDS - 1):
+            if self.wrong_answer or self._judge.silence or not self._judge.silent_for(1):
+                break
+            await asyncio.sleep(RETRY_S)
+            await self.ask(term())
+        return self.wrong_answer or self._judge.silent_for(LOAD_ROUNDS)
+
     async def ask(self, term: int) -> str:
-        """Ask what is due, and return where the service has stopped answering, or "".
+        """Ask what is due, and return where the service has been silent for a while, or "".
 
         `term` is 0 while the service must not run here, and changes with each takeover.
         """
@@ -99,27 +119,36 @@ class ServiceProbe:
             if term and self._probing and questions:
                 # What hafwd cannot ask is no failure of the service.
                 with suppress(OSError, KernelError):
-                    pids, answers = await asyncio.to_thread(ask_program, self._probing, questions)
+                    pids, answers = await asyncio.to_thread(
+                        ask_program, self._probing, questions, self._judge.promised
+                    )
                     self._judge.record(questions, answers, pids, now=time.monotonic())
             return self._judge.silence
 
 
-def ask_program(probing: Probing, questions: Sequence[Question]) -> tuple[set[int], Answers]:
+def ask_program(
+    probing: Probing, questions: Sequence[Question], promised: Collection[Question] = ()
+) -> tuple[set[int], Answers]:
     """Return a program's process IDs and its answers. Raises OSError and KernelError.
 
     A question is left out unless the program has a socket for it, so that the answer of another
-    program does not count.
+    program does not count. Without a socket, a running program is silent where it has `promised`.
     """
     pids, bound = _bound_sockets(probing.process)
-    if not bound:
+    if not bound and not (promised and any(processes_named(probing.process))):
         return pids, {}
     macs = _usable_addresses()
+    unheard: Answers = {
+        question: None
+        for question in questions
+        if question in promised and question.server in macs and not _listens(bound, question)
+    }
     with ExitStack() as stack:
         exchange = _Exchange(probing, macs, stack)
         for question in questions:
             if _listens(bound, question):
                 exchange.send(question)
-        return pids, exchange.collect()
+        return pids, {**unheard, **exchange.collect()}
 
 
 def _listens(bound: set[tuple[Address, int]], question: Question) -> bool:

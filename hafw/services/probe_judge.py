@@ -1,13 +1,13 @@
 """What a gateway asks its DNS and DHCP servers, when, and which answers are wrong. Pure.
 
-cluster.yaml does not say where a program is meant to serve. Silence is therefore a failure only
-where the same process has answered before (ADR 0096).
+Silence is a failure where the program's files promise an answer, and where the same process has
+answered before (ADR 0096).
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from ipaddress import IPv4Address, IPv4Interface, IPv6Interface
 from typing import Literal, NamedTuple
 
@@ -93,6 +93,8 @@ class AnswerJudge:
         self._node = node
         self._service = service
         self._questions = questions_of(config, node, service)
+        self.promised: Collection[Question] = ()
+        """The questions that the program's files say it answers."""
         self.reset()
 
     def reset(self) -> None:
@@ -115,11 +117,15 @@ class AnswerJudge:
 
     @property
     def silence(self) -> str:
-        """Where hosts no longer get an answer, or ""."""
-        for question, rounds in self._silent_rounds.items():
-            if rounds >= SILENT_ROUNDS_TO_FAIL:
-                place = f"at {question.server} " if question.protocol == "DNS" else ""
-                return f"hosts on {question.segment} get no {question.protocol} answer {place}now"
+        """Where hosts have got no answer for a while, or ""."""
+        return self.silent_for(SILENT_ROUNDS_TO_FAIL)
+
+    def silent_for(self, rounds: int) -> str:
+        """Return where hosts have got no answer in this many rounds, or ""."""
+        for question, silent_rounds in self._silent_rounds.items():
+            if silent_rounds >= rounds:
+                place = f" at {question.server}" if question.protocol == "DNS" else ""
+                return f"hosts on {question.segment} get no {question.protocol} answer{place}"
         return ""
 
     def due(self, *, now: float) -> list[Question]:
@@ -127,7 +133,7 @@ class AnswerJudge:
         if now >= self._survey_at:
             if self._surveys <= len(SURVEY_PAUSES_S):
                 return self._questions
-            dhcp = self._served | self._wrong.keys()
+            dhcp = self._served | self._wrong.keys() | self._silent_rounds.keys()
         elif now >= self._round_at:
             dhcp = self._silent_rounds.keys() | self._wrong.keys()
         else:
@@ -148,6 +154,11 @@ class AnswerJudge:
         self._pids = pids
         for question in asked:
             self._judge(question, answers)
+        # A host's broadcast reaches all interfaces of its segment, and one answer is enough.
+        with_dhcp = {question.segment for question in self._served if question.protocol == "DHCP"}
+        for question in self._silent_rounds.keys() - self._served:
+            if question.protocol == "DHCP" and question.segment in with_dhcp:
+                del self._silent_rounds[question]
         if now >= self._survey_at:
             pauses_s = SURVEY_PAUSES_S[self._surveys :]
             self._survey_at = now + (pauses_s[0] if pauses_s else DHCP_S)
@@ -158,7 +169,8 @@ class AnswerJudge:
         """Note the outcome of one question."""
         answer = answers.get(question)
         if question in answers and answer is None:
-            if question in self._served and self._must_answer(question):
+            has_stopped = question in self._served and self._must_answer(question)
+            if has_stopped or question in self.promised:
                 self._silent_rounds[question] += 1
             return
         self._silent_rounds.pop(question, None)

@@ -21,6 +21,8 @@ class ServiceRecord(msgspec.Struct):
 
     unit: str = ""
     tunnel: str = ""
+    was_stopped: bool = False
+    """True if the unit was neither running nor about to start when hafw took charge of it."""
     digest: str = ""
     """The `service_digest` of the last load that has ended, even if it has failed."""
     load_error: str = ""

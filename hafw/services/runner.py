@@ -73,11 +73,15 @@ class ServiceRunner:
         """The records of the last hafwd, until the units that it alone had are released."""
         # A new service must not move a group that a running hafw-leased holds.
         is_booting = running_pid(paths, "leased") is None
+        self._new: list[ServiceRecord] = []
+        """The records of the units that hafw has not touched since the boot."""
         self.services: dict[str, ManagedService] = {}
         for name, service in config.services_of(paths.node).items():
             record = self._earlier.get(name)
             if record is None or record.unit != service.unit_name:
                 record = ServiceRecord(service.unit_name, service.tunnel)
+                if record.unit:
+                    self._new.append(record)
                 if is_booting and (service.unit or service.reload):
                     record.failure = NOT_STARTED
             self.services[name] = ManagedService(config, paths, name, record, self.tunnel_lock)
@@ -134,6 +138,11 @@ class ServiceRunner:
         if has_systemd():
             commands = ServiceCommands(self._paths, "systemd", SYSTEMD_S_MAX)
             units = {service.config.unit_name for service in self.services.values()} - {""}
+            for record in self._new:
+                with suppress(ServiceError):  # The load reports it.
+                    state = await read_unit(commands, record.unit)
+                    record.was_stopped = not (state.is_running or state.is_changing)
+            self._new = []
             # The drop-ins tell this even to a gateway that was off when the service was removed.
             for unit in await asyncio.to_thread(following_units) - units:
                 await _retire(commands, unit)
@@ -168,12 +177,12 @@ async def _retire(commands: ServiceCommands, unit: str) -> None:
 
 
 async def _release(commands: ServiceCommands, record: ServiceRecord) -> None:
-    """Leave a unit as a boot would: running with the installed files only if it is enabled."""
+    """Stop a unit. One that is enabled, and ran before hafw took charge of it, starts again."""
     enabled = await commands.attempt(["systemctl", "is-enabled", record.unit])
     await commands.attempt(["systemctl", "stop", record.unit])
     if record.tunnel:
         await remove_tunnel(commands, record.tunnel)
-    if enabled.text.strip() == "enabled":
+    if enabled.text.strip() == "enabled" and not record.was_stopped:
         await commands.attempt(["systemctl", "start", "--no-block", record.unit])
 
 
@@ -229,15 +238,13 @@ class ManagedService:
         return self.failure or self.probe.wrong_answer
 
     async def take(self, contents: Mapping[str, bytes], rewritten: Collection[str]) -> str:
-        """Load the files, and return the error of that, a wrong answer to hosts, or ""."""
-        if error := await self.load(contents, rewritten):
-            return error
-        await self.probe.ask(self._term())
-        return self.probe.wrong_answer
+        """Load the files, and return the error of that, what hosts get wrong, or ""."""
+        return await self.load(contents, rewritten) or await self.probe.verify(self._term)
 
     async def load(self, contents: Mapping[str, bytes], rewritten: Collection[str]) -> str:
         """Reload the service if it has changed, and return the error of its last reload or ""."""
         record = self._record
+        await self.probe.read_files(contents)
         if self._tunnel:
             with suppress(ServiceError):  # The reload reports it.
                 self.tunnel_setup = await self._tunnel.setup_of(contents)

@@ -159,7 +159,8 @@ def _firewall_harm(hook: str) -> str:
         if re.search(r"(?i)\b(dnat|redirect)\b", hook):
             remedy = "an entry in `nat.dnat`"
         elif re.search(r"TCPMSS|maxseg", hook):
-            remedy = "`clamp_mss: true`"
+            harm = "is not needed, because hafw clamps the MSS unless `clamp_mss` is false"
+            return f"{harm}; remove it, and delete any rule that it has left"
     return f"{harm}; write {remedy} in policy.yaml instead, and delete any rule that it has left"
 
 

@@ -81,6 +81,7 @@ def policy_hash(policy: Policy, cluster: ClusterConfig | None = None) -> str:
     """Return a 16-digit hash of the policy's content, independent of node and YAML formatting.
 
     Only in a `cluster` with PPPoE does `clamp_mss: false` differ from leaving the key out.
+    Tunnels do not count here, because earlier releases have stored the hashes of their policies.
     """
     content = msgspec.json.decode(policy.model_dump_json(by_alias=True))
     for name, classifier in policy.classifiers.items():

@@ -50,7 +50,7 @@ from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.handoff_hints import add_hint_chains
 from hafw.policy.compiler.helpers import accept_established, add_helper_rules
 from hafw.policy.compiler.inspection import add_inspection_chains
-from hafw.policy.compiler.mss import add_mss_rules, add_pppoe_mss_rules
+from hafw.policy.compiler.mss import add_default_mss_rules, add_mss_rules
 from hafw.policy.compiler.nat import accept_translated, reject_untranslatable
 from hafw.policy.compiler.peer_access import add_peer_access_rules
 from hafw.policy.compiler.providers import (
@@ -118,7 +118,7 @@ def add_filter_rules(table: TableWriter, site: GatewayView, *, merged: bool = Tr
     record_own_mac_senders(table, site)
     if site.policy.clamp_mss:
         add_mss_rules(table, site)
-    add_pppoe_mss_rules(table, site)
+    add_default_mss_rules(table, site)
     reject_retired_sources(table, site)
     add_sync_class_chains(table, site)
     add_inspection_chains(table, site)

@@ -53,15 +53,21 @@ def add_mss_rules(table: TableWriter, site: GatewayView) -> None:
             table.rule(chain, has_mtu, _lower_mss(mtu - header_bytes), comment="clamp_mss")
 
 
-def add_pppoe_mss_rules(table: TableWriter, site: GatewayView) -> None:
-    """Add the rules that clamp the MSS on PPPoE lines, unless the policy has `clamp_mss: false`.
+def add_default_mss_rules(table: TableWriter, site: GatewayView) -> None:
+    """Add the rules that clamp the MSS on tunnels and PPPoE, unless `clamp_mss` is false.
 
+    cluster.yaml does not tell which of its `devices` are tunnels, and the others take no harm.
     The route back may be another line's, so arriving packets are also clamped to the line's `mtu`.
     """
     if "clamp_mss" in site.policy.model_fields_set and not site.policy.clamp_mss:
         return
     syn = tcp_flags(("syn",), (), "!=")
     to_route = _lower_mss({"rt": {"key": "mtu"}})
+    for name, config in site.cluster.devices.items():
+        if name not in site.cluster.providers and not site.policy.clamp_mss:
+            device = config.on(site.name)
+            for way in (oifname(device), iifname(device)):
+                table.rule(TCP_ENDS, syn, way, to_route, comment="MSS of a tunnel")
     for name, provider in site.providers.items():
         if provider.pppoe is None:
             continue

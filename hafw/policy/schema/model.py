@@ -745,9 +745,9 @@ class Policy(Model):
     )
     clamp_mss: bool = Field(
         False,
-        description="Clamp the MSS of forwarded TCP connections to the route's MTU. Useful for "
-        "tunnels, where ICMP errors about large packets get lost. If the key is left out, only "
-        "the connections through a provider with `pppoe` are clamped.",
+        description="Clamp the MSS of forwarded TCP connections to the route's MTU. If the key "
+        "is left out, the connections through tunnels, other `devices` and PPPoE are clamped. "
+        "`true` clamps all connections, and `false` none.",
         exclude_if=operator.not_,
     )
     nat: Nat = Field(Nat(), description="Sources and destinations to translate.")

@@ -244,6 +244,17 @@ def test_mss_clamp(router):
 
 
 @both
+@pytest.mark.parametrize(("key", "mtu"), [("", 1400), ("clamp_mss: false", 0)])
+def test_the_mss_of_a_tunnel_is_clamped_by_default(own_router, family, key, mtu):
+    own_router.ip("link set wg0 mtu 1400")
+    say(own_router, OPEN + key)
+    ways = ("lan.10 vpn.9", "vpn.9 lan.10", "lan.10 far.9")
+    seen = [own_router.send(packet(f"{way} tcp 80", family))[0] for way in ways]
+    mss = mtu - (40 if family == 4 else 60) if mtu else 9000
+    assert [int.from_bytes(each.text[22:24]) for each in seen] == [mss, mss, 9000]
+
+
+@both
 def test_helpers(router, family):
     say(router, accept("from: lan") + "helpers: {tftp: 69}")
     for port, place in ((69, "lan"), (70, "dropped")):

@@ -129,6 +129,13 @@ def probe_of(unit):
     return ServiceProbe(config, "gw1", config.services["a"])
 
 
+def probe_with(options):
+    """Return the probe of a dnsmasq whose file has these options."""
+    asked = probe_of("dnsmasq")
+    asyncio.run(asked.read_files({"/etc/dnsmasq.conf": options.replace(" ", "\n").encode()}))
+    return asked
+
+
 def assert_verdict(unit, answering, words):
     """Assert where a program answers, apart from DNS at own addresses, and what is wrong."""
     config = edited({"services.a": {"unit": unit}})
@@ -173,6 +180,8 @@ def assert_verdict(unit, answering, words):
 def test_dnsmasq_is_judged_without_a_lease_or_a_packet(gateway, options, answering, words):
     gateway.dnsmasq(options)
     assert_verdict("dnsmasq", answering, words)
+    asked = probe_with(options)
+    assert "get no" not in asyncio.run(asked.verify(lambda: 1))
     assert gateway.sent_frames() == []
     leases = gateway.folder / "leases"
     assert not leases.exists() or leases.read_text() == ""
@@ -275,6 +284,18 @@ def test_dhcpd_must_not_name_a_gateway_as_the_router(gateway, router, words):
     gateway.start("dhcpd", "-d", "--no-pid", "-cf", file, "-lf", leases, "lan0", ready="starting")
     assert_verdict("isc-dhcp-server", CARD_DHCP | VIP_DHCP, words)
     assert all(frame[:6] == frame[6:12] for frame in gateway.sent_frames())
+
+
+@pytest.mark.parametrize(
+    ("options", "protocol"), [(f"{GUIDE} port=0", "DNS"), ("interface=hv*", "DHCP")]
+)
+def test_a_program_that_never_answers_as_its_file_says_fails_the_load(
+    gateway, monkeypatch, options, protocol
+):
+    for module in (probe, probe_judge):
+        monkeypatch.setattr(module, "RETRY_S", 0)
+    gateway.dnsmasq(options)
+    assert f"get no {protocol} answer" in asyncio.run(probe_with(GUIDE).verify(lambda: 1))
 
 
 def test_a_program_that_hangs_fails_until_it_answers_again(gateway, monkeypatch):

@@ -2,11 +2,12 @@
 
 import asyncio
 import time
+from types import SimpleNamespace
 
 import pytest
 
 from hafw.paths import NodePaths
-from hafw.services import checking, runner
+from hafw.services import checking, runner, systemd
 from hafw.services.record import ServiceRecord
 from hafw.services.unit_state import UnitState
 from tests.support.config_edits import edited
@@ -82,3 +83,37 @@ def test_a_reload_without_new_workers_fails_the_load(monkeypatch):
     monkeypatch.setattr(runner, "STEP_S", 0.001)
     assert loaded("haproxy", timeout_s=0.1)[1]
     assert not loaded("squid")[1]
+
+
+@pytest.mark.parametrize(
+    ("state", "job", "runs_on"),
+    [
+        ("inactive", "", False),
+        ("failed", "", False),
+        ("inactive", "9", True),
+        ("active", "", True),
+    ],
+)
+def test_a_removed_enabled_unit_runs_on_only_if_hafw_has_not_started_it(
+    unit, monkeypatch, tmp_path, state, job, runs_on
+):
+    verbs = []
+    first = [UnitState("loaded", state, "", job, "no", "0", "0", "0")]
+
+    async def read_unit(commands, name):
+        return first.pop() if first else await unit.read(commands, name)
+
+    async def attempt(_self, argv):
+        if argv[-1] == "app.service":
+            verbs.append(argv[1])
+        return SimpleNamespace(text="enabled")
+
+    monkeypatch.setattr(runner, "read_unit", read_unit)
+    monkeypatch.setattr(runner.ServiceCommands, "attempt", attempt)
+    monkeypatch.setattr(systemd, "UNIT_DIRECTORY", tmp_path)
+    paths = NodePaths("gw1")
+    paths.run.mkdir()
+    declared = edited({"services.it": {"unit": "app"}})
+    for config in (declared, declared, edited()):
+        assert asyncio.run(runner.ServiceRunner(config, paths).load({})) == {}
+    assert verbs[-1] == ("start" if runs_on else "stop")

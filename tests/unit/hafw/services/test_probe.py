@@ -19,6 +19,7 @@ from hafw.services.probe_wire import (
     parse_dhcp_ack,
     parse_dns_response,
 )
+from hafw.services.promises import promised_questions
 from tests.support.config_edits import edited
 
 VIP = IPv4Address("192.0.2.254")
@@ -101,7 +102,7 @@ def test_a_healthy_server_logs_few_requests():
     ] * 3
 
 
-def test_only_a_lasting_silence_of_a_process_that_has_answered_is_a_failure():
+def test_without_a_promise_only_a_lasting_silence_after_an_answer_is_a_failure():
     server = Server()
     answers = server.answers
     server.answers = {}
@@ -124,6 +125,55 @@ def test_dhcp_may_fall_silent_only_if_it_runs_on_all_gateways(unit, fails):
     server.run(200)
     del server.answers["DHCP"]
     assert ("no DHCP answer" in server.run(int(DHCP_S) + 60)) == fails
+
+
+FILE = "/etc/dnsmasq.conf"
+RANGE = "dhcp-range=192.0.2.100,192.0.2.199,255.255.255.0"
+SUBNET = "subnet 192.0.2.0 netmask 255.255.255.0 { range 192.0.2.100 192.0.2.199; }"
+LAN_DHCP = {"DHCP 192.0.2.254", "DHCP 192.0.2.1"}
+
+
+def promises(unit, text):
+    config = edited({"services.a": {"unit": unit, "files": [FILE]}})
+    return promised_questions(config, "gw1", config.services["a"], {FILE: text.encode()})
+
+
+@pytest.mark.parametrize(
+    ("unit", "text", "places"),
+    [
+        ("dnsmasq", "", set()),
+        ("dnsmasq", RANGE, LAN_DHCP),
+        ("dnsmasq", f"interface=hv*\nport=0\n{RANGE}", {"DHCP 192.0.2.254"}),
+        ("dnsmasq", f"{RANGE}\ndhcp-ignore=tag:!known", set()),
+        ("dnsmasq", "dhcp-range=10.7.0.9,10.7.0.99,255.255.255.0", set()),
+        ("dnsmasq", "interface=hv1-lan", {"DNS 192.0.2.254", "DNS 2001:db8:1::fe"}),
+        ("unbound", "interface: 192.0.2.254@53\n#interface: 2001:db8:1::fe", {"DNS 192.0.2.254"}),
+        ("unbound", "interface: 192.0.2.254@853\noutgoing-interface: 198.51.100.254", set()),
+        ("unbound", "interface: 192.0.2.254\nport: 5353", set()),
+        ("unbound", "interface: 192.0.2.254\naccess-control: 0.0.0.0/0 deny", set()),
+        ("named", "listen-on-v6 { ::1; 2001:db8:1::fe; };", {"DNS 2001:db8:1::fe"}),
+        ("named", "listen-on port 853 { 192.0.2.254; }; listen-on { !192.0.2.254; };", set()),
+        ("isc-dhcp-server", f"authoritative; {SUBNET}", LAN_DHCP),
+        ("isc-dhcp-server", SUBNET, set()),
+        ("isc-dhcp-server", f'authoritative; failover peer "a" {{}} {SUBNET}', set()),
+        ("kea-dhcp4-server", '{"subnet": "192.0.2.0/24"}', LAN_DHCP),
+        ("kea-dhcp4-server", '{"subnet": "192.0.2.0/24", "hooks-libraries": []}', set()),
+    ],
+)
+def test_files_promise_an_answer_where_they_declare_an_address_or_a_range(unit, text, places):
+    found = promises(unit, text)
+    assert {f"{question.protocol} {question.server}" for question in found} == places
+
+
+@pytest.mark.parametrize("protocol", ["DNS", "DHCP"])
+def test_a_server_that_has_never_answered_fails_where_it_has_promised(protocol):
+    server = Server()
+    server.judge.promised = promises("dnsmasq", f"listen-address={VIP},{OWN}\n{RANGE}")
+    answer = server.answers.pop(protocol)
+    assert not server.run(10)
+    assert f"hosts on lan get no {protocol} answer" in server.run(30)
+    server.answers[protocol] = answer
+    assert not server.run(10)
 
 
 def test_a_restart_by_hand_is_judged_afresh():
@@ -155,7 +205,7 @@ def test_an_own_address_that_works_is_not_wrong(answer, edits):
 def test_a_wrong_answer_fails_the_load_but_moves_and_restarts_nothing(
     tmp_path, monkeypatch, own_status
 ):
-    def ask_program(_probing, questions):
+    def ask_program(_probing, questions, _promised):
         return {1}, {question: DnsAnswer(question.client) for question in questions}
 
     monkeypatch.setattr(probe, "ask_program", ask_program)
