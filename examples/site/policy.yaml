@@ -55,7 +55,7 @@ nat:
       to: [10.0.3.10, "2001:db8:0:3::10"]
       comment: web server
 
-# The tunnel's MTU is smaller than that of the LAN.
+# An uplink's MTU may be smaller than that of the LAN. The tunnel is clamped without this key.
 clamp_mss: true
 
 # An apply refuses a policy that breaks one of these statements.
