@@ -26,13 +26,13 @@ from hafw.policy.schema.model import Rule, service_families
 
 Side = Literal["source", "destination"]
 _SIDES: tuple[Side, Side] = ("source", "destination")
-_OTHER_FAMILY = {4: 6, 6: 4}
+OTHER_FAMILY = {4: 6, 6: 4}
 
 
 def missed_families(sampler: RuleSampler) -> Iterator[Gap]:
     """Yield a gap for each rule that keeps out a dual-stack segment in only one IP version.
 
-    Only whole networks count. A single host may have no address of the other version.
+    Only whole networks count. `hafw.policy.lint.bypassed_hosts` is about single hosts.
     """
     policy = sampler.site.policy
     segments = [name for name, found in sampler.networks.items() if found.ipv4 and found.ipv6]
@@ -62,7 +62,7 @@ def _missed_segments(
         return []
     if all(not isinstance(net, str) and net.prefixlen == net.max_prefixlen for net in entries):
         return []
-    other = _OTHER_FAMILY[family]
+    other = OTHER_FAMILY[family]
     listed = sampler.ranges(entries, other)
     if not listed or listed == EVERYTHING.of(other):  # That selects an IP version on purpose.
         return []
@@ -115,7 +115,7 @@ def _family_gap(
     if additions:
         yield Gap(
             (f"rules.{number}",),
-            f"rules.{number} excludes only the IPv{_OTHER_FAMILY[family]} addresses of "
+            f"rules.{number} excludes only the IPv{OTHER_FAMILY[family]} addresses of "
             f"{', '.join(sorted(names))}, so IPv{family} still passes: "
             f"add {' and '.join(additions)}",
         )
@@ -138,18 +138,18 @@ def _family_passes(
             sampler.networks[place].of(family) if side in sides else sampler.hosts(place, family)
         )
     if not refuses(rule):
-        return _is_accepted(sampler, rule, number, zones, family, hosts)
+        return is_accepted(sampler, rule, number, zones, family, hosts)
     completed = rule.model_copy(update=dict.fromkeys(sides))
     for later, accept in sampler.rules_between(*zones):
         sampler.spend()
         if later <= number or refuses(accept):
             continue
-        if _is_accepted(sampler, completed, later, zones, family, hosts):
+        if is_accepted(sampler, completed, later, zones, family, hosts):
             return True
     return False
 
 
-def _is_accepted(
+def is_accepted(
     sampler: RuleSampler,
     rule: Rule,
     number: int,
@@ -197,7 +197,7 @@ def missed_interfaces(sampler: RuleSampler) -> Iterator[Gap]:
                 "destination": sampler.hosts(way[1], family),
             }
             for later in [other for other in accepts if other > number]:
-                if _is_accepted(sampler, rule, later, zones, family, hosts):
+                if is_accepted(sampler, rule, later, zones, family, hosts):
                     accepts.remove(later)
                     yield Gap(
                         (f"rules.{number}",),

@@ -15,6 +15,7 @@ from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.hint_checks import hint_warnings
 from hafw.policy.compiler.nat_coverage import reply_path_warnings
 from hafw.policy.lint.blocked_forwards import blocked_port_forwards
+from hafw.policy.lint.bypassed_hosts import bypassed_hosts
 from hafw.policy.lint.cross_group import cross_group_warnings
 from hafw.policy.lint.gap import Gap
 from hafw.policy.lint.handoff import handoff_warnings
@@ -93,6 +94,7 @@ def _sampled_gaps(policy: Policy, cluster: ClusterConfig) -> Iterator[Gap]:
         missed_port_forwards,
         diverted_services,
         missed_families,
+        bypassed_hosts,
         missed_interfaces,
         exposed_management_ports,
     )

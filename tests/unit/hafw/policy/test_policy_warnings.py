@@ -227,7 +227,7 @@ def test_a_long_list_of_warnings_ends():
 def test_nothing_is_to_be_said_of_the_manual_s_own_policies():
     manual = (LAB_FOLDER.parents[1] / "docs/operating/policy.md").read_text()
     examples = re.findall(r"```yaml\n(.*?)```", manual, re.DOTALL)
-    assert len(examples) == 10
+    assert len(examples) == 11
     for text in examples:
         if "zones:" not in text:
             text = f"zones: {{lan: [lan], wan: [wan]}}\n{text}"

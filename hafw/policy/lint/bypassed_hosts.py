@@ -1,0 +1,156 @@
+"""Find rules that keep out an inside host in one IP version, while the other one passes. Pure.
+
+The policy does not say which addresses and MACs belong to one host. A rule therefore counts as
+complete if it has as many MACs and addresses of the other version as it has hosts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import product
+
+from hafw.policy.lint.gap import Gap
+from hafw.policy.lint.partial_refusals import OTHER_FAMILY, Side, is_accepted
+from hafw.policy.lint.samples import RuleSampler, matches_zones, range_around, refuses, yaml_list
+from hafw.policy.schema.addresses import Entry, Range, address_text
+from hafw.policy.schema.conditions import enabled
+from hafw.policy.schema.macs import inside_segments
+from hafw.policy.schema.model import Rule, service_families
+from hafw.policy.schema.places import lines_with
+
+
+def bypassed_hosts(sampler: RuleSampler) -> Iterator[Gap]:
+    """Yield a gap for each rule that a host gets past by using the other IP version."""
+    site = sampler.site
+    segments = [
+        segment
+        for segment in inside_segments(site.policy, site.cluster)
+        if site.has(segment)
+        and _has_family(sampler, segment, 4)
+        and _has_family(sampler, segment, 6)
+    ]
+    for number, rule in enabled(site.policy.rules if segments else ()):
+        entries = _kept_out(rule)
+        if not entries or len(service_families(site.policy, rule)) < 2:
+            continue
+        for segment, family in product(segments, (4, 6)):
+            hosts = _hosts(sampler, entries, segment, family)
+            other = OTHER_FAMILY[family]
+            if not hosts or _is_complete(sampler, rule, segment, len(hosts), other):
+                continue
+            if (accept := _accepting_rule(sampler, number, segment, other)) is not None:
+                yield _gap(rule, number, accept, address_text(hosts[-1], family), family)
+                break
+
+
+def _gap(rule: Rule, number: int, accept: int, host: str, family: int) -> Gap:
+    """Return the gap of a rule that keeps out `host` only in its own IP version."""
+    key = "source" if refuses(rule) else "except_source"
+    other = OTHER_FAMILY[family]
+    everywhere = "0.0.0.0/0" if family == 4 else '"::/0"'
+    remedy = (
+        f"write `{key}: {yaml_list([host, 'MAC'])}` with the MAC that `ip neigh show {host}` shows"
+    )
+    if refuses(rule):
+        remedy += f"; to refuse only IPv{family}, add `destination: {everywhere}`"
+    return Gap(
+        (f"rules.{number}",),
+        f"rules.{number} keeps out {host} only in IPv{family}, and rules.{accept} accepts the "
+        f"same host in IPv{other}: {remedy}",
+    )
+
+
+def _kept_out(rule: Rule) -> Sequence[Entry]:
+    """Return the sources that a rule refuses, or that it excepts from its acceptance."""
+    if refuses(rule):
+        return rule.source or ()
+    return (rule.except_source or ()) if rule.action == "accept" else ()
+
+
+def _has_family(sampler: RuleSampler, place: str, family: int) -> bool:
+    """Return True if the hosts at a place have addresses of an IP version."""
+    site = sampler.site
+    if place in site.cluster.providers:
+        return bool(lines_with(site.cluster, [place], family))
+    if place not in sampler.networks or (family == 6 and place in site.delegated):
+        return True
+    return bool(sampler.networks[place].of(family))
+
+
+def _hosts(sampler: RuleSampler, entries: Sequence[Entry], segment: str, family: int) -> list[int]:
+    """Return the single addresses of a condition that are on a segment."""
+    network = sampler.networks[segment].of(family)
+    found = []
+    for entry in entries:
+        if isinstance(entry, str):
+            ranges = sampler.site.policy.listed(entry).of(family)
+            sampler.spend(len(ranges) // 100)
+            found += [first for first, last in ranges if first == last]
+        elif entry.version == family and entry.prefixlen == entry.max_prefixlen:
+            found.append(int(entry.network_address))
+    return [address for address in dict.fromkeys(found) if range_around(network, address)]
+
+
+def _is_complete(sampler: RuleSampler, rule: Rule, segment: str, hosts: int, family: int) -> bool:
+    """Return True if a rule's hosts seem to be kept out in `family` too.
+
+    An IPv4 address may be that of a host with many IPv6 addresses. A policy may also have a rule
+    for each IP version.
+    """
+    policy = sampler.site.policy
+    needed = hosts if family == 6 else 1
+    needed -= len(policy.macs_in(_kept_out(rule)))
+    needed -= _count(sampler, _kept_out(rule), segment, family)
+    for other in policy.enabled_rules if needed > 0 else ():
+        sampler.spend()
+        if (
+            other is not rule
+            and refuses(other)
+            and (other.from_, other.to) == (rule.from_, rule.to)
+        ):
+            needed -= _count(sampler, other.source or (), segment, family)
+    return needed <= 0
+
+
+def _count(sampler: RuleSampler, entries: Sequence[Entry], segment: str, family: int) -> int:
+    """Return how many addresses of one IP version a condition has on a segment."""
+    if not entries:
+        return 0
+    count = 0
+    for (first, last), (start, end) in product(
+        sampler.ranges(entries, family), sampler.networks[segment].of(family)
+    ):
+        count += max(0, min(last, end) - max(first, start) + 1)
+    for name in (entry for entry in entries if isinstance(entry, str) and family == 6):
+        delegated = sampler.site.policy.listed(name).delegated
+        count += bool(delegated and delegated.segment == segment)
+    return count
+
+
+def _accepting_rule(sampler: RuleSampler, number: int, segment: str, family: int) -> int | None:
+    """Return the number of a rule that accepts what rule `number` is about, from another host."""
+    site = sampler.site
+    rule = site.policy.rules[number]
+    any_source = rule.model_copy(update={"source": None}) if refuses(rule) else rule
+    own = sampler.networks[segment].of(family)
+    for place in (*site.zone_places("any"), "self"):
+        sampler.spend()
+        zones = sampler.zone_of(segment), sampler.zone_of(place)
+        if place == segment or not (
+            matches_zones(rule, *zones) and _has_family(sampler, place, family)
+        ):
+            continue
+        hosts: dict[Side, Sequence[Range]] = {
+            "source": own or sampler.hosts(segment, family),
+            "destination": sampler.hosts(place, family),
+        }
+        for later, accept in sampler.rules_between(*zones):
+            sampler.spend()
+            is_candidate = later > number if refuses(rule) else later == number
+            if (
+                is_candidate
+                and not refuses(accept)
+                and is_accepted(sampler, any_source, later, zones, family, hosts)
+            ):
+                return later
+    return None
