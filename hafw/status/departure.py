@@ -107,8 +107,8 @@ def _unusable_devices(tables: StatusTables, node: str) -> dict[str, str]:
 
 def _failing_upstream(tables: StatusTables, group: str, node: str, successor: str) -> str:
     """Return an upstream check that fails on `successor`, in a segment that works on `node`."""
-    broken = {fault.fields["segment"] for fault in _segment_faults(tables, node)}
-    for fault in _segment_faults(tables, successor):
+    broken = {fault.fields["segment"] for fault in segment_faults(tables, node)}
+    for fault in segment_faults(tables, successor):
         segment = fault.fields["segment"]
         is_upstream = fault.kind is UPSTREAM_CHECK_FAILS and fault.fields["group"] == group
         if is_upstream and segment not in broken:
@@ -122,7 +122,7 @@ def _cut_segment(
     """Describe a segment on which two gateways miss each other, unless `node` is at fault."""
     settings = config.groups.get(group)
     required = set(settings.segments) - set(settings.optional_segments) if settings else set()
-    required -= {str(fault.fields["segment"]) for fault in _segment_faults(tables, node)}
+    required -= {str(fault.fields["segment"]) for fault in segment_faults(tables, node)}
     for row in find_problems(tables):
         if row.get("code") != LINK_UNREACHABLE.code:
             continue
@@ -130,7 +130,7 @@ def _cut_segment(
         segment = config.segment_links.get(path, path)
         if segment not in required or {row["scope"], row["fields"]["peer"]} != {node, successor}:
             continue
-        for fault in _segment_faults(tables, successor):
+        for fault in segment_faults(tables, successor):
             if fault.fields["segment"] == segment:
                 return f"{successor}: {fault.text}"
         return (
@@ -140,7 +140,7 @@ def _cut_segment(
     return ""
 
 
-def _segment_faults(tables: StatusTables, node: str) -> list[Condition]:
+def segment_faults(tables: StatusTables, node: str) -> list[Condition]:
     """Return a node's failures on single segments, except those that a peer may have caused."""
     found = [condition_of(row) for row in find_problems(tables) if row["scope"] == node]
     return [

@@ -71,6 +71,10 @@ class NodeState(msgspec.Struct, frozen=True, omit_defaults=True):
     """The text of each failure in the node's status, by a key that outlasts a restart."""
     missing_interfaces: tuple[str, ...] = ()
     """The interfaces of its segments that do not exist."""
+    held: tuple[str, ...] = ()
+    """The groups for which it is ACTIVE."""
+    segments: dict[str, dict[str, str]] = {}
+    """The required segments of each group that it may hold, each with its fault there or ""."""
     keeps_traffic: str = ""
     """Why no other gateway could take over this node's traffic."""
     not_arrived: str = ""
@@ -178,10 +182,32 @@ def start_problem(roll: Roll, view: ClusterView, new: ClusterConfig | None = Non
         state = view.nodes[name]
         if is_repair:  # The first node cannot take any traffic until it has restarted.
             state = replace(state, keeps_traffic="")
+        elif not state.keeps_traffic:
+            state = replace(state, keeps_traffic=_successors_faults(name, view.nodes, raft))
         # The first node may be the missing vote, which its restart is to bring back.
         needed = "" if view.nodes[first].not_ready else state.needed
         if problem := state.cannot_start or needed or _drain_refusal(raft, name, state):
             return f"{name} cannot be restarted: {problem}"
+    return ""
+
+
+def _successors_faults(holder: str, nodes: Mapping[str, NodeState], raft: State) -> str:
+    """Return why no gateway could take one of a holder's groups by its own report, or "".
+
+    The holder learns of such a fault only later, when it misses the heartbeats on that segment.
+    """
+    for group in nodes[holder].held:
+        own = nodes[holder].segments.get(group, {})
+        working = [segment for segment, fault in own.items() if not fault]
+        reasons = []
+        for name, state in nodes.items():
+            member = find_member(raft, name)
+            if name != holder and group in state.segments and _is_online_gateway(member):
+                faults = [state.segments[group].get(segment) for segment in working]
+                fault = next(filter(None, faults), "")
+                reasons.append(fault and f"{name}: {fault}")
+        if reasons and all(reasons):
+            return f"group {group}: {'; '.join(reasons)}"
     return ""
 
 

@@ -28,7 +28,7 @@ from hafw.policy.store.cluster_text import (
 )
 from hafw.status.attraction import attraction_states, why_not_arrived
 from hafw.status.condition_rows import condition_of
-from hafw.status.departure import drain_refusal, why_still_needed
+from hafw.status.departure import drain_refusal, segment_faults, why_still_needed
 from hafw.status.document import merge
 from hafw.status.facts import NodeFacts
 from hafw.status.flood import lag_warnings
@@ -102,6 +102,8 @@ def node_state(config: ClusterConfig, node: str, status: StatusDocument) -> Node
         keeps_traffic=drain_refusal(config, status, node),
         not_arrived=next(filter(None, (why_not_arrived(status, name) for name in followed)), ""),
         groups=len(held),
+        held=tuple(held),
+        segments=_required_segments(config, node, status),
         needed=_why_needed(config, node, status),
         not_drained=f"it holds {', '.join(held)}" if held else _why_not_drained(node, status),
         not_ready=_why_not_ready(node, status),
@@ -109,6 +111,24 @@ def node_state(config: ClusterConfig, node: str, status: StatusDocument) -> Node
         missing_interfaces=_missing_interfaces(node, status),
         losses=_losses(config, status) if config.nodes[node].role == "gateway" else {},
     )
+
+
+def _required_segments(
+    config: ClusterConfig, node: str, status: StatusDocument
+) -> dict[str, dict[str, str]]:
+    """Return `NodeState.segments`. A failed upstream check counts only for its own group."""
+    faults = segment_faults(status, node)
+    found = {}
+    for name, group in config.groups.items():
+        texts = {
+            str(fault.fields["segment"]): fault.text
+            for fault in faults
+            if fault.fields.get("group", name) == name
+        }
+        if node in group.order:
+            required = sorted(set(group.segments) - set(group.optional_segments))
+            found[name] = {segment: texts.get(segment, "") for segment in required}
+    return found
 
 
 def _missing_interfaces(node: str, status: StatusDocument) -> tuple[str, ...]:

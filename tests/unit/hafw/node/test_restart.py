@@ -267,6 +267,18 @@ def test_a_revision_may_replace_the_interface_that_the_backup_lacks(cluster):
     assert cluster.restarts == ["gw2", "gw1", "wit"]
 
 
+def test_the_forecast_believes_the_backup_before_the_holder_knows_its_fault(cluster):
+    def segments(lan):
+        return {"main": {"lan": lan, "wan": ""}}
+
+    cluster.faults["gw1"] = {"held": ("main",), "segments": segments("")}
+    cluster.faults["gw2"] = {"segments": segments("there is no interface lan0")}
+    with pytest.raises(RefusedError, match="gw2: there is no interface lan0"):
+        cluster.start(dry_run=True)
+    cluster.faults["gw1"]["segments"] = segments("lan0 has no carrier")
+    assert cluster.start(dry_run=True).pending == ("gw2", "gw1", "wit")
+
+
 def test_one_restart_at_a_time_and_a_key_makes_the_request_idempotent(cluster):
     assert cluster.start(dry_run=True).pending == ("gw2", "gw1", "wit")
     roll = cluster.start(key="7")
@@ -333,7 +345,7 @@ def state_of(tmp_path, monkeypatch):
 
 def test_a_healthy_backup_has_no_reason_against_a_restart_and_the_holder_one(state_of):
     backup = state_of(1, 2, 9)
-    assert backup == NodeState(losses=backup.losses)
+    assert backup == NodeState(losses=backup.losses, segments={"main": {"lan": "", "wan": ""}})
     assert "gw1" not in backup.losses
     holder = state_of(1, 2, 9, active=True)
     assert (holder.groups, bool(holder.not_drained)) == (1, True)
