@@ -97,6 +97,8 @@ BEATS_SENT_MAX = 64
 SESSION_ID_BITS = 63
 CUT_OFF_NS = 1_000_000_000
 """A peer that has been silent for longer may have missed flows without knowing it."""
+SLOW_NS = 10_000_000_000
+"""How long leases stay short after the clock has last lost time."""
 SILENCE_ECHOES = 3
 """How many heartbeats tell a peer that has returned for how long it was silent."""
 
@@ -247,6 +249,42 @@ class LeaseCore:
     def notice_stall(self, now_ns: int) -> None:
         """Record that the loop runs, and a stall if it has not run for too long."""
         self.stalls.on_turn(now_ns, self.steady.pulsed_ns())
+
+    def notice_slew(self, gain_ns: int, *, now_ns: int) -> list[Effect]:
+        """Correct the leases for time that a time daemon has added to the clock, or taken from it.
+
+        The caller does this before it passes the input that has arrived meanwhile. A voter's
+        promises are extended by each gain. A holder cannot wait for each loss, because its gate
+        must close in time while it is frozen. It therefore assumes the slowest clock.
+        """
+        view = self.view
+        self.steady.catch_up()
+        if gain_ns > 0:
+            self._extend_promises(gain_ns, now_ns)
+            return []
+        was_slow = now_ns < view.slow_until_ns
+        view.slow_until_ns = now_ns + SLOW_NS
+        if was_slow:
+            return []
+        effects: list[Effect] = []
+        for group in self.groups.values():
+            effects += group.shorten_lease(-gain_ns, now_ns)
+        self.steady.review(now_ns)  # This cancels an order for pulses with the longer lease.
+        return effects
+
+    def _extend_promises(self, gain_ns: int, now_ns: int) -> None:
+        """Extend every wait for another node's lease, unless it would be over without the gain."""
+        view = self.view
+        unslewed_ns = now_ns - gain_ns
+        for acceptor in self._acceptors:
+            if acceptor.until_ns > unslewed_ns:
+                acceptor.until_ns += gain_ns
+        if view.votes_from_ns > unslewed_ns:
+            view.votes_from_ns += gain_ns
+        if self.voters.settles_ns is not None and self.voters.settles_ns > unslewed_ns:
+            self.voters.settles_ns += gain_ns
+        if view.pair is not None:
+            view.pair.postpone(gain_ns)
 
     def _tick(self, now_ns: int, *, has_read_input: bool) -> list[Effect]:
         """Advance the timers, once the native renewals have been applied."""

@@ -329,6 +329,17 @@ class GroupCore:
             return []
         return self._open(claim, now_ns) if self.look.may_open(claim, now_ns) else []
 
+    def shorten_lease(self, lost_ns: int, now_ns: int) -> list[Effect]:
+        """End the lease earlier, because the clock has lost time and will lose more."""
+        held = self.proposer.held
+        if held is None:
+            return []
+        left_ns = max(0, held.deadline_ns - lost_ns - now_ns)
+        held.deadline_ns = min(held.deadline_ns, now_ns + self._view.slowed(left_ns, now_ns))
+        if self.handover.gate_frozen or self.gate_ns <= held.deadline_ns:
+            return []
+        return self.store_gate(held.deadline_ns)
+
     def on_policy_state(self, now_ns: int) -> list[Effect]:
         """Close the gate when the policy is gone, and reopen it when the policy is back.
 

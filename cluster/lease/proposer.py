@@ -359,7 +359,8 @@ class Proposer:
     def deadline_of(self, request: PendingPropose, now_ns: int) -> int:
         """Return when the lease from a granted request ends: its send time plus T(1-ε)."""
         assert request.sent_ns <= now_ns
-        return request.sent_ns + self._view.params.shorter(request.lease_ns)
+        lease_ns = self._view.slowed(request.lease_ns, now_ns)
+        return request.sent_ns + self._view.params.shorter(lease_ns)
 
     def needs_epoch(self, now_ns: int) -> bool:
         """Return True if renewals are being refused and half the lease is gone.

@@ -69,6 +69,7 @@ class _Situation(msgspec.Struct, frozen=True):
     terms: object
     holders: dict[int, int]
     grants: frozenset[int]
+    usable_ns: int
     reported: object
     """What the heartbeats say about this node. A change must be sent at the full rate."""
 
@@ -202,9 +203,9 @@ class SteadyState:
         beats = [group.beat(now_ns) for group in self._groups.values()]
         routes = view.fitness.routes, view.fitness.group_routes
         reported = beats, view.era, view.able(), routes, params, self.settings
-        return _Situation(
-            self._terms(epochs), holders, frozenset(holders.values()) - refused, reported
-        )
+        grants = frozenset(holders.values()) - refused
+        usable_ns = params.shorter(view.slowed(params.lease_ns, now_ns))
+        return _Situation(self._terms(epochs), holders, grants, usable_ns, reported)
 
     def _terms(self, epochs: Mapping[int, int]) -> object:
         """Return what all nodes must agree on for a pulse to mean the same to each."""
@@ -288,7 +289,7 @@ class SteadyState:
             grants=situation.grants,
             votes_needed=view.majority - (own in situation.grants),
             interval_ns=view.params.heartbeat_ns,
-            usable_ns=view.params.shorter(view.params.lease_ns),
+            usable_ns=situation.usable_ns,
         )
 
     def _cancel(self, now_ns: int) -> None:

@@ -123,6 +123,10 @@ class PeerSilenceTimer:
         self._silent_since_ns = now_ns
         return ends_gap
 
+    def postpone(self, gain_ns: int) -> None:
+        """Let the peer's lease last longer by the time that our clock has gained."""
+        self._peer_lease_ends_ns += gain_ns
+
     def doubt(self, now_ns: int) -> None:
         """Restart the silence timer: our carriers changed, or a datagram may be the peer's."""
         self._silent_since_ns = now_ns

@@ -53,6 +53,9 @@ from hafw.config.sections import VoterSet
 from hafw.human import epoch_counter, epoch_era, make_epoch
 from hafw.ipc.messages import Placement, Position, SyncBeacon
 
+SLOWEST_PERCENT = 89
+"""The lowest rate of a slewed clock. adjtimex(2) allows 10 % by the tick and 0.1 % otherwise."""
+
 
 class PeerView(msgspec.Struct):
     """What this node knows about one peer, from the peer's verified session.
@@ -209,6 +212,8 @@ class NodeView:
         self.era_wanted = era if era_durable else era + 1
         self.era_durable = era_durable
         self.votes_from_ns = now_ns + params.longer(params.wait_after_ns(params.earlier_lease_ns))
+        self.slow_until_ns = 0
+        """Until when this node expects a time daemon to slow its clock down."""
         nodes = params.nodes or params.voters.members
         self.peers = {node: PeerView(node) for node in nodes if node != params.node_id}
         """All other nodes, whether or not they are in `voters`."""
@@ -522,6 +527,12 @@ class NodeView:
         if opened and now_ns < self.heavy_until_ns and self.pair is None:
             return self.params.lease_ns_max
         return self.params.lease_ns
+
+    def slowed(self, duration_ns: int, now_ns: int) -> int:
+        """Return the least that the clock advances in a duration, if it is being slowed down."""
+        if now_ns < self.slow_until_ns:
+            return duration_ns * SLOWEST_PERCENT // 100
+        return duration_ns
 
     def own_wait_ns(self, now_ns: int) -> int:
         """Return a wait that outlasts all grants of this node, also those before its start."""

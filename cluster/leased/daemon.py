@@ -79,7 +79,7 @@ from cluster.leased.heartbeat_paths import MulticastTracker
 from cluster.leased.input_budget import InputBudget
 from cluster.leased.longest_file import read_longest_ms
 from cluster.leased.mac_refresh import MacRefreshTimer
-from cluster.leased.meters import ClockRate, DelayMeter, FirstCopy, LinkMeter
+from cluster.leased.meters import ClockRate, DelayMeter, FirstCopy, LinkMeter, SlewMeter
 from cluster.leased.old_heartbeats import CompatibleCodec
 from cluster.leased.placement_file import read_placement
 from cluster.leased.plan import LeasedPlan, PlanLoader
@@ -91,6 +91,7 @@ from cluster.leased.realtime import (
     enter_realtime_as_witness,
     leave_realtime,
     read_clocks,
+    read_skew_ns,
     set_helper_priority,
 )
 from cluster.leased.role_publisher import RolePublisher
@@ -326,6 +327,7 @@ class Leased:
         self._stopping = False
         self._realtime = RealtimeSetup(realtime=False)
         self._clock_rate = ClockRate(*read_clocks())
+        self._slew = SlewMeter(self._core.params.lease_ns, read_skew_ns(), now_boottime_ns())
 
     def _open_gate(self, node_name: str) -> GateWriter:
         """Open the gate's map. Raises StateError if a device is up without its gate attached."""
@@ -489,6 +491,7 @@ class Leased:
         if self._core.steady.renewer is None:
             readers, wait_ns = self._budget.limit_wait(readers, wait_ns, now_ns)
             ready = self._budget.admit(select.select(readers, [], [], wait_ns / 1e9)[0])
+            self._correct_slew()
         else:
             ready = self._wait_with_pulses(readers, now_ns, wait_ns)
             pulses_ns = time.thread_time_ns() - cpu_ns
@@ -527,6 +530,12 @@ class Leased:
         if (old := self._loader.poll()) is not None:
             self._take_plan(old)
         return "" if self._gate_watch is None else self._gate_watch.poll(now_ns)
+
+    def _correct_slew(self) -> None:
+        """Tell the core if a time daemon has slewed the clock during the last wait."""
+        now_ns = now_boottime_ns()
+        if gain_ns := self._slew.gain_ns(read_skew_ns(), now_ns):
+            self._execute(self._core.notice_slew(gain_ns, now_ns=now_ns))
 
     def _refresh_macs(self, now_ns: int) -> list[AnnouncementSender]:
         """Queue a refresh for each held group, and return the senders that have frames."""
@@ -594,8 +603,9 @@ class Leased:
         if self._loader.is_loading or self._link_meter.lags():
             polls_ns.append(now_ns)
         poll_ns = max(min(polls_ns), now_ns + core.params.heartbeat_ns // 2)
-        ready, messages = self._pulses.wait(readers, min(until_ns, poll_ns))
+        ready, messages = self._pulses.wait(readers, min(until_ns, poll_ns), self._slew.step_ns)
         core.steady.catch_up()
+        self._correct_slew()
         self._link_meter.on_pulses({n: peer.heard_ns for n, peer in core.view.peers.items()})
         self._handle_local(messages)
         return ready

@@ -34,6 +34,8 @@ microseconds, and the last bucket counts everything above 8.4 s.
 """
 SPAN_NS = 10_000_000_000
 RATE_ERROR_MAX = DRIFT / 2
+_TUNING_MAX = 0.0005
+"""The largest correction of an oscillator's frequency (MAXFREQ in the kernel)."""
 _SUSPEND_ERROR = 0.2
 """A larger error is no slew: the machine was suspended, which only CLOCK_BOOTTIME counts."""
 
@@ -169,12 +171,36 @@ class DelayMeter:
         )
 
 
+class SlewMeter:
+    """A meter of the time that a time daemon adds to the clock, or takes from it.
+
+    Its input is the *skew*, by which the clock is ahead of CLOCK_MONOTONIC_RAW. Changes that stay
+    below a quarter of `DRIFT` are not reported.
+    """
+
+    def __init__(self, lease_ns: int, skew_ns: int, now_ns: int) -> None:
+        self.step_ns = round(lease_ns * DRIFT / 5)
+        """The skew must be observed whenever it has changed by this much."""
+        self._lease_ns = lease_ns
+        self._skew_ns = skew_ns
+        self._since_ns = now_ns
+
+    def gain_ns(self, skew_ns: int, now_ns: int) -> int:
+        """Return the time that the clock has gained and that was not reported yet, or 0."""
+        gain_ns = skew_ns - self._skew_ns
+        span_ns = now_ns - self._since_ns
+        is_slewed = abs(gain_ns) > self.step_ns + span_ns * _TUNING_MAX
+        if is_slewed or span_ns >= self._lease_ns:
+            self._skew_ns = skew_ns
+            self._since_ns = now_ns
+        return gain_ns if is_slewed else 0
+
+
 class ClockRate:
     """A monitor of the rate of CLOCK_BOOTTIME relative to CLOCK_MONOTONIC_RAW.
 
-    The lease tolerates a rate error of DRIFT on every clock. A time daemon that slews changes the
-    rate of CLOCK_BOOTTIME (chrony by up to 8.3 % by default), but never that of the raw clock.
-    Comparing the two over `SPAN_NS` reveals the error well before the tolerance is used up.
+    A time daemon that slews changes the rate of CLOCK_BOOTTIME (chrony by up to 8.3 % by default),
+    but never that of the raw clock. This reports a lasting slew, which costs leases their reserve.
     """
 
     def __init__(self, boottime_ns: int, raw_ns: int) -> None:

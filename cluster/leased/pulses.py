@@ -11,6 +11,7 @@ from cluster.lease.events import NS_PER_MS, PulseSettings
 from cluster.lease.steady import IS_BUILT
 from cluster.leased.heartbeat_paths import PathPlan
 from cluster.leased.meters import DelayMeter
+from cluster.leased.realtime import read_skew_ns
 from cluster.leased.sockets import LinkSockets
 from hafw.ipc.local_socket import LocalSocket
 from hafw.ipc.messages import LeasedMessage, SyncBeacon, encode
@@ -56,10 +57,11 @@ class PulseWaiter:
         self._delay = delay
 
     def wait(
-        self, readers: list[int], until_ns: int
+        self, readers: list[int], until_ns: int, slew_ns: int
     ) -> tuple[list[int], list[tuple[LeasedMessage, str]]]:
         """Wait for input that the core must see, for `until_ns`, or for the end of the rest.
 
+        The wait also ends when the clock has been slewed by `slew_ns`.
         Return the ready descriptors, and the local messages that have been read already.
         """
         steady = self._steady
@@ -73,6 +75,7 @@ class PulseWaiter:
             for recipient in (0, *self._view.peers)
         }
         loop = PulseLoop(steady.renewer, links, [*{local, *readers} - {*links}], targets, gates)
+        loop.expect_skew(read_skew_ns(), slew_ns)
         messages: list[tuple[LeasedMessage, str]] = []
         try:
             while not messages:

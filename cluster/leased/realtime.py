@@ -28,6 +28,8 @@ _MADV_POPULATE_READ = 22
 _THREAD_STACK_BYTES = 512 * 1024
 _YOUNG_NS = 1_000_000_000
 _MIDDLE_NS = 60_000_000_000
+_SKEW_READS_MAX, _SKEW_READ_NS = 4, 20_000
+"""A reading of the skew that takes longer was interrupted, and is repeated."""
 
 
 class RealtimeSetup(msgspec.Struct, frozen=True):
@@ -128,6 +130,17 @@ def read_clocks() -> tuple[int, int]:
     """Return CLOCK_BOOTTIME, which times leases, and CLOCK_MONOTONIC_RAW, which is not slewed."""
     boottime_ns = time.clock_gettime_ns(time.CLOCK_BOOTTIME)
     return boottime_ns, time.clock_gettime_ns(time.CLOCK_MONOTONIC_RAW)
+
+
+def read_skew_ns() -> int:
+    """Return the sum of all slews. CLOCK_MONOTONIC has them too, but counts no suspend."""
+    for _ in range(_SKEW_READS_MAX):
+        before_ns = time.monotonic_ns()
+        raw_ns = time.clock_gettime_ns(time.CLOCK_MONOTONIC_RAW)
+        after_ns = time.monotonic_ns()
+        if after_ns - before_ns < _SKEW_READ_NS:
+            break
+    return (before_ns + after_ns) // 2 - raw_ns
 
 
 class GcSchedule:

@@ -42,5 +42,7 @@ class PulseLoop:
         """Take descriptors, (descriptor, sockaddr) pairs by recipient, and the deadlines."""
     def expect_beacon(self, fd: int, beacon: bytes, heard_ns: int, lifetime_ns: int) -> None:
         """Let `wait` consume repeats of this datagram, and return when the next one is overdue."""
+    def expect_skew(self, skew_ns: int, tolerance_ns: int) -> None:
+        """Let `wait` return when CLOCK_MONOTONIC's lead over the raw clock differs from this."""
     def wait(self, until_ns: int, until_doubt: bool) -> list[int]:
         """Run until the time has come or other input waits, and return the ready descriptors."""

@@ -4,7 +4,8 @@
 from cpython.buffer cimport PyBUF_WRITABLE, PyBuffer_Release, PyObject_GetBuffer
 from cpython.mem cimport PyMem_Calloc, PyMem_Free
 from libc.string cimport memcmp
-from posix.time cimport CLOCK_BOOTTIME, clock_gettime, timespec
+from posix.time cimport CLOCK_BOOTTIME, CLOCK_MONOTONIC, CLOCK_MONOTONIC_RAW, clock_gettime, timespec
+from posix.types cimport clockid_t
 
 cdef extern from "<poll.h>" nogil:
     enum: POLLIN
@@ -27,10 +28,14 @@ cdef enum:
     BEACON_BYTES_MAX = 2048  # A longer beacon of hafw-syncd is left to Python.
 
 
-cdef int64_t boottime_ns() noexcept:
+cdef int64_t read_ns(clockid_t clock) noexcept:
     cdef timespec now
-    clock_gettime(CLOCK_BOOTTIME, &now)
+    clock_gettime(clock, &now)
     return <int64_t>now.tv_sec * 1_000_000_000 + now.tv_nsec
+
+
+cdef int64_t boottime_ns() noexcept:
+    return read_ns(CLOCK_BOOTTIME)
 
 
 cdef class PulseLoop:
@@ -47,6 +52,7 @@ cdef class PulseLoop:
     cdef int beacon_fd
     cdef int64_t beacon_lifetime_ns
     cdef readonly int64_t beacon_ns
+    cdef int64_t skew_ns, skew_tolerance_ns
 
     def __cinit__(self, Renewer renewer not None, list links, list others, dict targets, list gates):
         self.renewer, self.targets, self.gates, self.delays_ns = renewer, targets, gates, []
@@ -65,6 +71,10 @@ cdef class PulseLoop:
         self.beacon = beacon
         self.beacon_ns = heard_ns
         self.beacon_lifetime_ns = lifetime_ns
+
+    def expect_skew(self, int64_t skew_ns, int64_t tolerance_ns):
+        self.skew_ns = skew_ns
+        self.skew_tolerance_ns = tolerance_ns
 
     def wait(self, int64_t until_ns, bint until_doubt):
         cdef Renewer renewer = self.renewer
@@ -88,7 +98,14 @@ cdef class PulseLoop:
             for n in range(self.fd_count if found > 0 else 0):
                 if self.fds[n].revents and not (self.take_pulse(n) if n < self.link_count else self.take_beacon(n)):
                     ready.append(self.fds[n].fd)
+            if self.is_slewed():
+                break
         return ready
+
+    cdef bint is_slewed(self) noexcept:
+        """Return True if the core must correct the leases for a slew of the clock."""
+        cdef int64_t gain_ns = read_ns(CLOCK_MONOTONIC) - read_ns(CLOCK_MONOTONIC_RAW) - self.skew_ns
+        return 0 < self.skew_tolerance_ns < max(gain_ns, -gain_ns)
 
     cdef int poll(self, int64_t wait_ns) noexcept:
         cdef timespec timeout

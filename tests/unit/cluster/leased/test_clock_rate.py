@@ -1,8 +1,8 @@
-"""Test that an alarm is raised for as long as the clock is slewed too fast."""
+"""Test how a slew of the clock is measured and reported."""
 
 import pytest
 
-from cluster.leased.meters import SPAN_NS, ClockRate
+from cluster.leased.meters import SPAN_NS, ClockRate, SlewMeter
 
 START = 7 * 10**15
 RAW = 3 * 10**15
@@ -47,3 +47,12 @@ def test_nothing_is_said_before_a_span_is_over():
     rate = ClockRate(START, RAW)
     rate.observe(START + SPAN_NS, RAW + SPAN_NS - 1)
     assert rate.alarms() == []
+
+
+@pytest.mark.parametrize("interval_ms", [1, 20, 500])
+@pytest.mark.parametrize("ppm", [0, 500, -500, 5000, -83_333, 100_000])
+def test_a_slew_is_reported_in_full_and_a_tuned_frequency_is_not(ppm, interval_ms):
+    meter = SlewMeter(100_000_000, RAW, START)
+    times_ms = range(interval_ms, 2001, interval_ms)
+    gained_ns = sum(meter.gain_ns(RAW + ms * ppm, START + ms * 1_000_000) for ms in times_ms)
+    assert gained_ns == (pytest.approx(2000 * ppm, abs=250_000) if abs(ppm) > 500 else 0)

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from cluster.lease.steady import StandingOrder
+from cluster.leased.realtime import read_skew_ns
 from cluster.native._pulses import PulseLoop, Renewer
 
 KEY, NODES = b"k" * 32, (1, 2, 3, 9, 62)
@@ -112,3 +113,16 @@ def test_the_loop_takes_only_repeats_of_the_beacon(other):
         assert loop.wait(until_ns, False) == []  # The beacon after the last one is overdue.
         assert began_ns < heard_ns < loop.beacon_ns
         assert loop.beacon_ns + 20_000_000 <= time.clock_gettime_ns(time.CLOCK_BOOTTIME) < until_ns
+
+
+@pytest.mark.parametrize("gain_ns", [-(10**9), 0, 10**9])
+def test_the_loop_returns_when_the_clock_was_slewed(gain_ns):
+    local, syncd = socket.socketpair(type=socket.SOCK_DGRAM)
+    with local, syncd:
+        began_ns = time.clock_gettime_ns(time.CLOCK_BOOTTIME)
+        loop = PulseLoop(renewer(2), [], [local.fileno()], {}, [])
+        loop.expect_beacon(local.fileno(), b"beacon", began_ns, 20 * 10**9)
+        loop.expect_skew(read_skew_ns() - gain_ns, 10**9 // 2)
+        for datagram in (b"beacon", b"other"):
+            syncd.send(datagram)
+        assert loop.wait(began_ns + 20 * 10**9, False) == ([] if gain_ns else [local.fileno()])
