@@ -326,7 +326,10 @@ class Node:
     ) -> ApiServer:
         """Add the components that carry out the requests of hafwctl and of HTTP clients."""
         restarts = self._add_restarts(daemons)
-        operations = RevisionOperations(generations, self._peers, policy, reporter.has_revisions)
+        fetch_list = self._lists.refresher.fetch_expected
+        operations = RevisionOperations(
+            generations, self._peers, policy, reporter.has_revisions, fetch_list
+        )
         revisions = RevisionLeader(
             generations, self._peers, operations, self._cluster, restarts, self._log
         )

@@ -201,7 +201,7 @@ class Process:
             self.services,
         )
         if node.name in GATEWAYS:
-            operations = RevisionOperations(manager, peers, self.policy, lambda _: True)
+            operations = RevisionOperations(manager, peers, self.policy, lambda _: True, None)
             self.leader = RevisionLeader(
                 manager, peers, operations, self.cluster, Restarts(node), log
             )

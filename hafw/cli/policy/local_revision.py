@@ -40,6 +40,7 @@ from hafw.node.switch import (
     switch_obstacle,
 )
 from hafw.paths import NodePaths
+from hafw.policy.loader.admission import admit_file
 from hafw.policy.reader import pack
 from hafw.policy.sources import may_have_tests
 from hafw.policy.store.cluster_text import (
@@ -121,6 +122,7 @@ def apply_locally(scope: Scope, path: Path | None) -> None:
                 raise RefusedError(f"{problem} {UNCHANGED}")
         policy = pack(file.parent / config.policy)
         _require_passing_tests(file.parent / config.policy, config)
+        admit_file(paths, config, file.parent / config.policy)
     _take(paths, StoredRevision(stored_head(paths).in_force, text, policy))
     click.echo("To apply the files on all nodes: hafwctl config apply", err=True)
 

@@ -97,17 +97,20 @@ class GenerationChange:
         wanted: Generation,
         own: Generation | None,
         check_base: Callable[[Decision], Awaitable[None]] | None = None,
+        admit: Callable[[dict[str, CompileSummary]], Awaitable[None]] | None = None,
     ) -> dict[str, CompileSummary]:
         """Test a new generation on all gateways, agree on it, and wait until they have loaded it.
 
         `own` is a policy that is in force on this gateway alone; it becomes the rollback target.
         `check_base` is given the newest head that any gateway knows, and raises RefusedError to
-        keep that head.
+        keep that head. `admit` is given the results of the test, and may raise it too.
         """
         head = await self.begin()
         if check_base:
             await check_base(head)
         tried = await self._ask_all(TryPack(wanted.pack))
+        if admit:
+            await admit(tried)
         history = self.extend(head, replace(wanted, services=head.services), own, tried)
         if self.dry_run:
             self.planned = Decision(self._step, self.id, history)

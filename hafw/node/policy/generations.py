@@ -262,7 +262,14 @@ class GenerationManager(Component):
     async def _try(self, pack: str, cluster: Path | None) -> CompileSummary:
         """Compile and test a stored policy pack, for the running cluster.yaml or another one."""
         tried = await self._policy.prepare(self.store.path(pack), cluster)
-        return CompileSummary(tried.hash, 0, tried.rules, tried.seconds, tried.warnings)
+        return CompileSummary(
+            tried.hash,
+            rules=tried.rules,
+            seconds=tried.seconds,
+            warnings=tried.warnings,
+            new_gaps=tried.new_gaps,
+            new_lists=tuple(tried.new_lists),
+        )
 
     async def cluster_text(self, name: str) -> str:
         """Return a revision's cluster.yaml, from another gateway if need be. Raises StateError."""

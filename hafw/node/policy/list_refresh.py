@@ -107,7 +107,8 @@ class ListRefresher:
     """One gateway's part in keeping the refreshed lists current.
 
     `sources` returns those of the policy in force. `gateways` returns the names of all gateways
-    in the order in which they should fetch, and `ask` sends them a request.
+    in the order in which they should fetch, and `ask` sends them a request. `expected` returns
+    the sources that the policy of a running apply adds.
     """
 
     def __init__(
@@ -120,6 +121,7 @@ class ListRefresher:
         ask: Ask,
         log: structlog.stdlib.BoundLogger,
         fetch: Callable[[FetchTask], Awaitable[FetchResult]] = client.fetch,
+        expected: Callable[[], Mapping[str, ListSource]] = dict,
     ) -> None:
         self._node = node
         self._store = store
@@ -127,6 +129,7 @@ class ListRefresher:
         self._clock = live.clock
         self._log = log
         self.sources = sources
+        self._expected = expected
         self._gateways = gateways
         self._ask = ask
         self._fetch = fetch
@@ -204,6 +207,20 @@ class ListRefresher:
             self._progress_of(name, source).errors = errors
         return {"changed": answer.changed, "error": _joined(errors), "warnings": answer.warnings}
 
+    async def fetch_expected(self, name: str, dry_run: bool) -> None:
+        """Fill a list on all gateways before a policy that uses it is loaded.
+
+        Raises RefusedError if no gateway can fetch all of it.
+        """
+        if (source := self._expected().get(name)) is None:
+            raise RefusedError("another policy is being checked right now; try again")
+        _, errors = await self._ask_in_turn(name, source, "dry run" if dry_run else "now")
+        if errors:
+            raise RefusedError(
+                f"list {name} cannot be fetched, so its rules would match nothing: "
+                f"{_joined(errors)}. If the download needs a new rule, apply that rule first"
+            )
+
     async def _ask_in_turn(
         self, name: str, source: ListSource, fetch: Literal["if due", "now", "dry run"]
     ) -> tuple[RefreshAnswer, dict[str, str]]:
@@ -242,8 +259,8 @@ class ListRefresher:
     async def answer(self, request: RefreshList) -> PolicyAnswer:
         """Handle a request from a gateway, which may be this one."""
         name = request.name
-        source = self.sources().get(request.name)
-        if source is None or source.key != request.source:
+        source = self._source_with(name, request.source)
+        if source is None:
             answer = RefreshAnswer(other_source=True)
         else:
             await self._learn(name, request.record)
@@ -299,7 +316,7 @@ class ListRefresher:
             ranges: Ranges | None = host_ranges(record.hosts)
         else:
             record, ranges = await self._download(name, source, is_forced=is_forced)
-        if (current := self.sources().get(name)) is None or current.key != source.key:
+        if self._source_with(name, source.key) is None:
             raise RefusedError("the policy has changed meanwhile")
         changed = False
         warnings = list[str]()
@@ -406,6 +423,11 @@ class ListRefresher:
 
     # ---- records -----------------------------------------------------------------------------
 
+    def _source_with(self, name: str, key: str) -> ListSource | None:
+        """Return the source of a list that has this key, in force or expected."""
+        sources = self.sources().get(name), self._expected().get(name)
+        return next((source for source in sources if source and source.key == key), None)
+
     def _progress_of(self, name: str, source: ListSource) -> _Progress:
         """Return the progress at a source, which starts again when the source changes."""
         if name not in self._progress or self._progress[name].source != source:
@@ -427,9 +449,9 @@ class ListRefresher:
     async def _learn(self, name: str, record: RefreshRecord) -> None:
         """Adopt and store a record if it is for the list's source, and newer than the own one."""
         sources = self.sources()
-        if name not in sources or record.source != sources[name].key:
+        if (source := self._source_with(name, record.source)) is None:
             return
-        own = self._record(name, sources[name])
+        own = self._record(name, source)
         if (record.version, record.by) <= (own.version, own.by):
             return
         self._records = {
@@ -437,8 +459,8 @@ class ListRefresher:
             for other, kept in self._records.items()
             if other in sources or not is_older(kept.version, REMEMBER_S, self._clock.now_ms())
         } | {name: record}
-        if not self._is_due(name, sources[name]):
-            self._progress_of(name, sources[name]).errors = {}
+        if not self._is_due(name, source):
+            self._progress_of(name, source).errors = {}
         async with self._saving:
             content = encode_with_checksum(StoredRefreshes(self._records))
             with suppress(StateError):  # The store raises an alarm.

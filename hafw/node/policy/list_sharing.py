@@ -52,7 +52,7 @@ class ListSharing(Component):
         self._is_started = is_started
         self.refresher = ListRefresher(
             peers.paths.node, store, lists, lambda: policy.list_sources, peers.active_first,
-            peers.ask, log,
+            peers.ask, log, expected=lambda: policy.expected_lists,
         )  # fmt: skip
         self._reach: tuple[object, ...] = ()
         """The loads and roles that decide which servers this gateway reaches."""

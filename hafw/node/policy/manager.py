@@ -123,6 +123,8 @@ class PolicyManager:
             self._current = Path(self.record.file)
         self._load_lock = asyncio.Lock()
         self._prepare_lock = asyncio.Lock()
+        self.expected_lists: dict[str, ListSource] = {}
+        """The sources of the lists that the policy which was prepared last begins to use."""
         self.heavy_work = HeavyWorkTracker(LocalClient(paths))
         self._verified_transaction: int | None = None
         self.changing = False
@@ -292,7 +294,9 @@ class PolicyManager:
             result = await self._run_worker(
                 file, "--check", f"--staged={self._staged_file(source)}", *other
             )
-        return self._require_ok(result, with_hint=cluster is None)
+        tried = self._require_ok(result, with_hint=cluster is None)
+        self.expected_lists = tried.new_lists
+        return tried
 
     async def pack(self, file: Path) -> str:
         """Store a policy with all files that it names; return the pack's name. Raises

@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from uuid import uuid4
 
@@ -50,6 +51,7 @@ class RevisionOperations:
     """The operations behind `hafwctl config` and `hafwctl policy` that involve only gateways.
 
     `shares` returns whether a gateway is known to run a release that has revisions.
+    `fetch_list` fills a new refreshed list, or with True only tries that.
     """
 
     def __init__(
@@ -58,12 +60,14 @@ class RevisionOperations:
         peers: GatewayPeers,
         policy: PolicyManager,
         shares: Callable[[str], bool],
+        fetch_list: Callable[[str, bool], Awaitable[None]],
     ) -> None:
         self._manager = manager
         self._gateway = manager.gateway
         self._peers = peers
         self._policy = policy
         self._shares = shares
+        self._fetch_list = fetch_list
 
     def begin(self, request: ChangeRequest) -> GenerationChange:
         """Return a new change in which all gateways take part that the request does not omit."""
@@ -120,6 +124,18 @@ class RevisionOperations:
             await self._policy.run_tests(
                 store.path(pack), store.path(cluster) if cluster else None
             )
+        except RefusedError as error:
+            raise RefusedError(f"{error} {UNCHANGED}") from None
+
+    async def admit(self, tried: Mapping[str, CompileSummary], *, dry_run: bool) -> None:
+        """Refuse a tested policy that adds a gap, and fetch the lists that it begins to use."""
+        own = tried[self._peers.paths.node]
+        if own.new_gaps:
+            heading = f"the policy lets more pass than it says {UNCHANGED}:"
+            raise RefusedError("\n".join([heading, *own.new_gaps]))
+        try:
+            for name in own.new_lists:
+                await self._fetch_list(name, dry_run)
         except RefusedError as error:
             raise RefusedError(f"{error} {UNCHANGED}") from None
 
@@ -185,14 +201,17 @@ class RevisionOperations:
         if request.verb == "check":
             tried = await change.check(pack)
             await check_base(self._gateway.head)
+            await self.admit(tried, dry_run=True)
             return tried
         author = self.author(request)
         wanted = Generation(
             0, pack, file=file, by=author, confirm_s=request.confirm_s, is_rollback=is_rollback
         )
-        return await change.apply(
-            wanted, await manager.local_revision(), None if is_rollback else check_base
-        )
+        own = await manager.local_revision()
+        if is_rollback:
+            return await change.apply(wanted, own)
+        admit = partial(self.admit, dry_run=request.dry_run)
+        return await change.apply(wanted, own, check_base, admit)
 
 
 async def check_policy_base(

@@ -277,6 +277,8 @@ class RevisionLeader(Reconciler):
         if restart and (request.verb == "apply" or new.confirm_s):
             await self._check_restart(restart, states, wanted.config)
         tried = {name: answer.facts for name, answer in answers.items()}
+        if request.verb != "rollback":
+            await self._operations.admit(tried, dry_run=request.dry_run)
         own = await self._policy_before(head, is_shared_edit=in_force != agreed)
         history = change.extend(head, new, own, tried)
         warnings += dict.fromkeys(text for facts in tried.values() for text in facts.warnings)

@@ -30,6 +30,7 @@ class PolicyResult(msgspec.Struct, frozen=True):
     programs own, or says why they cannot be listed. `foreign_drops` are those that can drop what
     the policy accepts. `flows_stay` says, per balanced group, why flows cannot be handed off.
     `stays_slow` says why the fast path cannot be used. `ignored_lines` have unknown YAML tags.
+    `new_gaps` and `new_lists` are what a check has found with `hafw.policy.loader.admission`.
     """
 
     ok: bool
@@ -48,6 +49,8 @@ class PolicyResult(msgspec.Struct, frozen=True):
     list_sources: dict[str, ListSource] | msgspec.UnsetType = msgspec.UNSET
     stays_slow: str | msgspec.UnsetType = msgspec.UNSET
     ignored_lines: tuple[int, ...] | msgspec.UnsetType = msgspec.UNSET
+    new_gaps: tuple[str, ...] = ()
+    new_lists: dict[str, ListSource] = {}
 
 
 class RulesetRecord(msgspec.Struct, frozen=True):

@@ -43,9 +43,15 @@ from hafw.policy.compiler.inspection import INSPECT_QUEUE
 from hafw.policy.compiler.log_points import with_log_points
 from hafw.policy.compiler.names import FORMER_TABLES, KEPT_TABLES, REPLACED_TABLES
 from hafw.policy.lint.handoff import handoff_blockers
-from hafw.policy.lint.list_fetches import refreshed_list_uses
 from hafw.policy.lint.own_networks import guarded_sources
-from hafw.policy.lint.warnings import policy_warnings, with_lines
+from hafw.policy.lint.warnings import lint, warning_texts, with_lines
+from hafw.policy.loader.admission import (
+    admit_locally,
+    located_gaps,
+    new_gaps,
+    new_lists,
+    used_lists,
+)
 from hafw.policy.loader.client import (
     PolicyResult,
 )
@@ -71,11 +77,6 @@ from hafw.policy.nft_files.load import uses_nft_syntax
 from hafw.policy.reader import read_policy
 from hafw.policy.schema.model import Policy
 from hafw.policy.sources import MAGIC, Sources
-from hafw.policy.store.clock import ClusterClock
-from hafw.policy.store.files import SOURCES, PolicyStore
-from hafw.policy.store.kernel_sets import read_lists
-from hafw.policy.store.refreshes import StoredRefreshes, set_names
-from hafw.policy.store.spans import active_spans
 
 
 def prepare(
@@ -123,7 +124,8 @@ def _prepare(
     if has_nft_syntax := uses_nft_syntax(policy):
         send_ruleset(batch, commit=False)
     obstacles = file_obstacles(cluster, node, document, wanted) if policy.nft else FileObstacles()
-    warnings = [*policy_warnings(policy, cluster), *obstacles.warnings(cluster)]
+    findings = lint(policy, cluster)
+    warnings = [*warning_texts(findings), *obstacles.warnings(cluster)]
     warnings += time_zone_warnings(policy, node)
     result = PolicyResult(
         ok=True,
@@ -139,6 +141,7 @@ def _prepare(
         classifiers=classifier_specs(policy, cluster) or UNSET,
         list_sources=guarded_sources(policy, cluster) or UNSET,
     )
+    entries = entry_ids(policy)
     fallback = b"" if has_nft_syntax else zlib.compress(msgspec.json.encode(document), 1)
     return PreparedPolicy(
         result,
@@ -153,9 +156,10 @@ def _prepare(
         statements(GatewayView(policy, cluster, node)),
         any(rule.synproxy for rule in policy.enabled_rules) or _mentions_synproxy(policy),
         stateful_names(document, wanted),
-        entry_ids(policy),
-        refreshed_list_uses(policy),
+        entries,
+        used_lists(policy, cluster),
         host_needs(policy),
+        located_gaps(source, findings, entries),
     )
 
 
@@ -187,23 +191,12 @@ def check_policy(
         staged.parent.mkdir(exist_ok=True)
         write_atomically(staged, msgspec.msgpack.encode(prepared), mode=0o600)
     result = with_cut_flows(paths, prepared)
-    warnings = _unread_queue_warnings(paths, prepared) + _empty_list_warnings(paths, prepared)
-    return replace(result, warnings=(*warnings, *result.warnings))
-
-
-def _empty_list_warnings(paths: NodePaths, prepared: PreparedPolicy) -> list[str]:
-    """Return a warning for each list that the policy uses before its first refresh."""
-    store = PolicyStore(paths)
-    records = (store.read(SOURCES, StoredRefreshes) or StoredRefreshes()).records
-    new = [name for name in prepared.refreshed_lists if name not in records]
-    stored = read_lists(store) if new else {}  # Reading long lists takes a second.
-    now = ClusterClock(store).now_ms()
-    return [
-        f"{prepared.refreshed_lists[name]}: list {name} is empty until its first refresh, so it "
-        "neither blocks nor admits any address yet; `hafwctl set list` shows when it has entries"
-        for name in new
-        if not any(active_spans(stored.get(key, []), now) for key in set_names(name).values())
-    ]
+    return replace(
+        result,
+        warnings=(*_unread_queue_warnings(paths, prepared), *result.warnings),
+        new_gaps=new_gaps(paths, cluster, prepared.gaps),
+        new_lists=new_lists(paths, cluster, prepared.used_lists),
+    )
 
 
 def _unread_queue_warnings(paths: NodePaths, prepared: PreparedPolicy) -> list[str]:
@@ -248,6 +241,8 @@ def load_staged(
         # The cluster has decided on a generation: no classifier may block the end of a trial.
         if not _is_generation(file):
             check_classifiers(paths, prepared)
+            if not is_installed:
+                admit_locally(paths, cluster, prepared.gaps, prepared.used_lists)
     return load_prepared(cluster, paths, file, prepared, is_awaited)
 
 

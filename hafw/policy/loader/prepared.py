@@ -47,6 +47,7 @@ from hafw.policy.loader.load_record import (
 )
 from hafw.policy.loader.new_classifiers import start_new_classifiers
 from hafw.policy.loader.stored_access import opening_for_nodes, write_access
+from hafw.policy.schema.list_sources import ListSource
 from hafw.policy.store.kernel_sets import BLOCKED, fill_messages, lists_are_long, live_sets
 from hafw.process.instance import claim_instance
 
@@ -76,9 +77,11 @@ class PreparedPolicy(msgspec.Struct, frozen=True):
     """The names of the sets and objects whose state a load keeps."""
     entries: dict[str, str] = {}
     """The id of each rule, NAT rule and mark, by its path."""
-    refreshed_lists: dict[str, str] = {}
-    """Where the policy first uses each list that has a URL or host names."""
+    used_lists: dict[str, ListSource] = {}
+    """The sources of the refreshed lists on which the policy depends."""
     needs: HostNeeds = HostNeeds()
+    gaps: dict[str, str] = {}
+    """The text of each entry that lets more pass than it says, by the gap's id."""
 
 
 def take_staged(staged: Path | None) -> PreparedPolicy | None:

@@ -376,6 +376,9 @@ class CompileSummary(msgspec.Struct, frozen=True):
     rules: int = 0
     seconds: float = 0.0
     warnings: tuple[str, ...] = ()
+    new_gaps: tuple[str, ...] = ()
+    new_lists: tuple[str, ...] = ()
+    """These two are what `hafw.policy.loader.admission` has found in a test."""
 
 
 class ClusterState(msgspec.Struct, frozen=True, omit_defaults=True):

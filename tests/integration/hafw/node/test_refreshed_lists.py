@@ -69,13 +69,18 @@ def test_a_feed_and_a_host_name_reach_all_gateways_and_outlast_their_servers(tmp
         dns.names = {"a.example.test": [SERVER, SERVER6], "a.example.test.corp.test": OLD}
         lists = f"  feed: {{url: {URL}}}\n  named: {{hosts: [a.example.test], refresh_s: 5}}\n"
         file = cluster.file("lists", lists, "  - {destination: named, action: drop}\n")
-        output = cluster.type(backup, f"policy apply {file}")
-        assert "list named is empty until" in output
-        assert "list feed is empty until" not in output  # No rule uses it.
-        wait_for("the feed", lambda: has(cluster, "feed", OLD) == {True})
-        wait_for("the name", lambda: has(cluster, "named", [SERVER, SERVER6]) == {True})
+        missing = f"  gone: {{url: 'http://{SERVER}:8000/gone'}}\n"
+        unfetchable = cluster.file("gone", missing, "  - {source: gone, action: drop}\n")
+        assert "cannot be fetched" in cluster.type(backup, f"policy apply {unfetchable}", 1)
+        late = "  - {from: lan, action: accept}\n  - {from: lan, tcp: 25, action: drop}\n"
+        shadowed = cluster.file("shadowed", "", late)
+        assert "move rules.2" in cluster.type(backup, f"policy apply {shadowed}", 1)
+        feed.requests.clear()
+
+        cluster.type(backup, f"policy apply {file}")
+        assert has(cluster, "named", [SERVER, SERVER6]) == {True}
+        wait_for("the feed, which no rule uses", lambda: has(cluster, "feed", OLD) == {True})
         assert has(cluster, "feed", ["192.0.2.10"]) == {False}
-        assert "is empty until" not in cluster.type(backup, f"policy apply --dry-run {file}")
         assert not cluster.pings(SERVER)
         assert [client for client, *_ in feed.requests] == [OWN[active]]
 

@@ -1,0 +1,104 @@
+"""Find what a new policy adds that would let more pass than it says. Shell.
+
+That is a gap in its rules (`hafw.policy.lint.gap`), or a refreshed list that is still empty. What
+the policy in force has too is never a reason to refuse, so that unrelated changes stay possible.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+
+from hafw.config.document import Document
+from hafw.config.model import ClusterConfig
+from hafw.errors import ConfigError, RefusedError
+from hafw.paths import NodePaths
+from hafw.policy.compiler.entry_ids import entry_ids
+from hafw.policy.lint.gap import Gap
+from hafw.policy.lint.list_fetches import refreshed_list_uses
+from hafw.policy.lint.own_networks import guarded_sources
+from hafw.policy.lint.warnings import WARNINGS_MAX, gaps_by_id, lint, with_lines
+from hafw.policy.reader import read_policy
+from hafw.policy.schema.list_sources import ListSource
+from hafw.policy.schema.model import Policy
+from hafw.policy.sources import Sources, unpack
+from hafw.policy.store.cluster_text import config_if_valid, read_record
+from hafw.policy.store.files import SOURCES, PolicyStore
+from hafw.policy.store.refreshes import RefreshRecord, StoredRefreshes
+from hafw.policy.store.revisions import running_policy
+
+
+def new_gaps(paths: NodePaths, cluster: ClusterConfig, gaps: Mapping[str, str]) -> tuple[str, ...]:
+    """Return the texts of those gaps that the policy in force lacks."""
+    known: Mapping[str, str] = {}
+    if gaps and (in_force := _in_force(paths, cluster)):
+        policy, running = in_force
+        known = gaps_by_id(lint(policy, running), entry_ids(policy))
+    return tuple(text for key, text in gaps.items() if key not in known)[:WARNINGS_MAX]
+
+
+def new_lists(
+    paths: NodePaths, cluster: ClusterConfig, used: Mapping[str, ListSource]
+) -> dict[str, ListSource]:
+    """Return the `used` lists that were never fetched, unless the policy in force uses them."""
+    records = (PolicyStore(paths).read(SOURCES, StoredRefreshes) or StoredRefreshes()).records
+    unfetched = {}
+    for name, source in used.items():
+        record = records.get(name, RefreshRecord())
+        if record.source != source.key or not record.at_ms:
+            unfetched[name] = source
+    if unfetched and (in_force := _in_force(paths, cluster)):
+        for name in refreshed_list_uses(in_force[0]):
+            unfetched.pop(name, None)
+    return unfetched
+
+
+def admit_locally(
+    paths: NodePaths,
+    cluster: ClusterConfig,
+    gaps: Mapping[str, str],
+    used: Mapping[str, ListSource],
+) -> None:
+    """Raise RefusedError for the new gaps and lists of a policy that one gateway loads alone."""
+    reasons = list(new_gaps(paths, cluster, gaps))
+    if used and running_policy(paths):  # No gateway can fetch before it has its first policy.
+        reasons += [
+            f"list {name} has not been fetched yet: apply the list first, and then its rules"
+            for name in new_lists(paths, cluster, used)
+        ]
+    if reasons:
+        raise RefusedError("\n".join(reasons))
+
+
+def admit_file(paths: NodePaths, cluster: ClusterConfig, file: Path) -> None:
+    """Do what `admit_locally` does for a policy that is not read yet. Raises HafwError."""
+    source, policy = read_policy(file, cluster)
+    gaps = located_gaps(source, lint(policy, cluster), entry_ids(policy))
+    admit_locally(paths, cluster, gaps, used_lists(policy, cluster))
+
+
+def located_gaps(
+    source: Document, findings: Iterable[str | Gap], ids: Mapping[str, str]
+) -> dict[str, str]:
+    """Return the text of each gap with its line in the file, by the gap's id."""
+    gaps = gaps_by_id(findings, ids)
+    return dict(zip(gaps, with_lines(source, gaps.values()), strict=True))
+
+
+def used_lists(policy: Policy, cluster: ClusterConfig) -> dict[str, ListSource]:
+    """Return the sources of the refreshed lists on which a policy depends."""
+    sources = guarded_sources(policy, cluster)
+    return {name: sources[name] for name in refreshed_list_uses(policy)}
+
+
+def _in_force(paths: NodePaths, cluster: ClusterConfig) -> tuple[Policy, ClusterConfig] | None:
+    """Return the policy that a gateway runs or has stored, and the configuration that it fits."""
+    record = read_record(paths)
+    running = (config_if_valid(record.text) if record else None) or cluster
+    if not (pack := running_policy(paths)):
+        return None
+    file = Path("policy.yaml")
+    try:
+        return read_policy(file, running, Sources(file, unpack(pack, str(file))))[1], running
+    except ConfigError:
+        return None
