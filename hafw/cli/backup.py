@@ -27,7 +27,14 @@ from hafw.cli.setup_command import (
     require_btf,
     say,
 )
-from hafw.cli.show.outcome import change_options, changing, give_result, json_option, outcome
+from hafw.cli.show.outcome import (
+    change_options,
+    changing,
+    confirm,
+    give_result,
+    json_option,
+    outcome,
+)
 from hafw.errors import RefusedError, StateError
 from hafw.paths import NodePaths
 
@@ -222,11 +229,12 @@ def _describe(saved: Backup) -> None:
     help="Only write the backup's configuration files into this empty directory.",
 )
 @click.option("--force", is_flag=True, help="Replace existing files.")
+@click.option("--yes", is_flag=True, help="Admit the backup's VPN peers without asking.")
 @handing_options
 @change_options
 def restore(
     file: Path, node: str | None, cluster_file: Path | None, directory: Path | None,
-    force: bool, by_hand: bool, minutes: int,
+    force: bool, yes: bool, by_hand: bool, minutes: int,
 ) -> None:  # fmt: skip
     """Build a cluster on bare machines from a backup. With "-", FILE is standard input.
 
@@ -262,7 +270,7 @@ def restore(
         with changing():
             files = existing_files(node, for_others=True)
     else:
-        files = _install(saved, node, machine, digest, force=force)
+        files = _install(saved, node, machine, digest, force=force, yes=yes)
     distribute(files, by_hand=by_hand, minutes=minutes)
     hand_over_ports(files.cluster, node, wait=True)
     _start(saved, node)
@@ -281,7 +289,7 @@ def _read(file: Path) -> bytes:
 
 
 def _install(
-    saved: Backup, node: str, machine: MachineInventory, digest: str, *, force: bool
+    saved: Backup, node: str, machine: MachineInventory, digest: str, *, force: bool, yes: bool
 ) -> NodeFiles:
     """Check the backup against this machine, and install it. Raises HafwError."""
     from hafw.cli.setup_handover import require_programs
@@ -306,10 +314,25 @@ def _install(
         say(f"these API tokens are valid again, even if they were revoked since: {tokens}")
     elif saved.api and node != saved.node:
         say(f"the API tokens and the certificate are left out, because they are {saved.node}'s")
+    _confirm_peers(saved, yes=yes)
     with changing():
         for path in install_backup(saved, files, digest):
             say(f"written: {path}")
     return files
+
+
+def _confirm_peers(saved: Backup, *, yes: bool) -> None:
+    """Name the backup's VPN peers, and ask whether to admit them. Raises Abort."""
+    from hafw.services.returning_peers import returning_peers
+
+    peers = returning_peers({}, saved.services)
+    if not peers:
+        return
+    give_result(readmitted=peers)
+    say("these VPN peers get access, even if they were revoked after the backup:")
+    for peer in peers:
+        say(f"  {peer}")
+    confirm("Admit them?", yes=yes)
 
 
 def _token_names(api: dict[ApiFile, bytes]) -> str:

@@ -766,3 +766,36 @@ def test_a_kill_at_any_step_of_a_merge_keeps_the_revocation(tmp_path, monkeypatc
             if not world.killed:
                 assert step > 10
                 return
+
+
+def wireguard_peer(letter, preshared=""):
+    secret = f"PresharedKey = {preshared * 42}A=\n" if preshared else ""
+    return f"[Peer]\nPublicKey = {letter * 42}A=\nAllowedIPs = 10.0.8.{ord(letter)}/32\n{secret}"
+
+
+@pytest.mark.parametrize("revoking", ["", wireguard_peer("b", preshared="y")])
+def test_a_rollback_readmits_a_vpn_peer_only_with_consent(world, revoking):
+    before = wireguard_peer("a") + wireguard_peer("b", preshared="x")
+    after = wireguard_peer("a") + revoking
+    for text in (before, after):
+        write(world.gw1, VPN, text)
+        change(world, world.gw1, force=True)
+
+    plan = change(world, world.gw2, "rollback", may_restart=False)
+    (named,) = plan.readmitted
+    assert f"{'b' * 42}A= (10.0.8.98/32) in {VPN}" in named
+    assert "x" * 42 not in named
+    assert any(named in warning for warning in plan.warnings)
+    assert not plan.decided
+    assert in_force(world, VPN) == after
+
+    change(world, world.gw2, "rollback", may_restart=True)
+    assert in_force(world, VPN) == before
+
+
+def test_a_rollback_that_only_removes_a_vpn_peer_needs_no_consent(world):
+    for text in (wireguard_peer("a"), wireguard_peer("a") + wireguard_peer("b")):
+        write(world.gw1, VPN, text)
+        change(world, world.gw1, force=True)
+    assert change(world, world.gw2, "rollback", may_restart=False).decided
+    assert in_force(world, VPN) == wireguard_peer("a")

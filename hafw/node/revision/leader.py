@@ -290,8 +290,11 @@ class RevisionLeader(Reconciler):
             nodes=dict.fromkeys(states, NodeProgress("taking")),
             warnings=warnings + wanted.services.warnings + way_back.warnings,
             replaced=[file for answer in answers.values() for file in answer.replaced],
+            readmitted=wanted.services.readmitted,
         )
-        needs_consent = (restart or result.replaced) and not request.may_restart
+        needs_consent = (
+            restart or result.replaced or result.readmitted
+        ) and not request.may_restart
         if request.dry_run or not result.changed or needs_consent:
             return result
         is_new = history != head.history  # Otherwise there is nothing to undo.

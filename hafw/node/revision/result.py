@@ -37,3 +37,5 @@ class RevisionResult(msgspec.Struct, frozen=True):
     members: list[str] = []
     """All nodes of cluster.yaml. Earlier releases leave it empty."""
     replaced: list[ReplacedFile] = []
+    readmitted: tuple[str, ...] = ()
+    """The VPN peers that a rollback lets in again."""

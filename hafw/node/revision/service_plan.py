@@ -29,6 +29,7 @@ from hafw.services.bundle import (
 )
 from hafw.services.disk import collect_bundle, list_directory, read_service_file, stored_bundle
 from hafw.services.outdated import is_outdated_copy, replaces_one_line
+from hafw.services.returning_peers import returning_peers
 
 
 class ServicePlan(NamedTuple):
@@ -37,6 +38,8 @@ class ServicePlan(NamedTuple):
     bundle: str
     changes: list[ConfigChange]
     warnings: list[str]
+    readmitted: tuple[str, ...] = ()
+    """The VPN peers that a rollback lets in again."""
 
 
 class ServicePlanner:
@@ -123,7 +126,10 @@ class ServicePlanner:
                 added -= before.keys()
         new = _with_deletions(target, deleted)
         fate = "stays only on the gateways that had it before it was listed"
-        return _plan(await self.stage(new), old, new, fate)
+        plan = _plan(await self.stage(new), old, new, fate)
+        readmitted = await asyncio.to_thread(returning_peers, old.files, new.files)
+        plan.warnings.extend(f"this admits a VPN peer again: {peer}" for peer in readmitted)
+        return plan._replace(readmitted=tuple(readmitted))
 
     async def way_back(
         self, head: Decision, name: str, answers: Mapping[str, PolicyAnswer]

@@ -182,6 +182,9 @@ def test_a_worker_stays_revoked_on_a_gateway_that_was_off(office):
     sections = active.run(f"cat {WG0}").split("[Peer]")
     write_file(active, WG0, "[Peer]".join(text for text in sections if former not in text))
     active.run("hafwctl config apply")
+    declined = active.tried("echo n | hafwctl config rollback")
+    assert declined.returncode
+    assert former in declined.stdout
     assert_only_the_current_worker_is_admitted(office, active)
 
     office.power_on(backup)
@@ -206,7 +209,7 @@ def test_the_backup_restores_dhcp_dns_and_the_vpn(office):
     office.hosts["wit"].run("systemctl stop hafwd; rm -r /var/lib/hafw")
     Path(f"/proc/{gateways[0].pid}/root/root/office.backup").write_bytes(saved)
     joins = {"gw2": JOIN, "wit": f"{JOIN} --force"}
-    office.form_cluster(gateways[0], "hafwctl restore /root/office.backup", joins)
+    office.form_cluster(gateways[0], "hafwctl restore --yes /root/office.backup", joins)
     for _ in gateways:
         active, backup = roles(office)
         assert active.run(f"stat -c %a {WG0}").strip() == "600"

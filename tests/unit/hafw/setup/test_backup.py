@@ -1,6 +1,7 @@
 """Test `hafwctl backup` and `restore` with fake daemons, and the refusal of bad files."""
 
 import gzip
+import io
 import json
 import os
 import random
@@ -350,6 +351,22 @@ def test_a_redirected_backup_with_service_files_is_private_and_says_so(site, ser
     assert "Keep the backup secret" in site.err
     saved = decode_backup(site.file.read_bytes(), "the backup")
     assert saved.services[str(service_file)].content == SECRET
+
+
+def test_a_restore_names_the_vpn_peers_and_asks(site, service_file, monkeypatch):
+    key = f"{'a' * 42}A="
+    peer = f"[Peer]\nPublicKey = {key}\nAllowedIPs = 10.0.8.10/32\n".encode()
+    site.backup()
+    services = json.loads(gzip.decompress(site.file.read_bytes()))["services"]
+    services[str(service_file)]["content"] = b64encode(peer).decode()
+    site.edit(services=services)
+    site.wipe()
+    monkeypatch.setattr(setup_start, "apply_services", lambda *_: None)
+    monkeypatch.setattr("sys.stdin", io.StringIO("\n"))
+    site.refuses()
+    assert f"{key} (10.0.8.10/32)" in site.err
+    assert site.restore("--yes") == 0, site.err
+    assert service_file.read_bytes() == peer
 
 
 def test_only_listed_service_files_are_unpacked_privately_and_unchanged(site, service_file):
