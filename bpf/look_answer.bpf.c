@@ -24,9 +24,22 @@ struct {
 	__type(value, __u8[ND_BYTES]);
 } answers SEC(".maps");
 
+// Return true for the mark of a gateway that looks. A holder's has the rank 0, and gets no answer.
 static __always_inline bool has_mark(const __u8 *request, __u32 offset)
 {
-	return (request[offset] << 8 | request[offset + 1]) == MAGIC;
+	const __u8 *mark = &request[offset];
+
+	return (mark[0] << 8 | mark[1]) == MAGIC && (mark[2] | mark[3] | mark[4] | mark[5]);
+}
+
+static __always_inline bool is_same_mac(const __u8 *mac, const __u8 *other)
+{
+	__u8 difference = 0;
+
+#pragma unroll
+	for (int n = 0; n < ETH_ALEN; n++)
+		difference |= mac[n] ^ other[n];
+	return !difference;
 }
 
 // Send the answer for a VIP to the request's sender. The request itself goes on to the stack.
@@ -38,7 +51,8 @@ static __always_inline int answer(struct __sk_buff *skb, const __u8 *request, __
 
 	if (!frame || sender[0] & 1 || bpf_skb_store_bytes(skb, 0, frame, length, 0))
 		return VERDICT_NEXT;
-	if (!bpf_skb_store_bytes(skb, 0, sender, ETH_ALEN, 0))
+	// On a provider's line both gateways send from one MAC, so the answer stays a broadcast.
+	if (is_same_mac(sender, &frame[ETH_ALEN]) || !bpf_skb_store_bytes(skb, 0, sender, ETH_ALEN, 0))
 		bpf_clone_redirect(skb, skb->ifindex, 0);
 	return bpf_skb_store_bytes(skb, 0, request, length, 0) ? VERDICT_DROP : VERDICT_NEXT;
 }
@@ -70,7 +84,7 @@ static __always_inline int answer_solicitation(struct __sk_buff *skb)
 SEC("tc")
 int hafw_answer_look(struct __sk_buff *skb)
 {
-	// Requests are broadcast or multicast, and answers are unicast. No answer is thus answered.
+	// Requests are broadcast or multicast.
 	if (skb->pkt_type == PACKET_HOST)
 		return VERDICT_NEXT;
 	if (skb->protocol == bpf_htons(ETH_P_ARP))

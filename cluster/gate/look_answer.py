@@ -1,7 +1,8 @@
 """Attach ``bpf/look_answer.bpf.c``, with which a holder answers looks from its card's MAC. Shell.
 
 The answer is a marked request for the VIP with the best rank (ADR 0092). It says nothing about the
-VIP's MAC, and every release that looks stands back for it.
+VIP's MAC, and every release that looks stands back for it. A provider must see only one MAC, so on
+its line both the request and the answer are broadcasts from the line's MAC.
 
 The program is attached without a link, so it lives as long as the group's interface and outlives
 every daemon. Its name contains a hash of its answers. All functions work in the caller's network
@@ -18,6 +19,7 @@ from typing import NamedTuple
 from cluster.gate.own_packets import address_key
 from hafw.attraction.claims import HOLDER_RANK, marked_probe
 from hafw.attraction.model import GroupInterface
+from hafw.attraction.provider_line import look_address
 from hafw.errors import KernelError
 from hafw.kernel import bpf
 from hafw.kernel.bpf_loader import load_compiled
@@ -68,6 +70,10 @@ class LookAnswer(NamedTuple):
 
     def _frames(self) -> dict[bytes, bytes]:
         """Return the entries of the program's map."""
+        if self.interface.provider:
+            address = look_address(self.interface)
+            frame = marked_probe(self.interface.mac, address, HOLDER_RANK)
+            return {address_key(address): frame.ljust(_ANSWER_BYTES, b"\0")}
         frames = {}
         for vip in self.interface.vips:
             frame = marked_probe(self.card_mac, vip, HOLDER_RANK)
@@ -78,12 +84,13 @@ class LookAnswer(NamedTuple):
 def outdated_look_answers(
     interfaces: Iterable[GroupInterface], devices: Iterable[DeviceState]
 ) -> Iterator[LookAnswer]:
-    """Yield the programs that are missing on the existing Ethernet interfaces with VIPs."""
+    """Yield the programs that are missing on the existing lines and Ethernet interfaces."""
     by_name = {device.name: device for device in devices}
     for interface in interfaces:
         device = by_name.get(interface.name)
         card = by_name.get(interface.parent)
-        if interface.routed or not interface.vips or device is None or card is None:
+        is_asked = interface.provider or (interface.vips and not interface.routed)
+        if not is_asked or device is None or card is None:
             continue
         answer = LookAnswer(interface, device.ifindex, card.mac)
         if answer.is_outdated():

@@ -29,6 +29,7 @@ from hafw.attraction.claims import (
     parse_claim,
     vrid_of,
 )
+from hafw.attraction.provider_line import line_interfaces, look_address
 from hafw.config.model import ClusterConfig
 from hafw.errors import KernelError
 from hafw.kernel.device_list import index_of, mac_of
@@ -64,11 +65,24 @@ class LookPlan(msgspec.Struct, frozen=True):
     """The first VIP of each family."""
     group_mac: bytes
     own_mac: bool = False
+    is_line: bool = False
+    """True on a provider's segment, where `vips` has the line's `look_address`."""
 
 
 def plan_looks(config: ClusterConfig, node_name: str) -> list[LookPlan]:
-    """Return a plan for each of the node's groups and each Ethernet segment with its VIPs."""
+    """Return a plan for each of the node's groups and each Ethernet segment with its VIPs.
+
+    The plans of the lines come first, so that an answer on another segment takes precedence.
+    """
     plans = []
+    for line in line_interfaces(config, node_name):
+        if line.segment not in config.groups[line.group].vips:
+            network = segment_network(config, node_name, line.segment)
+            asked = (look_address(line).packed,)
+            mac = mac_octets(line.mac)
+            plans.append(
+                LookPlan(line.group_index, line.segment, network, asked, mac, is_line=True)
+            )
     for interface in group_interfaces(config, node_name):
         if interface.routed:
             continue
@@ -94,7 +108,7 @@ class _Port:
         mac = mac_of(plan.network.device) if self.index else None
         if mac is None:
             raise OSError(f"{plan.network.device} does not exist")
-        self.mac = mac
+        self.mac = plan.group_mac.hex(":") if plan.is_line else mac
         with ExitStack() as opened:
             self.gateways = self._listen(opened, gateway_filter(self.vips, rank, plan.group_mac))
             self.claims = self._listen(opened, vip_filter(self.vips))
@@ -102,6 +116,11 @@ class _Port:
             self.asker = NeighbourAsker(plan.network)
             opened.callback(self.asker.close)
             self.close = opened.pop_all().close
+
+    def ask(self, rank: int) -> bool:
+        """Ask for each VIP, and return False if the kernel refuses all requests."""
+        sent = [self.send(marked_probe(self.mac, vip, rank)) for vip in self.vips]
+        return any(sent)
 
     def send(self, frame: bytes) -> bool:
         """Send a request, and return False if the kernel refuses it."""
@@ -148,7 +167,7 @@ class LookSockets:
         unused = look.ports
         look.ports = {}
         for plan in plans:
-            if plan.group != effect.group or plan.segment not in effect.segments:
+            if plan.group != effect.group or not (plan.is_line or plan.segment in effect.segments):
                 continue
             if plan in unused and unused[plan].index == index_of(plan.network.device):
                 look.ports[plan] = unused.pop(plan)
@@ -158,12 +177,15 @@ class LookSockets:
         self._close(unused.values())
         rank = self._rank if effect.competes else NO_RANK
         look.unsent = bool(effect.segments)
+        with_vips = [port for port in look.ports.values() if not port.plan.is_line]
+        for port in with_vips:
+            if port.ask(rank):
+                look.unsent = False
         for port in look.ports.values():
-            for vip in port.vips:
-                if port.send(marked_probe(port.mac, vip, rank)):
-                    look.unsent = False
-        if effect.asks_neighbours and look.ports and look.asking is None:
-            look.asking = self._executor.submit(_ask_neighbours, list(look.ports.values()))
+            if port.plan.is_line and effect.asks_lines:
+                port.ask(rank)
+        if effect.asks_neighbours and with_vips and look.asking is None:
+            look.asking = self._executor.submit(_ask_neighbours, with_vips)
 
     def deadline(self, first_ns: int) -> int:
         """Return when the next round ends, or `first_ns` if that is earlier."""
@@ -203,10 +225,10 @@ def find_holder(plans: Iterable[LookPlan]) -> LookPlan | None:
             if index_of(plan.network.device):
                 ports.append(_Port(plan, HOLDER_RANK + 1))
                 opened.callback(ports[-1].close)
-        for _ in range(HOLDER_ROUNDS):
+        for number in range(HOLDER_ROUNDS):
             for port in ports:
-                for vip in port.vips:
-                    port.send(marked_probe(port.mac, vip, NO_RANK))
+                if number or not port.plan.is_line:  # A line is asked only if nothing answers.
+                    port.ask(NO_RANK)
             time.sleep(HOLDER_ROUND_S)
             for port in ports:
                 if _drain(port.gateways):
@@ -221,8 +243,6 @@ def _read_result(group: int, look: _Look) -> LookResult:
         look.asking = None
     result = LookResult(group, expects_neighbour=look.has_router, unsent=look.unsent)
     for port in look.ports.values():
-        if _drain(port.neighbours):
-            result = replace(result, neighbour=True)
         for frame in _drain(port.gateways):
             claim = parse_claim(frame)
             if claim is not None and claim.address in port.vips:
@@ -231,6 +251,10 @@ def _read_result(group: int, look: _Look) -> LookResult:
             elif not result.vip:
                 mac = frame[6:12].hex(":")
                 result = replace(result, segment=port.plan.segment, rival=True, mac=mac)
+        if port.plan.is_line:
+            continue  # Only a gateway's mark counts there. The provider may answer any request.
+        if _drain(port.neighbours):
+            result = replace(result, neighbour=True)
         result = replace(result, foreign=(*result.foreign, *_foreign_answers(port)))
     return result
 

@@ -671,7 +671,8 @@ class LogEvent(msgspec.Struct, frozen=True):
 class LookRound(msgspec.Struct, frozen=True):
     """The effect of asking for a group's VIPs. `LookResult` follows after `length_ns`.
 
-    If the round `competes`, the requests make gateways with a worse rank stand back.
+    If the round `competes`, the requests make gateways with a worse rank stand back. The look
+    always listens on the group's lines, and sends there if the round `asks_lines`.
     """
 
     group: int
@@ -679,6 +680,7 @@ class LookRound(msgspec.Struct, frozen=True):
     length_ns: int
     competes: bool
     asks_neighbours: bool
+    asks_lines: bool = False
 
 
 Effect = (

@@ -11,6 +11,9 @@ Anybody can forge the answers, so they never close a gate. A gate needs a clear 
 The requests of a short round carry a rank. Of two gateways that look at once, the one with the
 worse rank stands back. If that one has already finished, the other's last round finds its VIPs.
 
+A request on a provider's line comes from the line's MAC, and draws the holder's traffic until the
+holder answers. The lines are therefore asked only when nothing else holds the gateway back.
+
 A gateway's answer is always an obstacle. So is a host's or an ARP proxy's, unless its segment is
 in `ignore_conflicts`, or most voters are reachable and know no holder (ADR 0092).
 """
@@ -85,12 +88,15 @@ class Rounds:
         self.is_running = True
         self._sent_ns = now_ns
         is_short = not self.is_stuck and self._clear < CLEAR_ROUNDS_MAX
+        obstacle = self.obstacle
+        is_held_by_line = bool(obstacle and obstacle.rival and obstacle.segment not in segments)
         return LookRound(
             group,
             segments,
             length_ns=self._round_ns if is_short else LONG_ROUND_NS,
             competes=is_short,
             asks_neighbours=needs_neighbour and not self.has_neighbour,
+            asks_lines=is_held_by_line or self._clear > 0,
         )
 
     def end(self, result: LookResult, now_ns: int, *, needs_neighbour: bool) -> None:

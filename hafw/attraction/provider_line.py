@@ -49,6 +49,14 @@ def is_line_interface(name: str, kind: str) -> bool:
     return kind == _KIND and bool(re.fullmatch(LINE_PREFIX + "[a-z][a-z0-9]{0,7}", name))
 
 
+def look_address(interface: GroupInterface) -> IPv4Address:
+    """Return the address for which a look asks on a line, whose own address may be unknown.
+
+    It is in the reserved network 240.0.0.0/8, and derived from the MAC of the line.
+    """
+    return IPv4Address(bytes([240]) + mac_octets(interface.mac)[3:])
+
+
 def line_announcements(interface: GroupInterface) -> list[bytes]:
     """Build the frames that tell switches which port has a line's MAC.
 

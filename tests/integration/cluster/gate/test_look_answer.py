@@ -1,6 +1,7 @@
 """Test a holder's answer to a look in two gateways' kernels, behind cards with source pruning."""
 
 import socket
+import time
 from contextlib import closing
 from ipaddress import ip_address
 
@@ -155,3 +156,36 @@ def test_run_alone_is_refused_beside_a_holder_whose_announcements_are_pruned(net
             pytest.raises(RefusedError, match="another gateway answers for group main on lan"),
         ):
             run_alone._listen(net.config, "gw1", 0.01)
+
+
+LINE_MAC = "02:00:00:00:01:01"
+WITH_LINE = CONFIG_TEXT.replace('      lan: [192.0.2.254, "2001:db8:1::fe"]\n', "") + (
+    f"providers: {{isp: {{segment: lan, dhcp: true, mac: '{LINE_MAC}'}}}}\n"
+)
+"""The switch's only bridge is a provider's segment here."""
+
+
+def test_a_look_finds_the_holder_on_a_line_and_shows_the_provider_one_mac(wires):
+    wires.config = parse_cluster(wires.file, WITH_LINE)
+    plans = plan_looks(wires.config, "gw1")
+
+    def look(*, asks_lines):
+        with wires.inside("gw1"):
+            sockets.begin(LookRound(GROUP, ("wan",), 1, True, False, asks_lines), plans, 0)
+        time.sleep(0.02)
+        return next(sockets.finished(1))
+
+    with (
+        wires.prepared("gw1", "gw2"),
+        closing(LookSockets(1, BlockingCallExecutor())) as sockets,
+        closing(Sniffer(wires, "sw", "client")) as provider,
+    ):
+        assert not look(asks_lines=True).rival
+        with Renewal(wires.paths("gw2"), ahead_ms=1900):
+            assert not look(asks_lines=False).rival
+            wait_for("the holder answers", lambda: look(asks_lines=True).segment == "lan", 10)
+            with wires.inside("gw1"):
+                assert find_holder(plans).is_line
+        requests = [frame for frame in provider.frames() if frame[12:14] == b"\x08\x06"]
+        assert {frame[6:12] for frame in requests} == {mac_octets(LINE_MAC)}
+        assert len(requests) < 100, "the answers answer each other"
