@@ -27,8 +27,6 @@ SYSTEM_NAMES = ("hafw", "peer", "hafw-strict")
 NODE_OFF_FAULTS = ("witness-off", "backup-off")
 HARMLESS_TO_PEER = ("witness-off", "disks-full", "backup-read-only")
 """keepalived and conntrackd have no witness, and keep no state on disk."""
-OVERLAP_MS = 260
-"""The longest overlap after a split with the default timers: two leases and three heartbeats."""
 MARGIN_MS = 1000
 """Outages that differ by less than this count as equal, since each is measured only once."""
 
@@ -114,16 +112,9 @@ class TrialResult(msgspec.Struct, frozen=True):
 
     @property
     def failed(self) -> bool:
-        """True if nothing was measured, or if hafw had two ACTIVE gateways against its promise.
-
-        Only paired gateways both answer during a cut, and briefly afterwards (ADR 0074).
-        """
+        """True if nothing was measured, or if hafw had two ACTIVE gateways."""
         if self.outcome is None:
             return True
-        if self.trial == Trial("hafw", "witness-off", "active-cut-off"):
-            return self.outcome.split_brain_ms > OVERLAP_MS
-        if (self.trial.system, self.trial.fault) == ("hafw", "witness-off"):
-            return self.outcome.split_brain_ms > 0  # The lab cuts a node off before its power.
         dual_ms = self.outcome.split_brain_ms + self.outcome.cut_off_dual_ms
         return self.trial.system != "peer" and dual_ms > 0
 

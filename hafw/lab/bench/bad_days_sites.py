@@ -160,8 +160,7 @@ class HafwSite(BadDaySite):
         else:
             super().add_fault(fault)
         if fault in NODE_OFF_FAULTS and not self.lab.config.lease.strict_majority:
-            has_reacted = self._are_paired if fault == "witness-off" else self._has_sole_voter
-            wait_for("a pledged vote", has_reacted, READY_BOUND_S, poll_s=POLL_S)
+            wait_for("a pledged vote", self._has_sole_voter, READY_BOUND_S, poll_s=POLL_S)
 
     def _fill_disks(self) -> None:
         """Fill the state directories of all nodes."""
@@ -197,11 +196,6 @@ class HafwSite(BadDaySite):
         """Return True if the ACTIVE gateway may continue alone."""
         status = self._lease_status(self.active)
         return status is not None and bool(status.sole_voter)
-
-    def _are_paired(self) -> bool:
-        """Return True if both gateways use the two-node rules."""
-        statuses = map(self._lease_status, self.lab.gateways)
-        return all(status is not None and status.has_fallen_back for status in statuses)
 
     def _lease_status(self, node: str) -> LeasedStatus | None:
         """Return the status of a node's hafw-leased, or None if it does not answer."""
@@ -277,14 +271,12 @@ class PeerSite(BadDaySite):
 
 
 def cluster_text(trial: Trial) -> str:
-    """Return the lab's cluster.yaml for a trial, with the settings that `setup` recommends."""
-    text = default_config_file().read_text() + "self_test: {enabled: true}\n"
+    """Return the lab's cluster.yaml for a trial, with the default settings."""
+    text = default_config_file().read_text()
     if trial.system == "hafw-strict":
         text += "quorum: strict\n"
     elif trial.fault in NODE_OFF_FAULTS:
-        text += "quorum: take-over\nlease: {alone_after_s: 1}\n"
-    else:
-        text += "quorum: take-over\n"
+        text += "lease: {alone_after_s: 1}\n"  # The fault has stood for long.
     return text
 
 

@@ -27,12 +27,13 @@ def test_each_kind_of_outcome_is_seen_across_resumed_runs(lab_alone, tmp_path, m
 
     for trial in (
         Trial("hafw", "witness-off", "active-reboot"),
-        Trial("hafw", "witness-off", "late-repair"),
         Trial("hafw-strict", "witness-off", "late-repair"),
         Trial("peer", "none", "active-reboot"),
         Trial("peer", "none", "active-dies"),
     ):
         assert report.outcome(trial).lost == 0, trial
+    # The price of the default quorum: the dead gateway has the pledged vote.
+    assert report.outcome(Trial("hafw", "witness-off", "late-repair")).lasting
     assert report.outcome(Trial("peer", "none", "active-cut-off")).cut_off_dual_ms > 0
     # The control: without replication, traffic returns but no connection survives.
     control = report.outcome(Trial("peer", "sync-cut", "active-dies"))

@@ -96,12 +96,10 @@ def test_only_a_missing_outcome_or_two_active_hafw_gateways_fail_the_run():
     assert not result("hafw none active-dies", LASTING).failed
 
 
-def test_only_paired_gateways_may_overlap_and_only_around_a_cut():
-    brief = replace(GOOD, cut_off_dual_ms=1900, split_brain_ms=20)
-    assert not result("hafw witness-off active-cut-off", brief).failed
-    assert result("hafw witness-off active-cut-off", replace(brief, split_brain_ms=261)).failed
-    assert result("hafw witness-off active-reboot", brief).failed
-    assert result("hafw sync-cut active-cut-off", replace(GOOD, cut_off_dual_ms=1)).failed
+@pytest.mark.parametrize("pair", ["witness-off active-cut-off", "sync-cut active-cut-off"])
+def test_no_pair_excuses_an_overlap(pair):
+    assert result(f"hafw {pair}", replace(GOOD, cut_off_dual_ms=1)).failed
+    assert result(f"hafw {pair}", replace(GOOD, split_brain_ms=1)).failed
 
 
 def test_resuming_repeats_failed_measurements_but_keeps_bad_outcomes():
@@ -160,4 +158,4 @@ def test_the_delay_is_shortened_only_for_a_node_that_is_off(tmp_path, fault, alo
     file = tmp_path / "cluster.yaml"
     file.write_text(cluster_text(Trial("hafw", fault, "active-dies")))
     assert load_cluster(file).lease.alone_after_s == alone_after_s
-    assert load_cluster(file).lease.lone_takeover
+    assert not load_cluster(file).lease.two_node_fallback
