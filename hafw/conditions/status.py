@@ -10,9 +10,9 @@ _BY_LEASED = {"daemon": "leased"}
 # ---- groups ------------------------------------------------------------------------------------
 
 _START_VOTERS = (
-    "a majority of the {voters} voters is needed, and {observer} receives no heartbeats from "
-    "{peers: and }: if they run, check the links and the packet filter of {observer}; otherwise "
-    "start them. If they are lost and switched off, on a gateway: `hafwctl node run-alone`"
+    "make sure that the other gateways are switched off, and on the last one: "
+    "`hafwctl node run-alone`. Or regain a majority of the {voters} voters: start {peers: and }; "
+    "if they run, check the links and the packet filter of {observer}"
 )
 
 NO_ACTIVE_NODE = Kind(

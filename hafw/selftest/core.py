@@ -78,6 +78,7 @@ class Port(NamedTuple):
 
     mac: str
     mtu: int
+    is_veth: bool = False
 
 
 # ---- events ------------------------------------------------------------------------------------

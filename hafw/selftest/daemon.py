@@ -27,7 +27,7 @@ from hafw.crypto.keyring import read_key
 from hafw.durable import write_atomically
 from hafw.errors import HafwError, KernelError, StateError
 from hafw.kernel.counters import conntrack_size
-from hafw.kernel.device_list import has_carrier, mac_of, mtu_of
+from hafw.kernel.device_list import has_carrier, mac_of, mtu_of, read_link
 from hafw.paths import NodePaths
 from hafw.process.instance import Instance, claim_instance
 from hafw.process.logs import configure_logs
@@ -113,6 +113,7 @@ class Probed:
         )
         self._frames = FrameSockets(cluster.self_test.probe_port)
         self._report = ProbedReport(os.getpid(), probed_config_id(cluster))
+        self._veths: dict[str, bool] = {}
         self._refused = 0
         self._recent: deque[bytes] = deque(maxlen=RECENT_MAX)
         self._unsent: list[tuple[str, bytes]] = []
@@ -274,12 +275,20 @@ class Probed:
             for peer in effect.peers:
                 self._unsent.append((peer, self._codec.encode(peer, effect.message)))
 
+    def _is_veth(self, device: str) -> bool:
+        """Return True if an interface is a veth. Each interface is read once."""
+        if device not in self._veths:
+            with suppress(OSError):
+                if link := read_link(device):
+                    self._veths[device] = link.kind == "veth"
+        return self._veths.get(device, False)
+
     def _read_host(self, own: Instance) -> None:
         """Read the interfaces and the conntrack table's size, and restore the lock."""
         segments = self._cluster.nodes[self._paths.node].segments
         usable = self._sockets.receive_on([port.device for port in segments.values()])
         ports = {
-            segment: Port(mac, mtu_of(port.device))
+            segment: Port(mac, mtu_of(port.device), self._is_veth(port.device))
             for segment, port in segments.items()
             if port.device in usable and has_carrier(port.device) and (mac := mac_of(port.device))
         }

@@ -143,7 +143,7 @@ def reach_targets(cluster: ClusterConfig, node: str) -> dict[ReachTarget, ReachP
             continue
         target = ReachTarget(segment, interface.group, "" if interface.own_mac else interface.mac)
         found[target] = ReachPlan(interface.name, vips, families)
-        if target.mac and cluster.self_test.spare_mac:
+        if target.mac:
             spare = ReachTarget(segment, "", spare_mac(cluster, node, segment))
             found[spare] = ReachPlan(interface.parent, {}, families)
     return dict(sorted(found.items()))

@@ -16,6 +16,9 @@ it loses what no host can divert: a broadcast, or a frame to a secret address (A
 
 The peer has the virtual MAC too, and a card with *source pruning* drops frames from its own
 addresses. If only those frames are missing, hosts must decide, and without one nothing is proven.
+
+A spare MAC can trip a switch's port security, so it needs `self_test.spare_mac`. A veth leads to a
+software switch, and is probed without that key too. Such an *unasked* probe can only prove a port.
 """
 
 from __future__ import annotations
@@ -213,7 +216,10 @@ class ReachTest:
         self._peers = {target: deque(plan.families) for target, plan in self._plans.items()}
         self._segments = deque(sorted({target.segment for target in self._plans}))
         self._records = {target: _TargetRecord() for target in self._plans}
+        spares = {target for target in self._plans if not target.group}
+        self._unasked = set() if cluster.self_test.spare_mac else spares
         self._refused = {target for target in earlier.refused if target in self._plans}
+        self._refused -= self._unasked
         self._doubted = {target for target in earlier.doubted if target in self._plans}
         self._reached = {target: term for target, term in earlier.reached if target in self._plans}
         self._inconclusive = {target for target in earlier.inconclusive if target in self._plans}
@@ -294,11 +300,14 @@ class ReachTest:
         """Return each spare and decoy MAC, after the interface whose card must accept it."""
         macs = [(round_.target, round_.invite.decoy) for round_ in self._rounds.values()]
         macs += [(target, record.next_decoy) for target, record in self._records.items()]
-        macs += [(target, target.mac) for target in self._plans if not target.group]
+        macs += [(target, target.mac) for target in self._plans if self._uses_spare(target)]
         return {(self._device(target.segment), mac) for target, mac in macs if mac and target.mac}
 
     def may_prune_probes(self, peer: str, segment: str) -> bool:
-        """Return True if forwarded probes leave from a virtual MAC that a peer may not hear."""
+        """Return True if forwarded probes leave from a virtual MAC that a peer may not hear.
+
+        Frames to a gateway have that source only on a segment in `send_from_virtual_mac`.
+        """
         for target, hearing in self._hearing_peers.items():
             if (target.segment, hearing) == (segment, peer):
                 return False
@@ -330,6 +339,13 @@ class ReachTest:
     def _is_reached(self, target: ReachTarget) -> bool:
         """Return True if a target has passed, and a group's has done so in the current term."""
         return self._reached.get(target) == self._terms.get(target.group, 0)
+
+    def _uses_spare(self, target: ReachTarget) -> bool:
+        """Return True for a spare MAC that is to be tested. An unasked one is until it passes."""
+        if target not in self._unasked:
+            return not target.group
+        port = self._ports.get(target.segment)
+        return port is not None and port.is_veth and not self._is_reached(target)
 
     def _test_at_once(self, segments: set[str]) -> None:
         """Schedule the targets on these segments ahead of all others."""
@@ -379,7 +395,8 @@ class ReachTest:
         """Invite a peer, unless the target cannot be tested now."""
         port = self._ports.get(target.segment)
         is_running = any(round_.target == target for round_ in self._rounds.values())
-        if port is None or is_running or (target.group and target.group not in self._terms):
+        is_wanted = target.group in self._terms or self._uses_spare(target)
+        if port is None or is_running or not is_wanted:
             return []
         plan = self._plans[target]
         peer = self._peers[target][0]
@@ -514,6 +531,10 @@ class ReachTest:
         if target.group and target.mac and _has_sent(round_, outcome):
             self._hearing_peers[target] = round_.peer
         failure = self._failure_of(round_, outcome)
+        if target in self._unasked:
+            if failure is None:
+                self._reached[target] = 0
+            return
         if failure is None:
             self._record_pass(target)
             return

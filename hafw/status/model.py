@@ -693,7 +693,7 @@ class StatusDocument(StatusTables):
     """The cluster's name."""
     healthy: bool
     """True if there are no problems."""
-    survives_any_loss: NotRequired[bool]
+    survives_any_loss: NotRequired[bool | None]
     """True if the loss of any one node, link or segment would be survived."""
     problems: list[ProblemRow]
 

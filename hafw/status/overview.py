@@ -30,8 +30,6 @@ NAMES_MAX = 3
 CONSEQUENCES_MAX = 4
 """The most lines about consequences under one root cause."""
 STATES = {"draining": "being drained", "maintenance": "in maintenance", "left": "no member"}
-_SWITCH_OVER = "switch over once with hafwctl group move, or set self_test.spare_mac"
-"""The test of an assumption in the row of an older release, which names none."""
 
 
 def render_overview(
@@ -434,7 +432,10 @@ def survival_sentence(document: StatusDocument) -> str:
             return f"Losing one node, link or segment would not worsen the outage{more}."
         if behind := unsynced_successors(document):
             return f"A failover may lose connections until {' or '.join(behind)} is synced."
-        if not survives_any_loss(document, document["problems"]):
+        promise = survives_any_loss(document, document["problems"])
+        if promise is None:
+            return f"A failover is untested{more}."
+        if not promise:
             return "The effect of one more loss cannot be predicted while these problems last."
         return f"The loss of any one node, link or segment would be survived{more}."
     sentences = []
@@ -457,15 +458,17 @@ def _losses_by_cause(rows: list[SurvivalRow]) -> str:
 def survival_advice(document: StatusDocument) -> list[str]:
     """Return the remedies that no problem has named, or else what the promise assumes."""
     rows = deciding_rows(document)
-    if not survives_any_loss(document, document["problems"]):
+    promise = survives_any_loss(document, document["problems"])
+    if promise is False:
         named = {"", *(row["do"] for row in document["problems"])}
         remedies = dict.fromkeys(row.get("do", "") for row in rows if not row.get("assumes"))
         return [do for do in remedies if do not in named]
     assumed: dict[str, set[str]] = {}
     for row in rows:
         if assumes := row.get("assumes"):
-            assumed.setdefault(row.get("do") or _SWITCH_OVER, set()).add(assumes)
+            assumed.setdefault(row.get("do", ""), set()).add(assumes)
+    lead = "This assumes that" if promise else "Any one loss would be survived if"
     return [
-        f"This assumes that {' and '.join(sorted(what))}. To test it, {test}."
+        f"{lead} {' and '.join(sorted(what))}. To test it, {test}."
         for test, what in assumed.items()
     ]

@@ -15,15 +15,20 @@ _UNPREDICTABLE = HOLDER_MISSING | {
 """The prediction assumes that exactly one gateway forwards each group now."""
 
 
-def survives_any_loss(tables: StatusTables, problems: list[ProblemRow]) -> bool:
-    """Return True if the cluster forwards now, and would after any single loss."""
+def survives_any_loss(tables: StatusTables, problems: list[ProblemRow]) -> bool | None:
+    """Return True if the cluster forwards now, and would after any single loss.
+
+    Return None if only an untested port stands in the way of that promise.
+    """
     rows = deciding_rows(tables)
     if not rows or not all(row["survives"] for row in rows) or unsynced_successors(tables):
         return False
     holders = {row["holder"] for row in tables["groups"]}
     if any(report["unfit"] and report["of"] in holders for report in newest_reports(tables)):
         return False
-    return not any(row.get("code") in _UNPREDICTABLE for row in problems)
+    if any(row.get("code") in _UNPREDICTABLE for row in problems):
+        return False
+    return None if any(row.get("unconfirmed") for row in rows) else True
 
 
 def deciding_rows(tables: StatusTables) -> list[SurvivalRow]:

@@ -57,8 +57,8 @@ class SurvivalVerdict(NamedTuple):
 
     `differs` is True if the successor differs from the holder. `dead` is True if the holder would
     keep the group on a segment without carrier. `unconfirmed` is True if the outcome is unknown,
-    as when a peer's report is missing. `assumes` is what remains untested. `do` is the remedy, or
-    else the test of that assumption.
+    as when a peer's report is missing; beside `survives`, the successor's ports are untested.
+    `assumes` is what remains untested. `do` is the remedy, or else the test of that assumption.
     """
 
     survives: bool
@@ -134,8 +134,10 @@ def _kind_of(reason: Condition) -> tuple[str, ...]:
 
 
 def _worst(verdicts: Iterable[SurvivalVerdict]) -> SurvivalVerdict:
-    """Return the first certain failure, or else the first doubt, or else the first verdict."""
-    return min(verdicts, key=lambda verdict: (verdict.survives, verdict.unconfirmed))
+    """Return the first certain failure, or else doubt, or else untested or other survival."""
+    return min(
+        verdicts, key=lambda verdict: (verdict.survives, verdict.unconfirmed != verdict.survives)
+    )
 
 
 def _caused_by(node: str, condition: Condition) -> SurvivalVerdict:
@@ -447,8 +449,17 @@ class _ClusterView:
         but = f", which differs from the ACTIVE node in {what}" if what else ""
         assumes, test = self._assumptions(group, name)
         return SurvivalVerdict(
-            True, f"{name} takes over{but}", differs=bool(what), do=test, assumes=assumes
+            True,
+            f"{name} takes over{but}",
+            differs=bool(what),
+            unconfirmed=self._has_untested_ports(group, name),
+            do=test,
+            assumes=assumes,
         )
+
+    def _has_untested_ports(self, group: GroupConfig, name: str) -> bool:
+        """Return True if nothing shows that a gateway's ports pass a group's virtual MAC."""
+        return any(segment in group.vips for segment in self._evidence.untested.get(name, ()))
 
     def _assumptions(self, group: GroupConfig, name: str) -> tuple[str, str]:
         """Return what a takeover by the gateway `name` relies on, and how to test that."""
@@ -463,9 +474,9 @@ class _ClusterView:
             segments = " and ".join(sorted(unprobed))
             assumed.append(f"no other machine answers for the VIPs on {segments}")
             test = f"take {segments} out of quiet_segments for a minute"
-        if any(segment in group.vips for segment in self._evidence.untested.get(name, ())):
+        if self._has_untested_ports(group, name):
             assumed.append(f"the ports of {name} pass the virtual MAC")
-            test = "switch over once with hafwctl group move, or set self_test.spare_mac"
+            test = f"switch over once: hafwctl group move {self._group_names[group.index]} {name}"
         results = {segment: self._evidence.hosts.get(segment, {}) for segment in group.own_mac}
         untested = [segment for segment in results if {*results[segment].values()} != {FOLLOWED}]
         if untested:

@@ -92,7 +92,7 @@ def test_the_spare_mac_finds_a_backups_filters_before_a_failover(tmp_path):
 def test_a_new_holder_gives_the_group_back_only_for_its_own_port(tmp_path):
     with own_lab(tmp_path, MORE) as lab:
         site = Site(lab)
-        site.wait_macs("gw2", lan="untested", wan="untested")
+        site.wait_macs("gw2", lan="proven", wan="proven")  # Its ports are veths.
         with site.filter_sources("gw2", "lan0"), site.filter_destinations("gw2", "wan0"):
             assert hafwctl("node", "drain", "gw1", "--yes", "--wait", "12").returncode
             site.wait_holder("gw1")

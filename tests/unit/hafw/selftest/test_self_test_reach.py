@@ -43,7 +43,8 @@ class Switch:
     The group moves to a gateway with fewer faults once the holder's have settled.
     """
 
-    def __init__(self, file="cluster.yaml", group=None, **section):
+    def __init__(self, file="cluster.yaml", group=None, is_veth=False, faults=(), **section):
+        self.is_veth = is_veth
         cluster = load_cluster(FOLDER / file)
         main = cluster.groups["main"].model_copy(update=group or {})
         test = SelfTestConfig(enabled=True, **section)
@@ -54,7 +55,7 @@ class Switch:
         self.now = self.loss = self.held_since = self.best_at = 0.0
         self.holder = "gw1"
         self.term = 1
-        self.faults: set[tuple[object, ...]] = set()
+        self.faults: set[tuple[object, ...]] = set(faults)
         self.neighbours = {name: [HOST] for name in self.names}
         self.sources = set()
         self.ever = set()
@@ -75,7 +76,7 @@ class Switch:
             lambda _: self.neighbours[name],
             msgspec.json.decode(msgspec.json.encode(earlier), type=ReachReport),
         )
-        ports = dict.fromkeys(("lan", "wan"), Port(own_mac(name), 1500))
+        ports = dict.fromkeys(("lan", "wan"), Port(own_mac(name), 1500, self.is_veth))
         self.queues[name].append(HostRead(ports))
 
     def move(self, name):
@@ -163,6 +164,20 @@ class Switch:
             if (device, to_mac) not in self.sources:
                 drops.add(("no flooding",))
         return not (device == "lan0" and drops & self.faults) and self.rng.random() >= self.loss
+
+
+@DIRECTIONS
+def test_a_veth_is_probed_unasked_until_it_passes_and_is_never_blamed(direction):
+    switch = Switch(is_veth=True, faults={(direction, "gw2")})
+    switch.run(30)
+    assert switch.standing("gw2").foreign_mac == {"wan": "proven"}
+    assert not switch.ever
+    switch.faults.clear()
+    switch.run(6)
+    assert switch.standing("gw2").foreign_mac == {"lan": "proven", "wan": "proven"}
+    switch.sources.clear()
+    switch.run(6)
+    assert {mac for _, mac in switch.sources} == {VIRTUAL_MAC, own_mac("gw2")}
 
 
 def test_each_term_is_confirmed_again_and_no_spare_mac_appears_unasked():

@@ -183,14 +183,16 @@ def test_hidden_evidence_does_not_bring_the_promise_back():
     assert harmful(site(quorum="two-node"), age_ms=60e3) == TAKEOVERS
 
 
-def test_an_untested_port_is_named_beside_the_promise():
+def test_an_untested_port_withholds_the_promise():
     new = replace(facts("gw1").raft, state=encode(replace(ASSIGNMENT, history=())))
     for status in statuses(CONFIG, raft=new):
-        assert (status["healthy"], status["survives_any_loss"]) == (True, True)
-        assert "spare_mac" in survival_advice(status)[0]
+        assert (status["healthy"], status["survives_any_loss"]) == (True, None)
+        assert "untested" in survival_sentence(status)
+        assert "hafwctl group move main gw2" in survival_advice(status)[0]
     proven = {"main": AttractionState(True, foreign_mac={"lan": "proven", "wan": "proven"})}
-    assert not any(map(survival_advice, statuses(CONFIG, raft=new, attraction=proven)))
-    assert not any(map(survival_advice, statuses(CONFIG)))
+    for status in (*statuses(CONFIG, raft=new, attraction=proven), *statuses(CONFIG)):
+        assert status["survives_any_loss"] is True
+        assert not survival_advice(status)
 
 
 @pytest.mark.parametrize("hosts", [{}, {"wan": "late"}, {"lan": "followed"}])
@@ -200,7 +202,7 @@ def test_own_mac_is_an_assumption_until_the_hosts_have_followed_a_move(hosts):
         assert status["survives_any_loss"]
         [advice] = survival_advice(status)
         assert "hosts on wan" in advice
-        assert "spare_mac" not in advice
+        assert "virtual MAC" not in advice
     followed = {"main": AttractionState(True, hosts={"wan": "followed"})}
     assert not any(map(survival_advice, statuses(config, attraction=followed)))
 
