@@ -149,8 +149,7 @@ _PREPARE = click.option(
     "--lease-ms",
     type=int,
     metavar="MS",
-    help="The length of the lease. On a virtual machine, setup recommends 1000, and asks at a "
-    "terminal.  [default: 100]",
+    help="The length of the lease.  [default: 100, or 1000 on a virtual machine]",
 )
 @click.option(
     "--spare-mac/--no-spare-mac",
@@ -162,9 +161,8 @@ _PREPARE = click.option(
     "--quorum",
     type=click.Choice(["strict", "majority", "take-over"]),
     metavar="VALUE",
-    help="What a gateway may do without a majority: strict, majority or take-over. Setup "
-    "recommends take-over on shared Ethernet, although each part of a split network can then have "
-    "an ACTIVE gateway. --yes chooses majority.  [default: asked at a terminal]",
+    help="What a gateway may do without a majority: strict, majority or take-over. With "
+    "take-over, each part of a split network can have an ACTIVE gateway.  [default: majority]",
 )
 @click.option(
     "--two-node-fallback", is_flag=True, default=None, help="The same as --quorum take-over."
@@ -179,7 +177,7 @@ _PREPARE = click.option(
     "--own-mac-if-needed",
     is_flag=True,
     help="Use the cards' own MAC addresses where the self-test finds that a port refuses the "
-    "virtual MAC.  [default: asked at a terminal]",
+    "virtual MAC. --yes agrees to this too.",
 )
 @click.option(
     "--provider",
@@ -253,8 +251,8 @@ def setup(
     from hafw.cli.setup_provider import LineFlags
     from hafw.cli.setup_questions import (
         SetupFlags,
-        ask_about_quorum,
         ask_about_surroundings,
+        choose_quorum,
         plan_from_flags,
     )
     from hafw.setup.discovery import read_machine
@@ -278,7 +276,7 @@ def setup(
         # Piped answers must meet the same questions on every machine.
         person = Prompter(by_terminal=not yes and sys.stdin.isatty())
         plan = ask_about_surroundings(plan, given, machine.hypervisor, person)
-        plan = ask_about_quorum(plan, given, person)
+        plan = choose_quorum(plan, given)
         if not plan.routed:
             plan = replace(plan, vrid=_choose_vrid(plan, given.vrid, force=force))
         files = _write(plan, yes=yes, force=force)
@@ -291,7 +289,7 @@ def setup(
     if no_start:
         say("If you edit a node's files before its start, run there: hafwctl config apply --local")
     else:
-        _start(ctx, files.node, ask=not yes, own_mac_if_needed=own_mac_if_needed)
+        _start(ctx, files.node, ask=not yes, own_mac_if_needed=own_mac_if_needed or yes)
     if files.policy:
         _warn_if_nothing_is_forwarded(files.cluster, files.policy)
     if given.routed:

@@ -59,6 +59,13 @@ from hafw.setup.vrid import propose_vrid
 
 LEASE_MS_MIN = 40
 """The lease of the fast profile. Shorter ones are experimental."""
+_QUORUM_PRICES = {
+    "strict": "no gateway forwards while most nodes are down",
+    "majority": "at most one gateway forwards. After two nodes have failed, the last gateway may "
+    "wait for a command, which hafwctl status then gives",
+    "take-over": "the last gateway takes over without a command. The price is split brain: if "
+    "the network is split, each part can have an ACTIVE gateway, even while the witness runs",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,7 +177,7 @@ def ask_about_surroundings(
 ) -> ClusterPlan:
     """Name the hypervisor's settings, and ask for a lease and for agreement to the spare MAC.
 
-    Without a terminal only the flags count, so a script writes the same files on any machine.
+    Without a terminal, each question gets the answer that Enter would give.
     """
     has_virtual_mac = not plan.routed and bool(plan.vips.keys() - plan.own_mac)
     if hypervisor:
@@ -183,11 +190,12 @@ def ask_about_surroundings(
             "failover takes about as long as the lease.",
             err=True,
         )
+        lease_ms = VIRTUAL_LEASE_MS
         if answers.by_terminal:
-            lease_ms = answers.ask("Lease in ms", str(VIRTUAL_LEASE_MS), _parse_lease_ms)
-            plan = replace(plan, lease_ms=lease_ms)
+            lease_ms = answers.ask("Lease in ms", str(lease_ms), _parse_lease_ms)
         else:
-            click.echo(f"Recommended: --lease-ms {VIRTUAL_LEASE_MS}", err=True)
+            click.echo(f"The lease is {lease_ms} ms; --lease-ms sets another.", err=True)
+        plan = replace(plan, lease_ms=lease_ms)
     if has_virtual_mac and flags.spare_mac is None and answers.by_terminal:
         click.echo(
             "The self-test can show before any failover that each gateway's ports pass the "
@@ -199,35 +207,12 @@ def ask_about_surroundings(
     return plan
 
 
-def ask_about_quorum(plan: ClusterPlan, flags: SetupFlags, answers: Prompter) -> ClusterPlan:
-    """Recommend `quorum: take-over`, or say what the site lacks for it.
-
-    Without a terminal only the flags count, so an existing script keeps the stronger guarantee.
-    Raises RefusedError or UsageError for a wrong flag.
-    """
+def choose_quorum(plan: ClusterPlan, flags: SetupFlags) -> ClusterPlan:
+    """Take the quorum from the flags, and say what it costs. Raises RefusedError or UsageError."""
     if flags.quorum or flags.two_node_fallback:
-        return replace(plan, quorum=_quorum_from_flags(plan, flags))
-    if plan.is_two_node:
-        return plan
-    if need := plan.take_over_need():
-        click.echo(
-            f"This cluster cannot use quorum: take-over, which needs {need}. If the ACTIVE "
-            "gateway fails while the witness or another node is away, traffic may stop until you "
-            "run hafwctl node run-alone.",
-            err=True,
-        )
-        return plan
-    click.echo(
-        "With quorum: take-over, a gateway that has lost both other nodes takes over by itself "
-        "if its neighbours answer and the VIPs do not, instead of waiting for a command. The "
-        "price is that a network which is split in two can have an ACTIVE gateway in each part "
-        "until it heals.",
-        err=True,
-    )
-    if not answers.by_terminal:
-        click.echo("Recommended: --quorum take-over", err=True)
-    elif click.confirm("Use quorum: take-over (recommended)?", default=True, err=True):
-        return replace(plan, quorum="take-over")
+        plan = replace(plan, quorum=_quorum_from_flags(plan, flags))
+    if not plan.is_two_node:
+        click.echo(f"With quorum: {plan.quorum}, {_QUORUM_PRICES[plan.quorum]}.", err=True)
     return plan
 
 

@@ -11,8 +11,8 @@ from hafw.cli import setup_macs
 from hafw.cli.setup_questions import (
     Prompter,
     SetupFlags,
-    ask_about_quorum,
     ask_about_surroundings,
+    choose_quorum,
 )
 from hafw.config.quorum import quorum_name
 from hafw.errors import RefusedError
@@ -148,11 +148,13 @@ def test_a_metal_instance_of_ec2_is_hardware(tmp_path):
     [
         (HYPERVISOR, "\n\n", 1000, False),
         (HYPERVISOR, "1s\n2000 ms\ny\n", 2000, True),
-        (HYPERVISOR, "", 100, False),
+        (HYPERVISOR, "", 1000, False),
         (None, "y\n", 100, True),
     ],
 )
-def test_the_lease_and_the_spare_mac_need_an_answer(hypervisor, typed, lease_ms, spare_mac):
+def test_a_virtual_machine_gets_a_long_lease_and_the_spare_mac_needs_an_answer(
+    hypervisor, typed, lease_ms, spare_mac
+):
     @click.command()
     def command():
         return ask_about_surroundings(planned(), SetupFlags(), hypervisor, Prompter(bool(typed)))
@@ -163,57 +165,46 @@ def test_the_lease_and_the_spare_mac_need_an_answer(hypervisor, typed, lease_ms,
     assert (HYPERVISOR.setting in result.output) == bool(hypervisor)
 
 
-@pytest.mark.parametrize(
-    ("flag", "typed", "chosen"),
-    [(None, "\n", True), (None, "n\n", False), (None, "", False), (True, "", True)],
-)
-def test_the_fallback_is_recommended_and_needs_an_answer(flag, typed, chosen):
-    @click.command()
-    def command():
-        flags = SetupFlags(two_node_fallback=flag)
-        return ask_about_quorum(planned(lease_ms=40), flags, Prompter(bool(typed)))
-
-    result = CliRunner().invoke(command, input=typed, standalone_mode=False)
-    lease = written(result.return_value).lease
-    assert (lease.two_node_fallback, lease.lease_ms) == (chosen, 40)
-    assert lease.lone_takeover == chosen
-    assert ("recommended" in result.output.lower()) == (flag is None)
+@pytest.mark.parametrize("flag", [None, True])
+def test_take_over_needs_a_flag_and_states_its_price(flag, capsys):
+    lease = written(choose_quorum(planned(lease_ms=40), SetupFlags(two_node_fallback=flag))).lease
+    assert (lease.two_node_fallback, lease.lone_takeover) == (bool(flag), bool(flag))
+    assert lease.lease_ms == 40
+    assert ("split brain" in capsys.readouterr().err) == bool(flag)
 
 
-def test_the_fallback_is_not_offered_where_it_cannot_work():
+def test_the_fallback_is_refused_where_it_cannot_work():
     whole = planned()
     for plan in (
         planned(TWO_PORTS),
         replace(whole, nodes=whole.nodes[:2]),
         replace(whole, routed=True),
     ):
-        assert ask_about_quorum(plan, SetupFlags(), Prompter(by_terminal=True)) == plan
+        assert choose_quorum(plan, SetupFlags()) == plan
         with pytest.raises(RefusedError, match="--two-node-fallback"):
-            ask_about_quorum(plan, SetupFlags(two_node_fallback=True), Prompter(False))
+            choose_quorum(plan, SetupFlags(two_node_fallback=True))
 
 
 @pytest.mark.parametrize("quorum", ["strict", "majority", "take-over"])
 def test_the_quorum_is_written_as_one_key(quorum):
-    plan = ask_about_quorum(planned(), SetupFlags(quorum=quorum), Prompter(False))
+    plan = choose_quorum(planned(), SetupFlags(quorum=quorum))
     assert quorum_name(written(plan)) == quorum
     assert "lease:" not in cluster_text(plan)
 
 
-def test_a_site_without_a_cable_is_told_what_it_lacks(capsys):
-    ask_about_quorum(planned(TWO_PORTS), SetupFlags(), Prompter(False))
-    message = capsys.readouterr().err
-    assert "cannot use quorum: take-over" in message
-    assert "cable" in message
+def test_a_site_without_a_cable_is_told_what_it_lacks():
+    with pytest.raises(RefusedError, match="cable"):
+        choose_quorum(planned(TWO_PORTS), SetupFlags(quorum="take-over"))
 
 
 def test_flags_that_contradict_the_quorum_are_refused():
     whole = planned()
     both = SetupFlags(quorum="strict", two_node_fallback=True)
     with pytest.raises(click.UsageError, match="leave one out"):
-        ask_about_quorum(whole, both, Prompter(False))
+        choose_quorum(whole, both)
     pair = replace(whole, nodes=whole.nodes[:2])
     with pytest.raises(RefusedError, match="needs a witness"):
-        ask_about_quorum(pair, SetupFlags(quorum="strict"), Prompter(False))
+        choose_quorum(pair, SetupFlags(quorum="strict"))
 
 
 def test_own_mac_is_added_as_the_flag_writes_it():
