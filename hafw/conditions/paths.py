@@ -15,8 +15,7 @@ SENT_TO_OWN_MAC = Kind(
     WARNING,
     "segment {segment}: the host {mac} sends to the gateway's own MAC, so its connections end "
     "when their group moves",
-    "add {segment} to the group's send_from_virtual_mac in cluster.yaml, and check that the host "
-    "routes through the VIP",
+    "make the host route through the VIP on {segment}, and not through the gateway's own address",
 )
 MISROUTED = Kind(
     "connections_misrouted",
