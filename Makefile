@@ -23,10 +23,10 @@ APT_DOWNLOAD := apt-get download -qq -o APT::Sandbox::User=root
 HAS_APT := command -v apt-get >/dev/null
 require_apt = $(HAS_APT) || { echo "This target needs apt, to fetch these Debian packages: $(1)" >&2; exit 1; }
 
-.PHONY: help bench-pppoe bench-balance api-fuzz install install-lab peers debian bpf drill drill-all drill-slow-path drill-balance drill-shards drill-routed compose-drill box vagrant-drill vm-test ansible-test aws-test roles-test suricata-test pppoe-test ipsec-test vrf-test fast-path-test rows-test chromium browser-test site-test site-seeds test test-system test-all test-release install-system durations planted-test schedules check format docs requirements wheel pure-wheel deb release bench-failover bench-sync bench-scale bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-bad-days bench-flood bench-watching churn clean
+.PHONY: help api-fuzz install install-lab peers debian bpf drill drill-all drill-slow-path drill-routed compose-drill box vagrant-drill vm-test ansible-test aws-test roles-test suricata-test pppoe-test ipsec-test vrf-test fast-path-test rows-test chromium browser-test site-test site-seeds test test-system test-all test-release install-system durations planted-test schedules check format docs requirements wheel pure-wheel deb release clean
 
 help:
-	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{ printf "%-16s %s\n", $$1, $$2 }'
+	@grep -E '^[a-z%-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{ printf "%-16s %s\n", $$1, $$2 }'
 
 debian:
 	@missing=""; for p in $(DEBIAN_PACKAGES); do \
@@ -139,12 +139,6 @@ drill-routed: install ## every drill that needs no Ethernet, between routers wit
 	  $(BIN)/hafwctl drill run $(TIMERS) all --routed --routing $$routing || failed=1; \
 	  $(BIN)/hafwctl drill run $(TIMERS) planned-move drain rolling-restart --routed --routing $$routing || failed=1; \
 	done; exit $$failed
-
-drill-balance: install-lab ## a balanced group under checked flows, with two and three gateways
-	$(BIN)/hafwctl drill balance $(TIMERS)
-
-drill-shards: install-lab ## shards behind ECMP routers under 10,000 checked flows, with four and eight gateways
-	$(BIN)/hafwctl drill shards
 
 compose-drill: install ## the cluster of docker-compose.yml, in containers: built, drilled and removed
 	docker info >/dev/null 2>&1 || $(MAKE) $(VENV)/.docker
@@ -360,10 +354,10 @@ gate-drills-slow-path: install build/slow-path/cluster.yaml
 	$(GATE_DRILL) run $(GATE_TIMERS) power-cut planned-move --lab-config build/slow-path/cluster.yaml
 
 gate-drills-balance-2: install
-	$(GATE_DRILL) balance $(GATE_TIMERS) director-cut drain --gateways 2 --flows 2000
+	tests/world -m tests.bench balance-drills $(GATE_TIMERS) director-cut drain --gateways 2 --flows 2000
 
 gate-drills-balance-3: install
-	$(GATE_DRILL) balance $(GATE_TIMERS) owner-cut --gateways 3
+	tests/world -m tests.bench balance-drills $(GATE_TIMERS) owner-cut --gateways 3
 
 # Targets that are joined by + run side by side, three at a time. If the plans cannot be listed, the runner refuses the empty name.
 SITE_PLANS = "$$($(BIN)/python -m tests.site.gate | xargs -r printf 'site-plan/%s\n' | paste -sd+)"
@@ -386,8 +380,8 @@ soak-site/%:
 	$(MAKE) site-seeds SEED=$$((($(or $(ROUND),0) * 64 + $*) * 3 + 1)) SEEDS=3 JOBS=3 $$([ $$(($* % 4)) != 3 ] || echo ROUTED=1)
 
 SOAK_TARGETS = $(SOAK_FILES) $(addprefix soak-site/,$(shell seq 0 63)) api-fuzz lowest-test platform-test \
-  drill-slow-path drill-balance drill-routed drill-shards compose-drill vagrant-drill paused-guest-test pppoe-test ipsec-test helpers-test rows-test vrf-test vlan-test vm-test arm64-test $(BLOCKS)
-.PHONY: soak bench-help paused-guest-test vlan-test
+  drill-slow-path bench-balance-drills drill-routed bench-shard-drills compose-drill vagrant-drill paused-guest-test pppoe-test ipsec-test helpers-test rows-test vrf-test vlan-test vm-test arm64-test $(BLOCKS)
+.PHONY: soak paused-guest-test vlan-test
 soak: ## all that CI and the gate leave out, for MINUTES=; continues where it stopped (TARGETS=names, REPEAT=names, TABLE=1)
 	@$(PYTHON) -m tests.soak $(or $(TARGETS),$(SOAK_TARGETS)) $(if $(MINUTES),--minutes '$(MINUTES)') $(RUNNER_OPTIONS)
 
@@ -424,65 +418,18 @@ docs: $(DOCS_VENV)/.installed ## the manual as a searchable site, build/manual/i
 	rm -rf build/manual build/doctrees  # Or only the pages that changed would be checked.
 	$(DOCS_VENV)/bin/sphinx-build --quiet --fail-on-warning --conf-dir docs --doctree-dir build/doctrees . build/manual
 
-bench-failover: install ## 300 power cuts a profile, idle and starved, beside keepalived (at most 45 minutes)
-	$(BIN)/hafwctl drill bench-failover --json build/bench-failover.json
+# compilers and provider get private namespaces. Some of the others must raise nf_conntrack_max, which only the machine's own can.
+BENCH_PYTHON := $(BIN)/python
+bench-compilers bench-provider bench-pppoe: BENCH_PYTHON := tests/world
+bench-provider: $(VENV)/.programs
+bench-balance: build/suricata/.installed
+bench-pppoe: vm-package
+bench-%: install ## the benchmark tests/bench/NAME.py (ARGS=--help)
+	$(BENCH_PYTHON) -m tests.bench $* $(ARGS)
 
-bench-sync: install ## replication beside the kernel's floor and conntrackd, 300,000 to 1,000,000 flows
-	$(BIN)/hafwctl drill bench-sync --json build/bench-sync.json
-
-bench-scale: install ## table, traffic and CPU of each gateway, with 2, 4 and 8 shards (4 minutes)
-	$(BIN)/hafwctl drill bench-scale --json build/bench-scale.json
-
-bench-rest: install ## CPU time of each daemon at rest, leased's beside a bare loop (5 minutes)
-	$(BIN)/hafwctl drill bench-rest --json build/bench-rest.json
-
-bench-policy: install ## loads of large policies, beside nft -f and iptables-restore (8 minutes)
-	$(BIN)/hafwctl drill bench-policy --json build/bench-policy.json
-
-bench-conntrack: install ## to list and end some of 500,000 flows, beside conntrack
-	$(BIN)/hafwctl drill bench-conntrack
-
-bench-forward: install ## what a forwarded packet costs, beside a plain nft ruleset (4 minutes)
-	$(BIN)/hafwctl drill bench-forward --json build/bench-forward.json
-
-.PHONY: bench-compilers
-bench-compilers: install ## handshakes a second with the rulesets of earlier commits and today's, in one run (COMMITS=)
-	tests/world -m tests.bench_compilers $(COMMITS)
-
-.PHONY: bench-provider
-bench-provider: install $(VENV)/.programs ## power cuts on a DHCP line with a prefix, beside a fixed VIP (3 minutes; CUTS=)
-	tests/world -m tests.bench_provider $(if $(CUTS),--cuts $(CUTS))
-
-bench-pppoe: install box ## power cuts behind a provider with one PPPoE session, beside an ordinary dial, in one virtual machine
+.PHONY: vm-package
+vm-package: install box
 	tests/vm/package
-	tests/world -m tests.vm.test_pppoe
-
-bench-dispatch: install ## what a dispatched packet costs director and owner, beside the full path
-	$(BIN)/hafwctl drill bench-dispatch --json build/bench-dispatch.json
-
-bench-balance: install build/suricata/.installed ## web traffic through Suricata on one to four gateways (6 minutes)
-	$(BIN)/hafwctl drill bench-balance --suricata-root build/suricata --json build/bench-balance.json
-
-bench-doctor: install ## packets a second on two CPUs, before and after doctor --fix (1 minute)
-	$(BIN)/hafwctl drill bench-doctor --json build/bench-doctor.json
-
-bench-peers: install ## hafw beside keepalived with conntrackd: the README's table (5 minutes)
-	$(BIN)/hafwctl drill bench-peers --json build/bench-peers.json --markdown build/bench-peers.md
-
-bench-bad-days: install ## standing faults crossed with routine events, beside keepalived with conntrackd (15 minutes)
-	$(BIN)/hafwctl drill bench-bad-days --json build/bench-bad-days.json --markdown build/bench-bad-days.md
-
-bench-flood: install ## a power cut in a flood that outruns the BACKUP, beside conntrackd (7 minutes)
-	$(BIN)/hafwctl drill bench-flood --json build/bench-flood.json
-
-bench-watching: install ## metrics at 1,000,000 flows, accounting at 50,000 a second, the lease beside both (4 minutes)
-	$(BIN)/hafwctl drill bench-watching --json build/bench-watching.json
-
-bench-help: install ## CPU time of `hafwctl --help`, beside a Python that only imports click
-	$(BIN)/python -m tests.bench_help
-
-churn: install ## 1,000,000 flows of churn under loss, both tables compared (some 10 minutes)
-	$(BIN)/hafwctl drill churn
 
 # With extras: the pip of Debian 12 takes name[extra] for another package, which would lack a hash.
 requirements: ## export the pinned requirements again (needs uv)

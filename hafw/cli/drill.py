@@ -7,22 +7,21 @@ from __future__ import annotations
 import shlex
 import shutil
 import sys
-from contextlib import closing, nullcontext
+from contextlib import nullcontext
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
-from hafw.cli.bench.commands import benchmarks
-from hafw.cli.bench.measuring import (
+from hafw.cli.lab import ROUTED_OPTION, ROUTING_OPTION, require_routed
+from hafw.cli.progress import (
     JSON_OPTION,
     check_writable,
     ended_by_sigterm,
     progress,
     write_json,
 )
-from hafw.cli.lab import ROUTED_OPTION, ROUTING_OPTION, require_routed
 from hafw.cli.scope import find_scope, require_root, scope_options
 from hafw.cli.show.outcome import change_options, changing, give_result
 from hafw.cli.show.render import format_option, render
@@ -33,13 +32,6 @@ if TYPE_CHECKING:
     from hafw.lab.drills.report import DrillReport, DrillResult
     from hafw.lab.files import RoutingKind
 
-FLOWS_OPTION = click.option(
-    "--flows",
-    type=click.IntRange(1000, 50_000),
-    default=10_000,
-    show_default=True,
-    help="Number of flows in the load.",
-)
 REPORT_OPTION = click.option(
     "--report",
     "page_file",
@@ -64,8 +56,7 @@ def list_drills(fmt: str) -> None:
     """List every drill and variant with its fault and its required outcome.
 
     "4 T" means that traffic may be interrupted for four leases, each counted as at least 100 ms.
-    "At once" means that the lease is released instead of expiring. `hafwctl drill balance` has its
-    own drills.
+    "At once" means that the lease is released instead of expiring.
     """
     from hafw.lab.drills.catalogue import DRILLS_BY_NAME
 
@@ -177,7 +168,7 @@ def run(
         if not verbose:
             for result in filter(is_inconclusive, report.drills):
                 click.echo(render_drill(result))
-        _write_reports(report, json_file, page_file)
+        write_reports(report, json_file, page_file)
         send_outcome_to_gateways(lab, report, page_file)
         if not report.passed:
             click.echo(f"the nodes' logs were copied to {save_logs(lab)}", err=True)
@@ -186,153 +177,7 @@ def run(
         sys.exit(1)
 
 
-@drill.command()
-@click.argument("names", metavar="[NAME]...", nargs=-1)
-@click.option(
-    "--gateways", type=click.IntRange(2, 3), help="Number of gateways. [default: 2 and 3]"
-)
-@click.option(
-    "--flows",
-    type=click.IntRange(1000, 50_000),
-    help="Number of flows in the load. [default: 10000; with three gateways, at most 2000 for "
-    "each CPU]",
-)
-@click.option("--repeat", type=click.IntRange(1), default=1, help="Run everything N times.")
-@click.option("--heartbeat-ms", type=click.IntRange(1), help="Override lease.heartbeat_ms.")
-@click.option("--lease-ms", type=click.IntRange(1), help="Override lease.lease_ms.")
-@JSON_OPTION
-@REPORT_OPTION
-def balance(
-    names: tuple[str, ...],
-    gateways: int | None,
-    flows: int | None,
-    repeat: int,
-    heartbeat_ms: int | None,
-    lease_ms: int | None,
-    json_file: Path | None,
-    page_file: Path | None,
-) -> None:
-    """Test a balanced group under a load of verified flows, with two and three gateways.
-
-    NAME is shares, weights, owner-cut, director-cut, link-cut, drain or rolling-restart; the
-    default is all of them. Exits with 0 only if the requirements of `drill run` are met, the
-    shares follow the weights, and no hand-off loses a packet. See docs/internals/drills.md.
-    """
-    from hafw.config.cpus import usable_cpus
-    from hafw.lab.balance.drills import SCRIPTS, balance_drills, default_flows
-    from hafw.lab.balance.monitor import monitored_load
-    from hafw.lab.config_files import balanced_config_file
-    from hafw.lab.drills.report import render_drill, render_report
-    from hafw.lab.drills.run import lab_for_drills, merge_drill_reports, run_drills, save_logs
-    from hafw.lab.lab import Lab
-
-    if unknown := [name for name in names if name not in SCRIPTS]:
-        raise RefusedError(f"there is no drill {unknown[0]}; there are {', '.join(SCRIPTS)}")
-    if Lab().exists():
-        # Flows of earlier runs would count for the shares, and the weights would stay changed.
-        raise RefusedError("these drills build their own labs; run `hafwctl lab down` first")
-    check_writable(json_file)
-    check_writable(page_file, "--report")
-
-    def show(result: DrillResult) -> None:
-        click.echo(render_drill(result))
-
-    reports = []
-    for count in [gateways] if gateways else [2, 3]:
-        plan = [(name, f"{count} gateways") for name in names or SCRIPTS] * repeat
-        lab_flows = flows or default_flows(count, len(usable_cpus()))
-        click.echo(f"{count} gateways under a load of {lab_flows} flows")
-        lab = Lab(balanced_config_file(count))
-        with (
-            ended_by_sigterm(),
-            progress() as say,
-            lab_for_drills(lab, say, heartbeat_ms=heartbeat_ms, lease_ms=lease_ms),
-            monitored_load(lab, lab_flows) as watch,
-        ):
-            drills = balance_drills(watch)
-            reports.append(run_drills(lab, plan, say, show, drills, timeline=bool(page_file)))
-            _write_reports(merge_drill_reports(reports), json_file, page_file)
-            if not reports[-1].passed:
-                click.echo(f"the nodes' logs were copied to {save_logs(lab)}", err=True)
-    click.echo(render_report(merge_drill_reports(reports)), nl=False)
-    if not merge_drill_reports(reports).passed:
-        sys.exit(1)
-
-
-@drill.command()
-@click.argument("names", metavar="[STEP]...", nargs=-1)
-@click.option(
-    "--gateways", type=click.IntRange(2, 8), help="Number of gateways. [default: 4 and 8]"
-)
-@FLOWS_OPTION
-@click.option(
-    "--heartbeat-ms", type=click.IntRange(1), default=200, show_default=True,
-    help="The lab's lease.heartbeat_ms.",
-)  # fmt: skip
-@click.option(
-    "--lease-ms", type=click.IntRange(1), default=1000, show_default=True,
-    help="The lab's lease.lease_ms. It is long, because up to ten nodes share this machine.",
-)  # fmt: skip
-@click.option(
-    "--without",
-    multiple=True,
-    type=click.Choice(["sync", "gate"]),
-    help="UNSAFE: leave a protection out, to see the drill fail. Repeatable.",
-)
-@JSON_OPTION
-def shards(
-    names: tuple[str, ...], gateways: int | None, flows: int, heartbeat_ms: int, lease_ms: int,
-    without: tuple[str, ...], json_file: Path | None,
-) -> None:  # fmt: skip
-    """Test shards behind ECMP routers with different hashes, under a load of verified flows.
-
-    STEP is rehash, power-cut or add-node; the default is all of them. Exits with 0 only if every
-    connection opens at its first SYN, no flow is lost, and no group has two ACTIVE nodes. See
-    docs/internals/drills.md.
-    """
-    import msgspec
-
-    from hafw.lab.balance.shards import STEPS, ShardDrill
-    from hafw.lab.drills.run import lab_for_drills, save_logs
-    from hafw.lab.files import Routing
-    from hafw.lab.lab import Lab, routed_lab
-
-    if unknown := [name for name in names if name not in STEPS]:
-        raise RefusedError(f"there is no step {unknown[0]}; there are {', '.join(STEPS)}")
-    if Lab().exists():
-        raise RefusedError("this drill builds its own labs; run `hafwctl lab down` first")
-    check_writable(json_file)
-    steps = []
-    for count in [gateways] if gateways else [4, 8]:
-        with (
-            ended_by_sigterm(),
-            progress() as say,
-            routed_lab(count, shards=True) as lab,
-            lab_for_drills(
-                lab, say, heartbeat_ms=heartbeat_ms, lease_ms=lease_ms,
-                without=frozenset(without), routing=Routing(follow="ecmp"),
-            ),
-            closing(ShardDrill(lab, flows, say)) as running,
-        ):  # fmt: skip
-            for name in ("open", *(names or STEPS)):
-                steps.append(running.run(name))
-                click.echo(steps[-1].render())
-                if steps[-1].failed:
-                    click.echo(f"the nodes' logs were copied to {save_logs(lab)}", err=True)
-                    break
-    passed = not any(step.failed for step in steps)
-    report = {"flows": flows, "heartbeat_ms": heartbeat_ms, "lease_ms": lease_ms}
-    document = {**report, "without": without, "steps": steps, "passed": passed}
-    write_json(json_file, msgspec.json.encode(document) + b"\n")
-    click.echo(
-        f"{'all passed' if passed else 'FAILED'} with {flows} flows "
-        f"(heartbeat {heartbeat_ms} ms, lease {lease_ms} ms)"
-    )
-    if not passed:
-        sys.exit(1)
-
-
-def _write_reports(report: DrillReport, json_file: Path | None, page_file: Path | None) -> None:
+def write_reports(report: DrillReport, json_file: Path | None, page_file: Path | None) -> None:
     """Write the report as JSON and as an HTML page, to whichever files were requested."""
     from hafw.lab.drills.page import drill_page
     from hafw.lab.drills.report import to_json
@@ -495,7 +340,3 @@ def _notify_hafwd(node: str) -> None:
         click.echo(
             f"hafwctl: {why}; no drill will run until you run: systemctl restart hafwd", err=True
         )
-
-
-for _benchmark in benchmarks.commands.values():
-    drill.add_command(_benchmark)

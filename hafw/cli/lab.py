@@ -182,7 +182,7 @@ def _wait_ready(the_lab: Lab) -> None:
     if not sys.stderr.isatty():
         the_lab.wait_ready(READY_WAIT_S)
         return
-    from hafw.cli.bench.measuring import progress
+    from hafw.cli.progress import progress
 
     with progress() as say:
         say("waiting until the cluster is ready")

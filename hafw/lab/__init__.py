@@ -1,5 +1,5 @@
 """A whole cluster in network namespaces of one machine, for experiments, drills and tests.
 
 The top-level modules build and control the lab. `probes` generates traffic, `checkers` detects
-split brain, `drills` and `balance` inject faults, and `bench` holds the benchmarks.
+split brain, and `drills` injects faults.
 """

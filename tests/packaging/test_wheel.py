@@ -55,7 +55,7 @@ def test_the_wheel_holds_three_packages_and_their_data(wheel):
         "hafw/py.typed",
         "hafw/lab/cluster.yaml",
         "hafw/lab/policy.yaml",
-        "hafw/lab/bench/ctbench.c",
+        "hafw/lab/clock_step.c",
     ):
         assert data in names
     modules = {name for name in tracked("hafw", "cluster", "sync") if name.endswith(".py")}

@@ -16,7 +16,6 @@ import msgspec
 from hafw.aws.contract import read_report
 from hafw.kernel.device_list import mac_of
 from hafw.kernel.netns import entered
-from hafw.lab.balance.load import LoadReport
 from hafw.lab.files import Routing
 from hafw.lab.lab import Lab
 from hafw.lab.namespaces import namespace_of
@@ -26,6 +25,7 @@ from hafw.lab.probes.process import LineProcess, spawn_here
 from hafw.lab.routers import SegmentRouter
 from hafw.lab.subnets import plan_subnets
 from hafw.lab.timeouts import IdleTimeout
+from tests.bench.balance_load import LoadReport
 from tests.support.aws_load import IPV4, IPV6
 from tests.support.commands import hafwctl, well
 from tests.support.mock_ec2 import EDGE, ENIS, EXAMPLE, INSIDE, PUBLIC, MockEc2, dummy_credentials

@@ -1,4 +1,4 @@
-"""The checked load of `hafw.lab.balance.load` for the VPC of examples/aws.
+"""The checked load of `tests.bench.balance_load` for the VPC of examples/aws.
 
 It takes the number of IPv4 flows, which are all translated, and of IPv6 flows, which are routed.
 Each line on stdin is a time, and the reply has one report for each family.
@@ -9,9 +9,9 @@ import os
 import resource
 import sys
 
-from hafw.lab.balance.load import LoadGenerator
 from hafw.lab.probes.loop import Loop, write_line
 from hafw.lab.probes.plan import Addresses
+from tests.bench.balance_load import LoadGenerator
 
 IPV4 = Addresses(4, "10.0.128.10", "198.51.100.10", "10.0.128.20", "203.0.113.1")
 IPV6 = Addresses(

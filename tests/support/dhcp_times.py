@@ -16,7 +16,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 from cluster.gate.deadlines import GateReader
-from hafw.lab.bench.harness import wait_for
+from tests.bench.harness import wait_for
 from tests.support.dhcp_lab import dhcp_lab, lease4, lease_file, offer4, resolve
 
 SERIES = ((100, 100, 3), (1000, 1000, 3), (10_000, 2000, 2))

@@ -13,10 +13,10 @@ from cluster.checksum import checksum
 from hafw.config.load import load_cluster
 from hafw.flow import FlowKey, Tuple
 from hafw.kernel.netns import entered
-from hafw.lab.bench.forward import LAB_CLUSTER, VIRTUAL_MAC, connect_by_veth, forwarding_testbed
-from hafw.lab.bench.harness import load_nft, run_in, run_ip, socket_in
 from hafw.policy.compiler.compile import compile_policy
 from hafw.policy.reader import load_policy
+from tests.bench.forward import LAB_CLUSTER, VIRTUAL_MAC, connect_by_veth, forwarding_testbed
+from tests.bench.harness import load_nft, run_in, run_ip, socket_in
 
 TCP, UDP = socket.IPPROTO_TCP, socket.IPPROTO_UDP
 FIN, SYN, RST, PSH, ACK, URG = 1, 2, 4, 8, 16, 32

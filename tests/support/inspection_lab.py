@@ -13,9 +13,9 @@ from pathlib import Path
 from hafw.clients import api
 from hafw.clients.client import Unavailable, ask_hafwd
 from hafw.kernel.netns import entered
-from hafw.lab.bench.balance import suricata_command
 from hafw.lab.lab import Lab
 from hafw.lab.timeouts import wait_until
+from tests.bench.balance import suricata_command
 from tests.support import inspection_engine
 from tests.support.inspection_engine import SIGNATURE
 from tests.support.paths import ROOT

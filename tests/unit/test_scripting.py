@@ -48,10 +48,6 @@ EXEMPT = {
     "metrics *": "their output is a file format of Prometheus or Grafana",
     "lab *": "a developer's lab",
     "drill run": "faults in a developer's lab",
-    "drill balance": "faults in a developer's lab",
-    "drill shards": "faults in a developer's lab",
-    "drill bench-*": "benchmarks",
-    "drill churn": "a benchmark",
 }
 """The commands that are not for scripts, and why. A * stands for any ending."""
 

@@ -14,9 +14,9 @@ hafw.api
 hafw.cli.live hafw.cli.policy
 hafw.cli.doctor hafw.cli.traffic
 hafw.cli
-hafw.cli.bench hafw.report.scheduled
+hafw.report.scheduled
 hafw.cli.show
-hafw.lab.balance hafw.lab.bench hafw.node
+hafw.node
 hafw.node.restart hafw.web.server
 hafw.doctor hafw.lab.drills hafw.metrics hafw.node.revision hafw.web
 hafw.lab.checkers hafw.node.inspection hafw.node.providers

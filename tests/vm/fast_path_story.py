@@ -5,8 +5,8 @@ import tempfile
 from pathlib import Path
 from random import Random
 
-from hafw.lab.bench.forward import connect_by_veth
-from hafw.lab.bench.harness import run_ip
+from tests.bench.forward import connect_by_veth
+from tests.bench.harness import run_ip
 from tests.support.fast_path_checks import (
     WAYS,
     check_true_reset,

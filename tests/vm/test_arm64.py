@@ -13,7 +13,7 @@ from io import StringIO
 import pytest
 from ruamel.yaml import YAML
 
-from hafw.lab.bench.harness import run_ip
+from tests.bench.harness import run_ip
 from tests.support.waiting import wait_for
 from tests.vm.flows import surviving_flows
 from tests.vm.machines import BOOT_S, BUILD, EMULATED_SECOND_S, Machine, make_key, make_network, sh

@@ -11,7 +11,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]
 NEEDED = [
     *("build/vm/hafw.deb", "build/vm/iptables", "tests/vm/fast_path_story.py"),
     *(f"tests/support/fast_path_{name}.py" for name in ("checks", "comparison", "machines")),
-    "tests/support/frame_gateway.py",
+    *("tests/support/frame_gateway.py", "tests/bench"),
 ]
 INSIDE = """
 dpkg --force-unsafe-io --no-triggers --install build/vm/iptables/*.deb build/vm/hafw.deb >/dev/null

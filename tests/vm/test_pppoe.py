@@ -1,12 +1,7 @@
 """Test PPPoE with Debian's kernel, programs and package.
 
 Run with `make pppoe-test`. Not every kernel has PPP, so the whole lab runs in one virtual machine.
-`make bench-pppoe` runs this module as a program, for the benchmark.
 """
-
-import sys
-import tempfile
-from pathlib import Path
 
 import pytest
 
@@ -39,8 +34,3 @@ def test_the_successor_dials_and_a_wrong_password_is_named(tmp_path):
 
 def test_the_released_recipe_still_works(tmp_path):
     assert run_in_one(tmp_path, NEEDED, INSIDE.format(ONLY_PPP, "pppoe_recipe_story")) == 0
-
-
-if __name__ == "__main__":
-    with tempfile.TemporaryDirectory() as folder:
-        sys.exit(run_in_one(Path(folder), NEEDED, INSIDE.format(ONLY_PPP, "pppoe_bench")))

@@ -22,8 +22,8 @@ from functools import partial
 from hafw.conditions.model import FAILURE
 from hafw.config.load import load_cluster
 from hafw.kernel.netns import entered
-from hafw.lab.bench.harness import run_ip
 from hafw.lab.probes.plan import lab_addresses
+from tests.bench.harness import run_ip
 from tests.platforms.systems import section
 from tests.support.waiting import wait_for
 from tests.vm.flows import surviving_flows

@@ -4,9 +4,9 @@ import signal
 
 import pytest
 
-from hafw.lab.bench.ctbench import Ctbench, compile_ctbench, count_differences, write_flows
-from hafw.lab.bench.harness import run_in, wait_for
-from hafw.lab.bench.sync_testbed import sync_testbed
+from tests.bench.ctbench import Ctbench, compile_ctbench, count_differences, write_flows
+from tests.bench.harness import run_in, wait_for
+from tests.bench.sync_testbed import sync_testbed
 
 pytestmark = pytest.mark.integration
 FLOWS = 3000

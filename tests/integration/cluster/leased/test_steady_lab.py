@@ -10,8 +10,8 @@ import pytest
 
 from hafw.attraction.virtual_mac import arp_frames
 from hafw.kernel.netns import entered
-from hafw.lab.bench.harness import wakeup_count
 from hafw.lab.namespaces import namespace_of
+from tests.bench.harness import wakeup_count
 from tests.support.own_lab import TOLERANT_TIMERS, own_lab
 from tests.support.running import Running, dropped_in_switch
 from tests.support.time_bounds import assert_lease_kept

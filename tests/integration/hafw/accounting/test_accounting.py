@@ -28,11 +28,11 @@ from hafw.config.load import load_cluster
 from hafw.flow import SYNCD_PORT
 from hafw.kernel import sysctl
 from hafw.kernel.netns import entered
-from hafw.lab.bench.ctbench import bench_flow
 from hafw.lab.config_files import default_config_file
 from hafw.paths import NodePaths
 from sync.conntrack.requests import build_create, build_delete
 from sync.conntrack.sockets import RequestSocket
+from tests.bench.ctbench import bench_flow
 from tests.support.ct_namespaces import inside
 from tests.support.policy_namespaces import CLIENT, SERVER, VIP_WAN, policy_site
 from tests.support.waiting import wait_20s

@@ -8,7 +8,7 @@ import pytest
 
 from hafw.accounting import ipfix
 from hafw.kernel.netns import empty_namespace, entered
-from hafw.lab.bench.harness import run_command
+from tests.bench.harness import run_command
 
 pytestmark = pytest.mark.integration
 

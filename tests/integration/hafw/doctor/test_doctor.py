@@ -13,9 +13,9 @@ from hafw.config.cpus import usable_cpus
 from hafw.doctor import conntrack
 from hafw.doctor.findings import select_checks
 from hafw.kernel.netns import entered
-from hafw.lab.bench.doctor import measure_doctor
 from hafw.node.membership.keys import init_keys
 from hafw.node.network.setup import prepare_node
+from tests.bench.doctor import measure_doctor
 from tests.support.commands import hafwctl
 from tests.support.doctor import found, is_found_and_cured, pasted, shell
 

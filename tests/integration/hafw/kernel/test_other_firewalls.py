@@ -16,8 +16,8 @@ from hafw.config.load import load_cluster
 from hafw.ipc.messages import FastPathPermit
 from hafw.kernel.netns import empty_namespace, entered
 from hafw.kernel.nft.blocking_chains import chains_blocking_flows, chains_blocking_heartbeats
-from hafw.lab.bench.forward import LAB_CLUSTER
 from hafw.node.network.fast_path_obstacles import check_machine
+from tests.bench.forward import LAB_CLUSTER
 
 pytestmark = [pytest.mark.integration, pytest.mark.long, pytest.mark.online]
 DEVICES = ("lan0", "wan0")

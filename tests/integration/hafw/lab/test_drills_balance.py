@@ -3,8 +3,8 @@
 import pytest
 from click.testing import CliRunner
 
-from hafw.cli.main import cli
-from hafw.lab.bench.dispatch import measure_dispatch, render_dispatch
+from tests.bench.balance_drills import main
+from tests.bench.dispatch import measure_dispatch, render_dispatch
 from tests.support.time_bounds import excused
 
 pytestmark = [
@@ -17,8 +17,8 @@ pytestmark = [
 
 def test_flows_are_shared_and_outlive_their_owner():
     # Slow timers, so that a busy machine is not taken for a dead owner.
-    words = "drill balance owner-cut --gateways 2 --flows 1000 --heartbeat-ms 100 --lease-ms 500"
-    done = CliRunner().invoke(cli, words)
+    words = "owner-cut --gateways 2 --flows 1000 --heartbeat-ms 100 --lease-ms 500"
+    done = CliRunner().invoke(main, words)
     assert done.exit_code == 0, done.output
     if "had no verdict" in done.output:
         excused.append(done.output)

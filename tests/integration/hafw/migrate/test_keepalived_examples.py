@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from hafw.kernel.netns import entered
-from hafw.lab.bench.systems import find_keepalived, require_conntrackd
 from hafw.lab.timeouts import wait_until
 from hafw.migrate.keepalived.local_host import read_local_host
+from tests.bench.systems import find_keepalived, require_conntrackd
 from tests.support.ct_namespaces import batch, spaces
 from tests.support.keepalived_pair import PAIR
 

@@ -11,8 +11,8 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 from hafw.kernel.netns import entered
-from hafw.lab.bench.systems import OFFICE_FILE, route_to_provider
 from hafw.lab.mac_filter import filter_macs, refused_frames
+from tests.bench.systems import OFFICE_FILE, route_to_provider
 from tests.support.booted_lab import Connections
 from tests.support.commands import hafwctl, well
 from tests.support.own_lab import own_lab

@@ -7,9 +7,9 @@ import pytest
 
 from cluster.lease.wire import HEADER, MAGIC, VERSION
 from hafw.kernel.netns import entered
-from hafw.lab.bench.harness import run_in
 from hafw.lab.drills.faults import ClusterObserver, FaultInjector
 from hafw.lab.namespaces import namespace_of
+from tests.bench.harness import run_in
 from tests.support.busy_connections import connections
 from tests.support.commands import hafwctl, well
 from tests.support.own_lab import own_lab

@@ -14,7 +14,7 @@ import pytest
 
 from hafw.kernel.netns import entered
 from hafw.kernel.nfqueue import read_queues
-from hafw.lab.bench.harness import socket_in
+from tests.bench.harness import socket_in
 from tests.support.inspection_engine import SIGNATURE
 from tests.support.inspection_lab import (
     HAFWCTL,

@@ -6,10 +6,10 @@ from hafw.config.load import load_cluster
 from hafw.errors import ConfigError
 from hafw.kernel.netns import empty_namespace, entered
 from hafw.kernel.nft.libnftables import Nftables
-from hafw.lab.bench.forward import LAB_CLUSTER
 from hafw.policy.compiler import expressions
 from hafw.policy.loader import dry_run
 from hafw.policy.loader.install import prepare
+from tests.bench.forward import LAB_CLUSTER
 
 pytestmark = pytest.mark.integration
 

@@ -19,7 +19,7 @@ from sync.conntrack.requests import build_create
 from sync.conntrack.selection import Filter, find
 from sync.conntrack.table import DumpFilter, LocalConntrackTable
 from sync.snapshots.table_client import PeerTable
-from tests.support.commands import table as rows
+from tests.bench.conntrack import measure_conntrack
 from tests.support.syncd_flows import flow, mixed
 from tests.support.waiting import wait_for
 
@@ -106,5 +106,5 @@ def test_a_follower_reads_and_ends_the_holders_flows_over_the_link_that_is_left(
 
 @pytest.mark.long
 def test_the_benchmark_runs():
-    found = rows("drill", "bench-conntrack", "--entries", "1000")
+    found = measure_conntrack(1000)
     assert [row["deleted"] for row in found] == [1, 5, 30, 1000]

@@ -10,13 +10,13 @@ from hafw.ipc.messages import FastPathPermit
 from hafw.kernel import bpf
 from hafw.kernel.bpf_loader import load_compiled
 from hafw.kernel.netns import empty_namespace, entered
-from hafw.lab.bench.forward import LAB_CLUSTER, _with_segments
 from hafw.node.network.fast_path_obstacles import check_machine
 from hafw.operations.fast_path import predict
 from hafw.policy.loader.install import prepare
 from hafw.validation import check_file
 from sync.conntrack.requests import tcp_is_offloaded
 from sync.fastpath.manager import UNCHECKED_S_MAX
+from tests.bench.forward import LAB_CLUSTER, _with_segments
 from tests.support.fast_path_checks import fast_path_interfaces, opened
 from tests.support.fast_path_comparison import machine
 from tests.support.fast_path_machines import ACCEPT, CLSACT, MIRROR, PARTS, Part, chain

@@ -19,12 +19,12 @@ from hafw.config.load import load_cluster
 from hafw.errors import ConfigError
 from hafw.flow import NEVER_MARK, SYNCD_PORT
 from hafw.kernel.netlink import attribute
-from hafw.lab.bench.ctbench import bench_flow
 from hafw.lab.config_files import default_config_file
 from hafw.policy.compiler.expressions import TableWriter
 from hafw.policy.compiler.rule_names import RuleNumbers
 from hafw.policy.schema.model import Policy
 from sync.conntrack.requests import build_create
+from tests.bench.ctbench import bench_flow
 
 
 def ended(packets=1, port=0, **changes):

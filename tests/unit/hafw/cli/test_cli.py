@@ -364,19 +364,6 @@ def test_without_hafwd_the_kernel_is_asked_for_the_policy(monkeypatch, there, st
     assert row["rules"] == (7 if there else None)
 
 
-@pytest.mark.parametrize(
-    ("option", "value", "problem"),
-    [
-        ("--refresh-s", "451", "must be at most half of --hold-s (900)"),
-        ("--rate", "nan", "must be a number"),
-    ],
-)
-def test_churn_refuses_at_once_what_could_not_be_run(option, value, problem):
-    result = hafwctl("drill", "churn", "--flows", "100", option, value)
-    assert result.returncode == 2
-    assert problem in result.stderr
-
-
 def test_the_drills_are_listed_with_what_must_come_of_them():
     result = hafwctl("drill", "list", "--json")
     assert result.returncode == 0

@@ -5,16 +5,15 @@ import struct
 import pytest
 from click.testing import CliRunner
 
-from hafw.cli.drill import balance
 from hafw.cli.main import cli
 from hafw.config.load import load_cluster
-from hafw.lab.balance.capture import HOLES_MAX, RetransmissionDetector
-from hafw.lab.balance.drills import SCRIPTS, default_flows
-from hafw.lab.balance.load import PendingEchoes, resized_rate
-from hafw.lab.balance.monitor import LoadTotals, check_flow_shares
-from hafw.lab.bench.dispatch import dispatch_figures
 from hafw.lab.config_files import balanced_config_file
 from hafw.policy.reader import load_policy
+from tests.bench.balance_capture import HOLES_MAX, RetransmissionDetector
+from tests.bench.balance_drills import SCRIPTS, default_flows, main
+from tests.bench.balance_load import PendingEchoes, resized_rate
+from tests.bench.balance_monitor import LoadTotals, check_flow_shares
+from tests.bench.dispatch import dispatch_figures
 
 
 @pytest.mark.parametrize("gateways", [2, 3])
@@ -40,8 +39,8 @@ def test_the_load_follows_the_idle_cpu_time_within_limits(start, full_rate, spar
 def test_wrong_words_are_refused_before_a_lab_is_built():
     both = CliRunner().invoke(cli, ["lab", "up", "--balance", "--config", __file__])
     assert "--balance or --config" in both.output
-    assert "no drill cut" in str(CliRunner().invoke(cli, ["drill", "balance", "cut"]).exception)
-    assert all(name in str(balance.help) for name in SCRIPTS)
+    assert "no drill cut" in str(CliRunner().invoke(main, ["cut"]).exception)
+    assert all(name in str(main.help) for name in SCRIPTS)
 
 
 @pytest.mark.parametrize("is_tcp", [True, False])

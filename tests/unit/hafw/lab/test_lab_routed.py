@@ -9,8 +9,6 @@ from hafw.attraction.steering import Steering
 from hafw.cli.main import cli
 from hafw.errors import ConfigError, RefusedError
 from hafw.lab import topology
-from hafw.lab.balance.load import sharded_addresses
-from hafw.lab.balance.shards import one_holder_each
 from hafw.lab.checkers.gate_record import DeadlineRecord, DeviceRecord
 from hafw.lab.checkers.overlap import DeadlineChange
 from hafw.lab.checkers.processes import GateRecord
@@ -22,6 +20,8 @@ from hafw.lab.config_files import (
 )
 from hafw.lab.drills.catalogue import needs_met, plan_drills
 from hafw.setup.adapt import read_cluster
+from tests.bench.balance_load import sharded_addresses
+from tests.bench.shard_drills import one_holder_each
 from tests.support.routed_layouts import LAYOUTS
 
 PAIR = routed_cluster_yaml(2)

@@ -8,9 +8,9 @@ import pytest
 
 from hafw.config.document import parse_document
 from hafw.config.load import load_cluster
-from hafw.lab.bench.forward import LAB_CLUSTER
 from hafw.policy.compiler.compile import compile_policy
 from hafw.policy.reader import validate_policy
+from tests.bench.forward import LAB_CLUSTER
 
 
 def policy_with(rules):

@@ -21,12 +21,12 @@ from hafw.config.load import load_cluster
 from hafw.config.model import ClusterConfig
 from hafw.errors import ConfigError, RefusedError
 from hafw.flow import MARK_MASK, hafw_mark
-from hafw.lab.bench.forward import gateway_rules
 from hafw.policy.compiler.compile import compile_policy, document_hash, document_rules, policy_hash
 from hafw.policy.compiler.gate_marks import GATE_HANDOVER_MARK, GATE_OPEN_MARK
 from hafw.policy.compiler.names import FORMER_TABLES, TABLES
 from hafw.policy.reader import load_policy, validate_policy
 from hafw.policy.schema.model import Policy
+from tests.bench.forward import gateway_rules
 from tests.support.paths import ROOT
 
 GOLDEN = Path(__file__).parent / "golden"

@@ -11,13 +11,6 @@ from msgspec.structs import replace
 
 from hafw.cli.drill import drill
 from hafw.errors import RefusedError
-from hafw.lab.bench.peers import (
-    PeersReport,
-    SessionOutcome,
-    SetupResult,
-    render_peers,
-    render_peers_markdown,
-)
 from hafw.lab.config_files import default_config_file
 from hafw.lab.drills.page import drill_page
 from hafw.lab.drills.report import DrillReport, evaluate_drill, failed_to_start, to_json
@@ -27,6 +20,13 @@ from hafw.report.charts import Lag, Timeline
 from hafw.report.drill_store import DrillEntry, DrillStore
 from hafw.report.scheduled import moves, worker
 from hafw.report.text import drill_lines, parse_when
+from tests.bench.peers import (
+    PeersReport,
+    SessionOutcome,
+    SetupResult,
+    render_peers,
+    render_peers_markdown,
+)
 from tests.support.drill_results import GOOD, PROBE, STEP
 from tests.support.node_facts import CONFIG
 

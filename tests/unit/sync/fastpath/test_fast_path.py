@@ -25,11 +25,11 @@ from hafw.kernel import uapi
 from hafw.kernel.fast_flows import FastCounts
 from hafw.kernel.netlink import attribute
 from hafw.kernel.rtnetlink import neighbour_body
-from hafw.lab.bench.forward import LAB_CLUSTER
 from hafw.operations.fast_path import why_never_fast, why_slow_now
 from hafw.status.peer_report import accept_report
 from hafw.status.report import FastPathReport, NodeReport, change_checksum, encode_report
 from sync.fastpath.changes import NeighbourMacs
+from tests.bench.forward import LAB_CLUSTER
 
 ADDRESS = bytes((192, 0, 2, 7))
 ORIGINAL = Tuple(2, 6, ADDRESS, bytes((198, 51, 100, 9)), 40000, 443)

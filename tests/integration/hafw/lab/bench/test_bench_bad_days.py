@@ -4,23 +4,23 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
-from hafw.cli.drill import drill
-from hafw.lab.bench.bad_days_report import BadDaysReport, Trial
 from hafw.lab.lab import Lab
+from tests.bench.bad_days import main
+from tests.bench.bad_days_report import BadDaysReport, Trial
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]
 
 
 def test_each_kind_of_outcome_is_seen_across_resumed_runs(lab_alone, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    command = "bench-bad-days --slow-timers --lasting-s 5 --resume --json b.json --markdown b.md"
+    command = "--slow-timers --lasting-s 5 --resume --json b.json --markdown b.md"
     for selection in (
         "--faults witness-off --events active-reboot,late-repair",
         "--faults backup-off --events active-dies --systems peer",
         "--faults sync-cut --events active-dies --systems peer",
         "--faults none --events active-cut-off,active-dies --systems peer",
     ):
-        done = CliRunner().invoke(drill, f"{command} {selection}")
+        done = CliRunner().invoke(main, f"{command} {selection}")
         assert done.exit_code == 0, done.output
     assert "1 of 1: peer, none, active-cut-off" in done.output
     report = msgspec.json.decode((tmp_path / "b.json").read_bytes(), type=BadDaysReport)

@@ -8,21 +8,21 @@ import sys
 
 import pytest
 
-from hafw.lab.bench.failover import busy_loops
 from hafw.lab.checkers.overlap import NO_SAMPLE
 from hafw.lab.lab import Lab
+from tests.bench.failover import busy_loops
 from tests.support.own_lab import TOLERANT_TIMERS
 from tests.support.time_bounds import assert_in_time
 
 pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.drills]
-HAFWCTL = f"""
-from hafw.cli.main import main
-from hafw.lab.bench.systems import SYSTEMS, SystemSpec
+PROGRAM = f"""
+from tests.bench.failover import main
+from tests.bench.systems import SYSTEMS, SystemSpec
 
 SYSTEMS["hafw-tolerant"] = SystemSpec("hafw-tolerant", timers={tuple(TOLERANT_TIMERS.values())})
 main()
 """
-BENCH = [sys.executable, "-c", HAFWCTL, "drill", "bench-failover", "--loads", "idle"]
+BENCH = [sys.executable, "-c", PROGRAM, "--loads", "idle"]
 WAIT_S = 90
 CHECKER_PAUSES = (NO_SAMPLE, "the interfaces were not checked for", "an overlap is possible")
 

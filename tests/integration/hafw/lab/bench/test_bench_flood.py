@@ -7,10 +7,9 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
-from hafw.cli.drill import drill
-from hafw.lab.bench import flood
-from hafw.lab.bench.systems import KeepalivedWithConntrackd
 from hafw.lab.lab import Lab
+from tests.bench import flood
+from tests.bench.systems import KeepalivedWithConntrackd
 
 pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.timeout(600)]
 
@@ -21,8 +20,8 @@ class NeverCommits(KeepalivedWithConntrackd):
 
 def measure(tmp_path, options):
     file = tmp_path / "flood.json"
-    command = f"bench-flood --capacity 10 --flood-s 6 {options} --json {file}"
-    done = CliRunner().invoke(drill, command, catch_exceptions=False)
+    command = f"--capacity 10 --flood-s 6 {options} --json {file}"
+    done = CliRunner().invoke(flood.main, command, catch_exceptions=False)
     assert done.exit_code == 0, done.output
     assert not Lab().exists()
     report = msgspec.json.decode(file.read_bytes(), type=flood.FloodReport)

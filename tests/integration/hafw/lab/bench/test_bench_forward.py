@@ -1,10 +1,10 @@
-"""Test that every figure of `hafwctl drill bench-forward` is plausible."""
+"""Test that every figure of `make bench-forward` is plausible."""
 
 import pytest
 
 from hafw.errors import StateError
-from hafw.lab.bench import forward
-from hafw.lab.bench.forward import measure_forward, render_forward
+from tests.bench import forward
+from tests.bench.forward import measure_forward, render_forward
 
 pytestmark = pytest.mark.integration
 

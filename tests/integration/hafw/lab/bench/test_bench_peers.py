@@ -7,10 +7,9 @@ import json
 import pytest
 from click.testing import CliRunner
 
-from hafw.cli.drill import drill
-from hafw.lab.bench import peers
-from hafw.lab.bench.systems import SYSTEMS, KeepalivedWithConntrackd, SystemSpec
 from hafw.lab.lab import Lab
+from tests.bench import peers
+from tests.bench.systems import SYSTEMS, KeepalivedWithConntrackd, SystemSpec
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]
 
@@ -29,7 +28,7 @@ def test_flows_live_by_replication_and_are_lost_without(lab_alone, tmp_path, mon
     monkeypatch.setattr(peers, "SETUPS", setups)
     monkeypatch.chdir(tmp_path)
     done = CliRunner().invoke(
-        drill, "bench-peers --rounds 1 --cuts-s 1 --cost-s 1 --json p.json --markdown p.md"
+        peers.main, "--rounds 1 --cuts-s 1 --cost-s 1 --json p.json --markdown p.md"
     )
     assert done.exit_code == 0, done.output
     table = (tmp_path / "p.md").read_text()

@@ -2,7 +2,7 @@
 
 import pytest
 
-from hafw.lab.bench.policy import measure_policy, render_policy
+from tests.bench.policy import measure_policy, render_policy
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]
 

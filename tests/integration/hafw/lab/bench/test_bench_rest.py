@@ -1,4 +1,4 @@
-"""Test that every figure of `hafwctl drill bench-rest` is plausible, and that all nodes survive
+"""Test that every figure of `make bench-rest` is plausible, and that all nodes survive
 it.
 """
 
@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from hafw.lab.bench import idle
-from hafw.lab.bench.harness import UsageMeter, wakeup_count
-from hafw.lab.bench.idle import measure_rest, render_rest
+from tests.bench import rest
+from tests.bench.harness import UsageMeter, wakeup_count
+from tests.bench.rest import measure_rest, render_rest
 
 pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.timeout(600)]
 
@@ -42,8 +42,8 @@ def test_the_total_includes_every_thread(default_lab, monkeypatch):
         counted.add(thread)
         return wakeup_count(thread)
 
-    monkeypatch.setattr(idle, "wakeup_count", count)
-    assert idle.total_wakeups(default_lab, 0.3) > 0
+    monkeypatch.setattr(rest, "wakeup_count", count)
+    assert rest.total_wakeups(default_lab, 0.3) > 0
     for node in default_lab.config.nodes:
         tasks = Path(f"/proc/{default_lab.pids(node)['leased']}/task")
         assert len(counted & {int(task.name) for task in tasks.iterdir()}) > 1
@@ -57,8 +57,8 @@ def test_root_helpers_are_metered_with_their_daemons(default_lab, monkeypatch):
         metered.add((pids[0], *names[1:]))
         return UsageMeter(*pids, **options)
 
-    monkeypatch.setattr(idle, "UsageMeter", meter)
-    idle._sample_daemons(default_lab, 0.0)
+    monkeypatch.setattr(rest, "UsageMeter", meter)
+    rest._sample_daemons(default_lab, 0.0)
     pids = default_lab.pids("gw1")
     expected = {
         (pids["leased"], "leased-helper"),

@@ -4,7 +4,9 @@ import re
 
 import pytest
 
-from hafw.lab.bench.scale import (
+from hafw.lab.drills.run import lab_for_drills
+from hafw.lab.files import Routing
+from tests.bench.scale import (
     ENTRIES,
     ClusterCost,
     ScaleReport,
@@ -13,8 +15,6 @@ from hafw.lab.bench.scale import (
     render_scale,
     ring_lab,
 )
-from hafw.lab.drills.run import lab_for_drills
-from hafw.lab.files import Routing
 from tests.support.commands import hafwctl, table
 from tests.support.waiting import wait_20s
 

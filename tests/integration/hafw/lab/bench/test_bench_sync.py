@@ -1,10 +1,10 @@
-"""Test that every figure of `hafwctl drill bench-sync` is produced and plausible."""
+"""Test that every figure of `make bench-sync` is produced and plausible."""
 
 from __future__ import annotations
 
 import pytest
 
-from hafw.lab.bench.sync import QUICK, QUICK_MEASUREMENTS, render_sync_bench, run_sync_bench
+from tests.bench.sync import QUICK, QUICK_MEASUREMENTS, render_sync_bench, run_sync_bench
 
 pytestmark = [pytest.mark.integration, pytest.mark.timed]
 

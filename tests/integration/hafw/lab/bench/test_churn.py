@@ -15,11 +15,11 @@ import pytest
 from hafw.errors import StateError
 from hafw.flow import FlowEntry, FlowKey, SctpState, SeqAdj, TcpState, Tuple, hafw_mark
 from hafw.kernel.netns import entered
-from hafw.lab.bench.churn import ChurnPlan, render_churn, run_churn
-from hafw.lab.bench.ct_compare import compare_namespaces, timeout_problem
-from hafw.lab.bench.sync_testbed import GROUP, sync_testbed
 from sync.conntrack.requests import build_create
 from sync.conntrack.sockets import RequestSocket
+from tests.bench.churn import ChurnPlan, render_churn, run_churn
+from tests.bench.ct_compare import compare_namespaces, timeout_problem
+from tests.bench.sync_testbed import GROUP, sync_testbed
 
 pytestmark = pytest.mark.integration
 

@@ -6,10 +6,10 @@ import pytest
 from click.testing import CliRunner
 from msgspec.structs import replace
 
-from hafw.cli.drill import drill
 from hafw.config.load import load_cluster
 from hafw.errors import RefusedError
-from hafw.lab.bench.bad_days_report import (
+from tests.bench.bad_days import main
+from tests.bench.bad_days_report import (
     EVENTS,
     FAULTS,
     SYSTEM_NAMES,
@@ -22,8 +22,8 @@ from hafw.lab.bench.bad_days_report import (
     render_bad_days,
     select_trials,
 )
-from hafw.lab.bench.bad_days_sites import cluster_text
-from hafw.lab.bench.harness import to_json
+from tests.bench.bad_days_sites import cluster_text
+from tests.bench.harness import to_json
 
 SETUP = BadDaysSetup("6.12", 2, "hafw 1", 10, 20, 100, 100)
 GOOD = TrialOutcome(100.0, False, 12, 0, 0, 0)
@@ -61,11 +61,11 @@ def test_hafw_is_measured_in_every_possible_pair():
 )
 def test_bad_options_are_refused_before_a_lab_is_built(arguments, cause):
     with pytest.raises(RefusedError, match=cause):
-        CliRunner().invoke(drill, f"bench-bad-days {arguments}", catch_exceptions=False)
+        CliRunner().invoke(main, arguments, catch_exceptions=False)
 
 
 def test_the_help_lists_every_name():
-    helps = {option.name: option.help for option in drill.commands["bench-bad-days"].params}
+    helps = {option.name: option.help for option in main.params}
     for option, names in (("faults", FAULTS), ("events", EVENTS), ("systems", SYSTEM_NAMES)):
         assert ", ".join(names) in helps[option]
 

@@ -7,24 +7,24 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
-from hafw.cli.main import cli
 from hafw.errors import RefusedError
-from hafw.lab.bench.failover import (
+from hafw.lab.checkers.arp import build_request, parse_answer
+from tests.bench.failover import (
     LOADS,
     FailoverPlan,
     FailoverReport,
     FaultResult,
     SeriesResult,
     histogram,
+    main,
     merge_series,
     read_failover,
     render_failover,
     series_in_order,
     share_s,
 )
-from hafw.lab.bench.harness import parse_names, to_json
-from hafw.lab.bench.systems import SYSTEMS, count_masters, keepalived_config
-from hafw.lab.checkers.arp import build_request, parse_answer
+from tests.bench.harness import parse_names, to_json
+from tests.bench.systems import SYSTEMS, count_masters, keepalived_config
 
 VIP = "192.0.2.254"
 
@@ -186,7 +186,7 @@ def test_an_answer_names_the_number_it_is_to():
 
 
 def run(*words):
-    done = CliRunner().invoke(cli, ["drill", "bench-failover", *words])
+    done = CliRunner().invoke(main, words)
     return done.exit_code, done.output + str(done.exception or "")
 
 

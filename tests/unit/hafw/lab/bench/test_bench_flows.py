@@ -3,9 +3,9 @@
 import pytest
 
 from hafw.errors import RefusedError
-from hafw.lab.bench.ctbench import bench_flow, flow_requests
-from hafw.lab.bench.sync import parse_measurements, per_flow_us
 from sync.conntrack.requests import build_create
+from tests.bench.ctbench import bench_flow, flow_requests
+from tests.bench.sync import parse_measurements, per_flow_us
 
 
 @pytest.mark.parametrize("replica", [False, True])

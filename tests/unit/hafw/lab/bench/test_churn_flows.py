@@ -1,7 +1,11 @@
 """Test that the flows generated for churn have distinct tuples."""
 
+import pytest
+from click.testing import CliRunner
+
 from hafw.flow import FlowEntry
-from hafw.lab.bench.churn_flows import random_flow
+from tests.bench.churn import main
+from tests.bench.churn_flows import random_flow
 
 GRE = 47
 
@@ -25,3 +29,16 @@ def test_no_two_gre_flows_have_one_reply_tuple():
             break
     assert len(found) == len(slots)
     assert len({as_kernel_translates(flow) for flow in found}) == len(found)
+
+
+@pytest.mark.parametrize(
+    ("option", "value", "problem"),
+    [
+        ("--refresh-s", "451", "must be at most half of --hold-s (900)"),
+        ("--rate", "nan", "must be a number"),
+    ],
+)
+def test_churn_refuses_at_once_what_could_not_be_run(option, value, problem):
+    result = CliRunner().invoke(main, ["--flows", "100", option, value])
+    assert result.exit_code == 2
+    assert problem in result.output

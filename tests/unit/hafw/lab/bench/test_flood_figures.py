@@ -3,9 +3,8 @@
 import pytest
 from click.testing import CliRunner
 
-from hafw.cli.drill import drill
 from hafw.errors import RefusedError
-from hafw.lab.bench.flood import FLOOD_SYSTEMS, flood_spec, survival_figure
+from tests.bench.flood import FLOOD_SYSTEMS, flood_spec, main, survival_figure
 
 AGES_S = {1: 8.0, 2: 5.1, 3: 1.1, 4: 0.9}
 
@@ -37,4 +36,4 @@ def test_all_systems_wait_about_one_lease(lease_ms):
 )
 def test_bad_options_are_refused_before_a_lab_is_built(arguments, cause):
     with pytest.raises(RefusedError, match=cause):
-        CliRunner().invoke(drill, f"bench-flood {arguments}", catch_exceptions=False)
+        CliRunner().invoke(main, arguments, catch_exceptions=False)

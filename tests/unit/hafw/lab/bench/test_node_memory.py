@@ -1,6 +1,6 @@
 """Test how bench-rest adds up the memory of a node."""
 
-from hafw.lab.bench.memory import node_memory_mib
+from tests.bench.memory import node_memory_mib
 
 
 def mapping(inode, resident_mib, anonymous_mib):

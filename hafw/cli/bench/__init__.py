@@ -1,1 +1,0 @@
-"""The commands `hafwctl drill bench-*` and `churn`. The benchmarks are in `hafw.lab.bench`."""

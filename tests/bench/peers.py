@@ -1,0 +1,470 @@
+"""bench-peers: hafw compared with keepalived and conntrackd, under the same faults and traffic.
+
+Each setup runs in its own lab. The steps are: cost at rest, sessions through power cuts, outages
+as in bench-failover, and cost under load. The load comes last, so that no takeover has to carry
+its leftover flows. The structs are the JSON output, so their field names are a contract.
+"""
+
+from __future__ import annotations
+
+import platform
+import random
+import re
+import subprocess
+import sys
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from importlib.metadata import version
+from pathlib import Path
+
+import click
+import msgspec
+
+from hafw.cli.progress import JSON_OPTION, check_writable, ended_by_sigterm, progress, write_json
+from hafw.errors import HafwError, RefusedError, StateError
+from hafw.lab.checkers.overlap import percentile
+from hafw.lab.drills.faults import ClusterObserver
+from hafw.lab.drills.report import table
+from hafw.lab.lab import Lab
+from hafw.lab.machine import require_machine
+from hafw.lab.namespaces import call_in, namespace_of
+from hafw.lab.probes.plan import lab_addresses
+from tests.bench.failover import CutSeries, FailoverPlan, FaultResult
+from tests.bench.harness import Progress, cpu_count, cpu_ns, parse_names, pss_bytes, utc_timestamp
+from tests.bench.options import MARKDOWN_OPTION, option, save_report
+from tests.bench.peers_sessions import SESSION_TIMEOUT_S, Check, Sessions
+from tests.bench.systems import (
+    HEALTHY_BOUND_S,
+    SYSTEMS,
+    FailoverCluster,
+    Keepalived,
+    KeepalivedWithConntrackd,
+    KeepalivedWithTunedConntrackd,
+    SystemSpec,
+    find_keepalived,
+    library_path,
+    require_conntrackd,
+    running_cluster,
+    wait_healthy,
+    wait_takeover,
+)
+
+SETUPS: dict[str, tuple[SystemSpec, type[Keepalived]]] = {
+    "hafw-default": (SYSTEMS["hafw-default"], Keepalived),
+    "hafw-best": (SYSTEMS["hafw-fast"], Keepalived),
+    "peer-default": (SYSTEMS["keepalived-1s"], KeepalivedWithConntrackd),
+    "peer-tuned": (SYSTEMS["keepalived-100ms"], KeepalivedWithTunedConntrackd),
+    "peer-best": (SYSTEMS["keepalived-10ms"], KeepalivedWithTunedConntrackd),
+}
+EACH_KIND = 5
+"""The number of sessions of each kind in one round."""
+RATE = 1000
+SETTLE_S = 1.5
+"""The time for either system to replicate, and to finish the work of a start or a takeover."""
+BUSY_S = 0.05
+
+
+def new_peers_report(names: Sequence[str]) -> PeersReport:
+    """Return an empty bench-peers report with the versions of the programs that the setups need.
+
+    Raise StateError if a program is missing, so that the run fails before it starts measuring.
+    """
+    versions = [f"hafw {version('hafw')}"]
+    if any(SETUPS[name][0].advert_ms for name in names):
+        for program in (find_keepalived(), require_conntrackd()):
+            output = subprocess.run(
+                [program, "-v"], env={"LD_LIBRARY_PATH": library_path(program)}, text=True,
+                stdout=subprocess.PIPE, stderr=subprocess.STDOUT, check=False,
+            ).stdout  # fmt: skip
+            if not (found := re.search(r" v(\d+(\.\d+)+)", output)):
+                raise StateError(f"{program} does not run: {output.strip()[-200:]}")
+            versions.append(f"{program.name} {found[1]}")
+    return PeersReport(utc_timestamp(), platform.release(), cpu_count(), ", ".join(versions))
+
+
+def measure_setup(
+    name: str, say: Progress, *, rounds: int, cuts_s: float, cost_s: float
+) -> SetupResult:
+    """Measure one setup in a new lab. A step that fails is recorded, and the next one still runs.
+
+    Raise RefusedError if a lab is already up.
+    """
+    spec, pair = SETUPS[name]
+    column = SetupResult(
+        name, "hafw" if spec.timers else "keepalived + conntrackd", spec.timers_text
+    )
+
+    @contextmanager
+    def step(what: str) -> Iterator[None]:
+        """Announce a step, and record its failure instead of raising it."""
+        say(f"{name}: {what}")
+        try:
+            yield
+        except RefusedError:
+            raise
+        except (HafwError, OSError) as error:
+            column.problems.append(f"{what}: {error}")
+
+    with step("building the lab"), running_cluster(spec, lambda _: None, pair) as cluster:
+        with step("at rest"):
+            column.rest = _measure_usage(cluster, 0, cost_s)
+        for number in range(1, rounds + 1):
+            with step(f"NAT and FTP through a cut, round {number}"):
+                column.sessions += _sessions_through_cut(cluster, spec)
+        if cuts_s:
+            with step("timing cuts"):
+                _time_cuts(cluster, spec, cuts_s, column)
+        with step("under load"):
+            column.load = _measure_usage(cluster, RATE, cost_s)
+        if isinstance(cluster, Keepalived):
+            column.restarts = cluster.restarts()
+    return column
+
+
+def _time_cuts(
+    cluster: FailoverCluster, spec: SystemSpec, seconds: float, column: SetupResult
+) -> None:
+    """Cut off the ACTIVE node again and again, and record the outages and problems in `column`."""
+    with CutSeries(FailoverPlan(), spec, "idle", cluster, lambda _: None) as timed:
+        timed.run(seconds)
+        result = timed.result()
+        column.faults = result.faults
+        column.problems += result.problems + result.flows_lost
+        if result.own_dual_ms:
+            column.problems.append(f"two gates were open for {result.own_dual_ms:g} ms")
+
+
+def _settle(cluster: FailoverCluster) -> None:
+    """Wait until the cluster is healthy, pause for replication, and check its health again."""
+    wait_healthy(cluster)
+    time.sleep(SETTLE_S)
+    wait_healthy(cluster)
+
+
+def _sessions_through_cut(cluster: FailoverCluster, spec: SystemSpec) -> list[SessionOutcome]:
+    """Open sessions of every kind, cut and reconnect the ACTIVE node, and return which sessions
+    survived.
+    """
+    lab = cluster.lab
+    taken = threading.Event()
+    if any(
+        reading.tcp_loose or reading.tcp_be_liberal
+        for reading in ClusterObserver(lab).strict("now")
+    ):
+        raise StateError("TCP is not strict")
+
+    def through_cut(outcome: SessionOutcome, check: Check) -> None:
+        """Check a session after the takeover, and a busy one during the outage too."""
+        # TCP backs off exponentially, so it may wait as long again as the outage lasted.
+        bound_s = SESSION_TIMEOUT_S + 2 * spec.floor_ms / 1000
+        while "busy" in outcome.kind and not outcome.takeover and not taken.wait(BUSY_S):
+            outcome.takeover = _why_lost(check, bound_s)
+        taken.wait()
+        outcome.takeover = outcome.takeover or _why_lost(check, SESSION_TIMEOUT_S)
+
+    def once_back(outcome: SessionOutcome, check: Check) -> None:
+        """Check a surviving session again after the cut node has returned."""
+        outcome.back = "" if outcome.takeover else _why_lost(check, SESSION_TIMEOUT_S)
+
+    with Sessions(lab_addresses(lab.config)[0]) as sessions:
+        kinds = sessions.kinds()
+        outcomes = [SessionOutcome(kind) for kind in kinds for _ in range(EACH_KIND)]
+        checks = [kinds[outcome.kind]() for outcome in outcomes]
+        with ThreadPoolExecutor(len(outcomes)) as pool:
+            try:
+                cut = pool.map(through_cut, outcomes, checks)
+                time.sleep(random.uniform(0, spec.period_ms / 1000))
+                _cut_holder(cluster)
+                taken.set()
+                list(cut)
+            finally:
+                taken.set()
+                lab.heal_all()
+            _settle(cluster)
+            list(pool.map(once_back, outcomes, checks))
+    return outcomes
+
+
+def _cut_holder(cluster: FailoverCluster) -> None:
+    """Cut off the node that holds the VIP, and return half a second after another node has taken
+    over.
+    """
+    _settle(cluster)
+    node = next(iter(cluster.holders()), None)
+    if node is None:
+        raise StateError("no node holds the VIP")
+    cluster.lab.silence(node)
+    wait_takeover(cluster, node, HEALTHY_BOUND_S, poll_s=0.02)
+    time.sleep(0.5)
+
+
+def _why_lost(check: Check, bound_s: float) -> str:
+    """Run a session's check, and return why it failed, or "" if the session works."""
+    try:
+        check(bound_s)
+    except OSError as error:
+        return error.strerror or "no answer"
+    return ""
+
+
+def _measure_usage(cluster: FailoverCluster, rate: int, seconds: float) -> ResourceUsage:
+    """Measure the CPU, memory and traffic of all nodes at `rate` new connections per second (0:
+    idle).
+
+    Under load only the bytes on the sync links count, because the segments carry the load itself.
+    """
+    lab = cluster.lab
+    devices = ("sync",) if rate else ("sync", "lan", "wan")
+    _settle(cluster)
+    with Sessions(lab_addresses(lab.config)[0]) as sessions:
+        began = time.monotonic()
+        before = _read_all_processes(lab, cpu_ns)
+        sent = _sent_bytes(lab, devices)
+        count = 0
+        if rate:
+            count = sessions.load(rate, seconds)
+        else:
+            time.sleep(seconds)
+        took_s = time.monotonic() - began
+        used_ns = sum(
+            ns - before.get(pid, 0) for pid, ns in _read_all_processes(lab, cpu_ns).items()
+        )
+        return ResourceUsage(
+            cpu_percent=used_ns / took_s / 1e7,
+            sent_bytes_s=(_sent_bytes(lab, devices) - sent) / took_s,
+            memory_bytes=sum(_read_all_processes(lab, pss_bytes).values()),
+            connections_s=count / took_s,
+        )
+
+
+def _read_all_processes(lab: Lab, read: Callable[[int], int]) -> dict[int, int]:
+    """Apply `read` to every process on the lab's nodes, root helpers included, and return the
+    values by pid.
+    """
+    found = {}
+    for pid in (pid for node in lab.config.nodes for pid in lab.all_pids(node)):
+        with suppress(StateError, OSError):  # The process has exited.
+            found[pid] = read(pid)
+    return found
+
+
+def _sent_bytes(lab: Lab, devices: tuple[str, ...]) -> int:
+    """Return the bytes that all nodes have sent on interfaces whose names start with one of
+    `devices`.
+    """
+    read = Path("/proc/thread-self/net/dev").read_text
+    lines = "".join(call_in(namespace_of(node), read) for node in lab.config.nodes).splitlines()
+    return sum(
+        int(line.partition(":")[2].split()[8])
+        for line in lines
+        if line.lstrip().startswith(devices)
+    )
+
+
+class SessionOutcome(msgspec.Struct):
+    """The outcome of one session: why it was lost at the takeover or on the cut node's return (""
+    if it survived).
+    """
+
+    kind: str
+    takeover: str = ""
+    back: str = ""
+
+
+class ResourceUsage(msgspec.Struct, frozen=True):
+    """The resource use of all nodes together, including hafw's witness. CPU is in percent of one
+    core; memory is PSS.
+    """
+
+    cpu_percent: float
+    memory_bytes: int
+    sent_bytes_s: float
+    connections_s: float
+
+
+class SetupResult(msgspec.Struct):
+    """The results of one bench-peers setup, shown as one column of the table.
+
+    `problems` lists what could not be measured. `restarts` counts keepalived's respawned
+    processes.
+    """
+
+    name: str
+    system: str
+    timers: str
+    faults: list[FaultResult] = []
+    sessions: list[SessionOutcome] = []
+    rest: ResourceUsage | None = None
+    load: ResourceUsage | None = None
+    problems: list[str] = []
+    restarts: int = 0
+
+    @property
+    def failed(self) -> bool:
+        """True if a step could not be measured, or if hafw lost a flow or had a split brain."""
+        lost = any(outcome.takeover or outcome.back for outcome in self.sessions)
+        dual = any(fault.dual_ms for fault in self.faults)
+        return bool(self.problems) or (self.system == "hafw" and (lost or dual))
+
+
+class PeersReport(msgspec.Struct):
+    """The result of a bench-peers run, with one column for each setup."""
+
+    started: str
+    kernel: str
+    cpus: int
+    versions: str
+    columns: list[SetupResult] = []
+    version: int = 1
+
+
+def render_peers(report: PeersReport) -> str:
+    """Format a bench-peers report as a text table, followed by the reasons for lost sessions."""
+    head = ["", *(column.name for column in report.columns)]
+    lines = [
+        *table(head, _table_rows(report)),
+        "",
+        "peer: keepalived + conntrackd",
+        *_footnotes(report),
+    ]
+    for column in report.columns:
+        lost = Counter(
+            f"{outcome.kind}, at the {'takeover' if outcome.takeover else 'return'}: {why}"
+            for outcome in column.sessions
+            if (why := outcome.takeover or outcome.back)
+        )
+        lines += [f"{column.name} lost {count} of {what}" for what, count in sorted(lost.items())]
+    return "\n".join(lines) + "\n"
+
+
+def render_peers_markdown(report: PeersReport) -> str:
+    """Format a bench-peers report as a Markdown table."""
+    head = [
+        "",
+        *(f"{column.system}, {column.name.partition('-')[2]}" for column in report.columns),
+    ]
+    rows = [head, ["---", *["---:"] * len(report.columns)], *_table_rows(report)]
+    return "\n".join([*(f"| {' | '.join(row)} |" for row in rows), "", *_footnotes(report)]) + "\n"
+
+
+def _footnotes(report: PeersReport) -> list[str]:
+    """Return the footnotes of the bench-peers table."""
+    return [
+        f"{report.versions}; Linux {report.kernel}, {report.cpus} CPUs; IPv4, strict TCP.",
+        "A cut disconnects the master until the other node has taken over. The master then "
+        "returns without a restart.",
+        "Costs are totals for all nodes. hafw has three nodes and encrypts over two links.",
+        *(
+            f"At {column.timers} ms keepalived's VRRP process died "
+            f"and was restarted ({column.restarts}x)."
+            for column in report.columns
+            if column.restarts
+        ),
+        *(
+            f"NOT MEASURED, {column.name}: {text}"
+            for column in report.columns
+            for text in column.problems
+        ),
+    ]
+
+
+def _table_rows(report: PeersReport) -> list[list[str]]:
+    """Return the rows of the bench-peers table: a label, then one cell for each setup."""
+    columns = [_setup_cells(column) for column in report.columns]
+    names = dict.fromkeys(name for cells in columns for name in cells)
+    return [[name, *(cells.get(name, "-") for cells in columns)] for name in names]
+
+
+def _setup_cells(column: SetupResult) -> dict[str, str]:
+    """Format the results of one setup, keyed by row label."""
+    cells = {
+        "heartbeat/lease or advert, ms": column.timers,
+        "cuts timed": str(len(column.faults)),
+        "outage, ms: median (worst)": _median_and_max(
+            [fault.outage_ms for fault in column.faults]
+        ),
+        "split brain after return, ms": _median_and_max(
+            [fault.dual_ms for fault in column.faults]
+        ),
+    }
+    for kind in ("NAT", "FTP"):
+        own = [outcome.takeover for outcome in column.sessions if outcome.kind.startswith(kind)]
+        cells[f"{kind} flows lost at takeover"] = _count_lost(own)
+    left = [outcome.back for outcome in column.sessions if not outcome.takeover]
+    cells["of the rest, lost on return"] = _count_lost(left)
+    if rest := column.rest:
+        cells["at rest: CPU, % of a core"] = f"{rest.cpu_percent:.2f}"
+        cells["at rest: memory, MB"] = f"{rest.memory_bytes / 1e6:.0f}"
+        cells["at rest: sent, kB/s"] = f"{rest.sent_bytes_s / 1e3:.1f}"
+    if load := column.load:
+        cells["load: new connections/s"] = f"{load.connections_s:.0f}"
+        cells["load: CPU, % of a core"] = f"{load.cpu_percent:.1f}"
+        cells["load: memory, MB"] = f"{load.memory_bytes / 1e6:.0f}"
+        cells["load: on sync links, kB/s"] = f"{load.sent_bytes_s / 1e3:.0f}"
+    return cells
+
+
+def _median_and_max(values: Sequence[float]) -> str:
+    """Format values as "median (maximum)"."""
+    return f"{percentile(sorted(values), 50):.0f} ({max(values):.0f})" if values else "-"
+
+
+def _count_lost(reasons: Sequence[str]) -> str:
+    """Format "N of M", where N counts the non-empty reasons for a loss."""
+    return f"{sum(map(bool, reasons))} of {len(reasons)}" if reasons else "-"
+
+
+@click.command()
+@click.option(
+    "--setups",
+    default="",
+    help="Comma-separated: hafw-default, hafw-best, peer-default, peer-tuned, peer-best. "
+    "[default: all]",
+)
+@option(
+    "--rounds",
+    click.IntRange(0),
+    2,
+    "Power cuts for each setup, each under 50 new NAT and FTP sessions.",
+)
+@option("--cuts-s", click.IntRange(0), 15, "Seconds of timed power cuts for each setup.")
+@option(
+    "--cost-s",
+    click.IntRange(1, 20),
+    5,
+    "Seconds to measure at rest, and again under 1,000 new connections per second.",
+)
+@MARKDOWN_OPTION
+@JSON_OPTION
+def main(
+    setups: str, rounds: int, cuts_s: int, cost_s: int, markdown: Path | None,
+    json_file: Path | None,
+) -> None:  # fmt: skip
+    """Compare hafw with keepalived and conntrackd, with default and with tuned settings.
+
+    Measures outage, split brain, lost NAT and FTP flows, CPU, memory and traffic in under 5
+    minutes. Run nothing else meanwhile. Exits 1 only if hafw lost a flow or had two ACTIVE nodes,
+    or if a measurement failed. With --rounds 0 --cuts-s 0, it measures only the costs.
+    docs/internals/drills.md describes the method.
+    """
+    names = parse_names(setups or ",".join(SETUPS), tuple(SETUPS), "setup")
+    check_writable(json_file)
+    check_writable(markdown, "--markdown")
+    require_machine()
+    report = new_peers_report(names)
+    try:
+        with ended_by_sigterm(), progress() as say:
+            for name in names:
+                result = measure_setup(name, say, rounds=rounds, cuts_s=cuts_s, cost_s=cost_s)
+                report.columns.append(result)
+                save_report(json_file, report)
+                write_json(markdown, render_peers_markdown(report).encode())
+    finally:
+        if report.columns:
+            click.echo(render_peers(report), nl=False)
+    if any(result.failed for result in report.columns):
+        sys.exit(1)
