@@ -95,7 +95,7 @@ class AdvertisedVoters(_Array, frozen=True):
 
 
 class PledgeReport(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
-    """A node's part in pledges (`cluster.lease.pledges`). The defaults describe an older release.
+    """A node's part in pledges (`cluster.lease.pledges`).
 
     - `term`: its term as a gateway, or 0 while leases of an earlier term may still run.
     - `to`: the gateway to which its vote is pledged, or 0.
@@ -146,8 +146,8 @@ class NodeReport(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """What a heartbeat says about its sender, in named and optional fields (ADR 0087).
 
     A receiver ignores names that it does not know, also in `pledge` and `stall`. A new field needs
-    a default that is safe: the receiver sees that default while either side speaks the old form
-    (`cluster.leased.old_heartbeats`). Never rename a field, or change its type or its default.
+    a default that is safe, because the previous release does not send it. Never rename a field, or
+    change its type or its default.
     """
 
     multicast_from: Annotated[tuple[NodeId, ...], msgspec.Meta(max_length=62)] = ()
@@ -365,7 +365,7 @@ class Codec:
     def seal(self, envelope: Envelope) -> bytes:
         """Encode and sign an envelope as one datagram."""
         header = HEADER.pack(MAGIC, VERSION, self._node_id, self._cluster_id)
-        text = header + self._encode(envelope)
+        text = header + self._encoder.encode(envelope)
         assert len(text) + TAG_BYTES <= DATAGRAM_BYTES_MAX, len(text)
         return text + self._tag(text)
 
@@ -390,10 +390,6 @@ class Codec:
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
             # The sender has our key, so this is a bug or an incompatible release.
             raise DatagramError("malformed") from None
-
-    def _encode(self, envelope: Envelope) -> bytes:
-        """Return the body of a datagram."""
-        return self._encoder.encode(envelope)
 
     def _tag(self, text: bytes) -> bytes:
         """Return the truncated HMAC-SHA256 of `text`."""

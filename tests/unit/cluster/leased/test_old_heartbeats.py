@@ -1,8 +1,7 @@
-"""Test both forms of the heartbeat, the choice between them, and the released decoders."""
+"""Test the named fields of a heartbeat, and the positional form with which 0.11.0 starts."""
 
 import hmac
 import subprocess
-import sys
 from contextlib import suppress
 from types import ModuleType
 
@@ -10,7 +9,7 @@ import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
 from cluster.lease.burden import DIGEST_BITS, EXTENT_BITS, WEIGHT_BITS, Burden, Cost
 from cluster.lease.wire import (
@@ -18,6 +17,7 @@ from cluster.lease.wire import (
     ECHOES_MAX,
     HEADER,
     MAGIC,
+    NO_REPORT,
     TAG_BYTES,
     TERM_MAX,
     VERSION,
@@ -33,8 +33,8 @@ from cluster.lease.wire import (
     SessionAck,
     StallReport,
 )
-from cluster.leased.old_heartbeats import FIRST_DATAGRAMS, READERS_MAX, CompatibleCodec
-from tests.support.earlier_release import ROOT
+from cluster.leased.old_heartbeats import CompatibleCodec
+from tests.support.earlier_release import PREVIOUS, ROOT
 
 KEY = bytes(32)
 VOTERS = AdvertisedVoters(1, (1, 2, 9))
@@ -106,30 +106,25 @@ def opened_beat(datagram):
     return codec(2).open(datagram)[1].messages[0]
 
 
-def released_wire(commit, path="cluster/lease/wire.py"):
-    """Return the wire format of a release as a module."""
-    name = f"wire_of_{commit}"
-    if name not in sys.modules:
-        git = ["git", "-C", ROOT, "-c", f"safe.directory={ROOT}"]
-        source = subprocess.check_output([*git, "show", f"{commit}:{path}"])
-        sys.modules[name] = ModuleType(name)  # msgspec looks up types there.
-        exec(source, vars(sys.modules[name]))
-    return sys.modules[name]
-
-
 @pytest.fixture(scope="module")
-def old():
-    return released_wire("c0cf4af1")
+def previous():
+    """The writer of positional heartbeats in 0.11.0, as a module."""
+    git = ["git", "-C", ROOT, "-c", f"safe.directory={ROOT}"]
+    source = subprocess.check_output(
+        [*git, "show", f"{PREVIOUS}:cluster/leased/old_heartbeats.py"]
+    )
+    module = ModuleType("previous_heartbeats")
+    exec(source, vars(module))
+    return module
 
 
 # ---- the two forms ----------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("kind", [Codec, CompatibleCodec], ids=["named", "old"])
 @given(REPORTS, ECHOES)
-def test_a_heartbeat_survives_each_form(kind, report, echoes):
+def test_a_heartbeat_survives_the_named_form(report, echoes):
     sent = heartbeat(report, echoes)
-    assert codec(2).open(codec(1, kind).seal(sent)) == (1, sent)
+    assert codec(2).open(codec(1).seal(sent)) == (1, sent)
 
 
 def test_the_fields_of_a_later_release_are_ignored():
@@ -178,9 +173,8 @@ def test_any_named_fields_are_refused_or_give_a_valid_heartbeat(fields):
     assert opened_beat(codec(1, Codec).seal(heartbeat(report))).report == report
 
 
-@pytest.mark.parametrize("kind", [Codec, CompatibleCodec], ids=["named", "old"])
 @pytest.mark.parametrize(("peers", "burdened"), [(61, 0), (61, 15), (46, 15), (2, 15)])
-def test_the_largest_heartbeats_fit_and_keep_round_trips_and_burdens(kind, peers, burdened):
+def test_the_largest_heartbeats_fit_and_keep_round_trips_and_burdens(peers, burdened):
     heaviest = Cost(AMOUNT_MAX, (1 << DIGEST_BITS) - 1)
     burdens = dict.fromkeys(range(1, burdened + 1), (Burden(heaviest, heaviest), True))
     nodes = range(2, peers + 2)
@@ -191,113 +185,29 @@ def test_the_largest_heartbeats_fit_and_keep_round_trips_and_burdens(kind, peers
     groups = sent.messages[0].groups
     for index in range(1, 16):
         groups.append(GroupBeat(index, 1 << 62, 1 << 62, 62, False, True, "r" * 80))
-    datagram = codec(1, kind).seal(sent)
+    datagram = codec(1).seal(sent)
     assert len(datagram) < DATAGRAM_BYTES_MAX - 1000  # The rest is for renewals and grants.
     beat = opened_beat(datagram)
     assert beat.echoes[-peers:] == latest
-    if kind is CompatibleCodec and peers > 46:
-        burdens = {}  # The old form has no room for them.
     assert (beat.report.burdens, beat.report.routes, beat.report.wait_ns) == (burdens, {4, 6}, 7)
 
 
-# ---- released decoders ------------------------------------------------------------------------
+# ---- a node of 0.11.0 -------------------------------------------------------------------------
 
 
 @given(REPORTS, ECHOES)
-def test_c0cf4af1_reads_every_field_of_the_old_form(old, report, echoes):
-    _, envelope = codec(2, old.Codec).open(codec(1).seal(heartbeat(report, echoes)))
-    beat = envelope.messages[0]
-    heard = [node for node in range(1, 63) if old.receives_multicast_of(node, beat, sender=1)]
-    longest_ns, wait_ns = old.advertised_limits(beat, sender=1)
-    stall = old.advertised_stall(beat, sender=1)
-    contested, revision = old.advertised_contest(beat, sender=1)
-    assert [echo for echo in beat.echoes if echo[0] > 1] == echoes
-    assert report == NodeReport(
-        group_routes=report.group_routes,  # c0cf4af1 ignores these bits.
-        multicast_from=tuple(heard),
-        terms=old.advertised_terms(beat, sender=1),
-        longest_lease_ns=longest_ns,
-        wait_ns=wait_ns,
-        pledge=PledgeReport(**asdict(old.advertised_pledge(beat, sender=1))),
-        stall=stall and StallReport(**asdict(stall)),
-        contested=tuple(group for group in range(16) if contested >> group & 1),
-        revision=revision,
-        routes=old.advertised_routes(beat),
-        files_digest=old.advertised_files(beat),
-        burdens=old.advertised_burdens(beat),
-    )
+def test_every_field_of_a_positional_heartbeat_is_read(previous, report, echoes):
+    sent = heartbeat(report, echoes)
+    beat, renewal = sent.messages
+    datagram = codec(1).seal(replace(sent, messages=[previous.to_old_form(beat, 1), renewal]))
+    assert codec(2, Codec).open(datagram)[1].messages[0].report is NO_REPORT
+    assert codec(2).open(datagram) == (1, sent)
 
 
-@given(REPORTS)
-def test_every_entry_of_c0cf4af1_is_read(old, report):
-    report = replace(report, group_routes=frozenset())
-    entries = [
-        (2, 8, 40),
-        old.multicast_echo(1, report.multicast_from, report.terms),
-        old.limits_echo(1, report.longest_lease_ns, report.wait_ns),
-        old.pledge_echo(1, report.pledge),
-        old.stall_echo(1, report.stall or old.NO_STALL),
-        old.contest_echo(1, sum(1 << group for group in report.contested), report.revision),
-        old.routes_echo(report.routes, report.files_digest),
-    ]
-    for group, (burden, synced) in report.burdens.items():
-        entries.append(old.burden_echo(group, burden, synced=synced))
-    beat = opened_beat(signed(entries, VOTERS, None))
-    assert (beat.echoes, beat.report) == ([(2, 8, 40)], report)
-
-
-# ---- the choice of the form -------------------------------------------------------------------
-
-
-def is_old_form(old, sender, heard, seq=FIRST_DATAGRAMS + 1):
-    """Return True if c0cf4af1 can read a heartbeat of `sender` that acknowledges `heard`."""
-    try:
-        codec(2, old.Codec).open(sender.seal(heartbeat(seq=seq, heard=heard)))
-    except old.DatagramError:
-        return False
-    return True
-
-
-def hear_older(receiver, session):
-    receiver.open(signed([(2, 1 << 1, 0), (0, 3, 0)], VOTERS, None, session=session, sender=2))
-
-
-def hear_current(receiver, session, kind=CompatibleCodec):
-    receiver.open(codec(2, kind).seal(heartbeat(NodeReport(), session=session)))
-
-
-@pytest.mark.parametrize("kind", [Codec, CompatibleCodec], ids=["named", "old"])
-def test_names_are_used_once_every_acknowledged_session_reads_them(old, kind):
-    own = codec(1)
-    hear_current(own, 20, kind)
-    hear_older(own, 90)
-    assert is_old_form(old, own, [20, 90])
-    assert not is_old_form(old, own, [20]), "a unicast copy"
-    hear_current(own, 91, kind)
-    assert is_old_form(old, own, [20, 90, 91]), "the upgraded node is not proven yet"
-    assert not is_old_form(old, own, [20, 91])
-
-
-def test_the_first_acknowledgement_of_a_downgraded_node_has_the_old_form(old):
-    own = codec(1)
-    hear_current(own, 20)
-    hear_older(own, 21)
-    hear_current(own, 20)  # A delayed heartbeat of its previous process.
-    assert is_old_form(old, own, [20, 21])
-
-
-def test_a_process_begins_with_the_old_form(old):
-    own = codec(1)
-    hear_current(own, 20)
-    assert is_old_form(old, own, [20], seq=FIRST_DATAGRAMS)
-    assert is_old_form(old, own, []), "it has heard nobody"
-    assert is_old_form(old, own, [20, 30]), "30 has sent no heartbeat yet"
-
-
-def test_sessions_are_forgotten_at_the_bound_and_then_get_the_old_form(old):
-    own = codec(1)
-    for session in range(1, READERS_MAX + 2):
-        hear_current(own, session)
-    assert is_old_form(old, own, [1])
-    hear_current(own, 1)
-    assert not is_old_form(old, own, [1])
+@pytest.mark.parametrize("report", [FULL, NodeReport()])
+def test_the_previous_release_reads_our_first_heartbeat_and_answers_by_name(previous, report):
+    peer = codec(2, previous.CompatibleCodec)
+    sent = heartbeat(report)
+    assert peer.open(codec(1).seal(sent)) == (1, sent)
+    answer = heartbeat(seq=previous.FIRST_DATAGRAMS + 1, heard=[sent.session])
+    assert peer._all_read_names(answer)
