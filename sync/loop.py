@@ -55,7 +55,6 @@ from hafw.ipc.messages import (
     VerifyReply,
     VerifyRequest,
     Weights,
-    without_conditions,
 )
 from hafw.paths import NodePaths
 from sync.assembly import SyncdParts
@@ -415,9 +414,8 @@ class Syncd:
                 position = Position(self._node_id, self._outbox.session, self._outbox.position)
                 self._bus.answer(PositionReply(group, epoch, position), sender)
                 self._beacon_at = 0.0  # The beacon ends the native wait of the move's target.
-            case StatusRequest(conditions):
-                status = self._status()
-                self._bus.answer(status if conditions else without_conditions(status), sender)
+            case StatusRequest():
+                self._bus.answer(self._status(), sender)
             case ConfigOffered():
                 self._has_offer = True
                 self._second_at = 0.0

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import Annotated, Protocol
 
 import msgspec
@@ -439,14 +438,9 @@ class OwnFaults(msgspec.Struct, frozen=True):
 
 
 class BlockedReported(msgspec.Struct, frozen=True):
-    """hafwd's report of the faults that it has found.
+    """hafwd's report of all the faults that it has found."""
 
-    `reasons` has the first fault of each group. Without `faults`, the report comes from an older
-    hafwd or repeats the previous report for an older hafw-leased (`hafw.ipc.messages.Blocked`).
-    """
-
-    reasons: Mapping[int, Condition | str]
-    faults: tuple[Fault, ...] = ()
+    faults: tuple[Fault, ...]
 
 
 class HeavyWorkUntil(msgspec.Struct, frozen=True):

@@ -166,7 +166,6 @@ class FitnessTracker:
         self._own = params.node_id
         self.faults = OwnFaults()
         self._reported: tuple[Fault, ...] = ()
-        self._sentences: dict[int, str] = {}
         """The `reasons` of hafwd's last report, to recognize its repetition."""
         self._outdone: dict[tuple[int, int], int] = {}
         """For how many heartbeats only a peer has had a default route, by group and family."""
@@ -233,18 +232,9 @@ class FitnessTracker:
     def take(self, faults: OwnFaults | BlockedReported) -> None:
         """Replace the known local faults or blocked groups, and recompute the reasons."""
         if isinstance(faults, BlockedReported):
-            before = self._reported
-            texts = {group: str(reason) for group, reason in faults.reasons.items()}
-            plain = all(isinstance(reason, str) for reason in faults.reasons.values())
-            # hafwd repeats each report as plain sentences, which must not replace the faults.
-            if faults.faults or not plain or texts != self._sentences:
-                self._reported = faults.faults or tuple(
-                    Fault(group, as_condition(reason).code, as_condition(reason))
-                    for group, reason in faults.reasons.items()
-                )
-            self._sentences = texts
-            if self._reported == before:
+            if faults.faults == self._reported:
                 return
+            self._reported = faults.faults
         else:
             self.faults = faults
         self._recompute()

@@ -142,8 +142,6 @@ from hafw.ipc.messages import (
     VotersRequest,
     decode_leased,
     encode,
-    without_conditions,
-    without_incidents,
 )
 from hafw.kernel.device_list import is_up
 from hafw.paths import NodePaths
@@ -182,13 +180,6 @@ def _own_faults(health: _Health) -> OwnFaults:
     return replace(faults, unanswered=unanswered, unfit=(*faults.unfit, *ungated))
 
 
-def _as_requested(status: LeasedStatus, request: StatusRequest) -> LeasedStatus:
-    """Leave out the parts of the status that the client may be too old to read."""
-    if not request.incidents:
-        status = without_incidents(status)
-    return status if request.conditions else without_conditions(status)
-
-
 def now_boottime_ns() -> int:
     """Return CLOCK_BOOTTIME, the clock of all lease deadlines."""
     return time.clock_gettime_ns(time.CLOCK_BOOTTIME)
@@ -221,17 +212,13 @@ def local_event(message: LeasedMessage, sender: str, now_ns: int) -> Event | Non
             return MoveRequested(sender, message)
         case Placement():
             return PlacementChanged(message)
-        case Blocked(reasons, conditions, faults):
-            return BlockedReported(
-                {
-                    group: accept(conditions[group], text) if group in conditions else text
-                    for group, text in reasons.items()
-                },
-                tuple(
-                    replace(fault, condition=accept(fault.condition, text))
-                    for fault, text in faults
-                ),
-            )
+        case Blocked(reasons, faults):
+            if reasons and not faults:
+                return None  # A hafwd of 0.11.0 repeats its report.
+            accepted = [
+                replace(fault, condition=accept(fault.condition, text)) for fault, text in faults
+            ]
+            return BlockedReported(tuple(accepted))
         case LoadedRevision(sort_key):
             return RevisionReported(sort_key)
         case HeavyWork(for_s):
@@ -676,24 +663,23 @@ class Leased:
 
     def _handle_local(self, messages: Iterable[tuple[LeasedMessage, str]]) -> None:
         """Handle messages from this node's other daemons and from hafwctl."""
-        clients: list[tuple[str, StatusRequest]] = []
+        clients: list[str] = []
         for message, sender in messages:
             now_ns = now_boottime_ns()
             event = local_event(message, sender, now_ns)
             if event is not None:
                 self._execute(self._core.handle(event, now_ns=now_ns))
             elif isinstance(message, StatusRequest):
-                clients.append((sender, message))
+                clients.append(sender)
             elif isinstance(message, ConfigureRequest):
                 self._local.send(encode(self._loader.on_request(message.digest)), sender)
-            else:
+            elif not isinstance(message, Blocked):
                 self._core.view.counters["local_unexpected"] += 1
         if clients:  # Build the status once, so that a flood of requests cannot stall the loop.
             status = replace(self._status(now_boottime_ns()), config=self._loader.digest)
-            requests = {request for _, request in clients}
-            replies = {request: encode(_as_requested(status, request)) for request in requests}
-            for client, request in clients:
-                self._local.send(replies[request], client)
+            reply = encode(status)
+            for client in clients:
+                self._local.send(reply, client)
 
     def _wake(self) -> None:
         """End the loop's wait. Any thread may call this."""

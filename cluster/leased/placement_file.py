@@ -31,15 +31,11 @@ def placement_of(state: State) -> Placement:
     )
 
 
-class _File(Placement, frozen=True, tag="Standing", forbid_unknown_fields=False):
-    """The file's format. Fields that a later release adds are ignored."""
-
-
 def read_placement(path: Path) -> Placement:
     """Read the stored candidate ranking. A missing or damaged file gives an empty one."""
     try:
         with path.open("rb") as file:
-            found = msgspec.json.decode(file.read(_BYTES_MAX), type=_File)
+            found = msgspec.json.decode(file.read(_BYTES_MAX), type=Placement)
     except (OSError, msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return Placement({}, [], [])
     return Placement(*msgspec.structs.astuple(found))

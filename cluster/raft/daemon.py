@@ -59,7 +59,6 @@ from hafw.ipc.messages import (
     RaftStatusRequest,
     ReportsReply,
     ReportsRequest,
-    without_conditions,
 )
 from hafw.paths import NodePaths
 from hafw.process.instance import claim_instance
@@ -355,9 +354,8 @@ class Raftd:
     def _answer(self, connection: Connection, message: RaftMessage) -> None:
         """Handle a local client's request: status, a proposal, or an exchange of reports."""
         match message:
-            case RaftStatusRequest(conditions):
-                status = self._status(time.monotonic())
-                connection.answer(status if conditions else without_conditions(status))
+            case RaftStatusRequest():
+                connection.answer(self._status(time.monotonic()))
             case ProposeRequest(data):
                 try:
                     command = decode_command(data)

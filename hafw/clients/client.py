@@ -15,7 +15,7 @@ import os
 import select
 import socket
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Generic, Literal, Self, TypeVar
 
@@ -23,7 +23,6 @@ import msgspec
 
 from hafw.clients.api import Ping, Reply, Request, decode_reply
 from hafw.clients.api import encode as encode_request
-from hafw.conditions import Condition
 from hafw.flow import FlowKey
 from hafw.ipc.messages import (
     DATAGRAM_BYTES_MAX,
@@ -53,8 +52,6 @@ from hafw.ipc.messages import (
     decode_leased,
     decode_syncd,
     encode,
-    has_conditions,
-    has_incidents,
 )
 from hafw.ipc.untrusted import sanitized
 from hafw.paths import NodePaths
@@ -163,8 +160,6 @@ class LocalClient:
         self._paths = paths
         self._keeps = keeps
         self._kept: _RequestSocket | None = None
-        self._knows_incidents = False
-        """True if hafw-leased's last answer showed that it may be asked for incidents."""
 
     def close(self) -> None:
         """Close the socket that is kept for reuse, if there is one."""
@@ -173,11 +168,11 @@ class LocalClient:
 
     def ask_leased(self, timeout_s: float = ASK_S) -> LeasedStatus | Unavailable:
         """Return the status of hafw-leased."""
-        return self._ask_status(self._leased_question(), timeout_s)
+        return self._ask(self._leased_question(), timeout_s)
 
     def ask_syncd(self, timeout_s: float = ASK_S) -> SyncdStatus | Unavailable:
         """Return the status of hafw-syncd."""
-        return self._ask_status(self._syncd_question(), timeout_s)
+        return self._ask(self._syncd_question(), timeout_s)
 
     def ask_flow(self, key: FlowKey) -> FlowReply | Unavailable:
         """Return what hafw-syncd knows about one flow."""
@@ -209,23 +204,11 @@ class LocalClient:
         """
         return self._tell(HeavyWork(for_s), self._paths.leased_socket)
 
-    def tell_blocked(self, reasons: Mapping[int, Condition | str]) -> bool:
-        """Tell hafw-leased which groups this node must not carry; return False if that fails."""
-        texts = {group: str(reason) for group, reason in reasons.items()}
-        if typed := {
-            group: reason for group, reason in reasons.items() if isinstance(reason, Condition)
-        }:
-            self._tell(Blocked(texts, typed), self._paths.leased_socket)
-        return self._tell(Blocked(texts), self._paths.leased_socket)
-
     def tell_faults(self, faults: Sequence[Fault]) -> bool:
         """Tell hafw-leased all faults that hafwd has found; return False if that fails."""
         worded = [(fault, str(fault.condition)) for fault in faults]
         texts = {fault.group: text for fault, text in reversed(worded)}
-        socket_path = self._paths.leased_socket
-        if faults and not self._tell(Blocked(texts, faults=worded), socket_path):
-            return False
-        return self._tell(Blocked(texts), socket_path)
+        return self._tell(Blocked(texts, worded), self._paths.leased_socket)
 
     def tell_revision(self, sort_key: int) -> bool:
         """Tell hafw-leased which revision is loaded; return False if that fails."""
@@ -281,19 +264,12 @@ class LocalClient:
         return await self._ask_async(self._resync_question(), ASK_S)
 
     async def ask_leased_async(self, timeout_s: float = ASK_S) -> LeasedStatus | Unavailable:
-        """Return the status of hafw-leased with its stalls and takeovers, in asyncio."""
-        question = self._leased_question()
-        if not self._knows_incidents:
-            answer = await self._ask_status_async(question, timeout_s)
-            if not has_incidents(answer):
-                return answer
-        answer = await self._ask_async(question.with_incidents(), timeout_s)
-        self._knows_incidents = has_incidents(answer)
-        return answer
+        """Return the status of hafw-leased, in asyncio."""
+        return await self._ask_async(self._leased_question(), timeout_s)
 
     async def ask_syncd_async(self, timeout_s: float = ASK_S) -> SyncdStatus | Unavailable:
         """Return the status of hafw-syncd, in asyncio."""
-        return await self._ask_status_async(self._syncd_question(), timeout_s)
+        return await self._ask_async(self._syncd_question(), timeout_s)
 
     async def move_async(self, request: MoveRequest) -> MoveReply | Unavailable:
         """Ask hafw-leased for a planned move and wait for its result, in asyncio."""
@@ -343,29 +319,6 @@ class LocalClient:
         return _Question(
             "hafw-leased", self._paths.leased_socket, encode(request), decode_leased, MoveReply
         )
-
-    def _ask_status(self, question: _Question[Answer], timeout_s: float) -> Answer | Unavailable:
-        """Ask a daemon for its status, and ask again for the details if it reports alarms or
-        notes.
-
-        Daemons send typed conditions only on request, so that an older hafwd can read their
-        status.
-        """
-        answer = self._ask(question, timeout_s)
-        if has_conditions(answer):
-            return self._ask(question.with_conditions(), timeout_s)
-        return answer
-
-    async def _ask_status_async(
-        self, question: _Question[Answer], timeout_s: float
-    ) -> Answer | Unavailable:
-        """Ask a daemon for its status without blocking, and again for the details of its
-        alarms.
-        """
-        answer = await self._ask_async(question, timeout_s)
-        if has_conditions(answer):
-            return await self._ask_async(question.with_conditions(), timeout_s)
-        return answer
 
     def _ask(self, question: _Question[Answer], timeout_s: float) -> Answer | Unavailable:
         """Send a request from a new socket, and block until its answer arrives or the time is
@@ -442,15 +395,6 @@ class _Question(msgspec.Struct, Generic[Answer], frozen=True):
     datagram: bytes
     decoder: Callable[[bytes], object]
     kind: type[Answer]
-
-    def with_conditions(self) -> _Question[Answer]:
-        """Return this request for a status as one that asks for the conditions as well."""
-        return msgspec.structs.replace(self, datagram=encode(StatusRequest(conditions=True)))
-
-    def with_incidents(self) -> _Question[Answer]:
-        """Return this request for a status as one that asks for conditions and incidents."""
-        request = StatusRequest(conditions=True, incidents=True)
-        return msgspec.structs.replace(self, datagram=encode(request))
 
     def decode(self, datagram: bytes) -> Answer | None:
         """Decode a datagram; return None if it is not an answer of the expected type."""

@@ -38,7 +38,6 @@ from hafw.ipc.messages import (
     ReportsReply,
     ReportsRequest,
     encode_raft,
-    has_conditions,
 )
 from hafw.paths import NodePaths
 
@@ -64,10 +63,7 @@ class RaftClient:
 
     def status(self, timeout_s: float = ASK_S) -> RaftStatus | Unavailable:
         """Return the status of hafw-raftd, which includes the agreed state."""
-        answer = self._ask(RaftStatusRequest(), RaftStatus, timeout_s)
-        if has_conditions(answer):
-            return self._ask(RaftStatusRequest(conditions=True), RaftStatus, timeout_s)
-        return answer
+        return self._ask(RaftStatusRequest(), RaftStatus, timeout_s)
 
     def reports(self, request: ReportsRequest) -> ReportsReply | Unavailable:
         """Give hafw-raftd this node's report, if the request has one, and return the others'
@@ -133,10 +129,7 @@ class RaftClient:
 
     async def status_async(self) -> RaftStatus | Unavailable:
         """Return the status of hafw-raftd, in asyncio."""
-        answer = await self._ask_async(RaftStatusRequest(), RaftStatus, ASK_S)
-        if has_conditions(answer):
-            return await self._ask_async(RaftStatusRequest(conditions=True), RaftStatus, ASK_S)
-        return answer
+        return await self._ask_async(RaftStatusRequest(), RaftStatus, ASK_S)
 
     async def reports_async(self, request: ReportsRequest) -> ReportsReply | Unavailable:
         """Exchange this node's report for those of the others, in asyncio."""

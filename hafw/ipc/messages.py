@@ -9,12 +9,16 @@ hafw-raftd takes one SOCK_SEQPACKET connection per request (`hafw.paths.NodePath
 with one tagged struct in each direction. It is unprivileged, and could not send a datagram to a
 client's socket in a directory that belongs to root. Commands and the replicated state travel in
 the encoding of `cluster.raft.state_machine`.
+
+During an upgrade or a downgrade, the daemons of two consecutive releases talk to each other. A
+receiver ignores unknown fields, so a field that must not be ignored needs a new message. 0.11.0
+refuses a message with an unknown field.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Annotated, Literal, TypeVar
+from typing import Annotated, Literal
 
 import msgspec
 
@@ -22,7 +26,7 @@ from hafw.conditions import Condition
 from hafw.flow import FlowKey
 
 
-class DurationStats(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class DurationStats(msgspec.Struct, frozen=True):
     """The minimum, percentiles and maximum of the durations measured in the last minute."""
 
     min_ms: float
@@ -32,7 +36,7 @@ class DurationStats(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     count: int
 
 
-class LoopDelay(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class LoopDelay(msgspec.Struct, frozen=True):
     """Statistics of how late a daemon's loop woke up.
 
     The percentiles and `max_ms` cover the last minute, and the other fields the time since the
@@ -48,7 +52,7 @@ class LoopDelay(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     worst_age_s: float = 0.0
 
 
-class LinkStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class LinkStatus(msgspec.Struct, frozen=True):
     """The status of one heartbeat path to one peer.
 
     The path is `alive` if an authenticated heartbeat arrived within one lease. At rest, the
@@ -65,7 +69,7 @@ class LinkStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """How often the path failed and recovered in the last five minutes, while others worked."""
 
 
-class PeerStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class PeerStatus(msgspec.Struct, frozen=True):
     """The status of a peer, taken from its authenticated heartbeats.
 
     `synced`, `reasons` and `upstream` are keyed by group index; `upstream` is False if an upstream
@@ -90,7 +94,7 @@ class PeerStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     upstream: dict[int, bool] = {}
 
 
-class GroupLeaseStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class GroupLeaseStatus(msgspec.Struct, frozen=True):
     """The lease and gate status of one group, as hafw-leased sees it.
 
     The deadlines are read back from the kernel map; 0 means closed. `synced` is True if this node
@@ -112,7 +116,7 @@ class GroupLeaseStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     reason: str = ""
 
 
-class VoterSetStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class VoterSetStatus(msgspec.Struct, frozen=True):
     """The status of a current or pending voter set.
 
     `stored_by` lists the nodes known to have the set on disk, including this one. `settles_ms` is
@@ -126,7 +130,7 @@ class VoterSetStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     settles_ms: float | None = None
 
 
-class DampedStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class DampedStatus(msgspec.Struct, frozen=True):
     """The flap damping of one node for one group: the node is not preferred as holder.
 
     `losses`, `why` (the cause of the last loss) and `left_s` (the stable time still required; None
@@ -142,7 +146,7 @@ class DampedStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     told_by: list[int]
 
 
-class CandidateStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class CandidateStatus(msgspec.Struct, frozen=True):
     """How the faults of one candidate of a group compare (`cluster.lease.burden`).
 
     Candidates with a lower `cost` rank higher. `worse` is True if the candidate has other faults
@@ -198,10 +202,10 @@ class TakeoverStatus(msgspec.Struct, frozen=True):
     stall_ms: int = 0
     fault: str = ""
     tenure: Tenure | None = None
-    """None unless this node is ACTIVE. Releases before 0.10.0 do not send it."""
+    """None unless this node is ACTIVE."""
 
 
-class SyncPassStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class SyncPassStatus(msgspec.Struct, frozen=True):
     """The progress of the holder's pass over its own conntrack entries.
 
     `kind` is ``take`` (adoption after a takeover), ``repair`` (after lost events) or ``refresh``.
@@ -217,7 +221,7 @@ class SyncPassStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     per_s: float
 
 
-class SyncDigestStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class SyncDigestStatus(msgspec.Struct, frozen=True):
     """The result of a follower's comparison of its flows with the holder's digests.
 
     `clean_age_s` is the time since all buckets were last equal, or None if they never were.
@@ -239,14 +243,14 @@ REPORT_BYTES_MAX = 16384
 """The largest encoded report of one node, with room for fields that later releases add."""
 
 
-class _Message(msgspec.Struct, frozen=True, tag=True, forbid_unknown_fields=True):
+class _Message(msgspec.Struct, frozen=True, tag=True):
     """The base of messages to and from hafw-raftd, tagged by class name."""
 
 
-class RaftStatusRequest(_Message, frozen=True, omit_defaults=True):
+class RaftStatusRequest(_Message, frozen=True):
     """A request for hafw-raftd's `RaftStatus`. `conditions` is as in `StatusRequest`."""
 
-    conditions: bool = False
+    conditions: bool = True
 
 
 class ProposeRequest(_Message, frozen=True):
@@ -268,7 +272,7 @@ class ProposeReply(_Message, frozen=True):
     again: bool = False
 
 
-class RaftPeer(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class RaftPeer(msgspec.Struct, frozen=True):
     """The connection status of another Raft member."""
 
     node_id: int
@@ -302,7 +306,7 @@ class RaftStatus(_Message, frozen=True, omit_defaults=True):
     counters: dict[str, int]
     alarms: list[str]
     conditions: list[Condition] = []
-    """`alarms` as conditions, in the same order, if asked for. Older releases send none."""
+    """`alarms` as conditions, in the same order."""
 
 
 class ReportsRequest(_Message, frozen=True):
@@ -318,7 +322,7 @@ class ReportsRequest(_Message, frozen=True):
     have: dict[int, int] = {}
 
 
-class ReceivedReport(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class ReceivedReport(msgspec.Struct, frozen=True):
     """The latest status report received from another node, with its age.
 
     `report` is empty if the client already has this `number`. If it is empty under a new number,
@@ -364,11 +368,11 @@ HEAVY_S_MAX = 5.0
 """The longest period that one `HeavyWork` message may announce."""
 
 
-class Message(msgspec.Struct, frozen=True, tag=True, forbid_unknown_fields=True):
+class Message(msgspec.Struct, frozen=True, tag=True):
     """The base of messages to and from hafw-leased and hafw-syncd, tagged by class name."""
 
 
-class Position(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class Position(msgspec.Struct, frozen=True):
     """A position in one sender's replication stream: everything up to `seq` of `session`."""
 
     sender_id: int
@@ -397,10 +401,7 @@ class SyncBeacon(Message, frozen=True):
 
 
 class NearlySynced(Message, frozen=True):
-    """The unsynced groups of which this node lacks only a few flows. It expires like a beacon.
-
-    This is not a field of `SyncBeacon`, because an older hafw-leased would reject the beacon.
-    """
+    """The unsynced groups of which this node lacks only a few flows. It expires like a beacon."""
 
     groups: frozenset[int]
 
@@ -429,10 +430,7 @@ class NewEpochRequest(Message, frozen=True):
 
 
 class RestAllowed(Message, frozen=True):
-    """hafw-leased's permission to send beacons less often at rest, which it repeats every second.
-
-    An older hafw-leased does not send it, and would take the longer interval for a fault.
-    """
+    """hafw-leased's permission to send beacons less often at rest, repeated every second."""
 
 
 class RoleChange(Message, frozen=True):
@@ -453,7 +451,7 @@ class RoleChange(Message, frozen=True):
 class Rivals(Message, frozen=True):
     """The gateways that may hold a group too (`cluster.lease.rivals`), if there are any.
 
-    It precedes each `RoleChange` of the holder. An older hafw-syncd would reject a new field.
+    It precedes each `RoleChange` of the holder.
     """
 
     group: int
@@ -490,17 +488,14 @@ class ConfigOffered(Message, frozen=True):
     """The news for hafw-syncd that hafwd has left it a configuration (`hafw.config.running`)."""
 
 
-class StatusRequest(Message, frozen=True, omit_defaults=True):
+class StatusRequest(Message, frozen=True):
     """A request for a daemon's status, answered with `LeasedStatus` or `SyncdStatus`.
 
-    The reply has `conditions` only if they are asked for, because an older hafwd, which adopts
-    this daemon in a downgrade, refuses unknown fields. An older daemon drops such a request, so a
-    client asks only after a reply that `has_conditions`. The same holds for hafw-leased's
-    `incidents`, which are its stalls and takeovers, and `has_incidents`.
+    Only a daemon of 0.11.0 reads the fields. It leaves out what they do not ask for.
     """
 
-    conditions: bool = False
-    incidents: bool = False
+    conditions: bool = True
+    incidents: bool = True
 
 
 class Placement(Message, frozen=True, tag="Standing"):
@@ -575,13 +570,11 @@ class Fault(msgspec.Struct, frozen=True, omit_defaults=True):
 class Blocked(Message, frozen=True, omit_defaults=True):
     """hafwd's report to hafw-leased of all the faults that it has found, valid until the next.
 
-    `reasons` has the first fault of each group as a sentence, by group index. An older hafw-leased
-    drops a message that has other fields, so hafwd sends each report twice, first with `faults`
-    and then without. An older hafwd sends `conditions`, which are the typed `reasons`, instead.
+    Only a hafw-leased of 0.11.0 reads `reasons`, the first fault of each group as a sentence. A
+    hafwd of 0.11.0 repeats each report with `reasons` alone, and that repetition means nothing.
     """
 
     reasons: dict[int, str]
-    conditions: dict[int, Condition] = {}
     faults: list[tuple[Fault, str]] = []
     """Each fault with its sentence, which stands in for a condition of an unknown kind."""
 
@@ -609,9 +602,6 @@ class MoveRequest(Message, frozen=True, omit_defaults=True):
     unsynced target; 0 refuses at once. A request with `force` goes to the target itself, which
     still needs a majority of votes (`cluster.lease.move_requests`). With `dry_run` nothing moves,
     and the reply's `reason` says why the move would be refused, or is empty.
-
-    Flags that are not set are not sent, because an older hafw-leased drops a request with unknown
-    fields.
     """
 
     group: int
@@ -624,7 +614,7 @@ class MoveRequest(Message, frozen=True, omit_defaults=True):
 POSITION_LATE = "the holder's syncd did not report its position in time"
 BEACON_LATE = "the holder's own syncd is not ready: syncd silent"
 RETRIED_MOVE_REASONS = (POSITION_LATE, BEACON_LATE)
-"""The reasons of a `MoveReply` that clients retry. Older daemons send the same texts."""
+"""The reasons of a `MoveReply` that clients retry."""
 
 
 class MoveReply(Message, frozen=True):
@@ -721,11 +711,11 @@ class LeasedStatus(Message, frozen=True, omit_defaults=True):
     unfit: list[str] = []
     """The reasons why this node cannot forward, each with a remedy. Empty if it can."""
     conditions: list[Condition] = []
-    """`alarms` as conditions, in the same order, if asked for. Older releases send none."""
+    """`alarms` as conditions, in the same order."""
     candidates: list[CandidateStatus] = []
-    """The candidates of the groups in which any of them has a fault. Sent with `conditions`."""
+    """The candidates of the groups in which any of them has a fault."""
     config: str = ""
-    """The digest of the configuration that the daemon runs. Sent with `conditions`."""
+    """The digest of the configuration that the daemon runs."""
     stalls: list[StallStatus] = []
     takeovers: list[TakeoverStatus] = []
     """`stalls` and `takeovers` are sent only if `StatusRequest.incidents` asks for them."""
@@ -744,7 +734,7 @@ class LeasedStatus(Message, frozen=True, omit_defaults=True):
         return ""
 
 
-class SyncGroupStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class SyncGroupStatus(msgspec.Struct, frozen=True):
     """The replication status of one group, as hafw-syncd sees it.
 
     `liberal` counts adopted TCP entries whose windows are still unknown, and `stale` counts
@@ -766,7 +756,7 @@ class SyncGroupStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     digest: SyncDigestStatus | None = None
 
 
-class SyncPeerStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class SyncPeerStatus(msgspec.Struct, frozen=True):
     """The status of replication to and from one peer.
 
     `lag_deltas` is the peer's high-water mark minus the applied position, in datagrams.
@@ -801,7 +791,7 @@ class SyncPeerStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """
 
 
-class OwnerStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class OwnerStatus(msgspec.Struct, frozen=True):
     """The director's view of one gateway of a balanced group. The director is listed too."""
 
     node_id: int
@@ -832,7 +822,7 @@ class EngineStatus(msgspec.Struct, frozen=True, array_like=True):
     why_not: str = ""
 
 
-class BalanceStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+class BalanceStatus(msgspec.Struct, frozen=True, omit_defaults=True):
     """The hand-off status of a balanced group on one node.
 
     `owners` is empty unless the node is the director. `carried` counts the flows that it forwards
@@ -894,48 +884,9 @@ class SyncdStatus(Message, frozen=True, omit_defaults=True):
     """The fingerprints of the keys that this node can decrypt with, by key id."""
     balance: list[BalanceStatus] = []
     conditions: list[Condition] = []
-    """`alarms` as conditions, in the same order, if asked for. Older releases send none."""
+    """`alarms` as conditions, in the same order."""
     fast_path: FastPathStatus | None = None
-    """None unless the fast path is enabled, which no older release can configure."""
-
-
-Status = TypeVar("Status", LeasedStatus, SyncdStatus, RaftStatus)
-
-
-def without_conditions(status: Status) -> Status:
-    """Return a status that every release can read, with a counter instead of its conditions."""
-    if isinstance(status, LeasedStatus) and status.config:
-        status = msgspec.structs.replace(status, config="")
-    if isinstance(status, LeasedStatus) and status.candidates:
-        status = msgspec.structs.replace(status, candidates=[])
-    elif not status.conditions:
-        return status
-    counters = status.counters | {"conditions": len(status.conditions)}
-    return msgspec.structs.replace(status, conditions=[], counters=counters)
-
-
-def without_incidents(status: LeasedStatus) -> LeasedStatus:
-    """Return a status with a counter instead of its stalls and takeovers, for older releases."""
-    count = len(status.stalls) + len(status.takeovers)
-    if not count:
-        return status
-    counters = status.counters | {"incidents": count}
-    return msgspec.structs.replace(status, stalls=[], takeovers=[], counters=counters)
-
-
-def has_incidents(answer: object) -> bool:
-    """Return True if the answer is a status with stalls or takeovers, even if left out."""
-    if not isinstance(answer, LeasedStatus):
-        return False
-    return bool(answer.stalls or answer.takeovers or "incidents" in answer.counters)
-
-
-def has_conditions(answer: object) -> bool:
-    """Return True if the answer is a status whose conditions the daemon has left out."""
-    return (
-        isinstance(answer, LeasedStatus | SyncdStatus | RaftStatus)
-        and "conditions" in answer.counters
-    )
+    """None unless the fast path is enabled."""
 
 
 class VerifyRequest(Message, frozen=True):
@@ -946,7 +897,7 @@ class VerifyRequest(Message, frozen=True):
     """
 
 
-class SyncVerdict(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class SyncVerdict(msgspec.Struct, frozen=True):
     """The result of verifying one group's replicated state.
 
     `flows` counts the registry and `entries` the kernel's table. `missing` flows are only in the

@@ -30,7 +30,6 @@ from pathlib import Path
 import structlog
 
 from cluster.gate.own_mac import MacTranslation
-from cluster.health.upstream import plan_checks
 from cluster.leased.placement_file import read_placement
 from hafw.config.cpus import CpuPlan
 from hafw.config.load import read_cluster_text
@@ -77,7 +76,6 @@ from hafw.node.network.sightings import SightingMonitor
 from hafw.node.network.strict_routers import ArpResolver
 from hafw.node.network.tunnels import TunnelTakeover
 from hafw.node.network.uplinks import UplinkRouting
-from hafw.node.network.upstream_checks import FallbackUpstreamChecks
 from hafw.node.network.vlans import VlanMonitor
 from hafw.node.notifications import NotificationSender
 from hafw.node.notify import Notifier, ServiceStatus
@@ -211,7 +209,6 @@ class Node:
         add(DeviceReconciler(setup, watch_devices, repairs, publish, unsafe_gate=unsafe_gate))
         faults = add(FaultReporter(config, name, daemons.client, switch.may_load.is_set))
         chains = add(ForeignChainMonitor(config, name, faults.source("blocked"), dead_ends, log))
-        upstream = add(FallbackUpstreamChecks(plan_checks(config, name), lambda: daemons.leased))
         lines = ProviderLines(
             self._peers, self._services.applied, faults.source("providers"), publish, log
         )
@@ -222,7 +219,7 @@ class Node:
         )
         uplinks = add(
             UplinkRouting(
-                config.nodes[name], upstream.leased, repairs, log, checks.failing_uplinks,
+                config.nodes[name], lambda: daemons.leased, repairs, log, checks.failing_uplinks,
                 config.groups.values(), lines.states,
             )
         )  # fmt: skip

@@ -234,7 +234,7 @@ def switch_obstacle(old: ClusterConfig, new: ClusterConfig, paths: NodePaths) ->
             return f"{change.path} cannot change live: {change.reason}"
     for daemon in RECORDED if changes else ():
         if running_pid(paths, daemon) is not None and recorded_config(paths, daemon) is None:
-            return f"hafw-{daemon} is of an earlier release, or its files in /run were removed"
+            return f"the files of hafw-{daemon} in /run were removed"
     return ""
 
 
@@ -338,8 +338,6 @@ class ConfigSwitch(Component):
         changes = compare_configs(old, new)
         if changes and overall_effect(changes) is Effect.LIVE:
             obstacle = switch_obstacle(self.old, new, self._paths)
-            if not obstacle and self.taken and services.configure_leased(old).outcome == "older":
-                obstacle = "hafw-leased is of an earlier release"
             if obstacle:
                 yield f"{obstacle}; first run hafwctl cluster restart"
             self._restore_record()
@@ -467,7 +465,7 @@ class ConfigSwitch(Component):
         self.waiting_for = "hafw-leased"
         while True:
             answer = await asyncio.to_thread(self._services.configure_leased, self._config)
-            self._is_refused = answer.outcome in ("refused", "older")
+            self._is_refused = answer.outcome == "refused"
             # One that is starting may have the old configuration; a later one gets this hafwd's.
             is_gone = answer.outcome == "down" and running_pid(self._paths, "leased") is None
             if answer.outcome == "running" or is_gone:

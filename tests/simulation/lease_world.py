@@ -320,8 +320,7 @@ class World(Engine):
         """Set the faults that the node's hafwd reports."""
         self.disturb(node.id)
         self.say(f"node {node.id} is told of {[fault.name for fault in faults]}")
-        reasons = {fault.group: fault.condition for fault in faults}
-        self._event(node, node.process, BlockedReported(reasons, tuple(faults)))
+        self._event(node, node.process, BlockedReported(tuple(faults)))
 
     def lack(self, node, *, unfit=False, unfiltered=False, routeless=frozenset()):
         """Set what the node lacks for forwarding. The defaults repair it."""

@@ -30,7 +30,6 @@ from hafw.ipc.messages import (
     decode_leased,
     decode_syncd,
     encode,
-    has_conditions,
 )
 from hafw.kernel.netns import entered
 from hafw.lab.timeouts import wait_until
@@ -241,11 +240,8 @@ class Gateway:
             sock.bind(str(address))
             sock.settimeout(timeout_s)
             try:
-                for typed in (False, True):
-                    sock.sendto(encode(StatusRequest(typed)), str(self.paths.syncd_socket))
-                    message = decode_syncd(sock.recv(DATAGRAM_BYTES_MAX))
-                    if not has_conditions(message):
-                        break
+                sock.sendto(encode(StatusRequest()), str(self.paths.syncd_socket))
+                message = decode_syncd(sock.recv(DATAGRAM_BYTES_MAX))
             except (TimeoutError, OSError):
                 return None
             finally:

@@ -14,7 +14,7 @@ from hafw.config.lease_changes import cluster_digest
 from hafw.config.model import ClusterConfig
 from hafw.durable import write_atomically
 from hafw.errors import StateError
-from hafw.ipc.messages import ConfigureReply, ConfigureRequest, LeasedStatus, decode_leased, encode
+from hafw.ipc.messages import ConfigureReply, ConfigureRequest, decode_leased, encode
 from hafw.paths import NodePaths
 
 CONFIGURE_S = 20.0
@@ -27,12 +27,11 @@ class Configured(msgspec.Struct, frozen=True):
 
     - ``running``: hafw-leased runs the configuration.
     - ``refused``: it keeps the old one, and can take this one only by a restart.
-    - ``older``: it is of a release that takes a configuration only at its start.
     - ``down``: it is not running.
     - ``failed``: it is not known to run the configuration, and another attempt may succeed.
     """
 
-    outcome: Literal["running", "refused", "older", "down", "failed"]
+    outcome: Literal["running", "refused", "down", "failed"]
     reason: str = ""
 
 
@@ -61,7 +60,6 @@ class _Client(LocalClient):
         """Return the result of `configure_leased`. Raises StateError if /run is unwritable."""
         digest = cluster_digest(config)
         is_written = False
-        dropped = None
         reason = "hafw-leased did not take the configuration in time"
         while time.monotonic() < deadline:
             # The first request only asks, so that a full /run does no harm if nothing changes.
@@ -69,12 +67,7 @@ class _Client(LocalClient):
             if isinstance(reply, Unavailable):
                 if reply.state == "down":
                     return Configured("down", reply.reason)
-                # An older release drops the request, and counts it as malformed.
-                before = dropped
-                dropped = self._dropped()
                 reason = reply.reason
-                if before is not None and dropped is not None and dropped > before:
-                    return Configured("older", "hafw-leased is of an earlier release")
             elif reply.running == digest:
                 return Configured("running")
             elif not is_written:
@@ -93,10 +86,3 @@ class _Client(LocalClient):
         socket_path = self._paths.leased_socket
         question = _Question("hafw-leased", socket_path, request, decode_leased, ConfigureReply)
         return self._ask(question, ASK_S)
-
-    def _dropped(self) -> int | None:
-        """Return how many local messages hafw-leased could not decode, or None if it is silent."""
-        status = self.ask_leased()
-        if not isinstance(status, LeasedStatus):
-            return None
-        return status.counters.get("local_malformed", 0)

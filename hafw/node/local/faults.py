@@ -30,13 +30,9 @@ class FaultSource:
             self._has_reported = True
             self._replace(found)
 
-    def tell_blocked(self, reasons: Mapping[int, Condition], more: Iterable[Fault] = ()) -> bool:
-        """Set `more` and one fault for each whole group, by group index, even if there is none.
-
-        The result is always True, because the reporter retries by itself.
-        """
+    def tell_blocked(self, reasons: Mapping[int, Condition], more: Iterable[Fault] = ()) -> None:
+        """Set `more` and one fault for each whole group, by group index, even if there is none."""
         self._replace([*more, *(Fault(group, why.code, why) for group, why in reasons.items())])
-        return True
 
 
 class FaultReporter(Reconciler):

@@ -16,7 +16,6 @@ from collections.abc import Callable, Sequence
 
 import structlog
 
-from hafw.clients.client import LocalClient
 from hafw.conditions import Condition
 from hafw.conditions.model import sentences
 from hafw.config.model import ClusterConfig
@@ -110,20 +109,20 @@ class ForeignChainMonitor(Reconciler):
         self,
         config: ClusterConfig,
         node_name: str,
-        client: FaultSource | LocalClient,
+        faults: FaultSource,
         find: Callable[[], Sequence[BlockingChain]],
         log: structlog.stdlib.BoundLogger,
     ) -> None:
         super().__init__()
         self._config = config
         self._node_name = node_name
-        self._client = client
+        self._faults = faults
         self._find = find
         self._log = log
         self._blocked: dict[int, Condition] = {}
         self._dropped: list[Fault] = []
         self._withheld: dict[int, Condition] | None = None
-        self._sent: dict[int, Condition] = {}
+        self._was_blocked = False
         self._heartbeat_drops: list[Condition] = []
         self._is_isolated = False
         self._check_at = 0.0
@@ -138,7 +137,7 @@ class ForeignChainMonitor(Reconciler):
             if self._withheld is None:
                 self.wake()
             self._withheld = reasons
-            self._tell()
+            self._faults.tell_blocked(reasons, self._dropped)
 
     def on_event(self, event: NodeEvent) -> None:
         """Wake the loop if foreign rules have changed, and note whether any peer is reachable."""
@@ -164,18 +163,11 @@ class ForeignChainMonitor(Reconciler):
             await self._read_chains()
             rest_s = max(REST_S, RESTS * (time.monotonic() - begun))
             self._check_at = time.monotonic() + CHECK_S
-        reasons = (self._withheld or {}) | self._blocked
-        due = reasons or self._sent or self._withheld is not None
-        if due and self._tell():
-            self._sent = reasons
+        due = bool(self._blocked) or self._was_blocked or self._withheld is not None
+        if due:
+            self._faults.tell_blocked(self._withheld or {}, self._dropped)
+        self._was_blocked = bool(self._blocked)
         return NextPass(rest_s=rest_s, poll_s=REPEAT_S if due else CHECK_S)
-
-    def _tell(self) -> bool:
-        """Report all faults, or return False. A bare client takes only one reason per group."""
-        withheld = self._withheld or {}
-        if isinstance(self._client, FaultSource):
-            return self._client.tell_blocked(withheld, self._dropped)
-        return self._client.tell_blocked(withheld | self._blocked)
 
     async def _read_chains(self) -> None:
         """Read the foreign chains, and update the blocked groups and the heartbeat alarms."""

@@ -2,29 +2,25 @@
 
 import ast
 import graphlib
-import socket
 import subprocess
 import sys
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from types import SimpleNamespace
 
 import msgspec
 import pytest
 from msgspec.structs import replace
 
 from hafw.cli.conditions_reference import page
-from hafw.clients.client import LocalClient
 from hafw.conditions import Condition, catalogue, fitness, raftd, status
 from hafw.conditions.fields import FIELD_TYPES, LISTS, FieldType
 from hafw.conditions.leased import UPSTREAM_CHECK_FAILS
 from hafw.conditions.model import KINDS, UNCLASSIFIED, Kind, accept, received
-from hafw.ipc.messages import decode_leased, encode, has_conditions, without_conditions
+from hafw.ipc.messages import decode_leased, encode
 from hafw.node.network.uplinks import upstream_check_fails
 from hafw.status.document import merge
 from hafw.status.report import REPORT_BYTES, change_checksum, decode_report, encode_report
 from hafw.status.rows import build_report, build_tables
-from tests.support.node_facts import CONFIG, document, leased, raft, syncd
+from tests.support.node_facts import CONFIG, document, leased
 from tests.support.status_faults import FAULTS, Cluster
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -150,13 +146,6 @@ def test_the_tables_of_a_released_hafwd_have_no_codes():
     )
 
 
-def test_a_status_without_conditions_has_no_field_that_a_released_reader_refuses():
-    for answer in (leased("gw1"), syncd("gw1"), raft("gw1")):
-        plain = without_conditions(replace(answer, alarms=["a"], conditions=[NO_CARRIER]))
-        assert "conditions" not in msgspec.to_builtins(plain)
-        assert (has_conditions(plain), has_conditions(answer)) == (True, False)
-
-
 def test_a_report_with_many_long_problems_fits_and_counts_them():
     errors = [status.GATE_UNREADABLE(error=f"{letter} " * 900) for letter in "abcdefghijklmnopq"]
     packed = encode_report(
@@ -197,27 +186,15 @@ def test_a_field_of_an_unknown_type_costs_at_most_the_code_of_its_condition(valu
     assert decode_report(msgspec.msgpack.encode(whole | {"node": value})) is None
 
 
-@pytest.mark.parametrize("is_released", [False, True])
-def test_the_client_gets_conditions_from_a_daemon_that_has_them(tmp_path, is_released):
-    plain = replace(leased("gw1"), alarms=[str(NO_CARRIER)])
-    typed = replace(plain, conditions=[NO_CARRIER])
-    paths = SimpleNamespace(run=tmp_path, leased_socket=tmp_path / "leased")
-
-    def serve():
-        for _ in range(1 if is_released else 2):
-            datagram, client = daemon.recvfrom(100)
-            answer = typed if decode_leased(datagram).conditions else without_conditions(typed)
-            daemon.sendto(encode(plain if is_released else answer), client)
-
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as daemon, ThreadPoolExecutor() as pool:
-        daemon.bind(str(paths.leased_socket))
-        daemon.settimeout(10)
-        served = pool.submit(serve)
-        assert LocalClient(paths).ask_leased(10) == (plain if is_released else typed)
-        served.result()
-
-
 def test_the_remedy_for_a_refused_spare_mac_names_the_virtual_mac_too():
     refusal = KINDS["self_test_mac_refused"](segment="lan", group="", mac="0a:00:00:00:00:01")
     assert "both the virtual MAC 00:00:5e:00:01:" in refusal.remedy("gw1")
     assert "the spare MAC 0a:00:00:00:00:01" in refusal.remedy("gw1")
+
+
+def test_a_status_ignores_the_fields_of_a_later_release():
+    status = replace(leased("gw1"), alarms=[str(NO_CARRIER)], conditions=[NO_CARRIER])
+    fields = msgspec.msgpack.decode(encode(status))
+    fields["later"] = 1
+    fields["loop_delay"]["later"] = 2
+    assert decode_leased(msgspec.msgpack.encode(fields)) == status

@@ -220,9 +220,7 @@ class Daemon:
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as asking:
             asking.bind(str(path))
             asking.settimeout(PATIENCE_S)
-            asking.sendto(
-                encode(StatusRequest(conditions=True)), str(self.bed.root / "run/wit/leased.sock")
-            )
+            asking.sendto(encode(StatusRequest()), str(self.bed.root / "run/wit/leased.sock"))
             answer = decode_leased(asking.recv(65536))
         path.unlink()
         assert isinstance(answer, LeasedStatus)

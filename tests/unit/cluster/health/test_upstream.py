@@ -111,7 +111,7 @@ def test_a_holder_that_is_not_answered_hands_over_to_one_that_is():
 def test_a_move_for_one_of_the_checks_has_the_same_counter_and_names_the_check():
     bench, _ = holder()
     fault = Fault(1, "check:dns", CHECK_FAILS(check="dns", reason=""), weight=100, soft=True)
-    effects = bench.core.handle(BlockedReported({}, (fault,)), now_ns=bench.now)
+    effects = bench.core.handle(BlockedReported((fault,)), now_ns=bench.now)
     effects += live(bench, WORSE + HEARTBEAT, upstream=True)
     began = [dict(at.facts) for at in done(effects, LogEvent) if at.event == "move_began"]
     assert {facts["why"] for facts in began} == {fault.condition.text}

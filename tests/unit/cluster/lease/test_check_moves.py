@@ -17,7 +17,7 @@ DNS = Fault(1, "check:dns", CHECK_FAILS(check="dns", reason=""), weight=100, sof
 def test_a_check_moves_a_group_only_to_a_peer_that_may_have_it(drained, maintenance, moves):
     bench, _ = holder()
     bench.core.handle(PlacementChanged(Placement({}, drained, maintenance)), now_ns=bench.now)
-    effects = bench.core.handle(BlockedReported({}, (DNS,)), now_ns=bench.now)
+    effects = bench.core.handle(BlockedReported((DNS,)), now_ns=bench.now)
     for _ in range(WORSE // HEARTBEAT + 2):
         effects += bench.beacon() + bench.beat(2) + bench.beat(9)
         passed = bench.pass_time(HEARTBEAT)

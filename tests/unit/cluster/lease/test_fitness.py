@@ -21,10 +21,9 @@ from cluster.lease.wire import (
     LeasePrepare,
     LeaseRelease,
 )
-from cluster.leased.daemon import local_event
 from hafw.conditions import fitness
 from hafw.conditions.model import UNCLASSIFIED
-from hafw.ipc.messages import Blocked, MoveRequest, Position, PositionReply
+from hafw.ipc.messages import Fault, MoveRequest, Position, PositionReply
 from tests.support.lease_fixture import HEARTBEAT, MS, Alone, Bench, T, done, holder, sent
 from tests.support.provider_series import LIVE_PROVIDERS
 
@@ -57,8 +56,7 @@ def test_holder_that_cannot_forward_hands_over_at_once_with_its_position(faults)
 
 def test_what_hafwd_has_found_counts_beside_what_leased_sees():
     bench, epoch = holder()
-    event = local_event(Blocked({1: "chain x drops all"}), "", bench.now)
-    assert event is not None
+    event = BlockedReported((Fault(1, "chain", UNCLASSIFIED(text="chain x drops all")),))
     assert done(bench.core.handle(event, now_ns=bench.now), RequestPosition) == [
         RequestPosition(1, epoch)
     ]
@@ -66,7 +64,7 @@ def test_what_hafwd_has_found_counts_beside_what_leased_sees():
     assert bench.core.view.fitness.all_reasons() == [str(OFF), "chain x drops all"]
     see(bench, OwnFaults())
     assert bench.core.view.fitness.all_reasons() == ["chain x drops all"]
-    bench.core.handle(BlockedReported({}), now_ns=bench.now)
+    bench.core.handle(BlockedReported(()), now_ns=bench.now)
     assert bench.core.view.fitness.all_reasons() == []
 
 
@@ -100,22 +98,9 @@ def test_no_heartbeat_ends_in_the_middle_of_a_command():
     bench = Bench(2)
     bench.beacon()
     drops = fitness.CHAIN_DROPS_FLOWS(chain="inet mine forward")
-    bench.core.handle(BlockedReported({1: drops}), now_ns=bench.now)
+    bench.core.handle(BlockedReported((Fault(1, drops.code, drops),)), now_ns=bench.now)
     assert bench.core.view.fitness.why_not(1) == "chain inet mine forward drops all new flows"
     assert bench.core.view.fitness.conditions() == [drops]
-
-
-def test_hafwds_reason_keeps_its_code_when_it_is_repeated_as_a_sentence():
-    bench, drops = Bench(2), fitness.CHAIN_DROPS_FLOWS(chain="inet mine forward")
-
-    def after(*report):
-        bench.core.handle(local_event(Blocked(*report), "", bench.now), now_ns=bench.now)
-        return bench.core.view.fitness.conditions()
-
-    assert after({1: str(drops)}, {1: drops}) == after({1: str(drops)}) == [drops]
-    of_a_later_release = type(drops)("new_reason", {"what": "x"})
-    assert after({1: "it is new"}, {1: of_a_later_release}) == [UNCLASSIFIED(text="it is new")]
-    assert after({}) == []
 
 
 def test_a_planned_move_to_it_is_refused_at_once_with_the_reason():

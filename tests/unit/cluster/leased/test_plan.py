@@ -8,7 +8,6 @@ from collections import Counter
 from contextlib import contextmanager
 from pathlib import Path
 
-import msgspec
 import pytest
 
 from cluster.blocking_calls import BlockingCallExecutor
@@ -19,11 +18,10 @@ from hafw.config.inherited import encode_cluster
 from hafw.config.lease_changes import cluster_digest
 from hafw.config.load import parse_cluster
 from hafw.ipc.local_socket import LocalSocket
-from hafw.ipc.messages import ConfigureRequest, decode_leased, encode, without_conditions
+from hafw.ipc.messages import ConfigureRequest, decode_leased, encode
 from hafw.node.local.configure import configure_leased
 from hafw.paths import NodePaths
 from tests.support.inherited_config import start_given
-from tests.support.lease_fixture import Bench, status
 
 TEXT = """
 name: plans
@@ -69,21 +67,16 @@ def paths(tmp_path, monkeypatch):
 
 @contextmanager
 def serving(paths, loader):
-    """Answer on hafw-leased's socket as the daemon does, or as an older one without `loader`."""
+    """Answer on hafw-leased's socket as the daemon does."""
     counters, done = Counter[str](), threading.Event()
     local = LocalSocket(paths.leased_socket, decode_leased, counters)
-    idle = status(Bench())
 
     def serve():
         while not done.wait(0.002):
             for message, sender in local.receive():
-                if not isinstance(message, ConfigureRequest):
-                    local.send(encode(msgspec.structs.replace(idle, counters=counters)), sender)
-                elif loader is None:
-                    counters["local_malformed"] += 1
-                else:
-                    local.send(encode(loader.on_request(message.digest)), sender)
-                    loader.poll()
+                assert isinstance(message, ConfigureRequest)
+                local.send(encode(loader.on_request(message.digest)), sender)
+                loader.poll()
 
     thread = threading.Thread(target=serve)
     thread.start()
@@ -140,13 +133,11 @@ def test_a_vip_may_pass_to_another_group_in_two_steps(paths):
             assert configure_leased(paths, step).outcome == "running"
 
 
-def test_a_daemon_that_is_down_silent_or_older_is_told_apart(paths):
+def test_a_daemon_that_is_down_or_silent_is_told_apart(paths):
     assert configure_leased(paths, SECOND).outcome == "down"
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as stopped:
         stopped.bind(str(paths.leased_socket))
         assert configure_leased(paths, SECOND, timeout_s=0.1).outcome == "failed"
-    with serving(paths, None):
-        assert configure_leased(paths, SECOND).outcome == "older"
 
 
 @pytest.mark.parametrize(
@@ -194,11 +185,6 @@ def test_a_daemon_without_pydantic_computes_the_same_digests(tmp_path):
     child = start_given(argv, tmp_path / "cluster.yaml", stdout=subprocess.PIPE, text=True)
     files = LeasedPlan.from_config(FIRST, "gw1").files_digest
     assert child.communicate()[0].split() == [cluster_digest(FIRST), str(files)]
-
-
-def test_a_status_for_an_older_hafwd_does_not_name_the_configuration():
-    named = msgspec.structs.replace(status(Bench()), config="0123")
-    assert "config" not in msgspec.msgpack.decode(encode(without_conditions(named)))
 
 
 def test_an_unchanged_upstream_check_keeps_its_state_in_another_place():

@@ -101,7 +101,7 @@ def test_a_check_follows_its_uplink_through_policies_and_a_restart(monkeypatch):
 def test_hafw_leased_ranks_by_a_failing_check_but_counts_the_node_as_fit():
     tracker = FitnessTracker(LeaseParams.from_config(CONFIG, "gw1"))
     faults = Monitored(with_checks({"it": PING})).faults
-    tracker.take(BlockedReported({1: "check it fails"}, tuple(faults)))
+    tracker.take(BlockedReported(tuple(faults)))
     assert not tracker.why_not(1)
     assert tracker.upstream(1) == faults[0].condition.text
     assert tracker.burdens[1].total.amount > tracker.burdens[1].hard.amount == 0

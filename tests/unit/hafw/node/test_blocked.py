@@ -7,8 +7,8 @@ import structlog
 from msgspec import structs
 from msgspec.structs import replace
 
-from hafw.clients.client import LocalClient
 from hafw.kernel.nft.blocking_chains import BlockingChain
+from hafw.node.local.faults import FaultSource
 from hafw.node.network import foreign_chains
 from hafw.node.network.foreign_chains import ForeignChainMonitor, blocked_groups
 from hafw.node.runtime.component import ForeignRulesChanged, LeasedPolled
@@ -35,22 +35,20 @@ def test_leased_is_told_again_and_again_and_once_that_it_is_over(monkeypatch):
     there, told = [FOUR], []
 
     class Leased:
-        def tell_blocked(self, reasons):
-            told.append(reasons)
-            return len(told) != 4  # hafw-leased misses the fourth message.
+        def tell_blocked(self, _withheld, dropped):
+            told.append({fault.group: fault.condition for fault in dropped})
 
     async def watch():
         log = structlog.get_logger()
         chains = ForeignChainMonitor(
-            CONFIG, "gw1", cast(LocalClient, Leased()), lambda: list(there), log
+            CONFIG, "gw1", cast(FaultSource, Leased()), lambda: list(there), log
         )
         running = asyncio.create_task(chains.run())
         while len(told) < 3:
             await asyncio.sleep(0.001)
         there.clear()
-        told[3:] = []
         chains.on_event(ForeignRulesChanged())
-        while {} not in told[4:]:
+        while {} not in told:
             await asyncio.sleep(0.001)
         await asyncio.sleep(0.1)
         running.cancel()
@@ -58,7 +56,7 @@ def test_leased_is_told_again_and_again_and_once_that_it_is_over(monkeypatch):
     asyncio.run(asyncio.wait_for(watch(), 30))
     assert told[:3] == [{1: FOUR.condition}] * 3
     assert told[-1] == {}
-    assert told.count({}) <= 2, "nobody is told for ever that nothing is wrong"
+    assert told.count({}) == 1, "nobody is told for ever that nothing is wrong"
 
 
 DEAF = BlockingChain("inet", "mine", "input", (4, 6), ports=(7410, 7411, 7412, 7413))
@@ -69,7 +67,7 @@ def test_a_node_whose_own_filter_drops_heartbeats_is_the_one_to_mend():
         async def look():
             log = structlog.get_logger()
             chains = ForeignChainMonitor(
-                CONFIG, "gw2", cast(LocalClient, None), lambda: [DEAF], log
+                CONFIG, "gw2", cast(FaultSource, None), lambda: [DEAF], log
             )
             await chains._read_chains()
             chains.on_event(LeasedPolled(status))

@@ -261,7 +261,7 @@ def test_a_file_that_needs_a_restart_is_reported_and_reaches_no_daemon(machine_w
 
 def test_hafwd_goes_on_beside_a_leased_that_refuses(machine_with):
     machine = machine_with(CONFIGS["plain"])
-    machine.answer = "older"
+    machine.answer = "refused"
     component = machine.start(edited(ROUTE), lambda at: at.conditions() and at.settled.is_set())
     assert not component.taken
 
@@ -307,8 +307,6 @@ def test_only_the_faults_that_a_new_file_brings_are_problems(machine_with):
     assert ["dmz0" in text for text in problems(DMZ)] == [True]
     assert len(problems({"groups.main.on_role": [{"run": "true", "user": "no-such-user"}]})) == 1
     assert len(problems({"cpus.lease": 100_000})) == 1
-    machine.answer = "older"
-    assert len(problems(ROUTE)) == 1
     assert problems({"lease.lease_ms": 200}) == []
 
 

@@ -7,7 +7,7 @@ from cluster.lease.burden import EXTENT_BITS
 from hafw.conditions import fitness
 from hafw.conditions import leased as of_leased
 from hafw.conditions.status import OPTIONAL_LINK_UNREACHABLE
-from hafw.ipc.messages import CandidateStatus, VoterSetStatus, has_conditions, without_conditions
+from hafw.ipc.messages import CandidateStatus, VoterSetStatus
 from hafw.status.causes import find_causes
 from hafw.status.condition_rows import problem_row
 from hafw.status.rows import build_tables
@@ -125,9 +125,3 @@ def test_a_voter_that_has_just_started_is_a_warning_before_its_first_report():
     assert found(votes=False) == [("wit", "vote_pending")]
     assert found(members=(1, 2), votes=False) == []
     assert found(votes=False, alive=False) == [("gw1", "peer_unreachable")]
-
-
-def test_an_older_hafwd_gets_no_candidates_and_a_newer_one_asks_for_them():
-    plain = without_conditions(replace(view("gw1"), candidates=compared(0, 9, worse=True)))
-    assert plain.candidates == []
-    assert has_conditions(plain)

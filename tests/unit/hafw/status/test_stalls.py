@@ -16,9 +16,6 @@ from hafw.ipc.messages import (
     DurationStats,
     StallStatus,
     TakeoverStatus,
-    encode,
-    has_incidents,
-    without_incidents,
 )
 from hafw.node.membership.raft_relay import RaftRelay, unrecorded_takeovers
 from hafw.paths import NodePaths
@@ -72,12 +69,6 @@ def test_the_log_names_a_stall_once(first, expected):
         events += log.update(status, None, now=now)
     assert [event.event for event in events] == expected
     assert events[-1].facts["message"].endswith(REASON)
-
-
-def test_an_older_hafwd_gets_no_unknown_field():
-    plain = without_incidents(RESUMED)
-    assert has_incidents(plain)
-    assert b"stall" not in encode(plain)
 
 
 @pytest.mark.parametrize(("stall_ms", "lost"), [(60, False), (721, True)])
