@@ -526,6 +526,7 @@ class SyncdParts:
             self.bus.to_leased,
             self.clean_epochs.note,
             self.host_prober.ask,
+            self.host_prober.reset_client,
             native.make_strict(self.registry),
             native.make_adopter_factory(self.registry, random),
         )

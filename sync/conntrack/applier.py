@@ -54,6 +54,7 @@ from sync.conntrack.operations import (
     Remove,
     RemoveExpectation,
     Replace,
+    SetOffsets,
     SetTimeout,
     Update,
     op_key,
@@ -246,6 +247,8 @@ class Applier:
                 return [build_update(key, timeout_s=timeout_s, mark=(mark, MARK_MASK))]
             case SetTimeout(key, timeout_s):
                 return [build_update(key, timeout_s=timeout_s)]
+            case SetOffsets(key, offsets):
+                return [build_update(key, seqadj=offsets)]
             case MakeStrict(key):
                 return [clear_liberal(key)]
             case RecheckWindows(key):
@@ -316,7 +319,7 @@ class Applier:
                 done = False
             case Remove() | Adopt() | SetTimeout() | MakeStrict() | RecheckWindows() | Loosen():
                 return
-            case CreateExpectation() | RemoveExpectation():
+            case SetOffsets() | CreateExpectation() | RemoveExpectation():
                 return
             case _:
                 assert_never(op)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from hafw.flow import Expectation, FlowEntry, FlowKey
+from hafw.flow import Expectation, FlowEntry, FlowKey, SeqAdj
 
 
 class Create(msgspec.Struct, frozen=True):
@@ -49,6 +49,13 @@ class SetTimeout(msgspec.Struct, frozen=True):
 
     key: FlowKey
     timeout_s: int
+
+
+class SetOffsets(msgspec.Struct, frozen=True):
+    """Operation: set the sequence offsets of a TCP entry, for the original and the reply side."""
+
+    key: FlowKey
+    offsets: tuple[SeqAdj, SeqAdj]
 
 
 class Pristine(msgspec.Struct, frozen=True):
@@ -100,6 +107,7 @@ KernelOp = (
     | Remove
     | Adopt
     | SetTimeout
+    | SetOffsets
     | Pristine
     | MakeStrict
     | RecheckWindows
@@ -118,6 +126,7 @@ def op_key(op: KernelOp) -> FlowKey:
             Remove(key)
             | Adopt(key=key)
             | SetTimeout(key=key)
+            | SetOffsets(key=key)
             | MakeStrict(key)
             | RecheckWindows(key)
             | Loosen(key)

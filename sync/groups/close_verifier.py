@@ -43,6 +43,7 @@ from sync.conntrack.replies import CtEvent, EventKind
 from sync.conntrack.requests import tcp_is_learnt
 from sync.groups.holder_state import HeldGroupState
 from sync.groups.publisher import PublishEffect, Publisher
+from sync.groups.shifted_resets import ShiftedResets
 from sync.groups.table_pass import is_liberal, normal_timeout_s
 
 CHECK_AFTER_S = 1.0
@@ -82,12 +83,14 @@ class CloseVerifier:
         timeouts_s: Mapping[str, int],
         say: Callable[[list[PublishEffect]], None],
         ask: Callable[[FlowEntry], None],
+        resets: ShiftedResets,
     ) -> None:
         self._applier = applier
         self._publisher = publisher
         self._timeouts_s = timeouts_s
         self._publish = say
         self._probe_hosts = ask
+        self._resets = resets
         self._waiting: dict[FlowKey, PendingCloseCheck] = {}
         """The pending checks, oldest first."""
         self.counters: Counter[str] = Counter()
@@ -131,6 +134,7 @@ class CloseVerifier:
             held_group = None if entry is None else held.get(mark_group(entry.mark))
             if entry is None or held_group is None:
                 continue  # Its DESTROY event or the group's new holder publishes the end.
+            entry = self._resets.repair(entry)  # Only the first RST has raised an event.
             if self._may_be_forged(entry, asked=check.asked):
                 entry = self._reopen(entry)
                 held_group.liberal.add(key)

@@ -51,6 +51,7 @@ from sync.groups.postponed import (
 from sync.groups.publisher import LookUp, PublishEffect, Publisher, publishable
 from sync.groups.replica import ReplicaGroup
 from sync.groups.roles import StartHolding
+from sync.groups.shifted_resets import ShiftedResets, may_be_shifted
 from sync.groups.synced import HoldFacts
 from sync.groups.table_pass import PassOutput, TablePass
 from sync.peers.backlog import Backlog
@@ -122,7 +123,10 @@ class Holder:
         """The masters that were just published, and whose postponed expectations must follow."""
         self._adopted = AdoptedFlows(registry, applier, publisher, timeouts_s, self._publish)
         self.deleted = FlushGuard(registry, applier, publisher, self._publish)
-        closings = CloseVerifier(applier, publisher, timeouts_s, self._publish, ports.ask)
+        self._resets = ShiftedResets(registry, applier, ports.reset_client)
+        closings = CloseVerifier(
+            applier, publisher, timeouts_s, self._publish, ports.ask, self._resets
+        )
         self.end_checks = self.deleted, closings
         self.counters: Counter[str] = Counter()
 
@@ -370,6 +374,9 @@ class Holder:
                 if not self._helper_events:
                     self._helper_events_since = now
                 self._helper_events += 1
+            is_shifted = event.kind is EventKind.UPDATE and may_be_shifted(event.entry)
+            if is_shifted and (current := self._applier.look_up(key)):
+                self._resets.repair(current)
             adopted = held.adopted_until > 0 and key in self._adopted
             if not any(check.holds_back(event, now=now) for check in self.end_checks):
                 self._publish(self._publisher.on_event(event, epochs))

@@ -74,6 +74,8 @@ class HolderServices(msgspec.Struct, frozen=True):
     """Records that this node holds a group under an epoch and has no stale entries of it."""
     ask: Callable[[FlowEntry], None]
     """Probes both hosts of a TCP connection, to learn whether it is still open."""
+    reset_client: Callable[[FlowEntry, int], None]
+    """Sends a RST with this sequence number to the client of a TCP connection."""
     strict: StrictMaker | None = None
     adopter: Callable[..., Adopter] | None = None
 

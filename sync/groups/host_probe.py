@@ -17,21 +17,24 @@ from contextlib import suppress
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_interface
 
 from hafw.errors import KernelError
-from hafw.flow import AF_INET, HOST_PROBE_MARK, FlowEntry, Tuple
+from hafw.flow import AF_INET, HOST_PROBE_MARK, FlowEntry, Tuple, inverse
 from hafw.kernel import uapi
 from hafw.kernel.device_list import read_devices
 
 _SO_MARK = 36
+_IP_PKTINFO = 8
+_IPV6_FREEBIND = 78
+_RST = 0x04
 _ACK = 0x10
 _HOPS = 64
 _NETWORKS_S = 5.0
 """How long the list of the networks in VRFs is used."""
 
 
-def build_ack_probe(of: Tuple, seq: int, ack: int) -> bytes:
-    """Build an IP packet with a bare TCP ACK. The kernel fills in the IPv4 length and checksum."""
+def build_segment(of: Tuple, flags: int, seq: int, ack: int) -> bytes:
+    """Build an IP packet with a bare TCP header. The kernel adds IPv4's length and checksum."""
     ends = of.src + of.dst
-    tcp = struct.pack("!HHIIBBHHH", of.sport, of.dport, seq, ack, 5 << 4, _ACK, 0, 0, 0)
+    tcp = struct.pack("!HHIIBBHHH", of.sport, of.dport, seq, ack, 5 << 4, flags, 0, 0, 0)
     pseudo = ends + struct.pack("!II", len(tcp), socket.IPPROTO_TCP)
     # RFC 1071: a one's complement sum is a sum modulo 2^16 - 1.
     total = sum(struct.unpack(f"!{len(pseudo + tcp) // 2}H", pseudo + tcp))
@@ -41,8 +44,15 @@ def build_ack_probe(of: Tuple, seq: int, ack: int) -> bytes:
     return struct.pack("!IHBB", 6 << 28, len(tcp), 6, _HOPS) + ends + tcp
 
 
+def _source_option(of: Tuple) -> tuple[int, int, bytes]:
+    """Return the control message that makes routing rules and IPsec see a packet's source."""
+    if of.family == AF_INET:
+        return socket.SOL_IP, _IP_PKTINFO, bytes(4) + of.src + bytes(4)
+    return socket.IPPROTO_IPV6, socket.IPV6_PKTINFO, of.src + bytes(4)
+
+
 class TcpHostProber:
-    """Sends TCP ACK probes to the hosts of a connection, from raw sockets that bypass conntrack.
+    """Sends bare TCP segments to a connection's hosts, from raw sockets that bypass conntrack.
 
     The chain raw_output in `hafw.policy.compiler.cluster_rules` exempts the probes from tracking.
     With `in_vrfs`, they are sent in the VRF whose networks have an address of the connection.
@@ -57,6 +67,8 @@ class TcpHostProber:
                 sock = socket.socket(family, socket.SOCK_RAW, socket.IPPROTO_RAW)
                 sock.setblocking(False)
                 sock.setsockopt(socket.SOL_SOCKET, _SO_MARK, HOST_PROBE_MARK)
+                if family == socket.AF_INET6:
+                    sock.setsockopt(socket.IPPROTO_IPV6, _IPV6_FREEBIND, 1)
                 self._sockets[int(family)] = sock
 
     def close(self) -> None:
@@ -68,23 +80,23 @@ class TcpHostProber:
         """Send a probe to both hosts of a connection, each with the tuple it sees behind any
         NAT.
         """
-        vrf = self._vrf_of(entry)
-        for direction in (entry.key.orig, entry.reply):
-            # The host that sends `one` expects packets with the inverse tuple.
-            inbound = Tuple(
-                direction.family,
-                direction.proto,
-                direction.dst,
-                direction.src,
-                direction.dport,
-                direction.sport,
-            )
-            sock = self._sockets.get(direction.family)
-            if sock is not None:
-                packet = build_ack_probe(inbound, secrets.randbits(32), secrets.randbits(32))
-                with suppress(OSError):
-                    sock.setsockopt(socket.SOL_SOCKET, uapi.SO_BINDTOIFINDEX, vrf)
-                    sock.sendto(packet, (socket.inet_ntop(direction.family, inbound.dst), 0))
+        for sent in (entry.key.orig, entry.reply):
+            self._send(entry, inverse(sent), _ACK, secrets.randbits(32), secrets.randbits(32))
+
+    def reset_client(self, entry: FlowEntry, seq: int) -> None:
+        """Send a RST to a connection's client, in the name of the server."""
+        self._send(entry, inverse(entry.key.orig), _RST, seq, 0)
+
+    def _send(self, entry: FlowEntry, of: Tuple, flags: int, seq: int, ack: int) -> None:
+        """Send one segment with the tuple `of`, unless the kernel has no route or no room."""
+        sock = self._sockets.get(of.family)
+        if sock is None:
+            return
+        packet = build_segment(of, flags, seq, ack)
+        host = socket.inet_ntop(of.family, of.dst)
+        with suppress(OSError):
+            sock.setsockopt(socket.SOL_SOCKET, uapi.SO_BINDTOIFINDEX, self._vrf_of(entry))
+            sock.sendmsg([packet], [_source_option(of)], 0, (host, 0))
 
     def _vrf_of(self, entry: FlowEntry) -> int:
         """Return the index of the VRF that a connection is routed in, or 0."""

@@ -12,7 +12,7 @@ unused object until its next boot::
 
 Other gateways must not have the hook. ctnetlink gives every entry that it creates a SYNPROXY
 extension (ctnetlink_create_conntrack), so the hook also takes over the handshake of a connection
-that reuses the ports of a replica.
+that reuses the ports of a replica, and shifts its resets (`sync.groups.shifted_resets`).
 """
 
 from __future__ import annotations
