@@ -5,8 +5,6 @@ from __future__ import annotations
 import ctypes
 import os
 import shutil
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 from cluster.gate.deadlines import in_private_mount_namespace
@@ -87,22 +85,3 @@ def unmount_tmpfs(folder: Path) -> None:
     """Unmount the tmpfs from a directory, if one is mounted. Raises KernelError."""
     if os.path.ismount(folder) and _libc.umount2(os.fsencode(folder), _MNT_DETACH):
         raise KernelError(ctypes.get_errno(), "umount", str(folder))
-
-
-@contextmanager
-def conntrack_capacity(entries: int) -> Iterator[None]:
-    """Raise nf_conntrack_max to at least `entries` while the block runs.
-
-    The old value is restored unless somebody else has changed it meanwhile.
-    """
-    try:
-        before = int(CONNTRACK_MAX.read_text())
-        if before < entries:
-            CONNTRACK_MAX.write_text(str(entries))
-        try:
-            yield
-        finally:
-            if before < entries and int(CONNTRACK_MAX.read_text()) == entries:
-                CONNTRACK_MAX.write_text(str(before))
-    except OSError as error:
-        raise KernelError(error.errno or 0, "sysctl", "nf_conntrack_max") from None

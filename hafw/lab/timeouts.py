@@ -8,7 +8,6 @@ busy, so anything that has not happened after that much idle time will not happe
 from __future__ import annotations
 
 import os
-import sys
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -78,13 +77,6 @@ def wait_for_one(
             raise StateError(f"{what} {', '.join(nodes) or 'no node'}")
         time.sleep(poll_s)
     return nodes[0]
-
-
-def run_hafwctl(words: Sequence[str], bound_s: float) -> None:
-    """Run a command of hafwctl. Raises StateError if it fails or times out."""
-    done = run_with_idle_timeout([str(Path(sys.executable).with_name("hafwctl")), *words], bound_s)
-    if done.returncode:
-        raise StateError(f"hafwctl {' '.join(words[:2])}: {done.stderr.strip()}")
 
 
 def run_with_idle_timeout(

@@ -16,13 +16,13 @@ from msgspec.structs import replace
 
 from hafw.cli.progress import JSON_OPTION, check_writable, ended_by_sigterm, progress, write_json
 from hafw.errors import HafwError, RefusedError, StateError
-from hafw.lab.checkers.processes import ArpChecker
 from hafw.lab.drills.faults import ClusterObserver
 from hafw.lab.machine import require_machine
 from hafw.lab.probes.loop import now_ns
 from hafw.lab.probes.plan import Addresses, DrillProbe, ProbeSet, lab_addresses, plan_probes
 from hafw.lab.probes.record import outage_ns, progressed
 from tests.bench import bad_days_report
+from tests.bench.arp_checker import ArpChecker
 from tests.bench.bad_days_report import (
     BadDaysReport,
     BadDaysSetup,

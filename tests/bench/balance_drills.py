@@ -9,11 +9,12 @@ handed off.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 
 import click
+from msgspec.structs import replace
 
 from hafw.cli.drill import REPORT_OPTION, write_reports
 from hafw.cli.progress import JSON_OPTION, check_writable, ended_by_sigterm, progress
@@ -24,13 +25,13 @@ from hafw.lab.drills import moves
 from hafw.lab.drills.catalogue import Drill
 from hafw.lab.drills.conductor import Conductor
 from hafw.lab.drills.faults import DRILL_GROUP
-from hafw.lab.drills.report import DrillResult, render_drill, render_report
-from hafw.lab.drills.run import lab_for_drills, merge_drill_reports, run_drills, save_logs
+from hafw.lab.drills.report import DrillReport, DrillResult, render_drill, render_report
+from hafw.lab.drills.run import lab_for_drills, run_drills, save_logs
 from hafw.lab.drills.steps import TAKEN_T, all_restarted
 from hafw.lab.lab import Lab
 from hafw.lab.probes.loop import now_ns
-from hafw.lab.timeouts import run_hafwctl
 from tests.bench.balance_monitor import LoadMonitor, LoadTotals, monitored_load
+from tests.bench.harness import run_hafwctl
 
 EVEN = 50
 COMMAND_S = 20.0
@@ -242,6 +243,17 @@ def balance_drills(watch: LoadMonitor) -> dict[str, Drill]:
     return {
         name: Drill(name, partial(play, name), (), lossless=name not in _CUTS) for name in SCRIPTS
     }
+
+
+def merge_drill_reports(reports: Sequence[DrillReport]) -> DrillReport:
+    """Merge the reports of several labs with the same timers into one report."""
+    return replace(
+        reports[0],
+        seconds=sum(report.seconds for report in reports),
+        drills=[drill for report in reports for drill in report.drills],
+        passed=all(report.passed for report in reports),
+        unjudged=sum(report.unjudged for report in reports),
+    )
 
 
 @click.command()

@@ -44,7 +44,6 @@ from hafw.flow import (
     hafw_mark,
 )
 from hafw.kernel.netns import entered
-from hafw.lab import machine
 from sync.conntrack.requests import build_delete
 from sync.conntrack.sockets import RequestSocket
 from tests.bench.churn_flows import (
@@ -59,7 +58,7 @@ from tests.bench.churn_flows import (
     reuse_tuple,
 )
 from tests.bench.ct_compare import TableComparison, compare_namespaces
-from tests.bench.harness import Progress, socket_in, wait_for
+from tests.bench.harness import Progress, conntrack_capacity, socket_in, wait_for
 from tests.bench.options import run_benchmark
 from tests.bench.sync_testbed import (
     CLIENT,
@@ -142,7 +141,7 @@ def run_churn(plan: ChurnPlan, say: Progress) -> ChurnReport:
     """
     report = ChurnReport(plan.flows, plan.seed)
     with (
-        machine.conntrack_capacity(plan.standing * 2 + 100_000),
+        conntrack_capacity(plan.standing * 2 + 100_000),
         sync_testbed(hold_s=plan.hold_s, refresh_s=plan.refresh_s, labels=True) as testbed,
     ):
         say("starting two syncds")

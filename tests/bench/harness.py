@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import socket
+import sys
 import tempfile
 import threading
 import time
@@ -15,10 +16,11 @@ from pathlib import Path
 
 import msgspec
 
-from hafw.errors import RefusedError, StateError
+from hafw.errors import KernelError, RefusedError, StateError
 from hafw.kernel.netns import entered, path_of
 from hafw.lab.drills.report import table
 from hafw.lab.lab import Lab
+from hafw.lab.machine import CONNTRACK_MAX
 from hafw.lab.timeouts import run_with_idle_timeout, wait_until
 
 COMMAND_TIMEOUT_S = 30.0
@@ -302,3 +304,29 @@ def compile_program(folder: Path, name: str) -> Path:
     except FileNotFoundError:
         raise StateError("this benchmark needs a C compiler: apt install gcc libc6-dev") from None
     return program
+
+
+@contextmanager
+def conntrack_capacity(entries: int) -> Iterator[None]:
+    """Raise nf_conntrack_max to at least `entries` while the block runs.
+
+    The old value is restored unless somebody else has changed it meanwhile.
+    """
+    try:
+        before = int(CONNTRACK_MAX.read_text())
+        if before < entries:
+            CONNTRACK_MAX.write_text(str(entries))
+        try:
+            yield
+        finally:
+            if before < entries and int(CONNTRACK_MAX.read_text()) == entries:
+                CONNTRACK_MAX.write_text(str(before))
+    except OSError as error:
+        raise KernelError(error.errno or 0, "sysctl", "nf_conntrack_max") from None
+
+
+def run_hafwctl(words: Sequence[str], bound_s: float) -> None:
+    """Run a command of hafwctl. Raises StateError if it fails or times out."""
+    done = run_with_idle_timeout([str(Path(sys.executable).with_name("hafwctl")), *words], bound_s)
+    if done.returncode:
+        raise StateError(f"hafwctl {' '.join(words[:2])}: {done.stderr.strip()}")

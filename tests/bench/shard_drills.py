@@ -32,9 +32,10 @@ from hafw.lab.drills.steps import allowed_ms
 from hafw.lab.files import Routing, lab_directory
 from hafw.lab.lab import Lab, routed_lab
 from hafw.lab.namespaces import namespace_of
-from hafw.lab.timeouts import run_hafwctl, wait_until
+from hafw.lab.timeouts import wait_until
 from tests.bench.balance_load import PORT, sharded_addresses
 from tests.bench.balance_monitor import ASK_S, CheckedRequirement, LoadMonitor, start_in_switch
+from tests.bench.harness import run_hafwctl
 
 STEPS = ("rehash", "power-cut", "add-node")
 FIRST_SYN_S = 0.9

@@ -25,7 +25,6 @@ from hafw.cli.progress import JSON_OPTION
 from hafw.clients.client import LocalClient, Unavailable
 from hafw.errors import HafwError, StateError
 from hafw.kernel.netns import entered
-from hafw.lab import machine
 from hafw.lab.checkers.overlap import percentile
 from hafw.lab.drills.conductor import Conductor
 from hafw.lab.drills.run import lab_for_drills
@@ -50,6 +49,7 @@ from tests.bench.harness import (
     Figure,
     Progress,
     UsageMeter,
+    conntrack_capacity,
     cpu_count,
     join_notes,
     parse_names,
@@ -192,7 +192,7 @@ def run_sync_bench(
             except HafwError as error:
                 report.problems.append(f"{name}: {error}")
 
-    with machine.conntrack_capacity(most + 100_000), sync_testbed(postpone=False) as testbed:
+    with conntrack_capacity(most + 100_000), sync_testbed(postpone=False) as testbed:
         ours = SyncdPair(testbed, cpus)
         systems: list[Replicator] = [ours]
         if with_conntrackd:
@@ -222,7 +222,7 @@ def run_sync_bench(
         for name, measure in work.items():
             attempt(name, measure)
         report.codec = bench.codec
-    with machine.conntrack_capacity(most + 100_000):
+    with conntrack_capacity(most + 100_000):
         attempt("successor", lambda: measure_successor(sizes.takeover_flows[-1]))
         # The lab needs the usual node directories, which a testbed overrides.
         attempt("power-cut", lambda: measure_power_cut(sizes.takeover_flows, sizes.cuts, say))

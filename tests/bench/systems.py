@@ -30,7 +30,6 @@ from hafw.lab.drills.faults import DRILL_GROUP, STRICT_SYSCTLS, ClusterObserver
 from hafw.lab.drills.run import lab_for_drills
 from hafw.lab.files import Routing
 from hafw.lab.lab import Lab
-from hafw.lab.mac_filter import filter_macs
 from hafw.lab.namespaces import call_in, namespace_of
 from hafw.lab.probes.loop import now_ns
 from hafw.lab.readiness import not_ready
@@ -39,6 +38,7 @@ from hafw.lab.topology import Host, set_routes
 from hafw.roles.announce import STANDBY_METRIC
 from tests.bench.ctbench import flush_conntrack
 from tests.bench.harness import Progress, load_nft, nsenter, scratch_directory, wait_for
+from tests.bench.mac_filter import filter_macs
 from tests.bench.sync_testbed import SyncTestbed
 
 CONNTRACKD_MODES = ("FTFW", "NOTRACK")

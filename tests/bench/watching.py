@@ -37,13 +37,13 @@ from hafw.ipc.messages import LeasedStatus
 from hafw.lab.config_files import default_config_file
 from hafw.lab.drills.run import lab_for_drills
 from hafw.lab.lab import Lab
-from hafw.lab.machine import conntrack_capacity
 from hafw.lab.namespaces import namespace_of
 from tests.bench.ctbench import Ctbench, compile_ctbench, write_flows
 from tests.bench.harness import (
     Figure,
     Progress,
     UsageMeter,
+    conntrack_capacity,
     cpu_ns,
     ratio_figure,
     render_figures,

@@ -127,7 +127,7 @@ class GateChecker(_Checker):
         )
 
 
-class _InjectingChecker(_Checker):
+class InjectingChecker(_Checker):
     """A base class for checkers whose child injects numbered frames into every gateway."""
 
     def take(self) -> FrameRecord:
@@ -165,7 +165,7 @@ class _InjectingChecker(_Checker):
         )
 
 
-class FrameChecker(_InjectingChecker):
+class FrameChecker(InjectingChecker):
     """The checker that detects split brain by injecting frames and seeing who forwards them."""
 
     def __init__(
@@ -175,13 +175,3 @@ class FrameChecker(_InjectingChecker):
         for place in addresses:
             arguments += ["--client", place.client, "--server", place.server]
         super().__init__(config_file, ("hafw.lab.checkers.forwarding", *arguments))
-
-
-class ArpChecker(_InjectingChecker):
-    """The checker that detects split brain by seeing who answers ARP requests for the LAN's VIP.
-
-    It works with any system of virtual addresses, not only hafw.
-    """
-
-    def __init__(self, config_file: Path, vip: str, switch: str = "hafw-sw") -> None:
-        super().__init__(config_file, ("hafw.lab.checkers.arp", "--switch", switch, "--vip", vip))

@@ -19,7 +19,6 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from msgspec import UNSET, json
-from msgspec.structs import replace
 
 from hafw.clients import api
 from hafw.clients.client import ask_hafwd
@@ -185,17 +184,6 @@ def send_outcome_to_gateways(lab: Lab, report: DrillReport, page_file: Path | No
     )
     for node in lab.gateways:
         ask_hafwd(NodePaths(node), api.DrillsChanged(json.encode(entry)))
-
-
-def merge_drill_reports(reports: Sequence[DrillReport]) -> DrillReport:
-    """Merge the reports of several labs with the same timers into one report."""
-    return replace(
-        reports[0],
-        seconds=sum(report.seconds for report in reports),
-        drills=[drill for report in reports for drill in report.drills],
-        passed=all(report.passed for report in reports),
-        unjudged=sum(report.unjudged for report in reports),
-    )
 
 
 def _prefixed(say: ProgressCallback, prefix: str) -> ProgressCallback:

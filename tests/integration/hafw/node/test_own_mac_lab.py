@@ -11,7 +11,7 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 from hafw.kernel.netns import entered
-from hafw.lab.mac_filter import filter_macs, refused_frames
+from tests.bench.mac_filter import filter_macs, refused_frames
 from tests.bench.systems import OFFICE_FILE, route_to_provider
 from tests.support.booted_lab import Connections
 from tests.support.commands import hafwctl, well

@@ -6,10 +6,10 @@ import signal
 import pytest
 
 from hafw.lab.drills.faults import ClusterObserver
-from hafw.lab.mac_filter import filter_macs, refused_frames
 from hafw.selftest.contract import DOUBTED_FILE
 from hafw.status.attraction import attraction_states, drain_obstacle, foreign_macs
 from hafw.status.client import collect_status
+from tests.bench.mac_filter import filter_macs, refused_frames
 from tests.support.commands import hafwctl, well
 from tests.support.own_lab import FOLDER, own_lab
 from tests.support.probed_lab import MORE, ProbedLab, in_switch, on, planted

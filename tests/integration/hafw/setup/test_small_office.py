@@ -7,7 +7,7 @@ import pytest
 from hafw.config.load import load_cluster
 from hafw.lab.drills.faults import ClusterObserver
 from hafw.lab.lab import Lab
-from hafw.lab.mac_filter import filter_macs
+from tests.bench.mac_filter import filter_macs
 from tests.support.busy_connections import connections
 from tests.support.doctor import shell
 from tests.support.operated_site import Site

@@ -7,12 +7,14 @@ from click.testing import CliRunner
 from hafw.lab.lab import Lab
 from tests.bench.bad_days import main
 from tests.bench.bad_days_report import BadDaysReport, Trial
+from tests.support.paths import ROOT
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]
 
 
 def test_each_kind_of_outcome_is_seen_across_resumed_runs(lab_alone, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PYTHONPATH", str(ROOT))
     command = "--slow-timers --lasting-s 5 --resume --json b.json --markdown b.md"
     for selection in (
         "--faults witness-off --events active-reboot,late-repair",

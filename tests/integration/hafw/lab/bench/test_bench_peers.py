@@ -10,6 +10,7 @@ from click.testing import CliRunner
 from hafw.lab.lab import Lab
 from tests.bench import peers
 from tests.bench.systems import SYSTEMS, KeepalivedWithConntrackd, SystemSpec
+from tests.support.paths import ROOT
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]
 
@@ -27,6 +28,7 @@ def test_flows_live_by_replication_and_are_lost_without(lab_alone, tmp_path, mon
     }
     monkeypatch.setattr(peers, "SETUPS", setups)
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PYTHONPATH", str(ROOT))
     done = CliRunner().invoke(
         peers.main, "--rounds 1 --cuts-s 1 --cost-s 1 --json p.json --markdown p.md"
     )

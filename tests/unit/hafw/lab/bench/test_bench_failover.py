@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner
 
 from hafw.errors import RefusedError
-from hafw.lab.checkers.arp import build_request, parse_answer
+from tests.bench.arp_checker import build_request, parse_answer
 from tests.bench.failover import (
     LOADS,
     FailoverPlan,

@@ -1,8 +1,8 @@
 """The ARP checker's process: find out which gateways answer ARP requests for the VIP.
 
-Run as `python -m hafw.lab.checkers.arp --config FILE --switch hafw-sw --vip V4`. Every millisecond
-it sends one numbered request to each gateway (`hafw.lab.checkers.injection`). If two gateways
-answer the same number, both are ACTIVE, whatever they report themselves.
+Run as `python -m tests.bench.arp_checker --config FILE --switch hafw-sw --vip V4`. Every
+millisecond it sends one numbered request to each gateway (`hafw.lab.checkers.injection`). If two
+gateways answer the same number, both are ACTIVE, whatever they report themselves.
 
 The request carries the number in its sender MAC and has no sender IP address (an RFC 5227 probe),
 so it creates no neighbour entry. The replies are captured and then dropped before the bridge, so
@@ -21,6 +21,7 @@ from hafw.config.model import ClusterConfig
 from hafw.kernel.nft.libnftables import Nftables
 from hafw.kernel.socket_filter import assemble
 from hafw.lab.checkers.injection import SequenceInjector, port_of
+from hafw.lab.checkers.processes import InjectingChecker
 from hafw.lab.namespaces import call_in
 from hafw.lab.probes.loop import Loop
 
@@ -120,6 +121,18 @@ def main() -> None:
     arguments = parser.parse_args()
     loop = Loop()
     ArpInjector(loop, load_cluster(arguments.config), arguments.switch, arguments.vip).serve()
+
+
+class ArpChecker(InjectingChecker):
+    """The checker that detects split brain by seeing who answers ARP requests for the LAN's VIP.
+
+    It works with any system of virtual addresses, not only hafw.
+    """
+
+    def __init__(self, config_file: Path, vip: str, switch: str = "hafw-sw") -> None:
+        super().__init__(
+            config_file, ("tests.bench.arp_checker", "--switch", switch, "--vip", vip)
+        )
 
 
 if __name__ == "__main__":
