@@ -144,11 +144,6 @@ class NodePaths:
         return self.run / "ruleset.pack"
 
     @property
-    def outdated(self) -> Path:
-        """The directory with the policy that was in force before a missed revision was loaded."""
-        return self.run / "outdated"
-
-    @property
     def access(self) -> Path:
         """The file that says who may reach this gateway while it has no policy."""
         return self.lib / "access.json"

@@ -24,6 +24,7 @@ from hafw.clients.api import ConfigRequest
 from hafw.clients.client import Unavailable, ask_hafwd
 from hafw.errors import RefusedError, StateError
 from hafw.node.revision.result import RevisionResult
+from hafw.operations.sessions import passing_options
 from hafw.paths import NodePaths
 from hafw.policy.store.generations import Decision, ReplacedFile
 
@@ -51,8 +52,13 @@ def apply_revision(
     return change_revision(scope, "apply", yes=yes, file=str(file), **how)
 
 
-def change_revision(scope: Scope, verb: Any, *, yes: bool, **how: Any) -> RevisionResult:
-    """Apply, confirm or roll back a revision, and report on it. Raises HafwError."""
+def change_revision(
+    scope: Scope, verb: Any, *, yes: bool, keep: bool = False, **how: Any
+) -> RevisionResult:
+    """Apply, confirm or roll back a revision, and report on it. Raises HafwError.
+
+    With `keep`, the connections that it refuses go on.
+    """
     require_root()
     paths = running_gateway(scope)
     now = outcome()
@@ -60,7 +66,7 @@ def change_revision(scope: Scope, verb: Any, *, yes: bool, **how: Any) -> Revisi
     request = ConfigRequest(
         verb, environ.get("SUDO_USER", "root"), dry_run=bool(now.dry_run), may_restart=yes, **given
     )
-    result = _request(paths, request)
+    result = _request(paths, request, keep=keep)
     print_changes(result.changes)
     for warning in result.warnings:
         click.echo(f"hafwctl: warning: {warning}", err=True)
@@ -71,7 +77,7 @@ def change_revision(scope: Scope, verb: Any, *, yes: bool, **how: Any) -> Revisi
         # A script may overwrite edits, because each gateway keeps a copy.
         is_at_terminal = sys.stdin and sys.stdin.isatty() and sys.stderr.isatty() and not now.json
         confirm("Apply?", yes=not (result.restart or is_at_terminal))
-        result = _request(paths, msgspec.structs.replace(request, may_restart=True))
+        result = _request(paths, msgspec.structs.replace(request, may_restart=True), keep=keep)
     now.note(result.changed)
     give_result(
         revision=result.head.in_force, confirm_left_s=None, changes=result.changes,
@@ -151,9 +157,9 @@ def ask_about_config(
     return reply.result
 
 
-def _request(paths: NodePaths, request: ConfigRequest) -> RevisionResult:
+def _request(paths: NodePaths, request: ConfigRequest, *, keep: bool = False) -> RevisionResult:
     """Send a request that may lead to a decision."""
-    with attempting():
+    with passing_options(paths, "revision", keep=keep), attempting():
         return msgspec.convert(ask_about_config(paths, request), RevisionResult)
 
 

@@ -85,6 +85,14 @@ class ConfigRequest(_Request, frozen=True, omit_defaults=True):
     """The nodes whose progress is wanted."""
 
 
+class EndedFlows(_Request, frozen=True):
+    """A request for how far the gateways are with ending the flows that a change refuses.
+
+    The result has a `hafw.policy.store.generations.FlowProgress` for each gateway that answers,
+    or None for one of release 0.11.0.
+    """
+
+
 class SetChange(_Request, frozen=True):
     """A request to change live lists on all gateways. The entries are in `file`, as they may be
     many.
@@ -217,6 +225,7 @@ Request = (
     | PolicyApply
     | PolicyChange
     | ConfigRequest
+    | EndedFlows
     | SetChange
     | LiveSets
     | RefreshSet

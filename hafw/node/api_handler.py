@@ -104,6 +104,9 @@ class ApiHandler:
                 if isinstance(request, api.PolicyChange):
                     await self._reporter.receive()
                 return await self._revisions.handle(request)
+            case api.EndedFlows():
+                self._require_gateway()
+                return await self._generations.flows.all_progress()
             case api.SetChange():
                 self._require_gateway()
                 return await self._lists.change(request)

@@ -1,61 +1,82 @@
-"""The worker process that ends the flows that only an earlier policy allowed.
+"""The worker process that ends the flows that only earlier rules or lists have allowed.
 
-hafwd runs this module when it has undone a trial that no operator rolled back. It does the same as
-``hafwctl config rollback --flush-changed``, and prints the number of ended flows. But it keeps the
-flows on a standby uplink, which may have begun during a failure long before the trial.
-
-With ``--own``, hafwd runs it after loading a revision that this gateway had missed.
+hafwd runs this module with a `PendingFlows` on stdin (`hafw.node.policy.refused_flows`). It works
+on the conntrack table of its own network namespace, and prints the number of ended flows.
 """
 
 from __future__ import annotations
 
-from contextlib import ExitStack
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import click
+import msgspec
 
+from hafw.config.cpus import off_the_lease_cpu
+from hafw.config.load import load_installed_cluster
 from hafw.errors import HafwError
-from hafw.operations.flush import end_changed_flows, end_changed_own_flows
-from hafw.operations.gateways import GatewayTables
-from hafw.operations.scope import Scope
+from hafw.flow import FlowEntry, mark_group
+from hafw.operations.flush import Change, FlowSource
+from hafw.paths import NodePaths
+from hafw.policy.store.pending_flows import UNGROUPED, PendingFlows, Rules, flows_directory
+from hafw.policy.trace.changed import PolicyVersion
 from hafw.process.quick_start import spare_collections
+from sync.codecs import gather
+from sync.conntrack.table import LocalConntrackTable
+
+BATCH_FLOWS = 2000
+BATCH_PAUSE_S = 0.1
+"""The pause between two batches of deletions, in which hafw-syncd reads their events."""
+
+
+def _version(paths: NodePaths, rules: Rules) -> PolicyVersion:
+    """Return a policy with its cluster.yaml, from hafwd's copies."""
+    cluster = load_installed_cluster(flows_directory(paths) / rules.cluster)
+    return PolicyVersion(flows_directory(paths) / rules.pack, cluster)
+
+
+def _delete(table: LocalConntrackTable, flows: list[FlowEntry]) -> Iterator[int]:
+    """Delete flows in batches, and yield how many of each batch still existed."""
+    for start in range(0, len(flows), BATCH_FLOWS):
+        if start:
+            time.sleep(BATCH_PAUSE_S)
+        yield table.delete([entry.key for entry in flows[start : start + BATCH_FLOWS]])
+
+
+def _run(paths: NodePaths, config: Path, task: PendingFlows, *, only_search: bool) -> int:
+    """Carry out a task, and return the number to print. Raises HafwError."""
+    assert task.current, "hafwd has loaded a policy"
+    cluster = load_installed_cluster(config)
+    change = Change(
+        earlier=[_version(paths, rules) for rules in task.earlier],
+        new=_version(paths, task.current),
+        addresses=task.addresses,
+        sessions=task.sessions,
+    )
+
+    def is_own(mark: int) -> bool:
+        """Return True if the task includes the flow with this ct mark."""
+        return mark_group(mark) in task.groups
+
+    with off_the_lease_cpu(cluster.cpus), closing(LocalConntrackTable(gather())) as table:
+        source = FlowSource(paths.node, table, is_own, ungrouped=task.groups == {UNGROUPED})
+        if only_search:
+            return int(any(change.suspect_flows(source)))
+        return sum(_delete(table, list(change.judge(cluster, paths, source).changed)))
 
 
 @click.command()
 @click.option("--node", required=True)
 @click.option("--config", required=True, type=Path)
-@click.option("--own", is_flag=True, help="Judge only this gateway's own flows and each --group.")
-@click.option("--group", "groups", type=int, multiple=True, help="The index of a group.")
-@click.argument("old", type=Path)
-@click.argument("new", type=Path)
-@click.argument("old_cluster", type=Path, required=False)
-def main(
-    node: str,
-    config: Path,
-    own: bool,
-    groups: tuple[int, ...],
-    old: Path,
-    new: Path,
-    old_cluster: Path | None,
-) -> None:
-    """End the flows that the policy NEW treats differently from OLD, and print how many.
-
-    OLD_CLUSTER is the cluster.yaml of OLD, if that had its own.
-    """
-    scope = Scope([node], config)
-    ended = 0
+@click.option("--search", "only_search", is_flag=True, help="Print 1 if any flow needs a test.")
+def main(node: str, config: Path, only_search: bool) -> None:
+    """End the flows that the task on stdin refuses, and print how many."""
+    task = msgspec.msgpack.decode(sys.stdin.buffer.read(), type=PendingFlows)
     try:
-        if own:
-            ended += end_changed_own_flows(scope.config(), node, old, new, old_cluster)
-        if groups or not own:
-            with ExitStack() as resources:
-                tables = GatewayTables(scope, resources.enter_context, lambda _: None)
-                count, _ = end_changed_flows(
-                    tables, old, new, old_cluster=old_cluster, any_uplink=True,
-                    groups=groups or None,
-                )  # fmt: skip
-            ended += count
-        click.echo(ended)
+        click.echo(_run(NodePaths(node), config, task, only_search=only_search))
     except HafwError as error:
         click.echo(f"hafw: error: {error}", err=True)
         raise SystemExit(1) from None

@@ -16,6 +16,7 @@ from hafw.kernel.logins import SSH_PORT, read_logins, ssh_clients
 from hafw.kernel.routes import read_local_routes
 from hafw.kernel.sshd import ssh_connection, sshd_ports
 from hafw.operations.scope import Scope, Tell, ask_gateway, gateways_of, local_gateway
+from hafw.operations.sessions import passing_options
 from hafw.paths import NodePaths
 from hafw.policy.lint.own_networks import (
     UNSPECIFIED,
@@ -76,7 +77,7 @@ class ListPlan:
 
     def send(self) -> ListDelivery:
         """Have hafwd make the change on all gateways. Raises HafwError."""
-        with NamedTemporaryFile(dir=self.paths.run) as file:
+        with passing_options(self.paths, "list"), NamedTemporaryFile(dir=self.paths.run) as file:
             file.write(msgspec.msgpack.encode(self.changes))
             file.flush()
             request = api.SetChange(file.name)

@@ -141,8 +141,7 @@ class Filter:
             for index, ports in self._ports.items()
         ]
         for index, first, last in self._spans:
-            source = nl.CTA_IP_V4_SRC if len(first) == 4 else nl.CTA_IP_V6_SRC
-            found.append(_pattern(source + index % 2, first, last))
+            found.append(_pattern(_source_attribute(first) + index % 2, first, last))
         return found
 
     def _exact(self, side: int) -> tuple[list[bytes], list[int]]:
@@ -217,6 +216,17 @@ def find(table: Readable, wanted: Filter, *, ungrouped: bool = False) -> Iterato
         yield from filter(
             wanted.matches, map(entry_of, messages_matching(table, only, wanted.patterns()))
         )
+
+
+def _source_attribute(address: bytes) -> int:
+    """Return the attribute type of a source like this address. A destination's is the next."""
+    return nl.CTA_IP_V4_SRC if len(address) == 4 else nl.CTA_IP_V6_SRC
+
+
+def address_pattern(first: bytes, last: bytes) -> bytes:
+    """Build a regular expression for the messages with any address in a range, or near it."""
+    source = _source_attribute(first)
+    return _pattern(source, first, last) + b"|" + _pattern(source + 1, first, last)
 
 
 def _pattern(kind: int, first: bytes, last: bytes) -> bytes:

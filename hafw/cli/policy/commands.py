@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from difflib import unified_diff
+from functools import partial
 from glob import glob
 from itertools import starmap
 from os import environ
@@ -17,10 +18,14 @@ import msgspec
 
 from hafw.cli.arrival import wait_for_reports
 from hafw.cli.policy.common import ask_gateway, gateways_of, local_gateway, warn
+from hafw.cli.policy.connections import (
+    check_flow_options,
+    finish_flows,
+    flow_options,
+    previewing,
+    wait_until_ended,
+)
 from hafw.cli.policy.precautions import (
-    flush_option,
-    flush_replaced,
-    refuse_flush_on_trial,
     trial_option,
     warn_of_lockout,
     warn_of_second_rollback,
@@ -40,10 +45,17 @@ from hafw.cli.show.render import format_option, print_rows, render
 from hafw.clients import api
 from hafw.errors import HafwError, RefusedError, StateError
 from hafw.ipc.untrusted import file_line
+from hafw.operations.sessions import passing_options
 from hafw.paths import NodePaths
 from hafw.policy.sources import unpack
 from hafw.policy.store.files import PolicyStore
 from hafw.policy.store.generations import Decision, content_hash
+from hafw.policy.store.revisions import (
+    StoredRevision,
+    previous_revision,
+    read_revision,
+    running_revision,
+)
 
 APPLY_S_MAX = 130.0
 """hafwd gives the policy worker 120 s."""
@@ -98,7 +110,7 @@ def check(
 @policy.command()
 @_file
 @trial_option
-@flush_option
+@flow_options
 @click.option(
     "--local",
     is_flag=True,
@@ -110,6 +122,7 @@ def check(
 def apply(
     file: Path | None,
     flush: bool,
+    keep: bool,
     local: bool,
     force: bool,
     node: str | None,
@@ -134,16 +147,20 @@ def apply(
         raise click.UsageError(
             "--confirm, --flush-changed and --without cannot be used with --local or --node"
         )
-    refuse_flush_on_trial(flush, how["confirm_s"])
+    check_flow_options(flush=flush, keep=keep, confirm_s=how["confirm_s"])
     if not how["confirm_s"]:
         warn_of_lockout(scope, file)
-    result = {} if local else _change(scope, verb="apply", file=str(file), force=force, **how)
-    if "done" in result:
-        _report_change(scope, result, fmt, flush=flush, has_warned=True)
-    elif flush:
-        raise RefusedError(f"--flush-changed requires all gateways: {result['alone']}")
-    else:
-        rows = _apply_locally(scope, file)
+    read_new = partial(_with_running_cluster, scope, file)
+    with previewing(scope, read_new, confirm_s=how["confirm_s"], keep=keep):
+        result = {}
+        if not local:
+            result = _change(scope, verb="apply", file=str(file), force=force, keep=keep, **how)
+        if "done" in result:
+            _report_change(scope, result, fmt, flush=flush, has_warned=True)
+            return
+        if flush:
+            raise RefusedError(f"--flush-changed requires all gateways: {result['alone']}")
+        rows = _apply_locally(scope, file, keep=keep)
         if fmt == "pretty":  # A local load is not a generation; the key counts this node's loads.
             rows = [{key: row[key] for key in row if key != "generation"} for row in rows]
         _show(rows, fmt)
@@ -152,41 +169,47 @@ def apply(
 
 
 @policy.command()
-@flush_option
+@flow_options
 @_cluster_options
 @dry_run_option
-def confirm(flush: bool, node: str | None, config_file: Path | None, fmt: str, **how: Any) -> None:
+def confirm(
+    flush: bool, keep: bool, node: str | None, config_file: Path | None, fmt: str, **how: Any
+) -> None:
     """Keep the revision that is on trial.
 
-    Run the command in a new ssh session, to prove that you can still log in. An established
-    session keeps working even if the policy locks you out.
+    The connections that the revision refuses then end. Run the command in a new ssh session, to
+    prove that you can still log in.
     """
+    check_flow_options(flush=flush, keep=keep)
     scope = find_scope(node, config_file)
-    _report_change(scope, _change(scope, verb="confirm", **how), fmt, flush=flush)
+    with previewing(scope, lambda: read_revision(local_gateway(scope)), confirm_s=None, keep=keep):
+        _report_change(scope, _change(scope, verb="confirm", keep=keep, **how), fmt, flush=flush)
 
 
 @policy.command()
 @_number
 @trial_option
-@flush_option
+@flow_options
 @_cluster_options
 @dry_run_option
 def rollback(
     generation: int | None,
     flush: bool,
+    keep: bool,
     node: str | None,
     config_file: Path | None,
     fmt: str,
     **how: Any,
 ) -> None:
     """Return to the previous policy, or to that of REVISION."""
-    refuse_flush_on_trial(flush, how["confirm_s"])
+    check_flow_options(flush=flush, keep=keep, confirm_s=how["confirm_s"])
     scope = find_scope(node, config_file)
     if generation is None:
         warn_of_second_rollback(local_gateway(scope))
-    _report_change(
-        scope, _change(scope, verb="rollback", number=generation, **how), fmt, flush=flush
-    )
+    read_new = partial(_with_running_cluster, scope, generation)
+    with previewing(scope, read_new, confirm_s=how["confirm_s"], keep=keep):
+        result = _change(scope, verb="rollback", number=generation, keep=keep, **how)
+        _report_change(scope, result, fmt, flush=flush)
 
 
 @policy.command()
@@ -300,7 +323,24 @@ def _policy_path(scope: Scope, file: Path | None) -> Path:
     return (file or scope.config_file.parent / scope.config().policy).resolve()
 
 
-def _change(scope: Scope, **what: Any) -> dict[str, Any]:
+def _with_running_cluster(scope: Scope, policy: Path | int | None) -> StoredRevision:
+    """Return the running cluster.yaml with a policy file, or with the policy of a revision.
+
+    None stands for the previous revision. Raises HafwError.
+    """
+    from hafw.policy.reader import pack
+
+    paths = local_gateway(scope)
+    if isinstance(policy, Path):
+        content = pack(policy)
+    elif policy is None:
+        content = previous_revision(paths).policy
+    else:
+        content = read_revision(paths, policy).policy
+    return running_revision(paths)._replace(policy=content)
+
+
+def _change(scope: Scope, *, keep: bool = False, **what: Any) -> dict[str, Any]:
     """Send a cluster-wide policy change to a local gateway's hafwd, and return the result."""
     given = {key: value for key, value in what.items() if value is not None}
     now = outcome()
@@ -310,7 +350,7 @@ def _change(scope: Scope, **what: Any) -> dict[str, Any]:
     )
     before = PolicyStore(paths).ledger() if now.json and not now.dry_run else None
     try:
-        with attempting():
+        with passing_options(paths, "revision", keep=keep), attempting():
             result = ask_gateway(paths, request, "hafwctl config history")
     except RefusedError:
         if before and PolicyStore(paths).ledger() != before:  # It failed after it was offered.
@@ -321,7 +361,7 @@ def _change(scope: Scope, **what: Any) -> dict[str, Any]:
     return result
 
 
-def _apply_locally(scope: Scope, file: Path) -> list[dict[str, Any]]:
+def _apply_locally(scope: Scope, file: Path, *, keep: bool) -> list[dict[str, Any]]:
     """Load a policy on the local gateways only, one at a time, and stop at the first error."""
     from hafw.clients.client import Unavailable, ask_hafwd
 
@@ -334,13 +374,14 @@ def _apply_locally(scope: Scope, file: Path) -> list[dict[str, Any]]:
             row = _try_locally(scope, paths, file)
         else:
             done = "; ".join(f"in force on {row['node']}" for row in rows) or "nothing was changed"
-            with attempting():
+            with passing_options(paths, "load", keep=keep), attempting():
                 reply = ask_hafwd(paths, api.PolicyApply(file=str(file)), APPLY_S_MAX)
                 if isinstance(reply, Unavailable):
                     raise StateError(f"{name}: {reply.reason} ({done})")
                 if not reply.ok:
                     raise RefusedError(f"{name}: {reply.error} ({done})")
             row = reply.result
+            wait_until_ended(paths, [name])
         now.note(differs)
         rows.append(row | {"changed": differs} if now.json else row)
     return rows
@@ -420,9 +461,9 @@ def _report_change(
     click.echo(words, err=True)
     if left_s is None and not has_warned:  # A trial cannot lock anybody out for long.
         warn_of_lockout(scope, store.path(loaded.pack) if dry_run else None)
-    ended = flush_replaced(scope, head) if flush else 0
+    ended = finish_flows(scope, head, result["changed"], flush=flush)
     if fmt == "json":  # It comes last, because flows that were ended are a change too.
-        changed = result["done"] if ended else result["changed"]
+        changed = result["done"] if ended and flush else result["changed"]
         print_rows([row | {"changed": row["node"] in changed} for row in rows], fmt)
     if result["changed"] and not (dry_run or head.on_trial or result["away"]):
         wait_for_reports(scope)

@@ -10,11 +10,15 @@ from typing import Any
 import click
 
 from hafw.cli.policy.common import local_gateway, warn
+from hafw.cli.policy.connections import (
+    check_flow_options,
+    finish_revision,
+    flow_options,
+    keep_option,
+    previewing,
+)
 from hafw.cli.policy.precautions import (
     ask_after_warning,
-    flush_option,
-    flush_replaced,
-    refuse_flush_on_trial,
     trial_option,
     warn_of_lockout,
     warn_of_second_rollback,
@@ -23,20 +27,18 @@ from hafw.cli.revision import (
     acknowledge_revision,
     apply_revision,
     change_revision,
-    wait_until_reported,
 )
 from hafw.cli.scope import Scope, find_scope, require_root, scope_options
 from hafw.cli.show.outcome import (
     change_options,
-    give_result,
     json_option,
     only_reading,
 )
 from hafw.cli.show.render import format_option, render
 from hafw.cli.traffic.lockout import ssh_logins
-from hafw.node.revision.result import RevisionResult
 from hafw.paths import NodePaths
 from hafw.policy.store.files import PolicyStore
+from hafw.policy.store.revisions import StoredRevision, previous_revision, read_revision
 
 Command = Callable[..., Any]
 _number = click.argument("revision", required=False, type=click.IntRange(0, 1 << 32))
@@ -83,7 +85,8 @@ def diff(
 ) -> None:
     """Show what an apply would change, and which changes need a restart.
 
-    OLD and NEW are paths or revision numbers. OLD defaults to the revision in force.
+    OLD and NEW are paths or revision numbers. OLD defaults to the revision in force, and the
+    command then also lists the live connections that would end.
     """
     if len(sides) > 2:
         raise click.UsageError("at most two: OLD and NEW")
@@ -97,7 +100,7 @@ def diff(
 @click.argument("path", required=False, type=click.Path(exists=True, path_type=Path))
 @_force
 @_local
-@flush_option
+@flow_options
 @_revision_options
 def apply(
     path: Path | None, local: bool, node: str | None, config_file: Path | None, **how: Any
@@ -107,13 +110,14 @@ def apply(
     PATH is a cluster.yaml or its directory, and defaults to this gateway's own. Every node tests
     the revision first. Most changes need no restart. If one does, the command asks for
     confirmation. It then restarts one node at a time and stops at the first failure.
+    Connections that the new policy refuses end, except for the ssh session of this command.
 
     Each node updates its own copies of the files, unless someone has edited those copies. The
     command refuses files that are based on an older revision and would undo newer changes. It
     warns before it locks an ssh client out, and then asks at a terminal.
     """
     scope = find_scope(node, config_file)
-    refuse_flush_on_trial(how["flush"], how["confirm_s"])
+    check_flow_options(flush=how["flush"], keep=how["keep"], confirm_s=how["confirm_s"])
     if local:
         _refuse_cluster_options(how)
     if not how["confirm_s"] and _has_logins(scope):
@@ -121,16 +125,25 @@ def apply(
 
         if files_lock_out(scope, path or scope.config_file):
             ask_after_warning(yes=how["yes"])
-    if local:
-        from hafw.cli.policy.local_revision import apply_locally
-
-        apply_locally(scope, path)
-        return
     flush = how.pop("flush")
-    _finish(scope, apply_revision(scope, path, **how), flush=flush)
+
+    def read_new() -> StoredRevision:
+        """Read the files for the preview."""
+        from hafw.cli.policy.revision_files import edited_revision
+
+        return edited_revision(scope, path or scope.config_file)
+
+    with previewing(scope, read_new, confirm_s=how["confirm_s"], keep=how["keep"]):
+        if local:
+            from hafw.cli.policy.local_revision import apply_locally
+
+            apply_locally(scope, path, keep=how["keep"])
+        else:
+            finish_revision(scope, apply_revision(scope, path, **how), flush=flush)
 
 
 @config.command()
+@keep_option
 @_revision_options
 def edit(node: str | None, config_file: Path | None, yes: bool, **how: Any) -> None:
     """Open a copy of the revision in force in an editor, show the changes, and apply them.
@@ -145,7 +158,7 @@ def edit(node: str | None, config_file: Path | None, yes: bool, **how: Any) -> N
 
 
 @config.command("confirm")
-@flush_option
+@flow_options
 @_yes
 @_without
 @scope_options
@@ -155,19 +168,22 @@ def confirm_(
 ) -> None:
     """Keep the revision that is on trial.
 
-    Run the command in a new ssh session, to prove that you can still log in. An established
-    session keeps working even if the policy locks you out.
+    The connections that the revision refuses then end. Run the command in a new ssh session, to
+    prove that you can still log in.
     """
+    check_flow_options(flush=flush, keep=how["keep"])
     scope = find_scope(node, config_file)
     if _has_logins(scope) and warn_of_lockout(scope):
         ask_after_warning(yes=yes)
-    _finish(scope, change_revision(scope, "confirm", yes=True, **how), flush=flush)
+    keep = how["keep"]
+    with previewing(scope, lambda: read_revision(local_gateway(scope)), confirm_s=None, keep=keep):
+        finish_revision(scope, change_revision(scope, "confirm", yes=True, **how), flush=flush)
 
 
 @config.command()
 @_number
 @_local
-@flush_option
+@flow_options
 @_revision_options
 def rollback(
     revision: int | None, local: bool, node: str | None, config_file: Path | None, **how: Any
@@ -185,7 +201,7 @@ def rollback(
     from hafw.cli.policy.revision_files import own_gateway, rollback_locks_out
     from hafw.policy.store.cluster_text import stored_head
 
-    refuse_flush_on_trial(how["flush"], how["confirm_s"])
+    check_flow_options(flush=how["flush"], keep=how["keep"], confirm_s=how["confirm_s"])
     scope = find_scope(node, config_file)
     paths = own_gateway(scope)
     if local:
@@ -206,11 +222,18 @@ def rollback(
         has_warned |= rollback_locks_out(scope, target)
     if has_warned:
         ask_after_warning(yes=how["yes"])
-    if local:
-        roll_back_locally(paths, revision)
-        return
     flush = how.pop("flush")
-    _finish(scope, change_revision(scope, "rollback", number=revision, **how), flush=flush)
+
+    def read_new() -> StoredRevision:
+        """Read the revision for the preview."""
+        return previous_revision(paths) if target is None else read_revision(paths, target)
+
+    with previewing(scope, read_new, confirm_s=how["confirm_s"], keep=how["keep"]):
+        if local:
+            roll_back_locally(paths, revision, keep=how["keep"])
+        else:
+            result = change_revision(scope, "rollback", number=revision, **how)
+            finish_revision(scope, result, flush=flush)
 
 
 @config.command()
@@ -284,7 +307,7 @@ def show(
 
 def _has_cluster_options(how: dict[str, Any]) -> bool:
     """Return True if an option is given that only a change of the whole cluster can have."""
-    return any(value for name, value in how.items() if name not in ("yes", "force"))
+    return any(value for name, value in how.items() if name not in ("yes", "force", "keep"))
 
 
 def _refuse_cluster_options(how: dict[str, Any]) -> None:
@@ -301,10 +324,3 @@ def _has_logins(scope: Scope) -> bool:
     return any(
         paths.sync_key.exists() and ssh_logins(paths) for paths in map(NodePaths, scope.nodes)
     )
-
-
-def _finish(scope: Scope, result: RevisionResult, *, flush: bool) -> None:
-    """Carry out --flush-changed after a change, and then wait for the nodes' reports."""
-    if flush:
-        give_result(flows_ended=flush_replaced(scope, result.head))
-    wait_until_reported(scope, result)

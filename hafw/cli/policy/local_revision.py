@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from hafw.cli.check import policy_errors
 from hafw.cli.policy.common import warn
+from hafw.cli.policy.connections import wait_until_ended
 from hafw.cli.raft import ask_raft
 from hafw.cli.revision import print_changes
 from hafw.cli.scope import Scope, require_root
@@ -39,6 +40,7 @@ from hafw.node.switch import (
     new_route_problems,
     switch_obstacle,
 )
+from hafw.operations.sessions import own_sessions, pass_options
 from hafw.paths import NodePaths
 from hafw.policy.loader.admission import admit_file
 from hafw.policy.reader import pack
@@ -50,6 +52,7 @@ from hafw.policy.store.cluster_text import (
     waiting_revision,
 )
 from hafw.policy.store.files import LEDGER, PolicyStore, encode_with_checksum
+from hafw.policy.store.generations import FlowOptions, content_hash
 from hafw.policy.store.revisions import (
     StoredRevision,
     previous_revision,
@@ -102,7 +105,7 @@ def has_local_edit(paths: NodePaths) -> bool:
     return all(own != (revision.text, revision.policy) for revision in known)
 
 
-def apply_locally(scope: Scope, path: Path | None) -> None:
+def apply_locally(scope: Scope, path: Path | None, *, keep: bool = False) -> None:
     """Put a cluster.yaml and its policy into force on the scope's only node. Raises HafwError."""
     require_root()
     if len(scope.nodes) > 1:
@@ -123,7 +126,7 @@ def apply_locally(scope: Scope, path: Path | None) -> None:
         policy = pack(file.parent / config.policy)
         _require_passing_tests(file.parent / config.policy, config)
         admit_file(paths, config, file.parent / config.policy)
-    _take(paths, StoredRevision(stored_head(paths).in_force, text, policy))
+    _take(paths, StoredRevision(stored_head(paths).in_force, text, policy), keep=keep)
     click.echo("To apply the files on all nodes: hafwctl config apply", err=True)
 
 
@@ -136,17 +139,17 @@ def _require_passing_tests(file: Path, config: ClusterConfig) -> None:
             raise RefusedError(f"{refusal} {UNCHANGED}")
 
 
-def roll_back_locally(paths: NodePaths, number: int | None) -> None:
+def roll_back_locally(paths: NodePaths, number: int | None, *, keep: bool = False) -> None:
     """Return one gateway to an earlier revision. Raises HafwError."""
     is_down = running_pid(paths, "hafwd") is None
     if number is None and is_down and PolicyStore(paths).ledger().head.on_trial:
-        _end_trial(paths)
+        _end_trial(paths, keep=keep)
         return
     if number is not None or has_local_edit(paths):
         revision = read_revision(paths, number)
     else:
         revision = previous_revision(paths)
-    _take(paths, revision)
+    _take(paths, revision, keep=keep)
     if revision.number != stored_head(paths).in_force:
         click.echo(
             f"When the cluster is back, repeat: hafwctl config rollback {revision.number}",
@@ -154,13 +157,14 @@ def roll_back_locally(paths: NodePaths, number: int | None) -> None:
         )
 
 
-def _end_trial(paths: NodePaths) -> None:
+def _end_trial(paths: NodePaths, *, keep: bool) -> None:
     """Undo the trial in the ledger of a stopped hafwd, which tells the others at its start."""
     store = PolicyStore(paths)
     user = os.environ.get("SUDO_USER", "root")
     with changing(), claim_instance(paths, "hafwd"):
         ledger = store.ledger()
-        head = ledger.head.undo(f"rolled back by {user}@{paths.node}", keep_flows=True)
+        why = f"rolled back by {user}@{paths.node}"
+        head = ledger.head.undo(why, keep_flows=True, flows=FlowOptions(keep, own_sessions(paths)))
         store.write(LEDGER, encode_with_checksum(replace(ledger, head=head)))
     _give_plan(head.in_force, [], [paths.node])
     click.echo("The trial is undone when hafwd starts: systemctl restart hafwd", err=True)
@@ -175,7 +179,7 @@ def _give_plan(number: int, changes: list[dict[str, str]], restart: list[str]) -
     )  # fmt: skip
 
 
-def _take(paths: NodePaths, wanted: StoredRevision) -> None:
+def _take(paths: NodePaths, wanted: StoredRevision, *, keep: bool) -> None:
     """Test and store a local revision, and have a running hafwd take it. Raises HafwError."""
     if stored_head(paths).on_trial:
         raise RefusedError(f"a revision is on trial {UNCHANGED}; first: hafwctl config rollback")
@@ -204,6 +208,7 @@ def _take(paths: NodePaths, wanted: StoredRevision) -> None:
     restart = [] if is_taken_now else [paths.node]
     _give_plan(wanted.number, [change._asdict() for change in changes], restart)
     with changing(lambda: not is_same):
+        pass_options(paths, "local", keep=keep, pack=content_hash(wanted.policy))
         try:
             store_local_revision(paths, wanted.text, wanted.policy, is_live=is_live)
         except StateError as error:
@@ -216,6 +221,8 @@ def _take(paths: NodePaths, wanted: StoredRevision) -> None:
     give_result(nodes={paths.node: "taken" if is_taken_now else "restart"})
     if is_taken_now:
         click.echo(f"The configuration is in force on {paths.node} only.", err=True)
+        if wanted.policy:
+            give_result(flows_ended=wait_until_ended(paths, [paths.node]))
     else:
         click.echo(f"Stored on {paths.node} only. To use it: systemctl restart hafwd", err=True)
 

@@ -10,13 +10,12 @@ import click
 
 from hafw.cli.policy.common import Duration, local_gateway, warn
 from hafw.cli.scope import Scope
-from hafw.cli.show.outcome import attempting, confirm, outcome
+from hafw.cli.show.outcome import confirm, outcome
 from hafw.errors import ConfigError, HafwError
 from hafw.human import first_few
 from hafw.kernel.logins import SSH_PORT
 from hafw.paths import NodePaths
 from hafw.policy.store.files import PolicyStore
-from hafw.policy.store.generations import Decision
 
 if TYPE_CHECKING:
     from hafw.config.model import ClusterConfig
@@ -27,43 +26,6 @@ trial_option = click.option(
     type=Duration("2s", "1d"),
     help="Roll back unless `hafwctl config confirm` is run within this time, such as 60s.",
 )
-flush_option = click.option(
-    "--flush-changed",
-    "flush",
-    is_flag=True,
-    help="End the flows that the new policy would refuse or translate differently.",
-)
-
-
-def refuse_flush_on_trial(flush: bool, confirm_s: int | None) -> None:
-    """Raise UsageError if --flush-changed is combined with --confirm."""
-    if flush and confirm_s:
-        raise click.UsageError(
-            "--flush-changed cannot be used with --confirm, because it cannot be undone. Leave "
-            "it out now, and later run: hafwctl config confirm --flush-changed"
-        )
-
-
-def flush_replaced(scope: Scope, head: Decision) -> int:
-    """End the flows that a decision treats unlike the policy before it, and return how many."""
-    from hafw.cli.traffic.policy_flush import flush_changed
-
-    dry_run = bool(outcome().dry_run)
-    loaded = head.generation_of(head.pack) or head.last
-    replaced = head.last.pack if head.last.undone else loaded.back
-    if not replaced:
-        return 0
-    store = PolicyStore(local_gateway(scope))
-    if dry_run and head.cluster != store.ledger().head.cluster:
-        warn("the flows to end can be counted only once the new cluster.yaml is in force")
-        return 0
-    old = store.path(replaced)
-    new = store.path(loaded.pack)
-    former = store.path(head.replaced_cluster) if head.replaced_cluster else None
-    with attempting():
-        ended = flush_changed(scope, old, new, dry_run=dry_run, old_cluster=former)
-    outcome().note(ended > 0)
-    return ended
 
 
 def warn_of_lockout(

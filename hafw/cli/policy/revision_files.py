@@ -19,10 +19,11 @@ import click
 
 from hafw.cli.policy.commands import warn_of_leftovers
 from hafw.cli.policy.common import local_gateway, warn
+from hafw.cli.policy.connections import finish_revision, preview, print_preview
 from hafw.cli.policy.precautions import (
     warn_of_lockout,
 )
-from hafw.cli.revision import apply_revision, ask_about_config, print_changes, wait_until_reported
+from hafw.cli.revision import apply_revision, ask_about_config, print_changes
 from hafw.cli.scope import Scope, require_root, running_gateway
 from hafw.cli.show.outcome import (
     changing,
@@ -46,7 +47,12 @@ from hafw.policy.sources import is_pattern, unpack
 from hafw.policy.store.cluster_text import stored_head, stored_text
 from hafw.policy.store.files import CLUSTER, PolicyStore
 from hafw.policy.store.generations import Generation, content_hash
-from hafw.policy.store.revisions import bundle_name, previous_revision, read_revision
+from hafw.policy.store.revisions import (
+    StoredRevision,
+    bundle_name,
+    previous_revision,
+    read_revision,
+)
 from hafw.process.instance import running_pid
 from hafw.services.bundle import ServiceBundle, diff_lines, file_changes
 from hafw.services.disk import collect_bundle, stored_bundle
@@ -89,6 +95,8 @@ def print_diff(scope: Scope, sides: tuple[str, ...], *, exit_code: bool) -> None
     give_result(*text.splitlines(), *([""] if changes else []))
     print_changes(changes)
     give_result(differs=bool(text), changes=changes, diff=text)
+    if text and both[0] is None:
+        print_preview(preview(scope, lambda: _stored_side(scope, str(both[1]))))
     if not text:
         click.echo("No difference.", err=True)
     elif exit_code:
@@ -139,12 +147,15 @@ def edit_and_apply(scope: Scope, *, yes: bool, **how: Any) -> None:
         if text := _differences(old, new, "(in force)", "(edited)"):
             click.echo(text, err=True)
             print_changes(c._asdict() for c in compare_configs(old.config, new.config) if not yes)
+            if not how["keep"]:
+                rows = preview(scope, lambda: edited_revision(scope, copy))
+                print_preview(rows, on_trial=bool(how["confirm_s"]))
             if not how["confirm_s"]:
                 files_lock_out(scope, copy)
             confirm("Apply?", yes=yes)
             result = apply_revision(scope, copy, yes=True, **how)
             is_kept = not result.decided and result.changed
-            wait_until_reported(scope, result)
+            finish_revision(scope, result, flush=False)
         else:
             is_kept = False
             click.echo("No difference.", err=True)
@@ -155,6 +166,20 @@ def edit_and_apply(scope: Scope, *, yes: bool, **how: Any) -> None:
             )
         else:
             shutil.rmtree(directory, ignore_errors=True)
+
+
+def edited_revision(scope: Scope, path: Path) -> StoredRevision:
+    """Read a cluster.yaml, or the one in a directory, with its policy. Raises ConfigError."""
+    file = path / scope.config_file.name if path.is_dir() else path
+    text = read_cluster_text(file)
+    return StoredRevision(0, text, pack(file.parent / parse_new_cluster(file, text).policy))
+
+
+def _stored_side(scope: Scope, side: str) -> StoredRevision:
+    """Return the files at a path, or those of a revision's number. Raises HafwError."""
+    if side.isdecimal():
+        return read_revision(own_gateway(scope), int(side))
+    return edited_revision(scope, Path(side))
 
 
 def show_revision(scope: Scope, revision: int | None, directory: Path | None) -> None:

@@ -1,6 +1,6 @@
 """Find the current ssh clients whose next login a policy would refuse.
 
-An established session survives any policy, so the mistake would go unnoticed until the next login.
+The session that makes a change is spared, so the mistake would go unnoticed until the next login.
 The first packet of each session is therefore sent through a copy of the gateway.
 """
 
@@ -39,7 +39,7 @@ def locked_out(
     # These modules are slow to import.
     from hafw.cli.traffic.gateways import ClusterTables
     from hafw.policy.reader import load_policy
-    from hafw.policy.trace.changed import refused_flows
+    from hafw.policy.trace.changed import GatewayCopy, PolicyVersion, refused_flows
     from hafw.policy.trace.reach import looked_up_addresses
     from hafw.policy.trace.sandbox import live_elements
 
@@ -54,9 +54,8 @@ def locked_out(
     with node_namespace(paths.node, paths):
         lists = live_elements(lambda: looked_up_addresses(load_policy(policy), packets))
     running = scope.config()
-    refused = refused_flows(
-        running, paths.node, flows.values(), policy, list(table.network()), lists, cluster
-    )
+    gateway = GatewayCopy(running, paths.node, list(table.network()), lists)
+    refused = refused_flows(gateway, flows.values(), PolicyVersion(policy, cluster or running))
     removed = _vips(running) - _vips(cluster or running)
     return [
         login

@@ -1,29 +1,35 @@
-"""``--flush-changed``: end the flows that a new policy would refuse or translate differently."""
+"""Count the live connections that a change would end, and carry out ``--flush-changed``."""
 
 from __future__ import annotations
 
-from pathlib import Path
+from collections import Counter
+from collections.abc import Mapping
+from ipaddress import ip_address
+from typing import Any
 
 import click
 
 from hafw.cli.scope import Scope
 from hafw.cli.traffic.gateways import ClusterTables
 from hafw.cli.traffic.rows import format_flow_count
-from hafw.operations.flush import end_changed_flows
+from hafw.flow import FlowEntry
+from hafw.operations.flush import Change, end_changed_flows, preview_change
 
 
-def flush_changed(
-    scope: Scope, old: Path, new: Path, *, dry_run: bool = False, old_cluster: Path | None = None
-) -> int:
-    """Run `end_changed_flows`, print a summary to stderr, and return how many flows it ended."""
-    count, left = end_changed_flows(
-        ClusterTables(scope), old, new, dry_run=dry_run, old_cluster=old_cluster
-    )
+def flush_changed(scope: Scope, change: Change, *, dry_run: bool = False) -> int:
+    """End the flows of a change, print a summary to stderr, and return how many they were."""
+    tables = ClusterTables(scope)
+    count = len(preview_change(tables, change)) if dry_run else end_changed_flows(tables, change)
     done = "would be ended" if dry_run else "ended"
-    click.echo(
-        f"{format_flow_count(count)} {done}: now refused or translated differently", err=True
-    )
-    if left:
-        text = f"{format_flow_count(left)} left alone: the change does not affect them"
-        click.echo(f"{text}; to end some: hafwctl conntrack delete", err=True)
+    click.echo(f"{format_flow_count(count)} {done} by --flush-changed", err=True)
     return count
+
+
+def preview_rows(flows: Mapping[FlowEntry, str]) -> list[dict[str, Any]]:
+    """Count flows by the host that has opened them and by reason, the most frequent first."""
+    counts = Counter((entry.key.orig.src, rule) for entry, rule in flows.items())
+    ordered = sorted(counts.items(), key=lambda item: (-item[1], len(item[0][0]), item[0]))
+    return [
+        {"host": str(ip_address(host)), "rule": rule, "connections": count}
+        for (host, rule), count in ordered
+    ]

@@ -14,8 +14,10 @@ from msgspec.structs import replace
 from hafw.errors import RefusedError, StateError
 from hafw.node.policy.gateway import GenerationFollower
 from hafw.policy.store.generations import (
+    DEFAULT_FLOW_OPTIONS,
     CompileSummary,
     Decision,
+    FlowOptions,
     Generation,
     OfferDecision,
     PolicyAnswer,
@@ -82,6 +84,7 @@ class GenerationChange:
     """The system clock, which dates the revision in the history."""
     skips_nodes: bool = False
     """True if the operator has left nodes out, which `names` therefore lacks."""
+    flows: FlowOptions = DEFAULT_FLOW_OPTIONS
     _raft_step: int = 0
     """The step that is proposed. Concurrent changes propose the same, so that only one wins."""
     _base: Decision = field(default_factory=Decision)
@@ -180,6 +183,7 @@ class GenerationChange:
                 f"yet {UNCHANGED}; to follow the restart: hafwctl cluster restart"
             )
         history = (*head.history[:-1], replace(last, confirm_s=0.0, restart_s=0.0))
+        self.flows = head.flows.joined(self.flows)
         if self.dry_run:
             return self._plan(replace(head, history=history))
         return await self._wait_until_loaded(await self.decide(history), may_undo=False)
@@ -190,7 +194,7 @@ class GenerationChange:
 
         There is no waiting if cluster.yaml goes back too, because that replaces this hafwd.
         """
-        undone = self.gateway.head.undo(why, keep_flows=keep_flows)
+        undone = self.gateway.head.undo(why, keep_flows=keep_flows, flows=self.flows)
         if not self.dry_run:
             await self.gateway.learn(undone)
         self._present = list(await self.gateway.exchange(self.names))
@@ -272,7 +276,7 @@ class GenerationChange:
         """Offer a new history to the gateways and have Raft choose it; return the decision."""
         gateway = self.gateway
         machine = self.gateway.machine
-        decision = self._base.successor(self._step, self.id, history)
+        decision = replace(self._base.successor(self._step, self.id, history), flows=self.flows)
         await self._ask_all(OfferDecision(decision))
         if len(self._present) == 1 and decision.step > self._raft_step:
             await gateway.note(decided_alone=decision.id)

@@ -177,7 +177,8 @@ class GenerationFollower:
         if head.rank > self.head.rank:
             if (head.step, head.id) == (self.head.step, self.head.id):
                 # An earlier release that undoes a trial has dropped the fields of cluster.yaml.
-                head = self.head.undo(head.last.undone, keep_flows=head.last.keeps_flows)
+                last = head.last
+                head = self.head.undo(last.undone, keep_flows=last.keeps_flows, flows=head.flows)
             self.error = ""
             self._retry_at = 0.0
             self._retry_s = RETRY_S
@@ -196,7 +197,8 @@ class GenerationFollower:
         if other.id != self.head.id or last.services or last.services_back:
             return
         if other.last.services or other.last.services_back:
-            await self.note(head=other.undo(last.undone, keep_flows=last.keeps_flows))
+            flows = self.head.flows if last.undone else other.flows
+            await self.note(head=other.undo(last.undone, keep_flows=last.keeps_flows, flows=flows))
 
     async def learn_agreed(self, step: int, id_: str) -> None:
         """Adopt the stored offer that Raft has chosen, if this gateway has it."""

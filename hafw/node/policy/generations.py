@@ -30,15 +30,15 @@ from hafw.node.policy.exchange import ROUND_S, PeerExchange
 from hafw.node.policy.gateway import GenerationFollower
 from hafw.node.policy.live_lists import LiveLists
 from hafw.node.policy.manager import PolicyManager, hash_of_files
-from hafw.node.policy.missed_flows import MissedRevisionFlusher
 from hafw.node.policy.own_revision import OwnRevision
 from hafw.node.policy.peers import GatewayPeers
 from hafw.node.policy.policy_files import PolicyFiles
+from hafw.node.policy.refused_flows import RefusedFlows
 from hafw.node.policy.service_files import ServiceFiles
-from hafw.node.policy.trial_flusher import TrialFlusher
 from hafw.node.runtime.component import (
     TICK_S,
     Component,
+    ConfigTaken,
     NextPass,
     NodeEvent,
     ReconcileLoop,
@@ -143,14 +143,12 @@ class GenerationManager(Component):
         self._has_opened_ports = False
         self._following = ReconcileLoop(self._follow_head)
         self._exchange = PeerExchange(peers, self.gateway, lists, withhold, self._maintain_store)
-        self._flusher = TrialFlusher(
-            self.gateway, store, policy, lambda: self.started and not self.has_local_policy, log
-        )
-        self._missed = MissedRevisionFlusher(peers.paths, policy, self._settled_policy, log)
+        self._is_config_taken = False
+        self.flows = RefusedFlows(
+            peers, self.gateway, policy, lists, lambda: self.started and self._is_config_taken,
+            lambda: self.has_local_policy, log,
+        )  # fmt: skip
         head = self.gateway.head
-        self._known_id = head.id
-        """The id of the decision that was loaded last, or with which this hafwd has started."""
-        self._is_alone_since_boot = self._is_boot
         if policy.in_force and head.last.cluster_back and not self._lacks_cluster:
             self._exchange.offered = head.id  # This hafwd has replaced the one that took part.
         peers.register(self._send_pack, GetPack)
@@ -228,6 +226,7 @@ class GenerationManager(Component):
                 )
         finally:
             self._following.wake()
+            self.flows.wake()
             self._exchange.wake()
 
     async def fetch(self, pack: str, *, durably: bool = False) -> None:
@@ -349,14 +348,9 @@ class GenerationManager(Component):
         """Take the head's cluster.yaml, load a stored policy pack, and update the configured files
         if it is the head's.
         """
-        head = self.gateway.head
-        if self._has_missed(head):
-            number = self.facts().cluster_generation or 0
-            await asyncio.to_thread(self._missed.remember, number, self._groups_carried_alone())
         if self._cluster and self.gateway.head.cluster_id:
             await self._take_cluster(self._cluster)
         loaded = await self._policy.ensure(self.store.path(pack))
-        self._known_id = head.id
         if loaded:
             self._log.info("generation_loaded", number=self.facts().cluster_generation)
         if pack == self.gateway.head.pack:
@@ -365,30 +359,6 @@ class GenerationManager(Component):
         # At a boot, files that were edited before it must still count as edited.
         if loaded or self.started or not self.gateway.ledger.file_hash:
             await self.gateway.note(file_hash=hash_of_files(self._policy.configured))
-
-    def _has_missed(self, head: Decision) -> bool:
-        """Return True if a decision was made without this gateway, and changes its rules."""
-        record = self._policy.record
-        if record is None or head.id in (self._known_id, self._exchange.offered):
-            return False
-        return self._lacks_cluster or record.file != str(self.store.path(head.pack))
-
-    def _groups_carried_alone(self) -> list[int]:
-        """Return the groups whose flows this gateway has all let in itself since its boot.
-
-        Otherwise a group has flows from before the missed revision, which an apply lets continue.
-        """
-        leased = self._peers.leased
-        if leased is None or not self._is_alone_since_boot:
-            return []
-        return [group.group for group in leased.groups if group.active]
-
-    def _settled_policy(self) -> Path | None:
-        """Return the head's policy if it is in force here, and no longer on trial."""
-        head = self.gateway.head
-        if not self.started or self.gateway.behind or head.on_trial or self.has_local_policy:
-            return None
-        return self.store.path(head.pack)
 
     async def _update_files(self) -> None:
         """Bring the configured policy files up to date, unless an operator has edited them."""
@@ -433,13 +403,14 @@ class GenerationManager(Component):
                 error=answer.error or outcome or "",
                 failing=self.services.failing(),
             )
-        return msgspec.structs.replace(answer, lists=self.lists.hash)
+        return msgspec.structs.replace(answer, flows=self.flows.progress(), lists=self.lists.hash)
 
     # ---- from hafwd --------------------------------------------------------------------------
 
     def on_event(self, event: NodeEvent) -> None:
         """Begin to ask the other gateways once the node's devices have been checked."""
         self._exchange.on_event(event)
+        self._is_config_taken |= isinstance(event, ConfigTaken)
 
     async def on_daemons_polled(
         self, leased: LeasedStatus | None, raft: RaftStatus | Unavailable
@@ -548,8 +519,7 @@ class GenerationManager(Component):
             await self._peers.channel.listen()
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._exchange.run())
-                group.create_task(self._flusher.run())
-                group.create_task(self._missed.run())
+                group.create_task(self.flows.run())
                 if self.own:
                     group.create_task(self.own.run())
                 await self._following.run()
@@ -571,11 +541,6 @@ class GenerationManager(Component):
                 if await self.own.fall_back():
                     self._decide()
                 await self.own.store_copy()
-            if self._flusher.is_due(gateway.head):
-                self._flusher.wake()
-            self._missed.wake_if_due()
-            if self._exchange.has_answers and not gateway.behind:
-                self._is_alone_since_boot = False
             if self._is_boot and not self.started:  # Do not forward with outdated lists.
                 await self.lists.refresh()
             if not gateway.behind:  # A write has failed, or a local policy has skipped the load.
@@ -721,10 +686,8 @@ class GenerationManager(Component):
             notes.append(hafwd.POLICY_FILE_DIFFERS(file=file, error=self._files_error))
         elif not head.step and self.own and await asyncio.to_thread(self.own.has_policy_draft):
             notes.append(hafwd.POLICY_FILE_DIFFERS(file=file, error=""))
-        if self._flusher.failed_rank == head.rank:
-            notes.append(hafwd.TRIAL_FLOWS_REMAIN(generation=head.last.number))
-        if (number := self._missed.failed_number) is not None:
-            notes.append(hafwd.TRIAL_FLOWS_REMAIN(generation=number))
+        if self.flows.error:
+            notes.append(hafwd.TRIAL_FLOWS_REMAIN(generation=head.in_force))
         if count := self.lists.blocked:
             notes.append(hafwd.ADDRESSES_BLOCKED(count=count))
         return notes

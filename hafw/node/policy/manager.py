@@ -133,6 +133,9 @@ class PolicyManager:
         """True once it is known whether a policy is in force: a load was tried, or none was
         needed.
         """
+        self.on_load: Callable[[], None] = lambda: None
+        self.on_list_change: Callable[[], None] = lambda: None
+        """Called when a policy has been loaded, and when hafwd has written to a live list."""
         self.loads = 0
         self.failures = 0
         self.vanished = 0
@@ -319,14 +322,17 @@ class PolicyManager:
             result = await run_worker(command, timeout_s=LOAD_S_MAX, cpus=self._cpus)
         self._require_ok(result, with_hint=cluster is None)
 
-    async def run_module(self, module: str, *arguments: str) -> WorkerResult:
-        """Run a Python module that compiles policies, with a long lease as for a load."""
+    async def run_module(
+        self, module: str, *arguments: str, task: bytes, heavy: bool
+    ) -> WorkerResult:
+        """Run a Python module with `task` on stdin; with `heavy`, under a long lease."""
         node = ["--node", self._paths.node, "--config", str(self.running_file)]
-        async with self.heavy_work.piece():
+        async with self.heavy_work.piece() if heavy else nullcontext():
             return await run_worker(
                 [sys.executable, "-m", module, *node, *arguments],
                 timeout_s=MODULE_S_MAX,
                 cpus=self._cpus,
+                task=task,
             )
 
     def _require_ok(self, result: WorkerResult, *, with_hint: bool) -> PolicyResult:
@@ -369,6 +375,7 @@ class PolicyManager:
                 yield
             finally:
                 self.changing = False
+                self.on_list_change()
 
     async def restore(self) -> bool:
         """Send the last loaded ruleset to the kernel again, without reading or compiling the
@@ -489,6 +496,7 @@ class PolicyManager:
             )
         )
         self._paths.load_begun.unlink(missing_ok=True)
+        self.on_load()
         return msgspec.structs.replace(record, warnings=report.warnings)
 
     async def _run_worker(

@@ -26,6 +26,7 @@ from hafw.node.policy.manager import PolicyManager
 from hafw.node.policy.peers import GatewayPeers
 from hafw.policy.loader.load_record import read_loaded
 from hafw.policy.store.generations import CompileSummary, Decision, Generation
+from hafw.policy.store.pending_flows import take_options
 
 ChangeRequest = api.PolicyChange | api.ConfigRequest
 
@@ -85,6 +86,7 @@ class RevisionOperations:
             self._gateway, names, uuid4().hex, now_s, peers.may_decide_alone,
             request.dry_run, command="config" if kind == "nodes" else "policy",
             dated_s=system_ms() / 1e3, skips_nodes=len(names) < len(peers.names),
+            flows=take_options(peers.paths, "revision"),
         )  # fmt: skip
 
     def author(self, request: ChangeRequest) -> str:

@@ -59,7 +59,7 @@ class Generation(msgspec.Struct, frozen=True):
     confirm_s: float = 0.0
     undone: str = ""
     keeps_flows: bool = False
-    """True if an operator ended the trial, so the gateways keep the flows that it accepted."""
+    """True if an operator ended the trial. Gateways of 0.11.0 then keep the trial's flows."""
     is_rollback: bool = False
     """True if this repeats an earlier generation, without reading `file` again."""
     cluster: PackName = ""
@@ -102,6 +102,21 @@ class Generation(msgspec.Struct, frozen=True):
         return [name for name in parts if parts[name]]
 
 
+class FlowOptions(msgspec.Struct, frozen=True):
+    """What an operator wants for the connections that a change refuses (ADR 0100)."""
+
+    keep: bool = False
+    sessions: tuple[str, ...] = ()
+    """The ssh sessions to spare, each as its client's address and port."""
+
+    def joined(self, other: FlowOptions) -> FlowOptions:
+        """Return options that spare the connections of both."""
+        return FlowOptions(self.keep or other.keep, (*self.sessions, *other.sessions))
+
+
+DEFAULT_FLOW_OPTIONS = FlowOptions()
+
+
 class Decision(msgspec.Struct, frozen=True):
     """The cluster's agreed history of policy generations, newest last.
 
@@ -114,6 +129,8 @@ class Decision(msgspec.Struct, frozen=True):
     history: Annotated[tuple[Generation, ...], msgspec.Meta(min_length=1)] = (Generation(0, ""),)
     ancestors: tuple[int, ...] = ()
     """The aliases of the generations that have left the history through age, newest last."""
+    flows: FlowOptions = DEFAULT_FLOW_OPTIONS
+    """The options of the operator who has made this decision, or has undone it."""
 
     @property
     def last(self) -> Generation:
@@ -206,12 +223,14 @@ class Decision(msgspec.Struct, frozen=True):
         ancestors = (*self.ancestors, *expired)
         return Decision(step, id_, history[-HISTORY_MAX:], ancestors[-ANCESTORS_MAX:])
 
-    def undo(self, why: str, *, keep_flows: bool = False) -> Decision:
+    def undo(
+        self, why: str, *, keep_flows: bool = False, flows: FlowOptions = DEFAULT_FLOW_OPTIONS
+    ) -> Decision:
         """Return a copy in which the newest generation is marked as undone for the reason
         `why`.
         """
         undone = replace(self.last, undone=why, keeps_flows=keep_flows)
-        return replace(self, history=(*self.history[:-1], undone))
+        return replace(self, history=(*self.history[:-1], undone), flows=flows)
 
 
 class OverruledRevision(msgspec.Struct, frozen=True):
@@ -261,8 +280,6 @@ class PolicyLedger(msgspec.Struct, frozen=True):
     edited.
     """
     version: int = 1
-    flushed: str = ""
-    """The rank of the last undone trial whose flows this gateway has ended."""
     leads: str = ""
     """The id of a revision that this gateway has offered, and must watch until it is taken."""
     led_nodes: tuple[str, ...] = ()
@@ -415,6 +432,19 @@ class ServiceReview(msgspec.Struct, frozen=True):
     """The keyed digests of the files that the program reads and no revision carries, if known."""
 
 
+class FlowProgress(msgspec.Struct, frozen=True):
+    """How far a gateway is with ending the connections that changes refuse."""
+
+    is_busy: bool = False
+    judged: tuple[int, ...] = ()
+    """The indexes of the groups that it holds, and whose flows it has judged."""
+    ended: int = 0
+    """How many flows it has ended since the last decision or load."""
+    error: str = ""
+    sessions: tuple[str, ...] = ()
+    """The ssh sessions that it spares, as in `FlowOptions`. Another gateway may forward them."""
+
+
 class PolicyAnswer(msgspec.Struct, frozen=True, omit_defaults=True):
     """A gateway's reply to any policy request.
 
@@ -439,3 +469,5 @@ class PolicyAnswer(msgspec.Struct, frozen=True, omit_defaults=True):
     clock: ClockReading | None = None
     horizon_ms: Time = 0
     """The horizon of the live lists in `content`."""
+    flows: FlowProgress | None = None
+    """None from a gateway of 0.11.0."""

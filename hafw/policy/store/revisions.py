@@ -87,6 +87,12 @@ def running_policy(paths: NodePaths) -> bytes:
     return b""
 
 
+def running_revision(paths: NodePaths) -> StoredRevision:
+    """Return the files that a gateway runs, even if they are local. Raises StateError."""
+    text = _require_record(paths).text
+    return StoredRevision(stored_head(paths).in_force, text, running_policy(paths))
+
+
 def _read_files(paths: NodePaths, number: int, cluster: str, pack: str) -> StoredRevision:
     """Return a revision by the names of its files. Raises StateError."""
     store = PolicyStore(paths)

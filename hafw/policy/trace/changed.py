@@ -5,25 +5,48 @@ of the rules' unpredictable expressions (`hafw.policy.trace.deterministic`). If 
 the flow's translation, the flow stays. Otherwise the old policy is tested as a control: an entry
 does not record its incoming interface, and after a wrong guess both policies refuse it alike.
 
+An entry does not record a MAC either. Tests of the source MAC are unpredictable at first. A flow
+that meets one is tested again with the MAC from the neighbour table, if that has it.
+
 The sandbox drops each packet at the very end, so its conntrack table stays empty and attempts do
 not affect each other.
 """
 
 from __future__ import annotations
 
+import itertools
+import socket
 import struct
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
 from hafw.config.model import ClusterConfig
 from hafw.errors import KernelError
-from hafw.flow import FlowEntry, FlowKey, Tuple, inverse, mark_group
-from hafw.kernel import uapi
-from hafw.kernel.netlink import NFLOG, nflog_config
+from hafw.flow import (
+    IPPROTO_SCTP,
+    IPPROTO_TCP,
+    IPS_EXPECTED,
+    FlowEntry,
+    FlowKey,
+    Tuple,
+    inverse,
+    mark_group,
+)
+from hafw.kernel import rtnetlink, uapi
+from hafw.kernel.netlink import (
+    NFGENMSG_BYTES,
+    NFLOG,
+    attributes,
+    messages,
+    nflog_config,
+    open_socket,
+    text,
+)
 from hafw.kernel.nft.libnftables import Nftables
 from hafw.policy.loader.install import prepare
 from hafw.policy.trace.deterministic import (
@@ -34,11 +57,12 @@ from hafw.policy.trace.deterministic import (
     Branch,
     DeterministicRuleset,
     NatRanges,
+    Refusal,
     SampleRuleset,
     Tag,
 )
 from hafw.policy.trace.packets import HEADERS_BYTES_MAX, TTL, WITH_PORTS, build, ttl_of, tuple_of
-from hafw.policy.trace.sandbox import FIRST, Sandbox, ask, chain, gateway_sandbox
+from hafw.policy.trace.sandbox import FIRST, SOME_MAC, Sandbox, ask, chain, gateway_sandbox
 
 PACKETS_AT_ONCE = 200
 """Well below net.core.netdev_max_backlog."""
@@ -47,16 +71,53 @@ TRIES_MAX = 256
 _OURS = b"hafw"
 _ROUTED = "routed"
 """The NFLOG prefix of a report on where a packet is routed."""
+_TRANSLATED = "translated"
+"""The NFLOG prefix of a report on a packet that is to be forwarded after DNAT."""
 _NO_CHOICE = NatRanges(False, None, None)
+_CONNECTIONS = (IPPROTO_TCP, IPPROTO_SCTP)
+"""The protocols whose flows cannot move to another server."""
+NO_RULE = "no rule accepts it"
+OTHER_TRANSLATION = "it is translated differently"
+
+
+class PolicyVersion(NamedTuple):
+    """A policy file or pack, and the cluster.yaml that it is written for."""
+
+    file: Path
+    cluster: ClusterConfig
+
+
+class Control(NamedTuple):
+    """A policy that may have let in the flows for which `applies` is True.
+
+    The live sets in `changed_sets` had other members at that time.
+    """
+
+    policy: PolicyVersion
+    changed_sets: Collection[str] = ()
+    applies: Callable[[FlowEntry], bool] = lambda _: True
+
+
+class GatewayCopy(NamedTuple):
+    """What a sandbox needs of a gateway: its rtnetlink dump and the elements of its live sets.
+
+    Live sets that are not in `live_sets` may have any members. None stands for all sets.
+    """
+
+    cluster: ClusterConfig
+    node: str
+    network: list[bytes]
+    lists: list[bytes]
+    live_sets: Collection[str] | None = None
 
 
 class ChangedFlows(NamedTuple):
-    """The flows that a new policy would refuse or translate differently.
+    """The flows that a new policy ends, each with the refusing rule or another reason.
 
     `unclear` counts the flows that are kept although the new policy was not seen to pass them.
     """
 
-    changed: list[FlowEntry]
+    changed: dict[FlowEntry, str]
     unclear: int
 
 
@@ -68,6 +129,10 @@ class _FlowTest:
     `seen` holds the addresses with which the packet left. `moments` holds the interfaces and clock
     readings for which attempts were queued. `ttl` is the TTL to send, and `departures` has the
     last TTL of each packet that left. `routed` is for `PacketTester.routes`.
+
+    `reaches_server` says that a packet left for the flow's present destination, and
+    `aims_at_server` that DNAT chose it. `ends_here` says that the gateway itself got the packet of
+    a forwarded flow. `mac_tests` has the kinds of `Branch.mac` that the packets met.
     """
 
     entry: FlowEntry
@@ -80,63 +145,165 @@ class _FlowTest:
     ttl: int = TTL
     departures: dict[Tuple, int] = field(default_factory=dict)
     routed: set[str] = field(default_factory=set)
+    reaches_server: bool = False
+    aims_at_server: bool = False
+    ends_here: bool = False
+    refused_by: str = ""
+    mac: bytes = SOME_MAC
+    mac_tests: frozenset[str] = frozenset()
+
+    @property
+    def is_refused(self) -> bool:
+        """True if the policy has no way left for the flow, not even with another translation."""
+        if self.fits or self.reaches_server:
+            return False
+        return not self.seen or self.aims_at_server or self.ends_here
+
+    @property
+    def is_redirected(self) -> bool:
+        """True if the flow has no connection to lose, and belongs to another server now."""
+        is_connection = self.entry.key.orig.proto in _CONNECTIONS
+        return not (is_connection or self.fits or self.reaches_server)
 
 
 def changed_flows(
-    cluster: ClusterConfig, node: str, flows: Iterable[FlowEntry], *, old: Path, new: Path,
-    network: list[bytes], lists: list[bytes], old_cluster: ClusterConfig | None = None,
-    any_uplink: bool = False,
+    gateway: GatewayCopy, flows: Iterable[FlowEntry], new: PolicyVersion,
+    controls: Sequence[Control], *, any_translation: bool = True, names_rules: bool = False,
 ) -> ChangedFlows:  # fmt: skip
-    """Return the flows that the new policy would refuse or translate differently than the old one.
+    """Return the flows that a control lets in, and that `new` refuses or sends to another server.
 
-    A flow expected by a helper follows its master. `network` and `lists` are copied into the
-    sandbox. `old_cluster` is the old policy's, if that had another. With `any_uplink`, a flow
-    also stays on an uplink that the new policy uses only while others are down. Raises HafwError.
+    Connections go on if only their translation differs. Without `any_translation`, no flow does,
+    and none stays on a standby uplink. A flow expected by a helper follows its master. The reasons
+    name rules only with `names_rules`, which is slow for long policies. Raises HafwError.
     """
     related: dict[FlowKey, list[FlowEntry]] = {}
 
     def masters() -> Iterator[FlowEntry]:
         """Yield the flows that have no master, and index the others by their master."""
         for entry in flows:
-            if entry.master is None:
-                yield entry
-            else:
+            if entry.master is not None:
                 related.setdefault(FlowKey(entry.key.zone, entry.master), []).append(entry)
+            elif not entry.status & IPS_EXPECTED:
+                yield entry
 
-    with _flow_tester(cluster, node, new, network, lists, any_uplink=any_uplink) as tester:
-        suspects = [case for case in tester.test(masters()) if not case.fits]
-    changed = []
-    if certain := [case for case in suspects if case.certain]:
-        with _flow_tester(cluster, node, old, network, lists, old_cluster) as tester:
-            pairs = zip(tester.test(case.entry for case in certain), certain, strict=True)
-            changed = [now.entry for was, now in pairs if was.fits or was.seen - now.seen]
-    unclear = len(suspects) - len(changed)
-    for entry in changed:  # The list grows: a related flow can be a master too.
-        changed.extend(related.pop(entry.key, ()))
+    tests = _test_flows(
+        gateway, masters(), Control(new), any_uplink=any_translation, names_rules=names_rules
+    )
+    misfits = [case for case in tests if not case.fits]
+    if any_translation:
+        misfits = [case for case in misfits if case.is_refused or case.is_redirected]
+    suspects = {case.entry: case for case in misfits if case.certain}
+    changed: dict[FlowEntry, str] = {}
+    for control in controls:
+        entries = list(filter(control.applies, suspects))
+        for was in _test_flows(gateway, entries, control, any_uplink=any_translation):
+            now = suspects[was.entry]
+            if was.fits or was.seen - now.seen:
+                reason = (now.refused_by or NO_RULE) if now.is_refused else OTHER_TRANSLATION
+                changed[suspects.pop(was.entry).entry] = reason
+    unclear = len(misfits) - len(changed)
+    ended = list(changed)
+    for master in ended:  # The list grows: a related flow can be a master too.
+        for entry in related.pop(master.key, ()):
+            changed[entry] = changed[master]
+            ended.append(entry)
     return ChangedFlows(changed, unclear)
 
 
 def refused_flows(
-    cluster: ClusterConfig, node: str, flows: Iterable[FlowEntry], policy: Path,
-    network: list[bytes], lists: list[bytes], written_for: ClusterConfig | None = None,
-) -> list[FlowEntry]:  # fmt: skip
+    gateway: GatewayCopy, flows: Iterable[FlowEntry], policy: PolicyVersion
+) -> list[FlowEntry]:
     """Return the flows that a policy would certainly refuse or translate differently. Raises
     HafwError.
     """
-    with _flow_tester(cluster, node, policy, network, lists, written_for) as tester:
-        cases = tester.test(iter(flows))
-        return [case.entry for case in cases if case.made and case.certain and not case.fits]
+    cases = _test_flows(gateway, flows, Control(policy))
+    return [case.entry for case in cases if case.made and case.certain and not case.fits]
 
 
-@contextmanager
-def _flow_tester(
-    cluster: ClusterConfig, node: str, policy: Path, network: list[bytes], lists: list[bytes],
-    written_for: ClusterConfig | None = None, *, any_uplink: bool = False,
-) -> Iterator[_FlowTester]:  # fmt: skip
-    """Create a sandbox of the gateway with a policy loaded, and yield a tester for flows in it."""
-    with gateway_sandbox(cluster, node, network) as twin:
-        batch = prepare(written_for or cluster, node, policy, logged=False).batch
-        yield _FlowTester(twin, DeterministicRuleset(batch, any_uplink=any_uplink), lists)
+def neighbour_macs(network: Iterable[bytes]) -> dict[bytes, bytes]:
+    """Return the MAC of each neighbour in an rtnetlink dump, by its packed address.
+
+    An address is left out if it has different MACs on two interfaces.
+    """
+    found: dict[bytes, set[bytes]] = {}
+    for kind, body in (message for chunk in network for message in messages(chunk)):
+        if kind == uapi.RTM_NEWNEIGH and (neighbour := rtnetlink.ethernet_neighbour(body)):
+            address, mac, _ = neighbour
+            found.setdefault(address, set()).add(mac)
+    return {address: macs.pop() for address, macs in found.items() if len(macs) == 1}
+
+
+def _test_flows(
+    gateway: GatewayCopy, flows: Iterable[FlowEntry], control: Control,
+    *, any_uplink: bool = False, names_rules: bool = False,
+) -> Iterator[_FlowTest]:  # fmt: skip
+    """Test flows in a sandbox of the gateway, and yield the results in any order.
+
+    The calling thread is in the sandbox until the last result is read. Without flows, no sandbox
+    is built.
+    """
+    remaining = iter(flows)
+    first = list(islice(remaining, 1))
+    if not first:
+        return
+    policy = control.policy
+    filled_sets = set(map(_set_name, gateway.lists))
+    macs = neighbour_macs(gateway.network)
+
+    def is_unknown_set(name: str) -> bool:
+        """Return True for a live set whose members under this policy are not known."""
+        is_absent = gateway.live_sets is not None and name not in gateway.live_sets
+        return name in control.changed_sets or (name.startswith("live_") and is_absent)
+
+    def is_empty_set(name: str) -> bool:
+        """Return True for a live set that no MAC is a member of."""
+        return name.startswith("live_") and name not in filled_sets
+
+    rewritten = partial(
+        DeterministicRuleset,
+        any_uplink=any_uplink,
+        is_unknown_set=is_unknown_set,
+        names_refusals=names_rules,
+    )
+    with_mac: list[tuple[FlowEntry, bytes]] = []
+    with (
+        gateway_sandbox(gateway.cluster, gateway.node, gateway.network) as twin,
+        open_socket(uapi.NETLINK_ROUTE) as routes,
+    ):
+        batch = prepare(
+            policy.cluster, gateway.node, policy.file, merged=not names_rules, logged=False
+        ).batch
+        tester = _FlowTester(twin, rewritten(batch, knows_mac=is_empty_set), gateway.lists)
+        for case in tester.test((entry, SOME_MAC) for entry in itertools.chain(first, remaining)):
+            if case.mac_tests and (mac := _source_mac(routes, case, macs)):
+                with_mac.append((case.entry, mac))
+            else:
+                yield case
+    if with_mac:
+        with gateway_sandbox(gateway.cluster, gateway.node, gateway.network) as twin:
+            ruleset = rewritten(batch, knows_mac=lambda _: True)
+            yield from _FlowTester(twin, ruleset, gateway.lists).test(iter(with_mac))
+
+
+def _set_name(elements: bytes) -> str:
+    """Return the name of the set that one of the transactions of `live_elements` fills."""
+    _, body = next(messages(elements))
+    return text(attributes(body[NFGENMSG_BYTES:])[uapi.NFTA_SET_NAME])
+
+
+def _source_mac(routes: socket.socket, case: _FlowTest, macs: dict[bytes, bytes]) -> bytes | None:
+    """Return the MAC from which a flow's packets come, or None if that is not certain enough.
+
+    Another router than the next hop may send them. That makes no difference to hafw's lists,
+    which name hosts.
+    """
+    source = case.entry.key.orig.src
+    if source in macs or "other" in case.mac_tests:
+        return macs.get(source)
+    with suppress(OSError):
+        route = rtnetlink.lookup_route(routes, source)
+        return macs.get(route.attributes.get(uapi.RTA_GATEWAY, b""))
+    return None
 
 
 class _FlowTester:
@@ -150,24 +317,26 @@ class _FlowTester:
         body = nflog_config(LOG_GROUP, SLOTS_AT, {uapi.NFULA_CFG_QTHRESH: 1})  # No batching.
         if code := ask(self._log, NFLOG | uapi.NFULNL_MSG_CONFIG, body, 0):
             raise KernelError(code, "NFLOG", "a copy of the gateway", "it needs nfnetlink_log")
-        twin.watch(f"log group {LOG_GROUP} drop")
+        report = f'ct status dnat log prefix "{_TRANSLATED}" group {LOG_GROUP}'
+        table = f"table inet twin_{_TRANSLATED} {{ {chain('forward', FIRST, report)} }}"
+        twin.watch(f"log group {LOG_GROUP} drop", table)
         twin.load(diced.batch, lists)
 
-    def test(self, flows: Iterator[FlowEntry]) -> Iterator[_FlowTest]:
-        """Test each flow until it passes or no attempt is left, and yield the results in order."""
-        while cases := [self._new_test(entry) for entry in islice(flows, PACKETS_AT_ONCE)]:
+    def test(self, flows: Iterator[tuple[FlowEntry, bytes]]) -> Iterator[_FlowTest]:
+        """Test each flow, from its MAC, until it passes or no attempt is left."""
+        while cases := [self._new_test(*flow) for flow in islice(flows, PACKETS_AT_ONCE)]:
             while waiting := [case for case in cases if case.tries]:
                 self._send_attempts(waiting)
             yield from cases
 
-    def _new_test(self, entry: FlowEntry) -> _FlowTest:
+    def _new_test(self, entry: FlowEntry, mac: bytes) -> _FlowTest:
         """Start the test of a flow, with one attempt for each possible incoming interface."""
         ways = self._twin.ways_in(entry.key.orig, self._groups.get(mark_group(entry.mark)))
-        return _FlowTest(entry, [(way, {}) for way in ways])
+        return _FlowTest(entry, [(way, {}) for way in ways], mac=mac)
 
-    def _send(self, way: str, orig: Tuple, packet: bytes) -> None:
+    def _send(self, way: str, orig: Tuple, packet: bytes, mac: bytes) -> None:
         """Send one attempt. One that cannot be sent counts as refused."""
-        self._twin.send(way, orig, packet)
+        self._twin.send(way, orig, packet, mac)
 
     def _send_attempts(self, cases: list[_FlowTest]) -> None:
         """Send the next attempt of each flow into the sandbox, and record the results."""
@@ -178,7 +347,8 @@ class _FlowTester:
             for slot, face in faces.items():
                 struct.pack_into("=I", slots, 4 * slot, face)
             tail = _OURS + number.to_bytes(4) + slots
-            self._send(way, orig, build(orig, ttl=case.ttl, length=HEADERS_BYTES_MAX, tail=tail))
+            packet = build(orig, ttl=case.ttl, length=HEADERS_BYTES_MAX, tail=tail)
+            self._send(way, orig, packet, case.mac)
         reports: list[tuple[list[Tag], list[Tuple]]] = [([], []) for _ in cases]
         for report in self._twin.drain(self._log):
             packet = report.get(uapi.NFULA_PAYLOAD, b"")
@@ -189,11 +359,17 @@ class _FlowTester:
                 if prefix == _ROUTED.encode():
                     index = int.from_bytes(report[uapi.NFULA_IFINDEX_OUTDEV])
                     cases[number].routed.add(self._twin.names[index])
+                elif prefix == _TRANSLATED.encode():
+                    case = cases[number]
+                    case.aims_at_server |= _has_destination(case.entry, tuple_of(packet), tags)
                 elif prefix:
                     tags.append(self._tags[int(prefix)])
                 else:
                     left.append(tuple_of(packet))
                     cases[number].departures[left[-1]] = ttl_of(packet)
+                    if uapi.NFULA_IFINDEX_OUTDEV not in report:
+                        entry = cases[number].entry
+                        cases[number].ends_here |= entry.reply.src not in self._twin.own
         for case, (tags, left) in zip(cases, reports, strict=True):
             _record_attempt(case, tags, left)
 
@@ -224,9 +400,9 @@ class PacketTester(_FlowTester):
     def __init__(self, sandbox: Sandbox, batch: bytes) -> None:
         super().__init__(sandbox, SampleRuleset(batch), [])
 
-    def _send(self, way: str, orig: Tuple, packet: bytes) -> None:
+    def _send(self, way: str, orig: Tuple, packet: bytes, mac: bytes) -> None:
         """Send one attempt. Raises KernelError, so that a lost packet is not taken as refused."""
-        if code := self._twin.send(way, orig, packet):
+        if code := self._twin.send(way, orig, packet, mac):
             raise KernelError(code, "sending a packet", "a copy of the gateway")
 
     def _test_all(self, arrivals: list[Arrival]) -> Iterator[_FlowTest]:
@@ -264,12 +440,17 @@ def _record_attempt(case: _FlowTest, tags: list[Tag], left: list[Tuple]) -> None
     """
     way, faces = case.tries.pop(0)
     case.made += 1
+    branches = [tag for tag in tags if isinstance(tag, Branch)]
+    if kinds := {branch.mac for branch in branches if branch.mac}:
+        case.mac_tests |= kinds
     if None in tags or any(_fits(case.entry, packet, tags) for packet in left):
         case.fits = True
         case.tries = []
         return
     case.seen.update((packet.src, packet.dst) for packet in left)
-    branches = [tag for tag in tags if isinstance(tag, Branch)]
+    case.reaches_server |= any(_has_destination(case.entry, packet, tags) for packet in left)
+    refusals = (tag.rule for tag in tags if isinstance(tag, Refusal))
+    case.refused_by = case.refused_by or next(refusals, "")
     _queue_other_times(case, way, faces, branches)
     branches = [branch for branch in branches if branch.slot not in CLOCK_SLOTS]
     for branch in branches:
@@ -299,21 +480,34 @@ def _queue_other_times(
 
 def _fits(entry: FlowEntry, left: Tuple, tags: list[Tag]) -> bool:
     """Return True if the test packet could have left with the same translation as the flow."""
-    choices = {tag.of_source: tag for tag in tags if isinstance(tag, NatRanges)}
-    source, target = (choices.get(side, _NO_CHOICE) for side in (True, False))
+    source = _nat_choice(tags, of_source=True)
     reply = entry.reply
-    return (
-        (left.src == reply.dst or _within(reply.dst, source.addresses))
-        and (left.dst == reply.src or _within(reply.src, target.addresses))
-        and (
-            left.proto not in WITH_PORTS
-            # When two flows collide, the kernel picks any other source port.
-            or (
-                (source.ports is None or _within(reply.dport.to_bytes(2), source.ports))
-                and (left.dport == reply.sport or _within(reply.sport.to_bytes(2), target.ports))
-            )
-        )
-    )
+    if left.src != reply.dst and not _within(reply.dst, source.addresses):
+        return False
+    # When two flows collide, the kernel picks any other source port.
+    has_ports = left.proto in WITH_PORTS and source.ports is not None
+    if has_ports and not _within(reply.dport.to_bytes(2), source.ports):
+        return False
+    return _has_destination(entry, left, tags)
+
+
+def _has_destination(entry: FlowEntry, packet: Tuple, tags: list[Tag]) -> bool:
+    """Return True if the test packet could have got the flow's destination, after DNAT."""
+    target = _nat_choice(tags, of_source=False)
+    reply = entry.reply
+    if packet.dst != reply.src and not _within(reply.src, target.addresses):
+        return False
+    if packet.proto not in WITH_PORTS or packet.dport == reply.sport:
+        return True
+    return _within(reply.sport.to_bytes(2), target.ports)
+
+
+def _nat_choice(tags: list[Tag], *, of_source: bool) -> NatRanges:
+    """Return what the last NAT statement for the source or the destination could choose from."""
+    for tag in reversed(tags):
+        if isinstance(tag, NatRanges) and tag.of_source == of_source:
+            return tag
+    return _NO_CHOICE
 
 
 def _within(value: bytes, span: tuple[bytes, bytes] | None) -> bool:

@@ -14,8 +14,9 @@ from __future__ import annotations
 
 import sys
 from collections import defaultdict
+from collections.abc import Callable
 from itertools import takewhile
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from hafw.kernel import uapi
 from hafw.kernel.netlink import (
@@ -28,6 +29,7 @@ from hafw.kernel.netlink import (
     message,
     messages_with_flags,
     pack_attributes,
+    text,
 )
 from hafw.kernel.nft.messages import (
     TABLE_ATTRIBUTE,
@@ -35,10 +37,12 @@ from hafw.kernel.nft.messages import (
     element_key,
     pack_comment,
     pack_expression,
+    parse_comment,
     parse_elements,
     parse_expressions,
 )
 from hafw.policy.compiler.event_masks import TAGS_CHAIN
+from hafw.policy.compiler.log_points import DROPS
 from hafw.policy.trace.packets import HEADERS_BYTES_MAX
 
 QUEUED = "a program decides; here it is taken to accept"
@@ -95,6 +99,14 @@ class Branch(NamedTuple):
     slot: int
     faces: tuple[int, ...]
     """The results that can lead to different outcomes."""
+    mac: Literal["", "listed", "other"] = ""
+    """Whether the source MAC is looked up in one of hafw's lists, or is tested otherwise."""
+
+
+class Refusal(NamedTuple):
+    """A rule that drops or rejects, by its name or by an explanation."""
+
+    rule: str
 
 
 class NatRanges(NamedTuple):
@@ -107,7 +119,7 @@ class NatRanges(NamedTuple):
     ports: tuple[bytes, bytes] | None
 
 
-Tag = Branch | NatRanges | None
+Tag = Branch | NatRanges | Refusal | None
 """What an NFLOG message of the rewritten ruleset reports. None means that a proxy takes the
 packet.
 """
@@ -131,6 +143,49 @@ def _is_unknown(expression: Expression) -> bool:
             return offset < 6
         return base != uapi.NFT_PAYLOAD_TRANSPORT_HEADER or (offset >= 4 and offset != 13)
     return expression.name != "meta" or expression.number(uapi.NFTA_META_KEY) in _UNKNOWN_META
+
+
+def _reads_mac(expression: Expression) -> bool:
+    """Return True if an expression loads the source MAC address."""
+    if expression.name != "payload" or not _loads(expression):
+        return False
+    place = uapi.NFTA_PAYLOAD_BASE, uapi.NFTA_PAYLOAD_OFFSET, uapi.NFTA_PAYLOAD_LEN
+    return tuple(map(expression.number, place)) == (uapi.NFT_PAYLOAD_LL_HEADER, 6, 6)
+
+
+def _guards_mac(expression: Expression, rest: list[Expression]) -> bool:
+    """Return True for the test of the interface's type that nft puts before that of a MAC."""
+    if expression.name != "meta" or len(rest) < 2:
+        return False
+    return expression.number(uapi.NFTA_META_KEY) == uapi.NFT_META_IIFTYPE and _reads_mac(rest[1])
+
+
+def _looked_up(expression: Expression) -> str:
+    """Return the name of the set in which an expression looks for a member, or ""."""
+    if expression.name != "lookup" or _is_map(expression):
+        return ""
+    return text(expression.fields[uapi.NFTA_LOOKUP_SET])
+
+
+def _refuses(expression: Expression) -> bool:
+    """Return True if an expression drops or rejects the packet."""
+    if expression.name != "immediate":
+        return expression.name == "reject"
+    data = attributes(expression.fields[uapi.NFTA_IMMEDIATE_DATA])
+    code = attributes(data.get(uapi.NFTA_DATA_VERDICT, b"")).get(uapi.NFTA_VERDICT_CODE)
+    return code is not None and int.from_bytes(code) == uapi.NF_DROP
+
+
+def _rule_name(rule: Attributes) -> str:
+    """Return the name of a policy's rule, the purpose of a built-in one, or else the chain."""
+    if comment := parse_comment(rule.get(uapi.NFTA_RULE_USERDATA, b"")):
+        return comment
+    for expression in parse_expressions(rule):
+        if _object_type(expression):
+            counter = text(expression.fields[uapi.NFTA_OBJREF_IMM_NAME])
+            if counter in DROPS:
+                return "blocked" if counter == "blocked" else DROPS[counter]
+    return f"chain {text(rule[uapi.NFTA_RULE_CHAIN])} of table {text(rule[TABLE_ATTRIBUTE])}"
 
 
 def _leading_tests(expressions: list[Expression]) -> list[Expression]:
@@ -167,10 +222,25 @@ class DeterministicRuleset:
 
     `batch` is the rewritten transaction. Each NFLOG prefix in it is an index into `tags`. With
     `any_uplink`, it is also a branch whether an uplink was up when the flow began.
+
+    `is_unknown_set` says of a set's name whether a lookup in it is a branch too. `knows_mac` says
+    of a set's name, or of "" for any other test, whether the test packet's source MAC decides.
+    With `names_refusals`, a rule reports its name before it refuses a packet.
     """
 
-    def __init__(self, batch: bytes, *, any_uplink: bool = False) -> None:
+    def __init__(
+        self,
+        batch: bytes,
+        *,
+        any_uplink: bool = False,
+        is_unknown_set: Callable[[str], bool] = lambda _: False,
+        knows_mac: Callable[[str], bool] = lambda _: False,
+        names_refusals: bool = False,
+    ) -> None:
         self._any_uplink = any_uplink
+        self._is_unknown_set = is_unknown_set
+        self._knows_mac = knows_mac
+        self._names_refusals = names_refusals
         self.tags: list[Tag] = []
         self._branch_count = 0
         self._sets: dict[bytes, list[tuple[int, bytes]]] = defaultdict(list)
@@ -202,7 +272,13 @@ class DeterministicRuleset:
             if expression.name == "immediate":
                 register = expression.number(uapi.NFTA_IMMEDIATE_DREG)
                 registers[register] = expression.value(uapi.NFTA_IMMEDIATE_DATA)
-            if expression.name in _RANDOM:
+            if self._names_refusals and _refuses(expression):
+                rewritten.append(self._tag(Refusal(_rule_name(fields))))
+            if _guards_mac(expression, rest):
+                rewritten.append(pack_expression(*expression))
+            elif _reads_mac(expression):
+                rewritten.append(self._mac_test(expression, rest, table))
+            elif expression.name in _RANDOM:
                 rewritten.append(self._random_branch(expression, rest, table))
             elif _reads_clock(expression) and (tests := _direct_tests(rest)):
                 rewritten.append(self._clock_branch(expression, tests, table))
@@ -226,6 +302,15 @@ class DeterministicRuleset:
                 rewritten.append(_accept_if_queue(expression))
         return _with_expressions(body, fields, rewritten)
 
+    def _mac_test(self, load: Expression, rest: list[Expression], table: bytes) -> bytes:
+        """Return the load of the source MAC, or a branch in place of it and of its test."""
+        name = _looked_up(rest[0]) if rest else ""
+        if self._knows_mac(name) or not self._remove_test(rest, table):
+            return pack_expression(*load)
+        is_listed = table[1:].startswith(b"hafw_") and name.endswith("mac")
+        kind: Literal["listed", "other"] = "listed" if is_listed else "other"
+        return self._branch(uapi.NFT_REG_1, {0, 1}, kind) + _IS_NOT_ZERO
+
     def _is_limit(self, expression: Expression, table: bytes) -> bool:
         """Return True if an expression depends on earlier traffic: a limit, a quota or a dynamic
         set.
@@ -233,6 +318,8 @@ class DeterministicRuleset:
         if expression.name == "dynset":
             encoded = pack_expression(*expression)
             return b"limit\0" in encoded + self._set(expression, table) or b"quota\0" in encoded
+        if (name := _looked_up(expression)) and self._is_unknown_set(name):
+            return True
         if expression.name == "lookup":  # A dynamic set depends on earlier packets.
             return not _is_map(expression) and self._set_is(uapi.NFT_SET_EVAL, expression, table)
         return (
@@ -315,11 +402,13 @@ class DeterministicRuleset:
                 values.append(test.value(uapi.NFTA_RANGE_TO_DATA))
         return {n for v in values for n in (int.from_bytes(v), int.from_bytes(v, "little"))}
 
-    def _branch(self, register: int, faces: set[int]) -> bytes:
+    def _branch(
+        self, register: int, faces: set[int], mac: Literal["", "listed", "other"] = ""
+    ) -> bytes:
         """Return the expressions of a new branch, which takes the next slot."""
         slot = self._branch_count % (SLOTS - len(CLOCK_SLOTS))
         self._branch_count += 1
-        return self._read_slot(register, Branch(slot, tuple(sorted(faces))))
+        return self._read_slot(register, Branch(slot, tuple(sorted(faces)), mac))
 
     def _read_slot(self, register: int, branch: Branch) -> bytes:
         """Return expressions that report a branch by NFLOG and load its slot into a register."""

@@ -14,11 +14,8 @@ import time
 from contextlib import ExitStack
 from functools import partial
 
-import click
 import pytest
 
-from hafw.cli.scope import Scope
-from hafw.cli.traffic.policy_flush import flush_changed
 from hafw.flow import mark_owner
 from hafw.kernel.netns import entered
 from sync.conntrack.requests import build_create
@@ -150,12 +147,9 @@ def test_a_new_policy_ends_what_it_refuses(lab, connect, tmp_path):
     refused, kept = [connect(4, 25), connect(6, 25)], connect(6, 7004)
     file = tmp_path / "policy.yaml"
     file.write_text(policy("{from: lan, services: [smtp], action: drop}"))
-    with click.Context(click.Command("apply")):
-        on_gw2, old = Scope(["gw2"], lab.config_file), lab.paths("gw2").loaded_pack
-        assert flush_changed(on_gw2, old, file, dry_run=True) == 2
-    said = told("policy", "apply", str(file), "--flush-changed")
-    assert ("2 flows ended" in said, "left alone" in said) == (True, False), said
-    assert marks("gw1", 25) == marks("gw2", 25) == []
+    assert "2 live connections would end" in told("policy", "apply", str(file), "--dry-run")
+    assert "Ended 2 connections" in told("policy", "apply", str(file))
+    wait_for("no replicas", lambda: marks("gw1", 25) == marks("gw2", 25) == [])
     assert [passes(kept), *(passes(pair, 0.3) for pair in refused)] == [True, False, False]
     file.unlink()
     row = table("trace", "tcp", "192.0.2.10", "198.51.100.10:80", *ON_GW2)

@@ -280,7 +280,7 @@ class TestWithAWitness:
         cluster.current_files()
         copy = cluster.folder / "working-copy/policy.yaml"
         cluster.type("gw2", f"policy show --to {copy.parent}")
-        rule = "  - {from: lan, source: 192.0.2.66, action: drop}\n"
+        rule = "  - {from: lan, source: 192.0.2.66, destination: 0.0.0.0/0, action: drop}\n"
         [row, _] = cluster.type("gw1", f"policy apply {cluster.file('newer', rules=rule)} --json")
         wait_for("the file follows", lambda: rule in cluster.configured.read_text())
         copy.write_text(copy.read_text() + "log_refused: true\n")
@@ -303,7 +303,7 @@ class TestWithAWitness:
 
         cluster.type(active, f"policy apply {wrong} --confirm 1m")
         assert cluster.pings(server)
-        cluster.type(cluster.backup(), "policy rollback --flush-changed")
+        cluster.type(cluster.backup(), "policy rollback")
         assert not has_flow()
 
         cluster.type(active, f"policy apply {wrong} --confirm 4s")
@@ -383,18 +383,18 @@ class TestWithAWitness:
                 return is_answered
 
             refused = [established(away, at, 5161) for at in cluster.lan_addresses(away)]
+            refused.append(established(active, cluster.lan_addresses(active)[0], 5161))
             kept = [
                 established(away, cluster.lan_addresses(away)[0], 5162),
-                established(active, cluster.lan_addresses(active)[0], 5161),
-                established("server", SERVER, 5161),
+                established("server", SERVER, 5162),
             ]
 
             def count_answered(flows):
                 """Use every flow, so that none of them times out."""
                 return sum(is_answered() for is_answered in flows)
 
-            # A gateway that takes part in an apply keeps its connections.
-            cluster.type(active, f"policy apply {cluster.file('shut', rules=SHUT)}")
+            shut = cluster.file("shut", rules=SHUT)
+            cluster.type(active, f"policy apply {shut} --keep-connections")
             assert count_answered(refused + kept) == 5
             cluster.type(active, f"policy apply {cluster.file('open', rules=OPEN)}")
             assert count_answered(refused + kept) == 5
@@ -407,8 +407,8 @@ class TestWithAWitness:
             assert count_answered(refused + kept) == 5
             cluster.type(active, "policy confirm")
             wait_for("the end", lambda: count_answered(refused) == 0)
-            assert count_answered(kept) == 3
-            replicas = cluster.run(away, "conntrack", "-L", "-p", "udp", "--dport", "5161")[1]
+            assert count_answered(kept) == 2
+            replicas = cluster.run(away, "conntrack", "-L", "-p", "udp", "--dport", "5162")[1]
             assert f"dst={SERVER}" in replicas
 
     def test_who_booted_alone_ends_what_its_outdated_policy_let_in(self, cluster):
@@ -569,7 +569,7 @@ class TestWithAWitness:
         cluster.current_files()
 
     @long
-    def test_a_policy_that_is_wrong_for_a_flow_ends_it_only_when_told(self, cluster):
+    def test_a_policy_that_is_wrong_for_a_flow_ends_it_only_when_confirmed(self, cluster):
         active, rule = cluster.active(), "  - {from: lan, to: wan, services: ping, action: drop}\n"
         file, server = (
             cluster.file("strict", rules=rule),
@@ -579,7 +579,7 @@ class TestWithAWitness:
         assert cluster.pings(server)
         cluster.type(active, f"policy apply {file} --confirm 1m")
         assert server in cluster.run(active, "conntrack", "-L", "-p", "icmp")[1]
-        cluster.type(cluster.backup(), "policy confirm --flush-changed")
+        cluster.type(cluster.backup(), "policy confirm")
         assert server not in cluster.run(active, "conntrack", "-L", "-p", "icmp")[1]
 
     @long

@@ -23,6 +23,7 @@ from hafw.lab.files import lab_directory
 from hafw.policy.sources import unpack
 from hafw.policy.store.cluster_text import read_record
 from hafw.policy.store.files import PolicyStore
+from hafw.policy.store.pending_flows import read_pending
 from hafw.process.instance import running_pid
 from hafw.setup.adapt import for_witness
 from tests.support.changing_lab import DMZ_HOST, POLICY, changing_lab
@@ -211,7 +212,7 @@ def lock_ssh_out(lab):
                 sockets.enter_context(socket.create_connection((address, 22), 20))
         assert "ssh" not in config("apply", "--dry-run")[1]
         policy.write_text(zones)
-        done, messages = config("apply", "--flush-changed")
+        done, messages = config("apply")
         first = messages.splitlines()[0]
         assert all(word in first for word in ("ssh", "192.0.2.10", "2001:db8:1::")), messages
         assert done["flows_ended"] >= 2
@@ -240,7 +241,8 @@ def test_a_vlan_is_one_edit_and_one_command_and_costs_no_packet(tmp_path):
         nodes.wait_until(DMZ, DMZ_POLICY)
         cluster.pings(*DMZ_HOST)
         for node in cluster.gateways:
-            wait_for("the trial's flows are checked", lambda n=node: nodes.ledger(n).flushed, 60)
+            paths = cluster.lab.paths(node)
+            wait_for("the flows are judged", lambda p=paths: not read_pending(p).groups, 60)
         assert nodes.texts("gw2") == (PLAIN, POLICY)
 
         # That edit is stale once gw1 has applied another.

@@ -1,4 +1,4 @@
-"""Test `hafwctl trace` and `--flush-changed` on one gateway without daemons."""
+"""Test `hafwctl trace` and the judging of live flows on one gateway without daemons."""
 
 import json
 import socket
@@ -16,7 +16,7 @@ from hafw.kernel.netns import empty_namespace, entered
 from hafw.node.network.own_route import Detour, set_detours
 from hafw.policy.loader.uplink_routes import LoadedUplink, update_uplink_routes
 from hafw.policy.trace import sandbox
-from hafw.policy.trace.changed import changed_flows
+from hafw.policy.trace.changed import Control, GatewayCopy, PolicyVersion, changed_flows
 from sync.conntrack.table import LocalConntrackTable
 from tests.support.policy_namespaces import CLIENT, INNER, OWN_LAN, SERVER, VIP_WAN, run, silent
 
@@ -265,16 +265,16 @@ def test_devices_that_each_namespace_begins_with_are_not_in_the_way(gateway, mon
 # ---- which flows another policy would not have made ---------------------------------------------
 
 
-def made(src, dst, port, *, by=None, to=None, sport=40000, by_port=None, master=None):
-    """Return the entry of a TCP flow with optional SNAT to `by` and DNAT to `to`."""
+def made(src, dst, port, *, by=None, to=None, sport=40000, by_port=None, master=None, proto=6):
+    """Return the entry of a flow with optional SNAT to `by` and DNAT to `to`."""
     src, dst, by, to = (ip_address(each).packed for each in (src, dst, by or src, to or dst))
     family = 2 if len(src) == 4 else 10
-    reply = inverse(Tuple(family, 6, by, to, by_port or sport, port))
-    key = FlowKey(0, Tuple(family, 6, src, dst, sport, port))
+    reply = inverse(Tuple(family, proto, by, to, by_port or sport, port))
+    key = FlowKey(0, Tuple(family, proto, src, dst, sport, port))
     return FlowEntry(key, reply, 0xE, mark=hafw_mark(1, 1, 1), master=master and master.key.orig)
 
 
-def compare(site, old, new, *, stay=(), go=(), unclear=(), **how):
+def compare(site, old, new, *, stay=(), go=(), unclear=(), any_translation=False, **how):
     files = {"old": site.run_root / "old.yaml", "new": site.run_root / "new.yaml"}
     files["old"].write_text(ZONES + old)
     files["new"].write_text(ZONES + new)
@@ -283,10 +283,13 @@ def compare(site, old, new, *, stay=(), go=(), unclear=(), **how):
     network = list(table.network())
     table.close()
     flows = [*stay, *go, *unclear]
+    cluster = load_cluster(site.cluster)
     found = changed_flows(
-        load_cluster(site.cluster), "gw1", flows, **files, network=network, lists=[], **how
-    )
+        GatewayCopy(cluster, "gw1", network, []), flows, PolicyVersion(files["new"], cluster),
+        [Control(PolicyVersion(files["old"], cluster))], any_translation=any_translation, **how,
+    )  # fmt: skip
     assert (set(found.changed), found.unclear) == (set(go), len(unclear))
+    return found.changed
 
 
 OPEN = "rules: [{from: [lan, vpn], to: [wan, self], action: accept}]\n"
@@ -328,9 +331,30 @@ def test_limits_and_what_an_entry_does_not_tell_end_nothing(gateway, family):
   - {from: lan, services: [dns], nft: 'meta time < "2001-01-01 00:00"', action: accept}
   - {from: lan, services: [imaps], synproxy: true, action: accept}
 """
-    ends = CLIENT[family], SERVER[family]
+    ends = f"{CLIENT[family][:-2]}99", SERVER[family]  # No neighbour has this address.
     stay = [made(*ends, port, sport=n) for port in (80, 443, 22, 53, 993) for n in range(1, 100)]
     compare(gateway, OPEN, new, stay=stay, go=[made(*ends, 25)])
+
+
+@FAMILIES
+def test_a_mac_is_judged_by_the_neighbour_table(gateway, family):
+    named, other, unknown = (f"{CLIENT[family][:-2]}{host}" for host in (61, 62, 63))
+    for host, mac in ((named, "02:00:00:00:00:61"), (other, "02:00:00:00:00:62")):
+        gateway.ip(gateway.gateway, f"neighbour replace {host} lladdr {mac} dev lan0")
+    new = """rules:
+  - {from: lan, tcp: 80, source: "02:00:00:00:00:61", action: drop}
+  - {from: lan, tcp: 81, except_source: "02:00:00:00:00:61", action: drop}
+  - {from: lan, action: accept}
+"""
+
+    def flows(host, *ports):
+        return [made(host, SERVER[family], port) for port in ports]
+
+    compare(
+        gateway, OPEN, new, any_translation=True,
+        stay=[*flows(named, 81), *flows(other, 80), *flows(unknown, 80, 81)],
+        go=[*flows(named, 80), *flows(other, 81)],
+    )  # fmt: skip
 
 
 def test_a_flow_stays_if_a_range_of_hours_accepts_it(gateway):
@@ -373,6 +397,38 @@ def test_a_translation_stays_while_it_could_be_chosen(gateway, family):
     )
 
 
+@FAMILIES
+def test_by_default_only_refused_and_redirected_flows_go(gateway, family):
+    client, server, vip = CLIENT[family], SERVER[family], VIP_WAN[family]
+    first, second = (f"{client[:-2]}{host}" for host in (21, 22))
+
+    def policy(rules, forwards, **nat):
+        dnat = [
+            {"on": "wan", "protocol": ["tcp", "udp"], "ports": port, "to": to}
+            for port, to in forwards.items()
+        ]
+        rules = f"rules: [{rules}, {{from: [lan, wan], to: [wan, self], action: accept}}]"
+        return f"{rules}\nnat: {json.dumps({'dnat': dnat, **nat})}\n"
+
+    def led(port, proto=6):
+        return made(server, vip, port, to=first, proto=proto)
+
+    both = [first, second]
+    masquerade = [{"from": "lan", "to": "wan"}]
+    refusal = f'{{from: wan, destination: "{first}", tcp: 83, action: reject, comment: closed}}'
+    old = policy(
+        "{action: continue}", {80: first, 81: first, 82: first, 83: both}, masquerade=masquerade
+    )
+    new = policy(refusal, {80: second, 82: both, 83: both})
+    outgoing = [made(client, server, 53, by=vip, proto=proto) for proto in (6, 17)]
+    reasons = compare(
+        gateway, old, new, any_translation=True, names_rules=True,
+        stay=[led(80), led(82), led(82, 17), *outgoing], go=[led(80, 17), led(81), led(83)],
+    )  # fmt: skip
+    assert reasons[led(83)] == "rules.0: closed"
+    assert reasons[led(80, 17)] == "it is translated differently"
+
+
 def test_new_translations_and_the_maps_of_nft_files_count(gateway):
     def spread(name, *hosts):
         targets = ", ".join(f"{at}0-{at}9 : 192.0.2.{n}" for at, n in enumerate(hosts, 1))
@@ -410,12 +466,11 @@ nat:
     by_a, others = flows(VIP_WAN[4]), [*flows(CLIENT[4]), made(CLIENT[6], SERVER[6], 80, by=by)]
     compare(gateway, both, policy("{a: 1, b: 99}", "2001:db8:8"), stay=by_a + others)
     compare(gateway, both, policy("a", "2001:db8:9"), stay=by_a, go=others)
-    # After a trial, flows stay on a standby uplink: they may be from a failure of the first one.
+    # By default, flows stay on a standby uplink: they may be from a failure of the first one.
     by_b = flows(CLIENT[4])
     standby = policy("{a: 1, b: 0}", "2001:db8:8")
     compare(gateway, both, standby, stay=by_a, go=by_b)
-    compare(gateway, both, standby, stay=by_a + by_b, any_uplink=True)
-    compare(gateway, both, policy("a", "2001:db8:8"), stay=by_a, go=by_b, any_uplink=True)
+    compare(gateway, both, standby, stay=by_a + by_b, any_translation=True)
 
 
 def test_checksum_neutral_addresses_are_traced_and_compared(gateway):

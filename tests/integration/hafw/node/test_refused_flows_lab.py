@@ -1,0 +1,294 @@
+"""Test in a lab that lasting changes end the connections that they refuse, and no others."""
+
+import os
+import signal
+import socket
+import sys
+import time
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+from functools import partial
+from ipaddress import ip_address
+
+import pytest
+
+from hafw.flow import FlowKey
+from hafw.kernel.netns import entered
+from hafw.lab.machine import conntrack_capacity
+from hafw.policy.store.pending_flows import read_pending
+from sync.conntrack.requests import build_create
+from sync.conntrack.sockets import RequestSocket
+from tests.integration.hafw.node.test_generations import Cluster
+from tests.support.own_lab import FOLDER, own_lab
+from tests.support.policy_namespaces import CLIENT, FAMILY, INNER, SERVER, VIP_WAN
+from tests.support.syncd_flows import flow
+from tests.support.waiting import wait_20s as wait_for
+from tests.support.waiting import wait_for as wait_long
+
+pytestmark = [pytest.mark.integration, pytest.mark.long, pytest.mark.timeout(600)]
+SLOW = "lease: {heartbeat_ms: 100, lease_ms: 1000}"
+LISTS = "addresses: {banned: {live: true}, guests: {live: true}}\n"
+BY_LISTS = (
+    "{from: lan, destination: banned, tcp: 7001, action: drop}",
+    "{from: lan, source: guests, tcp: 7002, action: accept}",
+    "{from: lan, tcp: 7002, action: drop}",
+)
+TO_GATEWAYS = "{from: lan, to: self, tcp: [22], action: accept}"
+NO_MAIL = "{from: lan, services: [smtp], action: drop, comment: no mail}"
+FLOWS = int(os.environ.get("HAFW_TEST_FLOWS", "500000"))
+
+
+def policy(*first):
+    lines = "".join(f"  - {rule}\n" for rule in (*first, *BY_LISTS))
+    return (FOLDER / "policy.yaml").read_text().replace("rules:\n", f"rules:\n{lines}") + LISTS
+
+
+class Site(Cluster):
+    def __init__(self, lab, folder, stack):
+        super().__init__(lab, folder)
+        self.stack = stack
+
+    def config(self, words, text=None):
+        if text:
+            self.configured.write_text(text)
+        return self.type(self.active(), f"config {words} --json")
+
+    def connect(self, address, port, host="server", *, client="client", via=None):
+        family = FAMILY[ip_address(address).version]
+        with entered(f"hafw-{host}"):
+            door = socket.create_server((address, port), family=family)
+        with door, entered(f"hafw-{client}"):
+            near = self.stack.enter_context(socket.create_connection((via or address, port), 10))
+            pair = near, self.stack.enter_context(door.accept()[0])
+        assert passes(pair)
+        return pair
+
+    def is_idle(self):
+        return not any(read_pending(self.lab.paths(node)).groups for node in self.gateways)
+
+    def count(self, node, select=lambda _: True):
+        with entered(f"hafw-{node}"), RequestSocket() as kernel:
+            return sum(select(entry) for chunk in kernel.dump() for entry in chunk)
+
+    def has_flow(self, pair):
+        port = pair[0].getsockname()[1]
+        return any(self.count(n, lambda e: e.key.orig.sport == port) for n in self.gateways)
+
+
+def passes(pair, wait_s=5):
+    """Exchange enough packets for the fast path to take the connection."""
+    for one, other in (pair, pair[::-1]) * 30:
+        other.settimeout(wait_s)
+        try:
+            one.send(b"x")
+            other.recv(1)
+        except OSError:
+            return False
+    return True
+
+
+def stopped(*pairs):
+    return not any(passes(pair, 0.3) for pair in pairs)
+
+
+@pytest.fixture(scope="class")
+def lab(lab_alone, tmp_path_factory):
+    with own_lab(tmp_path_factory.mktemp("lab"), SLOW, policy()) as made:
+        yield made
+
+
+@pytest.fixture
+def site(lab, tmp_path):
+    with ExitStack() as stack:
+        site = Site(lab, tmp_path, stack)
+        site.whole()
+        site.config("apply --force", policy(TO_GATEWAYS))
+        wait_for("nothing is pending", site.is_idle)
+        yield site
+
+
+class TestChanges:
+    def test_an_apply_ends_what_it_refuses_and_spares_its_session(self, site, monkeypatch):
+        mail = [site.connect(SERVER[family], 25) for family in (4, 6)]
+        logins = [site.connect(site.lan_addresses(n)[0], 22, n) for n in site.gateways]
+        own = site.connect(site.lan_addresses(site.active())[0], 22, site.active())
+        web = site.connect(SERVER[4], 80)
+        ends = (*own[0].getsockname(), *own[0].getpeername())
+        monkeypatch.setenv("SSH_CONNECTION", " ".join(map(str, ends)))
+
+        rows = site.config("diff", policy(NO_MAIL))["would_end"]
+        assert sorted((row["host"], row["rule"], row["connections"]) for row in rows) == [
+            (CLIENT[4], "no rule accepts it", 2),
+            (CLIENT[4], "rules.0: no mail", 1),
+            (CLIENT[6], "rules.0: no mail", 1),
+        ]
+        assert site.config("apply --dry-run")["would_end"] == rows
+        assert "4 live connections would end" in site.type(site.active(), "config diff")
+        assert all(map(passes, (*mail, *logins)))
+
+        assert site.config("apply")["flows_ended"] == 4
+        wait_for("no replicas", lambda: not any(map(site.has_flow, (*mail, *logins))))
+        assert stopped(*mail, *logins)
+        assert all(map(passes, (web, own)))
+
+    def test_a_trial_ends_connections_only_once_it_is_confirmed(self, site):
+        mail = site.connect(SERVER[4], 25)
+        done = site.config("apply --confirm 1h", policy(NO_MAIL))
+        assert [row["connections"] for row in done["would_end"]] == [1]
+        banned = site.connect(SERVER[4], 7001)
+        site.type(site.backup(), f"set add banned {SERVER[4]}")
+        wait_for("a list does not wait for the trial", lambda: not site.has_flow(banned))
+        site.type(site.backup(), f"set del banned {SERVER[4]}")
+        assert passes(mail)
+        assert site.config("confirm")["flows_ended"] == 1
+        assert stopped(mail)
+
+        site.config("rollback --confirm 1h")
+        mail = site.connect(SERVER[6], 25)
+        assert site.config("rollback")["flows_ended"] == 1
+        assert stopped(mail)
+
+    def test_lists_end_connections_when_entries_come_go_and_expire(self, site):
+        site.type("gw1", f"set add guests {CLIENT[4]}")
+        banned, allowed = site.connect(SERVER[6], 7001), site.connect(SERVER[4], 7001)
+        removed = site.connect(SERVER[4], 7002)
+        site.type("gw2", f"set add banned {SERVER[6]}")
+        site.type("gw1", f"set del guests {CLIENT[4]}")
+        site.type("gw1", f"set add guests {CLIENT[6]} --timeout 8s")
+        expired = site.connect(SERVER[6], 7002)
+        for pair in (banned, removed, expired):
+            wait_for("the end", lambda pair=pair: not site.has_flow(pair))
+        site.type("gw2", f"set del banned {SERVER[6]}")
+        assert stopped(banned, removed, expired)
+        assert passes(allowed)
+
+    def test_a_refresh_of_a_feed_ends_connections(self, site):
+        feed = site.folder / "feed.txt"
+        feed.write_text("198.18.0.1\n")
+        source = f'feed: {{url: "file://{feed}", except_local: false}}, banned:'
+        text = policy("{from: lan, destination: feed, action: drop}")
+        site.config("apply", text.replace("banned:", source))
+        listed, other = site.connect(SERVER[4], 80), site.connect(SERVER[6], 80)
+        feed.write_text(f"{SERVER[4]}\n")
+        site.type("gw1", "set refresh feed")
+        wait_for("the end", lambda: not site.has_flow(listed))
+        assert passes(other)
+
+    def test_udp_follows_a_port_forward_and_tcp_goes_on(self, site):
+        tcp = site.connect(INNER[4], 8080, "client", client="server", via=VIP_WAN[4])
+        with entered("hafw-client"):
+            old, new = (
+                site.stack.enter_context(socket.socket(type=socket.SOCK_DGRAM)) for _ in range(2)
+            )
+        with entered("hafw-server"):
+            sender = site.stack.enter_context(socket.socket(type=socket.SOCK_DGRAM))
+        old.bind((INNER[4], 8080))
+        new.bind((CLIENT[4], 8080))
+
+        def arrives(receiver):
+            receiver.settimeout(0.5)
+            sender.sendto(b"?", (VIP_WAN[4], 8080))
+            with suppress(TimeoutError):
+                return receiver.sendto(*receiver.recvfrom(1))
+            return False
+
+        assert arrives(old)
+        site.config("apply", policy().replace(f"{INNER[4]}:", f"{CLIENT[4]}:"))
+        wait_for("the new server", partial(arrives, new))
+        assert passes(tcp)
+        assert site.config("apply --flush-changed")["flows_ended"] == 1
+        assert stopped(tcp)
+
+    def test_kept_connections_outlast_restarts_other_changes_and_a_move(self, site):
+        mail = site.connect(SERVER[4], 25)
+        login = site.connect(site.lan_addresses(site.backup())[0], 22, site.backup())
+        assert site.config("apply --keep-connections", policy(NO_MAIL))["flows_ended"] == 0
+        site.restart_hafwds()
+        site.type(site.active(), f"group move main {site.backup()} --wait 20 --yes")
+        site.type("gw1", f"set add banned {SERVER[4]}")
+        site.config("apply", policy(NO_MAIL, "{from: lan, udp: 9, action: drop}"))
+        site.type("gw1", f"set del banned {SERVER[4]}")
+        wait_for("nothing is pending", site.is_idle)
+        assert all(map(passes, (mail, login)))
+
+    @pytest.mark.parametrize("command", ["config", "policy"])
+    def test_a_local_change_ends_connections_unless_it_keeps_them(self, site, command):
+        kept = site.connect(SERVER[4], 25)
+        ended = site.connect(SERVER[4], 26)
+        site.configured.write_text(policy(NO_MAIL))
+        site.type(site.active(), f"{command} apply --local --keep-connections")
+        site.configured.write_text(policy(NO_MAIL, "{from: lan, tcp: 26, action: drop}"))
+        assert "Ended 1 connection" in site.type(site.active(), f"{command} apply --local")
+        wait_for("the end", lambda: not site.has_flow(ended))
+        assert passes(kept)
+
+    def test_the_backup_ends_them_if_the_active_gateway_dies_first(self, site):
+        active, backup = site.active(), site.backup()
+        mail, web = site.connect(SERVER[4], 25), site.connect(SERVER[4], 80)
+        site.signal(active, "hafwd", signal.SIGSTOP)
+        site.configured.write_text(policy(NO_MAIL))
+        site.type(backup, f"policy apply --without {active}")
+        assert passes(mail)
+        site.lab.power_off(active)
+        wait_for("the end", lambda: not site.count(backup, lambda e: e.key.orig.dport == 25))
+        assert passes(web, 10)
+        assert stopped(mail)
+        site.lab.start(active)
+
+
+def idle_flow(number, host, port):
+    """Return a masqueraded TCP flow whose tuples differ for each number."""
+    entry = flow(number & 0x3FFF)
+    server = (ip_address("198.18.0.0") + (number >> 14)).packed
+    orig = replace(entry.key.orig, src=ip_address(host).packed, dst=server, dport=port)
+    return replace(entry, key=FlowKey(0, orig), reply=replace(entry.reply, src=server, sport=port))
+
+
+@pytest.mark.alone
+@pytest.mark.timeout(900)
+def test_ending_1000_of_500000_flows_disturbs_no_other_and_costs_no_lease(lab_alone, tmp_path):
+    """A rule for a host needs only that host's flows tested, and a rule for a port needs all."""
+
+    def idle(entry):
+        return entry.key.orig.dst.startswith(bytes((198, 18)))
+
+    def has_replicas(count):
+        return site.count(site.backup(), idle) == count
+
+    def apply(what, rules, ended):
+        site.configured.write_text(policy(*rules))
+        begun = time.monotonic()
+        assert site.config("apply")["flows_ended"] == ended
+        seconds = time.monotonic() - begun
+        sys.stdout.write(f"{what}: {ended} of {FLOWS} flows ended in {seconds:.1f} s\n")
+
+    def apply_all():
+        opening = "{from: wan, to: lan, tcp: 9, action: accept}"
+        one_host = "{from: lan, source: 192.0.2.66, destination: 0.0.0.0/0, action: drop}"
+        apply("a rule that accepts", [opening], 0)
+        apply("a rule for a host", [opening, one_host], 1000)
+        apply("a rule for a port", [opening, one_host, NO_MAIL], 1000)
+
+    kinds = {0: ("192.0.2.66", 80), 1: ("192.0.2.67", 25)}
+    with (
+        conntrack_capacity(FLOWS + 10_000),
+        own_lab(tmp_path, "", policy()) as lab,
+        ExitStack() as stack,
+    ):
+        site = Site(lab, tmp_path, stack)
+        active = site.active()
+        for node in site.gateways:
+            site.run(node, "ip", "route", "add", "198.18.0.0/16", "via", SERVER[4])
+        for start in range(0, FLOWS, 10_000):
+            flows = [
+                idle_flow(n, *kinds.get(n % (FLOWS // 1000), (f"192.0.2.{100 + n % 100}", 443)))
+                for n in range(start, start + 10_000)
+            ]
+            with entered(f"hafw-{active}"), RequestSocket() as kernel:
+                assert not any(kernel.execute([build_create(entry) for entry in flows]))
+            with entered(f"hafw-{site.backup()}"), RequestSocket() as kernel:
+                wait_for("replicas", partial(kernel.get, flows[-1].key))
+        site.undisturbed(apply_all)
+        assert site.count(active, idle) == FLOWS - 2000
+        wait_long("the replicas follow", partial(has_replicas, FLOWS - 2000), 60)
+        assert not site.syncd(active).counters.get("event_overruns")
