@@ -150,9 +150,8 @@ HANDOFF_STEPS = tuple(digit * 10**power for power in range(10) for digit in (1, 
 """The packet counts that a hand-off hint can encode. The last two are taken by `INSPECT_HINTS`."""
 HINT_INSPECT = 31
 INSPECT_HINTS = (HINT_INSPECT - 1, HINT_INSPECT)
-"""The hints of a flow whose packets go to the inspection engine. Older releases read them as
-billions of packets, and so keep the flow too. There are two because the lowest bit of an SCTP flow
-flips (`hafw.policy.compiler.event_masks`).
+"""The hints of a flow whose packets go to the inspection engine. There are two because the
+lowest bit of an SCTP flow flips (`hafw.policy.compiler.event_masks`).
 """
 PINNED_ID_MAX = 32
 

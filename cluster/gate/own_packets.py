@@ -35,7 +35,7 @@ _PRIORITIES = range(-398, -300)
 """The first free one is used. All are before connection tracking (-200), so a dropped packet makes
 no entry. The kernel refuses a BPF program at a priority that any other hook has (net/netfilter/
 core.c, nf_hook_entries_grow), and the new program is attached before the old one is removed.
-Defragmentation has -400, and -399 is left for earlier releases, which know no other."""
+Defragmentation has -400."""
 
 
 def why_no_own_gate() -> str:

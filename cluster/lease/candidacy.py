@@ -229,7 +229,7 @@ class Candidacy:
         """Return True if we are synced but lack a carrier, and no other node can forward either.
 
         That indicates a dead switch, and the other segments still need a gateway. This
-        matters only beside an older release, where a node with a fault is never ready.
+        matters only while faults cannot be compared, and a node with a fault is never ready.
         """
         view = self._view
         index = self.group.index

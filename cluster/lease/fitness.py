@@ -264,9 +264,8 @@ class FitnessTracker:
         """Count, once per heartbeat, the default routes that a peer has and this node lacks.
 
         `routes` maps each reachable peer to the families in which it has a default route, and
-        `group_routes` to its `group_routes`. Only those outdo a management port's route, because
-        an older release does not say where its route leads. With `only_known`, no further route
-        begins to count.
+        `group_routes` to its `group_routes`. Only those outdo a management port's route. With
+        `only_known`, no further route begins to count.
         """
         rivals = dict.fromkeys(self.faults.by_management, group_routes or {})
         rivals |= dict.fromkeys(self.faults.routeless, routes)

@@ -313,7 +313,7 @@ class Pledges:
             self._voters.store_pledge(replace(self._wanted, agreed=agreed))
 
     def _peers_are_willing(self) -> bool:
-        """Return False if a peer's last heartbeat came from an older release or a strict node."""
+        """Return False if a peer's last heartbeat came from a node that allows no pledges."""
         return all(peer.pledge.willing for peer in self._view.peers.values() if peer.beat)
 
     def _publish(self, now_ns: int) -> None:
@@ -435,9 +435,9 @@ class Pledges:
     def _is_freed_by(self, peer: PeerView) -> bool:
         """Return True if the peer has ended the pledge's term, or an operator has replaced it."""
         if peer.node_id == self._wanted.to:
-            # An older release votes only after its restart wait, and if its file has no pledge.
-            is_downgraded = peer.pledge == NO_PLEDGE and peer.votes
-            return is_downgraded or peer.pledge.term > self._wanted.to_term
+            # A node without pledges votes only after its restart wait, and if its file has none.
+            has_no_pledges = peer.pledge == NO_PLEDGE and peer.votes
+            return has_no_pledges or peer.pledge.term > self._wanted.to_term
         return peer.ground in WITHOUT_CONSENT
 
     # ---- the gateway --------------------------------------------------------------------------

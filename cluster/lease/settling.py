@@ -79,7 +79,7 @@ def files_digest(config: ClusterConfig) -> int:
     segments = {name: sorted(node.segments) for name, node in config.nodes.items()}
     weighed: list[object] = [parts, segments, sorted(config.quiet_segments)]
     # `own_mac` ends the fault of a port that refuses the virtual MAC. Without the key, the digest
-    # equals that of earlier releases.
+    # equals that of the previous release.
     groups = config.groups.values()
     if own_mac := {group.index: sorted(group.own_mac) for group in groups if group.own_mac}:
         weighed.append(own_mac)

@@ -637,9 +637,8 @@ class NodeView:
     def comparison(self, group: int, now_ns: int) -> Comparison | None:
         """Compare the group's candidates by their faults. Return None if none has any.
 
-        Also return None while a reachable candidate has a fault but reports no burden, as an older
-        release does. All nodes then rank as that release does: a node with a hard fault is never
-        ready, and all failing upstream checks count alike.
+        Also return None while a reachable candidate has a fault but reports no burden. A node
+        with a hard fault is then never ready, and all failing upstream checks count alike.
         """
         own = self.params.node_id
         fitness = self.fitness

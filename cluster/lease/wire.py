@@ -286,11 +286,7 @@ class ForwardedMove(LeaseMessageBase, frozen=True, tag="m"):
 
 
 class ForwardedDryRun(ForwardedMove, frozen=True, tag="d"):
-    """A forwarded dry run, which asks whether the holder would start the move.
-
-    This is not a flag of `ForwardedMove`, because an array cannot omit a default and older
-    releases reject longer arrays. They reject this message too, so an older holder moves nothing.
-    """
+    """A forwarded dry run, which asks whether the holder would start the move."""
 
 
 class MoveAnswer(LeaseMessageBase, frozen=True, tag="M"):

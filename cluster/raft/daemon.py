@@ -68,9 +68,6 @@ from hafw.process.privileges import drop_privileges, user_of
 if TYPE_CHECKING:
     import structlog
 
-USERS = ("hafw", "nobody")
-"""The users that earlier releases ran as."""
-
 
 def user() -> pwd.struct_passwd:
     """Return the passwd entry of the user that hafw-raftd runs as. Raises StateError."""
@@ -272,7 +269,7 @@ class Raftd:
             if is_periodic:
                 periodic_at = now + PERIODIC_S
                 self._run_periodic(now)
-            self._raft.tick(may_pause=self._net.all_support_pauses())
+            self._raft.tick()
         self._raft.close()
 
     def _suspend(self, error: OSError) -> None:

@@ -208,15 +208,15 @@ class RaftLog:
 
     # ---- for the loop -------------------------------------------------------------------------
 
-    def tick(self, *, may_pause: bool = False) -> None:
+    def tick(self) -> None:
         """Run pysyncobj's timers. Raises OSError, which is fatal, if the disk is unwritable.
 
-        With `may_pause`, an idle leader sends fewer heartbeats (`cluster.raft.pace`).
+        An idle leader sends fewer heartbeats (`cluster.raft.pace`).
         """
         if self.amnesia:
             self._resume_voting_if_ready()
         state = self._sync.raftCurrentTerm, self._sync.raftCommitIndex, self._news
-        is_settled = may_pause and self._followers_have_all()
+        is_settled = self._followers_have_all()
         if self._pace.observe(state, is_settled=is_settled, now=time.monotonic()):
             self._end_pause()
         self._sync.doTick(0)

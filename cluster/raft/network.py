@@ -107,7 +107,6 @@ class _Peer(msgspec.Struct):
     proven_at: float = 0.0
     heard_on: dict[str, float] = msgspec.field(default_factory=dict)
     turn: int = 0
-    supports_pauses: bool = False
 
     def on_unproven_session(self, now: float) -> None:
         """Record a hello from a second session of this peer, and flag a duplicate id if it lasts.
@@ -176,10 +175,6 @@ class RaftTransport:
     def connected(self) -> list[int]:
         """Return the ids of the peers that are reachable."""
         return [peer.id for peer in self._peers.values() if peer.connected]
-
-    def all_support_pauses(self) -> bool:
-        """Return True unless a reachable peer runs a release that needs every heartbeat."""
-        return all(peer.supports_pauses for peer in self._peers.values() if peer.connected)
 
     def facts(self, now: float) -> list[PeerFacts]:
         """Return the connection status of every peer."""
@@ -332,7 +327,6 @@ class RaftTransport:
             peer.last_seq = 0
             peer.proven_at = now
             peer.assembler = Assembler()
-            peer.supports_pauses = False
             self._on_restarted(peer.id)
             if peer.connected:  # The new process knows nothing of what the old one was sent.
                 self._on_connected(peer.id, False)
@@ -353,8 +347,6 @@ class RaftTransport:
                 self._on_report(peer.id, message[len(REPORT) :])
             elif message is not None:
                 self._deliver(peer, decode_message(message), now)
-        else:
-            peer.supports_pauses = part.data == SUPPORTS_PAUSES
 
     def _deliver(self, sender: _Peer, message: dict[str, Any], now: float) -> None:
         """Pass on a Raft message. If a pause follows it, send the keepalives first."""

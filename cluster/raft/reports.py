@@ -75,10 +75,7 @@ class Reports:
         self._heard[peer] = _PeerReport(report, self._number, now)
 
     def restarted(self, peer: int, *, now: float) -> None:
-        """Discard a restarted peer's report, and make ours due for it again.
-
-        The peer may have been downgraded to a release that sends no reports.
-        """
+        """Discard a restarted peer's report, and make ours due for it again."""
         self._sent.pop(peer, None)
         self.heard(peer, b"", now=now)
 

@@ -32,7 +32,7 @@ class SuspendedLog:
         self._folder = folder
         self._probe_at = time.monotonic() + PROBE_S
 
-    def tick(self, *, may_pause: bool = False) -> None:  # noqa: ARG002 RaftLog's
+    def tick(self) -> None:
         """Test the disk if that is due. Raises StateError once the disk works.
 
         A failed write leaves pysyncobj in an unknown state, so only a new process rejoins Raft.

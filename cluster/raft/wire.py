@@ -39,11 +39,9 @@ KEYS_MAX = 256
 REGULAR, NO_OP = b"\x00", b"\x01"
 """The first byte of a command, by which pysyncobj tells its type."""
 REPORT = b"\xc1"
-"""The first byte of a status report, which is not a Raft message. No msgpack value starts with it,
-so a release without reports counts them as ``malformed_message``.
-"""
+"""The first byte of a status report. No msgpack value, and so no Raft message, starts with it."""
 SUPPORTS_PAUSES = b"p"
-"""The data of a keepalive whose sender accepts `AppendEntries.pause`. Older releases ignore it."""
+"""The data of a keepalive. A leader of 0.11.0 pauses only while all its peers send it."""
 
 U63 = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 

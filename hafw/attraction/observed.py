@@ -72,7 +72,7 @@ class AttractionState(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 UNKNOWN = AttractionState()
-"""The state of a gateway that observes nothing, runs an older release, or sends no report."""
+"""The state of a gateway that observes nothing, or sends no report."""
 
 
 def combine(observations: Sequence[Observation]) -> AttractionState:

@@ -336,7 +336,7 @@ def _notify_hafwd(node: str) -> None:
 
     reply = ask_hafwd(NodePaths(node), api.DrillsChanged(), 10.0)
     if isinstance(reply, Unavailable) or not reply.ok:
-        why = reply.reason if isinstance(reply, Unavailable) else "hafwd is an older release"
+        why = reply.reason if isinstance(reply, Unavailable) else "hafwd has refused the request"
         click.echo(
             f"hafwctl: {why}; no drill will run until you run: systemctl restart hafwd", err=True
         )

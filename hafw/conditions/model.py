@@ -67,7 +67,7 @@ class Condition(msgspec.Struct, frozen=True, omit_defaults=True):
         return hash(self.code)
 
     def __str__(self) -> str:
-        """Return the sentence for logs and for the string fields that older releases read."""
+        """Return the sentence for logs and for the string fields of messages."""
         kind = self.kind
         if not kind.inline:
             return self.text
@@ -242,7 +242,7 @@ def without_numbers(text: str) -> str:
 
 
 def sentences(conditions: Iterable[Condition]) -> list[str]:
-    """Render conditions for a log, or for a string field that older releases read."""
+    """Render conditions for a log, or for a string field of a message."""
     return [str(condition) for condition in conditions]
 
 
@@ -274,7 +274,7 @@ def received(
 ) -> list[Condition]:
     """Validate the conditions that were sent beside sentences, one for each and in their order.
 
-    An older release sends only the sentences.
+    If their numbers differ, only the sentences count.
     """
     if len(conditions) != len(texts):
         return [UNCLASSIFIED(text=sentence) for sentence in texts]

@@ -1,8 +1,8 @@
 """Exchange node reports with the other nodes, and read the facts about this host. Shell.
 
 hafwd gives its report (`hafw.node.poller`) to hafw-raftd, which decides when to send it
-(`cluster.raft.reports`). The answer carries the other nodes' reports. Without hafw-raftd, or with
-one of a release that has no reports, the known reports only grow old.
+(`cluster.raft.reports`). The answer carries the other nodes' reports. Without hafw-raftd, the
+known reports only grow old.
 """
 
 from __future__ import annotations

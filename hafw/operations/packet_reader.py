@@ -180,7 +180,6 @@ def _require_log_points(node: str) -> None:
     last = parse_expressions(netlink.attributes(rules[-1][1]))[-1]
     if last.name != "log":
         raise StateError(
-            f"{node}: the loaded rules report no packets. An older release has loaded them, or "
-            "the kernel lacks the modules nft_log and nfnetlink_log. To load them again: "
-            "systemctl reload hafwd"
+            f"{node}: the loaded rules report no packets. The kernel lacks the modules nft_log "
+            "and nfnetlink_log. Load them, and then run: systemctl reload hafwd"
         )

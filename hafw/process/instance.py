@@ -27,7 +27,7 @@ from typing import Self
 from hafw.durable import write_atomically
 from hafw.errors import StateError
 from hafw.paths import NodePaths
-from hafw.process.privileges import ACCOUNTS, NOBODY_ID, user_of
+from hafw.process.privileges import ACCOUNTS, user_of
 from hafw.process.root_helper import AsRoot, Descriptor
 
 _CLAIM_S_MAX = 0.2
@@ -226,8 +226,6 @@ def _users(daemon: str) -> set[int]:
     found = {0, os.geteuid()}
     if daemon in ACCOUNTS:
         found |= {user_of(daemon).uid, ACCOUNTS[daemon][1]}  # The account may be newer than it.
-    if daemon == "raftd":
-        found.add(NOBODY_ID)  # Earlier releases ran it as nobody if there was no user hafw.
     return found
 
 

@@ -91,7 +91,6 @@ def check_texts(
                 continue
             if name in (CLUSTER, POLICY):
                 raise ConfigError(name, part.problems)
-            # An older release does not send the files that a policy names.
             report.warnings.append(
                 f"{POLICY} names {name}, which was not received: copy it by hand"
             )

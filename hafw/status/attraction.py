@@ -1,6 +1,6 @@
 """Tell from the status whether traffic would follow a group, and whether it has. Pure.
 
-A gateway whose state is unknown, as that of an older release is, stands in the way of nothing.
+A gateway whose state is unknown stands in the way of nothing.
 """
 
 from __future__ import annotations

@@ -18,12 +18,12 @@ def condition_columns(condition: Condition) -> ConditionColumns:
 
 
 def condition_of(row: ProblemRow) -> Condition:
-    """Return the condition of a problem. A row from an older hafwd has only the text."""
+    """Return the condition of a problem."""
     return accept(Condition(row.get("code", ""), row.get("fields", {})), row["problem"])
 
 
 def condition_of_alarm(row: AlarmRow) -> Condition:
-    """Return the condition of an alarm. A row from an older hafwd has only the text."""
+    """Return the condition of an alarm."""
     return accept(Condition(row.get("code", ""), row.get("fields", {})), row["alarm"])
 
 

@@ -170,8 +170,7 @@ def _same_file(row: ReportRow, other: ReportRow) -> bool:
     Different releases may hash one file differently, and a witness needs no `on_role`.
     """
     if "witness" in (row["role"], other["role"]):
-        # The rows of an earlier release's hafwd lack the key.
-        hashes = {row.get("witness_hash", row["cluster_hash"]) for row in (row, other)}
+        hashes = {row["witness_hash"] for row in (row, other)}
         if len(hashes) == 1:
             return True
     return not row["cluster_hash"] or not other["cluster_hash"] or (

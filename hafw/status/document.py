@@ -41,7 +41,7 @@ def merge(cluster: str, parts: Iterable[StatusTables], *, alone: bool = False) -
 
     With `alone`, the problems that other nodes report about themselves do not count.
     """
-    # An older hafwd lacks some tables, and a newer one may send more.
+    # The hafwd of another release may send other tables.
     by_node = cast(list[dict[str, list[object]]], list(parts))
     tables = cast(
         StatusTables,

@@ -1,7 +1,7 @@
 """The types of the status document: one `TypedDict` for the rows of each table. Pure.
 
 The keys and their order are a contract (docs/reference/status.md), and keys are only ever added.
-A key is `NotRequired` if the hafwd of an older release omits it: read such a key with ``get``.
+A key is `NotRequired` if a row may lack it: read such a key with ``get``.
 To add a column, add it here and to the reference; mypy then shows where it must be filled in.
 
 In every row, ``node`` is the node that was asked and ``group`` is a group's name. None means that
@@ -620,7 +620,7 @@ class ReportRow(TypedDict):
     """The hash of the settings in cluster.yaml."""
     cluster_file: str
     """The hash of the bytes of cluster.yaml."""
-    witness_hash: NotRequired[str]
+    witness_hash: str
     """`cluster_hash` without ``on_role``. A witness's file is compared by this hash."""
     default_routes: list[int]
     """The address families (4, 6) that have a default route."""

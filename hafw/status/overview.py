@@ -355,7 +355,7 @@ def _node_row(document: StatusDocument, node: str, now: datetime) -> list[str]:
 
 
 def _role_without_report(document: StatusDocument, node: str) -> str:
-    """Return the role cell of a node that has no current report. Old releases send none."""
+    """Return the role cell of a node that has no current report."""
     own = {r["group"]: r["role"] for r in document["groups"] if r["node"] == node and r["role"]}
     if own:
         return _roles({group: role for group, role in own.items() if role != "-"})

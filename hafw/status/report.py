@@ -39,7 +39,7 @@ class PeerEndpoint(msgspec.Struct, frozen=True, array_like=True):
 
     `device` is the name in cluster.yaml, `key` is the public key as `wg` prints it, and `endpoint`
     is ``address:port``. `live` is True if the peer has a session. `dialled` is the VIP or
-    the provider to which the peer sends, if that is known. Older releases ignore it.
+    the provider to which the peer sends, if that is known.
     """
 
     device: str
@@ -179,7 +179,7 @@ class NodeReport(_Part, frozen=True):
     witness_hash: str = ""
     """`cluster_hash` without `on_role`, which a witness is not given; empty if there is none."""
     unfit_conditions: list[Condition] = []
-    """`unfit` as conditions, in the same order. Older releases send none."""
+    """`unfit` as conditions, in the same order."""
     fast_path: FastPathReport | None = None
     """None if the fast path is not in use."""
     receipts: list[int] = []

@@ -15,9 +15,6 @@ from hafw.config.model import ClusterConfig
 from hafw.human import epoch_node, format_ago_s
 from hafw.ipc.messages import GroupLeaseStatus, LeasedStatus, TakeoverStatus
 
-_OLD_NO_UPSTREAM = "one of its checks fails"
-"""What a hafw-leased before 0.10.0 calls any soft fault of a peer."""
-
 
 def find_takeover(leased: LeasedStatus, group: int, epoch: int) -> TakeoverStatus | None:
     """Return what hafw-leased knows about the beginning of a group's epoch."""
@@ -136,11 +133,10 @@ def with_fault(
         return why
     takeover = find_takeover(leased, group.group, group.epoch)
     if takeover and takeover.from_id == from_id:
-        fault = NO_UPSTREAM if takeover.fault == _OLD_NO_UPSTREAM else takeover.fault
+        fault = takeover.fault
         if obstacle and takeover.released and fault == NO_UPSTREAM:
             return obstacle
         return why + intro + fault if fault else why
-    # An older hafw-leased reports no takeovers.
     fault = group.reason if from_id == leased.node_id else ""
     for peer in leased.peers:
         if peer.node_id == from_id and peer.alive:

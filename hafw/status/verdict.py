@@ -490,7 +490,7 @@ def _idle_voters(tables: StatusTables) -> set[str]:
 def _lacks_holder(report: ReportRow, problem: ProblemRow) -> bool:
     """Return True if a peer's problem with a group is that it knows of no holder.
 
-    An older release sends no code. Unless it is ACTIVE itself, that is what it means.
+    A problem with an unknown code counts as that, unless the peer is ACTIVE itself.
     """
     kind = condition_of(problem).kind
     if kind is UNCLASSIFIED:

@@ -32,7 +32,6 @@ ALARM_SECONDS = 3
 raised.
 """
 NEW_IPSEC_POLICY = "the director is comparing its flows with a new IPsec policy"
-OLD_RELEASE = "its release does not compare routes, and cluster.yaml lets them differ"
 
 
 class BalancedGroup:
@@ -151,13 +150,10 @@ class BalancedGroup:
 
     def _why_barred(self, node: int) -> str:
         """Return why this director gives a node no flows, whatever the node itself reports."""
-        answer = self._directing.core.peers[node].answer
         if segment := self._unheard.get(node) or self._neighbours.unheard(node):
             return f"the director receives no heartbeats from it on {segment}"
         if self._directing.checks_ipsec:
             return NEW_IPSEC_POLICY
-        if answer is not None and not answer.compares_paths and self._site.routes_may_differ:
-            return OLD_RELEASE
         return self._routing_problem or self._left_out.get(node, "")
 
     # -- periodic work

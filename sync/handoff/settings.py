@@ -70,9 +70,6 @@ class HandoffSettings:
         judged = gated_device_groups(config, node_name)
         outside = segments_without_ipv4_handoff(config, node_name, group)
         self.ipv4_stays = why_ipv4_stays(outside)
-        self.routes_may_differ = bool(config.may_differ.routes) or any(
-            group.routes or group.addresses for group in config.groups.values()
-        )
         ingress = attraction_method(config, group_name).ingress(node)
         self.segments: list[HandoffSegment] = []
         for name in names:

@@ -13,8 +13,7 @@ links, because each datagram goes over all of them.
 While the peer confirms that a probe of the full size has arrived within `FULL_S`, a path gets only
 brief probes without padding. Then it gets one full probe. If the peer does not confirm that one,
 the omitted probes are made up for before a smaller size is tried. So a smaller MTU is still found
-after `OBSERVE_S`, and only after eight lost probes. An earlier release confirms nothing, and gets
-padded probes all the time.
+after `OBSERVE_S`, and only after eight lost probes.
 
 A path is reported only after it has been observed for `OBSERVE_S`. The last report stays in force
 until the peer has listed other paths, but not this one, for `FORGET_S`. The path then counts as

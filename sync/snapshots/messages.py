@@ -82,10 +82,10 @@ class SnapshotRequest(msgspec.Struct, frozen=True, tag=True):
     `buckets` has one byte for each bucket to repair, and is empty for the whole group. `failures`
     counts the consecutive repairs that did not help. A nonzero `have` resumes this request at that
     chunk, on another connection. `rescue` asks a node that does not hold the group for its
-    replicas (`sync.groups.rescue`). Releases before 0.9 ignore it, and refuse the request.
+    replicas (`sync.groups.rescue`).
 
     `offer` is the last epoch of a follower that has flows for the holder, and `merge` marks the
-    holder's request for them (`sync.groups.merger`). Releases before 0.10 ignore an offer.
+    holder's request for them (`sync.groups.merger`).
     """
 
     request: int

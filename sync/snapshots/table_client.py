@@ -55,7 +55,7 @@ class PeerTable:
                 break
         if not (ready := self._tried.poll(GREETING_MS)):
             self.close()
-            raise PeerError(f"hafw-syncd of {peer} does not answer, or is of an older release")
+            raise PeerError(f"hafw-syncd of {peer} does not answer")
         self._socket: zmq.Socket[bytes] = ready[0][0]
         self._socket.recv()
         self._socket.sndtimeo = self._socket.rcvtimeo = ANSWER_MS

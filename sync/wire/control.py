@@ -98,8 +98,8 @@ class PathProbe(msgspec.Struct, frozen=True, array_like=True):
 
     `heard` reports what the sender receives from the node `to` on each path: the largest probe,
     and whether multicast arrives (`sync.peers.link_state`). On every path that it reports with the
-    full size, such a probe has arrived within `full_age_ms`. An earlier release sends no age. A
-    probe with `is_brief` has no padding, and says nothing about sizes.
+    full size, such a probe has arrived within `full_age_ms`. A probe with `is_brief` has no
+    padding, and says nothing about sizes.
     """
 
     to: NodeId
@@ -113,8 +113,7 @@ class FlowOffer(msgspec.Struct, frozen=True, array_like=True):
     """A flow that a director offers to an owner.
 
     `flow` is the director's number for it, `orig` its packed original tuple, and `life` its
-    contribution. `path` is how the director routes it (`sync.handoff.routing`), or 0 from a
-    release without paths.
+    contribution. `path` is how the director routes it (`sync.handoff.routing`).
     """
 
     flow: Seq
@@ -156,9 +155,9 @@ class HandoffAnswer(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """An owner's reply to an order, with the refused offers and the flows that have ended.
 
     The order was carried out if it named this `run`. `why_not` is why the owner cannot take flows.
-    `macs` has the MAC addresses of its links, sorted by link name. `compares_paths` is True if its
-    release refuses an offer whose `path` differs from its own. `backlog` is the number of packets
-    that wait for its inspection engine, or None if it cannot inspect the director's flows.
+    `macs` has the MAC addresses of its links, sorted by link name. `backlog` is the number of
+    packets that wait for its inspection engine, or None if it cannot inspect the director's flows.
+    `compares_paths` is always True, and only a director of 0.11.0 reads it.
     """
 
     to: NodeId

@@ -81,12 +81,12 @@ class TableContents:
         found = {"chain": self.chains, "rule": self.rules, "set": named, "object": self.objects}
         return {kind: len(items) for kind, items in found.items()}
 
-    def digest(self, *, ordered: bool = False) -> str:
+    def digest(self) -> str:
         """Return a hash of the contents, as 16 hex digits, that traffic and time do not change.
 
         Counters are left out, and so are the elements of dynamic sets and sets with timeouts.
-        The order of sets and objects is ignored, because those that a load keeps come first. With
-        `ordered` it counts, as it did in earlier releases."""
+        The order of sets and objects is ignored, because those that a load keeps come first.
+        """
         dynamic = {_set_key(nft_set) for nft_set in self.sets if _is_dynamic(nft_set)}
         elements: list[bytes] = []
         for listed in self.elements:
@@ -95,14 +95,11 @@ class TableContents:
                 elements += [key + element for element in _elements_without_counters(items)]
         elements.sort()  # The kernel lists a hash table in no defined order.
         objects = [*map(object_definition, self.objects)]
-        beside = (
-            f"{table} {contents.digest(ordered=ordered)}"
-            for table, contents in self.beside.items()
-        )
+        beside = (f"{table} {contents.digest()}" for table, contents in self.beside.items())
         digest = hashlib.sha256()
         for part in (
-            *(objects if ordered else sorted(objects)),
-            *(self.sets if ordered else sorted(self.sets)),
+            *sorted(objects),
+            *sorted(self.sets),
             *self.chains,
             *elements,
             *map(_without_counters, self.rules),

@@ -66,7 +66,7 @@ def move_target_problem(leased: LeasedStatus, group: int, member: ClusterMember)
 def _faults(leased: LeasedStatus, group: int, member: ClusterMember) -> tuple[int, bool]:
     """Return the cost of a member's faults, and whether they make it worse than the holder.
 
-    Beside an older release faults are not compared, and only the upstream checks rank a node.
+    While faults cannot be compared, only the upstream checks rank a node.
     """
     for candidate in leased.candidates:
         if (candidate.group, candidate.node_id) == (group, member.id):

@@ -1,8 +1,8 @@
 """Remember this node's takeovers until Raft's history has them.
 
 Without a majority, a takeover may be long over when it can be recorded. Its time and its reason
-are therefore noted when hafwd first sees it, and kept in a file that older releases ignore. Only
-the functions that read and write that file are not pure.
+are therefore noted when hafwd first sees it, and kept in a file. Only the functions that read
+and write that file are not pure.
 """
 
 from __future__ import annotations
@@ -113,7 +113,7 @@ def missing_record(
     """Return the record of a takeover, or None if the history has it."""
     known = [move for move in history if move.group == seen.group]
     for move in known:
-        # After a downgrade, an older release may have recorded it under a later epoch.
+        # The history may have it under a later epoch.
         is_same = move.to_id == own_id and abs(move.at_s - seen.first_s) < _SAME_TIME_S
         if move.epoch == seen.epoch or (is_same and move.epoch > seen.epoch):
             return None

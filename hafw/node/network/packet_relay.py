@@ -50,8 +50,7 @@ def choose_link(
     """Return the best link to a peer, and of equal links the first. Pure.
 
     `alive` has the links on which the peer is heard. `usable` has those with a carrier, and tells
-    whether their MTU is large enough. `small` and `full` have those on which such probes pass,
-    and are empty for a peer of an older release.
+    whether their MTU is large enough. `small` and `full` have those on which such probes pass.
     """
     shared = [name for name in own.links if name in peer.links]
 

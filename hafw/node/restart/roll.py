@@ -84,7 +84,7 @@ class NodeState(msgspec.Struct, frozen=True, omit_defaults=True):
     awaits: str = ""
     """The id of the upgrade whose leader this gateway has heard within the limit of one step."""
     machine: MachineState | None = None
-    """None unless an upgrade has asked, and this node's release knows upgrades."""
+    """None unless an upgrade has asked."""
 
 
 class ClusterView(msgspec.Struct, frozen=True):
@@ -426,10 +426,7 @@ def _obstacle(roll: Roll, view: ClusterView) -> str:
         return f"{other} is leading another rolling restart or upgrade"
     for participant in (*roll.pending, *roll.done):
         if participant not in view.nodes:
-            return (
-                f"hafwd on {participant} does not answer, "
-                "or its release cannot be restarted remotely"
-            )
+            return f"hafwd on {participant} does not answer"
     if view.raft is None:
         return "there is no Raft leader"
     for participant in (*later, *roll.done):

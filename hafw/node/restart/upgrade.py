@@ -128,7 +128,7 @@ def why_left_out(work: Work, machine: MachineState | None, *, witness_key: str =
     For a witness, `witness_key` is the public key that its owner must have allowed.
     """
     if machine is None:
-        return "its version of hafw does not know this command"
+        return "it has not described its machine"
     if machine.cannot_upgrade:
         return machine.cannot_upgrade
     if witness_key and machine.allowed_key != witness_key:

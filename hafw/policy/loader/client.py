@@ -70,8 +70,7 @@ class RulesetRecord(msgspec.Struct, frozen=True):
 
 
 HASH_METHOD = "netlink 2"
-ORDERED_HASH_METHOD = "netlink 1"
-"""The method of earlier releases, in which the order of sets and objects counts."""
+"""A hafwd of 0.11.0 trusts `kernel` only with this method."""
 
 
 class PolicyRecord(msgspec.Struct, frozen=True):

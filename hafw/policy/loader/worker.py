@@ -36,17 +36,13 @@ from hafw.config.model import ClusterConfig
 from hafw.config.pydantic_shim import INHERIT_ON_STDIN, inherits_cluster
 from hafw.config.sections import CpuConfig
 from hafw.errors import HafwError, KernelError, RefusedError, StateError
-from hafw.kernel.nft.dump import read_tables
 from hafw.kernel.nft.foreign_chains import foreign_base_chains
 from hafw.kernel.nft.nat_anchor import ANCHOR_TABLE
 from hafw.paths import NodePaths
-from hafw.policy.compiler.names import FORMER_TABLES, TABLES
+from hafw.policy.compiler.names import TABLES
 from hafw.policy.loader.client import (
-    HASH_METHOD,
-    ORDERED_HASH_METHOD,
     PolicyResult,
     read_ruleset,
-    write_ruleset,
 )
 from hafw.policy.loader.kernel_state import kernel_contents, loaded_marker
 from hafw.process.quick_start import spare_collections
@@ -146,21 +142,6 @@ def _verify(paths: NodePaths, started: float) -> PolicyResult:
     if loaded_marker() != ruleset.ruleset:
         raise RefusedError("the loaded policy is gone from the kernel, or another is there")
     found = kernel_contents()
-    if ruleset.hashed == ORDERED_HASH_METHOD:
-        is_outdated = found.digest(ordered=True) == ruleset.kernel  # Otherwise it is drift.
-    elif is_outdated := ruleset.hashed != HASH_METHOD:
-        # An older release hashed it differently, so only the number of rules can be compared.
-        tables = read_tables((*TABLES, *FORMER_TABLES), changing=False), *found.beside.values()
-        rules = sum(len(table.rules) for table in tables)
-        if rules != ruleset.rules:
-            raise RefusedError(
-                f"drift: another program changed hafw's tables since {ruleset.loaded_at} "
-                f"({rules} rules, loaded {ruleset.rules})"
-            )
-    if is_outdated:
-        ruleset = msgspec.structs.replace(ruleset, kernel=found.digest(), hashed=HASH_METHOD)
-        with suppress(StateError):
-            write_ruleset(paths, ruleset)
     # Read twice, because a dump during another program's transaction may be inconsistent.
     if found.digest() != ruleset.kernel != (digest := kernel_contents().digest()):
         raise RefusedError(

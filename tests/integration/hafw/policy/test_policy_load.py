@@ -24,7 +24,6 @@ from hafw.policy.loader.client import (
     parse_result,
     read_batch,
     read_ruleset,
-    ruleset_file,
     worker_command,
 )
 from hafw.policy.loader.kernel_state import kernel_contents, loaded_marker
@@ -339,34 +338,6 @@ def test_a_refused_transaction_names_what_it_was_about(site):
     nowhere = struct.pack("=BBH", 1, 0, 0) + attribute(1, b"nowhere\0") + attribute(2, b"x\0")
     with entered(site.gateway), pytest.raises(KernelError, match="rule nowhere x: ENOENT"):
         send_batch(message(NFTABLES | 6, 0xC01, nowhere))
-
-
-def test_a_record_hashed_in_another_way_is_no_drift_and_written_anew(site):
-    """Version 0.1.0 hashed the listing of libnftables, which changes with the library."""
-    file = ruleset_file(NodePaths("gw1"))
-    record = json.loads(file.read_text())
-    old = {k: v for k, v in record.items() if k != "hashed"} | {"kernel": "74a6352169ace434"}
-    file.write_text(json.dumps(old))
-    assert site.apply(verify=True).ok
-    assert json.loads(file.read_text()) == record
-    file.write_text(json.dumps(old))
-    site.nft("add rule inet hafw_policy forward accept")
-    assert "drift: another program changed hafw's tables" in site.apply(verify=True).error
-
-
-def test_a_record_with_an_ordered_hash_still_reveals_a_change_of_no_rule(site):
-    """The release 52ede1a hashed sets and objects in the kernel's order."""
-    file = ruleset_file(NodePaths("gw1"))
-    record = json.loads(file.read_text())
-    with entered(site.gateway):
-        old = record | {"hashed": "netlink 1", "kernel": kernel_contents().digest(ordered=True)}
-    assert old["kernel"] != record["kernel"]
-    file.write_text(json.dumps(old))
-    assert site.apply(verify=True).ok
-    assert json.loads(file.read_text()) == record
-    file.write_text(json.dumps(old))
-    site.nft("add chain inet hafw_policy forward { policy accept; }")
-    assert "drift: another program changed hafw's tables" in site.apply(verify=True).error
 
 
 def test_chains_that_cannot_be_listed_are_no_failure(site, monkeypatch, capsys):

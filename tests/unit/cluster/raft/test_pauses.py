@@ -19,7 +19,7 @@ COMMAND = SetMemberState("gw1", "online", "")
 
 class Cluster:
     def __init__(self, directory, monkeypatch):
-        self.now, self.may_pause, self.cut = 1000.0, True, set()
+        self.now, self.cut = 1000.0, set()
         self.sent, self.queue, self.members = [], deque(), {}
         clock = SimpleNamespace(monotonic=lambda: self.now)
         monkeypatch.setattr("cluster.raft.log.time", clock)
@@ -47,7 +47,7 @@ class Cluster:
         for _ in range(round(seconds / STEP_S)):
             self.now += STEP_S
             for member in self.members.values():
-                member.tick(may_pause=self.may_pause)
+                member.tick()
             while self.queue:
                 sender, to, message = self.queue.popleft()
                 self.members[to].on_message(sender, message)
@@ -77,13 +77,6 @@ def idle(tmp_path, monkeypatch):
 def test_an_idle_leader_sends_two_heartbeats_a_second_and_stays(idle):
     assert len(idle.run(10)) == 2 * 20
     assert idle.leaders == {1: 1}
-
-
-def test_an_older_release_gets_every_heartbeat_and_no_unknown_key(idle):
-    idle.may_pause = False
-    heartbeats = idle.run(5)
-    assert len(heartbeats) == 2 * 100
-    assert not any("pause" in message for message in heartbeats)
 
 
 @pytest.mark.parametrize("proposer", [1, 2])

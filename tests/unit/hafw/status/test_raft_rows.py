@@ -121,7 +121,7 @@ def test_the_history_does_not_blame_the_old_holders_snapshot():
         return unrecorded_takeovers(CONFIG, status, raft("gw2"), obstacles=obstacles)[0].move.why
 
     assert why(NO_UPSTREAM, "gw1 refuses the MAC") == "gw1 refuses the MAC"
-    assert why("one of its checks fails") == why(NO_UPSTREAM), "from an older hafw-leased"
+
     assert why(NO_UPSTREAM).endswith(f"; gw1 reports: {NO_UPSTREAM}")
     assert why("no carrier", "gw1 refuses the MAC").endswith("; gw1 reports: no carrier")
 
