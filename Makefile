@@ -177,8 +177,7 @@ $(VENV)/.programs: $(VENV)/.created Makefile
 	@touch $@
 
 roles-test: install $(VENV)/.programs ## systemd, FRR, strongSwan and others follow the ACTIVE node through faults
-	tests/world -m pytest -x tests/integration/hafw/roles/test_role_programs.py tests/integration/hafw/roles/test_dhcp_wan.py \
-	  tests/integration/hafw/services/test_recipes.py
+	tests/world -m pytest -x tests/integration/hafw/roles/test_role_programs.py tests/integration/hafw/services/test_recipes.py
 
 aws-test: install ## the loss of a zone under 10,000 flows, late calls and more, against a mock of EC2 (10 minutes)
 	tests/world -m pytest -sx tests/integration/hafw/aws

@@ -25,13 +25,6 @@ from tests.support.waiting import wait_for
 
 ROOT = Path(__file__).resolve().parents[2]
 TARGET = "hafw-active@main.target"
-FORMER_RECIPES = {
-    "DHCP on the WAN": "dhcp_recipe.md",
-    "IPsec in user space": "libipsec_recipe.md",
-    "PPPoE": "pppoe_recipe.md",
-    "WireGuard with the group's routes": "wireguard_routes_recipe.md",
-}
-"""The files of the sections that the manual no longer has, but that sites still use."""
 NOTHING_ENABLED = """
 rm -rf /etc/systemd/system/* /lib/systemd/system/*.wants /etc/rc?.d/* /etc/fstab /etc/resolv.conf
 rm -rf /lib/systemd/system-generators /etc/hafw /var/lib/hafw /var/log/journal
@@ -71,10 +64,8 @@ def from_the_page(*headings, more=None):
     """
     page = (ROOT / "docs/reference/roles.md").read_text()
     if "Redistribution" in headings:
-        page += (ROOT / "tests/support/redistribution.md").read_text()
+        page += (ROOT / "tests/support/role_programs.md").read_text()
     sections = sections_of(page)
-    for heading in FORMER_RECIPES.keys() & set(headings):
-        sections |= sections_of((ROOT / "tests/support" / FORMER_RECIPES[heading]).read_text())
     yaml = YAML(typ="safe")
     own = {name: yaml.load(FOLDER / name) for name in ("cluster.yaml", "policy.yaml")}
     files, typed = {}, ""

@@ -47,11 +47,6 @@ def test_it_has_every_page_that_a_message_or_a_unit_names(docs):
     assert [page for page in sorted(named) if not (docs / page).is_file()] == []
 
 
-def test_moved_pages_that_released_help_texts_name_lead_to_their_content(docs):
-    for name in ("balance-lab.md", "routed-lab.md", "drills.md"):
-        assert "../internals/drills.md" in (docs / "reference" / name).read_text()
-
-
 @pytest.fixture
 def to_roff():
     return runpy.run_path(str(ROOT / "debian/manual.py"))["emergency_page"]

@@ -11,8 +11,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(7200)]
 NEEDED = [
     *("build/vm/hafw.deb", "build/vm/ppp", "docs/reference/roles.md", "tests/booted"),
     *(f"tests/support/{name}.py" for name in ("booted_lab", "own_lab", "waiting")),
-    *(f"tests/vm/pppoe_{name}.py" for name in ("site", "story", "recipe_story", "bench")),
-    "tests/support/pppoe_recipe.md",
+    *(f"tests/vm/pppoe_{name}.py" for name in ("site", "story", "bench")),
 ]
 ONLY_PPP = "{ppp,libpcap}*"
 WITHOUT_IPV6 = "{ppp,libpcap,dnsmasq,wireguard}*"
@@ -30,7 +29,3 @@ def test_a_site_with_pppoe_and_dhcp_keeps_its_dns_and_its_vpn_when_either_line_f
 
 def test_the_successor_dials_and_a_wrong_password_is_named(tmp_path):
     assert run_in_one(tmp_path, NEEDED, INSIDE.format("*", "pppoe_story sessions")) == 0
-
-
-def test_the_released_recipe_still_works(tmp_path):
-    assert run_in_one(tmp_path, NEEDED, INSIDE.format(ONLY_PPP, "pppoe_recipe_story")) == 0

@@ -1,19 +1,15 @@
-"""Test the node-by-node upgrade from each release, and the downgrade to the previous one."""
+"""Test the node-by-node upgrade from the previous release, and the downgrade to it."""
 
 import json
 import os
 import signal
-import socket
 
-import msgspec
 import pytest
 
-from cluster.lease.wire import HEADER, MAGIC, TAG_BYTES
 from cluster.leased.voters_file import read_voters
 from hafw.clients.client import LocalClient
 from hafw.lab.drills.conductor import Conductor
 from hafw.lab.drills.steps import all_restarted
-from hafw.lab.namespaces import call_in, namespace_of
 from hafw.lab.probes.loop import now_ns
 from hafw.lab.readiness import not_ready
 from hafw.paths import NodePaths
@@ -61,9 +57,9 @@ class Operator:
         return before_ns
 
 
-def changed_over(folder, commit, releases, kinds=KINDS, families=(4,)):
-    """Start at `commit`, take all nodes through `releases`, and return the drill's result."""
-    with first_release_lab(folder, commit) as lab:
+def changed_over(folder, releases, kinds=KINDS, families=(4,)):
+    """Take a lab of the previous release through `releases`, and return the drill's result."""
+    with first_release_lab(folder, PREVIOUS) as lab:
         return change_under_traffic(lab, releases, kinds, families)
 
 
@@ -93,23 +89,14 @@ def change_under_traffic(lab, releases, kinds=KINDS, families=(4,), check=None):
         return conductor.finish("upgrade", "")
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("commit", ["17b8730", "52ede1a"])
-def test_an_upgrade_node_by_node_loses_no_packet(lab_alone, tmp_path, commit):
-    assert_drill_passed(changed_over(tmp_path / "lab", commit, ["today"]))
-
-
 def history(lab, gateway):
     output = lab.hafwctl(gateway, "config", "history", "--json")
     return json.loads(output[output.index("[") :])  # An empty history comes with a hint.
 
 
-@pytest.mark.parametrize(
-    ("commit", "has_revisions"),
-    [(PREVIOUS, False), pytest.param("406c472b", True, marks=pytest.mark.long)],
-)
-def test_an_upgrade_keeps_traffic_and_history(lab_alone, tmp_path, commit, has_revisions):
-    with first_release_lab(tmp_path / "lab", commit) as lab:
+@pytest.mark.parametrize("has_revisions", [False, pytest.param(True, marks=pytest.mark.long)])
+def test_an_upgrade_keeps_traffic_and_history(lab_alone, tmp_path, has_revisions):
+    with first_release_lab(tmp_path / "lab", PREVIOUS) as lab:
         texts = [lab.config_file.read_text()]
         for number in (1, 2) if has_revisions else ():
             texts.append(f"{texts[0]}metrics: {{rules_max: {number}}}\n")
@@ -119,10 +106,7 @@ def test_an_upgrade_keeps_traffic_and_history(lab_alone, tmp_path, commit, has_r
         assert len(before) == (3 if has_revisions else 0)
         result = change_under_traffic(lab, ["today"])
         for gateway in lab.gateways:
-            after = history(lab, gateway)
-            for row in after:
-                del row["summary"]  # 406c472b does not print it.
-            assert after == before
+            assert history(lab, gateway) == before
             for number, text in enumerate(texts):
                 assert lab.hafwctl(gateway, "config", "show", str(number)) == text
         assert_drill_passed(result)
@@ -181,8 +165,7 @@ def make_and_end_a_pledge(lab):
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("commit", ["0ea2237b", "04a005b4", PREVIOUS])
-def test_an_upgrade_and_a_downgrade_keep_traffic_and_terms(lab_alone, tmp_path, commit):
+def test_an_upgrade_and_a_downgrade_keep_traffic_and_terms(lab_alone, tmp_path):
     def check_voters_files(release):
         for node, pledge in stored_pledges(lab).items():
             assert pledge.term >= terms[node]
@@ -190,13 +173,11 @@ def test_an_upgrade_and_a_downgrade_keep_traffic_and_terms(lab_alone, tmp_path, 
             if release == "today":
                 assert json.loads(voters_line(node))["pledge"]["term"] >= pledge.term
 
-    with first_release_lab(tmp_path / "lab", commit) as lab:
+    with first_release_lab(tmp_path / "lab", PREVIOUS) as lab:
         make_and_end_a_pledge(lab)
         terms = {node: pledge.term for node, pledge in stored_pledges(lab).items()}
         assert terms["gw1"] > 1
-        is_white_space = "\t" in voters_line("gw1")
-        assert is_white_space == (commit == "0ea2237b")
-        releases = ["today", "first"] if commit == PREVIOUS else ["today"]
+        releases = ["today", "first"]
         result = change_under_traffic(lab, releases, families=(4, 6), check=check_voters_files)
     assert_drill_passed(result)
 
@@ -204,18 +185,14 @@ def test_an_upgrade_and_a_downgrade_keep_traffic_and_terms(lab_alone, tmp_path, 
 @pytest.mark.long
 def test_a_downgrade_and_a_second_upgrade_lose_no_packet(lab_alone, tmp_path):
     releases = ["today", "first", "today"]
-    assert_drill_passed(changed_over(tmp_path / "lab", PREVIOUS, releases, None, (4, 6)))
+    assert_drill_passed(changed_over(tmp_path / "lab", releases, None, (4, 6)))
 
 
-# ---- from the last build without named heartbeat fields, in each voting configuration ---------
-
-UNNAMED = "c0cf4af1"
-LEASE_PORT = 7410
-ETH_P_IP = 0x0800
+# ---- in each voting configuration -------------------------------------------------------------
 
 
-def unnamed_lab(folder, lease_keys, *, has_witness=True):
-    """Return the context of a lab of `UNNAMED`, with these additional keys under `lease`."""
+def previous_lab(folder, lease_keys, *, has_witness=True):
+    """Return the context of a lab of the previous release, with these keys under `lease`."""
     cluster = (FOLDER / "cluster.yaml").read_text()
     if not has_witness:
         witness = cluster[cluster.index("  wit:") : cluster.index("groups:")]
@@ -224,30 +201,7 @@ def unnamed_lab(folder, lease_keys, *, has_witness=True):
     file = folder / "cluster.yaml"
     file.write_text(f"{cluster}lease: {json.dumps(lease)}\n")
     file.with_name("policy.yaml").write_text((FOLDER / "policy.yaml").read_text())
-    return first_release_lab(folder / "release", UNNAMED, file)
-
-
-def next_heartbeat_is_named():
-    """Return True if the next heartbeat that arrives in this namespace has named fields."""
-    with socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM) as capture:
-        capture.bind(("sync0", ETH_P_IP))
-        capture.settimeout(READY_S)
-        while True:
-            packet = capture.recv(65535)
-            is_lease = packet[9] == socket.IPPROTO_UDP and packet[22:24] == LEASE_PORT.to_bytes(2)
-            if is_lease and packet[28:].startswith(MAGIC):
-                *_, messages = msgspec.msgpack.decode(packet[28 + HEADER.size : -TAG_BYTES])
-                if messages and messages[0][0] == "b":
-                    return isinstance(messages[0][-1], dict)
-
-
-def wait_for_named_heartbeats(lab):
-    for node in lab.gateways:
-        wait_for(
-            f"{node} receives named heartbeats",
-            lambda node=node: call_in(namespace_of(node), next_heartbeat_is_named),
-            READY_S,
-        )
+    return first_release_lab(folder / "release", PREVIOUS, file)
 
 
 def unreadable_datagrams(node):
@@ -270,18 +224,15 @@ def unreadable_datagrams(node):
         pytest.param({}, False, ["today"], id="two-node"),
     ],
 )
-def test_an_upgrade_from_c0cf4af1(lab_alone, tmp_path, lease_keys, has_witness, releases):
-    def check_form(release):
-        if release == "today":
-            wait_for_named_heartbeats(lab)
+def test_an_upgrade_with_each_quorum(lab_alone, tmp_path, lease_keys, has_witness, releases):
 
-    with unnamed_lab(tmp_path, lease_keys, has_witness=has_witness) as lab:
-        assert_drill_passed(change_under_traffic(lab, releases, check=check_form))
+    with previous_lab(tmp_path, lease_keys, has_witness=has_witness) as lab:
+        assert_drill_passed(change_under_traffic(lab, releases))
 
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-def test_an_upgrade_from_c0cf4af1_with_the_default_and_a_pledge(lab_alone, tmp_path):
+def test_an_upgrade_with_the_default_and_a_pledge(lab_alone, tmp_path):
     """The witness is down, so each gateway restarts while its partner is the sole voter."""
 
     def await_gateways(has_restarted):
@@ -295,7 +246,7 @@ def test_an_upgrade_from_c0cf4af1_with_the_default_and_a_pledge(lab_alone, tmp_p
         ids = {node: lab.config.nodes[node].id for node in lab.gateways}
         return (pledges[giver].to, pledges[to].giver) == (ids[to], ids[giver])
 
-    with unnamed_lab(tmp_path, {"alone_after_s": 1}) as lab, lossless_drill(lab) as conductor:
+    with previous_lab(tmp_path, {"alone_after_s": 1}) as lab, lossless_drill(lab) as conductor:
         conductor.establish()
         active = conductor.observer.holder().node
         [backup] = conductor.observer.others(active)
@@ -317,5 +268,4 @@ def test_an_upgrade_from_c0cf4af1_with_the_default_and_a_pledge(lab_alone, tmp_p
         lab.start("wit")
         wait_for_full_voting(lab)
         conductor.await_recovery()
-        wait_for_named_heartbeats(lab)
         assert_drill_passed(conductor.finish("upgrade", ""))

@@ -11,7 +11,6 @@ from hafw.lab.namespaces import namespace_of
 from hafw.paths import NodePaths
 from tests.support.commands import hafwctl
 from tests.support.ct_traffic import both_ways
-from tests.support.earlier_release import TODAY, first_release_lab
 from tests.support.helper_fixture import dial, listener
 from tests.support.own_lab import FOLDER, own_lab
 from tests.support.waiting import wait_for
@@ -100,24 +99,3 @@ def test_a_holder_with_stale_windows_wins_against_a_forced_gateway(lab_alone, tm
         talk(pairs)
         lab.power_off(active)
         talk(pairs)
-
-
-@pytest.mark.timeout(600)
-def test_a_split_heals_beside_a_release_that_cannot_merge(lab_alone, tmp_path):
-    file = tmp_path / "cluster.yaml"
-    file.write_text(PAIR + TIMERS)
-    file.with_name("policy.yaml").write_text((FOLDER / "policy.yaml").read_text())
-    with first_release_lab(tmp_path / "release", "04a005b4", file) as lab, ExitStack() as stack:
-        lab.power_off("gw2")
-        lab.choose("gw2", TODAY)
-        lab.start("gw2")
-        lab.wait_ready(60)
-        pairs = connect(stack)
-        for _ in range(2):  # Each release wins once.
-            wait_until_all_vote(lab)
-            talk(pairs)
-            active, backup = active_and_backup()
-            lab.silence(backup)
-            wait_for("both are ACTIVE", lambda backup=backup: is_active(backup), 30)
-            heal(lab, active)
-        assert not is_active(active)

@@ -15,7 +15,6 @@ from hafw.node.membership.seen_takeovers import read_takeovers
 from hafw.paths import NodePaths
 from tests.support.busy_connections import connections
 from tests.support.commands import hafwctl
-from tests.support.earlier_release import TODAY, first_release_lab
 from tests.support.operated_site import FOLDER, POLICY, Site
 from tests.support.own_lab import own_lab
 from tests.support.waiting import wait_for
@@ -162,47 +161,6 @@ def test_the_last_gateway_carries_all_flows_of_other_kinds_of_groups(lab_alone, 
         lab.start(backup)
         lab.start("wit")
         wait_for_full_voting(lab)
-
-
-@pytest.mark.long
-@pytest.mark.timeout(600)
-def test_pledges_beside_the_last_release_without_them(lab_alone, tmp_path):
-    def stop(node):
-        lab.hold(node)
-        os.kill(lab.pids(node)["hafwd"], signal.SIGTERM)
-        wait_for(f"{node} has stopped", lambda: not lab.pids(node), 30)
-
-    def start(node, programs):
-        lab.choose(node, programs)
-        lab.start(node)
-
-    file = tmp_path / "cluster.yaml"
-    file.write_text(CLUSTER.replace(", alone_after_s: 5", ""))
-    file.with_name("policy.yaml").write_text(POLICY)
-    with first_release_lab(tmp_path / "release", "406c472b", file) as lab:
-        for node in ("gw2", "gw1"):
-            stop(node)
-            start(node, TODAY)
-            lab.wait_ready(60)
-        active, backup = active_and_backup()
-        stop("wit")
-        stop(backup)
-        wait_for("the older witness has prevented a pledge", lambda: not is_active(active), 30)
-        start("wit", TODAY)
-        start(backup, TODAY)
-        lab.wait_ready(60)
-
-        active, backup = active_and_backup()
-        with connections():
-            stop("wit")
-            stop(backup)
-            wait_for_code("sole_voter", active)
-            start("wit", TODAY)
-            wait_for("the pledge ends", lambda: "sole_voter" not in lease_codes(active), 30)
-            start(backup, TODAY)
-            wait_for_full_voting(lab)
-            lab.power_off(active)
-            wait_for("the upgraded witness elects the BACKUP", lambda: is_active(backup), 30)
 
 
 @pytest.mark.long
