@@ -106,7 +106,7 @@ def read_roll(paths: NodePaths) -> Roll | None:
 def follow_roll(paths: NodePaths) -> None:
     """Print the progress of a local gateway's rolling restart or upgrade, until that has ended.
 
-    Raises RefusedError if it fails, and StateError if hafwd does not continue it.
+    Raises RefusedError if it fails or leaves a node out, and StateError if hafwd does not go on.
     """
     from hafw.node.restart.roll import after_absence, current_node
     from hafw.node.restart.roll_file import boot_identity, boot_seconds
@@ -142,6 +142,7 @@ def follow_roll(paths: NodePaths) -> None:
             if roll.error:
                 raise UnknownOutcomeError(roll.error)
             if roll.state == "done":
+                _require_complete(roll)
                 return
             time.sleep(POLL_S)
     except KeyboardInterrupt:
@@ -151,6 +152,16 @@ def follow_roll(paths: NodePaths) -> None:
             click.echo("to stop it: hafwctl cluster upgrade --stop", err=True)
         raise
     raise StateError(f"{paths.node} has no record of a rolling restart: see hafwctl status")
+
+
+def _require_complete(roll: Roll) -> None:
+    """Raise UnknownOutcomeError if an upgrade has left out a node that was asked for."""
+    if roll.upgrade and roll.upgrade.remaining:
+        only = " ".join(f"--only {name}" for name in roll.done)
+        raise UnknownOutcomeError(
+            f"not upgraded: {', '.join(roll.upgrade.remaining)}. Follow the steps above. If that "
+            f"is somebody else's job, next time give {only}"
+        )
 
 
 def _not_continued(roll: Roll) -> str:

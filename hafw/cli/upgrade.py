@@ -62,6 +62,7 @@ def upgrade(
     A PACKAGE is a .deb file on this gateway. All nodes first check the upgrade. Each node in turn
     is then drained, upgraded, restarted or rebooted, and put online again when it is ready. The
     upgrade stops at the first failure. A witness takes part only after `cluster allow-upgrades`.
+    The exit code is 0 only if all nodes, or all that --only names, were upgraded.
 
     Run the command on a gateway. Its hafwd does the work, so the upgrade goes on if the command is
     interrupted or the gateway reboots. Without PACKAGE, --system and --reboot, the command shows

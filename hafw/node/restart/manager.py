@@ -250,6 +250,11 @@ class RestartManager(Reconciler):
         )  # fmt: skip
         if not order:
             return roll, "\n".join([*remaining.values(), "no node is left to upgrade"])
+        if any(map(self._is_gateway, remaining)):
+            # The traffic would move to a gateway that lacks the upgrade.
+            only = " ".join(f"--only {name}" for name in order)
+            hint = f"every gateway must take part. To upgrade only the other nodes, add {only}"
+            return roll, "\n".join([*remaining.values(), hint])
         if not request.dry_run and set(order) != set(request.confirmed):
             return roll, "the plan has changed since it was shown: run the command again"
         return roll, start_problem(roll, view)

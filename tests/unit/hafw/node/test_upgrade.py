@@ -267,6 +267,7 @@ def test_an_operator_stops_the_upgrade_although_its_hafwd_does_not_run(cluster):
 
 
 def test_a_gateway_does_not_show_its_own_upgrade_in_place_of_a_newer_one(cluster):
+    cluster.agree()
     cluster.upgrade(SYSTEM, "gw1")
     assert run_command("gw1") == ""
     cluster.upgrade(SYSTEM, "gw2")
@@ -336,6 +337,13 @@ def test_a_witness_without_consent_is_named_and_not_touched(cluster):
     assert not NodePaths("wit").upgrade.exists()
 
 
+def test_an_upgrade_succeeds_only_if_no_requested_node_remains(cluster):
+    cluster.upgrade(SYSTEM)
+    assert "not upgraded: wit" in run_command("gw1")
+    cluster.upgrade(SYSTEM, nodes=("gw1", "gw2"))
+    assert run_command("gw1") == ""
+
+
 def test_a_witness_takes_only_a_current_order_of_a_gateway(cluster):
     def signed(order):
         challenge = cluster.machines["wit"]._challenge
@@ -364,13 +372,16 @@ def test_a_chunk_cannot_name_another_file(cluster):
         asyncio.run(cluster.handlers["gw2 upgrade"](msgspec.msgpack.encode(SignedOrder(order))))
 
 
-def test_a_node_of_an_older_version_is_named_with_its_steps(cluster, package):
+def test_a_gateway_that_cannot_take_part_is_left_out_only_on_request(cluster, package):
     cluster.old = ("gw2",)
     cluster.start_hafwd("gw2")
     cluster.agree()
-    roll = cluster.upgrade(Work((package,), reboot=True))
+    work = Work((package,), reboot=True)
+    with pytest.raises(RefusedError, match="add --only wit --only gw1") as refusal:
+        cluster.plan(work)
+    assert "install sample there, then run hafwctl node drain gw2" in str(refusal.value)
+    roll = cluster.upgrade(work, nodes=("wit", "gw1"))
     assert (roll.error, cluster.restarts) == ("", ["wit", "gw1"])
-    assert "install sample there, then run hafwctl node drain gw2" in roll.upgrade.remaining["gw2"]
 
 
 def test_a_node_is_left_out_unless_a_package_fits_and_it_owns_its_machine(cluster, package):
