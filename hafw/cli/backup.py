@@ -57,7 +57,7 @@ POLL_S = 0.5
 @scope_options
 @json_option
 def backup(file: Path, keys: bool, node: str | None, config_file: Path | None) -> None:
-    """Save the running configuration, policy, services' files, list entries and group settings.
+    """Save the configuration in force, services' files, DHCP leases, lists and group settings.
 
     Run the command on a gateway. FILE is readable by its owner only. An existing FILE is
     overwritten only if it is a backup. With "-", the backup goes to standard output.
@@ -142,7 +142,9 @@ def _collect(paths: NodePaths, *, keys: bool) -> Backup:
     from hafw.policy.store.clock import ClusterClock
     from hafw.policy.store.files import PolicyStore
     from hafw.policy.store.kernel_sets import read_lists
+    from hafw.setup.adapt import read_cluster
     from hafw.setup.backup_file import VERSION, ApiFile, Backup, saved_groups, saved_lists
+    from hafw.setup.saved_leases import read_leases
     from hafw.version import running_version
 
     files = files_in_force(paths)
@@ -165,6 +167,7 @@ def _collect(paths: NodePaths, *, keys: bool) -> Backup:
         VERSION, running_version(), datetime.now(UTC).isoformat(timespec="seconds"), paths.node,
         files.cluster, files.policy, files.named, saved_lists(lists, ClusterClock(store).read()),
         saved_groups(state), files.keys if keys else {}, api, _service_files(paths, files.cluster),
+        read_leases(read_cluster(files.cluster), paths.node),
     )  # fmt: skip
 
 
@@ -197,7 +200,7 @@ def _describe(saved: Backup) -> None:
     entries = sum(map(len, saved.lists.values()))
     give_result(
         cluster=name, created=saved.created, made_on=saved.node, keys=bool(saved.keys),
-        live_entries=entries, groups=sorted(saved.groups),
+        live_entries=entries, groups=sorted(saved.groups), dhcp_leases=len(saved.dhcp_leases),
     )  # fmt: skip
     say(f"backup of cluster {name}, made on {saved.node} at {saved.created}")
     say(

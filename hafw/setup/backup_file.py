@@ -41,6 +41,7 @@ from hafw.policy.store.cluster_time import ClockReading
 from hafw.policy.store.spans import FOREVER, SPANS_MAX, Lists, active_spans, range_of, spans_of
 from hafw.services.bundle import BYTES_MAX as SERVICE_BYTES_MAX
 from hafw.services.bundle import ServiceFile, contents_of
+from hafw.services.dhcp_table import LINES_MAX
 from hafw.services.disk import declared_paths
 from hafw.setup.adapt import read_cluster
 
@@ -95,6 +96,8 @@ class Backup(msgspec.Struct, frozen=True):
     """With the keys: the tokens and the certificate of `node`'s HTTP API, by file name."""
     services: dict[str, ServiceFile | None] = {}
     """The services' files by their paths. None stands for a file that must not exist."""
+    dhcp_leases: Annotated[list[str], msgspec.Meta(max_length=LINES_MAX)] = []
+    """The lines of dnsmasq's lease file. A restore skips those that are invalid or have ended."""
 
 
 class _Version(msgspec.Struct, frozen=True):

@@ -36,6 +36,7 @@ from hafw.setup.node_files import (
     own_files,
 )
 from hafw.setup.plan import MachineInventory
+from hafw.setup.saved_leases import write_leases
 
 ELSEWHERE = "elsewhere"
 """The directory for unpacked files whose place is outside the configuration directory."""
@@ -180,6 +181,7 @@ def install_backup(backup: Backup, files: NodeFiles, digest: str) -> list[Path]:
     PolicyStore(paths).remove(CLOCK)  # Cluster time starts again at the system clock.
     PolicyStore(paths).write(LISTS, encode_with_checksum(stored))
     written += _install_services(backup, paths)
+    written += write_leases(read_cluster(files.cluster), files.node, backup.dhcp_leases)
     write_atomically(_marker(paths), digest.encode(), mode=0o600)
     return written
 

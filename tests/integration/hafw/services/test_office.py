@@ -210,6 +210,8 @@ def test_the_backup_restores_dhcp_dns_and_the_vpn(office):
     Path(f"/proc/{gateways[0].pid}/root/root/office.backup").write_bytes(saved)
     joins = {"gw2": JOIN, "wit": f"{JOIN} --force"}
     office.form_cluster(gateways[0], "hafwctl restore --yes /root/office.backup", joins)
+    for host in gateways:
+        host.wait("grep -w 192.0.2.30 /var/lib/misc/dnsmasq.leases", 30)
     for _ in gateways:
         active, backup = roles(office)
         assert active.run(f"stat -c %a {WG0}").strip() == "600"

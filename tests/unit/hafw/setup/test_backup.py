@@ -369,6 +369,30 @@ def test_a_restore_names_the_vpn_peers_and_asks(site, service_file, monkeypatch)
     assert service_file.read_bytes() == peer
 
 
+def test_the_dhcp_leases_that_have_not_ended_are_restored(site, monkeypatch):
+    def lease(ends_s, host):
+        return f"{NOW // 1000 + ends_s} 02:00:00:00:00:{host} 192.0.2.{host} pc{host} *\n"
+
+    options = site.folder / "dnsmasq.conf"
+    leases = site.folder / "leases"
+    options.write_text(f"dhcp-leasefile={leases}\n")
+    duid = "duid 00:01:02:03\n"
+    ipv6 = f"{NOW // 1000 + 7200} 7 2001:db8:1::30 pc30 00:01:02:04\n"
+    leases.write_text(lease(3600, 30) + lease(-60, 31) + duid + ipv6)
+    text = f"{CLUSTER}services: {{dns: {{unit: dnsmasq, files: [{options}]}}}}\n"
+    monkeypatch.setattr(command, "ask_own_hafwd", lambda *_: {"text": text})
+    monkeypatch.setattr(setup_start, "apply_services", lambda *_: None)
+    site.backup()
+    saved = decode_backup(site.file.read_bytes(), "the backup").dhcp_leases
+    site.edit(dhcp_leases=[*saved, "no lease"])
+    site.wipe()
+    options.unlink()
+    leases.write_text(lease(4000, 32))
+    assert site.restore() == 0, site.err
+    expected = lease(3600, 30) + lease(4000, 32) + duid + ipv6
+    assert sorted(leases.read_text().splitlines()) == sorted(expected.splitlines())
+
+
 def test_only_listed_service_files_are_unpacked_privately_and_unchanged(site, service_file):
     site.backup()
     services = json.loads(gzip.decompress(site.file.read_bytes()))["services"]
