@@ -71,12 +71,14 @@ def change_revision(
     for warning in result.warnings:
         click.echo(f"hafwctl: warning: {warning}", err=True)
     _print_replaced(result.replaced)
+    if result.readmitted:
+        give_result(readmitted=list(result.readmitted))
     if result.restart:
         click.echo(f"To be restarted, one at a time: {', '.join(result.restart)}", err=True)
     if result.changed and not (result.decided or now.dry_run):
         # A script may overwrite edits, because each gateway keeps a copy.
         is_at_terminal = sys.stdin and sys.stdin.isatty() and sys.stderr.isatty() and not now.json
-        confirm("Apply?", yes=not (result.restart or is_at_terminal))
+        confirm("Apply?", yes=not (result.restart or result.readmitted or is_at_terminal))
         result = _request(paths, msgspec.structs.replace(request, may_restart=True), keep=keep)
     now.note(result.changed)
     give_result(
