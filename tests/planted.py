@@ -19,7 +19,7 @@ from pathlib import Path
 from queue import SimpleQueue
 from xml.etree import ElementTree
 
-from hafw.lab.drills.report import table
+from hafw.status.layout import table
 from tests.support.fast_path_machines import kernel_has
 from tests.support.paths import ROOT
 

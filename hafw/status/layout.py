@@ -1,4 +1,4 @@
-"""Lay out paragraphs and tables for a terminal, wrapping only between words. Pure."""
+"""Lay out paragraphs and tables as text, wrapping only between words. Pure."""
 
 from __future__ import annotations
 
@@ -19,6 +19,18 @@ def paragraph(text: str, width: int, *, first: str = "", rest: str = "") -> list
         subsequent_indent=rest, break_long_words=False, break_on_hyphens=False,
     )  # fmt: skip
     return [line.replace(_GLUE, " ") for line in lines] or [first.rstrip()]
+
+
+def table(
+    heads: Sequence[str], rows: Sequence[Sequence[str]], *, align_numbers: bool = True
+) -> list[str]:
+    """Lay out a table without wrapping. With `align_numbers`, numbers are right-aligned."""
+    padded = []
+    for column in zip(heads, *rows, strict=True):
+        size = max(map(len, column))
+        is_numeric = align_numbers and all(map(_is_number, column[1:]))
+        padded.append([cell.rjust(size) if is_numeric else cell.ljust(size) for cell in column])
+    return [GAP.join(line).rstrip() for line in zip(*padded, strict=True)]
 
 
 def columns(
@@ -85,6 +97,11 @@ def transposed(
         first, *rest = zip(heads, *block, strict=True)
         lines += ["", *columns(first, rest, width, paint=paint)]
     return lines[1:]
+
+
+def _is_number(cell: str) -> bool:
+    """Return True if a table cell is numeric."""
+    return cell.lstrip("<-").replace(".", "", 1).removesuffix(" MB").isdigit() or cell == "-"
 
 
 def _total(widths: list[int]) -> int:

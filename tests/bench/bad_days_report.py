@@ -12,7 +12,7 @@ from itertools import product
 import msgspec
 
 from hafw.errors import RefusedError
-from hafw.lab.drills.report import table
+from hafw.status.layout import table
 from tests.bench.harness import parse_names
 
 FAULTS = (

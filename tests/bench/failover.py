@@ -28,10 +28,10 @@ from hafw.config.cpus import usable_cpus
 from hafw.errors import HafwError, RefusedError, StateError
 from hafw.lab.checkers.overlap import percentile
 from hafw.lab.checkers.processes import FrameChecker
-from hafw.lab.drills.report import table
 from hafw.lab.probes.plan import ProbeSet, Snapshot, lab_addresses, plan_probes
 from hafw.lab.probes.record import lost_reason, outage_ns
 from hafw.lab.timeouts import wait_for_one, wait_until
+from hafw.status.layout import table
 from tests.bench.arp_checker import ArpChecker
 from tests.bench.harness import Progress, cpu_count, parse_names, utc_timestamp
 from tests.bench.options import option, save_report

@@ -18,10 +18,10 @@ import msgspec
 
 from hafw.errors import KernelError, RefusedError, StateError
 from hafw.kernel.netns import entered, path_of
-from hafw.lab.drills.report import table
 from hafw.lab.lab import Lab
 from hafw.lab.machine import CONNTRACK_MAX
 from hafw.lab.timeouts import run_with_idle_timeout, wait_until
+from hafw.status.layout import table
 
 COMMAND_TIMEOUT_S = 30.0
 

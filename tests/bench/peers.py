@@ -28,11 +28,11 @@ from hafw.cli.progress import JSON_OPTION, check_writable, ended_by_sigterm, pro
 from hafw.errors import HafwError, RefusedError, StateError
 from hafw.lab.checkers.overlap import percentile
 from hafw.lab.drills.faults import ClusterObserver
-from hafw.lab.drills.report import table
 from hafw.lab.lab import Lab
 from hafw.lab.machine import require_machine
 from hafw.lab.namespaces import call_in, namespace_of
 from hafw.lab.probes.plan import lab_addresses
+from hafw.status.layout import table
 from tests.bench.failover import CutSeries, FailoverPlan, FaultResult
 from tests.bench.harness import Progress, cpu_count, cpu_ns, parse_names, pss_bytes, utc_timestamp
 from tests.bench.options import MARKDOWN_OPTION, option, save_report

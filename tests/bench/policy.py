@@ -23,10 +23,10 @@ from hafw.cli.progress import JSON_OPTION
 from hafw.config.document import parse_document
 from hafw.config.load import load_cluster
 from hafw.errors import StateError
-from hafw.lab.drills.report import table
 from hafw.policy.compiler.compile import compile_policy
 from hafw.policy.loader.client import worker_command
 from hafw.policy.reader import validate_policy
+from hafw.status.layout import table
 from tests.bench.forward import LAB_CLUSTER, forwarding_testbed
 from tests.bench.harness import Progress, scratch_directory
 from tests.bench.options import rounds_option, run_benchmark

@@ -29,10 +29,10 @@ from hafw.errors import StateError
 from hafw.flow import IPPROTO_TCP, mark_group
 from hafw.kernel.netns import entered
 from hafw.lab.config_files import routed_lab_files
-from hafw.lab.drills.report import table
 from hafw.lab.drills.run import lab_for_drills
 from hafw.lab.files import Routing
 from hafw.lab.lab import Lab
+from hafw.status.layout import table
 from sync.conntrack.sockets import RequestSocket
 from tests.bench.harness import (
     Progress,

@@ -18,7 +18,7 @@ import click
 
 from hafw.cli.show.outcome import note_format, outcome
 from hafw.status.layout import columns as columns_of
-from hafw.status.layout import fits, transposed
+from hafw.status.layout import fits, table, transposed
 
 FORMATS = ("pretty", "tsv", "json")
 
@@ -81,7 +81,9 @@ def render(
     heads = [name.replace("_", " ") for name in names]
     if heads and sys.stdout.isatty():
         return _fitted(title, heads, cells)
-    return _plain(title, heads, cells)
+    titled = [title.upper()] if title else []
+    lines = table(heads, cells, align_numbers=False) or [""]
+    return "".join(f"{line}\n" for line in titled + lines)
 
 
 def render_tables(tables: Mapping[str, Any], fmt: str) -> str:
@@ -120,16 +122,6 @@ def _cell(value: Any) -> str:
         case _:
             # A tab or a newline would break the table.
             return str(value).replace("\t", " ").replace("\n", "; ")
-
-
-def _plain(title: str, heads: list[str], cells: list[list[str]]) -> str:
-    """Render an aligned table without wrapping or colour, for a pipe or a file."""
-    widths = [max(len(line[index]) for line in [heads, *cells]) for index in range(len(heads))]
-    lines = [
-        "  ".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)).rstrip()
-        for line in [heads, *cells]
-    ]
-    return "".join(f"{line}\n" for line in ([title.upper()] if title else []) + lines)
 
 
 def _fitted(title: str, heads: list[str], cells: list[list[str]]) -> str:

@@ -13,6 +13,7 @@ import msgspec
 from hafw.human import format_epoch
 from hafw.lab.checkers.overlap import FrameVerdict, GateVerdict, percentile
 from hafw.report.charts import Timeline
+from hafw.status.layout import table
 
 PROBE_HEAD = ("probe", "IP", "outage ms", "before", "after", "missing", "replica", "flow")
 STEP_HEAD = ("fault", "at s", "ACTIVE", "epoch", "takeover ms", "outage ms", "ready again s")
@@ -394,21 +395,6 @@ def summary(title: str, results: Sequence[DrillResult]) -> tuple[str, ...]:
     )
 
 
-def table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
-    """Format a text table with aligned columns, numbers right-aligned."""
-    widths = [max(len(row[i]) for row in (head, *rows)) for i in range(len(head))]
-    right = [all(_is_number(row[i]) for row in rows) for i in range(len(head))]
-
-    def line(row: Sequence[str]) -> str:
-        cells = [
-            cell.rjust(width) if to_right else cell.ljust(width)
-            for cell, width, to_right in zip(row, widths, right, strict=True)
-        ]
-        return "  ".join(cells).rstrip()
-
-    return [line(head), *(line(row) for row in rows)]
-
-
 def probe_rows(probes: Sequence[ProbeResult]) -> list[tuple[str, ...]]:
     """Return the table cells for each probe result."""
     return [
@@ -523,8 +509,3 @@ def _arrow(before: str, after: str) -> str:
 def _indent(lines: Sequence[str]) -> list[str]:
     """Indent each line by two spaces."""
     return [f"  {line}" for line in lines]
-
-
-def _is_number(cell: str) -> bool:
-    """Return True if a table cell is numeric and should be right-aligned."""
-    return cell.lstrip("<-").replace(".", "", 1).removesuffix(" MB").isdigit() or cell == "-"

@@ -21,10 +21,10 @@ from hafw.lab.drills.report import (
     render_brief,
     render_drill,
     render_report,
-    table,
     to_json,
 )
 from hafw.lab.lab import Lab
+from hafw.status.layout import table
 from tests.support.drill_results import FRAMES, GATE, GOOD, IDLE, PROBE, STEP, STREAM, STRICT
 
 
