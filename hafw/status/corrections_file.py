@@ -10,10 +10,11 @@ from contextlib import suppress
 
 import msgspec
 
-from cluster.raft.state import HISTORY_MAX, MoveRecord, State, decode_state
+from cluster.raft.state import HISTORY_MAX, MoveRecord, State
 from hafw.durable import write_atomically
 from hafw.ipc.messages import RaftStatus
 from hafw.paths import NodePaths
+from hafw.status.facts import raft_state
 from hafw.status.takeovers import with_corrections
 
 _FILE = "corrected-moves"
@@ -21,7 +22,7 @@ _FILE = "corrected-moves"
 
 def corrected_state(paths: NodePaths, raft: RaftStatus) -> State:
     """Return Raft's state with this node's corrections in its history."""
-    return with_corrections(decode_state(raft.state), _read(paths))
+    return with_corrections(raft_state(raft), _read(paths))
 
 
 def store_corrections(paths: NodePaths, corrections: Iterable[MoveRecord]) -> None:

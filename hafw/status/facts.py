@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import Literal
 
 import msgspec
 
-from cluster.raft.state import State
+from cluster.raft.state import State, decode_state
 from hafw.attraction.observed import AttractionState
 from hafw.conditions import Condition
 from hafw.ipc.messages import LeasedStatus, PolicyFacts, RaftStatus, SyncdStatus
@@ -109,3 +110,14 @@ class NodeFacts(msgspec.Struct, frozen=True):
     conditions: list[Condition] = msgspec.field(default_factory=list)
     """The alarms and notes of hafwd. `alarms` and `notes` are for sentences without a code."""
     attraction: dict[str, AttractionState] = msgspec.field(default_factory=dict)
+
+
+def raft_state(raft: RaftStatus | None) -> State:
+    """Return the agreed state in hafw-raftd's status, or an empty one without a status.
+
+    The state rarely changes, so it is decoded only once for all who read it.
+    """
+    return _decoded(raft.state) if raft else State()
+
+
+_decoded = lru_cache(maxsize=1)(decode_state)

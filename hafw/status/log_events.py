@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
-from cluster.raft.state import MoveRecord, decode_state
+from cluster.raft.state import MoveRecord
 from hafw.conditions import Severity, status
 from hafw.conditions.fields import FIELD_TYPES, FieldType
 from hafw.conditions.leased import HELD_ALONE
@@ -14,6 +14,7 @@ from hafw.config.model import ClusterConfig
 from hafw.human import format_epoch
 from hafw.ipc.messages import GroupLeaseStatus, LeasedStatus, RaftStatus
 from hafw.status.condition_rows import condition_of, headline
+from hafw.status.facts import raft_state
 from hafw.status.model import ProblemRow
 from hafw.status.takeovers import find_takeover, stall_reason, takeover_reason, with_fault
 
@@ -258,7 +259,7 @@ class MoveLog:
 
     def _history(self, group: GroupLeaseStatus, raft: RaftStatus | None) -> list[MoveRecord]:
         """Return the moves of a group that Raft has recorded, oldest first."""
-        moves = decode_state(raft.state).history if raft else ()
+        moves = raft_state(raft).history
         return [move for move in moves if move.group == self._names[group.group]]
 
     def _moves(

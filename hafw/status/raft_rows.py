@@ -5,12 +5,13 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import TypedDict
 
-from cluster.raft.state import State, decode_state
+from cluster.raft.state import State
 from cluster.raft.state_machine import assigned, dropped_voters_as_members, find_member
 from hafw.config.model import ClusterConfig
 from hafw.human import format_epoch
 from hafw.ipc.messages import LeasedStatus, RaftStatus
 from hafw.membership.voters import describe_change
+from hafw.status.facts import raft_state
 from hafw.status.model import MoveRow, RaftRow
 from hafw.status.takeovers import stall_corrections, with_corrections
 
@@ -60,7 +61,7 @@ class AssignmentRow(TypedDict):
 
 def raft_row(config: ClusterConfig, node: str, raft: RaftStatus) -> RaftRow:
     """Return a node's row of the table ``raft``."""
-    state = decode_state(raft.state)
+    state = raft_state(raft)
     return {
         "node": node,
         "role": raft.role,
@@ -82,12 +83,12 @@ def raft_row(config: ClusterConfig, node: str, raft: RaftStatus) -> RaftRow:
 
 def assigned_node(raft: RaftStatus | None, group: str) -> str | None:
     """Return the node that should hold a group according to Raft, or None if unknown."""
-    return None if raft is None else assigned(decode_state(raft.state), group)
+    return None if raft is None else assigned(raft_state(raft), group)
 
 
 def member_rows(raft: RaftStatus, leased: LeasedStatus | None) -> list[MemberRow]:
     """Return a row for each Raft member, and for each voter that is not a member."""
-    state = decode_state(raft.state)
+    state = raft_state(raft)
     voters = None if leased is None else leased.voters
     known = {member.id for member in state.members}
     strangers = [] if voters is None else [node for node in voters.members if node not in known]
@@ -138,7 +139,7 @@ def _outsider_row(
 
 def member_state(raft: RaftStatus | None, node: str) -> str | None:
     """Return a node's membership state in Raft, or None if it is unknown."""
-    member = None if raft is None else find_member(decode_state(raft.state), node)
+    member = find_member(raft_state(raft), node)
     return None if member is None else member.state
 
 
@@ -219,7 +220,7 @@ def last_move_rows(
 
     Moves are ordered by epoch, because two quick takeovers may be recorded out of order.
     """
-    state = decode_state(raft.state)
+    state = raft_state(raft)
     if leased:
         state = with_corrections(state, stall_corrections(config, leased, state))
     history = sorted(state.history, key=lambda move: move.epoch)

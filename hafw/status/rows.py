@@ -10,7 +10,7 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from cluster.raft.state import State, decode_state
+from cluster.raft.state import State
 from hafw.attraction.observed import why_not_followed
 from hafw.conditions import Condition, Severity
 from hafw.conditions.catalogue import FROM_LEASED, FROM_RAFTD, FROM_SYNCD
@@ -48,7 +48,7 @@ from hafw.status.condition_rows import alarm_row, note_row
 from hafw.status.differences import differences_of
 from hafw.status.document import empty_tables
 from hafw.status.evidence import gather_evidence
-from hafw.status.facts import NodeFacts, PeerReportFacts
+from hafw.status.facts import NodeFacts, PeerReportFacts, raft_state
 from hafw.status.model import (
     BalanceRow,
     GateState,
@@ -110,7 +110,7 @@ def _untested_ports(
     config: ClusterConfig, facts: NodeFacts, tables: StatusTables
 ) -> dict[str, list[str]]:
     """Return where the virtual MAC was tested in vain, or a gateway has never used it."""
-    history = decode_state(facts.raft.state).history if facts.raft else ()
+    history = raft_state(facts.raft).history
     tried = {move.from_id for move in history} | {move.to_id for move in history}
     untested = {}
     for name, node in config.nodes.items():
@@ -564,7 +564,7 @@ def balance_rows(
     }
     state = facts.agreed
     if facts.raft is not None and not (facts.raft.read_only and state.members):
-        state = decode_state(facts.raft.state)
+        state = raft_state(facts.raft)
     return [
         _balance_row(group, owner, weight, state, current)
         for group in tables["groups"]

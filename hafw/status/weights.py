@@ -21,7 +21,7 @@ from hafw.durable import write_atomically
 from hafw.errors import HafwError
 from hafw.ipc.messages import RaftStatus, Weights
 from hafw.status.differences import differences_of
-from hafw.status.facts import PeerReportFacts
+from hafw.status.facts import PeerReportFacts, raft_state
 from hafw.status.report import NodeReport
 from hafw.status.report_rows import report_row
 
@@ -76,7 +76,7 @@ class WeightTracker:
 
     def learn(self, raft: RaftStatus) -> None:
         """Adopt the members and groups of the Raft state and store them. May block on the disk."""
-        state = decode_state(raft.state)
+        state = raft_state(raft)
         # A hafw-raftd that has just started replays its whole log, so its state may be old.
         is_current = not raft.read_only and raft.applied >= raft.commit
         if state.members and (is_current or not self.state.members):

@@ -17,7 +17,6 @@ import math
 import time
 from collections.abc import Iterable
 from contextlib import suppress
-from functools import lru_cache
 
 import structlog
 
@@ -29,7 +28,6 @@ from cluster.raft.state import (
     RecordDamped,
     RecordMove,
     State,
-    decode_state,
 )
 from cluster.raft.state_machine import DAMPED_AGAIN_S
 from hafw.clients.client import LocalClient, Unavailable
@@ -60,9 +58,8 @@ from hafw.node.runtime.component import (
 )
 from hafw.paths import NodePaths
 from hafw.status.corrections_file import store_corrections
+from hafw.status.facts import raft_state
 from hafw.status.takeovers import stall_corrections
-
-_state_of = lru_cache(maxsize=1)(decode_state)
 
 
 def unrecorded_takeovers(
@@ -85,7 +82,7 @@ def unrecorded_takeovers(
     takeovers = with_current_takeovers(
         seen, config, leased, now_s=now_s, obstacles=obstacles or {}
     )
-    history = list(_state_of(raft.state).history)
+    history = list(raft_state(raft).history)
     found = []
     for takeover in takeovers:
         if move := missing_record(config, takeover, leased.node_id, history):
@@ -187,7 +184,7 @@ class RaftRelay(Component):
         await self._record_stalls(leased, raft)
         if self._unrecorded_dampings or leased.damped != self._damped:
             await self._record_dampings(leased, raft)
-        state = _state_of(raft.state)
+        state = raft_state(raft)
         if not state.members:
             return  # A cluster that has never had a leader agrees on nothing.
         if self._sent != (raft.state, leased.session) or not self._file.exists():
@@ -234,7 +231,7 @@ class RaftRelay(Component):
         """Propose the waiting takeovers in order, and store those that Raft has not decided."""
         self._note_takeovers(leased)
         if self._takeovers:
-            history = _state_of(raft.state).history
+            history = raft_state(raft).history
             waiting = {
                 (seen.group, seen.epoch): seen
                 for seen in self._takeovers
@@ -263,7 +260,7 @@ class RaftRelay(Component):
         inputs = raft.state, leased.takeovers
         if inputs == self._corrected:
             return
-        if corrections := stall_corrections(self._config, leased, _state_of(raft.state)):
+        if corrections := stall_corrections(self._config, leased, raft_state(raft)):
             try:
                 await asyncio.to_thread(store_corrections, self._paths, corrections)
             except HafwError:
@@ -285,7 +282,7 @@ class RaftRelay(Component):
         is_writable = not raft.read_only
         waiting = []
         for report in reports[-DAMPED_MAX:]:
-            if _is_recorded(_state_of(raft.state), report.damped, within_s):
+            if _is_recorded(raft_state(raft), report.damped, within_s):
                 continue
             if report.damped.group not in held:
                 if time.time() - report.damped.at_s < DAMPED_AGAIN_S:
