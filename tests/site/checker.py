@@ -317,7 +317,10 @@ def _check_promise_is_made(state, statuses):
         codes = {row["code"] for row in status["problems"]}
         is_sound = not has_orders and STRAY_HOSTS not in codes
         # Before the step `upgrade`, the site runs a release without this key.
-        if is_sound and not status.get("survives_any_loss", True):
+        promise = status.get("survives_any_loss", True)
+        # Without the self-test, only a switchover shows that a BACKUP's ports pass its MAC.
+        is_untested = promise is None and "self-test" not in state.features
+        if is_sound and not (promise or is_untested):
             reasons = sorted({row["why"] for row in status["survival"] if not row["survives"]})
             found.append(Finding("no-promise", f"{node} makes no promise: {reasons}"))
     return found
