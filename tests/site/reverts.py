@@ -5,6 +5,7 @@ import tempfile
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+from tests.site.gate import PLANS
 from tests.support.paths import ROOT
 
 REVERTS = {
@@ -77,6 +78,17 @@ REVERTS = {
     "pppoe-dead-port": {
         "hafw/node/providers/line.py": {" or self.clients.pppd.is_unanswered()": ""},
     },
+    "old-connections": {
+        "hafw/node/policy/refused_flows.py": {
+            "ended = await self._end_flows(task)": "ended = 0",
+        },
+    },
+    "tunnel-routes": {
+        "hafw/node/tunnel_guard.py": {
+            "to_thread(guard_networks, networks)": "to_thread(guard_networks, [])",
+            "guard_stored_networks(peers.paths)": "pass",
+        },
+    },
 }
 """The source files of each fix, and the replacements that undo it."""
 SHORT_PLANS = {
@@ -88,6 +100,8 @@ SHORT_PLANS = {
     "stale-pledge": "lease.alone_after_s: split stale-pledge together",
     "pppoe-old-session": "provider provider-pppoe: redial move new",
     "pppoe-dead-port": "provider provider-pppoe: mute gw1 wan",
+    "old-connections": PLANS["old-connections"],
+    "tunnel-routes": PLANS["tunnel-routes"],
 }
 """A plan that passes with each fix, and breaks a rule without it."""
 
