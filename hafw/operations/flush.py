@@ -65,7 +65,8 @@ class Change:
     """A step from `earlier` policies to a `new` one, and of `addresses` into or out of live sets.
 
     The ssh `sessions` are spared. Without `any_translation`, the change ends all flows that it
-    translates differently. All methods raise HafwError.
+    translates differently. `was_unfiltered` says that flows without a group may have got in past
+    all rules. All methods raise HafwError.
     """
 
     earlier: Sequence[PolicyVersion]
@@ -73,6 +74,7 @@ class Change:
     addresses: Mapping[str, list[AddressSpan]] = field(default_factory=dict)
     sessions: Collection[str] = ()
     any_translation: bool = True
+    was_unfiltered: bool = False
 
     @cached_property
     def _policy(self) -> Policy:
@@ -87,6 +89,8 @@ class Change:
     @cached_property
     def suspects(self) -> AddressList:
         """The addresses, of which each flow that the change ends has at least one."""
+        if self.was_unfiltered:
+            return EVERYBODY
         found = [self._listed]
         for old in self.earlier:
             if old.cluster != self.new.cluster:
@@ -138,6 +142,7 @@ class Change:
         return changed_flows(
             gateway, self._with_related(source), self.new, self._controls(),
             any_translation=self.any_translation, names_rules=names_rules,
+            was_unfiltered=self.was_unfiltered,
         )  # fmt: skip
 
     def _with_related(self, source: FlowSource) -> Iterator[FlowEntry]:

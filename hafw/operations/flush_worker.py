@@ -55,6 +55,7 @@ def _run(paths: NodePaths, config: Path, task: PendingFlows, *, only_search: boo
         new=_version(paths, task.current),
         addresses=task.addresses,
         sessions=task.sessions,
+        was_unfiltered=task.was_unfiltered,
     )
 
     def is_own(mark: int) -> bool:

@@ -220,7 +220,10 @@ def _judge(scope: Scope, paths: NodePaths, new: StoredRevision) -> Rows:
     from hafw.policy.store.revisions import previous_revision, running_revision
 
     earlier = [running_revision(paths)]
-    if PolicyStore(paths).ledger().head.on_trial:
+    head = PolicyStore(paths).ledger().head
+    if head.on_trial:
+        if head.flows.keep and (earlier[0].text, earlier[0].policy) == (new.text, new.policy):
+            return []  # The confirmation inherits --keep-connections.
         earlier.append(previous_revision(paths))
     earlier = [old for old in earlier if (old.text, old.policy) != (new.text, new.policy)]
     if not earlier:

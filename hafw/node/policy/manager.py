@@ -136,6 +136,8 @@ class PolicyManager:
         self.on_load: Callable[[], None] = lambda: None
         self.on_list_change: Callable[[], None] = lambda: None
         """Called when a policy has been loaded, and when hafwd has written to a live list."""
+        self.on_repair: Callable[[], None] = lambda: None
+        """Called when tables are back that another program had removed or changed."""
         self.loads = 0
         self.failures = 0
         self.vanished = 0
@@ -401,6 +403,7 @@ class PolicyManager:
             self.drift = ""
             self._current = Path(self.record.file)
             self._save_record(self.record)
+            self.on_repair()
             return True
 
     async def check(self) -> None:
@@ -476,6 +479,7 @@ class PolicyManager:
         self.foreign = report.foreign
         self.foreign_drops = report.foreign_drops
         self._failure = None
+        is_repair = self.record is not None and (not was or bool(self.drift))
         self.drift = ""
         self._current = file
         record = self._save_record(
@@ -497,6 +501,8 @@ class PolicyManager:
         )
         self._paths.load_begun.unlink(missing_ok=True)
         self.on_load()
+        if is_repair:
+            self.on_repair()
         return msgspec.structs.replace(record, warnings=report.warnings)
 
     async def _run_worker(

@@ -115,6 +115,7 @@ class RefusedFlows(Reconciler):
         self.error = ""
         """Why the last attempt to end flows has failed, or ""."""
         policy.on_load = self._record_load
+        policy.on_repair = self._record_repair
         policy.on_list_change = self._on_list_change
         if policy.in_force and policy.record:
             self._record_load(is_new=False)
@@ -167,6 +168,10 @@ class RefusedFlows(Reconciler):
         if self._has_local_policy():
             self._take(take_options(self._paths, "local", rules.pack))
             self._take(take_options(self._paths, "load"))
+
+    def _record_repair(self) -> None:
+        """Record that flows may have got in past the policy (ADR 0102)."""
+        self._record(was_unfiltered=True)
 
     def _take(self, options: FlowOptions) -> None:
         """Apply an operator's options to the recorded changes of the policy."""
@@ -319,6 +324,8 @@ class RefusedFlows(Reconciler):
         """Record that these groups are judged, and forget the changes once all are."""
         known = {group.index for group in self._peers.config.groups.values()}
         left = self._pending.groups.intersection({UNGROUPED, *known}) - groups
+        if UNGROUPED in groups:
+            self._save(was_unfiltered=False)
         if not left:
             self._save(groups=left, earlier=(), addresses={}, sessions=())
         elif left != self._pending.groups:
@@ -334,7 +341,10 @@ class RefusedFlows(Reconciler):
             groups=frozenset(due),
             earlier=() if is_provisional else self._pending.earlier,
             sessions=(*self._pending.sessions, *sessions),
+            was_unfiltered=self._pending.was_unfiltered and not is_provisional,
         )
+        if not (task.earlier or task.addresses):
+            task = replace(task, groups=task.groups & {UNGROUPED})
         try:
             ended = await self._end_flows(task)
         except StateError as error:
@@ -360,7 +370,7 @@ class RefusedFlows(Reconciler):
 
         Lists change often, and rarely concern a flow. So a search without a long lease is first.
         """
-        if not (task.earlier or task.addresses):
+        if not (task.earlier or task.addresses or task.was_unfiltered):
             return 0
         if not task.earlier and not await self._ask_worker(task, "--search", heavy=False):
             return 0

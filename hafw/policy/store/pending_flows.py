@@ -42,6 +42,8 @@ class PendingFlows(msgspec.Struct, frozen=True):
     """The replaced rules, which may have let in flows that `current` refuses."""
     addresses: dict[str, list[AddressSpan]] = {}
     """The addresses that have entered or left each live set."""
+    was_unfiltered: bool = False
+    """True if the tables were missing or damaged, so that any flow without a group may be in."""
     groups: frozenset[int] = frozenset()
     """The indexes of the groups whose flows remain to be judged."""
     sessions: tuple[str, ...] = ()

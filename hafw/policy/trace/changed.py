@@ -21,6 +21,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
+from ipaddress import ip_interface
 from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
@@ -28,6 +29,7 @@ from typing import NamedTuple
 from hafw.config.model import ClusterConfig
 from hafw.errors import KernelError
 from hafw.flow import (
+    AF_INET6,
     IPPROTO_SCTP,
     IPPROTO_TCP,
     IPS_EXPECTED,
@@ -62,13 +64,14 @@ from hafw.policy.trace.deterministic import (
     Tag,
 )
 from hafw.policy.trace.packets import HEADERS_BYTES_MAX, TTL, WITH_PORTS, build, ttl_of, tuple_of
-from hafw.policy.trace.sandbox import FIRST, SOME_MAC, Sandbox, ask, chain, gateway_sandbox
+from hafw.policy.trace.sandbox import FIRST, SELF, SOME_MAC, Sandbox, ask, chain, gateway_sandbox
 
 PACKETS_AT_ONCE = 200
 """Well below net.core.netdev_max_backlog."""
 TRIES_MAX = 256
 """Maximum number of attempts for one flow. If more remain, the result is unclear."""
 _OURS = b"hafw"
+_LINK_LOCAL = bytes.fromhex("fe80")
 _ROUTED = "routed"
 """The NFLOG prefix of a report on where a packet is routed."""
 _TRANSLATED = "translated"
@@ -132,7 +135,8 @@ class _FlowTest:
 
     `reaches_server` says that a packet left for the flow's present destination, and
     `aims_at_server` that DNAT chose it. `ends_here` says that the gateway itself got the packet of
-    a forwarded flow. `mac_tests` has the kinds of `Branch.mac` that the packets met.
+    a forwarded flow. `mac_tests` has the kinds of `Branch.mac` that the packets met. `was_sent`
+    says that the sandbox has taken at least one of the packets.
     """
 
     entry: FlowEntry
@@ -151,6 +155,7 @@ class _FlowTest:
     refused_by: str = ""
     mac: bytes = SOME_MAC
     mac_tests: frozenset[str] = frozenset()
+    was_sent: bool = False
 
     @property
     def is_refused(self) -> bool:
@@ -169,12 +174,14 @@ class _FlowTest:
 def changed_flows(
     gateway: GatewayCopy, flows: Iterable[FlowEntry], new: PolicyVersion,
     controls: Sequence[Control], *, any_translation: bool = True, names_rules: bool = False,
+    was_unfiltered: bool = False,
 ) -> ChangedFlows:  # fmt: skip
     """Return the flows that a control lets in, and that `new` refuses or sends to another server.
 
     Connections go on if only their translation differs. Without `any_translation`, no flow does,
     and none stays on a standby uplink. A flow expected by a helper follows its master. The reasons
-    name rules only with `names_rules`, which is slow for long policies. Raises HafwError.
+    name rules only with `names_rules`, which is slow for long policies. With `was_unfiltered`, a
+    refused flow without a group needs no control. Raises HafwError.
     """
     related: dict[FlowKey, list[FlowEntry]] = {}
 
@@ -201,6 +208,10 @@ def changed_flows(
             if was.fits or was.seen - now.seen:
                 reason = (now.refused_by or NO_RULE) if now.is_refused else OTHER_TRANSLATION
                 changed[suspects.pop(was.entry).entry] = reason
+    if was_unfiltered:
+        for entry, case in suspects.items():
+            if case.was_sent and case.is_refused and not mark_group(entry.mark):
+                changed[entry] = case.refused_by or NO_RULE
     unclear = len(misfits) - len(changed)
     ended = list(changed)
     for master in ended:  # The list grows: a related flow can be a master too.
@@ -331,12 +342,26 @@ class _FlowTester:
 
     def _new_test(self, entry: FlowEntry, mac: bytes) -> _FlowTest:
         """Start the test of a flow, with one attempt for each possible incoming interface."""
-        ways = self._twin.ways_in(entry.key.orig, self._groups.get(mark_group(entry.mark)))
+        orig = entry.key.orig
+        ways = self._twin.ways_in(orig, self._groups.get(mark_group(entry.mark)))
+        if orig.family == AF_INET6 and orig.src.startswith(_LINK_LOCAL) and ways != [SELF]:
+            ways = self._link_local_ways(orig.dst)
         return _FlowTest(entry, [(way, {}) for way in ways], mac=mac)
 
-    def _send(self, way: str, orig: Tuple, packet: bytes, mac: bytes) -> None:
-        """Send one attempt. One that cannot be sent counts as refused."""
-        self._twin.send(way, orig, packet, mac)
+    def _link_local_ways(self, destination: bytes) -> list[str]:
+        """Return the interfaces on which a packet from a link-local address may arrive.
+
+        Its route says nothing, because every interface has one to that network.
+        """
+        owners = []
+        for name, device in self._twin.devices.items():
+            if destination in (ip_interface(address.text).packed for address in device.addresses):
+                owners.append(name)
+        return owners or [name for name in self._twin.devices if name != "lo"]
+
+    def _send(self, way: str, orig: Tuple, packet: bytes, mac: bytes) -> bool:
+        """Send one attempt, or return False. One that cannot be sent counts as refused."""
+        return not self._twin.send(way, orig, packet, mac)
 
     def _send_attempts(self, cases: list[_FlowTest]) -> None:
         """Send the next attempt of each flow into the sandbox, and record the results."""
@@ -348,7 +373,7 @@ class _FlowTester:
                 struct.pack_into("=I", slots, 4 * slot, face)
             tail = _OURS + number.to_bytes(4) + slots
             packet = build(orig, ttl=case.ttl, length=HEADERS_BYTES_MAX, tail=tail)
-            self._send(way, orig, packet, case.mac)
+            case.was_sent |= self._send(way, orig, packet, case.mac)
         reports: list[tuple[list[Tag], list[Tuple]]] = [([], []) for _ in cases]
         for report in self._twin.drain(self._log):
             packet = report.get(uapi.NFULA_PAYLOAD, b"")
@@ -400,10 +425,11 @@ class PacketTester(_FlowTester):
     def __init__(self, sandbox: Sandbox, batch: bytes) -> None:
         super().__init__(sandbox, SampleRuleset(batch), [])
 
-    def _send(self, way: str, orig: Tuple, packet: bytes, mac: bytes) -> None:
+    def _send(self, way: str, orig: Tuple, packet: bytes, mac: bytes) -> bool:
         """Send one attempt. Raises KernelError, so that a lost packet is not taken as refused."""
         if code := self._twin.send(way, orig, packet, mac):
             raise KernelError(code, "sending a packet", "a copy of the gateway")
+        return True
 
     def _test_all(self, arrivals: list[Arrival]) -> Iterator[_FlowTest]:
         """Test each packet until it passes or no attempt is left, and yield the results."""

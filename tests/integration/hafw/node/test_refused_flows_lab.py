@@ -1,5 +1,6 @@
 """Test in a lab that lasting changes end the connections that they refuse, and no others."""
 
+import json
 import os
 import signal
 import socket
@@ -14,10 +15,11 @@ import pytest
 
 from hafw.flow import FlowKey
 from hafw.kernel.netns import entered
-from hafw.lab.machine import conntrack_capacity
+from hafw.policy.store.files import PolicyStore
 from hafw.policy.store.pending_flows import read_pending
 from sync.conntrack.requests import build_create
 from sync.conntrack.sockets import RequestSocket
+from tests.bench.harness import conntrack_capacity
 from tests.integration.hafw.node.test_generations import Cluster
 from tests.support.own_lab import FOLDER, own_lab
 from tests.support.policy_namespaces import CLIENT, FAMILY, INNER, SERVER, VIP_WAN
@@ -69,6 +71,12 @@ class Site(Cluster):
     def count(self, node, select=lambda _: True):
         with entered(f"hafw-{node}"), RequestSocket() as kernel:
             return sum(select(entry) for chunk in kernel.dump() for entry in chunk)
+
+    def is_fast(self, pair):
+        ends = [end[:2] for end in (pair[0].getsockname(), pair[0].getpeername())]
+        words = [f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host, port in ends]
+        [found] = self.type(self.active(), f"explain tcp {' '.join(words)} --json")
+        return found["fast_path"].startswith("yes")
 
     def has_flow(self, pair):
         port = pair[0].getsockname()[1]
@@ -173,6 +181,48 @@ class TestChanges:
         site.type("gw1", "set refresh feed")
         wait_for("the end", lambda: not site.has_flow(listed))
         assert passes(other)
+
+    def test_a_host_that_is_named_by_its_mac_loses_both_families(self, site):
+        [route] = json.loads(site.run("client", "ip", "-j", "route", "get", SERVER[4])[1])
+        [device] = json.loads(site.run("client", "ip", "-j", "link", "show", route["dev"])[1])
+
+        def refuse(mac):
+            site.config("apply", policy(f'{{from: lan, source: "{mac}", tcp: 25, action: drop}}'))
+
+        mail = [site.connect(SERVER[family], 25) for family in (4, 6)]
+        web = [site.connect(SERVER[family], 80) for family in (4, 6)]
+        refuse("02:00:5e:00:53:77")
+        wait_for("nothing is pending", site.is_idle)
+        for pair in mail:
+            wait_for("the fast path", lambda pair=pair: passes(pair) and site.is_fast(pair))
+        refuse(device["address"])
+        wait_for("the end", lambda: not any(map(site.has_flow, mail)))
+        assert stopped(*mail)
+        assert all(map(passes, web))
+
+    def test_a_repair_ends_what_got_in_past_the_policy(self, site):
+        node = site.backup()
+        addresses = site.lan_addresses(node)
+        allowed = [site.connect(address, 22, node) for address in addresses]
+        web = site.connect(SERVER[4], 80)
+        site.signal(node, "hafwd", signal.SIGSTOP)
+        site.run(node, "nft", "delete table inet hafw_policy")
+        intruders = [site.connect(address, 23, node) for address in addresses]
+        site.signal(node, "hafwd", signal.SIGCONT)
+        wait_for("the end", lambda: not any(map(site.has_flow, intruders)))
+        assert stopped(*intruders)
+        assert all(map(passes, (*allowed, web)))
+
+    def test_an_interrupted_apply_ends_them_too(self, site):
+        mail = site.connect(SERVER[4], 25)
+        store = PolicyStore(site.lab.paths(site.active()))
+        before = store.ledger()
+        site.configured.write_text(policy(NO_MAIL))
+        with site.begin(site.active(), "config apply") as command:
+            wait_for("the decision", lambda: store.ledger().head != before.head)
+            command.kill()
+        wait_for("the end", lambda: not site.has_flow(mail))
+        assert stopped(mail)
 
     def test_udp_follows_a_port_forward_and_tcp_goes_on(self, site):
         tcp = site.connect(INNER[4], 8080, "client", client="server", via=VIP_WAN[4])
