@@ -60,13 +60,13 @@ class Neighbours:
     """What some gateways know about their neighbours. Addresses and MACs are packed.
 
     `macs` has the MAC of each address. `routers` are the MACs that have called themselves routers
-    in IPv6, and `next_hops` the addresses through which routes lead. `own_macs` are those of the
-    gateways' interfaces, and `networks` the networks of each interface.
+    in IPv6, and `next_hops` has the interface of each address through which routes lead.
+    `own_macs` are those of the gateways' interfaces, and `networks` are by interface.
     """
 
     macs: dict[bytes, bytes] = field(default_factory=dict)
     routers: set[bytes] = field(default_factory=set)
-    next_hops: set[bytes] = field(default_factory=set)
+    next_hops: dict[bytes, str] = field(default_factory=dict)
     own_macs: set[bytes] = field(default_factory=set)
     networks: dict[str, set[IPv4Network | IPv6Network]] = field(default_factory=dict)
 
@@ -82,7 +82,9 @@ class Neighbours:
                 if not subnet.is_link_local:
                     self.networks.setdefault(names.get(own.index, ""), set()).add(subnet)
             elif kind == uapi.RTM_NEWROUTE and (route := rtnetlink.parse_route(body)):
-                self.next_hops.update(router for _, router in route.next_hops() if router)
+                for index, router in route.next_hops():
+                    if router:
+                        self.next_hops[router] = names.get(index, "")
             elif kind == uapi.RTM_NEWNEIGH and (found := rtnetlink.ethernet_neighbour(body)):
                 address, mac, is_router = found
                 self.macs.setdefault(address, mac)
@@ -99,7 +101,8 @@ class Neighbours:
         host = ip_address(address)
         for node in config.nodes.values():
             for segment, port in node.segments.items():
-                if any(host in network for network in self.networks.get(port.device, ())):
+                is_next_hop = self.next_hops.get(address) == port.device  # It may be link-local.
+                if is_next_hop or any(host in net for net in self.networks.get(port.device, ())):
                     return config.proxied_hosts.get(host, segment)
         return None
 

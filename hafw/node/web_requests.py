@@ -36,8 +36,9 @@ from hafw.operations.raft import commit, member_state_command, would_change
 from hafw.paths import NodePaths
 from hafw.policy.schema.addresses import list_of
 from hafw.policy.schema.list_files import read_entries
-from hafw.policy.store.kernel_sets import BLOCKED, live_sets
-from hafw.policy.store.list_names import Sets, entries_with_timeouts, sets_by_list
+from hafw.policy.store.blocked_hosts import BLOCKED
+from hafw.policy.store.kernel_sets import live_sets
+from hafw.policy.store.list_names import Sets, entries_with_timeouts, is_in_use, sets_by_list
 from hafw.policy.store.spans import active_spans
 from hafw.process.logs import LogRateLimiter
 from hafw.status import departure
@@ -418,7 +419,7 @@ class WebOperations:
                 {
                     "list": name,
                     "entries": sum(counts.get(set_name, 0) for set_name in sets.values()),
-                    "in_use": min(sets.values()) in in_use,
+                    "in_use": is_in_use(sets, in_use),
                 }
                 for name, sets in known.items()
             ]
@@ -444,7 +445,7 @@ class WebOperations:
         if blocks and change.except_local:
             blocks = not await asyncio.to_thread(_is_local, client, self._config)
         await asyncio.to_thread(_check_entries, change.entries, client if blocks else "")
-        body = await self._workers.carry_out(contract.ChangeList(name, change))
+        body = await self._workers.carry_out(contract.ChangeList(name, change, client))
         return msgspec.json.decode(body, type=model.Changed)
 
     # ---- groups and nodes ----------------------------------------------------------------------

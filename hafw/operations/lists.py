@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
+from ipaddress import ip_address, ip_network
 from math import ceil
 from tempfile import NamedTemporaryFile
 from typing import Any
@@ -15,6 +18,7 @@ from hafw.human import first_few
 from hafw.kernel.logins import SSH_PORT, read_logins, ssh_clients
 from hafw.kernel.routes import read_local_routes
 from hafw.kernel.sshd import ssh_connection, sshd_ports
+from hafw.operations.blocked_hosts import host_changes, hosts_to_block, with_hosts_lifted
 from hafw.operations.scope import Scope, Tell, ask_gateway, gateways_of, local_gateway
 from hafw.operations.sessions import passing_options
 from hafw.paths import NodePaths
@@ -27,10 +31,11 @@ from hafw.policy.lint.own_networks import (
     routed_networks,
     too_wide,
 )
-from hafw.policy.schema.addresses import AddressList, list_of
+from hafw.policy.schema.addresses import MAC, AddressList, list_of, mac_text
+from hafw.policy.store.blocked_hosts import BLOCKED
 from hafw.policy.store.clock import ClusterClock
 from hafw.policy.store.files import PolicyStore
-from hafw.policy.store.kernel_sets import BLOCKED, never_blocked, read_lists
+from hafw.policy.store.kernel_sets import never_blocked, read_lists
 from hafw.policy.store.list_names import Sets, sets_by_list, span_texts
 from hafw.policy.store.spans import (
     DELETED,
@@ -44,6 +49,13 @@ from hafw.policy.store.spans import (
 )
 from hafw.status.gather import node_namespace
 
+_EVERYTHING = list_of([ip_network("0.0.0.0/0"), ip_network("::/0")])
+"""Removing these addresses from a list removes its MACs too."""
+_NO_MAC = (
+    "a live list takes MACs only if it is the source of an entry for inside hosts, and never a "
+    "destination or a part of notrack"
+)
+
 
 @dataclass(frozen=True, slots=True)
 class ListDelivery:
@@ -52,11 +64,15 @@ class ListDelivery:
     errors: dict[str, str]
     """The error of each gateway that has answered, or "" if it has made the change."""
     away: list[str]
+    without_macs: list[str]
+    """The gateways whose release does not compare the MACs of this change."""
 
     def check(self, warn: Tell) -> None:
         """Warn of absent gateways, and raise UnknownOutcomeError if a gateway has failed."""
         for node in self.away:
             warn(f"{node} does not answer: it catches up when it is back")
+        for node in self.without_macs:
+            warn(f"{node} runs 0.11.0: it keeps the MACs, but uses them only after its upgrade")
         if errors := [f"{node}: {error}" for node, error in self.errors.items() if error]:
             raise UnknownOutcomeError("\n".join(errors))
 
@@ -82,7 +98,7 @@ class ListPlan:
             file.flush()
             request = api.SetChange(file.name)
             result = ask_gateway(self.paths, request, f"hafwctl set list {self.name}")
-        return ListDelivery(result["errors"], result["away"])
+        return ListDelivery(result["errors"], result["away"], result.get("without_macs", []))
 
 
 def lifetime_ms(timeout_s: float | None) -> int:
@@ -101,11 +117,12 @@ def plan_list_change(
     force: bool,
     warn: Tell,
     note: Tell = lambda _: None,
+    client: str = "",
 ) -> ListPlan:
     """Check the addition, replacement or removal of entries. Raises HafwError.
 
     `lifetime` is the result of `lifetime_ms`, or `DELETED`. With `force`, the entries of `blocked`
-    may cut off the site.
+    may cut off the site, its ssh clients and the `client` of the HTTP API.
     """
     paths = local_gateway(scope)
     before = read_lists(PolicyStore(paths)) if lifetime == DELETED else {}
@@ -116,11 +133,14 @@ def plan_list_change(
             f"set refresh {name}. For entries of your own, use a second list with live: true"
         )
     sets = sets_of_list(name, sets_by_list([*in_use, *before]))
+    is_block_list = set(sets.values()) <= set(BLOCKED.values())
+    if given.macs and MAC not in sets:
+        raise RefusedError(f"{name} takes no MAC: {'blocked does' if is_block_list else _NO_MAC}")
     for family in (family for family in (4, 6) if given.of(family) and family not in sets):
         raise RefusedError(f"{name} takes no IPv{family}: blocked{family} does")
     if except_local:
         given = _except_local(scope, given, warn, note)
-    if not force and lifetime != DELETED and set(sets.values()) <= set(BLOCKED.values()):
+    if not force and lifetime != DELETED and is_block_list:
         _refuse_cutting_off(scope, given, None if replaces else paths, warn)
     now = ClusterClock(PolicyStore(paths)).now_ms()
     until = lifetime if lifetime in (DELETED, FOREVER) else now + lifetime
@@ -131,6 +151,19 @@ def plan_list_change(
             own := within(never_blocked(scope.config(), sets[family]), spans)
         ):
             warn(f"the nodes' own addresses are not blocked: {first_few(span_texts(own, family))}")
+    if until == DELETED and MAC in sets and not _EVERYTHING.without(given).count:
+        wanted[sets[MAC]] = spans_of([(0, (1 << MAC) - 1)], MAC, (now, DELETED))
+    if replaces:
+        wanted = _replacement_changes(read_lists(PolicyStore(paths)), wanted, until, now, warn)
+    if is_block_list and until != DELETED:
+        spared = None if force else partial(_spared_addresses, scope, client)
+        hosts = hosts_to_block(scope, given, spared, warn)
+        for address, mac in hosts.items():
+            note(f"{address} is the host {mac_text(mac)}, which this blocks in IPv4 and IPv6")
+        if hosts:
+            wanted |= host_changes(read_lists(PolicyStore(paths)), hosts, (now, until))
+    if is_block_list and (until == DELETED or replaces):
+        wanted = with_hosts_lifted(before or read_lists(PolicyStore(paths)), wanted, now, note)
     count = given.count
     if until == DELETED and not any(
         within(active_spans(before.get(set_name, []), now), spans)
@@ -141,9 +174,15 @@ def plan_list_change(
             f"nothing was removed: these addresses are not among the entries added to {name}. "
             "This command does not remove entries that come from policy.yaml or nft"
         )
-    if replaces:
-        wanted = _replacement_changes(read_lists(PolicyStore(paths)), wanted, until, now, warn)
     return ListPlan(paths, name, count, wanted, now)
+
+
+def _spared_addresses(scope: Scope, client: str) -> list[OwnNetwork]:
+    """Return the networks of `must_stay_reachable`, and the client of the HTTP API."""
+    found = must_stay_reachable(scope, lambda _: None)
+    with suppress(ValueError):
+        found.append(own_host(ip_address(client), "this client"))
+    return found
 
 
 def _except_local(scope: Scope, given: AddressList, warn: Tell, note: Tell) -> AddressList:

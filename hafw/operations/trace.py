@@ -82,7 +82,7 @@ def trace_flow(
     if direct and (direct in cluster.local or direct in cluster.reached):
         node = direct
     local_node = node if node in cluster.local else cluster.local[0]
-    policy = file or _loaded_policy(NodePaths(local_node))
+    policy = file or loaded_policy(NodePaths(local_node))
     loaded = load_policy(policy)
     with node_namespace(local_node, NodePaths(local_node)):
         lists = live_elements(lambda: looked_up_addresses(loaded, [packet]))
@@ -270,7 +270,7 @@ def _holder_behind(cluster: GatewayTables, sandbox: Sandbox, device: str) -> str
     return holder if holder in cluster.reached else None
 
 
-def _loaded_policy(paths: NodePaths) -> Path:
+def loaded_policy(paths: NodePaths) -> Path:
     """Return the path of the policy that is loaded on a node. Raises StateError if none is."""
     if (ruleset := read_ruleset(paths)) is None:
         raise StateError(f"{paths.node} has no policy in force: name a file with --policy")

@@ -221,6 +221,8 @@ class ChangeList(_Request, frozen=True):
 
     name: Name
     body: ListChange
+    client: Annotated[str, Meta(pattern=r"^[0-9a-f:.]*$", max_length=45)] = ""
+    """The address that must not be blocked. hafwd sets it for its worker."""
 
 
 class MoveGroup(_Request, frozen=True):

@@ -27,8 +27,8 @@ from hafw.web.redaction import without_nft_comments, without_urls
 def carry_out(scope: Scope, request: contract.WorkerRequest) -> object:
     """Return the document that answers a request. Raises HafwError or OSError."""
     match request:
-        case contract.ChangeList(name, change):
-            return _change_list(scope, name, change)
+        case contract.ChangeList(name, change, client):
+            return _change_list(scope, name, change, client)
         case contract.FindFlows():
             return _find_flows(scope, request)
         case contract.ReadTable():
@@ -41,7 +41,9 @@ def carry_out(scope: Scope, request: contract.WorkerRequest) -> object:
             assert_never(request)
 
 
-def _change_list(scope: Scope, name: str, change: contract.ListChange) -> model.Changed:
+def _change_list(
+    scope: Scope, name: str, change: contract.ListChange, client: str
+) -> model.Changed:
     """Change a live list. hafwd has checked that the entries are valid."""
     from hafw.operations.lists import lifetime_ms, plan_list_change
     from hafw.policy.schema.list_files import read_entries
@@ -58,6 +60,7 @@ def _change_list(scope: Scope, name: str, change: contract.ListChange) -> model.
         except_local=change.except_local and not removes,
         force=False,
         warn=warnings.append,
+        client=client,
     )
     changed = plan.differs()
     if not change.dry_run:

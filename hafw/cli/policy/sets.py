@@ -25,12 +25,18 @@ from hafw.config.text_file import read_text, text_of
 from hafw.errors import RefusedError
 from hafw.human import format_ago_s
 from hafw.operations.lists import ask_live_sets, lifetime_ms, plan_list_change, sets_of_list
-from hafw.policy.schema.addresses import AddressList, union_of
+from hafw.policy.schema.addresses import MAC, AddressList, union_of
 from hafw.policy.schema.list_files import read_entries, read_list
+from hafw.policy.store.blocked_hosts import BLOCKED
 from hafw.policy.store.clock import ClusterClock
 from hafw.policy.store.files import PolicyStore
 from hafw.policy.store.kernel_sets import read_lists
-from hafw.policy.store.list_names import entries_with_timeouts, sets_by_list
+from hafw.policy.store.list_names import (
+    entries_with_timeouts,
+    is_in_use,
+    macs_of_entries,
+    sets_by_list,
+)
 from hafw.policy.store.spans import (
     DELETED,
     active_spans,
@@ -47,7 +53,8 @@ def set_() -> None:
 
     NAME is a list in policy.yaml with `live: true`, or `blocked` (also blocked4 and blocked6).
     Packets from a blocked address are dropped before all rules, even in established flows. An
-    ENTRY is an address, a network or a range. A list with a URL or host names is changed only by
+    ENTRY is an address, a network, a range or a MAC. Blocking the address of an inside host blocks
+    its MAC too, and so both IP versions. A list with a URL or host names is changed only by
     `refresh`.
     """
 
@@ -176,17 +183,29 @@ def list_(
     if name is None:
         for list_name, sets in known.items():
             count = sum(len(lists.get(set_name, ())) for set_name in sets.values())
-            rows.append(
-                {"list": list_name, "entries": count, "in_use": min(sets.values()) in in_use}
-            )
+            rows.append({"list": list_name, "entries": count, "in_use": is_in_use(sets, in_use)})
         rows = _with_sources(rows, sources, fmt)
     else:
-        asked = _read(entries or ("0.0.0.0/0", "::/0"), None)
+        asked = _read(entries, None)
         for family, set_name in sets_of_list(name, known).items():
-            spans = within(lists.get(set_name, []), spans_of(asked.of(family), family, (1, 1)))
-            for entry, left_s in entries_with_timeouts(spans, family, now):
-                rows.append({"entry": entry, "left_s": left_s})
-    click.echo(render(rows, fmt, columns=("entry", "left_s") if name else None), nl=False)
+            spans = lists.get(set_name, [])
+            if entries:
+                spans = within(spans, spans_of(asked.of(family), family, (1, 1)))
+            found = [
+                {"entry": entry, "left_s": left_s}
+                for entry, left_s in entries_with_timeouts(spans, family, now)
+            ]
+            if family != MAC and set_name == BLOCKED[family]:
+                macs = macs_of_entries(stored, spans, family, now)
+                for row, text in zip(found, macs, strict=True):
+                    if text:
+                        row["mac"] = text
+            rows += found
+    columns = ["entry", "left_s"]
+    if any("mac" in row for row in rows):
+        columns.append("mac")
+        rows = [row | {"mac": row.get("mac")} for row in rows]
+    click.echo(render(rows, fmt, columns=columns if name else None), nl=False)
 
 
 def _with_sources(
@@ -222,7 +241,9 @@ def _change(
     `lifetime` is the result of `lifetime_ms`, or `DELETED`.
     """
     if not entries and file is None:
-        raise click.UsageError("name an address, a network or a range, or a file with --from")
+        raise click.UsageError(
+            "name an address, a network, a range or a MAC, or a file with --from"
+        )
     given = _read(entries, file)
     if not given.count and replaces and not yes:
         raise RefusedError(

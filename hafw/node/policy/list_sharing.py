@@ -23,13 +23,14 @@ from hafw.node.runtime.component import (
     NextPass,
     ReconcileLoop,
 )
+from hafw.policy.store.blocked_hosts import is_about_macs
 from hafw.policy.store.files import PolicyStore
 from hafw.policy.store.generations import (
     PolicyAnswer,
     RefreshList,
     ShareLists,
 )
-from hafw.policy.store.spans import Lists
+from hafw.policy.store.spans import DELETED, Lists, active_spans
 
 
 class ListSharing(Component):
@@ -110,8 +111,15 @@ async def send_list_change(
     except (OSError, ValueError) as error:
         raise RefusedError(f"cannot read the entries: {error}") from None
     clock = lists.clock.read()
+    adds_macs = any(active_spans(wanted[name], DELETED) for name in filter(is_about_macs, wanted))
     answers = await peers.ask(peers.names, ShareLists(await lists.stamped(wanted), clock=clock))
     return {
         "errors": {name: answer.error for name, answer in answers.items()},
         "away": [name for name in peers.names if name not in answers],
+        # 0.11.0 sends no clock, and stores MACs without comparing them.
+        "without_macs": [
+            name
+            for name, answer in answers.items()
+            if adds_macs and name != peers.paths.node and answer.clock is None
+        ],
     }

@@ -18,6 +18,7 @@ from hafw.errors import KernelError, RefusedError, StateError
 from hafw.kernel.nft.batch import send_batch
 from hafw.node.policy.manager import PolicyManager
 from hafw.policy.store import kernel_sets
+from hafw.policy.store.blocked_hosts import BLOCKED, MAC_SET, hook_messages, host_lists
 from hafw.policy.store.clock import ClusterClock
 from hafw.policy.store.cluster_time import ClockReading, Shift, meet
 from hafw.policy.store.files import LISTS, PolicyStore, encode_with_checksum
@@ -178,7 +179,8 @@ class LiveLists:
         self.entries = sum(
             counts[name] for name in counts.keys() - kernel_sets.BLOCKED_COPIES.keys()
         )
-        self.blocked = sum(counts.get(name, 0) for name in kernel_sets.BLOCKED.values())
+        self.entries -= sum(len(active_spans(spans, now)) for *_, spans in host_lists(self._lists))
+        self.blocked = sum(counts.get(name, 0) for name in BLOCKED.values())
 
     def _merged(self, encoded: bytes, shift: Shift | None, horizon_ms: int | None) -> Lists:
         """Return the current lists merged with encoded ones."""
@@ -262,6 +264,8 @@ class LiveLists:
                 before, after = (
                     self._in_kernel(lists, name, now) for lists in (old or {}, self._lists)
                 )
+                if name == MAC_SET:
+                    yield hook_messages(is_needed=bool(after))
                 if refill_all:
                     yield kernel_sets.refill(name, after, now)
                     continue

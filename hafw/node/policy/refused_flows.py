@@ -25,6 +25,7 @@ from hafw.node.policy.peers import GatewayPeers
 from hafw.node.runtime.component import ON_TICK, WHEN_WOKEN, NextPass, ReconcileLoop, Reconciler
 from hafw.node.runtime.worker import WorkerResult
 from hafw.policy.loader.load_record import read_loaded
+from hafw.policy.store.blocked_hosts import as_kernel_sets
 from hafw.policy.store.generations import FlowOptions, FlowProgress, PolicyAnswer
 from hafw.policy.store.pending_flows import (
     UNGROUPED,
@@ -54,6 +55,8 @@ _WORKER = "hafw.operations.flush_worker"
 
 def changed_spans(old: Lists, old_ms: int, new: Lists, new_ms: int) -> dict[str, set[AddressSpan]]:
     """Return the spans of each set that are listed at only one of two times."""
+    old = as_kernel_sets(old)
+    new = as_kernel_sets(new)
     found = {}
     for name in old.keys() | new.keys():
         before = {span[:2] for span in active_spans(old.get(name, []), old_ms)}
@@ -121,7 +124,9 @@ class RefusedFlows(Reconciler):
             self._record_load(is_new=False)
         if self._pending.lists_ms and self._pending.lists != lists.hash:
             # The last hafwd has ended in the middle of a change.
-            sets = {name: spans[0][0] for name, spans in lists.spans.items() if spans}
+            sets = {
+                name: spans[0][0] for name, spans in as_kernel_sets(lists.spans).items() if spans
+            }
             self._record(addresses={name: _all_addresses(first) for name, first in sets.items()})
 
     # ---- recording changes -------------------------------------------------------------------

@@ -27,6 +27,7 @@ from hafw.policy.compiler.expressions import (
     payload,
 )
 from hafw.policy.schema.addresses import (
+    BLOCK_LIST_NAMES,
     FAMILIES,
     MAC,
     SET_SUFFIXES,
@@ -37,6 +38,7 @@ from hafw.policy.schema.addresses import (
     set_elements,
     union_of,
 )
+from hafw.policy.schema.conditions import enabled
 from hafw.policy.schema.macs import why_no_mac
 from hafw.policy.schema.model import Policy, conditions
 from hafw.policy.store.line_addresses import host_set
@@ -135,8 +137,24 @@ class AddressSets:
 
     @cached_property
     def _live_with_macs(self) -> list[str]:
-        """The live lists to which `hafwctl set` can add a MAC."""
-        return []
+        """The live lists to which `hafwctl set` can add a MAC.
+
+        Only the lists of inside sources pay for the comparison.
+        """
+        policy = self._policy
+        names = set(self._live).difference(policy.list_sources, BLOCK_LIST_NAMES)
+        if not names:
+            return []
+        for path, entries in conditions(policy):
+            if why_no_mac(path):
+                names.difference_update(entries)
+        sources: set[Entry] = set()
+        for _, items in policy.sections:
+            for _, item in enabled(items):
+                if (getattr(item, "on", None) or getattr(item, "from_", None)) != ["wan"]:
+                    sources.update(getattr(item, "source", None) or ())
+                    sources.update(getattr(item, "except_source", None) or ())
+        return sorted(names.intersection(sources))
 
     @cached_property
     def has_macs(self) -> bool:

@@ -12,7 +12,7 @@ from itertools import product
 from hafw.policy.lint.gap import Gap
 from hafw.policy.lint.partial_refusals import OTHER_FAMILY, Side, is_accepted
 from hafw.policy.lint.samples import RuleSampler, matches_zones, range_around, refuses, yaml_list
-from hafw.policy.schema.addresses import Entry, Range, address_text
+from hafw.policy.schema.addresses import BLOCK_LIST_NAMES, Entry, Range, address_text
 from hafw.policy.schema.conditions import enabled
 from hafw.policy.schema.macs import inside_segments
 from hafw.policy.schema.model import Rule, service_families
@@ -41,6 +41,24 @@ def bypassed_hosts(sampler: RuleSampler) -> Iterator[Gap]:
             if (accept := _accepting_rule(sampler, number, segment, other)) is not None:
                 yield _gap(rule, number, accept, address_text(hosts[-1], family), family)
                 break
+    yield from _bypassed_block_list(sampler, segments)
+
+
+def _bypassed_block_list(sampler: RuleSampler, segments: Sequence[str]) -> Iterator[Gap]:
+    """Yield a gap if policy.yaml has an inside host in `blocked` in only one IP version."""
+    policy = sampler.site.policy
+    names = [name for name in BLOCK_LIST_NAMES if name in policy.addresses]
+    for segment, family in product(segments if names else (), (4, 6)):
+        hosts = _hosts(sampler, names, segment, family)
+        other = OTHER_FAMILY[family]
+        needed = len(hosts) if family == 4 else min(len(hosts), 1)
+        if needed > len(policy.macs_in(names)) + _count(sampler, names, segment, other):
+            host = address_text(hosts[-1], family)
+            yield Gap(
+                (f"addresses.{names[0]}.{host}",),
+                f"addresses.{names[0]} blocks {host} only in IPv{family}, and the same host can "
+                f"use IPv{other}: add the MAC that `ip neigh show {host}` shows to the list",
+            )
 
 
 def _gap(rule: Rule, number: int, accept: int, host: str, family: int) -> Gap:

@@ -56,7 +56,9 @@ def gaps_by_id(findings: Iterable[str | Gap], entry_ids: Mapping[str, str]) -> d
     gaps: dict[str, str] = {}
     for found in findings:
         if isinstance(found, Gap):
-            gaps.setdefault(" ".join(entry_ids[path] for path in found.paths), found.text)
+            gaps.setdefault(
+                " ".join(entry_ids.get(path, path) for path in found.paths), found.text
+            )
     return gaps
 
 

@@ -1,9 +1,12 @@
-"""The MACs in the list `blocked`, and the hook by which the kernel compares them (ADR 0101). Pure.
+"""The MACs in live lists, and the hook by which the kernel drops blocked ones (ADR 0101). Pure.
 
 A MAC is blocked if an operator has added it, or for as long as an address of its host is blocked.
 Each such host has a stored list of its own, which has no kernel set. The list is named after the
-MAC, and holds the addresses that stand for it. Gateways of every release merge and save it like
-any other list, and whatever lifts the block of the address also lifts that of the MAC.
+MAC, and holds the addresses that stand for it. Whatever lifts the block of the address therefore
+lifts that of the MAC.
+
+The MACs that an operator adds are stored as the low bits of IPv6 addresses. A gateway of 0.11.0
+thus merges, lists and backs up both kinds like any list that its policy does not use.
 """
 
 from __future__ import annotations
@@ -16,26 +19,52 @@ from hafw.kernel.netlink import attribute, be32, pack_attributes, string
 from hafw.kernel.nft.dump import MAC_HOOK_CHAIN
 from hafw.kernel.nft.messages import TABLE_ATTRIBUTE, name_chain, nft_request, pack_expression
 from hafw.policy.schema.addresses import MAC
-from hafw.policy.store.spans import DELETED, Lists, Span, active_spans, range_of, within
+from hafw.policy.store.spans import DELETED, SPANS_MAX, Lists, Span, active_spans, range_of, within
 
 MAC_SET = "live_blockedmac"
-BLOCKED = {4: "live_blocked4", 6: "live_blocked6", MAC: MAC_SET}
-"""The sets of the built-in list `blocked`, by family."""
+BLOCKED = {4: "live_blocked4", 6: "live_blocked6", MAC: "live_blocked.mac_6"}
+"""The stored lists of the built-in list `blocked`, by family."""
 MAC_CHAIN = "blocked_macs"
 """The chain that drops the packets from blocked MACs."""
 _TABLE = "hafw_state"
 _PRIORITY = -311
-_HOST_LIST = re.compile(r"live_host_([0-9a-f]{12})_([46])")
+_HOST_LIST = re.compile(r"live_host\.([0-9a-f]{12})_([46])")
+_MAC_LIST = re.compile(r"live_(.+)\.mac_6")
+
+
+def mac_list(name: str) -> str:
+    """Return the name under which the MACs of a live list are stored."""
+    return f"live_{name}.mac_6"
+
+
+def as_kernel_sets(lists: Lists) -> Lists:
+    """Return stored lists by the names of their kernel sets, and with MACs of six bytes."""
+    sets: Lists = {}
+    for name, spans in lists.items():
+        if not is_about_macs(name):
+            sets[name] = spans
+        elif name != BLOCKED[MAC] and (named := _MAC_LIST.fullmatch(name)):
+            sets[f"live_{named[1]}_mac"] = _mac_spans(_listed_macs(spans))
+    if blocked := blocked_macs(lists):
+        sets[MAC_SET] = _mac_spans(blocked)
+    return sets
+
+
+def is_about_macs(name: str) -> bool:
+    """Return True for a name from `mac_list` or `host_list`. No list's own name has a dot."""
+    return "." in name
 
 
 def host_list(mac: int, family: int) -> str:
     """Return the name of the list with the blocked addresses that stand for a MAC."""
-    return f"live_host_{mac:012x}_{family}"
+    return f"live_host.{mac:012x}_{family}"
 
 
-def is_host_list(name: str) -> bool:
-    """Return True for a name from `host_list`."""
-    return _HOST_LIST.fullmatch(name) is not None
+def host_lists(lists: Lists) -> Iterator[tuple[int, int, list[Span]]]:
+    """Yield the MAC, the IP version and the spans of each list from `host_list`."""
+    for name, spans in lists.items():
+        if named := _HOST_LIST.fullmatch(name):
+            yield int(named[1], 16), int(named[2]), spans
 
 
 def blocked_hosts(lists: Lists) -> Iterator[tuple[int, int, Span]]:
@@ -43,23 +72,33 @@ def blocked_hosts(lists: Lists) -> Iterator[tuple[int, int, Span]]:
 
     The span ends with the address's block. It may have expired.
     """
-    for name, spans in lists.items():
-        if named := _HOST_LIST.fullmatch(name):
-            family = int(named[2])
-            for span in active_spans(spans, DELETED):
-                for start, end, (at, until) in within(lists.get(BLOCKED[family], []), [span]):
-                    if until != DELETED:
-                        yield int(named[1], 16), family, (start, end, (at, min(until, span[2][1])))
+    for mac, family, spans in host_lists(lists):
+        for span in active_spans(spans, DELETED):
+            for start, end, (at, until) in within(lists.get(BLOCKED[family], []), [span]):
+                if until != DELETED:
+                    yield mac, family, (start, end, (at, min(until, span[2][1])))
 
 
-def blocked_macs(lists: Lists) -> list[Span]:
-    """Return a span for each MAC that is blocked by itself or by an address."""
-    ends: dict[int, int] = {}
-    for span in active_spans(lists.get(MAC_SET, []), DELETED):
-        first, last = range_of(span)
-        ends |= dict.fromkeys(range(first, last + 1), span[2][1])
+def blocked_macs(lists: Lists) -> dict[int, int]:
+    """Return until when each MAC is blocked, by itself or by an address."""
+    ends = _listed_macs(lists.get(BLOCKED[MAC], []))
     for mac, _, (_, _, (_, until)) in blocked_hosts(lists):
         ends[mac] = max(until, ends.get(mac, DELETED))
+    return ends
+
+
+def _listed_macs(spans: list[Span]) -> dict[int, int]:
+    """Return until when each MAC of a list from `mac_list` is listed."""
+    ends: dict[int, int] = {}
+    for span in active_spans(spans, DELETED):
+        first, last = range_of(span)
+        if last - first < SPANS_MAX and last + 1 < 1 << MAC:  # 0.11.0 takes any IPv6 range here.
+            ends |= dict.fromkeys(range(first, last + 1), span[2][1])
+    return ends
+
+
+def _mac_spans(ends: dict[int, int]) -> list[Span]:
+    """Return the spans for a kernel set of MACs, from the time at which each one expires."""
     return [(mac.to_bytes(6), (mac + 1).to_bytes(6), (0, ends[mac])) for mac in sorted(ends)]
 
 

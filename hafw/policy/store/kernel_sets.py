@@ -34,6 +34,7 @@ from hafw.kernel.nft.messages import (
 )
 from hafw.paths import NodePaths
 from hafw.policy.schema.addresses import BLOCK_LIST_NAMES, AddressList, list_of
+from hafw.policy.store.blocked_hosts import MAC_SET, as_kernel_sets, hook_messages
 from hafw.policy.store.clock import ClusterClock
 from hafw.policy.store.files import LISTS, PolicyStore
 from hafw.policy.store.line_sets import fill_line_sets, saved_lines
@@ -50,6 +51,8 @@ from hafw.policy.store.spans import (
 )
 
 BLOCKED = {4: "live_blocked4", 6: "live_blocked6"}
+STATE_SETS = (*BLOCKED.values(), MAC_SET)
+"""The live sets of table hafw_state, which a load keeps."""
 BLOCKED_COPIES = {
     f"live_{name}_{family}": BLOCKED[family] for name, family in product(BLOCK_LIST_NAMES, BLOCKED)
 }
@@ -108,6 +111,8 @@ def with_block_lists_joined(lists: Lists) -> Lists:
 
 def stored_spans(lists: Lists, name: str) -> list[Span]:
     """Return the stored spans from which a kernel set is filled."""
+    if name.endswith("mac"):
+        lists = as_kernel_sets(lists)
     return lists.get(BLOCKED_COPIES.get(name, name), [])
 
 
@@ -127,16 +132,18 @@ def fill_messages(
     """
     new_set = NFTABLES | uapi.NFT_MSG_NEWSET
     created = _live(body[NFGENMSG_BYTES:] for kind, body in messages(batch) if kind == new_set)
-    created = [name for name in created if name not in filled]
+    empty = [name for name in created if name not in filled]
     store = PolicyStore(paths)
     now = ClusterClock(store).now_ms()
-    lists = read_lists(store) if created else {}
-    lines = fill_line_sets(batch, saved_lines(paths), config, paths.node)
-    return lines + b"".join(
-        refill(name, effective_spans(config, name, spans, now), now)
-        for name in created
-        if (spans := stored_spans(lists, name))
-    )
+    lists = read_lists(store) if empty else {}
+    filling = fill_line_sets(batch, saved_lines(paths), config, paths.node)
+    for name in empty:
+        if spans := stored_spans(lists, name):
+            filling += refill(name, effective_spans(config, name, spans, now), now)
+    if MAC_SET in created:
+        macs = read_set(MAC_SET, [], now) if MAC_SET in filled else stored_spans(lists, MAC_SET)
+        filling += hook_messages(is_needed=bool(active_spans(macs, now)))
+    return filling
 
 
 def live_sets() -> list[str]:
@@ -251,4 +258,4 @@ def _message(kind: int, name: str, elements: bytes) -> bytes:
 
 def _table(name: str) -> str:
     """Return the name of the nftables table that holds a live set."""
-    return "hafw_state" if name in BLOCKED.values() else "hafw_policy"
+    return "hafw_state" if name in STATE_SETS else "hafw_policy"

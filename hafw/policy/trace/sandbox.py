@@ -63,6 +63,7 @@ from hafw.policy.compiler.gate_marks import GATE_OPEN_MARK
 from hafw.policy.compiler.segment_networks import segment_on_interface
 from hafw.policy.loader.kernel_state import send_ruleset
 from hafw.policy.loader.uplink_routes import loaded_uplinks, update_uplink_routes
+from hafw.policy.store.blocked_hosts import MAC_SET, hook_messages
 from hafw.policy.store.line_sets import fill_line_sets
 from hafw.policy.trace.lines import copied_lines
 
@@ -291,7 +292,8 @@ class Sandbox:
         elements that it has sets for.
         """
         lines = fill_line_sets(batch, self._lines, self.cluster, self.node)
-        send_ruleset(batch + lines)
+        hook = hook_messages(is_needed=True) if MAC_SET.encode() in batch else b""
+        send_ruleset(batch + lines + hook)
         for elements in lists:
             try:
                 send_batch(elements)

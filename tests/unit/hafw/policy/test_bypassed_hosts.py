@@ -65,3 +65,12 @@ def test_a_delegated_prefix_gives_a_segment_ipv6(tmp_path):
     zones = f"{{lan: [lan], wan: [{next(iter(cluster.providers))}]}}"
     [gap] = gaps(f"{DROP} {lan[9]}", OUT, cluster=cluster, zones=zones)
     assert "in IPv6" in gap.text
+
+
+@pytest.mark.parametrize(
+    ("entries", "count"), [("192.0.2.9", 1), (f"192.0.2.9, {MAC}", 0), ("203.0.113.9", 0)]
+)
+def test_an_inside_host_that_the_policy_blocks_needs_its_mac(entries, count):
+    text = f"zones: {{lan: [lan], wan: [wan]}}\naddresses: {{blocked: [{entries}]}}"
+    found = lint(validate_policy(parse_document("policy.yaml", text), LAB), LAB)
+    assert [isinstance(gap, Gap) for gap in found] == [True] * count

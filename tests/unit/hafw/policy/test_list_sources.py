@@ -61,9 +61,10 @@ def test_names_and_addresses_share_a_list():
 
 @pytest.mark.parametrize("value", [f'{{url: "{URL}"}}', "[a.example.org]"])
 def test_the_ruleset_is_that_of_a_live_list_but_the_hash_is_not(value):
-    refreshed, live = policy(value), policy("{live: true}")
+    outside = "{from: wan, source: x, action: drop}"  # An inside live list also takes MACs.
+    refreshed, live = policy(value, outside), policy("{live: true}", outside)
     assert compile_policy(refreshed, CLUSTER, "gw1") == compile_policy(live, CLUSTER, "gw1")
-    other = policy(value.replace("example.org", "example.net"))
+    other = policy(value.replace("example.org", "example.net"), outside)
     assert len({*map(policy_hash, (refreshed, live, other))}) == 3
 
 
