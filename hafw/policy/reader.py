@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 from hafw.config.document import (
     Document,
@@ -18,9 +20,15 @@ from hafw.policy.compiler.nat_coverage import cluster_conflicts
 from hafw.policy.schema.addresses import AddressList, union_of
 from hafw.policy.schema.list_files import read_list
 from hafw.policy.schema.model import Classifier, Policy
+from hafw.policy.schema.nat import Nat
 from hafw.policy.schema.nft_text import NftText
+from hafw.policy.schema.places import segment_names
 from hafw.policy.sources import Sources
 
+_SECTIONS = (
+    "services", "addresses", "rules", "notrack", "nat", "uplinks", "marks", "helpers",
+    "classifiers", "tests",
+)  # fmt: skip
 CODE_BYTES_MAX = 1 << 20
 DOUBTS_SHOWN_MAX = 3
 """Maximum number of warnings about lines of one list file, to leave room for other warnings."""
@@ -108,6 +116,14 @@ def _read_code(sources: Sources, classifier: Classifier) -> Classifier:
     return classifier.with_code(code)
 
 
+def _without_empty_sections(value: dict[str, Any], sections: Collection[str]) -> dict[str, Any]:
+    """Return a mapping without the sections whose last entry is removed or commented out."""
+    kept = {key: part for key, part in value.items() if part is not None or key not in sections}
+    if isinstance(nat := kept.get("nat"), dict):
+        kept["nat"] = _without_empty_sections(nat, Nat.model_fields)
+    return kept
+
+
 def validate_policy(
     document: Document, cluster: ClusterConfig | None = None, sources: Sources | None = None
 ) -> Policy:
@@ -116,6 +132,7 @@ def validate_policy(
 
     Raises ConfigError.
     """
+    document = replace(document, value=_without_empty_sections(document.value, _SECTIONS))
     if files := _list_files(document):
         # Validate with empty lists in their place: the model needs only the names, and files are
         # long.
@@ -123,7 +140,8 @@ def validate_policy(
         for name in files:
             lists[name] = {key: value for key, value in lists[name].items() if key != "file"} or []
         document = replace(document, value={**document.value, "addresses": lists})
-    policy = validate(document, Policy)
+    places = [*segment_names(cluster), *cluster.devices] if cluster else []
+    policy = validate(document, Policy).with_zones_in_on(places)
     sources = sources or Sources(Path(document.file))
     if policy.nft:
         lines = tuple(line for name in policy.nft for line in sources.nft_lines(name))

@@ -221,12 +221,12 @@ def _add_dnat_rules(
         }
         if part.target.port is not None:
             arguments["port"] = part.target.port
-        for sources, protocol in product(senders, rule.protocol):
+        for sources, (protocol, ports) in product(senders, rule.traffic):
             matches = [
                 iifname(one_of(site.ingress_devices(part.segments))),
                 *sources,
                 *_destination_matches(site, rule, part),
-                _service_match(protocol, rule.ports, family),
+                _service_match(protocol, ports, family),
                 *part.drawn,
             ]
             # The hint is written here, because in chain forward another rule may accept the flow.
@@ -243,7 +243,9 @@ def _service_match(
         return ports_in(protocol, "dport", ports)
     if protocol == "any":
         return None
-    return meta("l4proto", _ICMP[family] if protocol == "icmp" else protocol)
+    if protocol == "icmp":
+        return meta("l4proto", _ICMP[family])
+    return meta("l4proto", int(protocol) if protocol.isdecimal() else protocol)
 
 
 def _destination_matches(
@@ -556,8 +558,8 @@ def _original_matches(
         matches = [site.lists.match("daddr", rule.destination, family)]
     else:
         matches = [_to_public_address(part)]
-    if rule.ports:
-        matches.append(ports_in(protocol, "dport", rule.ports))
+    if ports := dict(rule.traffic)[protocol]:
+        matches.append(ports_in(protocol, "dport", ports))
     return [before_dnat(match) for match in matches if match is not None]
 
 
@@ -575,10 +577,9 @@ def _accept_translated(
         family = target.address.version
         to_self = target.address in site.all_vips(family)
         senders = site.lists.sources(dnat.source, dnat.except_source, family)
-        ports = dnat.ports if target.port is None else [(target.port, target.port)]
-        # nf_nat_core.c, nf_nat_setup_info: a flow with unchanged address and port lacks `dnat`.
-        unchanged = target.address in part.vips and ports == dnat.ports
-        for sources, protocol in product(senders, dnat.protocol):
+        for sources, (protocol, ports) in product(senders, dnat.target_traffic(target)):
+            # nf_nat_setup_info: a flow with unchanged address and port lacks `dnat`.
+            unchanged = target.address in part.vips and (protocol, ports) in dnat.traffic
             table.rule(
                 "input" if to_self else "forward",
                 iifname(one_of(site.ingress_devices(part.segments))),

@@ -235,7 +235,10 @@ def _dnat_errors(
 ) -> Iterator[Violation]:
     """Yield errors for the segments and VIPs of a DNAT or redirect rule that have no effect."""
     parts = [part for site in sites for part in destination_parts(site, rule)]
-    yield from _unserved_segments(path, rule.on, sites)
+    if not rule.from_:
+        yield from _unserved_segments(path, rule.on, sites)
+    elif not any(site.ingress_devices([place]) for site in sites for place in rule.on):
+        yield Violation(f"{path}.from", _UNSERVED_ZONE.format(rule.from_[0]))
     for place, vip in enumerate((rule.vip or []) if isinstance(rule, Dnat) else []):
         if not any(vip in part.vips for part in parts):
             yield Violation(

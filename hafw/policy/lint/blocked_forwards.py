@@ -130,11 +130,11 @@ def _decides(site: GatewayView, rule: Rule, dnat: Dnat | Redirect, target: Targe
         and target.address not in site.lists.resolved(destination)
     ):
         return False
-    if (names := rule.all_services) is None or (dnat.ports is None and rule.action == "accept"):
+    has_ports = any(ports for _, ports in dnat.traffic)
+    if (names := rule.all_services) is None or (not has_ports and rule.action == "accept"):
         return True
-    ports = dnat.ports if target.port is None else [(target.port, target.port)]
     services = [site.service(name) for name in names]
-    whole = {protocol for service in services for protocol in service.protocols}
+    whole = {str(protocol) for service in services for protocol in service.protocols}
     return all(
         protocol in TRANSPORTS
         and any(
@@ -142,7 +142,7 @@ def _decides(site: GatewayView, rule: Rule, dnat: Dnat | Redirect, target: Targe
             for service in services
             for low, high in getattr(service, protocol)
         )
-        for protocol in dnat.protocol
+        for protocol, ports in dnat.target_traffic(target)
         if protocol not in whole
         for first, last in ports or [(1, 65535)]
     )

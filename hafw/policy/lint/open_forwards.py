@@ -79,12 +79,11 @@ def _public_ports(dnat: Dnat) -> Services:
     """Return the protocols and ports that a port forward translates."""
     if "any" in dnat.protocol:
         return None
-    ports = merge_ports(dnat.ports or [(1, 65535)])
     others = {"icmp": "icmp echo-request"}
     found: dict[str, list[tuple[int, int]]] = {}
-    for protocol in dnat.protocol:
+    for protocol, ports in dnat.traffic:
         if protocol in TRANSPORTS:
-            found[protocol] = ports
+            found[protocol] = merge_ports(ports or [(1, 65535)])
         else:
             found[others.get(protocol, f"protocols {protocol}")] = []
     return found
@@ -117,7 +116,7 @@ class _Forward:
         self._public_ports = _public_ports(dnat)
         self._target_ports = self._public_ports
         if target.port is not None:
-            self._target_ports = {key: [(target.port, target.port)] for key in dnat.protocol}
+            self._target_ports = {key: [(target.port, target.port)] for key, _ in dnat.traffic}
         if dnat.destination:
             ranges = sampler.ranges(dnat.destination, self._family)
             self._public = [first for first, _ in ranges[:_FEW_HOSTS]]
@@ -255,7 +254,7 @@ class _Forward:
             return any(self._names(rule, self._family, address) for address in self._public)
         # A rule for ssh, or for all clients, is meant for the gateways' own addresses.
         is_limit = _selects_clients(rule) or _drops_excess(rule)
-        names_port = self._dnat.ports is not None and ports != [_SSH]
+        names_port = any(public for _, public in self._dnat.traffic) and ports != [_SSH]
         return "self" in rule.to and is_limit and names_port and self._from_zone != self._to_zone
 
     def _names_other_family(self, rule: Rule) -> bool:
@@ -309,12 +308,13 @@ class _Forward:
         targets = self._dnat.to
         zones = yaml_list(_target_zone(self._sampler, target) for target in targets)
         keys = [f"to: {zones}", f"destination: {yaml_list(target.address for target in targets)}"]
-        ranges: list[tuple[int, int]] = []
+        ranges: dict[str, list[tuple[int, int]]] = {}
         for target in targets:
-            ranges += [(target.port, target.port)] if target.port else self._dnat.ports or []
-        if ranges:
-            ports = yaml_list(low if low == high else f"{low}-{high}" for low, high in ranges)
-            keys += [f"{protocol}: {ports}" for protocol in self._dnat.protocol]
+            for protocol, ports in self._dnat.target_traffic(target):
+                ranges.setdefault(protocol, []).extend(ports or ())
+        for protocol, spans in ranges.items() if all(ranges.values()) else ():
+            texts = (low if low == high else f"{low}-{high}" for low, high in spans)
+            keys.append(f"{protocol}: {yaml_list(texts)}")
         return ", ".join(keys)
 
     def _closing_rule(self) -> str:

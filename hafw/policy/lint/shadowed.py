@@ -219,7 +219,8 @@ def _has_more(rule: object) -> bool:
 def _dnat_rules(policy: Policy, cluster: ClusterConfig) -> Iterator[_RuleSummary]:
     """Yield a comparable summary of each DNAT and redirect rule, per protocol and port range."""
     for path, rule in policy.nat.destinations:
-        for protocol, (first, last) in product(rule.protocol, rule.ports or [(0, 0)]):
+        spans = ((name, span) for name, ports in rule.traffic for span in ports or [(0, 0)])
+        for protocol, (first, last) in spans:
             ports = str(first) if first == last else f"{first}-{last}"
             yield _RuleSummary(
                 path,

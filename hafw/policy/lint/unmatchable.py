@@ -178,8 +178,8 @@ def _udp_warnings(path: str, rule: Dnat | Redirect) -> Iterator[str]:
     """Yield a warning for each port of a well-known UDP service that a port forward omits UDP
     for.
     """
-    for first, last in rule.ports if rule.ports and "udp" not in rule.protocol else ():
+    traffic = dict(rule.traffic)
+    for first, last in (traffic.get("tcp") or ()) if "udp" not in traffic else ():
         if first == last and first in _BY_UDP:
             name = _BY_UDP[first]
-            wanted = "udp" if _BY_UDP[first] != "dns" else "[udp, tcp]"
-            yield (f"{path}: {name} uses port {first} over UDP; write protocol: {wanted}")
+            yield f"{path}: {name} uses port {first} over UDP; write services: {name}"

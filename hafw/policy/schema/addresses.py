@@ -21,6 +21,7 @@ from pydantic import PlainSerializer, PlainValidator, WithJsonSchema
 
 from hafw.config.fields import NAME_PATTERN, parse_network
 from hafw.errors import ConstraintError, Violation
+from hafw.policy.schema.fields import as_flag
 from hafw.policy.schema.list_sources import (
     KEEP_S,
     SECONDS,
@@ -304,8 +305,9 @@ def _parse_list(value: Any) -> AddressList:
     """Validate a value under `addresses` and return it as an address list. Raises ValueError."""
     if isinstance(value, AddressList):
         return value
-    if isinstance(value, dict) and value.keys() == {"live"} and isinstance(value["live"], bool):
-        return AddressList(live=value["live"])
+    is_live = as_flag(value.get("live")) if isinstance(value, dict) and len(value) == 1 else None
+    if isinstance(is_live, bool):
+        return AddressList(live=is_live)
     if isinstance(value, dict) and value.keys() & {"segment", "suffix"}:
         return AddressList(delegated=_parse_delegated_host(value))
     if isinstance(value, dict) and value.keys() & SOURCE_KEYS:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import operator
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from difflib import get_close_matches
 from functools import cached_property
 from typing import Annotated, Any, Literal, Protocol, Self, TypeVar
@@ -21,6 +21,8 @@ from hafw.config.fields import (
 from hafw.errors import Violation
 from hafw.policy.schema.addresses import AddressEntry, flattened
 from hafw.policy.schema.fields import (
+    AnyCase,
+    Flag,
     IcmpType,
     Icmpv6Type,
     IfGiven,
@@ -32,7 +34,7 @@ from hafw.policy.schema.fields import (
 )
 
 Comment = Annotated[str, Field(pattern=COMMENT_PATTERN)]
-SyncClass = Literal["always", "delayed", "never"]
+SyncClass = Annotated[Literal["always", "delayed", "never"], AnyCase]
 Names = Annotated[list[Name], *OneOrMore]
 Segments = Annotated[list[SegmentName], *OneOrMore]
 Addresses = Annotated[
@@ -76,9 +78,27 @@ def unknown_name(path: str, kind: str, name: str, known: Sequence[str]) -> Viola
     """
     if kind == "service" and name in ("any", "all"):
         return Violation(path, f"no service is named {name}; remove the key for all of them")
-    close = get_close_matches(name, known, n=1, cutoff=0.6)
+    candidates = [other for other in known if not _are_opposite(name, other)]
+    close = get_close_matches(name, candidates, n=1, cutoff=0.6)
     words = f"did you mean {close[0]}?" if close else f"there are {', '.join(sorted(known))}"
     return Violation(path, f"no {kind} is named {name}; {words}")
+
+
+def _are_opposite(name: str, other: str) -> bool:
+    """Return True for names that are spelled alike, but mean other sides of a firewall."""
+    if other == "any":
+        return name in ("lan", "wan")
+    return any("lan" in one and "wan" in two for one, two in ((name, other), (other, name)))
+
+
+def unknown_zone(
+    path: str, name: str, zones: Mapping[str, Sequence[str]], known: Sequence[str]
+) -> Violation:
+    """Return the violation for an unknown zone, which may be a member of one of `zones`."""
+    for zone, places in zones.items():
+        if name in places:
+            return Violation(path, f"no zone is named {name}; it is in zone {zone}: write {zone}")
+    return unknown_name(path, "zone", name, known)
 
 
 class Service(Model):
@@ -167,7 +187,7 @@ class Conditions(Model):
     udp: OnlyPorts = optional_field("UDP destination ports, in addition to `services`.")
     sctp: OnlyPorts = optional_field("SCTP destination ports, in addition to `services`.")
     source_ports: OnlyPorts = optional_field("Source ports; for TCP, UDP and SCTP only.")
-    disabled: bool = disabled_field()
+    disabled: Flag = disabled_field()
 
     @property
     def all_services(self) -> list[str] | None:

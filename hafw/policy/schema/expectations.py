@@ -8,7 +8,7 @@ from pydantic import Field, field_validator
 
 from hafw.config.fields import Model
 from hafw.policy.schema.conditions import Comment, Names, Only, OnlyPorts, OnlyServices
-from hafw.policy.schema.fields import IfGiven
+from hafw.policy.schema.fields import AnyCase, IfGiven
 
 TESTS_MAX = 200
 
@@ -41,7 +41,7 @@ class PolicyTest(Model):
     tcp: OnlyPorts = Field(None, description="TCP destination ports, in addition to `services`.")
     udp: OnlyPorts = Field(None, description="UDP destination ports, in addition to `services`.")
     sctp: OnlyPorts = Field(None, description="SCTP destination ports, in addition to `services`.")
-    expect: Literal["accepted", "refused"] = Field(
+    expect: Annotated[Literal["accepted", "refused"], AnyCase] = Field(
         description="What must happen to the packets. `refused` means dropped or rejected."
     )
     comment: Comment | None = Field(None, description="Shown if the test fails.")

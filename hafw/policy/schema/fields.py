@@ -24,6 +24,22 @@ from hafw.config.fields import NAME_PATTERN
 
 _ALL = ("any", "all", "*")
 """Words that people write for "all ports", which get a hint in the error message."""
+_TRUTH = {"yes": True, "on": True, "no": False, "off": False}
+
+
+def lower_case(value: Any) -> Any:
+    """Return a word in lower case, and any other value as it is."""
+    return value.lower() if isinstance(value, str) else value
+
+
+def as_flag(value: Any) -> Any:
+    """Return the words that YAML 1.1 has for true and false as booleans, and all else as it is."""
+    return _TRUTH.get(value.lower(), value) if isinstance(value, str) else value
+
+
+AnyCase = BeforeValidator(lower_case)
+"""An annotation for a keyword or a name, whose case has no meaning."""
+Flag = Annotated[bool, BeforeValidator(as_flag)]
 
 
 def _port(text: str) -> int:
@@ -36,11 +52,11 @@ def _port(text: str) -> int:
 
 
 def _parse_ports(value: Any) -> tuple[int, int]:
-    """Parse 80 or "8000-8010" into (first, last). Raises ValueError."""
+    """Parse 80, "8000-8010" or "8000:8010" into (first, last). Raises ValueError."""
     if isinstance(value, tuple):
         return value[0], value[1]
     text = str(value) if isinstance(value, int | str) and not isinstance(value, bool) else ""
-    first, dash, last = text.partition("-")
+    first, dash, last = text.replace(":", "-").partition("-")
     low = _port(first.strip())
     high = _port(last.strip()) if dash else low
     if low > high:
@@ -75,14 +91,14 @@ def merge_ports(ports: list[tuple[int, int]]) -> list[tuple[int, int]]:
 def _service_name(value: Any) -> str:
     """Validate a service name, with a hint if a port number was given instead."""
     text = str(value) if isinstance(value, int | str) and not isinstance(value, bool) else ""
-    if re.fullmatch(r"\d+(-\d+)?", text):
+    if re.fullmatch(r"\d+([-:]\d+)?", text):
         raise ValueError(
             f"must be the name of a service; for a port, write tcp: {text} or udp: {text}; "
             "to exclude a port, define a service for it under `services`"
         )
-    if not re.fullmatch(NAME_PATTERN.strip("^$"), text):
+    if not re.fullmatch(NAME_PATTERN.strip("^$"), text.lower()):
         raise ValueError("must be the name of a service, such as https")
-    return text
+    return text.lower()
 
 
 ServiceName = Annotated[
@@ -99,7 +115,7 @@ IP_PROTOCOLS = {
 
 def _parse_protocol(value: Any) -> int | str:
     """Validate an IP protocol; return its name if it has a known one, otherwise its number."""
-    named = [name for name, number in IP_PROTOCOLS.items() if value in (name, number)]
+    named = [name for name, number in IP_PROTOCOLS.items() if lower_case(value) in (name, number)]
     if not named and not (type(value) is int and 1 <= value <= 255):
         raise ValueError(f"must be a number from 1 to 255, or one of {', '.join(IP_PROTOCOLS)}")
     return named[0] if named else int(value)
@@ -161,7 +177,7 @@ class _IcmpTypeValidator:
     known: dict[str, int]
 
     def __call__(self, value: Any) -> str:
-        text = str(value)
+        text = str(value).lower()
         if text in self.known or text == ANY_TYPE:
             return text
         for name, number in self.known.items():
@@ -407,6 +423,7 @@ class OrTrue:
     def __get_pydantic_core_schema__(self, _: Any, handler: GetCoreSchemaHandler) -> CoreSchema:
         def read(value: Any, as_model: Any) -> Any:
             """Return a boolean as it is, and validate a mapping as the model."""
+            value = as_flag(value)
             if not isinstance(value, bool | dict | self.model):
                 raise ValueError("must be true or false, or a mapping")
             return value if isinstance(value, bool) else as_model(value)

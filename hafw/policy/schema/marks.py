@@ -21,7 +21,7 @@ from hafw.flow import (
     USER_MARK_MASK,
 )
 from hafw.policy.schema.conditions import Comment, Conditions, Names, OnlyAddresses, unknown_name
-from hafw.policy.schema.fields import ValueIfGiven
+from hafw.policy.schema.fields import Flag, ValueIfGiven
 from hafw.policy.schema.nat import Weight, own_addresses, unknown_places, vips_on
 
 if TYPE_CHECKING:
@@ -97,7 +97,7 @@ class Mark(Conditions):
         "weights such as `{fibre: 3, cable: 1}`. An uplink with weight 0 is used only when the "
         "others are down.",
     )
-    sticky: bool = Field(False, description="All flows of a source take the same uplink.")
+    sticky: Flag = Field(False, description="All flows of a source take the same uplink.")
     comment: Comment | None = Field(None, description="Shown in `nft list`.")
 
 

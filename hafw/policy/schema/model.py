@@ -11,9 +11,10 @@ Both return every problem, each as ``dotted.path: what is wrong``.
 from __future__ import annotations
 
 import operator
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Annotated, Literal, Self
+from itertools import chain
+from typing import TYPE_CHECKING, Annotated, Literal, Self, TypeVar
 
 from pydantic import AfterValidator, Field, model_validator
 
@@ -38,11 +39,15 @@ from hafw.policy.schema.conditions import (
     enabled,
     optional_field,
     unknown_name,
+    unknown_zone,
 )
 from hafw.policy.schema.conditions import Service as Service
 from hafw.policy.schema.conditions import families_of as families_of
 from hafw.policy.schema.expectations import TESTS_MAX, PolicyTest
 from hafw.policy.schema.fields import (
+    ANY_TYPE,
+    AnyCase,
+    Flag,
     Handoff,
     IfGiven,
     LimitIfGiven,
@@ -106,7 +111,8 @@ RELATIONS = (
     "a `dnat` or `redirect` entry, `weights` must have one number per entry of `to`.",
     "An uplink may have one router per address family, which must be on the uplink's segment. "
     "Uplinks must have different ids.",
-    "If the `to` of a `dnat` or `redirect` entry includes a port, `ports` must be a single port.",
+    "If the `to` of a `dnat` or `redirect` entry includes a port, the entry must match a single "
+    "port of each protocol.",
     "hafw still checks a disabled entry for errors, such as an undeclared zone. It does not check "
     "the entry against cluster.yaml.",
     "The segments that the policy names must exist in cluster.yaml. A group needs a VIP on each "
@@ -122,6 +128,7 @@ RELATIONS = (
 listed on the reference page.
 """
 
+_Forward = TypeVar("_Forward", Dnat, Redirect)
 RESERVED_ZONES = ("any", "self")
 PLAIN_KEYS = frozenset(
     {"from_", "to", "source", "destination", "services", "action", "comment", "counter"}
@@ -139,7 +146,7 @@ def policy_problems(policy: Policy) -> list[Violation]:
         *_list_problems(policy),
         *_rule_problems(policy),
         *_snat_and_mark_problems(policy),
-        *nat_problems(policy),
+        *(list(_forward_problems(policy)) or nat_problems(policy)),
         *marks_problems(policy),
         *_hint_problems(policy),
         *_inspect_problems(policy),
@@ -257,7 +264,9 @@ def _test_problems(policy: Policy) -> Iterator[Violation]:
             ("services", "service", test.services, services),
         ):
             for name in names or ():
-                if name not in known:
+                if name not in known and kind == "zone":
+                    yield unknown_zone(f"{path}.{key}", name, policy.zones, known)
+                elif name not in known:
                     yield unknown_name(f"{path}.{key}", kind, name, known)
         for key in ("source", "destination", "except_source", "except_destination"):
             yield from _entry_problems(policy, f"{path}.{key}", getattr(test, key) or ())
@@ -277,6 +286,24 @@ def _snat_and_mark_problems(policy: Policy) -> Iterator[Violation]:
         )
 
 
+def _forward_problems(policy: Policy) -> Iterator[Violation]:
+    """Yield errors in the zones and services of DNAT and redirect rules."""
+    zones = [*policy.zones, "any"]
+    services = sorted(BUILT_IN.keys() | policy.services.keys())
+    for path, rule in policy.nat.written("dnat", "redirect"):
+        for name in rule.from_ or ():
+            if name not in zones:
+                yield unknown_zone(f"{path}.from", name, policy.zones, zones)
+        for name in rule.services or ():
+            if name not in services:
+                yield unknown_name(f"{path}.services", "service", name, services)
+            elif {*policy.service(name).icmp, *policy.service(name).icmpv6} - {ANY_TYPE}:
+                yield Violation(
+                    f"{path}.services",
+                    f"{name} has single ICMP types, but NAT takes all of them; write icmp",
+                )
+
+
 def _name_problems(
     path: str,
     rule: Rule | Notrack | Masquerade | Mark,
@@ -290,7 +317,7 @@ def _name_problems(
     for key, names in (("from", rule.from_), ("to", getattr(rule, "to", ()))):
         for name in names:
             if name not in zones:
-                yield unknown_name(f"{path}.{key}", "zone", name, zones)
+                yield unknown_zone(f"{path}.{key}", name, policy.zones, zones)
     for key in ("services", "except_services"):
         for name in getattr(rule, key, None) or ():
             if name not in services:
@@ -324,7 +351,7 @@ def _zone_exception_problems(path: str, rule: Rule, policy: Policy) -> Iterator[
             if name in RESERVED_ZONES:
                 yield Violation(f"{path}.{key}", f"{name} is built in and cannot be excluded")
             elif name not in policy.zones:
-                yield unknown_name(f"{path}.{key}", "zone", name, list(policy.zones))
+                yield unknown_zone(f"{path}.{key}", name, policy.zones, list(policy.zones))
         if not _remaining_zones(policy, zones, excepted):
             yield Violation(f"{path}.{key}", "leaves no zone, so the rule would match nothing")
 
@@ -480,7 +507,8 @@ def _segment_problems(policy: Policy, cluster: ClusterConfig) -> Iterator[Violat
     for zone, segments in policy.zones.items():
         yield from unknown_places(f"zones.{zone}", segments, cluster)
     for path, item in policy.nat.destinations:
-        yield from unknown_places(f"{path}.on", item.on, cluster)
+        if not item.from_:
+            yield from unknown_places(f"{path}.on", item.on, cluster)
 
 
 class Classifier(Model):
@@ -490,7 +518,7 @@ class Classifier(Model):
 
     file: str = Field(min_length=1, description="The Python file, relative to policy.yaml.")
     function: str = Field("classify", description="The name of the function in that file.")
-    fail: Literal["drop", "accept"] = Field(
+    fail: Annotated[Literal["drop", "accept"], AnyCase] = Field(
         "drop", description="The verdict for a packet that the classifier does not answer in time."
     )
     timeout_ms: int = Field(
@@ -527,10 +555,10 @@ class Inspection(Model):
         description="How many consecutive queues share the packets. All flows of one protocol "
         "between two hosts use the same queue.",
     )
-    fail: Literal["drop", "accept"] = Field(
+    fail: Annotated[Literal["drop", "accept"], AnyCase] = Field(
         "drop", description="The verdict for a packet while no program reads its queue."
     )
-    balance: bool = Field(
+    balance: Flag = Field(
         True,
         description="In a group with `balance`, the engines of all gateways share the flows. "
         "With `false`, the director's engine inspects them all.",
@@ -623,7 +651,7 @@ class Rule(Conditions):
     limit: Annotated[RateLimit | None, *LimitIfGiven] = optional_field(
         "Match new flows only up to this rate. Flows above the rate continue to the next rule."
     )
-    action: Literal["accept", "drop", "reject", "continue"] = Field(
+    action: Annotated[Literal["accept", "drop", "reject", "continue"], AnyCase] = Field(
         description="`reject` answers with a TCP reset or an ICMP error, but a packet to a VIP "
         "gets no answer. `continue` applies only the rule's `counter`, `log` and `jump`, and the "
         "packet then goes on to the next rule."
@@ -637,7 +665,7 @@ class Rule(Conditions):
     log: Annotated[Log | bool, OrTrue(Log)] = Field(
         False, description="Log the first packet of each matching flow."
     )
-    counter: bool = Field(True, description="Count packets and bytes.")
+    counter: Flag = Field(True, description="Count packets and bytes.")
     sync: SyncClass = Field(
         "always",
         description="When accepted flows are replicated: `always`, `never`, or `delayed` until "
@@ -671,7 +699,7 @@ class Rule(Conditions):
         "decision about each flow.",
         exclude_if=operator.not_,
     )
-    inspect: bool = optional_field(
+    inspect: Flag = optional_field(
         "With `action: accept`: send all packets of these flows to the "
         "[inspection engine](../operating/inspection.md).",
         default=False,
@@ -743,7 +771,7 @@ class Policy(Model):
     nft: Annotated[list[str], *OneOrMany] = optional_field(
         "Files in [nft syntax](nft.md), relative to policy.yaml.", []
     )
-    clamp_mss: bool = Field(
+    clamp_mss: Flag = Field(
         False,
         description="Clamp the MSS of forwarded TCP connections to the route's MTU. If the key "
         "is left out, the connections through tunnels, other `devices` and PPPoE are clamped. "
@@ -870,9 +898,41 @@ class Policy(Model):
 
     @model_validator(mode="after")
     def _relations(self) -> Self:
-        """Refuse a policy whose parts contradict each other."""
+        """Resolve the port forwards, and refuse a policy whose parts contradict each other."""
+        self._resolve_forwards(self.nat.dnat)
+        self._resolve_forwards(self.nat.redirect)
         raise_problems(policy_problems(self))
         return self
+
+    def _resolve_forwards(self, rules: list[_Forward]) -> None:
+        """Give port forwards the `on` and `traffic` that compiler and lints read."""
+        for number, rule in enumerate(rules):
+            if rule.from_ and not rule.on:
+                zones = self.zones if "any" in rule.from_ else rule.from_
+                places = [place for zone in zones for place in self.zones.get(zone, ())]
+                rule = rule.model_copy(update={"on": list(dict.fromkeys(places))})
+                rule.model_fields_set.discard("on")
+            if rule.has_services:
+                known = (n for n in rule.services or () if n in self.services or n in BUILT_IN)
+                rule = rule.with_services([self.service(name) for name in known])
+            rules[number] = rule
+
+    def with_zones_in_on(self, places: Collection[str]) -> Self:
+        """Return the policy with each zone in an `on` replaced by its members.
+
+        A name among `places` or in a zone is a segment, device or provider, whatever else it is.
+        """
+        zones = self.zones.keys() - {*places, *chain(*self.zones.values())}
+        changed = {}
+        for key in ("dnat", "redirect", "netmap", "nptv6"):
+            rules = list(getattr(self.nat, key))
+            for number, rule in enumerate(rules):
+                if not zones.isdisjoint(rule.on):
+                    members = (self.zones[name] if name in zones else [name] for name in rule.on)
+                    on = list(dict.fromkeys(chain(*members)))
+                    rules[number] = rule.model_copy(update={"on": on})
+                    changed[key] = rules
+        return self.model_copy(update={"nat": self.nat.model_copy(update=changed)})
 
     @model_validator(mode="after")
     def _resolve_zone_exceptions(self) -> Self:

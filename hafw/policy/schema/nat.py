@@ -6,7 +6,7 @@ import typing
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from ipaddress import IPv4Network, IPv6Address, IPv6Network, ip_network
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal, Self
 
 from pydantic import BeforeValidator, Field, PlainSerializer, PlainValidator, WithJsonSchema
 
@@ -15,20 +15,34 @@ from hafw.errors import Violation
 from hafw.policy.schema.addresses import AddressList, from_ranges
 from hafw.policy.schema.conditions import (
     SERVICES_DESCRIPTION,
+    TRANSPORTS,
     Comment,
     Conditions,
     Names,
     Only,
     OnlyAddresses,
+    OnlyPorts,
     OnlyServices,
     Ports,
     Segments,
+    Service,
     SyncClass,
     disabled_field,
     families_of,
     optional_field,
 )
-from hafw.policy.schema.fields import Handoff, IfGiven, OneOrMore, PortRange, Target, ValueIfGiven
+from hafw.policy.schema.fields import (
+    AnyCase,
+    Flag,
+    Handoff,
+    IfGiven,
+    OneOrMore,
+    PortRange,
+    Target,
+    TargetAddress,
+    ValueIfGiven,
+    merge_ports,
+)
 from hafw.policy.schema.nptv6 import PREFIX_LENGTH_MAX, NeutralMapping
 from hafw.policy.schema.places import lines_with
 from hafw.policy.schema.places import segment_names as segment_names
@@ -96,7 +110,9 @@ AddressPool = Annotated[
     WithJsonSchema({"type": "string", "format": "network"}),
 ]
 Weight = Annotated[int, Field(ge=0, le=1000, strict=True)]
-Protocol = Literal["tcp", "udp", "sctp", "icmp", "gre", "esp", "any"]
+Protocol = Annotated[Literal["tcp", "udp", "sctp", "icmp", "gre", "esp", "any"], AnyCase]
+Traffic = list[tuple[str, list[tuple[int, int]] | None]]
+"""Protocols by name or number, each with its destination ports or None for all."""
 
 
 class Masquerade(Conditions):
@@ -130,16 +146,27 @@ class Snat(Masquerade):
 class _ToServers(Model):
     """The keys that `dnat` and `redirect` rules share."""
 
-    on: Segments = Field(description="Segments, devices or providers the packet comes from.")
+    from_: Annotated[Names | None, *IfGiven] = Field(
+        None, alias="from", exclude=True, description="Zones the packet comes from."
+    )
+    on: Segments = Field(
+        default=[],
+        description="Instead of `from`: single segments, devices or providers. Any other name is "
+        "taken as a zone.",
+    )
     source: Only = Field(None, description="Only these sources.")
     except_source: Only = optional_field("Sources to exclude.")
+    services: OnlyServices = optional_field("Services to translate.")
+    tcp: OnlyPorts = optional_field("TCP destination ports, in addition to `services`.")
+    udp: OnlyPorts = optional_field("UDP destination ports, in addition to `services`.")
+    sctp: OnlyPorts = optional_field("SCTP destination ports, in addition to `services`.")
     protocol: Annotated[list[Protocol], *OneOrMore] = Field(
         default=["tcp"],
-        description="The protocols of `ports`. Without `ports`, all traffic of these protocols "
-        "matches.",
+        description="Instead of services: whole protocols, or those of `ports`. `any` is all "
+        "traffic.",
     )
     ports: Annotated[Ports | None, *IfGiven] = Field(
-        None, description="Destination ports. If left out, `protocol` must be given."
+        None, description="Instead of services: the destination ports of `protocol`."
     )
     to: Annotated[list[Target], *OneOrMore] = Field(
         description="Targets, as address or address:port. New flows are spread over the targets "
@@ -149,12 +176,45 @@ class _ToServers(Model):
     weights: Annotated[list[Weight] | None, *ValueIfGiven] = optional_field(
         "Weights for new flows, one per entry of `to`; equal if omitted."
     )
-    sticky: bool = optional_field("All flows of a source go to the same target.", default=False)
+    sticky: Flag = optional_field("All flows of a source go to the same target.", default=False)
     sync: SyncClass = Field(
         "always", description="When these flows are replicated; see `sync` of a rule."
     )
     comment: Comment | None = Field(None, description="Shown in `nft list`.")
-    disabled: bool = disabled_field()
+    disabled: Flag = disabled_field()
+
+    _traffic: Traffic | None = None
+
+    @property
+    def has_services(self) -> bool:
+        """True if the entry names its traffic as a filter rule does."""
+        return bool(self.services or self.tcp or self.udp or self.sctp)
+
+    @property
+    def traffic(self) -> Traffic:
+        """The protocols that the entry translates, each with its ports or None for all."""
+        return self._traffic or [(protocol, self.ports) for protocol in self.protocol]
+
+    def target_traffic(self, target: TargetAddress) -> Traffic:
+        """Return `traffic` with the ports that it has after the translation to a target."""
+        if target.port is None:
+            return self.traffic
+        return [(protocol, [(target.port, target.port)]) for protocol, _ in self.traffic]
+
+    def with_services(self, services: Sequence[Service]) -> Self:
+        """Return a copy whose `traffic` is its own ports and the definitions of its services."""
+        traffic: dict[str, list[tuple[int, int]] | None] = {}
+        for key in TRANSPORTS:
+            ports = [span for item in (self, *services) for span in getattr(item, key) or ()]
+            if ports:
+                traffic[key] = merge_ports(ports)
+        for service in services:
+            traffic |= dict.fromkeys(map(str, service.protocols))
+            if service.icmp or service.icmpv6:
+                traffic["icmp"] = None
+        copy = self.model_copy()
+        copy._traffic = list(traffic.items())
+        return copy
 
     def shares(self, family: int) -> list[tuple[Target, int]]:
         """Return the targets of one IP version that have a weight above 0, with their weights."""
@@ -189,7 +249,7 @@ class Dnat(_ToServers):
         "When these flows are handed off, like `handoff` in a filter rule. A filter rule can "
         "override it, as described for `owner`."
     )
-    inspect: bool = optional_field(
+    inspect: Flag = optional_field(
         "Send these flows to the inspection engine, no matter which filter rule accepts them. "
         "This key overrides the accepting rule's `owner`, `handoff` and `sync`.",
         default=False,
@@ -213,14 +273,14 @@ class Netmap(Model):
 
     on: Segments = Field(
         description="Segments or devices on which the hosts appear under their `outside` "
-        "addresses."
+        "addresses. Any other name is taken as a zone."
     )
     inside: Network = Field(description="The hosts' own addresses.")
     outside: Network = Field(
         description="The translated addresses, a network of the same size as `inside`. They must "
         "be VIPs, or addresses whose routes have a VIP as the next hop."
     )
-    checksum_neutral: bool = optional_field(
+    checksum_neutral: Flag = optional_field(
         "Map addresses [as RFC 6296 does](nat.md#nptv6-and-rfc-6296), which also changes 16 bits "
         "after the prefix. This needs IPv6 prefixes of /64 or shorter.",
         default=False,
@@ -230,7 +290,7 @@ class Netmap(Model):
     )
     except_destination: Only = Field(None, description="Remote addresses to exclude.")
     comment: Comment | None = Field(None, description="Shown in `nft list`.")
-    disabled: bool = disabled_field()
+    disabled: Flag = disabled_field()
 
     def inside_address(self, address: Address) -> Address | None:
         """Return the inside address for an outside one, or None if the entry does not map it."""
@@ -375,6 +435,8 @@ def nat_problems(policy: _WithNat) -> Iterator[Violation]:
                     f"{path}.{place}", "source or destination has no address of this family"
                 )
     for path, dnat in policy.nat.written("dnat", "redirect"):
+        if bool(dnat.from_) == ("on" in dnat.model_fields_set):
+            yield Violation(path, "give either `from` with zones, or `on` with segments")
         yield from _port_problems(path, dnat)
         yield from _target_problems(path, dnat)
     taken: dict[object, str] = {}
@@ -394,19 +456,26 @@ def nat_problems(policy: _WithNat) -> Iterator[Violation]:
 
 def _port_problems(path: str, dnat: Dnat | Redirect) -> Iterator[Violation]:
     """Yield errors in the ports and protocols of a DNAT or redirect rule."""
-    if dnat.ports is None and "protocol" not in dnat.model_fields_set:
-        # A forgotten `ports` line must not expose a whole host.
+    has_protocol = dnat.ports is not None or "protocol" in dnat.model_fields_set
+    if not (has_protocol or dnat.has_services):
+        # A forgotten line must not expose a whole host.
         yield Violation(
-            path, "which ports? give `ports`, or `protocol: any` for the whole address"
+            path,
+            "which ports? give `tcp`, `udp` or `services`, or `protocol: any` for the whole "
+            "address",
         )
+        return
+    if has_protocol and dnat.has_services:
+        yield Violation(path, "`protocol` and `ports` cannot stand beside services or their ports")
         return
     for protocol in dnat.protocol:
         if dnat.ports and protocol not in ("tcp", "udp", "sctp"):
             yield Violation(
                 f"{path}.protocol", f"{protocol} has no ports; give it an entry without them"
             )
+    sizes = {sum(high - low + 1 for low, high in ports or ()) for _, ports in dnat.traffic}
     for number, target in enumerate(dnat.to):
-        if target.port and sum(high - low + 1 for low, high in dnat.ports or ()) != 1:
+        if target.port and sizes != {1}:
             yield Violation(
                 f"{path}.to.{number}", "a port is given, so ports must be a single port"
             )

@@ -252,13 +252,14 @@ class SiteTraffic:
     def _forwarded(self, rule: Dnat | Redirect) -> Traffic:
         """Return the traffic that a port forward or a redirect takes."""
         services = []
-        for protocol in rule.protocol:
+        for protocol, ports in rule.traffic:
             if protocol == "any":
                 services.append(EVERYTHING)
             elif protocol == "icmp":
                 services.append(self._service("icmp"))
             else:
-                services.append(of_ports(protocol, rule.ports or [(0, 65535)]))
+                named = int(protocol) if protocol.isdecimal() else protocol
+                services.append(of_ports(named, ports or [(0, 65535)]))
         destinations = self._matched(rule, "destination")
         if isinstance(rule, Dnat) and not rule.destination:
             destinations = of_values(map(int, rule.vip) if rule.vip else self.gateways)

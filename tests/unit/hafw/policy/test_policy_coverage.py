@@ -206,10 +206,12 @@ def test_whatever_is_accepted_is_in_the_ruleset(site, dnat, snat):
     except ConfigError:
         return
     text: dict[str, str] = {"nat_prerouting": "", "nat_postrouting": ""}
-    for command in compile_policy(policy, site, "gw1")["nftables"]:
-        rule = command.get("add", {}).get("rule", {})
+    added = [command.get("add", {}) for command in compile_policy(policy, site, "gw1")["nftables"]]
+    sets = {f'"@{item["set"]["name"]}"': item["set"] for item in added if "set" in item}
+    for rule in (item.get("rule", {}) for item in added):
         if rule.get("chain") in text and "hairpin" not in rule.get("comment", ""):
-            text[rule["chain"]] += json.dumps(rule["expr"])
+            written = json.dumps(rule["expr"])
+            text[rule["chain"]] += written + json.dumps([sets[n] for n in sets if n in written])
     for rule in dnat:
         for segment in rule["on"]:
             assert f'-{segment}"' in text["nat_prerouting"]

@@ -268,7 +268,8 @@ MAY_BE: dict[str, list[Any] | None] = {"comment": None} | {
 def test_an_emptied_key_is_refused_wherever_it_stands(path, empty):
     """Otherwise a list whose last entry was removed would match everything."""
     document = parse_document("p", json.dumps(with_value(path, empty)))
-    if path[-1] in MAY_BE and MAY_BE[str(path[-1])] == empty:
+    is_section = path in [("rules",), ("addresses",), ("helpers",), ("nat",), ("nat", path[-1])]
+    if (empty is None and is_section) or MAY_BE.get(str(path[-1]), "never") == empty:
         validate_policy(document, CLUSTER)
         return
     with pytest.raises(ConfigError) as caught:

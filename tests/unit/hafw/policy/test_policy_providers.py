@@ -39,7 +39,7 @@ def test_a_plain_site_has_no_remarks_and_its_summary_names_the_providers(tmp_pat
     [
         ("zones: {wan: [wan]}", "write cable"),
         ("zones: {lan: [lan]}\nuplinks: {one: {segment: modem}}", "write dsl"),
-        (ZONES + "nat: {dnat: [{on: wan, ports: 80, to: 192.0.2.9}]}", "write cable"),
+        (ZONES + "nat: {dnat: [{on: modem, tcp: 80, to: 192.0.2.9}]}", "write dsl"),
         (
             ZONES + "nat: {dnat: [{on: dsl, vip: 203.0.113.5, ports: 80, to: 192.0.2.9}]}",
             "follows the address of dsl",

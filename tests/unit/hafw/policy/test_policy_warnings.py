@@ -158,10 +158,10 @@ def test_addresses_that_packets_may_have_are_fine(rule):
 
 def test_a_port_that_is_asked_by_udp_is_not_published_by_tcp_alone():
     assert warned("nat: {redirect: [{on: lan, ports: [53, 80], to: 192.0.2.53}]}") == [
-        "nat.redirect.0: dns uses port 53 over UDP; write protocol: [udp, tcp]"
+        "nat.redirect.0: dns uses port 53 over UDP; write services: dns"
     ]
     assert warned("nat: {dnat: [{on: wan, ports: 51820, to: 192.0.2.20}]}") == [
-        "nat.dnat.0: wireguard uses port 51820 over UDP; write protocol: udp"
+        "nat.dnat.0: wireguard uses port 51820 over UDP; write services: wireguard"
     ]
     assert warned("nat: {dnat: [{on: wan, ports: 53, protocol: udp, to: 192.0.2.20}]}") == []
 
