@@ -21,9 +21,8 @@ connections to the other gateways; hafw-raftd, which stores the state that the c
 Only hafwd starts them. If hafwd dies they keep running, and the next hafwd adopts them."""
 SIGNALS = """\
 SIGTERM stops all daemons: leases are handed over first. SIGHUP loads the policy again.
-SIGUSR1 stops hafwd alone. SIGUSR2 makes this node alone take its current cluster.yaml, if all
-changes can be made live, and only until the first hafwctl config apply, which is the way to change
-a whole cluster. With start_from: revision, no signal puts an edited file into force."""
+SIGUSR1 stops hafwd alone. SIGUSR2 is for hafwctl config apply --local. No signal puts an edited
+file into force."""
 FILES = """\
 /etc/hafw/cluster.yaml  the cluster; /usr/share/doc/hafw/reference has every key
 /etc/hafw/policy.yaml   its policy

@@ -17,7 +17,8 @@ from typing import Literal
 
 from hafw.attraction import attraction_method
 from hafw.config.balance import balance_notes
-from hafw.config.document import Document, locate, read_document, validate
+from hafw.config.document import Document, locate, read_document
+from hafw.config.load import validate_cluster
 from hafw.config.model import ClusterConfig
 from hafw.config.on_role_file import read_access_note, write_access_problem
 from hafw.config.providers import ProviderConfig
@@ -97,7 +98,7 @@ def _check_service_files(report: CheckReport, file: Path) -> None:
     from hafw.services.disk import collect_bundle
 
     try:
-        collect_bundle(validate(document, ClusterConfig), ServiceBundle())
+        collect_bundle(validate_cluster(document), ServiceBundle())
     except StateError as error:
         if os.geteuid() == 0:
             report.problems.append(locate(document, ("services",), str(error), None))
@@ -161,9 +162,9 @@ def _kind(document: Document) -> Kind:
 
 def _check_cluster(file: Path, document: Document) -> CheckReport:
     """Check a cluster.yaml, its permissions and the policy that it names. Raises ConfigError."""
-    cluster = validate(document, ClusterConfig)
+    cluster = validate_cluster(document)
     report = CheckReport(str(file), "cluster", facts=_cluster_facts(cluster))
-    report.warnings += [*_cluster_warnings(cluster), *_non_host_vips(cluster)]
+    report.warnings += [*document.warnings, *_cluster_warnings(cluster), *_non_host_vips(cluster)]
     if warning := overridden_majority(document.value.get("quorum"), cluster):
         report.warnings.append(warning)
     report.notes += _cluster_notes(cluster)
@@ -376,7 +377,7 @@ def _off_network_vips(cluster: ClusterConfig, name: str, group: GroupConfig) -> 
 def _check_policy_for(file: Path, document: Document, cluster_file: Path) -> CheckReport:
     """Check a policy against an explicitly named cluster.yaml, which must itself be valid."""
     try:
-        cluster = validate(read_document(cluster_file), ClusterConfig)
+        cluster = validate_cluster(read_document(cluster_file))
     except ConfigError as error:
         return CheckReport(str(cluster_file), "cluster", error.problems)
     return _check_policy(file, document, cluster, [])
@@ -423,7 +424,7 @@ def _load_optional_cluster(file: Path) -> tuple[ClusterConfig | None, list[str]]
     if not file.exists():
         return None, [f"no {file}: segments and VIPs were not checked"]
     try:
-        return validate(read_document(file), ClusterConfig), []
+        return validate_cluster(read_document(file)), []
     except ConfigError as error:
         count = len(error.problems)
         return None, [f"{file} has {count} problems: segments and VIPs were not checked"]

@@ -1,6 +1,5 @@
 # An example: replace it with your own cluster.yaml, and put its policy.yaml beside it.
 name: lab
-start_from: revision
 nodes:
   gw1:
     id: 1

@@ -1,7 +1,6 @@
 # A NAT gateway across availability zones (docs/operating/aws.md). Each node has one interface, in a
 # public subnet of its own zone. The hosts are in 10.0.128.0/17.
 name: vpc
-start_from: revision  # An edit takes effect with hafwctl config apply, and not at a boot.
 nodes:
   gw1:
     id: 1

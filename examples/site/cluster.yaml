@@ -1,6 +1,5 @@
 # The reference site: two gateways and a witness. This file is the same on all three nodes.
 name: office
-start_from: revision  # An edit takes effect with hafwctl config apply, and not at a boot.
 
 # The gateways send probes through each other, and so notice a port that drops all frames.
 

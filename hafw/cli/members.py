@@ -28,7 +28,7 @@ from hafw.cli.raft import ask_raft, propose
 from hafw.cli.restart import ask_own_hafwd, follow_roll, read_roll
 from hafw.cli.revision import apply_revision
 from hafw.cli.scope import Scope
-from hafw.cli.setup_command import existing_files, invite, print_pack_commands, say
+from hafw.cli.setup_command import invite, print_pack_commands, say
 from hafw.cli.show.outcome import DryRunEnded, changing, outcome
 from hafw.cli.status import collect
 from hafw.cli.voters import ask_leased, wait_for_change
@@ -131,7 +131,7 @@ class Newcomer:
             self._set_online()
             return
         if not self._runs():
-            self._files(by_hand=by_hand)  # A refusal should come before any change.
+            self._files()  # A refusal should come before any change.
         if self.is_voter():  # A new machine has forgotten the votes of the old one.
             self._change_vote("no")
         self._hand_over_files(by_hand=by_hand, minutes=minutes)
@@ -214,18 +214,9 @@ class Newcomer:
             propose(self._gateway, SetMemberState(self.name, "online", at_s=now))
         propose(self._gateway, ClearLosses(self.name))
 
-    def _files(self, *, by_hand: bool) -> NodeFiles:
+    def _files(self) -> NodeFiles:
         """Return the files in force, from which the node gets its own. Raises HafwError."""
-        files = with_policy_at(self._config.policy, files_in_force(NodePaths(self._gateway)))
-        if by_hand and self._config.start_from == "file":  # `setup pack` then reads the files.
-            found = existing_files(self._gateway, for_others=True)
-            same_policy = (found.policy, found.named) == (files.policy, files.named)
-            if not same_policy or read_cluster(found.cluster) != self._config:
-                raise RefusedError(
-                    f"--by-hand copies the files of {self._gateway}, which are not those in "
-                    "force (hafwctl config diff): apply or undo the edit, or use another gateway"
-                )
-        return files
+        return with_policy_at(self._config.policy, files_in_force(NodePaths(self._gateway)))
 
     def _hand_over_files(self, *, by_hand: bool, minutes: int) -> None:
         """Give the machine its files and keys, and wait for its heartbeats. Raises HafwError."""
@@ -233,7 +224,7 @@ class Newcomer:
             return
         paths = NodePaths(self._gateway)
         deadline = time.monotonic() + 60 * minutes
-        files = self._files(by_hand=by_hand)
+        files = self._files()
         with changing():
             if by_hand:
                 print_pack_commands(self._config, [self.name])

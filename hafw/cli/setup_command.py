@@ -700,7 +700,7 @@ def pack(name: str) -> None:
 
 
 def stored_files() -> NodeFiles | None:
-    """Return what this gateway runs, if its files in /etc are only drafts. Raises HafwError."""
+    """Return what this gateway runs, if it has a stored revision. Raises HafwError."""
     from hafw.policy.sources import unpack
     from hafw.policy.store.cluster_text import (
         config_if_valid,
@@ -720,7 +720,7 @@ def stored_files() -> NodeFiles | None:
     record = waiting or read_record(paths)
     config = config_if_valid(record.text) if record else None
     policy_pack = waiting.policy if waiting else running_policy(paths)
-    if not (record and config and policy_pack) or config.start_from == "file":
+    if not (record and config and policy_pack):
         return None
     if stored_head(paths).on_trial:
         raise RefusedError("a revision is on trial: confirm it or roll it back, and try again")

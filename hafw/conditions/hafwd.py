@@ -342,13 +342,6 @@ POLICY_GENERATION_LOST = Kind(
     "start the one that has it, or: `hafwctl policy apply FILE`",
     inline=True,
 )
-POLICY_RELOAD_REFUSED = Kind(
-    "policy_reload_refused",
-    FAILURE,
-    "the reload did not load {file}, because it lacks changes of the revision in force",
-    "`hafwctl config diff`",
-    inline=True,
-)
 POLICY_NOT_STORED = Kind(
     "policy_not_stored",
     FAILURE,

@@ -171,7 +171,6 @@ RULES: dict[str, Rule] = {
     "self_test": _LIVE,
     "fast_path": _LIVE,
     "policy": _LIVE,
-    "start_from": _LIVE,
     "repair_policy": _LIVE,
 }
 """The rule of each key, where ``*`` stands for a name. A rule covers all keys below it, except

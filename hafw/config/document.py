@@ -54,6 +54,8 @@ class Document:
     problems: list[ConfigProblem] = field(default_factory=list)
     is_installed: bool = False
     """True for a file that is in force already. It is valid in spite of `IgnoredInput`."""
+    warnings: list[str] = field(default_factory=list)
+    """What the conversion from an earlier release's form has to tell the file's author."""
 
     @property
     def ignored_lines(self) -> tuple[int, ...]:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import json
+from functools import lru_cache
 from pathlib import Path
 
-from hafw.config.document import parse_document, parse_installed, validate
+from hafw.config.document import Document, parse_document, parse_installed, validate
 from hafw.config.model import ClusterConfig
 from hafw.config.text_file import read_text
+from hafw.migrations import Values, migrate_cluster, settings_as_compared
 
 CLUSTER_BYTES_MAX = 4 << 20
 """The size limit, well above 62 nodes with 50 segments and 15 groups with hundreds of VIPs."""
@@ -32,12 +35,35 @@ def parse_cluster(file: Path, text: str) -> ClusterConfig:
 
     It may have `hafw.config.parsed.IgnoredInput`, which must not keep a node from starting.
     """
-    return validate(parse_installed(str(file), text), ClusterConfig)
+    return validate_cluster(parse_installed(str(file), text))
 
 
 def parse_new_cluster(file: Path, text: str) -> ClusterConfig:
     """Parse and validate a text that an operator has supplied. Raises ConfigError."""
-    return validate(parse_document(str(file), text), ClusterConfig)
+    return validate_cluster(parse_document(str(file), text))
+
+
+def validate_cluster(document: Document) -> ClusterConfig:
+    """Convert a parsed cluster.yaml to today's form, and validate it. Raises ConfigError."""
+    document.warnings += migrate_cluster(document.value)
+    return validate(document, ClusterConfig)
+
+
+def compared_settings(config: ClusterConfig, text: str) -> bytes:
+    """Return the settings whose hash the nodes compare, without comments and formatting.
+
+    `text` is the source of `config`, or empty if unknown. Defaults are left out, because a later
+    release has more keys.
+    """
+    settings = config.model_dump(mode="json", exclude_defaults=True)
+    compared = settings_as_compared(settings, _written_values(text))
+    return json.dumps(compared, sort_keys=True).encode()
+
+
+@lru_cache(maxsize=1)
+def _written_values(text: str) -> Values:
+    """Return the values of a valid cluster.yaml as it spells them, or none for an empty text."""
+    return parse_installed("cluster.yaml", text).value if text else {}
 
 
 def written_quorum(text: str) -> object:

@@ -6,7 +6,6 @@ path, value and remedy.
 
 from __future__ import annotations
 
-import json
 from typing import Self
 
 from hafw.config.constraints import cluster_problems
@@ -60,16 +59,3 @@ class ClusterConfig(ClusterSections):
         if self.self_test.routed:
             silent -= self.routed.segments.keys() - set(self.quiet_segments)
         return silent.union(self.self_test.skip)
-
-    def compared_settings(self) -> bytes:
-        """Return the settings whose hash the nodes compare, without comments and formatting.
-
-        Defaults are left out, because a later release has more keys. So is
-        ``self_test.enabled: false``, which 0.11.0 leaves out as its default.
-        """
-        config = self
-        if self.self_test.enabled is False:
-            self_test = self.self_test.model_copy(update={"enabled": None})
-            config = self.model_copy(update={"self_test": self_test})
-        settings = config.model_dump(mode="json", exclude_defaults=True)
-        return json.dumps(settings, sort_keys=True).encode()

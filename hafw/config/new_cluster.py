@@ -1,10 +1,6 @@
-"""The lines that both `hafwctl setup` and `hafwctl import` write into a cluster.yaml. Pure."""
+"""The lease that `hafwctl setup` writes and `hafwctl doctor` recommends. Pure."""
 
 from __future__ import annotations
-
-START_FROM_LINE = (
-    "start_from: revision            # an edit takes effect with hafwctl config apply"
-)
 
 
 def lease_line(lease_ms: int) -> str:

@@ -883,12 +883,6 @@ class ClusterSections(Model):
         "between them are cut.",
     )
     policy: str = Field("policy.yaml", description="The policy file, relative to this file.")
-    start_from: Literal["file", "revision"] = Field(
-        "file",
-        description="What a node starts with. With `revision` it is the stored revision, and an "
-        "edited file is only a draft until `hafwctl config apply`. With `file`, a restart or a "
-        "boot puts a valid edit of this file into force on that node.",
-    )
     repair_policy: bool = Field(
         True,
         description="Reload the policy when another program changes hafw's tables. With `false`, "

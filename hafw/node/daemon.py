@@ -122,7 +122,7 @@ def _require_trusted(
     from hafw.policy.store.cluster_text import read_record
 
     record = read_record(paths)
-    if config.start_from == "revision" and record and text in (record.text, record.next_text):
+    if record and text in (record.text, record.next_text):
         return
     if problem := write_access_problem(config_file, config):
         raise StateError(problem)

@@ -16,6 +16,7 @@ from ipaddress import ip_network
 from ruamel.yaml import YAML
 
 from hafw.config.document import parse_installed, validate
+from hafw.config.load import validate_cluster
 from hafw.config.model import ClusterConfig
 from hafw.config.on_role_file import has_commands
 from hafw.config.vlan_entries import vlan_interfaces
@@ -28,7 +29,7 @@ from hafw.setup.templates import link_line, own_mac_line, rules_head, segment_li
 
 def read_cluster(text: str) -> ClusterConfig:
     """Parse and validate the text of a cluster.yaml. Raises ConfigError."""
-    return validate(parse_installed("cluster.yaml", text), ClusterConfig)
+    return validate_cluster(parse_installed("cluster.yaml", text))
 
 
 def adapt_cluster(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Iterator
 
-from hafw.config.new_cluster import START_FROM_LINE, lease_line
+from hafw.config.new_cluster import lease_line
 from hafw.config.providers import ProviderConfig
 from hafw.kernel.logins import SSH_PORT
 from hafw.setup.plan import ClusterPlan, FoundDevice, NodePlan
@@ -22,7 +22,6 @@ def cluster_text(plan: ClusterPlan) -> str:
     lines = [
         "# The same file on every node. All keys: /usr/share/doc/hafw/reference/cluster.md",
         f"name: {plan.name}",
-        START_FROM_LINE,
         *([_SPARE_MAC_LINE] if plan.spare_mac else ()),
         *([lease_line(plan.lease_ms)] if plan.lease_ms else ()),
         *([_QUORUM_LINES[plan.quorum]] if plan.quorum in _QUORUM_LINES else ()),

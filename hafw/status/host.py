@@ -11,6 +11,7 @@ from ipaddress import IPv4Network, IPv6Network, ip_network
 from pathlib import Path
 from typing import get_args
 
+from hafw.config.load import compared_settings
 from hafw.config.model import ClusterConfig
 from hafw.config.on_role_file import has_commands, without_commands
 from hafw.config.sections import Comparable, device_of
@@ -19,6 +20,8 @@ from hafw.kernel import sysctl
 from hafw.kernel.device_list import index_of, mac_of, mtu_of, read_devices
 from hafw.kernel.routes import MAIN_TABLE, KernelRoute, read_routes
 from hafw.kernel.rules import RoutingRule, read_rules
+from hafw.paths import NodePaths
+from hafw.policy.store.cluster_text import read_record
 from hafw.status.facts import HostFacts
 from hafw.status.underlay import read_underlay
 from hafw.version import running_version
@@ -32,7 +35,8 @@ _BUILT_IN = (MAIN_TABLE, MAIN_TABLE - 1, MAIN_TABLE + 1)
 class HostReader:
     """A reader of one node's routes, sysctls, MAC addresses, MTUs and configuration hashes.
 
-    cluster.yaml is hashed once, at construction, because hafwd keeps running with that version.
+    The file cluster.yaml is hashed once, at construction. The hash of the settings follows the
+    stored text, because hafwd takes a text with the same meaning without a restart.
     """
 
     def __init__(self, config: ClusterConfig, config_file: Path | None, node: str) -> None:
@@ -43,11 +47,21 @@ class HostReader:
         if config_file is not None:
             with suppress(OSError):
                 self._cluster_file = _hash(config_file.read_bytes())
-        self._cluster_hash = _hash(config.compared_settings())
-        self._witness_hash = ""
-        if has_commands(config):
-            self._witness_hash = _hash(without_commands(config).compared_settings())
+        self._hashes: tuple[str, str] | None = None
+        self._hashed_text = ""
         self._release = running_version()
+
+    def _cluster_hashes(self) -> tuple[str, str]:
+        """Return the hash of the settings, and that of a witness's if they have commands."""
+        record = read_record(NodePaths(self._node))
+        text = record.text if record else self._hashed_text
+        if self._hashes is None or text != self._hashed_text:
+            witness_hash = ""
+            if has_commands(self._config):
+                witness_hash = _hash(compared_settings(without_commands(self._config), text))
+            self._hashes = _hash(compared_settings(self._config, text)), witness_hash
+            self._hashed_text = text
+        return self._hashes
 
     def read(self) -> HostFacts:
         """Return the current settings of the machine."""
@@ -79,9 +93,10 @@ class HostReader:
             if device not in routed and (mac := mac_of(device))
         }
         underlay, tunnels = read_underlay(node) if node.role == "gateway" else ({}, [])
+        cluster_hash, witness_hash = self._cluster_hashes()
         return HostFacts(
-            self._release, self._cluster_hash, self._cluster_file, words, defaults, sizes, macs,
-            mtus, witness_hash=self._witness_hash, underlay=underlay, tunnels=tunnels,
+            self._release, cluster_hash, self._cluster_file, words, defaults, sizes, macs,
+            mtus, witness_hash=witness_hash, underlay=underlay, tunnels=tunnels,
         )  # fmt: skip
 
     def _tables_of_segments(self) -> set[int]:

@@ -81,7 +81,7 @@ def set_up(site, gateway_system, witness_system, witness_join):
         host.prepare(NOTHING_ENABLED.replace("/etc/systemd/system/*", "/etc/systemd/system/*/"))
     first = site.hosts["gw1"]
     files = {name: (FOLDER / name).read_text() for name in ("cluster.yaml", "policy.yaml")}
-    files["cluster.yaml"] += "lease: {heartbeat_ms: 100, lease_ms: 1000}\nstart_from: revision\n"
+    files["cluster.yaml"] += "lease: {heartbeat_ms: 100, lease_ms: 1000}\n"
     first.write({f"/etc/hafw/{name}": text for name, text in files.items()})
     for name in site.lab.config.nodes:
         site.hosts[name].boot()

@@ -66,7 +66,6 @@ FALLBACK = Configuration(
     "fallback", FallbackGuarantee, (WITH_WITNESS,), lease_keys=("two_node_fallback: true",)
 )
 TAKE_OVER = Configuration("take-over", TakeOverGuarantee, (WITH_WITNESS,), "take-over")
-"""The configuration that `hafwctl setup` recommends."""
 TWO_NODE = Configuration("two-node", TwoNodeGuarantee, (((1, 2), ()),), "two-node")
 CONFIGURATIONS = {
     configuration.name: configuration

@@ -6,19 +6,12 @@ import pytest
 
 from hafw.node.network.removal import installed_config
 from hafw.policy.store.cluster_text import current_text
-from hafw.policy.store.revisions import read_revision
+from hafw.policy.store.revisions import read_revision, running_policy, store_local_revision
 from tests.support.revision_world import NEW, NEW_POLICY, OLD, OLD_POLICY, World
 
 SETTLED_S = 12
 OPEN_POLICY = f"{OLD_POLICY}# A draft.\n"
-only_file = pytest.mark.parametrize("key", [""], ids=["file"])
-only_revision = pytest.mark.parametrize("key", ["start_from: revision\n"], ids=["revision"])
 with_and_without_history = pytest.mark.parametrize("has_history", [False, True])
-
-
-@pytest.fixture(params=["", "start_from: revision\n"], ids=["file", "revision"])
-def key(request):
-    return request.param
 
 
 @pytest.fixture
@@ -27,11 +20,11 @@ def has_history():
 
 
 @pytest.fixture
-def world(tmp_path, monkeypatch, key, has_history):
-    first = key + (f"{OLD}# Set up.\n" if has_history else OLD)
+def world(tmp_path, monkeypatch, has_history):
+    first = f"{OLD}# Set up.\n" if has_history else OLD
     with closing(World(tmp_path, monkeypatch, first)) as made:
         if has_history:
-            apply(made, made.gw1, key + OLD)
+            apply(made, made.gw1, OLD)
         yield made
 
 
@@ -40,6 +33,11 @@ def apply(world, node, cluster, **options):
     result = world.config(node, "apply", **options)
     world.run(SETTLED_S + options.get("confirm_s", 0))
     return result
+
+
+def apply_locally(node, cluster):
+    node.edit(cluster)
+    store_local_revision(node.paths, cluster, running_policy(node.paths), is_live=False)
 
 
 def reboot(world, *nodes):
@@ -53,18 +51,17 @@ def codes(node):
     return [condition.code for condition in node.process.manager.conditions()]
 
 
-@only_revision
 @with_and_without_history
-def test_no_start_and_no_reload_takes_a_draft(world, key):
+def test_no_start_and_no_reload_takes_a_draft(world):
     for node in world.nodes.values():
-        node.edit(NEW, OPEN_POLICY)  # The draft lacks the key, too.
+        node.edit(NEW, OPEN_POLICY)
     process = world.gw1.process
     world._finish(world.gw1, process.manager.reload(process.policy.ensure))
     world.gw2.replace(daemons=False)
     world.run(SETTLED_S)
-    assert world.in_force() == (key + OLD, OLD_POLICY)
+    assert world.in_force() == (OLD, OLD_POLICY)
     reboot(world, *world.nodes.values())
-    assert world.in_force() == (key + OLD, OLD_POLICY)
+    assert world.in_force() == (OLD, OLD_POLICY)
     assert (world.gw1.file.read_text(), codes(world.gw1)) == (NEW, [])
     notes = world._finish(world.gw1, world.gw1.process.manager.full_notes())
     assert [note.code for note in notes] == ["policy_file_differs"]
@@ -72,19 +69,12 @@ def test_no_start_and_no_reload_takes_a_draft(world, key):
 
 @with_and_without_history
 @pytest.mark.parametrize("text", ["name: [", OLD.replace("gw1", "gw7")], ids=["syntax", "no node"])
-def test_invalid_files_stop_no_node_and_no_command(world, key, text):
+def test_invalid_files_stop_no_node_and_no_command(world, text):
     world.gw1.edit(text, NEW_POLICY)
     world.wit.edit("")
-    assert current_text(world.gw1.paths, world.gw1.file) == key + OLD
+    assert current_text(world.gw1.paths, world.gw1.file) == OLD
     reboot(world, world.gw1, world.wit)
-    assert world.in_force() == (key + OLD, OLD_POLICY)
-
-
-@only_file
-def test_a_policy_file_that_did_not_load_at_the_boot_is_reported(world):
-    world.gw1.edit(policy=NEW_POLICY)
-    reboot(world, world.gw1)
-    assert world.gw1.process.manager.facts().state == "kept"
+    assert world.in_force() == (OLD, OLD_POLICY)
 
 
 @pytest.mark.parametrize(
@@ -93,41 +83,30 @@ def test_a_policy_file_that_did_not_load_at_the_boot_is_reported(world):
     ids=["comment", "further VIP"],
 )
 @pytest.mark.parametrize("confirm_s", [3.0, 600.0], ids=["expired", "ended by the boot"])
-def test_a_rejected_trial_does_not_return_with_a_later_edit(world, key, edit, confirm_s):
-    world.gw1.edit(key + NEW)
+def test_a_rejected_trial_does_not_return_with_a_later_edit(world, edit, confirm_s):
+    world.gw1.edit(NEW)
     world.config(world.gw1, "apply", confirm_s=confirm_s)
     world.run(SETTLED_S)
-    world.gw1.edit(key + edit)
+    world.gw1.edit(edit)
     for _ in range(2):
         reboot(world, world.gw1)
-        assert world.in_force()[0] == key + OLD
+        assert world.in_force()[0] == OLD
 
 
-@only_file
-def test_a_corrected_trial_is_an_ordinary_edit(world):
-    apply(world, world.gw1, NEW, confirm_s=3.0)
-    corrected = NEW.replace("192.0.2.253", "192.0.2.252")
-    world.gw1.edit(corrected)
-    reboot(world, world.gw1)
-    assert world.gw1.process.text == corrected
-
-
-@only_file
 @with_and_without_history
-def test_a_trial_goes_back_to_the_agreed_revision_and_not_to_a_running_draft(world, has_history):
-    world.gw2.edit(NEW)
+def test_a_trial_goes_back_to_the_agreed_revision_and_not_to_a_local_one(world):
+    apply_locally(world.gw2, NEW)
     reboot(world, world.gw2)
     assert (world.gw2.process.text, read_revision(world.gw2.paths).text) == (NEW, OLD)
-    assert codes(world.gw2) == (["revision_not_in_force"] if has_history else [])
+    assert codes(world.gw2) == ["revision_not_in_force"]
     assert apply(world, world.gw2, None, confirm_s=3.0).changes
     assert (world.in_force()[0], world.gw1.file.read_text(), codes(world.gw2)) == (OLD, OLD, [])
 
 
-@only_file
 @with_and_without_history
-def test_an_edit_on_all_nodes_is_agreed_only_until_the_first_revision(world, has_history):
+def test_a_local_revision_on_all_nodes_is_agreed_only_until_the_first_revision(world, has_history):
     for node in world.nodes.values():
-        node.edit(NEW)
+        apply_locally(node, NEW)
     reboot(world, *world.nodes.values())
     assert read_revision(world.gw1.paths).text == (OLD if has_history else NEW)
     apply(world, world.gw1, None)
@@ -136,14 +115,13 @@ def test_an_edit_on_all_nodes_is_agreed_only_until_the_first_revision(world, has
 
 
 @pytest.mark.parametrize("has_history", [True])
-def test_a_damaged_record_is_rebuilt_from_the_agreed_revision(world, key):
+def test_a_damaged_record_is_rebuilt_from_the_agreed_revision(world):
     world.gw1.edit("name: [")
     (world.gw1.paths.generations / "cluster").write_bytes(b"damaged")
     reboot(world, world.gw1)
-    assert world.in_force()[0] == key + OLD
+    assert world.in_force()[0] == OLD
 
 
-@only_revision
 def test_a_damaged_ledger_brings_back_neither_the_first_policy_nor_a_trial(world):
     agreed = f"{OLD_POLICY}# Stricter.\n"
     world.gw1.edit(policy=agreed)
@@ -157,7 +135,6 @@ def test_a_damaged_ledger_brings_back_neither_the_first_policy_nor_a_trial(world
     assert world.gw1.kernel[0] == agreed
 
 
-@only_revision
 def test_a_removal_goes_by_the_stored_revision(world):
     world.gw1.edit("name: [")
     assert installed_config("gw1", world.gw1.file) == world.gw1.daemons_run

@@ -9,6 +9,7 @@ import pytest
 from hafw.errors import HafwError, RefusedError
 from hafw.setup.adapt import for_witness
 from tests.support import revision_world
+from tests.support.local_revisions import store_locally
 from tests.support.revision_world import NEW, NEW_POLICY, OLD, OLD_POLICY, SLOWER, World
 
 THIRD = OLD.replace("198.51.100.254,", "198.51.100.254, 198.51.100.253,")
@@ -442,6 +443,7 @@ def test_a_gateway_that_was_off_and_cannot_run_the_revision_stays_out(world):
 def edit_by_hand(world, text):
     for node in world.nodes.values():
         node.edit(text)
+        store_locally(node.paths, node.file, is_live=False)
         node.replace(daemons=True)
         world.run(5)
 

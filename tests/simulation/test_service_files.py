@@ -18,7 +18,7 @@ from tests.support.revision_world import NEW, NEW_POLICY, OLD, OLD_POLICY, World
 
 VPN = "/vpn/peers"
 DNS = "/dns/hosts"
-VPN_ONLY = f"{OLD}start_from: revision\nservices:\n  vpn: {{files: [{VPN}]}}\n"
+VPN_ONLY = f"{OLD}services:\n  vpn: {{files: [{VPN}]}}\n"
 BOTH = f"{VPN_ONLY}  dns: {{files: [{DNS}]}}\n"
 EXTRA = "/dns/extra"
 WITH_EXTRA = BOTH.replace(DNS, f"{DNS}, {EXTRA}")

@@ -158,7 +158,6 @@ def files_of(features):
     files = Files(copy.deepcopy(_CLUSTER | TEST_SETTINGS), copy.deepcopy(_POLICY))
     # The self-test is a feature here, so that sites without it are tested.
     files.cluster["self_test"] = {"enabled": False}
-    del files.cluster["start_from"]  # So is this one.
     files.cluster.pop("services", None)  # The example's services need systemd.
     for each in FEATURES.values():
         if each.name in features:
@@ -479,7 +478,6 @@ key("edit", "metrics.port", 7424)
 key("edit", "metrics.rules_max", 2)
 key("edit", "accounting.folder", "/var/lib/hafw/flows")
 key("edit", "repair_policy", False)
-key(None, "start_from", "revision", chance=0.7)
 key("edit", "notify", {"slow": {"command": "sleep 5"}})
 key(
     "edit",

@@ -10,30 +10,30 @@ import sys
 PLANS = {
     # These seeds once failed. Each keeps its features, and the steps that matter.
     "seed-69": "classifier groups.main.preempt_after_s lease.lease_ms optional-segments "
-    "quiet-uplinks redirect routes self-test start_from three-gateways: "
+    "quiet-uplinks redirect routes self-test three-gateways: "
     "swallow; crowd gw2; lossy gw1 links; draft gw1 unapplied reboot",
     "seed-77": "accounting.folder classifier fast_path.enabled inspect metrics.port no-upstream "
     "notrack optional-segments reverse-order routes second-vip self-test send-from-virtual-mac "
     "ssh_from sync.port two-node: "
     "strike 18 kill gw2 hafwd during restart gw1; stop gw1; draft gw2 half-typed blackout",
     "seed-76": "bgp fast_path.enabled guest-printing inspect lease.strict_majority no-smtp "
-    "notrack ports-in-rules routed routed-links routed-uplinks self-test shards snat start_from "
+    "notrack ports-in-rules routed routed-links routed-uplinks self-test shards snat "
     "two-node upstream-by-ipv6: move main gw2; strike 2 reboot gw2 during move main gw1",
     "seed-70": "address-file balance both-uplinks bridge checks fast_path.enabled "
-    "lease.alone_after_s ports-in-rules routes start_from two-groups vlan weights: "
+    "lease.alone_after_s ports-in-rules routes two-groups vlan weights: "
     "drain gw1; dead lan; mute gw1 wan; undo dead lan",
     # Operations.
-    "upgrade": "balance classifier routes self-test start_from: upgrade; reboot gw1",
+    "upgrade": "balance classifier routes self-test: upgrade; reboot gw1",
     "edit": "groups.main.addresses sync.transport: "
     "edit own-mac second-vip vlan; apply gw1 second-forward vlan-zone",
     "old-connections": "second-forward second-vip: "
     "set gw2 banned blocked; deploy gw1 no-smtp second-forward; rollback gw2",
     "tunnel-routes": ": unroute; move main gw2; unroute",
-    "trials": "start_from two-node: draft gw1 on-trial blackout; draft gw2 expired reboot",
-    "replace": "balance lan-link name raft.port services start_from: "
+    "trials": "two-node: draft gw1 on-trial blackout; draft gw2 expired reboot",
+    "replace": "balance lan-link name raft.port services: "
     "mute gw2 lan; undo mute gw2 lan; revise gw1 valid; replace gw2; rotate",
     "restart": "api.enabled groups.main.on_role lease.port notify: restart gw1; kill gw1 hafwd",
-    "revision": "public-server start_from: configure gw1 proxy-arp; "
+    "revision": "public-server: configure gw1 proxy-arp; "
     "strike 7 kill gw2 raftd during configure gw2 reverse-order synproxy",
     # Routed sites.
     "routed-bgp": "bgp routed routed-uplinks: misexport gw1 ::/0; lose gw2",

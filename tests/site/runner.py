@@ -119,8 +119,7 @@ def _write(folder, texts):
 def _draft_texts(features, edit, saved):
     """Return edited versions of a node's `saved` files. Only those of a trial are harmless."""
     if edit == "half-typed":
-        names = saved if "start_from" in features else ["cluster.yaml"]
-        return {name: saved[name][: len(saved[name]) // 2] + "\n: [\n" for name in names}
+        return {name: saved[name][: len(saved[name]) // 2] + "\n: [\n" for name in saved}
     files = files_of(features)
     files.cluster.setdefault("metrics", {})["rules_max"] = 77
     texts = {"cluster.yaml": json.dumps(files.cluster, indent=1) + "\n"}
@@ -811,12 +810,10 @@ class Site:
             return
         for machine in self._machines.values():
             _write(machine.etc, edited)
-        is_draft = "start_from" in features
-        self._restart_in_turn(applies_files=is_draft)
-        if is_draft or any("cluster" in row["changes"] for row in self._history("gw1")):
-            for name in self._machines:
-                wait_for(f"hafwd on {name} answers", lambda name=name: self._answers(name), 30)
-            self.hafwctl("gw1", "config", "apply")
+        self._restart_in_turn(applies_files=True)
+        for name in self._machines:
+            wait_for(f"hafwd on {name} answers", lambda name=name: self._answers(name), 30)
+        self.hafwctl("gw1", "config", "apply")
 
     def upgrade(self):
         for machine in self._machines.values():

@@ -1077,8 +1077,7 @@ class Draft(Kind):
 
     def choices(self, state):
         edits = [(node, "half-typed") for node in state.present]
-        if "start_from" in state.features:
-            edits += [(node, "unapplied") for node in state.present]
+        edits += [(node, "unapplied") for node in state.present]
         if _can_restart(state):
             edits += [(gateway, trial) for gateway in state.gateways for trial in self.TRIALS]
         return [(*edit, fault) for edit in edits for fault in ("reboot", "blackout")]

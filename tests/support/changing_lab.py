@@ -18,6 +18,7 @@ from hafw.process.instance import running_pid
 from tests.support.commands import hafwctl
 from tests.support.config_edits import edited
 from tests.support.config_series import LOG, START
+from tests.support.local_revisions import store_locally
 from tests.support.own_lab import FOLDER, own_lab
 from tests.support.probed_lab import on
 from tests.support.running import Running
@@ -85,8 +86,15 @@ class ChangingLab(Running):
         """Have some nodes, or all, take a configuration by SIGUSR2, and wait until they have."""
         self.write(config)
         for node in nodes or self.nodes:
-            os.kill(self.lab.pids(node)["hafwd"], signal.SIGUSR2)
+            self.begin_switch(node)
         self.wait_until_taken(config, nodes)
+
+    def begin_switch(self, node):
+        """Have one node begin to take the files that `write` has written."""
+        paths = self.lab.paths(node)
+        policy = self.lab.config_file.with_name(self.lab.config.policy)
+        store_locally(paths, self.lab.config_file, policy if node != "wit" else None)
+        os.kill(self.lab.pids(node)["hafwd"], signal.SIGUSR2)
 
     def wait_until_taken(self, config, nodes=None):
         for node in nodes or self.nodes:

@@ -90,7 +90,6 @@ def _services(n):
         "accounting": {"folder": "/run/hafw/lab/flows", "files": 2 + n},
         "self_test": {"enabled": n == 2, "skip": ["wan"]},
         "may_differ": {"routes": [f"10.{n}.0.0/16"]},
-        "start_from": ["revision", "file"][n - 1],
         "repair_policy": n == 2,
         "notify": {
             "hook": {

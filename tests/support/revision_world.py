@@ -68,9 +68,11 @@ class _NoLists:
     entries = 0
     blocked = 0
     has_timeouts = False
+    is_changing = False
 
     def __init__(self, store):
         self.clock = ClusterClock(store)
+        self.spans = {}
 
     async def set_clock(self, reading, boot_ms, _shift):
         self.clock.set(reading, boot_ms)

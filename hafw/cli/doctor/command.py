@@ -39,11 +39,6 @@ from hafw.status.verdict import newest_reports
 
 _NAMES: dict[str, Any] = {"multiple": True, "type": click.Choice([*SUBJECTS]), "metavar": "NAME"}
 
-START_FROM_ADVICE = (
-    "recommended: add `start_from: revision` to cluster.yaml and run hafwctl config apply, so "
-    "that a boot never puts an unapplied edit into force"
-)
-
 
 @click.command()
 @scope_options
@@ -140,10 +135,8 @@ def diagnose(scope: Scope, checks: set[str], *, fix: bool = False) -> Diagnosis:
     if checks & {"differs", "status"}:
         heard = sorted(row["of"] for row in newest_reports(status))
         seen = f"looked at {', '.join(heard)}" if heard[1:] else "no other node to compare with"
-        # This is not a finding, because that would change the exit code for existing clusters.
-        advice = [START_FROM_ADVICE] if config.start_from == "file" else []
         diagnosis["subjects"].append(
-            {"node": config.name, "subject": "cluster", "seen": [seen, *advice], "unknown": ""}
+            {"node": config.name, "subject": "cluster", "seen": [seen], "unknown": ""}
         )
     incomplete = any(row["unknown"] for row in diagnosis["subjects"])
     diagnosis["healthy"] = not (diagnosis["findings"] or incomplete)

@@ -209,7 +209,7 @@ def rollback(
     elif not _has_cluster_options(how) and (reason := why_rollback_is_local(scope, paths)):
         warn(f"{reason}, so only {paths.node} is rolled back")
         local = True
-    elif revision is None and scope.config().start_from == "revision":
+    elif revision is None:
         head = stored_head(paths)
         if not head.on_trial and has_local_edit(paths):
             revision = head.in_force

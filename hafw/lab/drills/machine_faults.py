@@ -141,10 +141,9 @@ class MachineFaults:
     def _configure(self, text: str) -> None:
         """Replace the lab's cluster.yaml with `text`."""
         write_atomically(self._lab.config_file, text.encode(), mode=0o644)
-        if self._lab.config.start_from == "revision":  # A restart would not read the file.
-            for node in self._lab.gateways:
-                paths = self._lab.paths(node)
-                store_local_revision(paths, text, running_policy(paths), is_live=False)
+        for node in self._lab.gateways:  # A restart does not read the file.
+            paths = self._lab.paths(node)
+            store_local_revision(paths, text, running_policy(paths), is_live=False)
 
     def _unconfigure(self) -> None:
         """Restore the original cluster.yaml and restart all gateways. Raises StateError on

@@ -11,7 +11,6 @@ import re
 from collections.abc import Iterable, Iterator
 
 from hafw.config.fields import DEVICE_PATTERN, Address
-from hafw.config.new_cluster import START_FROM_LINE
 from hafw.migrate.keepalived.names import escape_unprintable
 from hafw.migrate.keepalived.plan import (
     PlannedCluster,
@@ -44,7 +43,6 @@ def render_cluster_yaml(plan: PlannedCluster, files: Iterable[str]) -> str:
         )
     lines += [
         _commented_line("name: firewall", "choose any name"),
-        START_FROM_LINE,
         "nodes:",
     ]
     for number, node in enumerate(plan.nodes, 1):

@@ -8,9 +8,8 @@ file. A text that cannot be taken live is only recorded as the next one.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager, suppress
-from functools import cached_property
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Protocol
 
@@ -21,13 +20,12 @@ from msgspec.structs import replace
 from hafw.conditions import Condition, hafwd
 from hafw.config.changes import Effect, compare_configs, overall_effect
 from hafw.config.link_addresses import readdressed_node
-from hafw.config.load import parse_cluster
+from hafw.config.load import compared_settings, parse_cluster
 from hafw.config.model import ClusterConfig
 from hafw.config.on_role_file import has_commands, without_commands, write_access_problem
 from hafw.durable import make_private
 from hafw.errors import HafwError, RefusedError, StateError
 from hafw.node.policy.gateway import RestartNeededError
-from hafw.node.policy.manager import hash_of_files
 from hafw.node.policy.policy_files import write_file
 from hafw.paths import NodePaths
 from hafw.policy.store.cluster_text import (
@@ -103,12 +101,12 @@ class ClusterFollower:
         self._store = PolicyStore(paths)
         self._open_requests = 0
         self._write_error = ""
+        self._hashed: tuple[str, str] | None = None
         self.before_separation: Callable[[str, str], Awaitable[None]] | None = None
         """Is called with the id and the text before a switch that separates two nodes."""
-        self.starts_from_revision = config.start_from == "revision"
         stored = read_record(paths)
         self._is_recorded = stored is not None
-        self.record = stored or ClusterRecord(text, text, never_applied=True)
+        self.record = stored or ClusterRecord(text, text)
         if not file.is_fifo():
             self._record_start(text)
 
@@ -138,9 +136,7 @@ class ClusterFollower:
             return replace(record, text=text, id=id_, on_trial=False, next_id="", next_text="")
         if text == record.next_text:
             return self._running(text)
-        return replace(
-            self._running(text), base=text, written=False, ignored="", ignored_policy=""
-        )
+        return replace(self._running(text), base=text, written=False)
 
     def _running(self, text: str) -> ClusterRecord:
         """Return the record with another text, which completes or overrules a waiting revision."""
@@ -173,10 +169,7 @@ class ClusterFollower:
         record = self._running(local.text)
         if record.agreed_policy == local.policy:
             record = replace(record, agreed_policy=b"")
-        return replace(
-            record, id=head.cluster_id or record.id, on_trial=False, never_applied=False,
-            ignored=self._file_hash(), ignored_policy=self._policy_hash() if is_own else "",
-        )  # fmt: skip
+        return replace(record, id=head.cluster_id or record.id, on_trial=False, loads_copy=is_own)
 
     def mark_agreed(self) -> None:
         """Record that this node's configuration is the cluster's, because all gateways run it."""
@@ -187,16 +180,17 @@ class ClusterFollower:
         record = self.record
         if self._store.path(LOCAL).exists() and waiting_revision(self._paths):
             return [hafwd.REVISION_NEEDS_RESTART()]
-        # Without revisions, editing each node's file is the normal way to change it.
-        has_revision = record.id or self.starts_from_revision
-        if has_revision and record.agreed and config_if_valid(record.agreed) != self._config:
+        if record.agreed and config_if_valid(record.agreed) != self._config:
             return [hafwd.REVISION_NOT_IN_FORCE()]
         return []
 
-    @cached_property
+    @property
     def _meaning(self) -> str:
         """A hash of the running configuration that ignores comments and formatting."""
-        return content_hash(self._config.compared_settings())
+        text = self.record.text
+        if self._hashed is None or self._hashed[0] != text:
+            self._hashed = text, content_hash(compared_settings(self._config, text))
+        return self._hashed[1]
 
     def state(self) -> ClusterState:
         """Return how far this node is with the revision that it has learnt last."""
@@ -298,9 +292,7 @@ class ClusterFollower:
         if changes:
             await self._wait_for_answers()
         before = self.record
-        record = replace(
-            before, ignored=self._file_hash(), never_applied=False, next_id="", next_text=""
-        )
+        record = replace(before, next_id="", next_text="")
         if id_ == before.id + UNDONE and before.base == before.text and not before.written:
             record = replace(record, base=text)  # The operator's edit counts as unapplied again.
         if overall_effect(changes) is not Effect.LIVE:
@@ -316,10 +308,10 @@ class ClusterFollower:
             try:
                 self._switch.request()
             except HafwError:
-                self._save(replace(before, ignored=record.ignored))
+                self._save(before)
                 raise
         await asyncio.sleep(REPLACED_S_MAX)
-        self._save(replace(before, ignored=record.ignored))
+        self._save(before)
         raise StateError("hafwd has not replaced itself")
 
     def note_rank(self, rank: str) -> None:
@@ -343,59 +335,24 @@ class ClusterFollower:
             if not (was_open or self._open_requests):
                 return
 
-    @contextmanager
-    def deciding(self, *, is_first: bool) -> Iterator[Callable[[], None]]:
-        """Keep a start from taking the edited files while the cluster decides on a revision.
-
-        A refusal, or the function that is yielded, makes the edit an ordinary one again.
-        `is_first` says that there is no generation, so that a start would load an edited policy.
-        """
-        before = self.record
-        ignored_policy = self._policy_hash() if is_first else before.ignored_policy
-        self._save(
-            replace(
-                before, ignored=self._file_hash(), ignored_policy=ignored_policy,
-                never_applied=False,
-            )
-        )  # fmt: skip
-
-        def withdraw() -> None:
-            """Undo the above, unless another revision has come meanwhile."""
-            record = self.record
-            if (before.id, before.next_id) == (record.id, record.next_id):
-                self._save(
-                    replace(record, ignored=before.ignored, ignored_policy=before.ignored_policy)
-                )
-
-        try:
-            yield withdraw
-        except RefusedError:
-            withdraw()
-            raise
-
     @property
     def former_policy(self) -> Path:
         """The stored pack of the last policy that was in force and was not a generation."""
         return self._store.path(OWN_POLICY)
 
-    def needs_former_policy(self, policy: Path) -> bool:
-        """Return True if the configured `policy` is a draft, which a start must not load."""
-        ignored = self.record.ignored_policy
-        return self.starts_from_revision or bool(ignored and ignored == hash_of_files(policy))
-
     def forget_former_policy(self) -> None:
-        """Note that an operator has loaded a policy file, which is thus no longer a draft."""
-        self._save(replace(self.record, ignored_policy=""))
+        """Note that an operator has loaded a policy file in place of the stored copy."""
+        self._save(replace(self.record, loads_copy=False))
 
     def update_file(self) -> None:
         """Write the running text to the file, if the text is agreed and the file is unedited."""
         make_private(self.file, self.file.parent / self._config.policy)
         record = self.record
-        if record.never_applied or record.on_trial:
+        if record.on_trial:
             return
         found = text_or_nothing(self.file)
         if found == record.text != record.base:
-            self._save(replace(record, base=found, written=False, ignored=""))
+            self._save(replace(record, base=found, written=False))
         elif found == record.base != record.text and not (
             record.agreed or self._belongs_to_gateway()
         ):
@@ -406,7 +363,7 @@ class ClusterFollower:
                     self._log.warning("cluster_file_not_updated", error=str(error))
                 self._write_error = str(error)
             else:
-                self._save(replace(record, base=record.text, written=True, ignored=""))
+                self._save(replace(record, base=record.text, written=True))
 
     def _belongs_to_gateway(self) -> bool:
         """Return True if this is a witness that shares its file with a gateway, as in a lab."""
@@ -416,14 +373,6 @@ class ClusterFollower:
                 if node.role == "gateway" and other["config"] == str(self.file):
                     return True
         return False
-
-    def _file_hash(self) -> str:
-        """Return the hash of the file's present text."""
-        return content_hash(text_or_nothing(self.file).encode())
-
-    def _policy_hash(self) -> str:
-        """Return the hash of the configured policy's present files."""
-        return hash_of_files(self.file.parent / self._config.policy)
 
     def _save(self, record: ClusterRecord) -> None:
         """Store a changed record. This blocks, so that no two changes can overlap."""

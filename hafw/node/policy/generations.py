@@ -129,15 +129,12 @@ class GenerationManager(Component):
         self.own: OwnRevision | None = None
         if cluster is not None:
             self.own = OwnRevision(cluster, self.gateway, peers, store, policy, log)
-        self._reads_drafts = not (cluster and cluster.starts_from_revision)
         self._choose_first_policy()
         self._ledger_lock = asyncio.Lock()
         self._files_lock = asyncio.Lock()
         self._files_error = ""
         self._fallback_tried = ""
         self._error_logged = ""
-        self._refused_reload = ""
-        """The head's rank when a reload last refused to load a stale edit."""
         self.started = False
         """True once the other gateways were asked, and their revision is loaded or failed."""
         self._has_opened_ports = False
@@ -434,24 +431,13 @@ class GenerationManager(Component):
             self._told = self._leased_pid, sort_key
 
     async def reload(self, load: Callable[[Path], Awaitable[bool]]) -> None:
-        """Choose the policy for SIGHUP and `load` it: an edited file, or else the generation.
-
-        With `start_from: file`, an edited file is loaded on this gateway alone. A file that is
-        merely old, or an edit of an old one, must not replace the cluster's generation.
-        """
+        """Choose the stored policy for SIGHUP, and `load` it."""
         ledger = self.gateway.ledger
         file = self.own.policy_to_load() if self.own else self._policy.configured
-        self._refused_reload = ""
         if ledger.head.step and not ledger.own_file:
             await self._update_files()
-            file = self._policy.configured
-            edited = self._reads_drafts and self._edited()
-            if edited and await self._is_stale():
-                self._refused_reload = ledger.head.rank
-                self._log.error("stale_policy_file_not_loaded", file=str(file))
-            if self._refused_reload or not edited:
-                waits = self._lacks_cluster and self._policy.in_force
-                file = self._policy.wanted_file if waits else self.store.path(ledger.head.pack)
+            waits = self._lacks_cluster and self._policy.in_force
+            file = self._policy.wanted_file if waits else self.store.path(ledger.head.pack)
         if await load(file) and not (self.own and self.own.runs_copy):
             await self.record_local_load()
 
@@ -460,13 +446,6 @@ class GenerationManager(Component):
         loaded.
         """
         return self.gateway.ledger.file_hash not in ("", hash_of_files(self._policy.configured))
-
-    async def _is_stale(self) -> bool:
-        """Return whether the configured files would revert changes of the generation in force."""
-        found = await asyncio.to_thread(
-            self.files.reverted, self._policy.configured, self.gateway.head
-        )
-        return found is not None and found.refuse
 
     @property
     def has_local_policy(self) -> bool:
@@ -496,7 +475,7 @@ class GenerationManager(Component):
             message = f"policy {self._policy.wanted_file} was loaded on this gateway only"
             self._log.info("policy_loaded_locally", message=message)
         if self.gateway.head.step and self.has_local_policy:
-            self.gateway.error = self._refused_reload = ""
+            self.gateway.error = ""
             own_file = self._policy.wanted_file.resolve() == self._policy.configured.resolve()
             await self.gateway.note(followed=self.gateway.head.rank, own_file=own_file)
         if self.own:
@@ -561,16 +540,15 @@ class GenerationManager(Component):
 
     async def _fall_back(self) -> None:
         """Load the configured file at a boot that cannot load the generation, but only if the file
-        equals the generation or was edited on top of it. An older policy may be more open, so
-        the gateway rather does not forward."""
+        equals the generation. An older policy may be more open, so the gateway
+        rather does not forward."""
         head = self.gateway.head
         file = self._policy.configured
         attempt = f"{head.rank} {await asyncio.to_thread(hash_of_files, file)}"
         if attempt == self._fallback_tried:
             return
         self._fallback_tried = attempt
-        is_generation = await asyncio.to_thread(self.files.is_generation, head)
-        if is_generation or (self._reads_drafts and self._edited() and not await self._is_stale()):
+        if await asyncio.to_thread(self.files.is_generation, head):
             with suppress(RefusedError):
                 await self._policy.ensure(file)
                 self._log.warning("policy_file_loaded_instead", file=str(file))
@@ -634,8 +612,6 @@ class GenerationManager(Component):
         found += self._exchange.conditions()
         found += self._overruled_warning()
         found += self._overruled_cluster_warning()
-        if self._refused_reload == head.rank:
-            found.append(hafwd.POLICY_RELOAD_REFUSED(file=str(self._policy.configured)))
         if self.store.error:
             found.append(hafwd.POLICY_NOT_STORED(error=self.store.error))
         return found + [

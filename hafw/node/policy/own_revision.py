@@ -1,6 +1,6 @@
 """Look after a gateway's configuration while no decision names it (ADR 0060). Shell.
 
-That is so for revision 0, after a local apply, and after an edit by hand.
+That is so for revision 0, and after a local apply.
 """
 
 from __future__ import annotations
@@ -46,17 +46,14 @@ class OwnRevision:
         self._has_fallen_back = False
 
     def policy_to_load(self) -> Path:
-        """Return the stored copy if the configured policy is a draft, or else that policy."""
-        configured = self._policy.configured
-        if self._cluster.needs_former_policy(configured) and self._copy():
-            return self._cluster.former_policy
-        return configured
+        """Return the stored copy, or the configured policy if there is no copy."""
+        return self._cluster.former_policy if self._copy() else self._policy.configured
 
     def choose_first_policy(self) -> None:
         """Keep the start from loading a draft. A policy from another file stays until a boot."""
         policy = self._policy
         is_other_file = policy.wanted_file.resolve() != policy.configured.resolve()
-        if is_other_file and not self._cluster.record.ignored_policy:
+        if is_other_file and not self._cluster.record.loads_copy:
             return
         policy.begin_with(self.policy_to_load())
 
@@ -87,17 +84,14 @@ class OwnRevision:
             pack = self._peers.paths.loaded_pack.read_bytes()
             if pack != await asyncio.to_thread(self._copy):
                 await asyncio.to_thread(self._store.write, OWN_POLICY, pack)
-            if self._cluster.starts_from_revision and not self._gateway.head.step:
+            if not self._gateway.head.step:
                 self.choose_first_policy()  # A repair must not read the file again either.
 
     async def _copy_agreed_policy(self) -> None:
         """Keep the copy current, or a gateway that loses its ledger would load revision 0."""
         gateway = self._gateway
         head = gateway.head
-        if (
-            not (self._cluster.starts_from_revision and head.step)
-            or head.rank == self._copied_rank
-        ):
+        if not head.step or head.rank == self._copied_rank:
             return
         if head.on_trial or gateway.behind or gateway.ledger.own_file:
             return
@@ -154,10 +148,8 @@ class OwnRevision:
                 self._cluster.mark_agreed()
 
     def conditions(self) -> list[Condition]:
-        """Return a warning if the gateway runs a local revision or an edit by hand."""
-        is_local = self._gateway.ledger.own_file and (
-            self._cluster.starts_from_revision or self.runs_copy
-        )
+        """Return a warning if the gateway runs a local revision."""
+        is_local = self._gateway.ledger.own_file
         found = self._cluster.conditions()
         if not found and (is_local or self._has_replaced_first_policy):
             return [hafwd.REVISION_NOT_IN_FORCE()]

@@ -17,14 +17,10 @@ from hafw.config.load import parse_cluster
 from hafw.config.model import ClusterConfig
 from hafw.config.on_role_file import write_access_problem
 from hafw.errors import ConfigError
-from hafw.node.policy.policy_files import MAIN, reverts
 from hafw.node.restart.roll import NodeState
 from hafw.paths import NodePaths
 from hafw.policy.store.cluster_text import (
-    read_record,
     starting_text,
-    text_or_nothing,
-    waiting_revision,
 )
 from hafw.status.attraction import attraction_states, why_not_arrived
 from hafw.status.condition_rows import condition_of
@@ -77,18 +73,6 @@ class StateReader:
                 return f"its {self._file} changes {change.path}, but {change.reason}"
         if config.nodes[self._node].role != "gateway":
             return ""
-        record = read_record(NodePaths(self._node))
-        if (
-            record
-            and text == text_or_nothing(self._file)
-            and text not in (record.base, record.next_text)
-            and not waiting_revision(NodePaths(self._node))
-            and reverts({MAIN: record.base}, {MAIN: record.text}, {MAIN: text})
-        ):
-            return (
-                f"its {self._file} has an edit that would revert a newer revision; "
-                "there: hafwctl config diff"
-            )
         return write_access_problem(self._file, config)
 
 

@@ -185,21 +185,14 @@ class RevisionLeader(Reconciler):
 
     async def _change(self, request: ConfigRequest) -> RevisionResult:
         """Apply, confirm or roll back a revision, up to the decision."""
-        head = self._gateway.head
         change = self._operations.begin(request)
         if not self._peers.channel.has_keys:
             raise RefusedError(f"sync.key or raft.key is missing {UNCHANGED}")
         warnings: list[str] = []
         if self._operations.ends_trial(request):
             done = await self._operations.end_trial(change, request, warnings)
-        elif request.dry_run:
-            return await self._revise(change, request)
         else:
-            with self._cluster.deciding(is_first=not head.step) as withdraw:
-                result = await self._revise(change, request)
-                if not result.decided:
-                    withdraw()
-            return result
+            return await self._revise(change, request)
         names = [*done, *(name for name in self._witnesses if name not in request.without)]
         return RevisionResult(
             change.planned or self._gateway.head, changed=True, decided=not request.dry_run,
@@ -214,8 +207,7 @@ class RevisionLeader(Reconciler):
         agreed = await self._text_of(head, None)
         in_force = await self._shared_edit(head, agreed) or agreed
         if request.verb == "rollback":
-            unchanged = agreed if self._cluster.starts_from_revision else in_force
-            wanted = await self._earlier(head, request.number, unchanged)
+            wanted = await self._earlier(head, request.number, agreed)
         else:
             wanted = await self._edited(head, request, in_force, warnings)
         if wanted.text == in_force != agreed and _is_live(in_force, agreed):
@@ -381,7 +373,7 @@ class RevisionLeader(Reconciler):
         own = self._manager.own
         if running == agreed or cluster.lacks(head.cluster_id) or own is None:
             return ""
-        if cluster.starts_from_revision and _is_live(running, agreed):
+        if _is_live(running, agreed):
             return ""
         return running if await own.all_gateways_run_alike() else ""
 

@@ -1,7 +1,7 @@
 """Decide which text of cluster.yaml a node runs (ADR 0060). Shell.
 
-A node runs the text in its record, and its file is a draft. Only with `start_from: file` does a
-start take an edit of the file, unless that edit is invalid or repeats a rejected trial.
+A node runs the text in its record, and its file is a draft. Only a node without a record starts
+from the file.
 """
 
 from __future__ import annotations
@@ -15,11 +15,10 @@ import msgspec
 
 from hafw.config.load import parse_cluster, read_cluster_text
 from hafw.config.model import ClusterConfig
-from hafw.config.rejected import repeats_change
 from hafw.errors import ConfigError
 from hafw.paths import NodePaths
 from hafw.policy.store.files import CLUSTER, LOCAL, PolicyStore
-from hafw.policy.store.generations import Decision, content_hash
+from hafw.policy.store.generations import Decision
 from hafw.process.instance import running_pid
 
 
@@ -31,12 +30,10 @@ class ClusterRecord(msgspec.Struct, frozen=True):
     base: str
     """The text that the file was last known to have without an unapplied edit."""
     id: str = ""
-    """The `Decision.cluster_id` that the node took last. An edit by hand may have followed."""
+    """The `Decision.cluster_id` that the node took last. A local revision may have followed."""
     on_trial: bool = False
     written: bool = False
     """True if hafw wrote `base` to the file. Otherwise it is the operator's original."""
-    ignored: str = ""
-    """The hash of an edit that a start must not take, because a revision has dealt with it."""
     next_id: str = ""
     next_text: str = ""
     """The id and text of a revision that waits for the next start of all daemons."""
@@ -44,14 +41,12 @@ class ClusterRecord(msgspec.Struct, frozen=True):
     """On a witness, the rank of the newest decision that a gateway has sent."""
     file: str = ""
     """The path of the node's own file. Earlier releases did not record it."""
-    never_applied: bool = False
-    """True while `text` is only a copy of the file, because no `config apply` has come here."""
     agreed: str = ""
-    """The cluster's text, while this node runs an edit by hand or a local revision instead."""
+    """The cluster's text, while this node runs a local revision instead."""
     agreed_policy: bytes = b""
     """The pack of revision 0, while a local revision has replaced it."""
-    ignored_policy: str = ""
-    """The hash of policy files that a start must not take, as `ignored` is for cluster.yaml."""
+    loads_copy: bool = False
+    """True if a local revision's policy replaces whichever file hafwd has loaded before."""
 
 
 class LocalRevision(msgspec.Struct, frozen=True):
@@ -108,16 +103,6 @@ def text_or_nothing(file: Path) -> str:
     return ""
 
 
-def has_new_edit(record: ClusterRecord, file: Path) -> bool:
-    """Return True if the file has changed since a revision was applied or taken on this node."""
-    return _is_new_edit(record, text_or_nothing(file))
-
-
-def _is_new_edit(record: ClusterRecord, text: str) -> bool:
-    """Return True if the file's text is neither its base nor an edit that has been dealt with."""
-    return text != record.base and content_hash(text.encode()) != record.ignored
-
-
 def starting_text(paths: NodePaths, file: Path, *, cold: bool | None = None) -> str:
     """Return the text with which a node's hafwd starts. Raises ConfigError.
 
@@ -130,12 +115,8 @@ def starting_text(paths: NodePaths, file: Path, *, cold: bool | None = None) -> 
     if (record := read_record(paths)) is None:
         return _text_for_damaged_record(paths) or read_cluster_text(file)
     stored = text_after_trial(paths, record) or (record.next_text if cold else "") or record.text
-    if (config := config_if_valid(stored)) is None:  # A later release has stored it.
+    if config_if_valid(stored) is None:  # A later release has stored it.
         return read_cluster_text(file)
-    if config.start_from == "file" and (cold or record.never_applied) and not record.on_trial:
-        edit = text_or_nothing(file)
-        if _is_new_edit(record, edit) and _may_take(paths, record, config, edit):
-            return edit
     return stored
 
 
@@ -146,22 +127,6 @@ def _text_for_damaged_record(paths: NodePaths) -> str:
         if store.path(CLUSTER).exists():
             return stored_text(store, stored_head(paths).cluster)
     return ""
-
-
-def _may_take(paths: NodePaths, record: ClusterRecord, stored: ClusterConfig, edit: str) -> bool:
-    """Return True if an edit is valid for this node, and has no change of a rejected revision."""
-    edited = config_if_valid(edit)
-    if edited is None or paths.node not in edited.nodes:
-        return False
-    if record.ignored in ("", content_hash(record.base.encode())):
-        return True  # The file had no edit when the last revision came or went.
-    store = PolicyStore(paths)
-    rejected = (
-        config_if_valid(stored_text(store, revision.cluster))
-        for revision in stored_head(paths).history
-        if revision.undone and revision.cluster_back
-    )
-    return not any(trial and repeats_change(stored, trial, edited) for trial in rejected)
 
 
 def stored_head(paths: NodePaths) -> Decision:
@@ -197,4 +162,6 @@ def current_text(paths: NodePaths, file: Path) -> str:
     if record is None:
         return read_cluster_text(file)
     is_other = record.file and Path(record.file).resolve() != file.resolve()
-    return read_cluster_text(file) if is_other and has_new_edit(record, file) else record.text
+    if is_other and text_or_nothing(file) != record.base:
+        return read_cluster_text(file)
+    return record.text

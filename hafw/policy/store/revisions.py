@@ -139,7 +139,7 @@ def store_first_revision(paths: NodePaths, file: Path, text: str, policy: bytes)
         store.write(OWN_POLICY, policy)
     else:
         store.remove(OWN_POLICY)
-    record = ClusterRecord(text, text, file=str(file), never_applied=True)
+    record = ClusterRecord(text, text, file=str(file))
     store.write(CLUSTER, encode_with_checksum(record))
 
 

@@ -26,7 +26,6 @@ from tests.support.waiting import wait_for
 pytestmark = pytest.mark.integration
 PAGE = (ROOT / "docs/emergency.md").read_text()
 CLUSTER = (FOLDER / "cluster.yaml").read_text() + (
-    "start_from: revision\n"
     "lease: {heartbeat_ms: 100, lease_ms: 1000, announce_interval_s: 0.5, alone_after_s: 600}\n"
     "sync: {beacon_ms: 100}\n"  # A move is refused while a beacon of hafw-syncd is late.
 )

@@ -8,6 +8,7 @@ import pytest
 
 from hafw.lab.lab import Lab
 from tests.support.commands import hafwctl, told
+from tests.support.local_revisions import store_locally
 from tests.support.running import Running, in_force
 from tests.support.waiting import wait_15s as wait_for
 
@@ -24,6 +25,7 @@ def restart(lab, text, *nodes):
         lab.power_off(node)
     lab.config_file.write_text(text)
     for node in nodes:
+        store_locally(lab.paths(node), lab.config_file, is_live=False)
         lab.start(node)
 
 

@@ -21,6 +21,7 @@ from tests.integration.sync.handoff.test_handoff import (
     until,
 )
 from tests.support.commands import hafwctl, well
+from tests.support.local_revisions import store_locally
 from tests.support.own_lab import own_lab
 from tests.support.waiting import wait_20s
 
@@ -151,5 +152,6 @@ def test_through_a_hand_off_and_restarts(lab_alone, tmp_path):
         assert read_report(paths).pid == pid
 
         lab.config_file.write_text(lab.config_file.read_text().replace(section, ""))
+        store_locally(paths, lab.config_file)
         os.kill(lab.pids("gw1")["hafwd"], signal.SIGKILL)
         wait_20s("its end", lambda: pid not in lab.all_pids("gw1") and not read_report(paths).at)

@@ -460,7 +460,7 @@ class TestWithAWitness:
         wait_for("the way back", lambda: cluster.has("gw2") == before)
 
     @long
-    def test_a_reload_loads_an_edited_file_here_and_an_old_one_not(self, cluster):
+    def test_a_reload_loads_no_file_and_a_local_policy_outlasts_hafwd(self, cluster):
         cluster.configured.write_text(policy("old"))
         [_, row] = cluster.type("gw1", f"policy apply {cluster.file('agreed')} --json")
         cluster.signal("gw2", "hafwd", signal.SIGHUP)
@@ -473,19 +473,12 @@ class TestWithAWitness:
         )
         assert cluster.has("gw2") == "agreed"
         assert "is not the policy in force" in str(cluster.type("gw2", "status --json", None))
-        cluster.configured.write_text(policy("stale"))
-        cluster.signal("gw2", "hafwd", signal.SIGHUP)
-        wait_for("a refusal", lambda: "the reload did not load" in cluster.status("gw2"))
-        assert cluster.has("gw2") == "agreed"
         cluster.current_files()
-        cluster.configured.write_text(policy("edited"))
-        cluster.signal("gw2", "hafwd", signal.SIGHUP)
-        wait_for("the edited file", lambda: cluster.ledger("gw2").own_file)
         cluster.type("gw1", f"policy apply {cluster.file('local')} --node gw1")
         cluster.lab.power_off("gw2")
         cluster.signal("gw1", "hafwd")
         cluster.whole()
-        assert (cluster.has("gw1"), cluster.has("gw2")) == ("local", "edited")
+        assert (cluster.has("gw1"), cluster.has("gw2")) == ("local", "agreed")
         cluster.type("gw1", "policy rollback")
         assert cluster.all_have("agreed")
 

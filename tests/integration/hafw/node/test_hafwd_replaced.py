@@ -11,6 +11,7 @@ import pytest
 from hafw.config.load import load_cluster
 from hafw.config.running import recorded_config
 from tests.support.hafwd_fixture import LAB_CONFIG, hafwd_world
+from tests.support.local_revisions import store_locally
 from tests.support.waiting import wait_15s as wait_for
 
 pytestmark = pytest.mark.integration
@@ -24,6 +25,7 @@ def world(monkeypatch):
 
 def edit(world, number):
     world.config.write_text(f"{LAB_CONFIG.read_text()}metrics: {{rules_max: {number}}}\n")
+    store_locally(world.paths, world.config)
     return load_cluster(world.config)
 
 

@@ -1,13 +1,12 @@
 """Test a gateway that boots with YAML tags which an earlier release has accepted."""
 
-import os
-import signal
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
+from tests.support.local_revisions import store_locally
 from tests.support.own_lab import FOLDER, own_lab
 from tests.support.waiting import wait_20s as wait_for
 
@@ -36,6 +35,7 @@ def test_installed_files_load_with_a_problem_until_they_are_corrected(tmp_path, 
         monkeypatch.setattr(type(lab), "config", lab.config)
         lab.power_off("gw2")
         lab.config_file.write_text(cluster.replace("order:", "order: !"))
+        store_locally(lab.paths("gw2"), lab.config_file, is_live=False)
         lab.start("gw2")
         wait_for("both problems", lambda: reported(lab) == CODES)
         assert run(lab, "client", "ping", "-c1", "-w5", "198.51.100.10")[0] == 0
@@ -43,13 +43,6 @@ def test_installed_files_load_with_a_problem_until_they_are_corrected(tmp_path, 
             code, output = run(lab, "gw2", HAFWCTL, *words.split())
             assert code != 0
             assert "except_to" in output
-
-        policy.write_text(marked.replace("from: any", "from: ! lan"))
-        os.kill(lab.pids("gw2")["hafwd"], signal.SIGHUP)
-        wait_for(
-            "the reload of an edited file is refused",
-            lambda: '"kept"' in run(lab, "gw2", HAFWCTL, "policy", "show", "--json")[1],
-        )
 
         lab.config_file.write_text(cluster)
         policy.write_text(marked.replace("to: ! wan", "except_to: wan"))

@@ -275,7 +275,6 @@ def test_a_killed_hafwd_leaves_one_revision_and_costs_no_packet(tmp_path):
             return (record := read_record(paths(node))) and record.text
 
         moments = (
-            ("gw1", lambda: not read_record(paths("gw1")).never_applied),
             ("gw1", lambda: nodes.ledger("gw1").leads),
             ("gw2", lambda: text_on("gw2") == new[0]),
             ("gw1", (paths("gw1").run / "switching").exists),

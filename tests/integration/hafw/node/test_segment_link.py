@@ -131,7 +131,7 @@ def wait_until_healthy():
 
 
 def test_the_only_link_gets_another_address_without_an_outage(lab_alone, tmp_path):
-    settings = f"{SETTINGS}\nstart_from: revision"
+    settings = SETTINGS
     with own_lab(tmp_path, settings, POLICY, CLUSTERS["two-ports"]) as lab, connections():
         observer = ClusterObserver(lab)
         steps = Readdressing(tmp_path)

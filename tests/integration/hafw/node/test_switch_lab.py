@@ -74,7 +74,7 @@ def test_a_switch_survives_kills_and_a_gateway_that_stays_behind(tmp_path):
         for config in (edited(START, dmz(), OTHER_GROUP), edited(START), edited(START, dmz())):
             cluster.write(config)
             pid, loaded = cluster.lab.pids(holder)["hafwd"], read_policy_record(paths)
-            os.kill(pid, signal.SIGUSR2)
+            cluster.begin_switch(holder)
             wait_for(
                 "the policy is loaded", lambda old=loaded: read_policy_record(paths) != old, 30
             )

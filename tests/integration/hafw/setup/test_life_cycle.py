@@ -148,6 +148,7 @@ def test_two_nodes_restart_replace_a_gateway_and_get_a_witness(site):
         os.kill(pid, 15)
     wait_for("both have stopped", lambda: not site.pids("hafwd", "leased"), 30)
     for node in ("gw1", "gw2"):
+        site.run(node, "config", "apply", "--local", "--yes")
         site.start_hafwd(node)
     wait_for("gw1 runs", lambda: site.ask("gw1", "status").get("lease"), 30)
     site.bring_in("gw1", "add", "wit")

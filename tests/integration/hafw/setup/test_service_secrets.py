@@ -27,7 +27,6 @@ pytestmark = pytest.mark.integration
 CLUSTER = (FOLDER / "cluster.yaml").read_text()
 CLUSTER += "lease: {heartbeat_ms: 100, lease_ms: 1000}\nsync: {beacon_ms: 100}\n"
 SETTINGS = """
-start_from: revision
 api: {{enabled: true}}
 notify:
   all: {{command: 'env >>{folder}/notified', user: root}}

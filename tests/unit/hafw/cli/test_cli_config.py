@@ -14,12 +14,14 @@ from hafw.cli.main import cli
 from hafw.cli.scope import Scope
 from hafw.clients.api import Reply, decode_reply, encode
 from hafw.clients.client import Unavailable
+from hafw.config.load import compared_settings
 from hafw.errors import HafwError
 from hafw.paths import NodePaths
 from hafw.policy.reader import pack
 from hafw.policy.store.files import PolicyStore
+from hafw.policy.store.generations import content_hash
+from hafw.setup.adapt import for_witness
 from hafw.status.facts import HostFacts
-from hafw.status.host import _config_hash
 from tests.support.node_facts import document, healthy
 from tests.support.revision_world import NEW, NEW_POLICY, OLD, OLD_POLICY, SLOWER, World
 
@@ -28,12 +30,7 @@ ALL_TAKEN = dict.fromkeys(("gw1", "gw2", "wit"), "taken")
 
 
 @pytest.fixture
-def first_text():
-    return OLD
-
-
-@pytest.fixture
-def world(tmp_path, monkeypatch, first_text):
+def world(tmp_path, monkeypatch):
     def running_pid(paths, daemon):
         node = made.nodes[paths.node]
         is_running = node.process if daemon == "hafwd" else node.has_daemons
@@ -56,7 +53,7 @@ def world(tmp_path, monkeypatch, first_text):
             return Unavailable("silent", "hafwd ended before it answered")
         return decode_reply(encode(Reply(ok=True, result=result)))
 
-    with closing(World(tmp_path, monkeypatch, first_text)) as made:
+    with closing(World(tmp_path, monkeypatch, OLD)) as made:
         system = SimpleNamespace(**vars(os))
         system.kill = lambda node, _signal: node.replace(daemons=False)
         clock = SimpleNamespace(sleep=made.run, monotonic=lambda: made.clock.now)
@@ -131,7 +128,7 @@ def test_a_diff_shows_a_service_file_that_only_one_side_has(world, tmp_path, mon
         monkeypatch.setattr(f"hafw.node.{module}.write_access_problem", lambda *_: "")
     file = tmp_path / "hosts"
     file.write_text("printer\n")
-    world.gw1.edit(f"{OLD}start_from: revision\nservices: {{dns: {{files: [{file}]}}}}\n")
+    world.gw1.edit(f"{OLD}services: {{dns: {{files: [{file}]}}}}\n")
     config(world.gw1, "apply")
     expected = {(0, 1): ("+printer", "added"), (1, 0): ("-printer", "no longer carried")}
     for sides, (line, word) in expected.items():
@@ -147,7 +144,7 @@ def test_hafwctl_works_with_the_revision_on_trial(world):
     assert world.gw2.file.read_text() == OLD
     assert len(Scope(["gw2"], world.gw2.file).config().groups["main"].vips["lan"]) == 3
     assert config(world.gw2, "confirm")["confirm_left_s"] is None
-    assert world.gw2.file.read_text() == world.wit.file.read_text() == NEW
+    assert (world.gw2.file.read_text(), world.wit.file.read_text()) == (NEW, for_witness(NEW))
 
 
 def test_a_restart_needs_consent(world):
@@ -252,8 +249,6 @@ def test_show_warns_of_a_deleted_file_that_a_pattern_would_include_again(world, 
 
 # ---- without hafwd or a majority ---------------------------------------------------------------
 
-KEY = "start_from: revision\n"
-
 
 def boot(world, node):
     node.stop(power=True)
@@ -265,33 +260,30 @@ def codes(node):
     return [condition.code for condition in node.process.manager.conditions()]
 
 
-@pytest.mark.parametrize("first_text", [OLD, KEY + OLD], ids=["file", "revision"])
 @pytest.mark.parametrize("fault", ["hafwd is down", "no majority"])
-def test_a_lone_gateway_shows_and_rolls_back_its_revision(world, first_text, fault):
+def test_a_lone_gateway_shows_and_rolls_back_its_revision(world, fault):
     gw1 = world.gw1
-    changed = first_text.replace(OLD, NEW)
-    gw1.edit(changed, NEW_POLICY)
+    gw1.edit(NEW, NEW_POLICY)
     config(gw1, "apply")
     gw1.edit("name: [", "zones: [")
     gw1.is_cut = True
     if fault == "hafwd is down":
         gw1.stop(power=True)
     config(gw1, "show", "--to", gw1.file.parent)
-    assert (gw1.file.read_text(), gw1.policy_file.read_text()) == (changed, NEW_POLICY)
+    assert (gw1.file.read_text(), gw1.policy_file.read_text()) == (NEW, NEW_POLICY)
     done = config(gw1, "rollback")
     assert (done["local"], done["revision"], done["changed"]) == (True, 0, True)
     world.later(0, gw1.start)
     world.run(10)
-    assert gw1.kernel == (OLD_POLICY, first_text)
+    assert gw1.kernel == (OLD_POLICY, OLD)
     gw1.is_cut = False
     boot(world, gw1)
-    assert (gw1.kernel, world.gw2.kernel) == ((OLD_POLICY, first_text), (NEW_POLICY, changed))
-    assert (codes(gw1), config(gw1, "show")["cluster"]) == (["revision_not_in_force"], changed)
+    assert (gw1.kernel, world.gw2.kernel) == ((OLD_POLICY, OLD), (NEW_POLICY, NEW))
+    assert (codes(gw1), config(gw1, "show")["cluster"]) == (["revision_not_in_force"], NEW)
     config(gw1, "rollback")
-    assert (world.in_force(), codes(gw1)) == ((first_text, OLD_POLICY), [])
+    assert (world.in_force(), codes(gw1)) == ((OLD, OLD_POLICY), [])
 
 
-@pytest.mark.parametrize("first_text", [KEY + OLD], ids=["revision"])
 @pytest.mark.parametrize("has_history", [False, True])
 @pytest.mark.parametrize("ending", ["apply", "rollback", "apply --confirm 5s"])
 def test_a_local_apply_lasts_until_the_cluster_takes_or_drops_it(world, has_history, ending):
@@ -299,23 +291,22 @@ def test_a_local_apply_lasts_until_the_cluster_takes_or_drops_it(world, has_hist
     if has_history:
         config(gw1, "apply")
         world.policy(gw1, "apply")
-    gw1.edit(KEY + NEW, NEW_POLICY)
+    gw1.edit(NEW, NEW_POLICY)
     assert config(gw1, "apply", "--local")["nodes"] == {"gw1": "taken"}
     assert not config(gw1, "apply", "--local", "--dry-run")["changed"]
     boot(world, gw1)
-    assert (gw1.kernel, codes(gw1)) == ((NEW_POLICY, KEY + NEW), ["revision_not_in_force"])
+    assert (gw1.kernel, codes(gw1)) == ((NEW_POLICY, NEW), ["revision_not_in_force"])
     assert "+# needs 192.0.2.253" in config(gw1, "diff")["diff"]
     config(gw1, *ending.split())
     world.run(15)
-    wanted = (KEY + NEW, NEW_POLICY) if ending == "apply" else (KEY + OLD, OLD_POLICY)
+    wanted = (NEW, NEW_POLICY) if ending == "apply" else (OLD, OLD_POLICY)
     assert (world.in_force(), codes(gw1)) == (wanted, [])
 
 
-@pytest.mark.parametrize("first_text", [KEY + OLD], ids=["revision"])
 def test_a_change_that_nodes_cannot_differ_in_is_made_while_they_are_stopped(world):
-    world.gw1.edit(KEY + NEW)
+    world.gw1.edit(NEW)
     config(world.gw1, "apply")
-    renamed = KEY + NEW.replace("name: lab", "name: other")
+    renamed = NEW.replace("name: lab", "name: other")
     for node in world.nodes.values():
         node.edit(renamed)
         config(node, "apply", "--local", code=1)
@@ -463,7 +454,7 @@ def reported_differences(world):
     """Return the nodes of which the status says that they run another cluster.yaml."""
     nodes = healthy()
     for name, node in world.nodes.items():
-        digest = _config_hash(node.process.config)
+        digest = content_hash(compared_settings(node.process.config, node.process.text))
         nodes[name] = replace(nodes[name], host=HostFacts("1", digest, digest))
     problems = document(nodes)["problems"]
     return [problem["scope"] for problem in problems if problem["code"] == "cluster_file_differs"]

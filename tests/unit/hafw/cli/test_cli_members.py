@@ -155,12 +155,6 @@ def test_a_policy_in_a_subdirectory_arrives_with_its_files(monkeypatch):
     assert cluster.given.named == {"a": "b", "rules/a": "b", "rules/main.yaml": "p"}
 
 
-def test_an_edit_that_is_not_in_force_is_not_copied_by_hand(monkeypatch):
-    cluster, edit = Cluster(monkeypatch, "gw2"), NodeFiles("gw1", WITH_WITNESS, "edit", {})
-    monkeypatch.setattr(members, "existing_files", lambda *_, **__: edit)
-    assert (cluster.run("replace", "--by-hand"), cluster.steps) == ((1, False), [])
-
-
 def test_a_running_node_stays_in_maintenance(monkeypatch):
     cluster = Cluster(monkeypatch, "gw2")
     cluster.silent, cluster.state = set(), agreed(FOUNDED, SetMemberState("gw2", "maintenance"))

@@ -489,7 +489,6 @@ def test_a_write_that_fails_halfway_keeps_the_old_file(capsys, files, tmp_path):
 def test_an_imported_cluster_has_the_settings_of_a_new_one(imported):
     config = validate(parse_document("x", imported(PAIR).text), ClusterConfig)
     assert config.runs_self_test
-    assert config.start_from == "revision"
 
 
 def test_programs_get_the_list(capsys, files):

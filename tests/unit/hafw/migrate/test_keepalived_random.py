@@ -160,7 +160,7 @@ def import_made(files):
     """Import the files, assert that the result is valid YAML, and return its text."""
     text = import_files(files, NOWHERE).text
     keys = list(YAML(typ="safe", pure=True).load(text))
-    assert keys[:4] == ["name", "start_from", "nodes", "groups"]
+    assert keys[:3] == ["name", "nodes", "groups"]
     return text
 
 

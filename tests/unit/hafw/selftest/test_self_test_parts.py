@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from cluster.checksum import checksum
-from hafw.config.load import load_cluster
+from hafw.config.load import compared_settings, load_cluster
 from hafw.crypto.cipher import cipher_factory
 from hafw.errors import ConfigError
 from hafw.kernel.socket_filter import attach_filter
@@ -82,7 +82,7 @@ def test_the_self_test_runs_unless_it_is_turned_off_or_impossible(load):
     ],
 )
 def test_nodes_compare_the_section_as_the_previous_release_does(load, section, in_0_11_0):
-    settings = json.loads(load(f"self_test: {section}").compared_settings())
+    settings = json.loads(compared_settings(load(f"self_test: {section}"), ""))
     assert settings.get("self_test") == in_0_11_0
 
 
