@@ -287,7 +287,8 @@ def _is_blocked(address: bytes, mac: bytes | None) -> bool:
             if set_contains(sock, POLICY_TABLE, DECLARED_BLOCKED + suffix, key):
                 return True
             sets = (f"blocked{suffix}", f"live_blocked{suffix}")
-            if any(set_contains(sock, "hafw_state", name, key) for name in sets):
+            table = POLICY_TABLE if key is mac else "hafw_state"
+            if any(set_contains(sock, table, name, key) for name in sets):
                 return True
     return False
 

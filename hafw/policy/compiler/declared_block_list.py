@@ -3,6 +3,9 @@
 They join the built-in list of that name (`hafw.policy.compiler.state_table`), but belong to the
 policy, so they are in table hafw_policy. An entry that covers a whole segment is left out: a list
 of bogons would otherwise cut off the LAN.
+
+The MACs of the built-in list are compared in hafw_policy too, because 0.11.0 cannot load a policy
+while table hafw_state has anything new.
 """
 
 from __future__ import annotations
@@ -12,10 +15,9 @@ from collections.abc import Iterator
 from hafw.config.model import ClusterConfig
 from hafw.human import first_few
 from hafw.policy.compiler.address_sets import add_address_set
-from hafw.policy.compiler.expressions import DROP, TableWriter, count, jump, payload
+from hafw.policy.compiler.expressions import DROP, RETURN, TableWriter, count, goto, jump, payload
 from hafw.policy.compiler.gateway_view import GatewayView, Net
 from hafw.policy.compiler.segment_networks import segment_networks
-from hafw.policy.compiler.state_table import add_blocked_mac_chain
 from hafw.policy.schema.addresses import (
     BLOCK_LIST_NAMES,
     MAC,
@@ -26,21 +28,22 @@ from hafw.policy.schema.addresses import (
     union_of,
 )
 from hafw.policy.schema.model import Policy
-from hafw.policy.store.blocked_hosts import MAC_CHAIN
+from hafw.policy.store.blocked_hosts import MAC_CHAIN, MAC_SET
 from hafw.policy.store.kernel_sets import unblockable_addresses
 
 DECLARED_BLOCKED = "declared_blocked"
 """The name of the sets, without their family."""
+_FROM_BLOCKED_MAC = "from_blocked_mac"
 
 
 def add_declared_block_rules(table: TableWriter, site: GatewayView) -> None:
     """Put the rules that drop packets from the listed addresses before all others."""
+    _add_mac_chains(table)
     declared = [found for _, found in _declared_lists(site.policy)]
     if not declared:
         return
     kept = [found.without(_entries_over_segments(found, site.cluster)) for found in declared]
     blocked = union_of(kept).without(unblockable_addresses(site.cluster))
-    table.counter("blocked")
     for family, protocol in ((4, "ip"), (6, "ip6")):
         if ranges := blocked.of(family):
             name = f"{DECLARED_BLOCKED}{family}"
@@ -50,8 +53,26 @@ def add_declared_block_rules(table: TableWriter, site: GatewayView) -> None:
     if blocked.macs:
         name = DECLARED_BLOCKED + SET_SUFFIXES[MAC]
         add_address_set(table, name, blocked.macs, MAC)
-        add_blocked_mac_chain(table, name)
-        table.prepend("raw_prerouting", jump(MAC_CHAIN))
+        listed = payload("ether", "saddr", f"@{name}")
+        table.prepend("raw_prerouting", listed, jump(_FROM_BLOCKED_MAC))
+
+
+def _add_mac_chains(table: TableWriter) -> None:
+    """Add the chains that drop the packets from blocked MACs.
+
+    Nothing leads to `MAC_CHAIN`, so it costs no time until hafwd hooks it in. A blocked host can
+    still get an address, and can still be asked which addresses it has.
+    """
+    table.counter("blocked")
+    table.set(MAC_SET, "ether_addr", [], flags=["interval", "timeout"])
+    table.chain(MAC_CHAIN)
+    table.chain(_FROM_BLOCKED_MAC)
+    table.rule(MAC_CHAIN, payload("ether", "saddr", f"@{MAC_SET}"), goto(_FROM_BLOCKED_MAC))
+    for discovery in ("nd-neighbor-solicit", "nd-neighbor-advert"):
+        on_link = payload("ip6", "hoplimit", 255)
+        table.rule(_FROM_BLOCKED_MAC, on_link, payload("icmpv6", "type", discovery), RETURN)
+    table.rule(_FROM_BLOCKED_MAC, payload("ip", "saddr", "0.0.0.0"), RETURN)
+    table.rule(_FROM_BLOCKED_MAC, count("blocked"), DROP)
 
 
 def block_list_warnings(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:

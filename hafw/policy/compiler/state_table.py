@@ -7,22 +7,11 @@ rules are here because a set cannot be used from another table.
 Even an empty set is looked up for each packet. A rule that hafwd added only when its set fills
 would let packets pass after ``nft add element`` has returned. Accepting on inverted lookups
 would be slightly faster, but older kernels then ignore a catch-all element (nft_lookup_eval).
-
-Only hafwd fills the set of blocked MACs. Nothing here leads to its chain, so it costs no time
-until hafwd hooks it in (`hafw.policy.store.blocked_hosts`).
 """
 
 from __future__ import annotations
 
-from hafw.policy.compiler.expressions import (
-    DROP,
-    RETURN,
-    TableWriter,
-    count,
-    goto,
-    payload,
-)
-from hafw.policy.store.blocked_hosts import MAC_CHAIN, MAC_SET
+from hafw.policy.compiler.expressions import DROP, TableWriter, count, payload
 
 TABLE = "hafw_state"
 COUNTERS = {"blocked": "packets from addresses in blocked4 and blocked6"}
@@ -45,24 +34,4 @@ def state_table() -> TableWriter:
         table.rule(
             "raw_prerouting", payload(protocol, "saddr", f"@{name}"), count("blocked"), DROP
         )
-    table.set(MAC_SET, "ether_addr", [], flags=["interval", "timeout"])
-    add_blocked_mac_chain(table, MAC_SET)
     return table
-
-
-def add_blocked_mac_chain(table: TableWriter, mac_set: str) -> None:
-    """Add the chain that drops the packets from the MACs in a set.
-
-    A blocked host can still get an address, and can still be asked which addresses it has.
-    """
-    listed = payload("ether", "saddr", f"@{mac_set}")
-    from_blocked = "from_blocked_mac"
-    table.chain(MAC_CHAIN)
-    table.chain(from_blocked)
-    table.rule(MAC_CHAIN, listed, goto(from_blocked))
-    # A kept table cannot have an anonymous set.
-    for discovery in ("nd-neighbor-solicit", "nd-neighbor-advert"):
-        on_link = payload("ip6", "hoplimit", 255)
-        table.rule(from_blocked, on_link, payload("icmpv6", "type", discovery), RETURN)
-    table.rule(from_blocked, payload("ip", "saddr", "0.0.0.0"), RETURN)
-    table.rule(from_blocked, count("blocked"), DROP)

@@ -48,7 +48,7 @@ from hafw.policy.loader.load_record import (
 from hafw.policy.loader.new_classifiers import start_new_classifiers
 from hafw.policy.loader.stored_access import opening_for_nodes, write_access
 from hafw.policy.schema.list_sources import ListSource
-from hafw.policy.store.kernel_sets import STATE_SETS, fill_messages, lists_are_long, live_sets
+from hafw.policy.store.kernel_sets import BLOCKED, fill_messages, lists_are_long, live_sets
 from hafw.process.instance import claim_instance
 
 
@@ -186,7 +186,7 @@ def _update_in_place(
         filled = set[str]()
         stateful = set(prepared.stateful).intersection(before.stateful)
         if lists_are_long(paths):
-            filled = live.intersection(STATE_SETS)
+            filled = live.intersection(BLOCKED.values())
         else:
             stateful -= live
         batch = keeping_state(

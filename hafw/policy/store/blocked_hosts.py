@@ -26,7 +26,7 @@ BLOCKED = {4: "live_blocked4", 6: "live_blocked6", MAC: "live_blocked.mac_6"}
 """The stored lists of the built-in list `blocked`, by family."""
 MAC_CHAIN = "blocked_macs"
 """The chain that drops the packets from blocked MACs."""
-_TABLE = "hafw_state"
+_TABLE = "hafw_policy"
 _PRIORITY = -311
 _HOST_LIST = re.compile(r"live_host\.([0-9a-f]{12})_([46])")
 _MAC_LIST = re.compile(r"live_(.+)\.mac_6")

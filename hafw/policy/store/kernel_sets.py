@@ -51,8 +51,6 @@ from hafw.policy.store.spans import (
 )
 
 BLOCKED = {4: "live_blocked4", 6: "live_blocked6"}
-STATE_SETS = (*BLOCKED.values(), MAC_SET)
-"""The live sets of table hafw_state, which a load keeps."""
 BLOCKED_COPIES = {
     f"live_{name}_{family}": BLOCKED[family] for name, family in product(BLOCK_LIST_NAMES, BLOCKED)
 }
@@ -132,16 +130,16 @@ def fill_messages(
     """
     new_set = NFTABLES | uapi.NFT_MSG_NEWSET
     created = _live(body[NFGENMSG_BYTES:] for kind, body in messages(batch) if kind == new_set)
-    empty = [name for name in created if name not in filled]
+    created = [name for name in created if name not in filled]
     store = PolicyStore(paths)
     now = ClusterClock(store).now_ms()
-    lists = read_lists(store) if empty else {}
+    lists = read_lists(store) if created else {}
     filling = fill_line_sets(batch, saved_lines(paths), config, paths.node)
-    for name in empty:
+    for name in created:
         if spans := stored_spans(lists, name):
             filling += refill(name, effective_spans(config, name, spans, now), now)
-    if MAC_SET in created:
-        macs = read_set(MAC_SET, [], now) if MAC_SET in filled else stored_spans(lists, MAC_SET)
+    if MAC_SET.encode() in batch:
+        macs = stored_spans(lists, MAC_SET) if MAC_SET in created else read_set(MAC_SET, [], now)
         filling += hook_messages(is_needed=bool(active_spans(macs, now)))
     return filling
 
@@ -258,4 +256,4 @@ def _message(kind: int, name: str, elements: bytes) -> bytes:
 
 def _table(name: str) -> str:
     """Return the name of the nftables table that holds a live set."""
-    return "hafw_state" if name in STATE_SETS else "hafw_policy"
+    return "hafw_state" if name in BLOCKED.values() else "hafw_policy"
