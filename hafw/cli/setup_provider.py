@@ -147,7 +147,7 @@ def _ask_login(flags: LineFlags, answers: Prompter) -> tuple[PppoeConfig | None,
     else:
         answers.missing.append("--pppoe-user NAME")
     if flags.password_file:
-        password = _parse_word(read_text(flags.password_file).rstrip("\r\n"))
+        password = _parse_word(read_text(flags.password_file, errors="strict").rstrip("\r\n"))
     elif answers.by_terminal:
         password = answers.ask("PPPoE password", "", _parse_word, is_secret=True)
     else:

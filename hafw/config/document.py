@@ -23,7 +23,7 @@ from pydantic import BaseModel, ValidationError
 
 from hafw.config.parsed import DEPTH_MAX, NEGATION_HINT, IgnoredInput, Path_, SourcePosition
 from hafw.config.plain_yaml import read_plain
-from hafw.config.text_file import FILE_BYTES_MAX, read_text
+from hafw.config.text_file import FILE_BYTES_MAX, UNREADABLE, read_text
 from hafw.errors import ConfigError, ConfigProblem, KeyMessage
 
 PROBLEMS_MAX = 100
@@ -156,6 +156,8 @@ def validate(document: Document, model: type[M]) -> M:
         for problem in document.problems
         if not (document.is_installed and isinstance(problem, IgnoredInput))
     ][:PROBLEMS_MAX]
+    if UNREADABLE in document.text and not document.is_installed:
+        problems += _unreadable_values(document)
     validated: M | None = None
     try:
         validated = model.model_validate_json(json.dumps(document.value), strict=True)
@@ -170,6 +172,16 @@ def validate(document: Document, model: type[M]) -> M:
     if problems or validated is None:
         raise ConfigError(document.file, in_file_order(problems))
     return validated
+
+
+def _unreadable_values(document: Document) -> list[ConfigProblem]:
+    """Return a problem for each value with a byte that is not UTF-8. A comment may have one."""
+    document.mark(())
+    return [
+        locate(document, path, "is not UTF-8 text", "save the file as UTF-8")
+        for path, position in document.marks.items()
+        if UNREADABLE in (position.text or "")
+    ][:PROBLEMS_MAX]
 
 
 def locate(document: Document, path: Path_, message: str, hint: str | None) -> ConfigProblem:

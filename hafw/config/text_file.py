@@ -1,15 +1,17 @@
 """Read a configuration file as text. Shell.
 
-The file's type, size and encoding are checked in that order, before any parsing.
+The file's type and size are checked before any parsing. `decode` is the one place where a user's
+file becomes text.
 """
 
 from __future__ import annotations
 
-import codecs
+import json
 import os
 import select
 import stat
 from pathlib import Path
+from typing import Literal
 
 from hafw.errors import ConfigError, ConfigProblem
 
@@ -17,10 +19,12 @@ FILE_BYTES_MAX = 32 << 20
 """Twice what 100,000 rules need."""
 PIPE_WAIT_S = 1.0
 """How long to wait for data from a named pipe. A shell's `<(command)` has no limit."""
+UNREADABLE = "\N{REPLACEMENT CHARACTER}"
+Errors = Literal["replace", "strict"]
 
 
-def read_text(file: Path, *, bytes_max: int = FILE_BYTES_MAX, fallback: str | None = None) -> str:
-    """Read a text file, using the encoding `fallback` if it is not UTF-8.
+def read_text(file: Path, *, bytes_max: int = FILE_BYTES_MAX, errors: Errors = "replace") -> str:
+    """Read a text file, and `decode` it.
 
     Raises ConfigError if it is missing, unreadable, a device, too large or not text.
     """
@@ -30,15 +34,23 @@ def read_text(file: Path, *, bytes_max: int = FILE_BYTES_MAX, fallback: str | No
     except (OSError, ValueError) as error:  # ValueError: a name with a NUL byte.
         reason = getattr(error, "strerror", None) or str(error)
         raise ConfigError(name, [ConfigProblem("", f"cannot be read: {reason}")]) from None
-    return text_of(name, data, bytes_max=bytes_max, fallback=fallback)
+    return text_of(name, data, bytes_max=bytes_max, errors=errors)
 
 
-def text_of(name: str, data: bytes, *, bytes_max: int, fallback: str | None = None) -> str:
+def text_of(name: str, data: bytes, *, bytes_max: int, errors: Errors = "replace") -> str:
     """Check and decode what was read from a file or from standard input. Raises ConfigError."""
     if len(data) > bytes_max:
         message = f"is larger than {bytes_max >> 20} MiB, the most that such a file may have"
         raise ConfigError(name, [ConfigProblem("", message)])
-    return _decode(name, data, fallback)
+    try:
+        text = decode(data, errors)
+    except UnicodeDecodeError as error:
+        line = data.count(b"\n", 0, error.start) + 1
+        message = f"is not UTF-8 text (byte 0x{data[error.start]:02x})"
+        raise ConfigError(name, [ConfigProblem("", message, line)]) from None
+    if "\0" in text[:1000]:
+        raise ConfigError(name, [ConfigProblem("", "is not text: save it as UTF-8")])
+    return text
 
 
 def _read(file: Path, bytes_max: int) -> bytes:
@@ -62,19 +74,10 @@ def _read(file: Path, bytes_max: int) -> bytes:
         return bytes(data)
 
 
-def _decode(name: str, data: bytes, fallback: str | None) -> str:
-    """Decode UTF-8, UTF-16 with a byte order mark, or else `fallback`. Raises ConfigError."""
-    is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    try:
-        text = data.decode("utf-16" if is_utf16 else "utf-8-sig")
-    except UnicodeDecodeError as error:
-        if fallback is not None and not is_utf16 and b"\0" not in data[:1000]:
-            return data.decode(fallback)
-        line = data.count(b"\n", 0, error.start) + 1
-        kind = "UTF-16" if is_utf16 else "UTF-8"
-        message = f"is not {kind} text (byte 0x{data[error.start]:02x})"
-        raise ConfigError(name, [ConfigProblem("", message, line)]) from None
-    if "\0" in text[:1000]:
-        message = "is not text, or is UTF-16 without a byte order mark: save it as UTF-8"
-        raise ConfigError(name, [ConfigProblem("", message)])
-    return text
+def decode(data: bytes, errors: Errors = "replace") -> str:
+    """Return the text of a file in UTF-8, UTF-16 or UTF-32, without its byte order mark.
+
+    A byte that is invalid there, such as a Latin-1 letter in a comment, becomes `UNREADABLE`. With
+    `errors="strict"`, it raises UnicodeDecodeError.
+    """
+    return data.decode(json.detect_encoding(data), errors)

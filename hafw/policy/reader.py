@@ -72,7 +72,7 @@ def _list_files(document: Document) -> dict[str, str]:
 
 def _read_list(sources: Sources, file: str, declared: AddressList) -> AddressList:
     """Read an address list file, attaching warnings about doubtful lines. Raises ConfigError."""
-    read = read_list(sources.text(file, fallback="latin-1"))
+    read = read_list(sources.text(file))
     shown = sources.shown(file)
     if read.problems:
         problems = [ConfigProblem("", why, line, entry) for line, entry, why in read.problems]
@@ -102,7 +102,7 @@ def _read_code(sources: Sources, classifier: Classifier) -> Classifier:
     The code is not run, because this process may be root. Raises ConfigError.
     """
     file = sources.shown(classifier.file)
-    code = sources.text(classifier.file, CODE_BYTES_MAX)
+    code = sources.text(classifier.file, CODE_BYTES_MAX, "strict")
     try:
         names = compile(code, file, "exec", dont_inherit=True).co_names
     except (SyntaxError, ValueError, RecursionError, MemoryError) as error:

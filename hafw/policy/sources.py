@@ -15,7 +15,7 @@ from pathlib import Path, PurePath
 
 import msgspec
 
-from hafw.config.text_file import FILE_BYTES_MAX, read_text
+from hafw.config.text_file import FILE_BYTES_MAX, UNREADABLE, Errors, read_text
 from hafw.errors import ConfigError, ConfigProblem
 from hafw.policy.schema.nft_text import Line
 
@@ -24,6 +24,8 @@ VERSION = 1
 PACK_BYTES_MAX = 4 * FILE_BYTES_MAX
 """The maximum size of a pack after decompression."""
 INCLUDES_MAX = 1024
+_NO_BREAK_SPACE = re.compile(f"[\xa0{UNREADABLE}]")
+"""In a file that is not UTF-8, the no-break space is unreadable."""
 _INCLUDE = re.compile(r'\s*include\s+"([^"\0]+)"\s*;?\s*(?:#.*)?')
 
 
@@ -74,13 +76,13 @@ class Sources:
         """Return the path of a policy's file as error messages show it."""
         return str(self._directory / name)
 
-    def text(self, name: str, bytes_max: int = FILE_BYTES_MAX, fallback: str | None = None) -> str:
+    def text(self, name: str, bytes_max: int = FILE_BYTES_MAX, errors: Errors = "replace") -> str:
         """Return the text of one of the policy's files, reading it only once."""
         if name not in self._texts:
             if self._packed:
                 raise _refused(name, "is not in the pack")
             self._texts[name] = read_text(
-                self._directory / name, bytes_max=bytes_max, fallback=fallback
+                self._directory / name, bytes_max=bytes_max, errors=errors
             )
         return self._texts[name]
 
@@ -89,10 +91,8 @@ class Sources:
         directory.
         """
         shown = self.shown(name)
-        for number, content in enumerate(
-            re.split("\r\n|\r|\n", self.text(name, fallback="latin-1")), 1
-        ):
-            line = Line(shown, number, content.replace("\xa0", " ").rstrip())
+        for number, content in enumerate(re.split("\r\n|\r|\n", self.text(name)), 1):
+            line = Line(shown, number, _NO_BREAK_SPACE.sub(" ", content).rstrip())
             if (included := _INCLUDE.fullmatch(line.text)) is None:
                 yield line
                 continue

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hafw.config.providers import ProviderConfig, line_interface, routed_interface
+from hafw.config.text_file import decode
 
 HOOK = Path(__file__).with_name("report")
 PREFERRED_S_MAX = 2700
@@ -47,9 +48,8 @@ def dhcpcd_file(name: str, provider: ProviderConfig, mac: str, reports: Path) ->
 
 def parse_password(content: bytes) -> str:
     """Return the password in a file, however an editor has saved it. Raises ValueError."""
-    is_utf16 = content.startswith((b"\xff\xfe", b"\xfe\xff"))
     try:
-        text = content.decode("utf-16" if is_utf16 else "utf-8-sig")
+        text = decode(content, "strict")
     except UnicodeDecodeError:
         raise ValueError("is not in UTF-8") from None
     lines = [line for line in text.replace("\r", "\n").split("\n") if line.strip()]

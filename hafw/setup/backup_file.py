@@ -31,7 +31,7 @@ from cluster.raft.state import (
 from cluster.raft.state_machine import apply
 from hafw.config.load import CLUSTER_BYTES_MAX
 from hafw.config.model import ClusterConfig
-from hafw.config.text_file import FILE_BYTES_MAX
+from hafw.config.text_file import FILE_BYTES_MAX, Errors
 from hafw.crypto.keyring import KEY_BYTES, KEY_NAMES, decode_keyring
 from hafw.errors import ConfigError, RefusedError
 from hafw.ipc.untrusted import one_line
@@ -201,9 +201,9 @@ class _RecordingSources(Sources):
         """Return the name of a file for error messages."""
         return name or "policy.yaml"
 
-    def text(self, name: str, bytes_max: int = FILE_BYTES_MAX, fallback: str | None = None) -> str:
+    def text(self, name: str, bytes_max: int = FILE_BYTES_MAX, errors: Errors = "replace") -> str:
         """Return the text of a file. Raises ValueError if hafwd would not read such a file."""
-        text = super().text(name, bytes_max, fallback)
+        text = super().text(name, bytes_max, errors)
         if len(text) > bytes_max:
             raise ValueError(f"its file {self.shown(name)} is too long")
         self.used.add(name)

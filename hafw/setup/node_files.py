@@ -141,7 +141,7 @@ def _outdated_files(named: IncludedFiles) -> dict[Path, str]:
     found = {path: text for name, text in (named or {}).items() if (path := install_path(name))}
     for path in list(found):
         with suppress(ConfigError):
-            if read_text(path, fallback="latin-1") == found[path]:
+            if read_text(path) == found[path]:
                 del found[path]
     return found
 

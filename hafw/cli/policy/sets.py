@@ -284,9 +284,9 @@ def _read(entries: Sequence[str], file: str | None) -> AddressList:
     if file is not None:
         if file == "-":
             data = sys.stdin.buffer.read(FILE_BYTES_MAX + 1)
-            text = text_of(file, data, bytes_max=FILE_BYTES_MAX, fallback="latin-1")
+            text = text_of(file, data, bytes_max=FILE_BYTES_MAX)
         else:
-            text = read_text(Path(file), bytes_max=FILE_BYTES_MAX, fallback="latin-1")
+            text = read_text(Path(file), bytes_max=FILE_BYTES_MAX)
         read = read_list(text)
         addresses = union_of([addresses, read.addresses])
         bad = sorted(read.problems + read.doubts)

@@ -178,7 +178,7 @@ def _report_remaining_rules(rules: list[ImportedRule], report: ImportReport) -> 
 
 def _read_tables(files: Sequence[Path], report: ImportReport) -> list[ImportedTable]:
     """Detect the format of each input file, and parse all of them into nftables tables."""
-    texts = {file: read_text(file, fallback="latin-1") for file in files if not file.is_dir()}
+    texts = {file: read_text(file) for file in files if not file.is_dir()}
     lines = {file: iptables.significant_lines(str(file), text) for file, text in texts.items()}
     for file, text in texts.items():
         completeness.refuse_incomplete_dump(str(file), text)

@@ -85,7 +85,7 @@ def _lines_with_includes(
         for included_file in sorted(files):
             if included_file in above or len(above) > INCLUDES_DEEP_MAX:
                 raise origin.error(f"{included_file} includes itself")
-            included = read_text(included_file, fallback="latin-1")
+            included = read_text(included_file)
             if not included.strip():
                 report.add(
                     origin, "more open", f"{included_file} is empty: was it copied completely?"

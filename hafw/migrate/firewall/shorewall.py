@@ -88,7 +88,7 @@ class ShorewallDirectory:
         file = self.path / name
         begun = ""
         is_there = depth or file.exists() or file.is_symlink()
-        text = read_text(file, fallback="latin-1") if is_there else ""
+        text = read_text(file) if is_there else ""
         for numbered in numbered_lines(str(file), text.rstrip()):
             line = numbered.text.partition("#")[0].rstrip()
             line = begun + (line.lstrip() if begun.endswith((",", ":")) else line)

@@ -97,8 +97,7 @@ def read_source(file: Path) -> ConfigSource:
 
 def _read(file: Path) -> str:
     """Return the text of a configuration file with normalized line endings."""
-    # Comments in old files are often Latin-1, which keepalived ignores.
-    return _LINE_END.sub("\n", read_text(file, bytes_max=BYTES_MAX, fallback="latin-1"))
+    return _LINE_END.sub("\n", read_text(file, bytes_max=BYTES_MAX))
 
 
 class _IncludeReader:

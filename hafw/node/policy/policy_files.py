@@ -358,7 +358,7 @@ def _read(file: Path, names: Texts) -> dict[str, str]:
             with suppress(HafwError):
                 if is_pattern(name):
                     sources.matching(name)
-                found[name] = sources.text(name or sources.policy, fallback="latin-1")
+                found[name] = sources.text(name or sources.policy)
     return found
 
 

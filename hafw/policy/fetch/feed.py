@@ -90,7 +90,7 @@ def parse_feed(content: bytes, local: AddressList) -> FetchResult:
     No error quotes the content: it may be a secret file, or a page that repeats the URL.
     """
     try:
-        read = read_list(text_of("", content, bytes_max=BYTES_MAX, fallback="latin-1"))
+        read = read_list(text_of("", content, bytes_max=BYTES_MAX))
     except ConfigError as error:
         raise RefusedError(f"it {error.problems[0].message}") from None
     if bad := read.problems + read.doubts:

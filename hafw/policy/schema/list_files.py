@@ -43,7 +43,7 @@ _HEADER = re.compile(
 )
 _DSHIELD = re.compile(r"([\d.]+)\t([\d.]+)\t(\d{1,2})(?:\t|$)")
 _BYTE_ORDER_MARKS = ("\ufeff", "\xef\xbb\xbf")
-"""Concatenated files have them in the middle. The second is the UTF-8 mark read as Latin-1."""
+"""Concatenated files have them in the middle. Stored lists may have them read as Latin-1."""
 _ONE_A_LINE = "write one entry a line, a range as FIRST-LAST and a network as ADDRESS/LENGTH"
 
 
@@ -123,7 +123,7 @@ def _without_comment(line: str) -> str:
     """
     for mark in _BYTE_ORDER_MARKS:
         line = line.removeprefix(mark)
-    line = line.strip()
+    line = line.replace("\N{REPLACEMENT CHARACTER}", " ").strip()  # Latin-1's no-break space.
     if line.startswith("{"):
         return line
     line = line.partition("#")[0].rstrip()

@@ -195,7 +195,7 @@ def test_nothing_is_replaced_unasked():
     [
         (None, "", "cannot be read"),
         ("", "", "has no chain"),
-        (bytes(range(256)), "", "is not UTF-8"),
+        (bytes(range(256)), "", "is not a ruleset"),
         ("#!/bin/sh\niptables -A INPUT -j DROP\n", "", "For a script"),
         ("*filter\n-A INPUT -j DROP\n", "", "old:1: this table has no COMMIT"),
         ("*filter\n:INPUT DROP\nCOMMIT\n" * 2, "", "old:4: this table appears twice"),

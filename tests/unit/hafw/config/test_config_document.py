@@ -29,7 +29,6 @@ def refused(file):
         (b"# only a comment\n", "FILE: is empty"),
         (b"- a\n- b\n", "FILE:1: must be a mapping of keys to values"),
         (b"just words\n", "FILE:1: must be a mapping of keys to values"),
-        (b"a: 1\nb: \xff\n", "FILE:2: is not UTF-8 text (byte 0xff)"),
         (b"a: 1\nb: \x07\n", "FILE:2: has a character that YAML does not allow (U+0007)"),
         (b"a: 1\n\tb: 2\n", "FILE:2: is not valid YAML: "),
         (b"a: [1, 2\nb: 3\n", "FILE:2: is not valid YAML: "),

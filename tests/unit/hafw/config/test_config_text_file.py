@@ -64,19 +64,21 @@ def test_a_program_is_no_text(tmp_path):
         read_text(file)
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le", "latin-1"])
 def test_what_windows_saves_is_read(encoding, tmp_path):
     file = tmp_path / "cluster.yaml"
-    text = CLUSTER.read_text()
+    text = "# B\xfcro\n" + CLUSTER.read_text()
     file.write_bytes(text.replace("\n", "\r\n").encode(encoding))
     assert load_cluster(file) == load_cluster(CLUSTER)
 
 
-def test_utf_16_without_its_mark_is_named(tmp_path):
+def test_a_value_that_is_not_utf_8_is_not_misread(tmp_path):
     file = tmp_path / "cluster.yaml"
-    file.write_bytes(CLUSTER.read_text().encode("utf-16-le"))
-    with pytest.raises(ConfigError, match="UTF-16 without a byte order mark: save it as UTF-8"):
-        read_text(file)
+    file.write_bytes(("policy: b\xfcro.yaml\n" + CLUSTER.read_text()).encode("latin-1"))
+    with pytest.raises(ConfigError, match=":1: policy: is not UTF-8 text"):
+        load_cluster(file)
+    with pytest.raises(ConfigError, match="byte 0xfc"):
+        read_text(file, errors="strict")
 
 
 def test_a_tab_after_a_colon_is_a_space(tmp_path):

@@ -75,7 +75,7 @@ def test_what_is_wrong_in_a_file_is_named_with_its_line(tmp_path):
         "length (got 192.0.2.1/24)",
         "banned.txt:4: must be an IPv4 or IPv6 address or network (got example.net)",
     ]
-    assert refused(tmp_path, BANNED, b"\xff\x001")[0].startswith("banned.txt:1: is not UTF-8")
+    assert refused(tmp_path, BANNED, b"\xff\x001")[0].startswith("banned.txt: is not text")
     (tmp_path / "banned.txt").unlink()
     assert refused(tmp_path, BANNED) == ["banned.txt: cannot be read: No such file or directory"]
     assert len(refused(tmp_path, BANNED, b"nothing\n" * 1000)) == 20
