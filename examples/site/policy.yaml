@@ -48,10 +48,9 @@ nat:
     # provider does not know that prefix.
     - {from: [lan, guest, dmz], to: cable, source: "::/0"}
   dnat:
-    # The web server, at the public addresses of both uplinks. UDP is for HTTP/3.
-    - on: [wan, wan2]
-      protocol: [tcp, udp]
-      ports: [443]
+    # The web server, at the public addresses of both uplinks. `https` has UDP, for HTTP/3.
+    - from: [fibre, cable]
+      services: https
       to: [10.0.3.10, "2001:db8:0:3::10"]
       comment: web server
 

@@ -9,6 +9,7 @@ from hafw.policy.compiler.compile import compile_policy, policy_hash
 from hafw.policy.lint.warnings import policy_warnings
 from hafw.policy.reader import validate_policy
 from tests.support.paths import ROOT
+from tests.support.provider_site import CLUSTER
 
 LAB = load_cluster(ROOT / "hafw/lab/cluster.yaml")
 ZONES = "zones: {lan: [lan], internet: [wan]}\n"
@@ -101,3 +102,11 @@ def test_a_spelling_with_one_meaning_is_the_same_policy(written, meant):
 def test_a_hint_never_leads_to_the_other_side(zones, words):
     with pytest.raises(ConfigError, match=words):
         policy("rules: [{from: wan, action: accept}]", zones)
+
+
+@pytest.mark.parametrize("entry", ["from: wan, tcp: 443", "on: wan, ports: 443"])
+def test_the_first_port_forward_of_the_manual_works_behind_a_provider(tmp_path, entry):
+    (tmp_path / "cluster.yaml").write_text(CLUSTER)
+    cluster = load_cluster(tmp_path / "cluster.yaml")
+    text = f"zones: {{lan: [lan], wan: [cable]}}\nnat: {{dnat: [{{{entry}, to: 192.0.2.20}}]}}"
+    assert validate_policy(parse_document("p", text), cluster).nat.dnat[0].on == ["cable"]
