@@ -182,13 +182,20 @@ class TestChanges:
         wait_for("the end", lambda: not site.has_flow(listed))
         assert passes(other)
 
-    def test_a_host_that_is_named_by_its_mac_loses_both_families(self, site):
+    @pytest.mark.parametrize("by", ["rule", "list"])
+    def test_a_host_that_is_named_by_its_mac_loses_both_families(self, site, by):
         [route] = json.loads(site.run("client", "ip", "-j", "route", "get", SERVER[4])[1])
         [device] = json.loads(site.run("client", "ip", "-j", "link", "show", route["dev"])[1])
 
         def refuse(mac):
-            site.config("apply", policy(f'{{from: lan, source: "{mac}", tcp: 25, action: drop}}'))
+            if by == "rule":
+                rule = f'{{from: lan, source: "{mac}", tcp: 25, action: drop}}'
+                site.config("apply", policy(rule))
+            else:
+                site.type(site.backup(), f"set add banned {mac}")
 
+        if by == "list":
+            site.config("apply", policy("{from: lan, source: banned, tcp: 25, action: drop}"))
         mail = [site.connect(SERVER[family], 25) for family in (4, 6)]
         web = [site.connect(SERVER[family], 80) for family in (4, 6)]
         refuse("02:00:5e:00:53:77")
@@ -197,6 +204,7 @@ class TestChanges:
             wait_for("the fast path", lambda pair=pair: passes(pair) and site.is_fast(pair))
         refuse(device["address"])
         wait_for("the end", lambda: not any(map(site.has_flow, mail)))
+        site.type(site.backup(), f"set del banned {device['address']}")
         assert stopped(*mail)
         assert all(map(passes, web))
 
