@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from zlib import crc32
 
 import msgspec
 
-from hafw.conditions import Condition
 from hafw.config.inherited import encode_part
 from hafw.config.model import ClusterConfig
+from hafw.ipc.daemon_report import DaemonReport
 from hafw.kernel.sysctl import Sysctl
-from hafw.paths import NodePaths
 
 DAEMON = "acctd"
-REPORT_FILE = "acctd.report"
 STOP_S = 3.0
 """The time that a stopping daemon may spend on recording the open flows."""
 SYSCTLS = (
@@ -44,26 +41,13 @@ def config_id(config: ClusterConfig) -> int:
     return crc32(encode_part(used | {"sync": config.sync.enabled}))
 
 
-class AcctdReport(msgspec.Struct):
-    """The status that hafw-acctd writes for hafwd every second. `at` is monotonic time."""
+class AcctdReport(DaemonReport):
+    """The status that hafw-acctd writes for hafwd every second."""
 
-    version: int = 1
-    pid: int = 0
-    config: int = 0
-    at: float = 0.0
-    counters: dict[str, int] = {}
-    alarms: list[str] = []
-    notes: list[str] = []
+    FILE = "acctd.report"
+
+    alarms: list[str] = msgspec.field(default_factory=list)
+    """The sentences of `conditions`, in the same order."""
+    notes: list[str] = msgspec.field(default_factory=list)
     last_pass: tuple[int, int] = (0, 0)
-    """The last complete interim pass (`InterimStartTimes.last_pass`), kept for the next
-    process.
-    """
-    conditions: list[Condition] = []
-    """`alarms` as conditions, in the same order. Older releases send none."""
-
-
-def read_report(paths: NodePaths) -> AcctdReport:
-    """Return hafw-acctd's last status report, or an empty one if it cannot be read."""
-    with suppress(OSError, msgspec.MsgspecError):
-        return msgspec.json.decode((paths.run / REPORT_FILE).read_bytes(), type=AcctdReport)
-    return AcctdReport()
+    """The last complete interim pass (`InterimStartTimes.last_pass`), for the next process."""

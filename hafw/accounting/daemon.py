@@ -17,8 +17,6 @@ from contextlib import suppress
 from functools import cache, partial
 from pathlib import Path
 
-import msgspec
-
 from cluster.gate.deadlines import GateReader
 from hafw.accounting import contract
 from hafw.accounting.files import VERSION, JsonLinesFile
@@ -36,7 +34,6 @@ from hafw.conditions import Condition, services
 from hafw.conditions.model import sentences
 from hafw.config.daemon_main import daemon_main
 from hafw.config.model import ClusterConfig
-from hafw.durable import write_atomically
 from hafw.errors import HafwError, KernelError, RefusedError, StateError
 from hafw.kernel import bpf, sysctl
 from hafw.kernel.fast_flows import FastFlows
@@ -79,7 +76,7 @@ class Acctd:
         self._config = config
         self._paths = paths
         self._log = configure_logs(contract.DAEMON, node)
-        before = contract.read_report(paths)
+        before = contract.AcctdReport.read(paths)
         self._counters = Counter(dict.fromkeys(COUNTERS, 0) | before.counters)
         self._counters["gaps"] += bool(before.at)
         self._report = contract.AcctdReport(pid=os.getpid(), config=contract.config_id(cluster))
@@ -215,8 +212,7 @@ class Acctd:
 
     def _write_report(self, report: contract.AcctdReport) -> None:
         """Write the status report that hafwd reads."""
-        content = msgspec.json.encode(report)
-        write_atomically(self._paths.run / contract.REPORT_FILE, content, mode=0o600)
+        report.write(self._paths)
 
     def _write_flows(self, messages: list[bytes], held: Container[int] | None) -> None:
         """Convert conntrack messages to flow records, and send them to the collectors and the

@@ -20,14 +20,13 @@ from queue import Empty, SimpleQueue
 import msgspec
 
 from cluster.gate.deadlines import GateReader
-from hafw.aws.contract import DAEMON, PEER_FILE, REPORT_FILE, AwsdReport, awsd_config_id
+from hafw.aws.contract import DAEMON, PEER_FILE, AwsdReport, awsd_config_id
 from hafw.aws.core import AwsReconciler, CallEnded, CheckRequested, Event, GateSeen
 from hafw.aws.ec2 import Ec2
 from hafw.aws.model import Call, Ec2Failure, Point, plan_groups
 from hafw.conditions.model import sentences
 from hafw.config.daemon_main import daemon_main
 from hafw.config.model import ClusterConfig
-from hafw.durable import write_atomically
 from hafw.errors import HafwError, StateError
 from hafw.kernel.device_list import mac_of
 from hafw.paths import NodePaths
@@ -166,7 +165,7 @@ class Awsd:
 
     def _write_report(self, report: AwsdReport) -> None:
         """Write the status report that hafwd reads."""
-        write_atomically(self._paths.run / REPORT_FILE, msgspec.json.encode(report), mode=0o600)
+        report.write(self._paths)
 
 
 def _mac_text(device: str) -> str:

@@ -26,7 +26,6 @@ from hafw.classifier.protocol import ClassdReport, ClassifierSpec
 from hafw.classifier.startup import ENDED, START_S_MAX, ClassifierProcess, printable
 from hafw.conditions import services
 from hafw.conditions.model import sentences
-from hafw.durable import write_atomically
 from hafw.errors import HafwError, StateError
 from hafw.paths import NodePaths
 from hafw.process.instance import Instance, claim_instance
@@ -328,7 +327,7 @@ class _Classd:
             self._orders = msgspec.json.decode(content, type=list[ClassifierSpec])
         for name in self._running.keys() - {order.name for order in self._orders}:
             self._running.pop(name).close()
-        report = ClassdReport(now, {}, [])
+        report = ClassdReport(at=now)
         for order in self._orders:
             if order.name not in self._running:
                 try:
@@ -347,8 +346,7 @@ class _Classd:
             if not self._own.in_place():
                 self._own.renew()
             self._paths.lock(protocol.DAEMON).touch()
-            file = self._paths.run / protocol.REPORT_FILE
-            write_atomically(file, msgspec.json.encode(report), mode=0o600)
+            report.write(self._paths)
 
 
 def main() -> None:

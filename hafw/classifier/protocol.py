@@ -9,7 +9,6 @@ from typing import Literal
 
 import msgspec
 
-from hafw.conditions import Condition
 from hafw.errors import ConstraintError, Violation
 from hafw.flow import (
     HANDOFF_STEPS,
@@ -19,9 +18,10 @@ from hafw.flow import (
     hint_after_packets,
     hint_for_owner,
 )
+from hafw.ipc.daemon_report import DaemonReport
 
 DAEMON = "classd"
-SPECS_FILE, REPORT_FILE = "classd.orders", "classd.report"
+SPECS_FILE = "classd.orders"
 """JSON files in the node's run directory: classifier settings from hafwd, and the report for
 it.
 """
@@ -55,15 +55,13 @@ class ClassifierSpec(msgspec.Struct, frozen=True):
     candidates: dict[str, int]
 
 
-class ClassdReport(msgspec.Struct, frozen=True):
-    """The counters and alarms that hafw-classd writes periodically for hafwd."""
+class ClassdReport(DaemonReport):
+    """The counters and conditions that hafw-classd writes periodically for hafwd."""
 
-    at: float
-    """When the report was written, in seconds of CLOCK_MONOTONIC."""
-    counters: dict[str, int]
-    alarms: list[str]
-    conditions: list[Condition] = []
-    """`alarms` as conditions, in the same order. Older releases write none."""
+    FILE = "classd.report"
+
+    alarms: list[str] = msgspec.field(default_factory=list)
+    """The sentences of `conditions`, in the same order."""
 
 
 def encode_hint(

@@ -10,12 +10,10 @@ from contextlib import suppress
 import msgspec
 
 from hafw.accounting.contract import DAEMON as ACCTD
-from hafw.accounting.contract import REPORT_FILE as ACCTD_REPORT_FILE
 from hafw.accounting.contract import STOP_S as ACCTD_STOP_S
-from hafw.accounting.contract import SYSCTLS, config_id, read_report
+from hafw.accounting.contract import SYSCTLS, AcctdReport, config_id
 from hafw.classifier.protocol import DAEMON as CLASSD
-from hafw.classifier.protocol import REPORT_FILE as CLASSD_REPORT_FILE
-from hafw.classifier.protocol import SPECS_FILE, ClassifierSpec
+from hafw.classifier.protocol import SPECS_FILE, ClassdReport, ClassifierSpec
 from hafw.conditions import Condition, hafwd
 from hafw.conditions.catalogue import FROM_SERVICES
 from hafw.conditions.model import received
@@ -34,7 +32,6 @@ from hafw.node.runtime.component import (
 )
 from hafw.node.supervisor import AuxiliaryTimers
 from hafw.paths import NodePaths
-from hafw.policy.loader.new_classifiers import read_classd_report
 from hafw.roles.record import DAEMON as ROLED
 from hafw.roles.record import read_record, record_file
 
@@ -71,7 +68,7 @@ class AccountingDaemon(AuxiliaryDaemon):
     ) -> None:
         accounting = config.accounting if config.nodes[paths.node].role == "gateway" else None
         # A restarted hafw-acctd continues from the report of the previous one.
-        report_file = "" if accounting else ACCTD_REPORT_FILE
+        report_file = "" if accounting else AcctdReport.FILE
         spec = AuxiliaryDaemonSpec(ACCTD, "hafw.accounting.daemon", ACCTD_TIMERS, report_file)
         super().__init__(spec, paths, children, arguments, wanted=bool(accounting))
         self._config = config
@@ -85,13 +82,13 @@ class AccountingDaemon(AuxiliaryDaemon):
 
     def _is_current(self) -> bool:
         """Compare the digest in hafw-acctd's report with that of cluster.yaml."""
-        return read_report(self._paths).config == config_id(self._config)
+        return AcctdReport.read(self._paths).config == config_id(self._config)
 
     def conditions(self) -> list[Condition]:
         """Return hafw-acctd's own conditions, and whether it has crashed lately or hangs."""
         if not self._wanted:
             return []
-        report = read_report(self._paths)
+        report = AcctdReport.read(self._paths)
         alarms = received(report.alarms, report.conditions, FROM_SERVICES)
         if crash := self._recent_crash(hafwd.ACCTD_CRASHED):
             alarms += crash
@@ -101,7 +98,7 @@ class AccountingDaemon(AuxiliaryDaemon):
 
     def counters(self) -> dict[str, int]:
         """Return the counters from hafw-acctd's report."""
-        counters = read_report(self._paths).counters if self._wanted else {}
+        counters = AcctdReport.read(self._paths).counters if self._wanted else {}
         return {f"accounting_{name}": count for name, count in counters.items()}
 
 
@@ -120,7 +117,7 @@ class ClassifierDaemon(AuxiliaryDaemon):
         classifiers: Callable[[], Sequence[ClassifierSpec] | None],
     ) -> None:
         spec = AuxiliaryDaemonSpec(
-            CLASSD, "hafw.classifier.daemon", CLASSD_TIMERS, CLASSD_REPORT_FILE
+            CLASSD, "hafw.classifier.daemon", CLASSD_TIMERS, ClassdReport.FILE
         )
         super().__init__(spec, paths, children, ["--node", paths.node], wanted=False)
         self._classifiers = classifiers
@@ -159,7 +156,7 @@ class ClassifierDaemon(AuxiliaryDaemon):
         """Return hafw-classd's own conditions, and whether it is misconfigured or has crashed."""
         if not self._classifiers():
             return []
-        report = read_classd_report(self._paths)
+        report = ClassdReport.read(self._paths)
         found = received(report.alarms, report.conditions, FROM_SERVICES)
         if self._write_error:
             found.append(hafwd.CLASSD_NOT_CONFIGURED(error=self._write_error))
@@ -170,7 +167,7 @@ class ClassifierDaemon(AuxiliaryDaemon):
         if not self._classifiers():
             return {}
         crashes = self._child.crashes
-        return read_classd_report(self._paths).counters | {"classd_ended": crashes}
+        return ClassdReport.read(self._paths).counters | {"classd_ended": crashes}
 
     def _write_classifiers(self, classifiers: Sequence[ClassifierSpec]) -> None:
         """Write the file from which hafw-classd reads its classifiers, unless it is current."""

@@ -10,14 +10,7 @@ from importlib.util import find_spec
 from msgspec.structs import replace
 
 from hafw.attraction.observed import Observation
-from hafw.aws.contract import (
-    DAEMON,
-    PEER_FILE,
-    REPORT_FILE,
-    AwsdReport,
-    awsd_config_id,
-    read_report,
-)
+from hafw.aws.contract import DAEMON, PEER_FILE, AwsdReport, awsd_config_id, read_report
 from hafw.aws.model import plan_groups
 from hafw.conditions import Condition, aws
 from hafw.config.model import ClusterConfig
@@ -40,7 +33,7 @@ from hafw.node.supervisor import AuxiliaryTimers
 from hafw.paths import NodePaths
 
 TIMERS = AuxiliaryTimers(backoff_s_max=2.0, kill_after_s=1.0, give_up_after_s=2.0)
-SPEC = AuxiliaryDaemonSpec(DAEMON, "hafw.aws.daemon", TIMERS, REPORT_FILE)
+SPEC = AuxiliaryDaemonSpec(DAEMON, "hafw.aws.daemon", TIMERS, AwsdReport.FILE)
 HUNG_POLLS = 10
 
 

@@ -26,19 +26,17 @@ from hafw.paths import NodePaths
 from hafw.selftest.contract import (
     DAEMON,
     REACH_FILE,
-    REPORT_FILE,
     ProbedReport,
     ReachReport,
     probed_config_id,
     read_reach,
-    read_report,
 )
 from hafw.selftest.paths import reach_targets
 from hafw.selftest.standing import GroupStanding, group_standing
 from hafw.selftest.verdict import CONDITIONS_MAX, RECOVERY_S
 
 TIMERS = AuxiliaryTimers(backoff_s_max=2.0, kill_after_s=1.0, give_up_after_s=2.0)
-SPEC = AuxiliaryDaemonSpec(DAEMON, "hafw.selftest.daemon", TIMERS, REPORT_FILE)
+SPEC = AuxiliaryDaemonSpec(DAEMON, "hafw.selftest.daemon", TIMERS, ProbedReport.FILE)
 SILENT_S = 60.0
 """The age of its report at which hafw-probed counts as hanging."""
 _UNKNOWN = "self-test: hafw-probed reports an unknown condition"
@@ -68,7 +66,7 @@ class SelfTestDaemon(AuxiliaryDaemon):
         self._config = config
         self._faults = faults.source("self_test")
         self._report = ProbedReport()
-        self._carried = read_report(paths) if self._is_held and wanted else ProbedReport()
+        self._carried = ProbedReport.read(paths) if self._is_held and wanted else ProbedReport()
         self._carried_until = time.monotonic() + RECOVERY_S
         self._targets = reach_targets(config, paths.node) if wanted else {}
         self._groups = [name for name, group in config.groups.items() if paths.node in group.order]
@@ -93,7 +91,7 @@ class SelfTestDaemon(AuxiliaryDaemon):
 
     def _is_current(self) -> bool:
         """Return True if hafw-probed may run, and reports the digest of this cluster.yaml."""
-        digest = read_report(self._paths).config
+        digest = ProbedReport.read(self._paths).config
         return not self._is_held and digest == probed_config_id(self._config)
 
     async def reconcile(self) -> NextPass:
@@ -101,7 +99,7 @@ class SelfTestDaemon(AuxiliaryDaemon):
         if not self._wanted:
             (self._paths.run / REACH_FILE).unlink(missing_ok=True)
             return WHEN_WOKEN
-        self._report = read_report(self._paths)
+        self._report = ProbedReport.read(self._paths)
         self._read_reach()
         self._report_faults()
         return ON_TICK

@@ -13,11 +13,11 @@ from hafw.config.inherited import encode_cluster
 from hafw.config.model import ClusterConfig
 from hafw.durable import write_atomically
 from hafw.errors import StateError
+from hafw.ipc.daemon_report import DaemonReport
 from hafw.paths import NodePaths
 from hafw.selftest.paths import ReachTarget
 
 DAEMON = "probed"
-REPORT_FILE = "probed.report"
 REACH_FILE = "probed.reach"
 DOUBTED_FILE = "doubted-macs"
 INCONCLUSIVE_FILE = "inconclusive-macs"
@@ -32,25 +32,15 @@ def probed_config_id(config: ClusterConfig) -> int:
     return crc32(encode_cluster(config))
 
 
-class ProbedReport(msgspec.Struct):
-    """The status that hafw-probed writes for hafwd every second. `at` is monotonic time."""
+class ProbedReport(DaemonReport):
+    """The status that hafw-probed writes for hafwd every second."""
 
-    pid: int = 0
-    config: int = 0
-    at: float = 0.0
-    counters: dict[str, int] = {}
-    conditions: list[Condition] = []
-    unfit: dict[str, Condition] = {}
+    FILE = "probed.report"
+
+    unfit: dict[str, Condition] = msgspec.field(default_factory=dict)
     """The reason for each group that the node has resigned from, by the group's name."""
-    dead_segments: list[str] = []
+    dead_segments: list[str] = msgspec.field(default_factory=list)
     """The segments on which the node's port drops all frames."""
-
-
-def read_report(paths: NodePaths) -> ProbedReport:
-    """Return hafw-probed's last status report, or an empty one if it cannot be read."""
-    with suppress(OSError, msgspec.MsgspecError):
-        return msgspec.json.decode((paths.run / REPORT_FILE).read_bytes(), type=ProbedReport)
-    return ProbedReport()
 
 
 class ReachReport(msgspec.Struct, frozen=True):

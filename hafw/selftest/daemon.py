@@ -24,7 +24,6 @@ from hafw.config.daemon_main import daemon_main
 from hafw.config.model import ClusterConfig
 from hafw.crypto.cipher import cipher_factory
 from hafw.crypto.keyring import read_key
-from hafw.durable import write_atomically
 from hafw.errors import HafwError, KernelError, StateError
 from hafw.kernel.counters import conntrack_size
 from hafw.kernel.device_list import has_carrier, mac_of, mtu_of, read_link
@@ -36,7 +35,6 @@ from hafw.process.root_helper import AsRoot, start_helper
 from hafw.selftest.contract import (
     BACKUP_BIT,
     DAEMON,
-    REPORT_FILE,
     ProbedReport,
     ReachReport,
     probed_config_id,
@@ -353,7 +351,7 @@ class Probed:
 
     def _write_report(self, report: ProbedReport) -> None:
         """Write the status report that hafwd reads."""
-        write_atomically(self._paths.run / REPORT_FILE, msgspec.json.encode(report), mode=0o600)
+        report.write(self._paths)
 
     def _write_reach(self, report: ReachReport) -> None:
         """Write the results that hafwd and the next hafw-probed read."""

@@ -28,7 +28,7 @@ from typing import Any
 import click
 import msgspec
 
-from hafw.accounting.contract import read_report
+from hafw.accounting.contract import AcctdReport
 from hafw.cli.progress import JSON_OPTION
 from hafw.clients.client import LocalClient, Unavailable
 from hafw.errors import StateError
@@ -142,8 +142,8 @@ class _MonitoringBench:
         self._loops = Ctbench(compile_ctbench(directory), max(os.sched_getaffinity(0)))
         self._paths = lab.paths(NODE)
         self._make_active()
-        wait_for("hafw-acctd", lambda: bool(read_report(self._paths).pid), BOUND_S)
-        self._acctd = read_report(self._paths).pid
+        wait_for("hafw-acctd", lambda: bool(AcctdReport.read(self._paths).pid), BOUND_S)
+        self._acctd = AcctdReport.read(self._paths).pid
         self._written_at = 0.0
         self._flows_sent = 0
         self._epoch = self._leased().groups[0].epoch
@@ -211,8 +211,8 @@ class _MonitoringBench:
     def _next_counters(self) -> dict[str, int]:
         """Wait for a new report from hafw-acctd, and return its counters."""
         since = time.monotonic() + 0.5
-        wait_for("a report", lambda: read_report(self._paths).at > since, BOUND_S)
-        return read_report(self._paths).counters
+        wait_for("a report", lambda: AcctdReport.read(self._paths).at > since, BOUND_S)
+        return AcctdReport.read(self._paths).counters
 
     def _check_records(self, when: str) -> list[Figure]:
         """Compare the flows in the accounting files with the flows sent, and truncate the files.
@@ -320,7 +320,7 @@ class _MonitoringBench:
         # The restarted hafwd reads the file and adopts the daemons.
         for node in self._lab.gateways:
             os.kill(self._lab.pids(node)["hafwd"], signal.SIGKILL)
-        wait_for("hafw-acctd to exit", lambda: not read_report(self._paths).pid, BOUND_S)
+        wait_for("hafw-acctd to exit", lambda: not AcctdReport.read(self._paths).pid, BOUND_S)
         self._make_active()
         yield Figure("the loop is real-time", "leased", int(self._leased().realtime), "", aim="1")
         yield from _compared("watched, beside not", watched, self._lease_under_traffic())

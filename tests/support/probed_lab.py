@@ -4,7 +4,7 @@ import subprocess
 from contextlib import contextmanager
 
 from hafw.lab.drills.faults import ClusterObserver
-from hafw.selftest.contract import read_report
+from hafw.selftest.contract import ProbedReport
 from hafw.selftest.verdict import RESIGN_ROUNDS
 from hafw.status.client import collect_status
 from hafw.status.verdict import find_problems
@@ -43,7 +43,7 @@ class ProbedLab:
         self.lab = lab
 
     def report(self, node):
-        return read_report(self.lab.paths(node))
+        return ProbedReport.read(self.lab.paths(node))
 
     def holder(self):
         return ClusterObserver(self.lab).holder().node

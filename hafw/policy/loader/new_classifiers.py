@@ -14,7 +14,7 @@ from contextlib import suppress
 
 import msgspec
 
-from hafw.classifier.protocol import REPORT_FILE, ClassdReport, ClassifierSpec
+from hafw.classifier.protocol import ClassdReport, ClassifierSpec
 from hafw.durable import write_atomically
 from hafw.errors import KernelError, StateError
 from hafw.paths import NodePaths
@@ -46,7 +46,7 @@ def start_new_classifiers(
         write_atomically(paths.run / REQUEST_FILE, msgspec.json.encode(new), mode=0o600)
         requested_at = time.monotonic()
         while time.monotonic() - requested_at < READY_S_MAX and is_awaited() and loaded_marker():
-            report = read_classd_report(paths)
+            report = ClassdReport.read(paths)
             starts = [report.counters.get(f"classifier_{spec.name}_starts") for spec in new]
             if report.at >= requested_at and all(starts):
                 return
@@ -65,10 +65,3 @@ def forget_requested_classifiers(paths: NodePaths) -> None:
     """Delete the policy worker's request, if there is one."""
     with suppress(OSError):
         (paths.run / REQUEST_FILE).unlink()
-
-
-def read_classd_report(paths: NodePaths) -> ClassdReport:
-    """Return hafw-classd's latest report, or an empty one if there is none."""
-    with suppress(OSError, msgspec.MsgspecError):
-        return msgspec.json.decode((paths.run / REPORT_FILE).read_bytes(), type=ClassdReport)
-    return ClassdReport(0.0, {}, [])

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from hafw.accounting.contract import read_report
+from hafw.accounting.contract import AcctdReport
 from hafw.kernel import bpf
 from hafw.kernel.netns import entered
 from hafw.lab.namespaces import namespace_of
@@ -35,7 +35,7 @@ def lab(lab_alone, tmp_path_factory):
     directory = tmp_path_factory.mktemp("privileges")
     more = "    balance: syn-owner\nlease: {heartbeat_ms: 100, lease_ms: 1000}\n"
     with own_lab(directory, more + f"accounting: {{folder: {directory}/log}}") as lab:
-        wait_20s("hafw-acctd", lambda: read_report(lab.paths("gw1")).at)
+        wait_20s("hafw-acctd", lambda: AcctdReport.read(lab.paths("gw1")).at)
         yield lab
 
 

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 import structlog
 
-from hafw.accounting.contract import REPORT_FILE, AcctdReport, config_id
+from hafw.accounting.contract import AcctdReport, config_id
 from hafw.config.cpus import plan_cpus, usable_cpus
 from hafw.config.load import load_cluster
 from hafw.config.sections import CpuConfig
@@ -47,7 +47,7 @@ def acctd(tmp_path, monkeypatch):
 
 
 def write_report(config):
-    file = NodePaths("gw1").run / REPORT_FILE
+    file = NodePaths("gw1").run / AcctdReport.FILE
     file.write_bytes(msgspec.json.encode(AcctdReport(config=config, counters={"flows": 3})))
     return file
 

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from hafw.accounting.contract import SYSCTLS, read_report
+from hafw.accounting.contract import SYSCTLS, AcctdReport
 from hafw.accounting.files import JsonLinesFile
 from hafw.accounting.flows import FlowReader
 from hafw.accounting.names import RuleNameHistory
@@ -106,7 +106,7 @@ def running(site, *argv):
 
 
 def report():
-    return read_report(NodePaths("gw1"))
+    return AcctdReport.read(NodePaths("gw1"))
 
 
 @contextmanager

@@ -14,7 +14,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from hafw.classifier.protocol import REPORT_FILE, SPECS_FILE, ClassdReport
+from hafw.classifier.protocol import SPECS_FILE, ClassdReport
 from hafw.durable import write_atomically
 from hafw.flow import (
     HINT_DIRECTOR,
@@ -106,11 +106,11 @@ class Gateway:
         write_atomically(self.run / SPECS_FILE, msgspec.json.encode(orders), mode=0o600)
 
     def start(self, names=("closed", "open", "dns")):
-        (self.run / REPORT_FILE).unlink(missing_ok=True)
+        (self.run / ClassdReport.FILE).unlink(missing_ok=True)
         with entered(self.site.gateway):
             command = [sys.executable, "-m", "hafw.classifier.daemon", "--node", "gw1"]
             self.classd = subprocess.Popen(command)
-        wait_for("a report", (self.run / REPORT_FILE).exists)
+        wait_for("a report", (self.run / ClassdReport.FILE).exists)
         for name in names:
             self.counted(f"{name}_starts", 1)
 
@@ -119,7 +119,7 @@ class Gateway:
         self.classd.wait()
 
     def report(self):
-        return msgspec.json.decode((self.run / REPORT_FILE).read_bytes(), type=ClassdReport)
+        return msgspec.json.decode((self.run / ClassdReport.FILE).read_bytes(), type=ClassdReport)
 
     def count(self, name):
         return self.report().counters[f"classifier_{name}"]

@@ -9,11 +9,11 @@ import socket
 
 import pytest
 
+from hafw.classifier.protocol import ClassdReport
 from hafw.clients import api
 from hafw.clients.client import Unavailable, ask_hafwd
 from hafw.kernel.netns import entered
 from hafw.lab.files import lab_directory
-from hafw.policy.loader.new_classifiers import read_classd_report
 from hafw.process.instance import running_pid
 from tests.support.policy_namespaces import FAMILY, SERVER, run
 from tests.support.waiting import wait_15s as wait_for
@@ -116,7 +116,7 @@ def test_a_new_classifier_is_ready_when_its_policy_is_loaded(default_lab, tmp_pa
                 POLICY.replace("{a:", f"{{{name}:").replace("ask: a", f"ask: {name}")
             )
             apply(lab, policy)
-            assert read_classd_report(paths).counters.get(f"classifier_{name}_starts") == 1
+            assert ClassdReport.read(paths).counters.get(f"classifier_{name}_starts") == 1
     finally:
         apply(lab, lab_directory() / "policy.yaml")
     wait_for("classd is stopped", lambda: not running_pid(paths, "classd"))

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from hafw.classifier.protocol import REPORT_FILE, ClassdReport, ClassifierSpec
+from hafw.classifier.protocol import ClassdReport, ClassifierSpec
 from hafw.errors import RefusedError
 from hafw.node.policy.manager import PolicyManager
 from hafw.node.runtime.worker import WorkerResult
@@ -41,8 +41,10 @@ class Gateway:
         self.report(self.now, [name for name, when in self.starts_at.items() if when <= self.now])
 
     def report(self, when, started):
-        report = ClassdReport(when, {f"classifier_{name}_starts": 1 for name in started}, [])
-        (self.paths.run / REPORT_FILE).write_bytes(msgspec.json.encode(report))
+        report = ClassdReport(
+            at=when, counters={f"classifier_{name}_starts": 1 for name in started}
+        )
+        (self.paths.run / ClassdReport.FILE).write_bytes(msgspec.json.encode(report))
 
     def waited_s(self, *classifiers):
         new_classifiers.start_new_classifiers(

@@ -32,7 +32,6 @@ class Gateway:
             "FrameSockets": lambda _: MagicMock(has_missed_frames=lambda: False),
             "SegmentHosts": MagicMock(),
             "configure_logs": Mock(),
-            "write_atomically": Mock(),
             "write_reach": Mock(),
             "read_key": lambda _: KEY,
             "read_reach": lambda _: ReachReport(),
@@ -41,6 +40,7 @@ class Gateway:
             "mac_of": lambda _: "02:00:00:00:00:01",
             "mtu_of": lambda _: 1500,
         }
+        monkeypatch.setattr(daemon.ProbedReport, "write", Mock())
         for name, fake in fakes.items():
             monkeypatch.setattr(daemon, name, fake)
         self.peer = MessageCodec(KEY, cluster_id=cluster.cluster_id, node="gw2")
