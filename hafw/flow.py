@@ -101,6 +101,10 @@ HOST_PROBE_MARK = 0x4842
 """The skb mark of the probes that hafw-syncd sends with a host's address as their source. They
 must bypass conntrack.
 """
+WINDOW_PROBE_ACK = 0x6861_6677
+"""The acknowledgement number of the probes for idle flows, and so the sequence number of a RST
+that answers one (RFC 9293, section 3.10.7.1). The ruleset drops such a RST.
+"""
 OPEN_MARK = 0x4843
 """The skb mark of a packet that the gate has let in on an interface that hafw did not create."""
 VRF_LOOP_MARK = 0x48450000

@@ -122,6 +122,8 @@ class SyncdParts:
         hold_s = config.sync.hold_s
         self.applier = self._make_applier(hold_s, paths)
         self.host_prober = TcpHostProber(in_vrfs=config.vrf)
+        # Probes for absent hosts fill their sockets, which must not delay the other segments.
+        self._window_prober = TcpHostProber(in_vrfs=config.vrf)
         self.conditions = self._filter_events()
         """Startup errors that do not prevent running. The status shows them as alarms."""
         self.transport = Transport(config, node_name)
@@ -457,6 +459,7 @@ class SyncdParts:
         self.events.close()
         self.applier.close()
         self.host_prober.close()
+        self._window_prober.close()
         self.bus.close()
         self.waker.close()
 
@@ -527,6 +530,7 @@ class SyncdParts:
             self.clean_epochs.note,
             self.host_prober.ask,
             self.host_prober.reset_client,
+            self._window_prober.ask_for_window,
             native.make_strict(self.registry),
             native.make_adopter_factory(self.registry, random),
         )

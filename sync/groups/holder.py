@@ -54,6 +54,7 @@ from sync.groups.roles import StartHolding
 from sync.groups.shifted_resets import ShiftedResets, may_be_shifted
 from sync.groups.synced import HoldFacts
 from sync.groups.table_pass import PassOutput, TablePass
+from sync.groups.window_probes import WindowProbes
 from sync.peers.backlog import Backlog
 from sync.peers.outbox import Outbox
 from sync.wire.delta import Upsert
@@ -128,6 +129,7 @@ class Holder:
             applier, publisher, timeouts_s, self._publish, ports.ask, self._resets
         )
         self.end_checks = self.deleted, closings
+        self._probes = WindowProbes(registry, applier, ports.start_dump, ports.ask_for_window)
         self.counters: Counter[str] = Counter()
 
     # -- roles
@@ -175,6 +177,7 @@ class Holder:
         held = self.held.pop(group, None)
         if held is not None:
             held.cancel()
+            self._probes.cancel(group)
             self._registry.clear_all(group, PASS_FLAGS | Flag.LIBERAL)
             self._previous[group] = held
 
@@ -428,8 +431,9 @@ class Holder:
 
     def next_at(self) -> float | None:
         """Return when `work` is next due, or None if nothing is scheduled."""
-        times = [time for held in self.held.values() for time in held.times(NEW_EPOCH_RETRY_S)]
-        times += [time for part in (self.expectations, *self.end_checks) for time in part.times()]
+        times = [at for held in self.held.values() for at in held.times(NEW_EPOCH_RETRY_S)]
+        for part in (self.expectations, self._probes, *self.end_checks):
+            times += part.times()
         return min(times, default=None)
 
     def busy(self, *, now: float) -> bool:
@@ -459,6 +463,9 @@ class Holder:
                 if wanted and self._drained and now >= held.retry_at:
                     self._begin_pass(group, held, now)
             self._poll_liberal(held, now)
+            if held.want_probes and held.ready:
+                held.want_probes = False
+                self._probes.request(group, now=now)
             if 0 < held.adopted_until < now and held.own_pass is None:
                 held.adopted_until = 0.0
                 self._registry.clear_all(group, Flag.ADOPTED)
@@ -468,6 +475,7 @@ class Holder:
         self.expectations.work(self.epochs, now=now)
         for check in self.end_checks:
             check.work(self.held, now=now)
+        self._probes.work(now=now)
 
     def _poll_liberal(self, held: HeldGroupState, now: float) -> None:
         """Make adopted flows strict, even during adoption, which can take many seconds.
@@ -687,6 +695,8 @@ class Holder:
         held.recovering = False
         if held.progress is not None:
             held.progress.end(now=now)
+            if held.progress.kind == "take":
+                held.want_probes = True
         held.overrun = held.want_repair
         if held.says_all:
             began_at = now if held.progress is None else held.progress.began_at
@@ -708,6 +718,7 @@ class Holder:
             self._applier.apply([Pristine(entry)])
             self._registry.clear(entry.key, Flag.UNPASSED)  # A running dump may miss the entry.
             held.liberal.add(entry.key)
+            held.want_probes = True
 
     def _publish_relatives(self, entry: FlowEntry) -> None:
         """Publish a flow's postponed master before it, and schedule its postponed expectations."""

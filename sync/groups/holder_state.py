@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from hafw.flow import FlowEntry
+from hafw.flow import FlowEntry, Tuple
 from hafw.ipc.messages import NewEpochRequest, SyncPassStatus
 from sync.conntrack.dumper import Dumper
 from sync.groups.liberal import LiberalFlows
@@ -76,6 +76,8 @@ class HolderServices(msgspec.Struct, frozen=True):
     """Probes both hosts of a TCP connection, to learn whether it is still open."""
     reset_client: Callable[[FlowEntry, int], None]
     """Sends a RST with this sequence number to the client of a TCP connection."""
+    ask_for_window: Callable[[FlowEntry, Tuple], None]
+    """Probes the host that sends this tuple of a TCP connection, to get an ACK from it."""
     strict: StrictMaker | None = None
     adopter: Callable[..., Adopter] | None = None
 
@@ -90,6 +92,7 @@ class HeldGroupState(msgspec.Struct):
     want_take: bool = False
     want_repair: bool = False
     want_refresh: bool = False
+    want_probes: bool = False
     says_all: bool = False
     """True if the running pass publishes every flow, including those that the peers know."""
     recovering: bool = False

@@ -17,7 +17,7 @@ from contextlib import suppress
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_interface
 
 from hafw.errors import KernelError
-from hafw.flow import AF_INET, HOST_PROBE_MARK, FlowEntry, Tuple, inverse
+from hafw.flow import AF_INET, HOST_PROBE_MARK, WINDOW_PROBE_ACK, FlowEntry, Tuple, inverse
 from hafw.kernel import uapi
 from hafw.kernel.device_list import read_devices
 
@@ -82,6 +82,10 @@ class TcpHostProber:
         """
         for sent in (entry.key.orig, entry.reply):
             self._send(entry, inverse(sent), _ACK, secrets.randbits(32), secrets.randbits(32))
+
+    def ask_for_window(self, entry: FlowEntry, sent: Tuple) -> None:
+        """Probe the host that sends the tuple `sent`, so that a RST in answer has no effect."""
+        self._send(entry, inverse(sent), _ACK, secrets.randbits(32), WINDOW_PROBE_ACK)
 
     def reset_client(self, entry: FlowEntry, seq: int) -> None:
         """Send a RST to a connection's client, in the name of the server."""

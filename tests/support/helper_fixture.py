@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from hafw.flow import hafw_mark
+from hafw.flow import WINDOW_PROBE_ACK, hafw_mark
 from hafw.kernel.netns import entered
 from sync.codecs import CODEC_VARIABLE
 from sync.groups.holder_expectations import AGAIN_S
@@ -40,6 +40,10 @@ RULES = """
 table inet helpers {
   ct helper ftp { type "ftp" protocol tcp; }
   ct helper tftp { type "tftp" protocol udp; }
+  chain raw {
+    type filter hook prerouting priority raw;
+    tcp sequence %(probe_ack)d tcp flags rst counter drop
+  }
   chain choose {
     type filter hook prerouting priority mangle;
     iifname "sync*" accept
@@ -224,7 +228,7 @@ def helper_world(*, forgets="", strict_replicas=False, timers=None, slow=False):
                 inside(space, "sysctl", "-qw", f"net.{name}=1")
             _join(near, space, number, 1, INSIDE, OUTSIDE)
             _join(far, space, number, 2, OUTSIDE, VIP)
-            rules = RULES % {"mark": hafw_mark(1, number, number)}
+            rules = RULES % {"mark": hafw_mark(1, number, number), "probe_ack": WINDOW_PROBE_ACK}
             inside(space, "nft", "-f", "-", stdin=rules)
             if HAS_SIP:
                 inside(space, "nft", "-f", "-", stdin=SIP_RULES)

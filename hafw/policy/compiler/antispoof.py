@@ -25,7 +25,7 @@ from collections.abc import Mapping, Sequence
 from ipaddress import ip_network
 from itertools import groupby
 
-from hafw.flow import HOST_PROBE_MARK
+from hafw.flow import HOST_PROBE_MARK, WINDOW_PROBE_ACK
 from hafw.policy.compiler.cluster_traffic import incoming_cluster_matches, outgoing_cluster_matches
 from hafw.policy.compiler.expressions import (
     ACCEPT,
@@ -40,6 +40,7 @@ from hafw.policy.compiler.expressions import (
     meta,
     one_of,
     payload,
+    tcp_flags,
     verdict_by_network,
 )
 from hafw.policy.compiler.gate_marks import (
@@ -78,6 +79,8 @@ def add_raw_chains(table: TableWriter, site: GatewayView) -> None:
     table.set("ways", "ifname", _known_devices(site))
     for family, address_type in ((4, "ipv4_addr"), (6, "ipv6_addr")):
         table.set(f"own{family}", ["ifname", address_type], _own_address_elements(site, family))
+    refusal = payload("tcp", "sequence", WINDOW_PROBE_ACK), tcp_flags(("rst",), ("rst",))
+    table.rule("raw_prerouting", *refusal, DROP, comment="answers to window probes")
     drop_beside_lines(table, site)
     add_gate_mark_rules(table, site)
     add_probe_raw_rules(table, site)

@@ -9,8 +9,9 @@ from dataclasses import dataclass
 
 import pytest
 
-from hafw.flow import TCP_STATES, FlowKey
+from hafw.flow import TCP_STATES, WINDOW_PROBE_ACK, FlowKey
 from hafw.kernel.netns import entered
+from tests.support.ct_namespaces import inside
 from tests.support.ct_traffic import both_ways
 from tests.support.helper_fixture import (
     FAMILY,
@@ -26,6 +27,11 @@ from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.integration
 FIN_ACK, RST, RST_ACK = 0x11, 0x04, 0x14
+NO_WINDOW_PROBES = f"""
+table inet unprobed {{
+  chain out {{ type filter hook output priority 0; tcp ackseq {WINDOW_PROBE_ACK} drop; }}
+}}
+"""
 
 
 @dataclass
@@ -72,6 +78,7 @@ class Stream:
 def open_streams():
     """Yield a function that returns one unused stream per family, which gw2 has taken over."""
     with helper_world() as world, ExitStack() as stack:
+        inside(world.cluster[2].space, "nft", "-f", "-", stdin=NO_WINDOW_PROBES)
         made: list[Stream] = []
         for version, address in OUTSIDE.items():
             waiting = listener(world.outside, version, address, 8080, socket.SOCK_STREAM)

@@ -9,7 +9,15 @@ from ipaddress import ip_address
 
 import pytest
 
-from hafw.flow import IPPROTO_UDP, Expectation, ExpectNat, FlowKey, Tuple, hafw_mark
+from hafw.flow import (
+    IPPROTO_UDP,
+    WINDOW_PROBE_ACK,
+    Expectation,
+    ExpectNat,
+    FlowKey,
+    Tuple,
+    hafw_mark,
+)
 from hafw.kernel.netns import entered
 from sync.conntrack.expectations import build_expect_create
 from sync.conntrack.sockets import RequestSocket
@@ -227,6 +235,19 @@ def test_a_source_of_the_wan_that_comes_from_the_lan_is_dropped(site, family):
     send_frame(site.client, family, spoofed, SERVER[family], IPPROTO_UDP, text)
     assert silent(server)
     assert site.counter("spoofed") == 1
+
+
+@both
+def test_a_reset_that_answers_a_window_probe_ends_no_flow(site, family):
+    listener = site.listen(site.server, family, 5014)
+    stream = site.connect(site.client, family, SERVER[family], 5014)
+    site.accept(listener)
+    ends = stream.getsockname()[0], SERVER[family]
+    ports = stream.getsockname()[1], 5014
+    for seq, invalid in ((WINDOW_PROBE_ACK, 0), (WINDOW_PROBE_ACK + 1, 1)):
+        reset = tcp_segment(family, *ends, *ports, RST, (seq, 0))
+        send_frame(site.client, family, *ends, socket.IPPROTO_TCP, reset)
+        assert site.counter("invalid") == invalid, "only the second one reaches conntrack"
 
 
 def _next_numbers(stream):

@@ -56,7 +56,7 @@ class Node:
             CONFIG, 1, registry=registry, groups={GROUP: ReplicaGroup(epoch(1, 1), True, False)},
             publisher=Publisher(registry, Incarnations(1)), applier=kernel, timeouts_s={},
             outbox=SimpleNamespace(put=self.sent.append),
-            ports=HolderServices(lambda _: self.dump, *[lambda *_: None] * 7),
+            ports=HolderServices(lambda _: self.dump, *[lambda *_: None] * 8),
         )  # fmt: skip
         self.holder.start(StartHolding(GROUP, epoch(1, 1), contiguous=True, first=False), now=0)
         self.holder.postpone(level)
