@@ -77,6 +77,16 @@ class SetMtu(msgspec.Struct, frozen=True):
     mtu: int
 
 
+class BypassBroadcastQueue(msgspec.Struct, frozen=True):
+    """The step that lets the gate judge a broadcast when it arrives.
+
+    An ARP request that waits in the queue (macvlan_broadcast_enqueue) across a takeover would be
+    answered by both the old and the new holder.
+    """
+
+    name: str
+
+
 class AttachGate(msgspec.Struct, frozen=True):
     """The step that attaches the gate's ingress and egress programs to a device."""
 
@@ -116,6 +126,7 @@ DeviceStep = (
     | UnpinDevice
     | CreateDevice
     | SetMtu
+    | BypassBroadcastQueue
     | AttachGate
     | SetUp
     | RemoveAddress
@@ -186,6 +197,8 @@ def plan(wanted: list[GroupInterface], found: ObservedDevices) -> list[DeviceSte
         parent_mtu = mtus.get(have.parent_ifindex, 0)
         if have.mtu < parent_mtu:
             steps.append(SetMtu(have.name, parent_mtu))
+        if have.queues_broadcasts:
+            steps.append(BypassBroadcastQueue(have.name))
     for device in possible:
         steps += _steps_for(device, kept.get(device.name), device.name in found.gated)
     groups = {device.group_index for device in wanted}

@@ -67,6 +67,7 @@ class DeviceState:
     group: int = 0
     vlan_id: int = 0
     """The device group, and the ID of an 802.1Q VLAN interface or else 0."""
+    queues_broadcasts: bool = False
 
 
 def is_up(device: str) -> bool | None:
@@ -182,6 +183,7 @@ def parse_devices(links: Iterable[bytes], addresses: Iterable[bytes]) -> list[De
             mtu=link.mtu,
             group=link.group,
             vlan_id=link.vlan_id,
+            queues_broadcasts=link.queues_broadcasts,
         )
         for link in filter(None, map(parse_link, links))
     ]

@@ -13,12 +13,14 @@ from hafw.errors import KernelError
 from hafw.kernel import uapi
 from hafw.kernel.device_list import DeviceState, read_devices, read_link
 from hafw.kernel.netlink import attribute, open_socket, request, string, try_request, u32
-from hafw.kernel.rtnetlink import address_body, link_header, link_info
+from hafw.kernel.rtnetlink import NO_BROADCAST_QUEUE, address_body, link_header, link_info
 
 _CREATE = uapi.NLM_F_CREATE | uapi.NLM_F_EXCL
 _DEPRECATED = attribute(uapi.IFA_CACHEINFO, struct.pack("=II8x", 0, 0xFFFFFFFF))
 """The lifetimes of an address that is valid for ever but never preferred."""
-_LINK_DATA = {("macvlan", "private"): u32(uapi.IFLA_MACVLAN_MODE, uapi.MACVLAN_MODE_PRIVATE)}
+_UNQUEUED = attribute(uapi.IFLA_MACVLAN_BC_CUTOFF, NO_BROADCAST_QUEUE)
+_PRIVATE = u32(uapi.IFLA_MACVLAN_MODE, uapi.MACVLAN_MODE_PRIVATE)
+_LINK_DATA = {("macvlan", "private"): _PRIVATE + _UNQUEUED}
 """The content of IFLA_INFO_DATA for each kind and mode of interface that can be created."""
 
 
@@ -96,6 +98,11 @@ class LinkEditor:
         """Change the MTU of an interface."""
         body = link_header(self.ifindex(name)) + u32(uapi.IFLA_MTU, mtu)
         self._change(f"the MTU {mtu}", name, uapi.RTM_NEWLINK, body)
+
+    def bypass_broadcast_queue(self, name: str) -> None:
+        """Make a macvlan receive broadcasts and multicasts as they arrive on its parent."""
+        body = link_header(self.ifindex(name)) + link_info("macvlan", _UNQUEUED)
+        self._change("the bypass of the broadcast queue", name, uapi.RTM_NEWLINK, body)
 
     def set_mac(self, name: str, mac: str) -> None:
         """Change the MAC of an interface, which goes down meanwhile if its driver requires it."""

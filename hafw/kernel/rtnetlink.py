@@ -67,6 +67,8 @@ ALL_DEVICES = uapi.NETCONFA_IFINDEX_ALL
 """The interface index that stands for the sysctls in ``conf/all``."""
 IP_VERSIONS: dict[int, int] = {socket.AF_INET: 4, socket.AF_INET6: 6}
 
+NO_BROADCAST_QUEUE = (-1).to_bytes(4, signed=True)
+"""The IFLA_MACVLAN_BC_CUTOFF with which all macvlans of a parent get broadcasts at once."""
 _ETH_P_8021Q = b"\x81\x00"
 _OPERATIONAL = uapi.IFF_UP | uapi.IFF_RUNNING | uapi.IFF_LOWER_UP
 _UNASSIGNED = {4: "240.0.0.1", 6: "3000::1"}
@@ -95,6 +97,8 @@ class LinkMessage(msgspec.Struct, frozen=True):
     kind: str = ""
     """The driver of a virtual interface, such as ``macvlan``. Empty for hardware."""
     macvlan_mode: int = 0
+    queues_broadcasts: bool = False
+    """Whether a macvlan gets its broadcasts from a kernel thread, and so possibly late."""
     parent_index: int = 0
     master_index: int = 0
     """The bridge, bond or VRF of which the interface is a port, or 0."""
@@ -151,6 +155,7 @@ def parse_link(body: bytes, *, gone: bool = False) -> LinkMessage | None:
     port, in_vrf = (
         as_port if master_kind == wanted_kind else {} for wanted_kind in ("bridge", "vrf")
     )
+    cutoff = macvlan.get(uapi.IFLA_MACVLAN_BC_CUTOFF)
     return LinkMessage(
         index=index,
         name=text(found.get(uapi.IFLA_IFNAME, b"")),
@@ -160,6 +165,7 @@ def parse_link(body: bytes, *, gone: bool = False) -> LinkMessage | None:
         mac=found.get(uapi.IFLA_ADDRESS, b""),
         kind=kind,
         macvlan_mode=host_number(macvlan.get(uapi.IFLA_MACVLAN_MODE)),
+        queues_broadcasts=bool(macvlan) and cutoff != NO_BROADCAST_QUEUE,
         parent_index=host_number(found.get(uapi.IFLA_LINK)),
         master_index=host_number(found.get(uapi.IFLA_MASTER)),
         bridge_port_state=host_number(port.get(uapi.IFLA_BRPORT_STATE)) if port else None,

@@ -28,6 +28,7 @@ from cluster.gate import program as gate_program
 from cluster.gate.device_plan import (
     AddAddress,
     AttachGate,
+    BypassBroadcastQueue,
     CreateDevice,
     DeleteDevice,
     DeviceStep,
@@ -612,6 +613,9 @@ def _carry_out(
         case SetMtu(name, mtu):
             links.set_mtu(name, mtu)
             return f"raised the MTU of {name} to {mtu}"
+        case BypassBroadcastQueue(name):
+            links.bypass_broadcast_queue(name)
+            return f"turned the broadcast queue of {name} off"
         case AttachGate(device):
             # While the device is down: once it is up, the kernel gives it a link-local itself.
             sysctl.apply(virtual_sysctls(device))
@@ -654,6 +658,8 @@ def _describe_fault(step: DeviceStep | VlanStep) -> str:
             return f"{name} is not up"
         case SetMtu(name, mtu):
             return Adjustment(f"{name} has a smaller MTU than its parent, which has {mtu}")
+        case BypassBroadcastQueue(name):
+            return Adjustment(f"{name} queues broadcasts")
         case AttachGate(device):
             return f"{device.name}: the gate is not on both hooks"
         case SetUp(device):

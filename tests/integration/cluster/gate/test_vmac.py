@@ -2,8 +2,14 @@
 announcements.
 """
 
+import socket
+
 import pytest
 
+from cluster.gate.deadlines import GateReader
+from hafw.kernel import uapi
+from hafw.kernel.netlink import try_request, u32
+from hafw.kernel.rtnetlink import link_header, link_info
 from hafw.node.network.setup import prepare_node
 from tests.support.gate_env import (
     GROUP,
@@ -53,6 +59,29 @@ def test_nobody_answers_while_both_are_shut(both):
     answers = [f for f in sniffer.frames() if f[12:14] == b"\x08\x06" and f[20:22] == b"\0\2"]
     assert answers == []
     sniffer.close()
+
+
+@pytest.mark.parametrize("is_inherited", [False, True], ids=["created", "inherited"])
+def test_the_gate_judges_a_broadcast_when_it_arrives(both, is_inherited):
+    """A request that waited in the macvlan's queue could pass a gate that has opened since."""
+    if is_inherited:
+        with both.inside("gw1"):
+            default = link_info("macvlan", u32(uapi.IFLA_MACVLAN_BC_CUTOFF, 1))
+            body = link_header(socket.if_nametoindex(DEVICE)) + default
+            assert try_request(uapi.NETLINK_ROUTE, uapi.RTM_NEWLINK, 0, body) == 0
+            prepare_node(both.config, "gw1")
+    with both.inside("client"):
+        wire = socket.socket(socket.AF_PACKET, socket.SOCK_RAW)
+    gate = GateReader.open(both.paths("gw1"))
+    frame = bytes.fromhex("ffffffffffff 020000000bad 0806") + bytes(46)
+    late = 0
+    with wire:
+        for _ in range(200):
+            before = gate.dropped(GROUP)[0]
+            wire.sendto(frame, ("eth0", 0))
+            late += gate.dropped(GROUP)[0] == before
+    gate.close()
+    assert late < 20, "only a busy CPU, which defers its softirqs, may delay a few"
 
 
 def test_announcements_move_the_switch_to_the_new_gateway(both):
