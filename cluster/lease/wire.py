@@ -33,7 +33,6 @@ PULSE_MAGIC = b"HP"
 VERSION = 2
 HEADER = struct.Struct(">2sBBI")
 TAG_BYTES = 16
-_BLOCK_BYTES = 64
 DATAGRAM_BYTES_MAX = 8192
 """Larger datagrams are dropped unread. 15 groups with reasons need less than 2,500 bytes."""
 REASON_CHARS_MAX = 80
@@ -348,11 +347,7 @@ class Codec:
     """The encoder and decoder of one cluster's HMAC-authenticated lease datagrams."""
 
     def __init__(self, key: bytes, *, cluster_id: int, node_id: int) -> None:
-        # RFC 2104. Hashing both padded keys in advance saves a fifth of each HMAC's time.
-        assert len(key) <= _BLOCK_BYTES
-        padded = key.ljust(_BLOCK_BYTES, b"\0")
-        self._inner = hashlib.sha256(bytes(octet ^ 0x36 for octet in padded))
-        self._outer = hashlib.sha256(bytes(octet ^ 0x5C for octet in padded))
+        self._key = key
         self._cluster_id = cluster_id
         self._node_id = node_id
         self._encoder = msgspec.msgpack.Encoder()
@@ -389,8 +384,4 @@ class Codec:
 
     def _tag(self, text: bytes) -> bytes:
         """Return the truncated HMAC-SHA256 of `text`."""
-        inner = self._inner.copy()
-        outer = self._outer.copy()
-        inner.update(text)
-        outer.update(inner.digest())
-        return outer.digest()[:TAG_BYTES]
+        return hmac.digest(self._key, text, "sha256")[:TAG_BYTES]
