@@ -18,6 +18,7 @@ from hafw.policy.lint.gap import Gap
 from hafw.policy.lint.list_fetches import refreshed_list_uses
 from hafw.policy.lint.own_networks import guarded_sources
 from hafw.policy.lint.warnings import WARNINGS_MAX, gaps_by_id, lint, with_lines
+from hafw.policy.loader.synproxy_check import synproxy_gaps
 from hafw.policy.reader import read_policy
 from hafw.policy.schema.list_sources import ListSource
 from hafw.policy.schema.model import Policy
@@ -28,12 +29,17 @@ from hafw.policy.store.refreshes import RefreshRecord, StoredRefreshes
 from hafw.policy.store.revisions import running_policy
 
 
+def all_findings(policy: Policy, cluster: ClusterConfig) -> list[str | Gap]:
+    """Return a policy's warnings and gaps, including those that depend on this kernel."""
+    return [*synproxy_gaps(policy, cluster), *lint(policy, cluster)]
+
+
 def new_gaps(paths: NodePaths, cluster: ClusterConfig, gaps: Mapping[str, str]) -> tuple[str, ...]:
     """Return the texts of those gaps that the policy in force lacks."""
     known: Mapping[str, str] = {}
     if gaps and (in_force := _in_force(paths, cluster)):
         policy, running = in_force
-        known = gaps_by_id(lint(policy, running), entry_ids(policy))
+        known = gaps_by_id(all_findings(policy, running), entry_ids(policy))
     return tuple(text for key, text in gaps.items() if key not in known)[:WARNINGS_MAX]
 
 
@@ -73,7 +79,7 @@ def admit_locally(
 def admit_file(paths: NodePaths, cluster: ClusterConfig, file: Path) -> None:
     """Do what `admit_locally` does for a policy that is not read yet. Raises HafwError."""
     source, policy = read_policy(file, cluster)
-    gaps = located_gaps(source, lint(policy, cluster), entry_ids(policy))
+    gaps = located_gaps(source, all_findings(policy, cluster), entry_ids(policy))
     admit_locally(paths, cluster, gaps, used_lists(policy, cluster))
 
 

@@ -44,9 +44,10 @@ from hafw.policy.compiler.log_points import with_log_points
 from hafw.policy.compiler.names import FORMER_TABLES, KEPT_TABLES, REPLACED_TABLES
 from hafw.policy.lint.handoff import handoff_blockers
 from hafw.policy.lint.own_networks import guarded_sources
-from hafw.policy.lint.warnings import lint, warning_texts, with_lines
+from hafw.policy.lint.warnings import warning_texts, with_lines
 from hafw.policy.loader.admission import (
     admit_locally,
+    all_findings,
     located_gaps,
     new_gaps,
     new_lists,
@@ -124,7 +125,7 @@ def _prepare(
     if has_nft_syntax := uses_nft_syntax(policy):
         send_ruleset(batch, commit=False)
     obstacles = file_obstacles(cluster, node, document, wanted) if policy.nft else FileObstacles()
-    findings = lint(policy, cluster)
+    findings = all_findings(policy, cluster)
     warnings = [*warning_texts(findings), *obstacles.warnings(cluster)]
     warnings += time_zone_warnings(policy, node)
     result = PolicyResult(
