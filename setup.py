@@ -22,7 +22,7 @@ LINK = ["-Wl,-z,relro,-z,now", "-Wl,-z,noexecstack"]
 SLOW = """
 ************************************************************************
 hafw is built WITHOUT THE NATIVE CODEC, because {}.
-Replication and leases will cost several times the CPU. On Debian, run:
+It can only run a witness. For a gateway, run on Debian:
 apt-get install gcc libc6-dev python3-dev
 ************************************************************************
 """

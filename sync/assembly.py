@@ -32,21 +32,32 @@ from sync.conntrack.sockets import CONNTRACK_GROUPS, EXPECTATION_GROUPS, EventSo
 from sync.conntrack.table import LocalConntrackTable
 from sync.datagram_reader import DatagramReader
 from sync.event_reader import EventReader
+from sync.flows.registry import HANDOFF_FLAGS, Flag
 from sync.groups.clean_epochs import CleanEpochs
 from sync.groups.follower import Follower
 from sync.groups.holder import Holder
 from sync.groups.holder_state import HolderServices
 from sync.groups.host_probe import TcpHostProber
 from sync.groups.merger import Merger
-from sync.groups.publisher import Publisher, RandomBits
-from sync.groups.replica import ReplicaGroup
+from sync.groups.publisher import Publisher
+from sync.groups.replica import TOMBSTONES_MAX, ReplicaGroup
 from sync.groups.rescue import unrecorded_delta
 from sync.groups.roles import GroupRoleTracker
 from sync.groups.table_pass import TIMEOUT_SYSCTLS
+from sync.native._codec import (
+    Arrivals,
+    Incarnations,
+    Receiver,
+    Sealer,
+    StrictMaker,
+    receive_dump,
+    serve_dump,
+)
 from sync.peers.audience import Audience
 from sync.peers.detour import Detour
 from sync.peers.inbox import Inbox
 from sync.peers.link_state import PeerPaths
+from sync.peers.outbox import Outbox
 from sync.peers.reachability import PeerReachability
 from sync.peers.transport import Transport
 from sync.prober import PathProber
@@ -56,7 +67,6 @@ from sync.snapshots.server import SnapshotServer, SnapshotServices
 from sync.snapshots.table_server import TableServer
 from sync.synproxy_hook import SynproxyHook
 from sync.verify import Verifier
-from sync.wire.datagram import DatagramSealer
 from sync.wire.delta_codec import reader
 from sync.wire.flow_hash import FlowHash
 
@@ -137,8 +147,8 @@ class SyncdParts:
         )
         self.publisher = Publisher(self.registry, random)
         self.groups = {number: ReplicaGroup() for number in numbers}
-        self._receiver = native.make_receiver(self.registry, self.groups, hold_s=hold_s)
-        self._start_raw = partial(self._start_dump, gather=native.gather_slices())
+        self._receiver = Receiver(self.registry.table, self.groups, hold_s, TOMBSTONES_MAX)
+        self._start_raw = partial(self._start_dump, gather=native.receive_slice)
         self._open_stream(config, node.id, ring)
         self.roles = GroupRoleTracker(node.id, numbers)
         self.timeouts_s: dict[str, int] = {}
@@ -187,7 +197,7 @@ class SyncdParts:
             receiver=self._receiver,
             end_offer=self._end_offer,
         )
-        arrivals = native.make_arrivals(self._receiver, cluster_id=config.cluster_id)
+        arrivals = Arrivals(self._receiver, cluster_id=config.cluster_id)
         self.reception = DatagramReader(self.transport, self.inbox, self.follower, arrivals)
 
     def _end_offer(self, number: int) -> None:
@@ -246,7 +256,7 @@ class SyncdParts:
                 self.conditions.append(syncd.FAST_PATH_FAILED(error=str(error)))
         return None
 
-    def _open_reader(self, random: RandomBits, balanced: list[BalancedGroup]) -> None:
+    def _open_reader(self, random: Incarnations, balanced: list[BalancedGroup]) -> None:
         """Create the reader of conntrack events."""
         self.reader = EventReader(
             self.events,
@@ -255,7 +265,6 @@ class SyncdParts:
             outbox=self.outbox,
             publisher=self.publisher,
             pump=native.make_pump(self.registry, random, self.applier),
-            sent=native.native_outbox_of(self.outbox),
             balanced=balanced,
             on_deletion=self.fast_path.invalidate if self.fast_path else lambda: None,
         )
@@ -266,13 +275,16 @@ class SyncdParts:
         publisher = self.publisher
         self._sealing = config.cluster_id, node_id
         self.ring = ring
-        self.outbox = native.make_outbox(
+        self.outbox = Outbox(
             self._new_sealer,
-            self.transport,
+            self.transport.to_all,
+            failed=self.transport.on_failed,
+            peers=len(self.transport.peer_ids),
             ring_datagrams=config.sync.ring_datagrams,
             boot=boot,
             first_said=lambda: publisher.counters["first"],
         )
+        self.transport.watch_destinations(self.outbox.sender.aim)
         self.inbox = Inbox(
             ring.by_id,
             node_id,
@@ -316,10 +328,10 @@ class SyncdParts:
             registry=self.registry,
             serving=SnapshotServices(
                 self._serve_from,
-                partial(self._start_snapshot_dump, gather=native.gather_slices()),
+                partial(self._start_snapshot_dump, gather=native.receive_slice),
                 self._position,
                 self.holder.check_again,
-                native.make_plain(self.registry),
+                partial(serve_dump, self.registry.table),
                 self._serve_rescue_from,
                 unrecorded_delta,
                 self.merger.on_offer,
@@ -328,15 +340,15 @@ class SyncdParts:
                 self._start_snapshot_dump,
             ),
             tables=TableServer(
-                LocalConntrackTable(native.gather()),
+                LocalConntrackTable(receive_dump),
                 lambda dump: Dumper(0, 0, self.waker, avoid_cpu=self._lease_cpu, instead=dump),
             ),
         )
 
-    def _new_sealer(self) -> DatagramSealer:
+    def _new_sealer(self) -> Sealer:
         """Create a datagram encryptor for a new random session, with the active key."""
         cluster_id, node_id = self._sealing
-        return native.make_sealer(
+        return Sealer(
             self.ring.sealing.key,
             key_id=self.ring.seals,
             cluster_id=cluster_id,
@@ -519,19 +531,19 @@ class SyncdParts:
             return "the replicas here may be incomplete or stale"
         return self.outbox.session, self._position(), group.epoch
 
-    def _holder_ports(self, random: RandomBits) -> HolderServices:
+    def _holder_ports(self, random: Incarnations) -> HolderServices:
         """Build the callbacks that the holder needs."""
         return HolderServices(
             self._start_dump,
             lambda: Dumper(0, 0, self.waker, avoid_cpu=self._lease_cpu),
-            partial(self._start_dump, gather=native.gather()),
+            partial(self._start_dump, gather=receive_dump),
             self._start_raw,
             self.bus.to_leased,
             self.clean_epochs.note,
             self.host_prober.ask,
             self.host_prober.reset_client,
             self._window_prober.ask_for_window,
-            native.make_strict(self.registry),
+            StrictMaker(self.registry.table, Flag.LIBERAL, HANDOFF_FLAGS),
             native.make_adopter_factory(self.registry, random),
         )
 

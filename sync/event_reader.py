@@ -1,6 +1,6 @@
 """Reads conntrack events and passes them to the holder, the follower and the stream. Shell.
 
-With the native codec, the pump turns ordinary events from the socket into encoded deltas by
+The native pump turns ordinary events from the socket into encoded deltas, and sends them by
 itself. It stops at an unusual event, which goes to the Python classes, and then continues. So
 events are published in the order in which the kernel reported them.
 
@@ -27,7 +27,6 @@ from sync.peers.outbox import Outbox, deltas_room
 if TYPE_CHECKING:
     from sync.handoff.balance import BalancedGroup
     from sync.native._codec import Drained, EventPump
-    from sync.peers.outbox import NativeOutbox
 
 
 EVENTS_PER_TURN = 128
@@ -54,14 +53,11 @@ class EventReader:
         upkeep: ReplicaReconciler,
         outbox: Outbox,
         publisher: Publisher,
-        pump: EventPump | None,
-        sent: NativeOutbox | None = None,
+        pump: EventPump,
         balanced: Collection[BalancedGroup] = (),
         on_deletion: Callable[[], None] = lambda: None,
     ) -> None:
-        """`sent` is the outbox if the native pump is to send directly. `on_deletion` is called
-        when another program has deleted entries of a held group, or may have.
-        """
+        """`on_deletion` is called when another program may have deleted a held group's entries."""
         self._on_deletion = on_deletion
         self._events = events
         self._holder = holder
@@ -69,7 +65,6 @@ class EventReader:
         self._outbox = outbox
         self._publisher = publisher
         self._pump = pump
-        self._sent = sent
         self._balanced = balanced
         self._echoes = 0
         self._moving_until = 0.0
@@ -77,17 +72,14 @@ class EventReader:
         """How long the native pump may leave an event in the socket."""
         self.unusual = 0
         """The number of times that events or an overrun were passed to the Python classes."""
-        if pump is not None and sent is not None:
-            pump.connect(sent.sender)
+        pump.connect(outbox.sender)
 
     def read(self) -> bool:
         """Read and process one slice of events. Return True if more may be waiting.
 
         Raises Overrun, after notifying the holder and the reconciler, and KernelError.
         """
-        more = self._read_and_dispatch(
-            self._read_slice if self._pump is None else self._pump_slice
-        )
+        more = self._read_and_dispatch(self._pump_slice)
         if not more:
             self._holder.on_drained()
         return more
@@ -99,8 +91,7 @@ class EventReader:
     def fit(self, datagram_bytes: int) -> None:
         """Limit the size of future datagrams."""
         self._outbox.fit(datagram_bytes)
-        if self._pump is not None:
-            self._pump.room = deltas_room(datagram_bytes)
+        self._pump.room = deltas_room(datagram_bytes)
 
     def _read_and_dispatch(self, read: Callable[[list[CtEvent]], bool]) -> bool:
         """Call `read`, pass the events of groups not held here to the reconciler, and report
@@ -148,17 +139,10 @@ class EventReader:
             and mark_group(event.entry.mark) in self._holder.held
         )
 
-    def _read_slice(self, others: list[CtEvent]) -> bool:
-        """Read one slice of events in Python. Return True if more may be waiting."""
-        events = self._events.drain_all(EVENTS_PER_TURN)
-        if events:
-            others += self._deliver(events)
-        return len(events) >= EVENTS_PER_TURN
-
     @property
     def pending(self) -> bool:
         """Whether the pump has buffered events, which polling the socket would not show."""
-        return self._pump is not None and self._pump.pending > 0
+        return self._pump.pending > 0
 
     @property
     def waits(self) -> bool:
@@ -166,7 +150,7 @@ class EventReader:
 
         Not during a pass, which must learn of each destroyed flow and of an empty event queue.
         """
-        return self._sent is not None and not self._holder.passing
+        return not self._holder.passing
 
     def wait(self, others: Sequence[int], until: float) -> None:
         """Publish events in native code until a descriptor in `others` is readable, or `until`.
@@ -174,7 +158,6 @@ class EventReader:
         At most one slice is handled; `read` continues with the rest. Raises the same as `read`.
         """
         pump = self._pump
-        assert pump is not None
 
         def turns(passed_on: list[CtEvent]) -> bool:
             self._configure_pump(pump)
@@ -192,7 +175,6 @@ class EventReader:
         """Read one slice of events with the native pump. Return True if more may be waiting."""
         pump = self._pump
         left = EVENTS_PER_TURN * PLAIN_PER_EVENT
-        assert pump is not None
         while left > 0:
             self._configure_pump(pump)
             drained = pump.drain(self._events.fileno(), left)
@@ -209,8 +191,7 @@ class EventReader:
         pump.hold(self._holder.epochs, self._holder.passing)
         pump.look_up_first(self._publisher.labelled)
         pump.postpone(self._holder.postponed.level)
-        if self._sent is not None:
-            self._sent.sender.published = self._publisher.counters["first"]
+        self._outbox.sender.published = self._publisher.counters["first"]
 
     def _collect(self, pump: EventPump, drained: Drained, others: list[CtEvent]) -> None:
         """Count and queue the pump's output, then handle the event or error at which it
@@ -228,8 +209,7 @@ class EventReader:
             self._publisher.counters["lookups"] += drained.lookups
         for epoch, deltas, count in drained.runs:
             self._outbox.put_encoded(epoch, deltas, count)
-        if self._sent is not None:
-            self._sent.note_failures()
+        self._outbox.note_failures()
         if drained.deaths:
             self._holder.on_deaths(drained.deaths)
         postponed = self._holder.postponed

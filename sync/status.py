@@ -19,7 +19,6 @@ from hafw.ipc.messages import (
     SyncPeerStatus,
 )
 from sync.assembly import SyncdParts
-from sync.codecs import codec_name
 from sync.flows.digests import FAILURES_MAX
 from sync.flows.registry import Flag
 from sync.groups.replica import ReplicaGroup
@@ -125,7 +124,7 @@ class SyncStatusBuilder:
             pid=os.getpid(),
             session=session,
             seq=seq,
-            codec=codec_name(),
+            codec="native",
             groups=groups,
             peers=peers,
             counters=counters,

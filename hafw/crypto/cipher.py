@@ -28,7 +28,7 @@ def cipher_factory() -> Callable[[bytes], Cipher]:
     Call this before dropping privileges, because it imports the implementation.
     """
     codec, _ = load()
-    if codec is not None and not codec.crypto_problem():
+    if codec is not None:
         native: Callable[[bytes], Cipher] = codec.Aead
         return native
     from hafw.crypto.cipher_fallback import FallbackCipher

@@ -89,14 +89,17 @@ def _script(name: str) -> str:
 
 
 def _missing_features(config: ClusterConfig, node: str) -> list[str]:
-    """Return the kernel features and the means to load BPF that a node needs and lacks."""
+    """Return the kernel features and the compiled parts that a node needs and lacks."""
     from hafw.kernel.bpf_loader import preload
     from hafw.kernel.features import missing_features
     from hafw.node.network.interfaces import uses_ipv6
+    from sync.native.loader import load
 
     role = config.nodes[node].role
     lacking = missing_features(role, ipv6=uses_ipv6(config, node))
     if role == "gateway":
+        if problem := load()[1]:
+            lacking.append(problem)
         # A hafwd that cannot verify the gate would stop the daemons that it has just adopted.
         try:
             preload("gate")

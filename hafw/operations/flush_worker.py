@@ -24,8 +24,8 @@ from hafw.paths import NodePaths
 from hafw.policy.store.pending_flows import UNGROUPED, PendingFlows, Rules, flows_directory
 from hafw.policy.trace.changed import PolicyVersion
 from hafw.process.quick_start import spare_collections
-from sync.codecs import gather
 from sync.conntrack.table import LocalConntrackTable
+from sync.native.loader import gather
 
 BATCH_FLOWS = 2000
 BATCH_PAUSE_S = 0.1

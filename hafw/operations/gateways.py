@@ -28,12 +28,12 @@ from hafw.paths import NodePaths
 from hafw.status.flood import lag_warnings
 from hafw.status.gather import node_namespace
 from hafw.status.verdict import newest_reports
-from sync.codecs import gather
 from sync.conntrack import attributes as nl
 from sync.conntrack.replies import attributes
 from sync.conntrack.selection import Filter, entry_of, find, messages_matching
 from sync.conntrack.table import DumpFilter, LocalConntrackTable
 from sync.groups.publisher import publishable
+from sync.native.loader import gather
 from sync.snapshots.table_client import KEYS_PER_ASK, PeerTable
 
 AnyTable = LocalConntrackTable | PeerTable

@@ -3,8 +3,8 @@
 """The native hot path of ct_sync, which produces the same bytes and values as the Python modules.
 
 It has parsers, builders, the registry's table and system calls, but no policy. Anything unusual is
-left to the Python classes, which remain the *reference* implementation; `sync.codecs` chooses
-between the two. A flow is *plain* if this module can handle it, and *rich* otherwise. No object
+left to the Python classes, which are also the *reference* implementation that the tests compare
+it with. A flow is *plain* if this module can handle it, and *rich* otherwise. No object
 here is thread-safe. Lengths are checked by hand, because boundscheck does not cover pointers.
 """
 

@@ -5,8 +5,7 @@ so that no delta waits for others. It goes over every link and into the retransm
 payload is 8 bytes of CLOCK_BOOTTIME, by which receivers on the same kernel measure the delay,
 followed by the deltas.
 
-In `NativeOutbox`, one native object encrypts, stores and sends the deltas. Control datagrams use
-the same sealer, one at a time.
+One native object encrypts, stores and sends the deltas. Control datagrams use the same sealer.
 """
 
 from __future__ import annotations
@@ -15,11 +14,11 @@ import struct
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 
+from sync.native._codec import Sealer, Sender
 from sync.peers.acks import AckTracker
 from sync.peers.audience import Audience
-from sync.peers.ring import DatagramRing, Retransmitter, SendRing
+from sync.peers.ring import DatagramRing, Retransmitter
 from sync.wire.control import Ack, Beacon, Control, control_type, encode_control
 from sync.wire.datagram import (
     DATAGRAM_BYTES_MAX,
@@ -31,9 +30,6 @@ from sync.wire.datagram import (
 )
 from sync.wire.delta import Delta
 from sync.wire.delta_codec import encode_delta
-
-with suppress(ImportError):  # Without the native codec, `sync.codecs` builds no NativeOutbox.
-    from sync.native._codec import Sealer, Sender
 
 STAMP = struct.Struct(">Q")
 DELTAS_BYTES_MAX = PAYLOAD_BYTES_MAX - STAMP.size
@@ -54,41 +50,41 @@ class Outbox:
         new_sealer: Callable[[], DatagramSealer],
         to_all: Callable[[bytes], None],
         *,
+        failed: Callable[[Sequence[tuple[int, int, int]]], None],
         ring_datagrams: int,
         peers: int,
         boot: int,
         first_said: Callable[[], int] = lambda: 0,
     ) -> None:
         """`new_sealer` starts a random session. `first_said` returns the number of flows ever
-        published.
+        published. `failed` receives send errors, each as (index in `Sender.aim`, errno, count).
         """
+        self.sender = Sender(ring_datagrams)
+        self._failed = failed
         self._new_sealer = new_sealer
         self._to_all = to_all
         self._ring_datagrams = ring_datagrams
         self._peers = peers
         self._boot = boot
         self._count_published = first_said
-        self._pending: list[bytes] = []
-        self._pending_bytes = 0
         self.room = DELTAS_BYTES_MAX
-        self._epoch = 0
         self.counters: Counter[str] = Counter()
         self.begin_session()
 
     def begin_session(self) -> None:
         """Start a new session, which makes every peer challenge this node and fetch a snapshot."""
         self.sealer = self._new_sealer()
-        self._published = self._count_published()
-        self.ring, self.ledger = self._begin_stream(self._published)
+        self.ring, self.ledger = self._begin_stream(self._count_published())
         self.repairer = Retransmitter(self.ring, peers=self._peers, counters=self.counters)
         self._repairs_from = 1
         self._control_seq: Counter[MessageType] = Counter()
         self.counters["sessions_begun"] += 1
 
     def _begin_stream(self, published: int) -> tuple[DatagramRing, AckTracker]:
-        """Create the retransmission ring and the acknowledgement tracker of a new session."""
-        self._sent = SendRing(self._ring_datagrams)
-        return self._sent, AckTracker(self._ring_datagrams, published)
+        """Restart the native sender for a new session, and return it with a new ack tracker."""
+        assert isinstance(self.sealer, Sealer)
+        self.sender.begin(self.sealer, published)
+        return self.sender, AckTracker(self._ring_datagrams, published, self.sender)
 
     @property
     def session(self) -> int:
@@ -112,15 +108,8 @@ class Outbox:
 
     def put_encoded(self, epoch: int, deltas: bytes, count: int) -> None:
         """Queue `count` encoded deltas, which must fit one datagram whose header has `epoch`."""
-        if epoch != self._epoch:
-            self.flush()
-            self._epoch = epoch
-        if self._pending_bytes + len(deltas) > self.room:
-            self.flush()
-        self._pending.append(deltas)
-        self._pending_bytes += len(deltas)
-        self._published = self._count_published()
-        self.counters["deltas_sent"] += count
+        self.sender.published = self._count_published()
+        self.sender.put(epoch, deltas, count)
 
     def fit(self, datagram_bytes: int) -> None:
         """Limit the size of future datagrams. A single larger delta is still sent.
@@ -133,26 +122,29 @@ class Outbox:
         if room < self.room:
             self._repairs_from = self.ring.high_water + 1
         self.room = room
+        self.sender.room = room
 
     def flush(self) -> None:
-        """Send the queued deltas as one datagram, and keep it for retransmission."""
-        if not self._pending:
-            return
-        seq = self.ring.high_water + 1
-        payload = b"".join(
-            (STAMP.pack(time.clock_gettime_ns(time.CLOCK_BOOTTIME)), *self._pending)
-        )
-        self._pending.clear()
-        self._pending_bytes = 0
-        datagram = self.sealer.seal(MessageType.DELTAS, seq, self._epoch, payload)
-        self._sent.push(seq, datagram)
-        self.ledger.sent(seq, self._published, now=time.monotonic())
-        self.counters["datagrams_sent"] += 1
-        self.counters["bytes_sent"] += len(datagram)
-        self._to_all(datagram)
+        """Send the queued deltas, and report any send errors."""
+        self.sender.flush()
+        self.note_failures()
+
+    def note_failures(self) -> None:
+        """Report the native sender's send errors. Call it after each native call that may have
+        sent.
+        """
+        if self.sender.failed:
+            self._failed(self.sender.take_failures())
 
     def tally(self) -> Counter[str]:
-        """Return the current counters of sent datagrams, bytes and deltas."""
+        """Return the counters, updated from the native sender's totals."""
+        for name, total in (
+            ("datagrams_sent", self.sender.datagrams),
+            ("bytes_sent", self.sender.bytes),
+            ("deltas_sent", self.sender.deltas),
+        ):
+            if total:
+                self.counters[name] = total
         return self.counters
 
     def seal(self, control: Control) -> bytes:
@@ -184,69 +176,3 @@ class Outbox:
         datagram = self.seal(beacon)
         self._to_all(datagram)
         return datagram
-
-
-class NativeOutbox(Outbox):
-    """An `Outbox` in which the native codec encrypts, stores and sends the deltas."""
-
-    def __init__(
-        self,
-        new_sealer: Callable[[], DatagramSealer],
-        to_all: Callable[[bytes], None],
-        *,
-        failed: Callable[[Sequence[tuple[int, int, int]]], None],
-        ring_datagrams: int,
-        peers: int,
-        boot: int,
-        first_said: Callable[[], int] = lambda: 0,
-    ) -> None:
-        """`failed` receives send errors, each as (index in `Sender.aim`, errno, datagrams)."""
-        self.sender = Sender(ring_datagrams)
-        self._failed = failed
-        super().__init__(
-            new_sealer,
-            to_all,
-            ring_datagrams=ring_datagrams,
-            peers=peers,
-            boot=boot,
-            first_said=first_said,
-        )
-
-    def _begin_stream(self, published: int) -> tuple[DatagramRing, AckTracker]:
-        """Restart the native sender for a new session, and return it with a new ack tracker."""
-        assert isinstance(self.sealer, Sealer)
-        self.sender.begin(self.sealer, published)
-        return self.sender, AckTracker(self._ring_datagrams, published, self.sender)
-
-    def put_encoded(self, epoch: int, deltas: bytes, count: int) -> None:
-        """Queue `count` encoded deltas of one epoch in the native sender."""
-        self.sender.published = self._count_published()
-        self.sender.put(epoch, deltas, count)
-
-    def fit(self, datagram_bytes: int) -> None:
-        """Limit the size of future datagrams."""
-        super().fit(datagram_bytes)
-        self.sender.room = deltas_room(datagram_bytes)
-
-    def flush(self) -> None:
-        """Send the queued deltas, and report any send errors."""
-        self.sender.flush()
-        self.note_failures()
-
-    def note_failures(self) -> None:
-        """Report the native sender's send errors. Call it after each native call that may have
-        sent.
-        """
-        if self.sender.failed:
-            self._failed(self.sender.take_failures())
-
-    def tally(self) -> Counter[str]:
-        """Return the counters, updated from the native sender's totals."""
-        for name, total in (
-            ("datagrams_sent", self.sender.datagrams),
-            ("bytes_sent", self.sender.bytes),
-            ("deltas_sent", self.sender.deltas),
-        ):
-            if total:
-                self.counters[name] = total
-        return self.counters

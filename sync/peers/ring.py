@@ -54,44 +54,6 @@ class DatagramRing(Protocol):
         """Free the datagrams up to `until`, which all peers have acknowledged."""
 
 
-class SendRing:
-    """A ring buffer of the session's last `size` encrypted datagrams, for retransmission."""
-
-    def __init__(self, size: int) -> None:
-        assert size > 0, size
-        self._size = size
-        self._slots: list[bytes] = []
-        self._released = 0
-        self.high_water = 0
-        """The newest seq sent, or 0."""
-
-    @property
-    def low_water(self) -> int:
-        """The oldest seq that can still be retransmitted; `high_water` + 1 if there is none."""
-        return max(self._released, self.high_water - len(self._slots)) + 1
-
-    def release(self, until: int) -> None:
-        """Free the datagrams up to `until`, which all peers have acknowledged."""
-        for seq in range(self.low_water, min(until, self.high_water) + 1):
-            self._slots[(seq - 1) % self._size] = b""
-            self._released = seq
-
-    def push(self, seq: int, datagram: bytes) -> None:
-        """Store the next datagram, overwriting the oldest if the ring is full."""
-        assert seq == self.high_water + 1, (seq, self.high_water)
-        if len(self._slots) < self._size:
-            self._slots.append(datagram)
-        else:
-            self._slots[(seq - 1) % self._size] = datagram
-        self.high_water = seq
-
-    def get(self, seq: int) -> bytes | None:
-        """Return the datagram with this seq, or None if it is not in the ring."""
-        if not self.low_water <= seq <= self.high_water:
-            return None
-        return self._slots[(seq - 1) % self._size]
-
-
 class Retransmission(msgspec.Struct, frozen=True):
     """The datagrams to retransmit: to all peers if `to_all`, else to the requester over one
     link.

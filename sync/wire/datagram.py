@@ -24,7 +24,7 @@ offset bytes field (big-endian)
 32-byte sync keys. A restart draws a new session and so a new key, so no counter must survive it.
 
 *Nonces.* A nonce is the 8 bytes of ``fresh``, then 3 bits of type and the low 29 bits of seq.
-Within one process, seq grows for each type (`Sealer` asserts it), and ``fresh`` covers its
+Within one process, seq grows for each type (the sealer asserts it), and ``fresh`` covers its
 wrapping. But a process can be duplicated unknowingly, by a fork or by a virtual machine snapshot
 that is resumed twice, and both copies then continue with the same session and seq. So ``fresh`` is
 a BLAKE2b-64, keyed with a secret of the sender, of 16 bytes from the kernel's generator, the
@@ -41,9 +41,8 @@ from __future__ import annotations
 
 import struct
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 from enum import IntEnum
-from hashlib import blake2b
 from typing import Protocol
 
 import msgspec
@@ -58,7 +57,6 @@ _HEADER = struct.Struct(">4sBBHIBB2xQQQ")
 _NONCE_END = struct.Struct(">I")
 _SEQ_NONCE_BITS = 29
 FRESH_BYTES = 8
-RANDOM_BYTES = 16
 HEADER_BYTES = _HEADER.size + FRESH_BYTES
 TAG_BYTES = 16
 KEY_BYTES = 32
@@ -66,7 +64,6 @@ DATAGRAM_BYTES_MAX = 1400
 """The default datagram size limit, which fits an MTU of 1,500 with room for a tunnel."""
 PAYLOAD_BYTES_MAX = DATAGRAM_BYTES_MAX - HEADER_BYTES - TAG_BYTES
 CACHED_KEYS_MAX = 64
-_SEQ_MAX = (1 << 64) - 1
 
 
 class MessageType(IntEnum):
@@ -152,15 +149,6 @@ def parse_header(
 _TYPES = {kind.value: kind for kind in MessageType}
 
 
-def fresh_bytes(secret: bytes, random: bytes, header: bytes, payload: bytes) -> bytes:
-    """Compute the header's 8-byte `fresh` field, which makes the nonce unique even after a fork.
-
-    `header` is the part of the header before that field.
-    """
-    assert len(random) == RANDOM_BYTES, len(random)
-    return blake2b(random + header + payload, digest_size=FRESH_BYTES, key=secret).digest()
-
-
 def nonce_of(datagram: bytes) -> bytes:
     """Return a datagram's 12-byte AES-GCM nonce, which is built from its header."""
     kind = datagram[5]
@@ -171,7 +159,7 @@ def nonce_of(datagram: bytes) -> bytes:
 
 
 class DatagramSealer(Protocol):
-    """The interface for encrypting one session's datagrams: `Sealer` or its native equivalent."""
+    """The interface for encrypting one session's datagrams, which the native `Sealer` has."""
 
     @property
     def session(self) -> int:
@@ -186,66 +174,6 @@ class DatagramSealer(Protocol):
 
     def seal(self, type: MessageType, seq: int, epoch: int, payload: bytes) -> bytes:  # noqa: A002
         """Return the complete encrypted datagram for a payload."""
-
-
-class Sealer:
-    """Encrypts and authenticates the datagrams of one session with AES-256-GCM.
-
-    `session` must be random for each start. `draw` is the kernel's random source, which is called
-    for each datagram and never in advance.
-    """
-
-    def __init__(
-        self,
-        master: bytes,
-        *,
-        key_id: int,
-        cluster_id: int,
-        sender_id: int,
-        session: int,
-        draw: Callable[[int], bytes],
-    ) -> None:
-        self._cluster_id = cluster_id
-        self._sender_id = sender_id
-        self.session = session
-        self._draw = draw
-        self._secret = draw(KEY_BYTES)
-        self._last = dict.fromkeys(MessageType, 0)
-        self.use_key(key_id, master)
-
-    def use_key(self, key_id: int, master: bytes) -> None:
-        """Switch to this sync key for future datagrams. The sequence numbers continue."""
-        self.key_id = key_id
-        key = derive_key(
-            master,
-            cluster_id=self._cluster_id,
-            sender_id=self._sender_id,
-            session=self.session,
-        )
-        self._aead = cipher_factory()(key)
-
-    def seal(self, type: MessageType, seq: int, epoch: int, payload: bytes) -> bytes:  # noqa: A002
-        """Return the complete encrypted datagram for a payload.
-
-        `seq` must exceed every earlier one of the same type. This is asserted, because a repeated
-        nonce would compromise the key.
-        """
-        assert self._last[type] < seq <= _SEQ_MAX, (type, seq, self._last[type])
-        self._last[type] = seq
-        header = _HEADER.pack(
-            MAGIC,
-            VERSION,
-            type,
-            len(payload),
-            self._cluster_id,
-            self._sender_id,
-            self.key_id,
-            self.session,
-            epoch,
-            seq,
-        )
-        header += fresh_bytes(self._secret, self._draw(RANDOM_BYTES), header, payload)
-        return header + self._aead.seal_bytes(nonce_of(header), bytes(payload), header)
 
 
 class Opener:

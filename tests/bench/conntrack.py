@@ -17,11 +17,11 @@ from hafw.cli.show.render import format_option, render
 from hafw.errors import StateError
 from hafw.kernel import sysctl
 from hafw.kernel.netns import empty_namespace, entered
-from sync.codecs import gather
 from sync.conntrack.requests import build_create
 from sync.conntrack.selection import Filter, find
 from sync.conntrack.sockets import RequestSocket
 from sync.conntrack.table import LocalConntrackTable
+from sync.native.loader import gather
 from tests.bench.ctbench import flow_requests
 from tests.bench.options import option
 

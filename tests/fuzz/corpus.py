@@ -22,12 +22,13 @@ from sync.wire.control import (
     encode_control,
 )
 from sync.wire.control import control_type as type_of
-from sync.wire.datagram import MessageType, Sealer
+from sync.wire.datagram import MessageType
 from sync.wire.delta import ExpectUpsert, GroupDigest
 from sync.wire.delta_codec import encode_delta
 from tests.fuzz.targets import CLUSTER_ID, MASTER
 from tests.support.deltas import DESTROY, KEY, UPSERT
 from tests.support.recorded_conntrack import GOLDEN, MADE_V4, MADE_V6, V4
+from tests.support.reference_sender import Sealer
 
 RICH = replace(
     UPSERT.entry, helper="ftp", labels=bytes(16), seqadj=(SeqAdj(9, -1, 2),) * 2, master=KEY.orig

@@ -17,12 +17,13 @@ from sync.flows.native_registry import NativeRegistry
 from sync.flows.registry import Flag
 from sync.groups.replica import TOMBSTONES_MAX, ReplicaGroup
 from sync.native import _codec
-from sync.wire.datagram import MessageType, Sealer, derive_key
+from sync.wire.datagram import MessageType, derive_key
 from sync.wire.delta import DeltaError
 from sync.wire.fields import read_varint
 from sync.wire.flow_hash import FlowHash
 from tests.fuzz.mutation import Target
 from tests.fuzz.targets import CLUSTER_ID, MASTER
+from tests.support.reference_sender import Sealer
 
 EPOCH = make_epoch(1, 1, 1)
 PAYLOADS = "delta"

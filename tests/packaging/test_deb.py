@@ -84,10 +84,11 @@ def test_it_runs_from_the_folder_it_is_unpacked_into(unpacked, tmp_path):
         done = run(python, unpacked / "usr/sbin" / script, "--help", cwd=tmp_path)
         assert "usage" in done.stdout.lower(), done.stderr
     code = (
-        "import hafw, sync.codecs; print(sync.codecs.codec_name(), hafw.__cached__, hafw.__file__)"
+        "import hafw, sync.native.loader as loader;"
+        "print(bool(loader.load()[0]), hafw.__cached__, hafw.__file__)"
     )
     codec, cached, file = run(python, "-c", code, cwd=tmp_path).stdout.split()
-    assert codec == "native"
+    assert codec == "True"
     assert file.startswith(str(unpacked))
     assert os.path.exists(cached)
     for module in ("hafw.classifier.queue", "hafw.web.server.daemon"):

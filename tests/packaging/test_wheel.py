@@ -96,10 +96,9 @@ def test_without_clang_there_is_no_wheel_and_the_message_says_what_to_install(tm
         build_wheel(copy_tree(tmp_path / "tree"), tmp_path, "CLANG=no-such-clang")
 
 
-def test_the_installed_codec_loads_and_can_be_switched_off(gateway):
-    typed = "/opt/hafw/bin/python -c 'import sync.codecs; print(sync.codecs.codec_name())'"
-    assert gateway.sh(typed) == "native\n"
-    assert gateway.sh(f"HAFW_CODEC=reference {typed}") == "reference (HAFW_CODEC=reference)\n"
+def test_the_installed_codec_loads(gateway):
+    code = "from sync.native.loader import load; print(bool(load()[0]))"
+    assert gateway.run("/opt/hafw/bin/python", "-c", code) == "True\n"
 
 
 def test_the_three_packages_come_from_one_folder(gateway):

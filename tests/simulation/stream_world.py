@@ -16,9 +16,10 @@ from collections import deque
 from dataclasses import dataclass
 
 from sync.peers.incoming_stream import StreamReceiver
-from sync.peers.ring import Retransmitter, SendRing
+from sync.peers.ring import Retransmitter
 from tests.simulation.stream_checks import StreamChecks
 from tests.simulation.stream_node import Datagram, Node
+from tests.support.reference_sender import SendRing
 
 BEACON_S = 0.02
 TURBULENT_S, CALM_S = 0.7, 1.9

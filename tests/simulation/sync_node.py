@@ -23,11 +23,12 @@ from sync.peers.incoming_stream import (
     SessionAccepted,
     StreamBroken,
 )
-from sync.peers.ring import Retransmitter, SendRing
+from sync.peers.ring import Retransmitter
 from sync.wire.delta import Destroy, Upsert
 from sync.wire.delta_codec import decode_deltas, encode_deltas
 from sync.wire.flow_hash import FlowHash, bucket_of
 from tests.simulation.sync_kernel import FakeKernel
+from tests.support.reference_sender import SendRing
 
 if TYPE_CHECKING:
     pass

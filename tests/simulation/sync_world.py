@@ -24,13 +24,13 @@ from hafw.flow import (
 from hafw.human import make_epoch
 from hafw.ipc.messages import RoleChange
 from sync.conntrack.replies import EventKind
-from sync.flows.registry import Registry
 from sync.groups.publisher import Publisher
 from sync.groups.replica import ReplicaTable
 from sync.groups.roles import GroupRoleTracker
 from sync.peers.incoming_stream import StreamReceiver
 from tests.simulation.sync_checks import DIGEST_S, SyncChecks
 from tests.simulation.sync_node import GROUP, Node
+from tests.support.reference_registry import Registry
 
 BEACON_S = 0.02
 SETTLED_S = 2.0

@@ -17,13 +17,12 @@ from sync.peers.detour import Detour
 from sync.peers.inbox import Inbox, ReceivedDeltas
 from sync.peers.incoming_stream import SessionAccepted
 from sync.peers.link_state import PeerPaths
-from sync.peers.outbox import Outbox
 from sync.peers.reachability import PeerReachability
 from sync.peers.transport import Transport
-from sync.wire.datagram import Sealer
 from sync.wire.delta import Destroy, Version
 from tests.simulation.stream_mistakes import caught
 from tests.simulation.timeline import Timeline
+from tests.support.reference_sender import ReferenceOutbox, Sealer
 from tests.support.sync_flows import tcp
 
 KEY, NODES, GROUPS = bytes(32), (1, 2, 3, 4), (1, 2, 3)
@@ -42,7 +41,7 @@ class Node:
         sealer = partial(
             Sealer, KEY, key_id=0, cluster_id=7, sender_id=number, session=number, draw=os.urandom
         )
-        self.outbox = Outbox(sealer, self.to_all, ring_datagrams=1024, peers=3, boot=0)
+        self.outbox = ReferenceOutbox(sealer, self.to_all, ring_datagrams=1024, peers=3, boot=0)
         reach = PeerReachability(PeerPaths({}, unicast=True), Detour({}, beacon_s=0.02))
         self.inbox = Inbox(
             {0: KEY}, number, 7, self.outbox, cast(Transport, self),

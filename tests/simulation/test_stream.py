@@ -5,9 +5,10 @@ from dataclasses import replace
 import pytest
 
 from sync.peers.incoming_stream import StreamBroken, StreamReceiver
-from sync.peers.ring import Retransmitter, SendRing
+from sync.peers.ring import Retransmitter
 from tests.simulation.stream_mistakes import NoDedupe, caught
 from tests.simulation.stream_world import Cores, Faults, StreamWorld
+from tests.support.reference_sender import SendRing
 
 SEEDS = 100
 SEEDS_LONG = 10_000

@@ -5,7 +5,6 @@ import pytest
 from msgspec.structs import replace
 
 from sync.conntrack.operations import Remove
-from sync.flows.registry import Registry
 from sync.groups.publisher import Publisher
 from sync.groups.replica import ReplicaTable
 from sync.groups.roles import GroupRoleTracker
@@ -13,6 +12,7 @@ from sync.peers.incoming_stream import Deliver, StreamReceiver
 from sync.wire.delta import Destroy
 from tests.simulation.stream_mistakes import NoDedupe, caught
 from tests.simulation.sync_world import Cores, SimWorld
+from tests.support.reference_registry import Registry
 
 SEEDS = 40
 SEEDS_LONG = 1500

@@ -22,6 +22,7 @@ from sync.peers.outbox import Outbox
 from sync.snapshots.client import CHUNKS_PER_CREDIT, SnapshotClient
 from sync.snapshots.messages import SnapshotChunk
 from sync.wire.delta import Destroy, GroupDigest
+from tests.support.python_follower import follow_in_python
 
 MISSED = os.environ.get("HAFW_TEST_MISSES", "").split()
 _put = Outbox.put
@@ -69,6 +70,8 @@ def _hear_again(client, holder_id, group, *, attempt, have):
 
 if __name__ == "__main__":
     parts.EVENTS_RCVBUF_BYTES = int(os.environ.get("HAFW_TEST_RCVBUF", parts.EVENTS_RCVBUF_BYTES))
+    if "destroy" in MISSED:
+        follow_in_python()
     if "events" in MISSED:
         ReplicaReconciler.on_events = _hear_nothing  # type: ignore[method-assign, assignment]
     SnapshotClient.receive = _receive_until_lost  # type: ignore[method-assign, assignment]

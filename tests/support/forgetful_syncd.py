@@ -4,7 +4,7 @@
 fact that an expectation has become active).
 
 ``HAFW_TEST_TAKE_PER_S`` overrides the adoption rate. ``HAFW_TEST_STRICT`` makes TCP replicas
-strict (with the reference codec). ``HAFW_TEST_HOLD_S`` and ``HAFW_TEST_REFRESH_S`` override the
+strict. ``HAFW_TEST_HOLD_S`` and ``HAFW_TEST_REFRESH_S`` override the
 configuration.
 """
 
@@ -20,6 +20,7 @@ from sync.conntrack import requests as ctnetlink_build
 from sync.groups import holder
 from sync.peers.outbox import Outbox
 from sync.wire.delta import ExpectDestroy, ExpectUpsert, Upsert
+from tests.support.python_follower import follow_in_python
 
 FORGOTTEN = os.environ.get("HAFW_TEST_FORGETS", "").split()
 _put = Outbox.put
@@ -57,6 +58,7 @@ def _left_as_it_is(tcp):
 
 if __name__ == "__main__":
     if os.environ.get("HAFW_TEST_STRICT"):
+        follow_in_python()
         ctnetlink_build._pristine = _left_as_it_is
     holder.PLAIN_PER_ENTRY = 1
     holder.TAKE_ENTRIES_PER_S = int(

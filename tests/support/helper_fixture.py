@@ -23,7 +23,6 @@ from tempfile import TemporaryDirectory
 
 from hafw.flow import WINDOW_PROBE_ACK, hafw_mark
 from hafw.kernel.netns import entered
-from sync.codecs import CODEC_VARIABLE
 from sync.groups.holder_expectations import AGAIN_S
 from tests.support.ct_namespaces import inside, run, spaces
 from tests.support.kernel_helpers import HAS_SIP
@@ -238,11 +237,10 @@ def helper_world(*, forgets="", strict_replicas=False, timers=None, slow=False):
             cluster[1].environment["HAFW_TEST_FORGETS"] = forgets
         if strict_replicas:
             cluster[2].program = "tests.support.forgetful_syncd"
-            cluster[2].environment |= {"HAFW_TEST_STRICT": "1", CODEC_VARIABLE: "reference"}
+            cluster[2].environment["HAFW_TEST_STRICT"] = "1"
         if slow:
             cluster[1].program = cluster[2].program = "tests.support.slow_syncd"
             cluster[1].environment["HAFW_TEST_KEEP_POSTPONING"] = "1"
-            cluster[2].environment[CODEC_VARIABLE] = "reference"
         if timers is not None:
             for gateway in cluster.gateways:
                 timers.set(gateway)

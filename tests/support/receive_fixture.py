@@ -31,7 +31,7 @@ from sync.conntrack.applier import Applier
 from sync.conntrack.replies import parse_dump
 from sync.conntrack.sockets import RequestSocket
 from sync.flows.native_registry import NativeRegistry
-from sync.flows.registry import Flag, Registry
+from sync.flows.registry import Flag
 from sync.groups.delta_processor import DeltaProcessor
 from sync.groups.repair import ReplicaReconciler
 from sync.groups.replica import (
@@ -56,6 +56,7 @@ from sync.wire.delta_codec import encode_deltas
 from sync.wire.flow_hash import FlowHash
 from tests.support.flow_strategies import write_attributes, write_message
 from tests.support.recorded_conntrack import V4
+from tests.support.reference_registry import Registry
 from tests.support.sync_flows import epoch, tcp, udp
 
 HASHES = FlowHash(bytes(range(7, 39)))

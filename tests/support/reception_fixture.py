@@ -14,7 +14,6 @@ from sync.conntrack.applier import Applier
 from sync.conntrack.sockets import RequestSocket
 from sync.datagram_reader import DatagramReader
 from sync.flows.native_registry import NativeRegistry
-from sync.flows.registry import Registry
 from sync.groups.follower import Follower
 from sync.groups.replica import TOMBSTONES_MAX, ReplicaGroup
 from sync.groups.roles import RoleState
@@ -23,7 +22,7 @@ from sync.peers.detour import Detour
 from sync.peers.inbox import Inbox
 from sync.peers.incoming_stream import StreamReceiver
 from sync.peers.link_state import PeerPaths
-from sync.peers.outbox import DELTAS_BYTES_MAX, Outbox
+from sync.peers.outbox import DELTAS_BYTES_MAX
 from sync.peers.reachability import PeerReachability
 from sync.peers.transport import Transport
 from sync.snapshots.client import SnapshotClient
@@ -35,10 +34,12 @@ from sync.wire.control import (
     decode_control,
     encode_control,
 )
-from sync.wire.datagram import MessageType, Opener, Sealer
+from sync.wire.datagram import MessageType, Opener
 from sync.wire.delta import ExpectDestroy, ExpectUpsert
 from sync.wire.delta_codec import encode_delta, reader
 from tests.support.receive_fixture import GROUPS, HASHES, HOLD_S, KEYS, Kernel, Script, no_dump
+from tests.support.reference_registry import Registry
+from tests.support.reference_sender import ReferenceOutbox, Sealer
 from tests.support.sync_flows import epoch
 
 CLUSTER = 7
@@ -101,7 +102,7 @@ class Receiving:
             self.arrivals = Arrivals(self.receiver, cluster_id=CLUSTER)
         self.wire = Wire([1, 3])
         transport = cast(Transport, self.wire)
-        own = Outbox(
+        own = ReferenceOutbox(
             lambda: sealer(2222, 0, sender_id=2),
             lambda datagram: None,
             ring_datagrams=64,

@@ -10,6 +10,7 @@ import time
 from sync.daemon import main
 from sync.groups.delta_processor import DeltaProcessor
 from sync.groups.overload import OverloadControl
+from tests.support.python_follower import follow_in_python
 
 DELTAS_PER_S = 600
 take_count = DeltaProcessor.take_count
@@ -26,6 +27,7 @@ def on_signal(number, _frame):
 
 
 if __name__ == "__main__":
+    follow_in_python()
     signal.signal(signal.SIGUSR1, on_signal)
     signal.signal(signal.SIGUSR2, on_signal)
     if "HAFW_TEST_KEEP_POSTPONING" in os.environ:

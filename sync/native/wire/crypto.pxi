@@ -1,5 +1,5 @@
 # AES-256-GCM and keyed BLAKE2b from the system's libcrypto. The library is loaded on first use, so
-# the build needs no headers, and a machine without it uses the Python classes.
+# the build needs no headers. A gateway without the library does not start.
 
 cdef extern from "dlfcn.h" nogil:
     enum:

@@ -14,7 +14,6 @@ import pytest
 
 from hafw.flow import IPS_EXPECTED
 from hafw.kernel.netns import entered
-from sync.codecs import CODEC_VARIABLE
 from tests.integration.sync.test_sip_survive import EXPECTED_PER_CALL
 from tests.integration.sync.test_syncd_flood import warnings
 from tests.support.ct_namespaces import inside
@@ -142,17 +141,13 @@ def fail_over(world, warning):
 
 @needs_sip
 @pytest.mark.parametrize(
-    ("kind", "warning", "codec"),
+    ("kind", "warning"),
     [
-        ("junk", UNANSWERED, "native"),
-        ("refused_calls", YOUNG, "native"),
-        ("refused_calls", YOUNG, "reference"),
+        ("junk", UNANSWERED),
+        ("refused_calls", YOUNG),
     ],
 )
-def test_calls_made_in_a_flood_have_media_after_a_power_cut(
-    tmp_path, monkeypatch, kind, warning, codec
-):
-    monkeypatch.setenv(CODEC_VARIABLE, codec)
+def test_calls_made_in_a_flood_have_media_after_a_power_cut(tmp_path, kind, warning):
     with flooded(kind, warning) as world, Sipp(world, tmp_path / "sipp") as sipp:
         holder, follower = world.cluster.gateways
         published = holder.counter("first")

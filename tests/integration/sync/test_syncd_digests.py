@@ -118,7 +118,7 @@ def test_a_replica_that_somebody_replaced_by_another_flow_comes_back(world):
 
 def test_a_destroy_that_a_replica_missed_is_made_up_for(world):
     world[2].program = DEAF
-    world[2].environment.update(HAFW_TEST_MISSES="destroy", HAFW_CODEC="reference")
+    world[2].environment.update(HAFW_TEST_MISSES="destroy")
     lead(world)
     gw1, gw2 = world.gateways
     before = snapshots(gw2)

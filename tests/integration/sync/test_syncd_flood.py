@@ -10,7 +10,6 @@ import pytest
 
 from hafw.flow import IPPROTO_UDP, IPS_CONFIRMED, IPS_SEEN_REPLY, TCP_STATES
 from sync.conntrack.requests import build_update
-from sync.native.loader import CODEC_VARIABLE
 from tests.support.syncd_fixture import syncd_world
 from tests.support.syncd_flows import ESTABLISHED, flow
 from tests.support.waiting import wait_for
@@ -36,11 +35,9 @@ def warnings(gateway):
 
 
 @contextmanager
-def gateways(folder, *, sync="", codec="native"):
+def gateways(folder, *, sync=""):
     """Yield a holder and a synced follower."""
     with syncd_world(folder, sync=sync) as world:
-        world[1].environment = {**world[1].environment, CODEC_VARIABLE: codec}
-        world[2].environment = {**world[2].environment, CODEC_VARIABLE: "reference"}
         world[2].program = "tests.support.slow_syncd"
         world.start()
         world.lead(1, 1)
@@ -77,9 +74,8 @@ def assert_catches_up(world):
     assert world[2].counter("repairs_done") == 0
 
 
-@pytest.mark.parametrize("codec", ["native", "reference"])
-def test_an_unanswered_flow_waits_for_its_reply_or_the_end_of_the_flood(tmp_path, codec):
-    with gateways(tmp_path, codec=codec) as world:
+def test_an_unanswered_flow_waits_for_its_reply_or_the_end_of_the_flood(tmp_path):
+    with gateways(tmp_path) as world:
         holder = world[1]
         numbers = count()
         flood_until(world, unanswered, numbers, "unanswered_flows_postponed")
@@ -94,9 +90,8 @@ def test_an_unanswered_flow_waits_for_its_reply_or_the_end_of_the_flood(tmp_path
         assert_catches_up(world)
 
 
-@pytest.mark.parametrize("codec", ["native", "reference"])
-def test_a_young_connection_waits_until_it_is_old_or_the_group_moves(tmp_path, codec):
-    with gateways(tmp_path, codec=codec) as world:
+def test_a_young_connection_waits_until_it_is_old_or_the_group_moves(tmp_path):
+    with gateways(tmp_path) as world:
         holder, follower = world.gateways
         numbers = count()
         flood_until(world, closed, numbers, "young_flows_postponed")

@@ -9,7 +9,6 @@ from ruamel.yaml import YAML
 from hafw.clients.client import LocalClient
 from hafw.flow import mark_group
 from hafw.ipc.messages import RoleChange, VerifyReply
-from sync.codecs import CODEC_VARIABLE
 from sync.peers.link_state import OBSERVE_S
 from tests.support.ct_namespaces import batch, inside
 from tests.support.syncd_fixture import syncd_world
@@ -144,7 +143,6 @@ def wait_tables(world, *batches):
 def ring(tmp_path):
     with syncd_world(tmp_path, 4) as world:
         write_ring(world)
-        world[4].environment[CODEC_VARIABLE] = "reference"
         world.start()
         world.wait_sessions()
         for number in range(1, 5):

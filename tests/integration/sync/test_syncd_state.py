@@ -35,21 +35,13 @@ from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.integration
 ESP, DCCP, OTHER = 50, 33, 253
-NATIVE, REFERENCE = "native", "reference"
 UP, ENDING = SctpState(4, 11, 22), SctpState(5, 11, 22)
 
 
 @pytest.fixture
-def codecs():
-    return NATIVE, NATIVE
-
-
-@pytest.fixture
-def pair(tmp_path, codecs):
+def pair(tmp_path):
     """Yield a cluster in which gw1 holds the group and gw2 is synced."""
     with syncd_world(tmp_path) as world:
-        for gateway, codec in zip(world.gateways, codecs, strict=True):
-            gateway.environment["HAFW_CODEC"] = codec
         world.start()
         world.lead(1, 1)
         for gateway in world.gateways:
@@ -101,15 +93,8 @@ def wait_same(world, count):
     )
 
 
-@pytest.mark.parametrize(
-    "codecs", [(NATIVE, NATIVE), (REFERENCE, REFERENCE), (NATIVE, REFERENCE), (REFERENCE, NATIVE)]
-)
-def test_every_kind_of_state_goes_there_and_back(pair, codecs):
+def test_every_kind_of_state_goes_there_and_back(pair):
     gw1, gw2 = pair[1], pair[2]
-    for gateway, codec in zip(pair.gateways, codecs, strict=True):
-        status = gateway.status()
-        assert status is not None
-        assert status.codec.split()[0] == codec
     flows = [*all_kinds(), *mixed(8)]
     gw1.put(flows)
     wait_same(pair, len(flows))

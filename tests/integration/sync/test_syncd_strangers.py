@@ -25,7 +25,8 @@ from hafw.kernel.netns import entered
 from sync.snapshots.curve import CurveKeys, curve_keys
 from sync.snapshots.messages import ASK_BYTES_MAX, SnapshotRequest, encode_snapshot
 from sync.wire.control import Beacon, ChallengeReply, StreamNack, encode_control
-from sync.wire.datagram import HEADER_BYTES, MessageType, Sealer
+from sync.wire.datagram import HEADER_BYTES, MessageType
+from tests.support.reference_sender import Sealer
 from tests.support.syncd_flows import mixed
 from tests.support.waiting import wait_for
 

@@ -3,7 +3,6 @@
 import subprocess
 import sys
 
-import pytest
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from hypothesis import given
@@ -42,7 +41,5 @@ def test_keys_are_derived_as_the_released_versions_derive_them(master, info):
     assert hkdf_sha256(master, info) == HKDF(SHA256(), 32, salt=None, info=info).derive(master)
 
 
-@pytest.mark.parametrize(("codec", "is_loaded"), [("", "False"), ("reference", "True")])
-def test_the_daemons_load_cryptography_only_without_the_codec(codec, is_loaded, monkeypatch):
-    monkeypatch.setenv("HAFW_CODEC", codec)
-    assert subprocess.check_output([sys.executable, "-c", LOADED], text=True).strip() == is_loaded
+def test_the_daemons_of_a_gateway_do_not_load_cryptography():
+    assert subprocess.check_output([sys.executable, "-c", LOADED], text=True).strip() == "False"

@@ -5,13 +5,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from sync.flows.digests import FAILURES_MAX, DigestState, digest_deltas
-from sync.flows.registry import Flag, Registry
+from sync.flows.registry import Flag
 from sync.groups.replica import Compared, ReplicaGroup, ReplicaTable, Superseded
 from sync.peers.link_state import SIZES
 from sync.peers.outbox import deltas_room
 from sync.wire.delta import DeltaError, GroupDigest, Upsert, Version
 from sync.wire.delta_codec import decode_deltas, encode_delta
 from sync.wire.flow_hash import BUCKETS, bucket_of
+from tests.support.reference_registry import Registry
 from tests.support.sync_flows import GROUP, HASHES, epoch, reborn, tcp, udp
 
 E1, E2 = epoch(1, 1), epoch(2, 2)

@@ -19,9 +19,10 @@ from hafw.flow import (
     Tuple,
     mark_group,
 )
-from sync.flows.registry import PUBLISHED_STATUS, Flag, FlowRegistry, Registry
+from sync.flows.registry import PUBLISHED_STATUS, Flag, FlowRegistry
 from sync.wire.delta import Version
 from sync.wire.flow_hash import BUCKETS, bucket_of
+from tests.support.reference_registry import Registry
 from tests.support.sync_flows import ASSURED, CLOSING, GROUP, HASHES, REPLIED, reborn, tcp, udp
 
 GROUPS = (1, 2, 3)

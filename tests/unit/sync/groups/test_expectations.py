@@ -8,12 +8,13 @@ import pytest
 from hafw.flow import SeqAdj
 from sync.conntrack.operations import Create, CreateExpectation, Remove, RemoveExpectation
 from sync.conntrack.replies import CtEvent, EventKind
-from sync.flows.registry import ExpectTable, Registry
+from sync.flows.registry import ExpectTable
 from sync.groups.publisher import LookUp, Publisher
 from sync.groups.replica import ReplicaGroup, ReplicaTable
 from sync.groups.replica_expectations import PARKED_MAX
 from sync.wire.delta import DeltaError, ExpectDestroy, ExpectUpsert, Upsert, Version
 from sync.wire.delta_codec import decode_deltas, encode_delta
+from tests.support.reference_registry import Registry
 from tests.support.sync_flows import GROUP, HASHES, MASTER, epoch, expectation, reborn, tcp, udp
 
 E1, E2 = epoch(1, 1), epoch(2, 2)

@@ -6,7 +6,6 @@ from types import SimpleNamespace
 import pytest
 
 from hafw.flow import IPS_CONFIRMED, TCP_FLAG_BE_LIBERAL, TCP_OVER, TcpState, hafw_mark
-from sync.flows.registry import Registry
 from sync.groups import merge_rules
 from sync.groups.follower import NO_PROGRESS_S
 from sync.groups.merge_rules import DeletionLog, FlowMerge
@@ -15,6 +14,7 @@ from sync.groups.roles import RoleState
 from sync.snapshots.messages import SnapshotChunk, SnapshotEnd, SnapshotHead, SnapshotRefused
 from sync.wire.delta import Upsert, Version
 from sync.wire.delta_codec import encode_delta
+from tests.support.reference_registry import Registry
 from tests.support.sync_flows import HASHES
 from tests.support.syncd_flows import flow
 

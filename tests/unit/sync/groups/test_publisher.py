@@ -7,9 +7,9 @@ import pytest
 
 from hafw.flow import IPPROTO_SCTP, SctpState, SynProxy, TcpState
 from sync.conntrack.replies import CtEvent, EventKind
-from sync.flows.registry import Registry
 from sync.groups.publisher import LookUp, Publisher
 from sync.wire.delta import Destroy, Upsert, Version
+from tests.support.reference_registry import Registry
 from tests.support.sync_flows import (
     ASSURED,
     CLOSING,

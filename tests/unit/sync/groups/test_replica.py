@@ -5,9 +5,10 @@ from dataclasses import replace
 import pytest
 
 from sync.conntrack.operations import Create, Remove, Replace, Update
-from sync.flows.registry import Flag, Registry
+from sync.flows.registry import Flag
 from sync.groups.replica import Hole, ReplicaGroup, ReplicaTable, Superseded
 from sync.wire.delta import Destroy, Upsert, Version
+from tests.support.reference_registry import Registry
 from tests.support.sync_flows import CLOSING, ESTABLISHED, GROUP, HASHES, epoch, reborn, tcp, udp
 
 E1, E2 = epoch(1, 1), epoch(2, 2)

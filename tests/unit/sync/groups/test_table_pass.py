@@ -8,11 +8,12 @@ import pytest
 from hafw.flow import FlowKey, TcpState, hafw_mark, mark_owner
 from sync.conntrack.operations import Adopt, Loosen, Pristine, op_key
 from sync.conntrack.replies import CtEvent, EventKind
-from sync.flows.registry import Flag, Registry
+from sync.flows.registry import Flag
 from sync.groups.publisher import Publisher
 from sync.groups.replica import ReplicaGroup
 from sync.groups.table_pass import TablePass, normal_timeout_s
 from sync.wire.delta import Upsert, Version
+from tests.support.reference_registry import Registry
 from tests.support.sync_flows import (
     CLOSING,
     CONFIRMED,

@@ -8,10 +8,11 @@ from typing import Any
 
 from hafw.flow import TCP_FLAG_BE_LIBERAL, TCP_FLAG_MAXACK_SET, TcpState
 from sync.conntrack.operations import SetTimeout
-from sync.flows.registry import Flag, Registry
+from sync.flows.registry import Flag
 from sync.groups.window_probes import START_AFTER_S, WindowProbes
 from sync.wire.delta import Version
 from sync.wire.flow_hash import FlowHash
+from tests.support.reference_registry import Registry
 from tests.support.syncd_flows import ESTABLISHED, flow
 
 GROUP = 1

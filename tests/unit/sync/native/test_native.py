@@ -1,53 +1,55 @@
-"""Test when the native codec or the reference codec is selected, and how that is reported."""
+"""Test that a gateway needs the native module, and that a witness does not."""
 
 import importlib
+import subprocess
+import sys
 
 import pytest
 
-from sync import codecs as native
 from sync.native import _codec
-from sync.wire.datagram import Sealer
+from sync.native.loader import load
+from tests.support.paths import ROOT
+
+WITHOUT_THE_MODULE = """
+import sys
+sys.modules["sync.native._codec"] = sys.modules["cluster.native._pulses"] = None
+from pathlib import Path
+import cluster.leased.daemon, cluster.raft.daemon, hafw.cli.main, hafw.node.daemon, hafw.node.node
+import hafw.operations.gateways
+from hafw.config.load import load_cluster
+from hafw.crypto.cipher import cipher_factory
+from hafw.node.dependencies import _missing_features
+cipher_factory()(bytes(32)).seal_bytes(bytes(12), b"text", b"")
+config = load_cluster(Path("hafw/lab/cluster.yaml"))
+roles = {node.role: name for name, node in config.nodes.items()}
+for role in ("gateway", "witness"):
+    print(any("native module" in lack for lack in _missing_features(config, roles[role])))
+"""
 
 
-def test_the_native_module_is_taken_where_it_is():
-    assert native.load() == (_codec, "")
-    assert native.codec_name() == "native"
-
-
-def test_the_environment_forces_the_reference(monkeypatch):
-    monkeypatch.setenv("HAFW_CODEC", "reference")
-    assert native.load() == (None, "HAFW_CODEC=reference")
-    assert native.codec_name() == "reference (HAFW_CODEC=reference)"
+def test_only_a_gateway_refuses_to_start_without_the_module():
+    said = subprocess.check_output([sys.executable, "-c", WITHOUT_THE_MODULE], text=True, cwd=ROOT)
+    assert said.split() == ["True", "False"]
 
 
 @pytest.mark.parametrize(
-    ("error", "why"),
-    [
-        (
-            ModuleNotFoundError("No module named 'sync.native._codec'"),
-            "the native module was not built",
-        ),
-        (
-            ImportError("libc.so.6: no version"),
-            "the native module does not load: libc.so.6: no version",
-        ),
-    ],
-    ids=["not built", "not loadable"],
+    ("error", "cause"),
+    [(ModuleNotFoundError(), "was not built"), (ImportError("no version"), "no version")],
 )
-def test_without_a_usable_module_the_reference_runs(monkeypatch, error, why):
+def test_the_message_names_the_cause_and_the_remedy(monkeypatch, error, cause):
     def refuse(name):
         raise error
 
     monkeypatch.setattr(importlib, "import_module", refuse)
-    assert native.load() == (None, why)
-    assert native.codec_name() == f"reference ({why})"
+    module, problem = load()
+    assert module is None
+    assert cause in problem
+    assert "gcc" in problem
 
 
-def test_without_libcrypto_the_reference_seals(monkeypatch):
-    def sealer():
-        return native.make_sealer(bytes(32), key_id=0, cluster_id=7, sender_id=1, session=11)
-
-    assert isinstance(sealer(), _codec.Sealer)
+def test_the_module_is_of_no_use_without_libcrypto(monkeypatch):
+    assert load() == (_codec, "")
     monkeypatch.setattr(_codec, "crypto_problem", lambda: "libcrypto.so.3: it is not there")
-    assert native.codec_name() == "native (without libcrypto.so.3: it is not there)"
-    assert isinstance(sealer(), Sealer)
+    module, problem = load()
+    assert module is None
+    assert "libcrypto.so.3" in problem

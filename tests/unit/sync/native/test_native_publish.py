@@ -15,13 +15,14 @@ from hafw.flow import IPPROTO_SCTP, FlowKey, SctpState, SynProxy, TcpState
 from sync.conntrack.replies import EventKind, parse_events
 from sync.conntrack.requests import build_get
 from sync.flows.native_registry import NativeRegistry
-from sync.flows.registry import Flag, Registry
+from sync.flows.registry import Flag
 from sync.groups.publisher import LookUp, Publisher, publishable
 from sync.native._codec import EventPump, Incarnations
 from sync.wire.delta import Version
 from sync.wire.delta_codec import decode_deltas, encode_delta
 from sync.wire.flow_hash import FlowHash
 from tests.support.flow_strategies import SEQADJS, Event, write_message
+from tests.support.reference_registry import Registry
 from tests.support.sync_flows import tcp, udp
 
 SECRET = bytes(range(1, 33))

@@ -7,11 +7,12 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from sync.flows.native_registry import NativeRegistry
-from sync.flows.registry import Flag, Registry
+from sync.flows.registry import Flag
 from sync.wire.delta import Version
 from sync.wire.flow_hash import FlowHash
 from tests.support.flow_strategies import SEQADJS, TCP_STATES, tuples
 from tests.support.flow_strategies import expectations as any_expectations
+from tests.support.reference_registry import Registry
 from tests.support.sync_flows import tcp, udp
 
 SECRET = bytes(range(1, 33))

@@ -23,11 +23,12 @@ from sync.flows.native_registry import NativeRegistry
 from sync.flows.registry import Flag
 from sync.native import _codec
 from sync.peers.link_state import SIZES
-from sync.peers.outbox import DELTAS_BYTES_MAX, STAMP, NativeOutbox, Outbox
+from sync.peers.outbox import DELTAS_BYTES_MAX, STAMP, Outbox
 from sync.wire.control import Ack
-from sync.wire.datagram import MessageType, Opener, Sealer
+from sync.wire.datagram import MessageType, Opener
 from sync.wire.flow_hash import FlowHash
 from tests.support.flow_strategies import Event
+from tests.support.reference_sender import ReferenceOutbox, Sealer
 from tests.support.sync_flows import tcp
 
 MASTER = bytes(range(32))
@@ -103,11 +104,11 @@ class Pair:
         self.by_reference: list[bytes] = []
         self.by_hand: list[bytes] = []
         """Control datagrams of the native end."""
-        self.slow = Outbox(
+        self.slow = ReferenceOutbox(
             self.sessions(Sealer), self.by_reference.append, ring_datagrams=RING, peers=1, boot=5,
             first_said=lambda: self.flows,
         )  # fmt: skip
-        self.fast = NativeOutbox(
+        self.fast = Outbox(
             self.sessions(_codec.Sealer), self.by_hand.append, failed=self.no_failure,
             ring_datagrams=RING, peers=1, boot=5, first_said=lambda: self.flows,
         )  # fmt: skip

@@ -10,14 +10,13 @@ from unittest.mock import Mock
 from sync.peers.detour import Detour, segment_name
 from sync.peers.inbox import CHALLENGES_ANSWERED_PER_S, CHALLENGES_REMEMBERED_MAX, Inbox
 from sync.peers.link_state import PROBE_S, SIZES, PeerPaths
-from sync.peers.outbox import Outbox
 from sync.peers.reachability import PeerReachability
 from sync.peers.transport import Transport
 from sync.prober import PathProber
 from sync.wire.control import Beacon, Challenge, PathProbe
-from sync.wire.datagram import Sealer
 from sync.wire.delta import Destroy, Version
 from tests.support.reception_fixture import Wire
+from tests.support.reference_sender import ReferenceOutbox, Sealer
 from tests.support.sync_flows import tcp
 
 MASTER = bytes(range(32))
@@ -37,7 +36,7 @@ def outbox(node_id, session):
             draw=os.urandom,
         )
 
-    return Outbox(new_sealer, lambda datagram: None, ring_datagrams=64, peers=1, boot=0)
+    return ReferenceOutbox(new_sealer, lambda datagram: None, ring_datagrams=64, peers=1, boot=0)
 
 
 class Node:

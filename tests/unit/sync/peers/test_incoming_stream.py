@@ -21,7 +21,8 @@ from sync.peers.incoming_stream import (
     StreamEffect,
     StreamReceiver,
 )
-from sync.peers.ring import Retransmitter, SendRing
+from sync.peers.ring import Retransmitter
+from tests.support.reference_sender import SendRing
 
 PEER, LIVE, OLD = 1, 0xAAAA, 0xBBBB
 

@@ -4,9 +4,9 @@ from functools import partial
 
 import pytest
 
-from sync.codecs import make_sealer
+from sync.native._codec import Sealer
 from sync.peers.inbox import Inbox
-from sync.peers.outbox import NativeOutbox, Outbox
+from sync.peers.outbox import Outbox
 from sync.peers.ring import (
     REPAIR_DATAGRAMS_MAX,
     REPAIR_HOLD_S,
@@ -16,10 +16,10 @@ from sync.peers.ring import (
     SHARED_GAP_MAX,
     Retransmission,
     Retransmitter,
-    SendRing,
 )
 from sync.wire.control import Ack
 from tests.support.reception_fixture import Wire
+from tests.support.reference_sender import ReferenceOutbox, SendRing
 
 GW2, GW3 = 2, 3
 
@@ -143,9 +143,9 @@ def test_after_a_full_link_the_rate_is_soon_the_greatest_again():
     assert sent > 0.5 * 0.5 * REPAIRS_PER_S_MAX
 
 
-@pytest.mark.parametrize("make", [Outbox, partial(NativeOutbox, failed=print)])
+@pytest.mark.parametrize("make", [ReferenceOutbox, partial(Outbox, failed=print)])
 def test_what_all_peers_have_confirmed_leaves_the_ring(make):
-    sealing = partial(make_sealer, bytes(32), key_id=0, cluster_id=1, sender_id=2, session=5)
+    sealing = partial(Sealer, bytes(32), key_id=0, cluster_id=1, sender_id=2, session=5)
     outbox = make(sealing, lambda _: None, ring_datagrams=64, peers=2, boot=0)
     inbox = Inbox({0: bytes(32)}, 2, 1, outbox, Wire([1, 3]), boot=0, reach=None)
     for _ in range(100):

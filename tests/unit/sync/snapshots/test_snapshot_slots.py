@@ -9,7 +9,6 @@ import zmq
 
 from hafw.crypto.keyring import Keyring, RingKey
 from sync.conntrack.dumper import Dumper
-from sync.flows.registry import Registry
 from sync.snapshots.messages import (
     SnapshotCredit,
     SnapshotHead,
@@ -19,6 +18,7 @@ from sync.snapshots.messages import (
 )
 from sync.snapshots.server import JOBS_MAX, SILENT_GIVES_WAY_S, SnapshotServer, SnapshotServices
 from sync.wire.flow_hash import FlowHash
+from tests.support.reference_registry import Registry
 from tests.support.sync_flows import GROUP
 
 RING = Keyring((RingKey(0, bytes(32)),), 0, bytes(32))

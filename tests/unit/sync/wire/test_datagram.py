@@ -20,12 +20,12 @@ from sync.wire.datagram import (
     Header,
     MessageType,
     Opener,
-    Sealer,
     SyncDatagramError,
     derive_key,
     nonce_of,
     parse_header,
 )
+from tests.support.reference_sender import Sealer
 
 MASTER = bytes(range(32))
 CLUSTER, SENDER, SESSION, EPOCH = 0x1A2B3C4D, 1, 0x0123456789ABCDEF, 7 << 32 | 1
