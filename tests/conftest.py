@@ -1,4 +1,4 @@
-"""Settings for all tests. The plugins measure, select, distribute and repeat them."""
+"""Settings for all tests. The plugins select, distribute and repeat them."""
 
 import compileall
 import gc
@@ -12,11 +12,9 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 pytest_plugins = [
-    "tests.support.durations",
     "tests.support.host_stalls",
     "tests.support.lab_lock",
-    "tests.support.tiers",
-    "tests.support.scheduling",
+    "tests.support.markers",
 ]
 settings.register_profile("hafw", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("hafw")

@@ -261,7 +261,7 @@ def run_tests(tree, log, tests):
     results = tree / "results.xml"
     results.unlink(missing_ok=True)
     python = tree / "tests/world" if tests.startswith("tests/integration/") else sys.executable
-    options = ["-xq", "--tb=short", "-m", "not long", f"--junitxml={results}"]
+    options = ["-xq", "--tb=short", "-m", "runs(part='ci')", f"--junitxml={results}"]
     code = run_in(tree, log, python, "-m", "pytest", *options, tests)
     if code == 0:
         return "passed", ""

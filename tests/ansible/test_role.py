@@ -1,6 +1,6 @@
 """Test the Ansible role with the Debian package, on three lab hosts that systemd has booted.
 
-Run with `make ansible-test`. Ansible uses its local connection, with a shell that enters the host.
+Run with `make gate-ansible`. Ansible uses its local connection, with a shell that enters the host.
 """
 
 import json
@@ -17,7 +17,12 @@ from tests.support.own_lab import FOLDER
 from tests.support.paths import ROOT
 
 # The package and the six plays need minutes of CPU time, and starve beside other labs.
-pytestmark = [pytest.mark.integration, pytest.mark.online, pytest.mark.alone]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.online,
+    pytest.mark.alone,
+    pytest.mark.gate("ansible"),
+]
 PLAYBOOK = ROOT / "build/ansible-venv/bin/ansible-playbook"
 NODES = ("gw1", "gw2", "wit")
 QUICK_APT = """

@@ -1,6 +1,6 @@
 """Test the web page in Chromium, served by the real application with a stand-in for hafwd.
 
-`make browser-test` runs these tests. They leave screenshots in build/screenshots/.
+`make gate-lab` runs these tests. They leave screenshots in build/screenshots/.
 """
 
 import asyncio
@@ -25,6 +25,7 @@ from tests.support.status_faults import FAULTS, Cluster
 from tests.support.web import READ_TOKEN, FakeBackend, serving
 from tests.unit.hafw.status.test_golden_status import asked_on
 
+pytestmark = [pytest.mark.gate("lab"), pytest.mark.early]
 VIEWS = {
     "light": {},
     "dark": {"scheme": "dark"},

@@ -8,6 +8,7 @@ from tests.fuzz.corpus import CORPUS, DELTAS
 from tests.fuzz.native_targets import NATIVE_TARGETS
 from tests.fuzz.sanitizers import ROOT, build, run
 
+pytestmark = pytest.mark.early
 ASAN_FOUND, UBSAN_FOUND = 99, 98
 
 

@@ -69,6 +69,7 @@ def test_sha256sum_notices_a_changed_file(script, tmp_path):
 def test_without_apt_make_lists_the_packages(target, package, code, tmp_path):
     for program in ("make", "find", "seq"):
         (tmp_path / program).symlink_to(shutil.which(program))
+    (tmp_path / "debian").symlink_to(ROOT / "debian")
     done = subprocess.run(
         ["make", "-f", ROOT / "Makefile", "-o", ".venv/.created", "-o", "Makefile", target],
         cwd=tmp_path, env={"PATH": str(tmp_path)}, capture_output=True, text=True, check=False,

@@ -116,12 +116,14 @@ def require_surviving_a_power_cut(site):
         site.speak(2)
 
 
+@pytest.mark.gate("install")
 def test_a_cluster_from_the_repository_survives_a_power_cut(lab_alone, with_package, tmp_path):
     with booted_lab(tmp_path) as site:
         set_up(site, with_package, with_package, JOIN)
         require_surviving_a_power_cut(site)
 
 
+@pytest.mark.gate("install")
 def test_the_package_uses_the_libraries_of_debian_13(with_package):
     script = f"""
       {PRINT_MAPS} >/tmp/maps

@@ -15,7 +15,7 @@ from tests.support.booted_lab import booted_lab
 from tests.support.terminal import Terminal
 from tests.support.waiting import wait_for
 
-pytestmark = [pytest.mark.long, pytest.mark.online, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.online, pytest.mark.timeout(1800), pytest.mark.gate("install")]
 PAGE = "operating/install.md"
 FETCH = """
   cp apt/pool/hafw_*+deb13_*.deb /root

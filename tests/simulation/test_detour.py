@@ -12,6 +12,7 @@ SEEDS = 60
 SEEDS_TO_CATCH = 20
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_every_receiver_gets_all_over_the_segment(seed):
     DetourWorld(seed).run()
@@ -41,6 +42,7 @@ class QuestionsByLinks(Detour):
         return {peer: over for peer, over in super().away.items() if over}
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("mistake", [LinksAlone, DeafnessUnsaid, QuestionsByLinks])
 def test_a_planted_mistake_is_caught(mistake):
     for seed in range(SEEDS_TO_CATCH):

@@ -101,6 +101,7 @@ def test_a_few_schedules():
     assert run(range(5)) > 0
 
 
+@pytest.mark.system
 def test_schedules():
     assert run(range(60)) > 100_000
 
@@ -151,6 +152,7 @@ MISTAKES = {
 }
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("name", MISTAKES)
 def test_a_planted_mistake_is_caught(name):
     right, wrong, finding = MISTAKES[name]

@@ -32,6 +32,7 @@ def site():
     return made
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("seed", range(10))
 def test_one_schedule(seed):
     FALLBACK.run_seed(seed)

@@ -96,12 +96,14 @@ def rival_meets_later_set(seed, disk_ms):
     return active(world)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("disk_ms", [0, 60, 100])
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_rival_is_not_put_into_force_by_those_who_went_past_it(seed, disk_ms):
     assert set(rival_meets_later_set(seed, disk_ms)) <= {1, 2, 6}
 
 
+@pytest.mark.system
 def test_the_script_of_the_rival_catches_who_counts_later_sets():
     exact = VoterChange._has
 

@@ -89,6 +89,7 @@ MISTAKES = {
 }
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("mistake", MISTAKES)
 def test_a_planted_mistake_is_caught(monkeypatch, mistake):
     *patch, judge = MISTAKES[mistake]

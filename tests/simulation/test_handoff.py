@@ -24,6 +24,7 @@ def test_a_few_schedules():
     assert run(range(5)) > 0
 
 
+@pytest.mark.system
 def test_schedules():
     assert run(range(100)) > 500_000
 

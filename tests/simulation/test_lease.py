@@ -10,6 +10,7 @@ from tests.simulation.lease_node import GROUP, HEARTBEAT_NS, LEASE_NS, RESTART_W
 from tests.simulation.lease_schedule import LEASE, simulation_of
 from tests.simulation.lease_world import World
 
+pytestmark = pytest.mark.early
 SCHEDULES = {"strict": 40, "default": 40, "fallback": 40, "take-over": 120, "two-node": 60}
 """How many schedules of each configuration CI runs."""
 BLOCK_LONG = 10_000
@@ -188,6 +189,7 @@ def test_a_move_that_waits_for_its_target_costs_no_lease(seed):
     assert world.announces(target)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("mistake", sorted(MISTAKES))
 def test_planted_mistake_is_caught(mistake):
     focus = LEASE.focus_of(mistake)

@@ -98,6 +98,7 @@ def _lowered_at_start(_world, node, _process):
     node.disk_longest_ns = node.lease_ns
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(
     ("course", "seeds", "mistake"),
     [

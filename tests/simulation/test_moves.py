@@ -22,6 +22,7 @@ from tests.simulation.lease_node import GROUP, LEASE_NS, RESTART_WAIT_NS, SEGMEN
 from tests.simulation.lease_world import World
 from tests.support.node_facts import CONFIG
 
+pytestmark = pytest.mark.early
 WITNESS = 9
 WAN = frozenset({(GROUP, "wan")})
 LOOKS = 40
@@ -182,6 +183,7 @@ def check_at_rest(seed):
         check_best(holder, health, preempt=preempt)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_whatever_is_wanted_of_whatever_nodes_a_group_comes_to_rest(seed):
     check_at_rest(seed)
@@ -194,6 +196,7 @@ def test_groups_come_to_rest_in_many_more_worlds():
         check_at_rest(seed)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(
     ("health", "preempt", "moves", "holder"),
     [

@@ -192,6 +192,7 @@ def check_seed(seed):
     check_power_cut(site)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_the_group_settles_on_the_lightest_gateway(seed):
     check_seed(seed)
@@ -227,6 +228,7 @@ CAUGHT_AT = {"mover_ignores_faults": 3}
 """The seed that catches each mistake, where it is not 0. The correct code passes these seeds."""
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("mistake", MISTAKES)
 def test_planted_mistake_is_caught(mistake):
     with patched(*MISTAKES[mistake]), pytest.raises(AssertionError):

@@ -429,6 +429,7 @@ MISTAKES = {
 """For each mistake, the patch that plants it and the test that must catch it."""
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("mistake", MISTAKES)
 def test_a_planted_mistake_is_caught(mistake, monkeypatch):
     patch, test = MISTAKES[mistake]

@@ -46,6 +46,7 @@ class Site(PledgeWorld):
         return outage_ns
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("seed", range(20))
 def test_one_schedule(seed):
     PLEDGES.run_seed(seed)

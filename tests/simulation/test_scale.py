@@ -50,6 +50,7 @@ class Ring(World):
                 assert group.role.epoch == self.lanes[index].takeovers[-1][2]
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("pulses", [False, True])
 def test_the_traffic_to_one_peer_does_not_grow_with_the_cluster(pulses):
     small, large = Ring(6, pulses=pulses).traffic(), Ring(15, pulses=pulses).traffic()
@@ -57,6 +58,7 @@ def test_the_traffic_to_one_peer_does_not_grow_with_the_cluster(pulses):
         assert many / 14 < 1.2 * few / 5
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("seed", range(3))
 def test_all_nodes_follow_moves_and_power_cuts_and_rest_again(seed):
     world = Ring(6, pulses=True, seed=seed, witnesses=(20,))

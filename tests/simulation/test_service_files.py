@@ -355,6 +355,7 @@ def test_a_gateway_that_cannot_write_is_less_preferred_and_cannot_revert(world, 
     assert not world.gw2.faults
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("gateway", ["gw1", "gw2"])
 @pytest.mark.parametrize("later", [None, (DNS, "scanner\n"), (VPN, "ann\ndora\n")])
 def test_an_old_copy_that_is_saved_over_a_newer_file_is_refused(world, gateway, later):

@@ -15,6 +15,7 @@ SEEDS_LONG = 10_000
 SEEDS_TO_CATCH = 40
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_every_receiver_gets_all_or_knows_what_it_lacks(seed):
     StreamWorld(seed).run()
@@ -179,6 +180,7 @@ class OthersForgotten(Retransmitter):
         self._tokens = 1e9
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(
     ("cores", "checker"),
     [

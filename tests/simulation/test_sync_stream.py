@@ -19,6 +19,7 @@ SEEDS_LONG = 1500
 SEEDS_TO_CATCH = 60
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_tables_converge_and_no_stale_word_counts(seed):
     SimWorld(seed).run()
@@ -159,6 +160,7 @@ def test_destroy_by_key_only_is_caught():
     assert "ended another life" in caught(SimWorld, Cores(table=DestroyByKeyOnly), SEEDS_TO_CATCH)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(
     ("cores", "checker"),
     [
@@ -178,5 +180,6 @@ def test_a_contribution_that_stays_after_the_destroy_is_caught():
     assert "repairs what is equal" in caught(SimWorld, Cores(registry=NotTakenOut), SEEDS_TO_CATCH)
 
 
+@pytest.mark.system
 def test_without_digests_holes_stay():
     assert "against holder" in caught(SimWorld, Cores(digests=False), SEEDS_TO_CATCH)

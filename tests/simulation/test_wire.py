@@ -532,6 +532,7 @@ MISTAKES = [
 ]
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(("owner", "name", "mistake", "case"), MISTAKES)
 def test_a_planted_mistake_is_caught(monkeypatch, owner, name, mistake, case):
     monkeypatch.setattr(owner, name, mistake)

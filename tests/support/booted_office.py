@@ -32,7 +32,7 @@ class Office:
     """The hosts of a `BootedLab`, with hafw and Debian's programs installed but not configured."""
 
     def __init__(self, site):
-        assert PROGRAMS.is_dir(), "the programs are not here: make roles-test"
+        assert PROGRAMS.is_dir(), "the programs are not here: make install-system"
         self.site = site
         self.hosts = site.hosts
         first = self.hosts["gw1"]

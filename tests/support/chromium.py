@@ -157,7 +157,7 @@ class Tab:
 def chromium(directory, prefix=()):
     """Yield a browser with its profile and log in `directory`. `prefix` precedes its command."""
     program = os.environ.get("CHROMIUM") or shutil.which("chromium")
-    assert program, "there is no chromium: run `make browser-test`, or set CHROMIUM"
+    assert program, "there is no chromium: run `make install-system`, or set CHROMIUM"
     options = [
         "--headless",
         "--no-sandbox",  # The tests run as root.

@@ -1,8 +1,8 @@
 """Measure how soon DHCP leases and answers follow: ``tests/world -m tests.support.dhcp_times``.
 
-Debian's dnsmasq runs under systemd, with the package that `make roles-test` has fetched. A lease's
-time runs from the client's first message. The other times run from the opening of the new ACTIVE
-gateway's gate, and the client repeats its request every 50 ms.
+Debian's dnsmasq runs under systemd, with the package that `make install-system` has fetched.
+A lease's time runs from the client's first message. The other times run from the opening of the
+new ACTIVE gateway's gate, and the client repeats its request every 50 ms.
 """
 
 import os

@@ -61,7 +61,7 @@ class Cluster(Running):
         command = [sys.executable, inspection_engine.__file__]
         command += [self.lab.paths(node).inspection_socket, "4", "5"]
         if self._uses_suricata:
-            assert (SURICATA / ".installed").exists(), "run `make suricata-test`"
+            assert (SURICATA / ".installed").exists(), "run `make install-system`"
             (own := self._folder / node).mkdir(exist_ok=True)
             own.chmod(0o777)
             settings = (ROOT / "examples/suricata/hafw.yaml").read_text()

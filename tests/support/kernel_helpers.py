@@ -20,5 +20,5 @@ def _kernel_has(helper):
 PRESENT_HELPERS = {name: ports for name, ports in OPTIONAL_HELPERS.items() if _kernel_has(name)}
 HAS_SIP = "sip" in PRESENT_HELPERS
 needs_sip = pytest.mark.skipif(
-    not HAS_SIP, reason="this kernel lacks the SIP helper; `make helpers-test` runs the case"
+    not HAS_SIP, reason="this kernel lacks the SIP helper; `make vm-helpers` runs the case"
 )

@@ -191,6 +191,7 @@ def test_sampling_needs_no_free_descriptor(monkeypatch):
     assert watch.longest_ms == 100 * os.cpu_count()
 
 
+@pytest.mark.system
 def test_a_stall_excuses_one_missed_time_bound_and_nothing_else(tmp_path):
     file = tmp_path / "tests/integration/test_it.py"
     file.parent.mkdir(parents=True)

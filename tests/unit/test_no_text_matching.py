@@ -101,6 +101,7 @@ def searched(source):
                     yield ast.unparse(node)
 
 
+@pytest.mark.system
 def test_no_module_searches_the_text_of_a_message():
     found = {
         search: path.name

@@ -25,6 +25,7 @@ def test_the_mistake_still_applies(mistake):
     assert f"def {test.partition('[')[0]}" in (ROOT / file).read_text()
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(
     ("file", "right", "wrong", "expected"),
     [

@@ -97,6 +97,7 @@ def upward_imports(importers):
     return found
 
 
+@pytest.mark.system
 def test_packages_import_from_lower_layers_only():
     paths = [path for path in modules("hafw", "cluster", "sync") if path.name != "__init__.py"]
     assert upward_imports({name_of(path): imports_of(path) for path in paths}) == []
@@ -120,6 +121,7 @@ def test_no_daemon_imports_or_runs_the_command_line():
     assert [path for path in paths if re.search(r"hafw\.cli\b", path.read_text())] == []
 
 
+@pytest.mark.system
 def test_no_module_is_part_of_an_import_cycle():
     """Imports inside functions and under TYPE_CHECKING count as well."""
     paths = {name_of(path): path for path in modules("hafw", "cluster", "sync")}
@@ -276,6 +278,7 @@ def retired_words(source):
     return found
 
 
+@pytest.mark.system
 def test_docstrings_and_class_names_have_no_retired_words():
     found = [
         f"{path.relative_to(ROOT)}:{line}: {word}"

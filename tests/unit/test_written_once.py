@@ -126,11 +126,13 @@ def modules_that_use(pattern):
     }
 
 
+@pytest.mark.system
 def test_there_is_no_private_runner():
     private = modules_that_use(STARTS_A_PROCESS) - MAY_START_A_PROCESS.keys()
     assert not private, "use hafw.process.runner"
 
 
+@pytest.mark.system
 def test_there_is_no_private_writer():
     private = modules_that_use(COMMITS_A_FILE) - MAY_COMMIT_A_FILE.keys()
     assert not private, "use hafw.durable"

@@ -1,4 +1,4 @@
-"""Test failovers between an amd64 and an arm64 gateway with Debian 13 (`make arm64-test`).
+"""Test failovers between an amd64 and an arm64 gateway with Debian 13 (`make vm-arm64`).
 
 The tests build on each other and must run in order. The client and the server are network
 namespaces of this machine. As in `vagrant_drill`, the control is a connection in each family that

@@ -157,6 +157,7 @@ def living_flows(machines, capsys, what, longest_gaps_ms):
     return surviving_flows(spawn, report)
 
 
+@pytest.mark.gate("vm-cluster")
 def test_vagrants_provisioning_makes_a_cluster(machines):
     gw1 = machines["gw1"]
     for file in (LAB.with_name("policy.yaml"), ROOT / "vagrant/cluster"):
@@ -245,7 +246,14 @@ def longest_gaps_ms():
 
 @pytest.mark.parametrize(
     "event",
-    [move, pull_a_cable, configure_the_network_again, upgrade, reboot, cut_the_power],
+    [
+        move,
+        pull_a_cable,
+        configure_the_network_again,
+        upgrade,
+        reboot,
+        pytest.param(cut_the_power, marks=pytest.mark.gate("vm-cluster")),
+    ],
     ids=lambda event: event.__name__,
 )
 def test_flows_survive(machines, capsys, longest_gaps_ms, event):
@@ -259,15 +267,19 @@ def test_the_gateway_with_ifupdown_handed_over_before_its_network_went(machines,
     assert longest_gaps_ms["reboot"] < LEASE_GAP_MS
 
 
-@pytest.mark.parametrize("name", [WITH_IFUPDOWN, WITH_CLOUD_INIT])
+@pytest.mark.parametrize(
+    "name", [WITH_IFUPDOWN, pytest.param(WITH_CLOUD_INIT, marks=pytest.mark.gate("vm-cluster"))]
+)
 def test_a_gateway_booted_in_order_and_was_closed_until_it_had_a_policy(machines, name):
     check_boot(machines[name])
 
 
+@pytest.mark.gate("vm-cluster")
 def test_cloud_init_ran_all_its_stages(machines):
     check_cloud_init(machines[WITH_CLOUD_INIT])
 
 
+@pytest.mark.gate("vm-cluster")
 def test_the_daemons_have_their_own_users_and_few_capabilities(machines):
     check_privileges(machines["gw1"], ("leased", "syncd", "raftd", "acctd"))
     check_privileges(machines["wit"], ("leased", "raftd"))

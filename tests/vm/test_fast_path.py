@@ -1,4 +1,4 @@
-"""Test the fast path with Debian's kernel, compiler and package. Run `make fast-path-test`.
+"""Test the fast path with Debian's kernel, compiler and package. Run `make vm-fast-path`.
 
 Not every kernel has VLANs, bonds, ESP and cake, so `fast_path_story` runs in a virtual machine.
 """
@@ -7,7 +7,7 @@ import pytest
 
 from tests.vm.machines import run_in_one
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.timeout(3600), pytest.mark.gate("vm-fast-path")]
 NEEDED = [
     *("build/vm/hafw.deb", "build/vm/iptables", "tests/vm/fast_path_story.py"),
     *(f"tests/support/fast_path_{name}.py" for name in ("checks", "comparison", "machines")),

@@ -1,4 +1,4 @@
-"""Run the tests of the helpers and targets that small kernels lack. Run `make helpers-test`."""
+"""Run the tests of the helpers and targets that small kernels lack. Run `make vm-helpers`."""
 
 import pytest
 

@@ -1,7 +1,7 @@
 """Test the manual's recipe for strongSwan with Debian's kernel, programs and package.
 
-Run with `make ipsec-test`. Not every kernel has ESP and xfrm interfaces, so the whole lab runs in
-one virtual machine (`ipsec_recipe_story`).
+Run with `make vm-ipsec-recipe`. Not every kernel has ESP and xfrm interfaces, so the whole lab
+runs in one virtual machine (`ipsec_recipe_story`).
 """
 
 import pytest

@@ -1,4 +1,4 @@
-"""Test docs/reference/iptables.md with the kernel and nft of Debian 13 (`make rows-test`)."""
+"""Test docs/reference/iptables.md with Debian 13's kernel and nft (`make vm-iptables-rows`)."""
 
 from pathlib import Path
 

@@ -1,6 +1,6 @@
 """Test PPPoE with Debian's kernel, programs and package.
 
-Run with `make pppoe-test`. Not every kernel has PPP, so the whole lab runs in one virtual machine.
+Run with `make vm-pppoe`. Not every kernel has PPP, so the whole lab runs in one virtual machine.
 """
 
 import pytest

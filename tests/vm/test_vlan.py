@@ -1,6 +1,6 @@
 """Test `vlans` with Debian's kernel, programs and package.
 
-Run with `make vlan-test`. Not every kernel has 802.1Q, so the whole lab runs in one virtual
+Run with `make vm-vlan`. Not every kernel has 802.1Q, so the whole lab runs in one virtual
 machine (`vlan_story`).
 """
 

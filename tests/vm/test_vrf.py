@@ -1,6 +1,6 @@
 """Test segments in a VRF, with Debian's kernel and package.
 
-Run with `make vrf-test`. Not every kernel has VRFs, so the whole lab runs in one virtual machine
+Run with `make vm-vrf`. Not every kernel has VRFs, so the whole lab runs in one virtual machine
 (`vrf_story`).
 """
 

@@ -23,7 +23,7 @@ from tests.support.operated_site import FOLDER, Site
 from tests.support.paths import ROOT
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.gate("setup")]
 PAGE = (ROOT / "docs/emergency.md").read_text()
 CLUSTER = (FOLDER / "cluster.yaml").read_text() + (
     "lease: {heartbeat_ms: 100, lease_ms: 1000, announce_interval_s: 0.5, alone_after_s: 600}\n"

@@ -5,7 +5,7 @@ import pytest
 from tests.site.plan import parse
 from tests.site.runner import BUILD, run
 
-pytestmark = [pytest.mark.integration, pytest.mark.system]
+pytestmark = [pytest.mark.integration, pytest.mark.system, pytest.mark.early]
 PLANS = {
     "faults": "balance inspect routes nft-file: dead guest; cut gw1 wan; reboot gw2",
     "changes": "bridge netmap synproxy: configure gw2 vlan vlan-zone; apply gw1 no-smtp; off gw1",

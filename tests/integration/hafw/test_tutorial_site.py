@@ -30,7 +30,12 @@ from tests.site.traffic import _discover
 from tests.site.tutorial import CLUSTER, Action, Command, File
 from tests.support.waiting import wait_for
 
-pytestmark = [pytest.mark.integration, pytest.mark.system]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.system,
+    pytest.mark.gate("setup"),
+    pytest.mark.early,
+]
 log = logging.getLogger(__name__)
 HOSTS = {"pc": "lan", "visitor": "guest", "web": "dmz", "outside": "internet"}
 """The site's host for each prompt of the page that is not a node."""

@@ -94,7 +94,9 @@ def history(lab, gateway):
     return json.loads(output[output.index("[") :])  # An empty history comes with a hint.
 
 
-@pytest.mark.parametrize("has_revisions", [False, pytest.param(True, marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    "has_revisions", [False, pytest.param(True, marks=pytest.mark.gate("upgrade"))]
+)
 def test_an_upgrade_keeps_traffic_and_history(lab_alone, tmp_path, has_revisions):
     with first_release_lab(tmp_path / "lab", PREVIOUS) as lab:
         texts = [lab.config_file.read_text()]
@@ -163,7 +165,7 @@ def make_and_end_a_pledge(lab):
     wait_for_full_voting(lab)
 
 
-@pytest.mark.long
+@pytest.mark.gate("upgrade")
 @pytest.mark.timeout(600)
 def test_an_upgrade_and_a_downgrade_keep_traffic_and_terms(lab_alone, tmp_path):
     def check_voters_files(release):
@@ -208,7 +210,7 @@ def unreadable_datagrams(node):
     return LocalClient(NodePaths(node)).ask_leased(5.0).counters.get("malformed", 0)
 
 
-@pytest.mark.long
+@pytest.mark.gate("upgrade")
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     ("lease_keys", "has_witness", "releases"),
@@ -230,7 +232,7 @@ def test_an_upgrade_with_each_quorum(lab_alone, tmp_path, lease_keys, has_witnes
         assert_drill_passed(change_under_traffic(lab, releases))
 
 
-@pytest.mark.long
+@pytest.mark.gate("upgrade")
 @pytest.mark.timeout(900)
 def test_an_upgrade_with_the_default_and_a_pledge(lab_alone, tmp_path):
     """The witness is down, so each gateway restarts while its partner is the sole voter."""

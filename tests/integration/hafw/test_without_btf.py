@@ -7,7 +7,7 @@ import pytest
 
 from hafw.kernel.bpf_loader import NO_BTF
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.quick]
 
 LOAD = """
 from ipaddress import ip_address

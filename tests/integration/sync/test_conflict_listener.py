@@ -18,7 +18,7 @@ from tests.support.config_edits import edited
 from tests.support.ct_namespaces import batch, inside, spaces
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.quick]
 VIRTUAL = "00:00:5e:00:01:01"
 VIP4, VIP6 = "192.0.2.254", "2001:db8:1::fe"
 

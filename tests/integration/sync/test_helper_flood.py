@@ -30,7 +30,7 @@ from tests.support.kernel_helpers import HAS_SIP, needs_sip
 from tests.support.sip_calls import RTP_PACKETS_MIN, Sipp
 from tests.support.waiting import wait_for
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(300), pytest.mark.gate("daemons")]
 
 UNANSWERED, YOUNG = "unanswered_flows_postponed", "young_flows_postponed"
 FLOODED_PORT = 5062

@@ -10,7 +10,7 @@ from tests.support.syncd_fixture import LAN, LAN4, LAN6, syncd_world
 from tests.support.syncd_flows import mixed
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.early]
 
 LINKS = (0, 1)
 UNICAST = "ether daddr & 01:00:00:00:00:00 == 00:00:00:00:00:00"

@@ -14,7 +14,7 @@ from tests.support.syncd_fixture import syncd_world
 from tests.support.syncd_flows import ESTABLISHED, flow
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.gate("daemons")]
 
 BURST_FLOWS = 200
 BURSTS_MAX = 300
@@ -74,6 +74,7 @@ def assert_catches_up(world):
     assert world[2].counter("repairs_done") == 0
 
 
+@pytest.mark.ci
 def test_an_unanswered_flow_waits_for_its_reply_or_the_end_of_the_flood(tmp_path):
     with gateways(tmp_path) as world:
         holder = world[1]

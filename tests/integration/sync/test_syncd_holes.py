@@ -13,7 +13,7 @@ from tests.support.syncd_flows import mixed
 from tests.support.syncd_gateway import epoch
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.gate("daemons")]
 
 
 def test_flows_that_end_between_two_leases_of_a_node_end_on_the_peer(pair):

@@ -18,7 +18,7 @@ from tests.support.syncd_fixture import write_key
 from tests.support.syncd_flows import flow, mixed
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.gate("daemons"), pytest.mark.early]
 
 
 def test_thirty_percent_loss_on_both_links_loses_nothing(pair):

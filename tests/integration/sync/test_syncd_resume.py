@@ -11,7 +11,7 @@ from tests.support.syncd_fixture import syncd_world
 from tests.support.syncd_flows import mixed
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.gate("daemons"), pytest.mark.early]
 
 FLOWS = 18_000
 """Enough flows for about fifty chunks."""

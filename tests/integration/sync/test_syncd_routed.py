@@ -16,7 +16,7 @@ from tests.support.syncd_flows import flow, mixed
 from tests.support.syncd_gateway import epoch
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.gate("daemons")]
 FLOWS = 200
 DELTAS, BEACON, PROBE = (f"udp dport 7411 @th,104,8 {kind}" for kind in (1, 2, 6))
 

@@ -30,7 +30,7 @@ from tests.support.reference_sender import Sealer
 from tests.support.syncd_flows import mixed
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.gate("daemons")]
 
 # ZMTP 3.1 (RFC 37): signature, version, mechanism, as-server, filler.
 GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x01" + b"CURVE".ljust(20, b"\0") + bytes(32)

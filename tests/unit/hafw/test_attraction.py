@@ -194,6 +194,7 @@ def code_knowing_virtual_macs(source):
     return sorted({word for word in words if KNOWLEDGE.search(word)})
 
 
+@pytest.mark.system
 def test_only_the_listed_modules_know_about_virtual_macs():
     found = {}
     for top in ("hafw", "cluster", "sync"):

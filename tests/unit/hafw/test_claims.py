@@ -109,6 +109,7 @@ def test_the_filter_drops_ordinary_traffic_and_other_routers():
     assert passes(claim_filter([7], [V4, V6]), frames) == []
 
 
+@pytest.mark.system
 @given(st.randoms(use_true_random=True), st.integers(1, 15 * 256))
 def test_the_filter_passes_every_vip_however_many_there_are(rng, count):
     vips = [rng.choice((IPv4Address, IPv6Address))(rng.getrandbits(32)) for _ in range(count)]

@@ -164,6 +164,7 @@ def test_other_networks_may_use_the_same_link_local_address():
 # ---- proxy ARP ---------------------------------------------------------------------------------
 
 
+@pytest.mark.system
 @given(st.sampled_from(["198.51.100.0", "2001:db8:2::"]), st.sets(st.integers(3, 253), max_size=9))
 def test_each_address_belongs_to_one_segment(network, numbers):
     first = ip_address(network)

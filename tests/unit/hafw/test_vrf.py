@@ -1,4 +1,4 @@
-"""Test what a VRF means for the parts that need no kernel. `make vrf-test` tests the rest."""
+"""Test what a VRF means for the parts that need no kernel. `make vm-vrf` tests the rest."""
 
 import json
 import struct

@@ -17,11 +17,13 @@ def check(file):
     )
 
 
+@pytest.mark.system
 def test_the_reference_site_passes_check_without_a_warning():
     done = check(EXAMPLE / "cluster.yaml")
     assert (done.returncode, done.stderr) == (0, "")
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("required", ["", "routed", "provider"])
 @pytest.mark.parametrize("seed", range(30))
 def test_a_drawn_site_is_valid(tmp_path, seed, required):
@@ -38,6 +40,7 @@ def test_dnsmasq_accepts_its_file():
     subprocess.run(["dnsmasq", "--test", f"--conf-file={EXAMPLE / 'dnsmasq.conf'}"], check=True)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("order", [1, -1], ids=["first-features", "last-features"])
 def test_as_many_features_as_fit_together_pass_check(tmp_path, order):
     features = frozenset()

@@ -17,11 +17,13 @@ def plans():
     return [draw(seed, 10) for seed in range(200)]
 
 
+@pytest.mark.system
 def test_a_printed_plan_is_read_back(plans):
     assert [parse(str(plan)) for plan in plans] == plans
     assert {len(plan.steps) + str(plan).count(" split ") for plan in plans} == {10}
 
 
+@pytest.mark.system
 def test_a_seed_gives_the_same_plan_in_another_process(plans):
     """The order of a set of strings differs between processes."""
     script = "from tests.site.plan import draw\nfor seed in range(20): print(draw(seed, 10))"

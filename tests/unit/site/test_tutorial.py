@@ -42,6 +42,7 @@ def test_the_last_files_are_those_of_the_reference_site():
     }
 
 
+@pytest.mark.system
 def test_the_files_pass_check_without_a_warning_after_every_edit(tmp_path):
     edits = [file for file in FILES if file.path in (CLUSTER, POLICY)]
     for number, file in enumerate(edits):

@@ -33,7 +33,7 @@ from hafw.errors import KernelError, StateError
 from hafw.kernel import bpf, bpf_loader
 from hafw.kernel.netns import entered
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.quick]
 PAST, FUTURE = 1, 1 << 63
 NF_DROP, NF_ACCEPT = 0, 1
 FORWARD, LOCAL_OUT = 2, 3

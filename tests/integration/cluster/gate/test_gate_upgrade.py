@@ -28,7 +28,7 @@ from tests.support.gate_env import GROUP, MAC, VIP4, built_net
 from tests.support.paths import ROOT
 from tests.support.waiting import wait_20s
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.gate("setup")]
 DEVICE, GATEWAY, CLIENT = "hv7-lan", "192.0.2.1", "192.0.2.10"
 ETHERTYPE, PORT, SO_RCVMARK, SO_RCVBUFFORCE = 0x88B5, 5000, 75, 33
 STATES = pytest.mark.parametrize("is_open", [True, False], ids=["open", "closed"])

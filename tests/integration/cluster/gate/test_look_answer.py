@@ -36,7 +36,7 @@ from tests.support.gate_env import (
 )
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.gate("setup")]
 VIPS = ip_address(VIP4), ip_address(VIP6)
 ASKER = "02:00:00:00:00:07"
 PRUNING = f"""table bridge cards {{

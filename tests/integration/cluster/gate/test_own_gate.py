@@ -9,7 +9,7 @@ from cluster.gate.own_packets import own_gate_is_right
 from hafw.node.network.setup import check_node, prepare_node, vips_of
 from tests.support.gate_env import GROUP, VIP4, VIP6, built_net, now_ns
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.quick]
 OWN = {VIP4: "192.0.2.1", VIP6: "2001:db8:1::1"}
 FAR = {VIP4: "192.0.2.10", VIP6: "2001:db8:1::10"}
 S = 1_000_000_000

@@ -19,7 +19,7 @@ from hafw.kernel.device_list import AddressState, DeviceState
 from tests.support.policy_namespaces import datagram, ip_frame, tcp_segment
 from tests.support.routed_config import routed_config
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.quick]
 TCX_REDIRECT, SYN, ACK = 7, 2, 16
 VIP, STAND_IN, OWN, SERVER = "203.0.113.1", "10.1.1.20", "10.1.1.10", "198.51.100.9"
 NETWORKS = {

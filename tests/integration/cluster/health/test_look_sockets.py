@@ -23,6 +23,7 @@ pytestmark = [
     pytest.mark.integration,
     pytest.mark.parametrize("host", VIPS),
     pytest.mark.usefixtures("segment"),
+    pytest.mark.quick,
 ]
 
 

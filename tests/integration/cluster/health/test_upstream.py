@@ -11,7 +11,7 @@ from cluster.health.upstream_sockets import UpstreamSockets
 from hafw.kernel.netns import entered
 from tests.support.waiting import wait_for
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(600), pytest.mark.quick]
 NODE, FAR = f"hafw-t-up-n{os.getpid()}", f"hafw-t-up-f{os.getpid()}"
 FAR4, FAR6 = "192.0.2.10", "2001:db8:1::10"
 EACH_NS = 50_000_000

@@ -21,9 +21,12 @@ from tests.support.running import Running
 from tests.support.waiting import wait_15s as wait_for
 
 pytestmark = [
-    pytest.mark.integration, pytest.mark.long, pytest.mark.timeout(600),
+    pytest.mark.integration,
+    pytest.mark.long,
+    pytest.mark.timeout(600),
     pytest.mark.usefixtures("lab_alone"),
-]  # fmt: skip
+    pytest.mark.early,
+]
 TIMERS = "lease: {heartbeat_ms: 100, lease_ms: 1000}"
 FLAPS = 4
 BACK_S = 10.0
@@ -55,7 +58,7 @@ def flap(cluster, faults, most_s=WAIT_S_MAX):
     return wait_until(BACK_S, lambda: cluster.holders() == ["gw1"], poll_s=0.05, most_s=most_s)
 
 
-@pytest.mark.sample
+@pytest.mark.ci
 def test_it_goes_back_a_bounded_number_of_times_until_it_is_said_to_be_mended(tmp_path):
     with falling_back(tmp_path, "{losses: 2, quiet_s: 600}") as cluster:
         faults = FaultInjector(cluster.lab)

@@ -45,6 +45,7 @@ def test_a_failover_with_default_timers_is_as_fast_as_advertised(tmp_path):
     assert_as_advertised(outages_ms)
 
 
+@pytest.mark.gate("lossless")
 def test_a_failover_that_is_three_times_slower_misses_the_bound(tmp_path):
     outages_ms = measure_outages_ms(tmp_path, "lease: {heartbeat_ms: 60, lease_ms: 300}")
     with pytest.raises(TimeBoundError):

@@ -12,8 +12,8 @@ pytestmark = [
     pytest.mark.integration,
     pytest.mark.timed,
     pytest.mark.drills,
-    pytest.mark.long,
     pytest.mark.timeout(600),
+    pytest.mark.gate("generations"),
 ]
 
 
@@ -30,10 +30,14 @@ def lab_without_sync(lab_alone):
 @pytest.mark.parametrize(
     ("drill", "variant"),
     [
-        ("carrier", "wan"), ("one-way", "from-active"), ("one-way", "to-active"),
-        ("witness", "slow"), ("restart-all", ""),
+        ("carrier", "wan"),
+        # Each of these controls takes two minutes.
+        pytest.param("one-way", "from-active", marks=pytest.mark.long),
+        pytest.param("one-way", "to-active", marks=pytest.mark.long),
+        pytest.param("witness", "slow", marks=pytest.mark.long),
+        pytest.param("restart-all", "", marks=pytest.mark.long),
     ],
-)  # fmt: skip
+)
 def test_without_sync_a_row_with_a_takeover_loses_flows(lab_without_sync, drill, variant):
     result = run(lab_without_sync, drill, variant)
     assert not result.passed

@@ -15,7 +15,7 @@ from tests.support.helper_fixture import dial, listener
 from tests.support.own_lab import FOLDER, own_lab
 from tests.support.waiting import wait_for
 
-pytestmark = [pytest.mark.integration, pytest.mark.long]
+pytestmark = [pytest.mark.integration, pytest.mark.gate("last-gateway")]
 TIMERS = "lease: {heartbeat_ms: 100, lease_ms: 1000}\n"
 CLUSTER = (FOLDER / "cluster.yaml").read_text()
 PAIR = CLUSTER[: CLUSTER.index("  wit:")] + CLUSTER[CLUSTER.index("groups:") :]

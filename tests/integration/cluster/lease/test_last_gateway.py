@@ -19,7 +19,7 @@ from tests.support.operated_site import FOLDER, POLICY, Site
 from tests.support.own_lab import own_lab
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.early]
 TIMERS = "lease: {heartbeat_ms: 100, lease_ms: 1000, announce_interval_s: 0.5, alone_after_s: 5}\n"
 CLUSTER = (FOLDER / "cluster.yaml").read_text() + TIMERS
 
@@ -82,7 +82,7 @@ def test_the_active_gateway_stops_while_the_witness_is_down(site):
     assert is_active("gw1")
 
 
-@pytest.mark.long
+@pytest.mark.gate("last-gateway")
 def test_a_forced_gateway_changes_its_policy_and_takes_on_new_machines(site):
     def apply_policy(network):
         text = f"{POLICY}addresses: {{guests: [{network}]}}\n"
@@ -113,7 +113,7 @@ def test_a_forced_gateway_changes_its_policy_and_takes_on_new_machines(site):
         site.run("gw2", "group", "move", "main", "gw1", "--yes")
 
 
-@pytest.mark.long
+@pytest.mark.gate("last-gateway")
 def test_the_command_finds_an_active_gateway_whose_heartbeats_are_filtered(site):
     rules = "table inet t { chain c { type filter hook input priority 0; udp dport 7410 drop; }; }"
     assert site.lab.spawn("gw2", ["nft", rules]).wait() == 0
@@ -142,7 +142,7 @@ def active_and_backup():
     return ("gw1", "gw2") if is_active("gw1") else ("gw2", "gw1")
 
 
-@pytest.mark.long
+@pytest.mark.gate("last-gateway")
 @pytest.mark.parametrize(
     "file", [balanced_config_file(2), routed_config_file()], ids=["balance", "routed"]
 )
@@ -163,7 +163,7 @@ def test_the_last_gateway_carries_all_flows_of_other_kinds_of_groups(lab_alone, 
         wait_for_full_voting(lab)
 
 
-@pytest.mark.long
+@pytest.mark.gate("last-gateway")
 def test_the_command_works_while_no_state_file_can_be_written(site):
     paths = NodePaths("gw2")
     for file in (paths.era, paths.voters):
@@ -181,7 +181,7 @@ def test_the_command_works_while_no_state_file_can_be_written(site):
         assert site.ask("gw2", "node", "run-alone", "--yes")["changed"] is False
 
 
-@pytest.mark.long
+@pytest.mark.gate("last-gateway")
 def test_with_the_fallback_the_active_gateway_may_crash_without_the_witness(lab_alone, tmp_path):
     with own_lab(tmp_path, TIMERS.replace("}", ", two_node_fallback: true}")) as lab:
         active, backup = active_and_backup()
@@ -206,7 +206,7 @@ def test_with_the_fallback_the_active_gateway_may_crash_without_the_witness(lab_
         assert not is_active(active)
 
 
-@pytest.mark.long
+@pytest.mark.gate("last-gateway")
 def test_the_history_gets_a_takeover_that_has_ended_without_a_majority(lab_alone, tmp_path):
     def moves():
         done = hafwctl("cluster", "history", "--node", "wit", "--json")

@@ -28,7 +28,12 @@ from tests.support.running import GROUP, Running, big_policy, boottime_ns
 from tests.support.time_bounds import assert_in_time, assert_lease_kept, assert_still_holder
 from tests.support.waiting import wait_15s as wait_for
 
-pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.timeout(600)]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.timed,
+    pytest.mark.timeout(600),
+    pytest.mark.early,
+]
 STOPPER = SUPPORT / "stopper"
 LEASE_S = 0.1
 SO_RCVBUFFORCE = 33
@@ -164,6 +169,7 @@ def renewals_during(cluster, action):
     return before.epoch, after.epoch
 
 
+@pytest.mark.gate("lossless")
 def test_20000_rules_by_our_own_path_do_not_cost_the_lease(cluster, tmp_path):
     node = cluster.active()
     file = tmp_path / "policy.yaml"

@@ -17,7 +17,7 @@ from tests.support.commands import hafwctl
 from tests.support.own_lab import FOLDER, own_lab
 from tests.support.waiting import wait_for
 
-pytestmark = [pytest.mark.integration, pytest.mark.long]
+pytestmark = [pytest.mark.integration, pytest.mark.gate("last-gateway")]
 FALLBACK = TIMERS.replace("alone_after_s: 5", "two_node_fallback: true, lone_takeover: true")
 NO_HEARTBEATS = """table inet cut {
     chain i { type filter hook input priority 0; udp dport 7410 drop; }

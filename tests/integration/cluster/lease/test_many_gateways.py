@@ -17,7 +17,13 @@ from tests.support.running import boottime_ns
 from tests.support.time_bounds import assert_lease_kept
 from tests.support.waiting import wait_15s as wait_for
 
-pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.timeout(600)]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.timed,
+    pytest.mark.timeout(600),
+    pytest.mark.gate("generations"),
+    pytest.mark.early,
+]
 KINDS = frozenset({"snat udp", "snat tcp-echo", "snat tcp-idle"})
 BOUND_S = 20
 

@@ -17,7 +17,7 @@ from tests.support.own_lab import own_lab
 from tests.support.running import Running
 from tests.support.waiting import wait_20s as wait_for
 
-pytestmark = [pytest.mark.integration, pytest.mark.long, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(300), pytest.mark.gate("generations")]
 
 
 def history(*options):

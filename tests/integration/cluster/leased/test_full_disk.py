@@ -11,7 +11,7 @@ from cluster.leased.era_file import write_era
 from cluster.leased.voters_file import read_voters, write_voters
 from hafw.config.sections import VoterSet
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.quick]
 VOTERS = VoterSet(id=1, members=(1, 2, 9))
 
 

@@ -6,7 +6,13 @@ from tests.support.running import Running, dropped_in_switch
 from tests.support.time_bounds import assert_lease_kept, assert_still_holder
 from tests.support.waiting import wait_for
 
-pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.timeout(600)]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.timed,
+    pytest.mark.timeout(600),
+    pytest.mark.gate("generations"),
+    pytest.mark.early,
+]
 HEARTBEATS = 8
 PATIENCE_S = 180
 """Multicast is trusted after 100 heartbeats without a loss, which take 50 s at rest."""

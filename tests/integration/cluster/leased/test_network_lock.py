@@ -14,7 +14,7 @@ from hafw.kernel.netns import empty_namespace, entered
 from tests.support.running import Running
 from tests.support.time_bounds import assert_lease_kept, assert_still_holder
 
-pytestmark = [pytest.mark.integration, pytest.mark.alone]
+pytestmark = [pytest.mark.integration, pytest.mark.alone, pytest.mark.gate("lossless")]
 CPU = str(min(os.sched_getaffinity(0)))
 """A CPU that the lease loop does not use."""
 HELD_S = 1.3

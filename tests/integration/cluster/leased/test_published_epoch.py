@@ -10,7 +10,7 @@ from cluster.leased.role_publisher import RolePublisher
 from hafw.ipc.messages import RoleChange
 from hafw.paths import NodePaths
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.quick]
 
 
 def test_a_new_process_keeps_the_epoch_until_it_learns_one():

@@ -15,7 +15,7 @@ from cluster.leased.sockets import AnnouncementSender, LinkSockets
 from hafw.attraction.virtual_mac import announcement_frames, arp_frames
 from hafw.kernel.netns import empty_namespace, entered
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.quick]
 MAKE = "link add a0 up type veth peer name b0\nlink set b0 up\n"
 GROUP = "224.0.0.181"
 

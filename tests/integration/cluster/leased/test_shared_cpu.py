@@ -11,7 +11,7 @@ from cluster.leased.realtime import FIFO_PRIORITY, leave_realtime
 from tests.support.running import Running
 from tests.support.waiting import wait_for
 
-pytestmark = [pytest.mark.integration, pytest.mark.timed]
+pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.gate("revisions")]
 
 
 def test_a_loop_gives_up_its_cpu_before_it_has_read_a_backlog(default_lab):

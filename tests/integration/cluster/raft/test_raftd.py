@@ -37,7 +37,7 @@ from tests.support.conditions import codes
 from tests.support.raft_fixture import KEY, Member, World, raft_world
 from tests.support.waiting import wait_15s as wait_for
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(600), pytest.mark.early]
 
 
 @pytest.fixture(scope="module")

@@ -7,7 +7,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from hafw.accounting.contract import read_report
+from hafw.accounting.contract import AcctdReport
 from hafw.lab.namespaces import call_in
 from sync.conntrack.requests import build_update
 from sync.conntrack.sockets import RequestSocket
@@ -59,8 +59,8 @@ def talk(flows):
 
 def caught_up(lab, nodes):
     for _ in range(2):
-        was = {node: read_report(lab.paths(node)).at for node in nodes}
-        wait_20s("reports", lambda w=was: all(read_report(lab.paths(n)).at > w[n] for n in w))
+        was = {node: AcctdReport.read(lab.paths(node)).at for node in nodes}
+        wait_20s("reports", lambda w=was: all(AcctdReport.read(lab.paths(n)).at > w[n] for n in w))
 
 
 def expire(lab, flows, *nodes):
@@ -94,7 +94,7 @@ def test_through_a_move_and_a_power_cut(lab_alone, tmp_path):
     with own_lab(tmp_path, more, POLICY) as lab, ExitStack() as stack:
         hafwctl("group", "move", "main", "gw1", "--yes")
         lab.wait_ready(60)
-        wait_20s("acctd", lambda: all(read_report(lab.paths(n)).at for n in lab.gateways))
+        wait_20s("acctd", lambda: all(AcctdReport.read(lab.paths(n)).at for n in lab.gateways))
         moved, stale = opened(stack), opened(stack)
         well("group", "move", "main", "gw2", "--yes")
         until(moved + stale, "gw2", owned_by(2))
@@ -139,19 +139,21 @@ def test_through_a_hand_off_and_restarts(lab_alone, tmp_path):
             once(tmp_path, flow, "gw1", {"gw1", "gw2"})
 
         paths = lab.paths("gw1")
-        os.kill(read_report(paths).pid, signal.SIGKILL)
-        wait_20s("a gap", lambda: read_report(paths).counters["gaps"] == 1)
+        os.kill(AcctdReport.read(paths).pid, signal.SIGKILL)
+        wait_20s("a gap", lambda: AcctdReport.read(paths).counters["gaps"] == 1)
         wait_20s("its alarm", lambda: "hafw-acctd was down" in hafwctl("status").stdout)
-        assert read_report(paths).counters["flows"] == 8
+        assert AcctdReport.read(paths).counters["flows"] == 8
 
-        pid, hafwd = read_report(paths).pid, lab.pids("gw1")["hafwd"]
+        pid, hafwd = AcctdReport.read(paths).pid, lab.pids("gw1")["hafwd"]
         os.kill(hafwd, signal.SIGKILL)
         wait_20s("another hafwd", lambda: lab.pids("gw1").get("hafwd", hafwd) != hafwd)
         lab.wait_ready(60)
         caught_up(lab, ["gw1"])
-        assert read_report(paths).pid == pid
+        assert AcctdReport.read(paths).pid == pid
 
         lab.config_file.write_text(lab.config_file.read_text().replace(section, ""))
         store_locally(paths, lab.config_file)
         os.kill(lab.pids("gw1")["hafwd"], signal.SIGKILL)
-        wait_20s("its end", lambda: pid not in lab.all_pids("gw1") and not read_report(paths).at)
+        wait_20s(
+            "its end", lambda: pid not in lab.all_pids("gw1") and not AcctdReport.read(paths).at
+        )

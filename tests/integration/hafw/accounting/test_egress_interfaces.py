@@ -10,7 +10,7 @@ from hafw.accounting import ipfix
 from hafw.kernel.netns import empty_namespace, entered
 from tests.bench.harness import run_command
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.quick]
 
 
 class Router:

@@ -1,6 +1,6 @@
 """Test the cluster of examples/aws against a mock of EC2 that moves real packets.
 
-`make aws-test` also runs the tests marked `long`.
+The soak also runs the tests marked `long`.
 """
 
 import json
@@ -28,7 +28,12 @@ from tests.support.mock_ec2 import ENIS, INSIDE, PUBLIC, ROUTES
 from tests.support.time_bounds import assert_in_time
 from tests.support.waiting import wait_20s, wait_for
 
-pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.usefixtures("lab_alone")]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.timed,
+    pytest.mark.usefixtures("lab_alone"),
+    pytest.mark.gate("generations"),
+]
 long = pytest.mark.long
 TARGETS = len(ROUTES) + 1
 MARGIN_S = 0.5
@@ -95,6 +100,7 @@ class TestWithWitness:
         started.heal()
         return started
 
+    @pytest.mark.ci
     def test_status_shows_the_target_and_only_the_holder_has_written(self, cloud):
         holder, _ = cloud.settle()
         assert {node for node, _ in cloud.ec2.writes} == {holder}
@@ -257,6 +263,7 @@ class TestWithWitness:
         wait_for("the cloud follows", lambda: cloud.ec2.points_at(backup), 30)
         assert (backup, "awsd_crashed") in cloud.problems()
 
+    @pytest.mark.ci
     @pytest.mark.parametrize(("flows", "delay_s"), [(400, 1), pytest.param(10_000, 5, marks=long)])
     def test_the_loss_of_a_zone_loses_no_flow(self, cloud, flows, delay_s):
         holder, backup = cloud.settle()

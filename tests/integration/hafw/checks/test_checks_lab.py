@@ -19,7 +19,7 @@ from tests.support.own_lab import own_lab
 from tests.support.running import Running
 from tests.support.waiting import wait_20s
 
-pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("lab_alone")]
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("lab_alone"), pytest.mark.early]
 TIMERS = "lease: {heartbeat_ms: 100, lease_ms: 1000}\ndamping: {losses: 0}\n"
 FAST = "interval_ms: 200, timeout_ms: 2000"
 

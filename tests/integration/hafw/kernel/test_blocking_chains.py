@@ -12,7 +12,7 @@ import pytest
 from hafw.kernel.netns import empty_namespace, entered
 from hafw.kernel.nft.blocking_chains import chains_blocking_flows, chains_blocking_heartbeats
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.quick]
 DEVICES = ("lan0", "wan0", "hv1-lan", "ppp0")
 DOCKER = """
 table ip filter {

@@ -9,7 +9,7 @@ import pytest
 from hafw.kernel.device_list import read_devices
 from hafw.kernel.netns import entered
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.quick]
 MADE = """
 link set lo up
 link add v0 type veth peer name v1

@@ -7,7 +7,7 @@ from hafw.kernel.routes import KernelRoute, read_routes
 from hafw.kernel.rules import RoutingRule, read_rules
 from tests.support.ct_namespaces import batch, run, spaces
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(600), pytest.mark.quick]
 
 
 @pytest.fixture

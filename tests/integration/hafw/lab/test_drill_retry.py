@@ -19,7 +19,7 @@ from hafw.lab.lab import Lab
 from tests.support.own_lab import own_lab
 from tests.support.running import GROUP, Running, boottime_ns
 
-pytestmark = [pytest.mark.integration, pytest.mark.drills]
+pytestmark = [pytest.mark.integration, pytest.mark.drills, pytest.mark.gate("lab")]
 STALL_MS = 700
 
 

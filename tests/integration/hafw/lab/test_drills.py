@@ -48,6 +48,7 @@ def read(file):
     return document
 
 
+@pytest.mark.gate("lossless")
 def test_drills_pass_and_leave_the_lab_up(lab, tmp_path):
     file = tmp_path / "drills.json"
     done = hafwctl("drill", "run", *CLASSIC, *TIMERS, "--json", str(file))

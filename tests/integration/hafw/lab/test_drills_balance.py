@@ -12,6 +12,7 @@ pytestmark = [
     pytest.mark.timed,
     pytest.mark.drills,
     pytest.mark.usefixtures("lab_alone"),
+    pytest.mark.gate("faults"),
 ]
 
 

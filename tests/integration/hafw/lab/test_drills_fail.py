@@ -73,6 +73,7 @@ def test_without_the_gate_both_judges_catch_it(tmp_path):
     assert "by forwarded frames" in words
 
 
+@pytest.mark.gate("faults")
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_an_interrupted_drill_leaves_nothing(number, tmp_path):
     process = subprocess.Popen(

@@ -22,6 +22,7 @@ pytestmark = [
     pytest.mark.timed,
     pytest.mark.drills,
     pytest.mark.usefixtures("lab_alone"),
+    pytest.mark.gate("faults"),
 ]
 HAFWCTL = str(Path(sys.executable).with_name("hafwctl"))
 LEASE = "lease: {heartbeat_ms: 100, lease_ms: 500}"
@@ -76,6 +77,7 @@ def test_an_invalid_policy_is_refused_before_anything_is_built(tmp_path):
     assert not namespace_path("hafw-sw").exists()
 
 
+@pytest.mark.ci
 def test_flows_survive_a_power_cut_and_late_routers_lose_no_packet(tmp_path):
     with own_lab(tmp_path, LEASE, cluster=routed_config_file().read_text()) as lab:
         for name, variant in (("late-routers", ""), ("power-cut", "heal")):

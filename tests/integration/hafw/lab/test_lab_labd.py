@@ -24,7 +24,7 @@ from hafw.paths import NodePaths
 from tests.support.own_lab import TOLERANT_TIMERS
 from tests.support.waiting import wait_20s as wait_for
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.gate("lab"), pytest.mark.early]
 
 
 def alive(pid):

@@ -19,7 +19,12 @@ from hafw.lab import files
 from hafw.lab.config_files import default_config_file
 from hafw.lab.lab import Lab
 
-pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("lab_alone")]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.usefixtures("lab_alone"),
+    pytest.mark.gate("lab"),
+    pytest.mark.early,
+]
 
 LAB_NAMES = {"gw1", "gw2", "gw3", "wit", "client", "server", "sw"}
 

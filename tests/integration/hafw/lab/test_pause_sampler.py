@@ -14,7 +14,7 @@ from hafw.lab import pause_watch
 from hafw.lab.pause_watch import PauseWatch
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.quick]
 
 
 def pause(watch):

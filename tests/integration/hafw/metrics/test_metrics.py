@@ -34,7 +34,7 @@ from tests.support.running import Running
 from tests.support.waiting import wait_20s as wait_for
 from tests.support.web import example_path, fetch
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(600), pytest.mark.early]
 HAFWCTL = [sys.executable, "-c", "from hafw.cli.main import main; main()"]
 MORE = """\
     balance: syn-owner

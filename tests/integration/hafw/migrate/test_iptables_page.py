@@ -26,7 +26,7 @@ from tests.support.paths import ROOT
 from tests.support.policy_namespaces import LAB, _sum, datagram, ip_frame
 from tests.support.tap_routers import NO_OFFLOAD, Packet, gateway, load
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.gate("lab")]
 CLUSTER = load_cluster(LAB / "cluster.yaml")
 PAGE = (ROOT / "docs/reference/iptables.md").read_text()
 OPEN = "zones: {lan: lan, wan: wan}\nrules: [{to: [any, self], action: accept}]\nnft: row.nft\n"

@@ -16,7 +16,7 @@ from tests.bench.systems import find_keepalived, require_conntrackd
 from tests.support.ct_namespaces import batch, spaces
 from tests.support.keepalived_pair import PAIR
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(600), pytest.mark.quick]
 
 ADDRESSES = {"eth0": "192.0.2.1/24", "eth1": "198.51.100.1/24", "eth2": "10.99.0.1/29"}
 READ_S_MAX = 20.0

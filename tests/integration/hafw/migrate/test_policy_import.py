@@ -17,7 +17,7 @@ from tests.support.paths import SUPPORT
 from tests.support.same_packets import compare, drawn_packets, fate
 from tests.support.tap_routers import Packet, addresses_of, gateway, load, plain_router
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.gate("lab")]
 RULESETS = SUPPORT / "rulesets"
 CLUSTER = load_cluster(RULESETS / "cluster.yaml")
 OLD = {
@@ -147,6 +147,7 @@ def differences(old, new, originals, seed, count=500):
     return [f"{p}\n  {was}\n  {now}" for p, was, now in compare(old, new, packets) if was != now]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("only_nft", [False, pytest.param(True, marks=pytest.mark.long)])
 @pytest.mark.parametrize("kind", KINDS)
 def test_an_import_treats_packets_as_its_original(kind, only_nft, tmp_path):

@@ -15,7 +15,7 @@ from hafw.policy.loader.dry_run import check_nft_syntax
 from hafw.policy.reader import load_policy, read_policy
 from tests.support.paths import SUPPORT
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.quick]
 RULESETS = SUPPORT / "rulesets"
 CLUSTER = load_cluster(RULESETS / "cluster.yaml")
 DEVICES = {"eth0": "wan", "eth1": "lan", "eth2": "dmz", "wg0": "vpn"}

@@ -26,7 +26,7 @@ from hafw.policy.store.revisions import store_local_revision
 from hafw.policy.store.spans import FOREVER, spans_of
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.quick]
 FORWARDING = ("net/ipv4/ip_forward", "net/ipv6/conf/all/forwarding")
 GATEWAY, NEIGHBOUR = ("192.0.2.1", "2001:db8::1"), ("192.0.2.2", "2001:db8::2")
 MAC = "02:00:00:00:00:02"

@@ -9,7 +9,7 @@ import pytest
 from hafw.kernel.capacity import read_disks, read_memory, read_neighbour_tables
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.quick]
 
 
 def test_neighbour_tables_agree_with_iproute2():

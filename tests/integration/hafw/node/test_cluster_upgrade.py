@@ -20,10 +20,10 @@ from tests.support.waiting import wait_for
 
 pytestmark = [
     pytest.mark.integration,
-    pytest.mark.long,
     pytest.mark.online,
     pytest.mark.alone,
     pytest.mark.timeout(1800),
+    pytest.mark.gate("upgrade"),
 ]
 NODES = ("gw1", "gw2", "wit")
 UPGRADE_S = 600

@@ -1,6 +1,6 @@
 """Test that the leases of Debian's dnsmasq follow the group, under systemd.
 
-`make roles-test` fetches the package.
+`make install-system` fetches the package.
 """
 
 import socket
@@ -11,7 +11,7 @@ import pytest
 from tests.support.dhcp_lab import LEASES, add_ipv6, dhcp_lab, lease4, lease6, offer4, resolve
 from tests.support.waiting import wait_for
 
-pytestmark = [pytest.mark.integration, pytest.mark.long, pytest.mark.sample]
+pytestmark = [pytest.mark.integration, pytest.mark.gate("setup")]
 
 
 class Hosts:

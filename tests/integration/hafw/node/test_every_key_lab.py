@@ -103,7 +103,7 @@ def edits(tmp_path):
 @pytest.mark.parametrize(
     "series",
     [
-        pytest.param(name, marks=[pytest.mark.sample] if name == "services" else [])
+        pytest.param(name, marks=[pytest.mark.gate("lossless")] if name == "services" else [])
         for name in LIVE_SERIES
     ],
 )

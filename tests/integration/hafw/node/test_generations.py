@@ -31,8 +31,7 @@ from tests.support.running import Running
 from tests.support.time_bounds import assert_drill_passed, assert_lease_kept, assert_still_holder
 from tests.support.waiting import wait_20s as wait_for
 
-pytestmark = [pytest.mark.integration, pytest.mark.timed]
-long = pytest.mark.long
+pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.early]
 HAFWCTL = str(Path(sys.executable).with_name("hafwctl"))
 KINDS = frozenset({"snat udp", "snat tcp-echo", "snat tcp-idle", "dnat tcp-echo"})
 OPEN = "  - {from: lan, to: self, udp: [5161, 5162], action: accept}\n"
@@ -228,6 +227,7 @@ class TestWithAWitness:
         wait_for("the way back", lambda: cluster.all_have(before))
         assert "not confirmed in 4 s" in cluster.type("gw2", "policy confirm", 1)
 
+    @pytest.mark.gate("lossless")
     @pytest.mark.alone  # A policy load blocks one CPU, and the gate checker needs the other.
     def test_apply_confirm_and_roll_back_cost_no_lease_and_no_packet(self, cluster):
         before, file = cluster.has("gw1"), cluster.file("new", "  office: {file: office.txt}\n")
@@ -252,6 +252,7 @@ class TestWithAWitness:
         cluster.type("gw1", f"policy show {new['generation']} --to {cluster.folder}/copy")
         assert (cluster.folder / "copy/office.txt").read_text() == "198.18.0.0/24\n"
 
+    @pytest.mark.gate("revisions")
     @pytest.mark.parametrize(
         ("client", "server"), [("192.0.2.10", "192.0.2.1"), ("2001:db8:1::10", "2001:db8:1::1")]
     )
@@ -276,6 +277,7 @@ class TestWithAWitness:
             assert "ssh" not in cluster.type(node, f"policy check {hidden}")
             assert "no new ssh" in cluster.type(node, f"policy check {cluster.file('shut')}")
 
+    @pytest.mark.gate("generations")
     def test_an_edit_of_an_older_generation_is_refused(self, cluster):
         cluster.current_files()
         copy = cluster.folder / "working-copy/policy.yaml"
@@ -291,7 +293,7 @@ class TestWithAWitness:
         shown = cluster.type("gw2", "policy show")
         assert re.search(rf"[0-9a-f]{{12}}\W+{row['cluster_generation'] + 1}\b", shown), shown
 
-    @long
+    @pytest.mark.gate("generations")
     def test_flows_that_only_a_trial_let_in_end_with_it(self, cluster):
         active, server = cluster.active(), lab_addresses(cluster.lab.config)[0].server
         rule = "  - {from: lan, to: wan, services: ping, action: drop}\n"
@@ -372,6 +374,7 @@ class TestWithAWitness:
                     "an open port", stack.enter_context(cluster.udp_flow(away, address, 5162))
                 )
 
+    @pytest.mark.gate("generations")
     def test_who_was_cut_off_ends_its_own_refused_flows_and_no_others(self, cluster):
         active, away = cluster.active(), cluster.backup()
         cluster.type(active, f"policy apply {cluster.file('open', rules=OPEN)}")
@@ -411,6 +414,7 @@ class TestWithAWitness:
             replicas = cluster.run(away, "conntrack", "-L", "-p", "udp", "--dport", "5162")[1]
             assert f"dst={SERVER}" in replicas
 
+    @pytest.mark.gate("generations")
     def test_who_booted_alone_ends_what_its_outdated_policy_let_in(self, cluster):
         active, away = cluster.active(), cluster.backup()
         cluster.type(active, f"policy apply {cluster.file('open', rules=OPEN)}")
@@ -430,7 +434,7 @@ class TestWithAWitness:
             wait_for("the end", lambda: own() + forwarded() == 0)
             assert allowed()
 
-    @long
+    @pytest.mark.gate("generations")
     def test_a_cold_start_takes_the_generation_not_the_file_and_needs_no_peer(self, cluster):
         cluster.type("gw1", f"policy apply {cluster.file('cold')}")
         cluster.type("gw1", "set add banned 198.19.0.1 --timeout 1h")
@@ -449,7 +453,7 @@ class TestWithAWitness:
         assert cluster.all_have("cold")
         assert all(cluster.lists(node, "198.19.0.1") for node in cluster.gateways)
 
-    @long
+    @pytest.mark.gate("generations")
     def test_the_way_back_needs_nobody(self, cluster):
         before = cluster.has("gw2")
         cluster.type("gw1", f"policy apply {cluster.file('lonely')} --confirm 6s")
@@ -459,7 +463,7 @@ class TestWithAWitness:
         assert cluster.has("gw2") == "lonely"
         wait_for("the way back", lambda: cluster.has("gw2") == before)
 
-    @long
+    @pytest.mark.gate("generations")
     def test_a_reload_loads_no_file_and_a_local_policy_outlasts_hafwd(self, cluster):
         cluster.configured.write_text(policy("old"))
         [_, row] = cluster.type("gw1", f"policy apply {cluster.file('agreed')} --json")
@@ -482,7 +486,7 @@ class TestWithAWitness:
         cluster.type("gw1", "policy rollback")
         assert cluster.all_have("agreed")
 
-    @long
+    @pytest.mark.gate("generations")
     def test_who_cannot_load_it_takes_no_group_unless_it_is_the_last(self, cluster):
         active, other = cluster.active(), cluster.backup()
         with cluster.refusing(other):
@@ -493,7 +497,7 @@ class TestWithAWitness:
             assert cluster.active() == other
         wait_for("it follows", lambda: cluster.has(other) == "forced", 40)
 
-    @long
+    @pytest.mark.gate("generations")
     def test_a_device_of_an_edit_that_is_not_running_is_refused(self, cluster):
         config, file = cluster.lab.config_file, cluster.file("early")
         text = config.read_text()
@@ -511,7 +515,7 @@ class TestWithAWitness:
             config.write_text(text)
         wait_for("no node warns", lambda: not warned())
 
-    @long
+    @pytest.mark.gate("generations")
     def test_a_generation_that_no_longer_fits_the_cluster_gives_way_to_an_edit_only(self, cluster):
         node, config = cluster.backup(), cluster.lab.config_file
         cluster.current_files()
@@ -541,7 +545,7 @@ class TestWithAWitness:
             cluster.type(node, "policy apply")
             assert cluster.all_have("mended")
 
-    @long
+    @pytest.mark.gate("generations")
     def test_a_boot_does_not_fall_back_to_a_file_that_is_older_than_the_generation(self, cluster):
         node = cluster.backup()
         cluster.current_files()
@@ -561,7 +565,7 @@ class TestWithAWitness:
             wait_for("a policy that fits", lambda: cluster.all_have("fitting"))
         cluster.current_files()
 
-    @long
+    @pytest.mark.gate("generations")
     def test_a_policy_that_is_wrong_for_a_flow_ends_it_only_when_confirmed(self, cluster):
         active, rule = cluster.active(), "  - {from: lan, to: wan, services: ping, action: drop}\n"
         file, server = (
@@ -575,7 +579,7 @@ class TestWithAWitness:
         cluster.type(cluster.backup(), "policy confirm")
         assert server not in cluster.run(active, "conntrack", "-L", "-p", "icmp")[1]
 
-    @long
+    @pytest.mark.gate("generations")
     def test_two_operators_at_once(self, cluster):
         for names in (("same", "same"), ("one", "other")):
             files = dict(zip(cluster.gateways, map(cluster.file, names), strict=True))
@@ -586,7 +590,7 @@ class TestWithAWitness:
             assert len(won) == 2 or names[0] != "same"
             assert any(map(cluster.all_have, won))
 
-    @long
+    @pytest.mark.gate("generations")
     def test_100000_entries_and_a_flushed_ruleset(self, cluster):
         file, first = cluster.folder / "feed.txt", ip_address("100.64.0.0")
         file.write_text("".join(f"{first + 3 * n} ; x\r\n" for n in range(100_000)), "utf-16")
@@ -603,7 +607,7 @@ class TestWithAWitness:
         cluster.type("gw2", "set del banned 100.64.0.0/10")
         assert not cluster.lists("gw1", rows[-1]["entry"])
 
-    @long
+    @pytest.mark.gate("generations")
     def test_a_full_disk_refuses_and_can_be_left_out(self, cluster):
         before, file, disks = cluster.has("gw1"), cluster.file("full"), MachineFaults(cluster.lab)
         disks.shrink_disk("gw2")
@@ -618,7 +622,7 @@ class TestWithAWitness:
         wait_for("the disk", lambda: all(map(store.on_disk, ("ledger", store.ledger().head.pack))))
 
 
-@long
+@pytest.mark.gate("faults")
 class TestKills:
     """Tests that kill a process at each step of a policy change that was started on gw1."""
 
@@ -670,7 +674,7 @@ class TestKills:
         return found
 
 
-@long
+@pytest.mark.gate("lossless")
 @pytest.mark.alone
 class TestLarge:
     @pytest.mark.parametrize("more", ["", "except_source: 10.0.0.1, "], ids=["a map", "rules"])
@@ -686,7 +690,7 @@ class TestLarge:
         assert (cluster.type("gw1", "policy history --json")[-1]["rules"] > 80_000) == bool(more)
 
 
-@long
+@pytest.mark.gate("generations")
 def test_one_of_two_nodes_decides_alone_and_drift_may_be_left(lab_alone, tmp_path):
     pair = re.sub(r"(?s)  wit:.*groups:", "groups:", (FOLDER / "cluster.yaml").read_text())
     with own_lab(tmp_path, "quorum: two-node\nrepair_policy: false", policy("first"), pair) as lab:
@@ -703,7 +707,7 @@ def test_one_of_two_nodes_decides_alone_and_drift_may_be_left(lab_alone, tmp_pat
         assert cluster.all_have("alone")
 
 
-@long
+@pytest.mark.gate("generations")
 def test_beside_the_first_release(lab_alone, tmp_path):
     """A gateway of the first release still needs a manual load. Its witness votes like any
     other.

@@ -14,7 +14,7 @@ from hafw.node.network.group_devices import GroupDevices
 from tests.support.gate_env import built_net
 from tests.support.waiting import wait_5s as wait_for
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.quick]
 
 
 @pytest.fixture

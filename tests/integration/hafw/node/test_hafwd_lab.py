@@ -22,7 +22,12 @@ from tests.support.running import Running
 from tests.support.time_bounds import assert_in_time, assert_lease_kept, assert_still_holder
 from tests.support.waiting import wait_15s as wait_for
 
-pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.timeout(600)]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.timed,
+    pytest.mark.timeout(600),
+    pytest.mark.early,
+]
 
 
 @pytest.fixture(scope="module")

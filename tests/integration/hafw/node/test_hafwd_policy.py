@@ -9,7 +9,7 @@ import pytest
 from tests.support.hafwd_fixture import hafwd_world
 from tests.support.waiting import wait_15s as wait_for
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.early]
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from tests.support.hafwd_fixture import LAB_CONFIG, hafwd_world
 from tests.support.local_revisions import store_locally
 from tests.support.waiting import wait_15s as wait_for
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.gate("daemons"), pytest.mark.early]
 
 
 @pytest.fixture

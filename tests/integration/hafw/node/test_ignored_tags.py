@@ -10,7 +10,12 @@ from tests.support.local_revisions import store_locally
 from tests.support.own_lab import FOLDER, own_lab
 from tests.support.waiting import wait_20s as wait_for
 
-pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("lab_alone")]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.usefixtures("lab_alone"),
+    pytest.mark.gate("setup"),
+    pytest.mark.early,
+]
 HAFWCTL = str(Path(sys.executable).with_name("hafwctl"))
 CODES = {"policy_tag_ignored", "cluster_tag_ignored"}
 

@@ -13,7 +13,7 @@ from hafw.node.local.faults import FaultSource
 from hafw.node.network.inside_routes import InsideRouteMonitor
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.quick]
 NAMESPACE = "hafw-inside-routes"
 
 

@@ -1,6 +1,6 @@
 """Test `inspect` on a cluster with strict TCP and NAT, while engines and gateways fail.
 
-The tests run with a small engine, and in `make suricata-test` with Suricata and our settings.
+The tests run with a small engine, and in the soak with Suricata and our settings.
 """
 
 import os
@@ -24,7 +24,18 @@ from tests.support.inspection_lab import (
 from tests.support.policy_namespaces import LAB
 from tests.support.waiting import wait_for
 
-pytestmark = [pytest.mark.integration, pytest.mark.system]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.system,
+    pytest.mark.gate("traffic"),
+    pytest.mark.early,
+]
+
+
+def with_every_engine(*fast_path_marks):
+    """Return a decorator for a test that the gate also runs with Suricata."""
+    first = pytest.param("fast-path", marks=fast_path_marks)
+    return pytest.mark.parametrize("cluster", [first, "balance", "suricata"], indirect=True)
 
 
 @pytest.fixture(
@@ -47,7 +58,7 @@ def connect(cluster):
         yield opens
 
 
-@pytest.mark.sample
+@with_every_engine(pytest.mark.ci)
 def test_a_split_signature_is_blocked_late_in_a_connection_and_in_either_direction(connect):
     inspected = connect() + [(server, client) for client, server in connect()]
     plain = connect(["snat"], PLAIN_PORT)
@@ -59,7 +70,7 @@ def test_a_split_signature_is_blocked_late_in_a_connection_and_in_either_directi
     assert_silent(inspected)
 
 
-@pytest.mark.sample
+@with_every_engine()
 def test_real_protocols_survive_a_series_of_moves(cluster, connect, tmp_path):
     """An engine misses first a few bytes of each connection, and then more than a window."""
     with conversations(connect, tmp_path) as talk:
@@ -132,7 +143,7 @@ def test_connections_return_to_an_engine_that_has_missed_a_part_of_them(cluster,
     assert_silent(connections)
 
 
-@pytest.mark.sample
+@with_every_engine(pytest.mark.ci)
 def test_connections_are_still_inspected_after_a_power_cut(cluster, connect):
     old, new = cluster.active(), cluster.backup()
     exchange(connections := connect())

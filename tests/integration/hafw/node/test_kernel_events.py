@@ -9,7 +9,7 @@ from hafw.kernel import sysctl
 from hafw.kernel.netns import empty_namespace, entered
 from hafw.node.kernel_events import KernelEvents
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.quick]
 
 WAIT_S = 10.0
 

@@ -12,7 +12,7 @@ from hafw.node.network.setup import SegmentSetupError, find_problems, prepare_no
 from tests.support.gate_env import GROUP, built_net
 from tests.support.waiting import wait_5s
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.quick]
 WAN = ("198.51.100.1/24", "2001:db8:2::1/64 nodad")
 MISSING = "node gw1, segment wan: wan0 is missing"
 

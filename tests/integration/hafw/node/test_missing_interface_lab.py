@@ -18,6 +18,7 @@ pytestmark = [
     pytest.mark.integration,
     pytest.mark.timeout(600),
     pytest.mark.usefixtures("lab_alone"),
+    pytest.mark.gate("setup"),
 ]
 LOST = [(node, device) for node in ("gw2", "gw1") for device in ("guest0", "sync1")]
 LOST.append(("wit", "sync1"))

@@ -20,7 +20,7 @@ from tests.support.probed_lab import on
 from tests.support.running import Running
 from tests.support.waiting import wait_for
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(600), pytest.mark.gate("traffic")]
 MORE = """\
     own_mac: []
 lease: {heartbeat_ms: 100, lease_ms: 1000}

@@ -27,7 +27,7 @@ from tests.support.syncd_flows import flow
 from tests.support.waiting import wait_20s as wait_for
 from tests.support.waiting import wait_for as wait_long
 
-pytestmark = [pytest.mark.integration, pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(600), pytest.mark.gate("revisions")]
 SLOW = "lease: {heartbeat_ms: 100, lease_ms: 1000}"
 LISTS = "addresses: {banned: {live: true}, guests: {live: true}}\n"
 BY_LISTS = (
@@ -302,6 +302,7 @@ def idle_flow(number, host, port):
     return replace(entry, key=FlowKey(0, orig), reply=replace(entry.reply, src=server, sport=port))
 
 
+@pytest.mark.gate("lossless")
 @pytest.mark.alone
 @pytest.mark.timeout(900)
 def test_ending_1000_of_500000_flows_disturbs_no_other_and_costs_no_lease(lab_alone, tmp_path):

@@ -34,8 +34,7 @@ from tests.support.own_lab import FOLDER, own_lab
 from tests.support.probed_lab import on
 from tests.support.waiting import wait_for
 
-pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("lab_alone")]
-long = pytest.mark.long
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("lab_alone"), pytest.mark.early]
 HAFWCTL, HAFWD = (str(Path(sys.executable).with_name(name)) for name in ("hafwctl", "hafwd"))
 KINDS = ("snat udp", "snat icmp", "snat tcp-echo", "dnat udp", "dnat tcp-echo")
 TIMERS = "lease: {heartbeat_ms: 100, lease_ms: 1000}\n"
@@ -220,7 +219,7 @@ def lock_ssh_out(lab):
         assert "no new ssh" in config("rollback", "--dry-run")[1]
 
 
-@long
+@pytest.mark.gate("revisions")
 @pytest.mark.alone
 @pytest.mark.timeout(600)
 def test_a_vlan_is_one_edit_and_one_command_and_costs_no_packet(tmp_path):
@@ -263,7 +262,7 @@ def test_a_vlan_is_one_edit_and_one_command_and_costs_no_packet(tmp_path):
         cluster.check_no_packet_was_lost()
 
 
-@long
+@pytest.mark.gate("revisions")
 @pytest.mark.alone
 @pytest.mark.timeout(600)
 def test_a_killed_hafwd_leaves_one_revision_and_costs_no_packet(tmp_path):
@@ -303,7 +302,7 @@ def test_a_killed_hafwd_leaves_one_revision_and_costs_no_packet(tmp_path):
         cluster.check_no_packet_was_lost()
 
 
-@long
+@pytest.mark.gate("revisions")
 @pytest.mark.timed
 @pytest.mark.timeout(600)
 def test_nodes_that_lose_their_power(tmp_path):
@@ -331,7 +330,7 @@ def test_nodes_that_lose_their_power(tmp_path):
         cluster.check_flows()
 
 
-@long
+@pytest.mark.gate("revisions")
 @pytest.mark.timed
 @pytest.mark.timeout(600)
 def test_new_timers_are_rolled_out_with_the_rest(tmp_path):
@@ -376,7 +375,7 @@ def wait_until_the_holder_misses_dmz(nodes, holder, backup):
     wait_for("the holder knows the fault", is_known, 30)
 
 
-@long
+@pytest.mark.gate("revisions")
 @pytest.mark.timeout(600)
 def test_a_backup_whose_interface_is_gone_moves_to_another(tmp_path):
     with own_files(tmp_path) as nodes:
@@ -406,7 +405,7 @@ def test_a_backup_whose_interface_is_gone_moves_to_another(tmp_path):
         cluster.check_flows()
 
 
-@long
+@pytest.mark.gate("revisions")
 @pytest.mark.timed
 @pytest.mark.timeout(900)
 def test_a_revision_follows_the_generations_of_an_earlier_release(tmp_path):

@@ -8,7 +8,12 @@ from tests.support.own_lab import FOLDER, own_lab
 from tests.support.probed_lab import MORE, ProbedLab, in_switch, on
 from tests.support.waiting import wait_for
 
-pytestmark = [pytest.mark.integration, pytest.mark.system, pytest.mark.timeout(400)]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.system,
+    pytest.mark.timeout(400),
+    pytest.mark.gate("daemons"),
+]
 
 DRAIN = "node drain gw1 --yes"
 MOVE = "group move main gw2 --yes"

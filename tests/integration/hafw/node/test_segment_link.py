@@ -78,7 +78,9 @@ def check_access(lab):
                 assert not connects(lab, host, port), (host, port)
 
 
-@pytest.mark.parametrize("layout", CLUSTERS)
+@pytest.mark.parametrize(
+    "layout", ["two-ports", pytest.param("cable", marks=pytest.mark.gate("setup"))]
+)
 def test_a_link_on_the_lan(lab_alone, tmp_path, layout):
     with own_lab(tmp_path, SETTINGS, POLICY, CLUSTERS[layout]) as lab, connections():
         config = lab.config
@@ -130,6 +132,7 @@ def wait_until_healthy():
     wait_for(lambda: hafwctl("status").stdout, lambda: status()["healthy"], 60)
 
 
+@pytest.mark.gate("revisions")
 def test_the_only_link_gets_another_address_without_an_outage(lab_alone, tmp_path):
     settings = SETTINGS
     with own_lab(tmp_path, settings, POLICY, CLUSTERS["two-ports"]) as lab, connections():

@@ -15,7 +15,11 @@ from tests.support.own_lab import own_lab
 from tests.support.running import Running
 from tests.support.waiting import wait_20s, wait_for
 
-pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("lab_alone")]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.usefixtures("lab_alone"),
+    pytest.mark.gate("daemons"),
+]
 MORE = """lease: {heartbeat_ms: 100, lease_ms: 1000}
 devices: {vpn: {device: "wg*", group: main, vip_port: 51820}}
 may_differ: {ports: [9100]}

@@ -1,6 +1,6 @@
 """Test three gateways whose engines share the inspected flows, while engines and gateways fail.
 
-The tests run with a small engine, and in `make suricata-test` with Suricata and our settings.
+The tests run with a small engine, and in the soak with Suricata and our settings.
 """
 
 import json
@@ -31,7 +31,12 @@ from tests.support.inspection_lab import (
 from tests.support.policy_namespaces import FAMILY, LAB, run
 from tests.support.waiting import wait_for
 
-pytestmark = [pytest.mark.integration, pytest.mark.system]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.system,
+    pytest.mark.gate("traffic"),
+    pytest.mark.early,
+]
 RECEIVE_HOPS = {4: (socket.IPPROTO_IP, 12), 6: (socket.IPPROTO_IPV6, socket.IPV6_RECVHOPLIMIT)}
 """Python has no name for IP_RECVTTL."""
 TOTAL_RETRANSMISSIONS = struct.Struct("100xI")
@@ -102,6 +107,7 @@ def wait_ended(cluster, connections):
         wait_for("the end", lambda n=node: not any(cluster.tracks(n, at) for at in connections))
 
 
+@pytest.mark.ci
 def test_each_owner_sees_whole_connections_and_blocks_a_split_signature(cluster, connect):
     owned = {}
     for node in cluster.gateways:

@@ -23,7 +23,12 @@ from tests.support.ct_namespaces import spaces
 from tests.support.running import Running
 from tests.support.waiting import wait_for
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.timeout(600),
+    pytest.mark.gate("daemons"),
+    pytest.mark.early,
+]
 GATEWAYS = ("gw1", "gw2")
 SERVERS = {"198.51.100.10": "198.51.100.254", "2001:db8:2::10": "2001:db8:2::fe"}
 """Each address of the server, and the VIP from which it sees the LAN's connections."""

@@ -26,7 +26,7 @@ from sync.conntrack.table import LocalConntrackTable
 from tests.support.config_edits import edited
 from tests.support.ct_namespaces import run
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.quick]
 
 CONFIG = edited(
     {

@@ -14,7 +14,7 @@ from tests.support.running import Running, in_force
 from tests.support.time_bounds import assert_lease_kept, assert_still_holder
 from tests.support.waiting import wait_15s as wait_for
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(600), pytest.mark.early]
 
 
 @pytest.fixture(scope="module")

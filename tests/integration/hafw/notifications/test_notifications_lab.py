@@ -16,7 +16,12 @@ from tests.support.running import Running
 from tests.support.waiting import wait_for
 from tests.support.webhook import webhook
 
-pytestmark = [pytest.mark.integration, pytest.mark.system, pytest.mark.timeout(400)]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.system,
+    pytest.mark.timeout(400),
+    pytest.mark.early,
+]
 
 SERVER = "198.51.100.10"
 SETTINGS = f"""

@@ -18,7 +18,7 @@ from hafw.status.report import PeerEndpoint
 from tests.support.ct_namespaces import inside, spaces
 from tests.support.nat_cases import Flows, at, cluster_text, furnish, ip, spelled
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.quick]
 IP_PKTINFO = 8
 PORT, PEER_PORT = 51820, 40000
 POLICY = spelled("""

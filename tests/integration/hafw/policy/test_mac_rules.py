@@ -15,7 +15,7 @@ from hafw.policy.trace.packets import build
 from hafw.policy.trace.sandbox import SELF
 from tests.support.paths import ROOT
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.quick]
 CLUSTER = ROOT / "examples/site/cluster.yaml"
 ZONES = "zones: {lan: [lan], guest: [guest], dmz: [dmz], wan: [wan], vpn: [branch]}\n"
 PRINTER = "02:ab:00:00:00:09"

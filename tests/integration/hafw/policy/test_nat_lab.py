@@ -110,6 +110,7 @@ def test_every_kind_lives_through_a_power_cut(tmp_path):
         assert alive(every_kind(flows)) == held.keys(), "new ones"
 
 
+@pytest.mark.gate("traffic")
 def test_checksum_neutral_flows_go_fast_before_and_after_a_power_cut(tmp_path):
     with nat_lab(tmp_path, "fast_path: {enabled: true}") as (cluster, flows):
         held = {name: flows.connect(TOUCHED[name], 6) for name in ("neutral out", "neutral in")}

@@ -14,7 +14,7 @@ from tests.support.fast_path_machines import kernel_has
 from tests.support.policy_namespaces import LAB, _with_checksum, ip_frame
 from tests.support.tap_routers import Packet, addresses_of, gateway, load, plain_router
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.quick]
 CLUSTER = load_cluster(LAB / "cluster.yaml")
 REMOTE = "2001:db8:2::10"
 PREFIXES = {
@@ -50,7 +50,7 @@ def packet(place, source, destination, protocol=6, port=443):
 def pair(tmp_path_factory):
     """Yield a router with SNPT and DNPT, a gateway that has imported its rules, and the policy."""
     if not kernel_has("snpt"):
-        pytest.skip("this kernel lacks the target SNPT; `make helpers-test` runs the case")
+        pytest.skip("this kernel lacks the target SNPT; `make vm-helpers` runs the case")
     folder = tmp_path_factory.mktemp("import")
     lines = ["*filter", ":INPUT ACCEPT", ":FORWARD ACCEPT", ":OUTPUT ACCEPT", "COMMIT", "*raw"]
     for inside, outside in PREFIXES.items():
@@ -93,6 +93,7 @@ def addresses(prefix, other):
             yield IPv6Address(struct.pack("!8H", *words))
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(("inside", "outside"), PREFIXES.items())
 def test_packets_and_replies_leave_as_from_the_kernels_targets(pair, inside, outside):
     old, new, policy = pair

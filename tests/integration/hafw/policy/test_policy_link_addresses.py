@@ -8,7 +8,7 @@ from tests.integration.hafw.policy.test_policy_own_protocols import _link, _take
 from tests.support.policy_namespaces import OWN_LAN, WAIT_S
 from tests.support.policy_packets import load
 
-pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("afresh")]
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("afresh"), pytest.mark.quick]
 LINK = "203.0.113.1"
 
 

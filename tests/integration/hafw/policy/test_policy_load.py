@@ -31,7 +31,7 @@ from tests.support.kernel_helpers import HAS_SIP
 from tests.support.policy_namespaces import LAB, SERVER
 from tests.support.time_bounds import assert_in_time
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.early]
 
 SMALL = "zones: {lan: [lan], wan: [wan]}\n"
 

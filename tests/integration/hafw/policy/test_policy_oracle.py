@@ -42,7 +42,7 @@ from tests.support.policy_namespaces import (
     tcp_segment,
 )
 
-pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("afresh")]
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("afresh"), pytest.mark.quick]
 CLUSTER = load_cluster(LAB / "cluster.yaml")
 POLICIES = 24
 PACKETS = 80

@@ -12,7 +12,7 @@ from hafw.setup.node_files import check_texts
 from hafw.validation import check_file
 from tests.support.paths import ROOT
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.early]
 CLUSTER = ROOT / "examples/site/cluster.yaml"
 HEAD = """\
 zones: {lan: [lan], guest: [guest], dmz: [dmz], wan: [wan], vpn: [branch]}

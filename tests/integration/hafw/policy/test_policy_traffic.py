@@ -40,7 +40,7 @@ from tests.support.policy_namespaces import (
     tcp_segment,
 )
 
-pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("afresh")]
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("afresh"), pytest.mark.early]
 both = pytest.mark.parametrize("family", [4, 6])
 MARK = hafw_mark(1, 1, 1)
 FIN, SYN, RST, ACK = 0x01, 0x02, 0x04, 0x10

@@ -11,7 +11,7 @@ from hafw.policy.schema.fields import IP_PROTOCOLS
 from tests.support.kernel_helpers import HAS_SIP
 from tests.support.paths import ROOT
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.quick]
 GOLDEN = ROOT / "tests/unit/hafw/policy/golden/policy_everything.jsonl"
 LOAD = """
 import json, sys

@@ -28,7 +28,7 @@ from tests.support.ct_namespaces import inside, spaces
 from tests.support.nat_cases import Flows
 from tests.support.policy_namespaces import LAB, SILENCE_S
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.quick]
 FAR, PORT = "198.18.7.1", 51820
 CABLE, DSL, WAN = "100.64.1.2", "100.64.2.2", "198.51.100.254"
 MORE = f"""

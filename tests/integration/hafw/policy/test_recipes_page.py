@@ -20,7 +20,7 @@ from tests.support.paths import ROOT
 from tests.support.policy_namespaces import LAB
 from tests.support.tap_routers import Packet, gateway, load
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.quick]
 CLUSTER = load_cluster(LAB / "cluster.yaml")
 PAGE = (ROOT / "docs/operating/recipes.md").read_text()
 SHAPING, COUNTRY, HOURS = re.findall(r"(?ms)^```\w+\n(.*?)^```", PAGE)

@@ -13,7 +13,7 @@ from tests.support.policy_namespaces import OWN_LAN, VIP_LAN, datagram
 from tests.support.policy_packets import load, passing, udp
 from tests.support.waiting import wait_20s as wait_for
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.quick]
 both = pytest.mark.parametrize("family", [4, 6])
 NAMES = "services: {one: {udp: 1}, two: {udp: 2}, three: {udp: 3}, four: {udp: 4}}\n"
 

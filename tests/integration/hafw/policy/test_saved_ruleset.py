@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.policy_packets import load
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.quick]
 POLICY = """
 addresses:
   banned: {live: true}

@@ -19,7 +19,7 @@ from tests.support.own_lab import own_lab
 from tests.support.policy_namespaces import CLIENT, INNER, SERVER, Site, run
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.gate("traffic"), pytest.mark.early]
 FAMILIES = pytest.mark.parametrize("family", [4, 6])
 DMZ = {4: "172.16.0.10", 6: "2001:db8:3::10"}
 FAR_LAN = {4: "10.50.0.10", 6: "2001:db8:a:50::10"}
@@ -129,11 +129,13 @@ def shard_of(lab, address):
     return Steering(lab.config).group_of("lan", host, ip_address(SERVER[host.version]))
 
 
+@pytest.mark.ci
 def test_status_finds_no_failure(lab):
     problems = json.loads(hafwctl("status", "--json").stdout)["problems"]
     assert [row for row in problems if row["severity"] == "failure"] == []
 
 
+@pytest.mark.ci
 @FAMILIES
 @pytest.mark.parametrize(("source", "destination"), OPEN)
 def test_the_networks_decide_the_zones(bound, family, source, destination):

@@ -11,7 +11,7 @@ from hafw.policy.loader import dry_run
 from hafw.policy.loader.install import prepare
 from tests.bench.forward import LAB_CLUSTER
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.quick]
 
 HEAD = """
 zones: {lan: [lan], wan: [wan]}

@@ -20,7 +20,7 @@ from hafw.policy.trace.changed import Control, GatewayCopy, PolicyVersion, chang
 from sync.conntrack.table import LocalConntrackTable
 from tests.support.policy_namespaces import CLIENT, INNER, OWN_LAN, SERVER, VIP_WAN, run, silent
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.early]
 FAMILIES = pytest.mark.parametrize("family", [4, 6])
 ZONES = "zones: {lan: [lan], wan: [wan], vpn: [vpn]}\n"
 POLICY = f"""{ZONES}\

@@ -30,6 +30,7 @@ pytestmark = [
     pytest.mark.integration,
     pytest.mark.usefixtures("afresh"),
     pytest.mark.parametrize("family", [4, 6]),
+    pytest.mark.early,
 ]
 BACKUP_LAN = {4: "192.0.2.2", 6: "2001:db8:1::2"}
 PUBLIC = {4: "198.18.9.20", 6: "2001:db8:9::20"}

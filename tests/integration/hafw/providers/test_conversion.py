@@ -12,7 +12,7 @@ from tests.support.provider import ADDRESS, running_provider, unpacked_programs
 from tests.support.provider_lab import POLICY, ProviderLab
 from tests.support.provider_series import LIVE_PROVIDERS, MAC
 
-pytestmark = [pytest.mark.integration, pytest.mark.long, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(900), pytest.mark.gate("providers")]
 SERVER = "198.51.100.10"
 OWN_POLICY = POLICY.replace("cable", "wan")
 RECIPE = f"ip link add isp0 link wan0 address {MAC} type macvlan"

@@ -14,7 +14,7 @@ from tests.support.provider import ADDRESS, FAR, NAME_SERVER, PREFIX
 from tests.support.provider_lab import MAC, provider_lab
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.gate("providers")]
 LEASE_S = 60
 SHORT_LEASE_S = 20
 """dhcpcd accepts no shorter lease."""

@@ -12,7 +12,7 @@ from tests.support.provider import ADDRESS, FAR
 from tests.support.provider_lab import provider_lab
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.gate("providers")]
 NAS = "2001:db8:7000:1::10"
 POLICY = """\
 zones: {lan: [lan], wan: [cable]}

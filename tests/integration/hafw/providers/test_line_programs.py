@@ -8,7 +8,7 @@ from hafw.node.providers.clients import KeptProgram
 from hafw.providers import programs
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.quick]
 
 
 @pytest.fixture

@@ -17,7 +17,7 @@ from tests.support.provider import ADDRESS, FAR, PREFIX
 from tests.support.provider_lab import provider_lab
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.gate("providers")]
 REFUSED_PORT, TUNNEL_PORT = 8001, 51820
 TRANSIT = {4: "169.254.144.{}", 6: "fd68:6166:7700::{}"}
 POLICY = f"""

@@ -13,7 +13,7 @@ from tests.support.provider import FAR
 from tests.support.provider_lab import provider_cluster
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.gate("providers")]
 CABLE, FIBRE = "100.64.1.2", "100.64.2.2"
 MORE = {
     "providers": {"fibre": {"segment": "wan2", "address": f"{FIBRE}/24", "router": "100.64.2.1"}},

@@ -93,6 +93,7 @@ def frozen_hafw(lab, node):
         yield
 
 
+@pytest.mark.gate("faults")
 @pytest.mark.parametrize("kind", ["frr", "bird"])
 def test_routers_follow_a_frozen_hafw_and_a_dead_daemon(lab_alone, kind):
     with started(kind) as lab:
@@ -186,6 +187,7 @@ def tell_frr(host, *lines):
     return answer.decode()
 
 
+@pytest.mark.gate("faults")
 def test_a_takeover_refreshes_frr_only_while_its_table_is_small(lab_alone):
     def move_and_count_refreshes():
         backup = roles(lab)[1]

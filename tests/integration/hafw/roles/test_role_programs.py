@@ -1,6 +1,6 @@
 """Test Debian's packages of the programs in docs/reference/roles.md under systemd.
 
-Run with `make roles-test`. The tests build on each other and must run in order. The server is the
+Run with `make gate-setup`. The tests build on each other and must run in order. The server is the
 remote end for every program. Not every kernel has ESP, so strongSwan runs in user space here, and
 tests/vm/test_ipsec_recipe.py tests the manual's recipe.
 """
@@ -19,7 +19,7 @@ from hafw.kernel.netns import entered
 from tests.support.booted_lab import HAFW_OF_THIS_TREE, TARGET, booted_lab, from_the_page
 from tests.support.waiting import wait_for
 
-pytestmark = [pytest.mark.integration, pytest.mark.long]
+pytestmark = [pytest.mark.integration, pytest.mark.long, pytest.mark.early]
 PROGRAMS = Path(sys.prefix) / "programs"
 SHOWN = (
     "radvd",
@@ -112,7 +112,7 @@ def wireguard_keys():
 
 
 def set_up(site):
-    assert PROGRAMS.is_dir(), "the programs are not here: make roles-test"
+    assert PROGRAMS.is_dir(), "the programs are not here: make install-system"
     # Five machines boot on the CPUs of one, and the faults come faster than damping allows.
     more = {"lease": {"heartbeat_ms": 50, "lease_ms": 300}, "damping": {"losses": 0}}
     more["groups"] = {"main": {"systemd_target": True}}
@@ -235,7 +235,7 @@ def wait_sessions(site):
     site.hosts["server"].wait("[ $(vtysh -c 'show bfd peers brief' | grep -cw up) = 4 ]")
 
 
-@pytest.mark.sample
+@pytest.mark.gate("setup")
 def test_all_works_at_first(site):
     wait_sessions(site)
     site.active.wait("swanctl --list-sas | grep INSTALLED")
@@ -254,7 +254,7 @@ def test_all_works_at_first(site):
     all_goes_on(site)
 
 
-@pytest.mark.sample
+@pytest.mark.gate("setup")
 def test_a_power_cut(site):
     site.power_cut()
     all_goes_on(site)

@@ -22,6 +22,7 @@ from tests.support.own_lab import FOLDER, own_lab
 from tests.support.probed_lab import MORE, ProbedLab, in_switch, on, planted
 from tests.support.waiting import wait_20s
 
+pytestmark = pytest.mark.early
 VIRTUAL_MAC = "00:00:5e:00:01:01"
 ETHERTYPES = {4: 0x0800, 6: 0x86DD}
 UNREPLICATED_PORT = 7999

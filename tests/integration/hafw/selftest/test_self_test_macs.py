@@ -15,7 +15,7 @@ from tests.support.own_lab import FOLDER, own_lab
 from tests.support.probed_lab import MORE, ProbedLab, in_switch, on, planted
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.usefixtures("lab_alone")
+pytestmark = [pytest.mark.usefixtures("lab_alone"), pytest.mark.gate("lab")]
 
 WITH_SPARE = MORE.replace("true", "true, spare_mac: true")
 VIRTUAL_MAC = "00:00:5e:00:01:01"
@@ -68,6 +68,7 @@ def remedies(site):
     return "\n".join(row["do"] for row in site.tables()["survival"] if not row["survives"])
 
 
+@pytest.mark.ci
 def test_the_spare_mac_finds_a_backups_filters_before_a_failover(tmp_path):
     text = (FOLDER / "cluster.yaml").read_text().replace("192.0.2.254, ", "")  # IPv6 on the LAN.
     with own_lab(tmp_path, WITH_SPARE, "zones: {lan: [lan], wan: [wan]}", text) as lab:

@@ -18,7 +18,9 @@ pytestmark = [pytest.mark.long, pytest.mark.alone, pytest.mark.timeout(HOUR_S + 
 
 
 @pytest.mark.usefixtures("lab_alone")
-@pytest.mark.parametrize("overload_s", [300, HOUR_S])
+@pytest.mark.parametrize(
+    "overload_s", [pytest.param(300, marks=pytest.mark.gate("overload")), HOUR_S]
+)
 def test_overload_raises_no_alarm(tmp_path, overload_s):
     with own_lab(tmp_path, "self_test: {enabled: true, spare_mac: true}") as lab:
         cluster, observer, machine = ProbedLab(lab), ClusterObserver(lab), MachineFaults(lab)

@@ -15,7 +15,7 @@ from hafw.selftest.sockets import ProbeSockets
 from hafw.selftest.wire import TICKET
 from tests.support.policy_namespaces import FAMILY, LAB
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.quick]
 
 
 @pytest.fixture

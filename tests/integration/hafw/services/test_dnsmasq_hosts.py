@@ -10,7 +10,7 @@ from hafw.kernel.netns import entered
 from tests.support.dnsmasq_files import HARMFUL, WORKING
 from tests.support.waiting import wait_for
 
-pytestmark = [pytest.mark.integration, pytest.mark.system]
+pytestmark = [pytest.mark.integration, pytest.mark.system, pytest.mark.gate("setup")]
 GATEWAY = "hafw-dnsmasq-gw"
 HOST = "hafw-dnsmasq-host"
 VIP = "192.0.2.254"

@@ -20,7 +20,7 @@ from hafw.services.wireguard_file import parse_tunnel
 from tests.support.config_edits import edited
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.quick]
 PATHS = NodePaths("gw1")
 TUNNEL = "hafw-known"
 PRIVATE, FIRST, SECOND, SHARED = (base64.b64encode(bytes([n]) * 32).decode() for n in range(1, 5))

@@ -13,12 +13,7 @@ from tests.support.booted_lab import booted_lab
 from tests.support.booted_office import Office, follow, write_file
 from tests.support.waiting import wait_for
 
-pytestmark = [
-    pytest.mark.integration,
-    pytest.mark.long,
-    pytest.mark.sample,
-    pytest.mark.timeout(600),
-]
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(600), pytest.mark.gate("setup")]
 DHCP_GUIDE = "operating/dhcp-dns.md"
 VPN_GUIDE = "operating/vpn.md"
 DNSMASQ = "/etc/dnsmasq.d/office.conf"

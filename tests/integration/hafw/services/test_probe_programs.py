@@ -20,7 +20,7 @@ from hafw.services.probe_judge import questions_of
 from tests.support.config_edits import edited
 from tests.support.waiting import wait_for
 
-pytestmark = [pytest.mark.integration, pytest.mark.long, pytest.mark.sample]
+pytestmark = [pytest.mark.integration, pytest.mark.gate("setup")]
 NAMESPACE = "hafw-asked"
 INTERFACES = """
 ip link set lo up

@@ -1,6 +1,6 @@
 """Test the OpenVPN client and OSPF of docs/reference/roles.md with Debian's programs.
 
-Run with `make roles-test`. The tests build on each other and must run in order. The server runs
+Run with `make gate-setup`. The tests build on each other and must run in order. The server runs
 the OpenVPN server, and FRR as the OSPF neighbour.
 """
 
@@ -14,7 +14,7 @@ from tests.support.booted_lab import HAFW_OF_THIS_TREE, booted_lab, from_the_pag
 from tests.support.cleartext import UNGUARD, cleartext, count_cleartext, sending
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.gate("setup")]
 PROGRAMS = Path(sys.prefix) / "programs"
 PACKAGES = f"""
     printf '#!/bin/sh\\nexit 101\\n' >/usr/sbin/policy-rc.d; chmod +x /usr/sbin/policy-rc.d
@@ -105,7 +105,7 @@ def certificates(folder):
 
 @pytest.fixture(scope="module")
 def site(lab_alone, tmp_path_factory):
-    assert PROGRAMS.is_dir(), "the programs are not here: make roles-test"
+    assert PROGRAMS.is_dir(), "the programs are not here: make install-system"
     more = {"lease": {"heartbeat_ms": 100, "lease_ms": 1000}, "damping": {"losses": 0}}
     files, typed = from_the_page("OpenVPN client", "OSPF", more=more)
     policy = "/etc/hafw/policy.yaml"

@@ -17,12 +17,7 @@ from tests.support.booted_office import follow, write_file
 from tests.support.dhcp_lab import OPTIONS, VIP, dhcp_lab
 from tests.support.waiting import wait_for
 
-pytestmark = [
-    pytest.mark.integration,
-    pytest.mark.long,
-    pytest.mark.sample,
-    pytest.mark.timeout(600),
-]
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(600), pytest.mark.gate("setup")]
 FILE = "/etc/unbound/unbound.conf.d/office.conf"
 PACKAGES = f"""
 for package in $(ls {sys.prefix}/programs/*.deb | grep -E '/(unbound|dns-root|libev|libprot)'); do

@@ -17,12 +17,7 @@ from tests.support.booted_lab import HAFW_OF_THIS_TREE, booted_lab, from_the_pag
 from tests.support.booted_office import write_file
 from tests.support.waiting import wait_for
 
-pytestmark = [
-    pytest.mark.integration,
-    pytest.mark.long,
-    pytest.mark.sample,
-    pytest.mark.timeout(1800),
-]
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(1800), pytest.mark.gate("setup")]
 SHUTDOWNS = 20
 ROUTER = "via fe80::200:5eff:fe00:101 "
 CLUSTER = "/etc/hafw/cluster.yaml"

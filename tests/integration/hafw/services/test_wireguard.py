@@ -19,7 +19,7 @@ from hafw.services.record import ServiceRecord, read_records
 from hafw.services.wireguard_file import parse_tunnel
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.gate("setup")]
 PATHS = NodePaths("gw1")
 NAME = "hafw-quick"
 SOCKET = Path(f"/run/wireguard/{NAME}.sock")

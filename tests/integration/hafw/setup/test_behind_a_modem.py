@@ -16,7 +16,7 @@ from tests.support.own_lab import FOLDER
 from tests.support.provider import ADDRESS, running_provider, unpacked_programs
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.gate("providers")]
 CARD = "52:54:00:00:00:01"
 ANSWERS = {
     "name of the cluster": "lab",
@@ -85,7 +85,6 @@ def run_setup(site, tmp_path):
     gw1.ends(setup, 0, LONG_S)
 
 
-@pytest.mark.long
 def test_a_backup_and_a_replaced_gateway_keep_the_line(site, tmp_path):
     with running_provider("hafw-server", "wan0", CARD, tmp_path):
         run_setup(site, tmp_path)

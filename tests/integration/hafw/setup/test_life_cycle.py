@@ -15,7 +15,7 @@ from tests.support.busy_connections import connections
 from tests.support.operated_site import POLICY, Site
 from tests.support.waiting import wait_for
 
-pytestmark = [pytest.mark.integration, pytest.mark.long]
+pytestmark = [pytest.mark.integration, pytest.mark.long, pytest.mark.early]
 FOLDER = Path(hafw.lab.__file__).parent
 TIMERS = "lease: {heartbeat_ms: 100, lease_ms: 1000}\nsync: {beacon_ms: 100}\n"
 THREE = (FOLDER / "cluster.yaml").read_text() + TIMERS
@@ -66,7 +66,7 @@ def test_all_daemons_restart_under_traffic_also_where_the_command_was_typed(site
         site.wait_healthy("gw1", "gw2", "wit")
 
 
-@pytest.mark.sample
+@pytest.mark.gate("setup")
 def test_a_cluster_is_rebuilt_from_one_file_with_its_live_lists_and_orders(site):
     site.set_up(THREE, "gw2", "wit")
     etc, file = site.machines["gw1"].etc, site.folder / "site.backup"
@@ -103,7 +103,7 @@ def test_a_cluster_is_rebuilt_from_one_file_with_its_live_lists_and_orders(site)
             site.wait_healthy("gw1", "gw2", "wit")
 
 
-@pytest.mark.sample
+@pytest.mark.gate("setup")
 def test_a_gateway_and_the_witness_are_replaced_under_traffic(site):
     site.set_up(THREE, "gw2", "wit")
     site.run("gw1", "set", "add", "blocked", "100.64.0.7")

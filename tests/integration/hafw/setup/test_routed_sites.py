@@ -20,7 +20,7 @@ from tests.support.busy_connections import connections
 from tests.support.operated_site import Site
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.gate("generations")]
 ONE_LINK = re.sub(r" +sync1:.*\n|, sync1", "", routed_cluster_yaml(2))
 CLUSTERS = {
     "ipv6-link": re.sub(r"10\.8\.(\d)\.10/24", r'"fd00:\1::10/64"', ONE_LINK),

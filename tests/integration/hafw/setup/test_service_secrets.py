@@ -23,7 +23,7 @@ from tests.support.bare_machine import PROGRAM
 from tests.support.operated_site import FOLDER, LONG_S, Site
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.gate("setup")]
 CLUSTER = (FOLDER / "cluster.yaml").read_text()
 CLUSTER += "lease: {heartbeat_ms: 100, lease_ms: 1000}\nsync: {beacon_ms: 100}\n"
 SETTINGS = """

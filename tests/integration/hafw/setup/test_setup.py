@@ -17,7 +17,7 @@ from hafw.setup.adapt import for_witness
 from tests.support.bare_machine import READY_S, Machine
 from tests.support.waiting import wait_for
 
-pytestmark = [pytest.mark.integration, pytest.mark.timed]
+pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.early]
 FLAGS = shlex.split(
     "--yes --name office --node gw1 --gateway gw2 --witness wit --vip 192.0.2.254 "
     "--vip 198.51.100.254"

@@ -14,7 +14,7 @@ from tests.support.operated_site import Site
 from tests.support.own_lab import FOLDER
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.gate("setup")]
 SETUP = (
     "setup --yes --name lab --gateway gw2 --witness wit=192.0.2.9 --lease-ms 1000 "
     "--vip 192.0.2.254 --vip 2001:db8:1::fe --vip 198.51.100.254 --vip 2001:db8:2::fe "

@@ -26,7 +26,7 @@ from sync.conntrack.requests import (
 from tests.support.ct_entries import ESP, GRE, HOSTS, SCTP, TCP, UDP, entry_of, flow
 from tests.support.ct_namespaces import conntrack_list, kernel_tree
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.quick]
 
 KERNEL_STATUS_SENT = 0x0E
 SNAT_BIT, DNAT_BIT, BOTH_DONE = 0x10, 0x20, 0x180

@@ -19,7 +19,7 @@ from tests.support.ct_entries import TCP, UDP, entry_of, many
 from tests.support.ct_namespaces import conntrack_list
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.quick]
 
 
 def test_events_of_our_own_requests_carry_our_port_id(requests, events):

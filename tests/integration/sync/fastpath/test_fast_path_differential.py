@@ -26,10 +26,11 @@ def comparison(tmp_path_factory):
 @pytest.mark.parametrize("name", PARTS)
 def test_machine(comparison, name):
     if not kernel_has(PARTS[name].needs):
-        pytest.skip(f"this kernel lacks {PARTS[name].needs}; `make fast-path-test` runs the case")
+        pytest.skip(f"this kernel lacks {PARTS[name].needs}; `make vm-fast-path` runs the case")
     comparison.compare_machine([PARTS[name]], Random(name))
 
 
+@pytest.mark.gate("traffic")
 @pytest.mark.parametrize(
     "seeds", [range(12), pytest.param(range(12, 120), marks=pytest.mark.long)]
 )

@@ -36,7 +36,7 @@ from tests.support.fast_path_machines import PARTS
 from tests.support.own_lab import own_lab
 from tests.support.waiting import wait_20s, wait_for
 
-pytestmark = [pytest.mark.integration, pytest.mark.timed]
+pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.early]
 MORE = """\
 lease: {{lease_ms: 1000}}
 damping: {{losses: 0}}

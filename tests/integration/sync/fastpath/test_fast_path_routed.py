@@ -9,7 +9,7 @@ from tests.integration.sync.handoff.test_handoff import TCP, UDP, Flow, run
 from tests.support.commands import well
 from tests.support.own_lab import READY_S, own_lab
 
-pytestmark = [pytest.mark.integration]
+pytestmark = [pytest.mark.integration, pytest.mark.gate("daemons")]
 VIP = "203.0.113.1"
 GATEWAY = """
   gwN:

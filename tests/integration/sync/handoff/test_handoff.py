@@ -28,7 +28,7 @@ from tests.support.own_lab import own_lab
 from tests.support.policy_namespaces import tcp_segment
 from tests.support.waiting import wait_20s
 
-pytestmark = [pytest.mark.integration]
+pytestmark = [pytest.mark.integration, pytest.mark.early]
 CLIENT = {4: "192.0.2.10", 6: "2001:db8:1::10"}
 SERVER = {4: "198.51.100.10", 6: "2001:db8:2::10"}
 TCP, UDP = socket.IPPROTO_TCP, socket.IPPROTO_UDP

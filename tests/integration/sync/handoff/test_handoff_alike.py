@@ -33,7 +33,7 @@ from tests.support.commands import well
 from tests.support.own_lab import own_lab
 from tests.support.waiting import wait_20s
 
-pytestmark = [pytest.mark.integration]
+pytestmark = [pytest.mark.integration, pytest.mark.gate("traffic"), pytest.mark.early]
 MORE = """\
     balance: syn-owner
     weights: {gw1: 0}

@@ -10,7 +10,7 @@ from hafw.ipc.messages import SyncdStatus
 from tests.integration.sync.handoff.test_handoff import TCP, UDP, direct, handed, who_forwards
 from tests.support.own_lab import FOLDER, own_lab
 
-pytestmark = [pytest.mark.integration]
+pytestmark = [pytest.mark.integration, pytest.mark.gate("daemons")]
 MORE = """\
     balance: syn-owner
     weights: {gw1: 0}

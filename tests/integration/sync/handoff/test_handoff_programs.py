@@ -13,7 +13,7 @@ from hafw.kernel import bpf
 from sync.handoff import programs as p
 from sync.handoff.tables import load_admit_program, load_dispatch_program
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.quick]
 NEXT, DROP, REDIRECT = -1, 2, 7
 ICMP, TCP, UDP, GRE, ICMPV6 = 1, 6, 17, 47, 58
 FRAGMENT, SYN, ACK = 44, 0x02, 0x10

@@ -12,7 +12,7 @@ from tests.support.commands import hafwctl
 from tests.support.own_lab import own_lab
 from tests.support.waiting import wait_20s
 
-pytestmark = [pytest.mark.integration]
+pytestmark = [pytest.mark.integration, pytest.mark.gate("traffic"), pytest.mark.early]
 SERVER = ("198.51.100.10", 7000)
 LOW_PORTS = range(1, 512)
 """NAT maps a source port in this range to the same range (`nf_nat_l4proto_unique_tuple`)."""

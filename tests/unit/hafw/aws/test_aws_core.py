@@ -157,6 +157,7 @@ def converges(seed):
     )
 
 
+@pytest.mark.system
 def test_the_cloud_ends_up_at_the_holder_whatever_the_order_of_calls():
     assert [seed for seed in range(60) if not converges(seed)] == []
 

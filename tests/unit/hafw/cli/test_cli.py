@@ -21,6 +21,7 @@ from hafw.policy.loader.client import PolicyRecord
 from hafw.version import running_version
 from tests.support.paths import ROOT
 
+pytestmark = pytest.mark.early
 HEAVY = ("pydantic", "zmq", "pyroute2", "rich", "msgspec", "structlog", "ruamel", "asyncio")
 
 
@@ -64,6 +65,7 @@ def test_version():
     assert hafwctl("--version").stdout == f"hafwctl {running_version()}\n"
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("command", sorted(_COMMANDS))
 def test_every_command_has_help(command):
     result = hafwctl(command, "--help")
@@ -204,6 +206,7 @@ def test_check_names_cluster_and_policy():
     assert any(line.startswith("  compiled for gw2: ") for line in lines)
 
 
+@pytest.mark.system
 def test_check_takes_a_policy_and_its_cluster(tmp_path):
     policy = tmp_path / "elsewhere.yaml"
     policy.write_text(
@@ -249,6 +252,7 @@ def test_key_init_makes_copies_and_refuses():
     assert result.stdout == f"{witness.lease_key}\n{witness.raft_key}\n"
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(
     ("words", "told"),
     [
@@ -276,6 +280,7 @@ def test_what_cannot_be_asked_of_a_node_is_said_and_nothing_is_advised_that_harm
     assert not NodePaths("wit").etc.exists()
 
 
+@pytest.mark.system
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root may change keys")
 def test_a_step_of_a_rotation_says_first_what_is_and_then_what_is_next(tmp_path):
     init_keys(NodePaths("gw1"))

@@ -25,6 +25,7 @@ from hafw.status.facts import HostFacts
 from tests.support.node_facts import document, healthy
 from tests.support.revision_world import NEW, NEW_POLICY, OLD, OLD_POLICY, SLOWER, World
 
+pytestmark = pytest.mark.early
 BEFORE, AFTER = (OLD, OLD_POLICY), (NEW, NEW_POLICY)
 ALL_TAKEN = dict.fromkeys(("gw1", "gw2", "wit"), "taken")
 
@@ -87,6 +88,7 @@ def config(node, *words, code=0, given=None):
     return json.loads(done.stdout)
 
 
+@pytest.mark.system
 def test_diff_apply_history_and_rollback(world):
     gw1, gw2 = world.gw1, world.gw2
     assert config(gw1, "diff", "--exit-code")["differs"] is False
@@ -123,6 +125,7 @@ def test_diff_apply_history_and_rollback(world):
     assert [row["summary"] for row in config(gw1, "history")] == [[], [], []]
 
 
+@pytest.mark.system
 def test_a_diff_shows_a_service_file_that_only_one_side_has(world, tmp_path, monkeypatch):
     for module in ("policy.cluster_follower", "revision.leader"):  # The test need not run as root.
         monkeypatch.setattr(f"hafw.node.{module}.write_access_problem", lambda *_: "")
@@ -138,6 +141,7 @@ def test_a_diff_shows_a_service_file_that_only_one_side_has(world, tmp_path, mon
     assert config(world.gw1, "diff", 1, 1)["differs"] is False
 
 
+@pytest.mark.system
 def test_hafwctl_works_with_the_revision_on_trial(world):
     world.gw1.edit(*AFTER)
     assert 55 < config(world.gw1, "apply", "--confirm", "60s")["confirm_left_s"] <= 60
@@ -147,6 +151,7 @@ def test_hafwctl_works_with_the_revision_on_trial(world):
     assert (world.gw2.file.read_text(), world.wit.file.read_text()) == (NEW, for_witness(NEW))
 
 
+@pytest.mark.system
 def test_a_restart_needs_consent(world):
     world.gw1.edit(SLOWER)
     where = ["--node", "gw1", "--config", str(world.gw1.file)]
@@ -166,6 +171,7 @@ def test_an_undone_revision_is_an_error_and_a_node_that_is_off_is_not(world):
     assert config(world.gw1, "apply")["nodes"] == ALL_TAKEN | {"gw2": "away"}
 
 
+@pytest.mark.system
 def test_show_replaces_a_stale_edit(world):
     world.gw2.edit(SLOWER)
     world.gw1.edit(*AFTER)
@@ -188,6 +194,7 @@ def copies(node):
     return list(node.paths.run.glob("edit-*"))
 
 
+@pytest.mark.system
 def test_edit_applies_a_copy(world, monkeypatch, tmp_path):
     editor(monkeypatch, tmp_path, "")
     assert not config(world.gw1, "edit")["changed"]
@@ -198,6 +205,7 @@ def test_edit_applies_a_copy(world, monkeypatch, tmp_path):
     assert (world.gw1.file.read_text(), copies(world.gw1)) == (NEW, [])
 
 
+@pytest.mark.system
 def test_a_refused_edit_is_kept_and_knows_its_base(world, monkeypatch, tmp_path):
     editor(monkeypatch, tmp_path, "open(cluster, 'a').write('colour: red')")
     config(world.gw1, "edit", "--yes", code=1)
@@ -214,6 +222,7 @@ def test_an_edit_that_was_saved_outlives_an_editor_that_fails(world, monkeypatch
     assert [(copy / "cluster.yaml").read_text() for copy in copies(world.gw1)] == [NEW]
 
 
+@pytest.mark.system
 def test_a_copy_from_before_the_first_revision_cannot_revert_its_policy(world, tmp_path):
     config(world.gw1, "show", "--to", copy := tmp_path / "copy")
     world.gw1.edit(policy=f"{OLD_POLICY}# A colleague's change.\n")
@@ -222,6 +231,7 @@ def test_a_copy_from_before_the_first_revision_cannot_revert_its_policy(world, t
     assert "--force" in config(world.gw1, "apply", copy, code=1)["error"]
 
 
+@pytest.mark.system
 def test_a_line_can_be_edited_again_during_its_own_trial(world):
     world.gw1.edit(NEW)
     config(world.gw1, "apply", "--confirm", "60s")
@@ -260,6 +270,7 @@ def codes(node):
     return [condition.code for condition in node.process.manager.conditions()]
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("fault", ["hafwd is down", "no majority"])
 def test_a_lone_gateway_shows_and_rolls_back_its_revision(world, fault):
     gw1 = world.gw1
@@ -284,6 +295,7 @@ def test_a_lone_gateway_shows_and_rolls_back_its_revision(world, fault):
     assert (world.in_force(), codes(gw1)) == ((OLD, OLD_POLICY), [])
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("has_history", [False, True])
 @pytest.mark.parametrize("ending", ["apply", "rollback", "apply --confirm 5s"])
 def test_a_local_apply_lasts_until_the_cluster_takes_or_drops_it(world, has_history, ending):
@@ -303,6 +315,7 @@ def test_a_local_apply_lasts_until_the_cluster_takes_or_drops_it(world, has_hist
     assert (world.in_force(), codes(gw1)) == (wanted, [])
 
 
+@pytest.mark.system
 def test_a_change_that_nodes_cannot_differ_in_is_made_while_they_are_stopped(world):
     world.gw1.edit(NEW)
     config(world.gw1, "apply")
@@ -319,6 +332,7 @@ def test_a_change_that_nodes_cannot_differ_in_is_made_while_they_are_stopped(wor
     assert config(world.gw1, "show")["cluster"] == renamed
 
 
+@pytest.mark.system
 def test_a_later_revision_cancels_a_local_one_that_waits_for_a_restart(world):
     world.gw1.edit(SLOWER)
     assert config(world.gw1, "apply", "--local")["nodes"] == {"gw1": "restart"}
@@ -351,6 +365,7 @@ def test_a_local_apply_stores_no_invalid_file(world, files):
     assert codes(world.gw1) == []
 
 
+@pytest.mark.system
 def test_a_second_rollback_says_what_it_brings_back_and_can_be_stopped(world, monkeypatch):
     terminal = SimpleNamespace(isatty=lambda: True)
     streams = SimpleNamespace(stdin=terminal, stderr=terminal)
@@ -366,6 +381,7 @@ def test_a_second_rollback_says_what_it_brings_back_and_can_be_stopped(world, mo
     assert world.in_force() == AFTER
 
 
+@pytest.mark.system
 def test_a_rollback_after_an_expired_trial_says_what_it_undoes(world):
     world.gw1.edit(*AFTER)
     config(world.gw1, "apply")
@@ -380,6 +396,7 @@ def test_flows_cannot_be_ended_on_trial(world):
     config(world.gw1, "apply", "--flush-changed", "--confirm", "60s", code=2)
 
 
+@pytest.mark.system
 def test_an_overruled_cluster_file_is_reported_until_the_next_apply(world, monkeypatch):
     monkeypatch.setattr("hafw.node.policy.peers.GatewayPeers.may_decide_alone", True)
     won = OLD, f"{OLD_POLICY}# won\n"
@@ -403,6 +420,7 @@ def overruled_on(node):
     ]
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(
     ("lost", "won", "asked"),
     [
@@ -460,6 +478,7 @@ def reported_differences(world):
     return [problem["scope"] for problem in problems if problem["code"] == "cluster_file_differs"]
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(("asked", "text"), [("gw1", NEW), ("gw2", OLD)], ids=["loser", "winner"])
 def test_a_cluster_file_of_only_the_loser_is_reported_until_an_apply(
     world, monkeypatch, asked, text
@@ -484,6 +503,7 @@ def test_a_cluster_file_of_only_the_loser_is_reported_until_an_apply(
     assert reported_differences(world) == []
 
 
+@pytest.mark.system
 def test_an_edited_service_does_not_keep_a_stopped_gateway_from_its_cluster_file(
     world, monkeypatch, tmp_path
 ):

@@ -24,6 +24,7 @@ from hafw.clients import raft as raft_client
 from hafw.node.membership.keys import init_keys
 from hafw.paths import NodePaths
 
+pytestmark = pytest.mark.early
 LAB = Path(__file__).resolve().parents[4] / "hafw/lab"
 NOBODY = 65534
 ARGUMENTS = {
@@ -126,6 +127,7 @@ SITUATIONS: dict[str, tuple[Callable[[Path], None], int, str]] = {
 }
 
 
+@pytest.mark.system
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can become somebody else")
 @pytest.mark.parametrize("situation", SITUATIONS)
 def test_no_command_ends_in_a_traceback(situation, tmp_path, monkeypatch):

@@ -42,6 +42,7 @@ def test_a_mistake_is_named(tmp_path, old, new, message):
         routed_config(tmp_path, (old, new))
 
 
+@pytest.mark.system
 def test_check_notes_a_vip_or_segment_that_gets_no_traffic(tmp_path):
     def checked(*replacements):
         routed_config(tmp_path, ("links: [sync]", "links: [sync]\n  daemon: frr"), *replacements)

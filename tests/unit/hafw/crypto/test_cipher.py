@@ -3,6 +3,7 @@
 import subprocess
 import sys
 
+import pytest
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from hypothesis import given
@@ -41,5 +42,6 @@ def test_keys_are_derived_as_the_released_versions_derive_them(master, info):
     assert hkdf_sha256(master, info) == HKDF(SHA256(), 32, salt=None, info=info).derive(master)
 
 
+@pytest.mark.system
 def test_the_daemons_of_a_gateway_do_not_load_cryptography():
     assert subprocess.check_output([sys.executable, "-c", LOADED], text=True).strip() == "False"

@@ -402,6 +402,7 @@ def test_an_include_is_read_with_the_users_rights(imported, tmp_path):
     assert "s3cret" not in repr(made)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(
     ("files", "words"),
     [

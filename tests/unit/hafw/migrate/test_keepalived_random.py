@@ -119,6 +119,7 @@ def conntrackd(style, device):
     return block(style, "Sync", [block(style, "UDP", lines)])
 
 
+@pytest.mark.system
 @settings(max_examples=60)
 @given(drawn=nets(), style=STYLES, is_grouped=st.booleans())
 def test_a_drawn_pair_becomes_the_same_cluster(tmp_path_factory, drawn, style, is_grouped):
@@ -188,6 +189,7 @@ GOOD = [text.encode() for text in (*PAIR.values(), SCRIPTED)] + [
 ]
 
 
+@pytest.mark.system
 def test_broken_files_are_read_or_refused(tmp_path):
     fuzz(importing(tmp_path), GOOD, 7, 150)
 

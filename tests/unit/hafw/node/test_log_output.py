@@ -82,6 +82,7 @@ HOSTILE = st.lists(
 ).map("".join)
 
 
+@pytest.mark.system
 @given(HOSTILE, st.sampled_from(["message", "why"]))
 def test_no_text_forges_a_line_a_field_or_a_priority(text, key):
     hostile = line(**{key: text})

@@ -95,6 +95,7 @@ def gateway(tmp_path, monkeypatch):
     return gateway
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("told", [True, False])
 @pytest.mark.parametrize("text", ["typo", None])
 def test_what_was_in_force_comes_back_and_the_file_is_said_to_be_refused(gateway, text, told):

@@ -210,6 +210,7 @@ def test_only_the_necessary_steps_are_taken(machine_with, old, new, steps):
     assert ", ".join(machine.steps) == steps
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(("old", "new"), list(permutations(CONFIGS, 2)))
 @pytest.mark.parametrize("goes_back", [False, True])
 def test_the_next_hafwd_completes_or_undoes_a_switch_after_a_kill_at_any_step(

@@ -1,4 +1,4 @@
-"""Test which VLAN interfaces hafwd creates, repairs and deletes. `make vlan-test` has a kernel."""
+"""Test which VLAN interfaces hafwd creates, repairs and deletes. `make vm-vlan` has a kernel."""
 
 from dataclasses import replace
 from types import SimpleNamespace

@@ -43,6 +43,7 @@ def pair():
     return Pair()
 
 
+@pytest.mark.system
 def test_a_condition_is_raised_recalled_daily_and_cleared_once(pair):
     pair.run(2 * REMIND_S + 100, fault=True)
     pair.run(200, fault=False)
@@ -107,6 +108,7 @@ def test_the_fault_of_a_node_that_falls_silent_is_not_cleared(pair):
     assert pair.sent == [(0, "raised")]
 
 
+@pytest.mark.system
 def test_the_last_message_is_true_after_random_faults():
     for seed in range(200):
         rng = random.Random(seed)

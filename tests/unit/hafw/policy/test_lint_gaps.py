@@ -139,6 +139,7 @@ def test_a_check_that_runs_out_of_steps_keeps_its_findings(monkeypatch):
     assert 0 < len(warned(rules, FORWARD)) < 10
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(
     ("offset_s", "condition", "count"),
     [

@@ -82,6 +82,7 @@ def test_the_date_is_a_validator_too_and_a_bad_etag_is_none(server):
     assert (headers["If-Modified-Since"], headers["If-None-Match"]) == (date, None)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(
     "page",
     [

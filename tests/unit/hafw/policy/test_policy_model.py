@@ -263,6 +263,7 @@ MAY_BE: dict[str, list[Any] | None] = {"comment": None} | {
 """The keys that may be empty, because for them empty means *none* and not *all*."""
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("path", list(paths(FULL)), ids=lambda p: ".".join(map(str, p)))
 @pytest.mark.parametrize("empty", [None, []], ids=["null", "[]"])
 def test_an_emptied_key_is_refused_wherever_it_stands(path, empty):

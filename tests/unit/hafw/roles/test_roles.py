@@ -56,6 +56,7 @@ def test_a_file_without_the_keys_is_as_it_was():
     assert not {"addresses", "routes", "systemd_target", "on_role"} & set(dumped)
 
 
+@pytest.mark.system
 def test_the_examples_of_the_page_fit_together(tmp_path):
     files, _ = from_the_page()
     for name in ("cluster.yaml", "policy.yaml"):

@@ -281,6 +281,7 @@ def test_what_is_packed_for_a_node_has_its_keys():
         pack("gw3", files)
 
 
+@pytest.mark.system
 def test_a_closed_terminal_leaves_all_or_nothing():
     """SIGHUP arrives at random moments while the files are being written."""
     files = own_files("gw1", CLUSTER, POLICY, "gateway")
@@ -301,6 +302,7 @@ def test_a_closed_terminal_leaves_all_or_nothing():
                 path.unlink()
 
 
+@pytest.mark.system
 def test_the_files_that_a_policy_names_come_with_it(tmp_path, monkeypatch):
     policy = """zones: {lan: [lan]}
 addresses: {bad: {file: lists/bad.txt}, far: {file: ../far.txt}}
@@ -340,6 +342,7 @@ nft: own.nft
     assert len({policy_hash(load_policy(at / "policy.yaml")) for at in (own, other)}) == 1
 
 
+@pytest.mark.system
 def test_a_running_gateway_connects_to_the_node_and_changes_no_file(tmp_path):
     """The policy of a running gateway would drop a connection from the joining node."""
     devices = {"eth1": "192.0.2.2/24", "eth2": "127.99.0.2/24"}

@@ -73,6 +73,7 @@ def golden_file(fault):
     return GOLDEN / f"{fault.lower().replace(' ', '-')}.txt"
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("fault", FAULTS)
 def test_the_outputs_are_those_recorded(fault):
     assert outputs(FAULTS[fault]().nodes) == golden_file(fault).read_text()

@@ -276,6 +276,7 @@ def show_everywhere(config, node, seen):
     assert MARK not in " ".join(commands)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("seed", range(4))
 def test_no_report_breaks_what_shows_it(config, seed):
     rng, seen, count = random.Random(seed), TopData(dict.fromkeys(IDS, "gateway"), {}), 0

@@ -324,6 +324,7 @@ def test_without_the_api_the_first_client_starts_the_daemon_and_a_crash_is_repor
     asyncio.run(scenario())
 
 
+@pytest.mark.system
 def test_a_daemon_that_hangs_is_replaced_and_an_idle_one_is_not(paths, monkeypatch):
     program = f"import hafw.web.contract as c; c.KEEPALIVE_S = 0.05\n{WITHOUT_LATER_IMPORTS}"
 
@@ -343,6 +344,7 @@ def test_a_daemon_that_hangs_is_replaced_and_an_idle_one_is_not(paths, monkeypat
     asyncio.run(scenario())
 
 
+@pytest.mark.system
 def test_the_api_is_served_over_tls_without_privileges(paths, monkeypatch):
     async def scenario():
         async with Web(paths, monkeypatch).running() as node:
@@ -375,6 +377,7 @@ def test_the_api_is_served_over_tls_without_privileges(paths, monkeypatch):
     asyncio.run(scenario())
 
 
+@pytest.mark.system
 def test_a_bad_certificate_or_a_taken_port_spares_the_metrics_and_is_noticed_when_fixed(
     paths, monkeypatch, tmp_path
 ):

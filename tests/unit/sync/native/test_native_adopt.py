@@ -3,6 +3,7 @@
 from dataclasses import replace
 from random import Random
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -92,6 +93,7 @@ def flow(draw):
     )
 
 
+@pytest.mark.system
 @settings(max_examples=300, deadline=None)
 @given(st.lists(flow(), max_size=8, unique_by=lambda each: each[0].key), st.booleans())
 def test_any_table_ends_alike(flows, refresh):

@@ -27,12 +27,14 @@ def run(seed, turns):
     return pair
 
 
+@pytest.mark.system
 @settings(max_examples=40, deadline=None)
 @given(seed=st.integers(0, 1 << 32))
 def test_any_course_of_datagrams_ends_alike(seed):
     run(seed, 12)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("seed", range(4))
 def test_a_long_course_ends_alike_and_is_mostly_native(seed):
     pair = run(seed, 120)

@@ -107,6 +107,7 @@ TREES = st.lists(st.tuples(st.integers(0, 4), st.booleans(), BODIES), max_size=4
 PARTS = st.lists(st.tuples(st.integers(0, 30), st.booleans(), BODIES | TREES), max_size=5)
 
 
+@pytest.mark.system
 @settings(max_examples=400)
 @given(entries(), PARTS, st.randoms(use_true_random=False), st.booleans())
 def test_strange_attributes_among_the_usual_ones(entry, strange, rng, usual):

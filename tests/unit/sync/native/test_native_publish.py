@@ -200,6 +200,7 @@ class Fast(Slow):
             super().on_message(message)
 
 
+@pytest.mark.system
 @settings(max_examples=300, deadline=None)
 @given(STEPS)
 def test_the_same_is_said_and_known(steps):
@@ -258,6 +259,7 @@ class Asking:
         assert self.slow.registry.get(event.entry.key) == self.fast.registry.get(event.entry.key)
 
 
+@pytest.mark.system
 @settings(max_examples=150)
 @given(st.data(), st.sampled_from((FLOWS[1], FLOWS[3], FLOWS[-1])), st.booleans())
 def test_look_ups_end_alike(data, flow, labelled):

@@ -13,6 +13,7 @@ def run(seed, steps, *, refuse=0, special=True):
     return both
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("seed", range(12))
 def test_any_course_of_things_ends_alike(seed):
     both = run(seed, 100)

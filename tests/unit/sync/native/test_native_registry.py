@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
@@ -120,6 +121,7 @@ TestRegistry = RegistryMachine.TestCase
 TestRegistry.settings = settings(max_examples=60, stateful_step_count=30, deadline=None)
 
 
+@pytest.mark.system
 def test_more_epochs_than_have_a_number_are_kept_all_the_same():
     registry = NativeRegistry(FlowHash(SECRET))
     flow = replace(udp(7), mark=1 << 28)

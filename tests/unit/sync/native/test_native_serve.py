@@ -43,6 +43,7 @@ def by_reference(registry, dump, buckets):
     return found
 
 
+@pytest.mark.system
 @settings(max_examples=200, deadline=None)
 @given(
     st.lists(st.tuples(entries(), KNOWN, VERSIONS, st.integers(0, 2**32 - 1)), max_size=8),

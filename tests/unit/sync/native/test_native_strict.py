@@ -55,6 +55,7 @@ def judged(maker, dump, wanted):
     return requests, [parse_dump(message).entries[0] for message in still], total
 
 
+@pytest.mark.system
 @settings(max_examples=200, deadline=None)
 @given(st.lists(st.tuples(flows(), st.booleans(), st.booleans()), max_size=8))
 def test_it_asks_for_what_the_reference_asks_for(made):

@@ -203,6 +203,7 @@ def test_epochs_out_of_use_make_room_for_new_ones():
     assert record[2] == 200_999
 
 
+@pytest.mark.system
 def test_epochs_in_use_are_bounded_and_what_does_not_fit_is_refused():
     table = FlowTable(SECRET)
     for number in range(0xFFFF - 1):

@@ -14,7 +14,12 @@ from tests.bench.failover import busy_loops
 from tests.support.own_lab import TOLERANT_TIMERS
 from tests.support.time_bounds import assert_in_time
 
-pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.drills]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.timed,
+    pytest.mark.drills,
+    pytest.mark.gate("revisions"),
+]
 PROGRAM = f"""
 from tests.bench.failover import main
 from tests.bench.systems import SYSTEMS, SystemSpec

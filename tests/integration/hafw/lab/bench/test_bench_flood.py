@@ -11,7 +11,12 @@ from hafw.lab.lab import Lab
 from tests.bench import flood
 from tests.bench.systems import KeepalivedWithConntrackd
 
-pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.timeout(600)]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.timed,
+    pytest.mark.timeout(600),
+    pytest.mark.gate("revisions"),
+]
 
 
 class NeverCommits(KeepalivedWithConntrackd):

@@ -6,7 +6,7 @@ from hafw.errors import StateError
 from tests.bench import forward
 from tests.bench.forward import measure_forward, render_forward
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.gate("lab")]
 
 
 def test_every_figure_is_produced_and_could_be_true():

@@ -10,7 +10,12 @@ from tests.bench import rest
 from tests.bench.harness import UsageMeter, wakeup_count
 from tests.bench.rest import measure_rest, render_rest
 
-pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.timeout(600)]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.timed,
+    pytest.mark.timeout(600),
+    pytest.mark.gate("revisions"),
+]
 
 
 def test_every_figure_is_produced_and_could_be_true(default_lab):

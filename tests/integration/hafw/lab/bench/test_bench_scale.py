@@ -18,7 +18,7 @@ from tests.bench.scale import (
 from tests.support.commands import hafwctl, table
 from tests.support.waiting import wait_20s
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.gate("lab"), pytest.mark.early]
 
 
 def test_each_of_three_gateways_stores_two_shards(lab_alone, tmp_path):

@@ -6,7 +6,12 @@ import pytest
 
 from tests.bench.sync import QUICK, QUICK_MEASUREMENTS, render_sync_bench, run_sync_bench
 
-pytestmark = [pytest.mark.integration, pytest.mark.timed]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.timed,
+    pytest.mark.gate("revisions"),
+    pytest.mark.early,
+]
 
 # For each figure: the systems that report it, and its minimum and maximum.
 BOTH, OURS = {"hafw", "conntrackd FTFW"}, {"hafw"}

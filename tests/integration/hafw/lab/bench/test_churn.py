@@ -21,7 +21,7 @@ from tests.bench.churn import ChurnPlan, render_churn, run_churn
 from tests.bench.ct_compare import compare_namespaces, timeout_problem
 from tests.bench.sync_testbed import GROUP, sync_testbed
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.gate("lab")]
 
 HOLD_S = 900
 LABELS = bytes([0x41]) + bytes(15)
@@ -171,7 +171,7 @@ def test_tables_are_equal_after_churn_under_loss_and_a_restart():
     assert report.strict_again_s is not None
 
 
-@pytest.mark.long
+@pytest.mark.gate("churn")
 @pytest.mark.alone  # Only the machine's own network namespace can raise nf_conntrack_max.
 @pytest.mark.timeout(3600)
 def test_tables_are_equal_after_a_million_flows():
