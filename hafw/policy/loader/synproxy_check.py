@@ -7,16 +7,13 @@ from hafw.kernel.nft.synproxy_probe import drops_ipv6
 from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.matches import rule_matches
 from hafw.policy.lint.gap import Gap
+from hafw.policy.schema.conditions import enabled
 from hafw.policy.schema.model import Policy
 
 
 def synproxy_gaps(policy: Policy, cluster: ClusterConfig) -> list[Gap]:
     """Return a gap for each `synproxy` rule that would drop IPv6 connections on this kernel."""
-    rules = {
-        f"rules.{number}": rule
-        for number, rule in enumerate(policy.rules)
-        if rule.synproxy and rule.enabled
-    }
+    rules = {f"rules.{number}": rule for number, rule in enabled(policy.rules) if rule.synproxy}
     if not rules:
         return []
     site = GatewayView(policy, cluster, next(iter(cluster.groups.values())).order[0])
