@@ -189,13 +189,6 @@ _APPLY = "[fix the file, then: `hafwctl policy apply {file}`]"
 POLICY_MISSING = Kind(
     "policy_missing", FAILURE, "no policy is in force[: {error}]", _APPLY, follows=[_HAFWD_DOWN]
 )
-BOOT_GUARD_ENDED = Kind(
-    "boot_guard_ended",
-    FAILURE,
-    "this gateway's own ports are open to every network: no policy is loaded, and "
-    "hafw-boot.service has stopped filtering so that you can log in",
-    "on {node}: repair the policy or hafwd; until then, stop services that must not be reachable",
-)
 POLICY_KEPT = Kind(
     "policy_kept",
     FAILURE,
