@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping
 from difflib import unified_diff
+from stat import S_IROTH
 from typing import Annotated
 
 import msgspec
@@ -149,9 +150,18 @@ def file_changes(old: FileMap, new: FileMap, *, with_dropped: bool = False) -> l
 
 
 def diff_lines(
-    old: FileMap, new: FileMap, old_name: str, new_name: str, *, with_dropped: bool = False
+    old: FileMap,
+    new: FileMap,
+    old_name: str,
+    new_name: str,
+    *,
+    with_dropped: bool = False,
+    with_private: bool = False,
 ) -> Iterator[str]:
-    """Yield a unified diff for root's terminal. Private keys that hafw recognizes are hidden."""
+    """Yield a unified diff for root's terminal. Private keys that hafw recognizes are hidden.
+
+    A file that not everybody may read can hold passwords, so its lines need `with_private`.
+    """
     for path, change in changed_paths(old, new, with_dropped=with_dropped).items():
         before = old.get(path)
         after = new.get(path)
@@ -163,6 +173,10 @@ def diff_lines(
             continue
         if reason := _why_not_shown(old_content) or _why_not_shown(new_content):
             yield f"The file is {change}. It is not shown, because {reason}."
+            continue
+        is_private = any(not file.access.mode & S_IROTH for file in (before, after) if file)
+        if is_private and not with_private:
+            yield f"The file is {change}. It is private; to see it: hafwctl config diff --private"
             continue
         old_lines = old_content.decode(errors="replace").splitlines()
         new_lines = new_content.decode(errors="replace").splitlines()

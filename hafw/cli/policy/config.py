@@ -78,10 +78,15 @@ def config() -> None:
 @config.command()
 @click.argument("sides", nargs=-1, metavar="[[OLD] NEW]")
 @click.option("--exit-code", is_flag=True, help="Exit with 1 if they differ.")
+@click.option("--private", is_flag=True, help="Also show the lines of services' private files.")
 @scope_options
 @json_option
 def diff(
-    sides: tuple[str, ...], exit_code: bool, node: str | None, config_file: Path | None
+    sides: tuple[str, ...],
+    exit_code: bool,
+    private: bool,
+    node: str | None,
+    config_file: Path | None,
 ) -> None:
     """Show what an apply would change, and which changes need a restart.
 
@@ -93,7 +98,7 @@ def diff(
     scope = find_scope(node, config_file)
     from hafw.cli.policy.revision_files import print_diff
 
-    print_diff(scope, sides, exit_code=exit_code)
+    print_diff(scope, sides, exit_code=exit_code, private=private)
 
 
 @config.command()

@@ -80,7 +80,7 @@ class RevisionFiles(NamedTuple):
         }
 
 
-def print_diff(scope: Scope, sides: tuple[str, ...], *, exit_code: bool) -> None:
+def print_diff(scope: Scope, sides: tuple[str, ...], *, exit_code: bool, private: bool) -> None:
     """Print the differences between two paths or revisions."""
     both = (None, *(sides or [str(scope.config_file)]))[-2:]
     old, new = (_read_side(scope, side) for side in both)
@@ -88,7 +88,7 @@ def print_diff(scope: Scope, sides: tuple[str, ...], *, exit_code: bool) -> None
         old = _with_services(scope, old, both[0])
         new = _with_services(scope, new, both[1])
     new_name = sides[-1] if sides else scope.config_file.parent
-    text = _differences(old, new, f"({both[0] or 'in force'})", f"({new_name})")
+    text = _differences(old, new, f"({both[0] or 'in force'})", f"({new_name})", private=private)
     changes = [change._asdict() for change in compare_configs(old.config, new.config)]
     files = file_changes(old.services.files, new.services.files, with_dropped=True)
     changes += [change._asdict() for change in files]
@@ -303,11 +303,18 @@ def _read_revision(paths: NodePaths, number: int | None) -> tuple[RevisionFiles,
     return RevisionFiles(stored.text, parsed, by_name(unpack(stored.policy))), stored.number
 
 
-def _differences(old: RevisionFiles, new: RevisionFiles, old_name: str, new_name: str) -> str:
+def _differences(
+    old: RevisionFiles, new: RevisionFiles, old_name: str, new_name: str, *, private: bool = False
+) -> str:
     """Return a unified diff of all files, without characters that would control a terminal."""
     before, after = ({"cluster.yaml": files.cluster, **files.by_path()} for files in (old, new))
     services = diff_lines(
-        old.services.files, new.services.files, old_name, new_name, with_dropped=True
+        old.services.files,
+        new.services.files,
+        old_name,
+        new_name,
+        with_dropped=True,
+        with_private=private,
     )
     text = "".join(
         f"{file_line(line)}\n"

@@ -95,9 +95,21 @@ def test_the_size_limit_holds_for_all_files_together(tmp_path, sizes):
     ],
 )
 def test_a_diff_has_neither_keys_nor_control_characters(text):
-    lines = list(diff_lines({}, {"/file": ServiceFile(text.encode(), OWN)}, "old", "new"))
+    files = {"/file": ServiceFile(text.encode(), OWN)}
+    lines = list(diff_lines({}, files, "old", "new", with_private=True))
     assert len(lines) > 2
     assert not any(KEY in line or "\x1b" in line for line in lines)
+
+
+@pytest.mark.parametrize(
+    ("old_mode", "new_mode", "is_shown"),
+    [(0o644, 0o644, True), (0o600, 0o644, False), (0o644, 0o640, False)],
+)
+def test_a_diff_shows_a_private_file_only_on_request(old_mode, new_mode, is_shown):
+    old = {"/file": ServiceFile(b"password one", FileAccess(0, 0, old_mode))}
+    new = {"/file": ServiceFile(b"password two", FileAccess(0, 0, new_mode))}
+    assert ("password" in "".join(diff_lines(old, new, "old", "new"))) == is_shown
+    assert "+password two" in diff_lines(old, new, "old", "new", with_private=True)
 
 
 def config_with(services):
