@@ -68,11 +68,18 @@ class Readiness(Component):
             case PolicyChecked():
                 self._decide_if_changed()
             case SysctlsChanged() if self._is_gateway and self._policy.decided:
-                self._forwarding.enforce(self._policy.in_force)
+                self._forwarding.enforce(self._may_forward)
             case LeasedPolled(status) if self._raftd_at is not None:
-                if status or time.monotonic() >= self._raftd_at:
+                # While a gateway waits for the others, the witness can tell of a later revision.
+                is_waiting = self._policy.in_force and not self._generations.started
+                if status or is_waiting or time.monotonic() >= self._raftd_at:
                     self._raftd_at = None
                     self._children.want("raftd")
+
+    @property
+    def _may_forward(self) -> bool:
+        """True if a policy is in force, and the gateway is not held back as outdated."""
+        return self._policy.in_force and not self._generations.hold_back.is_held
 
     def _decide_if_changed(self) -> None:
         """Call `_decide` if devices and policy have both been checked and an input has changed."""
@@ -89,6 +96,7 @@ class Readiness(Component):
         return (
             policy.foreign, policy.in_force, devices.prepared, devices.error,
             self._forwarding.on, self._forwarding.error, self._generations.started,
+            self._generations.hold_back.is_held,
         )  # fmt: skip
 
     def _decide(self) -> None:
@@ -106,9 +114,14 @@ class Readiness(Component):
             obstacle = f"the node's devices are not ready: {self._devices.error}"
         if self._is_gateway:
             self._run_unless("syncd", obstacle if self._sync_enabled else "sync.enabled is false")
-            self._forwarding.enforce(policy.in_force)
+            self._forwarding.enforce(self._may_forward)
             if not policy.in_force:
                 obstacle = "no policy is in force, and without one this node must not forward"
+            elif self._generations.hold_back.is_held:
+                obstacle = (
+                    "it has missed a revision, and must not forward by an older one. Start the "
+                    "other gateway, or go on without that revision: hafwctl config apply"
+                )
             elif self._forwarding.error:
                 obstacle = f"forwarding cannot be switched on: {self._forwarding.error}"
             elif not (obstacle or self._generations.started):

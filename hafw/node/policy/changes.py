@@ -148,7 +148,9 @@ class GenerationChange:
         if wanted.confirm_s and not back:
             raise RefusedError(f"no policy is in force here to go back to {UNCHANGED}")
         history = head.history if head.step else ()
-        is_new = head.last.undone or wanted.confirm_s or wanted.cluster_back
+        # Even the same files must replace a decision that only Raft knows of.
+        is_lost = self._raft_step > head.step + 1
+        is_new = head.last.undone or wanted.confirm_s or wanted.cluster_back or is_lost
         if (wanted.pack, wanted.services) == (head.last.pack, head.services) and not is_new:
             self.unchanged = {name for name in tried if tried[name].hash == self._hashes[name]}
             return history

@@ -28,6 +28,7 @@ from hafw.kernel.nft.start_guard import open_ports
 from hafw.node.policy.cluster_follower import ClusterFollower
 from hafw.node.policy.exchange import ROUND_S, PeerExchange
 from hafw.node.policy.gateway import GenerationFollower
+from hafw.node.policy.hold_back import HoldBack
 from hafw.node.policy.live_lists import LiveLists
 from hafw.node.policy.manager import PolicyManager, hash_of_files
 from hafw.node.policy.own_revision import OwnRevision
@@ -58,6 +59,7 @@ from hafw.policy.store.generations import (
     content_hash,
     rank_number,
 )
+from hafw.process.instance import running_pid
 
 START_POLL_S = 0.02
 """How often a starting gateway checks whether it may go on: hafw-leased waits for that."""
@@ -137,6 +139,7 @@ class GenerationManager(Component):
         self._error_logged = ""
         self.started = False
         """True once the other gateways were asked, and their revision is loaded or failed."""
+        self.hold_back = HoldBack(is_starting=running_pid(peers.paths, "leased") is None)
         self._has_opened_ports = False
         self._following = ReconcileLoop(self._follow_head)
         self._exchange = PeerExchange(peers, self.gateway, lists, withhold, self._maintain_store)
@@ -421,6 +424,20 @@ class GenerationManager(Component):
             state = decode_state(raft.state)
             self._exchange.raft_step = state.policy_generation
             await self.gateway.learn_agreed(state.policy_generation, state.policy_hash)
+            self._update_hold_back(leased, raft)
+
+    def _update_hold_back(self, leased: LeasedStatus | None, raft: RaftStatus) -> None:
+        """Hold this gateway back while it is alone and Raft names a later revision."""
+        was_held = self.hold_back.is_held
+        is_ahead = self._exchange.raft_step > self.gateway.head.step
+        self.hold_back.observe(
+            raft_is_ahead=is_ahead and (raft.quorum or was_held),
+            has_peer=self._exchange.has_answers,
+            is_active=leased is not None and any(group.active for group in leased.groups),
+            now=self.now(),
+        )
+        if self.hold_back.is_held != was_held and self._peers.paths.node in self._peers.names:
+            self._decide()
 
     def _tell_revision(self) -> None:
         """Tell hafw-leased the loaded revision, unless that process knows it already."""
@@ -532,7 +549,8 @@ class GenerationManager(Component):
                 self._decide()
                 if gateway.head.step and not (gateway.behind or self.has_local_policy):
                     await self._update_files()
-        if self.started and not self._has_opened_ports:  # An earlier hafwd may have closed them.
+        may_open = self.started and not self.hold_back.is_held
+        if may_open and not self._has_opened_ports:  # An earlier hafwd may have closed them.
             await asyncio.to_thread(open_ports)
             self._has_opened_ports = True
         poll_s = TICK_S if self.started else START_POLL_S

@@ -35,6 +35,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.early]
 HAFWCTL = str(Path(sys.executable).with_name("hafwctl"))
 KINDS = frozenset({"snat udp", "snat tcp-echo", "snat tcp-idle", "dnat tcp-echo"})
 OPEN = "  - {from: lan, to: self, udp: [5161, 5162], action: accept}\n"
+DEAF = "chain c { type filter hook input priority 0; udp dport 7413 drop; };"
 SHUT = """\
   - {from: lan, to: self, udp: 5162, action: accept}
   - {from: lan, to: wan, udp: 5161, action: drop}
@@ -421,6 +422,7 @@ class TestWithAWitness:
         cluster.lab.power_off(away)
         cluster.type(active, f"policy apply {cluster.file('shut', rules=SHUT)}")
         cluster.lab.power_off(active)
+        assert cluster.run("wit", "nft", f"add table ip no_raft {{ {DEAF} }}") == (0, "")
         cluster.lab.start(away)
         with (
             cluster.udp_flow(away, cluster.lan_addresses(away)[0], 5161) as own,
@@ -430,9 +432,24 @@ class TestWithAWitness:
             wait_for("the takeover", lambda: away in cluster.holders())
             for is_answered in (forwarded, allowed, own):
                 wait_for("an answer", is_answered)
-            cluster.whole()
+            cluster.lab.start(active)
             wait_for("the end", lambda: own() + forwarded() == 0)
             assert allowed()
+        cluster.run("wit", "nft", "delete table ip no_raft")
+
+    def test_who_boots_alone_waits_if_the_witness_knows_a_later_revision(self, cluster):
+        active, away = cluster.active(), cluster.backup()
+        cluster.type(active, f"policy apply {cluster.file('open', rules=OPEN)}")
+        cluster.lab.power_off(away)
+        cluster.type(active, f"policy apply {cluster.file('shut', rules=SHUT)}")
+        cluster.lab.power_off(active)
+        cluster.lab.start(away)
+        wait_for("the reason", lambda: "has missed a revision" in cluster.status(away), 30)
+        with cluster.udp_flow("server", SERVER, 5161) as forbidden:
+            wait_for("no holder", lambda: not cluster.holders())
+            assert not any(forbidden() for _ in range(6))
+            cluster.type(away, f"policy apply {cluster.file('open', rules=OPEN)}")
+            wait_for("an answer", forbidden, 30)
 
     @pytest.mark.gate("generations")
     def test_a_cold_start_takes_the_generation_not_the_file_and_needs_no_peer(self, cluster):
@@ -441,8 +458,7 @@ class TestWithAWitness:
         cluster.type("gw1", f"policy apply {cluster.file('unconfirmed')} --confirm 1h")
         for node in cluster.lab.config.nodes:
             cluster.lab.power_off(node)
-        deaf = "chain c { type filter hook input priority 0; udp dport 7413 drop; };"
-        assert cluster.run("wit", "nft", f"add table ip no_raft {{ {deaf} }}") == (0, "")
+        assert cluster.run("wit", "nft", f"add table ip no_raft {{ {DEAF} }}") == (0, "")
         shutil.rmtree(cluster.lab.paths("gw1").lib / "policy")  # Like a new member.
         for node in ("gw2", "wit"):
             cluster.lab.start(node)
