@@ -22,7 +22,6 @@ from hafw.config.load import validate_cluster
 from hafw.config.model import ClusterConfig
 from hafw.config.on_role_file import read_access_note, write_access_problem
 from hafw.config.providers import ProviderConfig
-from hafw.config.quorum import overridden_majority, quorum_name
 from hafw.config.sections import GroupConfig
 from hafw.config.vlan_entries import vlan_interfaces
 from hafw.errors import ConfigError, ConfigProblem, HafwError, StateError
@@ -165,8 +164,6 @@ def _check_cluster(file: Path, document: Document) -> CheckReport:
     cluster = validate_cluster(document)
     report = CheckReport(str(file), "cluster", facts=_cluster_facts(cluster))
     report.warnings += [*document.warnings, *_cluster_warnings(cluster), *_non_host_vips(cluster)]
-    if warning := overridden_majority(document.value.get("quorum"), cluster):
-        report.warnings.append(warning)
     report.notes += _cluster_notes(cluster)
     # This is only a warning, because the file may be a working copy that no hafwd reads.
     if problem := write_access_problem(file, cluster):
@@ -200,7 +197,7 @@ def _cluster_facts(cluster: ClusterConfig) -> list[tuple[str, str]]:
             f"{len(voters.members)}, majority {voters.majority}, hash {voters.hash} (later: "
             "hafwctl cluster voters)",
         ),
-        ("quorum", quorum_name(cluster)),
+        ("quorum", cluster.quorum),
         (
             "timers",
             f"{cluster.lease.heartbeat_ms} ms heartbeat, {cluster.lease.lease_ms} ms lease",

@@ -192,15 +192,15 @@ def _pledge_params(config: ClusterConfig, node_name: str) -> PledgeParams | None
     absent_ns = config.lease.alone_after_s * 1000 * NS_PER_MS
     gateways = {name: node.id for name, node in config.nodes.items() if node.role == "gateway"}
     partner = 0
-    if config.lease.two_node_fallback and node_name in gateways:
+    if config.falls_back and node_name in gateways:
         [partner] = [node_id for name, node_id in gateways.items() if name != node_name]
-    enabled = not config.lease.strict_majority
+    enabled = config.quorum != "strict"
     return PledgeParams(
         enabled,
         absent_ns,
         REBOOT_WAITS * absent_ns,
         partner=partner,
-        lone_takeover=config.lease.lone_takeover,
+        lone_takeover=config.quorum == "take-over",
     )
 
 

@@ -6,7 +6,7 @@ Anybody can forge the answers, so they never close a gate. A gate needs a clear 
 
 1. If the gateway acts on a permission from before its start, or from before its ports were dead.
 2. If a node with another key runs, unless this gateway directly succeeds a known holder.
-3. With `lease.two_node_fallback`, unless the partner is known to be unable to open its own gate.
+3. With `quorum: fallback` or `take-over`, unless the partner cannot open its own gate.
 
 The requests of a short round carry a rank. Of two gateways that look at once, the one with the
 worse rank stands back. If that one has already finished, the other's last round finds its VIPs.

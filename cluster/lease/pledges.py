@@ -25,11 +25,11 @@ Safety rests on these rules, and not on when a pledge is requested or given back
 An operator can also make a gateway the sole voter without a pledge (ADR 0055). That is safe only
 if no other gateway forwards, and it ends as soon as the gateway reaches a majority.
 
-With `lease.two_node_fallback`, a sole voter whose witness is absent pledges its own vote in return
+With `quorum: fallback`, a sole voter whose witness is absent pledges its own vote in return
 (ADR 0059). A gateway that both gives and counts a pledge is *paired*. It follows the rules of
 `cluster.lease.two_node` and ignores the witness. Each of the two pledges follows the rules above.
 
-With `lease.lone_takeover`, a gateway that lacks votes does what an operator would do (ADR 0074).
+`take-over` does that too, and a gateway that lacks votes does what an operator would (ADR 0074).
 Its partner must have been silent on every path, and a look must find a neighbour but no VIP
 (`cluster.lease.look`).
 """

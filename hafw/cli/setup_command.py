@@ -165,9 +165,6 @@ _PREPARE = click.option(
     "take-over, each part of a split network can have an ACTIVE gateway.  [default: majority]",
 )
 @click.option(
-    "--two-node-fallback", is_flag=True, default=None, help="The same as --quorum take-over."
-)
-@click.option(
     "--own-mac",
     multiple=True,
     metavar="SEGMENT",

@@ -88,7 +88,6 @@ class SetupFlags:
     spare_mac: bool | None = None
     own_mac: tuple[str, ...] = ()
     quorum: str | None = None
-    two_node_fallback: bool | None = None
     line: LineFlags = field(default_factory=LineFlags)
 
     @property
@@ -97,7 +96,7 @@ class SetupFlags:
         return any((self.name, self.segments, self.links, self.gateways, self.witness,
                     self.no_witness, self.vips, self.ssh_from, self.vrid, self.routed,
                     self.inside, self.lease_ms is not None, self.spare_mac,
-                    self.own_mac, self.quorum, self.two_node_fallback,
+                    self.own_mac, self.quorum,
                     self.line != LineFlags()))  # fmt: skip
 
 
@@ -208,25 +207,18 @@ def ask_about_surroundings(
 
 
 def choose_quorum(plan: ClusterPlan, flags: SetupFlags) -> ClusterPlan:
-    """Take the quorum from the flags, and say what it costs. Raises RefusedError or UsageError."""
-    if flags.quorum or flags.two_node_fallback:
-        plan = replace(plan, quorum=_quorum_from_flags(plan, flags))
-    if not plan.is_two_node:
-        click.echo(f"With quorum: {plan.quorum}, {_QUORUM_PRICES[plan.quorum]}.", err=True)
-    return plan
-
-
-def _quorum_from_flags(plan: ClusterPlan, flags: SetupFlags) -> str:
-    """Return the quorum that the flags ask for. Raises RefusedError or UsageError."""
-    quorum = flags.quorum or "take-over"
-    if flags.two_node_fallback and quorum != "take-over":
-        raise click.UsageError("--two-node-fallback means --quorum take-over: leave one out")
-    flag = f"--quorum {quorum}" if flags.quorum else "--two-node-fallback"
+    """Take the quorum from the flags, and say what it costs. Raises RefusedError."""
     if plan.is_two_node:
-        raise RefusedError(f"{flag} needs a witness; two gateways alone get quorum: two-node")
+        if flags.quorum:
+            raise RefusedError(
+                f"--quorum {flags.quorum} needs a witness; two gateways alone get quorum: two-node"
+            )
+        return plan
+    quorum = flags.quorum or plan.quorum
     if quorum == "take-over" and (need := plan.take_over_need()):
-        raise RefusedError(f"{flag} does not suit this cluster: it needs {need}")
-    return quorum
+        raise RefusedError(f"--quorum take-over does not suit this cluster: it needs {need}")
+    click.echo(f"With quorum: {quorum}, {_QUORUM_PRICES[quorum]}.", err=True)
+    return replace(plan, quorum=quorum)
 
 
 def _parse_lease_ms(text: str) -> int:

@@ -20,7 +20,6 @@ from hafw.config.lease_changes import group_resources, moved_between_groups
 from hafw.config.link_addresses import readdressed_node, separated_pairs
 from hafw.config.model import ClusterConfig
 from hafw.config.provider_entries import is_derived
-from hafw.config.quorum import OLD_KEYS, quorum_name
 from hafw.config.replicas import omitted_groups
 from hafw.config.sections import GroupConfig
 from hafw.config.vlan_entries import follows_from_vlans
@@ -143,9 +142,6 @@ RULES: dict[str, Rule] = {
     "lease.multicast": _AT_START,
     "lease.announce_interval_s": _AT_START,
     "lease.alone_after_s": _AT_START,
-    "lease.strict_majority": _AT_START,
-    "lease.two_node_fallback": _LIVE,
-    "lease.lone_takeover": _LIVE,
     "sync.port": _APART,
     "sync.snapshot_port": _APART,
     "sync.multicast": _AT_START,
@@ -176,7 +172,6 @@ RULES: dict[str, Rule] = {
 """The rule of each key, where ``*`` stands for a name. A rule covers all keys below it, except
 that one which ends in ``*`` covers only adding and removing the whole entry.
 """
-_QUORUM_PATHS = ("quorum", *(f"lease.{key}" for key in OLD_KEYS))
 _UNQUOTED = ("on_role", "command", "http", "webhook")
 """The keys whose values often hold a secret."""
 
@@ -190,7 +185,6 @@ def compare_configs(old: ClusterConfig, new: ClusterConfig) -> list[ConfigChange
         and not follows_from_vlans(path, before, after, (old, new))
         for rule in [_rule_for(path, before, after)]
     ]
-    changes = _with_one_quorum_change(changes, old, new)
     readdressed = readdressed_node(old, new)
     if readdressed:
         changes = _with_live_links(changes, readdressed)
@@ -295,6 +289,8 @@ def _rule_for(path: tuple[str, ...], old: Any, new: Any) -> Rule:
     """Return the rule for one difference."""
     if path[::2] == ("groups", "order") and len(path) == 3 and set(old) - set(new):
         return _CANDIDATE
+    if path == ("quorum",) and "two-node" not in (old, new):
+        return _AT_START if "strict" in (old, new) else _LIVE
     return rule_of(path) or _AT_START
 
 
@@ -328,20 +324,6 @@ def _text(value: Any) -> str:
     if isinstance(value, list | tuple):
         return f"[{', '.join(map(str, value))}]"
     return str(value).lower() if isinstance(value, bool) else str(value)
-
-
-def _with_one_quorum_change(
-    changes: list[ConfigChange], old: ClusterConfig, new: ClusterConfig
-) -> list[ConfigChange]:
-    """Replace the changes of `quorum` and its older keys by one, with the strongest effect."""
-    parts = [change for change in changes if change.path in _QUORUM_PATHS]
-    if not parts:
-        return changes
-    effect = overall_effect(parts)
-    reason = next(part.reason for part in parts if part.effect is effect)
-    text = f"quorum changes from {quorum_name(old)} to {quorum_name(new)}"
-    others = [change for change in changes if change not in parts]
-    return [*others, ConfigChange("quorum", text, effect, reason)]
 
 
 def _moved_between_groups(old: ClusterConfig, new: ClusterConfig) -> Iterator[ConfigChange]:

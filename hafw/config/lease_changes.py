@@ -24,11 +24,10 @@ def cluster_digest(config: ClusterConfig) -> str:
 
 def fixed_settings(config: ClusterConfig) -> dict[str, bytes]:
     """Return the values that hafw-leased takes only at its start, by the path of their key."""
-    live_keys = {"two_node_fallback": False, "lone_takeover": False}
     parts: dict[str, object] = {
         "name": config.name,
-        "quorum": config.quorum,
-        "lease": config.lease.model_copy(update=live_keys),
+        "quorum": "majority" if config.falls_back else config.quorum,
+        "lease": config.lease,
         "sync.beacon_ms": config.sync.beacon_ms,
         "cpus": config.cpus,
         "nodes": {name: (node.id, node.role) for name, node in config.nodes.items()},

@@ -6,7 +6,7 @@ import json
 from functools import lru_cache
 from pathlib import Path
 
-from hafw.config.document import Document, parse_document, parse_installed, validate
+from hafw.config.document import Document, locate, parse_document, parse_installed, validate
 from hafw.config.model import ClusterConfig
 from hafw.config.text_file import read_text
 from hafw.migrations import Values, migrate_cluster, settings_as_compared
@@ -45,7 +45,11 @@ def parse_new_cluster(file: Path, text: str) -> ClusterConfig:
 
 def validate_cluster(document: Document) -> ClusterConfig:
     """Convert a parsed cluster.yaml to today's form, and validate it. Raises ConfigError."""
-    document.warnings += migrate_cluster(document.value)
+    for remark in migrate_cluster(document.value):
+        if remark.is_error:
+            document.problems.append(locate(document, remark.path, remark.text, None))
+        else:
+            document.warnings.append(remark.text)
     return validate(document, ClusterConfig)
 
 
@@ -62,12 +66,10 @@ def compared_settings(config: ClusterConfig, text: str) -> bytes:
 
 @lru_cache(maxsize=1)
 def _written_values(text: str) -> Values:
-    """Return the values of a valid cluster.yaml as it spells them, or none for an empty text."""
+    """Return the values of a valid cluster.yaml as it spells them. They must not be changed."""
     return parse_installed("cluster.yaml", text).value if text else {}
 
 
-def written_quorum(text: str) -> object:
-    """Return the value of `quorum` as a valid cluster.yaml spells it, or None without the key."""
-    if "quorum" not in text:
-        return None  # Parsing a large file again takes long.
-    return parse_installed("cluster.yaml", text).value.get("quorum")
+def migration_warnings(text: str) -> list[str]:
+    """Return what the author of a valid cluster.yaml should know about its earlier form."""
+    return [remark.text for remark in migrate_cluster(dict(_written_values(text)))]

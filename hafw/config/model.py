@@ -14,7 +14,6 @@ from hafw.config.fields import (
 )
 from hafw.config.provider_entries import derived_sections, line_problems
 from hafw.config.pydantic_shim import model_validator
-from hafw.config.quorum import NEW_VALUES, contradictions, implied_lease
 from hafw.config.sections import ClusterSections
 from hafw.config.vlan_entries import at_vlan_entries, vlan_problems, vlan_sections
 
@@ -24,7 +23,7 @@ class ClusterConfig(ClusterSections):
 
     @model_validator(mode="after")
     def _check_constraints(self) -> Self:
-        """Add the entries of `vlans`, `providers` and `quorum`, and check the constraints."""
+        """Add the entries of `vlans` and `providers`, and check the constraints."""
         # Each message starts with its dotted path, which the loader splits off.
         raise_problems(list(vlan_problems(self)))  # First, because the derived entries need it.
         if self.vlans:
@@ -32,11 +31,7 @@ class ClusterConfig(ClusterSections):
         raise_problems(list(line_problems(self)))
         if self.providers:
             vars(self).update(derived_sections(self))
-        raise_problems(list(contradictions(self)))
-        vars(self)["lease"] = implied_lease(self)
         raise_problems(at_vlan_entries(self, cluster_problems(self)))
-        if self.quorum in NEW_VALUES:  # Last, so that errors name the key that the file has.
-            vars(self)["quorum"] = "majority"
         return self
 
     @property

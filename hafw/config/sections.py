@@ -452,21 +452,6 @@ class LeaseConfig(Model):
         "that the ACTIVE gateway may continue alone. A gateway that was stopped in an orderly way "
         "gets ten times as long, because it may be rebooting.",
     )
-    strict_majority: bool = Field(False, description="The older form of `quorum: strict`.")
-    two_node_fallback: bool = Field(
-        False,
-        description="With `lone_takeover`, the older form of `quorum: take-over`. Alone, it lets "
-        "either gateway continue only after the witness has been absent for `alone_after_s`. Both "
-        "may then forward (split brain) if all paths between them are cut before all three nodes "
-        "are back. The requirements are those of `take-over`.",
-    )
-    lone_takeover: bool = Field(
-        False,
-        description="With `two_node_fallback`, which it requires, the older form of "
-        "`quorum: take-over`. The three older keys override `quorum: majority`, and must not "
-        "contradict `strict` or `take-over`.",
-        exclude_if=operator.not_,
-    )
 
     @property
     def longest_ms(self) -> int:
@@ -872,15 +857,15 @@ class ClusterSections(Model):
         description="Forwarding of established flows in BPF.",
         exclude_if=FastPathConfig().__eq__,
     )
-    # `ClusterConfig` turns "strict" and "take-over" into "majority" and keys of `lease`.
-    quorum: Literal["strict", "majority", "take-over", "two-node"] = Field(
+    quorum: Literal["strict", "majority", "fallback", "take-over", "two-node"] = Field(
         "majority",
         description="What a gateway may do when it cannot reach a majority of the nodes. With "
         "`strict` it never forwards. With `majority` it continues if another node has pledged its "
-        "vote to it. With `take-over` it also replaces a silent gateway by itself, so both may "
-        "forward (split brain) if the network is split. `two-node` is for two gateways without a "
-        "witness: each continues if the other fails, and both forward if all links and segments "
-        "between them are cut.",
+        "vote to it. With `fallback` the two gateways use the rules of `two-node` once the "
+        "witness has been absent for `lease.alone_after_s`. With `take-over` a gateway also "
+        "replaces a silent one by itself, so both may forward (split brain) if the network is "
+        "split. `two-node` is for two gateways without a witness: each continues if the other "
+        "fails, and both forward if all links and segments between them are cut.",
     )
     policy: str = Field("policy.yaml", description="The policy file, relative to this file.")
     repair_policy: bool = Field(
@@ -889,6 +874,11 @@ class ClusterSections(Model):
         "a change only raises an alarm. Deleted tables are always restored.",
         exclude_if=bool,
     )
+
+    @property
+    def falls_back(self) -> bool:
+        """Whether the gateways use the two-node rules while their witness is absent."""
+        return self.quorum in ("fallback", "take-over")
 
     @property
     def cluster_id(self) -> int:

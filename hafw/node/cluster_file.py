@@ -15,7 +15,6 @@ from hafw.config.document import parse_document
 from hafw.config.load import parse_cluster, read_cluster_text
 from hafw.config.model import ClusterConfig
 from hafw.config.on_role_file import without_commands
-from hafw.config.quorum import OLD_KEYS, quorum_name
 from hafw.errors import ConfigError
 from hafw.human import first_few
 from hafw.node.runtime.component import ON_TICK, NextPass, NodeEvent, Reconciler, ReloadRequested
@@ -36,19 +35,11 @@ def compare_with_file(
     except ConfigError:
         return hafwd.CLUSTER_FILE_INVALID(file=str(file))
     before, edited = (
-        _top_level_values(without_commands(config) if is_witness else config) for config in both
+        (without_commands(config) if is_witness else config).model_dump(mode="json", by_alias=True)
+        for config in both
     )
     keys = [key for key in before | edited if before.get(key) != edited.get(key)]
     return hafwd.CLUSTER_FILE_EDITED(file=str(file), what=", ".join(keys)) if keys else None
-
-
-def _top_level_values(config: ClusterConfig) -> dict[str, object]:
-    """Return the value of each top-level key. The older keys of `lease` count as `quorum`."""
-    values = config.model_dump(mode="json", by_alias=True)
-    values["quorum"] = quorum_name(config)
-    for key in OLD_KEYS:
-        values["lease"].pop(key, None)
-    return values
 
 
 @lru_cache(maxsize=1)

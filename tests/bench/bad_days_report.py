@@ -208,7 +208,7 @@ def _cell(outcome: TrialOutcome | None) -> str:
 
 
 def _notes(report: BadDaysReport, verdicts: Sequence[str]) -> list[str]:
-    """Return the totals, the setup, the results with `strict_majority`, and the failures."""
+    """Return the totals, the setup, the results with `quorum: strict`, and the failures."""
     setup = report.setup
     totals = [f"{name} {verdicts.count(name)}" for name in ("hafw", "peer", "mixed", "equal")]
     notes = [

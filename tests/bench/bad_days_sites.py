@@ -159,7 +159,7 @@ class HafwSite(BadDaySite):
             self._make_read_only(self.backup)
         else:
             super().add_fault(fault)
-        if fault in NODE_OFF_FAULTS and not self.lab.config.lease.strict_majority:
+        if fault in NODE_OFF_FAULTS and self.lab.config.quorum != "strict":
             wait_for("a pledged vote", self._has_sole_voter, READY_BOUND_S, poll_s=POLL_S)
 
     def _fill_disks(self) -> None:

@@ -62,9 +62,7 @@ class Configuration:
 
 STRICT = Configuration("strict", EthernetWorld, ANY_SHAPE, "strict", heartbeat_ms=25)
 DEFAULT = Configuration("default", EthernetWorld, ANY_SHAPE, heartbeat_ms=25)
-FALLBACK = Configuration(
-    "fallback", FallbackGuarantee, (WITH_WITNESS,), lease_keys=("two_node_fallback: true",)
-)
+FALLBACK = Configuration("fallback", FallbackGuarantee, (WITH_WITNESS,), "fallback")
 TAKE_OVER = Configuration("take-over", TakeOverGuarantee, (WITH_WITNESS,), "take-over")
 TWO_NODE = Configuration("two-node", TwoNodeGuarantee, (((1, 2), ()),), "two-node")
 CONFIGURATIONS = {

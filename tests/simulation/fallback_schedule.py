@@ -19,7 +19,7 @@ from tests.simulation.runs import Simulation, patched
 
 
 class FallbackWorld(PledgeWorld, FallbackGuarantee):
-    """Gateways 1 and 2 with `lease.two_node_fallback` on routed segments, and a witness."""
+    """Gateways 1 and 2 with `quorum: fallback` on routed segments, and a witness."""
 
     allowing = (1, 2)
     """The gateways that have the key, from their next start."""

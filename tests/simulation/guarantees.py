@@ -234,7 +234,7 @@ class LookGuarantee(TwoGateways):
 
 
 class FallbackGuarantee(LookGuarantee):
-    """`lease.two_node_fallback`: the two-node guarantee while both gateways have stored a pledge
+    """`quorum: fallback`: the two-node guarantee while both gateways have stored a pledge
     to each other, and otherwise that of a majority.
     """
 
@@ -271,7 +271,7 @@ class FallbackGuarantee(LookGuarantee):
 
 
 class TakeOverGuarantee(FallbackGuarantee):
-    """`lease.lone_takeover`: any gateway serves alone, and an overlap ends within two leases and
+    """`quorum: take-over`: any gateway serves alone, and an overlap ends within two leases and
     three heartbeats once heartbeats pass in both directions.
 
     The stronger guarantee of the fallback applies until a gateway has taken over alone.

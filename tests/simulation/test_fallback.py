@@ -13,7 +13,7 @@ from tests.simulation.test_pledges import GW1, GW2, SETTLE_NS, WITNESS, Site, br
 from tests.support.config_edits import edited
 
 EITHER = pytest.mark.parametrize(("lost", "left"), list(permutations((GW1, GW2))))
-KEY = {"lease.two_node_fallback": True}
+KEY = {"quorum": "fallback"}
 
 
 class FallbackSite(Site, FallbackWorld):
@@ -184,18 +184,14 @@ def test_only_the_key_gives_a_gateway_a_partner():
 
 
 def test_the_lone_takeover_is_a_further_choice():
-    choice = {"lease.lone_takeover": True}
-    assert LeaseParams.from_config(edited(KEY, choice), "gw1").pledges.lone_takeover
+    choice = {"quorum": "take-over"}
+    assert LeaseParams.from_config(edited(choice), "gw1").pledges.lone_takeover
     assert not LeaseParams.from_config(edited(KEY), "gw1").pledges.lone_takeover
-    assert "lone_takeover" not in edited(KEY).model_dump()["lease"]
-    with pytest.raises(ValueError, match="requires two_node_fallback"):
-        edited(choice)
 
 
 @pytest.mark.parametrize(
     "edit",
     [
-        {"lease.strict_majority": True},
         {"lease.heartbeat_ms": 30},
         {"nodes.wit": None},
         {"quiet_segments": ["lan", "wan"]},
@@ -204,5 +200,5 @@ def test_the_lone_takeover_is_a_further_choice():
 )
 def test_the_key_is_refused_where_the_rules_cannot_work(edit):
     edited(edit)
-    with pytest.raises(ValueError, match="two_node_fallback"):
+    with pytest.raises(ValueError, match="fallback needs"):
         edited(KEY, edit)

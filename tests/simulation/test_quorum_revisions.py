@@ -4,7 +4,6 @@ from contextlib import closing
 
 import pytest
 
-from hafw.errors import RefusedError
 from tests.support.revision_world import OLD, World
 
 OLD_KEYS = f"{OLD}lease: {{two_node_fallback: true, lone_takeover: true}}\n"
@@ -25,16 +24,6 @@ def test_the_new_spelling_restarts_no_process(world):
     assert (result.changes, result.restart) == ([], [])
     assert world.gw2.file.read_text() == NEW_KEY
     assert [node.process for node in world.nodes.values()] == processes
-
-
-@pytest.mark.parametrize("name", ["gw2", "wit"])
-def test_the_new_spelling_is_refused_beside_an_earlier_release(world, name):
-    del world.nodes[name].process.peers.channel._topics[b"\0quorum-values\0"]
-    world.gw1.edit(NEW_KEY)
-    with pytest.raises(RefusedError, match=f"take-over` needs .* {name} runs an earlier release"):
-        world.config(world.gw1, "apply")
-    world.gw1.edit(f"{OLD_KEYS}# The older keys still work.\n")
-    assert world.config(world.gw1, "apply").decided
 
 
 def test_apply_warns_if_older_keys_override_the_majority(world):

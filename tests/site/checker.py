@@ -396,7 +396,7 @@ def _has_settled_its_votes(state, status):
     codes = {row.get("code") for row in status["problems"]}
     if "took_over_alone" in codes:
         return False
-    if state.present == state.nodes or "lease.strict_majority" in state.features:
+    if state.present == state.nodes or "quorum-strict" in state.features:
         return codes.isdisjoint({"sole_voter", "runs_alone", "two_node_fallback"})
     is_due = "lease.alone_after_s" in state.features and state.candidates
     due = {"sole_voter"}

@@ -52,7 +52,7 @@ def may_miss_its_peer(state, gateway, group):
 
 def is_forbidden_to_forward(state, gateway):
     """The operator has ruled the gateway out, by maintenance or by requiring a strict majority."""
-    is_strict = "lease.strict_majority" in state.features
+    is_strict = "quorum-strict" in state.features
     return state.has("maintenance", gateway) or (is_strict and not state.has_majority(gateway))
 
 

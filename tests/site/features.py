@@ -296,14 +296,20 @@ def services(files):
 # A node cannot talk to a peer that uses other ports or addresses, so these are never edited.
 key(None, "name", "branch-office")
 key(None, "lease.port", 7420)
-key(None, "lease.strict_majority", True, chance=0.15)
-key(None, "lease.alone_after_s", 1, chance=0.7)
-FEATURES["lease.two_node_fallback"] = Feature(
-    "lease.two_node_fallback",
+FEATURES["quorum-strict"] = Feature(
+    "quorum-strict",
     None,
-    lambda files: files.cluster["lease"].update(two_node_fallback=True, lone_takeover=True),
+    lambda files: files.cluster.update(quorum="strict"),
+    chance=0.15,
+    excludes=("two-node",),
+)
+key(None, "lease.alone_after_s", 1, chance=0.7)
+FEATURES["quorum-take-over"] = Feature(
+    "quorum-take-over",
+    None,
+    lambda files: files.cluster.update(quorum="take-over"),
     chance=0.55,
-    excludes=(*_WITHOUT_WITNESS, "lease.strict_majority", "routed"),
+    excludes=(*_WITHOUT_WITNESS, "quorum-strict", "routed"),
 )
 key(None, "lease.multicast", "224.0.0.142")
 key(None, "sync.port", 7421)

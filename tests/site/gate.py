@@ -10,13 +10,13 @@ import sys
 PLANS = {
     # These seeds once failed. Each keeps its features, and the steps that matter.
     "seed-69": "classifier groups.main.preempt_after_s lease.lease_ms optional-segments "
-    "quiet-uplinks redirect routes self-test three-gateways: "
+    "quiet-uplinks quorum-strict redirect routes self-test three-gateways: "
     "swallow; crowd gw2; lossy gw1 links; draft gw1 unapplied reboot",
     "seed-77": "accounting.folder classifier fast_path.enabled inspect metrics.port no-upstream "
     "notrack optional-segments reverse-order routes second-vip self-test send-from-virtual-mac "
     "ssh_from sync.port two-node: "
     "strike 18 kill gw2 hafwd during restart gw1; stop gw1; draft gw2 half-typed blackout",
-    "seed-76": "bgp fast_path.enabled guest-printing inspect lease.strict_majority no-smtp "
+    "seed-76": "bgp fast_path.enabled guest-printing inspect no-smtp "
     "notrack ports-in-rules routed routed-links routed-uplinks self-test shards snat "
     "two-node upstream-by-ipv6: move main gw2; strike 2 reboot gw2 during move main gw1",
     "seed-70": "address-file balance both-uplinks bridge checks fast_path.enabled "
@@ -72,7 +72,7 @@ PLANS = {
     "set gw1 banned blocked; blackout; replug gw1 lan",
     "partition": "lease.heartbeat_ms one-uplink services vrf: "
     "isolate gw1; undo isolate gw1; delay 60; split rack-edits-first gateway-first",
-    "daemons": "cpus.lease lease.two_node_fallback sync.segments: "
+    "daemons": "cpus.lease quorum-take-over sync.segments: "
     "freeze gw1 leased; kill gw2 syncd; pause gw2; split rack-boots-apart together",
     "ruleset": "fast_path.flows_max may_differ.sysctls own-next-hop: stray; flush gw1; "
     "strike 1 kill wit raftd during deploy gw1 netmap",

@@ -103,7 +103,7 @@ class State:
 
     @property
     def falls_back(self):
-        return "lease.two_node_fallback" in self.features
+        return "quorum-take-over" in self.features
 
     @property
     def decides_by_itself(self):
@@ -422,7 +422,7 @@ class State:
         Whether there is one depends on the time between the faults, which the model does not know.
         That does not matter for the last gateway, which the operator may tell to run alone.
         """
-        if len(self.nodes) != 3 or "lease.strict_majority" in self.features or self.last_gateway:
+        if len(self.nodes) != 3 or "quorum-strict" in self.features or self.last_gateway:
             return False
         return not any(self.hears(*pair) for pair in combinations(self.present, 2))
 

@@ -84,7 +84,7 @@ def stories_for(state):
     names = list(_WITH_ROUTERS if state.routed_segments else STORIES)
     if state.falls_back:
         names.remove("sole-voter-apart")  # The BACKUP would take over, as in other stories.
-    if "lease.alone_after_s" in state.features and "lease.strict_majority" not in state.features:
+    if "lease.alone_after_s" in state.features and "quorum-strict" not in state.features:
         return names
     return [name for name in names if not STORIES[name].needs_a_pledge]
 

@@ -222,7 +222,6 @@ def _timers(n):
             "multicast": f"224.0.0.15{n}",
             "announce_interval_s": 5 + n,
             "alone_after_s": 60 + n,
-            "strict_majority": n == 1,
         },
         "sync": {
             "multicast": f"239.192.74.2{n}",
@@ -235,14 +234,14 @@ def _timers(n):
         },
         "cpus": [{"policy": 0}, {"policy": 0, "lease": 1}][n - 1],
         "damping": {"losses": 3 + n},
+        "quorum": ["strict", "majority"][n - 1],
     }
 
 
 def _wiring(n):
     return {
         "groups.main.vrid": 10 + n,
-        "lease.two_node_fallback": n == 1,
-        "lease.lone_takeover": n == 1,
+        "quorum": ["take-over", "majority"][n - 1],
         "nodes.gw2.links.sync1.address": f"203.0.113.14{n}/25",
         **(dmz(4, "dmz1") if n == 1 else dmz()),
     }

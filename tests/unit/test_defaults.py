@@ -10,7 +10,6 @@ from click.testing import CliRunner
 from cluster.gate.source_mac import wanted_source_macs
 from hafw.cli.setup_questions import Prompter, SetupFlags, ask_about_surroundings, choose_quorum
 from hafw.config.model import ClusterConfig
-from hafw.config.quorum import quorum_name
 from hafw.kernel.hypervisor import Hypervisor
 from hafw.migrate.keepalived.importer import import_files
 from hafw.migrate.keepalived.local_host import LocalHost
@@ -50,7 +49,7 @@ def from_setup(*, by_terminal, hypervisor=None):
 
 
 def check_defaults(config, needed=frozenset()):
-    assert quorum_name(config) == "majority"
+    assert config.quorum == "majority"
     assert changed_sections(config) == needed
     ethernet = {name for group in config.groups.values() for name in group.vips}
     ethernet -= config.routed.segments.keys()

@@ -31,7 +31,7 @@ lease:
   heartbeat_ms: 300
   lease_ms: {LEASE_S * 1000}
   announce_interval_s: 60  # No periodic frame can stand in for the announcement under test.
-  strict_majority: true
+quorum: strict
 """
 BIN = Path(sys.executable).parent
 VIRTUAL_MAC = bytes.fromhex("00005e000101")

@@ -21,10 +21,14 @@ from msgspec.structs import replace
 from hafw.clients.api import ConfigRequest, PolicyChange
 from hafw.config.changes import Effect, compare_configs, overall_effect
 from hafw.config.link_addresses import readdressed_node
-from hafw.config.load import parse_cluster, parse_new_cluster, read_cluster_text, written_quorum
+from hafw.config.load import (
+    migration_warnings,
+    parse_cluster,
+    parse_new_cluster,
+    read_cluster_text,
+)
 from hafw.config.model import ClusterConfig
 from hafw.config.on_role_file import write_access_problem
-from hafw.config.quorum import NEW_VALUES, overridden_majority
 from hafw.errors import ConfigError, HafwError, RefusedError, StateError
 from hafw.node.policy.changes import (
     GATHER_S,
@@ -37,7 +41,7 @@ from hafw.node.policy.changes import (
 from hafw.node.policy.cluster_follower import ClusterFollower
 from hafw.node.policy.exchange import ROUND_S
 from hafw.node.policy.generations import GenerationManager
-from hafw.node.policy.peers import QUORUM_TOPIC, READDRESS_TOPIC, GatewayPeers
+from hafw.node.policy.peers import READDRESS_TOPIC, GatewayPeers
 from hafw.node.policy.requests import ChangeRequest, RevisionOperations, check_policy_base
 from hafw.node.revision.edits import check_base, is_applied_again
 from hafw.node.revision.merge import OverruledMerge
@@ -220,12 +224,7 @@ class RevisionLeader(Reconciler):
             raise RefusedError(f"{self._node} has not taken the last revision yet {UNCHANGED}")
         if request.verb != "rollback":
             require_undoable(old, wanted.config, wanted.services)
-        quorum = await asyncio.to_thread(written_quorum, wanted.text)
-        if quorum in NEW_VALUES:
-            feature = f"`quorum: {quorum}`"
-            await require_everywhere(self._peers, QUORUM_TOPIC, feature, request.without)
-        if warning := overridden_majority(quorum, wanted.config):
-            warnings.append(warning)
+        warnings += await asyncio.to_thread(migration_warnings, wanted.text)
         readdressed = readdressed_node(self._peers.config, wanted.config)
         if readdressed:
             feature = f"changing the link address of {readdressed}"

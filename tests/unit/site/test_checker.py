@@ -86,9 +86,9 @@ def status(*problems, **tables):
         ("self-test: mute gw1 lan; mute gw2 lan", ["gw1", "gw2"]),
         ("self-test: mute gw1 lan; off gw2", ["gw1"]),
         (": off gw2; cut gw1 lan", ["gw1"]),
-        ("lease.strict_majority: off gw2; off wit", []),
+        ("quorum-strict: off gw2; off wit", []),
         (": isolate gw2; cut wit sync0", ["gw1"]),
-        ("lease.strict_majority: isolate gw2; cut wit sync0; cut gw1 sync1", []),
+        ("quorum-strict: isolate gw2; cut wit sync0; cut gw1 sync1", []),
         (": maintenance gw2; off gw1", []),
         (": drain gw2; off gw1", ["gw2"]),
         ("two-node: off gw1", ["gw2"]),
@@ -109,10 +109,10 @@ def status(*problems, **tables):
         ("checks: drain gw2; fail gw2 service; cut gw1 lan", ["gw2"]),
         ("optional-segments: cut gw1 guest", ["gw1", "gw2"]),
         ("optional-segments: cut gw1 guest; cut gw2 lan", ["gw1"]),
-        ("lan-link lease.strict_majority: off gw2; dead lan", ["gw1"]),
-        ("lan-link lan-witness lease.strict_majority: off gw2; dead lan", []),
-        ("lease.strict_majority remote-witness: off gw2; dead sync0; dead sync1", ["gw1"]),
-        ("lease.strict_majority remote-witness: off gw2; mute gw1 wan", []),
+        ("lan-link quorum-strict: off gw2; dead lan", ["gw1"]),
+        ("lan-link lan-witness quorum-strict: off gw2; dead lan", []),
+        ("quorum-strict remote-witness: off gw2; dead sync0; dead sync1", ["gw1"]),
+        ("quorum-strict remote-witness: off gw2; mute gw1 wan", []),
     ],
 )
 def test_who_may_hold_the_group(plan, holders):
@@ -135,7 +135,7 @@ def test_which_address_a_server_sees(plan, probe, sources):
 
 
 def test_connections_are_lost_only_with_the_last_gateway_that_has_them():
-    assert not excuses.has_lost_all_copies(state_after("lease.strict_majority: off gw1; off wit"))
+    assert not excuses.has_lost_all_copies(state_after("quorum-strict: off gw1; off wit"))
     assert excuses.has_lost_all_copies(state_after("two-node: off gw2; off gw1"))
 
 
@@ -280,7 +280,7 @@ def test_a_holder_that_keeps_its_group_beside_a_better_gateway_is_caught():
 
 
 def test_a_holder_without_a_majority_is_caught():
-    state = state_after("lease.strict_majority: off gw2; off wit")
+    state = state_after("quorum-strict: off gw2; off wit")
     assert rules(check_packets(state, correct(state), state.allowed)) == {"holder"}
 
 

@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from itertools import islice
 
 import pytest
 
@@ -76,8 +77,11 @@ def test_faults_overlap_and_are_all_undone_at_the_end(plans):
     assert not any(course[-1].faults for course in courses)
 
 
-def test_a_change_is_repeated_within_a_plan(plans):
-    assert sum(str(plan).partition(":")[2].count("second-vip") > 1 for plan in plans) > 1
+def test_a_change_is_repeated_within_a_plan():
+    """About one plan in 250 repeats this change, so 200 seeds would decide by chance."""
+    steps = (str(draw(seed, 10)).partition(":")[2] for seed in range(2000))
+    repeating = (text for text in steps if text.count("second-vip") > 1)
+    assert len(list(islice(repeating, 2))) == 2
 
 
 @pytest.mark.parametrize(
@@ -96,8 +100,8 @@ def test_a_change_is_repeated_within_a_plan(plans):
         ": apply gw1 vlan-zone",
         ": rollback gw1",
         ": off gw2; edit second-vip",
-        "lease.strict_majority: off gw2; off wit; apply gw1 no-smtp",
-        "lease.strict_majority: off gw2; apply gw1 no-smtp; off gw1",
+        "quorum-strict: off gw2; off wit; apply gw1 no-smtp",
+        "quorum-strict: off gw2; apply gw1 no-smtp; off gw1",
         ": cut gw2 lan; move main gw2",
         ": stray; upgrade",
         ": strike",

@@ -183,7 +183,7 @@ def test_the_command_works_while_no_state_file_can_be_written(site):
 
 @pytest.mark.gate("last-gateway")
 def test_with_the_fallback_the_active_gateway_may_crash_without_the_witness(lab_alone, tmp_path):
-    with own_lab(tmp_path, TIMERS.replace("}", ", two_node_fallback: true}")) as lab:
+    with own_lab(tmp_path, TIMERS + "quorum: fallback\n") as lab:
         active, backup = active_and_backup()
         with connections():
             lab.power_off("wit")
@@ -213,7 +213,7 @@ def test_the_history_gets_a_takeover_that_has_ended_without_a_majority(lab_alone
         rows = [] if done.returncode else json.loads(done.stdout)
         return [(row["from"], row["to"], row["why"]) for row in rows]
 
-    with own_lab(tmp_path, TIMERS.replace("}", ", two_node_fallback: true}")) as lab:
+    with own_lab(tmp_path, TIMERS + "quorum: fallback\n") as lab:
         active, backup = active_and_backup()
         lab.power_off("wit")
         wait_for_code("two_node_fallback", active, backup)

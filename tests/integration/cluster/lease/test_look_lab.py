@@ -18,7 +18,7 @@ from tests.support.own_lab import FOLDER, own_lab
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.gate("last-gateway")]
-FALLBACK = TIMERS.replace("alone_after_s: 5", "two_node_fallback: true, lone_takeover: true")
+FALLBACK = TIMERS.replace(", alone_after_s: 5", "") + "quorum: take-over\n"
 NO_HEARTBEATS = """table inet cut {
     chain i { type filter hook input priority 0; udp dport 7410 drop; }
     chain o { type filter hook output priority 0; udp dport 7410 drop; }
@@ -75,7 +75,7 @@ def test_a_host_with_the_vip_stops_a_takeover_until_the_witness_returns(
         rows = [row for row in status["survival"] if row["losing"] == active]
         return "" if status["survives_any_loss"] else " ".join(row["do"] for row in rows)
 
-    timers = TIMERS.replace("}", ", two_node_fallback: true, lone_takeover: true}")
+    timers = TIMERS + "quorum: take-over\n"
     with own_lab(tmp_path, own_mac + timers) as lab:
         active, backup = active_and_backup()
         add_vip = ["ip", "address", "add", LAN_VIPS[4], "dev", "lan0"]

@@ -67,7 +67,7 @@ def test_three_bare_machines_become_a_tested_cluster(machines):
         session("client", "gw1", "192.0.2.1") as inside,
         session("server", "gw2", "198.51.100.2") as outside,
     ):
-        setup = gw1.hafwctl("setup", *FLAGS, "--two-node-fallback")
+        setup = gw1.hafwctl("setup", *FLAGS, "--quorum", "take-over")
         joining = join(gw1, gw2, wit)
         for machine in machines:
             machine.start_hafwd()

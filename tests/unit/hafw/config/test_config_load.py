@@ -340,7 +340,7 @@ def test_two_nodes_without_a_witness(tmp_path):
         ),
         (
             TEXT + "quorum: pair\n",
-            "quorum: must be one of strict, majority, take-over, two-node (got pair)",
+            "quorum: must be one of strict, majority, fallback, take-over, two-node (got pair)",
         ),
     ],
 )

@@ -9,7 +9,6 @@ from hafw.conditions import hafwd
 from hafw.conditions.leased import SOLE_VOTER
 from hafw.config.changes import Effect, compare_configs
 from hafw.config.lease_changes import cluster_digest
-from hafw.config.quorum import quorum_name
 from hafw.errors import ConfigError
 from hafw.node.cluster_file import compare_with_file
 from hafw.setup.adapt import read_cluster
@@ -34,6 +33,7 @@ def cluster(lines=""):
     ("old", "new"),
     [
         (OLD_STRICT, STRICT),
+        (FALLBACK, "quorum: fallback\n"),
         (OLD_STRICT, STRICT + OLD_STRICT),
         (OLD_TAKE_OVER, TAKE_OVER),
         (OLD_TAKE_OVER, TAKE_OVER + FALLBACK),
@@ -51,17 +51,12 @@ def test_rewriting_the_older_keys_changes_nothing(old, new):
     assert before.model_dump(exclude_defaults=True) == after.model_dump(exclude_defaults=True)
 
 
-def test_a_value_does_not_leak_into_the_default_section():
-    cluster(TAKE_OVER)
-    assert quorum_name(cluster()) == "majority"
-
-
 @pytest.mark.parametrize(
     ("old", "new", "text", "effect"),
     [
         ("", TAKE_OVER, "from majority to take-over", Effect.LIVE),
         (OLD_TAKE_OVER, "", "from take-over to majority", Effect.LIVE),
-        (FALLBACK, TAKE_OVER, "with lease.two_node_fallback to take-over", Effect.LIVE),
+        (FALLBACK, TAKE_OVER, "from fallback to take-over", Effect.LIVE),
         ("", STRICT, "from majority to strict", Effect.RESTART),
         (STRICT, TAKE_OVER, "from strict to take-over", Effect.RESTART),
     ],

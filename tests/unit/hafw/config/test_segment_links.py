@@ -20,7 +20,7 @@ from tests.support.small_office import TWO_PORTS, WITH_CABLE
 GW2_LINK = "sync0: {device: lan0, address: 192.0.2.2/24}"
 SECOND_LINK = '\n      sync1: {device: lan0, address: "2001:db8:1::2/64"}'
 BALANCE = "    balance: syn-owner\n"
-FALLBACK = "lease: {two_node_fallback: true}\n"
+FALLBACK = "quorum: fallback\n"
 REFUSED = {
     "needs the node's address there": TWO_PORTS.replace("192.0.2.2/24}", "192.0.2.7/24}"),
     "must be the device of segment lan": TWO_PORTS.replace(

@@ -14,7 +14,6 @@ from hafw.cli.setup_questions import (
     ask_about_surroundings,
     choose_quorum,
 )
-from hafw.config.quorum import quorum_name
 from hafw.errors import RefusedError
 from hafw.kernel.hypervisor import Hypervisor, detect_hypervisor
 from hafw.setup.adapt import adapt_cluster, read_cluster, with_own_mac
@@ -165,15 +164,14 @@ def test_a_virtual_machine_gets_a_long_lease_and_the_spare_mac_needs_an_answer(
     assert (HYPERVISOR.setting in result.output) == bool(hypervisor)
 
 
-@pytest.mark.parametrize("flag", [None, True])
+@pytest.mark.parametrize("flag", [None, "take-over"])
 def test_take_over_needs_a_flag_and_states_its_price(flag, capsys):
-    lease = written(choose_quorum(planned(lease_ms=40), SetupFlags(two_node_fallback=flag))).lease
-    assert (lease.two_node_fallback, lease.lone_takeover) == (bool(flag), bool(flag))
-    assert lease.lease_ms == 40
+    config = written(choose_quorum(planned(lease_ms=40), SetupFlags(quorum=flag)))
+    assert (config.quorum, config.lease.lease_ms) == (flag or "majority", 40)
     assert ("split brain" in capsys.readouterr().err) == bool(flag)
 
 
-def test_the_fallback_is_refused_where_it_cannot_work():
+def test_take_over_is_refused_where_it_cannot_work():
     whole = planned()
     for plan in (
         planned(TWO_PORTS),
@@ -181,14 +179,14 @@ def test_the_fallback_is_refused_where_it_cannot_work():
         replace(whole, routed=True),
     ):
         assert choose_quorum(plan, SetupFlags()) == plan
-        with pytest.raises(RefusedError, match="--two-node-fallback"):
-            choose_quorum(plan, SetupFlags(two_node_fallback=True))
+        with pytest.raises(RefusedError, match="--quorum take-over"):
+            choose_quorum(plan, SetupFlags(quorum="take-over"))
 
 
 @pytest.mark.parametrize("quorum", ["strict", "majority", "take-over"])
 def test_the_quorum_is_written_as_one_key(quorum):
     plan = choose_quorum(planned(), SetupFlags(quorum=quorum))
-    assert quorum_name(written(plan)) == quorum
+    assert written(plan).quorum == quorum
     assert "lease:" not in cluster_text(plan)
 
 
@@ -197,11 +195,8 @@ def test_a_site_without_a_cable_is_told_what_it_lacks():
         choose_quorum(planned(TWO_PORTS), SetupFlags(quorum="take-over"))
 
 
-def test_flags_that_contradict_the_quorum_are_refused():
+def test_a_quorum_needs_a_witness():
     whole = planned()
-    both = SetupFlags(quorum="strict", two_node_fallback=True)
-    with pytest.raises(click.UsageError, match="leave one out"):
-        choose_quorum(whole, both)
     pair = replace(whole, nodes=whole.nodes[:2])
     with pytest.raises(RefusedError, match="needs a witness"):
         choose_quorum(pair, SetupFlags(quorum="strict"))

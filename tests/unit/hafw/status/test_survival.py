@@ -82,9 +82,7 @@ def test_a_takeover_without_a_majority_is_a_doubt_and_never_a_promise():
     assert "only with quorum: take-over" in warning.text
 
     def is_doubt(*, has_key=True, conditions=(warning,), **backup):
-        keys = {"two_node_fallback": True, "lone_takeover": has_key}
-        lease = CONFIG.lease.model_copy(update=keys)
-        config = CONFIG.model_copy(update={"lease": lease})
+        config = CONFIG.model_copy(update={"quorum": "take-over" if has_key else "fallback"})
         peers = changed("gw1", "wit", alive=False) | changed("gw1", "gw2", **backup)
         status = structs.replace(view("gw1", peers), conditions=list(conditions))
         (row,) = [row for row in survival_rows(config, "gw1", status) if row["losing"] == "gw1"]
@@ -108,8 +106,7 @@ def test_after_the_fallback_either_gateway_survives_the_other():
 
 def losing_gw1(conditions, *, has_witness=False, conflict_in="main", **changes):
     """Return the row for the holder's loss with `quorum: take-over`, beside a host with a VIP."""
-    lease = CONFIG.lease.model_copy(update={"two_node_fallback": True, "lone_takeover": True})
-    config = CONFIG.model_copy(update={"lease": lease, **changes})
+    config = CONFIG.model_copy(update={"quorum": "take-over", **changes})
     peers = changed("gw1", "wit", alive=has_witness)
     status = structs.replace(view("gw1", peers), conditions=conditions)
     conflict = VIP_CONFLICT(

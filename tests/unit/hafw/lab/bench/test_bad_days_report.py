@@ -158,4 +158,4 @@ def test_the_delay_is_shortened_only_for_a_node_that_is_off(tmp_path, fault, alo
     file = tmp_path / "cluster.yaml"
     file.write_text(cluster_text(Trial("hafw", fault, "active-dies")))
     assert load_cluster(file).lease.alone_after_s == alone_after_s
-    assert not load_cluster(file).lease.two_node_fallback
+    assert load_cluster(file).quorum == "majority"
