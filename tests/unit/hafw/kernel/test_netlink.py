@@ -25,6 +25,13 @@ NESTED = st.recursive(
         lambda items: b"".join(attribute(*item) for item in items)
     ),
 )
+ADDED_LATER = """
+#include <linux/version.h>
+#if LINUX_VERSION_CODE < KERNEL_VERSION(6, 4, 0)
+#define IFLA_MACVLAN_BC_CUTOFF __IFLA_MACVLAN_MAX
+#endif
+"""
+"""Debian 12's headers lack this attribute, which Linux 6.4 appended to its enum."""
 
 
 def test_the_numbers_are_those_of_the_kernels_headers():
@@ -32,7 +39,9 @@ def test_the_numbers_are_those_of_the_kernels_headers():
     headers = ["sys/socket.h", *re.findall(r"(?m)^# (\S+\.h)$", source)]
     names = [node.id for node in ast.walk(ast.parse(source)) if isinstance(node, ast.Name)]
     assert len(names) > 200
-    program = "".join(f"#include <{header}>\n" for header in headers) + "".join(
+    program = "".join(f"#include <{header}>\n" for header in headers)
+    program += ADDED_LATER
+    program += "".join(
         f'_Static_assert({name} == {getattr(uapi, name)}, "{name}");\n' for name in names
     )
     compiler = ["cc", "-fsyntax-only", "-x", "c", "-"]

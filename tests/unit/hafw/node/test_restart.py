@@ -403,7 +403,7 @@ def test_a_node_is_not_restarted_into_a_file_that_it_cannot_run(state_of, text, 
     assert (not reason, "secret" in reason) == (starts, False)
 
 
-def test_a_gateway_is_not_restarted_into_an_edit_that_reverts_a_revision(
+def test_a_draft_does_not_keep_a_gateway_with_a_revision_from_restarting(
     state_of, monkeypatch, tmp_path
 ):
     monkeypatch.setenv("HAFW_LIB_ROOT", str(tmp_path / "lib"))
@@ -411,7 +411,8 @@ def test_a_gateway_is_not_restarted_into_an_edit_that_reverts_a_revision(
     PolicyStore(NodePaths("gw1")).write(CLUSTER, encode_with_checksum(ClusterRecord(newer, LAB)))
     assert not state_of(1, 2, 9, text=LAB).cannot_start
     assert not state_of(1, 2, 9, text=f"# An edit.\n{newer}").cannot_start
-    assert state_of(1, 2, 9, text=f"# An edit.\n{LAB}").cannot_start
+    assert not state_of(1, 2, 9, text=f"# An edit.\n{LAB}").cannot_start
+    assert not state_of(1, 2, 9, text=LAB.replace("name: lab", "name: other")).cannot_start
 
 
 def test_a_drain_is_reported_once_its_leader_has_rebooted(cluster):

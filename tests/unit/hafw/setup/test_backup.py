@@ -136,7 +136,10 @@ def bare(site):
 
 
 @pytest.mark.parametrize("keys", [False, True])
-def test_what_is_in_force_comes_back_and_the_keys_only_on_request(site, keys):
+def test_what_is_in_force_comes_back_and_the_keys_only_on_request(site, keys, monkeypatch):
+    # Running clocks are rounded to milliseconds separately, which can shift an expiry by one.
+    monkeypatch.setattr("hafw.kernel.clock.system_ms", lambda: NOW)
+    monkeypatch.setattr("hafw.kernel.clock.boot_ms", lambda: 1000)
     old = site.paths.sync_key.read_bytes()
     site.backup(*["--keys"] * keys)
     assert site.file.stat().st_mode & 0o777 == 0o600
