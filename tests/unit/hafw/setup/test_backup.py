@@ -138,7 +138,8 @@ def bare(site):
 @pytest.mark.parametrize("keys", [False, True])
 def test_what_is_in_force_comes_back_and_the_keys_only_on_request(site, keys, monkeypatch):
     # Running clocks are rounded to milliseconds separately, which can shift an expiry by one.
-    monkeypatch.setattr("hafw.kernel.clock.system_ms", lambda: NOW)
+    frozen_ms = system_ms()
+    monkeypatch.setattr("hafw.kernel.clock.system_ms", lambda: frozen_ms)
     monkeypatch.setattr("hafw.kernel.clock.boot_ms", lambda: 1000)
     old = site.paths.sync_key.read_bytes()
     site.backup(*["--keys"] * keys)
