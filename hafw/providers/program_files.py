@@ -93,6 +93,14 @@ def pppd_file(name: str, provider: ProviderConfig, password: str, reports: Path)
     return _text(lines)
 
 
+def session_settings(configuration: str) -> list[str]:
+    """Return the lines of a configuration whose change needs a new session.
+
+    pppd calls its hook only once, so a release that has the hook elsewhere must not end it.
+    """
+    return [line for line in configuration.splitlines() if not line.startswith("ip-up-script ")]
+
+
 def _quoted(text: str) -> str:
     """Return a line of text as one word of pppd's options (pppd(8), OPTIONS FILES)."""
     return '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'

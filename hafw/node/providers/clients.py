@@ -14,7 +14,7 @@ from hafw.durable import replace_file
 from hafw.errors import StateError
 from hafw.providers import wire
 from hafw.providers.facts import Fact, Facts, Subject, current
-from hafw.providers.program_files import dhcpcd_file, parse_password, pppd_file
+from hafw.providers.program_files import dhcpcd_file, parse_password, pppd_file, session_settings
 from hafw.providers.programs import START_S_MAX, LineProgram
 
 RETRY_S = 1.0
@@ -71,7 +71,7 @@ class KeptProgram:
         now = time.monotonic()
         if self._is_starting(now):
             return False
-        if configuration != program.configuration():
+        if self._is_outdated(configuration):
             self.stop()
             if program.is_running():
                 return True  # Its processes are about to end.
@@ -110,6 +110,13 @@ class KeptProgram:
             with suppress(StateError, OSError):  # `keep` would start the program itself.
                 await program.start(configuration, interface, held=True)
                 self._started_at = now
+
+    def _is_outdated(self, configuration: str) -> bool:
+        """Return True if the program was started with other settings."""
+        program = self.program
+        if program.is_held():
+            return configuration != program.configuration()
+        return session_settings(configuration) != session_settings(program.configuration())
 
     def _is_starting(self, now: float) -> bool:
         """Return True while systemd may still be about to carry out the last start."""

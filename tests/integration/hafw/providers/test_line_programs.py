@@ -46,3 +46,18 @@ def test_a_held_program_runs_only_after_a_takeover_and_ends_with_the_role(kept, 
     wait_for("the unit waits again", lambda: is_waiting("first"))
     assert (tmp_path / "pppd.pid").read_text() != unit
     assert dialled.read_text() == "first"
+
+
+def test_a_session_outlasts_a_move_of_the_hook_but_no_other_change(kept, tmp_path):
+    dialled = tmp_path / "dialled"
+
+    def count_sessions(configuration):
+        asyncio.run(kept.keep(configuration, "ppp-dsl"))
+        return dialled.exists() and dialled.read_text().count("user")
+
+    wait_for("a session", lambda: count_sessions("user a\nip-up-script /old\n"))
+    unit = (tmp_path / "pppd.pid").read_text()
+    count_sessions("user a\nip-up-script /new\n")
+    assert kept.program.is_running()
+    assert (tmp_path / "pppd.pid").read_text() == unit
+    wait_for("another session", lambda: count_sessions("user b\nip-up-script /new\n") == 2)
