@@ -56,8 +56,7 @@ def test_a_session_outlasts_a_move_of_the_hook_but_no_other_change(kept, tmp_pat
         return dialled.exists() and dialled.read_text().count("user")
 
     wait_for("a session", lambda: count_sessions("user a\nip-up-script /old\n"))
-    unit = (tmp_path / "pppd.pid").read_text()
-    count_sessions("user a\nip-up-script /new\n")
-    assert kept.program.is_running()
-    assert (tmp_path / "pppd.pid").read_text() == unit
+    is_restarting = asyncio.run(kept.keep("user a\nip-up-script /new\n", "ppp-dsl"))
+    assert not is_restarting
+    assert "/old" in kept.program.configuration()
     wait_for("another session", lambda: count_sessions("user b\nip-up-script /new\n") == 2)
