@@ -5,16 +5,15 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 import click
 
+from hafw.cli.scope import find_scope, require_root, running_gateway, scope_options
 from hafw.cli.show.outcome import change_options, changing, give_result
 from hafw.cli.show.render import format_option, render
-
-if TYPE_CHECKING:
-    from hafw.crypto.keyring import Keyring
-    from hafw.paths import NodePaths
+from hafw.errors import HafwError, RefusedError, StateError, UnknownOutcomeError
+from hafw.paths import NodePaths
 
 
 @click.group()
@@ -45,9 +44,7 @@ def init(node: str, source: Path | None, witness: bool, force: bool, missing: bo
     /etc/hafw/NODE over a trusted channel and name the copy with --from. A witness gets the lease
     key and the raft key, but never the sync key.
     """
-    from hafw.errors import RefusedError
     from hafw.node.membership.keys import changes_keys, init_keys
-    from hafw.paths import NodePaths
 
     if not witness and _is_witness(node):
         raise RefusedError(
@@ -80,7 +77,6 @@ def show(node: str, fmt: str) -> None:
     from hafw.crypto.keyring import read_keyring
     from hafw.membership.rotation import conflicts, peers_of, phase, step_of
     from hafw.node.membership.rotate import syncd_status
-    from hafw.paths import NodePaths
 
     paths = NodePaths(node)
     _require_sync_key(paths)
@@ -122,8 +118,6 @@ def _row(
 
 def _is_witness(node: str) -> bool:
     """Return True if the local cluster.yaml is readable and makes this node a witness."""
-    from hafw.cli.scope import find_scope
-    from hafw.errors import HafwError
 
     named = os.environ.get("HAFW_CONFIG")
     try:
@@ -138,8 +132,6 @@ def _require_sync_key(paths: NodePaths) -> None:
 
     In these cases the usual advice, to create a sync key, would be wrong.
     """
-    from hafw.errors import RefusedError, StateError
-
     if _is_witness(paths.node):
         raise RefusedError(
             f"{paths.node} is a witness: it has no sync key, and must never get one"
@@ -168,148 +160,50 @@ def _is_missing(path: Path) -> bool:
     return False
 
 
-@key.group()
-def rotate() -> None:
-    """Replace the sync key without interrupting replication.
-
-    \b
-    begin    on one gateway: create the new key
-    accept   on every other gateway: import it from a copy of that gateway's key directory
-    switch   on every gateway: encrypt with the new key, once all accept it
-    finish   on every gateway: drop the old key, once all encrypt with the new one
-    abort    go back one step
-
-    Each step changes only this node, and is refused if it would break replication. A step can be
-    repeated or postponed, because everything works between steps. hafwctl key show lists the
-    progress of all gateways. Every step needs --node, or HAFW_NODE in the environment.
-    """
-
-
-_NODE = click.option(
-    "--node", required=True, envvar="HAFW_NODE", help="The node to change (or HAFW_NODE)."
-)
-_WITHOUT = click.option(
+@key.command()
+@click.option(
     "--without",
     multiple=True,
-    metavar="PEER",
-    help="Continue without this gateway, which must have been unreachable for 3 s. Its messages "
-    "are refused until it has the new key.",
+    metavar="GATEWAY",
+    help="Continue without this gateway, which must be down. Its messages are refused until you "
+    "copy the keys to it.",
 )
-
-
-@rotate.command()
-@_NODE
+@scope_options
 @change_options
-def begin(node: str) -> None:
-    """Create a new key for replication (the sync key), without encrypting with it yet.
+def rotate(without: tuple[str, ...], node: str | None, config_file: Path | None) -> None:
+    """Replace the sync key on all gateways.
 
-    This is refused while another gateway reports a rotation in progress.
+    Run the command on any gateway. It takes a few seconds, restarts nothing and loses no
+    connection. If it is interrupted, run it again, which completes the rotation.
     """
-    _print_keys(node, _rotate_step(node, "begin"))
-    click.echo(
-        f"Next, on every other gateway: copy the directory of {node}'s keys there over a trusted "
-        "channel, and run\n  hafwctl key rotate accept --node PEER --from COPY\nthen on every "
-        "gateway\n  hafwctl key rotate switch --node NODE",
-        err=True,
-    )
-    _warn_of_relay_secret(node)
-
-
-@rotate.command()
-@_NODE
-@click.option(
-    "--from",
-    "source",
-    required=True,
-    type=click.Path(exists=True, file_okay=False, path_type=Path),
-    help="A copy of the key directory of a gateway that has the new key.",
-)
-@change_options
-def accept(node: str, source: Path) -> None:
-    """Import the new key from another gateway's key directory, without encrypting with it yet.
-
-    This also brings back a gateway that was down while the others finished a rotation.
-    """
-    ring = _rotate_step(node, "accept", source=source)
-    _print_keys(node, ring)
-    if ring.other is not None:
-        _print_next_step("once every gateway has it, on each", "switch")
-
-
-@rotate.command()
-@_NODE
-@_WITHOUT
-@change_options
-def switch(node: str, without: tuple[str, ...]) -> None:
-    """Start encrypting with the new key. Every other gateway must already accept it."""
-    _print_keys(node, _rotate_step(node, "switch", without=without))
-    _print_next_step("once every gateway has switched, on each", "finish")
-
-
-@rotate.command()
-@_NODE
-@_WITHOUT
-@change_options
-def finish(node: str, without: tuple[str, ...]) -> None:
-    """Drop the old key. Every other gateway must already encrypt with the new one."""
-    _print_keys(node, _rotate_step(node, "finish", without=without))
-    _warn_of_relay_secret(node)
-
-
-@rotate.command()
-@_NODE
-@_WITHOUT
-@change_options
-def abort(node: str, without: tuple[str, ...]) -> None:
-    """Undo this node's last step of a key rotation.
-
-    After `switch`, the node goes back to encrypting with the old key. After `begin` or `accept`,
-    it drops the new key.
-    """
-    ring = _rotate_step(node, "abort", without=without)
-    _print_keys(node, ring)
-    if ring.other is not None:
-        _print_next_step("once no gateway encrypts with the new key, on each", "abort")
-
-
-def _rotate_step(
-    node: str,
-    step: Literal["begin", "accept", "switch", "finish", "abort"],
-    source: Path | None = None,
-    without: tuple[str, ...] = (),
-) -> Keyring:
-    """Carry out one step of a sync key rotation on this node, and return the new keyring."""
-    from hafw.cli.scope import require_root
-    from hafw.node.membership.rotate import changes_keyring
-    from hafw.node.membership.rotate import rotate as do
-    from hafw.paths import NodePaths
+    from hafw.clients.api import RotateKey
+    from hafw.crypto.keyring import show_fingerprint
+    from hafw.operations.scope import ask_gateway
 
     require_root()
-    paths = NodePaths(node)
-    _require_sync_key(paths)
-    with changing(lambda: changes_keyring(paths, step, source=source, without=without)):
-        return do(paths, step, source=source, without=without)
-
-
-def _print_keys(node: str, ring: Keyring) -> None:
-    """Print which keys the node decrypts and encrypts with."""
-    from hafw.crypto.keyring import show_keys
-    from hafw.membership.rotation import phase
-
-    plural = "s" if len(ring.keys) > 1 else ""
-    opens = show_keys(ring.fingerprints)
-    row = _row(node, ring.fingerprints, ring.seals, None, phase(ring))
-    del row["seals_s"]
-    give_result(f"{node} decrypts with key{plural} {opens}, encrypts with {ring.seals}", **row)
+    scope = find_scope(node, config_file)
+    paths = running_gateway(scope)
+    ask_gateway(paths, RotateKey(without, dry_run=True), "hafwctl key show")
+    with changing():
+        try:
+            result = ask_gateway(paths, RotateKey(without), "hafwctl key show")
+        except RefusedError as error:
+            raise UnknownOutcomeError(str(error)) from None
+    result["fingerprint"] = show_fingerprint(result["fingerprint"])
+    gateways = ", ".join(result["gateways"])
+    give_result(f"key {result['key']} ({result['fingerprint']}) is in use on {gateways}", **result)
+    if any(member.role == "witness" for member in scope.config().nodes.values()):
+        click.echo(
+            "If a witness allowed upgrades, renew that: hafwctl cluster allow-upgrades", err=True
+        )
+    _warn_of_relay_secret(paths.node)
 
 
 def _warn_of_relay_secret(node: str) -> None:
     """Tell the operator of a gateway with routed segments what a rotation does not replace."""
     from hafw.attraction.routed import RELAY_DEVICE
     from hafw.clients.namespace import node_namespace
-    from hafw.errors import HafwError
     from hafw.kernel.device_list import index_of
-    from hafw.paths import NodePaths
 
     with suppress(HafwError, OSError), node_namespace(node, NodePaths(node)):
         if index_of(RELAY_DEVICE):
@@ -319,10 +213,3 @@ def _warn_of_relay_secret(node: str) -> None:
                 "/usr/share/doc/hafw/operating/keys.md",
                 err=True,
             )
-
-
-def _print_next_step(when: str, step: str) -> None:
-    """Print the command for the next rotation step to stderr. Call this after printing the
-    result.
-    """
-    click.echo(f"Next, {when}: hafwctl key rotate {step} --node NODE", err=True)

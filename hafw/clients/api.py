@@ -207,6 +207,16 @@ class UpgradeNodes(_Request, frozen=True):
     dry_run: bool = False
 
 
+class RotateKey(_Request, frozen=True):
+    """A request to rotate the sync key on all gateways but those in `without`.
+
+    The result has the ``gateways``, and the number (``key``) and ``fingerprint`` of their key.
+    """
+
+    without: tuple[str, ...] = ()
+    dry_run: bool = False
+
+
 class SendTestMessage(_Request, frozen=True):
     """A request to notify one receiver, or all. The result has ``errors`` by receiver."""
 
@@ -216,6 +226,7 @@ class SendTestMessage(_Request, frozen=True):
 Request = (
     Ping
     | SendTestMessage
+    | RotateKey
     | RunningFile
     | RestartNodes
     | UpgradeNodes

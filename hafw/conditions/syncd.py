@@ -194,19 +194,18 @@ KEY_ROTATION_MISSED = Kind(
     "key_rotation_missed",
     FAILURE,
     "what {peer} sends is refused: it is encrypted with key {key}, which {observer} does not "
-    "have; one of the two missed a rotation: compare hafwctl key show on both, then on the one "
-    "behind: hafwctl key rotate accept --node NODE --from COPY",
+    "have; one of the two missed a rotation: compare hafwctl key show on both. Copy the newer "
+    "keys to the one behind (hafwctl key init --force --from COPY), and restart hafwd there",
 )
 KEY_ROTATIONS_CONFLICT = Kind(
     "key_rotations_conflict",
     FAILURE,
     "two rotations of the sync key were started: {peer} has another key {key} ({other_digest}) "
-    "than {observer} ({digest}); abort one: hafwctl key rotate abort --node {observer}, or "
-    "--node {peer}",
+    "than {observer} ({digest}); hafwctl key rotate completes one of them",
 )
 KEY_ROTATION_UNDER_WAY = Kind(
     "key_rotation_under_way",
     NOTE,
     "a rotation of the sync key is under way, {state} here: decrypts with keys {text}, encrypts "
-    "with {key}; see hafwctl key show",
+    "with {key}; if it was interrupted, run hafwctl key rotate again",
 )

@@ -15,6 +15,7 @@ from hafw.ipc.messages import ResyncReply, VerifyReply
 from hafw.metrics.exporter import MetricsExporter
 from hafw.node.drill_scheduler import DrillScheduler
 from hafw.node.group_move import move_group
+from hafw.node.membership.rotate import KeyRotation
 from hafw.node.notifications import NotificationSender
 from hafw.node.own_status import DaemonClients, StatusCollector
 from hafw.node.policy.cluster_follower import ClusterFollower
@@ -52,7 +53,9 @@ class ApiHandler:
         notifications: NotificationSender,
         policy: PolicyManager,
         lists: ListSharing,
+        keys: KeyRotation,
     ) -> None:
+        self._keys = keys
         self._policy = policy
         self._lists = lists
         self._notifications = notifications
@@ -91,6 +94,9 @@ class ApiHandler:
             case api.UpgradeNodes():
                 steps, remaining = await self._restarts.start_upgrade(request)
                 return {"steps": steps, "remaining": remaining}
+            case api.RotateKey(without, dry_run):
+                self._require_syncd()
+                return await self._keys.rotate(without, dry_run=dry_run)
             case api.Metrics():
                 return {"page": await self._metrics.page()}
             case api.PolicyShow():

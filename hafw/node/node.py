@@ -58,6 +58,7 @@ from hafw.node.local.faults import FaultReporter
 from hafw.node.local.server import ApiServer
 from hafw.node.log_copier import LogCopier
 from hafw.node.membership.raft_relay import RaftRelay
+from hafw.node.membership.rotate import KeyRotation
 from hafw.node.network.bridge_netfilter import BridgeNetfilter
 from hafw.node.network.devices import DeviceReconciler, DeviceSetup, Faults, devices_used
 from hafw.node.network.flow_cleanup import FlowCleanup
@@ -336,7 +337,7 @@ class Node:
         self.api_handler = ApiHandler(
             self._config, self._name, self.status, daemons, generations, reporter, drills, metrics,
             self.components.publish, restarts, self._cluster, revisions, notifications, policy,
-            self._lists,
+            self._lists, KeyRotation(self._peers),
         )  # fmt: skip
         return self.components.add(ApiServer(self._paths, self.api_handler.handle))
 

@@ -123,7 +123,7 @@ def test_the_man_pages_have_all_commands_and_no_mistake(unpacked):
     page = unpacked / "usr/share/man/man8/hafwctl.8.gz"
     done = run("man", "--warnings", "-E", "UTF-8", "-l", "-Tutf8", page)
     assert done.stderr == ""
-    for command in ("hafwctl group move", "hafwctl key rotate begin"):
+    for command in ("hafwctl group move", "hafwctl key rotate"):
         assert command in done.stdout
 
 

@@ -61,8 +61,6 @@ TRIAL_S = 2
 REVISION_TRIAL_S = 8
 DRAFT_CODES = frozenset({"cluster_file_edited", "cluster_file_invalid"})
 FREEZE_S = FAILOVER_S + 1
-OLD_KEY_S = 5
-"""How long a rotation must keep the old key."""
 DROPS_SHOWN_S = 30
 """How long `status` remembers that a full table has dropped packets."""
 NEVER_SYNCED_MARK = 0x3F0000
@@ -529,17 +527,7 @@ class Site:
         time.sleep(SHORT_LEASE_S)
 
     def rotate_key(self, gateways):
-        first, *others = gateways
-        self.hafwctl(first, "key", "rotate", "begin")
-        for name in others:
-            self.hafwctl(
-                name, "key", "rotate", "accept", "--from", self._machines[first].etc / first
-            )
-        for name in gateways:
-            self.hafwctl(name, "key", "rotate", "switch")
-        time.sleep(OLD_KEY_S)
-        for name in gateways:
-            self.hafwctl(name, "key", "rotate", "finish")
+        self.hafwctl(gateways[-1], "key", "rotate")
 
     def replace(self, node, state):
         """Replace a node that is off with an empty machine, by `node replace` and its token."""

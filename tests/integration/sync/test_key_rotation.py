@@ -1,7 +1,6 @@
 """Test the rotation of the sync key with real hafw-syncd daemons while flows come and go."""
 
 import json
-import shutil
 import subprocess
 import sys
 import threading
@@ -16,7 +15,8 @@ from hafw.clients.client import LocalClient
 from hafw.crypto.keyring import encode_keyring, read_keyring
 from hafw.errors import RefusedError, StateError
 from hafw.membership import rotation
-from hafw.node.membership.rotate import RotationStep, rotate
+from hafw.node.membership.keys import write_key
+from hafw.node.membership.rotate import take_step
 from tests.support.syncd_fixture import syncd_world
 from tests.support.syncd_flows import mixed
 from tests.support.syncd_gateway import ROOT, Gateway
@@ -82,8 +82,7 @@ def churn(gateway):
 
 
 def do(gateway, step, source=None, without=()):
-    folder = None if source is None else source.paths.etc
-    rotate(gateway.paths, step, source=folder, without=without)
+    take_step(gateway.paths, step, source and read_keyring(source.paths.sync_key), without)
 
 
 def wait_keys_known(world):
@@ -110,7 +109,7 @@ def do_in_time(gateway, step, without=()):
         try:
             return do(gateway, step, without=without)
         except RefusedError as error:
-            if time.monotonic() > until or "again in" not in str(error):
+            if time.monotonic() > until or "retransmitted" not in str(error):
                 raise
             time.sleep(0.1)
 
@@ -161,7 +160,7 @@ def test_a_rotation_under_churn_loses_nothing(trio):
     before = unhappy(trio)
     flow_secret = read_keyring(gw1.paths.sync_key).flow_secret
     with churn(gw1) as rounds:
-        steps: list[tuple[Gateway, RotationStep, Gateway | None]] = [
+        steps: list[tuple[Gateway, rotation.Step, Gateway | None]] = [
             (gw1, "begin", None),
             (gw2, "accept", gw1),
             (gw3, "accept", gw1),
@@ -192,42 +191,15 @@ def test_a_rotation_under_churn_loses_nothing(trio):
     tables_equal(trio)
 
 
-def test_a_rotation_is_taken_back(trio):
-    gw1, gw2, gw3 = trio.gateways
-    before = unhappy(trio)
-    with churn(gw1):
-        do(gw1, "begin")
-        do(gw2, "accept", gw1)
-        wait_keys_known(trio)
-        with pytest.raises(RefusedError, match="First on gw3: hafwctl key rotate accept"):
-            do(gw1, "switch")
-        do(gw3, "accept", gw1)
-        wait_keys_known(trio)
-        do(gw1, "switch")
-        wait_keys_known(trio)
-        with pytest.raises(RefusedError, match="First on gw1: hafwctl key rotate abort"):
-            do(gw2, "abort")
-        with pytest.raises(RefusedError, match="gw2 and gw3 still encrypts with the old key"):
-            do(gw1, "finish")
-        do(gw1, "abort")
-        wait_keys_known(trio)
-        for gateway in trio.gateways:
-            do_in_time(gateway, "abort")
-    tables_equal(trio)
-    assert unhappy(trio) == before
-    for gateway in trio.gateways:
-        assert [key.id for key in read_keyring(gateway.paths.sync_key).keys] == [0]
-
-
-def test_a_node_that_was_away_is_refused_and_gets_back_in(trio, tmp_path):
+def test_a_node_that_was_away_is_refused_and_gets_back_in(trio):
     gw1, gw2, gw3 = trio.gateways
     gw3.stop()
     wait_for("gw3 is silent", lambda: all(silent_ms(one, "gw3") > 3100 for one in (gw1, gw2)))
-    do(gw1, "begin")
-    do(gw2, "accept", gw1)
+    with pytest.raises(RefusedError, match="no beacons arrive from gw3"):
+        do(gw1, "begin")
+    do(gw1, "begin", without=["gw3"])
+    do(gw2, "accept", gw1, without=["gw3"])
     wait_keys_known(trio)
-    with pytest.raises(RefusedError, match="gw3 is unreachable"):
-        do(gw1, "switch")
     for gateway in (gw1, gw2):
         do(gateway, "switch", without=["gw3"])
     wait_keys_known(trio)
@@ -237,18 +209,14 @@ def test_a_node_that_was_away_is_refused_and_gets_back_in(trio, tmp_path):
     gw3.start()
     wait_for("gw1 says so", lambda: "what gw3 sends is refused" in alarms(gw1))
     wait_for("gw3 says so", lambda: "what gw1 sends is refused" in alarms(gw3))
-    assert "hafwctl key rotate accept" in alarms(gw3)
+    assert "hafwctl key init --force --from" in alarms(gw3)
     assert gw1.counter("refused_unknown_key") > 0
     wait_for("a beacon of gw3", lambda: gw3.beacons)
     assert not gw3.beacons[-1].synced[1], "it does not count as a candidate"
     # Follow the alarm's advice.
-    copy = tmp_path / "copy"
-    shutil.copytree(gw1.paths.etc, copy)
-    (copy / "sync.key").chmod(0o640)
-    with pytest.raises(StateError, match="others may read it; chmod 0600"):
-        rotate(gw3.paths, "accept", source=copy)
-    (copy / "sync.key").chmod(0o600)
-    rotate(gw3.paths, "accept", source=copy)
+    gw3.stop()
+    write_key(gw3.paths.sync_key, gw1.paths.sync_key.read_bytes(), force=True)
+    gw3.start()
     gw3.wait_synced()
     gw1.put(mixed(16))
     tables_equal(trio)
@@ -263,7 +231,7 @@ def test_a_bad_file_changes_nothing_and_is_an_alarm(trio):
         gw2.signal(1)
         wait_for(problem, partial(alarm_names, gw2, problem))
         with pytest.raises((RefusedError, StateError)):
-            do(gw2, "abort")
+            do(gw2, "begin")
         gw1.put(mixed(4, first=len(bad) * 10))
         trio.wait_equal(1, 2)
     gw2.paths.sync_key.write_bytes(good)
@@ -271,27 +239,18 @@ def test_a_bad_file_changes_nothing_and_is_an_alarm(trio):
     wait_for("the alarm ends", lambda: not alarms(gw2))
 
 
-def test_the_command_shows_where_all_are(trio, tmp_path):
+def test_the_command_shows_where_all_are(trio):
     gw1, gw2, gw3 = trio.gateways
-    assert hafwctl(gw1, "rotate", "begin").startswith("gw1 decrypts with keys 0 (")
-    assert hafwctl(gw2, "rotate", "accept", "--from", str(gw1.paths.etc)).endswith(
-        "encrypts with 0\n"
-    )
+    first = read_keyring(gw2.paths.sync_key)
+    do(gw1, "begin")
+    do(gw2, "accept", gw1)
     wait_keys_known(trio)
     rows = json.loads(hafwctl(gw1, "show", "--json"))
     assert [list(row) for row in rows] == [["node", "opens", "seals", "seals_s", "state"]] * 3
     assert [row["state"] for row in rows] == ["accepted", "accepted", "rest"]
     assert rows[0]["opens"] == rows[1]["opens"] != rows[2]["opens"] == rows[0]["opens"][:1]
-    refused = hafwctl(gw1, "rotate", "switch", code=1)
-    assert refused.startswith("hafwctl: error: gw3 would refuse what is encrypted with key 1")
-    refused = hafwctl(gw3, "rotate", "begin", code=1)
-    assert refused.startswith("hafwctl: error: a rotation is under way: gw1 has key 1 (")
-    refused = hafwctl(gw1, "rotate", "switch", "--without", "gw3", code=1)
-    assert refused.startswith("hafwctl: error: gw3 is reachable, and would be cut off")
-    wait_for("gw2 may abort", lambda: key_command(gw2, "rotate", "abort").returncode == 0)
-    assert json.loads(hafwctl(gw2, "show", "--json"))[0]["state"] == "rest"
     # Simulate two rotations that were started independently.
-    ring = rotation.begin(read_keyring(gw2.paths.sync_key), bytes(32), "")
+    ring = rotation.begin(first, bytes(32), "", [])
     gw2.paths.sync_key.write_bytes(encode_keyring(ring))
     gw2.signal(1)
 
@@ -299,8 +258,8 @@ def test_the_command_shows_where_all_are(trio, tmp_path):
         return [row["state"] for row in json.loads(hafwctl(gw1, "show", "--json"))]
 
     wait_for("gw1 hears it", lambda: states() == ["accepted", "accepted, another key 1", "rest"])
-    refused = hafwctl(gw1, "rotate", "switch", code=1)
-    assert refused.startswith("hafwctl: error: two rotations were begun: gw2 has another key 1 (")
+    do(gw2, "accept", gw1)
+    wait_for("gw2 has gw1's key", lambda: states() == ["accepted", "accepted", "rest"])
     gw3.stop()
     assert json.loads(hafwctl(gw3, "show", "--json"))[0]["state"] == "rest, syncd is down"
 
@@ -317,7 +276,7 @@ def key_command(gateway, *words):
     )
 
 
-def hafwctl(gateway, *words, code=0):
+def hafwctl(gateway, *words):
     result = key_command(gateway, *words)
-    assert result.returncode == code, result
-    return result.stderr if code else result.stdout
+    assert result.returncode == 0, result
+    return result.stdout

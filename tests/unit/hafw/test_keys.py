@@ -7,10 +7,11 @@ import pytest
 from click.testing import CliRunner
 
 from hafw.cli.key import key
-from hafw.crypto.keyring import read_key, read_keyring
+from hafw.crypto.keyring import read_key
 from hafw.errors import RefusedError, StateError
 from hafw.node.membership.keys import init_keys
 from hafw.paths import NodePaths
+from tests.support.paths import ROOT
 
 
 @pytest.fixture(autouse=True)
@@ -99,15 +100,17 @@ def test_a_name_that_leads_elsewhere_is_refused(name):
         NodePaths(name)
 
 
-@pytest.mark.parametrize("step", ["begin", "finish"])
 @pytest.mark.parametrize("relays", [False, True])
-def test_a_rotation_says_that_it_keeps_the_secret_of_the_relay(monkeypatch, step, relays):
+def test_a_rotation_says_that_it_keeps_the_secret_of_the_relay(monkeypatch, relays):
     paths = NodePaths("gw1")
     init_keys(paths)
-    ring = read_keyring(paths.sync_key)
-    monkeypatch.setattr("hafw.cli.key._rotate_step", lambda *_, **__: ring)
+    rotated = {"gateways": ["gw1", "gw2"], "key": 1, "fingerprint": 7}
+    monkeypatch.setattr("hafw.cli.key.require_root", lambda: None)
+    monkeypatch.setattr("hafw.cli.key.running_gateway", lambda _: paths)
+    monkeypatch.setattr("hafw.operations.scope.ask_gateway", lambda *_: rotated)
+    monkeypatch.setenv("HAFW_CONFIG", str(ROOT / "hafw/lab/cluster.yaml"))
     monkeypatch.setattr("hafw.clients.namespace.node_namespace", lambda *_: nullcontext())
     monkeypatch.setattr("hafw.attraction.routed.RELAY_DEVICE", "lo" if relays else "missing")
-    result = CliRunner().invoke(key, ["rotate", step, "--node", "gw1"])
+    result = CliRunner().invoke(key, ["rotate", "--node", "gw1"])
     assert result.exit_code == 0, result.output
     assert ("replace all keys" in result.stderr) == relays

@@ -1,4 +1,4 @@
-"""Test restart, backup, restore, `node replace` and `node add` on machines without systemd."""
+"""Test restarts, backups, key rotation and changes of the nodes, on machines without systemd."""
 
 import os
 import re
@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 import hafw.lab
+from hafw.crypto.keyring import read_keyring
 from hafw.lab.lab import Lab
 from hafw.paths import NodePaths
 from hafw.process.instance import running_pid
@@ -132,6 +133,40 @@ def test_a_third_gateway_is_added_under_traffic(site):
         site.run("gw1", "group", "move", "main", "gw3", "--yes")
         assert site.ask("gw2", "node", "add", "gw3")["changed"] is False
         site.wait_healthy("gw1", "gw2", "gw3", "wit")
+
+
+def test_the_sync_key_is_rotated_under_traffic_by_one_command(site):
+    def rings():
+        return [read_keyring(site.machines[n].etc / n / "sync.key") for n in ("gw1", "gw2", "gw3")]
+
+    def key_numbers():
+        return [sorted(ring.by_id) for ring in rings()]
+
+    site.set_up(FOUR, "gw2", "gw3", "wit")
+    with connections():
+        syncds = site.pids("syncd")
+        assert site.ask("gw2", "key", "rotate", "--dry-run")["changed"] is True
+        site.run("gw2", "key", "rotate", "--without", "gw3", code=1)
+        site.machines["gw2"].says("gw3 is reachable, and would be cut off")
+        assert key_numbers() == [[0]] * 3
+        assert site.ask("gw2", "key", "rotate")["key"] == 1
+        assert (key_numbers(), len(set(rings()))) == ([[1]] * 3, 1)
+
+        interrupted = site.begin("gw2", "key", "rotate")
+        wait_for("gw3 has the next key", lambda: key_numbers()[2] == [1, 2], 30)
+        os.kill(site.pids("hafwd")["gw2", "hafwd"], 9)
+        site.machines["gw2"].ends(interrupted, 1)
+        site.run("gw3", "key", "rotate", code=1)
+        site.machines["gw3"].says("gw2 is down.*nothing was changed")
+        site.start_hafwd("gw2")
+        wait_for(
+            "gw2 is back", lambda: site.ask("gw3", "key", "rotate", "--dry-run")["changed"], 60
+        )
+        site.run("gw3", "key", "rotate")
+        assert (key_numbers(), len(set(rings()))) == ([[2]] * 3, 1)
+        assert site.pids("syncd") == syncds
+        site.wait_healthy("gw1", "gw2", "gw3", "wit")
+        site.run("gw1", "group", "move", "main", "gw2", "--yes", "--wait", "20")
 
 
 def test_two_nodes_restart_replace_a_gateway_and_get_a_witness(site):

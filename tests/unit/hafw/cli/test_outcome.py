@@ -158,11 +158,6 @@ def test_keys_are_changed_only_if_their_content_differs(tmp_path):
     copy = shutil.copytree(etc, tmp_path / "copy")
     assert run(f"key init --force --from {copy}")["changed"] is False
     assert run(f"key init --force --from {copy} --witness --dry-run")["changed"] is True
-    assert run("key rotate begin --dry-run")["changed"] is True
-    assert (etc / "sync.key").read_bytes() == (copy / "sync.key").read_bytes()
-    begun = run("key rotate begin")
-    assert (begun["changed"], begun["state"], len(begun["opens"])) == (True, "accepted", 2)
-    assert run("key rotate begin --dry-run", 1)["changed"] is False
 
 
 def test_check_gives_the_line_of_each_problem(tmp_path):
