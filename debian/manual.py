@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import re
+import runpy
 import subprocess
 from pathlib import Path
 
-from hafw.cli.reference import help_texts
-
-EMERGENCY = Path(__file__).resolve().parents[1] / "docs/emergency.md"
+ROOT = Path(__file__).resolve().parents[1]
+EMERGENCY = ROOT / "docs/emergency.md"
 WIDTH = 78
 HAFWCTL = """\
 Inspects and controls a cluster of Linux gateways that behave as one stateful firewall.
@@ -33,6 +33,7 @@ FILES = """\
 
 def pages(hafwd: Path, version: str) -> dict[str, str]:
     """Return the roff source of each man page by file name. `hafwd` is run for its help."""
+    help_texts = runpy.run_path(str(ROOT / "docs/generate/commands.py"))["help_texts"]
     common, commands = help_texts(WIDTH)
     parts = [
         _head("hafwctl", "inspect and control a firewall cluster", version),

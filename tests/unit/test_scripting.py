@@ -9,8 +9,8 @@ import click
 import pytest
 from click.testing import CliRunner
 
+from docs.generate.commands import commands
 from hafw.cli.main import cli
-from hafw.cli.reference import commands
 from hafw.cli.show.outcome import note_format
 from hafw.clients import raft as raft_client
 

@@ -66,9 +66,6 @@ MAY_WRITE_IN_PLACE = {
     "cluster/leased/plan.py": "a file in memory",
     "hafw/kernel/nft/libnftables.py": "a file in memory",
     "hafw/setup/node_files.py": "temporary copies to check",
-    "hafw/cli/conditions_reference.py": "generates a page of the manual",
-    "hafw/cli/config_reference.py": "generates pages of the manual",
-    "hafw/cli/reference.py": "generates a page of the manual",
 }
 
 

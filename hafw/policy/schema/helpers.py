@@ -18,7 +18,6 @@ KERNEL_HELPERS: dict[str, dict[str, str]] = {
     "tftp": {"udp": "tftp"},
 }
 """The kernel's name for each helper, by transport protocol."""
-HELPER_PROTOCOLS = {name: tuple(protocols) for name, protocols in KERNEL_HELPERS.items()}
 HelperName = Literal[
     "amanda", "ftp", "h323", "irc", "netbios-ns", "pptp", "sane", "sip", "snmp", "snmp-trap",
     "tftp",

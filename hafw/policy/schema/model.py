@@ -57,7 +57,6 @@ from hafw.policy.schema.fields import (
     RateLimit,
     ValueIfGiven,
 )
-from hafw.policy.schema.helpers import HELPER_PROTOCOLS as HELPER_PROTOCOLS
 from hafw.policy.schema.helpers import HelperName
 from hafw.policy.schema.list_sources import SOURCES_MAX, ListSource
 from hafw.policy.schema.macs import mac_place_problems, misplaced_macs
@@ -83,50 +82,6 @@ if TYPE_CHECKING:
     from hafw.config.model import ClusterConfig
     from hafw.policy.schema.addresses import Entry
 
-RELATIONS = (
-    "A segment or device may be in only one zone. The zones `any` (every segment and device) and "
-    "`self` (the node) are built in.",
-    "Zones, services and lists of addresses that a rule or a test names must be declared in the "
-    "file, or be built in.",
-    "`except_from` and `except_to` must leave at least one zone. A policy that uses them must "
-    "have every segment and device in a zone.",
-    "The source, destination and services of a rule must have an address family in common.",
-    "A MAC address can be only a source, and not in `notrack`. Its entry must be for packets from "
-    "an Ethernet segment.",
-    "NAT rules cannot translate the packets that a gateway sends itself.",
-    "`sync` requires a rule that accepts forwarded packets. `limit_per_source` requires a rule "
-    "with `action: accept`.",
-    "`owner` and `handoff` require a rule that accepts forwarded flows and has `sync: always`. A "
-    "gateway that `owner` names must be in a group's `order` and have an id of at most 32. The "
-    "rule's flows are handed off at once to the gateway in `owner`.",
-    "A rule with `ask` must have `action: accept`, must name a declared classifier, and must not "
-    "have `self` in `from` or `to`.",
-    "`inspect` requires a rule that accepts forwarded flows and has `sync: always`. The rule must "
-    "not have `owner`, `handoff` or `synproxy`.",
-    "A NAT rule must not use a node's own address. An `snat` entry may have only one address, "
-    "range or network per address family.",
-    "The address range of an `snat` entry must either consist entirely of one group's VIPs, or "
-    "contain no VIP. The same applies to the `outside` network of a `netmap` entry.",
-    "In a `netmap` entry, `inside` and `outside` must have the same family and prefix length. In "
-    "a `dnat` or `redirect` entry, `weights` must have one number per entry of `to`.",
-    "An uplink may have one router per address family, which must be on the uplink's segment. "
-    "Uplinks must have different ids.",
-    "If the `to` of a `dnat` or `redirect` entry includes a port, the entry must match a single "
-    "port of each protocol.",
-    "hafw still checks a disabled entry for errors, such as an undeclared zone. It does not check "
-    "the entry against cluster.yaml.",
-    "The segments that the policy names must exist in cluster.yaml. A group needs a VIP on each "
-    "outgoing segment of a masquerade.",
-    "The `vip` of a `dnat` entry must list VIPs of the cluster, at least one for each address "
-    "family that occurs in `to`. Without `vip`, the entry uses all VIPs of the segments in `on`.",
-    "hafw refuses a NAT rule if one of the rule's segments, zones or addresses would have no "
-    "effect on any gateway. For example, a rule for packets from zone `dmz` needs a group that "
-    "forwards traffic from `dmz`. If the rule translates the source to a VIP, the VIP must belong "
-    "to the group that receives the packets.",
-)
-"""The checks of `policy_problems`, `site_problems` and `hafw.policy.compiler.nat_coverage`, as
-listed on the reference page.
-"""
 
 _Forward = TypeVar("_Forward", Dnat, Redirect)
 RESERVED_ZONES = ("any", "self")

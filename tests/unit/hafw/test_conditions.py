@@ -10,7 +10,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from hafw.cli.conditions_reference import page
+from docs.generate.conditions import page
 from hafw.conditions import Condition, catalogue, fitness, raftd, status
 from hafw.conditions.fields import FIELD_TYPES, LISTS, FieldType
 from hafw.conditions.leased import UPSTREAM_CHECK_FAILS
@@ -92,7 +92,7 @@ def test_causes_exist_and_form_no_cycle():
 
 def test_the_reference_page_is_current():
     written = (ROOT / "docs/reference/conditions.md").read_text()
-    assert written == page(), "run python -m hafw.cli.conditions_reference"
+    assert written == page(), "run python -m docs.generate.conditions"
     assert all(f"| `{code}` |" in written for code in KINDS)
 
 

@@ -18,8 +18,8 @@ from pkgutil import walk_packages
 import click
 import pytest
 
+from docs.generate.commands import commands
 from hafw.cli.main import main
-from hafw.cli.reference import commands
 from hafw.clients import raft as raft_client
 from hafw.node.membership.keys import init_keys
 from hafw.paths import NodePaths

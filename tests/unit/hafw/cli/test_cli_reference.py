@@ -10,9 +10,9 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from hafw.cli.config_reference import main as main_of_config
+from docs.generate.commands import commands, main, page
+from docs.generate.configuration import main as main_of_config
 from hafw.cli.main import _COMMANDS
-from hafw.cli.reference import commands, main, page
 from tests.support.paths import ROOT
 
 FILE = ROOT / "docs/reference/commands.md"
@@ -20,9 +20,9 @@ FILE = ROOT / "docs/reference/commands.md"
 
 def test_the_page_is_up_to_date():
     # In a new process: click caches a command's help option, also when a test invokes it directly.
-    program = "from hafw.cli.reference import page; print(page(), end='')"
+    program = "from docs.generate.commands import page; print(page(), end='')"
     generated = subprocess.check_output([sys.executable, "-c", program], text=True)
-    assert FILE.read_text() == generated, "run python -m hafw.cli.reference"
+    assert FILE.read_text() == generated, "run python -m docs.generate.commands"
 
 
 def test_every_command_and_every_option_says_what_it_does():

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from hafw.cli.config_reference import pages
+from docs.generate.configuration import pages
 from tests.support.paths import ROOT
 
 FOLDER = ROOT / "docs/reference"
@@ -13,7 +13,7 @@ FOLDER = ROOT / "docs/reference"
 @pytest.mark.parametrize("name", sorted(pages()))
 def test_reference_is_up_to_date(name):
     written = (FOLDER / name).read_text()
-    assert written == pages()[name], "run python -m hafw.cli.config_reference"
+    assert written == pages()[name], "run python -m docs.generate.configuration"
 
 
 def test_every_key_has_a_meaning():

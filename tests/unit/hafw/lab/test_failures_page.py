@@ -2,9 +2,9 @@
 
 import msgspec
 
+from docs.generate.outages import HEAD, table_lines
 from hafw.lab.checkers.overlap import FrameVerdict
 from hafw.lab.drills.catalogue import rows
-from hafw.lab.drills.failures_table import HEAD, table_lines
 from hafw.lab.drills.report import title_of
 from tests.support.drill_results import FRAMES, GATE, GOOD, PROBE, STEP
 from tests.support.paths import ROOT

@@ -1,6 +1,6 @@
 """Generate the table of `docs/internals/outages.md` from the drill catalogue and measurements.
 
-`python -m hafw.lab.drills.failures_table REPORT...` prints it from the files written by `hafwctl
+`python -m docs.generate.outages REPORT...` prints it from the files written by `hafwctl
 drill run --json`.
 """
 
@@ -72,7 +72,7 @@ def _line(cells: Iterable[str]) -> str:
 
 def main() -> None:
     """Print the manual's table of failures from the drill reports named on the command line."""
-    parser = argparse.ArgumentParser(prog="failures_table")
+    parser = argparse.ArgumentParser(prog="python -m docs.generate.outages")
     parser.add_argument("reports", nargs="+", type=Path)
     arguments = parser.parse_args()
     reports = [msgspec.json.decode(p.read_bytes(), type=DrillReport) for p in arguments.reports]

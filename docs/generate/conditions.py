@@ -1,6 +1,6 @@
 """Generate docs/reference/conditions.md from the catalogue of conditions.
 
-``python -m hafw.cli.conditions_reference`` writes the page, and a test checks that it is current.
+``python -m docs.generate.conditions`` writes the page, and a test checks that it is current.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from hafw.conditions.model import KINDS, Kind, Subject
 HEAD = """\
 # Conditions
 
-Generated from the catalogue (`python -m hafw.cli.conditions_reference`); do not edit.
+Generated from the catalogue (`python -m docs.generate.conditions`); do not edit.
 
 Every problem, alarm and note of [`hafwctl status`](status.md) is one of these conditions. In JSON,
 a condition has a `code`, and `fields` with details such as the interface. Codes and field names

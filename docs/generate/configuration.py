@@ -1,7 +1,7 @@
 """Generate the reference pages and JSON Schemas of cluster.yaml and policy.yaml.
 
-``python -m hafw.cli.config_reference`` writes them from the models into docs/reference, and a test
-checks that they are current.
+``python -m docs.generate.configuration`` writes them from the models into docs/reference, and a
+test checks that they are current.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ from typing import Any
 import click
 from pydantic import BaseModel
 
-from hafw.config.constraints import CONSTRAINTS as CLUSTER_RELATIONS
+from docs.generate.constraints import CLUSTER_CONSTRAINTS, POLICY_CONSTRAINTS
 from hafw.config.fields import PATTERN_DESCRIPTIONS, PATTERN_NAMES
 from hafw.config.model import ClusterConfig
 from hafw.config.problems import describe_format, describe_range
 from hafw.policy.schema.fields import ANY_TYPE, ICMP_TYPES, ICMPV6_TYPES
-from hafw.policy.schema.model import HELPER_PROTOCOLS, Policy
-from hafw.policy.schema.model import RELATIONS as POLICY_RELATIONS
+from hafw.policy.schema.helpers import KERNEL_HELPERS
+from hafw.policy.schema.model import Policy
 from hafw.policy.schema.services import BUILT_IN
 
 Schema = dict[str, Any]
@@ -28,8 +28,8 @@ Schema = dict[str, Any]
 
 def pages() -> dict[str, str]:
     """Return the content of each generated configuration reference file, by file name."""
-    cluster = _Page(ClusterConfig, "cluster.yaml", CLUSTER_RELATIONS).text()
-    policy = _Page(Policy, "policy.yaml", POLICY_RELATIONS).text()
+    cluster = _Page(ClusterConfig, "cluster.yaml", CLUSTER_CONSTRAINTS).text()
+    policy = _Page(Policy, "policy.yaml", POLICY_CONSTRAINTS).text()
     return {
         "cluster.md": cluster,
         "cluster.schema.json": _json(ClusterConfig),
@@ -66,7 +66,7 @@ def _helpers() -> str:
     rows = ["## Helpers", "", "| helper | assigned to first packets of |", "| --- | --- |"]
     rows += [
         f"| `{name}` | {', '.join(protocols)} |"
-        for name, protocols in sorted(HELPER_PROTOCOLS.items())
+        for name, protocols in sorted(KERNEL_HELPERS.items())
     ]
     return "\n".join(rows) + "\n"
 
@@ -87,7 +87,7 @@ class _Page:
         lines = [
             f"# {self._file}",
             "",
-            "Generated from the models (`python -m hafw.cli.config_reference`); do not edit. "
+            "Generated from the models (`python -m docs.generate.configuration`); do not edit. "
             "Unknown keys and keys given twice are errors.",
             "",
             *self._section("", self._schema),

@@ -1,7 +1,7 @@
 """Generate the reference page of hafwctl from the commands' help texts.
 
-``python -m hafw.cli.reference`` writes docs/reference/commands.md, and a test checks that the page
-is current. The man page of the Debian package is built from the same texts.
+``python -m docs.generate.commands`` writes docs/reference/commands.md, and a test checks that the
+page is current. The man page of the Debian package is built from the same texts.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ WIDTH = 100
 HEAD = """\
 # `hafwctl`
 
-Generated from the commands (`python -m hafw.cli.reference`); do not edit. In a checkout the
+Generated from the commands (`python -m docs.generate.commands`); do not edit. In a checkout the
 command is `.venv/bin/hafwctl`. `--config` can be given as HAFW_CONFIG in the environment. Results
 go to standard output, messages to standard error. The exit code is 0 for success, 1 if the command
 was refused, has failed or has found a problem, and 2 for a wrong command line. `status` and
