@@ -103,7 +103,7 @@ def check_generation(file: Path, report: CheckReport) -> None:
             name = f"revision {generation.number} of the policy"
             if problems := policy_errors(store.path(pack), cluster):
                 text = f"{name}, which a boot loads, does not fit this file: {'; '.join(problems)}"
-                hint = "first apply a policy that fits both: hafwctl policy apply"
+                hint = "first apply a policy that fits both: hafwctl config apply POLICY"
                 report.problems.append(ConfigProblem("", text, hint=hint))
             else:
                 report.facts.append((name, "fits"))

@@ -60,8 +60,8 @@ _COMMANDS: dict[str, tuple[str, str]] = {
         "Change cluster.yaml and the policy on all nodes.",
     ),
     "policy": (
-        "hafw.cli.policy:policy",
-        "Manage the policy: check, diff, apply, confirm, import.",
+        "hafw.cli.policy.commands:policy",
+        "Show the policy, or import one from another firewall.",
     ),
     "set": ("hafw.cli.policy.sets:set_", "Change address lists at run time."),
     "check": ("hafw.cli.check:check", "Validate a cluster.yaml or a policy without loading it."),

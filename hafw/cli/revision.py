@@ -42,11 +42,28 @@ QUICK_S = 2.0
 REPORT_AFTER_S = 10.0
 
 
+def is_policy_file(scope: Scope, path: Path) -> bool:
+    """Return True if a path is a file without the key `nodes`, and not named like cluster.yaml."""
+    if path.name == scope.config_file.name or not path.is_file():
+        return False
+    from hafw.config.document import parse_document  # Most applies need no parser.
+    from hafw.config.text_file import read_text
+
+    text = read_text(path)
+    return "nodes" not in text or "nodes" not in parse_document(str(path), text).value
+
+
 def apply_revision(
     scope: Scope, file: Path | None = None, *, yes: bool, **how: Any
 ) -> RevisionResult:
-    """Apply a cluster.yaml, by default the gateway's own, with its policy. Raises HafwError."""
+    """Apply a policy, or a cluster.yaml with its policy. Raises HafwError.
+
+    The default is the gateway's own cluster.yaml.
+    """
     file = file or scope.config_file
+    if is_policy_file(scope, file):
+        policy = str(file.resolve())
+        return change_revision(scope, "apply", yes=yes, file=policy, is_policy=True, **how)
     # The policy is relative to the name that hafwd uses, so a symbolic link is not resolved.
     file = (file / scope.config_file.name if file.is_dir() else file).absolute()
     return change_revision(scope, "apply", yes=yes, file=str(file), **how)
@@ -92,7 +109,8 @@ def change_revision(
             click.echo(f"Revision {result.head.in_force} is in force already.", err=True)
         return result
     taken = wait_until_taken(paths, result.head, result.nodes)
-    nodes: dict[str, str] = dict.fromkeys(taken.members or scope.config().nodes, "away")
+    members = result.members or taken.members
+    nodes: dict[str, str] = dict.fromkeys(members, "away")
     nodes |= {name: node.state for name, node in taken.nodes.items()}
     give_result(confirm_left_s=taken.confirm_left_s, nodes=nodes)
     for name in (name for name in nodes if nodes[name] == "away"):
@@ -102,7 +120,7 @@ def change_revision(
     if taken.confirm_left_s is not None:
         words += f" It is undone in {taken.confirm_left_s:.0f} s, unless: hafwctl config confirm"
     click.echo(words, err=True)
-    return msgspec.structs.replace(taken, changed=True, decided=True)
+    return msgspec.structs.replace(taken, changed=True, decided=True, members=members)
 
 
 def acknowledge_revision(scope: Scope, number: int) -> None:

@@ -367,9 +367,9 @@ def _warn_if_nothing_is_forwarded(cluster: str, policy: str) -> None:
     nodes = read_cluster(cluster).nodes.values()
     *inner, outside = dict.fromkeys(name for node in nodes for name in node.segments)
     if inner:
-        say(f"If {outside} leads to the internet, {file} needs this on each gateway:")
+        say(f"If {outside} leads to the internet, {file} needs this:")
         say("\n".join(outbound_rules(inner, outside)))
-        say(f"Then load it there: hafwctl policy apply {file}")
+        say(f"Then apply it: hafwctl config apply {file}")
 
 
 def _write(plan: Any, *, yes: bool, force: bool) -> NodeFiles:

@@ -43,28 +43,8 @@ class PolicyApply(_Request, frozen=True):
     file: str
 
 
-class PolicyChange(_Request, frozen=True, omit_defaults=True):
-    """A request to check, apply, confirm or roll back a policy on all gateways but `without`.
-
-    The result has ``done`` (facts by gateway), ``away``, ``changed`` (gateways), ``head`` and
-    ``confirm_left_s``. Or it has ``alone``, which says why each gateway must load the policy by
-    itself.
-    """
-
-    verb: Literal["check", "apply", "confirm", "rollback"]
-    user: str = "root"
-    file: str = ""
-    number: int | None = None
-    confirm_s: float = 0.0
-    without: tuple[str, ...] = ()
-    force: bool = False
-    """Apply `file` even if it reverts changes that were made since its base generation."""
-    dry_run: bool = False
-    """Make all checks and return the result that the change would have, but decide nothing."""
-
-
 class ConfigRequest(_Request, frozen=True, omit_defaults=True):
-    """A request about a revision of the whole configuration. Most fields are `PolicyChange`'s.
+    """A request about a revision, for all nodes but `without`.
 
     `show` returns the ``number``, the ``text`` of cluster.yaml and the policy's ``pack``. The
     other verbs return a `hafw.node.revision.result.RevisionResult`, and do not wait for the nodes.
@@ -77,8 +57,12 @@ class ConfigRequest(_Request, frozen=True, omit_defaults=True):
     number: int | None = None
     confirm_s: float = 0.0
     without: tuple[str, ...] = ()
+    is_policy: bool = False
+    """`file` is a policy, and the rest of the revision stays as it is."""
     force: bool = False
+    """Apply `file` even if it reverts changes that were made since its base revision."""
     dry_run: bool = False
+    """Make all checks and return the result that the change would have, but decide nothing."""
     may_restart: bool = False
     """Decide even if nodes must restart or edits are overwritten. Otherwise that is a plan."""
     nodes: tuple[str, ...] = ()
@@ -234,7 +218,6 @@ Request = (
     | Metrics
     | PolicyShow
     | PolicyApply
-    | PolicyChange
     | ConfigRequest
     | EndedFlows
     | SetChange

@@ -339,7 +339,7 @@ POLICY_GENERATION_LOST = Kind(
     "policy_generation_lost",
     FAILURE,
     "Raft knows of a newer policy than any gateway that answers",
-    "start the one that has it, or: `hafwctl policy apply FILE`",
+    "start the one that has it, or: `hafwctl config apply FILE`",
     inline=True,
 )
 POLICY_NOT_STORED = Kind(
@@ -356,7 +356,7 @@ POLICY_UNDONE = Kind("policy_undone", NOTE, "revision {generation} was undone: {
 POLICY_LOCAL = Kind(
     "policy_local",
     NOTE,
-    "the policy was loaded on this node only; to load it on all: `hafwctl policy apply FILE`",
+    "the policy was loaded on this node only; to load it on all: `hafwctl config apply FILE`",
 )
 POLICY_FILE_DIFFERS = Kind(
     "policy_file_differs",

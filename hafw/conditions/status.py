@@ -184,7 +184,7 @@ STALE_ENTRIES = Kind("stale_entries", WARNING, "{count} stale entries in group {
 
 # ---- policy ------------------------------------------------------------------------------------
 
-_APPLY = "[fix the file, then: `hafwctl policy apply {file}`]"
+_APPLY = "[fix the file, then: `hafwctl config apply {file}`]"
 
 POLICY_MISSING = Kind(
     "policy_missing", FAILURE, "no policy is in force[: {error}]", _APPLY, follows=[_HAFWD_DOWN]

@@ -1,4 +1,4 @@
-"""Handle the requests of hafwd's API: status, policy commands, moves and sync commands. Shell."""
+"""Handle the requests of hafwd's API: status, revisions, moves and sync commands. Shell."""
 
 from __future__ import annotations
 
@@ -22,7 +22,6 @@ from hafw.node.policy.cluster_follower import ClusterFollower
 from hafw.node.policy.generations import GenerationManager
 from hafw.node.policy.list_sharing import ListSharing
 from hafw.node.policy.manager import PolicyManager
-from hafw.node.reporter import ReportExchange
 from hafw.node.restart.manager import RestartManager
 from hafw.node.revision.leader import RevisionLeader
 from hafw.node.runtime.component import PolicyChecked, Publish
@@ -43,7 +42,6 @@ class ApiHandler:
         status: StatusCollector,
         daemons: DaemonClients,
         generations: GenerationManager,
-        reporter: ReportExchange,
         drills: DrillScheduler,
         metrics: MetricsExporter,
         publish: Publish,
@@ -67,7 +65,6 @@ class ApiHandler:
         self._status = status
         self._daemons = daemons
         self._generations = generations
-        self._reporter = reporter
         self._drills = drills
         self._metrics = metrics
         self._publish = publish
@@ -105,10 +102,8 @@ class ApiHandler:
             case api.PolicyApply(file):
                 self._require_gateway()
                 return await self._apply_locally(file)
-            case api.PolicyChange() | api.ConfigRequest():
+            case api.ConfigRequest():
                 self._require_gateway()
-                if isinstance(request, api.PolicyChange):
-                    await self._reporter.receive()
                 return await self._revisions.handle(request)
             case api.EndedFlows():
                 self._require_gateway()

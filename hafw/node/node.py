@@ -88,7 +88,6 @@ from hafw.node.policy.live_lists import LiveLists
 from hafw.node.policy.manager import PolicyManager
 from hafw.node.policy.peers import GatewayPeers
 from hafw.node.policy.reconciler import PolicyReconciler
-from hafw.node.policy.requests import RevisionOperations
 from hafw.node.policy.service_files import ServiceFiles
 from hafw.node.poller import DaemonPoller
 from hafw.node.providers.lines import ProviderLines
@@ -99,6 +98,7 @@ from hafw.node.restart.machine import Machine
 from hafw.node.restart.manager import RestartManager
 from hafw.node.restart.state import StateReader
 from hafw.node.revision.leader import RevisionLeader
+from hafw.node.revision.operations import RevisionOperations
 from hafw.node.revision.undo_restart import UndoRestart
 from hafw.node.revision.witness import WitnessFollower
 from hafw.node.routing_daemon import RoutingDaemonMonitor
@@ -325,9 +325,7 @@ class Node:
         """Add the components that carry out the requests of hafwctl and of HTTP clients."""
         restarts = self._add_restarts(daemons)
         fetch_list = self._lists.refresher.fetch_expected
-        operations = RevisionOperations(
-            generations, self._peers, policy, reporter.has_revisions, fetch_list
-        )
+        operations = RevisionOperations(generations, self._peers, policy, fetch_list)
         revisions = RevisionLeader(
             generations, self._peers, operations, self._cluster, restarts, self._log
         )
@@ -335,7 +333,7 @@ class Node:
         metrics = self._add_metrics_and_web(policy, generations)
         notifications = self._add_alerting(daemons, reporter)
         self.api_handler = ApiHandler(
-            self._config, self._name, self.status, daemons, generations, reporter, drills, metrics,
+            self._config, self._name, self.status, daemons, generations, drills, metrics,
             self.components.publish, restarts, self._cluster, revisions, notifications, policy,
             self._lists, KeyRotation(self._peers),
         )  # fmt: skip

@@ -97,11 +97,6 @@ class ReportExchange(Component):
         if not isinstance(answer, Unavailable):
             self._store_reports(answer, time.monotonic())
 
-    def has_revisions(self, gateway: str) -> bool:
-        """Return True if a gateway reports that its release supports revisions."""
-        reports = (peer.report for peer in self.peer_reports() if peer.report.node == gateway)
-        return any(report.policy and report.policy.shares for report in reports)
-
     def peer_reports(self) -> list[PeerReportFacts]:
         """Return the latest report of each other node, with its age."""
         now = time.monotonic()

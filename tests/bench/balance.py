@@ -116,7 +116,7 @@ def _imitate_cables(lab: Lab) -> None:
 def _use_engines(lab: Lab, folder: Path, count: int) -> None:
     """Give the flows to the engines of the first `count` gateways, of which gw1 directs."""
     (file := folder / "next.yaml").write_text(_policy(count))
-    run_command(_HAFWCTL, "lab", "exec", "gw1", "--", _HAFWCTL, "policy", "apply", str(file))
+    run_command(_HAFWCTL, "lab", "exec", "gw1", "--", _HAFWCTL, "config", "apply", str(file))
     weights = (f"{name}={50 if n < count else 0}" for n, name in enumerate(lab.gateways))
     run_command(_HAFWCTL, "group", "weights", "main", *weights)
 

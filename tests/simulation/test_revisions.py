@@ -229,7 +229,7 @@ def test_a_restart_takes_cluster_and_policy_together(world):
     world.run(4)
     assert (world.gw2.kernel, world.gw2.process.manager.gateway.error) == ((OLD_POLICY, OLD), "")
     with pytest.raises(RefusedError, match=r"^gw2: "):
-        world.policy(world.gw1, "apply")
+        world.apply_policy(world.gw1)
     world.run(SETTLED_S)
     assert (world.in_force(), len(world.rolls)) == ((SLOWER, "# other\n"), 1)
     world.config(world.gw1, "rollback")
@@ -351,10 +351,10 @@ def test_a_new_node_cannot_be_on_trial(world):
 def test_the_edit_of_a_first_policy_trial_outlives_the_trial(world):
     edit = f"{OLD_POLICY}# An edit.\n"
     world.gw1.edit(policy=edit)
-    world.policy(world.gw1, "apply", confirm_s=5.0)
+    world.apply_policy(world.gw1, confirm_s=5.0)
     world.run(SETTLED_S)
     assert (world.in_force(), files(world.gw1), files(world.gw2)) == (BEFORE, (OLD, edit), BEFORE)
-    world.policy(world.gw1, "apply")
+    world.apply_policy(world.gw1)
     assert world.in_force() == files(world.gw2) == (OLD, edit)
 
 
@@ -378,10 +378,9 @@ def test_a_gateway_that_boots_in_a_trial_never_runs_it_again(world):
 
 
 @pytest.mark.parametrize(("verb", "wanted"), [("confirm", AFTER), ("rollback", BEFORE)])
-@pytest.mark.parametrize("command", ["config", "policy"])
-def test_both_commands_end_a_trial_as_a_whole(world, command, verb, wanted):
+def test_another_gateway_ends_a_trial_as_a_whole(world, verb, wanted):
     apply(world, world.gw1, *AFTER, confirm_s=600.0)
-    assert getattr(world, command)(world.gw2, verb)
+    assert world.config(world.gw2, verb)
     world.run(SETTLED_S)
     assert world.in_force() == files(world.gw2) == wanted
 
@@ -398,20 +397,23 @@ def test_an_earlier_release_that_undoes_a_trial_loses_no_field(world):
     assert world.in_force() == BEFORE
 
 
-# ---- beside the policy commands and edits by hand ----------------------------------------------
+# ---- beside a policy file and edits by hand ----------------------------------------------------
 
 
-def test_policy_commands_share_the_number_and_leave_cluster_yaml(world):
+def test_a_policy_file_shares_the_numbers_and_leaves_cluster_yaml(world):
     apply(world, world.gw1, *AFTER)
     world.gw2.edit(policy="# second\n")
-    world.policy(world.gw2, "apply")
-    world.policy(world.gw1, "rollback", number=0)
+    world.apply_policy(world.gw2)
+    world.gw1.edit(THIRD, OLD_POLICY)
+    world.apply_policy(world.gw1, force=True)
+    world.gw1.edit(NEW)
     assert (world.in_force(), head(world).in_force) == ((NEW, OLD_POLICY), 3)
     world.config(world.gw1, "rollback", number=0)
     world.run(SETTLED_S)
     assert world.in_force() == files(world.gw1) == BEFORE
+    world.gw1.edit(policy=NEW_POLICY)
     with pytest.raises(RefusedError):  # That policy needs the VIP.
-        world.policy(world.gw1, "rollback", number=1)
+        world.apply_policy(world.gw1)
     world.config(world.gw2, "rollback", number=2)
     world.run(SETTLED_S)
     assert (world.in_force(), head(world).in_force) == ((NEW, "# second\n"), 5)
@@ -422,7 +424,7 @@ def test_a_node_that_was_off_takes_a_revision_behind_a_later_policy(world, name)
     world.nodes[name].stop(power=True)
     apply(world, world.gw1, *AFTER)
     world.gw1.edit(policy=f"# again {NEW_POLICY}")
-    world.policy(world.gw1, "apply")
+    world.apply_policy(world.gw1)
     world.later(0, world.nodes[name].start)
     world.run(SETTLED_S)
     assert world.in_force() == files(world.gw2) == (NEW, f"# again {NEW_POLICY}")
@@ -452,7 +454,7 @@ def test_an_edit_by_hand_outlives_policies_and_is_a_base(world):
     apply(world, world.gw1, NEW)
     edit_by_hand(world, SLOWER)
     world.gw2.edit(policy="# second\n")
-    world.policy(world.gw2, "apply")
+    world.apply_policy(world.gw2)
     world.run(SETTLED_S)
     assert world.in_force() == (SLOWER, "# second\n")
     apply(world, world.gw2, f"{NEW}lease: {{lease_ms: 500}}\n", confirm_s=8.0)

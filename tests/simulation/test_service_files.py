@@ -287,7 +287,7 @@ def test_a_broken_or_edited_service_does_not_affect_other_changes(world):
     write(world.gw1, VPN, "ann\n")
     change(world, world.gw1)
     world.gw2.edit(policy=f"{OLD_POLICY}# other\n")
-    world.policy(world.gw2, "apply")
+    world.apply_policy(world.gw2)
     assert last(world).changed_files() == ["policy"]
     assert in_force(world, VPN) == "ann\n"
     assert on(world.gw2, DNS).read_text() == "draft\n"

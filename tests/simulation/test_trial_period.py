@@ -1,4 +1,4 @@
-"""The period of `policy apply --confirm` starts when all gateways have loaded the policy."""
+"""The period of `config apply --confirm` starts when all gateways have loaded the policy."""
 
 import pytest
 

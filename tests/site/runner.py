@@ -423,7 +423,7 @@ class Site:
     # ---- procedures -----------------------------------------------------------------------------
 
     def hafwctl(self, node, *arguments, check=True):
-        if arguments[:2] in (("policy", "apply"), ("policy", "rollback"), ("config", "apply")):
+        if arguments[:2] in (("config", "apply"), ("config", "rollback")):
             # A gateway that is still heard may be forwarding, so only the operator may skip it.
             arguments += tuple(f"--without={name}" for name in self._deaf_gateways)
         machine = self._machines[node]
@@ -709,15 +709,15 @@ class Site:
             _write(etc, policy_texts(edited))
             is_outdated = found != features & changed_by("apply")
             if not self.hafwctl(
-                node, "policy", "apply", check=not (is_first and is_outdated)
+                node, "config", "apply", etc / "policy.yaml", check=not (is_first and is_outdated)
             ).returncode:
                 return
-            self.hafwctl(node, "policy", "show", "--to", "/etc/hafw")
+            self.hafwctl(node, "config", "show", "--to", "/etc/hafw")
 
     def apply_copy(self, node, features, *options):
         copy = Path(tempfile.mkdtemp(prefix="copy-", dir=self._machines[node].folder))
         _write(copy, policy_texts(features))
-        self.hafwctl(node, "policy", "apply", copy / "policy.yaml", *options)
+        self.hafwctl(node, "config", "apply", copy / "policy.yaml", *options)
 
     def try_policy(self, node, features, gateways):
         """Apply a policy on trial, and wait until these gateways have the earlier one again."""

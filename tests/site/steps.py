@@ -916,7 +916,7 @@ class Rollback(_OnAGateway):
         return self.changed(state, features, None)
 
     def perform(self, site, state, gateway):
-        site.hafwctl(gateway, "policy", "rollback")
+        site.hafwctl(gateway, "config", "rollback")
 
 
 class Set(_OnAGateway):

@@ -16,7 +16,7 @@ from unittest.mock import AsyncMock
 
 import msgspec
 
-from hafw.clients.api import ConfigRequest, PolicyChange
+from hafw.clients.api import ConfigRequest
 from hafw.config.link_addresses import separated_pairs
 from hafw.config.load import parse_cluster
 from hafw.errors import HafwError, RefusedError
@@ -25,9 +25,9 @@ from hafw.node.policy.cluster_follower import ClusterFollower
 from hafw.node.policy.generations import GenerationManager
 from hafw.node.policy.manager import PolicyManager
 from hafw.node.policy.peers import GatewayPeers
-from hafw.node.policy.requests import RevisionOperations
 from hafw.node.policy.service_files import ServiceFiles
 from hafw.node.revision.leader import RevisionLeader
+from hafw.node.revision.operations import RevisionOperations
 from hafw.node.revision.result import RevisionResult
 from hafw.node.revision.undo_restart import UndoRestart
 from hafw.node.revision.witness import WitnessFollower
@@ -203,7 +203,7 @@ class Process:
             self.services,
         )
         if node.name in GATEWAYS:
-            operations = RevisionOperations(manager, peers, self.policy, lambda _: True, None)
+            operations = RevisionOperations(manager, peers, self.policy, None)
             self.leader = RevisionLeader(
                 manager, peers, operations, self.cluster, Restarts(node), log
             )
@@ -470,9 +470,8 @@ class World:
         result = self._finish(node, node.process.leader.handle(ConfigRequest(verb, **how)))
         return result and msgspec.convert(result, RevisionResult)
 
-    def policy(self, node, verb, **how):
-        request = PolicyChange(verb, file=str(node.policy_file) if verb == "apply" else "", **how)
-        return self._finish(node, node.process.leader.handle(request))
+    def apply_policy(self, node, **how):
+        return self.config(node, "apply", file=str(node.policy_file), is_policy=True, **how)
 
     def in_force(self):
         """Return the one cluster.yaml and policy that all nodes run, or fail."""

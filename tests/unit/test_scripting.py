@@ -19,7 +19,7 @@ READS = {
     "api audit", "api certificate", "api token list",
     "check", "cluster groups", "cluster history", "cluster members", "conntrack count",
     "conntrack events", "conntrack get", "conntrack list", "drill list", "drill schedule list",
-    "explain", "flows", "key show", "policy check", "policy diff", "policy history", "set list",
+    "explain", "flows", "key show", "policy show", "set list",
     "status", "sync status", "sync verify", "timers", "trace", "watch", "log", "notify test",
     # These write only the files that the operator names, and no daemon reads them.
     "import", "policy import", "backup",
@@ -33,7 +33,7 @@ CHANGES = {
     "drill schedule add", "drill schedule cancel", "group force-active", "group move",
     "group order", "group preempt", "group weights", "key init", "key rotate",
     "node drain", "node join", "node leave", "node maintenance", "node online", "node undamp",
-    "policy apply", "policy confirm", "policy rollback", "policy show", "set add", "set del",
+    "set add", "set del",
     "set refresh", "set replace", "sync resync",
     "cluster restart", "node add", "node replace", "node run-alone", "restore",
     "cluster upgrade", "cluster allow-upgrades",

@@ -174,9 +174,10 @@ def test_a_new_rule_shows_in_metrics_and_accounting(machines, capsys):
     rule = "\nrules:\n  - {from: lan, to: wan, action: accept, comment: new}\n"
     policy = holder.run("cat /etc/hafw/policy.yaml")  # It lets ssh in.
     holder.write("/etc/hafw/policy.yaml", policy.replace("\nrules:\n", rule))
-    assert "ssh" not in holder.run("hafwctl policy apply /etc/hafw/policy.yaml")
+    assert "ssh" not in holder.run("hafwctl config apply /etc/hafw/policy.yaml")
     holder.write("/root/no-ssh.yaml", LAB.with_name("policy.yaml").read_text())
-    assert "no new ssh login from 10.0.2.2" in holder.run("hafwctl policy check /root/no-ssh.yaml")
+    warnings = holder.run("hafwctl config apply --dry-run /root/no-ssh.yaml")
+    assert "no new ssh login from 10.0.2.2" in warnings
     machines["wit"].run("ip netns exec client bash -c 'echo >/dev/udp/198.51.100.10/9'")
     holder.run("conntrack -D -p udp --dport 9")
     scrape = (

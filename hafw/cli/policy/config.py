@@ -71,7 +71,8 @@ def config() -> None:
     """Change cluster.yaml and the policy on all nodes, from any gateway.
 
     A revision is cluster.yaml, its policy, and the files that the policy and `services` name. PATH
-    is a cluster.yaml or its directory, and defaults to the gateway's own.
+    is a cluster.yaml or its directory, and defaults to the gateway's own. If PATH is a policy
+    file, the rest of the revision stays as it is.
     """
 
 
@@ -112,9 +113,11 @@ def apply(
 ) -> None:
     """Apply cluster.yaml and its policy on all nodes, or on none if a node refuses them.
 
-    PATH is a cluster.yaml or its directory, and defaults to this gateway's own. Every node tests
-    the revision first. Most changes need no restart. If one does, the command asks for
-    confirmation. It then restarts one node at a time and stops at the first failure.
+    PATH is a cluster.yaml or its directory, and defaults to this gateway's own. If PATH is a
+    policy file, only the policy changes, and edits of the other files are ignored.
+
+    Every node tests the revision first. Most changes need no restart. If one does, the command
+    asks for confirmation. It then restarts one node at a time and stops at the first failure.
     Connections that the new policy refuses end, except for the ssh session of this command.
 
     Each node updates its own copies of the files, unless someone has edited those copies. The

@@ -1,4 +1,4 @@
-"""What `hafwctl config` and `hafwctl policy` ask for and say about live connections (ADR 0100).
+"""What `hafwctl config` asks for and says about live connections (ADR 0100).
 
 hafwd ends the connections that a change refuses. The modules that judge them are slow to import.
 """
@@ -109,21 +109,14 @@ def wait_until_ended(paths: NodePaths, nodes: Collection[str]) -> int:
     return ended
 
 
-def finish_flows(scope: Scope, head: Decision, nodes: Collection[str], *, flush: bool) -> int:
-    """Wait for the gateways that have taken a decision, and then carry out --flush-changed.
-
-    Return the number of ended flows.
-    """
-    ended = 0
-    if nodes and not (outcome().dry_run or head.on_trial):
-        ended = wait_until_ended(local_gateway(scope), nodes)
-    return ended + _flush_replaced(scope, head) if flush else ended
-
-
 def finish_revision(scope: Scope, result: RevisionResult, *, flush: bool) -> None:
-    """Do `finish_flows` for a command of `hafwctl config`, and wait for the nodes' reports."""
+    """Wait until refused connections have ended, carry out --flush-changed, and await reports."""
     nodes = [name for name, node in result.nodes.items() if node.state == "taken"]
-    ended = finish_flows(scope, result.head, nodes if result.decided else (), flush=flush)
+    ended = 0
+    if nodes and result.decided and not result.head.on_trial:
+        ended = wait_until_ended(local_gateway(scope), nodes)
+    if flush:
+        ended += _flush_replaced(scope, result.head)
     give_result(flows_ended=ended)
     wait_until_reported(scope, result)
 

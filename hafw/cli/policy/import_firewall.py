@@ -119,7 +119,7 @@ def import_(
         raise RefusedError(
             f"{output} may allow more than the original: the comment at its top says where"
         )
-    click.echo(f"read it, then: hafwctl policy apply {output} --confirm 60s", err=True)
+    click.echo(f"read it, then: hafwctl config apply {output} --confirm 60s", err=True)
     click.echo("if hafw does not run yet, put it into /etc/hafw for hafwctl setup", err=True)
 
 

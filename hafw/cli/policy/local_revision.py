@@ -19,7 +19,7 @@ from hafw.cli.check import policy_errors
 from hafw.cli.policy.common import warn
 from hafw.cli.policy.connections import wait_until_ended
 from hafw.cli.raft import ask_raft
-from hafw.cli.revision import print_changes
+from hafw.cli.revision import is_policy_file, print_changes
 from hafw.cli.scope import Scope, require_root
 from hafw.cli.show.outcome import changing, give_result
 from hafw.clients.api import Ping
@@ -58,6 +58,7 @@ from hafw.policy.store.revisions import (
     previous_revision,
     read_revision,
     running_policy,
+    running_revision,
     store_local_revision,
 )
 from hafw.process.instance import claim_instance, running_pid
@@ -106,7 +107,10 @@ def has_local_edit(paths: NodePaths) -> bool:
 
 
 def apply_locally(scope: Scope, path: Path | None, *, keep: bool = False) -> None:
-    """Put a cluster.yaml and its policy into force on the scope's only node. Raises HafwError."""
+    """Put a policy, or a cluster.yaml with its policy, into force on the scope's only node.
+
+    Raises HafwError.
+    """
     require_root()
     if len(scope.nodes) > 1:
         raise RefusedError("--local changes one node: name it with --node")
@@ -114,20 +118,44 @@ def apply_locally(scope: Scope, path: Path | None, *, keep: bool = False) -> Non
     file = path or scope.config_file
     if file.is_dir():
         file /= scope.config_file.name
+    if is_policy_file(scope, file):
+        text, policy = _with_own_cluster(paths, file)
+    else:
+        text, policy = _read_both(scope, paths, file)
+    _take(paths, StoredRevision(stored_head(paths).in_force, text, policy), keep=keep)
+    command = f"hafwctl config apply {path}" if path else "hafwctl config apply"
+    click.echo(f"To apply the files on all nodes: {command}", err=True)
+
+
+def _with_own_cluster(paths: NodePaths, policy_file: Path) -> tuple[str, bytes]:
+    """Return the cluster.yaml that a gateway has chosen, and the pack of a policy file."""
+    text = (waiting_revision(paths) or running_revision(paths)).text
+    config = parse_cluster(Path("cluster.yaml"), text)
+    if config.nodes[paths.node].role != "gateway":
+        raise RefusedError(f"{paths.node} is a witness: it has no policy")
+    return text, _admitted_pack(paths, config, policy_file)
+
+
+def _read_both(scope: Scope, paths: NodePaths, file: Path) -> tuple[str, bytes]:
+    """Return the text of a cluster.yaml, and on a gateway the pack of its policy."""
     text = read_cluster_text(file)
     config = parse_new_cluster(file, text)
     if paths.node not in config.nodes:
         raise RefusedError(f"{file} has no node {paths.node} {UNCHANGED}")
-    policy = b""
-    if config.nodes[paths.node].role == "gateway":
-        for checked in (file, scope.config_file):
-            if problem := write_access_problem(checked, config):
-                raise RefusedError(f"{problem} {UNCHANGED}")
-        policy = pack(file.parent / config.policy)
-        _require_passing_tests(file.parent / config.policy, config)
-        admit_file(paths, config, file.parent / config.policy)
-    _take(paths, StoredRevision(stored_head(paths).in_force, text, policy), keep=keep)
-    click.echo("To apply the files on all nodes: hafwctl config apply", err=True)
+    if config.nodes[paths.node].role != "gateway":
+        return text, b""
+    for checked in (file, scope.config_file):
+        if problem := write_access_problem(checked, config):
+            raise RefusedError(f"{problem} {UNCHANGED}")
+    return text, _admitted_pack(paths, config, file.parent / config.policy)
+
+
+def _admitted_pack(paths: NodePaths, config: ClusterConfig, file: Path) -> bytes:
+    """Return the pack of a policy file, if the policy may come into force. Raises HafwError."""
+    policy = pack(file)
+    _require_passing_tests(file, config)
+    admit_file(paths, config, file)
+    return policy
 
 
 def _require_passing_tests(file: Path, config: ClusterConfig) -> None:

@@ -1,4 +1,4 @@
-"""The options and warnings that `hafwctl config` and `hafwctl policy` share."""
+"""The options and warnings that the commands of `hafwctl config` share."""
 
 from __future__ import annotations
 

@@ -12,18 +12,18 @@ import subprocess
 import tempfile
 from contextlib import suppress
 from difflib import unified_diff
+from glob import glob
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import click
 
-from hafw.cli.policy.commands import warn_of_leftovers
 from hafw.cli.policy.common import local_gateway, warn
 from hafw.cli.policy.connections import finish_revision, preview, print_preview
 from hafw.cli.policy.precautions import (
     warn_of_lockout,
 )
-from hafw.cli.revision import apply_revision, ask_about_config, print_changes
+from hafw.cli.revision import apply_revision, ask_about_config, is_policy_file, print_changes
 from hafw.cli.scope import Scope, require_root, running_gateway
 from hafw.cli.show.outcome import (
     changing,
@@ -52,6 +52,7 @@ from hafw.policy.store.revisions import (
     bundle_name,
     previous_revision,
     read_revision,
+    running_revision,
 )
 from hafw.process.instance import running_pid
 from hafw.services.bundle import ServiceBundle, diff_lines, file_changes
@@ -169,7 +170,9 @@ def edit_and_apply(scope: Scope, *, yes: bool, **how: Any) -> None:
 
 
 def edited_revision(scope: Scope, path: Path) -> StoredRevision:
-    """Read a cluster.yaml, or the one in a directory, with its policy. Raises ConfigError."""
+    """Return the revision that an apply of a path would make. Raises HafwError."""
+    if is_policy_file(scope, path):
+        return running_revision(own_gateway(scope))._replace(policy=pack(path))
     file = path / scope.config_file.name if path.is_dir() else path
     text = read_cluster_text(file)
     return StoredRevision(0, text, pack(file.parent / parse_new_cluster(file, text).policy))
@@ -202,13 +205,22 @@ def show_revision(scope: Scope, revision: int | None, directory: Path | None) ->
         if edited:
             _discard_service_edits(paths, edited)
     give_result(*targets, *edited)
-    warn_of_leftovers((directory / files.config.policy).parent, files.policy)
+    _warn_of_leftovers((directory / files.config.policy).parent, files.policy)
     with suppress(RefusedError, StateError):  # A running hafwd notes that its file is current.
         ask_about_config(paths, ConfigRequest("show"), NOTIFY_S)
 
 
+def _warn_of_leftovers(directory: Path, texts: dict[str, str]) -> None:
+    """Warn of other files beside a written revision that its next apply would include."""
+    for pattern in filter(is_pattern, texts):
+        for name in sorted(set(glob(pattern, root_dir=directory)) - set(texts)):
+            warn(f"{directory / name} is not part of the revision, but {pattern} includes it")
+
+
 def files_lock_out(scope: Scope, path: Path) -> bool:
-    """Warn and return True if a cluster.yaml and its policy would lock an ssh client out."""
+    """Warn and return True if an apply of a path would lock an ssh client out."""
+    if is_policy_file(scope, path):
+        return warn_of_lockout(scope, path)
     file = path / scope.config_file.name if path.is_dir() else path
     with suppress(ConfigError):  # The apply reports it.
         cluster = parse_new_cluster(file, read_cluster_text(file))
@@ -245,6 +257,9 @@ def _read_side(scope: Scope, side: str | None) -> RevisionFiles:
             raise RefusedError(f"there is no revision {side}: hafwctl config history")
         return _read_revision(own_gateway(scope), None if side is None else int(side))[0]
     path = Path(side)
+    if is_policy_file(scope, path):
+        policy = by_name(unpack(pack(path)))
+        return _read_revision(own_gateway(scope), None)[0]._replace(policy=policy)
     return _read_files(path / scope.config_file.name if path.is_dir() else path)
 
 
@@ -279,7 +294,7 @@ def _with_services(scope: Scope, files: RevisionFiles, side: str | None) -> Revi
     paths = own_gateway(scope)
     number = int(side) if side and side.isdecimal() else None
     bundle = stored_bundle(PolicyStore(paths), bundle_name(paths, number))
-    if _is_path(side):
+    if _is_path(side) and not is_policy_file(scope, Path(str(side))):
         bundle = collect_bundle(files.config, bundle)
     return files._replace(services=bundle)
 

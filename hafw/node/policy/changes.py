@@ -39,18 +39,15 @@ class CannotDecideError(RefusedError):
     """
 
     def __init__(self, silent: Sequence[str]) -> None:
-        self.silent = silent
-        self.why = "Raft has no leader"
+        why = "Raft has no leader"
         do = "see hafwctl status"
         if silent:
-            self.why = f"the hafwd of {' and '.join(silent)} does not answer on any link"
+            why = f"the hafwd of {' and '.join(silent)} does not answer on any link"
             do = (
-                "is it down, of an earlier release, or has it other keys? To let it follow "
-                f"later: --without {' --without '.join(silent)}"
+                "is it down, or has it other keys? To let it follow later: --without "
+                + " --without ".join(silent)
             )
-        self.for_all = f"{self.why} {UNCHANGED}: {do}"
-        """The message for a change that no gateway can make alone."""
-        super().__init__(f"{self.for_all}. Here alone: hafwctl policy apply --local FILE")
+        super().__init__(f"{why} {UNCHANGED}: {do}. To change only this node: --local")
 
 
 @dataclass
@@ -77,8 +74,6 @@ class GenerationChange:
     _present: list[str] = field(default_factory=list)
     _step: int = 0
     _alone: bool = False
-    command: str = "policy"
-    """The command of hafwctl that messages suggest."""
     _restarting: list[str] = field(default_factory=list)
     dated_s: float = 0.0
     """The system clock, which dates the revision in the history."""
@@ -89,11 +84,6 @@ class GenerationChange:
     """The step that is proposed. Concurrent changes propose the same, so that only one wins."""
     _base: Decision = field(default_factory=Decision)
     """The head that this change continues."""
-
-    async def check(self, pack: str) -> dict[str, CompileSummary]:
-        """Have every reachable gateway compile and test a pack, without loading it."""
-        await self._gather(to_decide=False)
-        return await self._ask_all(TryPack(pack))
 
     async def apply(
         self,
@@ -132,7 +122,7 @@ class GenerationChange:
         if head.on_trial:
             raise RefusedError(
                 f"revision {head.last.number} of {head.last.by} is on trial {UNCHANGED}; first: "
-                f"hafwctl {self.command} confirm, or hafwctl {self.command} rollback"
+                f"hafwctl config confirm, or hafwctl config rollback"
             )
         return head
 
@@ -175,7 +165,7 @@ class GenerationChange:
         if last.undone:
             raise RefusedError(
                 f"revision {last.number} was undone: {last.undone}. To have it again: "
-                f"hafwctl {'config' if last.cluster_back else self.command} rollback {last.number}"
+                f"hafwctl config rollback {last.number}"
             )
         if not head.on_trial:
             raise RefusedError("no revision waits for a confirmation")
@@ -226,11 +216,11 @@ class GenerationChange:
         wanted = decision.generation_of(decision.pack) or decision.last
         return dict.fromkeys(self._present, CompileSummary(wanted.hash, 0, wanted.rules))
 
-    async def _gather(self, *, to_decide: bool = True) -> Decision:
+    async def _gather(self) -> Decision:
         """Find the gateways that answer, and return the newest head that they know.
 
-        A gateway that is down is left out. Raises NotTogetherError if one that may be forwarding
-        does not answer, or if a decision is needed and Raft has no leader.
+        A gateway that is down is left out. Raises CannotDecideError if one that may be forwarding
+        does not answer, or if Raft has no leader.
         """
         gateway = self.gateway
         machine = self.gateway.machine
@@ -246,7 +236,7 @@ class GenerationChange:
             heard = machine.heard()
             silent = [name for name in self.names if name in heard and name not in self._present]
             self._alone = self.two_node and not agreed and len(self._present) == 1
-            if not silent and (agreed or self._alone or not to_decide):
+            if not silent and (agreed or self._alone):
                 break
             if machine.now() >= until:
                 raise CannotDecideError(silent)
@@ -289,7 +279,7 @@ class GenerationChange:
             if machine.now() >= until:
                 raise StateError(
                     "it is not known whether Raft has agreed: all gateways will load it, or none. "
-                    f"See: hafwctl {self.command} history"
+                    "See: hafwctl config history"
                 )
             await machine.propose(self._raft_step, decision.id)
             if agreed := await machine.agreed():

@@ -1,4 +1,4 @@
-"""Handle `hafwctl config` and `hafwctl policy` on a gateway, and keep witnesses current. Shell.
+"""Handle `hafwctl config` on a gateway, and keep witnesses current. Shell.
 
 A request ends with the decision, because taking the revision replaces this very hafwd. The ledger
 names the decision that the gateway leads, so whichever hafwd runs afterwards watches the nodes. It
@@ -18,7 +18,7 @@ import msgspec
 import structlog
 from msgspec.structs import replace
 
-from hafw.clients.api import ConfigRequest, PolicyChange
+from hafw.clients.api import ConfigRequest
 from hafw.config.changes import Effect, compare_configs, overall_effect
 from hafw.config.link_addresses import readdressed_node
 from hafw.config.load import (
@@ -42,9 +42,9 @@ from hafw.node.policy.cluster_follower import ClusterFollower
 from hafw.node.policy.exchange import ROUND_S
 from hafw.node.policy.generations import GenerationManager
 from hafw.node.policy.peers import READDRESS_TOPIC, GatewayPeers
-from hafw.node.policy.requests import ChangeRequest, RevisionOperations, check_policy_base
 from hafw.node.revision.edits import check_base, is_applied_again
 from hafw.node.revision.merge import OverruledMerge
+from hafw.node.revision.operations import RevisionOperations, check_policy_base
 from hafw.node.revision.readdress import absence_warnings, why_not_spared
 from hafw.node.revision.releases import require_everywhere
 from hafw.node.revision.result import NodeProgress, RevisionResult
@@ -142,15 +142,12 @@ class RevisionLeader(Reconciler):
 
     # ---- requests ------------------------------------------------------------------------------
 
-    async def handle(self, request: ChangeRequest) -> dict[str, Any]:
+    async def handle(self, request: ConfigRequest) -> dict[str, Any]:
         """Carry out a request of hafwctl, and return its result. Raises HafwError."""
         result: msgspec.Struct
-        if isinstance(request, PolicyChange):
-            async with self._cluster.answering():
-                result = await self._operations.change_policy(request)
-        elif request.verb == "show":
+        if request.verb == "show":
             return await self._show(request.number)
-        elif request.verb == "progress":
+        if request.verb == "progress":
             result = await self._progress(request.nodes)
         elif request.verb == "discard":
             if self._manager.services:
@@ -164,10 +161,7 @@ class RevisionLeader(Reconciler):
             if self._busy.locked():
                 raise RefusedError(f"another revision is being checked right now {UNCHANGED}")
             async with self._busy, self._cluster.answering():
-                try:
-                    result = await self._change(request)
-                except CannotDecideError as error:
-                    raise RefusedError(error.for_all) from None
+                result = await self._change(request)
         if self._leads:
             self.wake()
         document: dict[str, Any] = msgspec.to_builtins(result)
@@ -192,11 +186,12 @@ class RevisionLeader(Reconciler):
         change = self._operations.begin(request)
         if not self._peers.channel.has_keys:
             raise RefusedError(f"sync.key or raft.key is missing {UNCHANGED}")
-        warnings: list[str] = []
-        if self._operations.ends_trial(request):
-            done = await self._operations.end_trial(change, request, warnings)
-        else:
+        if request.is_policy:
+            return await self._operations.apply_policy(change, request)
+        if not self._operations.ends_trial(request):
             return await self._revise(change, request)
+        warnings: list[str] = []
+        done = await self._operations.end_trial(change, request, warnings)
         names = [*done, *(name for name in self._witnesses if name not in request.without)]
         return RevisionResult(
             change.planned or self._gateway.head, changed=True, decided=not request.dry_run,

@@ -22,7 +22,7 @@ from hafw.kernel.clock import system_ms
 from hafw.node.policy.changes import LOADED_S, CannotDecideError, GenerationChange
 from hafw.node.policy.generations import GenerationManager
 from hafw.node.policy.peers import GatewayPeers
-from hafw.node.policy.requests import RevisionOperations
+from hafw.node.revision.operations import RevisionOperations
 from hafw.node.revision.service_plan import ServicePlanner
 from hafw.policy.store.generations import (
     MERGE_AUTHOR,

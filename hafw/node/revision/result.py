@@ -35,7 +35,7 @@ class RevisionResult(msgspec.Struct, frozen=True):
     error: str = ""
     """Why the rolling restart could not begin."""
     members: list[str] = []
-    """All nodes of cluster.yaml. Earlier releases leave it empty."""
+    """The nodes that the revision concerns: all, or for a policy alone the gateways."""
     replaced: list[ReplacedFile] = []
     readmitted: tuple[str, ...] = ()
     """The VPN peers that a rollback lets in again."""

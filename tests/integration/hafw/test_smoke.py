@@ -73,7 +73,7 @@ def test_an_applied_policy_filters_on_both_gateways(lab, tmp_path):
     log = lab_directory() / f"{(backup := cluster.backup())}.hafwd.log"
     known = log.read_text().count("\n")
     file.write_text(original.replace("rules:\n", f"rules:\n{rule}"))
-    well("policy", "apply", file)
+    well("config", "apply", file)
     assert answered() == [False, False]
     well("group", "move", "main", backup, "--yes", "--wait", "20")
     command = [HAFWCTL, "log", "--json", "--rule", "rules.0", "--count", "2"]
@@ -96,5 +96,5 @@ def test_an_applied_policy_filters_on_both_gateways(lab, tmp_path):
         return {json.loads(line)["event"] for line in lines if line.startswith("{")}
 
     wait_for("hafwd logs both", lambda: logged() >= {"generation_learnt", "group_moved"})
-    well("policy", "rollback")
+    well("config", "rollback")
     assert answered() == [True, True]

@@ -87,7 +87,7 @@ def test_a_forced_gateway_changes_its_policy_and_takes_on_new_machines(site):
     def apply_policy(network):
         text = f"{POLICY}addresses: {{guests: [{network}]}}\n"
         (site.machines["gw2"].etc / "policy.yaml").write_text(text)
-        site.run("gw2", "policy", "apply")
+        site.run("gw2", "config", "apply")
 
     apply_policy("192.0.2.64/26")
     # The outage lasts until this test has typed its commands.

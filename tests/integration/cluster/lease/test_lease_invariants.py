@@ -179,14 +179,14 @@ def test_20000_rules_by_our_own_path_do_not_cost_the_lease(cluster, tmp_path):
     hafwctl = Path(sys.executable).parent / "hafwctl"
 
     def load():
-        code, output = cluster.run(node, hafwctl, "policy", "apply", file, timeout_s=120)
+        code, output = cluster.run(node, hafwctl, "config", "apply", file, timeout_s=120)
         assert code == 0, output
 
     try:
         before, after = renewals_during(cluster, load)
         assert_lease_kept(before == after)
     finally:
-        code, output = cluster.run(node, hafwctl, "policy", "apply", original, timeout_s=120)
+        code, output = cluster.run(node, hafwctl, "config", "apply", original, timeout_s=120)
         assert code == 0, output
 
 

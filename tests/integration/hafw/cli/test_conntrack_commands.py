@@ -147,8 +147,8 @@ def test_a_new_policy_ends_what_it_refuses(lab, connect, tmp_path):
     refused, kept = [connect(4, 25), connect(6, 25)], connect(6, 7004)
     file = tmp_path / "policy.yaml"
     file.write_text(policy("{from: lan, services: [smtp], action: drop}"))
-    assert "2 live connections would end" in told("policy", "apply", str(file), "--dry-run")
-    assert "Ended 2 connections" in told("policy", "apply", str(file))
+    assert "2 live connections would end" in told("config", "apply", str(file), "--dry-run")
+    assert "Ended 2 connections" in told("config", "apply", str(file))
     wait_for("no replicas", lambda: marks("gw1", 25) == marks("gw2", 25) == [])
     assert [passes(kept), *(passes(pair, 0.3) for pair in refused)] == [True, False, False]
     file.unlink()

@@ -46,21 +46,19 @@ def test_policies(lab, tmp_path):
     first.write_text(POLICY)
     second.write_text(POLICY.replace("rules:\n", "rules:\n  - {from: wan, action: drop}\n"))
     bad.write_text(POLICY.replace("rules:\n", "rules:\n  - {from: nowhere, action: drop}\n"))
-    changes_once(f"policy apply {first}")
-    assert changed(f"policy apply {bad}", 1) is False
-    assert run(f"policy diff {second}")["differs"] is True
+    changes_once(f"config apply {first}")
+    assert changed(f"config apply {bad}", 1) is False
+    assert run(f"config diff {second}")["differs"] is True
 
-    changes_once(f"policy apply {second} --node gw2")
-    for more in ("--dry-run", ""):
-        rows = run(f"policy apply {first} {more}")
-        assert {row["node"]: row["changed"] for row in rows} == {"gw1": False, "gw2": True}
+    changes_once(f"config apply {second} --local --node gw2")
+    changes_once(f"config apply {first}")
 
-    assert changed(f"policy apply {second} --confirm 10m")
-    assert changed(f"policy apply {first} --dry-run", 1) is False
-    assert changed("policy rollback --dry-run --flush-changed")
-    assert changed("policy confirm --dry-run")
-    assert run("policy history")[-1]["state"] == "on trial"
-    assert changed("policy confirm")
+    assert changed(f"config apply {second} --confirm 10m")
+    assert changed(f"config apply {first} --dry-run", 1) is False
+    assert changed("config rollback --dry-run --flush-changed")
+    assert changed("config confirm --dry-run")
+    assert run("config history")[-1]["state"] == "on trial"
+    assert changed("config confirm")
     changes_once(f"policy show --to {tmp_path / 'copy'}")
     assert list(run("policy show --text")["texts"].values()) == [second.read_text()]
 

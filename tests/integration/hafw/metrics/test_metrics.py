@@ -269,7 +269,7 @@ def test_the_api_shows_tables_traces_and_differences(lab, api, tmp_path):
     )
     file = tmp_path / "policy.yaml"
     file.write_text(POLICY.replace("masquerade", forward) + more + "nft: own.nft # SECRET\n")
-    well("policy", "apply", str(file))
+    well("config", "apply", str(file))
     send_datagram("hafw-client", "198.51.100.49", 7001)
     send_datagram("hafw-server", "198.51.100.254", 5353)
     for search in ("q=198.51.100.49", "table=nat&q=DNAT", "table=nft"):
@@ -284,7 +284,7 @@ def test_the_api_shows_tables_traces_and_differences(lab, api, tmp_path):
     assert (dropped["verdict"], dropped["steps"][-1]["key"]) == ("dropped", "rules.41")
     read("trace?protocol=ping&src=192.0.2.10&dst=::1", 400)
 
-    well("policy", "rollback")
+    well("config", "rollback")
     old, new = (row["revision"] for row in read("revisions")["revisions"][-2:])
     difference = read(f"revisions/diff?old={old}&new={new}")
     assert [row["file"] for row in difference["files"]] == ["policy.yaml", "own.nft"]
@@ -404,7 +404,7 @@ def test_prometheus_has_every_name_and_panel_and_sees_a_fault(lab, tmp_path):
         wait_for(query, lambda: '"value"' in get("127.0.0.1", path, 9090), 40)
 
     with ended(lab.spawn("client", command)):
-        well("policy", "apply", str(lab.config_file.with_name("policy.yaml")))
+        well("config", "apply", str(lab.config_file.with_name("policy.yaml")))
         with entered("hafw-client"), socket.socket(type=socket.SOCK_DGRAM) as sending:
             sending.sendto(b"x", ("198.51.100.10", 9))
         for panel in json.loads(well("metrics", "dashboard"))["panels"]:

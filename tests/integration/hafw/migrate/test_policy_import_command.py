@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from hafw.cli.policy import policy
+from hafw.cli.policy.commands import policy
 from hafw.errors import HafwError
 from tests.support.paths import ROOT, SUPPORT
 from tests.support.policy_namespaces import LAB

@@ -25,7 +25,6 @@ from hafw.lab.drills.machine_faults import MachineFaults
 from hafw.lab.probes.loop import now_ns
 from hafw.lab.probes.plan import lab_addresses
 from hafw.policy.store.files import PolicyStore
-from tests.support.earlier_release import TODAY, first_release_lab
 from tests.support.own_lab import FOLDER, TOLERANT_TIMERS, own_lab
 from tests.support.running import Running
 from tests.support.time_bounds import assert_drill_passed, assert_lease_kept, assert_still_holder
@@ -57,7 +56,7 @@ class Cluster(Running):
     def current_files(self):
         """Drop the unapplied edits that an earlier test has left."""
         for node in self.gateways:
-            self.type(node, f"policy show --to {self.configured.parent}")
+            self.type(node, f"config show --to {self.configured.parent}")
 
     def file(self, name, more="", rules=""):
         file = self.folder / f"{name}.yaml"
@@ -221,12 +220,14 @@ class TestWithAWitness:
         before = cluster.has("gw1")
         cluster.configured.write_text(policy("slip"))
         assert "+  - {from: any, source: banned" in cluster.type(
-            "gw1", "policy diff --exit-code", 1
+            "gw1", f"config diff {cluster.configured} --exit-code", 1
         )
-        assert "unless: hafwctl policy confirm" in cluster.type("gw1", "policy apply --confirm 4s")
+        assert "unless: hafwctl config confirm" in cluster.type(
+            "gw1", f"config apply {cluster.configured} --confirm 4s"
+        )
         assert cluster.all_have("slip")
         wait_for("the way back", lambda: cluster.all_have(before))
-        assert "not confirmed in 4 s" in cluster.type("gw2", "policy confirm", 1)
+        assert "not confirmed in 4 s" in cluster.type("gw2", "config confirm", 1)
 
     @pytest.mark.gate("lossless")
     @pytest.mark.alone  # A policy load blocks one CPU, and the gate checker needs the other.
@@ -235,22 +236,19 @@ class TestWithAWitness:
         file.with_name("office.txt").write_text("198.18.0.0/24\n")
 
         def act():
-            rows = cluster.type("gw2", f"policy apply {file} --confirm 60s --json")
-            assert [(row["node"], row["file"]) for row in rows] == [
-                (node, str(file)) for node in cluster.gateways
-            ]
-            assert {"hash", "generation", "rules", "seconds"} < rows[0].keys()
+            result = cluster.type("gw2", f"config apply {file} --confirm 60s --json")
+            assert result["nodes"] == dict.fromkeys(cluster.gateways, "taken")
             assert cluster.all_have("new")
             assert "is on trial" in cluster.status("gw1")
-            assert "is on trial" in cluster.type("gw1", "policy apply", 1)
-            cluster.type("gw1", "policy confirm")
-            cluster.type("gw1", "policy rollback")
+            assert "is on trial" in cluster.type("gw1", f"config apply {cluster.configured}", 1)
+            cluster.type("gw1", "config confirm")
+            cluster.type("gw1", "config rollback")
             assert cluster.all_have(before)
 
         cluster.undisturbed(act)
-        *_, new, last = cluster.type("gw1", "policy history --json")
+        *_, new, last = cluster.type("gw1", "config history --json")
         assert (new["state"], last["state"]) == ("replaced", "in force")
-        cluster.type("gw1", f"policy show {new['generation']} --to {cluster.folder}/copy")
+        cluster.type("gw1", f"config show {new['revision']} --to {cluster.folder}/copy")
         assert (cluster.folder / "copy/office.txt").read_text() == "198.18.0.0/24\n"
 
     @pytest.mark.gate("revisions")
@@ -260,66 +258,68 @@ class TestWithAWitness:
     def test_who_shuts_ssh_out_is_told_while_the_session_lasts(self, cluster, client, server):
         shut, lets_in = cluster.file("shut"), cluster.file("open", f"ssh_from: '{client}'\n")
         warning = f"no new ssh login from {client} reach gw1"
-        cluster.type("gw1", f"policy apply {lets_in}")
+        cluster.type("gw1", f"config apply {lets_in}")
         with cluster.session(client, server, 22):
-            assert "ssh" not in cluster.type("gw1", f"policy check {lets_in}")
-            assert warning in cluster.type("gw1", f"policy check {shut}")
-            assert warning in cluster.type("gw1", f"policy apply {shut}")
-            assert "ssh" not in cluster.type("gw1", "policy rollback")
-        assert "ssh" not in cluster.type("gw1", f"policy apply {shut}"), "nobody is logged in"
+            assert "ssh" not in cluster.type("gw1", f"config apply --dry-run {lets_in}")
+            assert warning in cluster.type("gw1", f"config apply --dry-run {shut}")
+            assert warning in cluster.type("gw1", f"config apply {shut}")
+            assert "ssh" not in cluster.type("gw1", "config rollback")
+        assert "ssh" not in cluster.type("gw1", f"config apply {shut}"), "nobody is logged in"
 
     def test_a_login_by_a_translated_port_is_judged_as_it_came(self, cluster):
         hidden = cluster.file("hidden")
         dnat = "  dnat:\n    - {on: lan, protocol: tcp, ports: 2222, to: '192.0.2.254:22'}\n"
         hidden.write_text(hidden.read_text().replace("  dnat:\n", dnat))
-        cluster.type("gw1", f"policy apply {hidden}")
+        cluster.type("gw1", f"config apply {hidden}")
         node = cluster.active()
         with cluster.session("192.0.2.10", "192.0.2.254", 2222, node):
-            assert "ssh" not in cluster.type(node, f"policy check {hidden}")
-            assert "no new ssh" in cluster.type(node, f"policy check {cluster.file('shut')}")
+            assert "ssh" not in cluster.type(node, f"config apply --dry-run {hidden}")
+            assert "no new ssh" in cluster.type(
+                node, f"config apply --dry-run {cluster.file('shut')}"
+            )
 
     @pytest.mark.gate("generations")
     def test_an_edit_of_an_older_generation_is_refused(self, cluster):
         cluster.current_files()
         copy = cluster.folder / "working-copy/policy.yaml"
-        cluster.type("gw2", f"policy show --to {copy.parent}")
+        cluster.type("gw2", f"config show --to {copy.parent}")
         rule = "  - {from: lan, source: 192.0.2.66, destination: 0.0.0.0/0, action: drop}\n"
-        [row, _] = cluster.type("gw1", f"policy apply {cluster.file('newer', rules=rule)} --json")
+        row = cluster.type("gw1", f"config apply {cluster.file('newer', rules=rule)} --json")
         wait_for("the file follows", lambda: rule in cluster.configured.read_text())
         copy.write_text(copy.read_text() + "log_refused: true\n")
-        assert "based on an older revision" in cluster.type("gw2", f"policy apply {copy}", 1)
+        assert "based on an older revision" in cluster.type("gw2", f"config apply {copy}", 1)
         assert cluster.all_have("newer")
-        assert "reverts changes" in cluster.type("gw2", f"policy apply {copy} --force")
+        assert "reverts changes" in cluster.type("gw2", f"config apply {copy} --force")
         wait_for("the file follows", lambda: cluster.configured.read_text() == copy.read_text())
         shown = cluster.type("gw2", "policy show")
-        assert re.search(rf"[0-9a-f]{{12}}\W+{row['cluster_generation'] + 1}\b", shown), shown
+        assert re.search(rf"[0-9a-f]{{12}}\W+{row['revision'] + 1}\b", shown), shown
 
     @pytest.mark.gate("generations")
     def test_flows_that_only_a_trial_let_in_end_with_it(self, cluster):
         active, server = cluster.active(), lab_addresses(cluster.lab.config)[0].server
         rule = "  - {from: lan, to: wan, services: ping, action: drop}\n"
-        cluster.type(active, f"policy apply {cluster.file('no-ping', rules=rule)}")
+        cluster.type(active, f"config apply {cluster.file('no-ping', rules=rule)}")
         wrong = cluster.file("wrong")
 
         def has_flow(protocol="icmp"):
             return server in cluster.run(active, "conntrack", "-L", "-p", protocol)[1]
 
-        cluster.type(active, f"policy apply {wrong} --confirm 1m")
+        cluster.type(active, f"config apply {wrong} --confirm 1m")
         assert cluster.pings(server)
-        cluster.type(cluster.backup(), "policy rollback")
+        cluster.type(cluster.backup(), "config rollback")
         assert not has_flow()
 
-        cluster.type(active, f"policy apply {wrong} --confirm 4s")
+        cluster.type(active, f"config apply {wrong} --confirm 4s")
         assert cluster.pings(server)
         cluster.run("client", "bash", "-c", f"echo >/dev/udp/{server}/9")
         wait_for("the flow ends", lambda: not has_flow())
         assert has_flow("udp"), "both policies let it in"
-        cluster.type(active, "policy rollback")
+        cluster.type(active, "config rollback")
 
     def test_what_one_kernel_refuses_is_in_force_nowhere(self, cluster):
         before = cluster.type("gw1", "policy show --json"), cluster.has("gw1")
         with cluster.refusing("gw2"):
-            said = cluster.type("gw1", f"policy apply {cluster.file('refused')}", 1)
+            said = cluster.type("gw1", f"config apply {cluster.file('refused')}", 1)
         assert re.search(r"error: gw2: .*nothing was changed", said)
         assert cluster.type("gw1", "policy show --json") == before[0], "not even for a moment"
         assert cluster.all_have(before[1])
@@ -343,7 +343,7 @@ class TestWithAWitness:
         cluster.lab.power_off(away)
         cluster.type(active, "set del banned 198.18.0.7")
         assert f"{away} takes the revision" in cluster.type(
-            active, f"policy apply {cluster.file('missed')}"
+            active, f"config apply {cluster.file('missed')}"
         )
         cluster.lab.start(away)
         wait_for("hafw-leased", lambda: "leased" in cluster.lab.pids(away))
@@ -356,9 +356,9 @@ class TestWithAWitness:
 
     def test_a_boot_opens_no_port_that_was_closed_meanwhile(self, cluster):
         active, away = cluster.active(), cluster.backup()
-        cluster.type(active, f"policy apply {cluster.file('open', rules=OPEN)}")
+        cluster.type(active, f"config apply {cluster.file('open', rules=OPEN)}")
         cluster.lab.power_off(away)
-        cluster.type(active, f"policy apply {cluster.file('shut', rules=SHUT)}")
+        cluster.type(active, f"config apply {cluster.file('shut', rules=SHUT)}")
         with ExitStack() as stack:
             addresses = cluster.lan_addresses(away)
             closed = [stack.enter_context(cluster.udp_flow(away, at, 5161)) for at in addresses]
@@ -378,7 +378,7 @@ class TestWithAWitness:
     @pytest.mark.gate("generations")
     def test_who_was_cut_off_ends_its_own_refused_flows_and_no_others(self, cluster):
         active, away = cluster.active(), cluster.backup()
-        cluster.type(active, f"policy apply {cluster.file('open', rules=OPEN)}")
+        cluster.type(active, f"config apply {cluster.file('open', rules=OPEN)}")
         with ExitStack() as stack:
 
             def established(host, address, port):
@@ -398,18 +398,18 @@ class TestWithAWitness:
                 return sum(is_answered() for is_answered in flows)
 
             shut = cluster.file("shut", rules=SHUT)
-            cluster.type(active, f"policy apply {shut} --keep-connections")
+            cluster.type(active, f"config apply {shut} --keep-connections")
             assert count_answered(refused + kept) == 5
-            cluster.type(active, f"policy apply {cluster.file('open', rules=OPEN)}")
+            cluster.type(active, f"config apply {cluster.file('open', rules=OPEN)}")
             assert count_answered(refused + kept) == 5
 
             cluster.lab.silence(away)
             wait_for("the loss", lambda: cluster.run(active, HAFWCTL, "status")[0] != 0)
-            cluster.type(active, f"policy apply {cluster.file('shut', rules=SHUT)} --confirm 1h")
+            cluster.type(active, f"config apply {cluster.file('shut', rules=SHUT)} --confirm 1h")
             cluster.whole()
             wait_for("the revision", lambda: cluster.has(away) == "shut")
             assert count_answered(refused + kept) == 5
-            cluster.type(active, "policy confirm")
+            cluster.type(active, "config confirm")
             wait_for("the end", lambda: count_answered(refused) == 0)
             assert count_answered(kept) == 2
             replicas = cluster.run(away, "conntrack", "-L", "-p", "udp", "--dport", "5162")[1]
@@ -418,9 +418,9 @@ class TestWithAWitness:
     @pytest.mark.gate("generations")
     def test_who_booted_alone_ends_what_its_outdated_policy_let_in(self, cluster):
         active, away = cluster.active(), cluster.backup()
-        cluster.type(active, f"policy apply {cluster.file('open', rules=OPEN)}")
+        cluster.type(active, f"config apply {cluster.file('open', rules=OPEN)}")
         cluster.lab.power_off(away)
-        cluster.type(active, f"policy apply {cluster.file('shut', rules=SHUT)}")
+        cluster.type(active, f"config apply {cluster.file('shut', rules=SHUT)}")
         cluster.lab.power_off(active)
         assert cluster.run("wit", "nft", f"add table ip no_raft {{ {DEAF} }}") == (0, "")
         cluster.lab.start(away)
@@ -439,23 +439,23 @@ class TestWithAWitness:
 
     def test_who_boots_alone_waits_if_the_witness_knows_a_later_revision(self, cluster):
         active, away = cluster.active(), cluster.backup()
-        cluster.type(active, f"policy apply {cluster.file('open', rules=OPEN)}")
+        cluster.type(active, f"config apply {cluster.file('open', rules=OPEN)}")
         cluster.lab.power_off(away)
-        cluster.type(active, f"policy apply {cluster.file('shut', rules=SHUT)}")
+        cluster.type(active, f"config apply {cluster.file('shut', rules=SHUT)}")
         cluster.lab.power_off(active)
         cluster.lab.start(away)
         wait_for("the reason", lambda: "has missed a revision" in cluster.status(away), 30)
         with cluster.udp_flow("server", SERVER, 5161) as forbidden:
             wait_for("no holder", lambda: not cluster.holders())
             assert not any(forbidden() for _ in range(6))
-            cluster.type(away, f"policy apply {cluster.file('open', rules=OPEN)}")
+            cluster.type(away, f"config apply {cluster.file('open', rules=OPEN)}")
             wait_for("an answer", forbidden, 30)
 
     @pytest.mark.gate("generations")
     def test_a_cold_start_takes_the_generation_not_the_file_and_needs_no_peer(self, cluster):
-        cluster.type("gw1", f"policy apply {cluster.file('cold')}")
+        cluster.type("gw1", f"config apply {cluster.file('cold')}")
         cluster.type("gw1", "set add banned 198.19.0.1 --timeout 1h")
-        cluster.type("gw1", f"policy apply {cluster.file('unconfirmed')} --confirm 1h")
+        cluster.type("gw1", f"config apply {cluster.file('unconfirmed')} --confirm 1h")
         for node in cluster.lab.config.nodes:
             cluster.lab.power_off(node)
         assert cluster.run("wit", "nft", f"add table ip no_raft {{ {DEAF} }}") == (0, "")
@@ -463,7 +463,9 @@ class TestWithAWitness:
         for node in ("gw2", "wit"):
             cluster.lab.start(node)
         assert cluster.has(cluster.active()) == "cold"
-        assert "Raft has no leader (nothing" in cluster.type("gw2", "policy apply", 1)
+        assert "Raft has no leader (nothing" in cluster.type(
+            "gw2", f"config apply {cluster.configured}", 1
+        )
         cluster.run("wit", "nft", "delete table ip no_raft")
         cluster.whole()
         assert cluster.all_have("cold")
@@ -472,7 +474,7 @@ class TestWithAWitness:
     @pytest.mark.gate("generations")
     def test_the_way_back_needs_nobody(self, cluster):
         before = cluster.has("gw2")
-        cluster.type("gw1", f"policy apply {cluster.file('lonely')} --confirm 6s")
+        cluster.type("gw1", f"config apply {cluster.file('lonely')} --confirm 6s")
         for node in ("gw1", "wit"):
             cluster.lab.power_off(node)
         cluster.signal("gw2", "hafwd")
@@ -482,7 +484,8 @@ class TestWithAWitness:
     @pytest.mark.gate("generations")
     def test_a_reload_loads_no_file_and_a_local_policy_outlasts_hafwd(self, cluster):
         cluster.configured.write_text(policy("old"))
-        [_, row] = cluster.type("gw1", f"policy apply {cluster.file('agreed')} --json")
+        cluster.type("gw1", f"config apply {cluster.file('agreed')}")
+        [row] = cluster.type("gw2", "policy show --json")
         cluster.signal("gw2", "hafwd", signal.SIGHUP)
         wait_for(
             "a load",
@@ -494,19 +497,19 @@ class TestWithAWitness:
         assert cluster.has("gw2") == "agreed"
         assert "is not the policy in force" in str(cluster.type("gw2", "status --json", None))
         cluster.current_files()
-        cluster.type("gw1", f"policy apply {cluster.file('local')} --node gw1")
+        cluster.type("gw1", f"config apply {cluster.file('local')} --local")
         cluster.lab.power_off("gw2")
         cluster.signal("gw1", "hafwd")
         cluster.whole()
         assert (cluster.has("gw1"), cluster.has("gw2")) == ("local", "agreed")
-        cluster.type("gw1", "policy rollback")
+        cluster.type("gw1", "config rollback")
         assert cluster.all_have("agreed")
 
     @pytest.mark.gate("generations")
     def test_who_cannot_load_it_takes_no_group_unless_it_is_the_last(self, cluster):
         active, other = cluster.active(), cluster.backup()
         with cluster.refusing(other):
-            cluster.type(active, f"policy apply {cluster.file('forced')} --without {other}")
+            cluster.type(active, f"config apply {cluster.file('forced')} --without {other}")
             wait_for("unfit", lambda: "lacks the cluster's" in str(cluster.leased(other).unfit))
             wait_for("it says so", lambda: "kept" in cluster.type(other, "policy show", None))
             cluster.lab.power_off(active)
@@ -526,7 +529,7 @@ class TestWithAWitness:
         config.write_text(text + "devices: {spare: {device: spare0}}\n")
         try:
             wait_for("all nodes warn", lambda: warned() == set(cluster.lab.config.nodes))
-            assert "spare" in cluster.type("gw1", f"policy apply {file} --force", 1)
+            assert "spare" in cluster.type("gw1", f"config apply {file} --force", 1)
         finally:
             config.write_text(text)
         wait_for("no node warns", lambda: not warned())
@@ -538,7 +541,7 @@ class TestWithAWitness:
         with cluster.with_a_spare_device():
             former = policy("former").replace("[lan]", "[lan]\n  more: [spare]")
             cluster.configured.write_text(former)
-            cluster.type("gw1", "policy apply")
+            cluster.type("gw1", f"config apply {cluster.configured}")
             assert "which a boot loads, does not fit" in cluster.type(node, f"check {config}", 1)
             cluster.lab.power_off(node)
             cluster.lab.start(node)
@@ -558,7 +561,7 @@ class TestWithAWitness:
             wait_for("hafw-leased", lambda: "leased" in cluster.lab.pids(node))
             assert cluster.has(node) == "mended"
             wait_for("it says so", lambda: "kept" in cluster.type(node, "policy show", None))
-            cluster.type(node, "policy apply")
+            cluster.type(node, f"config apply {cluster.configured}")
             assert cluster.all_have("mended")
 
     @pytest.mark.gate("generations")
@@ -569,7 +572,7 @@ class TestWithAWitness:
             cluster.configured.write_text(policy("older"))  # An edited file follows no generation.
             newer = cluster.file("with-spare")
             newer.write_text(newer.read_text().replace("[lan]", "[lan]\n  more: [spare]"))
-            cluster.type("gw1", f"policy apply {newer}")
+            cluster.type("gw1", f"config apply {newer}")
             cluster.lab.power_off(node)
             cluster.lab.start(node)
             wait_for(
@@ -577,7 +580,7 @@ class TestWithAWitness:
             )
             time.sleep(5)  # A load of the file would begin at once, and take about a second.
             assert cluster.has(node) == ""
-            cluster.type(cluster.active(), f"policy apply {cluster.file('fitting')}")
+            cluster.type(cluster.active(), f"config apply {cluster.file('fitting')}")
             wait_for("a policy that fits", lambda: cluster.all_have("fitting"))
         cluster.current_files()
 
@@ -588,18 +591,18 @@ class TestWithAWitness:
             cluster.file("strict", rules=rule),
             lab_addresses(cluster.lab.config)[0].server,
         )
-        assert len(cluster.type(active, f"policy check {file} --json")) == 2
+        assert cluster.type(active, f"config apply {file} --dry-run --json")["changed"]
         assert cluster.pings(server)
-        cluster.type(active, f"policy apply {file} --confirm 1m")
+        cluster.type(active, f"config apply {file} --confirm 1m")
         assert server in cluster.run(active, "conntrack", "-L", "-p", "icmp")[1]
-        cluster.type(cluster.backup(), "policy confirm")
+        cluster.type(cluster.backup(), "config confirm")
         assert server not in cluster.run(active, "conntrack", "-L", "-p", "icmp")[1]
 
     @pytest.mark.gate("generations")
     def test_two_operators_at_once(self, cluster):
         for names in (("same", "same"), ("one", "other")):
             files = dict(zip(cluster.gateways, map(cluster.file, names), strict=True))
-            both = [cluster.begin(node, f"policy apply {file}") for node, file in files.items()]
+            both = [cluster.begin(node, f"config apply {file}") for node, file in files.items()]
             said = [process.communicate(timeout=60) for process in both]
             won = [name for name, one in zip(names, both, strict=True) if not one.returncode]
             assert len(won) == 2 or "has come in between" in str(said)
@@ -628,9 +631,9 @@ class TestWithAWitness:
         before, file, disks = cluster.has("gw1"), cluster.file("full"), MachineFaults(cluster.lab)
         disks.shrink_disk("gw2")
         disks.fill_disk("gw2")
-        assert "No space left" in cluster.type("gw1", f"policy apply {file}", 1)
+        assert "No space left" in cluster.type("gw1", f"config apply {file}", 1)
         assert cluster.all_have(before)
-        cluster.type("gw1", f"policy apply {file} --without gw2")
+        cluster.type("gw1", f"config apply {file} --without gw2")
         wait_for("it follows all the same", lambda: cluster.all_have("full"))
         assert "cannot be saved for the next boot" in str(cluster.type("gw2", "status --json", 1))
         disks.free_disks()
@@ -661,7 +664,7 @@ class TestKills:
             "agreed": lambda: cluster.ledger("gw1").head.step > before.head.step,
             "put": begun.exists,
         }
-        typed = cluster.begin("gw1", f"policy apply {cluster.file(new)}")
+        typed = cluster.begin("gw1", f"config apply {cluster.file(new)}")
         pids = {node: cluster.lab.pids(node) for node in cluster.lab.config.nodes}
         victims = {"hafwctl": [typed.pid], "raftd": [of["raftd"] for of in pids.values()]}
         victims |= {node: [of["hafwd"]] for node, of in pids.items()}
@@ -701,9 +704,9 @@ class TestLarge:
             for n, action in enumerate(["drop", "accept"] * 40_000)
         )
         file = cluster.file("large", rules=rules)
-        cluster.undisturbed(lambda: cluster.type(cluster.active(), f"policy apply {file}"))
+        cluster.undisturbed(lambda: cluster.type(cluster.active(), f"config apply {file}"))
         assert cluster.all_have("large")
-        assert (cluster.type("gw1", "policy history --json")[-1]["rules"] > 80_000) == bool(more)
+        assert (cluster.type("gw1", "policy show --json")[0]["rules"] > 80_000) == bool(more)
 
 
 @pytest.mark.gate("generations")
@@ -712,32 +715,12 @@ def test_one_of_two_nodes_decides_alone_and_drift_may_be_left(lab_alone, tmp_pat
     with own_lab(tmp_path, "quorum: two-node\nrepair_policy: false", policy("first"), pair) as lab:
         cluster = Cluster(lab, tmp_path)
         lab.power_off("gw2")
-        cluster.type("gw1", f"policy apply {cluster.file('alone')} --confirm 1m")
-        cluster.type("gw1", "policy confirm")
+        cluster.type("gw1", f"config apply {cluster.file('alone')} --confirm 1m")
+        cluster.type("gw1", "config confirm")
         cluster.whole()
         assert cluster.all_have("alone")
         cluster.run("gw2", "nft", "add rule inet hafw_policy input counter comment is-more")
         wait_for("an alarm", lambda: "drift" in cluster.status("gw2"))
         assert "more" in cluster.has("gw2")
-        cluster.type("gw2", f"policy apply {cluster.file('alone')}")
+        cluster.type("gw2", f"config apply {cluster.file('alone')}")
         assert cluster.all_have("alone")
-
-
-@pytest.mark.gate("generations")
-def test_beside_the_first_release(lab_alone, tmp_path):
-    """A gateway of the first release still needs a manual load. Its witness votes like any
-    other.
-    """
-    with first_release_lab(tmp_path / "first") as lab:
-        cluster, said = Cluster(lab, tmp_path), []
-        for node in lab.gateways:
-            lab.choose(node, TODAY)
-            lab.power_off(node)
-            lab.start(node)
-            lab.wait_ready(60)
-            said.append(cluster.type(node, f"policy apply {cluster.file(node)}"))
-            assert cluster.has(node) == node
-        assert "apply it on each" in said[0]
-        assert cluster.all_have("gw2")
-        lab.power_off("gw1")  # Now Raft needs the witness for a majority.
-        assert "Revision 2 is" in cluster.type("gw2", f"policy apply {cluster.file('last')}")

@@ -266,7 +266,7 @@ def test_a_policy_that_is_wrong_is_refused_and_changes_nothing(cluster, tmp_path
     before = {row["node"]: row["hash"] for row in settled_status()["policy"]}
     bad = tmp_path / "bad.yaml"
     bad.write_text("zones: {lan: lan, wan: wan}\nbogus: 1\n")
-    result = hafwctl("policy", "apply", str(bad))
+    result = hafwctl("config", "apply", str(bad))
     assert result.returncode == 1
     assert "Traceback" not in result.stderr
     assert f"{bad}:2: bogus" in result.stderr

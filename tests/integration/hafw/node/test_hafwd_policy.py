@@ -1,6 +1,5 @@
 """Test that hafwd keeps a policy loaded, its interfaces set up and the gate effective."""
 
-import json
 import signal
 import time
 
@@ -47,35 +46,6 @@ def test_a_policy_that_fails_leaves_the_old_one_in_force(world):
     (world.stubs / "policy.error").unlink()
     process.send_signal(signal.SIGHUP)
     wait_for("the new one is in force", lambda: world.status()["policy"][0]["generation"] == 2)
-    assert world.status()["policy"][0]["state"] == "in force"
-
-
-def test_a_file_applied_by_hand_stays_over_a_restart_of_hafwd(world):
-    first = world.start()
-    world.pids()
-    other = world.folder / "other.yaml"
-    other.write_text("other\n")
-    result = world.hafwctl("policy", "apply", str(other), "--json")
-    assert result.returncode == 0, result.stderr
-    assert json.loads(result.stdout)[0]["hash"] == "hash of other.yaml"
-    first.kill()
-    first.wait(timeout=90)
-    world.start()
-    world.pids()
-    wait_for("the new hafwd verifies", lambda: "--verify" in (world.stubs / "runs").read_text())
-    assert world.status()["policy"][0]["file"] == str(other)
-    assert sorted(world.runs()) == ["policy", "policy", "policy", "setup"]
-
-
-def test_a_refused_apply_changes_nothing_and_is_over(world):
-    world.start()
-    world.pids()
-    (world.stubs / "policy.error").write_text("line 3: no such zone")
-    result = world.hafwctl("policy", "apply", str(world.policy_file))
-    assert result.returncode == 1
-    assert result.stderr == (
-        "hafwctl: error: gw1: policy not loaded: line 3: no such zone (nothing was changed)\n"
-    )
     assert world.status()["policy"][0]["state"] == "in force"
 
 

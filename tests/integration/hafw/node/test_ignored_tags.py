@@ -44,7 +44,7 @@ def test_installed_files_load_with_a_problem_until_they_are_corrected(tmp_path, 
         lab.start("gw2")
         wait_for("both problems", lambda: reported(lab) == CODES)
         assert run(lab, "client", "ping", "-c1", "-w5", "198.51.100.10")[0] == 0
-        for words in (f"policy apply {policy}", f"policy apply --local {policy}", "config apply"):
+        for words in (f"config apply {policy}", f"config apply --local {policy}", "config apply"):
             code, output = run(lab, "gw2", HAFWCTL, *words.split())
             assert code != 0
             assert "except_to" in output

@@ -163,7 +163,7 @@ def test_connections_are_still_inspected_after_a_power_cut(cluster, connect):
 def test_commands_warn_of_an_engine_that_lacks_a_queue(cluster, connect, tmp_path):
     old, new = cluster.active(), cluster.backup()
     (file := tmp_path / "policy.yaml").write_text(POLICY.replace("s: 2", "s: 3, fail: accept"))
-    _, output = cluster.run(old, HAFWCTL, "policy", "apply", file)
+    _, output = cluster.run(old, HAFWCTL, "config", "apply", file)
     try:
         assert f"no program reads queue 6 on {new}" in output
         cluster.expect(new, "alarms", "inspection_bypassed")
@@ -173,4 +173,4 @@ def test_commands_warn_of_an_engine_that_lacks_a_queue(cluster, connect, tmp_pat
         warning = f"warning: {new}: the inspection engine has failed"
         wait_for(warning, lambda: warning in cluster.run(old, *drain)[1])
     finally:
-        cluster.run(old, HAFWCTL, "policy", "rollback")
+        cluster.run(old, HAFWCTL, "config", "rollback")

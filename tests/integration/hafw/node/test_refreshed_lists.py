@@ -71,13 +71,13 @@ def test_a_feed_and_a_host_name_reach_all_gateways_and_outlast_their_servers(tmp
         file = cluster.file("lists", lists, "  - {destination: named, action: drop}\n")
         missing = f"  gone: {{url: 'http://{SERVER}:8000/gone'}}\n"
         unfetchable = cluster.file("gone", missing, "  - {source: gone, action: drop}\n")
-        assert "cannot be fetched" in cluster.type(backup, f"policy apply {unfetchable}", 1)
+        assert "cannot be fetched" in cluster.type(backup, f"config apply {unfetchable}", 1)
         late = "  - {from: lan, action: accept}\n  - {from: lan, tcp: 25, action: drop}\n"
         shadowed = cluster.file("shadowed", "", late)
-        assert "move rules.2" in cluster.type(backup, f"policy apply {shadowed}", 1)
+        assert "move rules.2" in cluster.type(backup, f"config apply {shadowed}", 1)
         feed.requests.clear()
 
-        cluster.type(backup, f"policy apply {file}")
+        cluster.type(backup, f"config apply {file}")
         assert has(cluster, "named", [SERVER, SERVER6]) == {True}
         wait_for("the feed, which no rule uses", lambda: has(cluster, "feed", OLD) == {True})
         assert has(cluster, "feed", ["192.0.2.10"]) == {False}
@@ -112,7 +112,7 @@ def test_a_feed_survives_an_apply_a_failover_a_reboot_and_closed_output_rules(tm
         feed.pages["/s3cret"] = "\n".join(OLD)
         lists = f"  feed: {{url: {URL}, refresh_s: 5}}\n"
         rule = "  - {destination: feed, action: drop, comment: by the feed}\n"
-        cluster.type(active, f"policy apply {cluster.file('open', lists, rule)}")
+        cluster.type(active, f"config apply {cluster.file('open', lists, rule)}")
         wait_for(
             "a conditional request", lambda: any(h["If-None-Match"] for *_, h in feed.requests)
         )
@@ -122,10 +122,10 @@ def test_a_feed_survives_an_apply_a_failover_a_reboot_and_closed_output_rules(tm
         assert "by the feed" in cluster.type(backup, f"trace udp 192.0.2.10 {OLD[0]}:9", None)
 
         closed = cluster.file("closed", lists, "  - {from: self, tcp: 8000, action: reject}\n")
-        assert "refresh list feed" in cluster.type(active, f"policy apply --force {closed}")
+        assert "refresh list feed" in cluster.type(active, f"config apply --force {closed}")
         wait_for("the warning", lambda: "list_refresh_failed" in codes(cluster, backup))
         assert has(cluster, "feed", OLD) == {True}
-        cluster.type(active, "policy rollback")
+        cluster.type(active, "config rollback")
 
         cluster.lab.power_off(active)
         assert cluster.run(backup, "ip", "route", "del", *no_route[3:])[0] == 0

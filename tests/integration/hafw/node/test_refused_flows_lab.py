@@ -285,7 +285,7 @@ class TestChanges:
         mail, web = site.connect(SERVER[4], 25), site.connect(SERVER[4], 80)
         site.signal(active, "hafwd", signal.SIGSTOP)
         site.configured.write_text(policy(NO_MAIL))
-        site.type(backup, f"policy apply --without {active}")
+        site.type(backup, f"config apply --without {active}")
         assert passes(mail)
         site.lab.power_off(active)
         wait_for("the end", lambda: not site.count(backup, lambda e: e.key.orig.dport == 25))

@@ -29,7 +29,6 @@ from hafw.setup.adapt import for_witness
 from tests.support.changing_lab import DMZ_HOST, POLICY, changing_lab
 from tests.support.commands import table
 from tests.support.config_series import command
-from tests.support.earlier_release import RELEASES, TODAY, first_release_lab
 from tests.support.own_lab import FOLDER, own_lab
 from tests.support.probed_lab import on
 from tests.support.waiting import wait_for
@@ -79,7 +78,7 @@ class OwnFiles:
             self.start(node)
         self.settle()
         for node in cluster.gateways:  # A hafwd that adopts the policy remembers the lab's file.
-            self.type(node, "policy", "apply", "--local")
+            self.type(node, "config", "apply", "--local")
 
     def file(self, node):
         return self.folder / node / "cluster.yaml"
@@ -251,7 +250,8 @@ def test_a_vlan_is_one_edit_and_one_command_and_costs_no_packet(tmp_path):
         assert "--force" in nodes.type("gw2", "config", "apply", code=1)["error"]
         nodes.type("gw2", "config", "show", "--to", str(tmp_path / "gw2"))
         nodes.edit("gw2", with_vip(DMZ), f"{DMZ_POLICY}# The policy alone.\n")
-        assert nodes.type("gw2", "policy", "apply")[0]["cluster_generation"] == 4
+        policy = str(tmp_path / "gw2/policy.yaml")
+        assert nodes.type("gw2", "config", "apply", policy)["revision"] == 4
 
         assert nodes.type("gw2", "config", "rollback", "0")["revision"] == 5
         nodes.wait_until(PLAIN, POLICY)
@@ -403,25 +403,3 @@ def test_a_backup_whose_interface_is_gone_moves_to_another(tmp_path):
             cluster.pings(*DMZ_HOST)
         assert nodes.runs(text, DMZ_POLICY)
         cluster.check_flows()
-
-
-@pytest.mark.gate("revisions")
-@pytest.mark.timed
-@pytest.mark.timeout(900)
-def test_a_revision_follows_the_generations_of_an_earlier_release(tmp_path):
-    source = tmp_path / "cluster.yaml"
-    source.write_text((FOLDER / "cluster.yaml").read_text() + TIMERS)
-    source.with_name("policy.yaml").write_text(POLICY)
-    with first_release_lab(tmp_path / "old", RELEASES[1], source) as lab:
-        lab.hafwctl("gw1", "policy", "apply")
-        source.write_text(with_vip(lab.config_file.read_text()))
-        for node in ("gw1", "gw2", "wit"):
-            if node != "gw1":
-                with pytest.raises(AssertionError, match=node):
-                    lab.hafwctl("gw1", "config", "apply", str(source))
-            lab.choose(node, TODAY)
-            lab.power_off(node)
-            lab.start(node)
-            lab.wait_ready(60)
-        done = table("config", "apply", str(source), "--node", "gw2")
-        assert (done["revision"], done["nodes"]) == (2, ALL_TAKEN)

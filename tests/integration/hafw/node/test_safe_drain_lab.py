@@ -44,7 +44,7 @@ def test_status_succeeds_straight_after_a_change(cluster, tmp_path):
     rule = "rules:\n  - {from: lan, tcp: 1000, action: drop}\n"
     file = tmp_path / "policy.yaml"
     file.write_text((FOLDER / "policy.yaml").read_text().replace("rules:\n", rule))
-    for change in (f"policy apply {file}", "policy rollback", "config rollback --yes"):
+    for change in (f"config apply {file}", "config rollback", "config rollback --yes"):
         run(change)
         run("status")
 

@@ -172,7 +172,7 @@ def test_a_reload_and_a_restart_of_hafwd_leave_a_flow_with_its_engine(cluster, c
         carry(sender, receiver, SIGNATURE[:5])
     send_new_flows_to(cluster, director)
     (file := tmp_path / "policy.yaml").write_text(POLICY.replace("6000", "6001"))
-    hafwctl(cluster, "policy", "apply", file)
+    hafwctl(cluster, "config", "apply", file)
     for sender, receiver in connections:
         carry(sender, receiver, SIGNATURE[5:10])
     os.kill(old := cluster.lab.pids(director)["hafwd"], signal.SIGKILL)
@@ -275,7 +275,7 @@ def test_sharing_can_be_switched_off_and_on_again(cluster, connect, tmp_path):
     owner, director = an_owner(cluster), cluster.active()
     exchange(connections := connect())
     (file := tmp_path / "policy.yaml").write_text(POLICY.replace("s: 2", "s: 2, balance: false"))
-    hafwctl(cluster, "policy", "apply", file)
+    hafwctl(cluster, "config", "apply", file)
     try:
         with inspected_by(cluster, director):
             exchange(connections, 20)
@@ -283,7 +283,7 @@ def test_sharing_can_be_switched_off_and_on_again(cluster, connect, tmp_path):
         links = (*cluster.lab.nsenter(director), "ip", "link")
         wait_for("the interface is removed", lambda: "hafw-inspect" not in run(*links))
     finally:
-        hafwctl(cluster, "policy", "rollback")
+        hafwctl(cluster, "config", "rollback")
     send_new_flows_to(cluster, owner)
     with inspected_by(cluster, owner):
         exchange(connect(), 20)

@@ -29,9 +29,9 @@ def test_failing_tests_stop_an_apply_but_no_boot_list_change_or_rollback(lab_alo
         for command in (
             "config apply --yes",
             "config apply --local --node gw1",
-            "policy apply",
-            "policy apply --local",
-            "policy check",
+            f"config apply {policy}",
+            f"config apply {policy} --local --node gw1",
+            f"config apply {policy} --dry-run",
         ):
             output = hafwctl(command, 1)
             assert "tests.0: expected refused" in output
@@ -41,4 +41,4 @@ def test_failing_tests_stop_an_apply_but_no_boot_list_change_or_rollback(lab_alo
         assert hafwctl("policy show --text") == PASSING
         hafwctl("config rollback --yes")
         assert hafwctl("policy show --text") == FAILING
-        hafwctl("policy rollback 0")
+        hafwctl("config rollback 0")

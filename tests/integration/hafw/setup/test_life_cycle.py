@@ -73,7 +73,7 @@ def test_a_cluster_is_rebuilt_from_one_file_with_its_live_lists_and_orders(site)
     etc, file = site.machines["gw1"].etc, site.folder / "site.backup"
     (etc / "guests.txt").write_text("192.0.2.64/26\n")
     (etc / "policy.yaml").write_text(POLICY + "addresses: {guests: {file: guests.txt}}\n")
-    site.run("gw1", "policy", "apply")
+    site.run("gw1", "config", "apply")
     site.run("gw1", "set", "add", "blocked", "100.64.0.7", "2001:db8:bad::/48")
     site.run("gw1", "set", "add", "blocked", "100.64.1.9", "--timeout", "1h")
     site.run("gw1", "group", "order", "main", "gw2", "gw1")

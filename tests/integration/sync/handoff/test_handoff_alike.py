@@ -153,7 +153,7 @@ def test_flows_move_that_only_their_uplink_has_a_route_for(lab, stack, tmp_path,
         + f'uplinks: {{one: {{segment: wan, via: [{SERVER[4]}, "{SERVER[6]}"]}}}}\n'
         + "marks: [{from: lan, uplink: {one: 1}, mark: 5}]\n"
     )
-    well("policy", "apply", str(policy))
+    well("config", "apply", str(policy))
     wait_20s("gw1 has the uplink", lambda: "32002" in run(lab, "gw1", "ip -6 rule"))
     for version, address in {4: "10.99.0.1", 6: "fd00:99::1"}.items():
         run(lab, "server", f"ip address add {address} dev lo" + " nodad" * (version == 6))
@@ -165,7 +165,7 @@ def test_a_mac_address_in_an_nft_file_keeps_flows_and_one_in_a_rule_does_not(lab
     mac = run(lab, "client", "ip -brief link show up | grep -o '..:..:..:..:..:..' | tail -1")
     policy = tmp_path / "policy.yaml"
     policy.write_text(POLICY.replace("$MAC", mac.strip()))
-    well("policy", "apply", str(policy))
+    well("config", "apply", str(policy))
     flows = handed(stack, UDP)
     assert who_forwards(lab, flows) == ["gw2"]
     (tmp_path / "bind.nft").write_text(
@@ -173,13 +173,13 @@ def test_a_mac_address_in_an_nft_file_keeps_flows_and_one_in_a_rule_does_not(lab
         f"    iifname $lan_in ether saddr != {mac.strip()} drop\n  }}\n}}\n"
     )
     policy.write_text(policy.read_text() + "nft: bind.nft\n")
-    well("policy", "apply", str(policy))
+    well("config", "apply", str(policy))
     until(flows, "gw1", owned_by(1), talking=False)
     flows.append(Flow(stack, 4, UDP, (next(PORTS), next(PORTS))))
     explained(lab, flows, "bind.nft:4 matches MAC addresses")
     assert who_forwards(lab, flows) == ["gw1"]
     policy.write_text(POLICY.replace("$MAC", mac.strip()))
-    well("policy", "apply", str(policy))
+    well("config", "apply", str(policy))
     until(flows, "gw2", owned_by(2))
 
 

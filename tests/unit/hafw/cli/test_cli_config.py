@@ -302,7 +302,7 @@ def test_a_local_apply_lasts_until_the_cluster_takes_or_drops_it(world, has_hist
     gw1 = world.gw1
     if has_history:
         config(gw1, "apply")
-        world.policy(gw1, "apply")
+        world.apply_policy(gw1)
     gw1.edit(NEW, NEW_POLICY)
     assert config(gw1, "apply", "--local")["nodes"] == {"gw1": "taken"}
     assert not config(gw1, "apply", "--local", "--dry-run")["changed"]
@@ -466,6 +466,31 @@ def test_an_overruled_revision_is_reported_and_restored(world, monkeypatch, lost
         assert overruled_on(gateway) == []
         assert not config(gateway, "acknowledge", number)["changed"]
         assert not config(gateway, "diff", number)["differs"]
+
+
+@pytest.mark.parametrize("is_local", [False, True])
+def test_a_policy_file_is_applied_without_the_draft_of_cluster_yaml(world, is_local):
+    gw1 = world.gw1
+    policy = f"{OLD_POLICY}# Only the policy.\n"
+    gw1.edit("half: [typed\n", policy)
+    difference = config(gw1, "diff", gw1.policy_file)
+    assert "+# Only the policy." in difference["diff"]
+    assert difference["changes"] == []
+
+    options = ["--local"] if is_local else []
+    result = config(gw1, "apply", gw1.policy_file, *options)
+    changed = ["gw1"] if is_local else ["gw1", "gw2"]
+    assert result["nodes"] == dict.fromkeys(changed, "taken")
+    assert gw1.kernel == (policy, OLD)
+    assert world.gw2.kernel == (OLD_POLICY if is_local else policy, OLD)
+    assert gw1.file.read_text() == "half: [typed\n"
+
+
+def test_a_cluster_file_with_another_name_is_not_taken_for_a_policy(world):
+    copy = world.gw1.file.with_name("next.yaml")
+    copy.write_text(NEW)
+    config(world.gw1, "apply", copy)
+    assert world.in_force() == (NEW, OLD_POLICY)
 
 
 def reported_differences(world):

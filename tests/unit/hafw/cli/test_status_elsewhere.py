@@ -36,7 +36,6 @@ def test_only_nodes_of_this_machine_are_examined(tmp_path, monkeypatch):
         "config apply --local",
         "config rollback --local",
         "config history",
-        "policy history",
         "drill schedule list",
         "notify test",
     ],

@@ -9,8 +9,6 @@ from msgspec.structs import replace
 
 import hafw.lab
 from hafw.cli.check import check
-from hafw.cli.policy.commands import show
-from hafw.config.load import load_cluster
 from hafw.errors import StateError
 from hafw.node.policy.policy_files import PolicyFiles
 from hafw.node.run_directory import write_hafwd_record
@@ -72,11 +70,6 @@ class Gw2:
         file = file or self.file
         found = self.files.reverted(file, self.head, self.store.stage(pack(file)))
         return found and ("refused" if found.refuse else "warned")
-
-    def show_to(self, directory):
-        where = ["--node", "gw2", "--config", str(self.config)]
-        number = str(self.head.last.number)
-        return CliRunner().invoke(show, [number, "--to", str(directory), *where])
 
 
 @pytest.fixture
@@ -224,20 +217,19 @@ def test_an_old_copy_saved_over_current_files_is_warned_of(gw2):
     assert gw2.verdict() == "warned"
 
 
-def test_show_to_makes_the_current_generation_the_base(gw2):
+def test_fetched_files_have_the_current_revision_as_their_base(gw2):
     gw2.file.write_text(policy(7))
     gw2.gw1_applies(policy(1))
-    assert gw2.show_to(gw2.etc).exit_code == 0
+    gw2.file.write_text(policy(1))
+    gw2.files.record_fetched(gw2.file, gw2.head, gw2.head.pack)
     assert gw2.gw1_applies(policy(1, 2))
 
 
 @pytest.mark.parametrize("name", ["cluster.yaml", "gw2/sync.key", "gw2/next", "notify.sh"])
-def test_no_generation_writes_over_the_configuration_or_keys(gw2, monkeypatch, name):
-    monkeypatch.setattr("hafw.cli.scope.Scope.config", lambda _: load_cluster(CLUSTER))
+def test_no_generation_writes_over_the_configuration_or_keys(gw2, name):
     gw2.config.write_text(before := "on_role: [/etc/hafw/notify.sh]\n")
     with pytest.raises(StateError, match=name):
         gw2.gw1_applies(policy(1, more=LIST % name), {name: "203.0.113.1\n"})
-    assert "nothing was written" in str(gw2.show_to(gw2.etc).exception)
     assert sorted(file.name for file in gw2.etc.iterdir()) == ["cluster.yaml", "policy.yaml"]
     assert (gw2.config.read_text(), gw2.file.read_text()) == (before, policy())
 

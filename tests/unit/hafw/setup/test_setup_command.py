@@ -53,7 +53,7 @@ def test_it_says_that_nothing_is_forwarded_and_which_lines_to_add(setup, tmp_pat
     assert code == 0
     assert "NOTHING IS FORWARDED YET" in said
     assert "  - {from: lan, to: eth1, action: accept}" in said
-    assert f"hafwctl policy apply {tmp_path}/etc/policy.yaml" in said
+    assert f"hafwctl config apply {tmp_path}/etc/policy.yaml" in said
 
 
 @pytest.mark.parametrize("lacking", ["BTF", "memfd_create"])
