@@ -13,7 +13,7 @@ import pytest
 from tests.support.chromium import SCREENSHOTS, chromium, wait_until
 from tests.support.commands import well
 from tests.support.own_lab import own_lab
-from tests.support.running import Running
+from tests.support.site import Site
 
 pytestmark = [pytest.mark.integration]
 MORE = """\
@@ -26,7 +26,7 @@ def test_the_page_follows_a_failover(lab_alone, tmp_path):
     with ExitStack() as stack:
         lab = stack.enter_context(own_lab(tmp_path, MORE))
         token = well("api", "token", "add", "page").strip()
-        active, backup = Running(lab).active(), Running(lab).backup()
+        active, backup = Site(lab).active(), Site(lab).backup()
         for server in SERVERS:
             ping = ["ping", "-q", "-i", "0.01", "-s", "1200", server]
             process = stack.enter_context(lab.spawn("client", ping, stdout=subprocess.DEVNULL))

@@ -16,8 +16,9 @@ from tests.support.ct_gateways import gateways_of
 from tests.support.ct_namespaces import inside, spaces, strict
 from tests.support.own_lab import TOLERANT_TIMERS
 from tests.support.policy_namespaces import policy_site
-from tests.support.running import Running, wait_for
+from tests.support.site import Site
 from tests.support.syncd_fixture import syncd_world
+from tests.support.waiting import wait_15s as wait_for
 
 
 @pytest.fixture(autouse=True)
@@ -47,7 +48,7 @@ def _ready_lab(timers):
     if not built:
         for node in lab.gateways:
             _clear_losses(node)
-        wait_for("nobody is damped", lambda: not any(map(Running(lab).damped, lab.gateways)))
+        wait_for("nobody is damped", lambda: not any(map(Site(lab).damped, lab.gateways)))
     return lab
 
 

@@ -6,7 +6,6 @@ one private address without state, and lets no other IPv4 source out.
 """
 
 import json
-import subprocess
 import time
 from contextlib import ExitStack, closing, contextmanager
 from ipaddress import ip_network
@@ -27,8 +26,10 @@ from hafw.lab.subnets import plan_subnets
 from hafw.lab.timeouts import IdleTimeout
 from tests.bench.balance_load import LoadReport
 from tests.support.aws_load import IPV4, IPV6
-from tests.support.commands import hafwctl, well
+from tests.support.commands import hafwctl
 from tests.support.mock_ec2 import EDGE, ENIS, EXAMPLE, INSIDE, PUBLIC, MockEc2, dummy_credentials
+from tests.support.network import on
+from tests.support.site import Site
 from tests.support.waiting import wait_for
 
 API_PORT, DEVICE, READY_S = 8773, "ens5", 60.0
@@ -41,11 +42,11 @@ nat:
 """
 
 
-class Cloud:
+class Cloud(Site):
     """A running lab and its mock of EC2."""
 
     def __init__(self, lab):
-        self.lab = lab
+        super().__init__(lab)
         self._tables = {
             INSIDE: SegmentRouter(lab.config, "lan"),
             EDGE: SegmentRouter(lab.config, "wan"),
@@ -60,15 +61,10 @@ class Cloud:
                 macs[node] = mac_of(DEVICE)
         self.ec2 = MockEc2(macs, self._apply, lag_s=0.2)
         # The router's own ICMP errors come back to it from a gateway.
-        self.run(self.router, "sysctl -qw net.ipv4.conf.all.accept_local=1")
+        on(self.router, "sysctl -qw net.ipv4.conf.all.accept_local=1")
         for eni, at in self.ec2.interfaces.items():
             self._tables[EDGE].route(ip_network(at.secondary[0]), [NODES[eni]])
-            self.run(self.router, f"ip route add {at.secondary[0]} via {at.primary}")
-
-    def run(self, host, command, given=None):
-        subprocess.run(
-            [*self.lab.nsenter(host), *command.split()], input=given, text=True, check=True
-        )
+            on(self.router, f"ip route add {at.secondary[0]} via {at.primary}")
 
     def _apply(self, target, value):
         if target != PUBLIC:
@@ -90,7 +86,7 @@ class Cloud:
               }}
             }}
         """
-        self.run(self.router, "nft -f -", rules)
+        on(self.router, "nft -f -", rules)
 
     def holders(self):
         return [
@@ -123,10 +119,6 @@ class Cloud:
             return None
 
         return wait_for(lambda: [self.report(node) for node in ENIS], settled, READY_S)
-
-    def move(self, node):
-        """Move the group, without waiting for the cloud."""
-        well("group", "move", "main", node, "--yes", "--wait", "20", "--force")
 
     def cut_zone(self, node):
         """Cut a gateway off from the other zones and from the API. Return the time."""

@@ -9,7 +9,6 @@ import os
 import re
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -18,9 +17,9 @@ from pathlib import Path
 
 from ruamel.yaml import YAML
 
-from hafw.kernel.netns import entered
 from hafw.lab.lab import Lab
 from tests.support.own_lab import FOLDER
+from tests.support.site import Connections
 from tests.support.waiting import wait_for
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -158,53 +157,6 @@ class Host:
             lambda: self.tried(script).returncode == 0 or time.sleep(timeout_s / 100),
             timeout_s,
         )
-
-
-class Connections:
-    """TCP connections between hosts of a lab, which `stack` closes."""
-
-    def __init__(self, stack):
-        self._stack, self._streams = stack, {}
-
-    def connect(self, name, caller, called, address, *, source="", dialled=None):
-        """Open a TCP connection for `speak` to use, and return the source address the server
-        sees.
-        """
-        ends = []
-        for host, at in ((caller, dialled or address), (called, address)):
-            with entered(f"hafw-{host}"):
-                end = socket.socket(socket.AF_INET6 if ":" in at else socket.AF_INET)
-            end.settimeout(30)
-            ends.append(self._stack.enter_context(end))
-        near, listener = ends
-        listener.bind((address, 0))
-        listener.listen()
-        near.bind((source, 0))
-        near.connect((dialled or address, listener.getsockname()[1]))
-        far, seen = listener.accept()
-        self._streams[name] = near, self._stack.enter_context(far)
-        return seen[0]
-
-    def forget(self, prefix):
-        """Stop using the connections whose names begin with `prefix`."""
-        for name in [name for name in self._streams if name.startswith(prefix)]:
-            del self._streams[name]
-
-    def ends(self, name):
-        """Return the two sockets of a connection."""
-        return self._streams[name]
-
-    def speak(self, timeout_s):
-        """Assert that every open connection carries a message in both directions."""
-        for way in (0, 1):
-            for ends in self._streams.values():
-                ends[way].sendall(b"word")
-            for name, ends in self._streams.items():
-                ends[1 - way].settimeout(timeout_s)
-                try:
-                    assert ends[1 - way].recv(4) == b"word", name
-                except OSError as error:
-                    raise AssertionError(f"{name}: {error}") from None
 
 
 class BootedLab(Connections):

@@ -19,9 +19,9 @@ from tests.support.commands import hafwctl
 from tests.support.config_edits import edited
 from tests.support.config_series import LOG, START
 from tests.support.local_revisions import store_locally
+from tests.support.network import on
 from tests.support.own_lab import FOLDER, own_lab
-from tests.support.probed_lab import on
-from tests.support.running import Running
+from tests.support.site import Site
 from tests.support.waiting import wait_for
 
 POLICY = (FOLDER / "policy.yaml").read_text()
@@ -58,7 +58,7 @@ def _wire():
         on("gw2", f"ip address add 203.0.113.14{n}/25 dev sync1")
 
 
-class ChangingLab(Running):
+class ChangingLab(Site):
     """A running lab with verified flows through NAT, in both directions and families."""
 
     def __init__(self, lab, probes):
@@ -128,7 +128,7 @@ class ChangingLab(Running):
         for address in addresses:
             wait_for(
                 f"{address} answers",
-                lambda at=address: not self.run("client", "ping", "-c1", "-W1", at)[0],
+                lambda at=address: not self.execute("client", "ping", "-c1", "-W1", at)[0],
             )
 
     def check_kernels(self):

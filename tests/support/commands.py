@@ -4,7 +4,10 @@ import json
 import os
 import subprocess
 import sys
+from pathlib import Path
 from typing import Any
+
+HAFWCTL = str(Path(sys.executable).with_name("hafwctl"))
 
 
 def hafwctl(*arguments, given=None, machine=None):

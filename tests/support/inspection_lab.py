@@ -17,13 +17,13 @@ from hafw.lab.lab import Lab
 from hafw.lab.timeouts import wait_until
 from tests.bench.balance import suricata_command
 from tests.support import inspection_engine
+from tests.support.commands import HAFWCTL
 from tests.support.inspection_engine import SIGNATURE
 from tests.support.paths import ROOT
 from tests.support.policy_namespaces import CLIENT, FAMILY, INNER, SERVER, VIP_WAN, run
-from tests.support.running import Running
+from tests.support.site import Site
 from tests.support.waiting import wait_for
 
-HAFWCTL = Path(sys.executable).with_name("hafwctl")
 SURICATA = ROOT / os.environ.get("HAFW_SURICATA", "build/suricata")
 PLAIN_PORT, PORT = 6000, 8080
 POLICY = """
@@ -49,7 +49,7 @@ _CLIENT_PORTS = cycle(range(20_000, 30_000))
 """A random port could be that of an earlier connection, which engines and conntrack remember."""
 
 
-class Cluster(Running):
+class Cluster(Site):
     """A lab with an engine on each gateway."""
 
     def __init__(self, lab, folder, uses_suricata):
@@ -89,8 +89,8 @@ class Cluster(Running):
         found = wait_until(30, lambda: text in str(self.rows(node, table)), poll_s=0.1)
         assert found, f"{node} lacks {text}: {self.rows(node, table)}"
 
-    def move(self, node):
-        return self.run(node, HAFWCTL, "group", "move", "main", node, "--yes", "--wait", "10")
+    def try_move(self, node):
+        return self.execute(node, HAFWCTL, "group", "move", "main", node, "--yes", "--wait", "10")
 
     def wait_active(self, node):
         wait_for(f"{node} is ACTIVE", lambda: self.holders() == [node])

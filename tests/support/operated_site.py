@@ -18,7 +18,7 @@ POLICY = (FOLDER / "policy.yaml").read_text()
 LONG_S = 100.0
 
 
-class Site:
+class BareMachines:
     """The lab's machines, each with its own /etc, and what an operator does on them."""
 
     def __init__(self, lab, folder):

@@ -60,7 +60,7 @@ def run(*argv):
     return done.stdout
 
 
-class Site:
+class PolicyNetwork:
     """The client, gateway and server namespaces, with helpers for tests."""
 
     def __init__(self, run_root):
@@ -210,7 +210,7 @@ def _build(site):
 
 @contextmanager
 def policy_site(run_root):
-    site = Site(run_root)
+    site = PolicyNetwork(run_root)
     try:
         _build(site)
         with pytest.MonkeyPatch.context() as patch:

@@ -1,6 +1,5 @@
 """Helpers for labs that run the self-test: planted faults, and what the gateways report."""
 
-import subprocess
 from contextlib import contextmanager
 
 from hafw.lab.drills.faults import ClusterObserver
@@ -9,16 +8,11 @@ from hafw.selftest.verdict import RESIGN_ROUNDS
 from hafw.status.client import collect_status
 from hafw.status.verdict import find_problems
 from tests.support.commands import hafwctl
+from tests.support.network import on
+from tests.support.site import Site
 from tests.support.waiting import wait_20s, wait_for
 
 MORE = "lease: {heartbeat_ms: 100, lease_ms: 1000}\nself_test: {enabled: true}"
-
-
-def on(host, command):
-    argv = ["nsenter", f"--net=/run/netns/hafw-{host}", "sh", "-ec", command]
-    done = subprocess.run(argv, capture_output=True, text=True, timeout=60, check=False)
-    assert done.returncode == 0, f"{command}: {done.stderr}"
-    return done.stdout
 
 
 @contextmanager
@@ -36,11 +30,8 @@ def in_switch(rule):
     return planted("sw", add, "nft delete table bridge planted")
 
 
-class ProbedLab:
+class ProbedLab(Site):
     """A lab with the self-test, and what its gateways report."""
-
-    def __init__(self, lab):
-        self.lab = lab
 
     def report(self, node):
         return ProbedReport.read(self.lab.paths(node))

@@ -2,7 +2,6 @@
 
 import json
 import os
-import subprocess
 import sys
 from contextlib import ExitStack, contextmanager
 from ipaddress import ip_address, ip_network
@@ -10,9 +9,10 @@ from unittest import mock
 
 from ruamel.yaml import YAML
 
-from tests.support.booted_lab import Connections, added
+from tests.support.booted_lab import added
 from tests.support.own_lab import FOLDER, own_lab
 from tests.support.provider import running_provider, unpacked_programs
+from tests.support.site import Site
 from tests.support.waiting import wait_for
 
 MAC = "02:00:00:00:05:05"
@@ -37,52 +37,12 @@ def provider_cluster(provider=CABLE, more=None):
     return added(cluster, more or {})
 
 
-class ProviderLab(Connections):
+class ProviderLab(Site):
     """A running lab and its provider."""
 
     def __init__(self, lab, provider, stack):
-        super().__init__(stack)
-        self.lab = lab
+        super().__init__(lab, stack)
         self.provider = provider
-
-    def forget(self):
-        """Make `speak` ignore the connections that are open now."""
-        self._streams.clear()
-
-    def tried(self, host, script):
-        process = self.lab.spawn(
-            host,
-            ["sh", "-ec", script],
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-        )
-        output = process.communicate()[0]
-        return subprocess.CompletedProcess(script, process.returncode, output)
-
-    def run(self, host, script):
-        done = self.tried(host, script)
-        assert done.returncode == 0, f"{host}# {script}\n{done.stdout}"
-        return done.stdout
-
-    def wait(self, host, script, timeout_s=60):
-        wait_for(
-            lambda: f"{host}# {script}\n{self.tried(host, script).stdout}",
-            lambda: self.tried(host, f"{script} || {{ sleep 0.2; false; }}").returncode == 0,
-            timeout_s,
-        )
-
-    def status(self, host):
-        return json.loads(self.tried(host, "hafwctl status --json").stdout)
-
-    def wait_problem(self, host, code, timeout_s=60):
-        """Wait until `status` has a condition, and return its row."""
-
-        def find():
-            rows = self.status(host)["problems"]
-            return next((row for row in rows if row["code"] == code), None)
-
-        return wait_for(lambda: self.tried(host, "hafwctl status").stdout, find, timeout_s)
 
     def roles(self):
         """Return the ACTIVE gateway and the BACKUP."""

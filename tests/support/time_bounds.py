@@ -5,6 +5,7 @@ connections first, and with a plain `assert`.
 """
 
 from hafw.lab.drills.report import is_inconclusive, render_drill
+from hafw.lab.drills.run import run_drill
 
 excused = []
 """The failures that have been excused in the running test, as text for pytest's summary."""
@@ -42,3 +43,12 @@ def assert_drill_passed(result):
     """Require that a drill which the test has conducted itself, and only once, has passed."""
     assert_in_time(not is_inconclusive(result), render_drill(result))
     assert result.passed, render_drill(result)
+
+
+def drill_result(lab, drill, variant):
+    """Run a drill and return its result. An inconclusive drill uses up the test's only retry."""
+    result = run_drill(lab, drill, variant, print)
+    if is_inconclusive(result) and not excused:
+        excused.append(render_drill(result))
+        result = run_drill(lab, drill, variant, print)
+    return result

@@ -147,12 +147,15 @@ class Machine:
 
 
 def run_in_one(folder, files, script):
-    """Its exit status, in a new machine without wires. `files` are arguments of tar."""
+    """Run a script in a new machine without wires, and return its exit status.
+
+    The machine gets tests/support and `files`, which are arguments of tar.
+    """
     machine = Machine(folder, make_key(folder), "lab", 9, [])
     machine.start()
     try:
         machine.wait_up()
-        packing = ["tar", "-c", "--exclude=__pycache__", *files]
+        packing = ["tar", "-c", "--exclude=__pycache__", "tests/support", *files]
         machine.write("/opt/story/all.tar", subprocess.check_output(packing, cwd=BUILD.parent))
         script = f"set -e; cd /opt/story; tar -xmf all.tar\n{script}"
         return machine.start_command(script, stdin=subprocess.DEVNULL).wait()

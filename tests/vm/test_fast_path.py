@@ -10,8 +10,7 @@ from tests.vm.machines import run_in_one
 pytestmark = [pytest.mark.timeout(3600), pytest.mark.gate("vm-fast-path")]
 NEEDED = [
     *("build/vm/hafw.deb", "build/vm/iptables", "tests/vm/fast_path_story.py"),
-    *(f"tests/support/fast_path_{name}.py" for name in ("checks", "comparison", "machines")),
-    *("tests/support/frame_gateway.py", "tests/bench"),
+    "tests/bench",
 ]
 INSIDE = """
 dpkg --force-unsafe-io --no-triggers --install build/vm/iptables/*.deb build/vm/hafw.deb >/dev/null

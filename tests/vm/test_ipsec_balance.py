@@ -8,7 +8,7 @@ import pytest
 from tests.vm.machines import run_in_one
 
 pytestmark = [pytest.mark.timeout(3600), pytest.mark.gate("vm-ipsec")]
-NEEDED = ["build/vm/hafw.deb", "tests/support/waiting.py", "tests/vm/ipsec_story.py"]
+NEEDED = ["build/vm/hafw.deb", "tests/vm/ipsec_story.py"]
 INSIDE = """
 dpkg --force-unsafe-io --no-triggers --install build/vm/hafw.deb >/dev/null
 modprobe -a esp4 esp6 xfrm_user nf_conntrack

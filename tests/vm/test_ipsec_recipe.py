@@ -11,7 +11,6 @@ from tests.vm.machines import run_in_one
 pytestmark = [pytest.mark.long, pytest.mark.timeout(7200)]
 NEEDED = [
     *("build/vm/hafw.deb", "build/vm/charon-systemd", "docs/reference/roles.md", "tests/booted"),
-    *(f"tests/support/{name}.py" for name in ("booted_lab", "cleartext", "own_lab", "waiting")),
     *("tests/vm/ipsec_recipe_story.py", "tests/vm/pppoe_site.py"),
 ]
 INSIDE = """

@@ -19,7 +19,7 @@ from hafw.config.inherited import encode_cluster
 from hafw.lab.namespaces import SWITCH, call_in, namespace_of
 from tests.support.own_lab import own_lab
 from tests.support.paths import ROOT
-from tests.support.running import Running
+from tests.support.site import Site
 from tests.support.waiting import wait_for
 from tests.vm.machines import BOOT_S, BY_HARDWARE, DISK, EMULATED_CPU, sh
 
@@ -134,10 +134,10 @@ def frames_from_virtual_mac(seconds, begin=lambda: None):
 
 def test_a_resumed_guest_yields_and_its_successor_announces_again(tmp_path):
     with own_lab(tmp_path, SETTINGS, without=frozenset({"sync"})) as lab:
-        cluster = Running(lab)
+        cluster = Site(lab)
 
         def history():
-            return cluster.run("gw2", BIN / "hafwctl", "cluster", "history")[1]
+            return cluster.execute("gw2", BIN / "hafwctl", "cluster", "history")[1]
 
         wait_for(history, lambda: "no previous holder" in history(), 20)
         first_epoch = cluster.epoch(cluster.active())

@@ -10,7 +10,6 @@ from tests.vm.machines import run_in_one
 pytestmark = [pytest.mark.long, pytest.mark.timeout(7200)]
 NEEDED = [
     *("build/vm/hafw.deb", "build/vm/ppp", "docs/reference/roles.md", "tests/booted"),
-    *(f"tests/support/{name}.py" for name in ("booted_lab", "own_lab", "waiting")),
     *(f"tests/vm/pppoe_{name}.py" for name in ("site", "story", "bench")),
 ]
 ONLY_PPP = "{ppp,libpcap}*"

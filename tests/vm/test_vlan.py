@@ -11,7 +11,6 @@ from tests.vm.machines import run_in_one
 pytestmark = [pytest.mark.long, pytest.mark.timeout(7200)]
 NEEDED = [
     *("build/vm/hafw.deb", "build/vm/dnsmasq", "docs/operating/vlan.md", "tests/booted"),
-    *(f"tests/support/{name}.py" for name in ("booted_lab", "own_lab", "waiting")),
     *("tests/vm/pppoe_site.py", "tests/vm/vlan_story.py"),
 ]
 INSIDE = """

@@ -9,10 +9,8 @@ import pytest
 from tests.vm.machines import run_in_one
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(5400)]
-SUPPORT = ("booted_lab", "commands", "own_lab", "probed_lab", "waiting")
 NEEDED = [
     *("build/vm/hafw.deb", "tests/vm/vrf_story.py"),
-    *(f"tests/support/{name}.py" for name in SUPPORT),
 ]
 INSIDE = """
 dpkg --force-unsafe-io --no-triggers --install build/vm/hafw.deb >/dev/null

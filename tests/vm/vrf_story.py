@@ -15,10 +15,10 @@ from pathlib import Path
 from hafw.kernel.netns import entered
 from hafw.status.client import collect_status
 from hafw.status.verdict import find_problems
-from tests.support.booted_lab import Connections
 from tests.support.commands import hafwctl, well
+from tests.support.network import on
 from tests.support.own_lab import own_lab
-from tests.support.probed_lab import ProbedLab, on, planted
+from tests.support.probed_lab import ProbedLab, planted
 from tests.support.waiting import wait_for
 
 MORE = """
@@ -62,30 +62,30 @@ WAIT_S = 120
 PAST = {"repaired", "link_flapping", "lease_too_short", "taken_unsynced"}
 
 
-class Site(Connections):
+class VrfSite(ProbedLab):
     """The lab, and the connections that must survive everything."""
 
     def __init__(self, lab, stack, *, has_vrf):
-        super().__init__(stack)
-        self.lab, self.probed, self.has_vrf = lab, ProbedLab(lab), has_vrf
+        super().__init__(lab, stack)
+        self.has_vrf = has_vrf
         self.table = "table 10" if has_vrf else ""
 
-    def problems(self):
+    def new_problems(self):
         tables = collect_status(self.lab.config, "gw1", self.lab.paths("gw1"))
         return [row for row in find_problems(tables) if row["code"] not in PAST]
 
-    def wait_healthy(self, after):
+    def recover(self, after):
         def is_healthy():
-            return all(map(self.probed.passes, self.lab.gateways)) and not self.problems()
+            return all(map(self.passes, self.lab.gateways)) and not self.new_problems()
 
         self.lab.wait_ready(WAIT_S)
-        wait_for(lambda: f"healthy after {after}: {self.problems()}", is_healthy, WAIT_S)
+        wait_for(lambda: f"healthy after {after}: {self.new_problems()}", is_healthy, WAIT_S)
         self.speak(WAIT_S)
         print(f"{after}: healthy, and all connections carry data")
 
     def move_to(self, node):
-        if self.probed.holder() != node:
-            well("group", "move", "main", node, "--yes", "--wait", "60")
+        if self.holder() != node:
+            self.move(node, wait_s=60)
 
     def default_routes(self, verb, table):
         return "\n".join(
@@ -127,9 +127,9 @@ def enter_the_vrf(site):
                 lambda node=node: on(node, "ip -o link show up vrf blue").count("hv1-") == 2,
                 WAIT_S,
             )
-        wait_for(f"{node} passes its self-test", partial(site.probed.passes, node), WAIT_S)
+        wait_for(f"{node} passes its self-test", partial(site.passes, node), WAIT_S)
     site.move_to("gw1")
-    site.wait_healthy("entering the VRF")
+    site.recover("entering the VRF")
 
 
 def check_the_policy(site):
@@ -162,21 +162,21 @@ def check_the_hand_off(site):
         return any(mark >> 22 & 0x3F == 2 for mark in marks)
 
     wait_for("gw2 owns a flow", forwarded_by_gw2, WAIT_S)
-    site.wait_healthy("a hand-off")
+    site.recover("a hand-off")
 
 
 def check_failovers(site):
     with planted("gw1", *(site.default_routes(verb, site.table) for verb in ("del", "add"))):
-        wait_for("gw2 takes over", lambda: site.probed.holder() == "gw2", WAIT_S)
+        wait_for("gw2 takes over", lambda: site.holder() == "gw2", WAIT_S)
         site.speak(WAIT_S)
-    site.wait_healthy("a lost default route")
+    site.recover("a lost default route")
     # gw1 boots without links, and so needs a snapshot over a segment.
     site.lab.power_off("gw1")
     site.lab.silence("gw1", devices=["sync0", "sync1"])
     site.lab.start("gw1")
     wait_for("gw1 is synced", lambda: is_synced(site.lab, "gw1"), WAIT_S)
     site.lab.heal("gw1")
-    site.wait_healthy("a snapshot over a segment")
+    site.recover("a snapshot over a segment")
     site.lab.silence("gw2")
     site.lab.power_off("gw2")
     site.speak(WAIT_S)
@@ -195,7 +195,7 @@ def tell(site):
         on("server", f"ip address add {far} dev lo")
     for node in site.lab.gateways:
         on(node, site.default_routes("add", ""))
-    site.wait_healthy("the start")
+    site.recover("the start")
     site.open_connections("before the VRF")
     enter_the_vrf(site)
     check_the_policy(site)
@@ -209,4 +209,4 @@ if __name__ == "__main__":
         own_lab(Path(directory), MORE, POLICY) as made,
         ExitStack() as connections,
     ):
-        tell(Site(made, connections, has_vrf="--without-vrf" not in sys.argv))
+        tell(VrfSite(made, connections, has_vrf="--without-vrf" not in sys.argv))

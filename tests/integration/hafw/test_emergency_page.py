@@ -19,7 +19,7 @@ from hafw.kernel.netns import entered
 from hafw.lab.lab import Lab
 from hafw.lab.namespaces import namespace_of
 from hafw.paths import NodePaths
-from tests.support.operated_site import FOLDER, Site
+from tests.support.operated_site import FOLDER, BareMachines
 from tests.support.paths import ROOT
 from tests.support.waiting import wait_for
 
@@ -80,7 +80,7 @@ def site(lab_alone, tmp_path):
     with ExitStack() as stack:
         lab.up(bare=True)
         stack.callback(lab.down)
-        site = Site(lab, tmp_path)
+        site = BareMachines(lab, tmp_path)
         stack.callback(site.close)
         disk = NodePaths("gw1").lib
         contents = shutil.copytree(disk, tmp_path / "disk")

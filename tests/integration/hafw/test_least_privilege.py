@@ -16,7 +16,7 @@ from hafw.lab.namespaces import namespace_of
 from hafw.process.instance import running_pid
 from hafw.process.privileges import NOBODY_ID, Capability
 from tests.support.own_lab import own_lab
-from tests.support.running import Running
+from tests.support.site import Site
 from tests.support.waiting import wait_20s
 from tests.support.web import fetch
 
@@ -120,7 +120,7 @@ def test_a_root_helper_has_unix_sockets_only(lab, daemon):
 
 
 def test_the_programs_for_balance_are_attached(lab):
-    node = Running(lab).active()
+    node = Site(lab).active()
 
     def names(device):
         with entered(namespace_of(node)):
@@ -133,7 +133,7 @@ def test_the_programs_for_balance_are_attached(lab):
 
 
 def test_a_daemon_whose_helper_is_killed_is_started_again(lab):
-    cluster = Running(lab)
+    cluster = Site(lab)
     paths = lab.paths(cluster.backup())
     before = running_pid(paths, "syncd")
     os.kill(*children_of(before), signal.SIGKILL)

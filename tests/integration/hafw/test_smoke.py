@@ -18,13 +18,13 @@ from hafw.lab.drills.timers import LEASE_STEP_MS, lengthen_lease
 from hafw.lab.files import lab_directory
 from hafw.process.privileges import Capability, user_of
 from tests.support.api_page import examples
-from tests.support.commands import hafwctl, well
+from tests.support.commands import HAFWCTL, hafwctl, well
 from tests.support.own_lab import TOLERANT_TIMERS, own_lab
-from tests.support.running import Running, wait_for
+from tests.support.site import Site
 from tests.support.time_bounds import excused
+from tests.support.waiting import wait_15s as wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.smoke]
-HAFWCTL = Path(sys.executable).with_name("hafwctl")
 SERVERS = ("198.51.100.10", "2001:db8:2::10")
 
 
@@ -59,12 +59,12 @@ def test_translated_connections_survive_a_power_cut(lab):
 
 def test_an_applied_policy_filters_on_both_gateways(lab, tmp_path):
     lengthen_lease(lab, LEASE_STEP_MS)  # A pause must neither move the group nor drop a ping.
-    cluster = Running(lab)
+    cluster = Site(lab)
     assert {cluster.leased(node).lease_ms >= LEASE_STEP_MS for node in lab.config.nodes} == {True}
 
     def answered():
         ping = ("ping", "-c", "1", "-W", "1")
-        return [cluster.run("client", *ping, server)[0] == 0 for server in SERVERS]
+        return [cluster.execute("client", *ping, server)[0] == 0 for server in SERVERS]
 
     original = (lab.config_file.parent / "policy.yaml").read_text()
     rule = "  - {from: lan, to: wan, services: [ping], action: drop}\n"

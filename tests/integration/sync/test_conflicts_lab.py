@@ -8,7 +8,7 @@ from hafw.lab.config_files import balanced_config_file
 from tests.support.commands import hafwctl
 from tests.support.conditions import codes
 from tests.support.own_lab import own_lab
-from tests.support.running import Running
+from tests.support.site import Site
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]
@@ -23,7 +23,7 @@ def hears_only_itself(cluster):
         return cluster.syncd(node).counters.get("conflict_frames_read", 0)
 
     for server in ("198.51.100.10", "2001:db8:2::10"):
-        assert cluster.run("client", "ping", "-c1", "-w10", server)[0] == 0
+        assert cluster.execute("client", "ping", "-c1", "-w10", server)[0] == 0
     before = frames_read()
     wait_for("it has judged its mirrored frames", lambda: frames_read() > before + 20, 30)
     assert not CONFLICTS & set(codes(cluster.syncd(node)))
@@ -34,7 +34,7 @@ def test_mirrored_frames_a_move_and_a_power_cut_raise_no_conflict(lab_alone, tmp
     policy = file.with_name("balanced-policy.yaml").read_text()
     text = file.read_text().replace("balanced-policy.yaml", "policy.yaml")
     with own_lab(tmp_path, TIMERS, policy, text) as lab:
-        cluster = Running(lab)
+        cluster = Site(lab)
         for port in ("gw1-lan0", "gw1-wan0", "gw2-lan0", "gw2-wan0"):
             words = f"ip -n hafw-sw link set {port} type bridge_slave hairpin on"
             subprocess.run(words.split(), check=True)

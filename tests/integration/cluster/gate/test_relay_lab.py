@@ -22,9 +22,10 @@ from hafw.kernel.netns import entered
 from hafw.lab.config_files import routed_cluster_yaml
 from hafw.status.client import collect_status
 from tests.support.commands import hafwctl
+from tests.support.network import on
 from tests.support.own_lab import own_lab
 from tests.support.policy_namespaces import FAMILY, SERVER, datagram, ip_frame
-from tests.support.probed_lab import on, planted
+from tests.support.probed_lab import planted
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.system, pytest.mark.timeout(180)]

@@ -9,7 +9,7 @@ from hafw.conditions.fitness import NO_CARRIER
 from hafw.lab.drills.faults import ClusterObserver
 from hafw.lab.probes.plan import ProbeSet, lab_addresses, plan_probes
 from hafw.lab.probes.record import lost_reason, outage_ns
-from tests.support.running import Running, boottime_ns
+from tests.support.site import Site, boottime_ns
 from tests.support.time_bounds import assert_in_time, assert_lease_kept, assert_still_holder
 from tests.support.waiting import wait_15s as wait_for
 
@@ -22,7 +22,7 @@ def ip(space, words):
 
 @pytest.fixture(scope="module")
 def cluster(shared_lab):
-    return Running(shared_lab)
+    return Site(shared_lab)
 
 
 def test_group_leaves_a_node_without_carrier_and_its_flows_go_on(cluster):

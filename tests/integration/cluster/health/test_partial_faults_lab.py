@@ -9,7 +9,7 @@ import pytest
 from hafw.lab.config_files import default_config_file
 from tests.support.commands import hafwctl
 from tests.support.own_lab import own_lab
-from tests.support.running import Running
+from tests.support.site import Site
 from tests.support.waiting import wait_for
 
 pytestmark = [
@@ -58,13 +58,13 @@ def wait_until_any_loss_is_survived():
 def wait_until_held_by(cluster, node):
     wait_for(f"{node} is ACTIVE", lambda: cluster.holders() == [node], BOUND_S)
     ping = ("ping", "-c1", "-W1", "198.51.100.10")
-    wait_for("it forwards", lambda: cluster.run("client", *ping)[0] == 0, BOUND_S)
+    wait_for("it forwards", lambda: cluster.execute("client", *ping)[0] == 0, BOUND_S)
 
 
 def test_a_shared_fault_blocks_nothing_and_an_optional_one_moves_nothing(tmp_path):
     text = re.sub(r"    id: ([12])\n    segments:\n", SEGMENTS, default_config_file().read_text())
     with own_lab(tmp_path, MORE, cluster=text) as lab:
-        cluster = Running(lab)
+        cluster = Site(lab)
         wait_for(
             "nobody answers on the spare segment",
             lambda: all(has(cluster, at, "upstream_check_fails", "spare") for at in lab.gateways),

@@ -17,7 +17,7 @@ from hafw.lab.timeouts import WAIT_S_MAX, wait_until
 from hafw.node.membership.mover import BACK_SOON_S
 from tests.support.commands import hafwctl
 from tests.support.own_lab import own_lab
-from tests.support.running import Running
+from tests.support.site import Site
 from tests.support.waiting import wait_15s as wait_for
 
 pytestmark = [
@@ -38,7 +38,7 @@ UNPLUGGED_S = 0.3
 def falling_back(folder, damping):
     """Yield a cluster whose group fails back to gw1 once gw1 has been healthy for a second."""
     with own_lab(folder, f"damping: {damping}\n{TIMERS}") as lab:
-        cluster = Running(lab)
+        cluster = Site(lab)
         raft = RaftClient(lab.paths("gw1"))
         wait_for("preempt", lambda: agreed(raft.propose(SetGroup("main", True, 1.0))), 20)
         wait_for("gw1 has it", lambda: cluster.holders() == ["gw1"], 30)

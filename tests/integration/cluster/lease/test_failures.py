@@ -13,7 +13,7 @@ import pytest
 from hafw.config.cpus import lease_cpu, usable_cpus
 from hafw.lab import steal_time
 from hafw.lab.drills.run import run_with_retry
-from tests.support.running import run
+from tests.support.time_bounds import drill_result
 
 pytestmark = [
     pytest.mark.integration,
@@ -41,7 +41,7 @@ def lab(shared_lab):
 
 @pytest.mark.parametrize(("drill", "variant"), ROWS)
 def test_row(lab, drill, variant):
-    result = run(lab, drill, variant)
+    result = drill_result(lab, drill, variant)
     assert result.reasons == []
     assert len(result.probes) == 16
     assert [probe.lost for probe in result.probes] == [""] * 16
@@ -148,7 +148,7 @@ def test_a_row_can_fail(
     monkeypatch.setattr(where, name, act)
     if name == "slow_down":
         monkeypatch.setattr(where, "speed_up", nothing)
-    result = run(lab, drill, variant)
+    result = drill_result(lab, drill, variant)
     assert not result.passed
     assert any(words in reason for reason in result.reasons), result.reasons
     monkeypatch.undo()
@@ -180,7 +180,7 @@ def test_a_row_fails_if_packets_are_held_up(lab, monkeypatch, drill, variant, wh
         return at_ns
 
     monkeypatch.setattr(FaultInjector, what, act_and_hold_up)
-    result = run(lab, drill, variant)
+    result = drill_result(lab, drill, variant)
     assert [r.split(":")[0] for r in result.reasons] == ["too long"], result.reasons
     assert max(step.outage_ms for step in result.steps) >= HELD_UP_S * 1000
     monkeypatch.undo()

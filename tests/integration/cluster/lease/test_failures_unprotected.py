@@ -6,7 +6,7 @@ These tests have their own module because `test_failures.py` uses the shared lab
 import pytest
 
 from hafw.lab.lab import Lab
-from tests.support.running import run
+from tests.support.time_bounds import drill_result
 
 pytestmark = [
     pytest.mark.integration,
@@ -39,7 +39,7 @@ def lab_without_sync(lab_alone):
     ],
 )
 def test_without_sync_a_row_with_a_takeover_loses_flows(lab_without_sync, drill, variant):
-    result = run(lab_without_sync, drill, variant)
+    result = drill_result(lab_without_sync, drill, variant)
     assert not result.passed
     assert any("tcp" in probe.name for probe in result.probes if probe.lost)
     assert result.gate is not None
@@ -52,7 +52,7 @@ def test_where_no_segment_may_carry_deltas_the_flows_of_a_cut_are_lost(lab_alone
     lab.up(without=frozenset({"segments"}))
     try:
         lab.wait_ready(30)
-        result = run(lab, "sync-links-power", "")
+        result = drill_result(lab, "sync-links-power", "")
     finally:
         lab.down()
     assert any("deltas ran over a segment" in reason for reason in result.reasons), result.reasons

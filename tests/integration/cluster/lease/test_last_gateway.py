@@ -15,7 +15,7 @@ from hafw.node.membership.seen_takeovers import read_takeovers
 from hafw.paths import NodePaths
 from tests.support.busy_connections import connections
 from tests.support.commands import hafwctl
-from tests.support.operated_site import FOLDER, POLICY, Site
+from tests.support.operated_site import FOLDER, POLICY, BareMachines
 from tests.support.own_lab import own_lab
 from tests.support.waiting import wait_for
 
@@ -30,7 +30,7 @@ def site(lab_alone, tmp_path):
     file.write_text(CLUSTER)
     lab = Lab(file)
     lab.up(bare=True)
-    made = Site(lab, tmp_path)
+    made = BareMachines(lab, tmp_path)
     try:
         made.set_up(CLUSTER, "gw2", "wit")
         made.run("gw1", "group", "move", "main", "gw1", "--yes")

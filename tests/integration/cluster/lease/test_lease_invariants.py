@@ -24,7 +24,7 @@ from hafw.lab.lab import Lab
 from hafw.lab.namespaces import call_in
 from hafw.lab.timeouts import IdleTimeout
 from tests.support.paths import SUPPORT
-from tests.support.running import GROUP, Running, big_policy, boottime_ns
+from tests.support.site import GROUP, Site, big_policy, boottime_ns
 from tests.support.time_bounds import assert_in_time, assert_lease_kept, assert_still_holder
 from tests.support.waiting import wait_15s as wait_for
 
@@ -48,7 +48,7 @@ def cluster(lab_alone):
         lab.up()
     try:
         lab.wait_ready(30)
-        yield Running(lab)
+        yield Site(lab)
     finally:
         lab.down()
 
@@ -143,10 +143,10 @@ def test_stop_at_each_step_of_a_renewal_never_reopens_the_gate(cluster, step):
 
 def test_a_flushed_ruleset_on_a_backup_leaves_it_silent(cluster):
     backup = cluster.backup()
-    code, output = cluster.run(backup, "nft", "flush", "ruleset")
+    code, output = cluster.execute(backup, "nft", "flush", "ruleset")
     assert code == 0, output
     assert forwarded(backup) == 0
-    code, output = cluster.run(
+    code, output = cluster.execute(
         "client", "ping", "-c", "5", "-i", "0.1", "-W", "1", "198.51.100.10"
     )
     assert code == 0, output
@@ -154,7 +154,7 @@ def test_a_flushed_ruleset_on_a_backup_leaves_it_silent(cluster):
     # hafwd sees that its tables are gone and loads them again.
     wait_for(
         "the policy is back",
-        lambda: "hafw_policy" in cluster.run(backup, "nft", "list", "tables")[1],
+        lambda: "hafw_policy" in cluster.execute(backup, "nft", "list", "tables")[1],
         15,
     )
 
@@ -179,14 +179,14 @@ def test_20000_rules_by_our_own_path_do_not_cost_the_lease(cluster, tmp_path):
     hafwctl = Path(sys.executable).parent / "hafwctl"
 
     def load():
-        code, output = cluster.run(node, hafwctl, "config", "apply", file, timeout_s=120)
+        code, output = cluster.execute(node, hafwctl, "config", "apply", file, timeout_s=120)
         assert code == 0, output
 
     try:
         before, after = renewals_during(cluster, load)
         assert_lease_kept(before == after)
     finally:
-        code, output = cluster.run(node, hafwctl, "config", "apply", original, timeout_s=120)
+        code, output = cluster.execute(node, hafwctl, "config", "apply", original, timeout_s=120)
         assert code == 0, output
 
 
@@ -199,14 +199,14 @@ def test_20000_rules_by_a_bare_nft_on_the_policy_cpu_do_not_cost_the_lease(clust
     nft = ("taskset", "-c", policy_cpu(cluster.lab.config.cpus, usable_cpus()), "nft")
 
     def load():
-        code, output = cluster.run(node, *nft, "-f", file, timeout_s=120)
+        code, output = cluster.execute(node, *nft, "-f", file, timeout_s=120)
         assert code == 0, output
 
     try:
         before, after = renewals_during(cluster, load)
         assert_lease_kept(before == after)
     finally:
-        cluster.run(node, *nft, "delete", "table", "inet", "foreign", timeout_s=120)
+        cluster.execute(node, *nft, "delete", "table", "inet", "foreign", timeout_s=120)
 
 
 @pytest.mark.parametrize("victim", ["active", "backup"])
@@ -229,7 +229,7 @@ def test_power_cut_with_a_dead_syncd_moves_the_group_within_ten_leases(cluster, 
 
 def test_death_of_the_active_node_during_the_others_snapshot(cluster):
     old, new = cluster.active(), cluster.backup()
-    code, output = cluster.run(
+    code, output = cluster.execute(
         old,
         sys.executable,
         SUPPORT / "many_flows.py",
@@ -255,7 +255,7 @@ def test_death_of_the_active_node_during_the_others_snapshot(cluster):
     took_s = won_after(cut, cluster.lab)
     assert_in_time(took_s <= 10 * LEASE_S, f"{took_s:.2f} s")
     for node in (old, new):
-        cluster.run(node, "conntrack", "-D", "-p", "udp", "--dport", "7")
+        cluster.execute(node, "conntrack", "-D", "-p", "udp", "--dport", "7")
 
 
 def test_cold_start_gives_an_active_node_within_the_restart_wait_plus_three_seconds(cluster):

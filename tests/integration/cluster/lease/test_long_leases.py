@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.own_lab import own_lab
-from tests.support.running import Running, big_policy
+from tests.support.site import Site, big_policy
 from tests.support.time_bounds import assert_lease_kept, assert_still_holder
 from tests.support.waiting import wait_15s as wait_for
 
@@ -26,7 +26,7 @@ RULES = 20_000
 def cluster(lab_alone, tmp_path_factory):
     profile = f"lease: {{heartbeat_ms: 10, lease_ms: {LEASE_MS}}}"
     with own_lab(tmp_path_factory.mktemp("lab"), profile) as lab:
-        yield Running(lab)
+        yield Site(lab)
 
 
 def test_a_large_policy_on_the_active_node_moves_nothing(cluster, tmp_path):
@@ -38,7 +38,7 @@ def test_a_large_policy_on_the_active_node_moves_nothing(cluster, tmp_path):
 
     def load():
         hafwctl = Path(sys.executable).parent / "hafwctl"
-        loaded.append(cluster.run(node, hafwctl, "config", "apply", file, timeout_s=120))
+        loaded.append(cluster.execute(node, hafwctl, "config", "apply", file, timeout_s=120))
 
     loading = threading.Thread(target=load)
     loading.start()

@@ -13,7 +13,7 @@ from hafw.lab.probes.plan import Addresses, ProbeSet, plan_probes
 from hafw.paths import NodePaths
 from tests.support.commands import table, well
 from tests.support.own_lab import TOLERANT_TIMERS
-from tests.support.running import boottime_ns
+from tests.support.site import boottime_ns
 from tests.support.time_bounds import assert_lease_kept
 from tests.support.waiting import wait_15s as wait_for
 

@@ -14,7 +14,7 @@ from hafw.lab.files import lab_directory
 from hafw.status.log_events import ROUTINE_S
 from tests.support.commands import hafwctl
 from tests.support.own_lab import own_lab
-from tests.support.running import Running
+from tests.support.site import Site
 from tests.support.waiting import wait_20s as wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(300), pytest.mark.gate("generations")]
@@ -26,7 +26,7 @@ def history(*options):
 
 def test_a_long_stall_is_named_once_the_node_resumes(lab_alone, tmp_path):
     with own_lab(tmp_path, "lease: {heartbeat_ms: 200, lease_ms: 1000}") as lab:
-        cluster = Running(lab)
+        cluster = Site(lab)
         active = cluster.active()
         backup = cluster.backup()
         time.sleep(ROUTINE_S)  # Until then, hafwd logs no condition.

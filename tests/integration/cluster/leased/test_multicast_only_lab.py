@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.running import Running, dropped_in_switch
+from tests.support.site import Site, dropped_in_switch
 from tests.support.time_bounds import assert_lease_kept, assert_still_holder
 from tests.support.waiting import wait_for
 
@@ -37,7 +37,7 @@ def copies(cluster, active, backup):
 
 @pytest.mark.parametrize("lossy", [["lan"], ["sync0", "sync1", "lan", "wan"]], ids=["one", "all"])
 def test_unicast_copies_are_sent_only_while_multicast_is_lost(shared_lab, lossy):
-    cluster = Running(shared_lab)
+    cluster = Site(shared_lab)
     active, backup = cluster.active(), cluster.backup()
     node = shared_lab.config.nodes[active]
     single = dict.fromkeys([*node.links, *node.segments], 1)

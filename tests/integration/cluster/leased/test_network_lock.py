@@ -11,7 +11,7 @@ import time
 import pytest
 
 from hafw.kernel.netns import empty_namespace, entered
-from tests.support.running import Running
+from tests.support.site import Site
 from tests.support.time_bounds import assert_lease_kept, assert_still_holder
 
 pytestmark = [pytest.mark.integration, pytest.mark.alone, pytest.mark.gate("lossless")]
@@ -32,7 +32,7 @@ def hold_the_lock(bridges):
 
 
 def test_the_lease_holds_while_somebody_has_the_lock(shared_lab):
-    cluster = Running(shared_lab)
+    cluster = Site(shared_lab)
     node = cluster.active()
     epoch = cluster.epoch(node)
     assert any(hold_the_lock(30 << n) > HELD_S for n in range(10))

@@ -8,14 +8,14 @@ from pathlib import Path
 import pytest
 
 from cluster.leased.realtime import FIFO_PRIORITY, leave_realtime
-from tests.support.running import Running
+from tests.support.site import Site
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.gate("revisions")]
 
 
 def test_a_loop_gives_up_its_cpu_before_it_has_read_a_backlog(default_lab):
-    cluster = Running(default_lab)
+    cluster = Site(default_lab)
     pids = default_lab.pids(cluster.backup())
     leased, port = pids["leased"], f":{default_lab.config.lease.port:04X}"
 

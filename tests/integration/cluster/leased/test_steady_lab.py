@@ -13,7 +13,7 @@ from hafw.kernel.netns import entered
 from hafw.lab.namespaces import namespace_of
 from tests.bench.harness import wakeup_count
 from tests.support.own_lab import TOLERANT_TIMERS, own_lab
-from tests.support.running import Running, dropped_in_switch
+from tests.support.site import Site, dropped_in_switch
 from tests.support.time_bounds import assert_lease_kept
 from tests.support.waiting import wait_for
 
@@ -44,7 +44,7 @@ def rests(cluster, node):
 
 
 def test_idle_daemons_are_not_polled(lab):
-    cluster = Running(lab)
+    cluster = Site(lab)
     active = cluster.active()
     per_second_max = {"loop_work_passes": 8, "loop_full_turns": 22, "raftd": 45}
     lowest = dict.fromkeys(per_second_max, float("inf"))
@@ -66,7 +66,7 @@ def test_idle_daemons_are_not_polled(lab):
 
 
 def test_a_resting_holder_sends_from_the_virtual_mac_between_its_announcements(lab):
-    cluster = Running(lab)
+    cluster = Site(lab)
     wait_for("the rest", lambda: rests(cluster, cluster.active()), PATIENCE_S)
     group = lab.config.groups["main"]
     request, reply = arp_frames(group.virtual_mac, group.vips["lan"][0])
@@ -86,7 +86,7 @@ def test_a_resting_holder_sends_from_the_virtual_mac_between_its_announcements(l
 
 @pytest.mark.parametrize("cut", [["sync0"], ["sync0", "sync1"], ["wan"]], ids="-".join)
 def test_a_silent_path_ends_the_rest_and_not_the_lease(lab, cut):
-    cluster = Running(lab)
+    cluster = Site(lab)
     active = cluster.active()
     node, epoch = lab.config.nodes[active], cluster.epoch(active)
     addresses = {name: link.address for name, link in node.links.items()}
@@ -108,7 +108,7 @@ def test_a_silent_path_ends_the_rest_and_not_the_lease(lab, cut):
 
 
 def test_leased_shares_pages_with_its_helper_and_takes_over_without_the_disk(lab):
-    cluster = Running(lab)
+    cluster = Site(lab)
     backup = cluster.backup()
     process = Path(f"/proc/{lab.pids(backup)['leased']}")
 

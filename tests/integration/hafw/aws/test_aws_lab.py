@@ -162,10 +162,10 @@ class TestWithWitness:
         (new, old), ec2 = cloud.settle(), cloud.ec2
         with checked_load(200) as load:
             ec2.callers[old].released.clear()
-            cloud.move(old)
+            cloud.move(old, "--force")
             wait_20s("its calls are under way", lambda: ec2.callers[old].held >= TARGETS)
             ec2.writes.clear()
-            cloud.move(new)
+            cloud.move(new, "--force")
             wait_20s("the new holder writes", lambda: len(ec2.writes) == TARGETS)
             ec2.stale_s, ec2.throttled_writes = 1.0, TARGETS
             ec2.callers[old].released.set()
@@ -191,7 +191,7 @@ class TestWithWitness:
             for command in (move, ("node", "drain", holder, "--yes")):
                 assert hafwctl(*command).returncode == 1
             assert cloud.holders() == [holder]
-            cloud.move(backup)
+            cloud.move(backup, "--force")
             wait_for("the group returns", lambda: cloud.holders() == [holder], 40)
             near.sendall(b"back")
             assert far.recv(4) == b"back"
@@ -226,7 +226,7 @@ class TestWithWitness:
     def test_a_holder_that_may_not_write_gives_the_group_back(self, cloud):
         holder, backup = cloud.settle()
         cloud.ec2.throttled_writes = 1000  # Until it is ACTIVE, its dry runs must pass.
-        cloud.move(backup)
+        cloud.move(backup, "--force")
         cloud.ec2.callers[backup].denied |= {"ReplaceRoute", "AssociateAddress"}
         wait_20s("the group returns", lambda: cloud.holders() == [holder])
         cloud.ec2.heal()
@@ -259,7 +259,7 @@ class TestWithWitness:
     def test_a_frozen_daemon_is_replaced_and_catches_up(self, cloud):
         _, backup = cloud.settle()
         os.kill(cloud.report(backup).pid, signal.SIGSTOP)
-        cloud.move(backup)
+        cloud.move(backup, "--force")
         wait_for("the cloud follows", lambda: cloud.ec2.points_at(backup), 30)
         assert (backup, "awsd_crashed") in cloud.problems()
 

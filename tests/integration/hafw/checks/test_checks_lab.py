@@ -16,7 +16,7 @@ from tests.support.commands import hafwctl, table, well
 from tests.support.ct_namespaces import batch, inside, spaces
 from tests.support.nat_cases import Case, Flows, cluster_text, furnish, ip, spelled
 from tests.support.own_lab import own_lab
-from tests.support.running import Running
+from tests.support.site import Site
 from tests.support.waiting import wait_20s
 
 pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("lab_alone"), pytest.mark.early]
@@ -46,7 +46,7 @@ def test_a_command_moves_the_group_but_never_against_an_operator(tmp_path):
   proxy: {{command: {run}, interval_ms: 200, timeout_ms: 1000}}
   disk: {{command: {run}, {FAST}, weight: 0}}"""
     with own_lab(tmp_path, more) as lab:
-        cluster = Running(lab)
+        cluster = Site(lab)
         for node in lab.gateways:  # Until its first result, a check fails and may move the group.
             has(node, "check_passes", "proxy")
             has(node, "check_passes", "disk")
@@ -121,7 +121,7 @@ def test_a_far_target_decides_whether_its_uplink_takes_new_flows(tmp_path):
         plug = f"link add other up master wan2 type veth peer name eth0 netns {other}"
         batch(namespace_of(SWITCH), plug)
         hosts = {name: namespace_of(name) for name in ("client", "server")} | {"other": other}
-        cluster, flows = Running(lab), Flows(hosts, stack)
+        cluster, flows = Site(lab), Flows(hosts, stack)
         furnish(hosts, map(namespace_of, (cluster.active(), cluster.backup())), "lan0")
         inside(other, "sysctl", "-qw", "net.ipv4.conf.eth0.arp_ignore=1")
 

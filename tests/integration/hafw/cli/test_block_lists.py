@@ -23,7 +23,7 @@ def test_a_feed_is_loaded_only_without_the_site_s_networks(cluster, tmp_path):
     feed = tmp_path / "feed"
     feed.write_text(FEED)
     route = ("ip", "route", "add", "10.9.0.0/16", "via", "192.0.2.20", "table", "9")
-    assert cluster.run("gw1", *route)[0] == 0
+    assert cluster.execute("gw1", *route)[0] == 0
     said = cluster.type("gw1", f"set add blocked --from {feed}", 1)
     assert "segment lan (192.0.2.0/24), segment lan (2001:db8:1::/64)" in said
     assert "next hop (192.0.2.20)" in cluster.type("gw1", "set add blocked4 192.0.2.20", 1)
@@ -33,7 +33,7 @@ def test_a_feed_is_loaded_only_without_the_site_s_networks(cluster, tmp_path):
     entries = [row["entry"] for row in cluster.type("gw2", "set list blocked4 --json")]
     assert entries == ["10.0.0.0-10.8.255.255", "10.10.0.0-10.255.255.255", "198.18.0.0/15"]
     for server in ("198.51.100.10", "2001:db8:2::10"):
-        assert cluster.run("client", "ping", "-c1", "-w10", server)[0] == 0
+        assert cluster.execute("client", "ping", "-c1", "-w10", server)[0] == 0
 
 
 def test_except_local_names_single_hosts_and_never_empties_a_list(cluster):

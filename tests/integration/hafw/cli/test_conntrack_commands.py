@@ -24,7 +24,7 @@ from sync.groups.flush_guard import FLUSH_RECHECK_S
 from tests.support.commands import hafwctl, table, told, well
 from tests.support.own_lab import FOLDER, own_lab
 from tests.support.policy_namespaces import FAMILY, SERVER
-from tests.support.running import Running
+from tests.support.site import Site
 from tests.support.syncd_flows import mixed
 from tests.support.waiting import wait_20s as wait_for
 
@@ -46,7 +46,7 @@ def policy(*first):
 @pytest.fixture(scope="module")
 def lab(lab_alone, tmp_path_factory):
     with own_lab(tmp_path_factory.mktemp("lab"), BALANCED, policy()) as made:
-        if Running(made).active() != "gw1":  # It has started later than gw2.
+        if Site(made).active() != "gw1":  # It has started later than gw2.
             well("group", "move", "main", "gw1", "--wait", "20", "--yes")
             made.wait_ready(60)
         yield made
@@ -169,8 +169,8 @@ def test_150_000_flows_end_and_no_event_is_lost(lab):
             wait_for("replicas", partial(kernel.get, last))
     assert table("conntrack", "flush", "--yes", *ON_GW2)[0]["ended"] >= 150_000
     assert table("flows", "--summary", *ON_GW2) == []
-    assert not Running(lab).syncd("gw1").counters.get("event_overruns")
-    assert Running(lab).active() == "gw1"
+    assert not Site(lab).syncd("gw1").counters.get("event_overruns")
+    assert Site(lab).active() == "gw1"
 
 
 @pytest.mark.long
@@ -178,14 +178,14 @@ def test_without_the_active_node_nothing_is_ended_and_replicas_are_listed(lab, c
     pair = connect(4, 7005)
     wait_for("its replica", lambda: marks("gw2", 7005))
     rule = "type filter hook input priority -9; tcp dport 7412 drop;"
-    Running(lab).run("gw1", "nft", f"table inet deaf {{ chain deaf {{ {rule} }}; }}")
+    Site(lab).execute("gw1", "nft", f"table inet deaf {{ chain deaf {{ {rule} }}; }}")
     try:
         done = hafwctl("conntrack", "flush", "--yes", *ON_GW2)
         assert (done.returncode, "run this on gw1" in done.stderr) == (1, True)
         assert told("conntrack", "-C", "--dport", "7005", *ON_GW2).startswith("1\nhafwctl: warn")
         assert passes(pair)
     finally:
-        Running(lab).run("gw1", "nft", "delete table inet deaf")
+        Site(lab).execute("gw1", "nft", "delete table inet deaf")
 
 
 @pytest.mark.long

@@ -12,7 +12,7 @@ import pytest
 from hafw.kernel.netns import entered
 from tests.support.commands import hafwctl, table, told
 from tests.support.own_lab import own_lab
-from tests.support.running import Running
+from tests.support.site import Site
 from tests.support.waiting import wait_20s as wait_for
 
 pytestmark = [
@@ -39,7 +39,7 @@ def connect(stack, family, server):
 
 def test_flows_are_moved_found_explained_and_drained(tmp_path):
     with own_lab(tmp_path, BALANCED) as lab, ExitStack() as stack:
-        if Running(lab).active() != "gw1":  # It has started later than gw2.
+        if Site(lab).active() != "gw1":  # It has started later than gw2.
             told("group", "move", "main", "gw1", "--wait", "20", "--yes")
             lab.wait_ready(60)
         four = connect(stack, socket.AF_INET, "198.51.100.10")

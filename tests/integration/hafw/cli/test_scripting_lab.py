@@ -8,7 +8,7 @@ import pytest
 from hafw.kernel.netns import entered
 from tests.support.commands import hafwctl
 from tests.support.own_lab import FOLDER, own_lab
-from tests.support.running import Running
+from tests.support.site import Site
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]
 POLICY = (FOLDER / "policy.yaml").read_text()
@@ -70,7 +70,7 @@ def test_live_lists(lab):
 
 
 def test_flows_and_groups(lab):
-    holder = Running(lab).active()
+    holder = Site(lab).active()
     [backup] = set(lab.gateways) - {holder}
     with entered(f"hafw-{holder}"), socket.socket(type=socket.SOCK_DGRAM) as sender:
         sender.sendto(b"x", ("192.0.2.10", 7777))

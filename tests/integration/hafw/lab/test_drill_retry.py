@@ -17,7 +17,7 @@ from hafw.lab.drills.catalogue import DRILLS_BY_NAME
 from hafw.lab.drills.run import run_with_retry
 from hafw.lab.lab import Lab
 from tests.support.own_lab import own_lab
-from tests.support.running import GROUP, Running, boottime_ns
+from tests.support.site import GROUP, Site, boottime_ns
 
 pytestmark = [pytest.mark.integration, pytest.mark.drills, pytest.mark.gate("lab")]
 STALL_MS = 700
@@ -66,7 +66,7 @@ def test_a_pause_lengthens_the_default_lease_until_the_run_ends(monkeypatch, tmp
     leases_ms = []
 
     def pause_in_short_lease(conductor, _variant):
-        leases_ms.append(Running(conductor.lab).leased("wit").lease_ms)
+        leases_ms.append(Site(conductor.lab).leased("wit").lease_ms)
         if conductor.lab.config.lease.lease_ms > 100:
             return
         holder = conductor.observer.holder().node
@@ -96,7 +96,7 @@ def test_a_pause_lengthens_the_default_lease_until_the_run_ends(monkeypatch, tmp
         assert [result["lease_ms"] for result in report["drills"]] == leases_ms[1:]
         assert min(leases_ms[1:]) >= 1000
         assert Lab().up() is False, "the lab that stays can be used again"
-        assert Lab().config.lease.lease_ms == Running(Lab()).leased("wit").lease_ms == 100
+        assert Lab().config.lease.lease_ms == Site(Lab()).leased("wit").lease_ms == 100
     finally:
         Lab().down()
 

@@ -2,7 +2,6 @@
 
 import json
 import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -14,13 +13,12 @@ from hafw.lab.drills.faults import ClusterObserver, FaultInjector
 from hafw.lab.drills.run import lab_for_drills
 from hafw.lab.lab import Lab
 from hafw.lab.namespaces import call_in, namespace_of
+from tests.support.commands import HAFWCTL
 from tests.support.own_lab import TOLERANT_TIMERS
-from tests.support.running import run
-from tests.support.time_bounds import excused
+from tests.support.time_bounds import drill_result, excused
 from tests.support.waiting import wait_15s as wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.alone]
-HAFWCTL = str(Path(sys.executable).with_name("hafwctl"))
 ALL_WAIT_S = 180
 """The timeout for all drills, not counting setup."""
 TIMERS = [f"--{key.replace('_', '-')}={value}" for key, value in TOLERANT_TIMERS.items()]
@@ -165,6 +163,6 @@ def test_a_new_epoch_for_a_voter_that_restarted_earlier_is_not_a_lost_lease(lab)
     backup = observer.others(before.node)[0]
     FaultInjector(lab).kill(backup, "leased")
     wait_for("the BACKUP votes again", lambda: observer.may_vote(backup), 30)
-    result = run(lab, "witness", "gone")
+    result = drill_result(lab, "witness", "gone")
     assert result.reasons == []
     assert epoch_era(observer.holder().epoch) > epoch_era(before.epoch)

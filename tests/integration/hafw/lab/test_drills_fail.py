@@ -6,14 +6,13 @@ import json
 import os
 import signal
 import subprocess
-import sys
-from pathlib import Path
 
 import pytest
 
 from hafw.lab.files import lab_directory
 from hafw.lab.namespaces import namespace_path
 from hafw.lab.timeouts import IdleTimeout
+from tests.support.commands import HAFWCTL
 from tests.support.own_lab import TOLERANT_TIMERS
 
 pytestmark = [
@@ -22,7 +21,6 @@ pytestmark = [
     pytest.mark.drills,
     pytest.mark.usefixtures("lab_alone"),
 ]
-HAFWCTL = str(Path(sys.executable).with_name("hafwctl"))
 WAIT_S = 600
 """On a busy machine, each step may use most of its timeout."""
 TIMERS = [f"--{key.replace('_', '-')}={value}" for key, value in TOLERANT_TIMERS.items()]

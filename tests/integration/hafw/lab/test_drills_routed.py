@@ -4,8 +4,6 @@ import json
 import os
 import socket
 import subprocess
-import sys
-from pathlib import Path
 
 import pytest
 
@@ -13,9 +11,10 @@ from hafw.kernel.netns import entered
 from hafw.lab.config_files import routed_config_file
 from hafw.lab.namespaces import namespace_path
 from hafw.lab.probes.plan import lab_addresses
+from tests.support.commands import HAFWCTL
 from tests.support.own_lab import own_lab
 from tests.support.routed_layouts import LAYOUTS
-from tests.support.running import run
+from tests.support.time_bounds import drill_result
 
 pytestmark = [
     pytest.mark.integration,
@@ -24,7 +23,6 @@ pytestmark = [
     pytest.mark.usefixtures("lab_alone"),
     pytest.mark.gate("faults"),
 ]
-HAFWCTL = str(Path(sys.executable).with_name("hafwctl"))
 LEASE = "lease: {heartbeat_ms: 100, lease_ms: 500}"
 TIMERS = "--heartbeat-ms 100 --lease-ms 500"
 
@@ -81,7 +79,7 @@ def test_an_invalid_policy_is_refused_before_anything_is_built(tmp_path):
 def test_flows_survive_a_power_cut_and_late_routers_lose_no_packet(tmp_path):
     with own_lab(tmp_path, LEASE, cluster=routed_config_file().read_text()) as lab:
         for name, variant in (("late-routers", ""), ("power-cut", "heal")):
-            result = run(lab, name, variant)
+            result = drill_result(lab, name, variant)
             assert result.passed, result.reasons
 
 
@@ -91,7 +89,7 @@ def test_without_the_relay_late_routers_lose_packets(tmp_path):
         for router in ("r-sync0", "r-sync1"):
             rule = f"ip rule add ipproto udp dport {lab.config.routed.relay_port} blackhole"
             assert lab.spawn(router, rule.split()).wait() == 0
-        result = run(lab, "late-routers", "")
+        result = drill_result(lab, "late-routers", "")
     assert not result.passed
     assert all(step.outage_ms > 4000 for step in result.steps)
     assert all(probe.missing for probe in result.probes if "udp" in probe.name)

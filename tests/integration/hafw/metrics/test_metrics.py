@@ -30,7 +30,7 @@ from hafw.metrics.rules import RuleCounters
 from hafw.web.server.routes import ROUTES
 from tests.support.commands import hafwctl, table, well
 from tests.support.own_lab import own_lab
-from tests.support.running import Running
+from tests.support.site import Site
 from tests.support.waiting import wait_20s as wait_for
 from tests.support.web import example_path, fetch
 
@@ -101,7 +101,7 @@ def read_until(fd, pattern, meanwhile=int):
 
 
 def test_a_flow_shows_in_top_and_in_the_counter_of_its_rule(lab):
-    active = Running(lab).active()
+    active = Site(lab).active()
     for node in lab.gateways:
         with entered(f"hafw-{node}"):
             sysctl.write("net/netfilter/nf_conntrack_acct", "1")
@@ -178,7 +178,7 @@ def test_watch_tells_of_a_move_and_its_reason(lab):
     lab.wait_ready(60)
     with ended(subprocess.Popen(command, stdout=subprocess.PIPE)) as watch:
         read_until(watch.stdout.fileno(), '"event": "cluster".*\n')
-        target = Running(lab).backup()
+        target = Site(lab).backup()
         well("group", "move", "main", target, "--yes")
         said = read_until(watch.stdout.fileno(), "hafwctl group move.*\n")
     assert target in [json.loads(line).get("to") for line in said.splitlines()]
@@ -230,7 +230,7 @@ def test_the_api_reads_documents_of_the_documented_types(lab, api):
     assert api.until(200, "wit", "/api/v1/overview")["node"] == "wit"
     api.until(409, "wit", "/api/v1/flows")
     api.until(404, "gw2", "/active?group=other")
-    active = Running(lab).active()
+    active = Site(lab).active()
     with ExitStack() as stack:
         with entered("hafw-server"):
             stack.enter_context(socket.create_server(("198.51.100.10", 7778)))
@@ -255,7 +255,7 @@ def send_datagram(namespace, host, port):
 
 def test_the_api_shows_tables_traces_and_differences(lab, api, tmp_path):
     def read(path, status=200):
-        return api.until(status, Running(lab).active(), f"/api/v1/{path}")
+        return api.until(status, Site(lab).active(), f"/api/v1/{path}")
 
     def packets(search):
         [row] = read(f"policy?{search}")["rows"]
@@ -293,7 +293,7 @@ def test_the_api_shows_tables_traces_and_differences(lab, api, tmp_path):
 
 
 def test_the_api_records_refused_packets_and_gives_way_to_hafwctl_log(lab, api):
-    active = Running(lab).active()
+    active = Site(lab).active()
     refused = partial(api.until, 200, active, "/api/v1/refused")
 
     def recorded(host, port, count=1):
@@ -335,11 +335,11 @@ def test_the_api_changes_a_live_list_on_all_gateways(api):
 
 def test_the_api_switches_over_and_drains(lab, api):
     lab.wait_ready(60)
-    old, new = Running(lab).active(), Running(lab).backup()
+    old, new = Site(lab).active(), Site(lab).backup()
     move = "/api/v1/groups/main/switchover"
     assert api.until(200, new, move, {"to": new, "dry_run": True})["changed"] is True
     api.until(409, new, move, {"to": "wit"})
-    assert Running(lab).active() == old
+    assert Site(lab).active() == old
     api.until(200, new, move, {"to": new})
     api.until(200, new, "/active?group=main")
     api.until(503, old, "/active")
@@ -420,7 +420,7 @@ def test_prometheus_has_every_name_and_panel_and_sees_a_fault(lab, tmp_path):
             "hafw_self_test_resignations_total",
         }:
             has(name)
-        active = Running(lab).active()
+        active = Site(lab).active()
         faults = FaultInjector(lab)
         faults.unplug(active, "wan0")
         try:

@@ -44,13 +44,13 @@ def passes(pair, wait_s=5):
     return True
 
 
-class Site(Cluster):
+class BlockingSite(Cluster):
     def __init__(self, lab, folder, stack):
         super().__init__(lab, folder)
         self.stack = stack
         self.mac = interface("client")["address"]
 
-    def connect(self, source, wait_s):
+    def open_pair(self, source, wait_s):
         version = ip_address(source).version
         with entered("hafw-server"):
             door = socket.create_server((SERVER[version], PORT), family=FAMILY[version])
@@ -59,12 +59,12 @@ class Site(Cluster):
             return self.stack.enter_context(near), self.stack.enter_context(door.accept()[0])
 
     def is_online(self, *sources):
-        return all(passes(self.connect(source, 10)) for source in sources)
+        return all(passes(self.open_pair(source, 10)) for source in sources)
 
     def is_offline(self, *sources):
         for source in sources:
             with pytest.raises(TimeoutError):
-                self.connect(source, 0.4)
+                self.open_pair(source, 0.4)
         return True
 
     def has_flow(self, pair):
@@ -103,7 +103,7 @@ def lab(lab_alone, tmp_path_factory):
 @pytest.fixture
 def site(lab, tmp_path):
     with ExitStack() as stack:
-        site = Site(lab, tmp_path, stack)
+        site = BlockingSite(lab, tmp_path, stack)
         site.whole()
         yield site
         site.set("del blocked 0.0.0.0/0 ::/0")
@@ -111,7 +111,7 @@ def site(lab, tmp_path):
 
 class TestHosts:
     def test_a_blocked_address_blocks_its_host_until_it_is_removed(self, site):
-        established = site.connect(CLIENT[6], 10)
+        established = site.open_pair(CLIENT[6], 10)
         assert passes(established)
         assert site.mac in site.set(f"add blocked {CLIENT[4]}")
         assert not passes(established, 0.4)

@@ -22,7 +22,7 @@ from hafw.lab.namespaces import call_in, create_namespace
 from hafw.lab.topology import remove_namespaces
 from tests.support.commands import hafwctl
 from tests.support.own_lab import own_lab
-from tests.support.running import Running
+from tests.support.site import Site
 from tests.support.waiting import wait_15s as wait_for
 
 pytestmark = [
@@ -218,7 +218,7 @@ def ask_for_data(stack, family):
 
 
 def test_flows_by_a_tunnel_go_on_after_a_move_and_a_power_cut(lab):
-    running = Running(lab)
+    running = Site(lab)
     with ExitStack() as stack:
         streams = flows(stack)
         assert all(spoken(streams).values()), spoken(streams)
@@ -247,7 +247,7 @@ def test_a_router_may_have_the_active_nodes_own_address_as_its_next_hop(lab):
     """The BACKUP's address does not work as a next hop, because it forwards nothing for the
     group.
     """
-    running = Running(lab)
+    running = Site(lab)
     lab.wait_ready(30)
     inner = {4: "192.0.2.20", 6: "2001:db8:1::20"}
 
@@ -357,7 +357,7 @@ def tunnelled(lab, known_before, request):
 
 def test_a_roaming_wireguard_peer_goes_on_after_a_power_cut(lab, known_before, tunnelled):
     """The peer cannot notice the failover, so the gateway that takes over contacts it."""
-    running = Running(lab)
+    running = Site(lab)
     lab.wait_ready(30)
     with ExitStack() as stack:
         streams = [

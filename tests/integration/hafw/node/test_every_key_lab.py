@@ -23,7 +23,7 @@ from tests.support.config_series import (
     RESTART_SERIES,
     configs_of,
 )
-from tests.support.probed_lab import on
+from tests.support.network import on
 from tests.support.routed_series import LIVE_ROUTED, RESTART_ROUTED
 from tests.support.waiting import wait_for
 
@@ -43,7 +43,7 @@ def apply(cluster, config, directory, node):
     cluster.write(config, directory)
     # Without --force, the return to an earlier text would be refused as an outdated copy.
     words = ("config", "apply", directory, "--yes", "--force", "--json")
-    return cluster.run(node, *HAFWCTL, *words, timeout_s=400)
+    return cluster.execute(node, *HAFWCTL, *words, timeout_s=400)
 
 
 def apply_well(cluster, config, directory, number):

@@ -19,7 +19,8 @@ from tests.support.commands import well
 from tests.support.ct_namespaces import batch, inside, spaces
 from tests.support.nat_cases import TOUCHED, Flows, alive, at, cluster_text, furnish, spelled
 from tests.support.own_lab import own_lab
-from tests.support.running import Running, wait_for
+from tests.support.site import Site
+from tests.support.waiting import wait_15s as wait_for
 
 pytestmark = pytest.mark.integration
 TUNSETIFF = 0x400454CA
@@ -55,7 +56,7 @@ def network(lab_alone, tmp_path_factory):
         plug = f"link add other up master wan2 type veth peer name eth0 netns {other}"
         batch(namespace_of(SWITCH), plug)
         hosts = {name: namespace_of(name) for name in ("client", "server")} | {"other": other}
-        cluster = Running(lab)
+        cluster = Site(lab)
         furnish(hosts, map(namespace_of, (cluster.active(), cluster.backup())), "lan0")
         yield cluster, Flows(hosts, stack)
 

@@ -10,7 +10,6 @@ import shutil
 import signal
 import socket
 import subprocess
-import sys
 import time
 from contextlib import ExitStack, contextmanager, suppress
 from ipaddress import ip_address
@@ -25,13 +24,13 @@ from hafw.lab.drills.machine_faults import MachineFaults
 from hafw.lab.probes.loop import now_ns
 from hafw.lab.probes.plan import lab_addresses
 from hafw.policy.store.files import PolicyStore
+from tests.support.commands import HAFWCTL
 from tests.support.own_lab import FOLDER, TOLERANT_TIMERS, own_lab
-from tests.support.running import Running
+from tests.support.site import Site
 from tests.support.time_bounds import assert_drill_passed, assert_lease_kept, assert_still_holder
 from tests.support.waiting import wait_20s as wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.early]
-HAFWCTL = str(Path(sys.executable).with_name("hafwctl"))
 KINDS = frozenset({"snat udp", "snat tcp-echo", "snat tcp-idle", "dnat tcp-echo"})
 OPEN = "  - {from: lan, to: self, udp: [5161, 5162], action: accept}\n"
 DEAF = "chain c { type filter hook input priority 0; udp dport 7413 drop; };"
@@ -48,7 +47,7 @@ def policy(name, rules=""):
     return text + "addresses:\n  banned: {live: true}\n"
 
 
-class Cluster(Running):
+class Cluster(Site):
     def __init__(self, lab, folder):
         super().__init__(lab)
         self.folder, self.configured = folder, lab.config_file.with_name("policy.yaml")
@@ -63,18 +62,8 @@ class Cluster(Running):
         file.write_text(policy(name, rules) + more)
         return file
 
-    def begin(self, node, words):
-        return self.lab.spawn(node, [HAFWCTL, *words.split()], stdout=-1, stderr=-1, text=True)
-
-    def type(self, node, words, code=0):
-        process = self.begin(node, words)
-        out, err = process.communicate(timeout=200)
-        assert "Traceback" not in err, err
-        assert code in (None, process.returncode), out + err
-        return json.loads(out) if "--json" in words else out + err
-
     def has(self, node):
-        listing = self.run(node, "nft", "-t", "list", "table", "inet", "hafw_policy")[1]
+        listing = self.execute(node, "nft", "-t", "list", "table", "inet", "hafw_policy")[1]
         return "".join(set(re.findall(r"is-([\w-]+)", listing)))
 
     def all_have(self, name):
@@ -82,15 +71,15 @@ class Cluster(Running):
 
     def lists(self, node, address, name="banned"):
         where = f"inet hafw_policy live_{name}_{ip_address(address).version}"
-        return self.run(node, "nft", f"get element {where} {{ {address} }}")[0] == 0
+        return self.execute(node, "nft", f"get element {where} {{ {address} }}")[0] == 0
 
     def pings(self, address):
-        return self.run("client", "ping", "-c1", "-W0.3", address)[0] == 0
+        return self.execute("client", "ping", "-c1", "-W0.3", address)[0] == 0
 
     def ledger(self, node):
         return PolicyStore(self.lab.paths(node)).ledger()
 
-    def status(self, node):
+    def status_text(self, node):
         return self.type(node, "status -v", None).replace("\n", " ")
 
     def signal(self, node, daemon, number=signal.SIGKILL):
@@ -135,7 +124,8 @@ class Cluster(Running):
             owner.stdin.write(b"add table inet hafw_cluster { flags owner; }\n")
             owner.stdin.flush()
             wait_for(
-                "the table", lambda: "hafw_cluster" in self.run(node, "nft", "list", "tables")[1]
+                "the table",
+                lambda: "hafw_cluster" in self.execute(node, "nft", "list", "tables")[1],
             )
             yield
 
@@ -239,7 +229,7 @@ class TestWithAWitness:
             result = cluster.type("gw2", f"config apply {file} --confirm 60s --json")
             assert result["nodes"] == dict.fromkeys(cluster.gateways, "taken")
             assert cluster.all_have("new")
-            assert "is on trial" in cluster.status("gw1")
+            assert "is on trial" in cluster.status_text("gw1")
             assert "is on trial" in cluster.type("gw1", f"config apply {cluster.configured}", 1)
             cluster.type("gw1", "config confirm")
             cluster.type("gw1", "config rollback")
@@ -302,7 +292,7 @@ class TestWithAWitness:
         wrong = cluster.file("wrong")
 
         def has_flow(protocol="icmp"):
-            return server in cluster.run(active, "conntrack", "-L", "-p", protocol)[1]
+            return server in cluster.execute(active, "conntrack", "-L", "-p", protocol)[1]
 
         cluster.type(active, f"config apply {wrong} --confirm 1m")
         assert cluster.pings(server)
@@ -311,7 +301,7 @@ class TestWithAWitness:
 
         cluster.type(active, f"config apply {wrong} --confirm 4s")
         assert cluster.pings(server)
-        cluster.run("client", "bash", "-c", f"echo >/dev/udp/{server}/9")
+        cluster.execute("client", "bash", "-c", f"echo >/dev/udp/{server}/9")
         wait_for("the flow ends", lambda: not has_flow())
         assert has_flow("udp"), "both policies let it in"
         cluster.type(active, "config rollback")
@@ -331,9 +321,9 @@ class TestWithAWitness:
         assert "own addresses" in cluster.type(backup, "set add blocked 0.0.0.0/0 ::/0 --yes")
         assert not any(map(cluster.pings, vips))
         assert all(peer.alive for peer in cluster.leased(backup).peers)
-        assert "hafwctl set list blocked" in cluster.status(cluster.active())
+        assert "hafwctl set list blocked" in cluster.status_text(cluster.active())
         cluster.type(backup, "set del blocked 0.0.0.0/0 ::/0")
-        assert "blocked" not in cluster.status(backup)
+        assert "blocked" not in cluster.status_text(backup)
         wait_for("pings", lambda: all(map(cluster.pings, vips)))
         assert "there is no live list" in cluster.type(backup, "set add band 192.0.2.1", 1)
 
@@ -404,7 +394,7 @@ class TestWithAWitness:
             assert count_answered(refused + kept) == 5
 
             cluster.lab.silence(away)
-            wait_for("the loss", lambda: cluster.run(active, HAFWCTL, "status")[0] != 0)
+            wait_for("the loss", lambda: cluster.execute(active, HAFWCTL, "status")[0] != 0)
             cluster.type(active, f"config apply {cluster.file('shut', rules=SHUT)} --confirm 1h")
             cluster.whole()
             wait_for("the revision", lambda: cluster.has(away) == "shut")
@@ -412,7 +402,7 @@ class TestWithAWitness:
             cluster.type(active, "config confirm")
             wait_for("the end", lambda: count_answered(refused) == 0)
             assert count_answered(kept) == 2
-            replicas = cluster.run(away, "conntrack", "-L", "-p", "udp", "--dport", "5162")[1]
+            replicas = cluster.execute(away, "conntrack", "-L", "-p", "udp", "--dport", "5162")[1]
             assert f"dst={SERVER}" in replicas
 
     @pytest.mark.gate("generations")
@@ -422,7 +412,7 @@ class TestWithAWitness:
         cluster.lab.power_off(away)
         cluster.type(active, f"config apply {cluster.file('shut', rules=SHUT)}")
         cluster.lab.power_off(active)
-        assert cluster.run("wit", "nft", f"add table ip no_raft {{ {DEAF} }}") == (0, "")
+        assert cluster.execute("wit", "nft", f"add table ip no_raft {{ {DEAF} }}") == (0, "")
         cluster.lab.start(away)
         with (
             cluster.udp_flow(away, cluster.lan_addresses(away)[0], 5161) as own,
@@ -435,7 +425,7 @@ class TestWithAWitness:
             cluster.lab.start(active)
             wait_for("the end", lambda: own() + forwarded() == 0)
             assert allowed()
-        cluster.run("wit", "nft", "delete table ip no_raft")
+        cluster.execute("wit", "nft", "delete table ip no_raft")
 
     def test_who_boots_alone_waits_if_the_witness_knows_a_later_revision(self, cluster):
         active, away = cluster.active(), cluster.backup()
@@ -444,7 +434,7 @@ class TestWithAWitness:
         cluster.type(active, f"config apply {cluster.file('shut', rules=SHUT)}")
         cluster.lab.power_off(active)
         cluster.lab.start(away)
-        wait_for("the reason", lambda: "has missed a revision" in cluster.status(away), 30)
+        wait_for("the reason", lambda: "has missed a revision" in cluster.status_text(away), 30)
         with cluster.udp_flow("server", SERVER, 5161) as forbidden:
             wait_for("no holder", lambda: not cluster.holders())
             assert not any(forbidden() for _ in range(6))
@@ -458,7 +448,7 @@ class TestWithAWitness:
         cluster.type("gw1", f"config apply {cluster.file('unconfirmed')} --confirm 1h")
         for node in cluster.lab.config.nodes:
             cluster.lab.power_off(node)
-        assert cluster.run("wit", "nft", f"add table ip no_raft {{ {DEAF} }}") == (0, "")
+        assert cluster.execute("wit", "nft", f"add table ip no_raft {{ {DEAF} }}") == (0, "")
         shutil.rmtree(cluster.lab.paths("gw1").lib / "policy")  # Like a new member.
         for node in ("gw2", "wit"):
             cluster.lab.start(node)
@@ -466,7 +456,7 @@ class TestWithAWitness:
         assert "Raft has no leader (nothing" in cluster.type(
             "gw2", f"config apply {cluster.configured}", 1
         )
-        cluster.run("wit", "nft", "delete table ip no_raft")
+        cluster.execute("wit", "nft", "delete table ip no_raft")
         cluster.whole()
         assert cluster.all_have("cold")
         assert all(cluster.lists(node, "198.19.0.1") for node in cluster.gateways)
@@ -594,9 +584,9 @@ class TestWithAWitness:
         assert cluster.type(active, f"config apply {file} --dry-run --json")["changed"]
         assert cluster.pings(server)
         cluster.type(active, f"config apply {file} --confirm 1m")
-        assert server in cluster.run(active, "conntrack", "-L", "-p", "icmp")[1]
+        assert server in cluster.execute(active, "conntrack", "-L", "-p", "icmp")[1]
         cluster.type(cluster.backup(), "config confirm")
-        assert server not in cluster.run(active, "conntrack", "-L", "-p", "icmp")[1]
+        assert server not in cluster.execute(active, "conntrack", "-L", "-p", "icmp")[1]
 
     @pytest.mark.gate("generations")
     def test_two_operators_at_once(self, cluster):
@@ -620,7 +610,7 @@ class TestWithAWitness:
         assert len(rows) == 100_000
         assert 3500 < rows[0]["left_s"] <= 3600
         backup = cluster.backup()
-        cluster.run(backup, "nft", "flush", "ruleset")
+        cluster.execute(backup, "nft", "flush", "ruleset")
         wait_for("the rules", lambda: cluster.has(backup))
         assert all(cluster.lists(node, rows[-1]["entry"]) for node in cluster.gateways)
         cluster.type("gw2", "set del banned 100.64.0.0/10")
@@ -719,8 +709,8 @@ def test_one_of_two_nodes_decides_alone_and_drift_may_be_left(lab_alone, tmp_pat
         cluster.type("gw1", "config confirm")
         cluster.whole()
         assert cluster.all_have("alone")
-        cluster.run("gw2", "nft", "add rule inet hafw_policy input counter comment is-more")
-        wait_for("an alarm", lambda: "drift" in cluster.status("gw2"))
+        cluster.execute("gw2", "nft", "add rule inet hafw_policy input counter comment is-more")
+        wait_for("an alarm", lambda: "drift" in cluster.status_text("gw2"))
         assert "more" in cluster.has("gw2")
         cluster.type("gw2", f"config apply {cluster.file('alone')}")
         assert cluster.all_have("alone")

@@ -18,7 +18,7 @@ import pytest
 from hafw.lab.drills.faults import ClusterObserver
 from hafw.process.instance import running_pid
 from tests.support.commands import hafwctl
-from tests.support.running import Running
+from tests.support.site import Site
 from tests.support.time_bounds import assert_in_time, assert_lease_kept, assert_still_holder
 from tests.support.waiting import wait_15s as wait_for
 
@@ -32,7 +32,7 @@ pytestmark = [
 
 @pytest.fixture(scope="module")
 def cluster(shared_lab):
-    return Running(shared_lab)
+    return Site(shared_lab)
 
 
 @pytest.fixture(autouse=True)
@@ -98,7 +98,7 @@ def test_status_beside_the_lab_shows_all_nodes_and_agrees_with_the_kernel(cluste
 
 
 def test_status_inside_a_node_is_of_that_node(cluster):
-    code, output = cluster.run("gw2", *_hafwctl_path(), "status", "--json")
+    code, output = cluster.execute("gw2", *_hafwctl_path(), "status", "--json")
     assert code in (0, 1), output
     assert [row["node"] for row in json.loads(output)["nodes"]] == ["gw2"]
 
@@ -215,7 +215,7 @@ def test_a_flushed_ruleset_is_loaded_again_while_the_other_node_goes_on(cluster)
     active = cluster.active()
     before = children(cluster, active)
     generation = rows(status(), "policy", node=active)[0]["generation"]
-    assert cluster.run(active, "nft", "flush", "ruleset")[0] == 0
+    assert cluster.execute(active, "nft", "flush", "ruleset")[0] == 0
     wait_for(
         "a new generation is in force",
         lambda: rows(status(), "policy", node=active)[0]["generation"] == generation + 1,
@@ -231,7 +231,7 @@ def test_a_flushed_ruleset_is_loaded_again_while_the_other_node_goes_on(cluster)
 
 def test_a_deleted_device_on_the_backup_comes_back_gated_and_silent(cluster):
     active, backup = cluster.active(), cluster.backup()
-    assert cluster.run(backup, "ip", "link", "del", "hv1-lan")[0] == 0
+    assert cluster.execute(backup, "ip", "link", "del", "hv1-lan")[0] == 0
 
     def mended():
         assert_still_holder(cluster.holders(), active)
@@ -250,15 +250,17 @@ def test_two_nodes_with_the_same_mac_address_are_told_of(cluster):
     active, backup = cluster.active(), cluster.backup()
 
     def mac(node):
-        return json.loads(cluster.run(node, "ip", "-j", "link", "show", "sync1")[1])[0]["address"]
+        return json.loads(cluster.execute(node, "ip", "-j", "link", "show", "sync1")[1])[0][
+            "address"
+        ]
 
     own, other = mac(backup), mac(active)
     words = f"{backup} has the same MAC address on sync1 as {active}"
-    cluster.run(backup, "ip", "link", "set", "sync1", "address", other)
+    cluster.execute(backup, "ip", "link", "set", "sync1", "address", other)
     try:
         wait_for(words, lambda: any(words in problem for problem in problems(status())))
     finally:
-        cluster.run(backup, "ip", "link", "set", "sync1", "address", own)
+        cluster.execute(backup, "ip", "link", "set", "sync1", "address", own)
     settled_status()
 
 

@@ -1,13 +1,11 @@
 """Test a gateway that boots with YAML tags which an earlier release has accepted."""
 
-import subprocess
-import sys
-from pathlib import Path
-
 import pytest
 
+from tests.support.commands import HAFWCTL
 from tests.support.local_revisions import store_locally
 from tests.support.own_lab import FOLDER, own_lab
+from tests.support.site import Site
 from tests.support.waiting import wait_20s as wait_for
 
 pytestmark = [
@@ -16,18 +14,11 @@ pytestmark = [
     pytest.mark.gate("setup"),
     pytest.mark.early,
 ]
-HAFWCTL = str(Path(sys.executable).with_name("hafwctl"))
 CODES = {"policy_tag_ignored", "cluster_tag_ignored"}
 
 
-def run(lab, host, *command):
-    process = lab.spawn(host, command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
-    output = process.communicate(timeout=120)[0]
-    return process.returncode, output
-
-
 def reported(lab):
-    status = run(lab, "gw2", HAFWCTL, "status", "--json")[1]
+    status = Site(lab).execute("gw2", HAFWCTL, "status", "--json")[1]
     return {code for code in CODES if code in status}
 
 
@@ -43,17 +34,20 @@ def test_installed_files_load_with_a_problem_until_they_are_corrected(tmp_path, 
         store_locally(lab.paths("gw2"), lab.config_file, is_live=False)
         lab.start("gw2")
         wait_for("both problems", lambda: reported(lab) == CODES)
-        assert run(lab, "client", "ping", "-c1", "-w5", "198.51.100.10")[0] == 0
+        assert Site(lab).execute("client", "ping", "-c1", "-w5", "198.51.100.10")[0] == 0
         for words in (f"config apply {policy}", f"config apply --local {policy}", "config apply"):
-            code, output = run(lab, "gw2", HAFWCTL, *words.split())
+            code, output = Site(lab).execute("gw2", HAFWCTL, *words.split())
             assert code != 0
             assert "except_to" in output
 
         lab.config_file.write_text(cluster)
         policy.write_text(marked.replace("to: ! wan", "except_to: wan"))
         lab.wait_ready(60)
-        code, output = run(lab, "gw2", HAFWCTL, "config", "apply", "--yes")
+        code, output = Site(lab).execute("gw2", HAFWCTL, "config", "apply", "--yes")
         assert code == 0, output
         wait_for("no problem", lambda: not reported(lab))
-        assert run(lab, "client", "ping", "-c1", "-w1", "198.51.100.10")[0] == 1
-        assert run(lab, "gw1", HAFWCTL, "trace", "ping", "192.0.2.10", "198.51.100.10")[0] == 1
+        assert Site(lab).execute("client", "ping", "-c1", "-w1", "198.51.100.10")[0] == 1
+        assert (
+            Site(lab).execute("gw1", HAFWCTL, "trace", "ping", "192.0.2.10", "198.51.100.10")[0]
+            == 1
+        )

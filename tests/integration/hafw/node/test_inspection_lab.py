@@ -9,10 +9,10 @@ import time
 
 import pytest
 
+from tests.support.commands import HAFWCTL
 from tests.support.conversations import conversations
 from tests.support.inspection_engine import SIGNATURE
 from tests.support.inspection_lab import (
-    HAFWCTL,
     PLAIN_PORT,
     POLICY,
     assert_silent,
@@ -77,7 +77,7 @@ def test_real_protocols_survive_a_series_of_moves(cluster, connect, tmp_path):
         for _ in range(3):
             talk(1)
         for rounds, lines in [(3, 1), (3, 1), (20, 1000), (3, 1)]:
-            code, output = cluster.move(cluster.backup())
+            code, output = cluster.try_move(cluster.backup())
             assert not code, output
             for _ in range(rounds):
                 talk(lines)
@@ -105,10 +105,10 @@ def test_a_blocked_connection_stays_blocked_when_the_engine_crashes(cluster, con
         assert_silent(bad)
         assert not any(cluster.tracks(new, each) for each in bad)
         assert all(cluster.tracks(new, each) for each in good)
-        code, output = cluster.move(old)
+        code, output = cluster.try_move(old)
         assert code
         assert "inspection engine" in output
-        assert "restart the engine" in cluster.run(old, HAFWCTL, "status")[1]
+        assert "restart the engine" in cluster.execute(old, HAFWCTL, "status")[1]
     finally:
         cluster.start_engine(old)
     attack(good)
@@ -136,7 +136,7 @@ def test_connections_return_to_an_engine_that_has_missed_a_part_of_them(cluster,
             cluster.expect(node, "alarms", "inspection_fails")
             cluster.start_engine(node)
             cluster.heal(60)
-        code, output = cluster.move(cluster.backup())
+        code, output = cluster.try_move(cluster.backup())
         assert not code, output
         exchange(connections, 100, 30_000)  # More than a window.
     attack(connections)
@@ -163,7 +163,7 @@ def test_connections_are_still_inspected_after_a_power_cut(cluster, connect):
 def test_commands_warn_of_an_engine_that_lacks_a_queue(cluster, connect, tmp_path):
     old, new = cluster.active(), cluster.backup()
     (file := tmp_path / "policy.yaml").write_text(POLICY.replace("s: 2", "s: 3, fail: accept"))
-    _, output = cluster.run(old, HAFWCTL, "config", "apply", file)
+    _, output = cluster.execute(old, HAFWCTL, "config", "apply", file)
     try:
         assert f"no program reads queue 6 on {new}" in output
         cluster.expect(new, "alarms", "inspection_bypassed")
@@ -171,6 +171,6 @@ def test_commands_warn_of_an_engine_that_lacks_a_queue(cluster, connect, tmp_pat
         old, new = cluster.active(), cluster.backup()
         drain = HAFWCTL, "node", "drain", old, "--dry-run"
         warning = f"warning: {new}: the inspection engine has failed"
-        wait_for(warning, lambda: warning in cluster.run(old, *drain)[1])
+        wait_for(warning, lambda: warning in cluster.execute(old, *drain)[1])
     finally:
-        cluster.run(old, HAFWCTL, "config", "rollback")
+        cluster.execute(old, HAFWCTL, "config", "rollback")

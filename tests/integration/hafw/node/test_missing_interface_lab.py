@@ -11,7 +11,7 @@ import pytest
 from hafw.lab.config_files import default_config_file
 from tests.support.commands import hafwctl
 from tests.support.own_lab import own_lab
-from tests.support.running import Running
+from tests.support.site import Site
 from tests.support.waiting import wait_for
 
 pytestmark = [
@@ -45,7 +45,7 @@ def unplug(node, device):
 
 
 def forwards(cluster):
-    return cluster.run("client", "ping", "-c1", "-W1", "198.51.100.10")[0] == 0
+    return cluster.execute("client", "ping", "-c1", "-W1", "198.51.100.10")[0] == 0
 
 
 def names_the_causes():
@@ -61,7 +61,7 @@ def test_at_run_time_at_boot_and_until_they_return(tmp_path):
         default_config_file().read_text(),
     )
     with own_lab(tmp_path, MORE, cluster=text) as lab:
-        cluster = Running(lab)
+        cluster = Site(lab)
         pids = {node: lab.pids(node) for node in lab.config.nodes}
         returns = [unplug(*lost) for lost in LOST]
         wait_for(lambda: hafwctl("status").stdout, names_the_causes, 30)

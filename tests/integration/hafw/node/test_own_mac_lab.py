@@ -13,11 +13,10 @@ import pytest
 from hafw.kernel.netns import entered
 from tests.bench.mac_filter import filter_macs, refused_frames
 from tests.bench.systems import OFFICE_FILE, route_to_provider
-from tests.support.booted_lab import Connections
 from tests.support.commands import hafwctl, well
+from tests.support.network import on
 from tests.support.own_lab import own_lab
-from tests.support.probed_lab import on
-from tests.support.running import Running
+from tests.support.site import Site
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(600), pytest.mark.gate("traffic")]
@@ -34,12 +33,8 @@ SERVERS = ("198.51.100.10", "2001:db8:2::10")
 HOSTS = (("client", "lan0", LAN_VIPS), ("server", "wan0", WAN_VIPS))
 
 
-class Office(Running, Connections):
+class Office(Site):
     """The running lab and the TCP connections through it."""
-
-    def __init__(self, lab, stack):
-        Running.__init__(self, lab)
-        Connections.__init__(self, stack)
 
     def all_goes_on(self):
         """Send full-size packets both ways over the old connections and over two new ones."""
@@ -53,9 +48,9 @@ class Office(Running, Connections):
                 with receiver.makefile("rb") as stream:
                     assert stream.read(len(content)) == content
 
-    def move(self):
+    def swap(self):
         target = self.backup()
-        well("group", "move", "main", target, "--yes", "--wait", "30")
+        self.move(target, wait_s=30)
         assert self.holders() == [target]
 
     def switch(self, old, new):
@@ -84,10 +79,6 @@ def answers(host, address):
     return "yes" in on(host, f"ping -qc1 -W1 {address} >/dev/null && echo yes || true")
 
 
-def wait_healthy():
-    wait_for(lambda: hafwctl("status").stdout, lambda: hafwctl("status").returncode == 0, 40)
-
-
 @pytest.fixture(scope="module")
 def office(lab_alone, tmp_path_factory):
     folder = tmp_path_factory.mktemp("office")
@@ -107,7 +98,7 @@ def test_the_filter_stops_the_virtual_mac_and_own_mac_gets_through(office):
     office.switch("[]", "[lan, wan]")
     filter_macs(office.lab.topology, office.gateways)
     office.all_goes_on()
-    wait_healthy()
+    office.wait_healthy()
     assert refused_frames() == 0
 
 
@@ -134,7 +125,7 @@ def test_zones_anti_spoofing_and_the_fast_path_work(office):
 
 def test_a_move_loses_nothing_for_hosts_that_ignore_announcements(office):
     with office.hosts_keeping_the_mac():
-        office.move()
+        office.swap()
         office.all_goes_on()
     office.all_goes_on()
     assert refused_frames() == 0
@@ -154,15 +145,15 @@ def test_such_a_host_holds_up_a_drain(office):
 
 
 def test_a_power_cut_and_a_move_back_after_the_boot(office):
-    wait_healthy()
+    office.wait_healthy()
     lost = office.active()
     office.lab.silence(lost)
     office.lab.power_off(lost)
     office.all_goes_on()
     office.heal(60)
-    office.move()
+    office.swap()
     office.all_goes_on()
-    wait_healthy()
+    office.wait_healthy()
     assert refused_frames() == 0
 
 
@@ -173,4 +164,4 @@ def test_the_return_to_the_virtual_mac(office):
         for vip in vips:
             assert "00:00:5e:00:01:01" in on(host, f"ip neigh show {vip}")
     office.all_goes_on()
-    wait_healthy()
+    office.wait_healthy()

@@ -15,7 +15,7 @@ from hafw.lab.drills.run import run_with_retry
 from hafw.lab.namespaces import kill_all_in, namespace_of
 from hafw.paths import NodePaths
 from tests.support.commands import hafwctl, table, well
-from tests.support.running import Running
+from tests.support.site import Site
 from tests.support.time_bounds import excused
 from tests.support.waiting import wait_15s as wait_for
 
@@ -29,7 +29,7 @@ pytestmark = [
 
 @pytest.fixture(scope="module")
 def cluster(shared_lab):
-    return Running(shared_lab)
+    return Site(shared_lab)
 
 
 @pytest.fixture(autouse=True)

@@ -16,10 +16,9 @@ import pytest
 
 from hafw.kernel.netns import entered
 from hafw.lab.config_files import default_config_file
-from tests.support.booted_lab import Connections
-from tests.support.commands import hafwctl, well
+from tests.support.network import on
 from tests.support.own_lab import own_lab
-from tests.support.running import Running
+from tests.support.site import Site
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
@@ -87,11 +86,6 @@ HOSTS = {
 }
 
 
-def on(host, script, given=None):
-    argv = ["ip", "netns", "exec", f"hafw-{host}", "sh", "-ec", script]
-    return subprocess.check_output(argv, text=True, input=given)
-
-
 def answers(host, address, options=""):
     return "yes" in on(host, f"ping -qc1 -W1 {options} {address} >/dev/null && echo yes || true")
 
@@ -101,21 +95,12 @@ def counted(name):
     return listed["nftables"][1]["counter"]["packets"]
 
 
-def wait_healthy():
-    """Wait until `status` is healthy, for less time than a warning about a repair lasts."""
-    wait_for(lambda: hafwctl("status").stdout, lambda: hafwctl("status").returncode == 0, 40)
-
-
-class Site(Running, Connections):
+class PublicSite(Site):
     """The running lab and the TCP connections through it."""
 
-    def __init__(self, lab, stack):
-        Running.__init__(self, lab)
-        Connections.__init__(self, stack)
-
-    def move(self):
+    def swap(self):
         target = self.backup()
-        well("group", "move", "main", target, "--yes", "--wait", "30")
+        self.move(target, wait_s=30)
         wait_for(f"{target} is ACTIVE", lambda: self.holders() == [target])
 
     def all_goes_on(self):
@@ -153,11 +138,11 @@ def site(request, lab_alone, tmp_path_factory):
         for host, script in HOSTS.items():
             on(host, script)
         on("sw", "nft -f -", GUARD)
-        yield Site(lab, stack)
+        yield PublicSite(lab, stack)
 
 
 def test_all_works_at_first(site):
-    wait_healthy()
+    site.wait_healthy()
     assert site.connect("NAT", "client", "server", SERVER4) == "198.51.100.254"
     assert site.connect("NAT, IPv6", "client", "server", FAR6) == "2001:db8:2::fe"
     assert site.connect("inwards", "server", "pub", PUBLIC4) == SERVER4
@@ -196,21 +181,21 @@ def test_a_host_confirms_a_proxied_neighbour_by_unicast(site):
 
 
 def test_a_planned_move(site):
-    site.move()
+    site.swap()
     site.all_goes_on()
 
 
 def test_a_power_cut_and_a_move_back_after_the_boot(site):
-    wait_healthy()
+    site.wait_healthy()
     lost = site.active()
     site.lab.silence(lost)
     site.lab.power_off(lost)
     site.all_goes_on()
     site.heal(60)
-    site.move()
+    site.swap()
     assert site.active() == lost
     site.all_goes_on()
-    wait_healthy()
+    site.wait_healthy()
 
 
 def test_a_pulled_cable_of_the_quiet_segment_and_a_move_back(site):
@@ -219,6 +204,6 @@ def test_a_pulled_cable_of_the_quiet_segment_and_a_move_back(site):
     wait_for("the group has moved", lambda: site.holders() not in ([], [lost]))
     site.all_goes_on()
     on("sw", f"ip link set {lost}-wan0 up")
-    wait_healthy()
-    site.move()
+    site.wait_healthy()
+    site.swap()
     site.all_goes_on()

@@ -108,7 +108,7 @@ def test_a_feed_survives_an_apply_a_failover_a_reboot_and_closed_output_rules(tm
     with lab_with_feed(tmp_path) as (cluster, feed, _):
         active, backup = cluster.active(), cluster.backup()
         no_route = ("ip", "route", "add", "unreachable", SERVER)
-        assert cluster.run(backup, *no_route)[0] == 0
+        assert cluster.execute(backup, *no_route)[0] == 0
         feed.pages["/s3cret"] = "\n".join(OLD)
         lists = f"  feed: {{url: {URL}, refresh_s: 5}}\n"
         rule = "  - {destination: feed, action: drop, comment: by the feed}\n"
@@ -118,7 +118,10 @@ def test_a_feed_survives_an_apply_a_failover_a_reboot_and_closed_output_rules(tm
         )
         assert has(cluster, "feed", OLD) == {True}
         assert not {code for code in codes(cluster, backup) if code.startswith("list_")}
-        assert cluster.run(backup, "ip", "route", "add", "default", "via", "198.51.100.20")[0] == 0
+        assert (
+            cluster.execute(backup, "ip", "route", "add", "default", "via", "198.51.100.20")[0]
+            == 0
+        )
         assert "by the feed" in cluster.type(backup, f"trace udp 192.0.2.10 {OLD[0]}:9", None)
 
         closed = cluster.file("closed", lists, "  - {from: self, tcp: 8000, action: reject}\n")
@@ -128,7 +131,7 @@ def test_a_feed_survives_an_apply_a_failover_a_reboot_and_closed_output_rules(tm
         cluster.type(active, "config rollback")
 
         cluster.lab.power_off(active)
-        assert cluster.run(backup, "ip", "route", "del", *no_route[3:])[0] == 0
+        assert cluster.execute(backup, "ip", "route", "del", *no_route[3:])[0] == 0
         feed.pages["/s3cret"] = "\n".join(NEW)
         wait_for("the new feed", lambda: has(cluster, "feed", NEW, [backup]) == {True})
         feed.pages.clear()

@@ -45,7 +45,7 @@ def policy(*first):
     return (FOLDER / "policy.yaml").read_text().replace("rules:\n", f"rules:\n{lines}") + LISTS
 
 
-class Site(Cluster):
+class RefusingSite(Cluster):
     def __init__(self, lab, folder, stack):
         super().__init__(lab, folder)
         self.stack = stack
@@ -55,7 +55,7 @@ class Site(Cluster):
             self.configured.write_text(text)
         return self.type(self.active(), f"config {words} --json")
 
-    def connect(self, address, port, host="server", *, client="client", via=None):
+    def open_pair(self, address, port, host="server", *, client="client", via=None):
         family = FAMILY[ip_address(address).version]
         with entered(f"hafw-{host}"):
             door = socket.create_server((address, port), family=family)
@@ -108,7 +108,7 @@ def lab(lab_alone, tmp_path_factory):
 @pytest.fixture
 def site(lab, tmp_path):
     with ExitStack() as stack:
-        site = Site(lab, tmp_path, stack)
+        site = RefusingSite(lab, tmp_path, stack)
         site.whole()
         site.config("apply --force", policy(TO_GATEWAYS))
         wait_for("nothing is pending", site.is_idle)
@@ -117,10 +117,10 @@ def site(lab, tmp_path):
 
 class TestChanges:
     def test_an_apply_ends_what_it_refuses_and_spares_its_session(self, site, monkeypatch):
-        mail = [site.connect(SERVER[family], 25) for family in (4, 6)]
-        logins = [site.connect(site.lan_addresses(n)[0], 22, n) for n in site.gateways]
-        own = site.connect(site.lan_addresses(site.active())[0], 22, site.active())
-        web = site.connect(SERVER[4], 80)
+        mail = [site.open_pair(SERVER[family], 25) for family in (4, 6)]
+        logins = [site.open_pair(site.lan_addresses(n)[0], 22, n) for n in site.gateways]
+        own = site.open_pair(site.lan_addresses(site.active())[0], 22, site.active())
+        web = site.open_pair(SERVER[4], 80)
         ends = (*own[0].getsockname(), *own[0].getpeername())
         monkeypatch.setenv("SSH_CONNECTION", " ".join(map(str, ends)))
 
@@ -140,10 +140,10 @@ class TestChanges:
         assert all(map(passes, (web, own)))
 
     def test_a_trial_ends_connections_only_once_it_is_confirmed(self, site):
-        mail = site.connect(SERVER[4], 25)
+        mail = site.open_pair(SERVER[4], 25)
         done = site.config("apply --confirm 1h", policy(NO_MAIL))
         assert [row["connections"] for row in done["would_end"]] == [1]
-        banned = site.connect(SERVER[4], 7001)
+        banned = site.open_pair(SERVER[4], 7001)
         site.type(site.backup(), f"set add banned {SERVER[4]}")
         wait_for("a list does not wait for the trial", lambda: not site.has_flow(banned))
         site.type(site.backup(), f"set del banned {SERVER[4]}")
@@ -152,18 +152,18 @@ class TestChanges:
         assert stopped(mail)
 
         site.config("rollback --confirm 1h")
-        mail = site.connect(SERVER[6], 25)
+        mail = site.open_pair(SERVER[6], 25)
         assert site.config("rollback")["flows_ended"] == 1
         assert stopped(mail)
 
     def test_lists_end_connections_when_entries_come_go_and_expire(self, site):
         site.type("gw1", f"set add guests {CLIENT[4]}")
-        banned, allowed = site.connect(SERVER[6], 7001), site.connect(SERVER[4], 7001)
-        removed = site.connect(SERVER[4], 7002)
+        banned, allowed = site.open_pair(SERVER[6], 7001), site.open_pair(SERVER[4], 7001)
+        removed = site.open_pair(SERVER[4], 7002)
         site.type("gw2", f"set add banned {SERVER[6]}")
         site.type("gw1", f"set del guests {CLIENT[4]}")
         site.type("gw1", f"set add guests {CLIENT[6]} --timeout 8s")
-        expired = site.connect(SERVER[6], 7002)
+        expired = site.open_pair(SERVER[6], 7002)
         for pair in (banned, removed, expired):
             wait_for("the end", lambda pair=pair: not site.has_flow(pair))
         site.type("gw2", f"set del banned {SERVER[6]}")
@@ -176,7 +176,7 @@ class TestChanges:
         source = f'feed: {{url: "file://{feed}", except_local: false}}, banned:'
         text = policy("{from: lan, destination: feed, action: drop}")
         site.config("apply", text.replace("banned:", source))
-        listed, other = site.connect(SERVER[4], 80), site.connect(SERVER[6], 80)
+        listed, other = site.open_pair(SERVER[4], 80), site.open_pair(SERVER[6], 80)
         feed.write_text(f"{SERVER[4]}\n")
         site.type("gw1", "set refresh feed")
         wait_for("the end", lambda: not site.has_flow(listed))
@@ -184,8 +184,8 @@ class TestChanges:
 
     @pytest.mark.parametrize("by", ["rule", "list"])
     def test_a_host_that_is_named_by_its_mac_loses_both_families(self, site, by):
-        [route] = json.loads(site.run("client", "ip", "-j", "route", "get", SERVER[4])[1])
-        [device] = json.loads(site.run("client", "ip", "-j", "link", "show", route["dev"])[1])
+        [route] = json.loads(site.execute("client", "ip", "-j", "route", "get", SERVER[4])[1])
+        [device] = json.loads(site.execute("client", "ip", "-j", "link", "show", route["dev"])[1])
 
         def refuse(mac):
             if by == "rule":
@@ -196,8 +196,8 @@ class TestChanges:
 
         if by == "list":
             site.config("apply", policy("{from: lan, source: banned, tcp: 25, action: drop}"))
-        mail = [site.connect(SERVER[family], 25) for family in (4, 6)]
-        web = [site.connect(SERVER[family], 80) for family in (4, 6)]
+        mail = [site.open_pair(SERVER[family], 25) for family in (4, 6)]
+        web = [site.open_pair(SERVER[family], 80) for family in (4, 6)]
         refuse("02:00:5e:00:53:77")
         wait_for("nothing is pending", site.is_idle)
         for pair in mail:
@@ -211,18 +211,18 @@ class TestChanges:
     def test_a_repair_ends_what_got_in_past_the_policy(self, site):
         node = site.backup()
         addresses = site.lan_addresses(node)
-        allowed = [site.connect(address, 22, node) for address in addresses]
-        web = site.connect(SERVER[4], 80)
+        allowed = [site.open_pair(address, 22, node) for address in addresses]
+        web = site.open_pair(SERVER[4], 80)
         site.signal(node, "hafwd", signal.SIGSTOP)
-        site.run(node, "nft", "delete table inet hafw_policy")
-        intruders = [site.connect(address, 23, node) for address in addresses]
+        site.execute(node, "nft", "delete table inet hafw_policy")
+        intruders = [site.open_pair(address, 23, node) for address in addresses]
         site.signal(node, "hafwd", signal.SIGCONT)
         wait_for("the end", lambda: not any(map(site.has_flow, intruders)))
         assert stopped(*intruders)
         assert all(map(passes, (*allowed, web)))
 
     def test_an_interrupted_apply_ends_them_too(self, site):
-        mail = site.connect(SERVER[4], 25)
+        mail = site.open_pair(SERVER[4], 25)
         store = PolicyStore(site.lab.paths(site.active()))
         before = store.ledger()
         site.configured.write_text(policy(NO_MAIL))
@@ -233,7 +233,7 @@ class TestChanges:
         assert stopped(mail)
 
     def test_udp_follows_a_port_forward_and_tcp_goes_on(self, site):
-        tcp = site.connect(INNER[4], 8080, "client", client="server", via=VIP_WAN[4])
+        tcp = site.open_pair(INNER[4], 8080, "client", client="server", via=VIP_WAN[4])
         with entered("hafw-client"):
             old, new = (
                 site.stack.enter_context(socket.socket(type=socket.SOCK_DGRAM)) for _ in range(2)
@@ -258,8 +258,8 @@ class TestChanges:
         assert stopped(tcp)
 
     def test_kept_connections_outlast_restarts_other_changes_and_a_move(self, site):
-        mail = site.connect(SERVER[4], 25)
-        login = site.connect(site.lan_addresses(site.backup())[0], 22, site.backup())
+        mail = site.open_pair(SERVER[4], 25)
+        login = site.open_pair(site.lan_addresses(site.backup())[0], 22, site.backup())
         assert site.config("apply --keep-connections", policy(NO_MAIL))["flows_ended"] == 0
         site.restart_hafwds()
         site.type(site.active(), f"group move main {site.backup()} --wait 20 --yes")
@@ -271,8 +271,8 @@ class TestChanges:
 
     @pytest.mark.parametrize("command", ["config", "policy"])
     def test_a_local_change_ends_connections_unless_it_keeps_them(self, site, command):
-        kept = site.connect(SERVER[4], 25)
-        ended = site.connect(SERVER[4], 26)
+        kept = site.open_pair(SERVER[4], 25)
+        ended = site.open_pair(SERVER[4], 26)
         site.configured.write_text(policy(NO_MAIL))
         site.type(site.active(), f"{command} apply --local --keep-connections")
         site.configured.write_text(policy(NO_MAIL, "{from: lan, tcp: 26, action: drop}"))
@@ -282,7 +282,7 @@ class TestChanges:
 
     def test_the_backup_ends_them_if_the_active_gateway_dies_first(self, site):
         active, backup = site.active(), site.backup()
-        mail, web = site.connect(SERVER[4], 25), site.connect(SERVER[4], 80)
+        mail, web = site.open_pair(SERVER[4], 25), site.open_pair(SERVER[4], 80)
         site.signal(active, "hafwd", signal.SIGSTOP)
         site.configured.write_text(policy(NO_MAIL))
         site.type(backup, f"config apply --without {active}")
@@ -334,10 +334,10 @@ def test_ending_1000_of_500000_flows_disturbs_no_other_and_costs_no_lease(lab_al
         own_lab(tmp_path, "", policy()) as lab,
         ExitStack() as stack,
     ):
-        site = Site(lab, tmp_path, stack)
+        site = RefusingSite(lab, tmp_path, stack)
         active = site.active()
         for node in site.gateways:
-            site.run(node, "ip", "route", "add", "198.18.0.0/16", "via", SERVER[4])
+            site.execute(node, "ip", "route", "add", "198.18.0.0/16", "via", SERVER[4])
         for start in range(0, FLOWS, 10_000):
             flows = [
                 idle_flow(n, *kinds.get(n % (FLOWS // 1000), (f"192.0.2.{100 + n % 100}", 443)))

@@ -4,10 +4,10 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.support.booted_lab import Connections
 from tests.support.commands import well
+from tests.support.network import on
 from tests.support.own_lab import own_lab
-from tests.support.probed_lab import on
+from tests.support.site import Connections
 
 pytestmark = [pytest.mark.integration, pytest.mark.long, pytest.mark.timeout(300)]
 SECOND_GROUP = """\

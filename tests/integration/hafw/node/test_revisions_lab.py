@@ -29,8 +29,8 @@ from hafw.setup.adapt import for_witness
 from tests.support.changing_lab import DMZ_HOST, POLICY, changing_lab
 from tests.support.commands import table
 from tests.support.config_series import command
+from tests.support.network import on
 from tests.support.own_lab import FOLDER, own_lab
-from tests.support.probed_lab import on
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("lab_alone"), pytest.mark.early]

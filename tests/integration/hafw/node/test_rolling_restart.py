@@ -7,7 +7,7 @@ import pytest
 from tests.support.busy_connections import connections
 from tests.support.commands import hafwctl, table, well
 from tests.support.own_lab import FOLDER, own_lab
-from tests.support.running import Running
+from tests.support.site import Site
 from tests.support.waiting import wait_20s
 
 pytestmark = [pytest.mark.integration]
@@ -18,7 +18,7 @@ def test_handed_off_flows_outlive_the_restart_of_their_owner(lab_alone, tmp_path
     policy = (FOLDER / "balanced-policy.yaml").read_text()
     timers = "lease: {heartbeat_ms: 100, lease_ms: 1000}"
     with own_lab(tmp_path, timers, policy, cluster) as lab:
-        running = Running(lab)
+        running = Site(lab)
         well("group", "weights", "main", f"{running.active()}=0", f"{running.backup()}=100")
         with connections():
             wait_20s(

@@ -4,8 +4,9 @@ import pytest
 
 from hafw.lab.lab import Lab
 from tests.support.commands import hafwctl
+from tests.support.network import on
 from tests.support.own_lab import FOLDER, own_lab
-from tests.support.probed_lab import MORE, ProbedLab, in_switch, on
+from tests.support.probed_lab import MORE, ProbedLab, in_switch
 from tests.support.waiting import wait_for
 
 pytestmark = [

@@ -12,7 +12,7 @@ from hafw.kernel.netns import entered
 from hafw.lab.namespaces import namespace_of
 from tests.support.commands import hafwctl, well
 from tests.support.own_lab import own_lab
-from tests.support.running import Running
+from tests.support.site import Site
 from tests.support.waiting import wait_20s, wait_for
 
 pytestmark = [
@@ -74,7 +74,7 @@ def test_a_backup_without_dns_and_with_a_revoked_peer_is_no_successor(tmp_path):
         for node in lab.gateways:
             start_tunnel(stack, node)
         lab.wait_ready(30)
-        cluster = Running(lab)
+        cluster = Site(lab)
         active, backup = cluster.active(), cluster.backup()
         bind(stack, active, "::", 0)
         bind(stack, active, "::1", 323)

@@ -15,9 +15,9 @@ import pytest
 from hafw.kernel.netns import entered
 from hafw.kernel.nfqueue import read_queues
 from tests.bench.harness import socket_in
+from tests.support.commands import HAFWCTL
 from tests.support.inspection_engine import SIGNATURE
 from tests.support.inspection_lab import (
-    HAFWCTL,
     POLICY,
     PORT,
     WAYS,
@@ -58,7 +58,7 @@ def connect(cluster):
 
 
 def hafwctl(cluster, *words):
-    code, output = cluster.run(cluster.active(), HAFWCTL, *words)
+    code, output = cluster.execute(cluster.active(), HAFWCTL, *words)
     assert not code, output
     return output
 

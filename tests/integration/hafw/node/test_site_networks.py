@@ -20,7 +20,7 @@ from tests.support.claim_frames import OTHER_MAC, arp, ip_frame, octets, vrrp3
 from tests.support.commands import hafwctl
 from tests.support.conditions import codes
 from tests.support.ct_namespaces import spaces
-from tests.support.running import Running
+from tests.support.site import Site
 from tests.support.waiting import wait_for
 
 pytestmark = [
@@ -71,7 +71,7 @@ def cluster(lab_alone, tmp_path_factory):
             sh("sw", f"ip link set {node}-wan0 type bridge_slave hairpin on")
             lab.start(node)
         lab.wait_ready(60)
-        yield Running(lab)
+        yield Site(lab)
     finally:
         lab.down()
 

@@ -12,7 +12,7 @@ from tests.support.changing_lab import DMZ_HOST, changing_lab
 from tests.support.commands import well
 from tests.support.config_edits import edited
 from tests.support.config_series import BALANCED, OTHER_GROUP, START, command, dmz
-from tests.support.probed_lab import on
+from tests.support.network import on
 from tests.support.waiting import wait_for
 
 pytestmark = [
@@ -54,7 +54,7 @@ def test_a_segment_and_a_group_come_and_go_under_traffic(tmp_path):
         on("server", "ip address add 198.51.100.30/24 dev wan0")
         on("client", "ip route add 198.51.100.30 via 192.0.2.253")
         cluster.pings("198.51.100.30")
-        cluster.run("client", "bash", "-c", "echo >/dev/udp/198.51.100.30/9")
+        cluster.execute("client", "bash", "-c", "echo >/dev/udp/198.51.100.30/9")
         wait_for("both have its flows", lambda: all(map(flows_of_second, cluster.gateways)), 30)
 
         cluster.switch(edited(START))

@@ -1,14 +1,11 @@
 """Test in a lab that a policy's tests stop every apply, and nothing else."""
 
-import sys
-from pathlib import Path
-
 import pytest
 
+from tests.support.commands import HAFWCTL
 from tests.support.own_lab import FOLDER, TOLERANT_TIMERS, own_lab
 
 pytestmark = pytest.mark.integration
-HAFWCTL = str(Path(sys.executable).with_name("hafwctl"))
 POLICY = (FOLDER / "policy.yaml").read_text() + "addresses: {banned: {live: true}}\n"
 FAILING = POLICY + "tests: [{from: wan, to: self, tcp: 8080, expect: refused}]\n"
 PASSING = FAILING.replace("expect: refused", "expect: accepted")

@@ -10,7 +10,7 @@ import pytest
 from hafw.lab.lab import Lab
 from hafw.membership.voters import redundancy_warning
 from tests.support.commands import hafwctl, told
-from tests.support.running import Running, in_force
+from tests.support.site import Site, in_force
 from tests.support.time_bounds import assert_lease_kept, assert_still_holder
 from tests.support.waiting import wait_15s as wait_for
 
@@ -22,7 +22,7 @@ def cluster(lab_alone):
     lab = Lab()
     lab.up(heartbeat_ms=100, lease_ms=1000)
     lab.wait_ready(30)
-    return Running(lab)
+    return Site(lab)
 
 
 def refusal(*arguments):

@@ -12,7 +12,7 @@ from hafw.lab.files import lab_directory
 from hafw.lab.namespaces import call_in, namespace_of
 from tests.support.commands import hafwctl, well
 from tests.support.own_lab import own_lab
-from tests.support.running import Running
+from tests.support.site import Site
 from tests.support.waiting import wait_for
 from tests.support.webhook import webhook
 
@@ -38,7 +38,7 @@ def site(lab_alone, tmp_path):
         server = call_in(
             namespace_of("server"), lambda: stack.enter_context(webhook(SERVER, 8099))
         )
-        yield Running(lab), server
+        yield Site(lab), server
 
 
 def senders(server, event, code=""):

@@ -30,7 +30,8 @@ from tests.support.nat_cases import (
     ip,
 )
 from tests.support.own_lab import own_lab
-from tests.support.running import Running, wait_for
+from tests.support.site import Site
+from tests.support.waiting import wait_15s as wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("lab_alone")]
 
@@ -47,7 +48,7 @@ def nat_lab(folder, more="", without=frozenset()):
         plug = f"link add other up master wan2 type veth peer name eth0 netns {other}"
         batch(namespace_of(SWITCH), plug)
         hosts = {name: namespace_of(name) for name in ("client", "server")} | {"other": other}
-        cluster = Running(lab)
+        cluster = Site(lab)
         # Set up the ACTIVE node first, or it would hand over to a peer that has a default route.
         furnish(hosts, map(namespace_of, (cluster.active(), cluster.backup())), "lan0")
         yield cluster, Flows(hosts, stack)
@@ -216,7 +217,7 @@ def test_hafwd_follows_the_uplinks_and_mends_and_removes_their_routes(tmp_path):
 
         cluster.lab.hold(node)
         removal = ("-m", "hafw.node.network.removal", "--config", cluster.lab.config_file)
-        code, output = cluster.run(node, sys.executable, *removal, "--node", node)
+        code, output = cluster.execute(node, sys.executable, *removal, "--node", node)
         assert code == 0, output
         assert not ours(node)
         tables = inside(namespace_of(node), "nft", "list", "tables")

@@ -16,7 +16,7 @@ from hafw.attraction.steering import Steering
 from hafw.lab.namespaces import namespace_of
 from tests.support.commands import hafwctl, table
 from tests.support.own_lab import own_lab
-from tests.support.policy_namespaces import CLIENT, INNER, SERVER, Site, run
+from tests.support.policy_namespaces import CLIENT, INNER, SERVER, PolicyNetwork, run
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.gate("traffic"), pytest.mark.early]
@@ -100,7 +100,7 @@ def lab(lab_alone, tmp_path_factory):
 @pytest.fixture
 def bound(lab, tmp_path):
     """Yield a function that opens a socket on one of the `HOSTS`."""
-    sockets = Site(tmp_path)
+    sockets = PolicyNetwork(tmp_path)
 
     def open_socket(host, family, port=0, kind=socket.SOCK_DGRAM):
         name, addresses = HOSTS[host]
@@ -186,7 +186,7 @@ def test_a_neighbour_gets_no_redirect(lab, tmp_path, bound, family):
     run(*ip, "route", "add", "default", "via", str(hop.ip), "table", "7")
     run(*ip, "rule", "add", "iif", "lo", "to", SERVER[family], "table", "7")
     try:
-        with Site(tmp_path).socket(router, family, socket.SOCK_DGRAM) as sender:
+        with PolicyNetwork(tmp_path).socket(router, family, socket.SOCK_DGRAM) as sender:
             sender.sendto(b"hello", server.getsockname())
             assert server.recvfrom(9)[1][0] == VIPS["a"][family]
     finally:

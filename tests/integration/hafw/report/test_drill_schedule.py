@@ -5,7 +5,6 @@ nodes.
 import json
 import os
 import signal
-import sys
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -17,9 +16,9 @@ from hafw.lab.lab import Lab
 from hafw.lab.timeouts import run_with_idle_timeout, wait_until
 from hafw.paths import NodePaths
 from hafw.report.drill_store import DrillEntry, DrillStore
+from tests.support.commands import HAFWCTL
 
 pytestmark = pytest.mark.integration
-HAFWCTL = str(Path(sys.executable).with_name("hafwctl"))
 WAIT_S = 90
 HEARTBEAT_MS = 250
 """A move is cancelled unless hafw-syncd answers within two heartbeats, also on a busy machine."""

@@ -25,10 +25,11 @@ from hafw.roles.health_port import CLIENTS_MAX, REQUEST_BYTES_MAX, read_port_err
 from tests.support.announcing import changed
 from tests.support.changing_lab import ChangingLab
 from tests.support.commands import hafwctl, well
+from tests.support.network import on
 from tests.support.paths import ROOT
 from tests.support.policy_namespaces import SERVER
-from tests.support.probed_lab import ProbedLab, on, planted
-from tests.support.running import Running
+from tests.support.probed_lab import ProbedLab, planted
+from tests.support.site import Site
 from tests.support.waiting import wait_20s, wait_for
 
 pytestmark = pytest.mark.integration
@@ -100,7 +101,7 @@ def test_routers_follow_a_frozen_hafw_and_a_dead_daemon(lab_alone, kind):
         # The group may move to the gateway whose sessions come up first. Its old metric lingers.
         wait_20s(
             "both gateways are fit",
-            lambda: not any(Running(lab).leased(node).unfit for node in lab.gateways),
+            lambda: not any(Site(lab).leased(node).unfit for node in lab.gateways),
         )
         wait_20s(
             "the BACKUP announces only the standby metric",

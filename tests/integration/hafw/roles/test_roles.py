@@ -13,9 +13,9 @@ from hafw.clients import api
 from hafw.clients.client import Unavailable, ask_hafwd
 from hafw.process.instance import process_state, running_pid
 from hafw.roles.daemon import HUNG_S, REPAIR_S
-from tests.support.commands import hafwctl, well
+from tests.support.commands import hafwctl
 from tests.support.own_lab import own_lab
-from tests.support.running import Running
+from tests.support.site import Site
 from tests.support.waiting import wait_15s as wait_for
 
 pytestmark = pytest.mark.integration
@@ -45,7 +45,7 @@ AT_ONCE_S = 2
 """One lease, plus a margin for a busy machine."""
 
 
-class Site(Running):
+class RoleSite(Site):
     def __init__(self, lab, folder):
         super().__init__(lab)
         self.folder = folder
@@ -56,7 +56,7 @@ class Site(Running):
 
     def has(self, node):
         """Return how many of the role's two addresses and six routes the node has."""
-        shown = self.run(node, "sh", "-c", "ip -o address; ip route show table all proto 104")[1]
+        shown = self.tried(node, "ip -o address; ip route show table all proto 104").stdout
         return sum("10.88." in line or "fd00:88:" in line for line in shown.splitlines())
 
     def command_runs(self, node):
@@ -88,18 +88,8 @@ class Site(Running):
                 with suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGCONT)
 
-    def move(self):
-        well(
-            "group",
-            "move",
-            "main",
-            self.backup(),
-            "--yes",
-            "--wait",
-            "20",
-            "--node",
-            self.active(),
-        )
+    def swap(self):
+        self.move(self.backup(), "--node", self.active())
 
     def says(self, node, words):
         return words in hafwctl("status", "--node", node, "--json").stdout
@@ -124,7 +114,7 @@ class Site(Running):
 def built(lab_alone, tmp_path_factory):
     folder = tmp_path_factory.mktemp("roles")
     with own_lab(folder, KEYS.replace("FOLDER", str(folder))) as lab:
-        yield Site(lab, folder)
+        yield RoleSite(lab, folder)
 
 
 @pytest.fixture
@@ -155,7 +145,7 @@ def test_each_is_told_at_start_and_what_fails_is_said(site):
     assert site.says(node, "on_role.1: the command for ACTIVE ended with exit code 3: nobody")
     assert site.says(node, "routes.6: the route to 10.89.0.0/24 on late0 cannot be added: No such")
     script = "ip tuntap add late0 mode tun; ip link set late0 up; ip route flush proto 104"
-    assert site.run(node, "sh", "-ec", script)[0] == 0
+    assert site.execute(node, "sh", "-ec", script)[0] == 0
     wait_for("all is put back", lambda: site.has(node) == 8 and not site.says(node, "late0"))
     assert site.leased(site.backup()).unfit == []  # Though it has no default route.
 
@@ -165,13 +155,13 @@ def test_a_move_leaves_the_systems_own_routes(site):
     own = {"10.88.1.0/24": "192.0.2.10", "fd00:88:1::/64": "2001:db8:1::10"}
 
     def by_own(name):
-        found = (site.run(name, "ip", "route", "get", to.partition("/")[0])[1] for to in own)
+        found = (site.execute(name, "ip", "route", "get", to.partition("/")[0])[1] for to in own)
         return [f"via {via} " in route for via, route in zip(own.values(), found, strict=True)]
 
     for name in site.gateways:
         for to, via in own.items():
-            assert site.run(name, "ip", "route", "append", to, "via", via)[0] == 0
-    site.move()
+            assert site.execute(name, "ip", "route", "append", to, "via", via)[0] == 0
+    site.swap()
     site.wait_backup(node)
     assert (by_own(node), by_own(site.wait_active())) == ([True, True], [False, False])
 
@@ -179,7 +169,9 @@ def test_a_move_leaves_the_systems_own_routes(site):
 def test_restarts_of_hafwd_and_syncd_disturb_nothing(site):
     node = site.wait_active()
     told, epoch = site.told(node), site.epoch(node)
-    assert site.run("client", "ping", "-c2", "-i0.1", "198.51.100.10")[0] == 0  # To be recovered.
+    assert (
+        site.execute("client", "ping", "-c2", "-i0.1", "198.51.100.10")[0] == 0
+    )  # To be recovered.
     monitor = site.lab.spawn(node, ["ip", "monitor", "route", "address"], stdout=subprocess.PIPE)
     site.restart(node, "hafwd")
     wait_for(  # Two starts in a row could leave hafw-syncd silent until the group moves.
@@ -224,7 +216,7 @@ def test_the_kernel_ends_the_command_if_all_are_frozen(site):
 @pytest.mark.long
 def test_flapping(site):
     for _ in range(10):
-        site.move()
+        site.swap()
     site.wait_active()
     site.wait_backup(site.backup())
 

@@ -18,8 +18,9 @@ from hafw.lab.lab import Lab
 from hafw.process.privileges import Capability
 from hafw.selftest.wire import probe_packet
 from tests.support.commands import hafwctl, table, well
+from tests.support.network import on
 from tests.support.own_lab import FOLDER, own_lab
-from tests.support.probed_lab import MORE, ProbedLab, in_switch, on, planted
+from tests.support.probed_lab import MORE, ProbedLab, in_switch, planted
 from tests.support.waiting import wait_20s
 
 pytestmark = pytest.mark.early

@@ -10,8 +10,9 @@ import pytest
 from hafw.kernel.netns import entered
 from hafw.lab.drills.faults import ClusterObserver, FaultInjector
 from tests.support.commands import well
+from tests.support.network import on
 from tests.support.own_lab import FOLDER, own_lab
-from tests.support.probed_lab import MORE, ProbedLab, on, planted
+from tests.support.probed_lab import MORE, ProbedLab, planted
 from tests.support.waiting import wait_20s, wait_for
 
 pytestmark = pytest.mark.long

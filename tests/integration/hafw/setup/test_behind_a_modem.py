@@ -11,7 +11,7 @@ from hafw.lab.drills.faults import ClusterObserver
 from hafw.lab.lab import Lab
 from tests.support.busy_connections import connections
 from tests.support.doctor import shell
-from tests.support.operated_site import LONG_S, Site
+from tests.support.operated_site import LONG_S, BareMachines
 from tests.support.own_lab import FOLDER
 from tests.support.provider import ADDRESS, running_provider, unpacked_programs
 from tests.support.waiting import wait_for
@@ -63,7 +63,7 @@ def site(lab_alone, tmp_path, monkeypatch):
     try:
         make_bare(lab.gateways)
         shell(CLIENT, "client")
-        with closing(Site(lab, tmp_path)) as made:
+        with closing(BareMachines(lab, tmp_path)) as made:
             yield made
     finally:
         lab.down()

@@ -13,7 +13,7 @@ from hafw.lab.lab import Lab
 from hafw.paths import NodePaths
 from hafw.process.instance import running_pid
 from tests.support.busy_connections import connections
-from tests.support.operated_site import POLICY, Site
+from tests.support.operated_site import POLICY, BareMachines
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.long, pytest.mark.early]
@@ -36,7 +36,7 @@ def lab(lab_alone, tmp_path_factory):
 
 @pytest.fixture
 def site(lab, tmp_path):
-    made = Site(lab, tmp_path)
+    made = BareMachines(lab, tmp_path)
     yield made
     made.close()
 

@@ -17,7 +17,7 @@ from hafw.lab.lab import Lab
 from hafw.paths import NodePaths
 from hafw.process.instance import running_pid
 from tests.support.busy_connections import connections
-from tests.support.operated_site import Site
+from tests.support.operated_site import BareMachines
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.gate("generations")]
@@ -40,7 +40,7 @@ def site(lab_alone, tmp_path, request):
     lab = Lab(file)
     lab.up(bare=True)
     try:
-        with closing(Site(lab, tmp_path)) as made:
+        with closing(BareMachines(lab, tmp_path)) as made:
             yield made
     finally:
         lab.down()

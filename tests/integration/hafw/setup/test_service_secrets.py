@@ -20,7 +20,7 @@ from hafw.lab.lab import Lab
 from hafw.paths import NodePaths
 from hafw.status.gather import node_namespace
 from tests.support.bare_machine import PROGRAM
-from tests.support.operated_site import FOLDER, LONG_S, Site
+from tests.support.operated_site import FOLDER, LONG_S, BareMachines
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.gate("setup")]
@@ -59,7 +59,7 @@ def site(lab_alone, tmp_path):
     lab = Lab(tmp_path / "cluster.yaml")
     lab.up(bare=True)
     try:
-        with closing(Site(lab, tmp_path)) as made:
+        with closing(BareMachines(lab, tmp_path)) as made:
             yield made
     finally:
         lab.down()

@@ -10,7 +10,7 @@ from hafw.lab.lab import Lab
 from tests.bench.mac_filter import filter_macs
 from tests.support.busy_connections import connections
 from tests.support.doctor import shell
-from tests.support.operated_site import Site
+from tests.support.operated_site import BareMachines
 from tests.support.own_lab import FOLDER
 from tests.support.waiting import wait_for
 
@@ -33,7 +33,7 @@ def site(lab_alone, tmp_path):
     try:
         for gateway in lab.gateways:
             shell(PROVIDER_ROUTES, gateway)
-        with closing(Site(lab, tmp_path)) as made:
+        with closing(BareMachines(lab, tmp_path)) as made:
             yield made
     finally:
         lab.down()
