@@ -82,3 +82,14 @@ def pytest_collection_modifyitems(items):
             for item in module:
                 item.add_marker(pytest.mark.xdist_group(group))
     items[:] = [item for module in sorted(modules.values(), key=rank_of) for item in module]
+
+
+@pytest.hookimpl(tryfirst=True)  # Before a worker sends the ids.
+def pytest_collection_finish(session):
+    """Put each test's group into its id, where xdist's scheduler reads it.
+
+    xdist 3.8 does that by setting `_nodeid`, which pytest 9.2 no longer reads.
+    """
+    for item in session.items:
+        if name := vars(item).get("_nodeid"):
+            item._id = item.id.parse(name)

@@ -169,3 +169,24 @@ def test_the_soak_runs_all_other_tests(collected):
         if test.part == SOAK:
             is_listed = file in words or file.rpartition("/")[0] in words
             assert f"'{test.name}'" in words or is_listed, test.name
+
+
+SHARING = """
+import pytest
+
+@pytest.fixture(scope="module")
+def seen():
+    return []
+
+@pytest.mark.parametrize("number", range(8))
+def test_in_order(seen, number):
+    seen.append(number)
+    assert seen == list(range(number + 1))
+"""
+
+
+def test_tests_that_share_a_fixture_run_in_one_worker(tmp_path):
+    (tmp_path / "test_sharing.py").write_text(SHARING)
+    workers = ["--tx", "2*popen", "--dist", "loadgroup", "-p", "tests.support.markers"]
+    command = [sys.executable, "-m", "pytest", "-q", *workers]
+    subprocess.run(command, cwd=tmp_path, env=os.environ | {"PYTHONPATH": str(ROOT)}, check=True)
