@@ -58,6 +58,7 @@ COUNTERS = {"spoofed": "packets whose source belongs to another segment"}
 
 _NOTRACK: Expression = {"notrack": None}
 _PEERS = "from_peers"
+_ELSEWHERE = "from_elsewhere"
 _PREFIX = "from_prefix"
 _SOURCE_HAS_NO_ROUTE: Expression = {
     "match": {"op": "==", "left": {"fib": {"result": "oif", "flags": ["saddr"]}}, "right": False}
@@ -79,12 +80,13 @@ def add_raw_chains(table: TableWriter, site: GatewayView) -> None:
     table.set("ways", "ifname", _known_devices(site))
     for family, address_type in ((4, "ipv4_addr"), (6, "ipv6_addr")):
         table.set(f"own{family}", ["ifname", address_type], _own_address_elements(site, family))
-    refusal = payload("tcp", "sequence", WINDOW_PROBE_ACK), tcp_flags(("rst",), ("rst",))
-    table.rule("raw_prerouting", *refusal, DROP, comment="answers to window probes")
     drop_beside_lines(table, site)
     add_gate_mark_rules(table, site)
+    refusal = payload("tcp", "sequence", WINDOW_PROBE_ACK), tcp_flags(("rst",), ("rst",))
+    table.rule("raw_prerouting", *refusal, DROP, comment="answers to window probes")
     add_probe_raw_rules(table, site)
     add_tunnel_source_rules(table, site)
+    _add_elsewhere_rules(table)
     networks: dict[Net, str] = {}
     for segment in site.segments:
         table.chain(_chain_name(segment))
@@ -159,10 +161,16 @@ def _add_segment_rules(table: TableWriter, site: GatewayView, segment: str) -> N
     table.rule(chain, iifname(site.device(segment)), goto(_PEERS))
     if site.cluster.routed.links or segment in site.cluster.routed.segments:
         _admit_link_and_neighbour_traffic(table, site, chain)
+    table.rule(chain, goto(_ELSEWHERE))
+
+
+def _add_elsewhere_rules(table: TableWriter) -> None:
+    """Add the rules for packets that have a segment's source but arrive on another interface."""
+    table.chain(_ELSEWHERE)
     for family in (4, 6):
-        table.rule(chain, arrives_at(family, f"own{family}"), ACCEPT)
-    table.rule(chain, iifname("@ways"), count("spoofed"), DROP)
-    add_reverse_path_check(table, chain)
+        table.rule(_ELSEWHERE, arrives_at(family, f"own{family}"), ACCEPT)
+    table.rule(_ELSEWHERE, iifname("@ways"), count("spoofed"), DROP)
+    add_reverse_path_check(table, _ELSEWHERE)
 
 
 def _admit_link_and_neighbour_traffic(table: TableWriter, site: GatewayView, chain: str) -> None:

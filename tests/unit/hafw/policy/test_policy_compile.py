@@ -169,7 +169,7 @@ def test_what_a_forwarded_packet_meets_does_not_grow_with_the_segments():
         made = gateway_rules(segments)
         forward = rules(made, "hafw_policy", "forward")
         accepting = next(n for n, rule in enumerate(forward) if rule[-1] == {"accept": None})
-        chains = ("raw_prerouting", "from_lan_network", "from_s9_network")
+        chains = ("raw_prerouting", "from_lan_network", "from_s9_network", "from_elsewhere")
         met.append([accepting, *(len(rules(made, "hafw_policy", chain)) for chain in chains)])
     assert met[0] == met[1]
     on_the_way = [*forward[:accepting], *rules(made, "hafw_policy", "raw_prerouting")]
