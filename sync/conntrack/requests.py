@@ -58,6 +58,8 @@ TCP_FLAGS_UPDATE_MASK = 0xFF & ~(TCP_FLAG_BE_LIBERAL | _OF_ONE_NODE)
 TIMEOUT_DEFAULT_S = 60
 """The timeout of a creation if neither entry nor caller gives one. The kernel requires one."""
 
+_WINDOW_SCALE = 0x01
+_SACK_PERM = 0x02
 _CREATE_STATUS = IPS_SEEN_REPLY | IPS_ASSURED
 _ALWAYS = {IPPROTO_GRE: IPS_CONFIRMED | IPS_FIXED_TIMEOUT}
 """The status bits of a creation, by protocol. nf_conntrack_gre_packet refreshes a flow with
@@ -255,6 +257,18 @@ def tcp_is_learnt(entry: FlowEntry) -> bool:
     """Return True if this kernel has seen an ACK in both directions, and so knows the windows."""
     tcp = entry.tcp
     return tcp is not None and bool(tcp.flags_orig & tcp.flags_reply & TCP_FLAG_MAXACK_SET)
+
+
+def tcp_lacks_scale(entry: FlowEntry) -> bool:
+    """Return True if the entry may have been picked up mid-stream, without its window scales.
+
+    Such an entry must stay liberal. The kernel gives both of its sides SACK_PERM and no scale
+    (`tcp_new`). A real client rarely offers SACK without a scale.
+    """
+    tcp = entry.tcp
+    if tcp is None or (tcp.flags_orig | tcp.flags_reply) & _WINDOW_SCALE:
+        return False
+    return bool(tcp.flags_orig & tcp.flags_reply & _SACK_PERM)
 
 
 def tcp_is_offloaded(entry: FlowEntry) -> bool:

@@ -8,7 +8,7 @@ The kernel takes its first guess from one packet of each side. If that is a retr
 later packets still pass the previous holder, the hosts acknowledge data that this kernel has not
 seen. A strict entry would then block its flow permanently. So the flags are cleared once, and the
 entry becomes strict only when packets inside the windows have set them again. Wrong windows fail
-this test, and their entry stays liberal.
+this test, and their entry stays liberal. So does a connection that was picked up mid-stream.
 
 The registry's LIBERAL flag marks the flows. While they are few, their keys are also kept here, and
 each is looked up once a second. Otherwise the whole group is dumped; the native codec can check
@@ -30,7 +30,7 @@ from sync.conntrack.applier import Applier
 from sync.conntrack.dumper import Dumper
 from sync.conntrack.operations import MakeStrict, RecheckWindows
 from sync.conntrack.replies import parse_dump
-from sync.conntrack.requests import tcp_is_learnt
+from sync.conntrack.requests import tcp_is_learnt, tcp_lacks_scale
 from sync.flows.registry import HANDOFF_FLAGS, Flag, FlowRegistry
 from sync.groups.table_pass import is_liberal
 
@@ -227,7 +227,7 @@ class LiberalFlows:
         for entry in entries:
             if entry.tcp is None:
                 continue
-            if not is_liberal(entry) or self._is_handed_off(entry.key):
+            if not is_liberal(entry) or tcp_lacks_scale(entry) or self._is_handed_off(entry.key):
                 self._forget(entry.key)
             elif needs_recheck(entry):
                 guessed.append(entry.key)

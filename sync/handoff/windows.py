@@ -21,7 +21,7 @@ import msgspec
 from hafw.flow import TCP_OVER, FlowEntry, FlowKey
 from sync.conntrack.applier import Applier
 from sync.conntrack.operations import Loosen, MakeStrict, Pristine
-from sync.conntrack.requests import tcp_is_learnt
+from sync.conntrack.requests import tcp_is_learnt, tcp_lacks_scale
 from sync.flows.registry import Flag, FlowRegistry
 from sync.groups.table_pass import is_liberal
 from sync.handoff.programs import FLOWS_MAX
@@ -109,6 +109,9 @@ class WindowVerifier:
         key = watch.key
         entry = self._applier.look_up(watch.key)
         if not (entry and entry.tcp and is_liberal(entry)) or entry.tcp.state in TCP_OVER:
+            self.forget(key)
+            return
+        if tcp_lacks_scale(entry):
             self.forget(key)
             return
         before = watch.expires_at

@@ -45,6 +45,7 @@ cdef class StrictMaker:
         cdef list still = []
         cdef int more
         cdef bint is_learnt
+        cdef bint lacks_scale
         cdef uint32_t made = 0
         assert at <= <uint32_t>len(dump) and len(dump) <= 0x7FFFFFFF
         assert 1 <= group < 16, group
@@ -66,7 +67,11 @@ cdef class StrictMaker:
             is_learnt = d.flow.flags_orig & d.flow.flags_reply & TCPF_MAXACK
             if d.flow.tcp_state > TCP_ESTABLISHED and not closing_too:
                 is_learnt = False
-            if not is_liberal(&d.flow) or (slot != NULL and slot.hashed & self.others):
+            # See `sync.conntrack.requests.tcp_lacks_scale`.
+            lacks_scale = d.flow.flags_orig & d.flow.flags_reply & TCPF_SACK
+            if (d.flow.flags_orig | d.flow.flags_reply) & TCPF_SCALE:
+                lacks_scale = False
+            if not is_liberal(&d.flow) or lacks_scale or (slot != NULL and slot.hashed & self.others):
                 self.flag(slot, False)
             elif is_learnt and (d.flow.flags_orig & TCPF_RECHECK or d.flow.tcp_state > TCP_ESTABLISHED):
                 self.batch.add(&d, APPLY_STRICT, write_strict(self.batch.next(), &d.flow))

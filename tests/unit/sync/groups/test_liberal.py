@@ -90,3 +90,18 @@ def test_only_the_dump_that_overtook_adoption_is_repeated_without_a_pause(native
     poll.flows.work(poll.applier, lambda _group: poll.dump, now=10, adopted=adopted)
     poll.work(13)
     assert poll.flows.times() == [13 + IDLE_POLL_S]
+
+
+def test_a_flow_that_was_picked_up_without_its_window_scales_stays_liberal(native):
+    poll = SlowDump(TcpState(3, 0x2A, 0x2A, 0, 0), native)
+    poll.state = TcpState(3, 0x6A, 0x2A, 0, 0)
+    poll.work(CONFIRM_AFTER_S)
+    assert poll.operations == []
+    assert len(poll.flows) == 0
+
+
+def test_a_flow_whose_server_has_declined_window_scaling_becomes_strict(native):
+    poll = SlowDump(TcpState(3, 0x2B, 0x2A, 0, 0), native)
+    poll.state = TcpState(3, 0x6B, 0x2A, 0, 0)
+    poll.work(CONFIRM_AFTER_S)
+    assert MakeStrict(tcp(0).key) in poll.operations
