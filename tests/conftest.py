@@ -5,11 +5,14 @@ import gc
 import os
 import signal
 import sys
+from contextlib import nullcontext
 from pathlib import Path
 from unittest.mock import patch
 
 import pytest
 from hypothesis import HealthCheck, settings
+
+from hafw.lab.files import pickup
 
 pytest_plugins = [
     "tests.support.host_stalls",
@@ -44,6 +47,13 @@ def pytest_sessionstart(session):
     if not hasattr(session.config, "workerinput"):
         for package in ("hafw", "cluster", "sync"):
             compileall.compile_dir(ROOT / package, quiet=1)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _no_pickup():
+    """Keep TCP strict after a takeover, so that a connection without a replica breaks."""
+    with pickup(allowed=False) if os.access("/run", os.W_OK) else nullcontext():
+        yield
 
 
 @pytest.fixture

@@ -1,8 +1,7 @@
 """Read, check and set the sysctls that a gateway needs, in the calling thread's namespace.
 
-Strict TCP tracking (`tcp_loose` and `be_liberal` off) makes replication testable: by default the
-kernel picks up a connection mid-stream without any replica. For ARP and the reverse path filter
-the kernel uses the larger of ``all`` and the interface's value (ip-sysctl.rst), so both are set.
+For ARP and the reverse path filter the kernel uses the larger of ``all`` and the interface's value
+(ip-sysctl.rst), so both are set.
 """
 
 from __future__ import annotations
@@ -27,12 +26,14 @@ class Sysctl:
     why: str
 
 
+STRICT_TCP = Sysctl(
+    "net/netfilter/nf_conntrack_tcp_loose", "0", "a TCP connection must begin with a SYN"
+)
+"""`hafw.node.pickup` suspends this setting after a takeover, and enforces it otherwise."""
+NO_PICKUP_FILE = Path("/run/hafw-no-pickup")
+"""While this file exists, TCP stays strict, so that drills and tests fail without replication."""
 GATEWAY = (
-    Sysctl(
-        "net/netfilter/nf_conntrack_tcp_loose",
-        "0",
-        "TCP connections must not be picked up mid-stream",
-    ),
+    STRICT_TCP,
     Sysctl("net/netfilter/nf_conntrack_tcp_be_liberal", "0", "TCP windows must be checked"),
     Sysctl(
         "net/netfilter/nf_conntrack_events",

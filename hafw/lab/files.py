@@ -31,6 +31,7 @@ from typing import Literal
 
 from hafw.durable import write_atomically
 from hafw.errors import RefusedError, StateError
+from hafw.kernel.sysctl import NO_PICKUP_FILE
 from hafw.paths import NodePaths
 
 MARKER = ".made-by-hafwctl-lab"
@@ -44,6 +45,30 @@ def run_root() -> Path:
 def lab_directory() -> Path:
     """Return the lab's runtime directory, /run/hafw/lab."""
     return run_root() / "lab"
+
+
+@contextmanager
+def pickup(*, allowed: bool, root: Path = Path("/")) -> Iterator[None]:
+    """Allow or forbid that this machine's gateways pick up TCP connections after a takeover.
+
+    A connection that is picked up survives without a replica, which would hide a fault. `root` is
+    the root directory of the gateways' processes.
+    """
+    file = root / NO_PICKUP_FILE.relative_to("/")
+
+    def set_allowed(is_allowed: bool) -> None:
+        if is_allowed:
+            file.unlink(missing_ok=True)
+        else:
+            file.touch()
+
+    was_allowed = not file.exists()
+    set_allowed(allowed)
+    try:
+        yield
+    finally:
+        if allowed != was_allowed:  # Otherwise the process that has made the file removes it.
+            set_allowed(was_allowed)
 
 
 def hold_file(node: str) -> Path:

@@ -81,6 +81,7 @@ from hafw.node.network.vlans import VlanMonitor
 from hafw.node.notifications import NotificationSender
 from hafw.node.notify import Notifier, ServiceStatus
 from hafw.node.own_status import DaemonClients, StatusCollector
+from hafw.node.pickup import Pickup
 from hafw.node.policy.cluster_follower import ClusterFollower
 from hafw.node.policy.generations import GenerationManager
 from hafw.node.policy.list_sharing import ListSharing
@@ -252,6 +253,7 @@ class Node:
         self._add_role_followers(faults)
         add(AwsDaemon(config, paths, children, arguments))
         add(FastPathPermission(config, name, daemons.client, lambda: policy.stays_slow))
+        add(Pickup(config, name, log))
         add(AccountingDaemon(config, paths, children, arguments))
         add(SelfTestDaemon(config, paths, children, faults, arguments, switch.settled))
         add(ClassifierDaemon(paths, children, policy.classifiers))

@@ -114,6 +114,7 @@ INIT = """
 set -e
 hostname "$2"
 mount -t tmpfs run /run
+touch /run/hafw-no-pickup
 mount -t sysfs sys /sys
 mount -t bpf bpf /sys/fs/bpf
 mount --bind "$1/etc" /etc/hafw

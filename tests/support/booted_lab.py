@@ -17,6 +17,7 @@ from pathlib import Path
 
 from ruamel.yaml import YAML
 
+from hafw.kernel.sysctl import NO_PICKUP_FILE
 from hafw.lab.lab import Lab
 from tests.support.own_lab import FOLDER
 from tests.support.site import Connections
@@ -118,6 +119,7 @@ class Host:
             ),
             60,
         )
+        Path(f"/proc/{self.pid}/root{NO_PICKUP_FILE}").touch()
 
     def _is_systemd(self):
         with suppress(OSError):

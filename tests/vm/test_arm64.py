@@ -13,6 +13,7 @@ from io import StringIO
 import pytest
 from ruamel.yaml import YAML
 
+from hafw.kernel.sysctl import NO_PICKUP_FILE
 from tests.bench.harness import run_ip
 from tests.support.waiting import wait_for
 from tests.vm.flows import surviving_flows
@@ -187,6 +188,7 @@ def test_connections_survive_a_power_cut(machines, victim, successor):
             assert codec(successor) == "native"
             assert fast_path_packets(victim) > 0
             assert all(carries_data(*ends) for ends in controls), "a control broke before the cut"
+            successor.run(f"touch {NO_PICKUP_FILE}")
             victim.run("sync")
             victim.cut()
             wait_for("a takeover", lambda: active(machines) is successor, TAKEOVER_S)

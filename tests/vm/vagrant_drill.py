@@ -22,6 +22,7 @@ from functools import partial
 from hafw.conditions.model import FAILURE
 from hafw.config.load import load_cluster
 from hafw.kernel.netns import entered
+from hafw.kernel.sysctl import NO_PICKUP_FILE
 from hafw.lab.probes.plan import lab_addresses
 from tests.bench.harness import run_ip
 from tests.platforms.systems import section
@@ -208,6 +209,7 @@ def carries_data(client, server):
 
 def cut_power_under_traffic():
     for node in GATEWAYS:
+        run_on(node, f"sudo touch {NO_PICKUP_FILE}")
         assert run_on(node, READ_STRICTNESS).split() == ["0", "0"], f"TCP is not strict on {node}"
     say("TCP tracking is strict on both gateways")
 

@@ -19,6 +19,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from pathlib import Path
 from typing import Any, Self
 
 from msgspec import UNSET
@@ -51,6 +52,7 @@ from hafw.lab.drills.steps import (
     step_result,
     worst_udp_ms,
 )
+from hafw.lab.files import pickup
 from hafw.lab.lab import Lab
 from hafw.lab.pause_watch import PauseWatch
 from hafw.lab.probes.loop import now_ns
@@ -68,6 +70,7 @@ from hafw.lab.timeouts import WAIT_S_MAX, wait_until
 from hafw.report.charts import Timeline
 from hafw.report.lag import sample_lag
 
+STRICT_WAIT_S = 1.0
 ESTABLISH_BOUND_S = 10.0
 ESTABLISHED_BEFORE_S = 1.2
 TAKEOVER_BOUND_S = 10.0
@@ -135,7 +138,8 @@ class Conductor:
 
     def __enter__(self) -> Self:
         try:
-            # Registered first, so that faults are undone after probes and checkers have stopped.
+            self._forbid_pickup()
+            # Registered early, so that faults are undone after probes and checkers have stopped.
             self._stack.callback(self.faults.undo_all)
             self._stack.callback(self.machine.undo_all)
             watched_ms = min(self.lab.config.lease.lease_ms, WATCHED_LEASE_MS_MAX)
@@ -180,12 +184,25 @@ class Conductor:
 
     # ---- before the first fault ---------------------------------------------------------------
 
+    def _forbid_pickup(self) -> None:
+        """Make connections without a replica break at a takeover, until the drill ends."""
+        self._stack.enter_context(pickup(allowed=False))
+        for node in self.lab.gateways if self.lab.in_containers else ():
+            for pid in self.lab.all_pids(node)[:1]:
+                self._stack.enter_context(pickup(allowed=False, root=Path(f"/proc/{pid}/root")))
+
+    def _picks_up_nothing(self) -> bool:
+        """Return True if no gateway picks up TCP connections mid-stream."""
+        return not any(reading.tcp_loose for reading in self.observer.strict(""))
+
     def establish(self) -> None:
         """Open all probe flows and wait until the ACTIVE node has tracked each for long enough.
 
         Raises StateError naming the flows that were not established.
         """
         self._progress("starting probes")
+        # After an earlier takeover, a gateway needs a moment to stop picking up connections.
+        wait_until(STRICT_WAIT_S, self._picks_up_nothing, poll_s=POLL_S)
         self._strict += self.observer.strict("at the beginning")
         self.probes.start()
         active = self.observer.holder().node

@@ -12,7 +12,7 @@ from hafw.kernel import sysctl
 def node_sysctls(node: NodeConfig, present: Container[str] | None = None) -> list[sysctl.Sysctl]:
     """Return the settings of the machine and of its segments' interfaces. If `present` is given,
     interfaces that are not in it are left out."""
-    settings = list(sysctl.GATEWAY)
+    settings = [setting for setting in sysctl.GATEWAY if setting != sysctl.STRICT_TCP]
     for device in sorted({port.device for port in node.segments.values()}):
         if present is None or device in present:
             settings += interface_sysctls(node, device)

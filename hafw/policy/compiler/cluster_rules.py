@@ -54,6 +54,7 @@ from hafw.policy.compiler.expressions import (
     jump,
     mark_set,
     meta,
+    midstream,
     oifname,
     one_of,
     payload,
@@ -66,7 +67,7 @@ from hafw.policy.compiler.gateway_view import GatewayView
 FIRST_PACKETS = "first_packets"
 UNKNOWN_TO_VIP = "unknown_to_vip"
 TO_OWN_MAC = "to_own_mac"
-_WITHOUT_FLOW = "without_flow"
+WITHOUT_FLOW = "without_flow"
 DISPATCH_TAG_BITS = 56, 24
 """The offset and length of the tag in the Ethernet header of a dispatched frame."""
 FIRST_PACKETS_PRIORITY = -190
@@ -177,14 +178,14 @@ def add_unknown_flow_rules(table: TableWriter, site: GatewayView) -> None:
     """Add the forward rules that drop untracked, invalid and misdirected new packets."""
     # Packets that an nft file exempts from tracking go through the policy's rules one by one.
     way = iifname("@unforwarded") if site.policy.nft_text.says("notrack") else None
-    table.chain(_WITHOUT_FLOW)
-    table.rule("forward", ct_state("untracked", "invalid"), jump(_WITHOUT_FLOW))
-    table.rule(_WITHOUT_FLOW, ct_state("untracked"), way, count("untracked"), DROP)
+    table.chain(WITHOUT_FLOW)
+    table.rule("forward", ct_state("untracked", "invalid"), jump(WITHOUT_FLOW))
+    table.rule(WITHOUT_FLOW, ct_state("untracked"), way, count("untracked"), DROP)
     # Another gateway replies directly to hosts on its other segments, so this node sees only half
     # of such a connection. The policy's rules decide about each of those packets.
     for protocol, gateways in (("ip", "@gateways4"), ("ip6", "@gateways6")):
         elsewhere = payload(protocol, "daddr", gateways, "!=")
-        table.rule(_WITHOUT_FLOW, ct_state("invalid"), elsewhere, count("invalid"), DROP)
+        table.rule(WITHOUT_FLOW, ct_state("invalid"), elsewhere, count("invalid"), DROP)
     table.rule("forward", *_sent_to_own_mac(site), ct_state("new"), count("other_way"), DROP)
     table.rule("forward", *disable_local_events(*site.required_events))
 
@@ -196,6 +197,7 @@ def _add_input_rules(table: TableWriter, site: GatewayView) -> None:
         to_vip = payload(protocol, "daddr", vips)
         drop_if_gate_closed(table, site, "input", to_vip)
         table.rule("input", to_vip, ct_state("invalid"), jump(UNKNOWN_TO_VIP))
+        table.rule("input", to_vip, *midstream(), jump(UNKNOWN_TO_VIP))
         way = [iifname("lo", "!="), iifname("@virtual", "!="), iifname("@judged", "!=")]
         table.rule("input", to_vip, *way, ct_state("new"), count("other_way"), DROP)
     table.rule(

@@ -250,6 +250,11 @@ def syn(op: str = "==") -> Expression:
     return tcp_flags(("syn", "ack"), ("syn",), op)
 
 
+def midstream() -> list[Expression]:
+    """Return the matches for a TCP packet that begins a flow although it is no SYN."""
+    return [tcp_flags(("syn",), ()), ct_state("new"), ct_not_confirmed()]
+
+
 def tcp_flags(looked_at: Sequence[str], right: Sequence[str], op: str = "==") -> Expression:
     """Return the match ``tcp flags & (looked_at) == right``."""
     flags: Expression = {"payload": {"protocol": "tcp", "field": "flags"}}

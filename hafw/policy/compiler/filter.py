@@ -53,6 +53,7 @@ from hafw.policy.compiler.inspection import add_inspection_chains
 from hafw.policy.compiler.mss import add_default_mss_rules, add_mss_rules
 from hafw.policy.compiler.nat import accept_translated, reject_untranslatable
 from hafw.policy.compiler.peer_access import add_peer_access_rules
+from hafw.policy.compiler.pickup import add_pickup_rules
 from hafw.policy.compiler.providers import (
     accept_dhcp,
     ignore_own_advertisements,
@@ -178,6 +179,7 @@ def _add_builtin_rules(table: TableWriter, site: GatewayView) -> None:
     record_tunnel_ends(table)
     add_notrack_rules(table, site)
     add_synproxy_ack_rules(table, site)
+    add_pickup_rules(table, site)
     add_unknown_flow_rules(table, site)
     table.rule("input", iifname("lo"), ACCEPT)
     table.rule("output", oifname("lo"), ACCEPT)

@@ -38,6 +38,7 @@ from hafw.policy.compiler.expressions import (
     DROP,
     Expression,
     TableWriter,
+    count,
     ct_mark_is,
     ct_not_confirmed,
     ct_status_has,
@@ -47,6 +48,7 @@ from hafw.policy.compiler.expressions import (
     mark_set,
     meta_mark_is,
     meta_set,
+    midstream,
 )
 from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.inspection import INSPECT_FLOW, not_inspected, queue_untracked
@@ -148,6 +150,7 @@ def add_hint_chains(table: TableWriter, site: GatewayView) -> None:
         # A flow stays `new` until a reply is seen, but it is confirmed once it has been accepted.
         table.rule(name, ct_status_has("confirmed") if rule.ask else None, ACCEPT)
         if rule.ask:
+            table.rule(name, *midstream(), count("invalid"), DROP)  # A classifier judges SYNs.
             table.rule(name, goto(f"ask_{rule.ask}"))
     for name, (number, bypass) in classifier_queues(site.policy).items():
         table.chain(name)

@@ -26,11 +26,13 @@ from hafw.policy.compiler.expressions import (
     DROP,
     Expression,
     TableWriter,
+    count,
     ct_not_confirmed,
     ct_state,
     goto,
     in_set,
     mark_set,
+    midstream,
 )
 from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.names import INSPECT_QUEUES_SET
@@ -63,6 +65,7 @@ def add_inspection_chains(table: TableWriter, site: GatewayView) -> None:
     table.rule(INSPECT_QUEUE, DROP, comment="for the inspection engine")
 
     table.chain(INSPECT_FLOW)
+    table.rule(INSPECT_FLOW, *midstream(), count("invalid"), DROP)  # The engine needs the start.
     hint = mark_set(GROUP_MASK | USER_MARK_MASK, _mark(site.node.id))
     table.rule(INSPECT_FLOW, ct_not_confirmed(), hint)
 

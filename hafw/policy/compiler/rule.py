@@ -254,10 +254,10 @@ def add_synproxy_ack_rules(table: TableWriter, site: GatewayView) -> None:
 
     Conntrack finds that ACK invalid, so call this before adding the rule that drops invalid
     packets. The cookie proves that the SYN was accepted. The gateway then sends a SYN in the
-    client's name.
+    client's name. While connections are picked up, the ACK is `new` instead.
     """
     rules = [(number, rule) for number, rule in enabled(site.policy.rules) if rule.synproxy]
-    third = [ct_state("invalid"), tcp_flags(("syn", "ack", "fin", "rst"), ("ack",))]
+    third = [ct_state("invalid", "new"), tcp_flags(("syn", "ack", "fin", "rst"), ("ack",))]
     for number, rule in rules:
         for (chain, way, only), (family, matches) in product(
             rule_placements(site, rule), rule_matches(site, rule)

@@ -38,9 +38,11 @@ from hafw.flow import (
 from hafw.policy.compiler.event_masks import ESTABLISHED_EVENTS
 from hafw.policy.compiler.expressions import (
     ACCEPT,
+    DROP,
     RETURN,
     Expression,
     TableWriter,
+    count,
     ct,
     ct_mark_is,
     ct_status_lacks,
@@ -51,6 +53,7 @@ from hafw.policy.compiler.expressions import (
     jump,
     mark_set,
     meta,
+    midstream,
     one_of,
     set_add,
     tcp_flags,
@@ -98,6 +101,7 @@ def add_sync_class_chains(table: TableWriter, site: GatewayView) -> None:
 def add_sync_class_rules(table: TableWriter, site: GatewayView, chain: str, sync: str) -> None:
     """Add rules to a chain that put a flow into a sync class, without giving a verdict."""
     if sync == "never":
+        table.rule(chain, *midstream(), count("invalid"), DROP)  # A takeover ends such a flow.
         never = mark_set(GROUP_MASK | USER_MARK_MASK, NEVER_MARK)
         matches = ct_mark_is(GROUP_MASK, 0, "!="), not_inspected(site)
         table.rule(chain, *matches, event_set(*site.required_events), never)

@@ -30,7 +30,7 @@ def chain(hook, rest):
 
 
 MISTAKES = {
-    "loose TCP": ("gw1", f"{CT}_tcp_loose=1", "sysctl", "fix"),
+    "liberal TCP": ("gw1", f"{CT}_tcp_be_liberal=1", "sysctl", "fix"),
     "no events": ("gw1", f"{CT}_events=0", "sysctl", "fix"),
     "rp_filter": ("gw1", "sysctl -w net.ipv4.conf.hv1-lan.rp_filter=1", "sysctl", "fix"),
     "accept_ra": ("gw1", "sysctl -w net.ipv6.conf.wan0.accept_ra=2", "sysctl", "fix"),

@@ -340,11 +340,11 @@ def test_a_lost_pin_is_found_and_healed(node, pin):
 
 
 def test_changed_sysctls_are_named_with_the_reason_and_set_again(node):
-    sysctl.write("net/netfilter/nf_conntrack_tcp_loose", "1")
+    sysctl.write("net/netfilter/nf_conntrack_tcp_be_liberal", "1")
     sysctl.write("net/ipv4/conf/lan0/rp_filter", "1")
     problems = check_node(node.config, "gw1")
     assert len(problems) == 2
-    assert problems[0].startswith("net/netfilter/nf_conntrack_tcp_loose is 1 and must be 0")
+    assert problems[0].startswith("net/netfilter/nf_conntrack_tcp_be_liberal is 1 and must be 0")
     assert "rp_filter" in problems[1]
     assert len(prepare_node(node.config, "gw1")) == 2
     assert check_node(node.config, "gw1") == []
