@@ -1,5 +1,6 @@
 """A private lab for one test: the default lab with extra lines in its cluster.yaml."""
 
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -17,7 +18,13 @@ compacts memory. Such a pause excuses only one missed time bound.
 
 
 @contextmanager
-def own_lab(folder, more, policy=None, cluster=None, without=frozenset()):
+def own_lab(
+    folder: Path,
+    more: str,
+    policy: str | None = None,
+    cluster: str | None = None,
+    without: frozenset[str] = frozenset(),
+) -> Iterator[Lab]:
     """Yield a ready lab, and remove it afterwards.
 
     `more` is appended to cluster.yaml, whose last lines belong to the group `main`.
