@@ -29,16 +29,8 @@ class Metrics(_Request, frozen=True):
     """A request for the metrics. The result's ``page`` is the text of the Prometheus endpoint."""
 
 
-class PolicyShow(_Request, frozen=True):
-    """A request for the state of the loaded policy. The result is the row of the table
-    ``policy``.
-    """
-
-
 class PolicyApply(_Request, frozen=True):
-    """A request to load a policy file on this gateway only; an empty path means the configured
-    one.
-    """
+    """A request of the lab's drills to load a policy file on this gateway only, until its boot."""
 
     file: str
 
@@ -216,7 +208,6 @@ Request = (
     | UpgradeNodes
     | Status
     | Metrics
-    | PolicyShow
     | PolicyApply
     | ConfigRequest
     | EndedFlows

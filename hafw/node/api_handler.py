@@ -96,9 +96,6 @@ class ApiHandler:
                 return await self._keys.rotate(without, dry_run=dry_run)
             case api.Metrics():
                 return {"page": await self._metrics.page()}
-            case api.PolicyShow():
-                self._require_gateway()
-                return dict(build_tables(config, await status.full_facts())["policy"][0])
             case api.PolicyApply(file):
                 self._require_gateway()
                 return await self._apply_locally(file)
@@ -133,10 +130,9 @@ class ApiHandler:
                 assert_never(request)
 
     async def _apply_locally(self, file: str) -> dict[str, Any]:
-        """Load a policy file, or the configured one, on this gateway only; describe the result."""
+        """Load a policy file on this gateway only, and describe the result."""
         policy = self._policy
-        await policy.run_tests(Path(file) if file else policy.configured)
-        record = await policy.load(Path(file) if file else None, by_hand=True)
+        record = await policy.load(Path(file), by_hand=True)
         await self._generations.record_local_load()
         policy.decided = True
         self._publish(PolicyChecked())

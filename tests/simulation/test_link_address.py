@@ -83,10 +83,3 @@ def test_a_trial_is_refused(world):
     world.gw1.edit(MOVED["wit"])
     with pytest.raises(RefusedError, match="without --confirm"):
         world.config(world.gw1, "apply", confirm_s=60)
-
-
-def test_an_earlier_release_is_named(world):
-    del world.wit.process.peers.channel._topics[b"\0link-address\0"]
-    world.gw1.edit(MOVED["wit"])
-    with pytest.raises(RefusedError, match="wit runs an earlier release"):
-        world.config(world.gw1, "apply")

@@ -598,24 +598,6 @@ def test_an_edit_of_the_installed_variant_is_reported_and_not_applied(varied):
     assert installed(varied) == ["by hand", "id gw2"]
 
 
-@pytest.mark.parametrize("text", [DIRECTORY, VARIANTS], ids=["directory", "variants"])
-def test_a_gateway_with_0_10_0_refuses_only_what_it_does_not_know(fresh, text):
-    del fresh.gw2.process.peers.channel._topics[b"\0service-layout\0"]
-    assert change(fresh, fresh.gw1, dry_run=True).changed
-    for node in ("gw1", "gw2"):
-        write(fresh.gw1, f"{OSPF}.{node}", node)
-    fresh.gw1.edit(text)
-    with pytest.raises(RefusedError, match=r"after 0\.10\.0 .* gw2 runs an earlier release"):
-        change(fresh, fresh.gw1)
-
-
-@pytest.mark.parametrize("name", ["gw2", "wit"])
-def test_a_node_of_an_earlier_release_refuses(fresh, name):
-    del fresh.nodes[name].process.peers.channel._topics[b"\0service-files\0"]
-    with pytest.raises(RefusedError, match=f"{name} runs an earlier release"):
-        change(fresh, fresh.gw1)
-
-
 @pytest.mark.long
 @pytest.mark.parametrize("power", [False, True])
 def test_a_kill_at_any_step_of_a_trial_leaves_the_old_files(tmp_path, monkeypatch, power):

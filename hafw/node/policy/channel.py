@@ -93,8 +93,7 @@ class PolicyChannel:
     ) -> bytes | None:
         """Send a request on a topic to any node, as `ask` does.
 
-        Raises RefusedError if the node's release does not know the topic. A witness of a release
-        without topics does not listen, so the result is None.
+        Raises RefusedError if the node's release does not know the topic.
         """
         prefix = _prefix(topic)
         answer = await self.ask(name, prefix + request, timeout_s)

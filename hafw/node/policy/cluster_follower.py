@@ -151,6 +151,8 @@ class ClusterFollower:
 
         Each step can be repeated after a kill.
         """
+        message = "a configuration was applied on this node only"
+        self._log.info("policy_loaded_locally", message=message)
         head = stored_head(self._paths)
         is_own = bool(local.policy) and content_hash(local.policy) != head.pack
         if is_own and not (head.step or self.record.agreed_policy):

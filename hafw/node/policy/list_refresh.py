@@ -248,7 +248,7 @@ class ListRefresher:
         request = RefreshList(name, source.key, self._record(name, source), fetch)
         answers = {}
         for gateway, sent in (await self._ask(gateways, request)).items():
-            with suppress(ValueError):  # An older release does not know the request.
+            with suppress(ValueError):  # The gateway has answered with an error.
                 answer = msgspec.msgpack.decode(sent.content, type=RefreshAnswer)
                 answers[gateway] = sanitized(answer, ERROR_CHARS_MAX)
                 await self._learn(name, answer.record)

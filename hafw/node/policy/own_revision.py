@@ -123,9 +123,7 @@ class OwnRevision:
         answers = await self._gateway.exchange(self._peers.others)
         record = self._policy.record
         for answer in answers.values():
-            # An earlier release does not tell what it runs until it has taken a revision.
-            is_unknown = not (answer.cluster.id or answer.cluster.meaning)
-            if not (is_unknown or self._cluster.runs_like(answer.cluster)):
+            if not self._cluster.runs_like(answer.cluster):
                 return False
             if with_policy and (record is None or record.hash != answer.facts.hash):
                 return False

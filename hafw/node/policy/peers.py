@@ -29,15 +29,13 @@ from hafw.policy.store.generations import (
 
 TELL_S = 5.0
 SEND_S = 30.0
-QUORUM_TOPIC = "quorum-values"
-"""The topic on which a node shows that it knows `quorum: strict` and `quorum: take-over`."""
-READDRESS_TOPIC = "link-address"
-"""The topic on which a node shows that it can take another address of a link live."""
+PROBED_TOPICS = ("quorum-values", "link-address", "service-files", "service-layout")
+"""A gateway of 0.11.0 refuses some revisions unless every node answers on these topics."""
 RequestHandler = Callable[[Any], Awaitable[PolicyAnswer]]
 
 
-async def acknowledge(_request: bytes) -> bytes:
-    """Answer a request on a topic that has no data, and only shows what a release knows."""
+async def _acknowledge(_request: bytes) -> bytes:
+    """Answer a request on one of the `PROBED_TOPICS`, which have no data."""
     return b""
 
 
@@ -50,8 +48,8 @@ class GatewayPeers:
         self.names = [name for name, node in config.nodes.items() if node.role == "gateway"]
         self.others = [name for name in self.names if name != paths.node]
         self.channel = PolicyChannel(config, paths, self._serve)
-        self.channel.serve(QUORUM_TOPIC, acknowledge)
-        self.channel.serve(READDRESS_TOPIC, acknowledge)
+        for topic in PROBED_TOPICS:
+            self.channel.serve(topic, _acknowledge)
         self.leased: LeasedStatus | None = None
         """The latest status of hafw-leased, which knows whose heartbeats arrive."""
         self.timekeeper: Timekeeper | None = None

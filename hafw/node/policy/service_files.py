@@ -21,7 +21,7 @@ from hafw.config.model import ClusterConfig
 from hafw.errors import RefusedError, StateError
 from hafw.ipc.messages import Fault
 from hafw.node.local.faults import FaultSource
-from hafw.node.policy.peers import GatewayPeers, acknowledge
+from hafw.node.policy.peers import GatewayPeers
 from hafw.node.runtime.component import ON_TICK, WHEN_WOKEN, NextPass, Reconciler
 from hafw.policy.store.files import PolicyStore
 from hafw.policy.store.generations import Decision, PolicyAnswer, ReplacedFile
@@ -31,10 +31,6 @@ from hafw.services.disk import declared_paths, read_service_file, stored_bundle
 from hafw.services.file_view import FileView
 from hafw.services.installer import FileInstaller, InstallReport
 
-TOPIC = "service-files"
-"""The channel's topic on which a node shows that its release knows services. It has no data."""
-LAYOUT_TOPIC = "service-layout"
-"""The same for directories and `node_files`, which 0.10.0 does not know."""
 RETRY_S = 5.0
 SETTLE_MS = 3000
 """How much later than this gateway another may fail to write the same files."""
@@ -89,8 +85,6 @@ class ServiceFiles(Reconciler):
         """Set while no service is waiting to load its files."""
         self._edited: list[str] = []
         self._compared: object = None
-        peers.channel.serve(TOPIC, acknowledge)
-        peers.channel.serve(LAYOUT_TOPIC, acknowledge)
 
     async def check(self, config: ClusterConfig, name: str) -> PolicyAnswer:
         """Test a stored bundle's changed services, and return what it would overwrite or create.

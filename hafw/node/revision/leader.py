@@ -41,12 +41,11 @@ from hafw.node.policy.changes import (
 from hafw.node.policy.cluster_follower import ClusterFollower
 from hafw.node.policy.exchange import ROUND_S
 from hafw.node.policy.generations import GenerationManager
-from hafw.node.policy.peers import READDRESS_TOPIC, GatewayPeers
+from hafw.node.policy.peers import GatewayPeers
 from hafw.node.revision.edits import check_base, is_applied_again
 from hafw.node.revision.merge import OverruledMerge
 from hafw.node.revision.operations import RevisionOperations, check_policy_base
 from hafw.node.revision.readdress import absence_warnings, why_not_spared
-from hafw.node.revision.releases import require_everywhere
 from hafw.node.revision.result import NodeProgress, RevisionResult
 from hafw.node.revision.service_plan import ServicePlan, ServicePlanner, require_undoable
 from hafw.node.revision.service_review import review_services
@@ -221,11 +220,6 @@ class RevisionLeader(Reconciler):
             require_undoable(old, wanted.config, wanted.services)
         warnings += await asyncio.to_thread(migration_warnings, wanted.text)
         readdressed = readdressed_node(self._peers.config, wanted.config)
-        if readdressed:
-            feature = f"changing the link address of {readdressed}"
-            await require_everywhere(self._peers, READDRESS_TOPIC, feature, request.without)
-        if wanted.config.services:
-            await self._services.require_support(wanted.config, request.without)
         pack, back = (manager.store.stage(text.encode()) for text in (wanted.text, in_force))
         if request.verb != "rollback":
             await self._operations.run_tests(wanted.generation.pack, pack)

@@ -16,8 +16,6 @@ from hafw.node.policy.changes import UNCHANGED
 from hafw.node.policy.generations import GenerationManager
 from hafw.node.policy.peers import GatewayPeers
 from hafw.node.policy.policy_files import reverts
-from hafw.node.policy.service_files import LAYOUT_TOPIC, TOPIC
-from hafw.node.revision.releases import require_topic
 from hafw.policy.store.generations import Decision, Generation, PolicyAnswer
 from hafw.services.bundle import (
     ServiceBundle,
@@ -49,19 +47,6 @@ class ServicePlanner:
         self._manager = manager
         self._peers = peers
         self._node = peers.paths.node
-
-    async def require_support(self, config: ClusterConfig, without: Collection[str]) -> None:
-        """Raise RefusedError if a running node has a release that is too old for the services."""
-        has_layout = any(each.directories or each.node_files for each in config.services.values())
-        for name in self._peers.heard():
-            if name in without or name not in self._peers.config.nodes:
-                continue
-            await require_topic(
-                self._peers, name, TOPIC, "`services` needs hafw 0.10.0 on all nodes"
-            )
-            if has_layout and name in self._peers.names:
-                need = "directories and `node_files` need a release after 0.10.0 on all gateways"
-                await require_topic(self._peers, name, LAYOUT_TOPIC, need)
 
     async def from_disk(
         self, head: Decision, config: ClusterConfig, author: str, *, force: bool

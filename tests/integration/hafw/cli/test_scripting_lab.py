@@ -59,7 +59,7 @@ def test_policies(lab, tmp_path):
     assert changed("config confirm --dry-run")
     assert run("config history")[-1]["state"] == "on trial"
     assert changed("config confirm")
-    changes_once(f"policy show --to {tmp_path / 'copy'}")
+    changes_once(f"config show --to {tmp_path / 'copy'}")
     assert list(run("policy show --text")["texts"].values()) == [second.read_text()]
 
 

@@ -161,7 +161,7 @@ def test_a_witness_has_no_syncd(world):
     assert set(world.daemons()) == {"hafwd", "leased", "raftd"}
     assert world.runs() == ["setup"]
     assert not (world.stubs / "forwarding").exists()
-    reply = world.ask(api.PolicyShow())
+    reply = world.ask(api.ConfigRequest("show"))
     assert (reply.ok, reply.error) == (False, "wit is a witness: it has no policy")
 
 
