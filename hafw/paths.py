@@ -94,7 +94,7 @@ class NodePaths:
         return self.lib / "raft"
 
     @property
-    def generations(self) -> Path:
+    def revisions(self) -> Path:
         """The directory of the cluster's stored policies and live lists."""
         return self.lib / "policy"
 

@@ -1,4 +1,4 @@
-"""hafw-raftd: replicate members, orders, the policy generation and the move history. Shell.
+"""hafw-raftd: replicate members, orders, the chosen revision and the move history. Shell.
 
 One thread waits for the links, the local socket or pysyncobj's next deadline, passes on what
 arrived, and ticks. Leases and forwarding do not depend on this daemon. hafwd restarts it with a

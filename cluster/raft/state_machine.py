@@ -1,4 +1,4 @@
-"""The replicated state machine: members, voters, orders, policy generation and moves. Pure.
+"""The replicated state machine: members, voters, orders, chosen revision and moves. Pure.
 
 `apply(state, command)` returns the next state, or the same state and the reason for a refusal. It
 depends only on its arguments, since the proposer supplies any time. Nodes that apply the same
@@ -7,7 +7,7 @@ commands in the same order therefore have the same state, byte for byte (`digest
 Raft *assigns*, and the lease *executes*. Nothing here opens or closes a gate, and a cluster
 without Raft keeps its leases. Members, roles, addresses, orders and founders come from
 cluster.yaml, through a `Configure` that the leader proposes when its file differs. Member states,
-wanted voters, overrides, tokens, the policy generation and the history exist only here.
+wanted voters, overrides, tokens, the chosen revision and the history exist only here.
 """
 
 from __future__ import annotations

@@ -43,7 +43,7 @@ def check(file: Path, cluster: Path | None) -> None:
     """
     report = check_file(file, cluster)
     if report.kind == "cluster" and not report.problems and file.is_file():
-        check_generation(file, report)
+        check_revision(file, report)
     for line in report.lines:
         click.echo(f"hafwctl: error: {line}", err=True)
     for warning in (*report.warnings, *(report.also.warnings if report.also else ())):
@@ -77,7 +77,7 @@ def _show(report: CheckReport) -> None:
         _show(report.also)
 
 
-def check_generation(file: Path, report: CheckReport) -> None:
+def check_revision(file: Path, report: CheckReport) -> None:
     """Add to `report` whether the revision in force is compatible with a cluster.yaml.
 
     A boot loads the stored revision and not policy.yaml. `file` must be valid.
@@ -94,13 +94,13 @@ def check_generation(file: Path, report: CheckReport) -> None:
         head = ledger.head
         if not head.step or ledger.own_file:  # In this case a boot loads policy.yaml.
             continue
-        # A reboot undoes a trial and a restart of hafwd keeps it, so check both generations.
+        # A reboot undoes a trial and a restart of hafwd keeps it, so check both revisions.
         for pack in (head.pack, head.last.back) if head.on_trial else (head.pack,):
-            generation = head.generation_of(pack)
-            if generation is None or pack in tried or not store.pack(pack):
+            revision = head.revision_of(pack)
+            if revision is None or pack in tried or not store.pack(pack):
                 continue
             tried.add(pack)
-            name = f"revision {generation.number} of the policy"
+            name = f"revision {revision.number} of the policy"
             if problems := policy_errors(store.path(pack), cluster):
                 text = f"{name}, which a boot loads, does not fit this file: {'; '.join(problems)}"
                 hint = "first apply a policy that fits both: hafwctl config apply POLICY"
@@ -114,7 +114,7 @@ def _local_gateways(file: Path, cluster: ClusterConfig) -> list[NodePaths]:
     found = []
     for name, node in cluster.nodes.items():
         paths = NodePaths(name)
-        if node.role == "gateway" and paths.generations.is_dir():
+        if node.role == "gateway" and paths.revisions.is_dir():
             scope = find_scope(name, None)
             if (
                 scope.config_file.resolve() == file.resolve()

@@ -26,7 +26,7 @@ from hafw.errors import RefusedError, StateError
 from hafw.node.revision.result import RevisionResult
 from hafw.operations.sessions import passing_options
 from hafw.paths import NodePaths
-from hafw.policy.store.generations import Decision, ReplacedFile
+from hafw.policy.store.decisions import Decision, ReplacedFile
 
 ANSWER_S_MAX = 480.0
 """Longer than hafwd allows for all steps up to a decision."""

@@ -301,7 +301,7 @@ def _stream(row: StreamRow) -> Cells:
     }
 
 
-def with_cluster_generation(row: PolicyRow) -> Cells:
+def with_revision_number(row: PolicyRow) -> Cells:
     """Return a row of the table ``policy`` for people. In JSON, ``generation`` counts the loads
     of one node; people get the number that apply, history and rollback use."""
     shown = {key: value for key, value in row.items() if key != "cluster_generation"}
@@ -310,7 +310,7 @@ def with_cluster_generation(row: PolicyRow) -> Cells:
 
 def _policy(row: PolicyRow) -> Cells:
     """Format a row of the table ``policy`` for people, with a shortened hash."""
-    return {**with_cluster_generation(row), "hash": row["hash"][:12] if row["hash"] else None}
+    return {**with_revision_number(row), "hash": row["hash"][:12] if row["hash"] else None}
 
 
 def _lease(row: LeaseRow) -> Cells:

@@ -64,7 +64,7 @@ class ConfigRequest(_Request, frozen=True, omit_defaults=True):
 class EndedFlows(_Request, frozen=True):
     """A request for how far the gateways are with ending the flows that a change refuses.
 
-    The result has a `hafw.policy.store.generations.FlowProgress` for each gateway that answers,
+    The result has a `hafw.policy.store.decisions.FlowProgress` for each gateway that answers,
     or None for one of release 0.11.0.
     """
 

@@ -18,12 +18,12 @@ from hafw.node.group_move import move_group
 from hafw.node.membership.rotate import KeyRotation
 from hafw.node.notifications import NotificationSender
 from hafw.node.own_status import DaemonClients, StatusCollector
-from hafw.node.policy.cluster_follower import ClusterFollower
-from hafw.node.policy.generations import GenerationManager
 from hafw.node.policy.list_sharing import ListSharing
 from hafw.node.policy.manager import PolicyManager
 from hafw.node.restart.manager import RestartManager
+from hafw.node.revision.cluster_follower import ClusterFollower
 from hafw.node.revision.leader import RevisionLeader
+from hafw.node.revision.manager import RevisionManager
 from hafw.node.runtime.component import PolicyChecked, Publish
 from hafw.policy.store.kernel_sets import live_sets
 from hafw.status.rows import build_tables
@@ -41,13 +41,13 @@ class ApiHandler:
         node: str,
         status: StatusCollector,
         daemons: DaemonClients,
-        generations: GenerationManager,
+        revisions: RevisionManager,
         drills: DrillScheduler,
         metrics: MetricsExporter,
         publish: Publish,
         restarts: RestartManager,
         cluster: ClusterFollower,
-        revisions: RevisionLeader,
+        leader: RevisionLeader,
         notifications: NotificationSender,
         policy: PolicyManager,
         lists: ListSharing,
@@ -59,12 +59,12 @@ class ApiHandler:
         self._notifications = notifications
         self._restarts = restarts
         self._cluster = cluster
-        self._revisions = revisions
+        self._leader = leader
         self._config = config
         self._node = node
         self._status = status
         self._daemons = daemons
-        self._generations = generations
+        self._revisions = revisions
         self._drills = drills
         self._metrics = metrics
         self._publish = publish
@@ -101,10 +101,10 @@ class ApiHandler:
                 return await self._apply_locally(file)
             case api.ConfigRequest():
                 self._require_gateway()
-                return await self._revisions.handle(request)
+                return await self._leader.handle(request)
             case api.EndedFlows():
                 self._require_gateway()
-                return await self._generations.flows.all_progress()
+                return await self._revisions.flows.all_progress()
             case api.SetChange():
                 self._require_gateway()
                 return await self._lists.change(request)
@@ -133,7 +133,7 @@ class ApiHandler:
         """Load a policy file on this gateway only, and describe the result."""
         policy = self._policy
         record = await policy.load(Path(file), by_hand=True)
-        await self._generations.record_local_load()
+        await self._revisions.record_local_load()
         policy.decided = True
         self._publish(PolicyChecked())
         return {

@@ -219,7 +219,7 @@ def _serve(
 def _close_ports_at_boot(config: ClusterConfig, name: str, parts: HafwdDependencies) -> None:
     """Close a gateway's ports if another one may have a newer policy than its first (ADR 0026).
 
-    `hafw.node.policy.generations` opens them. Raises KernelError.
+    `hafw.node.revision.manager` opens them. Raises KernelError.
     """
     gateways = [other for other, node in config.nodes.items() if node.role == "gateway"]
     if name in gateways and len(gateways) > 1 and not parts.policy_in_kernel():

@@ -82,14 +82,11 @@ from hafw.node.notifications import NotificationSender
 from hafw.node.notify import Notifier, ServiceStatus
 from hafw.node.own_status import DaemonClients, StatusCollector
 from hafw.node.pickup import Pickup
-from hafw.node.policy.cluster_follower import ClusterFollower
-from hafw.node.policy.generations import GenerationManager
 from hafw.node.policy.list_sharing import ListSharing
 from hafw.node.policy.live_lists import LiveLists
 from hafw.node.policy.manager import PolicyManager
 from hafw.node.policy.peers import GatewayPeers
 from hafw.node.policy.reconciler import PolicyReconciler
-from hafw.node.policy.service_files import ServiceFiles
 from hafw.node.poller import DaemonPoller
 from hafw.node.providers.lines import ProviderLines
 from hafw.node.providers.transit import Transit
@@ -98,8 +95,11 @@ from hafw.node.reporter import ReportExchange
 from hafw.node.restart.machine import Machine
 from hafw.node.restart.manager import RestartManager
 from hafw.node.restart.state import StateReader
+from hafw.node.revision.cluster_follower import ClusterFollower
 from hafw.node.revision.leader import RevisionLeader
+from hafw.node.revision.manager import RevisionManager
 from hafw.node.revision.operations import RevisionOperations
+from hafw.node.revision.service_files import ServiceFiles
 from hafw.node.revision.undo_restart import UndoRestart
 from hafw.node.revision.witness import WitnessFollower
 from hafw.node.routing_daemon import RoutingDaemonMonitor
@@ -233,22 +233,22 @@ class Node:
         add(ServingMonitor(config, paths, policy, reporter, lambda: daemons.leased))
         self._add_segment_upkeep(faults, repairs, reporter)
         relay = add(RaftRelay(config, name, daemons.client, daemons.raft, log))
-        generations = self._add_generations(policy, policy_checked, chains, faults)
+        revisions = self._add_revisions(policy, policy_checked, chains, faults)
         add(
             InspectionMonitor(config, paths, faults.source("inspection"), self._peers.channel, log)
         )
-        add(TunnelGuard(self._peers, self._services, lambda: generations.gateway.head, log))
+        add(TunnelGuard(self._peers, self._services, lambda: revisions.gateway.head, log))
         lock = self._services.tunnel_lock
         tunnels = add(TunnelTakeover(config, name, paths, log, lock, uplinks.states, lines.states))
         forwarding = add(ForwardingSwitch(self._set_forwarding, repairs, log))
         self._loader = loader = add(
             PolicyReconciler(
                 policy, forwarding, repairs, policy_checked, log,
-                repair_tables=config.repair_policy, reload_by=generations.reload,
+                repair_tables=config.repair_policy, reload_by=revisions.reload,
                 may_load=switch.may_load,
             )
         )  # fmt: skip
-        add(Readiness(config, name, setup, policy, generations, forwarding, children, log))
+        add(Readiness(config, name, setup, policy, revisions, forwarding, children, log))
         add(LeaseLoopScheduling(cpus.lease, repairs, log))
         self._add_role_followers(faults)
         add(AwsDaemon(config, paths, children, arguments))
@@ -265,16 +265,16 @@ class Node:
             )
         )  # fmt: skip
         self.status = status = StatusCollector(
-            config, paths, self.components, children, daemons, generations, reporter, drills,
+            config, paths, self.components, children, daemons, revisions, reporter, drills,
             weights, attraction,
         )  # fmt: skip
         add(
             DaemonPoller(
-                config, name, status, daemons, children, policy, generations, relay, reporter,
+                config, name, status, daemons, children, policy, revisions, relay, reporter,
                 drills, weights, tunnels.memory, publish, log,
             )
         )  # fmt: skip
-        api = self._add_api(daemons, policy, generations, reporter, drills)
+        api = self._add_api(daemons, policy, revisions, reporter, drills)
         if own is not None:
             add(RunDirectory(config, config_file, paths, own, children, api, loader, repairs, log))
         add(LogCopier(paths, children.names))
@@ -320,23 +320,23 @@ class Node:
         self,
         daemons: DaemonClients,
         policy: PolicyManager,
-        generations: GenerationManager,
+        revisions: RevisionManager,
         reporter: ReportExchange,
         drills: DrillScheduler,
     ) -> ApiServer:
         """Add the components that carry out the requests of hafwctl and of HTTP clients."""
         restarts = self._add_restarts(daemons)
         fetch_list = self._lists.refresher.fetch_expected
-        operations = RevisionOperations(generations, self._peers, policy, fetch_list)
-        revisions = RevisionLeader(
-            generations, self._peers, operations, self._cluster, restarts, self._log
+        operations = RevisionOperations(revisions, self._peers, policy, fetch_list)
+        leader = RevisionLeader(
+            revisions, self._peers, operations, self._cluster, restarts, self._log
         )
-        self.components.add(revisions)
-        metrics = self._add_metrics_and_web(policy, generations)
+        self.components.add(leader)
+        metrics = self._add_metrics_and_web(policy, revisions)
         notifications = self._add_alerting(daemons, reporter)
         self.api_handler = ApiHandler(
-            self._config, self._name, self.status, daemons, generations, drills, metrics,
-            self.components.publish, restarts, self._cluster, revisions, notifications, policy,
+            self._config, self._name, self.status, daemons, revisions, drills, metrics,
+            self.components.publish, restarts, self._cluster, leader, notifications, policy,
             self._lists, KeyRotation(self._peers),
         )  # fmt: skip
         return self.components.add(ApiServer(self._paths, self.api_handler.handle))
@@ -351,13 +351,13 @@ class Node:
         )
         return self.components.add(sender)
 
-    def _add_generations(
+    def _add_revisions(
         self,
         policy: PolicyManager,
         policy_checked: Callable[[], None],
         chains: ForeignChainMonitor,
         faults: FaultReporter,
-    ) -> GenerationManager:
+    ) -> RevisionManager:
         """Add the components that keep this node on the cluster's policy and cluster.yaml."""
         config = self._config
         paths = self._paths
@@ -377,18 +377,18 @@ class Node:
                 peers, store, runner.load, faults.source("files"), log, works=runner.works
             )
         )
-        generations = add(
-            GenerationManager(
+        revisions = add(
+            RevisionManager(
                 peers, store, policy, lists, policy_checked, chains.withhold, log, cluster, files
             )
         )
         self._lists: ListSharing = add(
-            ListSharing(peers, store, policy, lists, lambda: generations.started, log)
+            ListSharing(peers, store, policy, lists, lambda: revisions.started, log)
         )
         if not self._is_gateway:
             add(WitnessFollower(cluster, self._peers.channel))
-        add(UndoRestart(config, self._name, cluster, self._restart_to_undo, generations.now))
-        return generations
+        add(UndoRestart(config, self._name, cluster, self._restart_to_undo, revisions.now))
+        return revisions
 
     def _restart_to_undo(self) -> None:
         """Restart all daemons without a drain, and log why."""
@@ -409,7 +409,7 @@ class Node:
         )  # fmt: skip
 
     def _add_metrics_and_web(
-        self, policy: PolicyManager, generations: GenerationManager
+        self, policy: PolicyManager, revisions: RevisionManager
     ) -> MetricsExporter:
         """Add the components that collect the metrics and that run hafw-webd."""
         config = self._config
@@ -421,7 +421,7 @@ class Node:
         workers = add(
             WebWorkers(paths, self._cluster_file.running, self._cpus.hafwd, policy.heavy_work)
         )
-        operations = WebOperations(config, paths, status, generations, metrics, workers)
+        operations = WebOperations(config, paths, status, revisions, metrics, workers)
         guard = WebGuard(paths, operations, log, enabled=config.api.enabled)
         add(WebDaemon(config, paths, guard.answer, log))
         add(RevocationSharing(self._peers))

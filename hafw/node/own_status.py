@@ -17,8 +17,8 @@ from hafw.ipc.messages import LeasedStatus, RaftStatus, SyncdStatus
 from hafw.node.attraction import AttractionMonitor
 from hafw.node.children import Children
 from hafw.node.drill_scheduler import DrillScheduler
-from hafw.node.policy.generations import GenerationManager
 from hafw.node.reporter import ReportExchange
+from hafw.node.revision.manager import RevisionManager
 from hafw.node.runtime.component import Component, Components
 from hafw.node.supervisor import ChildState
 from hafw.paths import NodePaths
@@ -87,7 +87,7 @@ class StatusCollector:
         components: Components,
         children: Children,
         daemons: DaemonClients,
-        generations: GenerationManager,
+        revisions: RevisionManager,
         reporter: ReportExchange,
         drills: DrillScheduler,
         weights: WeightTracker,
@@ -101,7 +101,7 @@ class StatusCollector:
         self._is_gateway = config.nodes[paths.node].role == "gateway"
         self._children = children
         self._daemons = daemons
-        self._generations = generations
+        self._revisions = revisions
         self._reporter = reporter
         self._drills = drills
         self._weights = weights
@@ -136,7 +136,7 @@ class StatusCollector:
         facts = await self._fresh_facts()
         return replace(
             facts,
-            conditions=facts.conditions + await self._generations.full_notes(),
+            conditions=facts.conditions + await self._revisions.full_notes(),
             devices=read_devices(self._config, self._node, self._paths),
         )
 
@@ -181,7 +181,7 @@ class StatusCollector:
             has_syncd = self._daemons.has_syncd
             daemons.append(self._child_facts("syncd", syncd) if has_syncd else SYNC_DISABLED)
         daemons.append(self._child_facts("raftd", raft))
-        policy = self._generations.facts() if self._is_gateway else None
+        policy = self._revisions.facts() if self._is_gateway else None
         alarms: list[Condition] = []
         return NodeFacts(
             node=self._node,

@@ -21,9 +21,9 @@ from hafw.node.drill_scheduler import DrillScheduler
 from hafw.node.membership.raft_relay import RaftRelay
 from hafw.node.network.endpoints import EndpointTable, from_holder
 from hafw.node.own_status import DaemonAnswers, DaemonClients, StatusCollector
-from hafw.node.policy.generations import GenerationManager
 from hafw.node.policy.manager import PolicyManager
 from hafw.node.reporter import ReportExchange
+from hafw.node.revision.manager import RevisionManager
 from hafw.node.runtime.component import (
     ON_TICK,
     LeasedPolled,
@@ -93,7 +93,7 @@ class DaemonPoller(Reconciler):
         daemons: DaemonClients,
         children: Children,
         policy: PolicyManager,
-        generations: GenerationManager,
+        revisions: RevisionManager,
         relay: RaftRelay,
         reporter: ReportExchange,
         drills: DrillScheduler,
@@ -109,7 +109,7 @@ class DaemonPoller(Reconciler):
         self._daemons = daemons
         self._children = children
         self._policy = policy
-        self._generations = generations
+        self._revisions = revisions
         self._relay = relay
         self._reporter = reporter
         self._drills = drills
@@ -174,7 +174,7 @@ class DaemonPoller(Reconciler):
         policy = self._policy
         return (
             self._status.alarms(), self._reporter.host, [*self._drills.summary],
-            self._generations.gateway.error, self._status.attraction.states(),
+            self._revisions.gateway.error, self._status.attraction.states(),
             policy.record, policy.loading, policy.in_force, policy.failures, policy.failed_file,
         )  # fmt: skip
 
@@ -187,7 +187,7 @@ class DaemonPoller(Reconciler):
         self._publish(LeasedPolled(daemons.leased))
         raft = await daemons.raft.status_async()
         if self._is_gateway:
-            await self._generations.on_daemons_polled(daemons.leased, raft)
+            await self._revisions.on_daemons_polled(daemons.leased, raft)
         if not isinstance(leased, Unavailable):
             children.record_answer("leased")
         if not isinstance(raft, Unavailable):

@@ -13,8 +13,8 @@ from hafw.config.model import ClusterConfig
 from hafw.node.children import Children
 from hafw.node.network.devices import DeviceSetup
 from hafw.node.network.forwarding import ForwardingSwitch
-from hafw.node.policy.generations import GenerationManager
 from hafw.node.policy.manager import PolicyManager
+from hafw.node.revision.manager import RevisionManager
 from hafw.node.runtime.component import (
     Component,
     DevicesChecked,
@@ -40,7 +40,7 @@ class Readiness(Component):
         node: str,
         devices: DeviceSetup,
         policy: PolicyManager,
-        generations: GenerationManager,
+        revisions: RevisionManager,
         forwarding: ForwardingSwitch,
         children: Children,
         log: structlog.stdlib.BoundLogger,
@@ -49,7 +49,7 @@ class Readiness(Component):
         self._sync_enabled = config.sync.enabled
         self._devices = devices
         self._policy = policy
-        self._generations = generations
+        self._revisions = revisions
         self._forwarding = forwarding
         self._children = children
         self._log = log
@@ -71,7 +71,7 @@ class Readiness(Component):
                 self._forwarding.enforce(self._may_forward)
             case LeasedPolled(status) if self._raftd_at is not None:
                 # While a gateway waits for the others, the witness can tell of a later revision.
-                is_waiting = self._policy.in_force and not self._generations.started
+                is_waiting = self._policy.in_force and not self._revisions.started
                 if status or is_waiting or time.monotonic() >= self._raftd_at:
                     self._raftd_at = None
                     self._children.want("raftd")
@@ -79,7 +79,7 @@ class Readiness(Component):
     @property
     def _may_forward(self) -> bool:
         """True if a policy is in force, and the gateway is not held back as outdated."""
-        return self._policy.in_force and not self._generations.hold_back.is_held
+        return self._policy.in_force and not self._revisions.hold_back.is_held
 
     def _decide_if_changed(self) -> None:
         """Call `_decide` if devices and policy have both been checked and an input has changed."""
@@ -95,8 +95,8 @@ class Readiness(Component):
         devices = self._devices
         return (
             policy.foreign, policy.in_force, devices.prepared, devices.error,
-            self._forwarding.on, self._forwarding.error, self._generations.started,
-            self._generations.hold_back.is_held,
+            self._forwarding.on, self._forwarding.error, self._revisions.started,
+            self._revisions.hold_back.is_held,
         )  # fmt: skip
 
     def _decide(self) -> None:
@@ -117,14 +117,14 @@ class Readiness(Component):
             self._forwarding.enforce(self._may_forward)
             if not policy.in_force:
                 obstacle = "no policy is in force, and without one this node must not forward"
-            elif self._generations.hold_back.is_held:
+            elif self._revisions.hold_back.is_held:
                 obstacle = (
                     "it has missed a revision, and must not forward by an older one. Start the "
                     "other gateway, or go on without that revision: hafwctl config apply"
                 )
             elif self._forwarding.error:
                 obstacle = f"forwarding cannot be switched on: {self._forwarding.error}"
-            elif not (obstacle or self._generations.started):
+            elif not (obstacle or self._revisions.started):
                 # Another gateway may have a newer policy. An adopted hafw-leased keeps running.
                 return
         self._run_unless("leased", obstacle)

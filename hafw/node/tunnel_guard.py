@@ -35,7 +35,7 @@ from hafw.node.runtime.component import (
     NodeEvent,
     Reconciler,
 )
-from hafw.policy.store.generations import Decision
+from hafw.policy.store.decisions import Decision
 from hafw.services.runner import ServiceRunner
 
 TOPIC = "tunnel-networks"

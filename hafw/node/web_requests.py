@@ -30,7 +30,7 @@ from hafw.kernel.routes import read_local_routes
 from hafw.metrics.exporter import MetricsExporter
 from hafw.node.group_move import move_group
 from hafw.node.own_status import StatusCollector
-from hafw.node.policy.generations import GenerationManager
+from hafw.node.revision.manager import RevisionManager
 from hafw.node.web_workers import WebWorkers
 from hafw.operations.raft import commit, member_state_command, would_change
 from hafw.paths import NodePaths
@@ -201,7 +201,7 @@ class WebOperations:
         config: ClusterConfig,
         paths: NodePaths,
         status: StatusCollector,
-        generations: GenerationManager,
+        revisions: RevisionManager,
         metrics: MetricsExporter,
         workers: WebWorkers,
     ) -> None:
@@ -209,7 +209,7 @@ class WebOperations:
         self._paths = paths
         self._node = paths.node
         self._status = status
-        self._generations = generations
+        self._revisions = revisions
         self._metrics = metrics
         self._workers = workers
         self._raft = RaftClient(paths)
@@ -284,7 +284,7 @@ class WebOperations:
             case "lists":
                 document = await asyncio.to_thread(self._lists)
             case "revisions":
-                document = self._revisions()
+                document = self._revision_list()
             case "refused":
                 self._require_gateway("policy")
                 document = await self._workers.refused_packets()
@@ -367,27 +367,27 @@ class WebOperations:
             "counters": msgspec.convert(tables.get("named", []), list[model.NamedCounter]),
         }
 
-    def _revisions(self) -> model.Revisions:
+    def _revision_list(self) -> model.Revisions:
         """Return the recent revisions."""
         self._require_gateway("policy")
-        head = self._generations.gateway.head
+        head = self._revisions.gateway.head
         return {
             "revisions": [
                 {
-                    "revision": generation.number,
-                    "generation": generation.number,
-                    "state": head.state_of(generation),
-                    "when": datetime.fromtimestamp(generation.at_s, UTC).isoformat(
+                    "revision": revision.number,
+                    "generation": revision.number,
+                    "state": head.state_of(revision),
+                    "when": datetime.fromtimestamp(revision.at_s, UTC).isoformat(
                         timespec="seconds"
                     ),
-                    "by": generation.by,
-                    "hash": generation.hash,
-                    "rules": generation.rules,
-                    "file": generation.file,
-                    "changes": generation.changed_files(),
+                    "by": revision.by,
+                    "hash": revision.hash,
+                    "rules": revision.rules,
+                    "file": revision.file,
+                    "changes": revision.changed_files(),
                 }
-                for generation in head.history
-                if generation.pack
+                for revision in head.history
+                if revision.pack
             ]
         }
 
@@ -397,8 +397,8 @@ class WebOperations:
         """Return the sets of each live list, and the sets in the kernel. Call it in a thread."""
         self._require_gateway("live lists")
         in_use = live_sets()
-        now = self._generations.lists.clock.now_ms()
-        stored = self._generations.lists.spans
+        now = self._revisions.lists.clock.now_ms()
+        stored = self._revisions.lists.spans
         filled = [name for name, spans in stored.items() if active_spans(spans, now)]
         return sets_by_list([*in_use, *filled]), in_use
 
@@ -411,8 +411,8 @@ class WebOperations:
     def _lists(self) -> model.Lists:
         """Return the live lists with their sizes."""
         (known, in_use) = self._known_lists()
-        stored = self._generations.lists.spans
-        now = self._generations.lists.clock.now_ms()
+        stored = self._revisions.lists.spans
+        now = self._revisions.lists.clock.now_ms()
         counts = {name: len(active_spans(spans, now)) for name, spans in stored.items()}
         return {
             "lists": [
@@ -428,10 +428,10 @@ class WebOperations:
     def _entries(self, name: str, limit: int) -> model.ListEntries:
         """Return the first entries of a live list, IPv4 before IPv6."""
         sets = self._sets_of(name)
-        now = self._generations.lists.clock.now_ms()
+        now = self._revisions.lists.clock.now_ms()
         entries: list[model.ListEntry] = []
         for family, set_name in sets.items():
-            spans = active_spans(self._generations.lists.spans.get(set_name, []), now)
+            spans = active_spans(self._revisions.lists.spans.get(set_name, []), now)
             shown = entries_with_timeouts(spans[: limit + 1], family, now)
             entries += [{"entry": entry, "left_s": left_s} for entry, left_s in shown]
         return {"list": name, "truncated": len(entries) > limit, "entries": entries[:limit]}

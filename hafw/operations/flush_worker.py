@@ -1,7 +1,8 @@
 """The worker process that ends the flows that only earlier rules or lists have allowed.
 
-hafwd runs this module with a `PendingFlows` on stdin (`hafw.node.policy.refused_flows`). It works
-on the conntrack table of its own network namespace, and prints the number of ended flows.
+hafwd runs this module with a `PendingFlows` on stdin (`hafw.node.revision.refused_flows`).
+It works on the conntrack table of its own network namespace, and prints the number of
+ended flows.
 """
 
 from __future__ import annotations

@@ -40,7 +40,7 @@ class Scope:
         from hafw.config.load import load_installed_cluster, parse_cluster
 
         paths = NodePaths(self.nodes[0]) if self.nodes else None
-        if paths is None or not os.path.exists(paths.generations):
+        if paths is None or not os.path.exists(paths.revisions):
             return load_installed_cluster(self.config_file)
         from hafw.policy.store.cluster_text import current_text
 

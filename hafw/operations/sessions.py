@@ -10,7 +10,7 @@ from hafw.errors import StateError
 from hafw.kernel.logins import Login, read_logins, ssh_clients, sshd_port
 from hafw.kernel.sshd import ssh_connection
 from hafw.paths import NodePaths
-from hafw.policy.store.generations import FlowOptions
+from hafw.policy.store.decisions import FlowOptions
 from hafw.policy.store.pending_flows import ChangeKind, store_options, take_options
 
 

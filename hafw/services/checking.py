@@ -17,7 +17,7 @@ from hafw.config.model import ClusterConfig
 from hafw.config.services import ServiceConfig
 from hafw.durable import replace_file
 from hafw.paths import NodePaths
-from hafw.policy.store.generations import ServiceReview
+from hafw.policy.store.decisions import ServiceReview
 from hafw.roles.commands import has_systemd
 from hafw.services import dnsmasq_file
 from hafw.services.commands import ServiceCommands, ServiceError

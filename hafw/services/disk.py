@@ -22,8 +22,8 @@ from hafw.config.services import is_in_directories, variant_path
 from hafw.durable import fsync_directory, replace_file
 from hafw.errors import StateError
 from hafw.paths import NodePaths
+from hafw.policy.store.decisions import content_hash
 from hafw.policy.store.files import PolicyStore
-from hafw.policy.store.generations import content_hash
 from hafw.services.bundle import (
     BYTES_MAX,
     BundledService,

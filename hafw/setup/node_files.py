@@ -216,7 +216,7 @@ def install_files(files: NodeFiles, *, with_named: bool = False) -> list[Path]:
                 temporary = staging.enter_context(staged_file(path, content, mode=0o600))
                 written.append((temporary, path))
             if any(path.parent == keys for _, path in written):
-                _delete_generations(NodePaths(files.node))
+                _delete_revisions(NodePaths(files.node))
             for temporary, path in written:
                 os.replace(temporary, path)
             make_private(*wanted)  # A file may have been there with the same text.
@@ -243,9 +243,9 @@ def _store_revision(files: NodeFiles) -> None:
     store_first_revision(paths, config_directory() / CLUSTER, files.cluster, policy)
 
 
-def _delete_generations(paths: NodePaths) -> None:
-    """Delete the stored policy generations, so that they cannot spread to a new cluster."""
-    for directory in (paths.generations, paths.staged):
+def _delete_revisions(paths: NodePaths) -> None:
+    """Delete the stored revisions, so that they cannot spread to a new cluster."""
+    for directory in (paths.revisions, paths.staged):
         shutil.rmtree(directory, ignore_errors=True)
     (paths.run / "policy.json").unlink(missing_ok=True)
 

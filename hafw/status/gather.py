@@ -249,7 +249,7 @@ def _recorded_policy(config: ClusterConfig, node: str, paths: NodePaths) -> Poli
         return PolicyFacts(
             "gone", file=record.file, error="hafwd is down, so the policy is not reloaded"
         )
-    loaded = PolicyStore(paths).ledger().head.generation_of(Path(record.file).name)
+    loaded = PolicyStore(paths).ledger().head.revision_of(Path(record.file).name)
     return PolicyFacts(
         "recorded",
         record.hash,

@@ -133,9 +133,9 @@ class PolicyRow(TypedDict):
     error: str
     """Why the newest policy was refused, or what has drifted."""
     cluster_generation: NotRequired[int | None]
-    """The cluster's generation that is loaded. None for a policy of this node alone."""
+    """The cluster's revision that is loaded. None for a policy of this node alone."""
     confirm_left_s: NotRequired[float | None]
-    """The time until an unconfirmed generation is rolled back."""
+    """The time until an unconfirmed revision is rolled back."""
     live_entries: NotRequired[int | None]
     """The number of entries in all lists of `hafwctl set`."""
 

@@ -77,7 +77,7 @@ class PolicyReport(_Part, frozen=True):
     source: str = ""
     generation: int = 0
     shares: bool = False
-    """True if the node's release supports cluster-wide policy generations."""
+    """True if the node's release supports cluster-wide revisions."""
 
 
 class RouteReport(_Part, frozen=True):

@@ -117,7 +117,7 @@ def test_a_local_revision_on_all_nodes_is_agreed_only_until_the_first_revision(w
 @pytest.mark.parametrize("has_history", [True])
 def test_a_damaged_record_is_rebuilt_from_the_agreed_revision(world):
     world.gw1.edit("name: [")
-    (world.gw1.paths.generations / "cluster").write_bytes(b"damaged")
+    (world.gw1.paths.revisions / "cluster").write_bytes(b"damaged")
     reboot(world, world.gw1)
     assert world.in_force()[0] == OLD
 
@@ -130,7 +130,7 @@ def test_a_damaged_ledger_brings_back_neither_the_first_policy_nor_a_trial(world
     world.config(world.gw1, "apply", confirm_s=600.0)
     world.run(SETTLED_S)
     world.gw2.stop(power=True)
-    (world.gw1.paths.generations / "ledger").write_bytes(b"damaged")
+    (world.gw1.paths.revisions / "ledger").write_bytes(b"damaged")
     reboot(world, world.gw1)
     assert world.gw1.kernel[0] == agreed
 

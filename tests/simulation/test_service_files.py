@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from hafw.errors import HafwError, RefusedError
-from hafw.node.policy import service_files
+from hafw.node.revision import service_files
 from hafw.policy.store.files import LEDGER, PolicyStore, encode_with_checksum
 from hafw.services import disk
 from tests.support.revision_world import NEW, NEW_POLICY, OLD, OLD_POLICY, World, current_node
@@ -707,10 +707,10 @@ def test_a_file_that_both_sides_have_changed_is_named_until_it_is_acknowledged(s
     assert conflicts(split) == VPN
     store = PolicyStore(split.gw2.paths)
     [overruled] = store.ledger().overruled
-    assert store.on_disk(overruled.generation.services)
-    change(split, split.gw2, "rollback", number=overruled.generation.alias)
+    assert store.on_disk(overruled.original.services)
+    change(split, split.gw2, "rollback", number=overruled.original.alias)
     assert (in_force(split, VPN), conflicts(split)) == ("ann\n", VPN)
-    change(split, split.gw2, "acknowledge", number=overruled.generation.alias)
+    change(split, split.gw2, "acknowledge", number=overruled.original.alias)
     assert conflicts(split) is None
 
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from hafw.policy.store.generations import Generation
-from tests.simulation.generation_world import FIRST, TRIAL_S, World, pause
+from hafw.policy.store.decisions import Revision
+from tests.simulation.decision_world import FIRST, TRIAL_S, World, pause
 
 SLOW_LOAD_S = 2 * TRIAL_S
 
@@ -25,8 +25,8 @@ def apply_with_a_slow_gateway(world, slow):
         await load(pack)
 
     async def apply():
-        wanted = Generation(0, "new", confirm_s=TRIAL_S)
-        await world.change(node).apply(wanted, Generation(0, FIRST))
+        wanted = Revision(0, "new", confirm_s=TRIAL_S)
+        await world.change(node).apply(wanted, Revision(0, FIRST))
         returned.append(world.now)
 
     world.nodes[slow].load = load_slowly

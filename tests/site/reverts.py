@@ -31,7 +31,7 @@ REVERTS = {
         },
     },
     "outdated-policy-files": {
-        "hafw/node/policy/policy_files.py": {
+        "hafw/node/revision/policy_files.py": {
             "if head.on_trial or current is None or wanted is None:": "if True:",
             "if not head.step or current is None or pack == head.pack:": "if True:",
         },
@@ -79,7 +79,7 @@ REVERTS = {
         "hafw/node/providers/line.py": {" or self.clients.pppd.is_unanswered()": ""},
     },
     "old-connections": {
-        "hafw/node/policy/refused_flows.py": {
+        "hafw/node/revision/refused_flows.py": {
             "ended = await self._end_flows(task)": "ended = 0",
         },
     },

@@ -21,14 +21,14 @@ from hafw.config.link_addresses import separated_pairs
 from hafw.config.load import parse_cluster
 from hafw.errors import HafwError, RefusedError
 from hafw.node.policy.channel import PolicyChannel
-from hafw.node.policy.cluster_follower import ClusterFollower
-from hafw.node.policy.generations import GenerationManager
 from hafw.node.policy.manager import PolicyManager
 from hafw.node.policy.peers import GatewayPeers
-from hafw.node.policy.service_files import ServiceFiles
+from hafw.node.revision.cluster_follower import ClusterFollower
 from hafw.node.revision.leader import RevisionLeader
+from hafw.node.revision.manager import RevisionManager
 from hafw.node.revision.operations import RevisionOperations
 from hafw.node.revision.result import RevisionResult
+from hafw.node.revision.service_files import ServiceFiles
 from hafw.node.revision.undo_restart import UndoRestart
 from hafw.node.revision.witness import WitnessFollower
 from hafw.node.runtime.component import DevicesChecked
@@ -38,8 +38,8 @@ from hafw.policy.loader.client import PolicyResult
 from hafw.policy.sources import Sources
 from hafw.policy.store.clock import ClusterClock
 from hafw.policy.store.cluster_text import starting_text
+from hafw.policy.store.decisions import content_hash
 from hafw.policy.store.files import PolicyStore
-from hafw.policy.store.generations import content_hash
 from tests.support.own_lab import FOLDER
 
 OLD = (FOLDER / "cluster.yaml").read_text()
@@ -146,7 +146,7 @@ class _Peers(GatewayPeers):
         return [node.name for node in others if node.has_daemons and not node.is_cut]
 
 
-class _Manager(GenerationManager):
+class _Manager(RevisionManager):
     def now(self):
         return _process.get().node.uptime_s()
 
@@ -401,7 +401,9 @@ class World:
             process = _process.get(None)  # hafwctl runs outside of any hafwd.
             return (process.node if process else self.gw1).uptime_s()
 
-        node, store = "hafw.node.policy", "hafw.policy.store"
+        node = "hafw.node.policy"
+        revision = "hafw.node.revision"
+        store = "hafw.policy.store"
         for name in ("boot_ms", "system_ms"):
             monkeypatch.setattr(f"hafw.kernel.clock.{name}", lambda: int(1e3 * self.clock.now))
         clock = SimpleNamespace(CLOCK_BOOTTIME=0, clock_gettime=uptime_s)
@@ -409,19 +411,21 @@ class World:
         for targets, value in (
             ("asyncio.to_thread", in_this_thread),
             ("hafw.node.runtime.component.until_tick_s", lambda: 1 - self.clock.now % 1),
-            (f"{node}.generations.START_POLL_S", 0.2),
+            (f"{revision}.manager.START_POLL_S", 0.2),
             (f"{node}.peers.PolicyChannel", _Channel),
-            (f"{node}.manager.LocalClient {node}.generations.RaftClient", lambda _: None),
+            (f"{node}.manager.LocalClient {revision}.manager.RaftClient", lambda _: None),
             (f"{node}.manager._compiler_hash", bytes),
             (f"{node}.manager.referenced_files", lambda _: []),
             (f"{node}.manager.PolicyManager.run_module", flush),
             (f"{store}.cluster_text.time", clock),
-            (f"{store}.cluster_text.running_pid {node}.cluster_follower.running_pid", running_pid),
-            (f"{store}.files.fsync_directory {node}.policy_files.fsync_directory", lambda _: None),
-            (f"{store}.files.write_atomically {node}.policy_files.write_atomically", write),
+            (f"{store}.cluster_text.running_pid", running_pid),
+            (f"{revision}.cluster_follower.running_pid", running_pid),
+            (f"{store}.files.fsync_directory", lambda _: None),
+            (f"{revision}.policy_files.fsync_directory", lambda _: None),
+            (f"{store}.files.write_atomically {revision}.policy_files.write_atomically", write),
             (f"{node}.manager.write_atomically", write),
-            (f"{node}.cluster_follower.parse_cluster", parse),
-            ("hafw.node.revision.leader.parse_cluster", parse),
+            (f"{revision}.cluster_follower.parse_cluster", parse),
+            (f"{revision}.leader.parse_cluster", parse),
         ):  # fmt: skip
             for target in targets.split():
                 monkeypatch.setattr(target, value)

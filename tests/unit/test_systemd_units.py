@@ -81,6 +81,6 @@ def test_no_other_service_can_stop_hafwd_by_starting():
 @pytest.mark.parametrize("unit", ["hafwd.service", "hafw-boot.service"])
 def test_either_the_file_or_a_stored_revision_starts_a_node(unit, monkeypatch):
     monkeypatch.delenv("HAFW_LIB_ROOT", raising=False)
-    record = str(NodePaths("gw1").generations / CLUSTER).replace("gw1", "*")
+    record = str(NodePaths("gw1").revisions / CLUSTER).replace("gw1", "*")
     assert settings(unit)["ConditionPathExists"] == ["|/etc/hafw/cluster.yaml"]
     assert settings(unit)["ConditionPathExistsGlob"] == [f"|{record}"]

@@ -59,9 +59,9 @@ def show(
 
 def _for_people(row: PolicyRow) -> dict[str, object]:
     """Return a gateway's row with the number of its revision, and clearer headings."""
-    from hafw.cli.status import with_cluster_generation
+    from hafw.cli.status import with_revision_number
 
-    return {_HEADINGS.get(key, key): value for key, value in with_cluster_generation(row).items()}
+    return {_HEADINGS.get(key, key): value for key, value in with_revision_number(row).items()}
 
 
 def _read_pack(paths: NodePaths, revision: int | None) -> bytes:

@@ -266,19 +266,19 @@ def history(node: str | None, config_file: Path | None, fmt: str) -> None:
 
     store = PolicyStore(local_gateway(find_scope(node, config_file)))
     ledger = store.ledger()
-    entries = [(lost.generation.alias, lost.state, lost.generation) for lost in ledger.overruled]
+    entries = [(lost.original.alias, lost.state, lost.original) for lost in ledger.overruled]
     head = ledger.head
     entries += [(kept.number, head.state_of(kept), kept) for kept in head.history if kept.pack]
     rows = []
-    for number, state, generation in entries:
-        changed = generation.changed_files()
-        summary = revision_summary(store, generation)
+    for number, state, revision in entries:
+        changed = revision.changed_files()
+        summary = revision_summary(store, revision)
         rows.append(
             {
                 "revision": number,
                 "state": state,
-                "when": datetime.fromtimestamp(generation.at_s, UTC).isoformat(timespec="seconds"),
-                "by": generation.by,
+                "when": datetime.fromtimestamp(revision.at_s, UTC).isoformat(timespec="seconds"),
+                "by": revision.by,
                 "changes": changed if fmt == "json" else ", ".join(changed),
                 "summary": summary if fmt == "json" else "; ".join(summary),
             }

@@ -26,8 +26,8 @@ from hafw.errors import ConfigError, HafwError
 from hafw.node.revision.result import RevisionResult
 from hafw.operations.sessions import own_sessions
 from hafw.paths import NodePaths
+from hafw.policy.store.decisions import Decision, FlowProgress
 from hafw.policy.store.files import PolicyStore
-from hafw.policy.store.generations import Decision, FlowProgress
 from hafw.process.instance import running_pid
 
 if TYPE_CHECKING:
@@ -129,7 +129,7 @@ def _flush_replaced(scope: Scope, head: Decision) -> int:
     from hafw.policy.trace.changed import PolicyVersion
 
     dry_run = bool(outcome().dry_run)
-    loaded = head.generation_of(head.pack) or head.last
+    loaded = head.revision_of(head.pack) or head.last
     replaced = head.last.pack if head.last.undone else loaded.back
     if not replaced:
         return 0

@@ -33,7 +33,7 @@ from hafw.errors import RefusedError, StateError
 from hafw.kernel.device_list import read_devices
 from hafw.kernel.features import missing_features
 from hafw.node.network.interfaces import uses_ipv6
-from hafw.node.policy.changes import GATHER_S, LOADED_S, UNCHANGED
+from hafw.node.revision.changes import GATHER_S, LOADED_S, UNCHANGED
 from hafw.node.switch import (
     new_interface_problems,
     new_kernel_problems,
@@ -51,8 +51,8 @@ from hafw.policy.store.cluster_text import (
     stored_head,
     waiting_revision,
 )
+from hafw.policy.store.decisions import FlowOptions, content_hash
 from hafw.policy.store.files import LEDGER, PolicyStore, encode_with_checksum
-from hafw.policy.store.generations import FlowOptions, content_hash
 from hafw.policy.store.revisions import (
     StoredRevision,
     previous_revision,

@@ -39,14 +39,14 @@ from hafw.config.model import ClusterConfig
 from hafw.config.on_role_file import has_commands
 from hafw.errors import ConfigError, RefusedError, StateError
 from hafw.ipc.untrusted import file_line
-from hafw.node.policy.policy_files import PolicyFiles, by_name, write_file
 from hafw.node.revision.edits import base_note
+from hafw.node.revision.policy_files import PolicyFiles, by_name, write_file
 from hafw.paths import NodePaths
 from hafw.policy.reader import pack
 from hafw.policy.sources import is_pattern, unpack
 from hafw.policy.store.cluster_text import stored_head, stored_text
+from hafw.policy.store.decisions import Revision, content_hash
 from hafw.policy.store.files import CLUSTER, PolicyStore
-from hafw.policy.store.generations import Generation, content_hash
 from hafw.policy.store.revisions import (
     StoredRevision,
     bundle_name,
@@ -105,7 +105,7 @@ def print_diff(scope: Scope, sides: tuple[str, ...], *, exit_code: bool, private
         click.get_current_context().exit(1)
 
 
-def revision_summary(store: PolicyStore, revision: Generation) -> list[str]:
+def revision_summary(store: PolicyStore, revision: Revision) -> list[str]:
     """Return the first settings that a revision changed, or none if its files cannot be read."""
     from hafw.web.revision_diff import RevisionTexts, summarize_revision
 

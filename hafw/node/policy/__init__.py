@@ -1,7 +1,5 @@
-"""hafwd's management of the policy: one policy for the cluster, and live lists (ADR 0026).
+"""Loading the ruleset, the live lists and their feeds, and the channel between the nodes' hafwds.
 
-On this node, `hafw.node.policy.manager` loads policies and `hafw.node.policy.reconciler` decides
-when. For the cluster, the pure modules `gateway` and `changes` follow and change the agreed
-generation. `hafw.node.policy.generations` runs them in hafwd, with `channel` between the gateways,
-`live_lists`, the `policy_files` that operators edit, and the `requests` of hafwctl.
+`hafw.node.policy.manager` loads a policy on this node, and `hafw.node.policy.reconciler` decides
+when. Which policy is in force is decided in `hafw.node.revision`.
 """

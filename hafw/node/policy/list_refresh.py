@@ -30,8 +30,8 @@ from hafw.node.runtime.component import until_tick_s
 from hafw.policy.fetch import client
 from hafw.policy.schema.addresses import list_of
 from hafw.policy.schema.list_sources import ListSource
+from hafw.policy.store.decisions import PolicyAnswer, RefreshList, Request, ShareLists
 from hafw.policy.store.files import SOURCES, PolicyStore, encode_with_checksum
-from hafw.policy.store.generations import PolicyAnswer, RefreshList, Request, ShareLists
 from hafw.policy.store.refreshes import (
     FetchResult,
     FetchTask,

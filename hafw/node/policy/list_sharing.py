@@ -24,12 +24,12 @@ from hafw.node.runtime.component import (
     ReconcileLoop,
 )
 from hafw.policy.store.blocked_hosts import is_about_macs
-from hafw.policy.store.files import PolicyStore
-from hafw.policy.store.generations import (
+from hafw.policy.store.decisions import (
     PolicyAnswer,
     RefreshList,
     ShareLists,
 )
+from hafw.policy.store.files import PolicyStore
 from hafw.policy.store.spans import DELETED, Lists, active_spans
 
 

@@ -21,8 +21,8 @@ from hafw.policy.store import kernel_sets
 from hafw.policy.store.blocked_hosts import BLOCKED, MAC_SET, hook_messages, host_lists
 from hafw.policy.store.clock import ClusterClock
 from hafw.policy.store.cluster_time import ClockReading, Shift, meet
+from hafw.policy.store.decisions import content_hash
 from hafw.policy.store.files import LISTS, PolicyStore, encode_with_checksum
-from hafw.policy.store.generations import content_hash
 from hafw.policy.store.kernel_sets import StoredLists, stored_spans
 from hafw.policy.store.spans import (
     DELETED,

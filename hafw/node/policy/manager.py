@@ -118,7 +118,7 @@ class PolicyManager:
         self._failure: _Failure | None = None
         self._present = in_kernel()
         self._current = configured
-        self._generation_file: Path | None = None
+        self._revision_file: Path | None = None
         if self._present and self.record is not None:
             self._current = Path(self.record.file)
         self._load_lock = asyncio.Lock()
@@ -196,15 +196,15 @@ class PolicyManager:
         changes to another policy by itself, not even if the file is gone while the kernel still
         has its rules.
         """
-        if self._present or self._current.exists() or self._current == self._generation_file:
+        if self._present or self._current.exists() or self._current == self._revision_file:
             return self._current
         return self.configured
 
     def begin_with(self, file: Path) -> None:
-        """Start with this generation's pack. If the pack is lost, the configured file does not
+        """Start with this revision's pack. If the pack is lost, the configured file does not
         take its place unchecked, because it may be older."""
         if file.is_file() or not self._present:
-            self._current = self._generation_file = file
+            self._current = self._revision_file = file
 
     def up_to_date(self) -> bool:
         """Return True if a policy is in force and its files have not changed since it was
@@ -518,7 +518,7 @@ class PolicyManager:
             )
 
     def _save_record(self, loaded: PolicyRecord) -> PolicyRecord:
-        """Count a load, and store its record with the next local generation number and the
+        """Count a load, and store its record with the next local revision number and the
         time.
         """
         self.loads += 1

@@ -17,7 +17,7 @@ from hafw.node.policy.list_refresh import REFRESH_S_MAX
 from hafw.node.policy.timekeeper import Timekeeper
 from hafw.paths import NodePaths
 from hafw.policy.loader.client import LOAD_S_MAX
-from hafw.policy.store.generations import (
+from hafw.policy.store.decisions import (
     AnnounceDecision,
     PolicyAnswer,
     RefreshList,

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from typing import Protocol
 
 from hafw.conditions import Condition, hafwd
 from hafw.kernel import clock as kernel
-from hafw.node.policy.gateway import GenerationFollower
 from hafw.node.policy.live_lists import LiveLists
 from hafw.policy.store.cluster_time import (
     ClockReading,
@@ -23,10 +23,20 @@ DIFFERENCE_MS_MAX = 5000
 """System clocks that differ by more than this are reported."""
 
 
+class DatedDecisions(Protocol):
+    """The holder of decisions that are ranked by the cluster time."""
+
+    async def note_meeting(self) -> None:
+        """Record that this gateway has compared its time with another one's."""
+
+    async def postpone(self, seconds: int, /) -> None:
+        """Move a decision that this gateway has made alone forward, as its clock has moved."""
+
+
 class Timekeeper:
     """The owner of a gateway's `ClusterClock`, which corrects lists and decisions with it."""
 
-    def __init__(self, lists: LiveLists, gateway: GenerationFollower) -> None:
+    def __init__(self, lists: LiveLists, gateway: DatedDecisions) -> None:
         self._lists = lists
         self._gateway = gateway
         self._clock = lists.clock

@@ -1,5 +1,7 @@
-"""Revisions of the whole configuration: leading them, and bringing them to a witness.
+"""Revisions of the configuration: agreeing on one, and bringing every node to it (ADR 0039).
 
-A revision is a policy generation that also names a cluster.yaml. `hafw.node.policy` agrees on it,
-and brings each gateway to it (ADR 0039).
+`leader` carries out the requests of `hafwctl config`, with `operations` and the pure `changes`.
+On every gateway, `manager` runs the pure `follower`, which loads the agreed revision. It takes
+cluster.yaml through `cluster_follower`, and keeps `policy_files` and `service_files` current.
+`witness` brings cluster.yaml to a witness.
 """

@@ -11,13 +11,13 @@ from contextlib import suppress
 from pathlib import Path
 
 from hafw.errors import RefusedError
-from hafw.node.policy.changes import UNCHANGED
-from hafw.node.policy.cluster_follower import ClusterFollower
-from hafw.node.policy.policy_files import MAIN, reverts
+from hafw.node.revision.changes import UNCHANGED
+from hafw.node.revision.cluster_follower import ClusterFollower
+from hafw.node.revision.policy_files import MAIN, reverts
 from hafw.paths import NodePaths
 from hafw.policy.store.cluster_text import stored_text
+from hafw.policy.store.decisions import Decision, Revision
 from hafw.policy.store.files import PolicyStore
-from hafw.policy.store.generations import Decision, Generation
 
 
 def base_note(copy: Path) -> Path:
@@ -34,9 +34,9 @@ def is_applied_again(
     """
     store = PolicyStore(paths)
     return any(
-        generation.pack == pack
-        and edit == (stored_text(store, head.cluster_during(generation.number)) or in_force)
-        for generation in _applied_from(copy, paths.node, head)
+        revision.pack == pack
+        and edit == (stored_text(store, head.cluster_during(revision.number)) or in_force)
+        for revision in _applied_from(copy, paths.node, head)
     )
 
 
@@ -47,9 +47,7 @@ def check_base(
     """Raise RefusedError if an edit reverts a later change; return warnings if it only may."""
     store = PolicyStore(paths)
     changes = [
-        generation
-        for generation in head.history
-        if generation.cluster_back and not generation.undone
+        revision for revision in head.history if revision.cluster_back and not revision.undone
     ]
     newest = changes[-1] if changes else None
     what = f"revision {newest.number} by {newest.by}" if newest else "a newer revision"
@@ -88,17 +86,17 @@ def _base_of_copy(store: PolicyStore, node: str, head: Decision, copy: Path) -> 
         first, _, text = base_note(copy).read_bytes().decode().partition("\n")
         number = int(first)
         base = text
-    for generation in _applied_from(copy, node, head):
-        if generation.number > number:
-            base = stored_text(store, head.cluster_during(generation.number))
+    for revision in _applied_from(copy, node, head):
+        if revision.number > number:
+            base = stored_text(store, head.cluster_during(revision.number))
     return base
 
 
-def _applied_from(copy: Path, node: str, head: Decision) -> list[Generation]:
+def _applied_from(copy: Path, node: str, head: Decision) -> list[Revision]:
     """Return the revisions that were applied from a file on a gateway, and were not undone."""
     return [
-        generation
-        for generation in head.history
-        if generation.cluster_file == str(copy) and generation.by.endswith(f"@{node}")
-        if not (generation.undone or generation.is_rollback)
+        revision
+        for revision in head.history
+        if revision.cluster_file == str(copy) and revision.by.endswith(f"@{node}")
+        if not (revision.undone or revision.is_rollback)
     ]

@@ -30,19 +30,19 @@ from hafw.config.load import (
 from hafw.config.model import ClusterConfig
 from hafw.config.on_role_file import write_access_problem
 from hafw.errors import ConfigError, HafwError, RefusedError, StateError
-from hafw.node.policy.changes import (
+from hafw.node.policy.peers import GatewayPeers
+from hafw.node.revision.changes import (
     GATHER_S,
     LOADED_S,
     UNCHANGED,
     CannotDecideError,
-    GenerationChange,
+    RevisionChange,
     join_errors,
 )
-from hafw.node.policy.cluster_follower import ClusterFollower
-from hafw.node.policy.exchange import ROUND_S
-from hafw.node.policy.generations import GenerationManager
-from hafw.node.policy.peers import GatewayPeers
+from hafw.node.revision.cluster_follower import ClusterFollower
 from hafw.node.revision.edits import check_base, is_applied_again
+from hafw.node.revision.exchange import ROUND_S
+from hafw.node.revision.manager import RevisionManager
 from hafw.node.revision.merge import OverruledMerge
 from hafw.node.revision.operations import RevisionOperations, check_policy_base
 from hafw.node.revision.readdress import absence_warnings, why_not_spared
@@ -51,7 +51,7 @@ from hafw.node.revision.service_plan import ServicePlan, ServicePlanner, require
 from hafw.node.revision.service_review import review_services
 from hafw.node.revision.witness import WitnessAnswer, WitnessClient
 from hafw.node.runtime.component import ON_TICK, NextPass, Reconciler
-from hafw.policy.store.generations import ALIASES, Decision, Generation, PolicyAnswer, TryRevision
+from hafw.policy.store.decisions import ALIASES, Decision, PolicyAnswer, Revision, TryRevision
 
 POLL_S = 0.2
 RESTART_S = 180.0
@@ -93,7 +93,7 @@ class Restarts(Protocol):
 class _Candidate(NamedTuple):
     """The policy, cluster.yaml and service files that an operator wants as the next revision."""
 
-    generation: Generation
+    revision: Revision
     text: str
     config: ClusterConfig
     services: ServicePlan
@@ -106,7 +106,7 @@ class RevisionLeader(Reconciler):
 
     def __init__(
         self,
-        manager: GenerationManager,
+        manager: RevisionManager,
         peers: GatewayPeers,
         operations: RevisionOperations,
         cluster: ClusterFollower,
@@ -197,7 +197,7 @@ class RevisionLeader(Reconciler):
             nodes=dict.fromkeys(names, NodeProgress("taking")), warnings=warnings,
         )  # fmt: skip
 
-    async def _revise(self, change: GenerationChange, request: ConfigRequest) -> RevisionResult:
+    async def _revise(self, change: RevisionChange, request: ConfigRequest) -> RevisionResult:
         """Have all nodes check a new revision, and then decide on it if that is wanted."""
         manager = self._manager
         warnings = list[str]()
@@ -222,9 +222,9 @@ class RevisionLeader(Reconciler):
         readdressed = readdressed_node(self._peers.config, wanted.config)
         pack, back = (manager.store.stage(text.encode()) for text in (wanted.text, in_force))
         if request.verb != "rollback":
-            await self._operations.run_tests(wanted.generation.pack, pack)
+            await self._operations.run_tests(wanted.revision.pack, pack)
         new = replace(
-            wanted.generation,
+            wanted.revision,
             by=self._operations.author(request),
             confirm_s=request.confirm_s,
             services=wanted.services.bundle,
@@ -319,7 +319,7 @@ class RevisionLeader(Reconciler):
         author = self._operations.author(request)
         services = await self._services.from_disk(head, config, author, force=request.force)
         return _Candidate(
-            Generation(0, pack, file=str(policy), cluster_file=str(file)), text, config, services
+            Revision(0, pack, file=str(policy), cluster_file=str(file)), text, config, services
         )
 
     async def _earlier(self, head: Decision, number: int | None, unchanged: str) -> _Candidate:
@@ -333,7 +333,7 @@ class RevisionLeader(Reconciler):
             bundle = head.numbered(number).services
             cluster = head.cluster if number in ALIASES else head.cluster_during(number)
         else:
-            last = [generation for generation in head.history if not generation.undone][-1:]
+            last = [revision for revision in head.history if not revision.undone][-1:]
             if not (last and last[0].back):
                 raise RefusedError("there is no earlier revision: hafwctl config history")
             pack = last[0].back
@@ -341,11 +341,11 @@ class RevisionLeader(Reconciler):
             cluster = last[0].cluster_back
         text = await self._manager.cluster_text(cluster) if cluster else unchanged
         await self._manager.fetch(pack)
-        former = head.generation_of(pack) or head.last
+        former = head.revision_of(pack) or head.last
         config = await asyncio.to_thread(parse_cluster, Path("cluster.yaml"), text)
         services = await self._services.from_history(self._gateway.head, bundle, number)
-        generation = Generation(0, pack, file=former.file, is_rollback=True)
-        return _Candidate(generation, text, config, services)
+        revision = Revision(0, pack, file=former.file, is_rollback=True)
+        return _Candidate(revision, text, config, services)
 
     async def _text_of(self, head: Decision, number: int | None) -> str:
         """Return the cluster.yaml of a revision, or of the agreed one."""
@@ -365,7 +365,7 @@ class RevisionLeader(Reconciler):
             return ""
         return running if await own.all_gateways_run_alike() else ""
 
-    async def _policy_before(self, head: Decision, *, is_shared_edit: bool) -> Generation | None:
+    async def _policy_before(self, head: Decision, *, is_shared_edit: bool) -> Revision | None:
         """Return the policy to which a new revision goes back, if the history lacks it."""
         own = await self._manager.local_revision()
         if own is None or is_shared_edit:

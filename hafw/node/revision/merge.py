@@ -19,16 +19,16 @@ from hafw.config.load import parse_cluster
 from hafw.config.model import ClusterConfig
 from hafw.errors import HafwError, RefusedError
 from hafw.kernel.clock import system_ms
-from hafw.node.policy.changes import LOADED_S, CannotDecideError, GenerationChange
-from hafw.node.policy.generations import GenerationManager
 from hafw.node.policy.peers import GatewayPeers
+from hafw.node.revision.changes import LOADED_S, CannotDecideError, RevisionChange
+from hafw.node.revision.manager import RevisionManager
 from hafw.node.revision.operations import RevisionOperations
 from hafw.node.revision.service_plan import ServicePlanner
-from hafw.policy.store.generations import (
+from hafw.policy.store.decisions import (
     MERGE_AUTHOR,
     Decision,
-    Generation,
     OverruledRevision,
+    Revision,
     TryPack,
     TryRevision,
 )
@@ -59,7 +59,7 @@ class OverruledMerge:
 
     def __init__(
         self,
-        manager: GenerationManager,
+        manager: RevisionManager,
         peers: GatewayPeers,
         operations: RevisionOperations,
         services: ServicePlanner,
@@ -120,10 +120,10 @@ class OverruledMerge:
         versions: dict[tuple[str, str], ServiceFile | None] = {}
         edits = {}
         for revision in pending:
-            generation = revision.generation
-            before = await self._services.read(generation.services_back)
-            after = await self._services.read(generation.services)
-            edits[generation.alias] = _edits_of(generation, before, after)
+            original = revision.original
+            before = await self._services.read(original.services_back)
+            after = await self._services.read(original.services)
+            edits[original.alias] = _edits_of(original, before, after)
             for path, file in after.files.items():
                 versions[path, file_digest(file)] = file
         taken, conflicts = merge_edits(current, [edit for own in edits.values() for edit in own])
@@ -153,7 +153,7 @@ class OverruledMerge:
         manager = self._manager
         peers = self._peers
         now_s = manager.lists.clock.now_ms() / 1e3
-        change = GenerationChange(
+        change = RevisionChange(
             self._gateway, peers.names, uuid4().hex, now_s, peers.may_decide_alone,
             dated_s=system_ms() / 1e3,
         )  # fmt: skip
@@ -170,7 +170,7 @@ class OverruledMerge:
             cluster = manager.store.stage(text.encode())
             answers = await change.ask_present(TryRevision(plan.pack, cluster, services=services))
         way_back = await self._services.way_back(head, services, answers)
-        wanted = Generation(
+        wanted = Revision(
             0, plan.pack, file=self._file_of(plan.pack), by=MERGE_AUTHOR,
             services=services, services_back=way_back.bundle,
         )  # fmt: skip
@@ -184,8 +184,8 @@ class OverruledMerge:
     def _file_of(self, pack: str) -> str:
         """Return the file from which a policy was applied, for the history and the status."""
         ledger = self._gateway.ledger
-        known = [*(revision.generation for revision in ledger.overruled), *ledger.head.history]
-        return {generation.pack: generation.file for generation in known}.get(pack, "")
+        known = [*(revision.original for revision in ledger.overruled), *ledger.head.history]
+        return {original.pack: original.file for original in known}.get(pack, "")
 
     async def _record(self, head: Decision, pending: list[OverruledRevision], plan: _Plan) -> None:
         """Note the conflicts, and end the warning about each revision that has none."""
@@ -196,7 +196,7 @@ class OverruledMerge:
             return
         examined = []
         for revision in pending:
-            conflicts = plan.missing[revision.generation.alias]
+            conflicts = plan.missing[revision.original.alias]
             if conflicts:
                 examined.append(replace(revision, conflicts=conflicts))
             elif is_loaded:  # Until then, the merge may still be undone.
@@ -206,13 +206,13 @@ class OverruledMerge:
         await gateway.exchange(self._peers.others)
 
 
-def _edits_of(generation: Generation, before: ServiceBundle, after: ServiceBundle) -> list[Edit]:
+def _edits_of(revision: Revision, before: ServiceBundle, after: ServiceBundle) -> list[Edit]:
     """Return what a revision has changed. `before` and `after` are its two bundles."""
     edits = []
-    if generation.cluster_back:
-        edits.append(Edit(CLUSTER, generation.cluster_back, generation.cluster))
-    if generation.back != generation.pack:
-        edits.append(Edit(POLICY, generation.back, generation.pack))
+    if revision.cluster_back:
+        edits.append(Edit(CLUSTER, revision.cluster_back, revision.cluster))
+    if revision.back != revision.pack:
+        edits.append(Edit(POLICY, revision.back, revision.pack))
     for path in changed_paths(before.files, after.files):
         old = file_digest(before.files.get(path))
         edits.append(Edit(path, old, file_digest(after.files[path])))

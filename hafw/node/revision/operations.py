@@ -17,13 +17,13 @@ from uuid import uuid4
 from hafw.clients.api import ConfigRequest
 from hafw.errors import RefusedError, StateError
 from hafw.kernel.clock import system_ms
-from hafw.node.policy.changes import UNCHANGED, GenerationChange
-from hafw.node.policy.generations import GenerationManager
 from hafw.node.policy.manager import PolicyManager
 from hafw.node.policy.peers import GatewayPeers
+from hafw.node.revision.changes import UNCHANGED, RevisionChange
+from hafw.node.revision.manager import RevisionManager
 from hafw.node.revision.result import NodeProgress, RevisionResult
 from hafw.policy.loader.load_record import read_loaded
-from hafw.policy.store.generations import CompileSummary, Decision, Generation
+from hafw.policy.store.decisions import CompileSummary, Decision, Revision
 from hafw.policy.store.pending_flows import take_options
 
 
@@ -35,7 +35,7 @@ class RevisionOperations:
 
     def __init__(
         self,
-        manager: GenerationManager,
+        manager: RevisionManager,
         peers: GatewayPeers,
         policy: PolicyManager,
         fetch_list: Callable[[str, bool], Awaitable[None]],
@@ -46,7 +46,7 @@ class RevisionOperations:
         self._policy = policy
         self._fetch_list = fetch_list
 
-    def begin(self, request: ConfigRequest) -> GenerationChange:
+    def begin(self, request: ConfigRequest) -> RevisionChange:
         """Return a new change in which all gateways take part that the request does not omit."""
         peers = self._peers
         others = [name for name in peers.config.nodes if name != peers.paths.node]
@@ -54,7 +54,7 @@ class RevisionOperations:
             raise RefusedError(f"--without {unknown[0]}: the other nodes are {', '.join(others)}")
         names = [name for name in peers.names if name not in request.without]
         now_s = self._manager.lists.clock.now_ms() / 1e3
-        return GenerationChange(
+        return RevisionChange(
             self._gateway, names, uuid4().hex, now_s, peers.may_decide_alone,
             request.dry_run, dated_s=system_ms() / 1e3,
             skips_nodes=len(names) < len(peers.names),
@@ -71,7 +71,7 @@ class RevisionOperations:
         return request.verb == "confirm" or (is_undo and self._gateway.head.on_trial)
 
     async def end_trial(
-        self, change: GenerationChange, request: ConfigRequest, warnings: list[str]
+        self, change: RevisionChange, request: ConfigRequest, warnings: list[str]
     ) -> dict[str, CompileSummary]:
         """Confirm or undo the trial; return each gateway's facts, and add to `warnings`."""
         if request.verb == "confirm":
@@ -113,9 +113,7 @@ class RevisionOperations:
         except RefusedError as error:
             raise RefusedError(f"{error} {UNCHANGED}") from None
 
-    async def apply_policy(
-        self, change: GenerationChange, request: ConfigRequest
-    ) -> RevisionResult:
+    async def apply_policy(self, change: RevisionChange, request: ConfigRequest) -> RevisionResult:
         """Make a revision that changes only the policy, and wait until the gateways have it."""
         manager = self._manager
         file = request.file
@@ -131,7 +129,7 @@ class RevisionOperations:
         except RefusedError as error:
             raise RefusedError(f"{error} {UNCHANGED}") from None
         author = self.author(request)
-        wanted = Generation(0, pack, file=file, by=author, confirm_s=request.confirm_s)
+        wanted = Revision(0, pack, file=file, by=author, confirm_s=request.confirm_s)
         admit = partial(self.admit, dry_run=request.dry_run)
         try:
             await self.run_tests(pack)
@@ -152,10 +150,10 @@ class RevisionOperations:
 
 
 async def check_policy_base(
-    manager: GenerationManager, head: Decision, file: str, pack: str, *,
+    manager: RevisionManager, head: Decision, file: str, pack: str, *,
     refuse: bool, cluster_file: Path | None = None,
 ) -> list[str]:  # fmt: skip
-    """Return a warning if a policy file would revert changes of a newer generation.
+    """Return a warning if a policy file would revert changes of a newer revision.
 
     With `refuse`, raise RefusedError instead if the file is known to be based on an older one.
     `cluster_file` is given if the policy is part of a revision, which may be outdated as a whole.
@@ -166,7 +164,7 @@ async def check_policy_base(
     found = await asyncio.to_thread(manager.files.reverted, Path(file), head, pack)
     if found is None:
         return []
-    changes = f"changes of revision {found.generation.number} by {found.generation.by}"
+    changes = f"changes of revision {found.revision.number} by {found.revision.by}"
     if found.refuse and refuse:
         given = cluster_file or Path(file)
         raise RefusedError(

@@ -6,7 +6,7 @@ from typing import Literal
 
 import msgspec
 
-from hafw.policy.store.generations import Decision, ReplacedFile
+from hafw.policy.store.decisions import Decision, ReplacedFile
 
 
 class NodeProgress(msgspec.Struct, frozen=True):

@@ -12,11 +12,11 @@ from hafw.config.changes import ConfigChange
 from hafw.config.model import ClusterConfig
 from hafw.config.services import variant_path
 from hafw.errors import RefusedError, StateError
-from hafw.node.policy.changes import UNCHANGED
-from hafw.node.policy.generations import GenerationManager
 from hafw.node.policy.peers import GatewayPeers
-from hafw.node.policy.policy_files import reverts
-from hafw.policy.store.generations import Decision, Generation, PolicyAnswer
+from hafw.node.revision.changes import UNCHANGED
+from hafw.node.revision.manager import RevisionManager
+from hafw.node.revision.policy_files import reverts
+from hafw.policy.store.decisions import Decision, PolicyAnswer, Revision
 from hafw.services.bundle import (
     ServiceBundle,
     changed_paths,
@@ -43,7 +43,7 @@ class ServicePlan(NamedTuple):
 class ServicePlanner:
     """The steps of `config apply` and `config rollback` that concern the services' files."""
 
-    def __init__(self, manager: GenerationManager, peers: GatewayPeers) -> None:
+    def __init__(self, manager: RevisionManager, peers: GatewayPeers) -> None:
         self._manager = manager
         self._peers = peers
         self._node = peers.paths.node
@@ -242,7 +242,7 @@ def require_undoable(old: ClusterConfig, new: ClusterConfig, plan: ServicePlan) 
         )
 
 
-def _lasting_changes(head: Decision) -> list[Generation]:
+def _lasting_changes(head: Decision) -> list[Revision]:
     """Return the revisions that changed the services and were not undone, oldest first."""
     lasting = [revision for revision in head.history if not revision.undone]
     return [revision for revision in lasting if revision.services != revision.services_back]

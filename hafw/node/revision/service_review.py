@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from itertools import pairwise
 
 from hafw.errors import RefusedError
-from hafw.node.policy.changes import UNCHANGED
-from hafw.policy.store.generations import PolicyAnswer, ServiceReview
+from hafw.node.revision.changes import UNCHANGED
+from hafw.policy.store.decisions import PolicyAnswer, ServiceReview
 from hafw.status.differences import differing_files
 
 LINES_MAX = 20

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from hafw.config.model import ClusterConfig
-from hafw.node.policy.cluster_follower import ClusterFollower
+from hafw.node.revision.cluster_follower import ClusterFollower
 from hafw.node.runtime.component import ON_TICK, NextPass, NodeEvent, Reconciler, RestartAnnounced
 
 PATIENCE_S = 30.0

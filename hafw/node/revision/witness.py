@@ -16,10 +16,10 @@ from hafw.conditions import Condition, hafwd
 from hafw.errors import HafwError, PeerError
 from hafw.ipc.untrusted import sanitized
 from hafw.node.policy.channel import PolicyChannel
-from hafw.node.policy.cluster_follower import ClusterFollower
-from hafw.node.policy.gateway import RestartNeededError
+from hafw.node.revision.cluster_follower import ClusterFollower
+from hafw.node.revision.follower import RestartNeededError
 from hafw.node.runtime.component import WHEN_WOKEN, NextPass, Reconciler
-from hafw.policy.store.generations import ClusterState, Decision
+from hafw.policy.store.decisions import ClusterState, Decision
 
 TOPIC = "revision"
 ASK_S = 5.0

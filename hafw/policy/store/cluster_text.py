@@ -17,8 +17,8 @@ from hafw.config.load import parse_cluster, read_cluster_text
 from hafw.config.model import ClusterConfig
 from hafw.errors import ConfigError
 from hafw.paths import NodePaths
+from hafw.policy.store.decisions import Decision
 from hafw.policy.store.files import CLUSTER, LOCAL, PolicyStore
-from hafw.policy.store.generations import Decision
 from hafw.process.instance import running_pid
 
 

@@ -1,4 +1,4 @@
-"""The on-disk store of policy generations and live lists, in ``LIB/policy``. Shell.
+"""The on-disk store of revisions and live lists, in ``LIB/policy``. Shell.
 
 Temporary files, and files that the disk refuses, go to ``RUN/policy`` and are read from there. A
 gateway with a full disk thus follows the others until its next boot.
@@ -18,7 +18,7 @@ import msgspec
 from hafw.durable import fsync_directory, write_atomically
 from hafw.errors import StateError
 from hafw.paths import NodePaths
-from hafw.policy.store.generations import PolicyLedger, content_hash
+from hafw.policy.store.decisions import PolicyLedger, content_hash
 
 LEDGER = "ledger"
 LISTS = "lists"
@@ -29,7 +29,7 @@ CLUSTER = "cluster"
 LOCAL = "local-revision"
 SERVICE_FILES = "service-files"
 OWN_POLICY = "own-policy"
-"""The pack with which a gateway starts while its policy is not a generation."""
+"""The pack with which a gateway starts while its policy is not a revision."""
 _CHANGING = (LEDGER, LISTS, CLOCK, BASES, SOURCES, CLUSTER, LOCAL, OWN_POLICY, SERVICE_FILES)
 UNUSED_S = 600.0
 """An unreferenced file is kept this long, because it may belong to a change in progress."""
@@ -42,7 +42,7 @@ class PolicyStore:
     """
 
     def __init__(self, paths: NodePaths) -> None:
-        self._disk = paths.generations
+        self._disk = paths.revisions
         self._memory = paths.staged
         self._writing = threading.RLock()
         self.error = ""
@@ -55,7 +55,7 @@ class PolicyStore:
         return (self._memory if in_memory else self._disk) / name
 
     def holds(self, file: Path) -> bool:
-        """Return True if a path is that of a generation's file in the store."""
+        """Return True if a path is that of a revision's file in the store."""
         return file.parent in (self._disk, self._memory) and file.name != OWN_POLICY
 
     def on_disk(self, name: str) -> bool:

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from hafw.policy.store.generations import HISTORY_MAX, Decision, OverruledRevision
+from hafw.policy.store.decisions import HISTORY_MAX, Decision, OverruledRevision
 
 OVERRULED_MAX = 2 * HISTORY_MAX
 """At the limit, acknowledged revisions are dropped first, and then the oldest ones."""
@@ -29,11 +29,11 @@ def find_overruled(loser: Decision, winner: Decision) -> list[OverruledRevision]
     # Nobody has applied revision 0, and the winner cannot tell about revisions before its oldest.
     first = max(1, winner.history[0].number - len(winner.ancestors))
     found = []
-    for generation in loser.history:
-        is_lasting = not (generation.undone or generation.confirm_s)
-        if is_lasting and generation.number >= first and generation.alias not in inherited:
-            cluster = loser.cluster_during(generation.number) or loser.cluster
-            kept = replace(generation, cluster=cluster)
+    for revision in loser.history:
+        is_lasting = not (revision.undone or revision.confirm_s)
+        if is_lasting and revision.number >= first and revision.alias not in inherited:
+            cluster = loser.cluster_during(revision.number) or loser.cluster
+            kept = replace(revision, cluster=cluster)
             found.append(OverruledRevision(kept, is_mergeable=True))
     return found
 
@@ -50,16 +50,16 @@ def merge_overruled(
     inherited = _lineage(head)
     merged: dict[int, OverruledRevision] = {}
     for revision in revisions:
-        alias = revision.generation.alias
+        alias = revision.original.alias
         if alias in inherited:
             continue
         known = merged.get(alias, revision)
         # A copy that has passed through an earlier release may name fewer files.
-        generation = max(known.generation, revision.generation, key=lambda copy: len(copy.packs))
-        if not generation.cluster:  # The original cluster.yaml is stored by its first change.
-            generation = replace(generation, cluster=head.cluster_during(0))
+        original = max(known.original, revision.original, key=lambda copy: len(copy.packs))
+        if not original.cluster:  # The original cluster.yaml is stored by its first change.
+            original = replace(original, cluster=head.cluster_during(0))
         merged[alias] = OverruledRevision(
-            generation,
+            original,
             max(known.acknowledged_by, revision.acknowledged_by),
             known.is_mergeable or revision.is_mergeable,
             tuple(sorted({*known.conflicts, *revision.conflicts})),
@@ -98,9 +98,9 @@ def merge_edits(
 
 def _lineage(decision: Decision) -> set[int]:
     """Return the aliases of all revisions from which a decision is known to descend."""
-    return {*decision.ancestors, *(generation.alias for generation in decision.history)}
+    return {*decision.ancestors, *(revision.alias for revision in decision.history)}
 
 
 def _chronological(revision: OverruledRevision) -> tuple[float, int]:
     """Return a sort key that is equal on all gateways."""
-    return revision.generation.at_s, revision.generation.alias
+    return revision.original.at_s, revision.original.alias

@@ -14,7 +14,7 @@ import msgspec
 from hafw.durable import write_atomically
 from hafw.errors import StateError
 from hafw.paths import NodePaths
-from hafw.policy.store.generations import FlowOptions, content_hash
+from hafw.policy.store.decisions import FlowOptions, content_hash
 
 UNGROUPED = 0
 """The group index of the flows that only one gateway has, such as its own connections."""

@@ -162,7 +162,7 @@ MAY_KNOW = {
     "hafw.node.network.transit_path": "creates a BACKUP's macvlan beside a line",
     "hafw.node.providers.line": "advertises a delegated network from the virtual MAC",
     "hafw.providers.kernel": "recognizes a line's macvlan",
-    "hafw.node.policy.service_files": "reviews the services again when a VRID changes",
+    "hafw.node.revision.service_files": "reviews the services again when a VRID changes",
     "hafw.services.dnsmasq_rules": "requires that dnsmasq serves on the interfaces with the VIPs",
     "hafw.services.radvd_file": "gives radvd the names of the virtual MAC interfaces",
     "hafw.cli.run_alone": "listens for another user of the VRID",

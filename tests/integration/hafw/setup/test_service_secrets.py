@@ -156,8 +156,8 @@ def test_a_secret_stays_with_root_on_the_gateways_and_in_the_backup(site):
     assert holders(secret, public) == []
     for paths in map(NodePaths, ("gw1", "gw2")):
         found = holders(secret, files_below(paths.lib, paths.run))
-        private = (paths.generations, paths.staged, paths.replaced_files, paths.run / "units")
-        assert any(path.parent == paths.generations for path in found)
+        private = (paths.revisions, paths.staged, paths.replaced_files, paths.run / "units")
+        assert any(path.parent == paths.revisions for path in found)
         for path in found:
             assert any(path.is_relative_to(directory) for directory in private)
             assert (path.stat().st_uid, path.stat().st_mode & 0o077) == (0, 0), path
@@ -177,7 +177,7 @@ def test_a_secret_stays_with_root_on_the_gateways_and_in_the_backup(site):
     assert (folder / "gw2.loaded").read_text() == good
     assert (member.read_text(), identity.read_text(), added.exists()) == (good, good, False)
     assert (file.owner(), file.group(), file.stat().st_mode & 0o777) == ("daemon", "daemon", 0o640)
-    assert holders(secret, files_below(NodePaths("gw2").generations))
+    assert holders(secret, files_below(NodePaths("gw2").revisions))
     assert not holders(secret, files_below(witness.lib, witness.run, site.machines["wit"].etc))
 
 

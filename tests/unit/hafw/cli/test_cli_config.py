@@ -18,8 +18,8 @@ from hafw.config.load import compared_settings
 from hafw.errors import HafwError
 from hafw.paths import NodePaths
 from hafw.policy.reader import pack
+from hafw.policy.store.decisions import content_hash
 from hafw.policy.store.files import PolicyStore
-from hafw.policy.store.generations import content_hash
 from hafw.setup.adapt import for_witness
 from hafw.status.facts import HostFacts
 from tests.support.node_facts import document, healthy
@@ -120,7 +120,7 @@ def test_diff_apply_history_and_rollback(world):
     assert "192.0.2.253" in applied[1]
     assert reverted[0] == f"-{applied[1][1:]}"
     name = PolicyStore(gw1.paths).ledger().head.pack
-    for directory in (gw1.paths.generations, gw1.paths.staged):
+    for directory in (gw1.paths.revisions, gw1.paths.staged):
         (directory / name).unlink(missing_ok=True)
     assert [row["summary"] for row in config(gw1, "history")] == [[], [], []]
 

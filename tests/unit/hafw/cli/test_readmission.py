@@ -6,7 +6,7 @@ from click.testing import CliRunner
 
 from hafw.cli import revision
 from hafw.node.revision.result import RevisionResult
-from hafw.policy.store.generations import Decision
+from hafw.policy.store.decisions import Decision
 
 
 @pytest.mark.parametrize(

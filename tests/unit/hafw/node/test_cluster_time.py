@@ -13,22 +13,22 @@ from msgspec.structs import replace
 
 from hafw.kernel import clock
 from hafw.node.policy import live_lists, peers
-from hafw.node.policy.changes import GenerationChange
-from hafw.node.policy.exchange import PeerExchange
-from hafw.node.policy.gateway import GenerationFollower
 from hafw.node.policy.list_sharing import ListSharing
+from hafw.node.revision.changes import RevisionChange
+from hafw.node.revision.exchange import PeerExchange
+from hafw.node.revision.follower import RevisionFollower
 from hafw.paths import NodePaths
 from hafw.policy.store import kernel_sets
-from hafw.policy.store.files import LEDGER, LISTS, PolicyStore, encode_with_checksum
-from hafw.policy.store.generations import (
+from hafw.policy.store.decisions import (
     AnnounceDecision,
     CompileSummary,
-    Generation,
     OfferDecision,
     PolicyAnswer,
+    Revision,
     ShareLists,
     TryPack,
 )
+from hafw.policy.store.files import LEDGER, LISTS, PolicyStore, encode_with_checksum
 from hafw.policy.store.spans import DELETED, FOREVER, Lists, active_spans, merged, spans_of
 
 MINUTE, HOUR, DAY = 60_000, 3_600_000, 86_400_000
@@ -62,7 +62,7 @@ class Gateway:
         self.peers = peers.GatewayPeers(self.site.config, paths)
         self.peers.channel = SimpleNamespace(ask=self.send, listen=self.nothing)
         self.ask = self.peers.ask
-        self.follower = GenerationFollower(self, self.store.ledger(), booted=True)
+        self.follower = RevisionFollower(self, self.store.ledger(), booted=True)
         ListSharing(self.peers, self.store, policy, self.lists, lambda: True, None)
         self.peers.register(self.answer, AnnounceDecision, TryPack, OfferDecision)
         self.loop = PeerExchange(self.peers, self.follower, self.lists, lambda _: 0, self.nothing)
@@ -103,9 +103,9 @@ class Gateway:
     async def decide(self, pack):
         NODE.set(self)
         now_s = self.lists.clock.now_ms() / 1000
-        change = GenerationChange(self.follower, self.peers.names, pack, now_s, two_node=True)
+        change = RevisionChange(self.follower, self.peers.names, pack, now_s, two_node=True)
         await change.begin()
-        await change.decide((Generation(1, pack * 64, by=self.name),))
+        await change.decide((Revision(1, pack * 64, by=self.name),))
 
     async def change(self, address, lifetime):
         NODE.set(self)
@@ -242,7 +242,7 @@ async def test_the_later_change_wins_after_a_split(site, error_ms, later):
     assert site.listed() == {B: None}
     for gateway in (gw1, gw2):
         assert gateway.follower.head.last.by == later
-        assert [lost.generation.by for lost in gateway.follower.ledger.overruled] == [first.name]
+        assert [lost.original.by for lost in gateway.follower.ledger.overruled] == [first.name]
 
 
 @scenario

@@ -16,8 +16,8 @@ from hafw.node.policy.list_refresh import ListRefresher
 from hafw.paths import NodePaths
 from hafw.policy.schema.list_sources import ListSource
 from hafw.policy.store import kernel_sets, refreshes
+from hafw.policy.store.decisions import PolicyAnswer, Request, ShareLists
 from hafw.policy.store.files import LISTS, SOURCES, PolicyStore
-from hafw.policy.store.generations import PolicyAnswer, Request, ShareLists
 from hafw.policy.store.list_names import span_texts
 from hafw.policy.store.refreshes import FetchResult, HostAnswer, HostRecord, Validators
 from hafw.policy.store.spans import (

@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from hafw.node.policy.generations import describe_decision
+from hafw.node.revision.manager import describe_decision
 from hafw.node.runtime import log_output
 from hafw.node.runtime.log_output import (
     QUEUE_LINES,
@@ -24,7 +24,7 @@ from hafw.node.runtime.log_output import (
     sentence_of,
     syslog_entry,
 )
-from hafw.policy.store.generations import Decision, Generation
+from hafw.policy.store.decisions import Decision, Revision
 from tests.support.waiting import wait_20s as wait_for
 
 
@@ -152,7 +152,7 @@ def test_the_first_line_after_a_blockage_counts_the_lost_ones():
 
 
 def test_each_change_of_the_policy_has_its_own_sentence():
-    first = Generation(1, "a" * 64, file="/p.yaml", by="root@gw1")
+    first = Revision(1, "a" * 64, file="/p.yaml", by="root@gw1")
     second = replace(first, number=2, pack="b" * 64, confirm_s=60.0)
     applied, trial = Decision(1, "x", (first,)), Decision(2, "x", (first, second))
     confirmed = Decision(3, "x", (first, replace(second, confirm_s=0.0)))

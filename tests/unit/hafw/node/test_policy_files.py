@@ -1,4 +1,4 @@
-"""Test that a gateway's policy files follow the generations, and that stale edits are detected."""
+"""Test that a gateway's policy files follow the revisions, and that stale edits are detected."""
 
 import shutil
 from pathlib import Path
@@ -10,12 +10,12 @@ from msgspec.structs import replace
 import hafw.lab
 from hafw.cli.check import check
 from hafw.errors import StateError
-from hafw.node.policy.policy_files import PolicyFiles
+from hafw.node.revision.policy_files import PolicyFiles
 from hafw.node.run_directory import write_hafwd_record
 from hafw.paths import NodePaths
 from hafw.policy.reader import pack
+from hafw.policy.store.decisions import HISTORY_MAX, Decision, PolicyLedger, Revision
 from hafw.policy.store.files import LEDGER, PolicyStore, encode_with_checksum
-from hafw.policy.store.generations import HISTORY_MAX, Decision, Generation, PolicyLedger
 
 CLUSTER = Path(hafw.lab.__file__).with_name("cluster.yaml")
 LIST = "addresses: {bad: {file: %s}}\n"
@@ -37,11 +37,11 @@ class Gw2:
         shutil.copy(CLUSTER, self.config)
         self.file.write_text(policy())
         self.files = PolicyFiles(NodePaths("gw2"), self.config, self.file)
-        self.head = Decision(0, "", (Generation(0, self.store.stage(pack(self.file))),))
+        self.head = Decision(0, "", (Revision(0, self.store.stage(pack(self.file))),))
 
     def decide(self, file, by="root@gw2", *, away=False, **fields):
         name, head = self.store.stage(pack(file)), self.head
-        made = Generation(head.last.number + 1, name, head.pack, file=str(file), by=by, **fields)
+        made = Revision(head.last.number + 1, name, head.pack, file=str(file), by=by, **fields)
         self.head = Decision(head.step + 1, "", (*head.history, made)[-HISTORY_MAX:])
         return away or self.follow()
 
@@ -80,7 +80,7 @@ def gw2(tmp_path, monkeypatch):
     return Gw2(tmp_path)
 
 
-def test_unedited_files_follow_each_generation_and_keep_their_mode(gw2):
+def test_unedited_files_follow_each_revision_and_keep_their_mode(gw2):
     gw2.file.chmod(0o640)
     for host in (1, 2, 3):
         text = policy(host, more=LIST % "lists/bad.txt")
@@ -89,7 +89,7 @@ def test_unedited_files_follow_each_generation_and_keep_their_mode(gw2):
         assert (gw2.etc / "lists/bad.txt").read_text() == f"203.0.113.{host}\n"
     for file in (gw2.file, gw2.etc / "lists/bad.txt"):
         assert file.stat().st_mode & 0o777 == 0o640
-    assert gw2.files.is_generation(gw2.head)
+    assert gw2.files.is_revision(gw2.head)
 
 
 def test_other_users_cannot_read_a_url_that_is_written_back(gw2):
@@ -113,9 +113,9 @@ def test_a_gateway_that_was_away_for_longer_than_the_history_catches_up(gw2):
     assert gw2.follow()
 
 
-@pytest.mark.parametrize("generations_before", [0, 1])
-def test_an_edit_is_kept_and_refused_until_it_is_merged(gw2, generations_before):
-    for _ in range(generations_before):
+@pytest.mark.parametrize("revisions_before", [0, 1])
+def test_an_edit_is_kept_and_refused_until_it_is_merged(gw2, revisions_before):
+    for _ in range(revisions_before):
         gw2.gw1_applies(policy(more="log_refused: true\n"))
     gw2.file.write_text(policy(7))
     assert not gw2.gw1_applies(policy(1))
@@ -226,7 +226,7 @@ def test_fetched_files_have_the_current_revision_as_their_base(gw2):
 
 
 @pytest.mark.parametrize("name", ["cluster.yaml", "gw2/sync.key", "gw2/next", "notify.sh"])
-def test_no_generation_writes_over_the_configuration_or_keys(gw2, name):
+def test_no_revision_writes_over_the_configuration_or_keys(gw2, name):
     gw2.config.write_text(before := "on_role: [/etc/hafw/notify.sh]\n")
     with pytest.raises(StateError, match=name):
         gw2.gw1_applies(policy(1, more=LIST % name), {name: "203.0.113.1\n"})
@@ -240,7 +240,7 @@ def test_a_file_of_somebody_else_is_not_replaced(gw2):
         gw2.gw1_applies(policy(more=LIST % "bad.txt"), {"bad.txt": "203.0.113.1\n"})
 
 
-def test_check_tries_the_generation_that_a_boot_would_load(gw2):
+def test_check_tries_the_revision_that_a_boot_would_load(gw2):
     gw2.file.write_text(policy(7))
     gw2.gw1_applies(policy().replace("wan: [wan]", "wan: [wan], guest: [guest]"))
     write_hafwd_record(NodePaths("gw2"), gw2.config, "lab")

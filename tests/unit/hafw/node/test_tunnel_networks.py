@@ -22,7 +22,7 @@ from hafw.node.network.tunnel_networks import (
 from hafw.node.network.tunnel_rules import StoredNetworks, read_stored, store
 from hafw.node.network.tunnel_survey import TunnelSurveyor
 from hafw.paths import NodePaths
-from hafw.policy.store.generations import Decision
+from hafw.policy.store.decisions import Decision
 from tests.support.config_edits import edited
 
 BRANCH = TunnelNetwork("10.66.0.0/24", "vpn")

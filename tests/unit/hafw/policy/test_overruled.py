@@ -3,12 +3,12 @@
 import pytest
 from msgspec.structs import replace
 
-from hafw.policy.store.generations import (
+from hafw.policy.store.decisions import (
     ANCESTORS_MAX,
     HISTORY_MAX,
     Decision,
-    Generation,
     OverruledRevision,
+    Revision,
 )
 from hafw.policy.store.overruled import (
     OVERRULED_MAX,
@@ -18,18 +18,18 @@ from hafw.policy.store.overruled import (
     merge_overruled,
 )
 
-BASE = Decision(1, "base", (Generation(0, "first"), Generation(1, "shared")))
+BASE = Decision(1, "base", (Revision(0, "first"), Revision(1, "shared")))
 
 
 def after(head, pack, count=1, **fields):
     for _ in range(count):
-        generation = Generation(head.last.number + 1, pack, **fields)
-        head = head.successor(head.step + 1, f"{pack}{head.step}", (*head.history, generation))
+        revision = Revision(head.last.number + 1, pack, **fields)
+        head = head.successor(head.step + 1, f"{pack}{head.step}", (*head.history, revision))
     return head
 
 
 def lost(loser, winner):
-    return [revision.generation.pack for revision in find_overruled(loser, winner)]
+    return [revision.original.pack for revision in find_overruled(loser, winner)]
 
 
 @pytest.mark.parametrize("count", [1, HISTORY_MAX, ANCESTORS_MAX])
@@ -65,8 +65,8 @@ def test_a_revision_that_returns_to_the_history_is_no_longer_overruled():
 
 
 def test_at_the_limit_acknowledged_revisions_go_first():
-    pending = [OverruledRevision(Generation(2, "lost", at_s=at)) for at in range(OVERRULED_MAX)]
-    newest = Generation(3, "lost", at_s=1e9)
+    pending = [OverruledRevision(Revision(2, "lost", at_s=at)) for at in range(OVERRULED_MAX)]
+    newest = Revision(3, "lost", at_s=1e9)
     assert merge_overruled(BASE, [*pending, OverruledRevision(newest, "root")]) == tuple(pending)
     pending.append(OverruledRevision(newest))
     assert merge_overruled(BASE, pending) == tuple(pending[1:])
@@ -91,7 +91,7 @@ def test_a_part_is_taken_only_if_one_side_has_changed_it(current, edits, taken, 
 
 def test_a_revision_is_merged_once_and_only_if_this_release_has_found_it():
     [found] = find_overruled(after(BASE, "lost"), after(BASE, "won"))
-    relayed = OverruledRevision(found.generation)
+    relayed = OverruledRevision(found.original)
     examined = replace(found, conflicts=("f",))
     assert not relayed.awaits_merge
     assert merge_overruled(BASE, [found, relayed])[0].awaits_merge

@@ -1,4 +1,4 @@
-"""Test how a gateway handles stored generations that are damaged, obsolete or foreign."""
+"""Test how a gateway handles stored revisions that are damaged, obsolete or foreign."""
 
 import os
 
@@ -6,8 +6,8 @@ import pytest
 
 from hafw.node.policy.manager import hash_of_files
 from hafw.paths import NodePaths
+from hafw.policy.store.decisions import Decision, PolicyLedger
 from hafw.policy.store.files import LEDGER, PolicyStore, encode_with_checksum
-from hafw.policy.store.generations import Decision, PolicyLedger
 from hafw.setup.node_files import NodeFiles, install_files
 
 KEPT = PolicyLedger(Decision(7, "id"))

@@ -5,7 +5,7 @@ from ipaddress import ip_address
 import pytest
 
 from hafw.kernel.logins import Login
-from hafw.node.policy.refused_flows import changed_spans
+from hafw.node.revision.refused_flows import changed_spans
 from hafw.operations.sessions import sessions_of
 from hafw.policy.reader import load_policy
 from hafw.policy.store.spans import DELETED, FOREVER, spans_of

@@ -10,7 +10,7 @@ import pytest
 
 from hafw.config.load import parse_cluster
 from hafw.errors import ConfigError, StateError
-from hafw.policy.store.generations import content_hash
+from hafw.policy.store.decisions import content_hash
 from hafw.services.bundle import (
     BYTES_MAX,
     FileAccess,

@@ -8,7 +8,7 @@ import pytest
 from hafw.config import presets
 from hafw.errors import RefusedError
 from hafw.node.revision.service_review import review_services
-from hafw.policy.store.generations import PolicyAnswer
+from hafw.policy.store.decisions import PolicyAnswer
 from hafw.services import other_files
 from hafw.services.checking import own_reviews
 from hafw.services.file_view import FileView

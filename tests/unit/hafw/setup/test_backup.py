@@ -22,8 +22,8 @@ from hafw.kernel.clock import system_ms
 from hafw.node.membership.keys import init_keys
 from hafw.paths import NodePaths
 from hafw.policy.reader import pack
+from hafw.policy.store.decisions import Decision, PolicyLedger, Revision
 from hafw.policy.store.files import LEDGER, LISTS, PolicyStore, encode_with_checksum
-from hafw.policy.store.generations import Decision, Generation, PolicyLedger
 from hafw.policy.store.kernel_sets import StoredLists, read_lists
 from hafw.policy.store.revisions import read_revision
 from hafw.policy.store.spans import DELETED, FOREVER, spans_of
@@ -244,7 +244,7 @@ def test_a_backup_replaces_only_a_backup_and_waits_for_a_confirmation(site):
     for other in (site.etc / "policy.yaml", link):
         assert site.run("backup", other) == 1
     assert (site.etc / "policy.yaml").read_text() == "an edit"
-    trial = Decision(1, "a", (Generation(1, "", confirm_s=60),))
+    trial = Decision(1, "a", (Revision(1, "", confirm_s=60),))
     PolicyStore(site.paths).write(LEDGER, encode_with_checksum(PolicyLedger(trial)))
     assert site.run("backup", site.file) == 1
 
@@ -339,7 +339,7 @@ def service_file(site, monkeypatch):
     file.write_bytes(SECRET)
     bundle = ServiceBundle(files={str(file): read_service_file(str(file))})
     store = PolicyStore(site.paths)
-    revision = Generation(1, "", services=store.stage(encode_bundle(bundle)))
+    revision = Revision(1, "", services=store.stage(encode_bundle(bundle)))
     store.write(LEDGER, encode_with_checksum(PolicyLedger(Decision(1, "a", (revision,)))))
     file.write_text("draft")
     text = f"{CLUSTER}services: {{vpn: {{files: [{file}, {file}.absent]}}}}\n"

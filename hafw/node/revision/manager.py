@@ -25,17 +25,17 @@ from hafw.config.load import parse_cluster
 from hafw.errors import HafwError, RefusedError, StateError
 from hafw.ipc.messages import LeasedStatus, PolicyFacts, RaftStatus
 from hafw.kernel.nft.start_guard import open_ports
-from hafw.node.policy.cluster_follower import ClusterFollower
-from hafw.node.policy.exchange import ROUND_S, PeerExchange
-from hafw.node.policy.gateway import GenerationFollower
-from hafw.node.policy.hold_back import HoldBack
 from hafw.node.policy.live_lists import LiveLists
 from hafw.node.policy.manager import PolicyManager, hash_of_files
-from hafw.node.policy.own_revision import OwnRevision
 from hafw.node.policy.peers import GatewayPeers
-from hafw.node.policy.policy_files import PolicyFiles
-from hafw.node.policy.refused_flows import RefusedFlows
-from hafw.node.policy.service_files import ServiceFiles
+from hafw.node.revision.cluster_follower import ClusterFollower
+from hafw.node.revision.exchange import ROUND_S, PeerExchange
+from hafw.node.revision.follower import RevisionFollower
+from hafw.node.revision.hold_back import HoldBack
+from hafw.node.revision.own_revision import OwnRevision
+from hafw.node.revision.policy_files import PolicyFiles
+from hafw.node.revision.refused_flows import RefusedFlows
+from hafw.node.revision.service_files import ServiceFiles
 from hafw.node.runtime.component import (
     TICK_S,
     Component,
@@ -44,21 +44,21 @@ from hafw.node.runtime.component import (
     NodeEvent,
     ReconcileLoop,
 )
-from hafw.policy.store.files import LEDGER, PolicyStore, encode_with_checksum
-from hafw.policy.store.generations import (
+from hafw.policy.store.decisions import (
     AnnounceDecision,
     CompileSummary,
     Decision,
-    Generation,
     GetPack,
     OfferDecision,
     PolicyAnswer,
     Request,
+    Revision,
     TryPack,
     TryRevision,
     content_hash,
     rank_number,
 )
+from hafw.policy.store.files import LEDGER, PolicyStore, encode_with_checksum
 from hafw.process.instance import running_pid
 
 START_POLL_S = 0.02
@@ -80,19 +80,17 @@ def describe_decision(before: Decision, head: Decision) -> str:
     if changes_services:
         source = "with changes of services"
     if last.is_rollback:
-        earlier = [
-            generation.number for generation in head.history[:-1] if generation.pack == last.pack
-        ]
+        earlier = [revision.number for revision in head.history[:-1] if revision.pack == last.pack]
         earlier = [] if last.cluster_back or changes_services else earlier
         source = "as a rollback" + (f" to revision {earlier[-1]}" if earlier else "")
     trial = f"; it is undone unless confirmed within {last.confirm_s:g} s" if head.on_trial else ""
     return f"{name} was applied by {last.by} {source}{trial}"
 
 
-class GenerationManager(Component):
+class RevisionManager(Component):
     """The component that keeps this gateway on the cluster's revision.
 
-    It is the `GatewayHost` of a `GenerationFollower`. `decide` is called when a policy may have
+    It is the `GatewayHost` of a `RevisionFollower`. `decide` is called when a policy may have
     come into force, and `withhold` is for the `PeerExchange`. `cluster` takes the cluster.yaml
     that a revision names, and `services` the services' files. On a witness, the component only
     keeps the channel open.
@@ -127,7 +125,7 @@ class GenerationManager(Component):
         ledger = store.ledger()
         self._logged = ledger.head
         """The newest decision that the log has, from this hafwd or an earlier one."""
-        self.gateway = GenerationFollower(self, ledger, booted=policy.record is None)
+        self.gateway = RevisionFollower(self, ledger, booted=policy.record is None)
         self.own: OwnRevision | None = None
         if cluster is not None:
             self.own = OwnRevision(cluster, self.gateway, peers, store, policy, log)
@@ -415,7 +413,7 @@ class GenerationManager(Component):
     async def on_daemons_polled(
         self, leased: LeasedStatus | None, raft: RaftStatus | Unavailable
     ) -> None:
-        """Store hafw-leased's latest status, and adopt the generation that Raft has agreed on."""
+        """Store hafw-leased's latest status, and adopt the revision that Raft has agreed on."""
         self._peers.leased = leased
         if leased is not None:
             self._leased_pid = leased.pid
@@ -459,18 +457,18 @@ class GenerationManager(Component):
             await self.record_local_load()
 
     def _edited(self) -> bool:
-        """Return True if the configured policy files have changed since a generation was
+        """Return True if the configured policy files have changed since a revision was
         loaded.
         """
         return self.gateway.ledger.file_hash not in ("", hash_of_files(self._policy.configured))
 
     @property
     def has_local_policy(self) -> bool:
-        """True if the policy in force was loaded from a local file and is no generation."""
+        """True if the policy in force was loaded from a local file and is no revision."""
         record = self._policy.record
         return record is not None and not self.store.holds(Path(record.file))
 
-    async def local_revision(self) -> Generation | None:
+    async def local_revision(self) -> Revision | None:
         """Store the policy that is in force on this gateway alone; return None if none is."""
         paths = self._peers.paths
         if self.has_local_policy and (record := self._policy.record):
@@ -479,12 +477,12 @@ class GenerationManager(Component):
                 at_s = datetime.fromisoformat(record.loaded_at).timestamp()
                 author = f"{paths.node} alone"
                 file = self.facts().file or record.file
-                return Generation(0, pack, "", record.hash, record.rules, file, author, at_s)
+                return Revision(0, pack, "", record.hash, record.rules, file, author, at_s)
         return None
 
     async def record_local_load(self) -> None:
         """Record that an operator has loaded a local policy, which stays until the next
-        generation.
+        revision.
         """
         if self._cluster:
             self._cluster.forget_former_policy()
@@ -523,7 +521,7 @@ class GenerationManager(Component):
             self._peers.channel.close()
 
     async def _follow_head(self) -> NextPass:
-        """Load the generation that should be in force."""
+        """Load the revision that should be in force."""
         gateway = self.gateway
         if self._policy.decided:
             await gateway.follow()
@@ -557,8 +555,8 @@ class GenerationManager(Component):
         return NextPass(poll_s=min(gateway.trial_left_s or poll_s, poll_s), on_tick=True)
 
     async def _fall_back(self) -> None:
-        """Load the configured file at a boot that cannot load the generation, but only if the file
-        equals the generation. An older policy may be more open, so the gateway
+        """Load the configured file at a boot that cannot load the revision, but only if the file
+        equals the revision. An older policy may be more open, so the gateway
         rather does not forward."""
         head = self.gateway.head
         file = self._policy.configured
@@ -566,7 +564,7 @@ class GenerationManager(Component):
         if attempt == self._fallback_tried:
             return
         self._fallback_tried = attempt
-        if await asyncio.to_thread(self.files.is_generation, head):
+        if await asyncio.to_thread(self.files.is_revision, head):
             with suppress(RefusedError):
                 await self._policy.ensure(file)
                 self._log.warning("policy_file_loaded_instead", file=str(file))
@@ -594,18 +592,18 @@ class GenerationManager(Component):
     # ---- for status --------------------------------------------------------------------------
 
     def facts(self) -> PolicyFacts:
-        """Return the policy's state for the status, with its generation, trial and live
+        """Return the policy's state for the status, with its revision, trial and live
         entries.
         """
         facts = self._policy.facts()
         left_s = self.gateway.trial_left_s
         if self.own and self.own.runs_copy:
             facts = replace(facts, file=str(self._policy.configured))
-        if facts.file and (loaded := self.gateway.head.generation_of(Path(facts.file).name)):
+        if facts.file and (loaded := self.gateway.head.revision_of(Path(facts.file).name)):
             number = None if facts.hash is None else loaded.number
             facts = replace(facts, file=loaded.file, cluster_generation=number)
         if self.gateway.error and facts.state in ("in force", "failed"):
-            wanted = self.gateway.head.generation_of(self.gateway.head.pack)
+            wanted = self.gateway.head.revision_of(self.gateway.head.pack)
             name = f"revision {wanted.number}" if wanted else "the revision"
             error = f"{name} cannot be loaded: {self.gateway.error}"
             if facts.state == "failed":
@@ -643,12 +641,12 @@ class GenerationManager(Component):
         pending = [revision for revision in overruled if not revision.acknowledged_by]
         if not pending:
             return []
-        newest = pending[-1].generation
+        newest = pending[-1].original
         more = len(pending) - 1
         found = [hafwd.REVISION_OVERRULED(generation=newest.alias, text=newest.by, count=more)]
         for revision in pending:
             if files := ", ".join(revision.conflicts):
-                alias = revision.generation.alias
+                alias = revision.original.alias
                 found.append(hafwd.REVISION_CONFLICT(generation=alias, file=files))
         return found
 
@@ -676,7 +674,7 @@ class GenerationManager(Component):
             notes.append(hafwd.POLICY_UNDONE(generation=head.last.number, reason=head.last.undone))
         if head.step and self.has_local_policy:
             notes.append(hafwd.POLICY_LOCAL())
-        elif head.step and not await asyncio.to_thread(self.files.is_generation, head):
+        elif head.step and not await asyncio.to_thread(self.files.is_revision, head):
             notes.append(hafwd.POLICY_FILE_DIFFERS(file=file, error=self._files_error))
         elif not head.step and self.own and await asyncio.to_thread(self.own.has_policy_draft):
             notes.append(hafwd.POLICY_FILE_DIFFERS(file=file, error=""))

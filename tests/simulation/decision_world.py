@@ -11,9 +11,9 @@ import types
 from collections import Counter
 
 from hafw.errors import HafwError, RefusedError, StateError
-from hafw.node.policy.changes import GenerationChange
-from hafw.node.policy.gateway import GenerationFollower
-from hafw.policy.store.generations import CompileSummary, Generation, PolicyAnswer, PolicyLedger
+from hafw.node.revision.changes import RevisionChange
+from hafw.node.revision.follower import RevisionFollower
+from hafw.policy.store.decisions import CompileSummary, PolicyAnswer, PolicyLedger, Revision
 
 FIRST, TRIAL_S = "first", 20.0
 FAULTS = ("kill", "power", "all power", "cut", "raft", "disk", "worker", "witness")
@@ -41,7 +41,7 @@ class Node:
         booted, self.up, self.started_at = self.kernel is None, True, self.world.now
         if booted:
             self.booted_at = self.world.now
-        self.gateway = GenerationFollower(self, self.ledger, booted=booted)
+        self.gateway = RevisionFollower(self, self.ledger, booted=booted)
         if booted:
             self.ledger = self.ledger if self.full else self.gateway.ledger
             self.put(self.gateway.head.pack if self.gateway.head.pack in self.disk else FIRST)
@@ -205,15 +205,15 @@ class World:
 
     def change(self, node):
         id_ = f"{self.rng.getrandbits(32):08x}"
-        return GenerationChange(node.gateway, list(self.nodes), id_, 1e6 + self.now, self.two_node)
+        return RevisionChange(node.gateway, list(self.nodes), id_, 1e6 + self.now, self.two_node)
 
     async def operate(self, node, pack, trial, confirms):
         node.memory.add(pack)
-        own = None if node.gateway.head.step else Generation(0, FIRST)
+        own = None if node.gateway.head.step else Revision(0, FIRST)
         if trial:
             self.unconfirmed.add(pack)
         try:
-            done = await self.change(node).apply(Generation(0, pack, confirm_s=trial), own)
+            done = await self.change(node).apply(Revision(0, pack, confirm_s=trial), own)
         except HafwError as error:
             self.seen["refused"] += 1
             if "nothing was changed" in str(error):
@@ -270,8 +270,8 @@ class World:
         for node in self.nodes.values():
             ledger = node.gateway.ledger
             lasting = {revision.pack for revision in ledger.head.history if not revision.undone}
-            overruled = {lost.generation.pack for lost in ledger.overruled}
-            silenced = {lost.generation.pack for lost in ledger.overruled if lost.acknowledged_by}
+            overruled = {lost.original.pack for lost in ledger.overruled}
+            silenced = {lost.original.pack for lost in ledger.overruled if lost.acknowledged_by}
             assert self.applied <= lasting | overruled, f"vanished: {node.name} lacks a change"
             assert self.applied <= node.gateway.packs, f"vanished: {node.name} deletes its files"
             assert not overruled & (lasting | self.never), "reported: it was not overruled"
@@ -279,8 +279,8 @@ class World:
 
     async def acknowledge(self, node):
         for lost in node.gateway.ledger.overruled[-1:]:
-            await self.change(node).acknowledge(lost.generation.alias, "root")
-            self.acknowledged.add(lost.generation.pack)
+            await self.change(node).acknowledge(lost.original.alias, "root")
+            self.acknowledged.add(lost.original.pack)
             self.seen["acknowledged"] += 1
 
     def split_round(self):
@@ -313,7 +313,7 @@ def simulate(seed, *, splits=False):
         for _ in range(3):
             play()
     except AssertionError as error:
-        error.add_note(f"again: tests.simulation.generation_world.simulate({seed}, {splits=})")
+        error.add_note(f"again: tests.simulation.decision_world.simulate({seed}, {splits=})")
         raise
     finally:
         for _, _, task, _, _ in world.tasks:

@@ -10,10 +10,10 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from hafw.conditions import Condition, fitness, hafwd
-from hafw.node.policy.gateway import GenerationFollower
 from hafw.node.policy.live_lists import LiveLists
 from hafw.node.policy.peers import GatewayPeers
 from hafw.node.policy.timekeeper import Timekeeper
+from hafw.node.revision.follower import RevisionFollower
 from hafw.node.runtime.component import (
     ON_TICK,
     WHEN_WOKEN,
@@ -22,7 +22,7 @@ from hafw.node.runtime.component import (
     NodeEvent,
     Reconciler,
 )
-from hafw.policy.store.generations import (
+from hafw.policy.store.decisions import (
     ClusterState,
     PolicyAnswer,
     ShareLists,
@@ -46,7 +46,7 @@ class PeerExchange(Reconciler):
     def __init__(
         self,
         peers: GatewayPeers,
-        gateway: GenerationFollower,
+        gateway: RevisionFollower,
         lists: LiveLists,
         withhold: Callable[[dict[int, Condition]], None],
         each_round: Callable[[], Awaitable[None]],
@@ -127,7 +127,7 @@ class PeerExchange(Reconciler):
 
     @property
     def _in_use(self) -> bool:
-        """True if the cluster has a policy generation, entries in live lists, or services."""
+        """True if the cluster has a revision, entries in live lists, or services."""
         if self._peers.config.services:
             return True
         return bool(self._gateway.packs or self.raft_step or self._lists.hash)
@@ -176,7 +176,7 @@ class PeerExchange(Reconciler):
         return sent
 
     def _withhold_groups(self) -> None:
-        """Keep this gateway from carrying groups while it lacks a generation that a peer has
+        """Keep this gateway from carrying groups while it lacks a revision that a peer has
         loaded.
         """
         gateway = self._gateway

@@ -23,8 +23,8 @@ from hafw.ipc.messages import Fault
 from hafw.node.local.faults import FaultSource
 from hafw.node.policy.peers import GatewayPeers
 from hafw.node.runtime.component import ON_TICK, WHEN_WOKEN, NextPass, Reconciler
+from hafw.policy.store.decisions import Decision, PolicyAnswer, ReplacedFile
 from hafw.policy.store.files import PolicyStore
-from hafw.policy.store.generations import Decision, PolicyAnswer, ReplacedFile
 from hafw.services.bundle import ServiceBundle, contents_of, diff_lines
 from hafw.services.checking import check_services, own_reviews
 from hafw.services.disk import declared_paths, read_service_file, stored_bundle

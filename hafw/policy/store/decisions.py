@@ -1,4 +1,4 @@
-"""The data types of policy generations, and the messages that gateways exchange about them. Pure.
+"""The data types of revisions, and the messages that gateways exchange about them. Pure.
 
 A pack (`hafw.policy.sources`) is named by its SHA-256. Readers skip unknown fields, so that
 different releases understand each other.
@@ -41,10 +41,10 @@ def rank_number(rank: str) -> int:
     return step << 25 | int(parts[2], 16) << 1 | int(parts[3])
 
 
-class Generation(msgspec.Struct, frozen=True):
-    """One numbered version of the cluster's policy, and of its cluster.yaml.
+class Revision(msgspec.Struct, frozen=True):
+    """One numbered version of the cluster's policy, cluster.yaml and services' files.
 
-    `back` is the pack that was in force before. With `confirm_s` the generation is on trial.
+    `back` is the pack that was in force before. With `confirm_s` the revision is on trial.
     Unless it is confirmed in that time, `undone` gets the reason and `back` is in force again.
     """
 
@@ -61,7 +61,7 @@ class Generation(msgspec.Struct, frozen=True):
     keeps_flows: bool = False
     """True if an operator ended the trial. Gateways of 0.11.0 then keep the trial's flows."""
     is_rollback: bool = False
-    """True if this repeats an earlier generation, without reading `file` again."""
+    """True if this repeats an earlier revision, without reading `file` again."""
     cluster: PackName = ""
     """The name of the stored cluster.yaml; empty until `hafwctl config apply` has changed it."""
     cluster_id: str = ""
@@ -79,7 +79,7 @@ class Generation(msgspec.Struct, frozen=True):
 
     @property
     def packs(self) -> list[str]:
-        """The names of all stored files that are needed to load this generation or to undo it."""
+        """The names of all stored files that are needed to load this revision or to undo it."""
         names = [self.pack, self.back, self.cluster, self.cluster_back]
         names += [self.services, self.services_back]
         return [name for name in names if name]
@@ -118,23 +118,23 @@ DEFAULT_FLOW_OPTIONS = FlowOptions()
 
 
 class Decision(msgspec.Struct, frozen=True):
-    """The cluster's agreed history of policy generations, newest last.
+    """The cluster's agreed history of revisions, newest last.
 
-    Raft stores only `step` and the random `id`. At step 0 there is no generation, and each gateway
+    Raft stores only `step` and the random `id`. At step 0 there is no revision, and each gateway
     loads its own file.
     """
 
     step: int = 0
     id: str = ""
-    history: Annotated[tuple[Generation, ...], msgspec.Meta(min_length=1)] = (Generation(0, ""),)
+    history: Annotated[tuple[Revision, ...], msgspec.Meta(min_length=1)] = (Revision(0, ""),)
     ancestors: tuple[int, ...] = ()
-    """The aliases of the generations that have left the history through age, newest last."""
+    """The aliases of the revisions that have left the history through age, newest last."""
     flows: FlowOptions = DEFAULT_FLOW_OPTIONS
     """The options of the operator who has made this decision, or has undone it."""
 
     @property
-    def last(self) -> Generation:
-        """The newest generation."""
+    def last(self) -> Revision:
+        """The newest revision."""
         return self.history[-1]
 
     @property
@@ -149,13 +149,13 @@ class Decision(msgspec.Struct, frozen=True):
 
     @property
     def on_trial(self) -> bool:
-        """True if the newest generation still awaits confirmation."""
+        """True if the newest revision still awaits confirmation."""
         return bool(self.last.confirm_s) and not self.last.undone
 
     @property
     def in_force(self) -> int:
-        """The number of the generation that should be in force."""
-        return (self.generation_of(self.pack) or self.last).number
+        """The number of the revision that should be in force."""
+        return (self.revision_of(self.pack) or self.last).number
 
     @property
     def cluster(self) -> str:
@@ -185,48 +185,46 @@ class Decision(msgspec.Struct, frozen=True):
         return last.cluster_back and (last.cluster if last.undone else last.cluster_back)
 
     def cluster_during(self, number: int) -> str:
-        """Return the name of a generation's cluster.yaml, or "" if no change has followed."""
-        for generation in self.history:
-            if generation.cluster_back and generation.number >= number:
-                return (
-                    generation.cluster if generation.number == number else generation.cluster_back
-                )
+        """Return the name of a revision's cluster.yaml, or "" if no change has followed."""
+        for revision in self.history:
+            if revision.cluster_back and revision.number >= number:
+                return revision.cluster if revision.number == number else revision.cluster_back
         return ""
 
-    def state_of(self, one: Generation) -> str:
-        """Return a generation's state for the history: undone, on trial, in force or replaced."""
+    def state_of(self, one: Revision) -> str:
+        """Return a revision's state for the history: undone, on trial, in force or replaced."""
         if one.undone:
             return f"undone: {one.undone}"
         if one.confirm_s:
             return "on trial"
-        return "in force" if one == self.generation_of(self.pack) else "replaced"
+        return "in force" if one == self.revision_of(self.pack) else "replaced"
 
-    def generation_of(self, pack: str) -> Generation | None:
-        """Return the newest generation with this pack, preferring one that was not undone, or
+    def revision_of(self, pack: str) -> Revision | None:
+        """Return the newest revision with this pack, preferring one that was not undone, or
         None.
         """
-        found = [generation for generation in self.history if generation.pack == pack]
+        found = [revision for revision in self.history if revision.pack == pack]
         return max(
-            found, key=lambda generation: (not generation.undone, generation.number), default=None
+            found, key=lambda revision: (not revision.undone, revision.number), default=None
         )
 
-    def numbered(self, number: int) -> Generation:
-        """Return the generation with this number. Raises RefusedError if there is none."""
-        for generation in self.history:
-            if generation.number == number and generation.pack:
-                return generation
+    def numbered(self, number: int) -> Revision:
+        """Return the revision with this number. Raises RefusedError if there is none."""
+        for revision in self.history:
+            if revision.number == number and revision.pack:
+                return revision
         raise RefusedError(f"there is no revision {number}: hafwctl config history")
 
-    def successor(self, step: int, id_: str, history: tuple[Generation, ...]) -> Decision:
+    def successor(self, step: int, id_: str, history: tuple[Revision, ...]) -> Decision:
         """Return the decision for a history that continues this one, within the size limits."""
-        expired = [generation.alias for generation in history[:-HISTORY_MAX]]
+        expired = [revision.alias for revision in history[:-HISTORY_MAX]]
         ancestors = (*self.ancestors, *expired)
         return Decision(step, id_, history[-HISTORY_MAX:], ancestors[-ANCESTORS_MAX:])
 
     def undo(
         self, why: str, *, keep_flows: bool = False, flows: FlowOptions = DEFAULT_FLOW_OPTIONS
     ) -> Decision:
-        """Return a copy in which the newest generation is marked as undone for the reason
+        """Return a copy in which the newest revision is marked as undone for the reason
         `why`.
         """
         undone = replace(self.last, undone=why, keeps_flows=keep_flows)
@@ -236,7 +234,7 @@ class Decision(msgspec.Struct, frozen=True):
 class OverruledRevision(msgspec.Struct, frozen=True):
     """A revision that was applied, and that the winning decision does not know (ADR 0077)."""
 
-    generation: Generation
+    original: Revision = msgspec.field(name="generation")
     acknowledged_by: str = ""
     is_mergeable: bool = False
     """False if an earlier release has found it. Its operator may have given the changes up."""
@@ -251,7 +249,7 @@ class OverruledRevision(msgspec.Struct, frozen=True):
     @property
     def state(self) -> str:
         """The revision's state for the history."""
-        state = f"overruled: was revision {self.generation.number}"
+        state = f"overruled: was revision {self.original.number}"
         if self.acknowledged_by == MERGE_AUTHOR:
             state += ", merged"
         elif self.acknowledged_by:
@@ -276,7 +274,7 @@ class PolicyLedger(msgspec.Struct, frozen=True):
     reboot.
     """
     file_hash: str = ""
-    """The hash of that file when a generation was last loaded. A different hash means it was
+    """The hash of that file when a revision was last loaded. A different hash means it was
     edited.
     """
     version: int = 1
@@ -299,9 +297,9 @@ class PolicyLedger(msgspec.Struct, frozen=True):
         That is the head, unless the number is the alias of an overruled revision.
         """
         for revision in self.overruled:
-            if revision.generation.alias == number:
-                generation = replace(revision.generation, number=number)
-                return Decision(self.head.step, self.head.id, (generation,))
+            if revision.original.alias == number:
+                renumbered = replace(revision.original, number=number)
+                return Decision(self.head.step, self.head.id, (renumbered,))
         return self.head
 
 

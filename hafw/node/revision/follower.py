@@ -24,7 +24,7 @@ from typing import Protocol
 from msgspec.structs import replace
 
 from hafw.errors import HafwError, StateError
-from hafw.policy.store.generations import (
+from hafw.policy.store.decisions import (
     AnnounceDecision,
     CompileSummary,
     Decision,
@@ -50,7 +50,7 @@ class RestartNeededError(StateError):
 
 
 class GatewayHost(Protocol):
-    """The clock, network, disk and policy loader that a `GenerationFollower` uses: hafwd, or a
+    """The clock, network, disk and policy loader that a `RevisionFollower` uses: hafwd, or a
     simulation."""
 
     def now(self) -> float:
@@ -89,7 +89,7 @@ class GatewayHost(Protocol):
         """
 
 
-class GenerationFollower:
+class RevisionFollower:
     """One gateway's view of the cluster's policy: it learns the newest decision, and loads it.
 
     `booted` is True if the machine has rebooted since the ledger was written.
@@ -120,7 +120,7 @@ class GenerationFollower:
     def packs(self) -> set[str]:
         """The names of all stored files that the ledger refers to."""
         known = [*self.head.history, *(offer.last for offer in self.ledger.offers)]
-        known += [revision.generation for revision in self.ledger.overruled]
+        known += [revision.original for revision in self.ledger.overruled]
         return {pack for revision in known for pack in revision.packs}
 
     @property

@@ -1,9 +1,9 @@
-"""The policy files that operators edit, and how they relate to the generations. Shell.
+"""The policy files that operators edit, and how they relate to the revisions. Shell.
 
-Each gateway records the *base* of a policy file: the generation that the file, with the files
+Each gateway records the *base* of a policy file: the revision that the file, with the files
 that it names, was last equal to. Files that still equal their base have no unapplied edit, so
-hafwd may replace them with a newer generation. Edited files are never replaced. Instead, an apply
-compares base, generation in force and edit, as a three-way merge does, and is refused if it would
+hafwd may replace them with a newer revision. Edited files are never replaced. Instead, an apply
+compares base, revision in force and edit, as a three-way merge does, and is refused if it would
 revert a change that was made in between.
 """
 
@@ -24,8 +24,8 @@ from hafw.durable import fsync_directory, make_private, write_atomically
 from hafw.errors import HafwError, StateError
 from hafw.paths import NodePaths
 from hafw.policy.sources import Sources, is_pattern, unpack
+from hafw.policy.store.decisions import Decision, Revision, content_hash
 from hafw.policy.store.files import BASES, PolicyStore, encode_with_checksum
-from hafw.policy.store.generations import Decision, Generation, content_hash
 
 MAIN = ""
 """The key of the policy file itself among its texts: copies of it have different names."""
@@ -37,8 +37,8 @@ DIFF_LINES_MAX = 5000
 Texts = Mapping[str, str]
 
 
-class BaseGeneration(msgspec.Struct, frozen=True):
-    """The generation that a policy file was last equal to."""
+class BaseRevision(msgspec.Struct, frozen=True):
+    """The revision that a policy file was last equal to."""
 
     number: int
     pack: str
@@ -52,9 +52,9 @@ class BaseGeneration(msgspec.Struct, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class Reverted:
-    """A generation whose changes a policy file lacks."""
+    """A revision whose changes a policy file lacks."""
 
-    generation: Generation
+    revision: Revision
     refuse: bool
     """False if the operator may well mean it, so that a warning is enough."""
 
@@ -69,36 +69,36 @@ class PolicyFiles:
         self.configured = configured
         self._store = PolicyStore(paths)
 
-    def base(self, file: Path, head: Decision) -> BaseGeneration | None:
+    def base(self, file: Path, head: Decision) -> BaseRevision | None:
         """Return the base of `file`, or None if it is not known."""
         file = file.resolve()
         base = self._bases().get(str(file))
-        for generation in head.history:
+        for revision in head.history:
             if (
                 base
                 and not base.written
-                and (base.number, base.pack) == (generation.number, generation.pack)
+                and (base.number, base.pack) == (revision.number, revision.pack)
             ):
-                if generation.undone:  # The operator's edit counts as unapplied again.
-                    base = BaseGeneration(generation.number, generation.back)
-            elif base is None or generation.number > base.number:
-                applied = not (generation.undone or generation.confirm_s or generation.is_rollback)
-                if applied and _origin(generation) == (self._paths.node, file):
-                    base = BaseGeneration(generation.number, generation.pack)
+                if revision.undone:  # The operator's edit counts as unapplied again.
+                    base = BaseRevision(revision.number, revision.back)
+            elif base is None or revision.number > base.number:
+                applied = not (revision.undone or revision.confirm_s or revision.is_rollback)
+                if applied and _origin(revision) == (self._paths.node, file):
+                    base = BaseRevision(revision.number, revision.pack)
         return base
 
-    def is_generation(self, head: Decision) -> bool:
-        """Return whether the configured files equal the generation in force."""
+    def is_revision(self, head: Decision) -> bool:
+        """Return whether the configured files equal the revision in force."""
         base = self.base(self.configured, head)
         known = base.digests if base and base.pack == head.pack else {}
         wanted = known or _digests(self._texts(head.pack) or {})
         return bool(wanted) and _digests(_read(self.configured, wanted)) == wanted
 
     def update(self, head: Decision) -> bool:
-        """Replace the configured files with the generation in force, unless they were edited.
+        """Replace the configured files with the revision in force, unless they were edited.
         Return whether they equal it afterwards. Raises StateError if they cannot be written."""
         make_private(self._config_file, self.configured)
-        current = head.generation_of(head.pack)
+        current = head.revision_of(head.pack)
         wanted = self._texts(head.pack)
         if head.on_trial or current is None or wanted is None:
             return False
@@ -130,21 +130,21 @@ class PolicyFiles:
         self.record_written(self.configured, current)
         return True
 
-    def record_written(self, file: Path, generation: Generation) -> None:
-        """Note that hafw has written `file`, and that edits of it are based on `generation`."""
-        self._record(file, generation, written=True)
+    def record_written(self, file: Path, revision: Revision) -> None:
+        """Note that hafw has written `file`, and that edits of it are based on `revision`."""
+        self._record(file, revision, written=True)
 
     def record_fetched(self, file: Path, head: Decision, pack: str) -> None:
         """Note that the operator has had `file` written, and that its edits start from `pack`."""
         if head.step:
-            if generation := head.generation_of(pack):
-                self.record_written(file, generation)
+            if revision := head.revision_of(pack):
+                self.record_written(file, revision)
         elif file.resolve() != self.configured.resolve():
-            self.record_written(file, Generation(0, pack))  # The first apply gives it that number.
+            self.record_written(file, Revision(0, pack))  # The first apply gives it that number.
 
     def reverted(self, file: Path, head: Decision, pack: str = "") -> Reverted | None:
         """Return what an apply of `file` would revert. `pack` is `file` if it is packed."""
-        current = head.generation_of(head.pack)
+        current = head.revision_of(head.pack)
         base = self.base(file, head)
         if not head.step or current is None or pack == head.pack:
             return None
@@ -153,7 +153,7 @@ class PolicyFiles:
         is_configured = file.resolve() == self.configured.resolve()
         if base is None and is_configured:
             first = head.history[0]
-            base = BaseGeneration(0, first.pack if first.number == 0 else "")
+            base = BaseRevision(0, first.pack if first.number == 0 else "")
         if base is None or base.pack == head.pack:
             # An old copy may have been saved over the file. That looks like any other edit.
             elsewhere = _origin(current)[0] != self._paths.node and not current.is_rollback
@@ -169,17 +169,16 @@ class PolicyFiles:
         # Files in one directory that are applied in turn are alternatives, not stale copies.
         own_origin = (self._paths.node, file.resolve().parent)
         others = [
-            generation
-            for generation in head.history
-            if generation.number > base.number
-            and not (generation.undone or generation.is_rollback)
-            if (_origin(generation)[0], _origin(generation)[1].parent) != own_origin
-            or _origin(generation)[1] == self.configured.resolve()
+            revision
+            for revision in head.history
+            if revision.number > base.number and not (revision.undone or revision.is_rollback)
+            if (_origin(revision)[0], _origin(revision)[1].parent) != own_origin
+            or _origin(revision)[1] == self.configured.resolve()
         ]
         return Reverted(others[-1] if others else current, bool(others) and pack != base.pack)
 
     def why_protected(self, file: Path, texts: Texts) -> str:
-        """Return why one of a generation's `texts` must not be written to `file`, or ""."""
+        """Return why one of a revision's `texts` must not be written to `file`, or ""."""
         file = file.resolve()
         config = self._config_file.resolve()
         if file == self.configured.resolve():
@@ -204,17 +203,15 @@ class PolicyFiles:
         if (base := self.base(self.configured, head)) is None:
             if not self.configured.exists():
                 return {}
-            # Files that equal only an undone generation are the operator's edit, which stays.
+            # Files that equal only an undone revision are the operator's edit, which stays.
             packs = (
-                generation.back if generation.undone else generation.pack
-                for generation in reversed(head.history)
+                revision.back if revision.undone else revision.pack
+                for revision in reversed(head.history)
             )
             known = filter(None, map(self._texts, dict.fromkeys(packs)))
             same = (old for old in known if _read(self.configured, old) == old)
             return _digests(next(same, {})) or None
-        in_history = any(
-            base.pack in (generation.pack, generation.back) for generation in head.history
-        )
+        in_history = any(base.pack in (revision.pack, revision.back) for revision in head.history)
         if not in_history and base.number >= head.history[0].number:
             return None  # Two gateways decided alone, and these files are all that is left.
         old = base.digests or _digests(self._texts(base.pack) or {})
@@ -243,7 +240,7 @@ class PolicyFiles:
 
     def _history(self, head: Decision) -> Iterator[Texts]:
         """Yield the texts of each stored pack in the history, newest first."""
-        packs = dict.fromkeys(generation.pack for generation in reversed(head.history))
+        packs = dict.fromkeys(revision.pack for revision in reversed(head.history))
         return filter(None, map(self._texts, packs))
 
     def _texts(self, pack: str) -> Texts | None:
@@ -252,22 +249,22 @@ class PolicyFiles:
             return by_name(unpack((pack and self._store.pack(pack)) or b""))
         return None
 
-    def _bases(self) -> dict[str, BaseGeneration]:
-        """Return the stored base generation of each known policy file, by its path."""
-        return self._store.read(BASES, dict[str, BaseGeneration]) or {}
+    def _bases(self) -> dict[str, BaseRevision]:
+        """Return the stored base revision of each known policy file, by its path."""
+        return self._store.read(BASES, dict[str, BaseRevision]) or {}
 
-    def _record(self, file: Path, generation: Generation, *, written: bool = False) -> None:
-        """Store `generation` as the base of a policy file, and forget the oldest working
+    def _record(self, file: Path, revision: Revision, *, written: bool = False) -> None:
+        """Store `revision` as the base of a policy file, and forget the oldest working
         copies.
         """
         bases = self._bases()
         name = str(file.resolve())
         known = bases.get(name)
-        same = known and (known.number, known.pack) == (generation.number, generation.pack)
+        same = known and (known.number, known.pack) == (revision.number, revision.pack)
         if known and same and (known.written or not written):
             return
-        digests = _digests(self._texts(generation.pack) or {})
-        bases[name] = BaseGeneration(generation.number, generation.pack, digests, written)
+        digests = _digests(self._texts(revision.pack) or {})
+        bases[name] = BaseRevision(revision.number, revision.pack, digests, written)
         copies = sorted(
             set(bases) - {str(self.configured.resolve())}, key=lambda n: bases[n].number
         )
@@ -344,9 +341,9 @@ def _difference(first: str, second: str) -> tuple[set[int], set[str]] | None:
     return only_first, only_second
 
 
-def _origin(generation: Generation) -> tuple[str, PurePath]:
-    """Return the gateway and the file that a generation was applied from."""
-    return generation.by.rpartition("@")[2], PurePath(generation.file)
+def _origin(revision: Revision) -> tuple[str, PurePath]:
+    """Return the gateway and the file that a revision was applied from."""
+    return revision.by.rpartition("@")[2], PurePath(revision.file)
 
 
 def _read(file: Path, names: Texts) -> dict[str, str]:

@@ -12,15 +12,15 @@ from dataclasses import dataclass, field
 from msgspec.structs import replace
 
 from hafw.errors import RefusedError, StateError
-from hafw.node.policy.gateway import GenerationFollower
-from hafw.policy.store.generations import (
+from hafw.node.revision.follower import RevisionFollower
+from hafw.policy.store.decisions import (
     DEFAULT_FLOW_OPTIONS,
     CompileSummary,
     Decision,
     FlowOptions,
-    Generation,
     OfferDecision,
     PolicyAnswer,
+    Revision,
     TryPack,
     TryRevision,
 )
@@ -51,7 +51,7 @@ class CannotDecideError(RefusedError):
 
 
 @dataclass
-class GenerationChange:
+class RevisionChange:
     """One policy command for the whole cluster, with the steps that carry it out.
 
     `names` are the gateways that should take part, this one included, and `id` is random. With
@@ -60,7 +60,7 @@ class GenerationChange:
     `dry_run` they make the same checks, and leave in `planned` what they would decide.
     """
 
-    gateway: GenerationFollower
+    gateway: RevisionFollower
     names: Sequence[str]
     id: str
     at_s: float
@@ -69,7 +69,7 @@ class GenerationChange:
     dry_run: bool = False
     planned: Decision | None = None
     unchanged: set[str] = field(default_factory=set)
-    """The gateways that had the wanted generation in force already."""
+    """The gateways that had the wanted revision in force already."""
     _hashes: dict[str, str] = field(default_factory=dict)
     _present: list[str] = field(default_factory=list)
     _step: int = 0
@@ -87,12 +87,12 @@ class GenerationChange:
 
     async def apply(
         self,
-        wanted: Generation,
-        own: Generation | None,
+        wanted: Revision,
+        own: Revision | None,
         check_base: Callable[[Decision], Awaitable[None]] | None = None,
         admit: Callable[[dict[str, CompileSummary]], Awaitable[None]] | None = None,
     ) -> dict[str, CompileSummary]:
-        """Test a new generation on all gateways, agree on it, and wait until they have loaded it.
+        """Test a new revision on all gateways, agree on it, and wait until they have loaded it.
 
         `own` is a policy that is in force on this gateway alone; it becomes the rollback target.
         `check_base` is given the newest head that any gateway knows, and raises RefusedError to
@@ -117,7 +117,7 @@ class GenerationChange:
         }
 
     async def begin(self) -> Decision:
-        """Find the gateways that take part, and return the head that a new generation follows."""
+        """Find the gateways that take part, and return the head that a new revision follows."""
         head = await self._gather()
         if head.on_trial:
             raise RefusedError(
@@ -129,11 +129,11 @@ class GenerationChange:
     def extend(
         self,
         head: Decision,
-        wanted: Generation,
-        own: Generation | None,
+        wanted: Revision,
+        own: Revision | None,
         tried: Mapping[str, CompileSummary],
-    ) -> tuple[Generation, ...]:
-        """Return the head's history with a tested generation, unless that is in force already."""
+    ) -> tuple[Revision, ...]:
+        """Return the head's history with a tested revision, unless that is in force already."""
         back = own.pack if own else head.pack
         if wanted.confirm_s and not back:
             raise RefusedError(f"no policy is in force here to go back to {UNCHANGED}")
@@ -154,12 +154,12 @@ class GenerationChange:
         if not wanted.cluster_back:
             wanted = replace(wanted, cluster=head.cluster, cluster_id=head.cluster_id)
         facts = next(iter(tried.values()))
-        generation = replace(wanted, back=back, hash=facts.hash, rules=facts.rules)
+        revision = replace(wanted, back=back, hash=facts.hash, rules=facts.rules)
         at_s = self.dated_s or self.at_s
-        return (*history, replace(generation, number=max(number, 1), at_s=at_s))
+        return (*history, replace(revision, number=max(number, 1), at_s=at_s))
 
     async def confirm(self) -> dict[str, CompileSummary]:
-        """Make the generation that is on trial permanent."""
+        """Make the revision that is on trial permanent."""
         head = await self._gather()
         last = head.last
         if last.undone:
@@ -202,7 +202,7 @@ class GenerationChange:
         gateway = self.gateway
         await gateway.exchange(self.names)
         for revision in gateway.ledger.overruled:
-            if revision.generation.alias != alias:
+            if revision.original.alias != alias:
                 continue
             if not (revision.acknowledged_by or self.dry_run):
                 await gateway.learn(gateway.head, [replace(revision, acknowledged_by=author)])
@@ -213,7 +213,7 @@ class GenerationChange:
     def _plan(self, decision: Decision) -> dict[str, CompileSummary]:
         """End a dry run that compiles nothing, and return the facts from the history."""
         self.planned = decision
-        wanted = decision.generation_of(decision.pack) or decision.last
+        wanted = decision.revision_of(decision.pack) or decision.last
         return dict.fromkeys(self._present, CompileSummary(wanted.hash, 0, wanted.rules))
 
     async def _gather(self) -> Decision:
@@ -264,7 +264,7 @@ class GenerationChange:
             raise RefusedError(f"{errors} {UNCHANGED}")
         return answers
 
-    async def decide(self, history: tuple[Generation, ...]) -> Decision:
+    async def decide(self, history: tuple[Revision, ...]) -> Decision:
         """Offer a new history to the gateways and have Raft choose it; return the decision."""
         gateway = self.gateway
         machine = self.gateway.machine
@@ -345,7 +345,7 @@ def join_errors(errors: Mapping[str, str]) -> str:
 
 
 def _overtaken(head: Decision) -> RefusedError:
-    """Return the error for a change that another generation, or an undo, has superseded."""
+    """Return the error for a change that another revision, or an undo, has superseded."""
     last = head.last
     what = f"was undone: {last.undone}" if last.undone else "has come in between"
     return RefusedError(f"revision {last.number} of {last.by} {what}; see: hafwctl config diff")

@@ -18,15 +18,15 @@ import structlog
 from msgspec.structs import replace
 
 from hafw.errors import StateError
-from hafw.node.policy.gateway import GenerationFollower
 from hafw.node.policy.live_lists import LiveLists
 from hafw.node.policy.manager import PolicyManager
 from hafw.node.policy.peers import GatewayPeers
+from hafw.node.revision.follower import RevisionFollower
 from hafw.node.runtime.component import ON_TICK, WHEN_WOKEN, NextPass, ReconcileLoop, Reconciler
 from hafw.node.runtime.worker import WorkerResult
 from hafw.policy.loader.load_record import read_loaded
 from hafw.policy.store.blocked_hosts import as_kernel_sets
-from hafw.policy.store.generations import FlowOptions, FlowProgress, PolicyAnswer
+from hafw.policy.store.decisions import FlowOptions, FlowProgress, PolicyAnswer
 from hafw.policy.store.pending_flows import (
     UNGROUPED,
     AddressSpan,
@@ -87,7 +87,7 @@ class RefusedFlows(Reconciler):
     def __init__(
         self,
         peers: GatewayPeers,
-        gateway: GenerationFollower,
+        gateway: RevisionFollower,
         policy: PolicyManager,
         lists: LiveLists,
         is_ready: Callable[[], bool],

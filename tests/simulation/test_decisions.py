@@ -7,11 +7,11 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
-from hafw.node.policy import changes, gateway
-from hafw.node.policy.changes import GenerationChange
-from hafw.node.policy.gateway import GenerationFollower
-from hafw.policy.store.generations import AnnounceDecision, Decision, OfferDecision
-from tests.simulation.generation_world import World, simulate
+from hafw.node.revision import changes, follower
+from hafw.node.revision.changes import RevisionChange
+from hafw.node.revision.follower import RevisionFollower
+from hafw.policy.store.decisions import AnnounceDecision, Decision, OfferDecision
+from tests.simulation.decision_world import World, simulate
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -20,7 +20,7 @@ def test_one_schedule(seed):
 
 
 @pytest.mark.parametrize("seeds", [100, pytest.param(1000, marks=pytest.mark.long)])
-def test_all_end_with_the_old_or_the_new_generation(seeds):
+def test_all_end_with_the_old_or_the_new_revision(seeds):
     seen = sum(map(simulate, range(seeds)), Counter())
     assert min(seen[what] for what in ("old", "new", "refused", "confirmed")) > seeds / 10
 
@@ -29,7 +29,7 @@ async def nothing(*_):
     pass
 
 
-async def offers_count_at_once(self, request, answer=GenerationFollower.answer):
+async def offers_count_at_once(self, request, answer=RevisionFollower.answer):
     if isinstance(request, OfferDecision):
         await self.learn(request.decision)
     return await answer(self, request)
@@ -39,12 +39,12 @@ async def hears_nothing(self, names, **_):
     return await self.machine.ask(names, AnnounceDecision(Decision()))
 
 
-async def goes_back_with_a_leader_alone(self, end=GenerationFollower.end_trial_if_due):
+async def goes_back_with_a_leader_alone(self, end=RevisionFollower.end_trial_if_due):
     if await self.machine.agreed():
         await end(self)
 
 
-async def keeps_no_packs(self, request, answer=GenerationFollower.answer):
+async def keeps_no_packs(self, request, answer=RevisionFollower.answer):
     before = set(self.machine.disk)
     found = await answer(self, request)
     if isinstance(request, OfferDecision):
@@ -52,9 +52,7 @@ async def keeps_no_packs(self, request, answer=GenerationFollower.answer):
     return found
 
 
-def takes_a_boot_for_a_restart(
-    self, machine, ledger, *, booted, start=GenerationFollower.__init__
-):
+def takes_a_boot_for_a_restart(self, machine, ledger, *, booted, start=RevisionFollower.__init__):
     start(self, machine, ledger, booted=False)
 
 
@@ -64,28 +62,28 @@ async def does_not_wait(self, decision, *, may_undo):
 
 MISTAKES = {
     "a refusal is overlooked": (changes, "_errors", lambda _: "", "refused"),
-    "an offer counts at once": (GenerationFollower, "answer", offers_count_at_once, "refused"),
-    "who was away is not told": (GenerationFollower, "exchange", hears_nothing, "alike"),
+    "an offer counts at once": (RevisionFollower, "answer", offers_count_at_once, "refused"),
+    "who was away is not told": (RevisionFollower, "exchange", hears_nothing, "alike"),
     "packs are not on the disk": (
-        GenerationFollower,
+        RevisionFollower,
         "answer",
         keeps_no_packs,
         "alike|told|trial",
     ),
-    "a trial never ends": (GenerationFollower, "end_trial_if_due", nothing, "trial"),
+    "a trial never ends": (RevisionFollower, "end_trial_if_due", nothing, "trial"),
     "the way back needs Raft": (
-        GenerationFollower,
+        RevisionFollower,
         "end_trial_if_due",
         goes_back_with_a_leader_alone,
         "trial",
     ),
     "a boot keeps the deadline": (
-        GenerationFollower,
+        RevisionFollower,
         "__init__",
         takes_a_boot_for_a_restart,
         "trial",
     ),
-    "success is told early": (GenerationChange, "_wait_until_loaded", does_not_wait, "told"),
+    "success is told early": (RevisionChange, "_wait_until_loaded", does_not_wait, "told"),
 }
 
 
@@ -124,7 +122,7 @@ def test_one_of_two_concurrent_changes_wins_while_a_third_gateway_is_away():
     first, second, third = world.nodes.values()
     third.cut = True
     clocks = {first: 1e6, second: 2e6}
-    world.change = lambda node: GenerationChange(
+    world.change = lambda node: RevisionChange(
         node.gateway, list(world.nodes), node.name, clocks[node]
     )
     for node in clocks:
@@ -142,20 +140,20 @@ def test_no_change_of_a_separated_gateway_vanishes(seeds):
     assert seen["acknowledged"] > seeds / 2
 
 
-async def ignores_the_peers_list(self, head, _overruled=(), learn=GenerationFollower.learn):
+async def ignores_the_peers_list(self, head, _overruled=(), learn=RevisionFollower.learn):
     await learn(self, head)
 
 
-def forgets_at_a_start(self, machine, ledger, *, booted, start=GenerationFollower.__init__):
+def forgets_at_a_start(self, machine, ledger, *, booted, start=RevisionFollower.__init__):
     start(self, machine, replace(ledger, overruled=()), booted=booted)
 
 
 @pytest.mark.parametrize(
     "mistake",
     [
-        (gateway, "find_overruled", lambda *_: []),
-        (GenerationFollower, "learn", ignores_the_peers_list),
-        (GenerationFollower, "__init__", forgets_at_a_start),
+        (follower, "find_overruled", lambda *_: []),
+        (RevisionFollower, "learn", ignores_the_peers_list),
+        (RevisionFollower, "__init__", forgets_at_a_start),
     ],
     ids=["the history is replaced", "the list is not shared", "a start forgets it"],
 )

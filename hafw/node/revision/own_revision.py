@@ -13,11 +13,11 @@ import structlog
 
 from hafw.conditions import Condition, hafwd
 from hafw.errors import HafwError, RefusedError, StateError
-from hafw.node.policy.cluster_follower import ClusterFollower
-from hafw.node.policy.gateway import GenerationFollower
 from hafw.node.policy.manager import PolicyManager
 from hafw.node.policy.peers import GatewayPeers
-from hafw.node.policy.policy_files import equals_pack
+from hafw.node.revision.cluster_follower import ClusterFollower
+from hafw.node.revision.follower import RevisionFollower
+from hafw.node.revision.policy_files import equals_pack
 from hafw.node.runtime.component import TICK_S
 from hafw.policy.sources import unpack
 from hafw.policy.store.files import OWN_POLICY, PolicyStore
@@ -29,7 +29,7 @@ class OwnRevision:
     def __init__(
         self,
         cluster: ClusterFollower,
-        gateway: GenerationFollower,
+        gateway: RevisionFollower,
         peers: GatewayPeers,
         store: PolicyStore,
         policy: PolicyManager,

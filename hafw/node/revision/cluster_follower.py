@@ -25,8 +25,8 @@ from hafw.config.model import ClusterConfig
 from hafw.config.on_role_file import has_commands, without_commands, write_access_problem
 from hafw.durable import make_private
 from hafw.errors import HafwError, RefusedError, StateError
-from hafw.node.policy.gateway import RestartNeededError
-from hafw.node.policy.policy_files import write_file
+from hafw.node.revision.follower import RestartNeededError
+from hafw.node.revision.policy_files import write_file
 from hafw.paths import NodePaths
 from hafw.policy.store.cluster_text import (
     ClusterRecord,
@@ -39,6 +39,7 @@ from hafw.policy.store.cluster_text import (
     text_or_nothing,
     waiting_revision,
 )
+from hafw.policy.store.decisions import UNDONE, ClusterState, content_hash
 from hafw.policy.store.files import (
     CLUSTER,
     LEDGER,
@@ -47,7 +48,6 @@ from hafw.policy.store.files import (
     PolicyStore,
     encode_with_checksum,
 )
-from hafw.policy.store.generations import UNDONE, ClusterState, content_hash
 from hafw.policy.store.revisions import running_policy
 from hafw.process.instance import running_pid
 
@@ -339,7 +339,7 @@ class ClusterFollower:
 
     @property
     def former_policy(self) -> Path:
-        """The stored pack of the last policy that was in force and was not a generation."""
+        """The stored pack of the last policy that was in force and was not a revision."""
         return self._store.path(OWN_POLICY)
 
     def forget_former_policy(self) -> None:
