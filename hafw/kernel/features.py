@@ -68,9 +68,9 @@ def missing_features(
     return [*_missing_bpf(probe), *_missing_netlink(probe)]
 
 
-def missing_for_vlans(probes: FeatureProbes | None = None) -> list[str]:
+def missing_for_vlans() -> list[str]:
     """Return a message if the kernel cannot create VLAN interfaces."""
-    probe = probes or FeatureProbes()
+    probe = FeatureProbes()
     # Without an ID, the driver gives EINVAL (vlan_validate), and creates nothing.
     flags = uapi.NLM_F_CREATE | uapi.NLM_F_EXCL
     body = link_header() + link_info("vlan")

@@ -5,11 +5,10 @@ Each body is a fixed header and attributes. A parser returns None for a body tha
 
 from __future__ import annotations
 
-import errno
 import socket
 import struct
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from functools import cache
 from ipaddress import ip_interface
 
@@ -22,10 +21,8 @@ from hafw.kernel.netlink import (
     attributes,
     host_number,
     messages,
-    open_socket,
     request,
     text,
-    u32,
 )
 
 IFINFOMSG = struct.Struct("=BxHiII")
@@ -315,35 +312,10 @@ def lookup_route(
     return route
 
 
-def matching_prefixes(addresses: Sequence[bytes], vrf_index: int = 0) -> list[int | None]:
-    """Return for each address the prefix length of the route that leads to it. Never blocks.
-
-    -1 means that there is no route. None means that the lookup failed or the address is local."""
-    lengths: list[int | None] = []
-    selectors = u32(uapi.RTA_MARK, PAST_DETOUR)
-    selectors += u32(uapi.RTA_OIF, vrf_index) if vrf_index else b""
-    with open_socket(uapi.NETLINK_ROUTE, timeout_s=0) as sock:
-        for address in addresses:
-            try:
-                route = lookup_route(sock, address, selectors, flags=uapi.RTM_F_FIB_MATCH)
-            except OSError as error:
-                no_route = error.errno in (errno.ENETUNREACH, errno.EHOSTUNREACH)
-                lengths.append(-1 if no_route else None)
-            else:
-                lengths.append(route.prefix_length if route.kind == uapi.RTN_UNICAST else None)
-    return lengths
-
-
 @cache
 def unassigned_address(family: int) -> bytes:
     """Return a packed address of IP version 4 or 6 to which only a default route leads."""
     return ip_interface(_UNASSIGNED[family]).packed
-
-
-def has_default_route(family: int, vrf_index: int = 0) -> bool:
-    """Return True if there is a default route for the IP version 4 or 6. Never blocks."""
-    [length] = matching_prefixes([unassigned_address(family)], vrf_index)
-    return length is not None and length >= 0
 
 
 # ---- rules, neighbours and queueing disciplines -------------------------------------------------

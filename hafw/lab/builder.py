@@ -72,23 +72,6 @@ def build(
     files.write_state(replace(state, complete=True))
 
 
-def add_machines(state: LabState, old: Topology, config: ClusterConfig) -> None:
-    """Give the nodes that `config` adds to a running lab their network and keys. They stay off."""
-    added = [name for name in config.nodes if name not in state.nodes]
-    plan = topology.plan(config)
-    files.require_node_directories_free(added)
-    state = replace(state, nodes=(*state.nodes, *added), routers=plan.routers)
-    files.write_state(state)  # First, so that `remove_all` knows what to remove.
-    topology.extend(old, plan)
-    make_keys(config)
-    for name in added:
-        files.hold_file(name).touch()
-    inodes = {name: namespace_inode(name) or 0 for name in plan.namespaces}
-    files.write_state(replace(state, namespaces=inodes))
-    if pid := labd.running_labd():
-        os.kill(pid, signal.SIGUSR1)
-
-
 def _start_routing(state: LabState, config: ClusterConfig) -> None:
     """Start whatever gives the routers their routes to the gateways."""
     routers = LabRouters(config)

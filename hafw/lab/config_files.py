@@ -81,18 +81,6 @@ def routed_cluster_yaml(gateways: int, *, shards: bool = False) -> str:
     return "\n".join(lines) + "\n"
 
 
-def with_added_gateway(text: str, group: str) -> tuple[str, str]:
-    """Add a candidate of `group` to a routed lab's cluster.yaml. Return its name and the text."""
-    yaml = _yaml()
-    document = yaml.load(text)
-    used = {node["id"] for node in document["nodes"].values()}
-    number = min(set(range(1, len(used) + 2)) - used)
-    name = f"gw{number}"
-    document["nodes"][name] = yaml.load("\n".join(routed_gateway_lines(number)))
-    document["groups"][group]["order"].append(name)
-    return name, _text(yaml, document)
-
-
 def routed_gateway_lines(number: int) -> list[str]:
     """Return the YAML lines that define the routed gateway with this id."""
     lines = [f"    id: {number}", "    segments:"]

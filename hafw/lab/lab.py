@@ -255,19 +255,6 @@ class Lab:
         self._is_new = True
         return True
 
-    def add_machines(self, config: ClusterConfig) -> None:
-        """Connect machines for the nodes that `config` has after those of the running lab.
-
-        Apply the new cluster.yaml next, and then `start` the nodes.
-        """
-        state = self.state()
-        if state is None or self.in_containers or state.routing.kind != "static":
-            raise RefusedError("machines can be added only to a lab of namespaces without BGP")
-        if tuple(config.nodes)[: len(state.nodes)] != state.nodes:
-            raise RefusedError("new nodes must follow the lab's nodes in cluster.yaml")
-        with files.lab_lock("add machines"):
-            builder.add_machines(state, self.topology, config)
-
     def adopt(self) -> None:
         """Use the running containers of docker-compose.yml as the lab."""
         machine.require_machine()

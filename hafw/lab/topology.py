@@ -30,7 +30,7 @@ import socket
 import time
 import zlib
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from ipaddress import ip_interface
 from itertools import chain, count
 from pathlib import Path
@@ -450,31 +450,10 @@ def build(topology: Topology) -> None:
 
     On failure, whatever was created is left for `remove_namespaces`.
     """
-    _build(topology, topology.namespaces)
+    build_namespaces(topology, topology.namespaces)
 
 
-def extend(old: Topology, new: Topology) -> None:
-    """Add the hosts, cables and routes that `new` has beyond the running lab's plan `old`."""
-    known = {host.name: host for host in old.hosts}
-    switch = links_of(namespace_of(SWITCH))
-    bridges = tuple(bridge for bridge in new.bridges if bridge not in switch)
-    # The kernel gives the new bridges the first free indexes.
-    indexes = count(max(link["index"] for link in switch.values()) + len(bridges) + 1)
-    hosts = []
-    for host in new.hosts:
-        before = known.get(host.name, Host(host.name, ()))
-        ports = [
-            replace(port, port_index=next(indexes))
-            for port in host.ports
-            if port.port not in switch
-        ]
-        commands = tuple(command for command in host.commands if command not in before.commands)
-        hosts.append(replace(host, ports=tuple(ports), routes=(), commands=commands))
-    added = tuple(name for name in new.namespaces if name not in old.namespaces)
-    _build(Topology(bridges, tuple(hosts)), added)
-
-
-def _build(topology: Topology, namespaces: tuple[str, ...]) -> None:
+def build_namespaces(topology: Topology, namespaces: tuple[str, ...]) -> None:
     """Create these namespaces and everything in the plan, and wait until the links are up."""
     try:
         for name in namespaces:

@@ -29,7 +29,7 @@ from hafw.errors import HafwError, KernelError, StateError
 from hafw.node.dependencies import HafwdDependencies, real_dependencies
 from hafw.node.forwarding_off import disable_unfiltered_forwarding, role_by_keys
 from hafw.paths import NodePaths
-from hafw.process.optional_imports import hidden_modules, skip_pydantic_plugins
+from hafw.process.optional_imports import hidden_modules
 from hafw.process.quick_start import skip_final_collections
 
 if TYPE_CHECKING:
@@ -133,7 +133,6 @@ def _load(config_file: Path, paths: NodePaths) -> tuple[ClusterConfig, str]:
 
     The loader is imported late, so that forwarding is switched off first.
     """
-    skip_pydantic_plugins()
     from hafw.config.load import parse_cluster
     from hafw.policy.store.cluster_text import config_if_valid, starting_text
 

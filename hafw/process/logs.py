@@ -94,7 +94,7 @@ def _drop_repeats() -> Callable[[Any, str, Line], Line]:
 
 
 def configure_logs(
-    daemon: str, node: str, level: str = "info", output: Callable[..., object] | None = None
+    daemon: str, node: str, output: Callable[..., object] | None = None
 ) -> structlog.stdlib.BoundLogger:
     """Set up structlog once per process and return a logger bound to daemon and node.
 
@@ -114,9 +114,7 @@ def configure_logs(
         processors += [structlog.processors.dict_tracebacks, structlog.processors.JSONRenderer()]
     structlog.configure(
         processors=processors,
-        wrapper_class=structlog.make_filtering_bound_logger(
-            logging.getLevelNamesMapping()[level.upper()]
-        ),
+        wrapper_class=structlog.make_filtering_bound_logger(logging.INFO),
         logger_factory=structlog.PrintLoggerFactory(file=sys.stderr),
         cache_logger_on_first_use=True,
     )

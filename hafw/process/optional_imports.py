@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
-from importlib import import_module
+from contextlib import contextmanager
 from types import ModuleType
 
 
@@ -19,16 +18,3 @@ def hidden_modules(**stand_ins: ModuleType | None) -> Iterator[None]:
     finally:
         for name in hidden:
             del sys.modules[name]
-
-
-def skip_pydantic_plugins() -> None:
-    """Keep pydantic from searching for plugins. Call this before the first model is defined.
-
-    The search imports importlib.metadata, email and zipfile, even if plugins are switched off.
-    """
-    import_module("pydantic.plugin")
-    metadata = ModuleType("importlib.metadata")
-    vars(metadata).update(entry_points=lambda **_: (), distributions=tuple)
-    # If another version of pydantic needs more than that, it searches as usual later.
-    with suppress(ImportError), hidden_modules(**{metadata.__name__: metadata}):
-        import_module("pydantic.plugin._loader")

@@ -140,11 +140,6 @@ def _hearing(config: ClusterConfig, facts: NodeFacts) -> Hearing:
     return Hearing(cuts, config.nodes.keys() - known)
 
 
-def build_report(config: ClusterConfig, facts: NodeFacts) -> NodeReport:
-    """Build the report that the node sends to its peers."""
-    return assess_node(config, facts)[0]
-
-
 def assess_node(config: ClusterConfig, facts: NodeFacts) -> tuple[NodeReport, list[ProblemRow]]:
     """Return the node's report, and all of its problems, for which the report may have no room."""
     return _add_own_report(config, facts, _node_tables(config, facts))

@@ -82,8 +82,6 @@ TIMEOUT_SYSCTLS = {
     "generic": "nf_conntrack_generic_timeout",
 }
 """The file in /proc/sys/net/netfilter for each kind of timeout."""
-SIP_TIMEOUT = "/sys/module/nf_conntrack_sip/parameters/sip_timeout"
-"""The file for the kind ``sip``: the timeout that the SIP helper sets on each UDP packet."""
 _FALLBACK_S = 600
 _SCTP_ESTABLISHED = SCTP_STATES.index("ESTABLISHED")
 

@@ -125,11 +125,6 @@ _MASTER4 = struct.Struct(">B4s4sHH")
 _MASTER6 = struct.Struct(">B16s16sHH")
 
 
-def encode_deltas(deltas: list[Delta], *, header_epoch: int | None = None) -> bytes:
-    """Encode deltas into one payload. The caller must respect the datagram size."""
-    return b"".join([encode_delta(delta, header_epoch=header_epoch) for delta in deltas])
-
-
 def encode_delta(delta: Delta, *, header_epoch: int | None = None) -> bytes:
     """Encode one delta with its length prefix. Its epoch is omitted if it equals
     `header_epoch`.

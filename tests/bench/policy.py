@@ -24,12 +24,12 @@ from hafw.config.document import parse_document
 from hafw.config.load import load_cluster
 from hafw.errors import StateError
 from hafw.policy.compiler.compile import compile_policy
-from hafw.policy.loader.client import worker_command
 from hafw.policy.reader import validate_policy
 from hafw.status.layout import table
 from tests.bench.forward import LAB_CLUSTER, forwarding_testbed
 from tests.bench.harness import Progress, scratch_directory
 from tests.bench.options import rounds_option, run_benchmark
+from tests.support.policy_worker import worker_command
 
 Files = dict[str, str]
 _PORTS = range(2000, 3000)

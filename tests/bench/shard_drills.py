@@ -24,7 +24,6 @@ from hafw.errors import HafwError, RefusedError, StateError
 from hafw.kernel.netns import entered
 from hafw.lab.checkers.overlap import MoveWindow
 from hafw.lab.checkers.processes import GateChecker, GateRecord
-from hafw.lab.config_files import with_added_gateway
 from hafw.lab.drills.conductor import ESTABLISHED_BEFORE_S, ProgressCallback
 from hafw.lab.drills.faults import DRILL_GROUP, ClusterObserver
 from hafw.lab.drills.run import READY_BOUND_S, lab_for_drills, save_logs
@@ -33,6 +32,7 @@ from hafw.lab.files import Routing, lab_directory
 from hafw.lab.lab import Lab, routed_lab
 from hafw.lab.namespaces import namespace_of
 from hafw.lab.timeouts import wait_until
+from tests.bench.added_machines import add_machines, with_added_gateway
 from tests.bench.balance_load import PORT, sharded_addresses
 from tests.bench.balance_monitor import ASK_S, CheckedRequirement, LoadMonitor, start_in_switch
 from tests.bench.harness import run_hafwctl
@@ -166,7 +166,7 @@ class ShardDrill:
         file.parent.mkdir(exist_ok=True)
         file.write_text(text)
         file.with_name("policy.yaml").write_text((lab_directory() / "policy.yaml").read_text())
-        lab.add_machines(load_cluster(file))
+        add_machines(lab, load_cluster(file))
         previous = self._checker
         self._checker = self._start_checker(file)
         previous.close()

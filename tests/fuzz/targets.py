@@ -13,8 +13,9 @@ from sync.snapshots.messages import decode_reply
 from sync.wire.control import decode_control
 from sync.wire.datagram import MessageType, Opener, SyncDatagramError
 from sync.wire.delta import DeltaError, ExpectUpsert, Upsert
-from sync.wire.delta_codec import decode_deltas, encode_deltas
+from sync.wire.delta_codec import decode_deltas
 from tests.fuzz.mutation import Target
+from tests.support.deltas import encode_deltas
 
 CLUSTER_ID = 7
 MASTER = bytes(range(32))

@@ -25,9 +25,10 @@ from sync.peers.incoming_stream import (
 )
 from sync.peers.ring import Retransmitter
 from sync.wire.delta import Destroy, Upsert
-from sync.wire.delta_codec import decode_deltas, encode_deltas
+from sync.wire.delta_codec import decode_deltas
 from sync.wire.flow_hash import FlowHash, bucket_of
 from tests.simulation.sync_kernel import FakeKernel
+from tests.support.deltas import encode_deltas
 from tests.support.reference_sender import SendRing
 
 if TYPE_CHECKING:

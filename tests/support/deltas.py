@@ -1,4 +1,4 @@
-"""Hypothesis strategies for deltas, and two example deltas whose encoding the tests pin."""
+"""Hypothesis strategies for deltas, two examples whose encoding is pinned, and an encoder."""
 
 from dataclasses import replace
 from ipaddress import IPv4Address
@@ -13,13 +13,14 @@ from hafw.flow import (
     Tuple,
 )
 from sync.wire.delta import (
+    Delta,
     Destroy,
     ExpectDestroy,
     ExpectUpsert,
     Upsert,
     Version,
 )
-from sync.wire.delta_codec import STATUS_WIRE_MASK
+from sync.wire.delta_codec import STATUS_WIRE_MASK, encode_delta
 from tests.support.flow_strategies import INCARNATIONS, entries, expectations, tuples
 
 EPOCHS = st.integers(0, (1 << 64) - 1)
@@ -70,3 +71,8 @@ ENTRY = FlowEntry(
 INCARNATION = 0xA1B2C3D4
 UPSERT = Upsert(ENTRY, INCARNATION, Version(HEADER_EPOCH, 300), refresh=True)
 DESTROY = Destroy(KEY, INCARNATION, Version(HEADER_EPOCH, 301), 0xDB8EFAB9A750482C)
+
+
+def encode_deltas(deltas: list[Delta], *, header_epoch: int | None = None) -> bytes:
+    """Encode deltas into one payload. The caller must respect the datagram size."""
+    return b"".join([encode_delta(delta, header_epoch=header_epoch) for delta in deltas])

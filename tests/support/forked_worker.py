@@ -12,9 +12,10 @@ import threading
 import traceback
 from importlib import import_module
 
-from hafw.policy.loader.client import apply_policy, parse_result, worker_command
+from hafw.policy.loader.client import parse_result
 from hafw.process.quick_start import spare_collections
 from tests.support.paths import ROOT
+from tests.support.policy_worker import apply_policy, worker_command
 
 END = b"ended\n"
 
@@ -26,7 +27,7 @@ class ForkedWorker:
         self._process = None
 
     def apply_policy(self, *arguments, **options):
-        """Load, check or verify a policy like `hafw.policy.loader.client.apply_policy`."""
+        """Load, check or verify a policy like the function `apply_policy`."""
         if "timeout_s" in options or threading.current_thread() is not threading.main_thread():
             return apply_policy(*arguments, **options)
         self._process = self._process or subprocess.Popen(

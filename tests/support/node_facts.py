@@ -17,6 +17,7 @@ from cluster.raft.state import (
 )
 from cluster.raft.state_machine import apply
 from hafw.config.load import load_cluster
+from hafw.config.model import ClusterConfig
 from hafw.human import make_epoch
 from hafw.ipc.messages import (
     DurationStats,
@@ -34,8 +35,14 @@ from hafw.ipc.messages import (
     VoterSetStatus,
 )
 from hafw.status.document import merge
-from hafw.status.facts import DaemonFacts, DeviceFacts, GateFacts, NodeFacts
-from hafw.status.rows import build_tables
+from hafw.status.facts import (
+    DaemonFacts,
+    DeviceFacts,
+    GateFacts,
+    NodeFacts,
+)
+from hafw.status.report import NodeReport
+from hafw.status.rows import assess_node, build_tables
 
 ROOT = Path(__file__).resolve().parents[2]
 CONFIG = load_cluster(ROOT / "hafw/lab/cluster.yaml")
@@ -159,3 +166,8 @@ def agreed(state, *commands):
         state, refusal = apply(state, command)
         assert refusal == ""
     return state
+
+
+def build_report(config: ClusterConfig, facts: NodeFacts) -> NodeReport:
+    """Build the report that the node sends to its peers."""
+    return assess_node(config, facts)[0]

@@ -52,8 +52,8 @@ from sync.wire.delta import (
     Upsert,
     Version,
 )
-from sync.wire.delta_codec import encode_deltas
 from sync.wire.flow_hash import FlowHash
+from tests.support.deltas import encode_deltas
 from tests.support.flow_strategies import write_attributes, write_message
 from tests.support.recorded_conntrack import V4
 from tests.support.reference_registry import Registry

@@ -102,8 +102,6 @@ class KeepalivedConfig:
     router_id: str = ""
     instances: list[VrrpInstance] = field(default_factory=list)
     sync_groups: dict[str, list[str]] = field(default_factory=dict)
-    pings: list[PingScript] = field(default_factory=list)
-    """The ping scripts that an instance or a sync group tracks."""
     scripts: dict[str, Statement] = field(default_factory=dict)
     """The `vrrp_script` blocks, by name."""
     script_user: tuple[str, ...] = ()
@@ -203,7 +201,6 @@ class _VrrpReader:
                 for instance in members if statement.keyword in _SHARED_WORDS else ():
                     _add_shared(instance, statement, "GROUP", block.value)
         lines = [line for instance in node.instances for line in instance.tracked_scripts]
-        node.pings += dict.fromkeys(filter(None, map(node.ping_of, lines)))
         for name in sorted(node.scripts.keys() - {line.keyword for line in lines}):
             why = "nothing tracks it, so keepalived does not run it either"
             self._report_invalid(node.scripts[name], f"vrrp_script {name[:40]}", why)

@@ -19,25 +19,6 @@ PARTLY_PREPARED = '{"ok": false, "partly": true}\n'
 """The output of the set-up worker if the kernel refused some segments and the rest is ready."""
 
 
-def require_interfaces(node_name: str, node: NodeConfig, devices: list[DeviceState]) -> None:
-    """Raise StateError unless every segment's interface exists, and one link's on a witness.
-
-    hafwd does not require this: it treats a missing interface as a dead segment or link."""
-    present = {device.name for device in devices}
-    wanted = [(f"segments.{name}", port.device) for name, port in node.segments.items()]
-    links = [(f"links.{name}", link.device) for name, link in node.links.items()]
-    if node.role == "witness" and not any(device in present for _, device in links):
-        wanted += links
-    missing = [
-        f"node {node_name}, {place.replace('s.', ' ', 1)}: there is no interface {device} "
-        f"(nodes.{node_name}.{place}.device)"
-        for place, device in wanted
-        if device not in present
-    ]
-    if missing:
-        raise StateError("; ".join(missing) + f"; there are: {', '.join(sorted(present))}")
-
-
 def require_free_names(
     node_name: str, wanted: list[GroupInterface], devices: list[DeviceState]
 ) -> None:
@@ -84,11 +65,6 @@ def system_interface_conditions(
     created = vlan_interfaces(config, node_name)
     found = interface_conditions(config.nodes[node_name], devices)
     return [fault for fault in found if fault.fields["segment"] not in created]
-
-
-def interface_problems(node_name: str, node: NodeConfig, devices: list[DeviceState]) -> list[str]:
-    """Return the result of `interface_conditions` as sentences that name the node."""
-    return [with_node(node_name, condition) for condition in interface_conditions(node, devices)]
 
 
 def with_node(node_name: str, condition: Condition) -> str:

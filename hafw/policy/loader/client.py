@@ -17,7 +17,6 @@ from hafw.classifier.protocol import ClassifierSpec
 from hafw.durable import write_atomically
 from hafw.paths import NodePaths
 from hafw.policy.schema.list_sources import ListSource
-from hafw.process.runner import ProcessSpec, run_process
 
 LOAD_S_MAX = 120.0
 
@@ -158,26 +157,6 @@ def _checksum(ruleset: str, batch: bytes) -> bytes:
     return hashlib.sha256(ruleset.encode() + batch).digest()
 
 
-def worker_command(
-    config_file: Path,
-    node: str,
-    policy_file: Path | None = None,
-    *,
-    check: bool = False,
-    verify: bool = False,
-) -> list[str]:
-    """Return the command line that runs the policy worker to load, check or verify a policy."""
-    command = [sys.executable, "-m", "hafw.policy.loader.worker", "--node", node]
-    command += ["--config", str(config_file)]
-    if policy_file is not None:
-        command += ["--policy", str(policy_file)]
-    if check:
-        command.append("--check")
-    if verify:
-        command.append("--verify")
-    return command
-
-
 def tests_command(config_file: Path, policy_file: Path) -> list[str]:
     """Return the command line that runs a policy's tests, and prints a `PolicyResult`."""
     files = [f"--config={config_file}", f"--policy={policy_file}"]
@@ -190,27 +169,3 @@ def parse_result(stdout: bytes) -> PolicyResult | None:
     with suppress(msgspec.MsgspecError):
         return msgspec.json.decode(lines[-1], type=PolicyResult) if lines else None
     return None
-
-
-def apply_policy(
-    config_file: Path,
-    node: str,
-    policy_file: Path | None = None,
-    *,
-    check: bool = False,
-    verify: bool = False,
-    timeout_s: float = LOAD_S_MAX,
-) -> PolicyResult:
-    """Run the policy worker in the caller's network namespace, and wait for its result.
-
-    A refused policy or a timeout does not raise: `ok` is then false, and `error` says why.
-    """
-    command = worker_command(config_file, node, policy_file, check=check, verify=verify)
-    done = run_process(ProcessSpec(command, timeout_s))
-    if done.timed_out:
-        return PolicyResult(ok=False, error=f"the policy worker took more than {timeout_s:g} s")
-    result = parse_result(done.stdout)
-    if result is not None:
-        return result
-    reason = done.error or "exit code 0"
-    return PolicyResult(ok=False, error=f"the policy worker gave no result: {reason}")

@@ -8,15 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from dataclasses import replace
-from typing import Any
 
 from hafw.kernel.nft.batch import delete_tables_batch, send_batch
 from hafw.kernel.nft.dump import TableContents, chain_names, read_tables
 from hafw.kernel.nft.tables import file_tables
 from hafw.policy.compiler.names import MARKER, TABLES
-
-_KINDS = {"chain": "chain", "rule": "rule", "set": "set", "map": "set", "table": None}
-"""The kernel's kind of item for each libnftables keyword. All others are stateful objects."""
 
 
 def kernel_contents(unlisted: Collection[str] = ()) -> TableContents:
@@ -47,13 +43,3 @@ def loaded_marker() -> str | None:
         return None
     marks = [name for names in chains.values() for name in names if name.startswith(MARKER)]
     return marks[0].removeprefix(MARKER) if len(marks) == 1 else None
-
-
-def expected_counts(document: dict[str, Any]) -> dict[str, int]:
-    """Return how many chains, rules, sets and objects loading an nft document creates."""
-    counts = dict.fromkeys(("chain", "rule", "set", "object"), 0)
-    for command in document["nftables"]:
-        for word in command.get("add", {}):
-            if kind := _KINDS.get(word, "object"):
-                counts[kind] += 1
-    return counts

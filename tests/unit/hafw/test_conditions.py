@@ -19,8 +19,8 @@ from hafw.ipc.messages import decode_leased, encode
 from hafw.node.network.uplinks import upstream_check_fails
 from hafw.status.document import merge
 from hafw.status.report import REPORT_BYTES, change_checksum, decode_report, encode_report
-from hafw.status.rows import build_report, build_tables
-from tests.support.node_facts import CONFIG, document, leased
+from hafw.status.rows import build_tables
+from tests.support.node_facts import CONFIG, build_report, document, leased
 from tests.support.status_faults import FAULTS, Cluster
 
 ROOT = Path(__file__).resolve().parents[3]

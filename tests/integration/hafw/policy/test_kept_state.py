@@ -17,11 +17,12 @@ from hafw.kernel.nft.tables import ruleset_generation
 from hafw.node.runtime.worker import run_worker
 from hafw.paths import NodePaths
 from hafw.policy.loader import install, prepared, worker
-from hafw.policy.loader.client import parse_result, read_batch, worker_command
+from hafw.policy.loader.client import parse_result, read_batch
 from hafw.policy.store import kernel_sets
 from hafw.policy.store.files import LISTS, PolicyStore, encode_with_checksum
 from hafw.policy.store.spans import FOREVER, spans_of
 from tests.support.policy_packets import ZONES, arrived, passing, udp
+from tests.support.policy_worker import worker_command
 
 pytestmark = pytest.mark.integration
 PATHS = NodePaths("gw1")

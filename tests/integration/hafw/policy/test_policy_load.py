@@ -20,15 +20,11 @@ from hafw.kernel.nft.libnftables import Nftables, NftError
 from hafw.paths import NodePaths
 from hafw.policy.compiler.names import TABLES
 from hafw.policy.loader import prepared, worker
-from hafw.policy.loader.client import (
-    parse_result,
-    read_batch,
-    read_ruleset,
-    worker_command,
-)
+from hafw.policy.loader.client import parse_result, read_batch, read_ruleset
 from hafw.policy.loader.kernel_state import kernel_contents, loaded_marker
 from tests.support.kernel_helpers import HAS_SIP
 from tests.support.policy_namespaces import LAB, SERVER
+from tests.support.policy_worker import worker_command
 from tests.support.time_bounds import assert_in_time
 
 pytestmark = [pytest.mark.integration, pytest.mark.early]

@@ -12,14 +12,10 @@ from hafw.lab import topology
 from hafw.lab.checkers.gate_record import DeadlineRecord, DeviceRecord
 from hafw.lab.checkers.overlap import DeadlineChange
 from hafw.lab.checkers.processes import GateRecord
-from hafw.lab.config_files import (
-    default_config_file,
-    routed_cluster_yaml,
-    routed_config_file,
-    with_added_gateway,
-)
+from hafw.lab.config_files import default_config_file, routed_cluster_yaml, routed_config_file
 from hafw.lab.drills.catalogue import needs_met, plan_drills
 from hafw.setup.adapt import read_cluster
+from tests.bench.added_machines import with_added_gateway
 from tests.bench.balance_load import sharded_addresses
 from tests.bench.shard_drills import one_holder_each
 from tests.support.routed_layouts import LAYOUTS

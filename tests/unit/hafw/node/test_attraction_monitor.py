@@ -31,9 +31,9 @@ from hafw.status.document import merge
 from hafw.status.facts import PeerReportFacts
 from hafw.status.peer_report import accept_report
 from hafw.status.report import encode_report
-from hafw.status.rows import build_report, build_tables
+from hafw.status.rows import build_tables
 from hafw.web import contract
-from tests.support.node_facts import CONFIG, FOUNDED, IDS, agreed, healthy, leased
+from tests.support.node_facts import CONFIG, FOUNDED, IDS, agreed, build_report, healthy, leased
 
 SERVING = AttractionState(True, arrived=True)
 READY = AttractionState(True, arrived=False)

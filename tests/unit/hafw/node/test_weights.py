@@ -25,10 +25,10 @@ from hafw.status.report import (
     decode_report,
     encode_report,
 )
-from hafw.status.rows import build_report, build_tables
+from hafw.status.rows import build_tables
 from hafw.status.shares import flows_left
 from hafw.status.weights import DIFFERS_S, WeightTracker
-from tests.support.node_facts import ASSIGNMENT, CONFIG, ROOT, agreed, facts, raft
+from tests.support.node_facts import ASSIGNMENT, CONFIG, ROOT, agreed, build_report, facts, raft
 
 LAB = (ROOT / "hafw/lab/cluster.yaml").read_text()
 SET = SetWeights("main", {"gw1": 1, "gw2": 3})

@@ -1,26 +1,20 @@
 """Test how a policy load finds the rule that the kernel refused, and records its result."""
 
-from pathlib import Path
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from hafw.config.load import load_cluster
 from hafw.paths import NodePaths
-from hafw.policy.compiler.compile import compile_policy, document_rules
 from hafw.policy.loader.client import (
     PolicyResult,
     RulesetRecord,
     parse_result,
     read_batch,
     read_ruleset,
-    worker_command,
     write_batch,
 )
 from hafw.policy.loader.dry_run import find_culprit
-from hafw.policy.loader.kernel_state import expected_counts
-from hafw.policy.reader import load_policy
 from hafw.policy.schema.model import Policy
 from tests.support.paths import ROOT
 
@@ -72,31 +66,12 @@ def test_nobody_is_blamed_for_what_every_policy_needs():
     assert find_culprit(policy_of(3), lambda part: False) is None
 
 
-def test_counts_name_what_a_load_leaves():
-    policy = load_policy(ROOT / "hafw/lab/policy.yaml", CLUSTER)
-    made = compile_policy(policy, CLUSTER, "gw1")
-    counts = expected_counts(made)
-    assert counts["rule"] == document_rules(made)
-    assert set(counts) == {"chain", "rule", "set", "object"}
-    objects = [word for c in made["nftables"] for word in c.get("add", {}) if " " in word]
-    assert objects == ["ct helper"] * 2
-    assert counts["object"] > 4, "counters are objects too"
-
-
 def test_the_result_is_the_last_line():
     assert parse_result(b'noise\n{"ok":true,"hash":"ab","rules":3}\n') == PolicyResult(
         ok=True, hash="ab", rules=3
     )
     assert parse_result(b"") is None
     assert parse_result(b"Traceback\n") is None
-
-
-def test_the_command_line():
-    command = worker_command(Path("/c.yaml"), "gw1", Path("/p.yaml"), check=True)
-    assert command[1:] == [
-        "-m", "hafw.policy.loader.worker", "--node", "gw1", "--config", "/c.yaml",
-        "--policy", "/p.yaml", "--check",
-    ]  # fmt: skip
 
 
 def test_the_record_of_a_load(tmp_path, monkeypatch):

@@ -9,8 +9,8 @@ from hafw.errors import ConfigError
 from hafw.status.document import merge
 from hafw.status.facts import PeerReportFacts
 from hafw.status.overview import render_overview
-from hafw.status.rows import build_report, build_tables
-from tests.support.node_facts import CONFIG, ROOT, facts
+from hafw.status.rows import build_tables
+from tests.support.node_facts import CONFIG, ROOT, build_report, facts
 from tests.unit.hafw.status.test_golden_status import NOW
 
 FILE = ROOT / "hafw/lab/cluster.yaml"

@@ -22,10 +22,10 @@ from hafw.status.attraction import holder_of
 from hafw.status.departure import drain_refusal, move_refusal
 from hafw.status.document import merge
 from hafw.status.facts import PeerReportFacts
-from hafw.status.rows import build_report, build_tables
+from hafw.status.rows import build_tables
 from hafw.status.verdict import REPORTS_S
 from hafw.web import contract
-from tests.support.node_facts import CONFIG, OPEN, ROOT, SHUT, raft
+from tests.support.node_facts import CONFIG, OPEN, ROOT, SHUT, build_report, raft
 from tests.support.status_faults import Cluster
 
 UPSTREAM = leased.UPSTREAM_CHECK_FAILS(group="main", segment="wan")

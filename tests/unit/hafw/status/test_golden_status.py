@@ -19,9 +19,9 @@ from hafw.status.facts import PeerReportFacts
 from hafw.status.overview import render_overview
 from hafw.status.peer_report import accept_report
 from hafw.status.report import encode_report
-from hafw.status.rows import build_report, build_tables
+from hafw.status.rows import build_tables
 from hafw.status.watch_events import Watcher
-from tests.support.node_facts import CONFIG, IDS, document, healthy
+from tests.support.node_facts import CONFIG, IDS, build_report, document, healthy
 from tests.support.status_faults import FAULTS
 
 GOLDEN = Path(__file__).with_name("golden_status")

@@ -4,8 +4,8 @@ from msgspec.structs import replace
 
 from hafw.status.document import merge
 from hafw.status.facts import DaemonFacts, PeerReportFacts
-from hafw.status.rows import build_report, build_tables
-from tests.support.node_facts import CONFIG, IDS, facts
+from hafw.status.rows import build_tables
+from tests.support.node_facts import CONFIG, IDS, build_report, facts
 
 
 def report(node, *, misses=(), age_ms=5.0):

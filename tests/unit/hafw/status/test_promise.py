@@ -18,8 +18,8 @@ from hafw.status.facts import HostFacts, PeerReportFacts
 from hafw.status.overview import survival_advice, survival_sentence
 from hafw.status.peer_report import accept_report
 from hafw.status.report import LinkEnds, NodeReport, encode_report
-from hafw.status.rows import build_report, build_tables
-from tests.support.node_facts import ASSIGNMENT, CONFIG, IDS, facts
+from hafw.status.rows import build_tables
+from tests.support.node_facts import ASSIGNMENT, CONFIG, IDS, build_report, facts
 from tests.support.routed_config import routed_config
 
 TAKEOVERS = {"gw1", "lan", "wan"}

@@ -27,9 +27,9 @@ from hafw.status.overview import render_overview
 from hafw.status.peer_report import accept_report
 from hafw.status.raft_rows import history_rows, last_move_rows
 from hafw.status.report import encode_report
-from hafw.status.rows import build_report, build_tables
+from hafw.status.rows import build_tables
 from hafw.status.takeovers import stall_corrections
-from tests.support.node_facts import ASSIGNMENT, CONFIG, healthy, leased, raft
+from tests.support.node_facts import ASSIGNMENT, CONFIG, build_report, healthy, leased, raft
 from tests.unit.hafw.status.test_raft_rows import NEXT, took
 
 SILENT = took("gw2", NEXT, silent=1)

@@ -23,7 +23,7 @@ from hafw.ipc.messages import (
 )
 from hafw.status.document import COLUMNS, merge
 from hafw.status.facts import DaemonFacts, DeviceFacts, GateFacts
-from hafw.status.rows import build_report, build_tables
+from hafw.status.rows import build_tables
 from tests.support.node_facts import (
     ASSIGNMENT,
     CONFIG,
@@ -32,6 +32,7 @@ from tests.support.node_facts import (
     OPEN,
     ROOT,
     SHUT,
+    build_report,
     document,
     facts,
     healthy,

@@ -19,7 +19,7 @@ from hafw.status.document import merge
 from hafw.status.facts import PeerReportFacts
 from hafw.status.overview import node_rows
 from hafw.status.report_rows import own_report, report_row
-from hafw.status.rows import build_report, build_tables
+from hafw.status.rows import build_tables
 from hafw.status.sync_rows import (
     SYNC_KEYS,
     VERIFY_KEYS,
@@ -30,7 +30,7 @@ from hafw.status.sync_rows import (
     unverified_row,
     verify_rows,
 )
-from tests.support.node_facts import CONFIG, facts
+from tests.support.node_facts import CONFIG, build_report, facts
 from tests.support.paths import ROOT
 
 EQUAL = SyncVerdict(

@@ -21,7 +21,8 @@ from sync.conntrack.expectations import (
 from sync.conntrack.replies import CtEvent, MalformedMessageError, parse_events
 from sync.conntrack.requests import is_delete_of_one
 from sync.wire.delta import Delta, ExpectDestroy, ExpectUpsert, Version
-from sync.wire.delta_codec import decode_deltas, encode_deltas
+from sync.wire.delta_codec import decode_deltas
+from tests.support.deltas import encode_deltas
 from tests.support.flow_strategies import (
     U32,
     attribute,

@@ -15,11 +15,11 @@ from hafw.flow import MARK_MASK, FlowKey, Tuple
 from sync.conntrack.requests import build_create, build_delete, build_update, clear_liberal
 from sync.native import _codec as native
 from sync.wire.delta import DeltaError, Destroy, ExpectDestroy, ExpectUpsert, Upsert
-from sync.wire.delta_codec import decode_deltas, encode_delta, encode_deltas
+from sync.wire.delta_codec import decode_deltas, encode_delta
 from tests.fuzz.corpus import DELTAS as CORPUS
 from tests.fuzz.corpus import RICH, SYNPROXIED
 from tests.fuzz.mutation import mutated
-from tests.support.deltas import DELTAS, DESTROY, DESTROYS, EPOCHS, KEYS, UPSERTS
+from tests.support.deltas import DELTAS, DESTROY, DESTROYS, EPOCHS, KEYS, UPSERTS, encode_deltas
 from tests.support.flow_strategies import entries, tuples
 
 RICH_SEQADJ, RICH_HELPER = 2, 16

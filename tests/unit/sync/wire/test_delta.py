@@ -25,7 +25,7 @@ from sync.wire.delta import (
     Upsert,
     Version,
 )
-from sync.wire.delta_codec import decode_deltas, encode_delta, encode_deltas
+from sync.wire.delta_codec import decode_deltas, encode_delta
 from tests.support.deltas import (
     CLIENT,
     DELTAS,
@@ -38,6 +38,7 @@ from tests.support.deltas import (
     SERVER,
     UPSERT,
     VIP,
+    encode_deltas,
 )
 from tests.support.sync_flows import HASHES
 
