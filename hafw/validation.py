@@ -195,7 +195,7 @@ def _cluster_facts(cluster: ClusterConfig) -> list[tuple[str, str]]:
         (
             "voters at the first start",
             f"{len(voters.members)}, majority {voters.majority}, hash {voters.hash} (later: "
-            "hafwctl cluster voters)",
+            "hafwctl cluster members)",
         ),
         ("quorum", cluster.quorum),
         (

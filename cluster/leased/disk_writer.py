@@ -235,7 +235,7 @@ def _two_node_record(paths: NodePaths, two: VoterSet) -> VoterRecord:
         raise StateError(
             f"quorum: two-node: {wrong}, so this node may have known other voters than these "
             "two, which could cause a split brain. If there are such voters, put the former "
-            "cluster.yaml back and remove them with hafwctl cluster voters; if there are none, "
+            "cluster.yaml back and remove them with hafwctl node remove; if there are none, "
             f"remove what is left of {path}, and the word `voters` in {paths.era} (not the "
             "number)"
         )
@@ -243,7 +243,7 @@ def _two_node_record(paths: NodePaths, two: VoterSet) -> VoterRecord:
         raise StateError(
             f"quorum: two-node: {path} says that this node was to found a cluster with another "
             "cluster.yaml: restore that file and continue from there; or, if none of its nodes "
-            "has ever known any voters (hafwctl cluster voters: set 0), remove the file on "
+            "has ever known any voters (`voters_id` is 0 in its status), remove the file on "
             f"both, and the word `voters` in {paths.era} (not the number)"
         )
     if record.current.members == two.members and record.next is None:

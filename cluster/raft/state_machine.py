@@ -151,7 +151,7 @@ def _set_member_state(state: State, command: SetMemberState) -> tuple[State, str
     if member is None:
         return state, f"there is no member {name}"
     if member.state == "left":
-        return state, f"{name} has left; it comes back by hafwctl node join"
+        return state, f"{name} has left; it comes back by hafwctl node add {name}"
     if member.role == "witness" and new_state != "online":
         return state, f"{name} is a witness: it carries no group that could be moved away"
     if new_state != "online" and not _others_online(state, name):
@@ -239,7 +239,7 @@ def _join(state: State, command: Join) -> tuple[State, str]:
         return state, f"{command.name} is a member already ({member.state})"
     token = next((token for token in state.tokens if token.hash == command.token_hash), None)
     if token is None:
-        return state, "the token is unknown; make one with: hafwctl cluster token"
+        return state, "the token is unknown"
     if token.used_by:
         return state, f"the token was used already, by {token.used_by}; make another one"
     if token.expires_s <= command.now_s:
@@ -277,7 +277,7 @@ def _set_votes(state: State, command: SetVotes) -> tuple[State, str]:
     if member is None:
         return state, f"there is no member {name}"
     if member.state == "left" and command.votes == "yes":
-        return state, f"{name} has left; it comes back by hafwctl node join"
+        return state, f"{name} has left; it comes back by hafwctl node add {name}"
     if command.votes == "no" and not _others_vote(state, name):
         return state, f"{name} is the last voter"
     changed = msgspec.structs.replace(member, votes=command.votes, forced=command.forced)

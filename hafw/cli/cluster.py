@@ -2,40 +2,37 @@
 
 from __future__ import annotations
 
-import secrets
-import time
 from pathlib import Path
 
 import click
 
-from hafw.cli.raft import ask_raft, print_alarms, propose
+from hafw.cli.raft import ask_raft, print_alarms
 from hafw.cli.restart import restart
 from hafw.cli.scope import find_scope, require_root, scope_options
-from hafw.cli.show.outcome import change_options, give_result
 from hafw.cli.show.render import format_option, render
 from hafw.cli.upgrade import allow_upgrades, upgrade
-from hafw.cli.voters import voters
 from hafw.paths import NodePaths
-
-TOKEN_MINUTES_MAX = 7 * 24 * 60
 
 
 @click.group()
 def cluster() -> None:
-    """Show members, voters and past moves, restart or upgrade all nodes, create join tokens."""
+    """Show the members, groups and past moves, and restart or upgrade all nodes."""
 
 
 cluster.add_command(allow_upgrades)
 cluster.add_command(restart)
 cluster.add_command(upgrade)
-cluster.add_command(voters)
 
 
 @cluster.command()
 @scope_options
 @format_option
 def members(node: str | None, config_file: Path | None, fmt: str) -> None:
-    """List the cluster's members, their states and whether they are reachable."""
+    """List the nodes, their states and their votes.
+
+    The column `voting` shows a change of the voters that is under way, and what it waits for. No
+    node votes until the cluster has been founded.
+    """
     require_root()
     from hafw.clients.client import LocalClient, Unavailable
     from hafw.status.raft_rows import member_rows
@@ -86,32 +83,3 @@ def history(
     rows = [row for row in rows if group in (None, row["group"])]
     click.echo(render(rows if last is None else rows[-last:], fmt), nl=False)
     print_alarms(status)
-
-
-@cluster.command()
-@click.option(
-    "--valid",
-    "minutes",
-    type=click.IntRange(1, TOKEN_MINUTES_MAX),
-    default=60,
-    show_default=True,
-    metavar="MINUTES",
-    help="How long the token is valid.",
-)
-@scope_options
-@change_options
-def token(minutes: int, node: str | None, config_file: Path | None) -> None:
-    """Create a one-time token with which a node that has left can join again.
-
-    The token is shown only here. The cluster stores only its hash.
-    """
-    require_root()
-    from cluster.raft.state import AddToken, hash_token
-
-    # Hexadecimal, because `node join` would take a token that begins with a hyphen for an option.
-    new_token = secrets.token_hex(16)
-    now = time.time()
-    asked, _ = ask_raft(find_scope(node, config_file))
-    propose(asked, AddToken(hash_token(new_token), round(now + 60 * minutes), round(now)))
-    give_result(new_token, token=new_token)
-    click.echo(f"valid for one hafwctl node join within {minutes} minutes", err=True)

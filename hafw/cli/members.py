@@ -1,7 +1,7 @@
-"""The steps of `hafwctl node replace` and `node add`, which bring a new machine into the cluster.
+"""The steps of `hafwctl node add`, `node replace` and `node remove`.
 
-Each step is chosen by the state of the cluster alone, so both commands can be run again after an
-interruption, on any gateway.
+Each step is chosen by the state of the cluster alone, so the commands can be run again after an
+interruption.
 """
 
 from __future__ import annotations
@@ -9,20 +9,26 @@ from __future__ import annotations
 import asyncio
 import secrets
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Literal
+
+from msgspec.structs import replace
 
 from cluster.raft.state import (
     AddToken,
     ClearLosses,
     ClusterMember,
+    DroppedVoter,
+    DropVoter,
     Join,
+    Leave,
     SetMemberState,
     SetVotes,
+    State,
     decode_state,
     hash_token,
 )
-from cluster.raft.state_machine import find_member
+from cluster.raft.state_machine import dropped_voters_as_members, find_member
 from hafw.cli.backup import files_in_force
 from hafw.cli.raft import ask_raft, propose
 from hafw.cli.restart import ask_own_hafwd, follow_roll, read_roll
@@ -34,10 +40,11 @@ from hafw.cli.status import collect
 from hafw.cli.voters import ask_leased, wait_for_change
 from hafw.clients import api
 from hafw.conditions.comparison import CLUSTER_FILE_DIFFERS
+from hafw.config.changes import Effect, compare_configs
 from hafw.config.load import load_installed_cluster
 from hafw.config.model import ClusterConfig
 from hafw.config.sections import RESTART_WAIT_MS
-from hafw.errors import RefusedError
+from hafw.errors import RefusedError, StateError
 from hafw.ipc.messages import PeerStatus
 from hafw.membership.voters import change_problem
 from hafw.paths import NodePaths
@@ -45,12 +52,22 @@ from hafw.setup.adapt import read_cluster
 from hafw.setup.join_server import PORT, JoinServer
 from hafw.setup.node_files import NodeFiles, with_policy_at
 from hafw.status.gather import node_namespace
+from hafw.status.model import ReportRow
+from hafw.status.verdict import newest_reports
 
 POLL_S = 0.2
 VOTE_S = 10.0
 """How long a voter that has just started may take to vote. After that it has lost its state."""
 CHANGE_S = 60.0
 """The limit for each wait for Raft or for the voter set."""
+STOP_S = 600.0
+"""How long the operator may take to stop a node that is being removed."""
+VOTERS_MIN = 3
+"""With fewer voters, a majority needs all of them, so none can restart or fail."""
+_NO_LEADER = (
+    "there is no Raft leader, which requires a majority of the members: see hafwctl status, and "
+    "run this command again"
+)
 
 
 def running_config(scope: Scope) -> ClusterConfig:
@@ -63,12 +80,70 @@ def apply_new_node(scope: Scope, name: str, *, yes: bool) -> ClusterConfig:
 
     Raises HafwError.
     """
+    finish_restart(scope)
+    if name not in (running := running_config(scope)).nodes:
+        _apply_edit(scope, running, name, yes=yes)
+    _require_same_file(scope)
+    return running_config(scope)
+
+
+def finish_restart(scope: Scope) -> None:
+    """Wait for the end of a rolling restart that the gateway leads. Raises HafwError."""
     paths = NodePaths(scope.nodes[0])
     if (roll := read_roll(paths)) and roll.state == "running":
         with changing():
             follow_roll(paths)
-    if name not in (running := running_config(scope)).nodes:
-        _apply_edit(scope, running, name, yes=yes)
+
+
+def require_voters_up(scope: Scope, *, but: Collection[str]) -> None:
+    """Raise RefusedError unless the voters, `but` some, are up and run this gateway's release."""
+    config = running_config(scope)
+    voters = _voter_ids(scope)
+    names = [name for name, node in config.nodes.items() if node.id in voters and name not in but]
+
+    def problem() -> str:
+        """Return what is wrong with the first of these voters, or ""."""
+        reports = _reports(scope)
+        alive = {peer.node_id for peer in ask_leased(scope)[1].peers if peer.alive}
+        for name in names:
+            is_heard = name in scope.nodes or config.nodes[name].id in alive
+            if not (is_heard and name in reports and reports[name]["up"]):
+                return f"{name} is down: start it, or replace it with hafwctl node replace {name}"
+            if other_release := _other_release(scope, reports, name):
+                return other_release
+        return ""
+
+    if not _wait(lambda: not problem(), VOTE_S):
+        raise RefusedError(f"{problem()}. Then run this command again")
+
+
+def _reports(scope: Scope) -> dict[str, ReportRow]:
+    """Return what each node that runs reports about itself."""
+    return {row["of"]: row for row in newest_reports(collect(scope))}
+
+
+def _other_release(scope: Scope, reports: dict[str, ReportRow], name: str) -> str:
+    """Return a refusal if a node reports another release than the local gateway, or else ""."""
+    (gateway,) = scope.nodes
+    if name not in reports or gateway not in reports:
+        return ""
+    theirs = reports[name]["release"]
+    ours = reports[gateway]["release"]
+    if theirs == ours:
+        return ""
+    return (
+        f"{name} runs hafw {theirs}, and {gateway} runs {ours}: install the same release on both"
+    )
+
+
+def _voter_ids(scope: Scope) -> set[int]:
+    """Return the ids of the voter set in force."""
+    voters = ask_leased(scope)[1].voters
+    return set() if voters is None else set(voters.members)
+
+
+def _require_same_file(scope: Scope) -> None:
+    """Raise RefusedError unless all nodes run the same cluster.yaml."""
 
     def files_agree() -> bool:
         """Return True if all nodes that report run the same cluster.yaml."""
@@ -80,7 +155,6 @@ def apply_new_node(scope: Scope, name: str, *, yes: bool) -> ClusterConfig:
             "not all nodes run the same cluster.yaml: see hafwctl status, finish the restart with "
             "hafwctl cluster restart NODE..., and run this command again"
         )
-    return running_config(scope)
 
 
 def _apply_edit(scope: Scope, running: ClusterConfig, name: str, *, yes: bool) -> None:
@@ -97,6 +171,7 @@ def _apply_edit(scope: Scope, running: ClusterConfig, name: str, *, yes: bool) -
             f"{scope.config_file} has no node {name}. Add it under `nodes` with an unused id, add "
             "a gateway to the `order` of its groups too, and run this command again"
         )
+    require_voters_up(scope, but={name})
     apply_revision(scope, yes=yes)
     if outcome().dry_run:
         raise DryRunEnded
@@ -135,6 +210,9 @@ class Newcomer:
         if self.is_voter():  # A new machine has forgotten the votes of the old one.
             self._change_vote("no")
         self._hand_over_files(by_hand=by_hand, minutes=minutes)
+        _wait(lambda: self.name in _reports(self._scope), VOTE_S)
+        if other_release := _other_release(self._scope, _reports(self._scope), self.name):
+            raise RefusedError(f"{other_release}. Then run this command again")
         # The vote comes last, because a node that votes is taken to be complete.
         self._set_online()
         self._change_vote("yes")
@@ -162,8 +240,7 @@ class Newcomer:
 
     def is_voter(self) -> bool:
         """Return True if the node is in the voter set in force."""
-        voters = ask_leased(self._scope)[1].voters
-        return voters is not None and self._id in voters.members
+        return self._id in _voter_ids(self._scope)
 
     def _member(self) -> ClusterMember | None:
         """Return Raft's record of the node, or None if it has none."""
@@ -172,10 +249,7 @@ class Newcomer:
     def _await_member(self) -> ClusterMember:
         """Return Raft's record of the node, once it can be changed. Raises RefusedError."""
         if ask_raft(self._scope, within_s=CHANGE_S)[1].read_only:
-            raise RefusedError(
-                "there is no Raft leader, which requires a majority of the members: see hafwctl "
-                "status, and run this command again"
-            )
+            raise RefusedError(_NO_LEADER)
         _wait(lambda: self._member() is not None, CHANGE_S)
         if (member := self._member()) is None:
             raise RefusedError(
@@ -255,6 +329,122 @@ class Newcomer:
                 return
             await asyncio.wait([serving], timeout=POLL_S)
         serving.result()
+
+
+class Departure:
+    """The removal of a node that the local gateway's edited cluster.yaml no longer has.
+
+    The vote goes first, because a voter that is missing from the configuration counts as down.
+    """
+
+    def __init__(self, scope: Scope, running: ClusterConfig, name: str) -> None:
+        self._scope = scope
+        self._running = running
+        self._edited = load_installed_cluster(scope.config_file)
+        self._name = name
+        self._is_configured = name in running.nodes
+        self._change_s = CHANGE_S + (running.lease.restart_wait_ms - RESTART_WAIT_MS) / 1000
+        _wait(lambda: ask_leased(scope)[1].voters_next is None, self._change_s)
+        ids = {running.node_name(voter): voter for voter in _voter_ids(scope)}
+        ids |= {other: node.id for other, node in running.nodes.items()}
+        self._id = ids.get(name, 0)
+
+    def is_needed(self) -> bool:
+        """Return True if the node is configured or votes. Raises RefusedError."""
+        if not self._id:
+            _require_same_file(self._scope)
+        return bool(self._id)
+
+    def check(self, *, force: bool) -> None:
+        """Raise RefusedError if the removal could not be completed, or would risk the majority."""
+        name = self._name
+        if self._running.quorum == "two-node":
+            raise RefusedError("`quorum: two-node` needs both gateways; nothing was changed")
+        if name in self._edited.nodes:
+            raise RefusedError(
+                f"{self._scope.config_file} still has {name}. Delete it under `nodes` and from the "
+                "`order` of its groups, and run this command again"
+            )
+        staying = {node.id for node in self._edited.nodes.values()} & _voter_ids(self._scope)
+        if len(staying) < VOTERS_MIN and self._edited.quorum != "two-node" and not force:
+            raise RefusedError(
+                f"only {len(staying)} of the voters would remain, and the loss of one could stop "
+                "all traffic; nothing was changed. Add another node first, or use hafwctl node "
+                "replace. To accept that risk, add --force"
+            )
+        if len(staying) >= VOTERS_MIN and self._is_configured:
+            for change in compare_configs(self._running, self._edited):
+                if change.effect is Effect.REFUSED:
+                    raise RefusedError(f"{change.text}: {change.reason}; nothing was changed")
+        require_voters_up(self._scope, but=self._running.nodes.keys() - self._edited.nodes.keys())
+
+    def may_forward(self) -> bool:
+        """Return True if the node is a gateway that runs, and may hold a group."""
+        member = self._member()
+        return member.role == "gateway" and member.state != "left" and self._runs()
+
+    def end_vote(self) -> None:
+        """Remove the node from the voters, and let it take no group. Raises HafwError."""
+        (gateway,) = self._scope.nodes
+        voters = _voter_ids(self._scope)
+        # `check` has allowed a single voter to remain.
+        member = replace(self._member(), forced=len(voters - {self._id}) == 1)
+
+        def problem() -> str:
+            """Return why the vote cannot be taken now, or ""."""
+            if self._id not in _voter_ids(self._scope):
+                return ""
+            return change_problem(ask_leased(self._scope)[1], member, add=False)
+
+        if not _wait(lambda: not problem(), VOTE_S):
+            raise RefusedError(
+                f"{self._name} cannot be removed from the voters: {problem()}. Repair that, and "
+                "run this command again"
+            )
+        if not self._is_configured:
+            propose(gateway, DropVoter(self._id, member.forced))
+        elif member.state != "left":
+            propose(gateway, Leave(self._name, forced=member.forced))
+        elif self._id in voters:
+            propose(gateway, SetVotes(self._name, "no", member.forced))
+        wait_for_change(self._scope, member, add=False, wait_s=self._change_s)
+
+    def apply_edit(self) -> None:
+        """Have the other nodes take the edit, once the node has stopped. Raises HafwError."""
+        if not self._is_configured:
+            return
+        voters = _voter_ids(self._scope)
+        for name, node in self._running.nodes.items():
+            if node.id in voters and name not in self._edited.nodes:
+                raise StateError(f"the edit also removes {name}. Next: hafwctl node remove {name}")
+        if len(voters) < VOTERS_MIN:
+            raise StateError(
+                "the remaining nodes cannot restart one at a time. To finish, stop hafwd on all "
+                f"nodes, and disable it on {self._name}. Copy cluster.yaml to the others. On "
+                "each, run hafwctl config apply --local, and start hafwd"
+            )
+        with changing():
+            say(f"On {self._name}, unless it is gone for good: systemctl disable --now hafwd")
+        if not _wait(lambda: not self._runs(), STOP_S):
+            raise RefusedError(f"stop hafwd on {self._name}, and run this command again")
+        apply_revision(self._scope, yes=True)
+        _require_same_file(self._scope)
+        if self._name in running_config(self._scope).nodes:
+            raise StateError("the edit needs a restart of the nodes: hafwctl cluster restart")
+
+    def _member(self) -> ClusterMember:
+        """Return Raft's record of the node, or a placeholder. Raises RefusedError."""
+        status = ask_raft(self._scope, within_s=VOTE_S)[1]
+        if status.read_only:
+            raise RefusedError(_NO_LEADER)
+        if member := find_member(decode_state(status.state), self._name):
+            return member
+        return dropped_voters_as_members(State(dropped=(DroppedVoter(self._id),)))[0]
+
+    def _runs(self) -> bool:
+        """Return True if the node's heartbeats arrive."""
+        peers = ask_leased(self._scope)[1].peers
+        return any(peer.node_id == self._id and peer.alive for peer in peers)
 
 
 def _wait(condition: Callable[[], bool], within_s: float) -> bool:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -37,6 +36,7 @@ POLL_S = 0.1
 FLOWS_POLL_S = 0.5
 PROGRESS_INTERVAL_S = 5.0
 WHY_CHARS_MAX = 100
+DRAIN_S = 60.0
 OUT_OF_SERVICE_S = 5.0
 """How long a node may take to learn that it is in maintenance. Its hafwd polls once a second."""
 DRAIN_KNOWN_S = 2.0
@@ -49,12 +49,7 @@ NEWCOMER_S = 180.0
 
 @click.group()
 def node() -> None:
-    """Change a node's state as a member of the cluster."""
-
-
-_wait_for_voters = wait_option(
-    20.0, "Wait this long for the voter set to change. 0 only requests the change."
-)
+    """Take a node out of service and back, or add, replace or remove one."""
 
 
 def _arguments(wait_s: float) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
@@ -81,7 +76,7 @@ def _arguments(wait_s: float) -> Callable[[Callable[..., Any]], Callable[..., An
 @node.command()
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @force_option
-@_arguments(60.0)
+@_arguments(DRAIN_S)
 @change_options
 def drain(
     name: str | None, yes: bool, force: bool, why: str, wait_s: float,
@@ -110,7 +105,7 @@ def drain(
 @node.command()
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @force_option
-@_arguments(60.0)
+@_arguments(DRAIN_S)
 @change_options
 def maintenance(
     name: str | None, yes: bool, force: bool, why: str, wait_s: float,
@@ -183,73 +178,6 @@ def undamp(name: str, node: str | None, config_file: Path | None) -> None:
     asked, _ = ask_raft(scope)
     propose(asked, ClearLosses(member.name))
     click.echo(f"the flap damping of {member.name} is cleared", err=True)
-
-
-@node.command()
-@click.argument("given", metavar="TOKEN")
-@_wait_for_voters
-@scope_options
-@change_options
-def join(given: str, wait_s: float, node: str | None, config_file: Path | None) -> None:
-    """Join the cluster as a voting member, after `leave` or as a new node in cluster.yaml.
-
-    TOKEN comes from hafwctl cluster token; "-" reads it from standard input. The node becomes a
-    voter once it has been reachable in the current voter set for three seconds.
-    """
-    require_root()
-    from cluster.raft.state import Join, hash_token
-    from hafw.cli.voters import member_of, wait_for_change
-    from hafw.clients.client import LocalClient, Unavailable
-
-    scope = find_scope(node, config_file)
-    name = own_node(scope)
-    text = sys.stdin.readline().strip() if given == "-" else given
-    propose(name, Join(name, hash_token(text), round(time.time())))
-    click.echo(f"{name} is a member of the cluster, online", err=True)
-    if isinstance(LocalClient(NodePaths(name)).ask_leased(), Unavailable):
-        click.echo("its leased does not answer: the node votes once leased is reachable", err=True)
-    elif wait_s and scope.config().quorum != "two-node":
-        wait_for_change(scope, member_of(scope, name), add=True, wait_s=wait_s)
-
-
-@node.command()
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
-@click.option(
-    "--force", is_flag=True, help="Leave even if too few of the other voters are reachable."
-)
-@_wait_for_voters
-@scope_options
-@change_options
-def leave(
-    yes: bool, force: bool, wait_s: float, node: str | None, config_file: Path | None
-) -> None:
-    """Leave the cluster: take no groups and stop voting. Joining again requires a token.
-
-    The command is refused while this node is ACTIVE for a group (move the group first). It is also
-    refused on the last online gateway, or if too few of the other voters are reachable. A node
-    that leaves is removed from the voters, except in a two-node cluster without a witness.
-    """
-    require_root()
-    from cluster.raft.state import Leave
-    from hafw.clients.client import LocalClient, Unavailable
-
-    scope = find_scope(node, config_file)
-    name = own_node(scope)
-    leased = LocalClient(NodePaths(name)).ask_leased()
-    if not isinstance(leased, Unavailable) and any(group.active for group in leased.groups):
-        raise RefusedError(
-            f"{name} is ACTIVE: move its groups away first, with hafwctl group move; "
-            "nothing was changed"
-        )
-    voting = None if scope.config().quorum == "two-node" else _own_voter(scope, name, force)
-    click.echo(f"{name} leaves the cluster; joining again requires a token", err=True)
-    confirm("Leave?", yes=yes)
-    propose(name, Leave(name, votes=scope.config().quorum == "two-node", forced=force))
-    click.echo(f"{name} has left", err=True)
-    if voting is not None and wait_s:
-        from hafw.cli.voters import wait_for_change
-
-        wait_for_change(scope, voting, add=False, wait_s=wait_s)
 
 
 @node.command("run-alone")
@@ -329,20 +257,55 @@ def add(
     """Add the gateway or witness NODE, which you have written into this gateway's cluster.yaml.
 
     The command applies the edit, which restarts the nodes one at a time. It then prints a command
-    for you to run on the new machine, and makes that machine a voter. If the command is
-    interrupted, run it again.
+    for you to run on the new machine, and makes that machine a voter. All other voters must
+    be up and run the same release. If the command is interrupted, run it again.
     """
     require_root()
-    from hafw.cli.members import Newcomer, apply_new_node
+    from hafw.cli.members import Newcomer, apply_new_node, require_voters_up
 
     scope = _gateway_scope(node, config_file, name)
     newcomer = Newcomer(scope, apply_new_node(scope, name, yes=yes), name)
     if not newcomer.works():
+        require_voters_up(scope, but={name})
         if newcomer.is_voter():
             click.echo(f"{name} is a voter already, but does not vote now.", err=True)
             _confirm_replacement(name, yes=yes)
         newcomer.bring_in(by_hand=by_hand, minutes=minutes)
     _wait_for_newcomer(scope, name)
+
+
+@node.command()
+@click.argument("name", metavar="NODE")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@click.option("--force", is_flag=True, help="Continue even if fewer than three voters remain.")
+@scope_options
+@change_options
+def remove(name: str, yes: bool, force: bool, node: str | None, config_file: Path | None) -> None:
+    """Remove NODE, which you have deleted from cluster.yaml.
+
+    Edit cluster.yaml on a gateway that stays, and run the command there. The command drains NODE,
+    removes it from the voters, and waits until you have stopped hafwd there. It then applies the
+    edit, which restarts the other nodes one at a time. NODE may be dead, but the other voters must
+    be up and run the same release. If the command is interrupted, run it again.
+
+    Name a voter that is no longer in the configuration by its id, as in node3.
+    """
+    require_root()
+    from hafw.cli.members import Departure, finish_restart, running_config
+
+    scope = _gateway_scope(node, config_file, name)
+    finish_restart(scope)
+    departure = Departure(scope, running_config(scope), name)
+    if departure.is_needed():
+        departure.check(force=force)
+        click.echo(f"{name} will be removed, and the other nodes may restart in turn.", err=True)
+        confirm(f"Remove {name}?", yes=yes)
+        if departure.may_forward():
+            _drain_for_removal(scope, name)
+        departure.end_vote()
+        departure.apply_edit()
+    nodes = ", ".join(running_config(scope).nodes)
+    click.echo(f"{name} is not in the cluster; the nodes are {nodes}", err=True)
 
 
 # ---- parts ----------------------------------------------------------------------------------
@@ -354,12 +317,21 @@ def _confirm_replacement(name: str, *, yes: bool) -> None:
     confirm(f"Replace {name}?", yes=yes)
 
 
-def _gateway_scope(node: str | None, config_file: Path | None, newcomer: str) -> Scope:
-    """Return the scope of one running gateway other than `newcomer`. Raises HafwError."""
+def _drain_for_removal(scope: Scope, name: str) -> None:
+    """Move the groups and flows away from a gateway that runs. Raises HafwError."""
+    member, state = _member(scope, name)
+    held = _groups_to_hand_over(scope, member, force=False, advice="Repair that first")
+    if member.state == "online":
+        _set_state(scope, member, "draining", "to be removed")
+    _complete_drain(scope, member, state, held, DRAIN_S, force=False)
+
+
+def _gateway_scope(node: str | None, config_file: Path | None, subject: str) -> Scope:
+    """Return the scope of one running gateway other than `subject`. Raises HafwError."""
     scope = find_scope(node, config_file)
-    others = [name for name in scope.nodes if name != newcomer]
+    others = [name for name in scope.nodes if name != subject]
     if not others:
-        raise RefusedError(f"this machine is {newcomer}: run the command on another gateway")
+        raise RefusedError(f"this machine is {subject}: run the command on another gateway")
     return Scope([running_gateway(Scope(others, scope.config_file)).node], scope.config_file)
 
 
@@ -408,26 +380,6 @@ def _member(scope: Scope, name: str | None, within_s: float = 0.0) -> tuple[Clus
             "requires a majority of the members; nothing was changed"
         )
     return member, state
-
-
-def _own_voter(scope: Scope, name: str, force: bool) -> ClusterMember | None:
-    """Return this node's member record if it is known to vote, or else None.
-
-    Raises RefusedError if too few voters would remain without it.
-    """
-    import msgspec
-
-    from hafw.cli.voters import check_change, member_of
-    from hafw.clients.client import LocalClient, Unavailable
-
-    leased = LocalClient(NodePaths(name)).ask_leased()
-    if isinstance(leased, Unavailable):
-        return None
-    member = msgspec.structs.replace(member_of(scope, name), forced=force)
-    if leased.voters is None or member.id not in leased.voters.members:
-        return None
-    check_change(scope, member, add=False)
-    return member
 
 
 def _require_transition(
@@ -480,7 +432,13 @@ def _confirm(scope: Scope, member: ClusterMember, state: State, yes: bool, what:
         confirm("Continue?", yes=yes)
 
 
-def _groups_to_hand_over(scope: Scope, member: ClusterMember, *, force: bool) -> list[str]:
+def _groups_to_hand_over(
+    scope: Scope,
+    member: ClusterMember,
+    *,
+    force: bool,
+    advice: str = "To accept an outage, add --force",
+) -> list[str]:
     """Return the groups that the member holds.
 
     Raises RefusedError if no other gateway could replace the member, except with `force`.
@@ -490,7 +448,7 @@ def _groups_to_hand_over(scope: Scope, member: ClusterMember, *, force: bool) ->
 
     refusal = partial(drain_refusal, scope.config(), node=member.name)
     if not force and (problem := lasting_problem(scope, refusal, REPORTS_S)):
-        raise RefusedError(f"{problem}; nothing was changed. To accept an outage, add --force")
+        raise RefusedError(f"{problem}; nothing was changed. {advice}")
     return sorted(group for group, holder in _holders(scope).items() if holder == member.name)
 
 

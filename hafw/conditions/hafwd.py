@@ -390,7 +390,7 @@ VOTER_CHANGE_WAITING = Kind(
     "voter_change_waiting",
     WARNING,
     "a change of the voters is waiting: {text}",
-    "`hafwctl cluster voters`",
+    "`hafwctl cluster members`",
 )
 PLACEMENT_NOT_SAVED = Kind(
     "placement_not_saved",

@@ -99,14 +99,14 @@ VOTER_NOT_CONFIGURED = Kind(
     "voter_not_configured",
     FAILURE,
     "node {node_id} is in voter set {voter_set} and not in cluster.yaml: it is unreachable and "
-    "counts as lost; remove it (hafwctl cluster voters --remove node{node_id}), or put it back "
+    "counts as lost; remove it (hafwctl node remove node{node_id}), or put it back "
     "into the file",
 )
 VOTERS_FILE_LOST = Kind(
     "voters_file_lost",
     FAILURE,
-    "this node has lost its voters file, or was reinstalled, and does not vote: remove it from "
-    "the voters and add it again while it runs (hafwctl cluster voters --remove, then --add)",
+    "this node has lost its voters file, or was reinstalled, and does not vote: leave it "
+    "running, and run hafwctl node replace with its name on another gateway",
 )
 VOTER_SETS_CONFLICT = Kind(
     "voter_sets_conflict",
@@ -118,8 +118,8 @@ NOT_A_VOTER = Kind("not_a_voter", NOTE, "this node does not vote: set {voter_set
 PEERS_NOT_VOTERS = Kind(
     "peers_not_voters",
     NOTE,
-    "in cluster.yaml and not in voter set {voter_set}: {peers} (hafwctl node join there, or "
-    "hafwctl cluster voters --add)",
+    "in cluster.yaml and not in voter set {voter_set}: {peers} (hafwctl node add, or hafwctl node "
+    "remove)",
 )
 VOTER_SET_CHANGING = Kind(
     "voter_set_changing",

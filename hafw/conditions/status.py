@@ -169,7 +169,7 @@ CANNOT_VOTE = Kind(
     "cannot_vote",
     FAILURE,
     "[this node does not vote: set {voter_set} is {peers}|cannot vote]",
-    "`hafwctl cluster voters`",
+    "`hafwctl cluster members`",
 )
 
 # ---- replication -------------------------------------------------------------------------------

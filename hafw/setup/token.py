@@ -29,10 +29,6 @@ _MAPPED = bytes(10) + b"\xff\xff"
 """The prefix of an IPv4-mapped address (RFC 4291, section 2.5.5.2)."""
 _CHECK_BYTES = 3
 SECRET_BYTES = 16
-JOIN_TOKEN_CHARS = 22
-"""The length of a token from `hafwctl cluster token`, which operators may confuse with this
-one.
-"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,11 +65,6 @@ def encode_token(token: SetupToken) -> str:
 def decode_token(text: str) -> SetupToken:
     """Parse the text of a setup token. Raises RefusedError that says what is wrong with it."""
     text = "".join(text.split())
-    if len(text) == JOIN_TOKEN_CHARS:
-        raise RefusedError(
-            "this is a token of hafwctl cluster token, for a node that has its files: "
-            "hafwctl node join takes it"
-        )
     try:
         content = urlsafe_b64decode(text + "=" * (-len(text) % 4))
     except (binascii.Error, ValueError):

@@ -149,12 +149,12 @@ def target_problem(state: State, node: str, *, force: bool = False) -> str:
     if member is None:
         return ""
     if member.state == "left":
-        return f"{node} has left: first hafwctl node join {node}"
+        return f"{node} has left: first hafwctl node add {node}"
     if member.state == "maintenance" or (member.state == "draining" and not force):
         words = "in maintenance" if member.state == "maintenance" else "being drained"
         return f"{node} is {words}: first hafwctl node online {node}"
     if member.votes == "no" and not force:
-        return f"{node} was removed from the voters: first hafwctl cluster voters --add {node}"
+        return f"{node} was removed from the voters: first hafwctl node add {node}"
     return ""
 
 

@@ -55,7 +55,7 @@ def keep(world):
 
 
 def change(world, *members):
-    """Change the voter set as `hafwctl cluster voters` does, and assert that all nodes follow."""
+    """Change the voter set as hafwd does, and assert that all nodes follow."""
     node = active(world)
     assert node.core is not None
     number = node.core.view.voters.id + 1
@@ -164,7 +164,7 @@ def test_a_voter_that_is_not_in_the_file_is_an_alarm_and_a_loss():
     world.run(SETTLED_NS)
     [alarm] = [alarm for alarm in told(world).alarms if "cluster.yaml" in alarm]
     assert alarm.startswith("node 3 is in voter set 3 and not in cluster.yaml")
-    assert "hafwctl cluster voters --remove node3" in alarm
+    assert "hafwctl node remove node3" in alarm
     assert not survives(world, 9)
     change(world, 1, 2, 9)
     assert told(world).alarms == []

@@ -263,10 +263,7 @@ class ClusterFollower:
         new = await asyncio.to_thread(parse_cluster, Path("cluster.yaml"), text)
         name = self._paths.node
         if name not in new.nodes:
-            raise RefusedError(
-                f"the revision has no node {name}: first remove it from the voters, and stop its "
-                "hafwd"
-            )
+            raise RefusedError(f"the revision has no node {name}: use hafwctl node remove {name}")
         if self._is_witness and (new.nodes[name].role != "witness" or has_commands(new)):
             raise RefusedError("a witness takes neither another role nor commands")
         return new

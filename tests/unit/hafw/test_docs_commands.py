@@ -79,7 +79,7 @@ def test_what_a_page_names_is_a_command_or_its_beginning(page, named, monkeypatc
 def test_there_are_such_lines_and_a_wrong_one_is_found():
     assert len(SHOWN) > 30
     with pytest.raises(click.UsageError):
-        parse(["cluster", "voters", "--ad", "wit"])
+        parse(["node", "add", "--ys", "wit"])
     with pytest.raises(AssertionError):
         parse(["cluster", "voter"])
 

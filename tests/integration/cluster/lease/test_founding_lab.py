@@ -72,8 +72,7 @@ def test_a_witness_that_did_not_come_is_left_out_and_added_later(lab_alone):
         30,
     )
     active = cluster.active()
-    token = hafwctl("cluster", "token", "--node", active).stdout.strip()
-    said = told("node", "join", "--node", "wit", token).splitlines()
+    said = told("node", "add", "wit", "--node", active).splitlines()
     assert "wit votes: the number of voters is now 3" in said
     in_force(cluster, *GATEWAYS, "wit")
     lab.wait_ready(30)

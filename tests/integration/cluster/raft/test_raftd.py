@@ -523,33 +523,16 @@ def hafwctl(member, *arguments):
     return done.returncode, done.stdout, done.stderr
 
 
-def test_the_commands_show_members_and_moves_and_take_a_token_once(world):
+def test_the_commands_show_members_and_moves(world):
     command = record(world, world["gw1"])
     wait_for("wit has it", lambda: has(world["wit"], command))
     code, out, _ = hafwctl(world["wit"], "cluster", "history", "--last", "1", "--json")
     (row,) = json.loads(out)
     assert (code, row["from"], row["to"], row["why"]) == (0, "gw1", "gw2", "gw1 is silent")
-    assert hafwctl(world["gw2"], "node", "leave", "--yes") == (
-        0, "", "gw2 leaves the cluster; joining again requires a token\ngw2 has left\n"
-    )  # fmt: skip
+    assert world["gw2"].agree(Leave("gw2")).ok
     code, out, _ = hafwctl(world["gw2"], "cluster", "members", "--json")
     rows = {row["member"]: row for row in json.loads(out)}
     assert {name: row["state"] for name, row in rows.items()} == {
         "gw1": "online", "gw2": "left", "wit": "online",
     }  # fmt: skip
     assert all(row["in_raft"] for row in rows.values())
-    assert hafwctl(world["gw1"], "node", "leave", "--yes")[2].splitlines()[-1] == (
-        "hafwctl: error: gw1 is the last gateway that is online; nothing was changed"
-    )
-    code, token, _ = hafwctl(world["gw1"], "cluster", "token", "--valid", "5")
-    assert code == 0
-    assert hafwctl(world["gw2"], "node", "join", "x" + token.strip())[0] == 1
-    assert hafwctl(world["gw2"], "node", "join", token.strip())[0] == 0
-    assert hafwctl(world["gw2"], "node", "leave", "--yes")[0] == 0
-    code, _, error = hafwctl(world["gw2"], "node", "join", token.strip())
-    assert (code, "used already, by gw2" in error) == (1, True)
-    _, token, _ = hafwctl(world["gw1"], "cluster", "token")
-    assert hafwctl(world["gw2"], "node", "join", token.strip())[0] == 0
-    assert token.strip().encode() not in b"".join(
-        path.read_bytes() for path in world["gw1"].folder.iterdir()
-    )

@@ -84,5 +84,3 @@ def test_flows_and_groups(lab):
     changes_once(f"group move main {backup} --yes --wait 10")
     changes_once(f"node maintenance {holder} --yes")
     changes_once(f"node online {holder}")
-    assert changed("cluster voters --remove wit --force --dry-run")
-    assert len(run("cluster voters")) == 1

@@ -3,12 +3,13 @@
 import json
 import shutil
 from contextlib import contextmanager
-from typing import Any
 
 import pytest
+from ruamel.yaml import YAML
 
 from hafw.lab.lab import Lab
 from hafw.membership.voters import redundancy_warning
+from hafw.paths import NodePaths
 from tests.support.commands import hafwctl, told
 from tests.support.site import Site, in_force
 from tests.support.time_bounds import assert_lease_kept, assert_still_holder
@@ -31,9 +32,15 @@ def refusal(*arguments):
     return done.stderr
 
 
-def sets(node):
-    rows: list[dict[str, Any]] = json.loads(told("cluster", "voters", "--node", node, "--json"))
-    return rows
+def edit_without(cluster, name, folder):
+    """Return the options for a removal, with a cluster.yaml that lacks a node."""
+    document = YAML().load(NodePaths("lab").run / "cluster.yaml")
+    del document["nodes"][name]
+    for group in document["groups"].values():
+        group["order"] = [node for node in group["order"] if node != name]
+    file = folder / "cluster.yaml"
+    YAML().dump(document, file)
+    return "--node", cluster.active(), "--config", str(file), "--yes"
 
 
 @contextmanager
@@ -55,22 +62,21 @@ def members(node):
     return {row["member"]: row for row in rows}
 
 
-def test_a_backup_leaves_and_joins_again_and_its_vote_with_it(cluster):
+def test_a_backup_leaves_and_joins_again_and_its_vote_with_it(cluster, tmp_path):
     with held_throughout(cluster) as active:
         backup = cluster.backup()
         rest = [node for node in cluster.lab.config.nodes if node != backup]
-        number = sets(active)[0]["set"]
-        assert f"{active} is ACTIVE" in refusal("cluster", "voters", "--remove", active)
-        assert f"{backup} votes already" in refusal("cluster", "voters", "--add", backup)
-        assert "is ACTIVE" in refusal("node", "leave", "--node", active, "--yes")
+        number = cluster.leased(active).voters.id
+        edit = edit_without(cluster, backup, tmp_path)
+        assert "still has" in refusal("node", "remove", backup, "--node", active, "--yes")
+        assert "only 2 of the voters would remain" in refusal("node", "remove", backup, *edit)
 
-        said = told("node", "leave", "--node", backup, "--yes").splitlines()
-        assert said == [
-            f"{backup} leaves the cluster; joining again requires a token",
-            f"{backup} has left",
+        said = refusal("node", "remove", backup, *edit, "--force").splitlines()
+        assert said[-3:-1] == [
             f"{backup} no longer votes: the number of voters is now 2",
             redundancy_warning([1, 2]),
         ]
+        assert "cannot restart one at a time" in said[-1]
         in_force(cluster, *rest)
         assert not cluster.leased(backup).may_vote
         row = members(active)[backup]
@@ -78,18 +84,14 @@ def test_a_backup_leaves_and_joins_again_and_its_vote_with_it(cluster):
         notes = json.loads(hafwctl("status", "--node", backup, "--json").stdout)["notes"]
         assert "not_a_voter" in [note["code"] for note in notes]
 
-        token = hafwctl("cluster", "token", "--node", active).stdout.strip()
-        said = told("node", "join", "--node", backup, token).splitlines()
-        assert said == [
-            f"{backup} is a member of the cluster, online",
-            f"{backup} votes: the number of voters is now 3",
-        ]
+        said = told("node", "add", backup, "--node", active).splitlines()
+        assert f"{backup} votes: the number of voters is now 3" in said
         in_force(cluster, *cluster.lab.config.nodes)
-        assert sets(active)[0]["set"] == number + 2
+        assert cluster.leased(active).voters.id == number + 2
         assert members(active)[backup]["votes"] is True
 
 
-def test_a_broken_witness_is_replaced(cluster):
+def test_a_broken_witness_is_replaced(cluster, tmp_path):
     wait_for(
         "both gateways vote", lambda: all(cluster.leased(n).may_vote for n in cluster.gateways)
     )
@@ -100,24 +102,16 @@ def test_a_broken_witness_is_replaced(cluster):
             "the witness is not heard",
             lambda: not any(p.alive for p in cluster.leased(active).peers if p.node_id == 9),
         )
-        said = refusal("cluster", "voters", "--node", active, "--remove", cluster.backup())
-        assert "only 1 of the 2 resulting voters are reachable and vote" in said
-        told("cluster", "voters", "--node", active, "--remove", "wit")
-        assert "wit is unreachable" in refusal(
-            "cluster", "voters", "--node", active, "--add", "wit"
-        )
+        edit = edit_without(cluster, cluster.backup(), tmp_path)
+        assert "wit is down" in refusal("node", "remove", cluster.backup(), *edit, "--force")
+        assert members(active)[cluster.backup()]["state"] == "online"
         shutil.rmtree(paths.lib)  # Simulate a freshly installed replacement.
         cluster.lab.start("wit")
-
-        def knows_the_voters():
-            leased = cluster.leased(active)
-            return any(
-                peer.alive and peer.era and peer.voters_id == leased.voters.id
-                for peer in leased.peers
-                if peer.node_id == 9
-            )
-
-        wait_for("the new witness knows the voters", knows_the_voters, 20)
-        told("cluster", "voters", "--node", active, "--add", "wit")
+        wait_for(
+            "the new witness is heard",
+            lambda: any(p.alive for p in cluster.leased(active).peers if p.node_id == 9),
+        )
+        said = told("node", "replace", "wit", "--node", active, "--yes")
+        assert "wit no longer votes" in said
         in_force(cluster, *cluster.lab.config.nodes)
         wait_for("the new witness votes", lambda: cluster.leased("wit").may_vote)

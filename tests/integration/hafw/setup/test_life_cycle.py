@@ -13,7 +13,7 @@ from hafw.lab.lab import Lab
 from hafw.paths import NodePaths
 from hafw.process.instance import running_pid
 from tests.support.busy_connections import connections
-from tests.support.operated_site import POLICY, BareMachines
+from tests.support.operated_site import LONG_S, POLICY, BareMachines
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.long, pytest.mark.early]
@@ -125,7 +125,7 @@ def test_a_gateway_and_the_witness_are_replaced_under_traffic(site):
         site.wait_healthy("gw1", "gw2", "wit")
 
 
-def test_a_third_gateway_is_added_under_traffic(site):
+def test_a_third_gateway_is_added_and_removed_under_traffic(site):
     site.set_up(THREE, "gw2", "wit")
     with connections():
         (site.machines["gw1"].etc / "cluster.yaml").write_text(FOUR)
@@ -133,6 +133,37 @@ def test_a_third_gateway_is_added_under_traffic(site):
         site.run("gw1", "group", "move", "main", "gw3", "--yes")
         assert site.ask("gw2", "node", "add", "gw3")["changed"] is False
         site.wait_healthy("gw1", "gw2", "gw3", "wit")
+
+        (site.machines["gw1"].etc / "cluster.yaml").write_text(THREE)
+        assert site.ask("gw1", "node", "remove", "gw3", "--dry-run")["changed"] is True
+        for moment in ("^gw3 is drained", "^On gw3", "^restarting"):
+            interrupted = site.begin("gw1", "node", "remove", "gw3", "--yes")
+            if moment == "^restarting":
+                site.machines["gw1"].says("^On gw3", LONG_S)
+                os.kill(site.pids("hafwd")["gw3", "hafwd"], 15)
+            site.machines["gw1"].says(moment, LONG_S)
+            interrupted.kill()
+        site.run("gw1", "node", "remove", "gw3", "--yes")
+        assert site.ask("gw2", "node", "remove", "gw3")["changed"] is False
+        site.wait_healthy("gw1", "gw2", "wit")
+
+
+def test_a_dead_gateway_is_removed_and_no_node_is_added_while_a_voter_is_down(site):
+    site.set_up(FOUR, "gw2", "gw3", "wit")
+    file = site.machines["gw1"].etc / "cluster.yaml"
+    with connections():
+        site.lose("gw3")
+        file.write_text(re.sub(r"(?s)  wit:.*?(?=groups:)", "", FOUR))
+        site.run("gw1", "node", "remove", "wit", "--yes", code=1)
+        site.machines["gw1"].says("gw3 is down")
+        file.write_text(THREE)
+        site.run("gw1", "node", "remove", "gw3", "--yes")
+        site.wait_healthy("gw1", "gw2", "wit")
+
+        site.lose("wit")
+        file.write_text(FOUR)
+        assert site.ask("gw1", "node", "add", "gw3", "--yes")["error"].startswith("wit is down")
+        assert len(site.ask("gw1", "cluster", "members")) == 3
 
 
 def test_the_sync_key_is_rotated_under_traffic_by_one_command(site):

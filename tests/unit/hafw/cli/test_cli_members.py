@@ -1,4 +1,4 @@
-"""Test `hafwctl node replace` and `node add` against a fake cluster, with interruptions."""
+"""Test `hafwctl node add`, `replace` and `remove` against a fake cluster, with interruptions."""
 
 import json
 from contextlib import nullcontext
@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner
 from msgspec.structs import replace
 
-from cluster.raft.state import ClearLosses, Leave, SetMemberState, SetVotes, encode
+from cluster.raft.state import ClearLosses, DropVoter, Leave, SetMemberState, SetVotes, encode
 from cluster.raft.state_machine import apply, find_member
 from hafw.cli import members
 from hafw.cli import node as node_commands
@@ -41,6 +41,7 @@ class Cluster:
         """True if a new machine runs as a voter, and therefore does not vote."""
         self.steps: list[object] = []
         self.problems: list[dict[str, str]] = []
+        self.releases = dict.fromkeys(IDS, "0.12.0")
         self.given: NodeFiles
         self.interrupt_after = 0
         cluster = self
@@ -69,7 +70,7 @@ class Cluster:
                 lambda _: NodeFiles("gw1", self.text, "p", {}, {"a": "b"}),
             ),
             (members, "node_namespace", lambda *_: nullcontext()),
-            (members, "collect", lambda _: {"problems": self.problems}),
+            (members, "collect", lambda _: {"problems": self.problems, "reports": self.reports()}),
             (members, "read_roll", lambda _: None),
             (members, "JoinServer", Server),
             (members, "VOTE_S", 0.0),
@@ -80,6 +81,13 @@ class Cluster:
         self.steps.append(what)
         if len(self.steps) == self.interrupt_after:
             raise RefusedError("interrupted")
+
+    def reports(self):
+        return [
+            {"of": name, "age_ms": 0, "up": True, "release": release}
+            for name, release in self.releases.items()
+            if IDS[name] not in self.silent
+        ]
 
     def leased(self):
         status = acting(*self.voters, silent=self.silent)
@@ -202,6 +210,39 @@ def test_two_nodes_get_their_witness_only_after_both_have_left_that_mode(monkeyp
     assert cluster.run("add") == (0, True)
     assert cluster.steps == ["files", ClearLosses("wit"), SetVotes("wit", "yes")]
     assert cluster.run("add") == (0, False)
+
+
+@pytest.mark.parametrize("behind", ["gw2", "wit"])
+def test_no_voter_is_added_while_it_or_another_runs_another_release(monkeypatch, behind):
+    cluster = Cluster(monkeypatch, "wit")
+    cluster.voters = {1, 2}
+    cluster.releases[behind] = "0.11.0"
+    assert cluster.run("add")[0] == 1
+    assert cluster.voters == {1, 2}
+    cluster.releases[behind] = "0.12.0"
+    assert cluster.run("add") == (0, True)
+    assert cluster.is_whole()
+
+
+def test_a_voter_that_is_not_in_the_file_is_removed_by_its_id(monkeypatch):
+    def agree(command):
+        cluster.steps.append(command)
+        cluster.voters.remove(3)
+        return ProposeReply(True, "")
+
+    cluster = Cluster(monkeypatch, "wit")
+    cluster.silent = {3}
+    cluster.voters = {1, 2, 3, 9}
+    monkeypatch.setattr(cluster, "agree", agree)
+    assert cluster.run("remove", name="node4") == (0, False)
+    assert cluster.run("remove", name="node3") == (0, True)
+    assert cluster.steps == [DropVoter(3)]
+
+
+def test_two_nodes_keep_their_voters_and_a_configured_node_its_vote(monkeypatch):
+    cluster = Cluster(monkeypatch, "gw2")
+    for cluster.text in (TWO_NODE, WITH_WITNESS):
+        assert (cluster.run("remove", "--force"), cluster.steps) == ((1, False), [])
 
 
 def test_adding_a_voter_that_is_only_switched_off_asks_first(monkeypatch):

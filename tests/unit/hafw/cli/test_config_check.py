@@ -27,7 +27,7 @@ def test_the_lab_cluster_and_its_policy_are_right(lab):
     assert (report.ok, report.kind, report.lines) == (True, "cluster", [])
     assert (
         "voters at the first start",
-        "3, majority 2, hash 16599b2484efdbd9 (later: hafwctl cluster voters)",
+        "3, majority 2, hash 16599b2484efdbd9 (later: hafwctl cluster members)",
     ) in report.facts
     assert report.also is not None
     assert report.also.kind == "policy"

@@ -130,12 +130,6 @@ def test_a_failure_after_the_change_reports_the_change(raftd):
     assert run("node drain gw2 --yes --wait 0", 1)["changed"] is True
 
 
-def test_a_token_is_in_the_document_unless_it_was_not_stored(raftd):
-    assert "token" not in run("cluster token --dry-run")
-    assert run("cluster token")["token"]
-    assert len(raftd.states[-1].tokens) == 1
-
-
 def test_a_table_stays_a_list_whose_rows_report_the_change(raftd, tmp_path, monkeypatch):
     (file := tmp_path / "cluster.yaml").write_text(f"{LAB.read_text()}    balance: syn-owner\n")
     monkeypatch.setenv("HAFW_CONFIG", str(file))

@@ -152,7 +152,7 @@ def test_nothing_is_moved_to_who_rests_or_is_not_to_vote():
     resting = agreed(FOUNDED, SetMemberState("gw2", "maintenance"))
     assert "is in maintenance" in target_problem(resting, "gw2", force=True)
     removed = agreed(FOUNDED, SetVotes("gw2", "no"))
-    assert target_problem(removed, "gw2").endswith("first hafwctl cluster voters --add gw2")
+    assert target_problem(removed, "gw2").endswith("first hafwctl node add gw2")
 
 
 def test_one_is_added_before_another_is_taken_out():
@@ -228,8 +228,7 @@ def test_nothing_is_changed_without_a_majority_of_the_set_in_force():
 
 def test_a_node_of_the_file_that_does_not_vote_is_a_note_on_the_others():
     assert notes(acting(1, 2)) == [
-        "in cluster.yaml and not in voter set 4: wit (hafwctl node join there, or hafwctl cluster "
-        "voters --add)"
+        "in cluster.yaml and not in voter set 4: wit (hafwctl node add, or hafwctl node remove)"
     ]
 
 

@@ -244,8 +244,6 @@ def test_a_token_is_read_as_it_was_written_and_a_damaged_one_is_refused():
     for damaged in (text[:-1], text[1:], text.swapcase(), "", "x", "\u20ac" * 70):
         with pytest.raises(RefusedError, match="not a token, or it is incomplete"):
             decode_token(damaged)
-    with pytest.raises(RefusedError, match="hafwctl node join takes it"):
-        decode_token("A" * 22)
 
 
 # ---- files -------------------------------------------------------------------------------------
