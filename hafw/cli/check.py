@@ -24,15 +24,19 @@ from hafw.validation import CheckReport, check_file
 
 
 @click.command()
-@click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
+@click.argument(
+    "file", required=False, envvar="HAFW_CONFIG", type=click.Path(dir_okay=False, path_type=Path)
+)
 @click.option(
     "--cluster",
     type=click.Path(dir_okay=False, path_type=Path),
     help="The cluster.yaml to check a policy file against.  [default: the one beside it]",
 )
 @json_option
-def check(file: Path, cluster: Path | None) -> None:
+def check(file: Path | None, cluster: Path | None) -> None:
     """Validate FILE: a cluster.yaml with the policy that it names, or a policy.yaml.
+
+    The default is this machine's cluster.yaml, or HAFW_CONFIG.
 
     The check loads nothing, contacts no daemon and does not need root. Each problem is reported
     with its line and a hint. `nft:` conditions are tested in a separate network namespace, if the
@@ -41,6 +45,7 @@ def check(file: Path, cluster: Path | None) -> None:
 
     Only root can run the policy's `tests`. A note says if they were not run.
     """
+    file = file or _own_cluster_file()
     report = check_file(file, cluster)
     if report.kind == "cluster" and not report.problems and file.is_file():
         check_revision(file, report)
@@ -54,6 +59,14 @@ def check(file: Path, cluster: Path | None) -> None:
         _show(report)
     if not report.ok:
         sys.exit(1)
+
+
+def _own_cluster_file() -> Path:
+    """Return the cluster.yaml of this machine's node, or the default path if none is known."""
+    try:
+        return find_scope(os.environ.get("HAFW_NODE"), None).config_file
+    except (HafwError, OSError):
+        return DEFAULT_CONFIG
 
 
 def _file_rows(report: CheckReport) -> list[dict[str, Any]]:

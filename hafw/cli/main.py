@@ -23,58 +23,80 @@ EXIT_USAGE = click.UsageError.exit_code
 EXIT_UNKNOWN = 3
 """The exit code of `status` and `doctor` when the health cannot be determined on this machine."""
 
-_COMMANDS: dict[str, tuple[str, str]] = {
-    # Each entry is the command's name: ("module:object", its line in --help).
-    "setup": ("hafw.cli.setup_command:setup", "Create a cluster from this machine and others."),
-    "status": ("hafw.cli.status:status", "Show the cluster's health, problems and remedies."),
-    "top": ("hafw.cli.live.commands:top", "Show live rates and the busiest hosts and flows."),
-    "watch": ("hafw.cli.live.commands:watch", "Follow events: moves, links and problems."),
-    "log": ("hafw.cli.live.log:log", "Follow refused and logged packets, with their rules."),
-    "metrics": (
-        "hafw.cli.live.commands:metrics",
-        "Print Prometheus metrics, alerts or a dashboard.",
-    ),
-    "notify": ("hafw.cli.notify:notify", "Test the receivers of notifications."),
-    "flows": (
-        "hafw.cli.traffic.flows:flows",
-        "List flows and the gateway that forwards each.",
-    ),
-    "explain": (
-        "hafw.cli.traffic.flows:explain",
-        "Show one flow's owner, the reason, and its replicas.",
-    ),
-    "conntrack": ("hafw.cli.traffic.conntrack:conntrack", "List, count, watch and end flows."),
-    "trace": ("hafw.cli.traffic.trace:trace", "Show whether a packet would pass, and why."),
-    "doctor": (
-        "hafw.cli.doctor.command:doctor",
-        "Check this machine's settings and suggest fixes.",
-    ),
-    "timers": ("hafw.cli.timers:timers", "Show the worst-case outage after each fault."),
-    "group": ("hafw.cli.group:group", "Manage groups: move, force-active, order, preempt."),
-    "cluster": ("hafw.cli.cluster:cluster", "Show members and moves; restart or upgrade nodes."),
-    "node": ("hafw.cli.node:node", "Manage a node: drain, maintenance, online, add, replace."),
-    "backup": ("hafw.cli.backup:backup", "Save the configuration and live lists in one file."),
-    "restore": ("hafw.cli.backup:restore", "Build a cluster on bare machines from a backup."),
-    "config": (
-        "hafw.cli.policy.config:config",
-        "Change cluster.yaml and the policy on all nodes.",
-    ),
-    "policy": (
-        "hafw.cli.policy.commands:policy",
-        "Show the policy, or import one from another firewall.",
-    ),
-    "set": ("hafw.cli.policy.sets:set_", "Change address lists at run time."),
-    "check": ("hafw.cli.check:check", "Validate a cluster.yaml or a policy without loading it."),
-    "import": (
-        "hafw.cli.import_keepalived:import_",
-        "Convert keepalived.conf and conntrackd.conf to a cluster.yaml.",
-    ),
-    "sync": ("hafw.cli.sync:sync", "Show, verify or repeat the replication of flows."),
-    "key": ("hafw.cli.key:key", "Create, copy, show and rotate a node's keys."),
-    "api": ("hafw.cli.api:api", "Manage the HTTP API: tokens, certificate and audit log."),
-    "lab": ("hafw.cli.lab:lab", "Run a test cluster in network namespaces."),
-    "drill": ("hafw.cli.drill:drill", "Inject faults in the lab and measure their effect."),
+_TASKS: dict[str, dict[str, tuple[str, str]]] = {
+    # Under each heading of --help are the commands: ("module:object", the line in --help).
+    "Set up": {
+        "setup": (
+            "hafw.cli.setup_command:setup",
+            "Create a cluster from this machine and others.",
+        ),
+        "import": (
+            "hafw.cli.import_keepalived:import_",
+            "Convert keepalived and conntrackd files to a cluster.yaml.",
+        ),
+        "doctor": (
+            "hafw.cli.doctor.command:doctor",
+            "Check this machine's settings and suggest fixes.",
+        ),
+        "backup": ("hafw.cli.backup:backup", "Save the configuration and live lists in one file."),
+        "restore": ("hafw.cli.backup:restore", "Build a cluster on bare machines from a backup."),
+    },
+    "Change the configuration": {
+        "check": (
+            "hafw.cli.check:check",
+            "Validate a cluster.yaml or a policy without loading it.",
+        ),
+        "config": (
+            "hafw.cli.policy.config:config",
+            "Change cluster.yaml and the policy on all nodes.",
+        ),
+        "policy": (
+            "hafw.cli.policy.commands:policy",
+            "Show the policy, or import one from another firewall.",
+        ),
+        "set": ("hafw.cli.policy.sets:set_", "Change address lists at run time."),
+    },
+    "Watch the cluster": {
+        "status": ("hafw.cli.status:status", "Show the cluster's health, problems and remedies."),
+        "top": ("hafw.cli.live.commands:top", "Show live rates and the busiest hosts and flows."),
+        "watch": ("hafw.cli.live.commands:watch", "Follow events: moves, links and problems."),
+        "metrics": (
+            "hafw.cli.live.commands:metrics",
+            "Print Prometheus metrics, alerts or a dashboard.",
+        ),
+        "notify": ("hafw.cli.notify:notify", "Test the receivers of notifications."),
+        "timers": ("hafw.cli.timers:timers", "Show the worst-case outage after each fault."),
+        "sync": ("hafw.cli.sync:sync", "Show, verify or repeat the replication of flows."),
+    },
+    "Inspect traffic": {
+        "trace": ("hafw.cli.traffic.trace:trace", "Show whether a packet would pass, and why."),
+        "log": ("hafw.cli.live.log:log", "Follow refused and logged packets, with their rules."),
+        "flows": (
+            "hafw.cli.traffic.flows:flows",
+            "List flows and the gateway that forwards each.",
+        ),
+        "explain": (
+            "hafw.cli.traffic.flows:explain",
+            "Show one flow's owner, the reason, and its replicas.",
+        ),
+        "conntrack": ("hafw.cli.traffic.conntrack:conntrack", "List, watch and end flows."),
+    },
+    "Operate": {
+        "group": ("hafw.cli.group:group", "Move a group, or set its order and failback."),
+        "node": ("hafw.cli.node:node", "Drain, add, replace or remove a node."),
+        "cluster": (
+            "hafw.cli.cluster:cluster",
+            "Show members and moves; restart or upgrade nodes.",
+        ),
+        "key": ("hafw.cli.key:key", "Create, copy, show and rotate the keys."),
+        "api": ("hafw.cli.api:api", "Manage the HTTP API: tokens, certificate and audit log."),
+    },
+    "Practise": {
+        "lab": ("hafw.cli.lab:lab", "Run a test cluster in network namespaces."),
+        "drill": ("hafw.cli.drill:drill", "Inject faults in the lab, or schedule a drill."),
+    },
 }
+_COMMANDS = {name: entry for commands in _TASKS.values() for name, entry in commands.items()}
 
 
 class LazyGroup(click.Group):
@@ -90,6 +112,7 @@ class LazyGroup(click.Group):
             return None
         module, name = _COMMANDS[cmd_name][0].split(":")
         command: click.Command = getattr(import_module(module), name)
+        _keep_whole_summaries(command)
         return command
 
     def invoke(self, ctx: click.Context) -> Any:
@@ -115,9 +138,20 @@ class LazyGroup(click.Group):
             raise
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # noqa: ARG002 click's
-        """Write the list of commands for --help without importing them."""
-        with formatter.section("Commands"):
-            formatter.write_dl([(name, text) for name, (_, text) in _COMMANDS.items()])
+        """Write the commands for --help, grouped by task, without importing them."""
+        width = max(map(len, _COMMANDS))
+        for task, commands in _TASKS.items():
+            rows = [(name.ljust(width), text) for name, (_, text) in commands.items()]
+            with formatter.section(task):
+                formatter.write_dl(rows)
+
+
+def _keep_whole_summaries(command: click.Command) -> None:
+    """Make --help wrap the first sentence of each subcommand, which click would cut off."""
+    if isinstance(command, click.Group):
+        for subcommand in command.commands.values():
+            subcommand.short_help = subcommand.get_short_help_str(limit=sys.maxsize)
+            _keep_whole_summaries(subcommand)
 
 
 def _print_version(ctx: click.Context, _parameter: click.Parameter, value: bool) -> None:

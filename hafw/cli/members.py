@@ -359,11 +359,11 @@ class Departure:
         """Raise RefusedError if the removal could not be completed, or would risk the majority."""
         name = self._name
         if self._running.quorum == "two-node":
-            raise RefusedError("`quorum: two-node` needs both gateways; nothing was changed")
+            raise RefusedError("`quorum: two-node` needs both gateways")
         if name in self._edited.nodes:
             raise RefusedError(
-                f"{self._scope.config_file} still has {name}. Delete it under `nodes` and from the "
-                "`order` of its groups, and run this command again"
+                f"{self._scope.config_file} still has {name}. Delete it under `nodes` and from "
+                "the `order` of its groups, and run this command again"
             )
         staying = {node.id for node in self._edited.nodes.values()} & _voter_ids(self._scope)
         if len(staying) < VOTERS_MIN and self._edited.quorum != "two-node" and not force:

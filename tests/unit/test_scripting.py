@@ -17,8 +17,8 @@ from hafw.clients import raft as raft_client
 READS = {
     "config diff", "config history",
     "api audit", "api certificate", "api token list",
-    "check", "cluster groups", "cluster history", "cluster members", "conntrack count",
-    "conntrack events", "conntrack get", "conntrack list", "drill list", "drill schedule list",
+    "check", "cluster groups", "cluster history", "cluster members",
+    "conntrack events", "conntrack list", "drill list", "drill schedule list",
     "explain", "flows", "key show", "policy show", "set list",
     "status", "sync status", "sync verify", "timers", "trace", "watch", "log", "notify test",
     # These write only the files that the operator names, and no daemon reads them.
@@ -29,7 +29,7 @@ CHANGES = {
     "config apply", "config confirm", "config edit", "config rollback", "config show",
     "config acknowledge",
     "api token add", "api token revoke",
-    "conntrack delete", "conntrack flush", "doctor",
+    "conntrack delete", "doctor",
     "drill schedule add", "drill schedule cancel", "group force-active", "group move",
     "group order", "group preempt", "group weights", "key init", "key rotate",
     "node drain", "node remove", "node maintenance", "node online", "node undamp",

@@ -38,15 +38,7 @@ RECREATE_WINDOW_S = 0.02
 HOLDERS_CACHE_S = 2.0
 """How long `events` caches which node is ACTIVE."""
 MORE_COLUMNS = ("timeout_s", "mark", "assured", "helper")
-_LETTERS = {
-    "-L": "list",
-    "-G": "get",
-    "-C": "count",
-    "-E": "events",
-    "-D": "delete",
-    "-F": "flush",
-}
-_YES = click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
+_LETTERS = {"-L": "list", "-E": "events", "-D": "delete"}
 
 
 class _ConntrackGroup(click.Group):
@@ -64,7 +56,7 @@ class _ConntrackGroup(click.Group):
 def conntrack() -> None:
     """List, watch and end the conntrack entries of the whole cluster, from any gateway.
 
-    The filters are those of `conntrack`. -L, -G, -C, -E, -D and -F can replace the subcommands.
+    The filters are those of `conntrack`. -L, -E and -D can replace the subcommands.
     """
 
 
@@ -95,67 +87,46 @@ def _find_all(cluster: GatewayTables, wanted: Filter) -> Iterator[tuple[str, Flo
 
 
 @conntrack.command("list")
+@click.option("--count", is_flag=True, help="Only count the flows.")
 @_options
-def list_(fmt: str, **given: Any) -> None:
-    """List each flow once, including flows that are not replicated."""
-    cluster, wanted = _prepare(**given)
-    _show(cluster, _find_all(cluster, wanted), fmt)
+def list_(count: bool, fmt: str, **given: Any) -> None:
+    """List each flow once, including flows that are not replicated.
 
-
-@conntrack.command()
-@_options
-def get(fmt: str, **given: Any) -> None:
-    """Show one flow, given its protocol, addresses and ports.
-
-    Either direction of the flow matches. The exit code is 1 if there is no such flow.
+    A filter with the protocol, both addresses and both ports matches in either direction.
     """
-    if _build_filter(**given).key() is None:
-        raise click.UsageError(
-            "name -p, -s, -d, and --sport and --dport or --icmp-id; or search: "
-            "hafwctl conntrack list"
-        )
     cluster, wanted = _prepare(**given)
-    if not (found := list(_find_all(cluster, wanted))):
-        raise RefusedError(f"no such flow on {' or '.join(cluster.reached)}")
-    _show(cluster, found, fmt)
-
-
-@conntrack.command()
-@_options
-def count(fmt: str, **given: Any) -> None:
-    """Count the flows that `list` would show."""
-    flows = sum(1 for _ in _find_all(*_prepare(**given)))
+    found = _find_all(cluster, wanted)
+    if not count:
+        _show(cluster, found, fmt)
+        return
+    flows = sum(1 for _ in found)
     click.echo(f"{flows}\n" if fmt == "pretty" else render([{"flows": flows}], fmt), nl=False)
 
 
 @conntrack.command()
-@_YES
+@click.option(
+    "--all",
+    "all_forwarded",
+    is_flag=True,
+    help="End all forwarded flows, or those that match a filter. The gateways' own connections, "
+    "such as your ssh session, are kept. It is no error if nothing matches.",
+)
+@click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
 @_options
 @dry_run_option
-def delete(yes: bool, fmt: str, **given: Any) -> None:
+def delete(all_forwarded: bool, yes: bool, fmt: str, **given: Any) -> None:
     """End the matching flows and their replicas. Exit 1 if none matches.
 
     The command shows how many flows match and asks for confirmation. TCP connections will hang.
     Other flows may start again if the policy allows them.
     """
-    if _build_filter(**given) == Filter() and given["group"] is None:
-        raise click.UsageError("name a filter, such as -s ADDRESS; all: hafwctl conntrack flush")
-    if not _confirm_and_end(*_prepare(**given), yes, fmt):
-        raise RefusedError("no flow matches")
-
-
-@conntrack.command()
-@_YES
-@_options
-@dry_run_option
-def flush(yes: bool, fmt: str, **given: Any) -> None:
-    """End all forwarded flows, or those that match, after confirmation.
-
-    The gateways' own connections, such as your ssh session, are kept. hafw restores flows after a
-    plain `conntrack -F`, but not after this command.
-    """
+    if not all_forwarded and _build_filter(**given) == Filter() and given["group"] is None:
+        raise click.UsageError("name a filter, such as -s ADDRESS, or --all")
     cluster, wanted = _prepare(**given)
-    _confirm_and_end(cluster, replace(wanted, spared=frozenset(cluster.addresses())), yes, fmt)
+    if all_forwarded:
+        wanted = replace(wanted, spared=frozenset(cluster.addresses()))
+    if not _confirm_and_end(cluster, wanted, yes, fmt) and not all_forwarded:
+        raise RefusedError("no flow matches")
 
 
 def _confirm_and_end(cluster: GatewayTables, wanted: Filter, yes: bool, fmt: str) -> int:

@@ -284,7 +284,7 @@ def test_keys_and_nodes_stay_as_they_are_while_a_gateway_runs_the_previous_relea
         return done.stderr
 
     with first_release_lab(tmp_path / "previous", PREVIOUS) as lab:
-        assert "restart hafwd" in refusal("key", "rotate")
+        assert "gw1 still runs hafw 0.11.0" in refusal("key", "rotate")
         lab.choose("gw1", TODAY)
         lab.power_off("gw1")
         lab.start("gw1")

@@ -10,7 +10,6 @@ from pathlib import Path
 
 import click
 import pytest
-from click.testing import CliRunner
 
 from hafw.cli.main import cli
 
@@ -82,12 +81,3 @@ def test_there_are_such_lines_and_a_wrong_one_is_found():
         parse(["node", "add", "--ys", "wit"])
     with pytest.raises(AssertionError):
         parse(["cluster", "voter"])
-
-
-@pytest.mark.parametrize("group", ["group", "node", "policy"])
-def test_the_subcommands_that_the_main_help_names_exist(group):
-    output = CliRunner().invoke(cli, ["--help"]).output
-    (names,) = re.findall(rf"^  {group} .*: ([^.]+)\.", output, re.MULTILINE)
-    for name in names.split(","):
-        with suppress(click.MissingParameter):
-            parse([group, name.strip()])

@@ -136,10 +136,10 @@ def test_flows_are_listed_and_ended_from_the_other_gateway(connect):
             heard = [json.loads(line)["event"] for line in printed]
             assert (heard, process.wait()) == (["NEW", "DESTROY"], 0)
 
-    assert table("conntrack", "flush", "--yes", *ON_GW2)[0]["ended"] >= 2
+    assert table("conntrack", "delete", "--all", "--yes", *ON_GW2)[0]["ended"] >= 2
     time.sleep(FLUSH_RECHECK_S)  # The flush guard could undo it within this time.
     assert (passes(six, 0.3), passes(unreplicated, 0.3), passes(own)) == (False, False, True)
-    assert well("conntrack", "count", "-p", "tcp", "--any-nat") == "0\n"
+    assert well("conntrack", "list", "--count", "-p", "tcp", "--any-nat") == "0\n"
 
 
 @pytest.mark.long
@@ -167,7 +167,7 @@ def test_150_000_flows_end_and_no_event_is_lost(lab):
         last = [entry.key for entry in flows if entry.tcp][-1]  # These may be postponed.
         with entered("hafw-gw2"), RequestSocket() as kernel:
             wait_for("replicas", partial(kernel.get, last))
-    assert table("conntrack", "flush", "--yes", *ON_GW2)[0]["ended"] >= 150_000
+    assert table("conntrack", "delete", "--all", "--yes", *ON_GW2)[0]["ended"] >= 150_000
     assert table("flows", "--summary", *ON_GW2) == []
     assert not Site(lab).syncd("gw1").counters.get("event_overruns")
     assert Site(lab).active() == "gw1"
@@ -180,9 +180,11 @@ def test_without_the_active_node_nothing_is_ended_and_replicas_are_listed(lab, c
     rule = "type filter hook input priority -9; tcp dport 7412 drop;"
     Site(lab).execute("gw1", "nft", f"table inet deaf {{ chain deaf {{ {rule} }}; }}")
     try:
-        done = hafwctl("conntrack", "flush", "--yes", *ON_GW2)
+        done = hafwctl("conntrack", "delete", "--all", "--yes", *ON_GW2)
         assert (done.returncode, "run this on gw1" in done.stderr) == (1, True)
-        assert told("conntrack", "-C", "--dport", "7005", *ON_GW2).startswith("1\nhafwctl: warn")
+        assert told("conntrack", "-L", "--count", "--dport", "7005", *ON_GW2).startswith(
+            "1\nhafwctl: warn"
+        )
         assert passes(pair)
     finally:
         Site(lab).execute("gw1", "nft", "delete table inet deaf")

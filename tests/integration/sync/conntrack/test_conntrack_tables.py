@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from hafw.cli.traffic.conntrack import count
+from hafw.cli.traffic.conntrack import list_
 from hafw.config.load import load_cluster
 from hafw.crypto.keyring import read_keyring
 from hafw.errors import PeerError
@@ -47,7 +47,7 @@ def everything(table, only=DumpFilter()):  # noqa: B008
 
 
 def typed(words):
-    given = count.make_context("count", words.split()).params
+    given = list_.make_context("list", words.split()).params
     return Filter(**{key: value for key, value in given.items() if hasattr(Filter, key)})
 
 

@@ -9,13 +9,16 @@ from contextlib import nullcontext
 
 import msgspec
 import pytest
+from click.testing import CliRunner
+from hafw.cli.reference import commands
 
-from hafw.cli.main import _COMMANDS, main
+from hafw.cli.main import _COMMANDS, cli, main
 from hafw.cli.scope import Scope
 from hafw.cli.status import collect
 from hafw.clients.client import Unavailable
 from hafw.errors import PeerError, StateError
 from hafw.node.membership.keys import init_keys
+from hafw.node.run_directory import write_hafwd_record
 from hafw.paths import NodePaths
 from hafw.policy.loader.client import PolicyRecord
 from hafw.version import running_version
@@ -59,6 +62,25 @@ def test_help_imports_nothing_heavy():
     assert [name for name in HEAVY if name in loaded] == []
     for name in _COMMANDS:
         assert f"  {name} " in result.stdout
+
+
+def test_no_summary_is_cut_off_on_a_narrow_terminal():
+    groups = {name.rpartition(" ")[0] for name, _, _ in commands()}
+    for group in groups:
+        result = CliRunner().invoke(cli, [*group.split()[1:], "--help"], terminal_width=78)
+        listed = result.stdout.partition("\nOptions:")[2].splitlines()
+        assert listed
+        assert [line for line in listed if line.endswith("...") or len(line) > 80] == []
+
+
+def test_check_needs_no_path(monkeypatch, tmp_path):
+    file = ROOT / "hafw/lab/cluster.yaml"
+    monkeypatch.setenv("HAFW_NODE", "gw1")
+    NodePaths("gw1").run.mkdir(parents=True)
+    write_hafwd_record(NodePaths("gw1"), file, "lab")
+    assert hafwctl("check").stdout.startswith(f"{file}: fine")
+    monkeypatch.setenv("HAFW_CONFIG", str(tmp_path / "other.yaml"))
+    assert "other.yaml" in hafwctl("check").stderr
 
 
 def test_version():
