@@ -15,7 +15,7 @@ from hafw.ipc.messages import ResyncReply, VerifyReply
 from hafw.metrics.exporter import MetricsExporter
 from hafw.node.drill_scheduler import DrillScheduler
 from hafw.node.group_move import move_group
-from hafw.node.membership.rotate import KeyRotation
+from hafw.node.key_rotation import KeyRotation
 from hafw.node.notifications import NotificationSender
 from hafw.node.own_status import DaemonClients, StatusCollector
 from hafw.node.policy.list_sharing import ListSharing

@@ -53,12 +53,12 @@ from hafw.node.fast_path import FastPathPermission
 from hafw.node.health_port import HealthPortDaemon
 from hafw.node.inspection.monitor import InspectionMonitor
 from hafw.node.kernel_events import KernelEvents
+from hafw.node.key_rotation import KeyRotation
 from hafw.node.local.configure import configure_leased
 from hafw.node.local.faults import FaultReporter
 from hafw.node.local.server import ApiServer
 from hafw.node.log_copier import LogCopier
 from hafw.node.membership.raft_relay import RaftRelay
-from hafw.node.membership.rotate import KeyRotation
 from hafw.node.network.bridge_netfilter import BridgeNetfilter
 from hafw.node.network.devices import DeviceReconciler, DeviceSetup, Faults, devices_used
 from hafw.node.network.flow_cleanup import FlowCleanup

@@ -10,8 +10,8 @@ from contextlib import nullcontext
 import msgspec
 import pytest
 from click.testing import CliRunner
-from hafw.cli.reference import commands
 
+from docs.generate.commands import commands
 from hafw.cli.main import _COMMANDS, cli, main
 from hafw.cli.scope import Scope
 from hafw.cli.status import collect

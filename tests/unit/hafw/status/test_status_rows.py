@@ -66,7 +66,7 @@ def test_a_rotation_is_a_note_and_two_are_an_alarm():
     other = structs.replace(both, opens_keys={0: 7, 1: 8})
     nodes["gw1"] = replace(nodes["gw1"], syncd=other)
     (problem,) = problems(nodes)
-    assert "gw2 has another key 1 (00000009) than gw1 (00000008); abort one" in problem
+    assert "gw2 has another key 1 (00000009) than gw1 (00000008); hafwctl key" in problem
     silent = structs.replace(other, peers=[structs.replace(beacon, beacon_age_ms=3001.0)])
     nodes["gw1"] = replace(nodes["gw1"], syncd=silent)
     assert problems(nodes) == []
