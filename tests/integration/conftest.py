@@ -1,7 +1,6 @@
 """Fixtures for all integration tests. Without root, these tests fail instead of being skipped."""
 
 import os
-import subprocess
 
 import pytest
 
@@ -13,7 +12,8 @@ from hafw.lab.lab import Lab
 from hafw.paths import NodePaths
 from sync.conntrack.sockets import EventSocket, RequestSocket
 from tests.support.ct_gateways import gateways_of
-from tests.support.ct_namespaces import inside, spaces, strict
+from tests.support.ct_namespaces import strict
+from tests.support.network import inside, spaces
 from tests.support.own_lab import TOLERANT_TIMERS
 from tests.support.policy_namespaces import policy_site
 from tests.support.site import Site
@@ -104,7 +104,7 @@ def site(tmp_path_factory):
 @pytest.fixture
 def afresh(site):
     """Flush conntrack and reload the lab's policy, with the named counters at zero."""
-    subprocess.run(["ip", "netns", "exec", site.gateway, "conntrack", "-F"], capture_output=True)
+    inside(site.gateway, "conntrack", "-F")
     result = site.apply()
     assert result.ok, result.error
     yield

@@ -5,11 +5,11 @@ This module does not use pytest, because it also runs in a virtual machine.
 
 import re
 import socket
-import subprocess
 import threading
 from contextlib import ExitStack, contextmanager, suppress
 
 from hafw.kernel.netns import entered
+from tests.support.network import on
 
 UNGUARD = "ip -4 rule flush protocol 142; ip -6 rule flush protocol 142"
 """The command that deletes the rules for tunnels' networks, until hafwd restores them."""
@@ -22,15 +22,13 @@ table netdev cleartext {{
   }}
 }}
 """
-_NFT = ["ip", "netns", "exec", "hafw-sw", "nft"]
 DISCARD_PORT = 9
 
 
 def route_by_default(gateway):
     """Give a gateway default routes, by which packets could leave unencrypted."""
     for router in ("198.51.100.10", "2001:db8:2::10"):
-        route = ["ip", "-n", f"hafw-{gateway}", "route", "replace", "default", "via", router]
-        subprocess.run(route, check=True)
+        on(gateway, f"ip route replace default via {router}")
 
 
 def count_cleartext(far):
@@ -40,12 +38,12 @@ def count_cleartext(far):
     """
     for gateway in ("gw1", "gw2"):
         route_by_default(gateway)
-    subprocess.run([*_NFT, "-f", "-"], input=_TABLE.format(*far), text=True, check=True)
+    on("sw", "nft -f -", _TABLE.format(*far))
 
 
 def cleartext():
     """Return how many IPv4 and IPv6 packets the switch has counted."""
-    listed = subprocess.check_output([*_NFT, "list table netdev cleartext"], text=True)
+    listed = on("sw", "nft list table netdev cleartext")
     return [int(count) for count in re.findall(r"packets (\d+)", listed)]
 
 

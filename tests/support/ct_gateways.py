@@ -12,7 +12,8 @@ from sync.conntrack.requests import build_create
 from sync.conntrack.sockets import EventSocket, RequestSocket
 from sync.wire.delta import Upsert, Version
 from sync.wire.delta_codec import decode_deltas, encode_delta
-from tests.support.ct_namespaces import World, inside
+from tests.support.ct_namespaces import World
+from tests.support.network import inside
 
 
 @dataclass

@@ -9,11 +9,9 @@ both ends decide which gateway carries the packets, so a move takes one call.
 
 from __future__ import annotations
 
-import os
 import re
 import socket
 import struct
-import subprocess
 import time
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -22,52 +20,25 @@ from hafw.kernel.netns import entered
 from hafw.lab.timeouts import IdleTimeout
 from sync.conntrack.requests import build_get
 from tests.support.flow_strategies import read_tree
+from tests.support.network import (
+    FORWARDING,
+    Port,
+    add_addresses,
+    batch,
+    cable,
+    inside,
+    spaces,
+    sysctl,
+)
 
 READY_S = 10.0
-PREFIX = f"hafw-t-ct-{os.getpid()}"
-
-
-def run(*argv, stdin=None):
-    done = subprocess.run(argv, input=stdin, capture_output=True, text=True, timeout=90)
-    assert done.returncode == 0, f"{' '.join(argv)}: {done.stderr}"
-    return done.stdout
-
-
-def inside(space, *argv, stdin=None):
-    """Run a command in a network namespace and return its stdout."""
-    return run("ip", "netns", "exec", space, *argv, stdin=stdin)
-
-
-def batch(space, *commands):
-    """Run several `ip` commands in a namespace, in one process."""
-    run("ip", "-n", space, "-batch", "-", stdin="\n".join(commands))
-
-
-@contextmanager
-def spaces(*names):
-    """Create network namespaces, yield their full names, and delete them afterwards."""
-    full = [f"{PREFIX}-{name}" for name in names]
-    try:
-        for name in full:
-            run("ip", "netns", "add", name)
-            settings = (
-                "net.ipv4.ping_group_range=0 0",
-                "net.ipv6.conf.all.accept_dad=0",
-                "net.ipv6.conf.default.accept_dad=0",
-            )
-            inside(name, "sysctl", "-qw", *settings)
-            batch(name, "link set lo up")
-        yield full
-    finally:
-        for name in full:
-            subprocess.run(["ip", "netns", "del", name], capture_output=True, timeout=90)
 
 
 def strict(space):
     """Enable strict TCP tracking, conntrack events and timestamps, as on a hafw gateway."""
     values = {"tcp_loose": 0, "tcp_be_liberal": 0, "events": 1, "timestamp": 1}
     settings = [f"net.netfilter.nf_conntrack_{name}={value}" for name, value in values.items()]
-    inside(space, "sysctl", "-qw", *settings)
+    sysctl(space, *settings)
 
 
 def kernel_tree(space, key):
@@ -188,14 +159,12 @@ def world():
     with spaces("client", "a", "b", "server") as names:
         client, a, b, server = names
         for end, own in ((client, "client"), (server, "server")):
-            at_once = {address: " nodad" if ":" in address else "" for address in _ADDRESSES[own]}
-            batch(end, *(f"address add {a} dev lo{more}" for a, more in at_once.items()))
+            add_addresses(end, "lo", *_ADDRESSES[own])
         for number, gateway in ((1, a), (2, b)):
-            settings = ("net.ipv4.ip_forward=1", "net.ipv6.conf.all.forwarding=1")
-            inside(gateway, "sysctl", "-qw", *settings)
+            sysctl(gateway, *FORWARDING)
             strict(gateway)
-            _join(client, gateway, number, 1, _ADDRESSES["client"])
-            _join(server, gateway, number, 2, _ADDRESSES["server"])
+            join(client, gateway, number, 1, _ADDRESSES["client"])
+            join(server, gateway, number, 2, _ADDRESSES["server"])
         inside(a, "nft", "-f", "-", stdin=GATEWAY_RULES % {"nat": "", "new": ""})
         # Gateway b has NAT hooks, but translates nothing and drops new flows. Only replicas pass.
         rules = GATEWAY_RULES % {"nat": "ct mark 0xffffffff", "new": "ct state new counter drop"}
@@ -231,19 +200,13 @@ def _answers(sock, address, kind):
         return False
 
 
-def _join(end, gateway, number, side, owned):
-    """Connect an end to a gateway with a veth pair, and route the end's addresses over it."""
-    name, peer = f"gw{number}", f"side{side}"
-    run("ip", "link", "add", name, "netns", end, "type", "veth", "peer", peer, "netns", gateway)
-    for space, device, host in ((gateway, peer, 1), (end, name, 2)):
-        settings = [f"net.ipv4.conf.{which}.rp_filter=0" for which in (device, "all")]
-        inside(space, "sysctl", "-qw", *settings)
-        batch(
-            space,
-            f"address add 10.7{number}.{side}.{host}/24 dev {device}",
-            f"address add fd77:{number}{side}::{host}/64 dev {device} nodad",
-            f"link set {device} up",
-        )
-    ways = (f"fd77:{number}{side}::2" if ":" in a else f"10.7{number}.{side}.2" for a in owned)
-    routes = (f"route add {address} via {way}" for address, way in zip(owned, ways, strict=True))
+def join(end, gateway, number, side, owned):
+    """Connect an end to a gateway with a cable, and route the end's addresses over it."""
+    four, six = f"10.7{number}.{side}.", f"fd77:{number}{side}::"
+    near = Port(gateway, f"side{side}", [f"{four}1/24", f"{six}1/64"])
+    far = Port(end, f"gw{number}", [f"{four}2/24", f"{six}2/64"])
+    cable(near, far)
+    for port in (near, far):
+        sysctl(port.space, *(f"net.ipv4.conf.{name}.rp_filter=0" for name in (port.device, "all")))
+    routes = (f"route add {address} via {six if ':' in address else four}2" for address in owned)
     batch(gateway, *routes)

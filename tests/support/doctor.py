@@ -1,15 +1,13 @@
 """Helpers for the tests of `hafwctl doctor`."""
 
-import subprocess
-
 from hafw.cli.doctor.text import as_text, command_lines
+from tests.support.network import run
 
 
 def shell(script, host=None):
-    inside = ["ip", "netns", "exec", f"hafw-{host}"] if host else []
-    done = subprocess.run([*inside, "sh", "-ec", script], capture_output=True, text=True)
-    assert done.returncode == 0, f"{script}: {done.stderr}"
-    return done.stdout
+    """Run a script here or on a host of the lab, which then sees its own devices in /sys."""
+    enter = ["ip", "netns", "exec", f"hafw-{host}"] if host else []
+    return run(*enter, "sh", "-ec", script)
 
 
 def pasted(row):

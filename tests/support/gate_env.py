@@ -20,10 +20,10 @@ from cluster.gate.deadlines import GateReader, GateWriter
 from cluster.leased.sockets import AnnouncementSender
 from hafw.attraction import attraction_method
 from hafw.config.load import load_cluster
-from hafw.kernel import sysctl
 from hafw.kernel.netns import entered
 from hafw.node.network.setup import prepare_node, teardown_node
 from hafw.paths import NodePaths
+from tests.support.network import Port, add_addresses, bridge, cable, ip, namespaces, nsenter
 
 VRID = 7
 MAC = "00:00:5e:00:01:07"
@@ -99,7 +99,6 @@ class GateNet:
 
     def __init__(self, prefix, config, file):
         self._prefix = prefix
-        self._index = 100
         self.config = config
         self.file = file
 
@@ -107,7 +106,7 @@ class GateNet:
         return f"{self._prefix}-{name}"
 
     def command(self, name, *argv):
-        return ["nsenter", f"--net=/run/netns/{self.namespace(name)}", *argv]
+        return [*nsenter(self.namespace(name)), *argv]
 
     def run(self, name, *argv, check=True):
         return subprocess.run(
@@ -115,7 +114,7 @@ class GateNet:
         )
 
     def ip(self, name, words):
-        return self.run(name, "ip", *words.split()).stdout
+        return ip(self.namespace(name), words)
 
     def ping(self, address, *, count=1, wait_s=0.2):
         """Ping from the client, and return True if any request is answered."""
@@ -142,49 +141,17 @@ class GateNet:
         return NodePaths(node)
 
     def build(self):
-        for name in ("sw", "client", "gw1", "gw2"):
-            subprocess.run(["ip", "netns", "add", self.namespace(name)], check=True)
-            self.ip(name, "link set lo up")
-            # Disable duplicate address detection, so that link-local addresses work at once.
-            with self.inside(name):
-                for scope in ("all", "default"):
-                    sysctl.write(f"net/ipv6/conf/{scope}/accept_dad", "0")
-        self.ip("sw", "link add lan type bridge mcast_snooping 0")
-        self.ip("sw", "link set lan up")
-        self._cable("client", "eth0", "client")
-        self.ip("client", "addr add 192.0.2.10/24 dev eth0")
-        self.ip("client", "addr add 2001:db8:1::10/64 dev eth0 nodad")
-        for node in ("gw1", "gw2"):
-            self._cable(node, "lan0", node)
+        client = Port(self.namespace("client"), "eth0", ["192.0.2.10/24", "2001:db8:1::10/64"])
+        gateways = {node: Port(self.namespace(node), "lan0") for node in ("gw1", "gw2")}
+        bridge(self.namespace("sw"), "lan", {"client": client, **gateways})
+        for node in gateways:
+            space = self.namespace(node)
             config = self.config.nodes[node]
             for device in ("wan0", "sync0"):
-                self.ip(node, f"link add {device} type veth peer name {device}p")
-                self.ip(node, f"link set {device} up")
-                self.ip(node, f"link set {device}p up")
-            ports = [*config.segments.values()]
-            for port in ports:
-                for address in port.addresses:
-                    tail = " nodad" if address.version == 6 else ""
-                    self.ip(node, f"addr add {address} dev {port.device}{tail}")
-            self.ip(node, f"addr add {config.links['sync0'].address} dev sync0")
-
-    def _cable(self, name, device, port):
-        peer = self.namespace("sw")
-        # Equal indexes at both ends would make the carrier come up to a second late.
-        self._index += 1
-        self.ip(
-            name,
-            f"link add {device} type veth peer name {port} index {self._index} netns {peer}",
-        )
-        self.ip("sw", f"link set {port} master lan")
-        self.ip("sw", f"link set {port} up")
-        self.ip(name, f"link set {device} up")
-
-    def destroy(self):
-        for name in ("gw1", "gw2", "client", "sw"):
-            subprocess.run(
-                ["ip", "netns", "del", self.namespace(name)], check=False, capture_output=True
-            )
+                cable(Port(space, device), Port(space, f"{device}p"))
+            for port in config.segments.values():
+                add_addresses(space, port.device, *port.addresses)
+            add_addresses(space, "sync0", config.links["sync0"].address)
 
     @contextmanager
     def inside(self, name):
@@ -294,10 +261,10 @@ def built_net(factory):
         patch.setenv("HAFW_RUN_ROOT", str(folder / "run"))
         net = GateNet(prefix, load_cluster(file), file)
         try:
-            net.build()
-            yield net
+            with namespaces(*map(net.namespace, ("sw", "client", "gw1", "gw2"))):
+                net.build()
+                yield net
         finally:
-            net.destroy()
             for pin in sorted(pins.rglob("*"), reverse=True):
                 if pin.is_dir():
                     pin.rmdir()

@@ -24,8 +24,9 @@ from tempfile import TemporaryDirectory
 from hafw.flow import WINDOW_PROBE_ACK, hafw_mark
 from hafw.kernel.netns import entered
 from sync.groups.holder_expectations import AGAIN_S
-from tests.support.ct_namespaces import inside, run, spaces
+from tests.support.ct_namespaces import join
 from tests.support.kernel_helpers import HAS_SIP
+from tests.support.network import FORWARDING, add_addresses, inside, spaces, sysctl
 from tests.support.syncd_fixture import World, syncd_world
 from tests.support.waiting import wait_for
 
@@ -218,13 +219,10 @@ def helper_world(*, forgets="", strict_replicas=False, timers=None, slow=False):
         spaces("inside", "outside") as (near, far),
     ):
         for space, host in ((near, INSIDE), (far, OUTSIDE)):
-            for address in host.values():
-                length = 128 if ":" in address else 32
-                inside(space, "ip", "address", "add", f"{address}/{length}", "dev", "lo")
+            add_addresses(space, "lo", *host.values())
         for gateway in cluster.gateways:
             space, number = gateway.space, gateway.number
-            for name in ("ipv4.ip_forward", "ipv6.conf.all.forwarding"):
-                inside(space, "sysctl", "-qw", f"net.{name}=1")
+            sysctl(space, *FORWARDING)
             _join(near, space, number, 1, INSIDE, OUTSIDE)
             _join(far, space, number, 2, OUTSIDE, VIP)
             rules = RULES % {"mark": hafw_mark(1, number, number), "probe_ack": WINDOW_PROBE_ACK}
@@ -252,19 +250,8 @@ def helper_world(*, forgets="", strict_replicas=False, timers=None, slow=False):
 
 
 def _join(end, gateway, number, side, owned, others):
-    name, peer = f"gw{number}", f"side{side}"
-    run("ip", "link", "add", name, "netns", end, "type", "veth", "peer", peer, "netns", gateway)
-    for space, device, host in ((gateway, peer, 1), (end, name, 2)):
-        for path in (f"net.ipv4.conf.{device}.rp_filter", "net.ipv4.conf.all.rp_filter"):
-            inside(space, "sysctl", "-qw", f"{path}=0")
-        inside(space, "sysctl", "-qw", f"net.ipv6.conf.{device}.accept_dad=0")
-        inside(space, "ip", "address", "add", f"10.7{number}.{side}.{host}/24", "dev", device)
-        six = f"fd77:{number}{side}::{host}/64"
-        inside(space, "ip", "address", "add", six, "dev", device, "nodad")
-        inside(space, "ip", "link", "set", device, "up")
+    join(end, gateway, number, side, owned.values())
     for version, address in owned.items():
-        via = f"10.7{number}.{side}.2" if version == 4 else f"fd77:{number}{side}::2"
-        inside(gateway, "ip", f"-{version}", "route", "add", address, "via", via)
         flag, table = f"-{version}", f"10{number}"
         back = f"10.7{number}.{side}.1" if version == 4 else f"fd77:{number}{side}::1"
         route = (others[version], "via", back, "src", address, "table", table)

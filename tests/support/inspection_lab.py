@@ -19,8 +19,9 @@ from tests.bench.balance import suricata_command
 from tests.support import inspection_engine
 from tests.support.commands import HAFWCTL
 from tests.support.inspection_engine import SIGNATURE
+from tests.support.network import run
 from tests.support.paths import ROOT
-from tests.support.policy_namespaces import CLIENT, FAMILY, INNER, SERVER, VIP_WAN, run
+from tests.support.policy_namespaces import CLIENT, FAMILY, INNER, SERVER, VIP_WAN
 from tests.support.site import Site
 from tests.support.waiting import wait_for
 

@@ -16,8 +16,8 @@ from ipaddress import ip_address
 from typing import NamedTuple
 
 from hafw.kernel.netns import entered
-from tests.support.ct_namespaces import inside, run
 from tests.support.kernel_helpers import PRESENT_HELPERS
+from tests.support.network import inside, run
 from tests.support.policy_namespaces import FAMILY, LAB, WAIT_S
 
 NETWORKS = {
@@ -210,7 +210,7 @@ LEFT = {
 }
 
 
-def ip(space, *lines):
+def ip_both(space, *lines):
     """Run `ip` commands for both families. /N stands for a segment's prefix length."""
     for family, length in ((4, "/24"), (6, "/64")):
         text = at("\n".join(lines), family).replace("/N", length)
@@ -225,16 +225,16 @@ def furnish(hosts, gateways, client_device):
     `hosts` maps names to namespaces. The host `other` must have eth0 on wan2.
     """
     numbers = (11, 12, 21, 22, 41, 42, 44, *MANY)
-    ip(hosts["client"], *(f"address add lan.{n}/N dev {client_device}" for n in numbers))
+    ip_both(hosts["client"], *(f"address add lan.{n}/N dev {client_device}" for n in numbers))
     for address in (ULA, NEUTRAL_ULA, "fd01:203:405:2::1234"):
         run("ip", "-n", hosts["client"], "address", "add", address, "dev", "lo", "nodad")
     inside(hosts["other"], "sysctl", "-qw", "net.ipv6.conf.eth0.accept_dad=0")
-    ip(hosts["other"], "link set eth0 up", "address add wan2.10/N dev eth0")
+    ip_both(hosts["other"], "link set eth0 up", "address add wan2.10/N dev eth0")
     for name, vip in (("server", "wan.vip"), ("other", "wan2.vip")):
         far = [f"address add far.{n} dev lo" for n in (1, 2, 3, 4, *MANY)]
-        ip(hosts[name], *far, f"route add default via {vip}")
+        ip_both(hosts[name], *far, f"route add default via {vip}")
     for gateway in gateways:
-        ip(gateway, "route add default via wan.10", "route add far.4 via wan.10")
+        ip_both(gateway, "route add default via wan.10", "route add far.4 via wan.10")
         run("ip", "-n", gateway, "route", "add", "fd01:203:405::/48", "via", at("lan.10", 6))
 
 

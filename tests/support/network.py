@@ -21,6 +21,8 @@ from hafw.lab.namespaces import namespace_of
 from tests.support.waiting import wait_for
 
 COMMAND_S = 90
+HERE = "/proc/thread-self/ns/net"
+"""Stands for the calling thread's namespace, wherever a function takes the name of one."""
 FORWARDING = ("net.ipv4.ip_forward=1", "net.ipv6.conf.all.forwarding=1")
 _DEFAULTS = (
     "net.ipv4.ping_group_range=0 0",
@@ -132,6 +134,11 @@ def bridge(switch, name, ports):
     ip(switch, f"link add name {name} up type bridge mcast_snooping 0")
     for device, far in ports.items():
         cable(Port(switch, device, options=f"master {name}"), far)
+
+
+def mac_of(space, device):
+    """Return a device's MAC address as text."""
+    return ip(space, f"-brief link show dev {device}").split()[2]
 
 
 def wait_up(space, device):

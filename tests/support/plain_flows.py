@@ -20,8 +20,8 @@ from ipaddress import ip_address
 from itertools import product
 
 from hafw.kernel.netns import entered
-from tests.support.ct_namespaces import inside
 from tests.support.helper_fixture import FAMILY, INSIDE, OUTSIDE, VIP, WAIT_S, dial, listener
+from tests.support.network import inside
 from tests.support.waiting import wait_for
 
 IP_MTU_DISCOVER, IP_PMTUDISC_DO, IP_MTU = 10, 2, 14

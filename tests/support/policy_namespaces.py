@@ -1,4 +1,4 @@
-"""One gateway between a client and a server, built with plain ip commands, for policy tests.
+"""One gateway between a client and a server, for policy tests.
 
     client 192.0.2.10, .20, 2001:db8:1::10, ::20     server 198.51.100.10, 2001:db8:2::10
        eth0 --- lan0 (gateway .1) hv1-lan (VIP .254, ::fe)
@@ -11,8 +11,7 @@ import os
 import re
 import socket
 import struct
-import subprocess
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -25,7 +24,17 @@ from hafw.kernel.nft.libnftables import Nftables
 from hafw.policy.compiler.names import TABLES
 from hafw.policy.loader.kernel_state import kernel_contents
 from tests.support.forked_worker import ForkedWorker
-from tests.support.waiting import wait_for
+from tests.support.network import (
+    FORWARDING,
+    Port,
+    add_addresses,
+    batch,
+    cable,
+    inside,
+    ip,
+    namespaces,
+    sysctl,
+)
 
 LAB = Path(__file__).resolve().parents[2] / "hafw/lab"
 VIRTUAL_MAC = bytes.fromhex("00005e000101")
@@ -42,22 +51,15 @@ SILENCE_S = 0.5
 """How long a socket must receive nothing before a packet counts as dropped."""
 
 _PREFIX = f"hafw-t-pol-{os.getpid()}"
-_SETTINGS = {
-    "net.ipv4.ip_forward": 1,
-    "net.ipv6.conf.all.forwarding": 1,
-    "net.netfilter.nf_conntrack_tcp_loose": 0,
-    "net.netfilter.nf_conntrack_tcp_be_liberal": 0,
-    "net.ipv4.conf.all.rp_filter": 0,
-    "net.ipv4.conf.default.rp_filter": 0,
-    "net.ipv4.conf.all.arp_ignore": 1,
-    "net.ipv4.conf.all.arp_announce": 2,
-}
-
-
-def run(*argv):
-    done = subprocess.run(argv, capture_output=True, text=True, timeout=90)
-    assert done.returncode == 0, f"{' '.join(argv)}: {done.stderr}"
-    return done.stdout
+_SETTINGS = (
+    *FORWARDING,
+    "net.netfilter.nf_conntrack_tcp_loose=0",
+    "net.netfilter.nf_conntrack_tcp_be_liberal=0",
+    "net.ipv4.conf.all.rp_filter=0",
+    "net.ipv4.conf.default.rp_filter=0",
+    "net.ipv4.conf.all.arp_ignore=1",
+    "net.ipv4.conf.all.arp_announce=2",
+)
 
 
 class PolicyNetwork:
@@ -70,16 +72,8 @@ class PolicyNetwork:
         self.worker = ForkedWorker()
         self._open: list[Any] = []
 
-    def ip(self, space, text):
-        run("ip", "-n", space, *text.split())
-
-    def wait_up(self, space, device):
-        """Wait until a device can send. The kernel acts on a new carrier up to a second late."""
-        show = "ip", "-n", space, "link", "show", device
-        wait_for(f"{device} is up in {space}", lambda: " state UP " in run(*show))
-
     def nft(self, text):
-        return run("ip", "netns", "exec", self.gateway, "nft", *text.split())
+        return inside(self.gateway, "nft", *text.split())
 
     def counter(self, name, table="hafw_policy"):
         text = self.nft(f"list counter inet {table} {name}")
@@ -90,7 +84,7 @@ class PolicyNetwork:
         found: list[str] = []
         for family in ("ipv4", "ipv6"):
             argv = ("conntrack", "-L", "-f", family, "-o", "extended", *filters)
-            found += run("ip", "netns", "exec", self.gateway, *argv).splitlines()
+            found += inside(self.gateway, *argv).splitlines()
         return found
 
     def apply(self, policy=None, *, reset=True, **options):
@@ -167,59 +161,42 @@ class PolicyNetwork:
         return made
 
 
-def _sysctl(space, key, value):
-    with entered(space):
-        Path("/proc/sys", key.replace(".", "/")).write_text(str(value))
-
-
 def _build(site):
-    for space in (site.client, site.gateway, site.server):
-        run("ip", "netns", "add", space)
-        _sysctl(space, "net.ipv6.conf.all.accept_dad", 0)
-        _sysctl(space, "net.ipv6.conf.default.accept_dad", 0)
-        site.ip(space, "link set lo up")
-    _sysctl(site.client, "net.ipv4.ping_group_range", "0 0")
-    for key, value in _SETTINGS.items():
-        _sysctl(site.gateway, key, value)
-    for space, device, net, host in (
-        (site.client, "lan0", "192.0.2", "2001:db8:1"),
-        (site.server, "wan0", "198.51.100", "2001:db8:2"),
+    gateway = site.gateway
+    sysctl(gateway, *_SETTINGS)
+    for space, segment, four, six in (
+        (site.client, "lan", "192.0.2.", "2001:db8:1::"),
+        (site.server, "wan", "198.51.100.", "2001:db8:2::"),
     ):
-        gate = site.gateway
-        site.ip(gate, f"link add {device} type veth peer name eth0 netns {space}")
-        site.ip(space, "link set eth0 up")
-        site.ip(space, f"addr add {net}.10/24 dev eth0")
-        site.ip(space, f"addr add {host}::10/64 dev eth0 nodad")
-        site.ip(gate, f"link set {device} up")
-        site.ip(gate, f"addr add {net}.1/24 dev {device}")
-        site.ip(gate, f"addr add {host}::1/64 dev {device} nodad")
-        site.wait_up(space, "eth0")
-        site.wait_up(gate, device)
-        virtual = f"hv1-{device[:-1]}"
-        site.ip(gate, f"link add {virtual} link {device} type macvlan mode private")
-        site.ip(gate, f"link set {virtual} address 00:00:5e:00:01:01 addrgenmode none")
-        site.ip(gate, f"link set {virtual} up")
-        site.ip(gate, f"addr add {net}.254/32 dev {virtual}")
-        site.ip(gate, f"addr add {host}::fe/128 dev {virtual} nodad")
-        site.ip(gate, f"addr add fe80::200:5eff:fe00:101/64 dev {virtual} nodad")
-    site.ip(site.client, "addr add 192.0.2.20/24 dev eth0")
-    site.ip(site.client, "addr add 2001:db8:1::20/64 dev eth0 nodad")
-    site.ip(site.client, "route add default via 192.0.2.254 src 192.0.2.10")
-    site.ip(site.client, "-6 route add default via 2001:db8:1::fe src 2001:db8:1::10")
+        cable(
+            Port(gateway, f"{segment}0", [f"{four}1/24", f"{six}1/64"]),
+            Port(space, "eth0", [f"{four}10/24", f"{six}10/64"]),
+        )
+        virtual = f"hv1-{segment}"
+        batch(
+            gateway,
+            f"link add {virtual} link {segment}0 type macvlan mode private",
+            f"link set {virtual} address 00:00:5e:00:01:01 addrgenmode none",
+            f"link set {virtual} up",
+        )
+        vips = f"{four}254/32", f"{six}fe/128", "fe80::200:5eff:fe00:101/64"
+        add_addresses(gateway, virtual, *vips)
+    add_addresses(site.client, "eth0", "192.0.2.20/24", "2001:db8:1::20/64")
+    ip(site.client, "route add default via 192.0.2.254 src 192.0.2.10")
+    ip(site.client, "-6 route add default via 2001:db8:1::fe src 2001:db8:1::10")
 
 
 @contextmanager
 def policy_site(run_root):
     site = PolicyNetwork(run_root)
-    try:
+    with (
+        namespaces(site.client, site.gateway, site.server),
+        closing(site.worker),
+        pytest.MonkeyPatch.context() as patch,
+    ):
         _build(site)
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setenv("HAFW_RUN_ROOT", str(run_root))
-            yield site
-    finally:
-        site.worker.close()
-        for space in (site.client, site.gateway, site.server):
-            subprocess.run(["ip", "netns", "del", space], capture_output=True, timeout=90)
+        patch.setenv("HAFW_RUN_ROOT", str(run_root))
+        yield site
 
 
 def silent(listener):

@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from hafw.attraction.model import eui64_link_local
+from tests.support.network import inside, nsenter
 from tests.support.waiting import wait_for
 
 PROGRAMS = Path(sys.prefix) / "programs"
@@ -65,7 +66,7 @@ class Provider:
         self.netmask = "255.255.255.0"
         self.prefix = PREFIX
         self.lease_s = lease_s
-        self._enter = ["nsenter", f"--net=/run/netns/{namespace}"]
+        self._namespace = namespace
         self._device = device
         self._mac = mac
         self._folder = Path(folder)
@@ -73,9 +74,7 @@ class Provider:
         self._routed = None
 
     def run(self, script):
-        return subprocess.run(
-            [*self._enter, "sh", "-ec", script], check=True, stdout=subprocess.PIPE, text=True
-        ).stdout
+        return inside(self._namespace, "sh", "-ec", script)
 
     def build(self):
         """Set up the router and the Internet, and start the router's advertisements."""
@@ -132,7 +131,7 @@ class Provider:
     def _start(self, name, program, *arguments):
         with (self._folder / f"{name}.log").open("w") as log:
             self._running[name] = subprocess.Popen(
-                [*self._enter, unpacked_programs() / program, *arguments],
+                [*nsenter(self._namespace), unpacked_programs() / program, *arguments],
                 stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True,
             )  # fmt: skip
 

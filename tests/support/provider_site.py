@@ -16,7 +16,7 @@ from hafw.node.network.line_sets import line_addresses
 from hafw.paths import NodePaths
 from hafw.policy.store.line_sets import save_lines, update_line_sets
 from hafw.providers.state import LineState
-from tests.support.ct_namespaces import spaces
+from tests.support.network import ip, spaces, wait_up
 from tests.support.policy_namespaces import policy_site
 
 LINE_MAC = "02:00:00:00:01:41"
@@ -119,14 +119,14 @@ def _rewire(site):
     }
     for space, lines in commands.items():
         for line in lines.strip().splitlines():
-            site.ip(space, line)
+            ip(space, line)
     for space, device in (
         (site.other, "eth0"),
         (site.guest, "eth0"),
         (site.gateway, "ppp-dsl"),
         (site.gateway, "hv1-guest"),
     ):
-        site.wait_up(space, device)
+        wait_up(space, device)
 
 
 def open_gate(site):

@@ -8,7 +8,7 @@ import os
 import signal
 import subprocess
 import sys
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 
 import pytest
 
@@ -17,6 +17,7 @@ from hafw.clients.client import Unavailable
 from hafw.clients.raft import RaftClient
 from hafw.paths import NodePaths
 from tests.support.inherited_config import start_given
+from tests.support.network import Port, bridge, namespaces, run
 from tests.support.waiting import wait_15s as wait_for
 
 CONFIG = """
@@ -45,10 +46,6 @@ groups:
 """
 KEY = bytes(range(32))
 IDS = {"gw1": 1, "gw2": 2, "wit": 9}
-
-
-def run(*argv):
-    subprocess.run(argv, check=True, capture_output=True)
 
 
 class Member:
@@ -187,33 +184,22 @@ class World:
 @contextmanager
 def raft_world(folder):
     world = World(folder)
-    switch = world.space("sw")
-    places = ["gw1", "gw2", "wit", "odd"]
     hosts = {"gw1": 1, "gw2": 2, "wit": 9, "odd": 17}
-    disks = [member.root / "lib" for member in world.members.values()]
-    try:
-        for disk in disks:
-            run("mount", "-t", "tmpfs", "-o", "mode=755", "journals", disk)
-        for space in (switch, *(world.space(p) for p in places)):
-            run("ip", "netns", "add", space)
-        for number in (0, 1):
-            run("ip", "-n", switch, "link", "add", f"br{number}", "type", "bridge")
-            run("ip", "-n", switch, "link", "set", f"br{number}", "up")
-            for place in places:
-                port, device = f"{place}-{number}", f"sync{number}"
-                run("ip", "-n", switch, "link", "add", port, "type", "veth",
-                    "peer", "name", device, "netns", world.space(place))  # fmt: skip
-                run("ip", "-n", switch, "link", "set", port, "master", f"br{number}", "up")
-                address = f"203.0.113.{hosts[place] + 128 * number}/25"
-                run("ip", "-n", world.space(place), "addr", "add", address, "dev", device)
-                run("ip", "-n", world.space(place), "link", "set", device, "up")
-        yield world
-    finally:
+    with ExitStack() as stack:
+        stack.enter_context(namespaces(*map(world.space, ("sw", *hosts))))
         for member in world.members.values():
-            if member.process is not None:
-                member.process.kill()
-                member.process.wait()
-        for disk in disks:
-            subprocess.run(["umount", "--lazy", disk], check=False, capture_output=True)
-        for space in (switch, *(world.space(p) for p in places)):
-            subprocess.run(["ip", "netns", "del", space], check=False, capture_output=True)
+            run("mount", "-t", "tmpfs", "-o", "mode=755", "journals", member.root / "lib")
+            stack.callback(subprocess.run, ["umount", "--lazy", member.root / "lib"])
+        for link in (0, 1):
+            ports = {}
+            for place, host in hosts.items():
+                address = f"203.0.113.{host + 128 * link}/25"
+                ports[f"{place}-{link}"] = Port(world.space(place), f"sync{link}", [address])
+            bridge(world.space("sw"), f"br{link}", ports)
+        try:
+            yield world
+        finally:
+            for member in world.members.values():
+                if member.process is not None:
+                    member.process.kill()
+                    member.process.wait()

@@ -15,8 +15,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from tests.support.ct_namespaces import inside
 from tests.support.helper_fixture import INSIDE, OUTSIDE, VIP, HelperWorld
+from tests.support.network import inside
 from tests.support.waiting import wait_for
 
 RTP_PACKETS_MIN = 10

@@ -8,13 +8,13 @@ holder's table, decides who holds the group, and reads what syncd reports to lea
 """
 
 import os
-import subprocess
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 
 import pytest
 
 from hafw.paths import NodePaths
-from tests.support.ct_namespaces import batch, inside, run, strict
+from tests.support.ct_namespaces import strict
+from tests.support.network import Port, bridge, inside, namespaces
 from tests.support.syncd_gateway import Gateway
 from tests.support.waiting import wait_for
 
@@ -163,7 +163,9 @@ def syncd_world(folder, count=2, *, sync="", lan="", wan=False):
     patch.setenv("HAFW_RUN_ROOT", str(folder / "r"))
     patch.setenv("HAFW_ETC_ROOT", str(folder / "e"))
     gateways: list[Gateway] = []
-    try:
+    with ExitStack() as stack:
+        stack.callback(patch.undo)
+        stack.enter_context(namespaces(switch, *names))
         _build_network(switch, names, lan, wan)
         key = os.urandom(32)
         for number, name in enumerate(names, 1):
@@ -172,16 +174,11 @@ def syncd_world(folder, count=2, *, sync="", lan="", wan=False):
             write_key(paths, key)
             environment = {**os.environ, "PYTHONDONTWRITEBYTECODE": "1"}
             gateways.append(Gateway(number, name, config, environment))
+            stack.callback(gateways[-1].close)
         yield World(gateways, switch, config)
         for gateway in gateways:
             text = gateway.log.read_text() if gateway.log.exists() else ""
             assert "Traceback" not in text, f"{gateway.name}: {text}"
-    finally:
-        for gateway in gateways:
-            gateway.close()
-        for name in [*names, switch]:
-            subprocess.run(["ip", "netns", "del", name], capture_output=True, timeout=90)
-        patch.undo()
 
 
 def write_key(paths, key):
@@ -195,28 +192,21 @@ def write_key(paths, key):
 
 
 def _build_network(switch, names, lan, wan):
-    bridges, ports = [], []
+    def addresses(number):
+        return {
+            "sync0": f"203.0.113.{number}/25",
+            "sync1": f"203.0.113.{128 + number}/25",
+            "lan0": lan.format(n=number),
+            "wan0": f"198.51.100.{number}/24",
+        }
+
     devices = ("sync0", "sync1", *(("lan0",) if lan else ()), *(("wan0",) if wan else ()))
-    for link, device in enumerate(devices):
-        bridges.append(f"link add br{link} type bridge mcast_snooping 0")
-        bridges.append(f"link set br{link} up")
-        for number, name in enumerate(names, 1):
-            port = f"l{link}p{number}"
-            ports.append(f"link add {port} type veth peer {device} netns {name}")
-            ports.append(f"link set {port} master br{link} up")
-    run("ip", "netns", "add", switch)
     for name in names:
-        run("ip", "netns", "add", name)
-    batch(switch, *bridges, *ports)
-    for number, name in enumerate(names, 1):
         strict(name)
         inside(name, "nft", "-f", "-", stdin=GATEWAY_RULES)
-        plan = ["link set lo up"]
-        for link in (0, 1):
-            plan.append(f"address add 203.0.113.{128 * link + number}/25 dev sync{link}")
-            plan.append(f"link set sync{link} up")
-        if lan:
-            plan += [f"address add {lan.format(n=number)} dev lan0 nodad", "link set lan0 up"]
-        if wan:
-            plan += [f"address add 198.51.100.{number}/24 dev wan0", "link set wan0 up"]
-        batch(name, *plan)
+    for link, device in enumerate(devices):
+        ports = {
+            f"l{link}p{number}": Port(name, device, [addresses(number)[device]])
+            for number, name in enumerate(names, 1)
+        }
+        bridge(switch, f"br{link}", ports)

@@ -36,8 +36,8 @@ from hafw.lab.timeouts import wait_until
 from hafw.paths import NodePaths
 from sync.conntrack.requests import build_create, build_delete, build_update
 from sync.conntrack.sockets import RequestSocket
-from tests.support.ct_namespaces import inside
 from tests.support.inherited_config import start_given
+from tests.support.network import inside
 from tests.support.waiting import wait_for
 
 SENTINEL_SOURCES = {f"src={ip_address(key.orig.src)}" for key in SENTINELS.values()}

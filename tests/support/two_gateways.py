@@ -8,7 +8,6 @@ import json
 import os
 import select
 import socket
-import subprocess
 import time
 from contextlib import ExitStack, closing, contextmanager
 from ipaddress import ip_network
@@ -26,8 +25,8 @@ from hafw.policy.loader.kernel_state import send_ruleset
 from hafw.policy.loader.uplink_routes import loaded_uplinks, update_uplink_routes
 from hafw.policy.trace.packets import build, tuple_of
 from sync.conntrack.table import LocalConntrackTable
-from tests.support.policy_namespaces import VIRTUAL_MAC, run
-from tests.support.waiting import wait_for
+from tests.support.network import Port, add_addresses, batch, cable, namespaces, wait_up
+from tests.support.policy_namespaces import VIRTUAL_MAC
 
 NETWORKS = {
     "lan": {4: "10.0.1.0/24", 6: "fd00:0:0:1::/64"},
@@ -112,21 +111,10 @@ class TwoGateways:
         self._numbers = count()
         self._wires = {}
         self._places = {}
-        for space in self.spaces.values():
-            run("ip", "netns", "add", space)
-            stack.callback(run, "ip", "netns", "del", space)
+        stack.enter_context(namespaces(*self.spaces.values()))
         for node in GATEWAYS:
             self._build(node)
             self._listen(node, stack)
-        for name in self.spaces:
-            wait_for("all carriers", lambda name=name: "DOWN" not in self._links(name), WAIT_S)
-
-    def _links(self, name):
-        return run("ip", "-n", self.spaces[name], "-brief", "link", "show", "up")
-
-    def _ip(self, name, commands):
-        argv = ["ip", "-n", self.spaces[name], "-batch", "-"]
-        subprocess.run(argv, input="\n".join(commands), text=True, check=True, timeout=90)
 
     def _build(self, node):
         with entered(self.spaces[node]):
@@ -134,20 +122,19 @@ class TwoGateways:
             sysctl.enable_forwarding()
             for device in ("all", "default"):
                 sysctl.write(f"net/ipv4/conf/{device}/rp_filter", "0")
-        commands = ["link set lo up"]
+        space = self.spaces[node]
         for segment in NETWORKS:
-            peer = f"peer name {node}-{segment} netns {self.spaces['far']}"
+            addresses = _with_length(segment, GATEWAYS[node])
+            own = Port(space, segment, addresses, f"address {_OWN_MAC} arp off")
+            cable(own, Port(self.spaces["far"], f"{node}-{segment}"))
             virtual = f"hv1-{segment}"
-            commands += [
-                f"link add {segment} address {_OWN_MAC} arp off up type veth {peer}",
+            batch(
+                space,
                 f"link add {virtual} link {segment} address {VIRTUAL_MAC.hex(':')} type macvlan",
                 f"link set {virtual} arp off up",
-            ]
-            for address in _with_length(segment, GATEWAYS[node]):
-                commands.append(f"address add {address} dev {segment}")
-            commands += [f"address add {host(segment, VIP, f)} dev {virtual}" for f in (4, 6)]
-        self._ip(node, commands)
-        self._ip("far", [f"link set {node}-{segment} up" for segment in NETWORKS])
+            )
+            add_addresses(space, virtual, host(segment, VIP, 4), host(segment, VIP, 6))
+            wait_up(space, virtual)
 
     def _listen(self, node, stack):
         with entered(self.spaces["far"]):
@@ -174,7 +161,9 @@ class TwoGateways:
         """Set the machines' default routes to a segment, and install the uplinks' routes."""
         routers = [host(default, ROUTER, family) for family in (4, 6)]
         for node in GATEWAYS:
-            self._ip(node, [f"route replace default via {router}" for router in routers])
+            batch(
+                self.spaces[node], *[f"route replace default via {router}" for router in routers]
+            )
             with entered(self.spaces[node]):
                 assert not update_uplink_routes(loaded_uplinks(), down).refusals
 

@@ -17,6 +17,7 @@ from pathlib import Path
 from ruamel.yaml import YAML
 
 from tests.support.booted_lab import ROOT, added, booted_lab, code_blocks
+from tests.support.network import shell
 from tests.support.own_lab import FOLDER
 from tests.support.waiting import wait_for
 from tests.vm.pppoe_site import SLOW, as_yaml, say, wait_logged
@@ -77,10 +78,6 @@ table bridge port {{
 }}
 END
 """
-
-
-def shell(script):
-    return subprocess.check_output(["sh", "-ec", script], text=True)
 
 
 def from_the_page():

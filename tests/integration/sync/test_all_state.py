@@ -14,7 +14,7 @@ import pytest
 
 from hafw.flow import SctpState
 from hafw.kernel.netns import entered
-from tests.support.ct_namespaces import inside, kernel_tree, world
+from tests.support.ct_namespaces import kernel_tree, world
 from tests.support.ct_traffic import (
     CLIENTS,
     COOKIE_ACK,
@@ -37,6 +37,7 @@ from tests.support.ct_traffic import (
     path_of,
     sctp,
 )
+from tests.support.network import inside
 
 pytestmark = pytest.mark.integration
 SCTP, UDPLITE, GRE, ESP, DCCP, OTHER = 132, 136, 47, 50, 33, 253

@@ -11,7 +11,6 @@ import pytest
 
 from hafw.flow import TCP_STATES, WINDOW_PROBE_ACK, FlowKey
 from hafw.kernel.netns import entered
-from tests.support.ct_namespaces import inside
 from tests.support.ct_traffic import both_ways
 from tests.support.helper_fixture import (
     FAMILY,
@@ -22,6 +21,7 @@ from tests.support.helper_fixture import (
     helper_world,
     listener,
 )
+from tests.support.network import inside
 from tests.support.policy_namespaces import tcp_segment
 from tests.support.waiting import wait_for
 

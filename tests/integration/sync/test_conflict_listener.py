@@ -15,7 +15,7 @@ from sync import conflict_listener
 from sync.conflict_listener import ConflictListener
 from tests.support.claim_frames import OTHER_MAC, advertisement, arp, carp, tagged, vrrp2, vrrp3
 from tests.support.config_edits import edited
-from tests.support.ct_namespaces import batch, inside, spaces
+from tests.support.network import batch, inside, spaces
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.quick]

@@ -6,9 +6,9 @@ from contextlib import ExitStack
 import pytest
 
 from tests.support.conditions import codes
-from tests.support.ct_namespaces import inside
 from tests.support.ct_traffic import both_ways
 from tests.support.helper_fixture import OUTSIDE, dial, helper_world, listener
+from tests.support.network import inside
 from tests.support.syncd_flows import mixed
 from tests.support.waiting import wait_for
 

@@ -16,7 +16,6 @@ from hafw.flow import IPS_EXPECTED
 from hafw.kernel.netns import entered
 from tests.integration.sync.test_sip_survive import EXPECTED_PER_CALL
 from tests.integration.sync.test_syncd_flood import warnings
-from tests.support.ct_namespaces import inside
 from tests.support.helper_fixture import (
     FAMILY,
     INSIDE,
@@ -27,6 +26,7 @@ from tests.support.helper_fixture import (
     listener,
 )
 from tests.support.kernel_helpers import HAS_SIP, needs_sip
+from tests.support.network import inside
 from tests.support.sip_calls import RTP_PACKETS_MIN, Sipp
 from tests.support.waiting import wait_for
 

@@ -25,8 +25,8 @@ from itertools import product
 import pytest
 
 from hafw.kernel.netns import entered
-from tests.support.ct_namespaces import run
 from tests.support.helper_fixture import INSIDE, OUTSIDE, VIP, WAIT_S, dial, helper_world, listener
+from tests.support.network import inside
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
@@ -76,8 +76,7 @@ class Session:
 
 
 def listens(space, host):
-    argv = ("ip", "netns", "exec", space, "ss", "-Hltn", "sport", "=", "21")
-    return host in run(*argv)
+    return host in inside(space, "ss", "-Hltn", "sport", "=", "21")
 
 
 @contextmanager

@@ -9,9 +9,9 @@ from contextlib import ExitStack
 import pytest
 
 from hafw.kernel.netns import entered
-from tests.support.ct_namespaces import inside
 from tests.support.ct_traffic import both_ways
 from tests.support.helper_fixture import FAMILY, OUTSIDE, dial, helper_world, listener
+from tests.support.network import inside
 from tests.support.policy_namespaces import tcp_segment
 from tests.support.waiting import wait_for
 

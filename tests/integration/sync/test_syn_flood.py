@@ -15,8 +15,8 @@ import pytest
 
 from hafw.kernel.netns import entered
 from sync.groups.synced import SILENT_S
-from tests.support.ct_namespaces import inside
 from tests.support.helper_fixture import FAMILY, OUTSIDE, helper_world, listener
+from tests.support.network import inside
 from tests.support.plain_flows import Flow, IdleTcp, Ping, TwoWayUdp, broken
 from tests.support.time_bounds import assert_in_time
 

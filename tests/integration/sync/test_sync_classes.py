@@ -11,7 +11,7 @@ from hafw.kernel.netns import entered
 from sync.conntrack.replies import EventKind
 from sync.conntrack.sockets import EventSocket, RequestSocket
 from sync.groups.publisher import publishable
-from tests.support.ct_namespaces import inside
+from tests.support.network import inside
 from tests.support.policy_namespaces import LAB, SERVER, VIP_WAN, WAIT_S, policy_site
 from tests.support.waiting import wait_for
 

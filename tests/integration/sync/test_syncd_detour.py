@@ -1,11 +1,12 @@
 """Test that replication continues over a segment when both sync links are cut."""
 
+import json
 from collections import Counter
 from signal import SIGKILL
 
 import pytest
 
-from tests.support.ct_namespaces import inside
+from tests.support.network import inside, ip
 from tests.support.syncd_fixture import LAN, LAN4, LAN6, syncd_world
 from tests.support.syncd_flows import mixed
 from tests.support.waiting import wait_for
@@ -52,7 +53,8 @@ def lan_bytes(gateway):
 
 
 def _lan_sent(gateway, name):
-    return int(inside(gateway.space, "cat", f"/sys/class/net/lan0/statistics/{name}"))
+    (link,) = json.loads(ip(gateway.space, "-json -stats link show lan0"))
+    return link["stats64"]["tx"][name.removeprefix("tx_")]
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from hafw.flow import (
 )
 from hafw.kernel.netns import entered
 from sync.conntrack.requests import build_create, build_delete
-from tests.support.ct_namespaces import inside
+from tests.support.network import inside
 from tests.support.syncd_fixture import write_key
 from tests.support.syncd_flows import flow, mixed
 from tests.support.waiting import wait_for

@@ -5,7 +5,7 @@ import socket
 import pytest
 
 from hafw.kernel.netns import entered
-from tests.support.ct_namespaces import inside
+from tests.support.network import inside
 from tests.support.syncd_fixture import syncd_world
 from tests.support.syncd_flows import mixed
 from tests.support.waiting import wait_for

@@ -10,7 +10,7 @@ from hafw.clients.client import LocalClient
 from hafw.flow import mark_group
 from hafw.ipc.messages import RoleChange, VerifyReply
 from sync.peers.link_state import OBSERVE_S
-from tests.support.ct_namespaces import batch, inside
+from tests.support.network import batch, inside
 from tests.support.syncd_fixture import syncd_world
 from tests.support.syncd_flows import flow, mixed
 from tests.support.syncd_gateway import epoch

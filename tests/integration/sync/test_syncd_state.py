@@ -27,8 +27,9 @@ from hafw.flow import (
     mark_owner,
 )
 from sync.conntrack.requests import build_update
-from tests.support.ct_namespaces import inside, kernel_tree
+from tests.support.ct_namespaces import kernel_tree
 from tests.support.helper_fixture import OUTSIDE, dial, helper_world, listener
+from tests.support.network import inside
 from tests.support.syncd_fixture import syncd_world
 from tests.support.syncd_flows import SERVER4, SERVER6, VIP4, VIP6, flow, mixed
 from tests.support.waiting import wait_for

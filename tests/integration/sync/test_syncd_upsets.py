@@ -12,8 +12,8 @@ from hafw.config.load import load_cluster
 from hafw.flow import MARK_MASK, FlowKey, hafw_mark, inverse, mark_group
 from sync.conntrack.requests import build_update
 from sync.groups.roles import LEASED_SILENT_S
-from tests.support.ct_namespaces import batch, inside, spaces
 from tests.support.helper_fixture import listener
+from tests.support.network import batch, inside, spaces
 from tests.support.syncd_fixture import syncd_world
 from tests.support.syncd_flows import flow, mixed
 from tests.support.waiting import wait_for

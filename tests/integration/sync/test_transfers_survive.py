@@ -21,8 +21,8 @@ from itertools import product
 
 import pytest
 
-from tests.support.ct_namespaces import inside
 from tests.support.helper_fixture import INSIDE, OUTSIDE, VIP, helper_world
+from tests.support.network import inside
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]

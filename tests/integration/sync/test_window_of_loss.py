@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.ct_namespaces import inside
+from tests.support.network import inside
 from tests.support.syncd_flows import mixed
 from tests.support.waiting import wait_for
 

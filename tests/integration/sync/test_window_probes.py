@@ -9,9 +9,9 @@ import pytest
 
 from hafw.flow import WINDOW_PROBE_ACK
 from sync.groups.table_pass import is_liberal
-from tests.support.ct_namespaces import inside
 from tests.support.ct_traffic import both_ways
 from tests.support.helper_fixture import OUTSIDE, dial, helper_world, listener
+from tests.support.network import inside
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.integration

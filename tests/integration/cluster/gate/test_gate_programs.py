@@ -6,11 +6,10 @@ import os
 import random
 import socket
 import struct
-import subprocess
 import time
 from contextlib import ExitStack
 from ipaddress import ip_address
-from itertools import product
+from itertools import count, product
 
 import pytest
 
@@ -32,6 +31,7 @@ from cluster.gate.renamed import load_blocking_program
 from hafw.errors import KernelError, StateError
 from hafw.kernel import bpf, bpf_loader
 from hafw.kernel.netns import entered
+from tests.support.network import batch, spaces
 
 pytestmark = [pytest.mark.integration, pytest.mark.quick]
 PAST, FUTURE = 1, 1 << 63
@@ -85,12 +85,12 @@ def output_hook(own):
 
     A test run always has the loopback device as its output, so these tests send real packets. The
     function returns another one, which tells whether a packet from an address may leave."""
-    names = []
+    stack = ExitStack()
+    numbers = count()
 
     def attach(fd, family):
-        names.append(name := f"hafw-t-bpf-{os.getpid()}-{len(names)}")
-        subprocess.run(["ip", "netns", "add", name], check=True)
-        subprocess.run(["ip", "-n", name, "-batch", "-"], input=DEAD_END, text=True, check=True)
+        (name,) = stack.enter_context(spaces(f"bpf{next(numbers)}"))
+        batch(name, DEAD_END)
         with entered(name):
             own(bpf.netfilter_attach(fd, family, LOCAL_OUT, -398))
 
@@ -107,9 +107,8 @@ def output_hook(own):
 
         return may_leave
 
-    yield attach
-    for name in names:
-        subprocess.run(["ip", "netns", "del", name], check=True)
+    with stack:
+        yield attach
 
 
 def draw_deadline(rng):

@@ -10,6 +10,7 @@ from hafw.flow import hafw_mark
 from hafw.kernel.netns import entered
 from hafw.policy.compiler.gate_marks import GATE_OPEN_MARK
 from sync.handoff.programs import dispatch_address
+from tests.support.network import inside, mac_of
 from tests.support.policy_namespaces import (
     CLIENT,
     OWN_LAN,
@@ -17,7 +18,6 @@ from tests.support.policy_namespaces import (
     VIP_LAN,
     datagram,
     ip_frame,
-    run,
     silent,
 )
 from tests.support.waiting import wait_5s
@@ -50,7 +50,7 @@ def _clean(site):
 
 def send(site, family, to, port, source_mac=b"\2\0\0\0\0\1"):
     """Send a datagram from the client to the gateway's own MAC."""
-    mac = run("ip", "netns", "exec", site.gateway, "cat", "/sys/class/net/lan0/address")
+    mac = mac_of(site.gateway, "lan0")
     text = datagram(family, CLIENT[family], to, 9, port, b"hi")
     frame = ip_frame(family, CLIENT[family], to, 17, text)
     with entered(site.client), socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as raw:
@@ -66,7 +66,7 @@ def test_a_shut_gate_drops_before_conntrack_all_but_the_nodes_own(
     cluster.write_text(WAYS[way](site.cluster.read_text()))
     monkeypatch.setattr(site, "cluster", cluster)
     assert site.apply(POLICY).error == ""
-    run("ip", "netns", "exec", site.gateway, "nft", WATCHER % GATE_OPEN_MARK)
+    inside(site.gateway, "nft", WATCHER % GATE_OPEN_MARK)
 
     for family in (4, 6):
         send(site, family, SERVER[family], 9)
@@ -87,7 +87,7 @@ def test_only_a_flows_owner_forwards_what_comes_to_its_own_mac(site, family):
         listener = site.socket(site.server, family, socket.SOCK_DGRAM, SERVER[family], port)
         entry = f"-p udp -s {CLIENT[family]} -d {SERVER[family]} --sport 9 --dport {port}"
         entry += f" -t 60 -u SEEN_REPLY -m {hafw_mark(1, owner, owner)}"
-        run("ip", "netns", "exec", site.gateway, "conntrack", "-I", *entry.split())
+        inside(site.gateway, "conntrack", "-I", *entry.split())
         send(site, family, SERVER[family], port)
         assert listener.recv(9) == b"hi" if owner == 1 else silent(listener)
     assert site.counter("other_way") == 1
@@ -106,7 +106,7 @@ def test_a_balanced_group_forwards_another_gateways_flow_only_if_it_was_dispatch
     listener = site.socket(site.server, family, socket.SOCK_DGRAM, SERVER[family], 13)
     entry = f"-p udp -s {CLIENT[family]} -d {SERVER[family]} --sport 9 --dport 13"
     entry += f" -t 60 -u SEEN_REPLY -m {hafw_mark(1, 2, 2)}"
-    run("ip", "netns", "exec", site.gateway, "conntrack", "-I", *entry.split())
+    inside(site.gateway, "conntrack", "-I", *entry.split())
 
     send(site, family, SERVER[family], 13)
     assert silent(listener)

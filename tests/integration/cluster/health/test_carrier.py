@@ -1,6 +1,5 @@
 """Test how a running cluster reacts when a segment loses its carrier."""
 
-import subprocess
 import time
 
 import pytest
@@ -9,15 +8,12 @@ from hafw.conditions.fitness import NO_CARRIER
 from hafw.lab.drills.faults import ClusterObserver
 from hafw.lab.probes.plan import ProbeSet, lab_addresses, plan_probes
 from hafw.lab.probes.record import lost_reason, outage_ns
+from tests.support.network import ip
 from tests.support.site import Site, boottime_ns
 from tests.support.time_bounds import assert_in_time, assert_lease_kept, assert_still_holder
 from tests.support.waiting import wait_15s as wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.timeout(600)]
-
-
-def ip(space, words):
-    subprocess.run(["ip", "-n", space, *words.split()], check=True, capture_output=True)
 
 
 @pytest.fixture(scope="module")

@@ -19,6 +19,7 @@ from hafw.kernel.netns import entered
 from hafw.kernel.nft.tables import OWN_TABLES
 from hafw.lab.timeouts import IdleTimeout
 from hafw.node.switch import new_route_problems
+from tests.support.network import Port, add_addresses, batch, cable, inside, ip, namespaces, sysctl
 from tests.support.policy_namespaces import LAB
 from tests.support.waiting import wait_for
 
@@ -31,45 +32,29 @@ OWN = (bytes([192, 0, 2, 1]), 24)
 OWN6 = (bytes.fromhex("20010db8000100000000000000000001"), 64)
 
 
-def run(*argv):
-    subprocess.run(["ip", "netns", "exec", SPACE, *argv], check=True, capture_output=True)
-
-
-def ip(words):
-    run("ip", *words.split())
-
-
-def sysctl(words):
-    run("sysctl", "-w", words)
-
-
 @pytest.fixture
 def space():
     """Create a namespace that has everything a gateway needs to forward."""
-    subprocess.run(["ip", "netns", "add", SPACE], check=True)
-    try:
-        ip("link add lan0 index 70 type veth peer name far index 71")
-        ip("link add hv1-lan link lan0 type macvlan mode private")
-        for device in ("far", "lan0", "hv1-lan"):
-            ip(f"link set {device} up")
+    with namespaces(SPACE):
+        sysctl(SPACE, "net.ipv6.conf.default.accept_dad=1")
+        cable(Port(SPACE, "lan0"), Port(SPACE, "far"))
+        ip(SPACE, "link add hv1-lan link lan0 up type macvlan mode private")
         put_back()
         yield
-    finally:
-        subprocess.run(["ip", "netns", "del", SPACE], check=False)
 
 
 def put_back():
-    ip("address replace 192.0.2.1/24 dev lan0")
-    ip("address replace 2001:db8:1::1/64 dev lan0 nodad")
-    ip("address replace fe80::1/64 dev lan0 nodad")
-    ip(f"link set hv1-lan address {MAC}")
-    ip("route replace 192.0.2.0/24 dev lan0")
-    ip("-6 route replace 2001:db8:1::/64 dev lan0")
-    ip("route replace default via 192.0.2.9")
-    ip("-6 route replace default via 2001:db8:1::9")
-    sysctl("net.ipv4.ip_forward=1")
-    sysctl("net.ipv6.conf.all.forwarding=1")
-    run("nft", TABLES)
+    ip(SPACE, "address replace 192.0.2.1/24 dev lan0")
+    ip(SPACE, "address replace 2001:db8:1::1/64 dev lan0 nodad")
+    ip(SPACE, "address replace fe80::1/64 dev lan0 nodad")
+    ip(SPACE, f"link set hv1-lan address {MAC}")
+    ip(SPACE, "route replace 192.0.2.0/24 dev lan0")
+    ip(SPACE, "-6 route replace 2001:db8:1::/64 dev lan0")
+    ip(SPACE, "route replace default via 192.0.2.9")
+    ip(SPACE, "-6 route replace default via 2001:db8:1::9")
+    sysctl(SPACE, "net.ipv4.ip_forward=1")
+    sysctl(SPACE, "net.ipv6.conf.all.forwarding=1")
+    inside(SPACE, "nft", TABLES)
 
 
 @pytest.fixture
@@ -129,21 +114,17 @@ def reported(code, **fields):
     ],
 )  # fmt: skip
 def test_a_loss_is_told_and_so_is_the_repair(watch, lose, seen):
-    run(*lose.split())
+    inside(SPACE, *lose.split())
     await_faults(watch, seen, lose)
     for device in ("far", "lan0", "hv1-lan"):
-        ip(f"link set {device} up")
+        ip(SPACE, f"link set {device} up")
     put_back()
     await_faults(watch, lambda faults: faults == OwnFaults(), "put back")
 
 
 def add_port(name, *addresses):
-    ip(f"link add {name} up type veth peer name {name}-far")
-    ip(f"link set {name}-far up")
-    show = ["ip", "-n", SPACE, "link", "show", name]
-    wait_for(f"{name} is up", lambda: b" state UP " in subprocess.check_output(show))
-    for address in addresses:
-        ip(f"address add {address} dev {name}" + (" nodad" if ":" in address else ""))
+    cable(Port(SPACE, name), Port(SPACE, f"{name}-far"))
+    add_addresses(SPACE, name, *addresses)
 
 
 def lab_cluster(lan="lan0"):
@@ -171,14 +152,14 @@ def competitors():
 )
 def test_a_management_port_in_the_lan_is_a_fault_until_its_remedy(watch, address, network):
     add_port("mgmt0", address)
-    ip("address flush dev lan0")
-    ip("address add 192.0.2.1/24 dev lan0")
-    ip("address add 2001:db8:1::1/64 dev lan0 nodad")
-    ip("address add fe80::1/64 dev lan0 nodad")
+    ip(SPACE, "address flush dev lan0")
+    ip(SPACE, "address add 192.0.2.1/24 dev lan0")
+    ip(SPACE, "address add 2001:db8:1::1/64 dev lan0 nodad")
+    ip(SPACE, "address add fe80::1/64 dev lan0 nodad")
     seen = reported("route_competes", network=network, interface="lan0", other_interface="mgmt0")
     await_faults(watch, seen, address)
     [(_, why)] = watch.faults.unfit
-    run(*why.command("gw1").line.split())
+    inside(SPACE, *why.command("gw1").line.split())
     await_faults(watch, lambda faults: not faults.unfit, "after the remedy")
 
 
@@ -190,13 +171,13 @@ def test_a_management_port_may_have_the_default_route_unless_it_hides_a_segments
     space, port, default, router
 ):
     add_port(port, "10.0.2.15/24", "fd00::15/64")
-    ip(f"route prepend {default} via {router}")
+    ip(SPACE, f"route prepend {default} via {router}")
     assert competitors() == [default]
-    ip(f"route del {default} dev lan0")
+    ip(SPACE, f"route del {default} dev lan0")
     assert competitors() == []
     # This is how an uplink's route looks to a lookup that names its interface.
-    ip(f"route add {default} dev lan0 table 9")
-    ip(f"{'-6' if ':' in default else '-4'} rule add oif lan0 table 9")
+    ip(SPACE, f"route add {default} dev lan0 table 9")
+    ip(SPACE, f"{'-6' if ':' in default else '-4'} rule add oif lan0 table 9")
     assert competitors() == []
 
 
@@ -207,11 +188,11 @@ def test_a_management_ports_default_route_does_not_stand_in_for_a_segments(
     watch, family, default, router
 ):
     add_port("mgmt0", "10.0.2.15/24", "fd00::15/64")
-    ip(f"route add {default} via {router} metric 5000")
-    ip(f"route del {default} dev lan0")
+    ip(SPACE, f"route add {default} via {router} metric 5000")
+    ip(SPACE, f"route del {default} dev lan0")
     lost = OwnFaults(by_management=frozenset({family}))
     await_faults(watch, lambda faults: faults == lost, "without the segment's route")
-    ip(f"route add {default} dev lan0 metric 6000")
+    ip(SPACE, f"route add {default} dev lan0 metric 6000")
     await_faults(watch, reported("route_competes"), "with a hidden route")
     assert not watch.faults.by_management
     put_back()
@@ -231,7 +212,7 @@ def test_a_management_ports_default_route_does_not_stand_in_for_a_segments(
 def test_a_default_route_is_judged_by_the_interface_that_it_uses(watch, route, way):
     for number, port in enumerate(("admin0", "tun0", "dial0"), 2):
         add_port(port, f"10.0.{number}.15/24")
-    ip(f"route replace default {route}")
+    ip(SPACE, f"route replace default {route}")
     needs = ForwardingRequirements(
         {"lan": "lan0"}, (), {}, group_devices=("tun*", "dial0"), active_only_devices=("dial0",)
     )
@@ -248,25 +229,25 @@ def test_intended_routes_are_no_fault_and_hide_none(space):
     add_port("mgmt0", "192.0.2.77/24 metric 2000", "2001:db8:1::77/64 metric 2000")
     add_port("docker0", "172.17.0.1/16")
     add_port("tun0", "192.0.2.129/25", "2001:db8:1:0:8000::1/65")
-    ip("route add 192.0.2.127 dev docker0")
-    ip("route prepend default via 192.0.2.130")
-    ip("route add default via 2001:db8:1:0:8000::2 metric 1")
+    ip(SPACE, "route add 192.0.2.127 dev docker0")
+    ip(SPACE, "route prepend default via 192.0.2.130")
+    ip(SPACE, "route add default via 2001:db8:1:0:8000::2 metric 1")
     assert competitors() == []
-    ip("route prepend 192.0.2.0/24 dev hv1-lan")
-    ip("route add 2001:db8:1::/64 dev hv1-lan metric 2")
+    ip(SPACE, "route prepend 192.0.2.0/24 dev hv1-lan")
+    ip(SPACE, "route add 2001:db8:1::/64 dev hv1-lan metric 2")
     assert competitors() == []
-    ip("route prepend 192.0.2.0/24 dev tun0")
-    ip("route add 2001:db8:1::/64 dev tun0 metric 1")
+    ip(SPACE, "route prepend 192.0.2.0/24 dev tun0")
+    ip(SPACE, "route add 2001:db8:1::/64 dev tun0 metric 1")
     assert competitors() == ["192.0.2.0/24", "2001:db8:1::/64"]
 
 
 def test_the_remedy_names_the_table_of_a_competing_route(watch):
     add_port("mgmt0")
-    ip("route add 192.0.2.0/24 dev mgmt0 table 1000")
+    ip(SPACE, "route add 192.0.2.0/24 dev mgmt0 table 1000")
     assert competitors() == []
-    ip("rule add table 1000")
+    ip(SPACE, "rule add table 1000")
     await_faults(watch, reported("route_competes", table=1000), "with the rule")
-    run(*watch.faults.unfit[0][1].command("gw1").line.split())
+    inside(SPACE, *watch.faults.unfit[0][1].command("gw1").line.split())
     assert competitors() == []
 
 
@@ -280,16 +261,16 @@ def test_an_apply_is_refused_while_the_old_card_has_the_route(space):
         assert "2001:db8:1::/64" in six
         # A fault that exists already must not stop other changes.
         assert new_route_problems(new, new.model_copy(update={"devices": {}}), "gw1") == []
-        ip("address flush dev lan0")
+        ip(SPACE, "address flush dev lan0")
         assert new_route_problems(old, new, "gw1") == []
 
 
 def test_a_device_that_is_renamed_or_removed_is_missing(watch):
-    ip("link set lan0 name other")
+    ip(SPACE, "link set lan0 name other")
     await_faults(watch, lambda faults: faults.dead == faults.absent == {"lan"}, "renamed")
-    ip("link set other name lan0")
+    ip(SPACE, "link set other name lan0")
     await_faults(watch, lambda faults: not faults.dead, "named as before")
-    ip("link del hv1-lan")
+    ip(SPACE, "link del hv1-lan")
     await_faults(watch, reported("vmac_missing"), "removed")
 
 
@@ -298,19 +279,18 @@ def test_rules_that_lead_to_no_route_are_told(watch):
 
     On Linux 7.3, IPv4 does the same.
     """
-    ip("rule add table 9")
-    ip("rule flush")
+    ip(SPACE, "rule add table 9")
+    ip(SPACE, "rule flush")
     await_faults(watch, lambda faults: faults.routeless == {4}, "flushed")
-    ip("rule add table main")
+    ip(SPACE, "rule add table main")
     await_faults(watch, lambda faults: faults == OwnFaults(), "put back")
 
 
 def test_lost_messages_are_made_up_for(watch):
     # Overflows the socket buffer.
     words = "link set lan0 mtu 1400\nlink set lan0 mtu 1500\n" * 400
-    batch = ["ip", "netns", "exec", SPACE, "ip", "-batch", "-"]
-    subprocess.run(batch, input=words, text=True, check=True)
-    ip("link set far down")
+    batch(SPACE, words)
+    ip(SPACE, "link set far down")
     await_faults(watch, lambda faults: faults.dead == {"lan"}, "after many")
 
 
@@ -320,8 +300,8 @@ def test_others_routes_and_rules_wake_nobody(watch):
     wait_for("no tentative address", lambda: not subprocess.check_output(tentative).strip())
     while ready := select.select(watch.descriptors(), [], [], 0.05)[0]:
         watch.poll(ready, now_boottime_ns())  # Consume the notifications from its own start.
-    ip("route add 198.51.100.0/24 via 192.0.2.9")
-    ip("-6 route add 2001:db8:9::/48 via 2001:db8:1::9")
+    ip(SPACE, "route add 198.51.100.0/24 via 192.0.2.9")
+    ip(SPACE, "-6 route add 2001:db8:9::/48 via 2001:db8:1::9")
     assert select.select(watch.descriptors(), [], [], 0.05)[0] == []
 
 
@@ -333,13 +313,13 @@ def test_a_dump_that_waits_holds_nobody_up(space):
     ):
         errands.start(lambda: lock_is_free.wait(30))
         watch.poll([], now_boottime_ns())
-        ip("link set far down")
+        ip(SPACE, "link set far down")
         watch.poll(watch.descriptors(), now_boottime_ns())
         assert not watch.faults.dead
         assert not watch.faults.by_management
         lock_is_free.set()
         await_faults(watch, lambda faults: faults.dead == {"lan"}, "dumped")
-        ip("link set far up")
+        ip(SPACE, "link set far up")
         await_faults(watch, lambda faults: not faults.dead, "told again")
 
 
@@ -353,7 +333,7 @@ def test_a_storm_of_transactions_is_looked_at_a_few_times(watch, monkeypatch):
     monkeypatch.setattr("cluster.health.watch.own_tables_exist", exist)
     now_ns = now_boottime_ns()
     for turn in range(50):
-        run("nft", f"add table inet other{turn}")
+        inside(SPACE, "nft", f"add table inet other{turn}")
         ready, _, _ = select.select(watch.descriptors(), [], [], 0)
         watch.poll(ready, now_ns)  # All within one window.
     assert 0 < len(asked) <= CHECKS_PER_WINDOW_MAX

@@ -12,8 +12,9 @@ from cluster.lease.events import ForeignAnswer, LookResult, LookRound
 from hafw.attraction.claims import probe_frame
 from hafw.kernel.netns import entered
 from hafw.neighbours.asking import SegmentNetwork
-from tests.integration.cluster.health.test_upstream import FAR, FAR4, FAR6, NODE, ip
+from tests.integration.cluster.health.test_upstream import FAR, FAR4, FAR6, NODE
 from tests.integration.cluster.health.test_upstream import segment as segment
+from tests.support.network import run
 from tests.support.waiting import wait_for
 
 VIPS = {FAR4: "192.0.2.254", FAR6: "2001:db8:1::fe"}
@@ -45,25 +46,25 @@ class Gateway:
 
 
 def test_the_router_and_the_vip_are_found_but_not_the_nodes_own_address(host):
-    ip("-n", NODE, "address", "add", VIPS[host], "dev", "lo")
+    run("ip", "-n", NODE, "address", "add", VIPS[host], "dev", "lo")
     with closing(Gateway(NODE, "lan0", 1, VIPS[host])) as gateway:
         assert gateway.look() == NOTHING
-        ip("-n", NODE, "route", "add", "default", "via", host)
+        run("ip", "-n", NODE, "route", "add", "default", "via", host)
         wait_for("the router answers", lambda: gateway.look() == LookResult(1, neighbour=True), 10)
-        ip("-n", FAR, "address", "add", VIPS[host], "dev", "far0", "nodad")
+        run("ip", "-n", FAR, "address", "add", VIPS[host], "dev", "far0", "nodad")
         wait_for("the VIP answers", lambda: gateway.look().foreign, 10)
 
 
 def test_only_an_answer_from_the_groups_mac_is_certainly_a_gateways(host):
     vip = VIPS[host]
-    ip("-n", FAR, "address", "add", vip, "dev", "far0", "nodad")
+    run("ip", "-n", FAR, "address", "add", vip, "dev", "far0", "nodad")
 
     def answers_from(mac, *, own_mac=False):
         def answers():
             result = gateway.look()
             return (result.vip or result.foreign) and (result.vip, result.foreign)
 
-        ip("-n", FAR, "link", "set", "far0", "address", mac)
+        run("ip", "-n", FAR, "link", "set", "far0", "address", mac)
         with closing(Gateway(NODE, "lan0", 1, vip)) as gateway:
             gateway.plan = replace(gateway.plan, own_mac=own_mac)
             return wait_for("the VIP answers", answers, 10)
@@ -80,14 +81,14 @@ def test_only_an_answer_from_the_groups_mac_is_certainly_a_gateways(host):
 
 def test_a_round_without_a_request_says_so(host):
     with closing(Gateway(NODE, "lan0", 1, VIPS[host])) as gateway:
-        ip("-n", NODE, "link", "set", "lan0", "down")
+        run("ip", "-n", NODE, "link", "set", "lan0", "down")
         assert gateway.look().unsent
-        ip("-n", NODE, "link", "del", "lan0")
+        run("ip", "-n", NODE, "link", "del", "lan0")
         assert gateway.look().unsent
 
 
 def test_a_host_in_the_neighbour_table_is_asked(host):
-    ip("-n", NODE, "neighbour", "add", host, "lladdr", "02:00:00:00:00:07", "dev", "lan0")
+    run("ip", "-n", NODE, "neighbour", "add", host, "lladdr", "02:00:00:00:00:07", "dev", "lan0")
     with closing(Gateway(NODE, "lan0", 1, VIPS[host])) as gateway:
         wait_for("the host answers", lambda: gateway.look().neighbour, 10)
 

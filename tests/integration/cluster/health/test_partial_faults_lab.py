@@ -8,6 +8,7 @@ import pytest
 
 from hafw.lab.config_files import default_config_file
 from tests.support.commands import hafwctl
+from tests.support.network import on
 from tests.support.own_lab import own_lab
 from tests.support.site import Site
 from tests.support.waiting import wait_for
@@ -34,8 +35,7 @@ BOUND_S = 30
 
 def port(node, device, change):
     """Change the switch port of a gateway's interface."""
-    command = ["ip", "-n", "hafw-sw", "link", "set", f"{node}-{device}", *change.split()]
-    subprocess.run(command, check=True)
+    on("sw", f"ip link set {node}-{device} {change}")
 
 
 def status():

@@ -9,6 +9,7 @@ import pytest
 from cluster.health.upstream import UpstreamPlan
 from cluster.health.upstream_sockets import UpstreamSockets
 from hafw.kernel.netns import entered
+from tests.support.network import Port, cable, namespaces, run, sysctl
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(600), pytest.mark.quick]
@@ -18,38 +19,24 @@ EACH_NS = 50_000_000
 WAIT_S = 10.0
 
 
-def ip(*words):
-    subprocess.run(["ip", *words], check=True, capture_output=True)
-
-
 def wire():
-    ip("-n", FAR, "link", "add", "far0", "type", "veth", "peer", "name", "lan0", "netns", NODE)
-    for space, device, four, six in (
-        (FAR, "far0", f"{FAR4}/24", f"{FAR6}/64"),
-        (NODE, "lan0", "192.0.2.1/24", "2001:db8:1::1/64"),
-    ):
-        ip("-n", space, "addr", "add", four, "dev", device)
-        ip("-n", space, "addr", "add", six, "dev", device, "nodad")
-        ip("-n", space, "link", "set", device, "up")
+    cable(
+        Port(FAR, "far0", [f"{FAR4}/24", f"{FAR6}/64"]),
+        Port(NODE, "lan0", ["192.0.2.1/24", "2001:db8:1::1/64"]),
+    )
 
 
 @pytest.fixture
 def segment():
-    for space in (NODE, FAR):
-        ip("netns", "add", space)
-    try:
+    with namespaces(NODE, FAR):
         wire()
         yield
-    finally:
-        for space in (NODE, FAR):
-            ip("netns", "del", space)
 
 
 def mute(on):
     """Make the far side ignore echo requests, or answer them again."""
-    for family, name in (("ipv4", "icmp_echo_ignore_all"), ("ipv6", "icmp/echo_ignore_all")):
-        command = f"echo {int(on)} > /proc/sys/net/{family}/{name}"
-        subprocess.run(["ip", "netns", "exec", FAR, "sh", "-c", command], check=True)
+    for key in ("ipv4.icmp_echo_ignore_all", "ipv6.icmp.echo_ignore_all"):
+        sysctl(FAR, f"net.{key}={int(on)}")
 
 
 def run_until(sockets, wanted):
@@ -81,7 +68,7 @@ def test_silence_is_seen_and_its_end_and_a_new_device_is_taken(address):
         run_until(sockets, lambda failing: failing == frozenset({(1, "lan")}))
         mute(False)
         run_until(sockets, lambda failing: not failing)
-        ip("-n", FAR, "link", "del", "far0")
+        run("ip", "-n", FAR, "link", "del", "far0")
         run_until(sockets, lambda failing: bool(failing))
         wire()
         run_until(sockets, lambda failing: not failing)

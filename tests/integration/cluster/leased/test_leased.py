@@ -33,6 +33,7 @@ from hafw.kernel.netns import entered
 from hafw.lab.timeouts import IdleTimeout
 from tests.support.conditions import codes
 from tests.support.inherited_config import start_given
+from tests.support.network import Port, cable, namespaces, run
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
@@ -61,10 +62,6 @@ RESTART_WAIT_S = 2.02
 PATIENCE_S = 15
 
 
-def run(*argv):
-    subprocess.run(argv, check=True, capture_output=True)
-
-
 @dataclass
 class Bed:
     """A test bed of two namespaces joined by one link, with the node's directories."""
@@ -74,14 +71,10 @@ class Bed:
     peer_space: str
 
     def link(self):
-        run(
-            *("ip", "-n", self.peer_space, "link", "add", "peer0", "type", "veth"),
-            *("peer", "name", "sync0", "netns", self.node_space),
+        cable(
+            Port(self.peer_space, "peer0", ["203.0.113.1/25"]),
+            Port(self.node_space, "sync0", ["203.0.113.9/25"]),
         )
-        run("ip", "-n", self.peer_space, "addr", "add", "203.0.113.1/25", "dev", "peer0")
-        run("ip", "-n", self.node_space, "addr", "add", "203.0.113.9/25", "dev", "sync0")
-        run("ip", "-n", self.peer_space, "link", "set", "peer0", "up")
-        run("ip", "-n", self.node_space, "link", "set", "sync0", "up")
 
     @property
     def environment(self):
@@ -125,14 +118,9 @@ def bed(tmp_path):
         key = tmp_path / "etc" / node / "lease.key"
         key.write_bytes(KEY)
         key.chmod(0o600)
-    try:
-        for space in (made.node_space, made.peer_space):
-            run("ip", "netns", "add", space)
+    with namespaces(made.node_space, made.peer_space):
         made.link()
         yield made
-    finally:
-        for space in (made.node_space, made.peer_space):
-            subprocess.run(["ip", "netns", "del", space], check=False, capture_output=True)
 
 
 class Daemon:

@@ -1,7 +1,6 @@
 """Test that the lease loop's sockets follow a recreated interface without a blocking call."""
 
 import os
-import subprocess
 import threading
 from collections import Counter
 from contextlib import closing
@@ -14,20 +13,17 @@ from cluster.leased.heartbeat_paths import PathPlan
 from cluster.leased.sockets import AnnouncementSender, LinkSockets
 from hafw.attraction.virtual_mac import announcement_frames, arp_frames
 from hafw.kernel.netns import empty_namespace, entered
+from tests.support.network import HERE, batch
 
 pytestmark = [pytest.mark.integration, pytest.mark.quick]
 MAKE = "link add a0 up type veth peer name b0\nlink set b0 up\n"
 GROUP = "224.0.0.181"
 
 
-def ip(lines):
-    return subprocess.check_output(["ip", "-batch", "-"], input=lines, text=True)
-
-
 @pytest.fixture(autouse=True)
 def _space():
     with empty_namespace() as space, entered(space):
-        ip(MAKE)
+        batch(HERE, MAKE)
         yield
 
 
@@ -38,14 +34,14 @@ def test_a_path_leaves_and_joins_its_group_beside_the_loop():
     links.check(1)
     (old,) = links.descriptors()
     errands.start(lambda: lock_is_free.wait(30))
-    ip(f"link del a0\n{MAKE}")
+    batch(HERE, f"link del a0\n{MAKE}")
     links.check(10**9)
     (new,) = links.descriptors()
     assert new != old, "the old one is still open"
-    assert GROUP not in ip("maddress show dev a0\n")
+    assert GROUP not in batch(HERE, "maddress show dev a0\n")
     lock_is_free.set()
     assert not errands.submit(os.path.exists, f"/proc/self/fd/{old}").result()
-    assert GROUP in ip("maddress show dev a0\n")
+    assert GROUP in batch(HERE, "maddress show dev a0\n")
     links.close()
 
 
@@ -54,9 +50,9 @@ def test_announcements_keep_their_socket():
     with closing(AnnouncementSender({"a0": frames})) as announcer:
         assert announcer.announce() == 2
         first = announcer._sockets["a0"]
-        ip("link del a0\n")
+        batch(HERE, "link del a0\n")
         assert announcer.announce() == 0
-        ip(MAKE)
+        batch(HERE, MAKE)
         assert announcer.announce() == 2
         assert announcer._sockets["a0"] is first
 

@@ -33,7 +33,7 @@ from hafw.paths import NodePaths
 from sync.conntrack.requests import build_create, build_delete
 from sync.conntrack.sockets import RequestSocket
 from tests.bench.ctbench import bench_flow
-from tests.support.ct_namespaces import inside
+from tests.support.network import inside, ip
 from tests.support.policy_namespaces import CLIENT, SERVER, VIP_WAN, policy_site
 from tests.support.waiting import wait_20s
 
@@ -77,7 +77,7 @@ def loaded(tmp_path_factory):
     with policy_site(tmp_path_factory.mktemp("accounting")) as site:
         site.cluster = configure(site, folder=str(site.run_root))
         assert (result := site.apply(POLICY)).ok, result.error
-        site.ip(site.gateway, "link set lo up")
+        ip(site.gateway, "link set lo up")
         with entered(site.gateway):
             sysctl.apply([*SYSCTLS, *sysctl.GATEWAY[:3]])
         yield site

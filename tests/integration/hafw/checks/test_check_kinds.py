@@ -16,7 +16,7 @@ from hafw.node.runtime.component import DevicesChecked, InterfacesChanged
 from hafw.process.privileges import Capability, user_of
 from hafw.setup.tls import server_context
 from tests.support.checks import Monitored, with_checks
-from tests.support.ct_namespaces import batch, inside, spaces
+from tests.support.network import batch, inside, spaces
 from tests.support.waiting import wait_20s
 
 pytestmark = pytest.mark.integration

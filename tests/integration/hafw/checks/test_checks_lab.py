@@ -13,8 +13,8 @@ from hafw.clients.client import Unavailable, ask_hafwd
 from hafw.lab.namespaces import SWITCH, namespace_of
 from hafw.paths import NodePaths
 from tests.support.commands import hafwctl, table, well
-from tests.support.ct_namespaces import batch, inside, spaces
-from tests.support.nat_cases import Case, Flows, cluster_text, furnish, ip, spelled
+from tests.support.nat_cases import Case, Flows, cluster_text, furnish, ip_both, spelled
+from tests.support.network import batch, inside, spaces
 from tests.support.own_lab import own_lab
 from tests.support.site import Site
 from tests.support.waiting import wait_20s
@@ -144,8 +144,8 @@ def test_a_far_target_decides_whether_its_uplink_takes_new_flows(tmp_path):
         flows_take("check_passes", "other wan2.vip")
         active = cluster.active()
         epoch = cluster.epoch(active)
-        ip(other, "address del far.2 dev lo")
+        ip_both(other, "address del far.2 dev lo")
         flows_take("check_fails", "server wan.vip")
-        ip(other, "address add far.2 dev lo")
+        ip_both(other, "address add far.2 dev lo")
         flows_take("check_passes", "other wan2.vip")
         assert (cluster.active(), cluster.epoch(active)) == (active, epoch)

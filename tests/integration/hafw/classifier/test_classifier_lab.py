@@ -15,7 +15,8 @@ from hafw.clients.client import Unavailable, ask_hafwd
 from hafw.kernel.netns import entered
 from hafw.lab.files import lab_directory
 from hafw.process.instance import running_pid
-from tests.support.policy_namespaces import FAMILY, SERVER, run
+from tests.support.network import run
+from tests.support.policy_namespaces import FAMILY, SERVER
 from tests.support.waiting import wait_15s as wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]

@@ -1,17 +1,15 @@
 """Test that hafwd sees the same interfaces as iproute2, whatever their kind."""
 
 import json
-import os
-import subprocess
 
 import pytest
 
 from hafw.kernel.device_list import read_devices
 from hafw.kernel.netns import entered
+from tests.support.network import batch, ip, spaces, sysctl
 
 pytestmark = [pytest.mark.integration, pytest.mark.quick]
 MADE = """
-link set lo up
 link add v0 type veth peer name v1
 link set v0 up
 link add m0 link v0 address 02:00:00:00:00:07 type macvlan mode private
@@ -27,18 +25,14 @@ address add 2001:db8:3::1/64 dev v1
 
 @pytest.fixture
 def namespace():
-    name = f"hafw-t-devices-{os.getpid()}"
-    subprocess.run(["ip", "netns", "add", name], check=True)
-    try:
-        subprocess.run(["ip", "-n", name, "-batch", "-"], input=MADE, text=True, check=True)
+    with spaces("devices") as (name,):
+        sysctl(name, "net.ipv6.conf.default.accept_dad=1")
+        batch(name, MADE)
         yield name
-    finally:
-        subprocess.run(["ip", "netns", "del", name], check=True)
 
 
 def test_all_that_iproute2_shows(namespace):
-    argv = ["ip", "-n", namespace, "-j", "-d", "address"]
-    shown = json.loads(subprocess.run(argv, check=True, capture_output=True).stdout)
+    shown = json.loads(ip(namespace, "-j -d address"))
     with entered(namespace):
         found = {device.name: device for device in read_devices()}
     assert list(found) == [link["ifname"] for link in shown]

@@ -5,7 +5,7 @@ import pytest
 from hafw.kernel.netns import entered
 from hafw.kernel.routes import KernelRoute, read_routes
 from hafw.kernel.rules import RoutingRule, read_rules
-from tests.support.ct_namespaces import batch, run, spaces
+from tests.support.network import batch, run, spaces
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(600), pytest.mark.quick]
 

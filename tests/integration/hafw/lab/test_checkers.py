@@ -9,7 +9,6 @@ import socket
 import subprocess
 import sys
 import time
-from pathlib import Path
 
 import pytest
 
@@ -26,6 +25,7 @@ from hafw.lab.probes.loop import now_ns
 from hafw.lab.probes.plan import Addresses
 from hafw.node.network.setup import prepare_node, teardown_node
 from tests.support.gate_env import CONFIG_TEXT, GROUP, Renewal, built_net
+from tests.support.network import Port, bridge, ip, namespaces, sysctl
 from tests.support.time_bounds import assert_gates_clean, assert_in_time
 from tests.support.waiting import wait_for
 
@@ -257,66 +257,29 @@ PLACES = (
 )
 
 
-def ip(namespace, words):
-    argv = ["ip", "-n", f"{FRAMES_PREFIX}-{namespace}", *words.split()]
-    return subprocess.run(argv, check=True, capture_output=True, text=True, timeout=90).stdout
-
-
-def sysctl(namespace, key, value):
-    argv = [
-        "ip",
-        "netns",
-        "exec",
-        f"{FRAMES_PREFIX}-{namespace}",
-        "sysctl",
-        "-qw",
-        f"{key}={value}",
-    ]
-    subprocess.run(argv, check=True, timeout=90)
-
-
 def forward(node, on):
-    sysctl(node, "net.ipv4.ip_forward", int(on))
-    sysctl(node, "net.ipv6.conf.all.forwarding", int(on))
+    sysctl(f"{FRAMES_PREFIX}-{node}", f"net.ipv4.ip_forward={int(on)}")
+    sysctl(f"{FRAMES_PREFIX}-{node}", f"net.ipv6.conf.all.forwarding={int(on)}")
 
 
 @pytest.fixture(scope="module")
 def switch():
     """Create two plain routers that both have the virtual MAC, connected to two bridges."""
-    names = ("sw", "gw1", "gw2")
-    try:
-        for name in names:
-            subprocess.run(["ip", "netns", "add", f"{FRAMES_PREFIX}-{name}"], check=True)
-        for segment in ("lan", "wan"):
-            ip("sw", f"link add {segment} type bridge mcast_snooping 0")
-            ip("sw", f"link set {segment} up")
-        index = 100
-        for number, node in enumerate(("gw1", "gw2"), 1):
-            sysctl(node, "net.ipv6.conf.default.accept_dad", 0)
-            for segment, prefixes in (
-                ("lan", ("192.0.2", "2001:db8:1::")),
-                ("wan", ("198.51.100", "2001:db8:2::")),
-            ):
-                index += 1
-                port, device = f"{node}-{segment}0", f"{segment}0"
-                ip(
-                    "sw",
-                    f"link add {port} index {index} type veth peer {device} "
-                    f"netns {FRAMES_PREFIX}-{node}",
-                )
-                ip("sw", f"link set {port} master {segment} up")
-                if segment == "lan":
-                    ip(node, f"link set {device} address {VIRTUAL_MAC}")
-                ip(node, f"link set {device} up")
-                ip(node, f"addr add {prefixes[0]}.{number}/24 dev {device}")
-                ip(node, f"addr add {prefixes[1]}{number}/64 dev {device} nodad")
+    routers = {node: f"{FRAMES_PREFIX}-{node}" for node in ("gw1", "gw2")}
+    with namespaces(f"{FRAMES_PREFIX}-sw", *routers.values()) as (switch, *_):
+        for segment, four, six, options in (
+            ("lan", "192.0.2.", "2001:db8:1::", f"address {VIRTUAL_MAC}"),
+            ("wan", "198.51.100.", "2001:db8:2::", ""),
+        ):
+            ports = {}
+            for number, (node, space) in enumerate(routers.items(), 1):
+                addresses = f"{four}{number}/24", f"{six}{number}/64"
+                ports[f"{node}-{segment}0"] = Port(space, f"{segment}0", addresses, options)
+            bridge(switch, segment, ports)
+        for space in routers.values():
             for place in PLACES:
-                ip(node, f"neigh add {place.server} lladdr {SERVER_MAC} dev wan0 nud permanent")
-        yield f"{FRAMES_PREFIX}-sw"
-    finally:
-        for name in names:
-            if Path(f"/run/netns/{FRAMES_PREFIX}-{name}").exists():
-                subprocess.run(["ip", "netns", "del", f"{FRAMES_PREFIX}-{name}"], check=True)
+                ip(space, f"neigh add {place.server} lladdr {SERVER_MAC} dev wan0 nud permanent")
+        yield switch
 
 
 @pytest.fixture
@@ -332,7 +295,7 @@ def wait_for_frames(count):
     """Wait until the switch port of gw1 has sent `count` more frames, without asking the judge."""
 
     def sent():
-        (link,) = json.loads(ip("sw", "-j -s link show gw1-lan0"))
+        (link,) = json.loads(ip(f"{FRAMES_PREFIX}-sw", "-j -s link show gw1-lan0"))
         return link["stats64"]["tx"]["packets"]
 
     before = sent()

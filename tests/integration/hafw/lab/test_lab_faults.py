@@ -20,6 +20,7 @@ from hafw.lab.lab import Lab
 from hafw.lab.namespaces import call_in, namespace_inode
 from hafw.lab.timeouts import IdleTimeout
 from hafw.paths import NodePaths
+from tests.support.network import inside, on
 
 pytestmark = [pytest.mark.integration, pytest.mark.timed]
 
@@ -70,13 +71,10 @@ def crosses(source, target, device, ethertype, mac, wait_s):
 
 def fdb_ports(bridge, mac):
     """Return the ports on which the switch has learned a MAC."""
-    told = subprocess.run(
-        ["nsenter", "--net=/run/netns/hafw-sw", "bridge", "fdb", "show", "br", bridge],
-        capture_output=True, text=True, check=True, timeout=90,
-    )  # fmt: skip
+    told = on("sw", f"bridge fdb show br {bridge}")
     return [
         line.split()[2]
-        for line in told.stdout.splitlines()
+        for line in told.splitlines()
         if line.startswith(mac) and "permanent" not in line
     ]
 
@@ -182,25 +180,17 @@ def spawned(lab, node, count):
     return processes
 
 
-def inside(lab, node, *argv):
-    done = subprocess.run(
-        [*lab.nsenter(node), *argv], capture_output=True, text=True, check=True, timeout=90
-    )
-    return done.stdout
-
-
 def test_power_off_takes_kernel_state_and_leaves_the_disk(lab):
     paths = NodePaths("gw1")
     processes = spawned(lab, "gw1", 3)
     processes[1].send_signal(signal.SIGSTOP)  # a stopped process dies of a power cut as well
-    inside(lab, "gw1", "ip", "link", "add", "hv1-lan", "link", "lan0", "type", "macvlan")
-    inside(lab, "gw1", "nft", "add table inet hafw_policy; add table inet hafw_state")
-    inside(lab, "gw1", "nft", "add table ip docker")
-    inside(
-        lab, "gw1", "conntrack", "-I", "-s", "192.0.2.10", "-d", "198.51.100.10", "-p", "tcp",
+    inside("hafw-gw1", "ip", "link", "add", "hv1-lan", "link", "lan0", "type", "macvlan")
+    inside("hafw-gw1", "nft", "add table inet hafw_policy; add table inet hafw_state")
+    inside("hafw-gw1", "nft", "add table ip docker")
+    inside("hafw-gw1", "conntrack", "-I", "-s", "192.0.2.10", "-d", "198.51.100.10", "-p", "tcp",
         "--sport", "1", "--dport", "2", "--state", "ESTABLISHED", "-t", "300",
     )  # fmt: skip
-    assert "192.0.2.10" in inside(lab, "gw1", "conntrack", "-L")
+    assert "192.0.2.10" in inside("hafw-gw1", "conntrack", "-L")
     paths.bpf.mkdir(parents=True, exist_ok=True)
     paths.run.mkdir(parents=True, exist_ok=True)
     (paths.run / "hafwd.sock").touch()
@@ -209,9 +199,9 @@ def test_power_off_takes_kernel_state_and_leaves_the_disk(lab):
         lab.power_off("gw1")
         assert [process.wait(5) for process in processes] == [-signal.SIGKILL] * 3
         assert lab.all_pids("gw1") == []
-        assert "hv1-lan" not in inside(lab, "gw1", "ip", "link")
-        assert inside(lab, "gw1", "nft", "list", "tables").split() == ["table", "ip", "docker"]
-        assert inside(lab, "gw1", "conntrack", "-L") == ""
+        assert "hv1-lan" not in inside("hafw-gw1", "ip", "link")
+        assert inside("hafw-gw1", "nft", "list", "tables").split() == ["table", "ip", "docker"]
+        assert inside("hafw-gw1", "conntrack", "-L") == ""
         assert not paths.bpf.exists()
         assert not paths.run.exists()
         assert paths.era.read_text() == "3\n"
@@ -219,7 +209,7 @@ def test_power_off_takes_kernel_state_and_leaves_the_disk(lab):
         assert hold_file("gw1").exists()
         assert lab.problems() == []  # a node without power is no fault of the lab
     finally:
-        inside(lab, "gw1", "nft", "delete table ip docker")
+        inside("hafw-gw1", "nft", "delete table ip docker")
     lab.start("gw1")
     assert not hold_file("gw1").exists()
 

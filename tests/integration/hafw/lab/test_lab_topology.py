@@ -13,6 +13,7 @@ from hafw.lab.files import MARKER, is_marked
 from hafw.lab.lab import Lab
 from hafw.lab.namespaces import namespace_inode
 from hafw.paths import NodePaths
+from tests.support.network import inside
 
 pytestmark = pytest.mark.integration
 
@@ -43,10 +44,8 @@ PORTS = {
 }
 
 
-def ip(namespace, *words):
-    command = ["ip", "-n", namespace, "-j", "-d", *words]
-    done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=90)
-    return json.loads(done.stdout or "[]")
+def shown(namespace, *words):
+    return json.loads(inside(namespace, "ip", "-j", "-d", *words) or "[]")
 
 
 def everything():
@@ -57,7 +56,7 @@ def everything():
         name: (namespace_inode(name), [
             (link["ifindex"], link["ifname"], link["address"],
              sorted(a["local"] for a in link["addr_info"]))
-            for link in ip(name, "addr")
+            for link in shown(name, "addr")
         ])
         for name in (*ADDRESSES, "hafw-sw")
     }  # fmt: skip
@@ -66,7 +65,7 @@ def everything():
 @pytest.mark.parametrize("namespace", sorted(ADDRESSES))
 def test_devices_and_addresses(bare_lab, namespace):
     found = {}
-    for link in ip(namespace, "addr"):
+    for link in shown(namespace, "addr"):
         if link["ifname"] == "lo":
             continue
         assert {"UP", "LOWER_UP"} <= set(link["flags"]), link
@@ -79,8 +78,8 @@ def test_devices_and_addresses(bare_lab, namespace):
 
 
 def test_client_routes_by_the_vips(bare_lab):
-    (v4,) = ip("hafw-client", "-4", "route", "show", "default")
-    (v6,) = ip("hafw-client", "-6", "route", "show", "default")
+    (v4,) = shown("hafw-client", "-4", "route", "show", "default")
+    (v6,) = shown("hafw-client", "-6", "route", "show", "default")
     assert (v4["gateway"], v4["prefsrc"]) == ("192.0.2.254", "192.0.2.10")
     assert (v6["gateway"], v6["prefsrc"]) == ("2001:db8:1::fe", "2001:db8:1::10")
 
@@ -95,7 +94,7 @@ def test_server_has_no_route_to_the_lan(bare_lab):
 
 def test_switch_ports(bare_lab):
     found: dict[str, set[str]] = {}
-    for link in ip("hafw-sw", "link"):
+    for link in shown("hafw-sw", "link"):
         if "master" in link:
             assert link["linkinfo"]["info_slave_data"]["state"] == "forwarding", link
             found.setdefault(link["master"], set()).add(link["ifname"])
@@ -104,7 +103,7 @@ def test_switch_ports(bare_lab):
 
 def test_bridges_flood_multicast_and_never_hold_frames_back(bare_lab):
     for bridge in PORTS:
-        (link,) = ip("hafw-sw", "link", "show", bridge)
+        (link,) = shown("hafw-sw", "link", "show", bridge)
         told = link["linkinfo"]["info_data"]
         assert (told["stp_state"], told["forward_delay"]) == (0, 0)
         assert told["mcast_snooping"] == 0
@@ -112,13 +111,13 @@ def test_bridges_flood_multicast_and_never_hold_frames_back(bare_lab):
 
 def test_the_two_ends_of_a_veth_differ_in_index(bare_lab):
     for namespace in ADDRESSES:
-        for link in ip(namespace, "link"):
+        for link in shown(namespace, "link"):
             if link["ifname"] != "lo":
                 assert link["ifindex"] != link["link_index"], link
 
 
 def test_macs_follow_from_node_and_device(bare_lab):
-    (link,) = ip("hafw-gw2", "link", "show", "sync1")
+    (link,) = shown("hafw-gw2", "link", "show", "sync1")
     assert link["address"] == "02:68:61:66:02:04"
 
 
@@ -143,7 +142,7 @@ def test_a_broken_lab_is_built_anew(bare_lab):
     assert any("wan0" in problem for problem in bare_lab.problems())
     assert bare_lab.up(bare=True) is True
     assert bare_lab.problems() == []
-    assert {link["ifname"] for link in ip("hafw-gw1", "link")} >= {"wan0"}
+    assert {link["ifname"] for link in shown("hafw-gw1", "link")} >= {"wan0"}
 
 
 def test_keys_are_shared_private_and_the_witness_has_no_sync_key(bare_lab):

@@ -4,7 +4,6 @@ import os
 import signal
 import subprocess
 import time
-from pathlib import Path
 
 import msgspec
 import pytest
@@ -16,6 +15,7 @@ from hafw.lab.probes.plan import Addresses, ProbeSet, plan_probes
 from hafw.lab.probes.process import LineProcess
 from hafw.lab.probes.record import lost_reason, outage_ns
 from hafw.lab.timeouts import IdleTimeout
+from tests.support.network import Port, batch, cable, namespaces, shell
 
 pytestmark = [
     pytest.mark.integration,
@@ -31,10 +31,6 @@ INSIDE = (
 WAIT_S = 20.0
 
 
-def run(command):
-    subprocess.run(command.split(), check=True, capture_output=True, timeout=90)
-
-
 def spawn(host, argv, options):
     return subprocess.Popen(
         ["nsenter", f"--net=/run/netns/{PREFIX}{host}", "--", *argv], **options
@@ -42,33 +38,19 @@ def spawn(host, argv, options):
 
 
 @pytest.fixture(scope="module")
-def cable():
-    client, server = f"{PREFIX}client", f"{PREFIX}server"
-    try:
-        for name in (client, server):
-            run(f"ip netns add {name}")
-            run(f"ip -n {name} link set lo up")
-        run(f"ip link add c0 index 70 netns {client} type veth peer s0 index 71 netns {server}")
-        for name, device, addresses, far in (
-            (client, "c0", ("192.0.2.10/24", "192.0.2.20/24", "2001:db8:1::10/64",
-                            "2001:db8:1::20/64"), ("198.51.100.0/24", "2001:db8:2::/64")),
-            (server, "s0", ("198.51.100.10/24", "2001:db8:2::10/64"),
-             ("192.0.2.0/24", "2001:db8:1::/64")),
-        ):  # fmt: skip
-            for address in addresses:
-                run(f"ip -n {name} addr add {address} dev {device} nodad")
-            run(f"ip -n {name} link set {device} up")
-            for prefix in far:
-                run(f"ip -n {name} route add {prefix} dev {device}")
+def wired():
+    with namespaces(f"{PREFIX}client", f"{PREFIX}server") as (client, server):
+        own = "192.0.2.10/24", "192.0.2.20/24", "2001:db8:1::10/64", "2001:db8:1::20/64"
+        cable(
+            Port(client, "c0", own), Port(server, "s0", ["198.51.100.10/24", "2001:db8:2::10/64"])
+        )
+        batch(client, "route add 198.51.100.0/24 dev c0", "route add 2001:db8:2::/64 dev c0")
+        batch(server, "route add 192.0.2.0/24 dev s0", "route add 2001:db8:1::/64 dev s0")
         yield
-    finally:
-        for name in (client, server):
-            if Path(f"/run/netns/{name}").exists():
-                run(f"ip netns del {name}")
 
 
 @pytest.fixture
-def probes(cable):
+def probes(wired):
     probe_set = ProbeSet(spawn, INSIDE, plan_probes(INSIDE, octets_s=2_000_000))
     probe_set.start()
     yield probe_set
@@ -139,10 +121,10 @@ def test_every_kind_of_flow_moves_checked_bytes(probes):
 def test_a_cut_is_an_outage_of_its_length_and_no_flow_is_lost(probes, tmp_path):
     before = wait_for(probes, "flows open", all_open)
     start_ns = time.clock_gettime_ns(time.CLOCK_BOOTTIME)
-    run(f"ip netns exec {PREFIX}client nft -f {drop_file(tmp_path)}")
+    shell(f"ip netns exec {PREFIX}client nft -f {drop_file(tmp_path)}")
     probes.snapshot()  # A late agent first reads the answers from before the cut.
     time.sleep(0.15)
-    run(f"ip netns exec {PREFIX}client nft delete table inet cut")
+    shell(f"ip netns exec {PREFIX}client nft delete table inet cut")
     healed_ns = time.clock_gettime_ns(time.CLOCK_BOOTTIME)
     time.sleep(0.05)
     middle = probes.snapshot()
@@ -186,7 +168,7 @@ def drop_file(folder):
 
 def test_a_dead_cable_loses_every_flow_and_says_why(probes, tmp_path):
     wait_for(probes, "flows open", all_open)
-    run(f"ip netns exec {PREFIX}client nft -f {drop_file(tmp_path)}")
+    shell(f"ip netns exec {PREFIX}client nft -f {drop_file(tmp_path)}")
     try:
         time.sleep(0.1)
         before = probes.snapshot()
@@ -194,11 +176,11 @@ def test_a_dead_cable_loses_every_flow_and_says_why(probes, tmp_path):
         time.sleep(0.5)
         found = reasons(probes, before, probes.snapshot())
     finally:
-        run(f"ip netns exec {PREFIX}client nft delete table inet cut")
+        shell(f"ip netns exec {PREFIX}client nft delete table inet cut")
     assert all("no answer within 1 s" in why for why in found.values()), found
 
 
-def test_a_peer_that_is_not_the_vip_is_wrong(cable):
+def test_a_peer_that_is_not_the_vip_is_wrong(wired):
     direct = tuple(
         replace(place, client=client)
         for place, client in zip(INSIDE, ("192.0.2.10", "2001:db8:1::10"), strict=True)
@@ -222,7 +204,7 @@ def test_a_peer_that_is_not_the_vip_is_wrong(cable):
 
 def test_a_reset_connection_is_lost_with_its_reason(probes):
     before = wait_for(probes, "flows open", all_open)
-    run(f"ip netns exec {PREFIX}server ss -K dport = 8080")
+    shell(f"ip netns exec {PREFIX}server ss -K dport = 8080")
     after = wait_for(
         probes,
         "DNAT echo flows fail",
@@ -232,7 +214,7 @@ def test_a_reset_connection_is_lost_with_its_reason(probes):
     assert "failed: " in found["dnat tcp-echo v4"]
 
 
-def test_an_agent_refuses_what_it_cannot_do_and_survives(cable):
+def test_an_agent_refuses_what_it_cannot_do_and_survives(wired):
     agent = LineProcess(spawn, "client", "hafw.lab.probes.agent")
     try:
         for line, words in (
@@ -253,7 +235,7 @@ def test_an_agent_refuses_what_it_cannot_do_and_survives(cable):
         agent.close()
 
 
-def test_a_child_that_dies_is_reported_with_its_last_words(cable):
+def test_a_child_that_dies_is_reported_with_its_last_words(wired):
     child = LineProcess(spawn, "client", "hafw.lab.no_such_module")
     try:
         with pytest.raises(StateError, match=r"ended with code 1: .*No module named"):

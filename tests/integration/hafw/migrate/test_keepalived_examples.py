@@ -13,8 +13,8 @@ from hafw.kernel.netns import entered
 from hafw.lab.timeouts import wait_until
 from hafw.migrate.keepalived.local_host import read_local_host
 from tests.bench.systems import find_keepalived, require_conntrackd
-from tests.support.ct_namespaces import batch, spaces
 from tests.support.keepalived_pair import PAIR
+from tests.support.network import batch, spaces
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(600), pytest.mark.quick]
 

@@ -2,7 +2,6 @@
 
 import json
 import socket
-import subprocess
 from contextlib import ExitStack
 from ipaddress import ip_address
 
@@ -11,6 +10,7 @@ import pytest
 from hafw.kernel.netns import entered
 from sync.conntrack.sockets import RequestSocket
 from tests.integration.hafw.node.test_generations import Cluster
+from tests.support.network import namespaces, on
 from tests.support.own_lab import FOLDER, own_lab
 from tests.support.policy_namespaces import CLIENT, FAMILY, SERVER, VIP_LAN
 from tests.support.waiting import wait_20s as wait_for
@@ -23,13 +23,9 @@ OTHER = {4: "192.0.2.77", 6: "2001:db8:1::77"}
 PORT = 7100
 
 
-def ip(host, words):
-    command = ["ip", "-j", "-n", f"hafw-{host}", *words.split()]
-    return json.loads(subprocess.check_output(command) or "[]")
-
-
 def interface(host):
-    return next(link for link in ip(host, "link") if link["link_type"] == "ether")
+    links = json.loads(on(host, "ip -j link"))
+    return next(link for link in links if link["link_type"] == "ether")
 
 
 def passes(pair, wait_s=5):
@@ -87,17 +83,14 @@ def lab(lab_alone, tmp_path_factory):
         tmp_path_factory.mktemp("lab"), SLOW, text + "addresses: {kids: {live: true}}\n"
     ) as made:
         device = interface("client")["ifname"]
-        ip("client", f"address add {LATER}/64 dev {device} nodad")
-        subprocess.check_call(["ip", "netns", "add", "hafw-other"])
-        try:
-            ip("client", f"link add other link {device} netns hafw-other up type macvlan")
-            ip("other", f"address add {OTHER[4]}/24 dev other")
-            ip("other", f"address add {OTHER[6]}/64 dev other nodad")
+        on("client", f"ip address add {LATER}/64 dev {device} nodad")
+        with namespaces("hafw-other"):
+            on("client", f"ip link add other link {device} netns hafw-other up type macvlan")
+            on("other", f"ip address add {OTHER[4]}/24 dev other")
+            on("other", f"ip address add {OTHER[6]}/64 dev other nodad")
             for router in VIP_LAN.values():
-                ip("other", f"route add default via {router}")
+                on("other", f"ip route add default via {router}")
             yield made
-        finally:
-            subprocess.check_call(["ip", "netns", "del", "hafw-other"])
 
 
 @pytest.fixture
@@ -151,8 +144,8 @@ class TestHosts:
     def test_a_router_and_a_gateway_are_no_hosts(self, site):
         route = f"2001:db8:99::/64 via {CLIENT[6]}"
         for node in site.gateways:
-            ip(node, f"route add {route}")
-            site.stack.callback(ip, node, f"route del {route}")
+            on(node, f"ip route add {route}")
+            site.stack.callback(on, node, f"ip route del {route}")
         assert "routes lead through" in site.set(f"add blocked {CLIENT[4]}")
         assert site.is_online(LATER)
         assert "hosts behind" in site.set(f"add blocked {site.mac}", 1)

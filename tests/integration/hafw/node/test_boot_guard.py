@@ -24,6 +24,7 @@ from hafw.policy.store.files import LISTS, PolicyStore, encode_with_checksum
 from hafw.policy.store.kernel_sets import StoredLists
 from hafw.policy.store.revisions import store_local_revision
 from hafw.policy.store.spans import FOREVER, spans_of
+from tests.support.network import shell
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.quick]
@@ -36,12 +37,8 @@ STRANGERS = ("192.0.2.3", "192.0.3.1"), ("2001:db7::5", "2001:db8::1")
 LOAD_POLICY = "; ".join(f"nft add table inet {table}" for table in OWN_TABLES)
 
 
-def sh(script):
-    subprocess.run(["sh", "-ec", script], check=True)
-
-
 def configure(addresses):
-    sh(f"""ip address add {addresses[0]}/24 dev eth0
+    shell(f"""ip address add {addresses[0]}/24 dev eth0
       ip address add {addresses[1]}/64 dev eth0 nodad
       ip link set eth0 up""")
 
@@ -61,7 +58,7 @@ def hosts():
     """Run the test on a machine whose sysctl.d enables forwarding; yield it and its neighbour."""
     with empty_namespace() as own, empty_namespace() as neighbour, entered(own):
         far_end = f"/proc/{os.getpid()}/fd/{neighbour.name}"
-        sh(f"ip link add eth0 type veth peer name eth0 address {MAC} netns {far_end}")
+        shell(f"ip link add eth0 type veth peer name eth0 address {MAC} netns {far_end}")
         configure(GATEWAY)
         sysctl.enable_forwarding()
         with entered(neighbour):
@@ -121,7 +118,7 @@ def test_a_gateway_is_closed_until_its_policy_is_loaded(hosts):
         assert foreign_base_chains(OWN_TABLES) == []
         assert chains_blocking_flows(OWN_TABLES, ["eth0"]) == []
 
-        sh(LOAD_POLICY)
+        shell(LOAD_POLICY)
         wait_for("the guard opens", lambda: not inet_table_exists(BOOT_TABLE))
         expect_ports(hosts, 22, 5432, 7413)
 
@@ -136,7 +133,7 @@ def test_a_failed_boot_stays_closed_when_the_guard_has_ended(hosts, node, ssh_fr
         pass
     expect_ports(hosts, port)
 
-    sh(LOAD_POLICY)
+    shell(LOAD_POLICY)
     _set_forwarding(True, ())
     assert not inet_table_exists(BOOT_TABLE)
 
@@ -155,18 +152,18 @@ def test_a_policy_that_is_only_stored_says_who_may_log_in(hosts, tmp_path, ssh_f
 
 def test_each_flush_closes_the_ports_and_stops_forwarding_without_hafwd(hosts):
     store(ssh_from=NEIGHBOURS)
-    sh(LOAD_POLICY)
+    shell(LOAD_POLICY)
     with guard():
         assert forwards()
         for _ in range(2):
-            sh("nft flush ruleset")
+            shell("nft flush ruleset")
             wait_for("the guard", lambda: inet_table_exists(BOOT_TABLE) and not forwards())
         expect_ports(hosts, 22)
 
 
 def test_a_datagram_that_got_in_during_a_flush_opens_no_flow(hosts):
     _, neighbour = hosts
-    sh("nft 'add table inet t; add chain inet t c; add rule inet t c ct state new'")
+    shell("nft 'add table inet t; add chain inet t c; add rule inet t c ct state new'")
     with entered(neighbour):
         client = socket.socket(type=socket.SOCK_DGRAM)
     with client, socket.socket(type=socket.SOCK_DGRAM) as server:
@@ -208,7 +205,7 @@ def test_a_witness_is_left_alone(hosts):
 
 def test_a_starting_gateway_takes_only_ssh_from_the_other_nodes_and_old_sessions(hosts):
     own, neighbour = hosts
-    sh("ip link set lo up")
+    shell("ip link set lo up")
     store(ssh_from=NEIGHBOURS, nodes=NEIGHBOURS)
     with socket.create_server((GATEWAY[0], 2222)) as sshd:
         with entered(neighbour):
@@ -222,8 +219,8 @@ def test_a_starting_gateway_takes_only_ssh_from_the_other_nodes_and_old_sessions
     assert all(connects(own, own, address, 10) for address in GATEWAY)
     assert all(connects(own, neighbour, address, 10) for address in NEIGHBOUR)
     assert foreign_base_chains(OWN_TABLES) == []
-    sh(f"nft list table inet {START_TABLE} | grep -q 'tcp dport 22 jump ssh'")
-    sh("! nft list ruleset | grep -E 'timeout|owner'")
+    shell(f"nft list table inet {START_TABLE} | grep -q 'tcp dport 22 jump ssh'")
+    shell("! nft list ruleset | grep -E 'timeout|owner'")
 
     open_ports(START_TABLE)
     expect_ports(hosts, 22, 5432, 7413)
@@ -231,11 +228,11 @@ def test_a_starting_gateway_takes_only_ssh_from_the_other_nodes_and_old_sessions
 
 def test_a_removal_leaves_the_ports_closed_and_lets_other_rules_take_over(hosts):
     store(ssh_from=NEIGHBOURS)
-    sh(LOAD_POLICY)
+    shell(LOAD_POLICY)
     list(remove_rules(PATHS))
     assert not forwards()
     expect_ports(hosts, 22)
 
-    sh("nft flush ruleset")
+    shell("nft flush ruleset")
     with guard():
         expect_ports(hosts, 22, 5432, 7413)

@@ -21,6 +21,7 @@ import pytest
 from hafw.lab.namespaces import call_in, create_namespace
 from hafw.lab.topology import remove_namespaces
 from tests.support.commands import hafwctl
+from tests.support.network import batch
 from tests.support.own_lab import own_lab
 from tests.support.site import Site
 from tests.support.waiting import wait_15s as wait_for
@@ -55,13 +56,6 @@ FAR_HOST = {4: "10.66.0.2", 6: "fd66::2"}
 VIP = {4: "198.51.100.254", 6: "2001:db8:2::fe"}
 CLIENT, SERVER = "hafw-client", "hafw-server"
 _ports = count(20_000)
-
-
-def ip(namespace, *lines):
-    subprocess.run(
-        ["nsenter", f"--net=/run/netns/{namespace}", "ip", "-force", "-batch", "-"],
-        input="\n".join(lines), text=True, check=True, timeout=20,
-    )  # fmt: skip
 
 
 @dataclass
@@ -155,7 +149,7 @@ def tunnel(lab):
     """Create the remote site as a host on the WAN, behind the other end of the tunnel."""
     remove_namespaces((FAR,))  # Left over from an interrupted run.
     create_namespace(FAR)
-    ip(
+    batch(
         "hafw-sw",
         f"link add far type veth peer name wan0 netns {FAR}",
         "link set far up master wan",
@@ -163,7 +157,7 @@ def tunnel(lab):
     make = "link add vpn0 type vxlan id 7 dstport 4789 local {} remote {}"
     ends = (VIP[4], "198.51.100.30")
     for node in lab.gateways:
-        ip(
+        batch(
             f"hafw-{node}",
             make.format(*ends),
             "addr add 10.66.0.1/24 dev vpn0",
@@ -171,7 +165,7 @@ def tunnel(lab):
             # Both gateways use the same MAC, so the remote site need not resolve it again.
             "link set vpn0 address 02:66:00:00:00:01 mtu 1400 up",
         )
-    ip(
+    batch(
         FAR,
         "link set lo up",
         "addr add 198.51.100.30/24 dev wan0",
@@ -253,7 +247,7 @@ def test_a_router_may_have_the_active_nodes_own_address_as_its_next_hop(lab):
 
     def route_by(node):
         own = lab.config.nodes[node].segments["wan"].addresses
-        ip(SERVER, *(f"route replace {inner[a.version]} via {a.ip}" for a in own))
+        batch(SERVER, *(f"route replace {inner[a.version]} via {a.ip}" for a in own))
 
     first, second = running.active(), running.backup()
     route_by(first)
@@ -344,7 +338,7 @@ def tunnelled(lab, known_before, request):
             configure = ["nsenter", inodes[host], "wg", "setconf", device, "/dev/stdin"]
             subprocess.run(configure, input="\n".join(lines), text=True, check=True, timeout=10)
             number = 2 if far else 1
-            ip(
+            batch(
                 f"hafw-{host}",
                 f"addr add 10.77.0.{number}/24 dev {device}",
                 f"addr add fd77::{number}/64 dev {device} nodad",

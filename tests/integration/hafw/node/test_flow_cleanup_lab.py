@@ -16,8 +16,8 @@ import pytest
 from hafw.kernel.netns import entered
 from hafw.lab.namespaces import SWITCH, namespace_of
 from tests.support.commands import well
-from tests.support.ct_namespaces import batch, inside, spaces
 from tests.support.nat_cases import TOUCHED, Flows, alive, at, cluster_text, furnish, spelled
+from tests.support.network import batch, inside, spaces
 from tests.support.own_lab import own_lab
 from tests.support.site import Site
 from tests.support.waiting import wait_15s as wait_for

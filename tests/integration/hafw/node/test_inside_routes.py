@@ -1,24 +1,18 @@
 """Test which routes count as leading to the `networks` of a routed segment."""
 
 import asyncio
-import subprocess
 
 import pytest
 
 from hafw.config.load import load_cluster
-from hafw.kernel.device_list import has_carrier
 from hafw.kernel.netns import entered
 from hafw.lab.config_files import routed_config_file
 from hafw.node.local.faults import FaultSource
 from hafw.node.network.inside_routes import InsideRouteMonitor
-from tests.support.waiting import wait_for
+from tests.support.network import Port, cable, ip, namespaces
 
 pytestmark = [pytest.mark.integration, pytest.mark.quick]
 NAMESPACE = "hafw-inside-routes"
-
-
-def ip(command):
-    subprocess.run(["ip", *command.split()], check=True)
 
 
 @pytest.fixture
@@ -32,15 +26,9 @@ def unrouted():
         asyncio.run(monitor.reconcile())
         return {fault.condition.fields["network"] for fault in reports[-1]}
 
-    ip(f"netns add {NAMESPACE}")
-    try:
-        with entered(NAMESPACE):
-            ip("link add lan0 up type veth peer name wan0")
-            ip("link set wan0 up")
-            wait_for("lan0 has carrier", lambda: has_carrier("lan0"))
-            yield check
-    finally:
-        ip(f"netns delete {NAMESPACE}")
+    with namespaces(NAMESPACE), entered(NAMESPACE):
+        cable(Port(NAMESPACE, "lan0"), Port(NAMESPACE, "wan0"))
+        yield check
 
 
 @pytest.mark.parametrize(
@@ -53,10 +41,10 @@ def unrouted():
 def test_any_overlapping_route_through_the_interface_counts(
     unrouted, network, part, default, other
 ):
-    ip(f"route add {default} dev wan0 metric 5")
-    ip(f"route add {other} dev lan0")
+    ip(NAMESPACE, f"route add {default} dev wan0 metric 5")
+    ip(NAMESPACE, f"route add {other} dev lan0")
     for route in (network, f"{part} proto bgp", f"{default} table 100"):
         assert network in unrouted()
-        ip(f"route add {route} dev lan0")
+        ip(NAMESPACE, f"route add {route} dev lan0")
         assert network not in unrouted()
-        ip(f"route del {route} dev lan0")
+        ip(NAMESPACE, f"route del {route} dev lan0")

@@ -4,12 +4,12 @@ link.
 
 import json
 import re
-import subprocess
 
 import pytest
 
 from hafw.lab.config_files import default_config_file
 from tests.support.commands import hafwctl
+from tests.support.network import on
 from tests.support.own_lab import own_lab
 from tests.support.site import Site
 from tests.support.waiting import wait_for
@@ -25,21 +25,20 @@ LOST.append(("wit", "sync1"))
 MORE = "      guest: [198.18.3.254]\nlease: {heartbeat_ms: 100, lease_ms: 1000}"
 
 
-def ip(host, words):
-    return subprocess.check_output(["ip", "-n", f"hafw-{host}", *words.split()], text=True)
-
-
 def unplug(node, device):
     """Delete an interface, and return a function that creates it again."""
     port = f"{node}-{device}"
-    bridge = json.loads(ip("sw", f"-json link show {port}"))[0]["master"]
-    address = ip(node, f"-4 -br address show {device}").split()[2]
-    ip(node, f"link del {device}")
+    bridge = json.loads(on("sw", f"ip -json link show {port}"))[0]["master"]
+    address = on(node, f"ip -4 -br address show {device}").split()[2]
+    on(node, f"ip link del {device}")
 
     def plug_in():
-        ip("sw", f"link add {port} up master {bridge} type veth peer {device} netns hafw-{node}")
-        ip(node, f"address add {address} dev {device}")
-        ip(node, f"link set {device} up")
+        on(
+            "sw",
+            f"ip link add {port} up master {bridge} type veth peer {device} netns hafw-{node}",
+        )
+        on(node, f"ip address add {address} dev {device}")
+        on(node, f"ip link set {device} up")
 
     return plug_in
 

@@ -8,9 +8,9 @@ import pytest
 from hafw.kernel.netns import entered
 from hafw.lab.namespaces import namespace_of
 from tests.support.commands import hafwctl
+from tests.support.network import ip, on
 from tests.support.own_lab import FOLDER, own_lab
 from tests.support.paths import ROOT
-from tests.support.policy_namespaces import run
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.integration
@@ -20,10 +20,6 @@ TIMERS = "lease: {heartbeat_ms: 100, lease_ms: 1000}\nsync: {beacon_ms: 100}"
 VIP = "198.51.100.254"
 FAR_SERVER = "198.18.7.1"
 WAIT_S = 60
-
-
-def ip(host, command):
-    run("ip", "-n", namespace_of(host), *command.split())
 
 
 def public_address(host):
@@ -55,10 +51,10 @@ def test_the_active_gateway_reaches_the_internet_from_the_vip(tmp_path):
     cluster = re.sub(r"198\.51\.100\.(\d)/24", r"10.0.255.\1/24", cluster)
     (routes,) = re.findall(r"  main:\n(.+?)```", SECTION, re.DOTALL)
     with own_lab(tmp_path, routes + TIMERS, cluster=cluster) as lab:
-        ip("server", "address add 198.51.100.100/24 dev wan0")
-        ip("server", f"address add {FAR_SERVER} dev lo")
+        on("server", "ip address add 198.51.100.100/24 dev wan0")
+        on("server", f"ip address add {FAR_SERVER} dev lo")
         for gateway in lab.gateways:
             for command in re.findall(r"gw1# ip (.+)", SECTION):
-                ip(gateway, command.replace("eth0", "wan0"))
+                ip(namespace_of(gateway), command.replace("eth0", "wan0"))
         check_active("gw2", "gw1")
         check_active("gw1", "gw2")

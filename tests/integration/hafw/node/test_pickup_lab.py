@@ -14,7 +14,7 @@ from hafw.lab.files import pickup
 from hafw.lab.namespaces import call_in, namespace_of
 from hafw.lab.timeouts import wait_until
 from hafw.node.pickup import open_window
-from tests.support.ct_namespaces import batch
+from tests.support.network import batch
 from tests.support.own_lab import own_lab
 
 pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("lab_alone")]

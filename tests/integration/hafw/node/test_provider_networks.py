@@ -8,7 +8,6 @@ is in the DMZ, with addresses of the WAN's networks. The tests build on each oth
 import json
 import re
 import socket
-import subprocess
 from contextlib import ExitStack
 from functools import partial
 
@@ -16,7 +15,7 @@ import pytest
 
 from hafw.kernel.netns import entered
 from hafw.lab.config_files import default_config_file
-from tests.support.network import on
+from tests.support.network import namespaces, on
 from tests.support.own_lab import own_lab
 from tests.support.site import Site
 from tests.support.waiting import wait_for
@@ -133,8 +132,7 @@ def site(request, lab_alone, tmp_path_factory):
     more = MORE.replace("    proxy_arp:", f"{request.param}    proxy_arp:")
     with ExitStack() as stack:
         lab = stack.enter_context(own_lab(tmp_path_factory.mktemp("provider"), more, POLICY, text))
-        subprocess.run(["ip", "netns", "add", "hafw-pub"], check=True)
-        stack.callback(subprocess.run, ["ip", "netns", "del", "hafw-pub"], check=True)
+        stack.enter_context(namespaces("hafw-pub"))
         for host, script in HOSTS.items():
             on(host, script)
         on("sw", "nft -f -", GUARD)

@@ -7,7 +7,6 @@ import json
 import os
 import signal
 import socket
-import subprocess
 import sys
 import time
 from contextlib import ExitStack, contextmanager, suppress
@@ -361,7 +360,7 @@ def rename_dmz(node):
         "link set dmz0 name port2 up",
         f"address replace 2001:db8:3::{node[-1]}/64 dev port2 nodad",
     ):
-        subprocess.run(["ip", "-n", f"hafw-{node}", *words.split()], check=True)
+        on(node, f"ip {words}")
 
 
 def wait_until_the_holder_misses_dmz(nodes, holder, backup):

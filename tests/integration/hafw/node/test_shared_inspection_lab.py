@@ -28,7 +28,8 @@ from tests.support.inspection_lab import (
     exchange,
     running_cluster,
 )
-from tests.support.policy_namespaces import FAMILY, LAB, run
+from tests.support.network import run
+from tests.support.policy_namespaces import FAMILY, LAB
 from tests.support.waiting import wait_for
 
 pytestmark = [

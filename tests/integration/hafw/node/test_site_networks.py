@@ -5,7 +5,6 @@ and other routers with the group's VRID and VIPs.
 import json
 import socket
 import struct
-import subprocess
 from contextlib import ExitStack
 from functools import partial
 from ipaddress import ip_address
@@ -19,7 +18,7 @@ from hafw.lab.namespaces import call_in
 from tests.support.claim_frames import OTHER_MAC, arp, ip_frame, octets, vrrp3
 from tests.support.commands import hafwctl
 from tests.support.conditions import codes
-from tests.support.ct_namespaces import spaces
+from tests.support.network import inside, spaces
 from tests.support.site import Site
 from tests.support.waiting import wait_for
 
@@ -39,8 +38,7 @@ NETFILTER = "net.bridge.bridge-nf-call-iptables net.bridge.bridge-nf-call-ip6tab
 
 def sh(host, script):
     space = host if "-" in host else f"hafw-{host}"
-    argv = ["nsenter", f"--net=/run/netns/{space}", "sh", "-ec", script]
-    return subprocess.check_output(argv, text=True).strip()
+    return inside(space, "sh", "-ec", script).strip()
 
 
 def succeeds(host, script):

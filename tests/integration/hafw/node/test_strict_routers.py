@@ -36,7 +36,8 @@ from hafw.node.network.strict_routers import resolve_neighbours, strict_senders
 from hafw.selftest.hosts import SegmentHosts
 from hafw.selftest.ports import HostAnswered, SolicitHosts
 from hafw.selftest.wire import HostsHeard
-from tests.support.policy_namespaces import LAB, run
+from tests.support.network import Port, batch, cable, namespaces, run, sysctl
+from tests.support.policy_namespaces import LAB
 from tests.support.waiting import wait_5s
 
 pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("spaces")]
@@ -47,37 +48,24 @@ MAC, ROUTER_MAC, VIRTUAL_MAC = "02:00:00:00:00:01", "02:00:00:00:00:10", "00:00:
 
 @pytest.fixture
 def spaces():
-    try:
-        for space in (GATEWAY, ROUTER):
-            run("ip", "netns", "add", space)
-        run("ip", "link", "add", "wan0", "netns", GATEWAY, "type", "veth",
-            "peer", "eth0", "netns", ROUTER)  # fmt: skip
-        for space, words in (
-            (ROUTER, f"link set eth0 address {ROUTER_MAC} up"),
-            (ROUTER, f"addr add {ROUTER6}/64 dev eth0 nodad"),
-            (ROUTER, "addr add 198.51.100.10/24 dev eth0"),
-            (GATEWAY, f"link set wan0 address {MAC} up"),
-            (GATEWAY, "addr add 10.255.0.1/24 dev wan0"),
-            (GATEWAY, "link add hv1-wan link wan0 address 00:00:5e:00:01:01 type macvlan"),
-            (GATEWAY, "link set hv1-wan up"),
-            (GATEWAY, "addr add 198.51.100.254/32 dev hv1-wan"),
-            (GATEWAY, "route add 198.51.100.0/24 dev wan0"),
-            (GATEWAY, f"route add default via {ROUTER4}"),
-            (GATEWAY, f"route add default via {ROUTER6} dev wan0 onlink"),
-        ):
-            run("ip", "-n", space, *words.split())
-        _sysctl(ROUTER, "net.ipv4.conf.all.rp_filter=1")
+    with namespaces(GATEWAY, ROUTER):
+        cable(
+            Port(GATEWAY, "wan0", ["10.255.0.1/24"], f"address {MAC}"),
+            Port(ROUTER, "eth0", [f"{ROUTER6}/64", "198.51.100.10/24"], f"address {ROUTER_MAC}"),
+        )
+        batch(
+            GATEWAY,
+            "link add hv1-wan link wan0 address 00:00:5e:00:01:01 up type macvlan",
+            "addr add 198.51.100.254/32 dev hv1-wan",
+            "route add 198.51.100.0/24 dev wan0",
+            f"route add default via {ROUTER4}",
+            f"route add default via {ROUTER6} dev wan0 onlink",
+        )
+        sysctl(ROUTER, "net.ipv4.conf.all.rp_filter=1")
         for scope in ("all", "wan0", "hv1-wan"):
-            _sysctl(GATEWAY, f"net.ipv4.conf.{scope}.rp_filter=0")
-        _sysctl(GATEWAY, "net.ipv4.conf.all.arp_ignore=1", "net.ipv4.conf.all.arp_announce=2")
+            sysctl(GATEWAY, f"net.ipv4.conf.{scope}.rp_filter=0")
+        sysctl(GATEWAY, "net.ipv4.conf.all.arp_ignore=1", "net.ipv4.conf.all.arp_announce=2")
         yield
-    finally:
-        for space in (GATEWAY, ROUTER):
-            subprocess.run(["ip", "netns", "del", space], capture_output=True, timeout=30)
-
-
-def _sysctl(space, *settings):
-    run("ip", "netns", "exec", space, "sysctl", "-qw", *settings)
 
 
 def _pings():
@@ -152,7 +140,7 @@ def test_the_router_is_found_and_learns_the_virtual_mac():
 def test_the_router_does_not_wait_behind_absent_hosts(monkeypatch, queue_bytes):
     monkeypatch.setattr(strict_routers, "_QUEUE_BYTES", queue_bytes)
     # The kernel asks only once, so that a later request cannot hide the loss of the first.
-    _sysctl(GATEWAY, "net.ipv4.neigh.wan0.retrans_time_ms=60000")
+    sysctl(GATEWAY, "net.ipv4.neigh.wan0.retrans_time_ms=60000")
     swept = threading.Event()
     with _resolver() as loop, entered(GATEWAY), socket.socket(type=socket.SOCK_DGRAM) as sweep:
         loop.call_soon_threadsafe(swept.wait, 5)

@@ -24,7 +24,7 @@ from hafw.services.wireguard_setup import read_setup
 from sync.conntrack.selection import Filter, find
 from sync.conntrack.table import LocalConntrackTable
 from tests.support.config_edits import edited
-from tests.support.ct_namespaces import run
+from tests.support.network import HERE, batch, run
 
 pytestmark = [pytest.mark.integration, pytest.mark.quick]
 
@@ -55,14 +55,10 @@ route add default via {ROUTER[6]}
 both_families = pytest.mark.parametrize(("network", "host"), BRANCH.items())
 
 
-def ip(*commands):
-    run("ip", "-batch", "-", stdin="\n".join(commands))
-
-
 @pytest.fixture(autouse=True)
 def gateway():
     with empty_namespace() as namespace, entered(namespace):
-        ip(NETWORK)
+        batch(HERE, NETWORK)
         run("sysctl", "-qw", "net.ipv4.ip_forward=1", "net.ipv6.conf.all.forwarding=1")
         run("sysctl", "-qw", "net.ipv4.conf.all.rp_filter=0", "net.ipv4.conf.lan0.rp_filter=0")
         yield
@@ -95,16 +91,16 @@ def files(interface="", peer=""):
 @both_families
 def test_a_learnt_network_takes_the_tunnel_or_no_way_at_all(network, host):
     version = ip_address(host).version
-    ip(f"route add {network} dev wg0")
-    ip(f"route add {ip_network(network).supernet(8)} via {ROUTER[version]}")
+    batch(HERE, f"route add {network} dev wg0")
+    batch(HERE, f"route add {ip_network(network).supernet(8)} via {ROUTER[version]}")
     memory = guard()
     assert way(host) == forwarded(host) == "wg0"
-    ip("link delete wg0")
+    batch(HERE, "link delete wg0")
     guard(memory)
     assert way(host) is forwarded(host) is None
-    ip(TUNNEL, f"route add {network} dev wg0")
+    batch(HERE, TUNNEL, f"route add {network} dev wg0")
     assert way(host) == forwarded(host) == "wg0"
-    ip("link delete wg0")
+    batch(HERE, "link delete wg0")
     guard_networks([])
     assert way(host) == forwarded(host) == "wan0"
     assert "142" not in run("ip", f"-{version}", "rule")
@@ -115,10 +111,10 @@ def test_the_table_of_an_uplink_is_no_way_out(network, host):
     version = ip_address(host).version
     update_uplink_routes([LoadedUplink(3, version, "wan0", ROUTER[version])])
     mark = "mark", str(uplink_mark(3))
-    ip(f"route add {network} dev wg0")
+    batch(HERE, f"route add {network} dev wg0")
     guard()
     assert forwarded(host, *mark) == "wg0"
-    ip("link delete wg0")
+    batch(HERE, "link delete wg0")
     assert forwarded(host, *mark) is None
 
 
@@ -129,7 +125,7 @@ def test_the_files_and_the_stored_networks_count_before_the_tunnel_is_up(
     monkeypatch.setenv("HAFW_LIB_ROOT", str(tmp_path))
     paths = NodePaths("gw1")
     paths.lib.mkdir()
-    ip("link delete wg0")
+    batch(HERE, "link delete wg0")
     memory = guard(setups=files("Address = 10.0.8.254/24", f"AllowedIPs = {network}"))
     assert forwarded(host) is forwarded("10.0.8.10") is None
     store(paths, StoredNetworks(memory.networks))
@@ -139,29 +135,33 @@ def test_the_files_and_the_stored_networks_count_before_the_tunnel_is_up(
 
 
 def test_allowed_addresses_without_a_route_and_other_devices_are_not_guarded():
-    ip("route add 10.77.0.0/24 dev mgmt0", "route add default dev wg0 metric 9")
+    batch(HERE, "route add 10.77.0.0/24 dev mgmt0", "route add default dev wg0 metric 9")
     assert guard(setups=files("Table = off", "AllowedIPs = 0.0.0.0/0, 10.9.0.0/16")).networks == []
 
 
 @both_families
 def test_a_route_of_its_own_takes_a_network_elsewhere_and_releases_it(network, host):
     elsewhere = f"{network} via {CLIENT[ip_address(host).version]}"
-    ip(f"route add {network} dev wg0")
+    batch(HERE, f"route add {network} dev wg0")
     memory = guard()
-    ip(f"route delete {network} dev wg0", f"route add {elsewhere}")
+    batch(HERE, f"route delete {network} dev wg0", f"route add {elsewhere}")
     assert way(host) == "lan0"
     guard(memory)
     guard(memory, now=RELEASE_S)
-    ip(f"route delete {elsewhere}")
+    batch(HERE, f"route delete {elsewhere}")
     assert way(host) == "wan0"
 
 
 def test_nested_and_neighbouring_networks_follow_the_longest_prefix():
     routed = ("192.0.0.0/16", "10.66.0.0/24", "10.66.1.0/24", "10.0.0.0/8")
-    ip(*(f"route add {to} dev wg0" for to in routed), f"route add 10.66.0.0/23 via {ROUTER[4]}")
-    ip(f"route add 10.66.0.0/16 via {ROUTER[4]}")
+    batch(
+        HERE,
+        *(f"route add {to} dev wg0" for to in routed),
+        f"route add 10.66.0.0/23 via {ROUTER[4]}",
+    )
+    batch(HERE, f"route add 10.66.0.0/16 via {ROUTER[4]}")
     guard()
-    ip("link delete wg0")
+    batch(HERE, "link delete wg0")
     hosts = (CLIENT[4], "192.0.3.1", "10.66.0.5", "10.66.1.5", "10.66.2.5", "10.67.0.5")
     assert list(map(way, hosts)) == ["lan0", None, None, None, "wan0", None]
 
@@ -170,17 +170,17 @@ def test_nested_and_neighbouring_networks_follow_the_longest_prefix():
 def test_only_the_gateway_reaches_an_endpoint_inside_the_network(network, host):
     endpoint = ip_address(host) + 1
     outside = f"{endpoint} via {ROUTER[endpoint.version]}"
-    ip(f"route add {network} dev wg0", f"route add {outside}")
+    batch(HERE, f"route add {network} dev wg0", f"route add {outside}")
     memory = guard()
-    ip("link delete wg0", f"route delete {outside}")
+    batch(HERE, "link delete wg0", f"route delete {outside}")
     guard(memory)
     assert way(str(endpoint)) == "wan0"
     assert forwarded(str(endpoint)) is way(host) is None
 
 
 def test_the_endpoint_in_a_file_follows_the_rule_for_the_tunnels_own_packets():
-    ip("route add 10.66.0.0/24 dev wg0", f"route add default via {ROUTER[4]} table 9")
-    ip("rule add fwmark 9 lookup 9 priority 32765")
+    batch(HERE, "route add 10.66.0.0/24 dev wg0", f"route add default via {ROUTER[4]} table 9")
+    batch(HERE, "rule add fwmark 9 lookup 9 priority 32765")
     guard(setups=files("FwMark = 9", "AllowedIPs = 10.66.0.0/24\nEndpoint = 10.66.0.1:51820"))
     assert way("10.66.0.1", "mark", "9") == "wan0"
     assert way("10.66.0.1") == "wg0"
@@ -190,10 +190,10 @@ def test_the_endpoint_in_a_file_follows_the_rule_for_the_tunnels_own_packets():
     ("half", "host"), [("128.0.0.0/1", "203.0.113.9"), ("2000::/3", "2001:db8:7::9")]
 )
 def test_a_default_route_holds_back_the_hosts_but_not_the_gateway(half, host):
-    ip(f"route add {half} dev wg0")
+    batch(HERE, f"route add {half} dev wg0")
     guard()
     assert way(host) == forwarded(host) == "wg0"
-    ip("link delete wg0")
+    batch(HERE, "link delete wg0")
     assert forwarded(host) is None
     assert way(host) == forwarded(ROUTER[ip_address(host).version]) == "wan0"
 
@@ -204,10 +204,10 @@ def test_a_default_route_holds_back_the_hosts_but_not_the_gateway(half, host):
 def test_another_table_is_guarded_for_those_who_use_it(network, host):
     family = f"-{ip_address(host).version}"
     run("ip", family, "rule", "add", "iif", "lan0", "lookup", "1234")
-    ip(f"route add {network} dev wg0 table 1234")
+    batch(HERE, f"route add {network} dev wg0 table 1234")
     guard()
     assert forwarded(host) == "wg0"
-    ip("link delete wg0")
+    batch(HERE, "link delete wg0")
     assert forwarded(host) is None
     assert way(host) == "wan0"
     guard_networks([])
@@ -215,19 +215,21 @@ def test_another_table_is_guarded_for_those_who_use_it(network, host):
 
 
 def test_a_routing_daemon_may_move_a_network_to_an_aggregate_and_sees_no_new_route():
-    ip("route add 10.66.0.0/24 dev wg0 proto bgp", "route add 9.9.9.0/24 dev wg0 proto bgp")
+    batch(
+        HERE, "route add 10.66.0.0/24 dev wg0 proto bgp", "route add 9.9.9.0/24 dev wg0 proto bgp"
+    )
     before = run("ip", "route")
     guard()
     assert run("ip", "route") == before
-    ip("link delete wg0")
+    batch(HERE, "link delete wg0")
     assert (way("10.66.0.5"), way("9.9.9.9")) == (None, "wan0")
-    ip(f"route add 10.0.0.0/8 via {CLIENT[4]} proto ospf")
+    batch(HERE, f"route add 10.0.0.0/8 via {CLIENT[4]} proto ospf")
     assert way("10.66.0.5") == "lan0"
 
 
 def test_only_the_flows_of_a_removed_peer_end():
     removed = ["10.66.0.0/24", "fd00:66::/64", "192.0.0.0/16"]
-    ip(*(f"route add {to} dev wg0" for to in removed))
+    batch(HERE, *(f"route add {to} dev wg0" for to in removed))
     guard()
     run("nft", "add table inet t; add chain inet t c { type filter hook output priority 0; }")
     run("nft", "add rule inet t c meta l4proto udp ct state new")
@@ -236,7 +238,7 @@ def test_only_the_flows_of_a_removed_peer_end():
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         with socket.socket(family, socket.SOCK_DGRAM) as sender:
             sender.sendto(b"word", (host, 9))
-    ip(*(f"route delete {to} dev wg0" for to in removed))
+    batch(HERE, *(f"route delete {to} dev wg0" for to in removed))
     allowed = [ip_network("10.66.0.200/32")]
     surveyor = TunnelSurveyor(CONFIG, "gw1")
     assert surveyor.end_flows(list(map(ip_network, removed)), allowed, [1]) == 2

@@ -13,6 +13,7 @@ from hafw.kernel.netns import entered
 from hafw.kernel.nft.nat_anchor import create_nat_anchor
 from hafw.paths import NodePaths
 from hafw.policy.loader import install
+from tests.support.network import ip
 from tests.support.policy_namespaces import SERVER, VIP_WAN
 from tests.support.policy_packets import ZONES, load
 
@@ -46,8 +47,8 @@ def exchange(pairs):
 
 @pytest.fixture(scope="module", autouse=True)
 def route_back(site):
-    site.ip(site.server, f"route add default via {VIP_WAN[4]}")
-    site.ip(site.server, f"-6 route add default via {VIP_WAN[6]}")
+    ip(site.server, f"route add default via {VIP_WAN[4]}")
+    ip(site.server, f"-6 route add default via {VIP_WAN[6]}")
 
 
 @pytest.mark.system

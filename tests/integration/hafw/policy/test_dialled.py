@@ -15,8 +15,8 @@ from hafw.node.network.dialled import DialledVips
 from hafw.paths import NodePaths
 from hafw.policy.loader.uplink_routes import loaded_uplinks, update_uplink_routes
 from hafw.status.report import PeerEndpoint
-from tests.support.ct_namespaces import inside, spaces
-from tests.support.nat_cases import Flows, at, cluster_text, furnish, ip, spelled
+from tests.support.nat_cases import Flows, at, cluster_text, furnish, ip_both, spelled
+from tests.support.network import inside, ip, spaces
 
 pytestmark = [pytest.mark.integration, pytest.mark.quick]
 IP_PKTINFO = 8
@@ -33,14 +33,14 @@ uplinks:
 @pytest.fixture(scope="module")
 def hosts(site):
     with spaces("other") as (other,):
-        site.ip(site.gateway, f"link add wan2 type veth peer name eth0 netns {other}")
-        site.ip(site.gateway, "link add hv1-wan2 link wan2 address 00:00:5e:00:01:01 type macvlan")
-        ip(site.gateway, "link set wan2 up", "address add wan2.1/N dev wan2")
-        ip(site.gateway, "link set hv1-wan2 up", "address add wan2.vip dev hv1-wan2")
-        ip(site.gateway, "address add wan2.77 dev hv1-wan2")
+        ip(site.gateway, f"link add wan2 type veth peer name eth0 netns {other}")
+        ip(site.gateway, "link add hv1-wan2 link wan2 address 00:00:5e:00:01:01 type macvlan")
+        ip_both(site.gateway, "link set wan2 up", "address add wan2.1/N dev wan2")
+        ip_both(site.gateway, "link set hv1-wan2 up", "address add wan2.vip dev hv1-wan2")
+        ip_both(site.gateway, "address add wan2.77 dev hv1-wan2")
         made = {"client": site.client, "server": site.server, "other": other, "gw": site.gateway}
         furnish(made, [site.gateway], "eth0")
-        ip(other, "neighbour replace wan2.77 dev eth0 lladdr 00:00:5e:00:01:01")
+        ip_both(other, "neighbour replace wan2.77 dev eth0 lladdr 00:00:5e:00:01:01")
         # In ARP, a provider's router does not use the addresses of the hosts beyond it.
         inside(other, "sysctl", "-qw", "net.ipv4.conf.eth0.arp_ignore=1")
         inside(other, "sysctl", "-qw", "net.ipv4.conf.eth0.arp_announce=2")

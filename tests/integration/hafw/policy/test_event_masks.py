@@ -20,7 +20,6 @@ from sync.conntrack.expectations import ExpectEvent
 from sync.conntrack.replies import CtEvent, EventKind
 from sync.conntrack.requests import build_create, build_delete
 from sync.conntrack.sockets import CONNTRACK_GROUPS, EXPECTATION_GROUPS, EventSocket, RequestSocket
-from tests.support.ct_namespaces import inside
 from tests.support.ct_traffic import (
     COOKIE_ACK,
     COOKIE_ECHO,
@@ -31,6 +30,7 @@ from tests.support.ct_traffic import (
     sctp,
 )
 from tests.support.helper_fixture import OUTSIDE, dial, helper_world, listener
+from tests.support.network import inside
 from tests.support.policy_namespaces import (
     CLIENT,
     FAMILY,

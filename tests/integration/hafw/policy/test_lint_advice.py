@@ -7,6 +7,7 @@ import re
 import pytest
 
 from hafw.config.document import parse_document
+from tests.support.network import ip
 from tests.support.policy_namespaces import SERVER, VIP_LAN, VIP_WAN, datagram
 from tests.support.policy_packets import load, passing, udp
 
@@ -100,10 +101,10 @@ def test_the_advice_closes_the_other_family(site, keys):
 
 def test_the_advice_closes_an_undeclared_interface(site):
     hosts = {4: "198.18.9.10", 6: "2001:db8:9::10"}
-    site.ip(site.gateway, "link add extra0 up type veth peer name extra1")
-    site.ip(site.gateway, "link set extra1 up")
+    ip(site.gateway, "link add extra0 up type veth peer name extra1")
+    ip(site.gateway, "link set extra1 up")
     for host in hosts.values():
-        site.ip(site.gateway, f"route add {host} dev extra0")
+        ip(site.gateway, f"route add {host} dev extra0")
     drop = parsed("from: lan, action: drop")
     accept = parsed("action: accept")
     change = parsed(advice(site, [drop, accept])[0])

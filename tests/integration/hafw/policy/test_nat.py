@@ -20,7 +20,6 @@ from hafw.kernel.netns import entered
 from hafw.node.network.uplinks import UplinkRouting, update_uplink_mtus
 from hafw.node.runtime.repair_log import RepairLog
 from hafw.policy.loader.uplink_routes import loaded_uplinks, update_uplink_routes
-from tests.support.ct_namespaces import inside, spaces
 from tests.support.helped_flows import EVERY, SPOKEN, announce, begin, helpers_in
 from tests.support.nat_cases import (
     LEFT,
@@ -35,9 +34,10 @@ from tests.support.nat_cases import (
     at,
     cluster_text,
     furnish,
-    ip,
+    ip_both,
     spelled,
 )
+from tests.support.network import inside, ip, spaces
 from tests.support.policy_namespaces import SILENCE_S, WAIT_S, echo_request, silent
 
 pytestmark = pytest.mark.integration
@@ -81,10 +81,10 @@ def chain(site, hook, rule):
 @pytest.fixture(scope="module")
 def hosts(site):
     with spaces("other") as (other,):
-        site.ip(site.gateway, f"link add wan2 type veth peer name eth0 netns {other}")
-        site.ip(site.gateway, "link add hv1-wan2 link wan2 address 00:00:5e:00:01:01 type macvlan")
-        ip(site.gateway, "link set wan2 up", "address add wan2.1/N dev wan2")
-        ip(site.gateway, "link set hv1-wan2 up", "address add wan2.vip dev hv1-wan2")
+        ip(site.gateway, f"link add wan2 type veth peer name eth0 netns {other}")
+        ip(site.gateway, "link add hv1-wan2 link wan2 address 00:00:5e:00:01:01 type macvlan")
+        ip_both(site.gateway, "link set wan2 up", "address add wan2.1/N dev wan2")
+        ip_both(site.gateway, "link set hv1-wan2 up", "address add wan2.vip dev hv1-wan2")
         made = {"client": site.client, "server": site.server, "other": other, "gw": site.gateway}
         furnish(made, [site.gateway], "eth0")
         site.cluster = site.run_root / "cluster.yaml"
@@ -242,12 +242,12 @@ def test_a_tunnel_is_an_uplink_and_flows_of_others_go_on_when_it_is_added(site, 
     # The tunnel's outer packets follow the default route, unless they inherit the inner mark.
     for host, ends in (("gw", "local wan.1 remote far.2"), ("server", "local far.2 remote wan.1")):
         mac = "address 02:00:00:00:00:07" if host == "server" else ""
-        site.ip(hosts[host], f"link add vx0 up {mac} type vxlan id 7 dstport 7100 {at(ends, 4)}")
-    site.ip(site.gateway, "link set vx0 address 02:00:00:00:00:08")
-    ip(site.gateway, "neighbour add far.1 dev vx0 lladdr 02:00:00:00:00:07")
-    ip(site.server, "neighbour add routed.99 dev vx0 lladdr 02:00:00:00:00:08")
+        ip(hosts[host], f"link add vx0 up {mac} type vxlan id 7 dstport 7100 {at(ends, 4)}")
+    ip(site.gateway, "link set vx0 address 02:00:00:00:00:08")
+    ip_both(site.gateway, "neighbour add far.1 dev vx0 lladdr 02:00:00:00:00:07")
+    ip_both(site.server, "neighbour add routed.99 dev vx0 lladdr 02:00:00:00:00:08")
     inside(site.gateway, "sysctl", "-qw", "net.ipv4.conf.vx0.rp_filter=1")
-    ip(site.server, "route add routed.99 dev vx0")
+    ip_both(site.server, "route add routed.99 dev vx0")
     policy = (
         POLICY.replace("uplinks:\n", "uplinks:\n  abroad: {segment: vpn}\n")
         .replace("zones: {", "zones: {vpn: [vpn], ")
@@ -316,7 +316,7 @@ def test_own_flows_keep_the_systems_route_if_no_other_is_better(site, flows, dev
 
 def test_a_detour_replaces_a_lost_default_route_but_does_not_hide_the_loss(site, flows):
     machine = InterfaceModel(ForwardingRequirements({}, (), {}))
-    ip(site.gateway, "route del default via wan.10")
+    ip_both(site.gateway, "route del default via wan.10")
     try:
         with outage(site, "wan0"):
             for family in (4, 6):
@@ -324,13 +324,13 @@ def test_a_detour_replaces_a_lost_default_route_but_does_not_hide_the_loss(site,
                 with entered(site.gateway):
                     assert default_route(machine, family) is DefaultRoute.NONE
     finally:
-        ip(site.gateway, "route add default via wan.10")
+        ip_both(site.gateway, "route add default via wan.10")
 
 
 def test_the_rules_of_a_detour_are_restored_in_their_order(site, hosts):
     with outage(site, "wan0"):
         before = inside(site.gateway, "ip", "rule")
-        ip(site.gateway, "rule del pref 32765 lookup main", "route flush table 74100")
+        ip_both(site.gateway, "rule del pref 32765 lookup main", "route flush table 74100")
         reconcile_uplinks(site, ["wan0"])
         assert inside(site.gateway, "ip", "rule") == before
         assert "dev wan2" in inside(site.gateway, "ip", "route", "get", at("far.1", 4))
@@ -338,25 +338,25 @@ def test_the_rules_of_a_detour_are_restored_in_their_order(site, hosts):
 
 
 def test_only_the_holder_uses_an_uplink_with_one_public_address(site, flows):
-    site.ip(site.gateway, "address add 10.0.255.1/24 dev wan2")
-    site.ip(site.gateway, "address del 198.18.3.1/24 dev wan2")
+    ip(site.gateway, "address add 10.0.255.1/24 dev wan2")
+    ip(site.gateway, "address del 198.18.3.1/24 dev wan2")
     try:
         with outage(site, "wan0", active=True):
             own_flow(flows, 4, "other", "wan2.vip")
             reconcile_uplinks(site, ["wan0"], active=False)
             own_flow(flows, 4, "server", "wan.1")
     finally:
-        site.ip(site.gateway, "address add 198.18.3.1/24 dev wan2")
-        site.ip(site.gateway, "address del 10.0.255.1/24 dev wan2")
+        ip(site.gateway, "address add 198.18.3.1/24 dev wan2")
+        ip(site.gateway, "address del 10.0.255.1/24 dev wan2")
 
 
 @pytest.mark.parametrize("kind", ["veth", "vxlan"])
 def test_own_flows_use_and_keep_a_line_among_the_devices_but_no_tunnel(site, hosts, flows, kind):
     options = {"veth": f"peer name line0 netns {hosts['other']}", "vxlan": "id 8 dstport 7101"}
-    site.ip(site.gateway, f"link add road0 up type {kind} {options[kind]}")
-    ip(site.gateway, "address add routed.201/N dev road0")
+    ip(site.gateway, f"link add road0 up type {kind} {options[kind]}")
+    ip_both(site.gateway, "address add routed.201/N dev road0")
     if kind == "veth":
-        ip(hosts["other"], "link set line0 up", "address add routed.200/N dev line0")
+        ip_both(hosts["other"], "link set line0 up", "address add routed.200/N dev line0")
     line = spelled("uplinks:\n  line: {segment: road, via: [<routed.200>], id: 1}\n")
     policy = POLICY.replace("uplinks:\n", line).replace("zones: {", "zones: {road: [road], ")
     source = {"veth": "routed.201", "vxlan": "wan2.1"}[kind]
@@ -367,7 +367,7 @@ def test_own_flows_use_and_keep_a_line_among_the_devices_but_no_tunnel(site, hos
             held = {family: own_flow(flows, family, "other", source) for family in (4, 6)}
         assert alive(held) == {4, 6}
     finally:
-        site.ip(site.gateway, "link del road0")
+        ip(site.gateway, "link del road0")
         load(site, POLICY)
 
 
@@ -382,8 +382,8 @@ def test_the_mss_of_both_ends_follows_the_mtu_of_their_uplink(site, flows):
 
     with loaded(site, POLICY + "clamp_mss: true"):
         for mtu in (1400, 1492, 1500):
-            site.ip(site.gateway, f"link set wan2 mtu {mtu}")
-            site.ip(site.gateway, f"link set hv1-wan2 mtu {mtu}")
+            ip(site.gateway, f"link set wan2 mtu {mtu}")
+            ip(site.gateway, f"link set hv1-wan2 mtu {mtu}")
             keep(site)
             if mtu == 1400:  # A load keeps what hafwd has written.
                 assert site.apply(POLICY + "clamp_mss: true\nlog_refused: true").ok
@@ -399,10 +399,12 @@ def routing(site):
 
 
 def test_rules_and_routes_are_mended_and_go_with_their_uplinks(site, hosts):
-    ip(site.gateway, "rule add pref 32001 fwmark 9 lookup 9", "route add far.9 dev lo table 74102")
+    ip_both(
+        site.gateway, "rule add pref 32001 fwmark 9 lookup 9", "route add far.9 dev lo table 74102"
+    )
     before = routing(site)
     assert not keep(site)
-    ip(site.gateway, "rule del pref 32002", "route replace default via wan.10 table 74102")
+    ip_both(site.gateway, "rule del pref 32002", "route replace default via wan.10 table 74102")
     assert keep(site)
     assert routing(site) == before
     with loaded(site, "zones: {lan: [lan]}"):
@@ -415,7 +417,7 @@ def test_an_upstream_check_reaches_a_far_host_through_the_router_of_its_uplink(
 ):
     """wan2 has no default route in the main table, and its router answers no ARP for others."""
     inside(hosts["other"], "sysctl", "-qw", "net.ipv4.conf.eth0.arp_ignore=1")
-    ip(site.gateway, "neigh flush dev wan2")
+    ip_both(site.gateway, "neigh flush dev wan2")
     address = at("far.1", family)
     keep(site, {"wan2"})  # A failed uplink can only recover if the check still uses it.
     with entered(site.gateway), open_ping_socket(address, "wan2") as sock:
@@ -442,8 +444,8 @@ def test_each_helper_gets_its_flows_and_no_others(site, flows):
 @pytest.mark.parametrize(("port", "is_helped"), [(137, True), (138, False)])
 def test_the_node_hears_answers_to_its_broadcast_by_a_helper(site, flows, port, is_helped):
     # The helper looks for an address of the device that names this broadcast address.
-    site.ip(site.gateway, "address replace 10.9.0.1/24 brd + dev lan0")
-    site.ip(site.client, "address replace 10.9.0.2/24 dev eth0")
+    ip(site.gateway, "address replace 10.9.0.1/24 brd + dev lan0")
+    ip(site.client, "address replace 10.9.0.2/24 dev eth0")
     far = flows.socket("client", 4, socket.SOCK_DGRAM, port=port)
     near = flows.socket("gw", 4, socket.SOCK_DGRAM)
     near.setsockopt(socket.SOL_SOCKET, socket.SO_BROADCAST, 1)

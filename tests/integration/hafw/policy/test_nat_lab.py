@@ -14,7 +14,6 @@ from hafw.flow import AF_INET6, IPPROTO_TCP, Tuple, mark_owner
 from hafw.kernel.fast_flows import FastFlows
 from hafw.lab.namespaces import SWITCH, namespace_of
 from tests.support.commands import hafwctl
-from tests.support.ct_namespaces import batch, inside, spaces
 from tests.support.helped_flows import EVERY, SPOKEN, announce, begin, helpers_in, said, trap
 from tests.support.kernel_helpers import PRESENT_HELPERS
 from tests.support.nat_cases import (
@@ -27,8 +26,9 @@ from tests.support.nat_cases import (
     alive,
     cluster_text,
     furnish,
-    ip,
+    ip_both,
 )
+from tests.support.network import batch, inside, spaces
 from tests.support.own_lab import own_lab
 from tests.support.site import Site
 from tests.support.waiting import wait_15s as wait_for
@@ -204,7 +204,7 @@ def test_hafwd_follows_the_uplinks_and_mends_and_removes_their_routes(tmp_path):
 
         node = cluster.active()
         before = ours(node)
-        ip(namespace_of(node), "rule del pref 32001", "route flush table 74102")
+        ip_both(namespace_of(node), "rule del pref 32001", "route flush table 74102")
         wait_for("they are back", lambda: ours(node) == before)
         says(node, "routes of uplinks were gone")
         assert alive(held) == {4, 6}

@@ -10,7 +10,8 @@ from hafw.kernel.netns import entered
 from hafw.policy.reader import load_policy, pack
 from hafw.policy.sources import unpack
 from hafw.validation import check_file
-from tests.support.policy_namespaces import LAB, SERVER, VIP_WAN, datagram, run, send_frame, silent
+from tests.support.network import mac_of
+from tests.support.policy_namespaces import LAB, SERVER, VIP_WAN, datagram, send_frame, silent
 from tests.support.policy_packets import ZONES, arrived, load
 
 pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("afresh")]
@@ -228,7 +229,7 @@ def test_a_mark_of_a_file_does_not_open_a_device_that_the_gate_has_not(
     monkeypatch.setattr(site, "cluster", cluster)
     with_file(site, forward("meta mark set 7").replace("hook forward", "hook prerouting"))
     listener = site.socket(site.server, 4, socket.SOCK_DGRAM, port=9)
-    mac = run("ip", "netns", "exec", site.gateway, "cat", "/sys/class/net/lan0/address")
+    mac = mac_of(site.gateway, "lan0")
     ends = "192.0.2.10", SERVER[4]
     send_frame(
         site.client,

@@ -15,6 +15,7 @@ from hafw.policy.schema.fields import ICMP_TYPES, ICMPV6_TYPES
 from hafw.policy.schema.services import BUILT_IN
 from hafw.validation import check_file
 from tests.support.kernel_helpers import PRESENT_HELPERS
+from tests.support.network import ip
 from tests.support.policy_namespaces import CLIENT, INNER, SERVER, VIP_WAN, WAIT_S, silent
 
 pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("afresh")]
@@ -162,7 +163,7 @@ def test_requests_to_anywhere_go_to_one_server(site, family):
 @both
 def test_what_goes_to_an_excepted_destination_keeps_its_source(site, family):
     other = {4: "198.51.100.11", 6: "2001:db8:2::11"}[family]
-    site.ip(site.server, f"addr add {other}/{'24' if family == 4 else '64 nodad'} dev eth0")
+    ip(site.server, f"addr add {other}/{'24' if family == 4 else '64 nodad'} dev eth0")
     load(site, """
 rules: [{from: lan, action: accept}]
 nat: {masquerade: [{from: lan, to: wan, except_destination: [198.51.100.11, "2001:db8:2::11"]}]}
@@ -178,7 +179,7 @@ def test_connections_ask_for_segments_that_fit_the_way(site, family):
     rules = "rules: [{from: lan, action: accept}]\nnat: {masquerade: [{from: lan, to: wan}]}\n"
     listener = site.listen(site.server, family, 5203)
     largest = []
-    site.ip(site.gateway, "link set wan0 mtu 1400")
+    ip(site.gateway, "link set wan0 mtu 1400")
     try:
         for more in ("", "clamp_mss: true"):
             load(site, rules + more)
@@ -186,8 +187,8 @@ def test_connections_ask_for_segments_that_fit_the_way(site, family):
             accepted, _ = site.accept(listener)
             largest.append(accepted.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG))
     finally:
-        site.ip(site.gateway, "link set wan0 mtu 1500")
-        site.ip(site.gateway, "link set hv1-wan mtu 1500")
+        ip(site.gateway, "link set wan0 mtu 1500")
+        ip(site.gateway, "link set hv1-wan mtu 1500")
     headers = 20 + (20 if family == 4 else 40)
     assert largest[0] > 1400 - headers >= largest[1]
 

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 
 import pytest
 
+from tests.support.network import ip, wait_up
 from tests.support.policy_namespaces import OWN_LAN, SERVER, SILENCE_S, VIP_WAN, WAIT_S, silent
 
 pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("afresh")]
@@ -19,7 +20,7 @@ both = pytest.mark.parametrize("family", [4, 6])
 def test_hafws_own_packets_are_not_tracked_and_only_peers_are_heard(site, family):
     """gw2's address belongs to a peer, and the server's address does not."""
     peer = {4: "198.51.100.2/24", 6: "2001:db8:2::2/64"}[family]
-    site.ip(site.server, f"addr add {peer} dev eth0" + (" nodad" if family == 6 else ""))
+    ip(site.server, f"addr add {peer} dev eth0" + (" nodad" if family == 6 else ""))
     try:
         own = {4: "198.51.100.1", 6: "2001:db8:2::1"}[family]
         daemon = site.socket(site.gateway, family, socket.SOCK_DGRAM, own, 7410)
@@ -48,7 +49,7 @@ def test_hafws_own_packets_are_not_tracked_and_only_peers_are_heard(site, family
         stranger.sendto(b"no", (own, 7410))
         assert silent(daemon)
     finally:
-        site.ip(site.server, f"addr del {peer} dev eth0")
+        ip(site.server, f"addr del {peer} dev eth0")
 
 
 @contextmanager
@@ -60,12 +61,12 @@ def _taken(site, family, side):
         "wan": ("198.51.100.2/24", "2001:db8:2::2/64"),
     }
     text = net[side][family == 6]
-    site.ip(space, f"addr add {text} dev eth0" + (" nodad" if family == 6 else ""))
+    ip(space, f"addr add {text} dev eth0" + (" nodad" if family == 6 else ""))
     try:
         yield text.split("/")[0]
     finally:
         site.close_sockets()
-        site.ip(space, f"addr del {text} dev eth0")
+        ip(space, f"addr del {text} dev eth0")
 
 
 @both
@@ -132,31 +133,31 @@ def test_ports_of_hafw_are_tracked_where_they_are_not_hafws(site, family):
             listener.settimeout(WAIT_S)
             assert listener.recvfrom(10)[1][0] == VIP_WAN[family]
             assert len(site.flows("-p", "udp", "--dport", str(port))) == 1
-        site.ip(site.client, f"-{family} route add {SERVER[family]} via {own}")
+        ip(site.client, f"-{family} route add {SERVER[family]} via {own}")
         try:
             for listener, port in ((server, 7411), (heartbeats, 7410)):
                 client = site.socket(site.client, family, socket.SOCK_DGRAM, peer)
                 client.sendto(b"own", (SERVER[family], port))
                 assert silent(listener)
         finally:
-            site.ip(site.client, f"-{family} route del {SERVER[family]} via {own}")
+            ip(site.client, f"-{family} route del {SERVER[family]} via {own}")
     assert (site.counter("other_way"), site.counter("untracked")) == (2, 0)
 
 
 @contextmanager
 def _link(site):
     """Create link sync0 between the gateway and a namespace that simulates gw2."""
-    site.ip(site.gateway, f"link add sync0 type veth peer name sync0 netns {site.server}")
+    ip(site.gateway, f"link add sync0 type veth peer name sync0 netns {site.server}")
     try:
         for space, host in ((site.gateway, 1), (site.server, 2)):
-            site.ip(space, f"addr add 203.0.113.{host}/25 dev sync0")
-            site.ip(space, "link set sync0 up")
+            ip(space, f"addr add 203.0.113.{host}/25 dev sync0")
+            ip(space, "link set sync0 up")
         for space in (site.gateway, site.server):
-            site.wait_up(space, "sync0")
+            wait_up(space, "sync0")
         yield
     finally:
         site.close_sockets()
-        site.ip(site.gateway, "link del sync0")
+        ip(site.gateway, "link del sync0")
 
 
 def test_a_link_carries_replication_and_snapshots_untracked(site):

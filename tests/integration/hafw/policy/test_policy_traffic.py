@@ -22,6 +22,7 @@ from hafw.kernel.netns import entered
 from sync.conntrack.expectations import build_expect_create
 from sync.conntrack.sockets import RequestSocket
 from tests.support.kernel_helpers import needs_sip
+from tests.support.network import ip, run
 from tests.support.policy_namespaces import (
     CLIENT,
     FAMILY,
@@ -34,7 +35,6 @@ from tests.support.policy_namespaces import (
     VIP_WAN,
     WAIT_S,
     datagram,
-    run,
     send_frame,
     silent,
     tcp_segment,
@@ -215,7 +215,7 @@ def test_a_call_that_a_replica_expects_gets_the_sip_helper_and_its_media_do_not(
 def test_a_source_of_the_lan_that_comes_from_the_wan_is_dropped(site, family):
     spoofed = {4: "192.0.2.99", 6: "2001:db8:1::99"}[family]
     width = {4: 32, 6: 128}[family]
-    site.ip(site.server, f"addr add {spoofed}/{width} dev lo{AT_ONCE[family]}")
+    ip(site.server, f"addr add {spoofed}/{width} dev lo{AT_ONCE[family]}")
     inner = site.socket(site.client, family, socket.SOCK_DGRAM, INNER[family], 8080)
     liar = site.socket(site.server, family, socket.SOCK_DGRAM, spoofed)
     liar.sendto(b"x", (VIP_WAN[family], 8080))
@@ -342,7 +342,7 @@ def test_the_active_node_forwards_to_a_standby_what_the_rules_let_to_self(site, 
     """
     standby = {4: "192.0.2.2", 6: "2001:db8:1::2"}[family]
     width = {4: 32, 6: 128}[family]
-    site.ip(site.client, f"addr add {standby}/{width} dev eth0{AT_ONCE[family]}")
+    ip(site.client, f"addr add {standby}/{width} dev eth0{AT_ONCE[family]}")
     ends = SERVER[family], standby
     segment = tcp_segment(family, *ends, 4000, 5016, ACK)
     try:
@@ -357,14 +357,14 @@ def test_the_active_node_forwards_to_a_standby_what_the_rules_let_to_self(site, 
                 with nullcontext() if comes else pytest.raises(TimeoutError):
                     assert raw.recvfrom(2048)[1][0] == SERVER[family]
     finally:
-        site.ip(site.client, f"addr del {standby}/{width} dev eth0")
+        ip(site.client, f"addr del {standby}/{width} dev eth0")
 
 
 @both
 def test_a_first_packet_by_the_nodes_own_mac_is_dropped_and_counted(site, family):
     listener = site.listen(site.server, family, 5004)
     route = f"-{family} route add {SERVER[family]} via {OWN_LAN[family]}"
-    site.ip(site.client, route)
+    ip(site.client, route)
     try:
         client = site.socket(site.client, family, socket.SOCK_STREAM)
         client.settimeout(0.3)
@@ -374,7 +374,7 @@ def test_a_first_packet_by_the_nodes_own_mac_is_dropped_and_counted(site, family
         assert site.counter("other_way") >= 1
         assert silent(listener)
     finally:
-        site.ip(site.client, route.replace("add", "del"))
+        ip(site.client, route.replace("add", "del"))
     assert site.connect(site.client, family, SERVER[family], 5004)
 
 
@@ -387,12 +387,12 @@ def test_a_vip_by_the_nodes_own_mac_is_dropped_and_counted(site, family):
     link = run("ip", "-n", site.gateway, "-o", "link", "show", "lan0")
     address = link.split("link/ether ")[1].split()[0]
     entry = f"-{family} neigh replace {vip} dev eth0 lladdr {address} nud permanent"
-    site.ip(site.client, entry)
+    ip(site.client, entry)
     try:
         assert not site.ping(site.client, family, vip, 0.5)
         assert site.counter("other_way") == 1
     finally:
-        site.ip(site.client, f"-{family} neigh del {vip} dev eth0")
+        ip(site.client, f"-{family} neigh del {vip} dev eth0")
 
 
 def _resets(site, family, flags, port, *, inside=False, within_s=WAIT_S):
@@ -509,11 +509,11 @@ def test_what_is_not_tracked_is_never_forwarded(site, family):
 def test_what_no_rule_accepts_is_dropped(site, family):
     """The packet goes from the WAN via the virtual MAC to a LAN address that is not translated."""
     inner = site.socket(site.client, family, socket.SOCK_DGRAM, CLIENT[family], 5007)
-    site.ip(site.server, f"-{family} route add {CLIENT[family]} via {VIP_WAN[family]}")
+    ip(site.server, f"-{family} route add {CLIENT[family]} via {VIP_WAN[family]}")
     try:
         outer = site.socket(site.server, family, socket.SOCK_DGRAM)
         outer.sendto(b"x", (CLIENT[family], 5007))
         assert silent(inner)
         assert site.counter("forward_refused") == 1
     finally:
-        site.ip(site.server, f"-{family} route del {CLIENT[family]}")
+        ip(site.server, f"-{family} route del {CLIENT[family]}")

@@ -24,8 +24,8 @@ from hafw.node.runtime.repair_log import RepairLog
 from hafw.paths import NodePaths
 from hafw.providers.state import LineState
 from hafw.status.report import PeerEndpoint
-from tests.support.ct_namespaces import inside, spaces
 from tests.support.nat_cases import Flows
+from tests.support.network import inside, ip, spaces, wait_up
 from tests.support.policy_namespaces import LAB, SILENCE_S
 
 pytestmark = [pytest.mark.integration, pytest.mark.quick]
@@ -62,17 +62,17 @@ def hosts(site):
     with spaces("cable", "dsl") as (cable, dsl):
         for space, line in zip((cable, dsl), LINES.values(), strict=True):
             device = line.interface
-            site.ip(site.gateway, f"link add {device} up type veth peer name eth0 netns {space}")
-            site.ip(site.gateway, f"address add {line.addresses[0]} dev {device}")
-            site.ip(space, "link set eth0 up")
-            site.ip(space, f"address add {line.addresses[0].ip - 1}/24 dev eth0")
-            site.wait_up(site.gateway, device)
-        site.ip(cable, "address add 100.64.1.9/24 dev eth0")
+            ip(site.gateway, f"link add {device} up type veth peer name eth0 netns {space}")
+            ip(site.gateway, f"address add {line.addresses[0]} dev {device}")
+            ip(space, "link set eth0 up")
+            ip(space, f"address add {line.addresses[0].ip - 1}/24 dev eth0")
+            wait_up(site.gateway, device)
+        ip(cable, "address add 100.64.1.9/24 dev eth0")
         for space in (cable, site.server):  # Only the PPP line works without a router.
             inside(space, "sysctl", "-qw", "net.ipv4.conf.eth0.arp_ignore=1")
         for space in (cable, dsl, site.server):
-            site.ip(space, f"address add {FAR} dev lo")
-        site.ip(site.gateway, "route add default dev ppp-dsl proto 141 metric 101")
+            ip(space, f"address add {FAR} dev lo")
+        ip(site.gateway, "route add default dev ppp-dsl proto 141 metric 101")
         ports = "      coax: {device: wan1}\n      modem: {device: wan2}\n      wan: {"
         site.cluster = site.run_root / "cluster.yaml"
         text = (LAB / "cluster.yaml").read_text()
@@ -100,7 +100,7 @@ class Gateway:
         )  # fmt: skip
         self.sets = LineSets(config, NodePaths("gw1"), lambda: self.lines)
         self.dialled = DialledVips(config, "gw1")
-        site.ip(site.gateway, f"route replace {CABLE_ROUTE} via 100.64.1.1")
+        ip(site.gateway, f"route replace {CABLE_ROUTE} via 100.64.1.1")
         inside(site.gateway, "conntrack", "-F")
         self.follow()
         with entered(site.gateway):
@@ -147,7 +147,7 @@ def gateway(site, hosts):
 def test_each_line_takes_its_flows_through_the_router_that_it_has_now(site, gateway):
     assert gateway.way(gateway.socket("client"), 7001) == ("cable", CABLE)
     assert gateway.way(gateway.socket("client"), 7002) == ("dsl", DSL)
-    site.ip(site.gateway, f"route replace {CABLE_ROUTE} via 100.64.1.9")
+    ip(site.gateway, f"route replace {CABLE_ROUTE} via 100.64.1.9")
     gateway.follow()
     [route] = gateway.table("hp-cable")
     assert "via 100.64.1.9 " in route
@@ -157,7 +157,7 @@ def test_a_line_that_is_down_or_has_no_route_takes_no_new_flows(site, gateway):
     gateway.change("dsl", why_down="the provider does not answer")
     gateway.follow()
     assert gateway.way(gateway.socket("client"), 7002) == ("cable", CABLE)
-    site.ip(site.gateway, f"route delete {CABLE_ROUTE}")
+    ip(site.gateway, f"route delete {CABLE_ROUTE}")
     gateway.follow()
     assert gateway.way(gateway.socket("client"), 7001) == ("wan", WAN)
     assert not gateway.table("hp-cable")

@@ -20,13 +20,13 @@ from hafw.policy.trace.packets import build
 from hafw.policy.trace.sandbox import SOME_MAC, gateway_sandbox
 from hafw.validation import check_file
 from sync.conntrack.table import LocalConntrackTable
+from tests.support.network import inside, ip, run
 from tests.support.policy_namespaces import (
     CLIENT,
     INNER,
     SERVER,
     VIP_LAN,
     datagram,
-    run,
     send_frame,
     silent,
     tcp_segment,
@@ -76,7 +76,7 @@ def site(gateway):
     tell_lines(gateway)
     yield gateway
     gateway.close_sockets()
-    run("ip", "netns", "exec", gateway.gateway, "conntrack", "-F")
+    inside(gateway.gateway, "conntrack", "-F")
 
 
 def load(site, policy):
@@ -113,7 +113,7 @@ def test_dhcp_passes_strict_rules_and_a_forward_of_all_ports(site):
         program.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b"hp-cable")
         send_udp(site.server, router, own, (server, client), to=TO_LINE)
         assert program.recv(2) == b"hi"
-        run("ip", "netns", "exec", site.gateway, "conntrack", "-F")
+        inside(site.gateway, "conntrack", "-F")
         provider = udp(site, site.server, family, server)
         program.sendto(b"?", (router, server))
         assert provider.recv(1) == b"?"
@@ -296,7 +296,7 @@ def test_a_host_is_matched_by_its_suffix_only_in_its_own_network(site):
 
 def test_only_rules_to_self_open_the_other_gateways_delegated_address(site):
     peer = f"{PREFIX}:1::141:2"
-    site.ip(site.client, f"address replace {peer}/64 dev eth0 nodad preferred_lft 0")
+    ip(site.client, f"address replace {peer}/64 dev eth0 nodad preferred_lft 0")
     rules = "rules: [{from: wan, to: lan, action: accept}, {to: self, tcp: 22, action: accept}]"
     load(site, ZONES + rules)
     web = site.listen(site.client, 6, 80)
@@ -309,7 +309,7 @@ def test_only_rules_to_self_open_the_other_gateways_delegated_address(site):
 def test_the_mss_is_clamped_on_pppoe_in_both_directions(site, key, mss):
     load(site, OFFICE + key)
     timestamps = 12
-    site.ip(site.gateway, "link set ppp-dsl mtu 1492")
+    ip(site.gateway, "link set ppp-dsl mtu 1492")
     for sender, receiver, address, ports, expected in (
         (site.client, site.other, DSL_ROUTER, (81, 81), mss),
         (site.client, site.server, SERVER[4], (81, 81), 1460),

@@ -15,8 +15,9 @@ import pytest
 from hafw.attraction.steering import Steering
 from hafw.lab.namespaces import namespace_of
 from tests.support.commands import hafwctl, table
+from tests.support.network import inside, run
 from tests.support.own_lab import own_lab
-from tests.support.policy_namespaces import CLIENT, INNER, SERVER, PolicyNetwork, run
+from tests.support.policy_namespaces import CLIENT, INNER, SERVER, PolicyNetwork
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.gate("traffic"), pytest.mark.early]
@@ -191,7 +192,7 @@ def test_a_neighbour_gets_no_redirect(lab, tmp_path, bound, family):
             assert server.recvfrom(9)[1][0] == VIPS["a"][family]
     finally:
         run(*ip, "rule", "del", "table", "7")
-    counters = run("ip", "netns", "exec", namespace_of(holder), "nstat", "-asz", "*OutRedirects")
+    counters = inside(namespace_of(holder), "nstat", "-asz", "*OutRedirects")
     assert [line.split()[1] for line in counters.splitlines()[1:]] == ["0", "0"]
 
 

@@ -20,8 +20,9 @@ from hafw.policy.compiler.names import SIGHTING_S
 from hafw.status.facts import PeerReportFacts
 from hafw.status.report import LinkEnds, NodeReport
 from hafw.status.underlay import read_underlay
+from tests.support.network import ip, run
 from tests.support.node_facts import CONFIG, leased
-from tests.support.policy_namespaces import CLIENT, SERVER, VIRTUAL_MAC, datagram, run, send_frame
+from tests.support.policy_namespaces import CLIENT, SERVER, VIRTUAL_MAC, datagram, send_frame
 from tests.support.waiting import wait_for
 
 pytestmark = [
@@ -89,12 +90,12 @@ def test_a_more_specific_route_through_another_interface_is_reported(site, famil
         send(site.client, family, (CLIENT[family], SERVER[family]), (4004, 4005))
 
     assert warnings(connect) == []
-    site.ip(site.gateway, "link add other0 up type veth peer name other1")
+    ip(site.gateway, "link add other0 up type veth peer name other1")
     try:
-        site.ip(site.gateway, f"route add {SERVER[family]} dev other0")
+        ip(site.gateway, f"route add {SERVER[family]} dev other0")
         assert warnings(connect) == [paths.MISROUTED()]
     finally:
-        site.ip(site.gateway, "link del other0")
+        ip(site.gateway, "link del other0")
 
 
 def forwarded_links(site, *tunnels, active=True):
@@ -121,12 +122,12 @@ def test_the_active_gateway_finds_its_peers_tunnels(site, family):
 
 
 def test_tunnels_and_stacked_interfaces_are_followed_to_their_port(site, family):
-    site.ip(site.gateway, f"link add sync0 type vxlan id 1 remote {SERVER[family]} dstport 4789")
-    site.ip(site.gateway, "link add sync1 link lan0 type macvlan")
+    ip(site.gateway, f"link add sync0 type vxlan id 1 remote {SERVER[family]} dstport 4789")
+    ip(site.gateway, "link add sync1 link lan0 type macvlan")
     with entered(site.gateway):
         underlay, tunnels = read_underlay(CONFIG.nodes["gw1"])
-    site.ip(site.gateway, "link del sync0")
-    site.ip(site.gateway, "link del sync1")
+    ip(site.gateway, "link del sync0")
+    ip(site.gateway, "link del sync1")
     assert underlay == {"sync0": "wan0", "sync1": "lan0"}
     assert tunnels == [LinkEnds("sync0", OWN_WAN[family], 4789, SERVER[family], 4789)]
 

@@ -18,7 +18,8 @@ from hafw.policy.loader.uplink_routes import LoadedUplink, update_uplink_routes
 from hafw.policy.trace import sandbox
 from hafw.policy.trace.changed import Control, GatewayCopy, PolicyVersion, changed_flows
 from sync.conntrack.table import LocalConntrackTable
-from tests.support.policy_namespaces import CLIENT, INNER, OWN_LAN, SERVER, VIP_WAN, run, silent
+from tests.support.network import ip, run
+from tests.support.policy_namespaces import CLIENT, INNER, OWN_LAN, SERVER, VIP_WAN, silent
 
 pytestmark = [pytest.mark.integration, pytest.mark.early]
 FAMILIES = pytest.mark.parametrize("family", [4, 6])
@@ -93,7 +94,7 @@ def gateway(site):
         "rule add from 192.0.2.77 table 7",
         "-6 rule add from 2001:db8:1::77 table 7",
     ):
-        site.ip(site.gateway, command)
+        ip(site.gateway, command)
     result = site.apply(POLICY)
     assert result.ok, result.error
     return site
@@ -340,7 +341,7 @@ def test_limits_and_what_an_entry_does_not_tell_end_nothing(gateway, family):
 def test_a_mac_is_judged_by_the_neighbour_table(gateway, family):
     named, other, unknown = (f"{CLIENT[family][:-2]}{host}" for host in (61, 62, 63))
     for host, mac in ((named, "02:00:00:00:00:61"), (other, "02:00:00:00:00:62")):
-        gateway.ip(gateway.gateway, f"neighbour replace {host} lladdr {mac} dev lan0")
+        ip(gateway.gateway, f"neighbour replace {host} lladdr {mac} dev lan0")
     new = """rules:
   - {from: lan, tcp: 80, source: "02:00:00:00:00:61", action: drop}
   - {from: lan, tcp: 81, except_source: "02:00:00:00:00:61", action: drop}
@@ -504,7 +505,7 @@ def test_a_trace_takes_the_uplinks_that_are_up_on_the_gateway(gateway):
 def test_a_trace_follows_the_detour_of_the_gateways_own_traffic(gateway):
     (file := gateway.run_root / "next.yaml").write_text(ZONES + OPEN)
     packet = f"tcp {OWN_LAN[4]} 198.18.0.1 80 --policy {file}"
-    gateway.ip(gateway.gateway, "route add 0.0.0.0/0 via 198.51.100.9")
+    ip(gateway.gateway, "route add 0.0.0.0/0 via 198.51.100.9")
     try:
         assert traced(gateway, packet, "out") == ("wan0",)
         with entered(gateway.gateway):
@@ -513,7 +514,7 @@ def test_a_trace_follows_the_detour_of_the_gateways_own_traffic(gateway):
     finally:
         with entered(gateway.gateway):
             set_detours({})
-        gateway.ip(gateway.gateway, "route del 0.0.0.0/0 via 198.51.100.9")
+        ip(gateway.gateway, "route del 0.0.0.0/0 via 198.51.100.9")
 
 
 def test_a_classifier_is_taken_to_accept(gateway):

@@ -9,6 +9,7 @@ import pytest
 from hafw.kernel import netlink, uapi
 from hafw.kernel.netns import entered
 from hafw.policy.loader.uplink_routes import loaded_uplinks, update_uplink_routes
+from tests.support.network import inside, ip
 from tests.support.policy_namespaces import (
     CLIENT,
     FAMILY,
@@ -20,7 +21,6 @@ from tests.support.policy_namespaces import (
     VIP_WAN,
     WAIT_S,
     datagram,
-    run,
     send_frame,
     silent,
     tcp_segment,
@@ -64,11 +64,11 @@ def send_from_wan(site, family, destination, port, source_port=4000):
 
 @contextmanager
 def on_lan(site, address):
-    site.ip(site.client, f"addr add {address} dev eth0" + (" nodad" if ":" in address else ""))
+    ip(site.client, f"addr add {address} dev eth0" + (" nodad" if ":" in address else ""))
     try:
         yield
     finally:
-        site.ip(site.client, f"addr del {address}/{128 if ':' in address else 32} dev eth0")
+        ip(site.client, f"addr del {address}/{128 if ':' in address else 32} dev eth0")
 
 
 def arrives_with_wan_source(site, family, protocol, hop_limit):
@@ -121,17 +121,17 @@ def test_the_active_gateway_raises_the_hop_limit_for_the_backup(site, family):
 @contextmanager
 def without_lan_route(site, family, default_route):
     """Remove the route to the LAN, as a dead interface does, and give the WAN a LAN address."""
-    site.ip(site.gateway, f"route del {LAN[family]} dev lan0")
-    site.ip(site.gateway, f"-{family} route add default {default_route}")
+    ip(site.gateway, f"route del {LAN[family]} dev lan0")
+    ip(site.gateway, f"-{family} route add default {default_route}")
     # Without `nodad`, an IPv6 address is tentative for a moment, even on the loopback interface.
     flags = "nodad" if family == 6 else ""
-    site.ip(site.server, f"addr add {FORGED[family]} dev lo {flags}")
+    ip(site.server, f"addr add {FORGED[family]} dev lo {flags}")
     try:
         yield
     finally:
-        site.ip(site.server, f"addr flush dev lo to {FORGED[family]}")
-        site.ip(site.gateway, f"-{family} route del default {default_route}")
-        site.ip(site.gateway, f"route add {LAN[family]} dev lan0 proto kernel")
+        ip(site.server, f"addr flush dev lo to {FORGED[family]}")
+        ip(site.gateway, f"-{family} route del default {default_route}")
+        ip(site.gateway, f"route add {LAN[family]} dev lan0 proto kernel")
 
 
 def wan_router_connects(site, family, source):
@@ -169,7 +169,7 @@ def test_an_uplink_gets_no_replies_for_a_lan_that_has_no_route(site, family):
         update_uplink_routes(loaded_uplinks(), set())
     try:
         with second_port(site):
-            site.ip(site.gateway, "addr flush dev mgmt0 scope global")
+            ip(site.gateway, "addr flush dev mgmt0 scope global")
             with without_lan_route(site, family, "dev mgmt0"):
                 assert not wan_router_connects(site, family, FORGED[family])
     finally:
@@ -212,11 +212,11 @@ def backup_on_lan(site, family):
     silence = "add table inet quiet { chain out { type filter hook output priority 0; %s; }; }"
     with receiver, on_lan(site, BACKUP_LAN[family]):
         receiver.bind((BACKUP_LAN[family], 0))
-        run("ip", "netns", "exec", site.client, "nft", silence % "tcp sport 22 drop")
+        inside(site.client, "nft", silence % "tcp sport 22 drop")
         try:
             yield arrivals
         finally:
-            run("ip", "netns", "exec", site.client, "nft", "delete table inet quiet")
+            inside(site.client, "nft", "delete table inet quiet")
 
 
 @pytest.mark.parametrize("sources", [SERVER, DISTANT], ids=["on a segment", "behind a router"])
@@ -263,16 +263,16 @@ def test_a_rule_for_the_lan_does_not_open_the_backup(site, family, policy):
 @contextmanager
 def second_port(site, *routes):
     """Connect the gateway to the LAN a second time, and add routes through that interface."""
-    site.ip(site.gateway, "link add mgmt0 link lan0 type macvlan mode private")
+    ip(site.gateway, "link add mgmt0 link lan0 type macvlan mode private")
     try:
-        site.ip(site.gateway, "link set mgmt0 up")
-        site.ip(site.gateway, "addr add 192.0.2.7/24 dev mgmt0 metric 999")
-        site.ip(site.gateway, "addr add 2001:db8:1::7/64 dev mgmt0 nodad metric 999")
+        ip(site.gateway, "link set mgmt0 up")
+        ip(site.gateway, "addr add 192.0.2.7/24 dev mgmt0 metric 999")
+        ip(site.gateway, "addr add 2001:db8:1::7/64 dev mgmt0 nodad metric 999")
         for route in routes:
-            site.ip(site.gateway, f"route add {route} dev mgmt0")
+            ip(site.gateway, f"route add {route} dev mgmt0")
         yield
     finally:
-        site.ip(site.gateway, "link del mgmt0")
+        ip(site.gateway, "link del mgmt0")
 
 
 @pytest.mark.parametrize("behind_router", [False, True])

@@ -1,7 +1,6 @@
 """Test a BACKUP's transit interfaces and routes in one namespace."""
 
 import json
-import subprocess
 from pathlib import Path
 
 import pytest
@@ -12,6 +11,7 @@ from hafw.kernel.device_list import mtu_of
 from hafw.kernel.netns import empty_namespace, entered
 from hafw.node.network import transit_path
 from hafw.node.network.transit_path import Way
+from tests.support.network import shell
 from tests.support.provider_lab import provider_cluster
 
 pytestmark = pytest.mark.integration
@@ -33,12 +33,8 @@ def parsed(cluster):
     return parse_cluster(Path("cluster.yaml"), json.dumps(cluster))
 
 
-def run(script):
-    return subprocess.run(["sh", "-ec", script], check=True, capture_output=True, text=True).stdout
-
-
 def device_for(packet):
-    return json.loads(run(f"ip -json route get {packet}"))[0]["dev"]
+    return json.loads(shell(f"ip -json route get {packet}"))[0]["dev"]
 
 
 @pytest.fixture
@@ -50,7 +46,7 @@ def route():
         return transit_path.set_routes(routes, [51820])
 
     with empty_namespace() as namespace, entered(namespace):
-        run("""
+        shell("""
             for port in wan0 modem0 other0; do
                 ip link add $port up type veth peer far-$port
                 ip link set far-$port up
@@ -67,7 +63,7 @@ def route():
 
 
 def test_only_own_packets_leave_the_line_and_only_on_a_backup(route):
-    before = run("ip rule; ip route show table all")
+    before = shell("ip rule; ip route show table all")
     assert route(BY_CABLE, BY_DSL)
     assert not route(BY_CABLE, BY_DSL)
     assert device_for(FAR) == device_for("198.51.100.1") == "hb-cable"
@@ -75,7 +71,7 @@ def test_only_own_packets_leave_the_line_and_only_on_a_backup(route):
     assert device_for(f"{FAR} from 192.0.2.10 iif other0") == "hp-cable"
     assert device_for(f"{FAR} ipproto udp sport 51820") == "hp-cable"
     route()
-    assert run("ip rule; ip route show table all") == before
+    assert shell("ip rule; ip route show table all") == before
 
 
 def test_the_best_line_gets_the_default_route_with_its_mtu(route):
@@ -83,13 +79,13 @@ def test_the_best_line_gets_the_default_route_with_its_mtu(route):
     route(BY_DSL, BY_CABLE)
     assert (device_for(FAR), device_for("198.51.100.1")) == ("hb-dsl", "hb-cable")
     assert (mtu_of("hb-dsl"), mtu_of("hb-cable")) == (1492, 1500)
-    run("ip route del default")
+    shell("ip route del default")
     route(BY_DSL)
     assert device_for(FAR) == "hb-dsl"
 
 
 def test_an_own_way_is_kept_while_it_works(route):
-    run("ip route add default via 192.0.2.99")
+    shell("ip route add default via 192.0.2.99")
     route(BY_CABLE)
     assert device_for(FAR) == "other0"
     route(BY_CABLE, down=["other0"])
@@ -99,7 +95,7 @@ def test_an_own_way_is_kept_while_it_works(route):
 def test_the_removal_leaves_nothing(route):
     route(BY_CABLE)
     assert transit_path.remove_transit() == ["removed hb-cable", "removed hb-dsl"]
-    assert "74099" not in run("ip rule; ip route show table all")
+    assert "74099" not in shell("ip rule; ip route show table all")
 
 
 def test_a_network_of_the_site_must_not_overlap_the_transit_addresses():

@@ -8,6 +8,7 @@ import pytest
 
 from hafw.kernel.netns import entered
 from tests.support.dnsmasq_files import HARMFUL, WORKING
+from tests.support.network import Port, add_addresses, cable, ip, namespaces, sysctl
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.system, pytest.mark.gate("setup")]
@@ -15,17 +16,6 @@ GATEWAY = "hafw-dnsmasq-gw"
 HOST = "hafw-dnsmasq-host"
 VIP = "192.0.2.254"
 SILENCE_S = 1.5
-NETWORK = f"""
-ip netns add {GATEWAY}; ip netns add {HOST}
-ip -n {GATEWAY} link add lan0 type veth peer eth0 netns {HOST}
-ip -n {HOST} address add 192.0.2.10/24 dev eth0; ip -n {HOST} link set eth0 up
-ip netns exec {GATEWAY} sh -ec '
-  ip link add hv1-lan link lan0 type macvlan mode bridge
-  ip address add 192.0.2.1/24 dev lan0; ip address add {VIP}/32 dev hv1-lan
-  cd /proc/sys/net/ipv4/conf; echo 1 >all/arp_ignore; echo 2 >all/arp_announce
-  for name in all lan0 hv1-lan; do echo 0 >$name/rp_filter; done
-  for name in lo lan0 hv1-lan; do ip link set $name up; done'
-"""
 DISCOVER = b"\1\1\6\0test\0\0\x80\0" + bytes(16) + b"\2\0\0\0\0\7" + bytes(202)
 DISCOVER += b"c\x82Sc" + bytes([53, 1, 1, 55, 2, 3, 6, 255])
 QUERY = b"id\1\0\0\1\0\0\0\0\0\0\7version\4bind\0\0\x10\0\3"
@@ -33,11 +23,14 @@ QUERY = b"id\1\0\0\1\0\0\0\0\0\0\7version\4bind\0\0\x10\0\3"
 
 @pytest.fixture(scope="module", autouse=True)
 def _network():
-    try:
-        subprocess.run(["sh", "-ec", NETWORK], check=True)
+    with namespaces(GATEWAY, HOST):
+        cable(Port(GATEWAY, "lan0", ["192.0.2.1/24"]), Port(HOST, "eth0", ["192.0.2.10/24"]))
+        ip(GATEWAY, "link add hv1-lan link lan0 up type macvlan mode bridge")
+        add_addresses(GATEWAY, "hv1-lan", VIP)
+        sysctl(GATEWAY, "net.ipv4.conf.all.arp_ignore=1", "net.ipv4.conf.all.arp_announce=2")
+        for name in ("all", "lan0", "hv1-lan"):
+            sysctl(GATEWAY, f"net.ipv4.conf.{name}.rp_filter=0")
         yield
-    finally:
-        subprocess.run(["sh", "-c", f"ip netns delete {GATEWAY}; ip netns delete {HOST}"])
 
 
 def replies(request, address, port, own_port, wait_s):

@@ -18,6 +18,7 @@ from hafw.services.record import ServiceRecord
 from hafw.services.wireguard import Tunnel
 from hafw.services.wireguard_file import parse_tunnel
 from tests.support.config_edits import edited
+from tests.support.network import namespaces, shell
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.quick]
@@ -35,23 +36,21 @@ def _run_directory(tmp_path, monkeypatch):
     monkeypatch.setattr(wireguard, "has_systemd", lambda: False)
 
 
-def shell(script):
-    return subprocess.check_output(["sh", "-ec", script], text=True)
-
-
 @pytest.fixture
 def tunnel():
     """Enter a network namespace with a WireGuard interface."""
     program = shutil.which("wireguard-go") or "wireguard"
-    shell(f"ip netns add {TUNNEL}")
-    with entered(TUNNEL), subprocess.Popen([program, "--foreground", TUNNEL]) as process:
+    with (
+        namespaces(TUNNEL),
+        entered(TUNNEL),
+        subprocess.Popen([program, "--foreground", TUNNEL]) as process,
+    ):
         try:
             wait_for("the tunnel", Path(f"/run/wireguard/{TUNNEL}.sock").exists)
             shell(f"ip link set {TUNNEL} up")
             yield
         finally:
             process.terminate()
-            shell(f"ip netns delete {TUNNEL}")
 
 
 def peers():

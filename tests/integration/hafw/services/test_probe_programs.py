@@ -18,6 +18,7 @@ from hafw.services import checking, commands, probe, probe_judge
 from hafw.services.probe import ServiceProbe, ask_program
 from hafw.services.probe_judge import questions_of
 from tests.support.config_edits import edited
+from tests.support.network import namespaces, shell
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.gate("setup")]
@@ -115,10 +116,9 @@ def programs(tmp_path_factory):
 @pytest.fixture
 def gateway(tmp_path, programs):
     with ExitStack() as stack:
-        subprocess.run(["ip", "netns", "add", NAMESPACE], check=True)
-        stack.callback(subprocess.run, ["ip", "netns", "delete", NAMESPACE], check=True)
+        stack.enter_context(namespaces(NAMESPACE))
         stack.enter_context(entered(NAMESPACE))
-        subprocess.run(["sh", "-ec", INTERFACES], check=True)
+        shell(INTERFACES)
         for device in ("lan0", "wan0", "hv1-lan", "hv1-wan"):
             wait_for(f"{device} has a carrier", lambda name=device: probe.has_carrier(name))
         yield Gateway(tmp_path, programs, stack)

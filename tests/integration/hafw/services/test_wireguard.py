@@ -17,6 +17,7 @@ from hafw.paths import NodePaths
 from hafw.services import wireguard, wireguard_names
 from hafw.services.record import ServiceRecord, read_records
 from hafw.services.wireguard_file import parse_tunnel
+from tests.support.network import namespaces
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.gate("setup")]
@@ -96,10 +97,9 @@ def gateway(tmp_path, monkeypatch):
     monkeypatch.setattr(wireguard, "has_systemd", lambda: True)
     monkeypatch.setattr(wireguard, "systemctl", made.stop)
     monkeypatch.setattr(wireguard_names, "RETRY_S", 0.0)
-    shell(f"ip netns add {NAME}")
-    with entered(NAME):  # No name server can be reached from here.
+    with namespaces(NAME), entered(NAME):  # No name server can be reached from here.
         yield made
-        shell(f"ip link delete {NAME} || true; ip netns delete {NAME}")
+        shell(f"ip link delete {NAME} || true")
     wait_for("the tunnel has ended", lambda: not SOCKET.exists())
 
 

@@ -10,8 +10,8 @@ from hafw.kernel.netns import entered
 from sync.conntrack.applier import Applier
 from sync.conntrack.operations import Create
 from sync.conntrack.sockets import RequestSocket
-from tests.support.ct_namespaces import inside, spaces
 from tests.support.helper_fixture import listener
+from tests.support.network import inside, spaces
 from tests.support.sync_flows import MASTER, tcp
 
 pytestmark = pytest.mark.integration

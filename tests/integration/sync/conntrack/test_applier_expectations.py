@@ -17,7 +17,7 @@ from sync.conntrack.operations import (
     Update,
 )
 from sync.flows.registry import ExpectTable
-from tests.support.ct_namespaces import inside, spaces
+from tests.support.network import inside, spaces
 from tests.support.sync_flows import MASTER, expectation, tcp
 from tests.support.syncd_fixture import GATEWAY_RULES
 

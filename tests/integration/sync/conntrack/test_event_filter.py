@@ -28,7 +28,8 @@ from sync.conntrack.expectations import build_expect_create
 from sync.conntrack.replies import EventKind
 from sync.conntrack.requests import build_create, build_delete, build_update
 from sync.conntrack.sockets import CONNTRACK_GROUPS, EXPECTATION_GROUPS, EventSocket, RequestSocket
-from tests.support.ct_namespaces import spaces, strict
+from tests.support.ct_namespaces import strict
+from tests.support.network import spaces
 from tests.support.syncd_fixture import syncd_world
 from tests.support.syncd_flows import flow, mixed
 from tests.support.waiting import wait_for

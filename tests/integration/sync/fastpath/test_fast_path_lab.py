@@ -27,12 +27,12 @@ from tests.integration.sync.handoff.test_handoff import (
     Flow,
     forwarded,
     in_state,
-    run,
     until,
 )
 from tests.support.commands import hafwctl, table, well
 from tests.support.fast_path_checks import fast_path_interfaces
 from tests.support.fast_path_machines import PARTS
+from tests.support.network import on
 from tests.support.own_lab import own_lab
 from tests.support.waiting import wait_20s, wait_for
 
@@ -182,7 +182,7 @@ def test_a_deleted_flow_stops_and_a_flushed_one_goes_on(lab, stack):
     deleted.server.settimeout(0.5)
     with pytest.raises(TimeoutError):
         deleted.server.recv(1)
-    run(lab, holder, "conntrack -F 2>/dev/null")
+    on(holder, "conntrack -F 2>/dev/null")
     kept.talk(MANY_WINDOWS)
     wait_until_fast(lab, [kept])
 
@@ -191,7 +191,7 @@ def test_another_programs_rules_switch_it_off_while_they_exist(lab, stack):
     flows = fast_flows(lab, stack, TCP)
     holder, _ = holder_and_backup(lab)
     chain = "chain tally { type filter hook forward priority 10; counter; }"
-    run(lab, holder, f"nft 'table inet theirs {{ {chain}; }}'")
+    on(holder, f"nft 'table inet theirs {{ {chain}; }}'")
     try:
         ask = LocalClient(lab.paths(holder)).ask_syncd
         wait_20s("it is off", lambda: "fast_path_off" in [c.code for c in ask(10).conditions])
@@ -204,7 +204,7 @@ def test_another_programs_rules_switch_it_off_while_they_exist(lab, stack):
             flow.talk()
         assert forwarded(lab, holder) - before >= 200
     finally:
-        run(lab, holder, "nft delete table inet theirs")
+        on(holder, "nft delete table inet theirs")
     wait_until_fast(lab, flows)
 
 
@@ -218,12 +218,12 @@ def test_busy_flows_survive_while_the_programs_are_detached_and_attached(lab, st
             flow.talk()
         return not call_in(f"hafw-{holder}", fast_path_interfaces)
 
-    run(lab, holder, PARTS["class-action"].script)
+    on(holder, PARTS["class-action"].script)
     try:
         wait_for("the programs are detached", is_detached, 60)
         until(flows[:2], holder, lambda entry: not entry.tcp.flags_orig & TCP_FLAG_BE_LIBERAL)
     finally:
-        run(lab, holder, "tc qdisc del dev wan0 root")
+        on(holder, "tc qdisc del dev wan0 root")
     wait_until_fast(lab, flows)
 
 
@@ -259,7 +259,7 @@ def test_top_and_accounting_count_the_bytes_that_went_fast(lab, stack, records):
     flow.delete(holder)
 
     def recorded():
-        lines = run(lab, holder, f"cat {records}/{holder}.flows.jsonl").splitlines()
+        lines = on(holder, f"cat {records}/{holder}.flows.jsonl").splitlines()
         return [row for row in map(json.loads, lines) if row.get("sport") == flow.ports[0]]
 
     (record,) = wait_20s("the flow is recorded", recorded)

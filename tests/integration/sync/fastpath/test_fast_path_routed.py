@@ -5,8 +5,9 @@ from contextlib import ExitStack
 import pytest
 
 from tests.integration.sync.fastpath.test_fast_path_lab import holder_and_backup, wait_until_fast
-from tests.integration.sync.handoff.test_handoff import TCP, UDP, Flow, run
+from tests.integration.sync.handoff.test_handoff import TCP, UDP, Flow
 from tests.support.commands import well
+from tests.support.network import on
 from tests.support.own_lab import READY_S, own_lab
 
 pytestmark = [pytest.mark.integration, pytest.mark.gate("daemons")]
@@ -46,8 +47,8 @@ def test_direct_and_relayed_packets_go_fast_and_get_the_stand_in_address(lab_alo
     with own_lab(tmp_path, MORE, cluster=CLUSTER) as lab, ExitStack() as stack:
         for segment in ("lan", "wan"):
             lab.routers.point(segment, ["gw1"])
-        run(lab, "r-lan", f"echo '{ROUTER_RULES}' | nft -f -")
-        run(lab, "r-lan", "ip route add 10.1.1.20 via 10.1.1.10; ip rule add to 10.1.1.20 pref 1")
+        on("r-lan", f"echo '{ROUTER_RULES}' | nft -f -")
+        on("r-lan", "ip route add 10.1.1.20 via 10.1.1.10; ip rule add to 10.1.1.20 pref 1")
         flows = [Flow(stack, version, protocol) for protocol in (TCP, UDP) for version in (4, 6)]
         assert flows[0].server.getpeername()[0] == VIP
         for _ in range(2):

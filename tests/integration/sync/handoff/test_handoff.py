@@ -4,7 +4,6 @@ import os
 import signal
 import socket
 import struct
-import subprocess
 from contextlib import ExitStack
 from itertools import count
 
@@ -24,6 +23,7 @@ from sync.handoff.tables import mac_bytes
 from tests.support.commands import hafwctl, well
 from tests.support.ct_traffic import both_ways
 from tests.support.helper_fixture import FAMILY
+from tests.support.network import on
 from tests.support.own_lab import own_lab
 from tests.support.policy_namespaces import tcp_segment
 from tests.support.waiting import wait_20s
@@ -70,16 +70,11 @@ def direct(lab, node):
     wait_20s(f"{node} directs", does)
 
 
-def run(lab, host, command):
-    argv = [*lab.nsenter(host), "sh", "-c", command]
-    return subprocess.run(argv, check=True, stdout=subprocess.PIPE, text=True).stdout
-
-
 def forwarded(lab, node):
     """Return the number of packets that the node has forwarded, from its kernel's counters."""
-    names, values = run(lab, node, "head -2 /proc/net/snmp").splitlines()
+    names, values = on(node, "head -2 /proc/net/snmp").splitlines()
     four = values.split()[names.split().index("ForwDatagrams")]
-    return int(four) + int(run(lab, node, "grep Ip6OutForwDatagrams /proc/net/snmp6").split()[1])
+    return int(four) + int(on(node, "grep Ip6OutForwDatagrams /proc/net/snmp6").split()[1])
 
 
 class Flow:
@@ -220,7 +215,7 @@ def test_pings_are_dispatched(lab, stack):
 
         def mostly(server=server):
             before = forwarded(lab, "gw2")
-            assert " 100 received" in run(lab, "client", f"ping -q -c 100 -i 0.004 {server}")
+            assert " 100 received" in on("client", f"ping -q -c 100 -i 0.004 {server}")
             return forwarded(lab, "gw2") - before > 100
 
         wait_20s("gw2 forwards pings", mostly)
@@ -317,13 +312,13 @@ def test_an_owner_takes_known_flows_alone_and_only_from_its_director_over_a_link
 def test_an_owner_says_that_a_packet_is_too_large(lab, stack):
     flows = handed(stack, TCP)
     narrow = [f"{host} dev lan0 mtu lock 1300" for host in CLIENT.values()]
-    run(lab, "gw2", "; ".join(f"ip route add {route} proto bird" for route in narrow))
+    on("gw2", "; ".join(f"ip route add {route} proto bird" for route in narrow))
     try:
         assert who_forwards(lab, flows, 20_000) == ["gw2"]
         assert flows[0].server.getsockopt(socket.IPPROTO_IP, 14) == 1300  # IP_MTU
     finally:
-        run(lab, "gw2", "; ".join(f"ip route del {host}" for host in CLIENT.values()))
-        run(lab, "server", "ip route flush cache; ip -6 route flush cache")
+        on("gw2", "; ".join(f"ip route del {host}" for host in CLIENT.values()))
+        on("server", "ip route flush cache; ip -6 route flush cache")
 
 
 @pytest.mark.long
@@ -331,10 +326,10 @@ def test_the_directors_entry_lives_while_the_owner_has_packets_and_no_longer(lab
     handed(stack, UDP)
 
     def entries():
-        return run(lab, "gw1", "conntrack -L -p icmp --icmp-id 77 2>/dev/null")
+        return on("gw1", "conntrack -L -p icmp --icmp-id 77 2>/dev/null")
 
     before = forwarded(lab, "gw1")
-    assert " 250 received" in run(lab, "client", f"ping -q -e 77 -c 250 -i 0.2 {SERVER[4]}")
+    assert " 250 received" in on("client", f"ping -q -e 77 -c 250 -i 0.2 {SERVER[4]}")
     assert forwarded(lab, "gw1") - before <= 10
     assert entries()
     wait_20s("it ends", lambda: not entries(), 45)
@@ -342,25 +337,25 @@ def test_the_directors_entry_lives_while_the_owner_has_packets_and_no_longer(lab
 
 def test_an_owner_that_cannot_forward_has_no_flows(lab, stack):
     flows = handed(stack, TCP)
-    run(lab, "sw", "ip link set gw2-wan0 down")
+    on("sw", "ip link set gw2-wan0 down")
     try:
         until(flows, "gw1", owned_by(1))
         log = lab.paths("gw1").run / "syncd.log"
         wait_20s("the log says why", lambda: "no carrier on wan0" in log.read_text())
     finally:
-        run(lab, "sw", "ip link set gw2-wan0 up")
+        on("sw", "ip link set gw2-wan0 up")
     until(flows, "gw2", owned_by(2))
 
 
 def test_a_narrow_link_is_left_and_named(lab, stack):
     flows = handed(stack, TCP, TCP)
-    run(lab, "sw", "ip link set gw2-sync0 mtu 1450")
+    on("sw", "ip link set gw2-sync0 mtu 1450")
     try:
         ask, alarm = LocalClient(lab.paths("gw1")).ask_syncd, "link sync0 carries no dispatched"
         wait_20s(alarm, lambda: alarm in str(ask()), 60)  # It is due after 150 heartbeats.
         assert who_forwards(lab, flows, 1428) == ["gw2"]
     finally:
-        run(lab, "sw", "ip link set gw2-sync0 mtu 1500")
+        on("sw", "ip link set gw2-sync0 mtu 1500")
 
 
 @pytest.mark.parametrize("node", ["gw1", "gw2"])

@@ -25,11 +25,11 @@ from tests.integration.sync.handoff.test_handoff import (
     direct,
     handed,
     owned_by,
-    run,
     until,
     who_forwards,
 )
 from tests.support.commands import well
+from tests.support.network import on
 from tests.support.own_lab import own_lab
 from tests.support.waiting import wait_20s
 
@@ -68,11 +68,11 @@ def stack(lab):
 
 @contextmanager
 def changed(lab, host, change, undo):
-    run(lab, host, change)
+    on(host, change)
     try:
         yield
     finally:
-        run(lab, host, undo)
+        on(host, undo)
 
 
 def dead_port(lab, hook):
@@ -99,7 +99,7 @@ def explained(lab, flows, why, *, talking=True):
 def test_flows_stay_if_only_the_active_node_has_their_route(lab, stack, monkeypatch):
     others = handed(stack, UDP)
     for version, address in BEHIND_ROUTE.items():
-        run(lab, "server", f"ip address add {address} dev lo" + " nodad" * (version == 6))
+        on("server", f"ip address add {address} dev lo" + " nodad" * (version == 6))
         monkeypatch.setitem(SERVER, version, address)
     flows = [Flow(stack, version, UDP) for version in (4, 6)]
     explained(lab, flows, OTHER_PATH)
@@ -154,15 +154,15 @@ def test_flows_move_that_only_their_uplink_has_a_route_for(lab, stack, tmp_path,
         + "marks: [{from: lan, uplink: {one: 1}, mark: 5}]\n"
     )
     well("config", "apply", str(policy))
-    wait_20s("gw1 has the uplink", lambda: "32002" in run(lab, "gw1", "ip -6 rule"))
+    wait_20s("gw1 has the uplink", lambda: "32002" in on("gw1", "ip -6 rule"))
     for version, address in {4: "10.99.0.1", 6: "fd00:99::1"}.items():
-        run(lab, "server", f"ip address add {address} dev lo" + " nodad" * (version == 6))
+        on("server", f"ip address add {address} dev lo" + " nodad" * (version == 6))
         monkeypatch.setitem(SERVER, version, address)
     assert who_forwards(lab, handed(stack, UDP)) == ["gw2"]
 
 
 def test_a_mac_address_in_an_nft_file_keeps_flows_and_one_in_a_rule_does_not(lab, stack, tmp_path):
-    mac = run(lab, "client", "ip -brief link show up | grep -o '..:..:..:..:..:..' | tail -1")
+    mac = on("client", "ip -brief link show up | grep -o '..:..:..:..:..:..' | tail -1")
     policy = tmp_path / "policy.yaml"
     policy.write_text(POLICY.replace("$MAC", mac.strip()))
     well("config", "apply", str(policy))
