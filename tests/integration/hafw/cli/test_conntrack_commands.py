@@ -120,7 +120,7 @@ def test_flows_are_listed_and_ended_from_the_other_gateway(connect):
             (22, None, "gw1"), (7001, "main", "gw2"), (7003, None, "gw2"),
         ]  # fmt: skip
         host, port = six[0].getsockname()[:2]
-        whole = f"-G -p tcp -s {host} -d {SERVER[6]} --sport {port} --dport 7002".split()
+        whole = f"-L -p tcp -s {host} -d {SERVER[6]} --sport {port} --dport 7002".split()
         line = f"ESTABLISHED src={host} dst={SERVER[6]} sport={port} dport=7002 src="
         assert well("conntrack", *whole, *ON_GW2).count(line) == 1
 
