@@ -15,8 +15,6 @@ the links without affecting the containers. Containers are recognized by their i
 
 from __future__ import annotations
 
-import os
-from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -38,6 +36,7 @@ from hafw.lab.namespaces import (
 )
 from hafw.lab.timeouts import wait_until
 from hafw.paths import NodePaths
+from hafw.process.instance import all_pids
 
 BRIDGE_PREFIX = "hafw-"
 """The prefix of the bridge names in docker-compose.yml."""
@@ -147,7 +146,7 @@ def _link(name: Path, target: Path) -> None:
 def _containers() -> dict[str, int]:
     """Return the PID of the init process of each running container, by host name."""
     found: dict[str, int] = {}
-    for pid in _all_pids():
+    for pid in all_pids():
         words = read_cmdline(pid)
         if words[1:3] == ["-m", container.__name__] and is_container(pid):
             if words[3] in found:
@@ -156,15 +155,10 @@ def _containers() -> dict[str, int]:
     return found
 
 
-def _all_pids() -> Iterator[int]:
-    """Yield the id of every process in /proc."""
-    return (int(entry) for entry in os.listdir("/proc") if entry.isdigit())
-
-
 def _switch() -> Path:
     """Return the path of the network namespace in which Docker created the lab's bridges."""
     candidates = {netns.inode(): Path("/proc/1/ns/net")}
-    for pid in _all_pids():
+    for pid in all_pids():
         with suppress(OSError):
             if Path(f"/proc/{pid}/comm").read_text().strip() == "dockerd":
                 space = Path(f"/proc/{pid}/ns/net")

@@ -215,7 +215,7 @@ def _holder_of_name(paths: NodePaths, daemon: str) -> int | None:
         for line in Path("/proc/thread-self/net/unix").read_text().splitlines():
             if line.endswith(shown):
                 link = f"socket:[{line.split()[6]}]"
-                pid = next((pid for pid in _all_pids() if _has_open(pid, link)), None)
+                pid = next((pid for pid in all_pids() if _has_open(pid, link)), None)
                 if pid is not None and os.stat(f"/proc/{pid}").st_uid in _users(daemon):
                     return pid
     return None
@@ -277,7 +277,7 @@ def running_pid(paths: NodePaths, daemon: str) -> int | None:
                 # Nobody held it; closing the descriptor gives it back.
                 return _holder_of_name(paths, daemon)
             time.sleep(0.005)  # Held, but the pid file is not there yet: it is starting.
-        return next((pid for pid in _all_pids() if _holds(pid, lock_stat)), None)
+        return next((pid for pid in all_pids() if _holds(pid, lock_stat)), None)
     finally:
         os.close(fd)
 
@@ -367,6 +367,6 @@ def _holds_hidden(pid: int, target: os.stat_result) -> bool:
     return False
 
 
-def _all_pids() -> list[int]:
+def all_pids() -> list[int]:
     """Return the pids of all processes in /proc, in ascending order."""
     return sorted(int(name) for name in os.listdir("/proc") if name.isdigit())

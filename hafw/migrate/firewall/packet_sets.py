@@ -7,6 +7,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from hafw.policy.schema.fields import merge_ranges
+
 Spans = tuple[tuple[int, int], ...]
 """A set of integers as sorted, inclusive ranges that neither overlap nor touch."""
 PORTS: Spans = ((0, 0xFFFF),)
@@ -14,13 +16,7 @@ PORTS: Spans = ((0, 0xFFFF),)
 
 def merge_spans(ranges: Iterable[tuple[int, int]]) -> Spans:
     """Sort integer ranges and merge those that overlap or touch."""
-    found: list[tuple[int, int]] = []
-    for first, last in sorted(ranges):
-        if found and first <= found[-1][1] + 1:
-            found[-1] = found[-1][0], max(last, found[-1][1])
-        else:
-            found.append((first, last))
-    return tuple(found)
+    return tuple(merge_ranges(ranges))
 
 
 def intersect_spans(one: Spans, other: Spans) -> Spans:

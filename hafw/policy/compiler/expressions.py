@@ -20,7 +20,7 @@ from typing import Any
 
 from hafw.policy.compiler.shared_sets import share_sets
 from hafw.policy.schema.addresses import first_address_text
-from hafw.policy.schema.fields import merge_ports
+from hafw.policy.schema.fields import merge_ranges
 
 Expression = dict[str, Any]
 Net = IPv4Network | IPv6Network
@@ -358,7 +358,7 @@ def _network(net: Net) -> Any:
 
 def ports_in(protocol: str, field: str, ports: list[tuple[int, int]]) -> Expression:
     """Return a match on port ranges, such as ``tcp dport { 80, 8000-8010 }``."""
-    values = [low if low == high else {"range": [low, high]} for low, high in merge_ports(ports)]
+    values = [low if low == high else {"range": [low, high]} for low, high in merge_ranges(ports)]
     return payload(protocol, field, one_of(values))
 
 

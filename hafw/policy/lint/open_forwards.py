@@ -25,7 +25,7 @@ from hafw.policy.lint.samples import (
 )
 from hafw.policy.lint.shadowed import Services, covers_services
 from hafw.policy.schema.conditions import TRANSPORTS, enabled, families_of
-from hafw.policy.schema.fields import TargetAddress, merge_ports
+from hafw.policy.schema.fields import TargetAddress, merge_ranges
 from hafw.policy.schema.model import Dnat, Rule
 from hafw.policy.schema.nat import public_places
 
@@ -83,7 +83,7 @@ def _public_ports(dnat: Dnat) -> Services:
     found: dict[str, list[tuple[int, int]]] = {}
     for protocol, ports in dnat.traffic:
         if protocol in TRANSPORTS:
-            found[protocol] = merge_ports(ports or [(1, 65535)])
+            found[protocol] = merge_ranges(ports or [(1, 65535)])
         else:
             found[others.get(protocol, f"protocols {protocol}")] = []
     return found

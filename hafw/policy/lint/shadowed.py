@@ -16,7 +16,7 @@ from hafw.config.model import ClusterConfig
 from hafw.policy.lint.gap import Gap
 from hafw.policy.schema.addresses import list_of
 from hafw.policy.schema.conditions import TRANSPORTS, Conditions, enabled
-from hafw.policy.schema.fields import merge_ports
+from hafw.policy.schema.fields import merge_ranges
 from hafw.policy.schema.model import Dnat, Policy, Redirect, Service, Snat
 
 STEPS_MAX = 300_000
@@ -95,7 +95,7 @@ def _resolve_services(service: Callable[[str], Service], names: Sequence[str]) -
                     found[value] = [(0, 65535)]
                 else:
                     found[f"{key} {value}"] = []
-    return {key: merge_ports(ranges) for key, ranges in found.items()}
+    return {key: merge_ranges(ranges) for key, ranges in found.items()}
 
 
 def shadowed_rules(policy: Policy, cluster: ClusterConfig) -> Iterator[str | Gap]:

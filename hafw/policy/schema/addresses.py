@@ -21,7 +21,7 @@ from pydantic import PlainSerializer, PlainValidator, WithJsonSchema
 
 from hafw.config.fields import NAME_PATTERN, parse_network
 from hafw.errors import ConstraintError, Violation
-from hafw.policy.schema.fields import as_flag
+from hafw.policy.schema.fields import as_flag, merge_ranges
 from hafw.policy.schema.list_sources import (
     KEEP_S,
     SECONDS,
@@ -185,13 +185,7 @@ def _merged(ranges: list[Range]) -> tuple[Range, ...]:
     """
     if all(first == last for first, last in ranges):
         return tuple(ends for ends, _ in groupby(sorted(ranges)))
-    merged: list[Range] = []
-    for first, last in sorted(ranges):
-        if merged and first <= merged[-1][1] + 1:
-            merged[-1] = (merged[-1][0], max(last, merged[-1][1]))
-        else:
-            merged.append((first, last))
-    return tuple(merged)
+    return tuple(merge_ranges(ranges))
 
 
 def from_ranges(ranges: dict[int, list[Range]]) -> AddressList:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from dataclasses import dataclass
 from difflib import get_close_matches
 from ipaddress import IPv4Address, IPv6Address, ip_address
@@ -77,10 +78,10 @@ PortRange = Annotated[
 ]
 
 
-def merge_ports(ports: list[tuple[int, int]]) -> list[tuple[int, int]]:
-    """Sort port ranges and join those that overlap or touch; nft refuses overlapping intervals."""
+def merge_ranges(ranges: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
+    """Sort ranges and join those that overlap or touch; nft refuses overlapping intervals."""
     merged: list[tuple[int, int]] = []
-    for first, last in sorted(ports):
+    for first, last in sorted(ranges):
         if merged and first <= merged[-1][1] + 1:
             merged[-1] = (merged[-1][0], max(last, merged[-1][1]))
         else:

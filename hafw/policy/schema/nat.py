@@ -41,7 +41,7 @@ from hafw.policy.schema.fields import (
     Target,
     TargetAddress,
     ValueIfGiven,
-    merge_ports,
+    merge_ranges,
 )
 from hafw.policy.schema.nptv6 import PREFIX_LENGTH_MAX, NeutralMapping
 from hafw.policy.schema.places import lines_with
@@ -207,7 +207,7 @@ class _ToServers(Model):
         for key in TRANSPORTS:
             ports = [span for item in (self, *services) for span in getattr(item, key) or ()]
             if ports:
-                traffic[key] = merge_ports(ports)
+                traffic[key] = merge_ranges(ports)
         for service in services:
             traffic |= dict.fromkeys(map(str, service.protocols))
             if service.icmp or service.icmpv6:

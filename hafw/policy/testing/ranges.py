@@ -14,7 +14,7 @@ from operator import itemgetter
 from hafw.flow import IPPROTO_ICMP, IPPROTO_ICMPV6
 from hafw.policy.schema.addresses import AddressList, Range
 from hafw.policy.schema.conditions import TRANSPORTS, Service
-from hafw.policy.schema.fields import ICMP_TYPES, ICMPV6_TYPES, IP_PROTOCOLS, merge_ports
+from hafw.policy.schema.fields import ICMP_TYPES, ICMPV6_TYPES, IP_PROTOCOLS, merge_ranges
 
 Ranges = tuple[Range, ...]
 EVERYTHING: Ranges = ((0, 2**128 - 1),)
@@ -26,7 +26,7 @@ def union(parts: Iterable[Ranges]) -> Ranges:
     filled = [part for part in parts if part]
     if len(filled) == 1:
         return filled[0]
-    return tuple(merge_ports([span for part in filled for span in part]))
+    return tuple(merge_ranges([span for part in filled for span in part]))
 
 
 def without(ranges: Ranges, holes: Ranges) -> Ranges:

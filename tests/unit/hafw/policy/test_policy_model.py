@@ -17,7 +17,7 @@ from hafw.config.load import load_cluster
 from hafw.errors import ConfigError
 from hafw.policy.lint.blocked_forwards import blocked_port_forwards
 from hafw.policy.reader import load_policy, policy_file, validate_policy
-from hafw.policy.schema.fields import _parse_target, merge_ports
+from hafw.policy.schema.fields import _parse_target, merge_ranges
 from hafw.policy.schema.model import Nat, Policy
 from tests.support.paths import ROOT
 
@@ -402,7 +402,7 @@ ranges = st.tuples(st.integers(1, 200), st.integers(0, 20)).map(lambda p: (p[0],
 
 @given(st.lists(ranges, max_size=8))
 def test_merged_ports_are_the_same_ports(ports):
-    merged = merge_ports(ports)
+    merged = merge_ranges(ports)
     members = {p for low, high in ports for p in range(low, high + 1)}
     assert {p for low, high in merged for p in range(low, high + 1)} == members
     assert all(a[1] + 1 < b[0] for a, b in pairwise(merged))
