@@ -11,7 +11,7 @@
 #define BUCKETS        1024
 #define ICMP_HEADER    8
 
-// The probes of hafw/node/network/relay_probes.py.
+// The probes of hafw/node/network/packet_relay.py.
 #define TUNNEL_PROBE_TYPE 0x88b5
 #define ANSWER_BYTES      64
 

@@ -23,6 +23,7 @@ from hafw.errors import HafwError, KernelError, StateError
 from hafw.flow import GROUP_MASK, GROUP_SHIFT
 from hafw.ipc.local_socket import LocalSocket
 from hafw.ipc.messages import LeasedMessage, ResyncReply, SyncdMessage, decode_syncd, encode
+from hafw.kernel.nft.synproxy_anchor import keep_synproxy_hook
 from hafw.paths import NodePaths
 from hafw.process.root_helper import AsRoot
 from sync import codecs as native
@@ -65,7 +66,6 @@ from sync.snapshots.client import SnapshotClient
 from sync.snapshots.messages import RescueKind
 from sync.snapshots.server import SnapshotServer, SnapshotServices
 from sync.snapshots.table_server import TableServer
-from sync.synproxy_hook import SynproxyHook
 from sync.verify import Verifier
 from sync.wire.delta_codec import reader
 from sync.wire.flow_hash import FlowHash
@@ -582,3 +582,27 @@ def _boot_id() -> int:
     except OSError:
         return 0
     return int(text.replace("-", "")[:16], 16)
+
+
+# ---- Give replicas of SYN-proxied flows the kernel hook that they need --------------------------
+# A gateway that boots after the last `synproxy` rule was removed gets no hook from its policy.
+
+
+class SynproxyHook:
+    """The SYNPROXY hook of one gateway. Create it before the root helper starts."""
+
+    def __init__(self, paths: NodePaths) -> None:
+        self._marker = paths.synproxy_used
+        self._mark = AsRoot(self._create_marker)
+
+    def register(self) -> None:
+        """Register the hook until the next boot. Raises HafwError or OSError."""
+        if self._mark():
+            keep_synproxy_hook()
+
+    def _create_marker(self) -> bool:
+        """Make every later policy load keep the hook. Return False if that is already so."""
+        if self._marker.exists():
+            return False
+        self._marker.touch()
+        return True

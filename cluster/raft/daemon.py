@@ -17,14 +17,18 @@ import os
 import pwd
 import select
 import signal
+import socket
 import time
 from collections import Counter
+from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, assert_never
 
-from cluster.raft.journal import DISK_ERRORS
-from cluster.raft.local import Connection, LocalServer
-from cluster.raft.log import ProposalOutcome, RaftLog
+import msgspec
+
+from cluster.raft.journal import DISK_ERRORS, disk_still_fails
+from cluster.raft.log import ProposalOutcome, RaftFacts, RaftLog
 from cluster.raft.network import LinkPlan, RaftTransport
 from cluster.raft.reports import Reports
 from cluster.raft.state import (
@@ -34,11 +38,11 @@ from cluster.raft.state import (
     FoundingVoters,
     GroupSettings,
     RecordMove,
+    State,
     decode_command,
     digest,
     encode,
 )
-from cluster.raft.suspended import SuspendedLog
 from cluster.raft.wire import RaftCodec
 from cluster.refusals import RAFTD_REFUSALS, RefusalLogLimiter
 from hafw.conditions import raftd
@@ -49,7 +53,9 @@ from hafw.config.model import ClusterConfig
 from hafw.config.sections import GroupConfig
 from hafw.crypto.keyring import read_key
 from hafw.errors import StateError
+from hafw.ipc.local_socket import bind_local
 from hafw.ipc.messages import (
+    PACKET_BYTES_MAX,
     REPORT_BYTES_MAX,
     ProposeReply,
     ProposeRequest,
@@ -59,6 +65,8 @@ from hafw.ipc.messages import (
     RaftStatusRequest,
     ReportsReply,
     ReportsRequest,
+    decode_raft,
+    encode_raft,
 )
 from hafw.paths import NodePaths
 from hafw.process.instance import claim_instance
@@ -67,6 +75,11 @@ from hafw.process.privileges import drop_privileges, user_of
 
 if TYPE_CHECKING:
     import structlog
+
+CONNECTIONS_MAX = 16
+REQUEST_TIMEOUT_S = 2.0
+REPLY_TIMEOUT_S = 5.0
+PROBE_S = 5.0
 
 
 def user() -> pwd.struct_passwd:
@@ -444,6 +457,162 @@ def _run(config: ClusterConfig, name: str, _: Path) -> None:
 def main() -> None:
     """Run ``hafw-raftd --node NAME --config FILE`` in the node's namespace."""
     daemon_main("hafw-raftd", "Raft of one node. Started by hafwd.", _run)
+
+
+# ---- hafw-raftd's Unix socket, which takes one request per connection ---------------------------
+# The socket is bound before privileges are dropped, in a directory that only root may enter. It
+# accepts `CONNECTIONS_MAX` clients at a time, and closes those that send nothing within
+# `REQUEST_TIMEOUT_S`.
+
+
+class Connection:
+    """One local client's connection, which carries one request and one reply."""
+
+    def __init__(self, opened: socket.socket, until: float) -> None:
+        self.socket = opened
+        self.until = until
+        self.asked = False
+        self.closed = False
+
+    def answer(self, message: RaftMessage) -> None:
+        """Send the reply and close the connection. A client that has gone away is ignored."""
+        if not self.closed:
+            with suppress(OSError):
+                self.socket.send(encode_raft(message))
+            self.close()
+
+    def close(self) -> None:
+        """Close the connection to a local client of hafw-raftd."""
+        self.socket.close()
+        self.closed = True
+
+
+class LocalServer:
+    """The listening Unix socket of hafw-raftd and its client connections."""
+
+    def __init__(self, path: Path, counters: Counter[str]) -> None:
+        self._counters = counters
+        self._connections: list[Connection] = []
+        self.socket = bind_local(path, socket.SOCK_SEQPACKET)
+        self.socket.listen(CONNECTIONS_MAX)
+
+    def sockets(self) -> list[socket.socket]:
+        """Return the sockets to poll: the listener, and clients that have not sent a request."""
+        return [self.socket, *(c.socket for c in self._connections if not c.asked)]
+
+    def receive(self, now: float) -> list[tuple[Connection, RaftMessage]]:
+        """Accept clients, close those that timed out, and return the new requests."""
+        self._accept(now)
+        found = []
+        for connection in self._connections:
+            if connection.asked or connection.closed:
+                continue
+            try:
+                packet = connection.socket.recv(PACKET_BYTES_MAX)
+            except BlockingIOError:
+                if now > connection.until:
+                    connection.close()
+                continue
+            except OSError:
+                connection.close()
+                continue
+            try:
+                found.append((connection, decode_raft(packet)))
+                connection.asked = True
+                connection.until = now + REPLY_TIMEOUT_S
+            except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+                if packet:
+                    self._counters["local_malformed"] += 1
+                connection.close()
+        for connection in self._connections:
+            if now > connection.until:
+                connection.close()
+        self._connections = [c for c in self._connections if not c.closed]
+        return found
+
+    def _accept(self, now: float) -> None:
+        """Accept all waiting clients, and close those beyond `CONNECTIONS_MAX`."""
+        while True:
+            try:
+                opened, _ = self.socket.accept()
+            except BlockingIOError:
+                return
+            except OSError:
+                self._counters["local_accept_errors"] += 1
+                return
+            opened.setblocking(False)
+            if len(self._connections) >= CONNECTIONS_MAX:
+                self._counters["local_busy"] += 1
+                opened.close()
+                continue
+            self._connections.append(Connection(opened, now + REQUEST_TIMEOUT_S))
+
+    def close(self) -> None:
+        """Close hafw-raftd's local listening socket and its connections."""
+        for connection in self._connections:
+            connection.close()
+        self.socket.close()
+
+
+# ---- What takes the place of the Raft log while the disk is full, read-only or failing ----------
+# hafw-raftd also carries the nodes' reports, and the report of a full disk must reach the peers.
+
+
+class SuspendedLog:
+    """A member that neither votes nor acknowledges, so that Raft treats it like a crashed one.
+
+    Its state is empty, because hafwd must not move groups by orders that may be outdated.
+    """
+
+    state = State()
+    amnesia = ""
+
+    def __init__(self, folder: Path, error: str) -> None:
+        self.error = error
+        self._folder = folder
+        self._probe_at = time.monotonic() + PROBE_S
+
+    def tick(self) -> None:
+        """Test the disk if that is due. Raises StateError once the disk works.
+
+        A failed write leaves pysyncobj in an unknown state, so only a new process rejoins Raft.
+        """
+        if self.wait_s() > 0:
+            return
+        if not disk_still_fails(self._folder):
+            raise StateError("hafw-raftd restarts to open its journal again")
+        self._probe_at = time.monotonic() + PROBE_S
+
+    def wait_s(self) -> float:
+        """Return the seconds until the next test of the disk."""
+        return max(0.0, self._probe_at - time.monotonic())
+
+    def propose(self, _command: Command, done: Callable[[ProposalOutcome], None]) -> None:
+        """Refuse a command."""
+        reason = f"this node cannot write its Raft journal ({self.error}): use another node"
+        done(ProposalOutcome(False, reason))
+
+    def facts(self) -> RaftFacts:
+        """Return the status of a follower that knows no leader."""
+        return RaftFacts(
+            "follower", leader_id=0, term=0, commit=0, applied=0, entries=0, quorum=False
+        )
+
+    def removed(self) -> bool:
+        """Return False, because no journal is in use."""
+        return False
+
+    def on_message(self, sender: int, message: dict[str, Any]) -> None:
+        """Drop a peer's Raft message."""
+
+    def connected(self, member: int, is_there: bool) -> None:
+        """Ignore that a member has become reachable or unreachable."""
+
+    def sync(self) -> None:
+        """Do nothing, because nothing has been written."""
+
+    def close(self) -> None:
+        """Leave the journal as the failed write has left it."""
 
 
 if __name__ == "__main__":

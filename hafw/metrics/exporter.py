@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import socket
 import time
+import zlib
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
 
@@ -21,7 +23,6 @@ from hafw.config.model import ClusterConfig
 from hafw.kernel.counters import conntrack_failures, conntrack_size, device_counts
 from hafw.kernel.nft.tables import open_query_socket
 from hafw.metrics.catalogue import MetricTables, Samples, exposition, metric_tables, samples_of
-from hafw.metrics.graphite import plaintext, push
 from hafw.metrics.rules import RuleCounters
 from hafw.node.runtime.component import (
     Component,
@@ -30,6 +31,8 @@ from hafw.status.facts import NodeFacts
 from hafw.status.rows import build_tables
 
 FRESH_S = 0.9
+PUSH_S = 5.0
+"""The timeout of a push, for each address of the host."""
 
 
 class MetricsExporter(Component):
@@ -134,3 +137,41 @@ class MetricsExporter(Component):
         if text != self._error:
             self._log.warning("metrics_failed", error=f"metrics: {text}")
         self._error = text
+
+
+# ---- Send metrics in Graphite's plaintext protocol ----------------------------------------------
+# Each push connects once; nothing is queued.
+
+
+def plaintext(prefix: str, samples: Samples, at_s: float) -> bytes:
+    """Encode samples as Graphite lines. A path is the prefix, the metric's name and its labels."""
+    return "".join(
+        f"{'.'.join([prefix, metric.name.removeprefix('hafw_'), *map(_path_component, labels)])}"
+        f" {value} {int(at_s)}\n"
+        for metric, series in samples
+        for labels, value in series
+    ).encode()
+
+
+def _path_component(text: str) -> str:
+    """Turn a label's value into a safe path component. Different values stay different."""
+    word = re.sub(r"[^A-Za-z0-9_-]+", "_", text)[:64]
+    return word if text and word == text else f"{word}-{zlib.crc32(text.encode()):08x}"
+
+
+async def push(host: str, port: int, lines: bytes) -> None:
+    """Send lines to Graphite over TCP, trying each address of the host. Raises OSError."""
+    loop = asyncio.get_running_loop()
+    # The lookup has no timeout: its thread would keep running, and hafwd has few threads.
+    found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    for way in found:
+        try:
+            with socket.socket(way[0]) as sending:
+                sending.setblocking(False)
+                async with asyncio.timeout(PUSH_S):
+                    await loop.sock_connect(sending, way[4])
+                    await loop.sock_sendall(sending, lines)
+            return
+        except OSError:
+            if way is found[-1]:
+                raise

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import secrets
 import selectors
 import socket
@@ -29,7 +30,17 @@ from hafw.kernel.socket_filter import assemble
 from hafw.kernel.tap import open_global_tap
 from hafw.neighbours.frames import mac_octets
 from hafw.services.dhcp_file import processes_named
-from hafw.services.probe_judge import RETRY_S, AnswerJudge, Answers, DnsAnswer, Question
+from hafw.services.dnsmasq_rules import dnsmasq_promises
+from hafw.services.file_view import FileView
+from hafw.services.other_files import files_read
+from hafw.services.probe_judge import (
+    RETRY_S,
+    AnswerJudge,
+    Answers,
+    DnsAnswer,
+    Question,
+    questions_of,
+)
 from hafw.services.probe_wire import (
     DHCP_AT,
     DHCP_SERVER_PORT,
@@ -41,7 +52,6 @@ from hafw.services.probe_wire import (
     parse_dhcp_ack,
     parse_dns_response,
 )
-from hafw.services.promises import promised_questions
 
 FIRST_ANSWER_S = 3.0
 NEXT_ANSWER_S = 1.0
@@ -67,6 +77,7 @@ _ANSWER_FILTER = assemble(
     ]
 )
 """The filter for frames from a DHCP server's port that have one of our transaction IDs."""
+_COMMENT = re.compile(r"(?m)/\*[\s\S]*?\*/|(?:#|//).*$")
 
 
 class ServiceProbe:
@@ -307,3 +318,51 @@ class _Exchange:
         """Note a DHCP server's message if it answers a question."""
         if (ack := parse_dhcp_ack(message)) and ack.xid in self._pending:
             self._answers[self._pending.pop(ack.xid)] = ack
+
+
+# ---- Find where the files of a DNS or DHCP server say that it answers (ADR 0096) ----------------
+# In doubt a file promises nothing, because a wrong promise would fail a server that works.
+
+
+def promised_questions(
+    config: ClusterConfig, node: str, service: ServiceConfig, contents: Mapping[str, bytes]
+) -> set[Question]:
+    """Return the questions that a service with these files must answer."""
+    view = FileView(contents)
+    questions = [
+        question
+        for question in questions_of(config, node, service)
+        if not question.server.is_link_local and (question.is_at_vip or question.protocol != "DNS")
+    ]
+    if service.preset.has_dnsmasq_options:
+        return set(dnsmasq_promises(config, node, service, view, questions))
+    paths = dict.fromkeys([*service.paths_in(contents), *files_read(service, view)])
+    text = "\n".join(_COMMENT.sub("", os.fsdecode(view.read(path) or b"")) for path in paths)
+    return _declared(config, node, service, text, questions)
+
+
+def _declared(
+    config: ClusterConfig,
+    node: str,
+    service: ServiceConfig,
+    text: str,
+    questions: Collection[Question],
+) -> set[Question]:
+    """Return the questions at the addresses and on the subnets that a program's files name."""
+    probing = service.preset.probing
+    if probing is None or not probing.declaration or re.search(probing.restriction, text):
+        return set()
+    if not re.search(probing.requirement, text):
+        return set()
+    addresses = set()
+    for value in re.findall(probing.declaration, text):
+        for word in re.split(r"[\s;]+", value):
+            with suppress(ValueError):
+                addresses.add(ip_address(word))
+    found = set()
+    for question in questions:
+        own = config.nodes[node].segments[question.segment].addresses
+        subnets = {address.network.network_address for address in own if address.version == 4}
+        if addresses & (subnets if question.protocol == "DHCP" else {question.server}):
+            found.add(question)
+    return found

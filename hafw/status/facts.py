@@ -70,7 +70,7 @@ class HostFacts(msgspec.Struct, frozen=True):
     """`cluster_hash` without `on_role`; empty if the file has no such commands."""
     underlay: dict[str, str] = msgspec.field(default_factory=dict)
     tunnels: list[LinkEnds] = msgspec.field(default_factory=list)
-    """`underlay` and `tunnels` come from `hafw.status.underlay`."""
+    """`underlay` and `tunnels` come from `hafw.status.host`."""
     serving: Serving = {}
 
 

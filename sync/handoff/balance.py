@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import socket
+import struct
 from collections import Counter
+from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from hafw.conditions import Condition, syncd
@@ -10,17 +14,16 @@ from hafw.errors import KernelError
 from hafw.flow import FlowKey
 from hafw.ipc.messages import BalanceStatus, Fitness, FlowReply, OwnerStatus, Weights
 from hafw.kernel.bpf_inspection import InspectionPage
-from hafw.kernel.device_list import mtu_of
+from hafw.kernel.device_list import index_of, mtu_of
 from sync.conntrack.replies import CtEvent, EventKind
 from sync.flows.registry import Flag
 from sync.groups.roles import LEASED_SILENT_S, BecomeStale, Follow, RoleEffect, StartHolding
 from sync.handoff.director_shell import DirectorShell
 from sync.handoff.engines_shell import EnginesShell
-from sync.handoff.neighbours import NeighbourProber
 from sync.handoff.owner_shell import OwnerShell
 from sync.handoff.routing import Routing
 from sync.handoff.services import HandoffServices
-from sync.handoff.settings import HandoffSettings
+from sync.handoff.settings import HandoffSettings, Neighbour
 from sync.handoff.shares import BusiestCpu
 from sync.handoff.windows import WindowVerifier
 from sync.wire.control import HandoffAnswer, HandoffOrder
@@ -32,6 +35,13 @@ ALARM_SECONDS = 3
 raised.
 """
 NEW_IPSEC_POLICY = "the director is comparing its flows with a new IPsec policy"
+INTERVAL_S = 0.1
+MISSED_MAX = 5
+"""Solicitations are counted, not timed, so a busy director finds no fault."""
+_SOLICITATION = 135
+_ADVERTISEMENT = 136
+_ICMP6_FILTER = 1
+_RECEIVED_MAX = 256
 
 
 class BalancedGroup:
@@ -304,3 +314,59 @@ class BalancedGroup:
         if self._is_director and (entry := self._ports.applier.look_up(key)) is not None:
             return self._directing.explain(entry, now=now)
         return self._owning.explain(key, now=now)
+
+
+# ---- Checks that the owners are reachable on the segments that have no IPv4 ---------------------
+# Heartbeats use IPv4, so hafw-leased cannot tell for these segments. The director sends a
+# neighbour solicitation to each owner's own address (RFC 4861, section 7.3), and the owner's
+# kernel answers.
+
+
+class NeighbourProber:
+    """Sends IPv6 neighbour solicitations to the owners, and counts the unanswered ones.
+
+    The constructor raises OSError without permission to open a raw socket.
+    """
+
+    def __init__(self, neighbours: Sequence[Neighbour]) -> None:
+        self._missed = dict.fromkeys(neighbours, MISSED_MAX)
+        self._next_at = 0.0
+        if neighbours:
+            self._socket = _open()
+
+    def unheard(self, node: int) -> str:
+        """Return a segment on which the node does not answer, if there is one."""
+        silent = (neighbour for neighbour, missed in self._missed.items() if missed >= MISSED_MAX)
+        return next((neighbour.segment for neighbour in silent if neighbour.node == node), "")
+
+    def probe(self, *, now: float) -> None:
+        """Count the answers to the last solicitations and send the next ones, if they are due."""
+        if not self._missed or now < self._next_at:
+            return
+        self._next_at = now + INTERVAL_S
+        answers = set()
+        with suppress(OSError):
+            for _ in range(_RECEIVED_MAX):
+                body, ancillary, _, _ = self._socket.recvmsg(24, socket.CMSG_SPACE(20))
+                answers |= {(body[8:], info[16:]) for _, _, info in ancillary}
+        for neighbour, missed in self._missed.items():
+            ifindex = struct.pack("=I", index_of(neighbour.device))
+            self._missed[neighbour] = (
+                0 if (neighbour.address.packed, ifindex) in answers else missed + 1
+            )
+            body = struct.pack("!B7x", _SOLICITATION) + neighbour.address.packed
+            device = socket.IPPROTO_IPV6, socket.IPV6_PKTINFO, bytes(16) + ifindex
+            with suppress(OSError):  # It counts as missed.
+                self._socket.sendmsg([body], [device], 0, (str(neighbour.address), 0))
+
+
+def _open() -> socket.socket:
+    """Open a raw ICMPv6 socket that receives only neighbour advertisements."""
+    opened = socket.socket(socket.AF_INET6, socket.SOCK_RAW, socket.IPPROTO_ICMPV6)
+    opened.setblocking(False)
+    opened.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_UNICAST_HOPS, 255)
+    opened.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, 1)
+    blocked = [0xFFFFFFFF] * 8
+    blocked[_ADVERTISEMENT // 32] ^= 1 << _ADVERTISEMENT % 32
+    opened.setsockopt(socket.IPPROTO_ICMPV6, _ICMP6_FILTER, struct.pack("=8I", *blocked))
+    return opened

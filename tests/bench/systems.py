@@ -29,10 +29,9 @@ from hafw.lab.config_files import default_config_file, routed_config_file
 from hafw.lab.drills.faults import DRILL_GROUP, STRICT_SYSCTLS, ClusterObserver
 from hafw.lab.drills.run import lab_for_drills
 from hafw.lab.files import Routing
-from hafw.lab.lab import Lab
+from hafw.lab.lab import Lab, not_ready
 from hafw.lab.namespaces import call_in, namespace_of
 from hafw.lab.probes.loop import now_ns
-from hafw.lab.readiness import not_ready
 from hafw.lab.timeouts import run_with_idle_timeout, wait_until
 from hafw.lab.topology import Host, set_routes
 from hafw.roles.announce import STANDBY_METRIC

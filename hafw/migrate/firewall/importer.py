@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass
 from pathlib import Path
+from textwrap import wrap
+from typing import Any
 
 from hafw.config.document import parse_document
 from hafw.config.model import ClusterConfig
@@ -24,8 +26,7 @@ from hafw.migrate.firewall.mapping import ClusterInterfaces, map_addresses, map_
 from hafw.migrate.firewall.nat import NatExtractor, NatSectionEntry
 from hafw.migrate.firewall.nft_file import read_nft
 from hafw.migrate.firewall.nptv6 import extract_nptv6
-from hafw.migrate.firewall.policy_keys import Keys, PolicyKeyBuilder, comment_text
-from hafw.migrate.firewall.render import render_nft_file, render_policy_yaml
+from hafw.migrate.firewall.policy_keys import Keys, PolicyKeyBuilder, comment_text, sanitize_text
 from hafw.migrate.firewall.report import NO_ORIGIN, ImportNote, ImportReport, RuleOrigin
 from hafw.migrate.firewall.rules import PolicyRuleBuilder
 from hafw.migrate.firewall.ruleset import (
@@ -36,6 +37,7 @@ from hafw.migrate.firewall.ruleset import (
     unique_nft_name,
 )
 from hafw.migrate.firewall.shorewall import read_shorewall
+from hafw.policy.compiler.expressions import truncate_utf8
 from hafw.policy.reader import validate_policy
 
 LISTED_MAX = 20
@@ -44,6 +46,10 @@ ALWAYS = (
     "as in any policy: loopback, neighbour discovery, IGMP, ICMP errors and related flows pass; "
     "forged sources and invalid packets are not forwarded; a VIP rejects silently; the nodes' own "
     "flows are not translated; interfaces that are not in cluster.yaml match only `any`"
+)
+COLUMNS = 110
+_BARE = re.compile(
+    r"(?!(null|true|false|yes|no|on|off)$)[a-z][\w.-]*|\d+\.\d+\.[\d./-]+|\d+-\d+|\d+/[a-z]+"
 )
 
 
@@ -343,3 +349,83 @@ def _prune(table: ImportedTable) -> bool:
     table.chains = {name: chain for name, chain in table.chains.items() if name in needed}
     table.named = {name: named for name, named in table.named.items() if name in needed}
     return bool(bases)
+
+
+# ---- Rendering of the imported policy.yaml and nft file in a readable layout --------------------
+
+
+def _flow_style(value: Any) -> str:
+    """Render a value in YAML flow style. A list of one item is written as that item."""
+    if isinstance(value, dict):
+        return (
+            "{" + ", ".join(f"{key}: {_flow_style(child)}" for key, child in value.items()) + "}"
+        )
+    if isinstance(value, list):
+        return (
+            _flow_style(value[0]) if len(value) == 1 else f"[{', '.join(map(_flow_style, value))}]"
+        )
+    is_bare = isinstance(value, str) and value.isascii() and _BARE.fullmatch(value)
+    return str(value) if is_bare else json.dumps(value, ensure_ascii=False)
+
+
+def _list_lines(items: list[Keys | str], indent: str) -> Iterator[str]:
+    """Yield the lines of a YAML list. String items become comments."""
+    for item in items:
+        if isinstance(item, str):
+            yield f"{indent}# {item}"
+        elif len(line := f"{indent}- {_flow_style(item)}") <= COLUMNS:
+            yield line
+        else:
+            for number, (key, value) in enumerate(item.items()):
+                yield f"{indent}{' ' if number else '-'} {key}: {_flow_style(value)}"
+
+
+def render_policy_yaml(policy: Keys, head: list[str]) -> str:
+    """Render a policy as the text of policy.yaml, with the `head` lines as a comment on top."""
+    lines = [f"# {sanitize_text(line, 300)}" for line in head]
+    for key, value in policy.items():
+        if value and key == "rules":
+            lines += ["rules:", *_list_lines(value, "  ")]
+        elif value and isinstance(value, dict):
+            lines.append(f"{key}:")
+            for name, child in value.items():
+                if key == "nat":
+                    lines += [f"  {name}:", *_list_lines(child, "    ")]
+                elif isinstance(child, list):
+                    lines.append(f"  {_flow_style(name)}: [{', '.join(map(_flow_style, child))}]")
+                else:
+                    lines.append(f"  {_flow_style(name)}: {_flow_style(child)}")
+        elif value:
+            lines.append(f"{key}: {_flow_style(value)}")
+    return "\n".join(lines) + "\n"
+
+
+def render_nft_file(tables: list[ImportedTable]) -> str:
+    """Render tables as the text of a file for `nft -f`."""
+    lines = []
+    for table in tables:
+        lines.append(f"table {table.family} {table.name} {{")
+        for name, named in table.named.items():
+            lines += [f"  {named.kind} {name} {{", *(f"    {line}" for line in named.lines)]
+            if named.elements:
+                whole = ", ".join(element.replace(" ", "\0") for element in named.elements)
+                rows = wrap(whole, COLUMNS, break_long_words=False, break_on_hyphens=False)
+                lines += [
+                    "    elements = {",
+                    *("      " + r.replace("\0", " ") for r in rows),
+                    "    }",
+                ]
+            lines.append("  }")
+        for name, chain in table.chains.items():
+            lines.append(f"  chain {name} {{")
+            if chain.hook:
+                hook = f"hook {chain.hook} priority {chain.priority}"
+                lines.append(f"    type {chain.type} {hook}; policy {chain.policy};")
+            for rule in chain.rules:
+                shortened = truncate_utf8(sanitize_text(rule.comment, 120), 120)
+                comment = f' comment "{shortened}"' if shortened else ""
+                text = re.sub(r"meta l4proto (tcp|udp) (?=\1 )", "", str(rule))
+                lines.append(f"    {text or 'continue'}{comment}")
+            lines.append("  }")
+        lines.append("}")
+    return "\n".join(lines) + "\n"

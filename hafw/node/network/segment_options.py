@@ -9,22 +9,31 @@ also know each address that the node gets. Only the worker removes them.
 from __future__ import annotations
 
 import asyncio
+from collections import deque
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from pathlib import Path
 
+import msgspec
 import structlog
 
 from cluster.gate.own_mac import MacTranslation
 from cluster.gate.source_mac import source_mac_repairs, wanted_source_macs
-from hafw.attraction.observed import Observation
+from hafw.attraction import group_interfaces
+from hafw.attraction.observed import FOLLOWED, LATE, STALE, Observation
 from hafw.conditions import Condition, hafwd
 from hafw.config.model import ClusterConfig
-from hafw.errors import HafwError
+from hafw.durable import write_atomically
+from hafw.errors import HafwError, StateError
+from hafw.kernel.counters import ReceivedFrames, received_frames
 from hafw.kernel.device_list import read_devices
-from hafw.node.network.own_mac_trials import OwnMacTrials
 from hafw.node.network.proxy_arp import proxy_repairs, wanted_proxies
+from hafw.node.network.relayed_traffic import ARRIVED_POLLS, WARNING_POLLS, RelayWatch
 from hafw.node.runtime.component import (
     WHEN_WOKEN,
     DevicesChecked,
     InterfacesChanged,
+    LeasedPolled,
     NextPass,
     NodeEvent,
     Reconciler,
@@ -34,6 +43,9 @@ from hafw.paths import NodePaths
 POLL_S = 4.0
 REST_S = 0.05
 """The shortest pause between two passes, however often devices change."""
+RESULTS_FILE = "own-mac-trials"
+TRAFFIC_POLLS, TRAFFIC_FRAMES = 5, 50
+"""A trial needs this many frames in the polls before the move. The self-test sends fewer."""
 
 
 class SegmentOptions(Reconciler):
@@ -116,3 +128,113 @@ class SegmentOptions(Reconciler):
         if repaired:
             self._log.info("segment_options_set", faults=repaired[:8], count=len(repaired))
         return errors[0] if errors else ""
+
+
+# ---- Remember whether the hosts of a segment in `own_mac` follow a move (ADR 0072) --------------
+# Only the gateway that a group has left can tell, because outdated hosts keep sending to its MAC.
+# Each departure is therefore a *trial*. Its result is stored, and only another trial replaces it.
+
+
+class _Trial:
+    """The observation of one segment around the moves of its group."""
+
+    def __init__(self) -> None:
+        self._totals: deque[int] = deque(maxlen=TRAFFIC_POLLS + 1)
+        """The frames that the group's interface had received at the last polls as the holder."""
+        self._polls: int | None = None
+        """The polls since the group has left, or None if no trial runs."""
+        self._had_traffic = False
+        self._port_frames = 0
+
+    def hold(self, frames: int) -> None:
+        """Note a poll at which this gateway has the group."""
+        self._totals.append(frames)
+        self._polls = None
+
+    def observe(self, *, has_relayed: bool, port_frames: int) -> str:
+        """Note a poll at which another gateway has the group. Return the result, once known."""
+        if self._totals:
+            is_long_enough = len(self._totals) > TRAFFIC_POLLS
+            frames = self._totals[-1] - self._totals[0]
+            self._had_traffic = is_long_enough and frames >= TRAFFIC_FRAMES
+            self._totals.clear()
+            self._polls = 0
+        port_works = port_frames != self._port_frames
+        self._port_frames = port_frames
+        if self._polls is None or not port_works:  # A dead port relays nothing either.
+            return ""
+        self._polls += 1
+        if has_relayed and self._polls > ARRIVED_POLLS:
+            self._polls = None
+            return LATE
+        if self._polls < WARNING_POLLS:
+            return ""
+        self._polls = None
+        return FOLLOWED if self._had_traffic else ""
+
+
+class OwnMacTrials(RelayWatch):
+    """The component that judges the hosts after each move, and stores its results in `lib`."""
+
+    def __init__(
+        self,
+        config: ClusterConfig,
+        node: str,
+        sent: Callable[[], Mapping[tuple[int, str], int]],
+        lib: Path,
+        received: Callable[[], Mapping[str, ReceivedFrames]] = received_frames,
+    ) -> None:
+        super().__init__(config, node, sent, lambda group: group.own_mac)
+        self._received = received
+        self._file = lib / RESULTS_FILE
+        interfaces = group_interfaces(config, node)
+        self._trials = {interface: _Trial() for interface in interfaces if interface.own_mac}
+        self._stored: dict[str, str] = {}
+        with suppress(OSError, UnicodeDecodeError, msgspec.MsgspecError):
+            self._stored = msgspec.json.decode(self._file.read_bytes(), type=dict[str, str])
+        self._results = {
+            interface.segment: self._stored[interface.segment]
+            for interface in self._trials
+            if interface.segment in self._stored
+        }
+        """The last result on each segment. Only one group can use such a segment."""
+
+    def on_event(self, event: NodeEvent) -> None:
+        """Advance the trials on every tick, and store a new result."""
+        if not (isinstance(event, LeasedPolled) and event.status):
+            return
+        super().on_event(event)
+        if self._trials:
+            self._advance()
+        if self._results != self._stored:
+            with suppress(StateError):  # The next tick tries again.
+                write_atomically(self._file, msgspec.json.encode(self._results), mode=0o600)
+                self._stored = dict(self._results)
+
+    def observations(self) -> list[Observation]:
+        """Return the result of each segment that has one."""
+        return [
+            Observation(interface.group, hosts={interface.segment: result})
+            for interface in self._trials
+            if (result := self._results.get(interface.segment))
+        ]
+
+    def _advance(self) -> None:
+        """Pass the counters to each trial. Only hosts that have followed undo `STALE`."""
+        received = self._received()
+        nothing = ReceivedFrames(0, 0)
+        for interface, trial in self._trials.items():
+            relaying = self._relaying[interface.group_index, interface.segment]
+            result = ""
+            if relaying.holder == self._node:
+                trial.hold(received.get(interface.name, nothing).unicast)
+            elif relaying.holder:
+                port_frames = received.get(interface.parent, nothing).total
+                result = trial.observe(
+                    has_relayed=not relaying.idle_polls, port_frames=port_frames
+                )
+            was_stale = self._results.get(interface.segment) == STALE
+            if relaying.polls >= WARNING_POLLS or (was_stale and result == LATE):
+                result = STALE
+            if result:
+                self._results[interface.segment] = result

@@ -1,7 +1,7 @@
 """Compile a policy for one gateway to libnftables JSON: one transaction, two tables. Pure.
 
 The document replaces table hafw_policy, which holds anti-spoofing, the cluster's own rules,
-filtering and NAT. Table hafw_state keeps its sets (`hafw.policy.compiler.state_table`).
+filtering and NAT. Table hafw_state keeps its sets.
 
 The same input gives the same document, byte for byte. An empty chain in hafw_policy named
 ``loaded-HASH`` carries the document's hash, so a listing of chains shows which ruleset is loaded.
@@ -19,7 +19,13 @@ from hafw.config.model import ClusterConfig
 from hafw.errors import ConfigError, ConfigProblem
 from hafw.policy.compiler.antispoof import add_raw_chains
 from hafw.policy.compiler.declared_block_list import add_declared_block_rules
-from hafw.policy.compiler.expressions import TableWriter, delete_table_commands
+from hafw.policy.compiler.expressions import (
+    DROP,
+    TableWriter,
+    count,
+    delete_table_commands,
+    payload,
+)
 from hafw.policy.compiler.filter import add_filter_rules
 from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.line_sets import add_line_sets
@@ -31,11 +37,13 @@ from hafw.policy.compiler.nat_coverage import cluster_conflicts
 from hafw.policy.compiler.relay import add_relay_rules
 from hafw.policy.compiler.self_test import add_probe_nat_rules
 from hafw.policy.compiler.shared_inspection import add_shared_inspection
-from hafw.policy.compiler.state_table import state_table
 from hafw.policy.compiler.transit import add_transit_rules
 from hafw.policy.compiler.vip_rules import add_vip_rules
 from hafw.policy.compiler.vrf import adapt_to_vrfs
 from hafw.policy.schema.model import Policy
+
+TABLE = "hafw_state"
+COUNTERS = {"blocked": "packets from addresses in blocked4 and blocked6"}
 
 
 def compile_policy(
@@ -119,3 +127,33 @@ def _hash(value: Any) -> str:
     """Return the first 16 hex digits of the SHA-256 of a value's canonical JSON."""
     text = json.dumps(value, sort_keys=True, separators=(",", ":"))
     return hashlib.sha256(text.encode()).hexdigest()[:16]
+
+
+# ---- Table hafw_state: the block lists that survive a change of policy --------------------------
+# An operator or an intrusion detector fills its sets (``nft add element inet hafw_state blocked4 {
+# 192.0.2.66 timeout 1h }``). A load keeps the sets and counters and rewrites only the rules. The
+# rules are here because a set cannot be used from another table.
+#
+# Even an empty set is looked up for each packet. A rule that hafwd added only when its set fills
+# would let packets pass after ``nft add element`` has returned. Accepting on inverted lookups
+# would be slightly faster, but older kernels then ignore a catch-all element (nft_lookup_eval).
+
+
+def state_table() -> TableWriter:
+    """Build table hafw_state, with the sets of blocked addresses and the rules that drop them."""
+    table = TableWriter(TABLE)
+    for name in COUNTERS:
+        table.counter(name)
+    table.set("blocked4", "ipv4_addr", [], flags=["timeout"])
+    table.set("blocked6", "ipv6_addr", [], flags=["timeout"])
+    table.base_chain("raw_prerouting", "prerouting", -310)
+    table.rule("raw_prerouting", payload("ip", "saddr", "@blocked4"), count("blocked"), DROP)
+    table.rule("raw_prerouting", payload("ip6", "saddr", "@blocked6"), count("blocked"), DROP)
+    # `hafwctl set` accepts networks and needs its own sets: a kept set cannot change its flags.
+    for family, protocol in ((4, "ip"), (6, "ip6")):
+        name = f"live_blocked{family}"
+        table.set(name, f"ipv{family}_addr", [], flags=["interval", "timeout"])
+        table.rule(
+            "raw_prerouting", payload(protocol, "saddr", f"@{name}"), count("blocked"), DROP
+        )
+    return table

@@ -1,6 +1,6 @@
 """The rules that block the addresses which policy.yaml lists under the name `blocked`. Pure.
 
-They join the built-in list of that name (`hafw.policy.compiler.state_table`), but belong to the
+They join the built-in list of that name (`hafw.policy.compiler.compile`), but belong to the
 policy, so they are in table hafw_policy. An entry that covers a whole segment is left out: a list
 of bogons would otherwise cut off the LAN.
 

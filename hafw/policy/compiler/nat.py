@@ -27,13 +27,14 @@ import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from ipaddress import IPv4Address
+from ipaddress import IPv4Address, IPv6Address
 from itertools import product
 from typing import Any, TypeVar
 
 from hafw.flow import GROUP_MASK, GROUP_SHIFT
 from hafw.policy.compiler.expressions import (
     ACCEPT,
+    DROP,
     RETURN,
     Expression,
     TableWriter,
@@ -46,6 +47,7 @@ from hafw.policy.compiler.expressions import (
     destination_not_local,
     either,
     family_is,
+    goto,
     iifname,
     in_network,
     in_set,
@@ -61,7 +63,6 @@ from hafw.policy.compiler.handoff_hints import hint_jump
 from hafw.policy.compiler.line_sets import delegated_matches
 from hafw.policy.compiler.matches import rule_matches
 from hafw.policy.compiler.names import FIXED_SOURCES_SET
-from hafw.policy.compiler.nptv6 import UNTRANSLATABLE, add_mapping_chains, source_is_untranslatable
 from hafw.policy.compiler.providers import exempt_dhcp_from_nat
 from hafw.policy.compiler.sync_classes import accept_as
 from hafw.policy.compiler.zones import leaves_by, to_gateway, zone_set
@@ -77,7 +78,7 @@ from hafw.policy.schema.nat import (
     parse_pool,
     public_places,
 )
-from hafw.policy.schema.nptv6 import NeutralMapping
+from hafw.policy.schema.nptv6 import WORD_BITS, NeutralMapping, TailRange
 from hafw.policy.schema.places import lines_with
 from hafw.policy.store.line_addresses import address_set, source_map
 
@@ -88,6 +89,9 @@ LEASED_ADDRESS = Pool(IPv4Address(0), IPv4Address(0))
 """The placeholder for the IPv4 address that an `active_only` device has at the moment."""
 _NFT_SNAT = re.compile(r"\bsnat\b[^\n;]*?\bto\s+([\d./-]+)")
 _Chosen = TypeVar("_Chosen")
+UNTRANSLATABLE = "untranslatable"
+"""The counter of first packets with an address that has no mapping."""
+_FIELDS = {"snat": "saddr", "dnat": "daddr"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -592,3 +596,75 @@ def _accept_translated(
                 ACCEPT if to_self else site.names.accepting(table, name, accept_as(dnat.sync)),
                 comment=rule_comment(path, dnat.comment),
             )
+
+
+# ---- The chains of table hafw_policy that compute checksum-neutral NPTv6 addresses --------------
+# nftables cannot add, and its registers do not outlast a rule. These chains therefore compute the
+# new address bit by bit in the header of a flow's first packet, and end with ``snat to ip6 saddr``
+# or ``dnat to ip6 daddr``. Conntrack has recorded the original address by then, so the result is
+# an ordinary NAT entry (ADR 0082).
+
+
+def add_mapping_chains(
+    table: TableWriter, path: str, kind: str, mapping: NeutralMapping
+) -> Expression:
+    """Add the chains for the `snat` or `dnat` of an entry, and return a verdict that uses them."""
+    field = _FIELDS[kind]
+    chain = f"{path.replace('.', '_')}_{kind}"
+    table.chain(chain)
+    for number, tails in enumerate(mapping.ranges):
+        adder = f"{chain}_{number}"
+        table.chain(adder)
+        # If the packet cannot be written, this rule ends before its verdict, and the drop follows.
+        table.rule(
+            chain,
+            _compare(field, mapping.tail_mask, ">=", tails.first),
+            _compare(field, mapping.tail_mask, "<=", tails.last),
+            _flip(field, mapping.prefix_flips),
+            goto(adder),
+        )
+        for rule in _addition_rules(field, tails):
+            table.rule(adder, *rule)
+        table.rule(adder, {kind: {"family": "ip6", "addr": _address(field)}})
+    table.rule(chain, count(UNTRANSLATABLE), DROP)
+    return goto(chain)
+
+
+def source_is_untranslatable(mapping: NeutralMapping) -> Expression:
+    """Return a match for those sources in the mapping's old prefix that it cannot translate."""
+    return _compare("saddr", mapping.tail_mask, ">", mapping.ranges[-1].last)
+
+
+def _addition_rules(field: str, tails: TailRange) -> Iterator[list[Expression]]:
+    """Yield the rules that add a constant to one word of an address.
+
+    A bit flips if either the constant has that bit or the lower bits carry into it, but not both.
+    The highest bit comes first, so that each rule still sees the original lower bits.
+    """
+    for position in reversed(range(WORD_BITS)):
+        bit = 1 << position
+        flip = _flip(field, bit << tails.shift)
+        if added_below := tails.addend % bit:
+            lower_bits = (bit - 1) << tails.shift
+            carries_from = (bit - added_below) << tails.shift
+            op = "<" if tails.addend & bit else ">="
+            yield [_compare(field, lower_bits, op, carries_from), flip]
+        elif tails.addend & bit:
+            yield [flip]
+
+
+def _address(field: str) -> Expression:
+    """Return the expression ``ip6 FIELD``."""
+    return {"payload": {"protocol": "ip6", "field": field}}
+
+
+def _compare(field: str, mask: int, op: str, value: int) -> Expression:
+    """Return the match ``ip6 FIELD & MASK op VALUE``."""
+    masked = {"&": [_address(field), str(IPv6Address(mask))]}
+    return {"match": {"op": op, "left": masked, "right": str(IPv6Address(value))}}
+
+
+def _flip(field: str, bits: int) -> Expression:
+    """Return the statement ``ip6 FIELD set ip6 FIELD ^ BITS``."""
+    flipped = {"^": [_address(field), str(IPv6Address(bits))]}
+    return {"mangle": {"key": _address(field), "value": flipped}}

@@ -12,10 +12,17 @@ from __future__ import annotations
 import errno
 import socket
 import struct
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache, partial
-from ipaddress import ip_address, ip_interface, ip_network
+from ipaddress import (
+    IPv4Interface,
+    IPv6Interface,
+    IPv6Network,
+    ip_address,
+    ip_interface,
+    ip_network,
+)
 from itertools import islice, pairwise
 from operator import attrgetter
 from pathlib import Path
@@ -57,15 +64,16 @@ from hafw.kernel.nft.messages import (
     set_contains,
 )
 from hafw.kernel.nft.tables import open_query_socket
+from hafw.kernel.routes import MAIN_TABLE
 from hafw.kernel.rtnetlink import link_header, link_info, lookup_route
-from hafw.kernel.rules import uplink_rules
+from hafw.kernel.rules import UPLINK_PROTOCOL, uplink_rules
 from hafw.policy.compiler.gate_marks import GATE_OPEN_MARK
 from hafw.policy.compiler.segment_networks import segment_on_interface
 from hafw.policy.loader.kernel_state import send_ruleset
 from hafw.policy.loader.uplink_routes import loaded_uplinks, update_uplink_routes
 from hafw.policy.store.blocked_hosts import MAC_SET, hook_messages
+from hafw.policy.store.line_addresses import LineAddresses, gateway_address
 from hafw.policy.store.line_sets import fill_line_sets
-from hafw.policy.trace.lines import copied_lines
 
 TABLE = "twin"
 """The sandbox's own nft table, whose chains run before and after all others."""
@@ -602,3 +610,50 @@ def _rename_fallback_devices(netlink: socket.socket) -> None:
 def _index(real: int) -> int:
     """Return the index of an interface's copy in the sandbox."""
     return real + 100 if real > 1 else real
+
+
+# ---- Find the providers' addresses in the copy of a gateway's network ---------------------------
+# A sandbox fills its sets from these, so that they agree with its addresses and routes.
+
+
+def copied_lines(
+    cluster: ClusterConfig, node: str, devices: Mapping[str, DeviceState], routes: Iterable[bytes]
+) -> LineAddresses:
+    """Return the lines' addresses that a gateway's interfaces and route messages show."""
+    if not cluster.providers:
+        return LineAddresses()
+    prefix = _delegated_prefix(routes)
+    public = {}
+    current = {}
+    for name, provider in cluster.providers.items():
+        addresses = _addresses(devices.get(cluster.devices[name].on(node)))
+        public[name] = tuple(address.packed for address in addresses)
+        for segment, number in provider.delegate.items():
+            if prefix and number << 64 < prefix.num_addresses:
+                current[segment] = IPv6Network((prefix[number << 64], 64))
+    retired = []
+    own = cluster.nodes[node]
+    for port in own.segments.values():
+        # A gateway keeps a deprecated address in each network that it has lost.
+        for address in _addresses(devices.get(port.device)):
+            if isinstance(address, IPv6Interface) and address.network.prefixlen == 64:
+                is_delegated = address.ip == gateway_address(address.network, own.id)
+                if is_delegated and address.network not in current.values():
+                    retired.append(address.network)
+    return LineAddresses(public, prefix, current, tuple(retired))
+
+
+def _addresses(device: DeviceState | None) -> list[IPv4Interface | IPv6Interface]:
+    """Return the addresses of an interface, except link-local ones."""
+    addresses = [ip_interface(address.text) for address in device.addresses] if device else []
+    return [address for address in addresses if not address.is_link_local]
+
+
+def _delegated_prefix(routes: Iterable[bytes]) -> IPv6Network | None:
+    """Return the destination of hafwd's unreachable route in the main table, if there is one."""
+    wanted = UPLINK_PROTOCOL, MAIN_TABLE, uapi.RTN_UNREACHABLE
+    for route in filter(None, map(rtnetlink.parse_route, routes)):
+        destination = route.attributes.get(uapi.RTA_DST, b"")
+        if (route.protocol, route.table, route.kind) == wanted and len(destination) == 16:
+            return IPv6Network((destination, route.prefix_length))
+    return None

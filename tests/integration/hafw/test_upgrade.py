@@ -11,8 +11,8 @@ from cluster.leased.voters_file import read_voters
 from hafw.clients.client import LocalClient
 from hafw.lab.drills.conductor import Conductor
 from hafw.lab.drills.steps import all_restarted
+from hafw.lab.lab import not_ready
 from hafw.lab.probes.loop import now_ns
-from hafw.lab.readiness import not_ready
 from hafw.paths import NodePaths
 from tests.support.commands import hafwctl
 from tests.support.earlier_release import PREVIOUS, READY_S, TODAY, first_release_lab

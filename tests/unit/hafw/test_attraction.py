@@ -155,7 +155,7 @@ MAY_KNOW = {
     "hafw.config.balance": "keeps flows that need the virtual MAC on the director",
     "cluster.leased.plan": "notices that a VRID has changed",
     "cluster.gate.source_mac": "sends from the virtual MAC",
-    "hafw.status.underlay": "knows which kinds of interface have a parent",
+    "hafw.status.host": "knows which kinds of interface have a parent",
     "hafw.node.network.own_route": "knows which kinds of interface lead to a provider",
     "hafw.attraction.provider_line": "gives a provider's line a macvlan",
     "hafw.config.provider_entries": "checks that a line's ports pass a second MAC",

@@ -12,8 +12,8 @@ from hafw.attraction.observed import combine
 from hafw.ipc.messages import Placement
 from hafw.kernel.counters import ReceivedFrames
 from hafw.kernel.device_list import AddressState, DeviceState
-from hafw.node.network.own_mac_trials import RESULTS_FILE, OwnMacTrials
 from hafw.node.network.relayed_traffic import PAUSE_POLLS, WARNING_POLLS, StaleHosts
+from hafw.node.network.segment_options import RESULTS_FILE, OwnMacTrials
 from hafw.node.runtime.component import LeasedPolled
 from hafw.node.switch import changes_faults
 from tests.support.config_edits import BASE, SECOND, edited

@@ -18,8 +18,8 @@ from hafw.node.network.forwarded_links import ForwardedLinkMonitor
 from hafw.node.runtime.component import LeasedPolled
 from hafw.policy.compiler.names import SIGHTING_S
 from hafw.status.facts import PeerReportFacts
+from hafw.status.host import read_underlay
 from hafw.status.report import LinkEnds, NodeReport
-from hafw.status.underlay import read_underlay
 from tests.support.network import ip, run
 from tests.support.node_facts import CONFIG, leased
 from tests.support.policy_namespaces import CLIENT, SERVER, VIRTUAL_MAC, datagram, send_frame

@@ -6,7 +6,7 @@ from hafw.config.load import load_cluster
 from hafw.errors import RefusedError
 from hafw.kernel.nft.synproxy_probe import answers_syn, drops_ipv6
 from hafw.paths import NodePaths
-from hafw.policy.loader import admission, synproxy_check
+from hafw.policy.loader import admission
 from hafw.policy.reader import pack
 from tests.support.paths import ROOT
 
@@ -29,7 +29,7 @@ def test_an_affected_kernel_refuses_only_a_new_rule_for_ipv6(tmp_path, monkeypat
     monkeypatch.setattr(admission, "running_policy", lambda _: running)
 
     def admit(more, *, is_affected):
-        monkeypatch.setattr(synproxy_check, "drops_ipv6", lambda: is_affected)
+        monkeypatch.setattr(admission, "drops_ipv6", lambda: is_affected)
         file.write_text(POLICY % more)
         admission.admit_file(NodePaths("admission"), CLUSTER, file)
 

@@ -12,8 +12,8 @@ import pytest
 from hafw.clients.client import LocalClient
 from hafw.lab.namespaces import call_in
 from hafw.lab.timeouts import wait_until
+from sync.handoff.balance import NeighbourProber
 from sync.handoff.director_shell import OTHER_PATH
-from sync.handoff.neighbours import NeighbourProber
 from sync.handoff.routing import IPSEC
 from sync.handoff.settings import Neighbour
 from tests.integration.sync.handoff.test_handoff import (

@@ -15,7 +15,7 @@ from hafw.errors import ConfigError
 from hafw.metrics.alerts import ALERTS, rule_file
 from hafw.metrics.catalogue import METRICS, exposition, metric_tables, samples_of
 from hafw.metrics.dashboard import dashboard
-from hafw.metrics.graphite import plaintext
+from hafw.metrics.exporter import plaintext
 from hafw.node.poller import status_fingerprint
 from hafw.status.rows import build_tables
 from tests.support.node_facts import CONFIG, ROOT, facts, leased, syncd

@@ -10,7 +10,7 @@ import pytest
 
 from hafw.node.inspection.drop_log import DropLog
 from hafw.node.inspection.drops import DropTally
-from hafw.node.inspection.engine import examine_process
+from hafw.node.inspection.monitor import examine_process
 from tests.support.inspection_engine import drop_record
 from tests.support.paths import ROOT
 

@@ -73,7 +73,7 @@ def test_a_stopped_engine_is_reported_although_no_packet_waits(tmp_path, monkeyp
     with subprocess.Popen(["sleep", "600"]) as engine:
         try:
             process = Path(f"/proc/{engine.pid}")
-            monkeypatch.setattr("hafw.node.inspection.engine._owner", lambda _: process)
+            monkeypatch.setattr("hafw.node.inspection.monitor._owner", lambda _: process)
             asyncio.run(scenario(engine.pid))
         finally:
             engine.kill()

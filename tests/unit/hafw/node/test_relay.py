@@ -6,8 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from hafw.attraction.observed import combine
-from hafw.node.network.packet_relay import choose_link
-from hafw.node.network.relay_probes import ALARM_ROUNDS, ProbeSeries
+from hafw.node.network.packet_relay import ALARM_ROUNDS, ProbeSeries, choose_link
 from hafw.node.network.relayed_traffic import PAUSE_POLLS, WARNING_POLLS, RelayedTraffic
 from hafw.node.runtime.component import LeasedPolled
 from tests.support.announcing import announcing_config, changed

@@ -3,7 +3,7 @@
 import pytest
 
 from hafw.errors import ConfigError
-from hafw.policy.lint.uplinks import uplink_warnings
+from hafw.policy.lint.warnings import uplink_warnings
 from hafw.policy.schema.marks import marks_site_problems
 from hafw.policy.schema.model import Policy
 from tests.support.checks import with_providers

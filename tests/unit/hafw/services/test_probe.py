@@ -11,6 +11,7 @@ from hafw.node.local.faults import FaultSource
 from hafw.node.service_monitor import ServiceMonitor
 from hafw.paths import NodePaths
 from hafw.services import checking, probe, runner
+from hafw.services.probe import promised_questions
 from hafw.services.probe_judge import DHCP_S, AnswerJudge, DnsAnswer
 from hafw.services.probe_wire import (
     DhcpAck,
@@ -19,7 +20,6 @@ from hafw.services.probe_wire import (
     parse_dhcp_ack,
     parse_dns_response,
 )
-from hafw.services.promises import promised_questions
 from tests.support.config_edits import edited
 
 VIP = IPv4Address("192.0.2.254")

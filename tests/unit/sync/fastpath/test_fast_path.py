@@ -28,7 +28,7 @@ from hafw.kernel.rtnetlink import neighbour_body
 from hafw.operations.fast_path import why_never_fast, why_slow_now
 from hafw.status.peer_report import accept_report
 from hafw.status.report import FastPathReport, NodeReport, change_checksum, encode_report
-from sync.fastpath.changes import NeighbourMacs
+from sync.fastpath.manager import NeighbourMacs
 from tests.bench.forward import LAB_CLUSTER
 
 ADDRESS = bytes((192, 0, 2, 7))

@@ -9,7 +9,7 @@ from sync.codecs import make_registry
 from sync.conntrack.operations import KernelOp, SetTimeout
 from sync.conntrack.replies import CtEvent, EventKind
 from sync.flows.registry import Flag
-from sync.groups.adopted import AdoptedFlows
+from sync.groups.holder import AdoptedFlows
 from sync.groups.publisher import PublishEffect, Publisher
 from sync.wire.delta import Upsert
 from sync.wire.flow_hash import FlowHash

@@ -12,8 +12,8 @@ from hafw.config.load import load_cluster
 from hafw.kernel import rules
 from sync.handoff import routing
 from sync.handoff.director import Director
-from sync.handoff.ipsec import IpsecPolicies, Selector
 from sync.handoff.programs import pack_tuple, unpack_tuple
+from sync.handoff.routing import IpsecPolicies, Selector
 from sync.handoff.settings import HandoffSettings, Neighbour
 from sync.handoff.shares import BusiestCpu, CpuInterruptLoad, quotas, shares
 from sync.peers.link_state import SIZES
