@@ -10,18 +10,21 @@ from typing import Any
 HAFWCTL = str(Path(sys.executable).with_name("hafwctl"))
 
 
-def hafwctl(*arguments, given=None, machine=None):
+def hafwctl(*arguments, given=None, machine=None, variables=None, timeout_s=90):
     """Run hafwctl with `given` on stdin, and assert that it prints no traceback.
 
-    With `machine`, it asks only that node of the lab, as on a real machine.
+    With `machine`, it asks only that node of the lab, as on a real machine. `variables` are added
+    to its environment.
     """
     environment = {k: v for k, v in os.environ.items() if k not in ("HAFW_NODE", "HAFW_CONFIG")}
+    environment |= variables or {}
     if machine:
         environment["HAFW_NODE"] = machine
     program = "from hafw.cli.main import main; main()"
     done = subprocess.run(
         [sys.executable, "-c", program, *arguments],
-        capture_output=True, text=True, timeout=90, check=False, input=given, env=environment,
+        capture_output=True, text=True, timeout=timeout_s, check=False,
+        input=given, env=environment,
     )  # fmt: skip
     assert "Traceback" not in done.stderr, done.stderr
     return done

@@ -12,6 +12,7 @@ from hafw.clients import api
 from hafw.clients.client import Unavailable, ask_hafwd
 from hafw.paths import NodePaths
 from hafw.process.instance import running_pid
+from tests.support.commands import hafwctl
 from tests.support.waiting import wait_15s as wait_for
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -90,12 +91,7 @@ class World:
         return [line.split()[0] for line in file.read_text().splitlines()] if file.exists() else []
 
     def hafwctl(self, *arguments):
-        program = "from hafw.cli.main import main; main()"
-        return subprocess.run(
-            [sys.executable, "-c", program, *arguments],
-            capture_output=True, text=True, timeout=60, check=False,
-            env=os.environ | {"HAFW_NODE": self.node},
-        )  # fmt: skip
+        return hafwctl(*arguments, machine=self.node, timeout_s=60)
 
     def kill_all(self):
         """Kill the processes of this node, and return how many there were.

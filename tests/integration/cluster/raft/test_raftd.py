@@ -10,7 +10,6 @@ import shutil
 import signal
 import socket
 import subprocess
-import sys
 import time
 from collections import Counter
 from pathlib import Path
@@ -33,6 +32,7 @@ from hafw.conditions.keys import OTHER_KEYS
 from hafw.config.load import load_cluster
 from hafw.ipc.messages import ProposeReply, RaftStatus, ReportsRequest
 from hafw.kernel.netns import entered
+from tests.support.commands import hafwctl
 from tests.support.conditions import codes
 from tests.support.raft_fixture import KEY, Member, World, raft_world
 from tests.support.waiting import wait_15s as wait_for
@@ -513,24 +513,20 @@ def test_status_is_a_packet_even_to_one_who_asks_nonsense(world):
     assert status.counters["local_malformed"] == before + 1
 
 
-def hafwctl(member, *arguments):
-    program = "from hafw.cli.main import main; main()"
-    config = str(member.config)
-    done = subprocess.run(
-        [sys.executable, "-c", program, *arguments, "--node", member.node, "--config", config],
-        env=os.environ | member.environment, capture_output=True, text=True, check=False,
-    )  # fmt: skip
+def ask(member, *arguments):
+    options = "--node", member.node, "--config", str(member.config)
+    done = hafwctl(*arguments, *options, variables=member.environment)
     return done.returncode, done.stdout, done.stderr
 
 
 def test_the_commands_show_members_and_moves(world):
     command = record(world, world["gw1"])
     wait_for("wit has it", lambda: has(world["wit"], command))
-    code, out, _ = hafwctl(world["wit"], "cluster", "history", "--last", "1", "--json")
+    code, out, _ = ask(world["wit"], "cluster", "history", "--last", "1", "--json")
     (row,) = json.loads(out)
     assert (code, row["from"], row["to"], row["why"]) == (0, "gw1", "gw2", "gw1 is silent")
     assert world["gw2"].agree(Leave("gw2")).ok
-    code, out, _ = hafwctl(world["gw2"], "cluster", "members", "--json")
+    code, out, _ = ask(world["gw2"], "cluster", "members", "--json")
     rows = {row["member"]: row for row in json.loads(out)}
     assert {name: row["state"] for name, row in rows.items()} == {
         "gw1": "online", "gw2": "left", "wit": "online",

@@ -1,7 +1,6 @@
 """Test that drills in a running lab pass, restore the lab, and refuse to run when they should."""
 
 import json
-import subprocess
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +12,7 @@ from hafw.lab.drills.faults import ClusterObserver, FaultInjector
 from hafw.lab.drills.run import lab_for_drills
 from hafw.lab.lab import Lab
 from hafw.lab.namespaces import call_in, namespace_of
-from tests.support.commands import HAFWCTL
+from tests.support.commands import hafwctl
 from tests.support.own_lab import TOLERANT_TIMERS
 from tests.support.time_bounds import drill_result, excused
 from tests.support.waiting import wait_15s as wait_for
@@ -35,12 +34,6 @@ def lab(shared_lab):
     return shared_lab
 
 
-def hafwctl(*words, wait_s=ALL_WAIT_S):
-    return subprocess.run(
-        [HAFWCTL, *words], capture_output=True, text=True, timeout=wait_s, check=False
-    )
-
-
 def read(file):
     document: dict[str, Any] = json.loads(file.read_text())
     return document
@@ -49,7 +42,7 @@ def read(file):
 @pytest.mark.gate("lossless")
 def test_drills_pass_and_leave_the_lab_up(lab, tmp_path):
     file = tmp_path / "drills.json"
-    done = hafwctl("drill", "run", *CLASSIC, *TIMERS, "--json", str(file))
+    done = hafwctl("drill", "run", *CLASSIC, *TIMERS, "--json", str(file), timeout_s=ALL_WAIT_S)
     reasons = [line for line in done.stdout.splitlines() if "FAILED" in line]
     assert done.returncode == 0, "\n".join([*reasons, done.stdout, done.stderr])
     report = read(file)
@@ -99,7 +92,7 @@ def test_drills_pass_and_leave_the_lab_up(lab, tmp_path):
 def test_somebody_elses_fault_is_refused_and_left_alone(lab):
     lab.silence("wit")
     try:
-        done = hafwctl("drill", "run", "freeze", *TIMERS, wait_s=60)
+        done = hafwctl("drill", "run", "freeze", *TIMERS, timeout_s=60)
         assert done.returncode == 1
         assert "wit: frames are dropped by an earlier fault" in done.stderr
         assert "Traceback" not in done.stderr
@@ -150,7 +143,7 @@ def test_lax_tcp_on_one_gateway_is_read(lab, name):
     ],
 )
 def test_what_cannot_be_done_is_said_in_a_line(lab, words, code, said):
-    done = hafwctl("drill", "run", *words, wait_s=60)
+    done = hafwctl("drill", "run", *words, timeout_s=60)
     assert done.returncode == code
     assert said in done.stderr
     assert "Traceback" not in done.stderr

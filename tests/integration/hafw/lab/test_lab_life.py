@@ -18,6 +18,7 @@ from hafw.errors import RefusedError, StateError
 from hafw.lab import files
 from hafw.lab.config_files import default_config_file
 from hafw.lab.lab import Lab
+from tests.support.commands import hafwctl
 
 pytestmark = [
     pytest.mark.integration,
@@ -86,13 +87,6 @@ def before():
             Path(directory).rmdir()  # Others may leave it empty, and `lab down` then removes it.
     yield footprint()
     Lab().down()
-
-
-def hafwctl(*words, timeout_s=60):
-    return subprocess.run(
-        [str(Path(sys.executable).with_name("hafwctl")), *words],
-        capture_output=True, text=True, timeout=timeout_s, check=False,
-    )  # fmt: skip
 
 
 def test_down_leaves_nothing_and_ends_what_runs_inside(before):
