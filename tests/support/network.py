@@ -30,7 +30,10 @@ _DEFAULTS = (
     "net.ipv6.conf.default.accept_dad=0",
 )
 _INDEXES = count(1000)
-"""If both ends of a veth pair have the same index, the carrier comes up to a second late."""
+"""If both ends of a veth pair have the same index, the carrier comes up to a second late.
+
+A device that is added later without a cable gets a lower index than these.
+"""
 
 
 def run(*argv, stdin=None):

@@ -25,7 +25,8 @@ QUERY = b"id\1\0\0\1\0\0\0\0\0\0\7version\4bind\0\0\x10\0\3"
 def _network():
     with namespaces(GATEWAY, HOST):
         cable(Port(GATEWAY, "lan0", ["192.0.2.1/24"]), Port(HOST, "eth0", ["192.0.2.10/24"]))
-        ip(GATEWAY, "link add hv1-lan link lan0 up type macvlan mode bridge")
+        # dnsmasq reads interfaces by index, and needs the parent first, as on a gateway.
+        ip(GATEWAY, "link add hv1-lan index 100000 link lan0 up type macvlan mode bridge")
         add_addresses(GATEWAY, "hv1-lan", VIP)
         sysctl(GATEWAY, "net.ipv4.conf.all.arp_ignore=1", "net.ipv4.conf.all.arp_announce=2")
         for name in ("all", "lan0", "hv1-lan"):
