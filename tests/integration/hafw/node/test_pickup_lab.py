@@ -34,7 +34,7 @@ rules:
   - {from: lan, to: wan, tcp: 7009, action: drop}
   - {from: lan, to: any, action: accept}
 nat:
-  masquerade: [{from: lan, to: wan}]
+  masquerade: [{from: lan, to: wan, tcp: 7001-7009}]  # NAT would hide a wrong pickup of a server.
   dnat:
     - {on: wan, protocol: [tcp], ports: [2001], to: ["192.0.2.20:7001", "[2001:db8:1::20]:7001"]}
 """
