@@ -92,7 +92,7 @@ def run(plan, logs, say=lambda _text: None):
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="hafw-site-")))
         programs = PROGRAMS
         if plan.steps[:1] == (("upgrade",),):
-            programs = earlier_release.install(folder / "release", earlier_release.PREVIOUS)
+            programs = earlier_release.install(folder / "release")
         site = Site(Network(state, folder, programs), stack, say)
         began = time.monotonic()
         try:

@@ -1,4 +1,4 @@
-"""Earlier releases from the git history, and a lab whose nodes run one of them or this tree."""
+"""The previous release from the git history, and a lab whose nodes run it or this tree."""
 
 import fcntl
 import os
@@ -16,15 +16,11 @@ from unittest import mock
 import pytest
 
 from hafw.lab.lab import Lab
+from tests.packaging.building import build_wheel
 from tests.support.own_lab import TOLERANT_TIMERS
 
-RELEASES = ("17b8730", "52ede1a", "406c472b", "0ea2237b", "04a005b4", "61e51ca1", "c50caa9e")
-"""The releases from which an upgrade must work, the oldest first.
-
-04a005b4 is 0.9.0, 61e51ca1 is 0.10.0, and c50caa9e is 0.11.0.
-"""
-PREVIOUS = RELEASES[-1]
-"""The only release to which a downgrade must work."""
+PREVIOUS = "c50caa9e"
+"""0.11.0, the only release beside which nodes must work. `tests/stored` has older formats."""
 ROOT = Path(__file__).resolve().parents[2]
 BUILD = ROOT / "build" / "releases"
 QUICK_CC = ROOT / "tests/quick-cc"
@@ -32,45 +28,54 @@ TODAY = Path(sys.executable).parent
 READY_S = 60.0
 
 
-def built_tree(commit):
-    """Return the built source tree of a release. All tests of a checkout share it."""
+def built_tree():
+    """Return the built source tree of the release. All tests of a checkout share it."""
     BUILD.mkdir(parents=True, exist_ok=True)
-    tree = BUILD / f"{commit}-{sys.implementation.cache_tag}"
+    tree = BUILD / f"{PREVIOUS}-{sys.implementation.cache_tag}"
     with tree.with_suffix(".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not (complete := tree / ".complete").exists():
             shutil.rmtree(tree, ignore_errors=True)
-            _build(tree, commit)
+            _build(tree)
             complete.touch()
     return tree
 
 
-def _build(tree, commit):
-    """Unpack and compile a release.
-
-    17b8730 runs with its Python codec. Later releases need their native modules, which are built
-    here without optimization to save time."""
+def _build(tree):
+    """Unpack the release, and compile it without optimization to save time."""
     tree.mkdir()
-    git = ["git", "-C", ROOT, "-c", f"safe.directory={ROOT}", "archive", commit]
+    git = ["git", "-C", ROOT, "-c", f"safe.directory={ROOT}", "archive", PREVIOUS]
     archive = subprocess.run(git, capture_output=True, check=False)
     if archive.returncode:
         pytest.fail(
-            f"the release {commit} is not in the history of {ROOT}; this test "
+            f"the release {PREVIOUS} is not in the history of {ROOT}; this test "
             f"needs a whole clone (git fetch --unshallow): {archive.stderr.decode().strip()}"
         )
     subprocess.run(["tar", "-x", "-C", tree], input=archive.stdout, check=True)
-    if commit != RELEASES[0]:
-        build = [sys.executable, "setup.py", "--quiet", "build_ext", "--inplace"]
-        subprocess.run(build, cwd=tree, env={**os.environ, "CC": str(QUICK_CC)}, check=True)
-    if (bpf_script := tree / "bpf/build.py").exists():
-        runpy.run_path(str(bpf_script))["build"](tree)
+    build = [sys.executable, "setup.py", "--quiet", "build_ext", "--inplace"]
+    subprocess.run(build, cwd=tree, env={**os.environ, "CC": str(QUICK_CC)}, check=True)
+    runpy.run_path(str(tree / "bpf/build.py"))["build"](tree)
     compiler = [sys.executable, "-m", "compileall", "-q", "-x", "/(hafw/lab|tests)/", tree]
     subprocess.run(compiler, check=True)
 
 
-def install(folder, commit):
-    """Install a release into a virtual environment, and return the directory of its programs."""
-    tree = built_tree(commit)
+def build_package(folder):
+    """Build the release's Debian package with its own scripts, and return the file."""
+    tree = folder / "tree"
+    git = ["git", "-c", "safe.directory=*"]
+    subprocess.run([*git, "clone", "-q", "--shared", "--no-checkout", ROOT, tree], check=True)
+    subprocess.run([*git, "-C", tree, "checkout", "-q", PREVIOUS], check=True)
+    wheel, _ = build_wheel(tree, folder, f"CC={QUICK_CC}")
+    python = install(folder / "release") / "python"  # The script imports the release's commands.
+    command = [python, tree / "debian/build.py", wheel, "--into", folder]
+    subprocess.run(command, env={**os.environ, "DPKG_DEB_COMPRESSOR_TYPE": "zstd"}, check=True)
+    (package,) = folder.glob("*.deb")
+    return package
+
+
+def install(folder):
+    """Install the release into a virtual environment, and return its programs' directory."""
+    tree = built_tree()
     venv.create(folder, symlinks=True)
     [packages] = folder.glob("lib/python3*/site-packages")
     # The release needs the same packages as the working tree, in the same versions.
@@ -93,11 +98,11 @@ def _write_script(path, text):
 
 
 class MixedLab(Lab):
-    """A lab whose nodes start with an earlier release, and can each be switched to another."""
+    """A lab whose nodes start with the previous release, and can each be switched to another."""
 
-    def __init__(self, folder, commit, source=None):
+    def __init__(self, folder, source=None):
         super().__init__(source)
-        self.first = install(folder, commit)
+        self.first = install(folder)
         self.programs = {}
         self._folder = folder
         # labd starts the same hafwd for all nodes, so replace it with a script that follows a
@@ -126,9 +131,9 @@ class MixedLab(Lab):
 
 
 @contextmanager
-def first_release_lab(folder, commit=RELEASES[0], source=None):
-    """Yield a ready lab whose nodes all run the given release, and remove it afterwards."""
-    lab = MixedLab(folder, commit, source)
+def previous_release_lab(folder, source=None):
+    """Yield a ready lab whose nodes all run the previous release, and remove it afterwards."""
+    lab = MixedLab(folder, source)
     try:
         with mock.patch.object(sys, "executable", str(lab.first / "python")):  # It runs labd.
             lab.up(**({} if source else TOLERANT_TIMERS))

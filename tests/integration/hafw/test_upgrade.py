@@ -15,7 +15,7 @@ from hafw.lab.lab import not_ready
 from hafw.lab.probes.loop import now_ns
 from hafw.paths import NodePaths
 from tests.support.commands import hafwctl
-from tests.support.earlier_release import PREVIOUS, READY_S, TODAY, first_release_lab
+from tests.support.earlier_release import READY_S, TODAY, previous_release_lab
 from tests.support.own_lab import FOLDER
 from tests.support.time_bounds import assert_drill_passed
 from tests.support.waiting import wait_for
@@ -61,7 +61,7 @@ class Operator:
 
 def changed_over(folder, releases, kinds=KINDS, families=(4,)):
     """Take a lab of the previous release through `releases`, and return the drill's result."""
-    with first_release_lab(folder, PREVIOUS) as lab:
+    with previous_release_lab(folder) as lab:
         return change_under_traffic(lab, releases, kinds, families)
 
 
@@ -100,7 +100,7 @@ def history(lab, gateway):
     "has_revisions", [False, pytest.param(True, marks=pytest.mark.gate("upgrade"))]
 )
 def test_an_upgrade_keeps_traffic_and_history(lab_alone, tmp_path, has_revisions):
-    with first_release_lab(tmp_path / "lab", PREVIOUS) as lab:
+    with previous_release_lab(tmp_path / "lab") as lab:
         texts = [lab.config_file.read_text()]
         for number in (1, 2) if has_revisions else ():
             texts.append(f"{texts[0]}metrics: {{rules_max: {number}}}\n")
@@ -177,7 +177,7 @@ def test_an_upgrade_and_a_downgrade_keep_traffic_and_terms(lab_alone, tmp_path):
             if release == "today":
                 assert json.loads(voters_line(node))["pledge"]["term"] >= pledge.term
 
-    with first_release_lab(tmp_path / "lab", PREVIOUS) as lab:
+    with previous_release_lab(tmp_path / "lab") as lab:
         make_and_end_a_pledge(lab)
         terms = {node: pledge.term for node, pledge in stored_pledges(lab).items()}
         assert terms["gw1"] > 1
@@ -205,7 +205,7 @@ def previous_lab(folder, lease_keys, *, has_witness=True):
     file = folder / "cluster.yaml"
     file.write_text(f"{cluster}lease: {json.dumps(lease)}\n")
     file.with_name("policy.yaml").write_text((FOLDER / "policy.yaml").read_text())
-    return first_release_lab(folder / "release", PREVIOUS, file)
+    return previous_release_lab(folder / "release", file)
 
 
 def unreadable_datagrams(node):
@@ -283,7 +283,7 @@ def test_keys_and_nodes_stay_as_they_are_while_a_gateway_runs_the_previous_relea
         assert done.returncode == 1, done.stderr
         return done.stderr
 
-    with first_release_lab(tmp_path / "previous", PREVIOUS) as lab:
+    with previous_release_lab(tmp_path / "previous") as lab:
         assert "gw1 still runs hafw 0.11.0" in refusal("key", "rotate")
         lab.choose("gw1", TODAY)
         lab.power_off("gw1")
