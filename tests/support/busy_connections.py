@@ -7,6 +7,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from hafw.kernel.netns import entered
 from hafw.lab.namespaces import namespace_of
 
+SERVERS = {4: (socket.AF_INET, "198.51.100.10"), 6: (socket.AF_INET6, "2001:db8:2::10")}
 SILENCE_S_MAX = 20
 TCP_RTO_MAX_MS = 44
 """A socket option of Linux 6.15, from linux/tcp.h."""
@@ -21,7 +22,7 @@ def retransmit_every_second(connection):
 
 
 @contextmanager
-def connections(*, limits_backoff=False):
+def connections(*, limits_backoff=False, versions=(4, 6)):
     """Keep a TCP connection of each IP version busy through the NAT, and require that it lives."""
     ended, failures = threading.Event(), []
 
@@ -38,7 +39,8 @@ def connections(*, limits_backoff=False):
             failures.append(error)
 
     with ExitStack() as stack:
-        for family, at in ((socket.AF_INET, "198.51.100.10"), (socket.AF_INET6, "2001:db8:2::10")):
+        for version in versions:
+            family, at = SERVERS[version]
             with entered(namespace_of("server")):
                 server = stack.enter_context(socket.create_server((at, 0), family=family))
             with entered(namespace_of("client")):

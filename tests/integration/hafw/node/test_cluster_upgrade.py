@@ -11,10 +11,12 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import pytest
+from ruamel.yaml import YAML
 
 from tests.packaging.conftest import built, deb, wheel  # noqa: F401
 from tests.support.booted_lab import booted_lab
 from tests.support.busy_connections import connections
+from tests.support.earlier_release import build_package
 from tests.support.own_lab import FOLDER
 from tests.support.waiting import wait_for
 
@@ -286,4 +288,99 @@ def test_one_command_upgrades_and_reboots_all_nodes_and_stops_safely(lab_alone, 
             stop_for_a_package_that_does_not_install(cluster, tmp_path)
             repair_with_the_pending_updates(cluster, tmp_path, second)
             stop_for_a_gateway_that_does_not_come_back(cluster)
+            site.speak(5)
+
+
+# ---- from the previous release ------------------------------------------------------------------
+
+LINE_POLICY = """\
+zones: {lan: [lan], wan: [cable]}
+rules:
+  - {from: lan, to: any, action: accept}
+nat:
+  masquerade: [{from: lan, to: wan}]
+"""
+SAMPLE_UNIT = """\
+[Service]
+ExecStart=/bin/sleep infinity
+ExecReload=/bin/cp /etc/sample.conf /run/sample.loaded
+[Install]
+WantedBy=multi-user.target
+"""
+
+
+def cluster_with_provider_and_service():
+    """Return the lab's cluster.yaml with a line of one fixed address in place of the WAN's VIP."""
+    cluster = YAML(typ="safe").load(FOLDER / "cluster.yaml")
+    for name in ("gw1", "gw2"):
+        del cluster["nodes"][name]["segments"]["wan"]["addresses"]
+    del cluster["groups"]["main"]["vips"]["wan"]
+    line = {"segment": "wan", "address": "198.51.100.254/24", "router": "198.51.100.10"}
+    cluster["providers"] = {"cable": line}
+    cluster["services"] = {"sample": {"unit": "sample", "files": ["/etc/sample.conf"]}}
+    cluster["lease"] = {"heartbeat_ms": 100, "lease_ms": 1000, "alone_after_s": 1}
+    return json.dumps(cluster, indent=1)
+
+
+def make_and_end_a_pledge(cluster):
+    """Stop the witness until the BACKUP has pledged its vote, and return the pledge's term."""
+    active, _ = cluster.roles()
+    cluster.hosts["wit"].run("systemctl stop hafwd")
+    active.wait("hafwctl status --json | grep sole_voter", 90)
+    voters = active.run(f"head -n1 /var/lib/hafw/{active.name}/voters")
+    cluster.hosts["wit"].run("systemctl start hafwd")
+    cluster.site.wait_healthy()
+    return json.loads(voters)["pledge"]["term"]
+
+
+def change_the_service(cluster, text):
+    gw1, gw2, _ = cluster.hosts.values()
+    gw1.run(f"echo {text} >/etc/sample.conf; hafwctl config apply")
+    assert gw2.run("cat /run/sample.loaded") == f"{text}\n"
+
+
+def test_the_previous_release_upgrades_itself_without_losing_a_connection(
+    lab_alone,
+    deb,  # noqa: F811
+    tmp_path,
+):
+    """The command refuses while a vote is pledged, so the pledge ends before it, and is stored."""
+    previous = build_package(tmp_path / "previous")
+    files = {
+        "/etc/hafw/cluster.yaml": cluster_with_provider_and_service(),
+        "/etc/hafw/policy.yaml": LINE_POLICY,
+        "/etc/systemd/system/sample.service": SAMPLE_UNIT,
+        "/etc/sample.conf": "first\n",
+    }
+    with booted_lab(tmp_path) as site, closing(Cluster(site)) as cluster:
+        install = f"{ONLY_OWN_MIRROR}dpkg -i {previous}\n"
+        site.install(install, files, "systemctl enable sample\n")
+        for name in site.lab.gateways:
+            site.lab.spawn(name, ["ip", "address", "flush", "dev", "wan0"]).wait()
+        for host in cluster.hosts.values():
+            host.prepare(JOURNAL_OF_ALL_BOOTS)
+            cluster.boot(host)
+        gw1 = cluster.hosts["gw1"]
+        gw1.wait("hafwctl config apply", 90)
+        site.wait_healthy()
+        assert cluster.versions() == dict.fromkeys(NODES, "0.11.0")
+        assert site.connect("idle", "client", "server", "198.51.100.10") == "198.51.100.254"
+        with connections(versions=[4]):
+            change_the_service(cluster, "second")
+            term = make_and_end_a_pledge(cluster)
+            history = gw1.run("hafwctl config history --json")
+            agree_on_the_witness(cluster, deb)
+
+            active, backup = cluster.roles()
+            result = cluster.upgrade(active, copy_to(active, deb))
+            assert "error" not in result
+            assert result["restarted"] == [backup.name, active.name, "wit"]
+            site.wait_healthy()
+            site.speak(5)
+            [version] = set(cluster.versions().values())
+            assert version != "0.11.0"
+
+            assert gw1.run("hafwctl config history --json") == history
+            change_the_service(cluster, "third")
+            assert make_and_end_a_pledge(cluster) > term
             site.speak(5)
