@@ -27,8 +27,7 @@ class World:
         self.folder = folder
         self.node = node
         self.config = folder / "cluster.yaml"
-        # hafw-probed has no stub.
-        self.config.write_text("self_test: {enabled: false}\n" + LAB_CONFIG.read_text())
+        self.config.write_text(LAB_CONFIG.read_text())
         self.policy_file = folder / "policy.yaml"
         self.policy_file.write_text("one\n")
         self.stubs = folder / "stubs"

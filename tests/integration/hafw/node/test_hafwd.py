@@ -122,6 +122,8 @@ def test_sigusr1_leaves_the_children(world):
 
 @pytest.mark.parametrize("node", ["gw1", "wit"])
 def test_the_service_manager_is_told(world, node, monkeypatch):
+    # hafw-probed has no stub, and its failure would be an alarm.
+    world.config.write_text("self_test: {enabled: false}\n" + LAB_CONFIG.read_text())
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
         manager.bind(str(world.folder / "notify"))
         manager.settimeout(90)
