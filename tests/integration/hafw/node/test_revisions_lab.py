@@ -76,7 +76,7 @@ class OwnFiles:
             self.kill(node)
             self.start(node)
         self.settle()
-        for node in cluster.gateways:  # A hafwd that adopts the policy remembers the lab's file.
+        for node in cluster.nodes:  # A node starts from its stored revision, the lab's file.
             self.type(node, "config", "apply", "--local")
 
     def file(self, node):
