@@ -98,9 +98,10 @@ build/schemathesis/.installed: | debian
 	$(@D)/bin/pip install --quiet --disable-pip-version-check schemathesis==4.32.5
 	@touch $@
 
-check: install ## format, lint, types
+check: install ## format, lint, layers, types
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
+	$(BIN)/lint-imports --no-cache --no-logo
 	$(BIN)/mypy
 format: install ## format and fix
 	$(BIN)/ruff check --fix .

@@ -82,7 +82,7 @@ def version() -> str:
     """Return the sources' version, or HAFW_VERSION if it is set for a build without history."""
     if given := os.environ.get("HAFW_VERSION"):
         return given
-    return str(runpy.run_path(str(ROOT / "hafw/version.py"))["source_version"](ROOT))
+    return str(runpy.run_path(str(ROOT / "hafw/base/version.py"))["source_version"](ROOT))
 
 
 setup(

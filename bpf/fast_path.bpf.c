@@ -737,7 +737,7 @@ int hafw_fast_forward(struct __sk_buff *skb)
 
 // ---- learning -----------------------------------------------------------------------------------
 
-// Return whether a flow's packets go to the inspection engine, as `hafw.flow.is_inspected` does.
+// Return whether a flow's packets go to the inspection engine, as `hafw.base.flow.is_inspected` does.
 static __always_inline bool is_inspected(const struct nf_conn *ct)
 {
 	__u32 mark = BPF_CORE_READ(ct, mark);

@@ -7,7 +7,7 @@
 #define MAGIC        0x6866 // "hf", the start of a gateway's mark.
 #define SOLICITATION 135
 
-// The requests of hafw/neighbours/frames.py. An answer has the same layout as its request.
+// The requests of hafw/base/frames.py. An answer has the same layout as its request.
 #define ARP_MARK    32
 #define ARP_TARGET  38
 #define ARP_BYTES   42

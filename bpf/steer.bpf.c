@@ -1,7 +1,7 @@
 // Bring each packet of a routed segment to the gate of its group, here or on the holder (ADR 0049).
 //
 // These programs only choose a way. The gate on the group's interface decides whether the packet
-// gets in. cluster/gate/steering.py fills the maps, and hafw/attraction/steering.py explains the
+// gets in. cluster/gate/steering.py fills the maps, and hafw/config/attraction/steering.py explains the
 // choice of the group.
 #include "gate.h"
 #include "packet.h"
@@ -11,7 +11,7 @@
 #define BUCKETS        1024
 #define ICMP_HEADER    8
 
-// The probes of hafw/node/network/packet_relay.py.
+// The probes of hafw/features/network/packet_relay.py.
 #define TUNNEL_PROBE_TYPE 0x88b5
 #define ANSWER_BYTES      64
 
@@ -197,7 +197,7 @@ int hafw_steer_egress(struct __sk_buff *skb)
 
 // ---- the self-test -------------------------------------------------------------------------------
 
-// What follows the ticket in a probe that routers carry (probe_packet in hafw/selftest/wire.py).
+// What follows the ticket in a probe that routers carry (probe_packet in hafw/features/selftest/wire.py).
 struct onward {
 	__be32 destination[4];
 	__be16 group, balance;

@@ -6,9 +6,7 @@ The names in `__all__` keep their arguments from release to release. Classifiers
 
 from __future__ import annotations
 
-from hafw.config.load import load_cluster
-from hafw.config.model import ClusterConfig
-from hafw.errors import (
+from hafw.base.errors import (
     ConfigError,
     ConfigProblem,
     HafwError,
@@ -17,15 +15,17 @@ from hafw.errors import (
     RefusedError,
     StateError,
 )
+from hafw.base.paths import NodePaths
+from hafw.config.load import load_cluster
+from hafw.config.model import ClusterConfig
 from hafw.lab.lab import Lab
-from hafw.paths import NodePaths
 from hafw.policy.compiler.compile import compile_policy
 from hafw.policy.reader import load_policy
 from hafw.policy.schema.model import Policy
+from hafw.revisions.validation import CheckReport, check_file
 from hafw.status.client import collect_status
 from hafw.status.document import merge
 from hafw.status.model import StatusDocument as Status
-from hafw.validation import CheckReport, check_file
 
 __all__ = [
     "CheckReport",

@@ -13,19 +13,19 @@ from typing import TYPE_CHECKING
 
 import zmq
 
-from hafw.conditions import Condition, syncd
+from hafw.base.conditions import Condition, syncd
+from hafw.base.crypto.keyring import Keyring, decode_keyring, read_key_file
+from hafw.base.errors import HafwError, KernelError, StateError
+from hafw.base.flow import GROUP_MASK, GROUP_SHIFT
+from hafw.base.ipc.local_socket import LocalSocket
+from hafw.base.ipc.messages import LeasedMessage, ResyncReply, SyncdMessage, decode_syncd, encode
+from hafw.base.paths import NodePaths
+from hafw.base.process.root_helper import AsRoot
 from hafw.config.cpus import lease_cpu, off_the_lease_cpu, usable_cpus
 from hafw.config.model import ClusterConfig
 from hafw.config.replicas import omitted_groups, replicated_groups
 from hafw.config.running import ConfigOffers
-from hafw.crypto.keyring import Keyring, decode_keyring, read_key_file
-from hafw.errors import HafwError, KernelError, StateError
-from hafw.flow import GROUP_MASK, GROUP_SHIFT
-from hafw.ipc.local_socket import LocalSocket
-from hafw.ipc.messages import LeasedMessage, ResyncReply, SyncdMessage, decode_syncd, encode
 from hafw.kernel.nft.synproxy_anchor import keep_synproxy_hook
-from hafw.paths import NodePaths
-from hafw.process.root_helper import AsRoot
 from sync import codecs as native
 from sync.conntrack.applier import Applier
 from sync.conntrack.dumper import Dumper, Waker, dump_assured_first

@@ -15,16 +15,16 @@ from collections import Counter
 from collections.abc import Mapping
 from contextlib import suppress
 
-from hafw.attraction.claims import (
+from hafw.base.conditions import Condition, syncd
+from hafw.config.model import ClusterConfig
+from hafw.kernel import netlink, uapi
+from hafw.kernel.claims import (
     ADVERTISEMENT_MACS,
     FRAME_BYTES,
     Address,
     parse_claim,
 )
-from hafw.attraction.conflicts import ConflictDetector, Probe
-from hafw.conditions import Condition, syncd
-from hafw.config.model import ClusterConfig
-from hafw.kernel import netlink, uapi
+from hafw.kernel.conflicts import ConflictDetector, Probe
 from hafw.kernel.device_list import index_of, mac_of
 from hafw.kernel.rtnetlink import lookup_route
 from hafw.kernel.socket_filter import attach_filter

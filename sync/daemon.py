@@ -10,15 +10,15 @@ import signal
 from functools import partial
 from pathlib import Path
 
+from hafw.base.crypto.keyring import read_keyring
+from hafw.base.errors import StateError
+from hafw.base.paths import NodePaths
+from hafw.base.process.instance import claim_instance
+from hafw.base.process.logs import configure_logs
+from hafw.base.process.privileges import Capability, drop_privileges, needed_to_bind, user_of
+from hafw.base.process.root_helper import start_helper
 from hafw.config.daemon_main import daemon_main
 from hafw.config.model import ClusterConfig
-from hafw.crypto.keyring import read_keyring
-from hafw.errors import StateError
-from hafw.paths import NodePaths
-from hafw.process.instance import claim_instance
-from hafw.process.logs import configure_logs
-from hafw.process.privileges import Capability, drop_privileges, needed_to_bind, user_of
-from hafw.process.root_helper import start_helper
 from sync.loop import Syncd
 
 _FOR_BPF = (Capability.NET_ADMIN, Capability.BPF, Capability.PERFMON, Capability.SYS_ADMIN)

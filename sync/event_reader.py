@@ -14,8 +14,8 @@ import time
 from collections.abc import Callable, Collection, Sequence
 from typing import TYPE_CHECKING
 
-from hafw.errors import KernelError
-from hafw.flow import mark_group
+from hafw.base.errors import KernelError
+from hafw.base.flow import mark_group
 from sync.conntrack.expectations import ExpectEvent, parse_mixed_events
 from sync.conntrack.replies import CtEvent, EventKind
 from sync.conntrack.sockets import EventSocket, Overrun

@@ -30,11 +30,10 @@ from typing import TYPE_CHECKING, assert_never
 import zmq
 from msgspec.structs import replace
 
-from hafw.conditions import Condition, syncd
-from hafw.config.model import ClusterConfig
-from hafw.crypto.keyring import Keyring
-from hafw.human import format_epoch
-from hafw.ipc.messages import (
+from hafw.base.conditions import Condition, syncd
+from hafw.base.crypto.keyring import Keyring
+from hafw.base.human import format_epoch
+from hafw.base.ipc.messages import (
     ConfigOffered,
     FastPathPermit,
     Fitness,
@@ -57,7 +56,8 @@ from hafw.ipc.messages import (
     VerifyRequest,
     Weights,
 )
-from hafw.paths import NodePaths
+from hafw.base.paths import NodePaths
+from hafw.config.model import ClusterConfig
 from sync.assembly import SyncdParts
 from sync.conflict_listener import ConflictListener
 from sync.conntrack.sockets import Overrun

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING
 
-from hafw.conditions import Condition, syncd
+from hafw.base.conditions import Condition, syncd
+from hafw.base.errors import KernelError
 from hafw.config.model import ClusterConfig
-from hafw.errors import KernelError
 from sync.assembly import SyncdParts
 from sync.groups.overload import GROWTH_FLOWS, OverloadControl
 from sync.groups.postponed import PostponeLevel

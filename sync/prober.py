@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from itertools import groupby
 
-from hafw.conditions import Condition, syncd
+from hafw.base.conditions import Condition, syncd
 from hafw.config.model import ClusterConfig
 from sync.event_reader import EventReader
 from sync.peers.detour import is_segment, segment_of

@@ -5,12 +5,10 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 
-from hafw.conditions import Condition, syncd
-from hafw.conditions.model import as_condition, sentences
-from hafw.config.key_mismatch import key_conditions
-from hafw.config.model import ClusterConfig
-from hafw.crypto.keyring import Keyring
-from hafw.ipc.messages import (
+from hafw.base.conditions import Condition, syncd
+from hafw.base.conditions.model import as_condition, sentences
+from hafw.base.crypto.keyring import Keyring
+from hafw.base.ipc.messages import (
     Position,
     SyncBeacon,
     SyncDigestStatus,
@@ -18,6 +16,8 @@ from hafw.ipc.messages import (
     SyncGroupStatus,
     SyncPeerStatus,
 )
+from hafw.config.key_mismatch import key_conditions
+from hafw.config.model import ClusterConfig
 from sync.assembly import SyncdParts
 from sync.flows.digests import FAILURES_MAX
 from sync.flows.registry import Flag

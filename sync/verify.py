@@ -14,9 +14,9 @@ from collections.abc import Callable, Mapping
 
 import msgspec
 
-from hafw.errors import KernelError
-from hafw.flow import FlowEntry, FlowKey, mark_group
-from hafw.ipc.messages import SyncVerdict, VerifyReply
+from hafw.base.errors import KernelError
+from hafw.base.flow import FlowEntry, FlowKey, mark_group
+from hafw.base.ipc.messages import SyncVerdict, VerifyReply
 from sync.conntrack.applier import Applier
 from sync.conntrack.dumper import Dumper
 from sync.flows.digests import DigestState

@@ -185,7 +185,7 @@ MISTAKES = (
     Mistake(
         "fast path",
         "tc-is-harmless",
-        "hafw/node/network/fast_path_obstacles.py",
+        "hafw/features/network/fast_path_obstacles.py",
         "= _tc_obstacles(served, links)",
         "= {}",
         f"{DIFFERENTIAL}::test_machine[bypassed-filter]",

@@ -24,8 +24,8 @@ from pathlib import Path
 
 from cluster.gate.deadlines import GateWriter, leased_kept_out, pinned_map_id
 from cluster.gate.program import Hook, is_equivalent, load_gate_program, program_name
+from hafw.base.paths import NodePaths
 from hafw.kernel import bpf
-from hafw.paths import NodePaths
 
 
 class HookState(Enum):

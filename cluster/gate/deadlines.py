@@ -37,11 +37,11 @@ from cluster.gate.program import (
     TERM,
     VERSION,
 )
+from hafw.base.errors import KernelError, StateError
+from hafw.base.paths import NodePaths
+from hafw.base.process.instance import prevent_daemon_start
 from hafw.config.sections import LEASE_MS_MAX
-from hafw.errors import KernelError, StateError
 from hafw.kernel import bpf
-from hafw.paths import NodePaths
-from hafw.process.instance import prevent_daemon_start
 
 _BPFFS_MAGIC = 0xCAFE4A11
 _BPFFS_MOUNT = Path("/sys/fs/bpf")

@@ -1,6 +1,6 @@
 """Plan the steps that bring the interfaces of a node's groups to their desired state. Pure.
 
-The groups' methods say which interfaces are wanted (`hafw.attraction`).
+The groups' methods say which interfaces are wanted (`hafw.config.attraction`).
 
 The order of the steps ensures that no device is up without its gate. A device that is up without
 the gate on both hooks is set down first, a new device is created down, and a device is set up only
@@ -11,8 +11,8 @@ from __future__ import annotations
 
 import msgspec
 
-from hafw.attraction import is_group_interface
-from hafw.attraction.model import GroupInterface
+from hafw.config.attraction import is_group_interface
+from hafw.config.attraction.model import GroupInterface
 from hafw.config.fields import needs_scope
 from hafw.kernel.device_list import DeviceState
 

@@ -17,12 +17,12 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from cluster.gate.own_packets import address_key
-from hafw.attraction.claims import HOLDER_RANK, marked_probe
-from hafw.attraction.model import GroupInterface
-from hafw.attraction.provider_line import look_address
-from hafw.errors import KernelError
+from hafw.base.errors import KernelError
+from hafw.config.attraction.model import GroupInterface
+from hafw.config.attraction.provider_line import look_address
 from hafw.kernel import bpf
 from hafw.kernel.bpf_loader import load_compiled
+from hafw.kernel.claims import HOLDER_RANK, marked_probe
 from hafw.kernel.device_list import DeviceState
 
 _PREFIX = "hafw_la_"

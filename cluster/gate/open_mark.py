@@ -27,10 +27,10 @@ from contextlib import ExitStack
 
 from cluster.gate.deadlines import pinned_map_id
 from cluster.gate.program import OPEN_MARK_PREFIX, is_equivalent, load_open_mark_program
+from hafw.base.errors import KernelError
+from hafw.base.paths import NodePaths
 from hafw.config.gated_devices import name_matches
-from hafw.errors import KernelError
 from hafw.kernel import bpf
-from hafw.paths import NodePaths
 
 
 def mark_open(paths: NodePaths, wanted: Mapping[str, int]) -> list[str]:

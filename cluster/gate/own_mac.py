@@ -22,17 +22,17 @@ from typing import NamedTuple
 
 from cluster.gate.deadlines import pinned_map_id
 from cluster.gate.own_packets import address_key
-from hafw.attraction import attraction_method, group_interfaces
-from hafw.attraction.model import GroupInterface
+from hafw.base.errors import KernelError
+from hafw.base.paths import NodePaths
+from hafw.base.version import RELEASE
+from hafw.config.attraction import attraction_method, group_interfaces
+from hafw.config.attraction.model import GroupInterface
 from hafw.config.fields import Address, needs_scope
 from hafw.config.gated_devices import name_matches
 from hafw.config.model import ClusterConfig
-from hafw.errors import KernelError
 from hafw.kernel import bpf
 from hafw.kernel.bpf_loader import load_compiled
 from hafw.kernel.device_list import DeviceState, is_up
-from hafw.paths import NodePaths
-from hafw.version import RELEASE
 
 _PIN = "own-mac-relays"
 _PREFIX = "hafw_om_"

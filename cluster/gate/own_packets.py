@@ -19,9 +19,9 @@ from collections.abc import Mapping
 from ipaddress import IPv4Address, IPv6Address
 from pathlib import Path
 
+from hafw.base.paths import NodePaths
 from hafw.kernel import bpf
 from hafw.kernel.bpf_loader import NO_BTF, load_compiled
-from hafw.paths import NodePaths
 
 Address = IPv4Address | IPv6Address
 Vips = Mapping[Address, int]

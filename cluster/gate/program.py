@@ -35,7 +35,7 @@ from __future__ import annotations
 import struct
 from enum import Enum
 
-from hafw.flow import HANDOVER_MARK, OPEN_MARK
+from hafw.base.flow import HANDOVER_MARK, OPEN_MARK
 from hafw.kernel.bpf import ProgramInfo
 from hafw.kernel.bpf_loader import load_compiled
 

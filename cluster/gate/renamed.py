@@ -16,9 +16,9 @@ import struct
 from collections.abc import Collection
 from pathlib import Path
 
+from hafw.base.paths import NodePaths
 from hafw.kernel import bpf
 from hafw.kernel.bpf_loader import load_compiled
-from hafw.paths import NodePaths
 
 _PINS = {2: "renamed-4", 10: "renamed-6"}
 """By NFPROTO_IPV4 and NFPROTO_IPV6."""

@@ -23,14 +23,14 @@ from typing import NamedTuple
 from cluster.gate.deadlines import pinned_map_id
 from cluster.gate.own_packets import address_key
 from cluster.gate.program import GROUP_INDEX_MAX, Hook
-from hafw.attraction import group_interfaces
+from hafw.base.errors import KernelError
+from hafw.base.human import first_few
+from hafw.base.paths import NodePaths
+from hafw.config.attraction import group_interfaces
 from hafw.config.model import ClusterConfig
-from hafw.errors import KernelError
-from hafw.human import first_few
 from hafw.kernel import bpf
 from hafw.kernel.bpf_loader import load_compiled
 from hafw.kernel.device_list import DeviceState
-from hafw.paths import NodePaths
 
 _PREFIX = "hafw_as_"
 _EGRESS = Hook.OUT.value

@@ -16,16 +16,16 @@ from ipaddress import IPv4Network, IPv6Network, ip_interface, ip_network
 from typing import Literal, NamedTuple
 
 from cluster.gate.program import GROUP_INDEX_MAX
-from hafw.attraction import group_interfaces
-from hafw.attraction.routed import RELAY_DEVICE, internal_mac
-from hafw.attraction.steering import AddressUse, Steering
+from hafw.base.errors import KernelError
+from hafw.base.paths import NodePaths
+from hafw.config.attraction import group_interfaces
+from hafw.config.attraction.routed import RELAY_DEVICE, internal_mac
+from hafw.config.attraction.steering import AddressUse, Steering
 from hafw.config.fields import Address, needs_scope
 from hafw.config.model import ClusterConfig
-from hafw.errors import KernelError
 from hafw.kernel import bpf
 from hafw.kernel.bpf_loader import load_compiled
 from hafw.kernel.device_list import DeviceState
-from hafw.paths import NodePaths
 
 TUNNELS_PIN = "relay-tunnels"
 _PREFIX = "hafw_s_"

@@ -17,11 +17,11 @@ from cluster.blocking_calls import BlockingCallExecutor
 from cluster.gate import attachment as gate
 from cluster.gate.deadlines import GateWriter, pinned_map_id
 from cluster.gate.program import Hook
-from hafw.conditions import Condition, fitness
-from hafw.errors import KernelError
+from hafw.base.conditions import Condition, fitness
+from hafw.base.errors import KernelError
+from hafw.base.paths import NodePaths
+from hafw.base.process.root_helper import AsRoot
 from hafw.kernel.device_list import index_of
-from hafw.paths import NodePaths
-from hafw.process.root_helper import AsRoot
 
 ROUND_NS = 1_000_000_000
 """The period in which every device is checked once, if there are at most ten."""

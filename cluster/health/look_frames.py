@@ -9,9 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from hafw.attraction.claims import Address
-from hafw.kernel.socket_filter import Line, assemble
-from hafw.neighbours.frames import (
+from hafw.base.frames import (
     ARP_MARK,
     ARP_OPERATION,
     ARP_REPLY,
@@ -20,6 +18,8 @@ from hafw.neighbours.frames import (
     ETH_ARP,
     MAGIC,
 )
+from hafw.kernel.claims import Address
+from hafw.kernel.socket_filter import Line, assemble
 
 _IPV6 = 0x86DD
 _ICMPV6 = 58

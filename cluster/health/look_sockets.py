@@ -20,8 +20,12 @@ from msgspec.structs import replace
 from cluster.blocking_calls import BlockingCallExecutor
 from cluster.health.look_frames import gateway_filter, neighbour_filter, vip_filter
 from cluster.lease.events import ForeignAnswer, LookResult, LookRound
-from hafw.attraction import group_interfaces
-from hafw.attraction.claims import (
+from hafw.base.errors import KernelError
+from hafw.base.frames import Address, mac_octets
+from hafw.config.attraction import group_interfaces
+from hafw.config.attraction.provider_line import line_interfaces, look_address
+from hafw.config.model import ClusterConfig
+from hafw.kernel.claims import (
     FRAME_BYTES,
     HOLDER_RANK,
     NO_RANK,
@@ -29,19 +33,15 @@ from hafw.attraction.claims import (
     parse_claim,
     vrid_of,
 )
-from hafw.attraction.provider_line import line_interfaces, look_address
-from hafw.config.model import ClusterConfig
-from hafw.errors import KernelError
 from hafw.kernel.device_list import index_of, mac_of
-from hafw.kernel.socket_filter import attach_filter
-from hafw.neighbours.asking import (
+from hafw.kernel.neighbours.asking import (
     NeighbourAsker,
     SegmentNetwork,
     find_routers,
     read_neighbours,
     segment_network,
 )
-from hafw.neighbours.frames import Address, mac_octets
+from hafw.kernel.socket_filter import attach_filter
 
 READS_MAX = 32
 """More frames than fit into a socket with `_BUFFER_BYTES`."""

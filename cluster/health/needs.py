@@ -1,10 +1,10 @@
 """What a gateway needs in order to forward, and the check of what is missing. Pure.
 
 For each group that the node is a candidate for, it needs forwarding for the IP versions of the
-VIPs, and what the group's method asks for (`hafw.attraction`): the segments' interfaces with the
-node's own addresses, and the group's interfaces with their VIPs. The input is a dump of rtnetlink,
-then each notification. hafwd repairs the group's interfaces (`hafw.node.network.devices`); the
-system or an operator must repair the rest.
+VIPs, and what the group's method asks for (`hafw.config.attraction`): the segments' interfaces
+with the node's own addresses, and the group's interfaces with their VIPs. The input is a dump of
+rtnetlink, then each notification. hafwd repairs the group's interfaces
+(`hafw.features.network.devices`); the system or an operator must repair the rest.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from ipaddress import ip_address, ip_interface, ip_network
 
 import msgspec
 
-from hafw.attraction import created_interfaces, node_methods
-from hafw.attraction.model import eui64_link_local
-from hafw.conditions import Condition, fitness
+from hafw.base.conditions import Condition, fitness
+from hafw.config.attraction import created_interfaces, node_methods
+from hafw.config.attraction.model import eui64_link_local
 from hafw.config.gated_devices import name_matches
 from hafw.config.model import ClusterConfig
 from hafw.kernel.rtnetlink import (

@@ -13,7 +13,7 @@ from enum import IntEnum, auto
 from ipaddress import ip_network
 
 from cluster.health.needs import Address, ConnectedNetwork, InterfaceModel
-from hafw.conditions import Condition, fitness
+from hafw.base.conditions import Condition, fitness
 from hafw.kernel import uapi
 from hafw.kernel.netlink import open_socket, u32
 from hafw.kernel.rtnetlink import PAST_DETOUR, RouteMessage, lookup_route, unassigned_address

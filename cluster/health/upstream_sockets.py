@@ -11,8 +11,8 @@ import os
 import socket
 import struct
 
-from cluster.checksum import checksum
 from cluster.health.upstream import UpstreamChecks, UpstreamPlan
+from hafw.base.checksum import checksum
 
 _ECHO = struct.Struct("!BBHHH")
 _ECHO4 = 8

@@ -39,8 +39,8 @@ from cluster.health.needs import (
 from cluster.health.routes import DefaultRoute, default_route, route_faults
 from cluster.lease.events import OwnFaults
 from cluster.lease.fitness import FAMILIES
-from hafw.conditions import Condition, fitness
-from hafw.errors import KernelError
+from hafw.base.conditions import Condition, fitness
+from hafw.base.errors import KernelError
 from hafw.kernel import netlink, rtnetlink, uapi
 from hafw.kernel.nft.nat_anchor import create_nat_anchor
 from hafw.kernel.nft.tables import open_query_socket, open_transaction_socket, own_tables_exist

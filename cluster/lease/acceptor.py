@@ -1,7 +1,7 @@
 """The voter of one group: the PaxosLease acceptor (arXiv 1209.4187 §3), with growing epochs.
 
-A ballot is an epoch (`hafw.human.make_epoch`: era, counter, node), so the ballots of two nodes
-differ and compare as integers. Mutual exclusion rests on this invariant:
+A ballot is an epoch (`hafw.base.human.make_epoch`: era, counter, node), so the ballots of two
+nodes differ and compare as integers. Mutual exclusion rests on this invariant:
 
 *After this voter has granted a lease of T, it grants and promises nothing to another node until
 T(1+ε) later by its own clock, or until that lease is released to that node.*
@@ -26,7 +26,7 @@ from cluster.lease.wire import (
     Promise,
     Propose,
 )
-from hafw.human import epoch_node
+from hafw.base.human import epoch_node
 
 
 class Acceptor:

@@ -24,7 +24,7 @@ from typing import Annotated
 
 import msgspec
 
-from hafw.conditions import Condition
+from hafw.base.conditions import Condition
 
 WEIGHT_BITS = 26
 EXTENT_BITS = 12

@@ -87,8 +87,14 @@ from cluster.lease.wire import (
     MoveAnswer,
     Propose,
 )
-from hafw.human import epoch_era
-from hafw.ipc.messages import NearlySynced, NewEpochRequest, Placement, PositionReply, SyncBeacon
+from hafw.base.human import epoch_era
+from hafw.base.ipc.messages import (
+    NearlySynced,
+    NewEpochRequest,
+    Placement,
+    PositionReply,
+    SyncBeacon,
+)
 
 ERA_RETRY_MS = 1000
 ERA_STALL_MS = 2000

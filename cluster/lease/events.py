@@ -8,11 +8,8 @@ import msgspec
 
 from cluster.lease.settling import SETTLE_MS, Subjects, files_digest, group_subjects
 from cluster.lease.wire import TERM_MAX, AdvertisedVoters, Envelope, NodeId
-from hafw.attraction import created_interfaces
-from hafw.conditions import Condition
-from hafw.config.model import ClusterConfig
-from hafw.config.sections import DRIFT, LEASE_MS_MAX, RESTART_WAIT_MS, VoterSet
-from hafw.ipc.messages import (
+from hafw.base.conditions import Condition
+from hafw.base.ipc.messages import (
     Fault,
     MoveReply,
     MoveRequest,
@@ -23,6 +20,9 @@ from hafw.ipc.messages import (
     RoleChange,
     SyncBeacon,
 )
+from hafw.config.attraction import created_interfaces
+from hafw.config.model import ClusterConfig
+from hafw.config.sections import DRIFT, LEASE_MS_MAX, RESTART_WAIT_MS, VoterSet
 
 NS_PER_MS = 1_000_000
 PPM = 1_000_000

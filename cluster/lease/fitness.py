@@ -24,9 +24,9 @@ from cluster.lease.events import (
 )
 from cluster.lease.settling import Settling
 from cluster.lease.wire import REASON_CHARS_MAX
-from hafw.conditions import Condition, fitness, leased
-from hafw.conditions.model import UNCLASSIFIED, as_condition, sentences
-from hafw.ipc.messages import SEGMENT_WEIGHT, Fault
+from hafw.base.conditions import Condition, fitness, leased
+from hafw.base.conditions.model import UNCLASSIFIED, as_condition, sentences
+from hafw.base.ipc.messages import SEGMENT_WEIGHT, Fault
 
 FAMILIES = (4, 6)
 MISSING_ROUTE_BEATS = 3

@@ -14,7 +14,7 @@ from functools import lru_cache
 import msgspec
 
 from cluster.lease.wire import PledgeReport
-from hafw.conditions import leased
+from hafw.base.conditions import leased
 
 
 class Ground(Enum):

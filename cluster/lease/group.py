@@ -41,8 +41,8 @@ from cluster.lease.wire import (
     Promise,
     Propose,
 )
-from hafw.human import epoch_node
-from hafw.ipc.messages import NewEpochRequest
+from hafw.base.human import epoch_node
+from hafw.base.ipc.messages import NewEpochRequest
 
 ANNOUNCE_MS = (0, 20, 50, 100, 250, 500, 1000, 2000, 4000)
 """Milliseconds after the takeover; then every announce interval."""

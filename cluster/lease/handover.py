@@ -52,8 +52,8 @@ from cluster.lease.proposer import Claim, Proposer
 from cluster.lease.role import Role
 from cluster.lease.view import NodeView
 from cluster.lease.wire import LeaseRelease, Message, MoveAnswer
-from hafw.human import epoch_node
-from hafw.ipc.messages import POSITION_LATE, MoveReply, Position, PositionReply
+from hafw.base.human import epoch_node
+from hafw.base.ipc.messages import POSITION_LATE, MoveReply, Position, PositionReply
 
 TARGET_LEASES = 3
 """For how many leases the target waits for the position, and the old holder for the target."""
@@ -247,8 +247,8 @@ class HandOver:
     def _unfit(self, target: int, now_ns: int, *, force: bool) -> str:
         """Return a reason against the move that waiting cannot fix, or "".
 
-        `hafw.node.group_move` checks whether the target is drained, because hafw-leased learns of
-        a drain, and of its end, up to a second late.
+        `hafw.features.membership.group_move` checks whether the target is drained, because
+        hafw-leased learns of a drain, and of its end, up to a second late.
         """
         view = self._view
         group = self._group.params

@@ -20,7 +20,7 @@ from cluster.lease.group import GroupCore
 from cluster.lease.handover import NOT_HELD, WAIT_MS_MAX, MoveOrigin, no_candidate, not_moved
 from cluster.lease.view import NodeView
 from cluster.lease.wire import ForwardedDryRun, ForwardedMove, MoveAnswer
-from hafw.ipc.messages import MoveReply, MoveRequest
+from hafw.base.ipc.messages import MoveReply, MoveRequest
 
 HOLDER_MS = 1000
 """How long beyond one lease a move waits if the group has no holder, as during a failover."""

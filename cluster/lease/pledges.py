@@ -50,7 +50,7 @@ from cluster.lease.two_node import PeerSilenceTimer
 from cluster.lease.view import COUNTER_MAX, NodeView, PeerView
 from cluster.lease.voters import VoterChange
 from cluster.lease.wire import NO_PLEDGE, TERM_MAX, PledgeReport
-from hafw.human import make_epoch
+from hafw.base.human import make_epoch
 
 VOTER_COUNTS = (2, 3)
 """The sizes of the voter sets in which a gateway and one pledge are a majority."""

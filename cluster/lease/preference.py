@@ -8,8 +8,8 @@ occasion                          the group goes to           decided in
 The group has no holder.          the best candidate          `cluster.lease.candidacy`
 A ready peer has lighter faults.  the best such peer          `cluster.lease.handover`
 The holder's hafw-syncd hangs.    the best ready peer         `cluster.lease.handover`
-The holder is drained.            the best ready peer         `hafw.node.membership.mover`
-`preempt` is set.                 the first one in the order  `hafw.node.membership.mover`
+The holder is drained.            the best ready peer         `hafw.features.membership.mover`
+`preempt` is set.                 the first one in the order  `hafw.features.membership.mover`
                                   that is otherwise no worse
 An operator moves the group.      the named peer              `cluster.lease.handover`
 ================================= =========================== ==============================

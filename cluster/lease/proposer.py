@@ -47,8 +47,8 @@ from cluster.lease.wire import (
     Promise,
     Propose,
 )
-from hafw.human import epoch_era
-from hafw.ipc.messages import Position
+from hafw.base.human import epoch_era
+from hafw.base.ipc.messages import Position
 
 REQUESTS_MAX = 256
 """The most requests of one claim that await a majority; older ones are dropped."""

@@ -17,7 +17,7 @@ from collections.abc import Iterable
 import msgspec
 
 from cluster.lease.view import NodeView
-from hafw.human import epoch_era, epoch_node
+from hafw.base.human import epoch_era, epoch_node
 
 SETTLED_LEASES = 2
 """For how long a rival that has returned stays one. Both leases may end when a split heals."""

@@ -8,8 +8,8 @@ from cluster.lease.acceptor import Acceptor
 from cluster.lease.events import NS_PER_MS, NotifySyncd
 from cluster.lease.proposer import Proposer
 from cluster.lease.view import NodeView
-from hafw.human import epoch_node
-from hafw.ipc.messages import RoleChange, Tenure
+from hafw.base.human import epoch_node
+from hafw.base.ipc.messages import RoleChange, Tenure
 
 REPEAT_MS = 100
 

@@ -30,7 +30,7 @@ from collections.abc import Callable
 from enum import Enum
 
 from cluster.lease.wire import Envelope, SessionAck
-from hafw.crypto.replay_window import ReplayWindow
+from hafw.base.crypto.replay_window import ReplayWindow
 
 WINDOW = 1024
 SESSIONS_MAX = 1024

@@ -24,7 +24,7 @@ from __future__ import annotations
 import zlib
 from collections.abc import Iterable, Mapping
 
-from hafw.attraction import attraction_method
+from hafw.config.attraction import attraction_method
 from hafw.config.inherited import encode_part
 from hafw.config.model import ClusterConfig
 from hafw.config.vlan_entries import vlan_interfaces

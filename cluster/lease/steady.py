@@ -30,8 +30,8 @@ from cluster.lease.group import GroupCore
 from cluster.lease.move_requests import MoveRouter
 from cluster.lease.view import NodeView
 from cluster.lease.voters import VoterChange
-from hafw.human import epoch_node
-from hafw.ipc.messages import SyncBeacon
+from hafw.base.human import epoch_node
+from hafw.base.ipc.messages import SyncBeacon
 
 IS_BUILT = False
 """True if the native module exists. Without it, all renewals travel in heartbeats."""

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from cluster.lease.events import LeaseParams
 from cluster.lease.wire import Beat, LeaseAccepted, Message
-from hafw.human import epoch_node
+from hafw.base.human import epoch_node
 
 
 def messages_for(peer: int, messages: Sequence[Message], params: LeaseParams) -> list[Message]:

@@ -48,10 +48,10 @@ from cluster.lease.wire import (
     Propose,
     StallReport,
 )
-from hafw.conditions.fitness import POLICY_OUTDATED
+from hafw.base.conditions.fitness import POLICY_OUTDATED
+from hafw.base.human import epoch_counter, epoch_era, make_epoch
+from hafw.base.ipc.messages import Placement, Position, SyncBeacon
 from hafw.config.sections import VoterSet
-from hafw.human import epoch_counter, epoch_era, make_epoch
-from hafw.ipc.messages import Placement, Position, SyncBeacon
 
 SLOWEST_PERCENT = 89
 """The lowest rate of a slewed clock. adjtimex(2) allows 10 % by the tick and 0.1 % otherwise."""

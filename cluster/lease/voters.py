@@ -94,8 +94,8 @@ from cluster.lease.events import (
 )
 from cluster.lease.view import NodeView, PeerView
 from cluster.lease.wire import AdvertisedVoters, Beat
+from hafw.base.human import epoch_era
 from hafw.config.sections import VoterSet
-from hafw.human import epoch_era
 
 
 def first_set(view: NodeView) -> VoterSet:

@@ -24,8 +24,8 @@ from typing import Annotated
 import msgspec
 
 from cluster.lease.burden import Burden
-from hafw.errors import PeerError
-from hafw.ipc.messages import Position
+from hafw.base.errors import PeerError
+from hafw.base.ipc.messages import Position
 
 MAGIC = b"HL"
 PULSE_MAGIC = b"HP"

@@ -105,19 +105,13 @@ from cluster.leased.sockets import (
 )
 from cluster.leased.status import GateFacts, leased_status, readable_log_fields
 from cluster.refusals import LEASED_REFUSALS, RefusalLogLimiter
-from hafw.attraction import created_interfaces
-from hafw.conditions import Condition
-from hafw.conditions.leased import HEARTBEAT_PATH_FLOODED, HEARTBEAT_VERSION_DIFFERS
-from hafw.conditions.model import accept
-from hafw.config.cpus import lease_cpu, usable_cpus
-from hafw.config.daemon_main import daemon_main
-from hafw.config.key_mismatch import key_conditions
-from hafw.config.model import ClusterConfig
-from hafw.config.sections import VoterSet
-from hafw.crypto.keyring import read_key
-from hafw.errors import StateError
-from hafw.ipc.local_socket import LocalSocket
-from hafw.ipc.messages import (
+from hafw.base.conditions import Condition
+from hafw.base.conditions.leased import HEARTBEAT_PATH_FLOODED, HEARTBEAT_VERSION_DIFFERS
+from hafw.base.conditions.model import accept
+from hafw.base.crypto.keyring import read_key
+from hafw.base.errors import StateError
+from hafw.base.ipc.local_socket import LocalSocket
+from hafw.base.ipc.messages import (
     Blocked,
     ConfigureReply,
     ConfigureRequest,
@@ -143,12 +137,18 @@ from hafw.ipc.messages import (
     decode_leased,
     encode,
 )
+from hafw.base.paths import NodePaths
+from hafw.base.process.instance import claim_instance
+from hafw.base.process.logs import configure_logs
+from hafw.base.process.privileges import Capability, drop_privileges, needed_to_bind, user_of
+from hafw.base.process.root_helper import start_helper
+from hafw.config.attraction import created_interfaces
+from hafw.config.cpus import lease_cpu, usable_cpus
+from hafw.config.daemon_main import daemon_main
+from hafw.config.key_mismatch import key_conditions
+from hafw.config.model import ClusterConfig
+from hafw.config.sections import VoterSet
 from hafw.kernel.device_list import is_up
-from hafw.paths import NodePaths
-from hafw.process.instance import claim_instance
-from hafw.process.logs import configure_logs
-from hafw.process.privileges import Capability, drop_privileges, needed_to_bind, user_of
-from hafw.process.root_helper import start_helper
 
 if TYPE_CHECKING:
     import structlog

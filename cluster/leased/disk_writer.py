@@ -29,12 +29,12 @@ from cluster.leased.era_file import had_voters, read_era, reserve_space, write_d
 from cluster.leased.longest_file import read_longest_ms, write_longest_ms
 from cluster.leased.realtime import set_helper_priority
 from cluster.leased.voters_file import convert_voters, encode_voters, read_voters, write_voters
-from hafw.conditions import Condition, leased
+from hafw.base.conditions import Condition, leased
+from hafw.base.errors import StateError
+from hafw.base.paths import NodePaths
+from hafw.base.process.root_helper import AsRoot
 from hafw.config.model import ClusterConfig
 from hafw.config.sections import DRIFT, LEASE_MS_MAX, VoterSet
-from hafw.errors import StateError
-from hafw.paths import NodePaths
-from hafw.process.root_helper import AsRoot
 
 WriteResult = EraPersisted | EraFailed | VotersPersisted | VotersFailed
 

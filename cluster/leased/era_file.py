@@ -17,8 +17,8 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from hafw.durable import fsync_directory
-from hafw.errors import StateError
+from hafw.base.durable import fsync_directory
+from hafw.base.errors import StateError
 
 ERA_MAX = (1 << 24) - 1
 ERA_SANE = ERA_MAX // 2

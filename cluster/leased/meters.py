@@ -12,9 +12,9 @@ from collections.abc import Iterable, Mapping
 
 import msgspec
 
-from hafw.conditions import Condition, leased
+from hafw.base.conditions import Condition, leased
+from hafw.base.ipc.messages import DurationStats, LinkStatus, LoopDelay
 from hafw.config.sections import DRIFT
-from hafw.ipc.messages import DurationStats, LinkStatus, LoopDelay
 
 NS_PER_MS = 1_000_000
 _WINDOW_NS = 10_000_000_000

@@ -13,8 +13,8 @@ from pathlib import Path
 import msgspec
 
 from cluster.raft.state import State
-from hafw.durable import write_atomically
-from hafw.ipc.messages import Placement
+from hafw.base.durable import write_atomically
+from hafw.base.ipc.messages import Placement
 
 _BYTES_MAX = 65536
 """15 groups with 62 candidates each need about 4 kB."""

@@ -19,7 +19,11 @@ from cluster.health.needs import ConnectedNetwork, ForwardingRequirements, conne
 from cluster.health.upstream import UpstreamPlan, plan_checks
 from cluster.lease.events import DampingParams, GroupParams, LeaseParams, PledgeParams
 from cluster.leased.heartbeat_paths import PathPlan, plan_paths
-from hafw.attraction import announcements, created_interfaces, node_methods
+from hafw.base.errors import StateError
+from hafw.base.ipc.messages import ConfigureReply
+from hafw.base.paths import NodePaths
+from hafw.base.process.root_helper import AsRoot, Descriptor
+from hafw.config.attraction import announcements, created_interfaces, node_methods
 from hafw.config.inherited import decode_cluster
 from hafw.config.lease_changes import (
     cluster_digest,
@@ -28,11 +32,7 @@ from hafw.config.lease_changes import (
     moved_between_groups,
 )
 from hafw.config.model import ClusterConfig
-from hafw.errors import StateError
-from hafw.ipc.messages import ConfigureReply
-from hafw.neighbours.asking import GroupSender, group_senders
-from hafw.paths import NodePaths
-from hafw.process.root_helper import AsRoot, Descriptor
+from hafw.kernel.neighbours.asking import GroupSender, group_senders
 
 
 class LeasedPlan(msgspec.Struct, frozen=True):

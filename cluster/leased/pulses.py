@@ -13,8 +13,8 @@ from cluster.leased.heartbeat_paths import PathPlan
 from cluster.leased.meters import DelayMeter
 from cluster.leased.realtime import read_skew_ns
 from cluster.leased.sockets import LinkSockets
-from hafw.ipc.local_socket import LocalSocket
-from hafw.ipc.messages import LeasedMessage, SyncBeacon, encode
+from hafw.base.ipc.local_socket import LocalSocket
+from hafw.base.ipc.messages import LeasedMessage, SyncBeacon, encode
 
 if IS_BUILT:
     from cluster.native._pulses import PulseLoop

@@ -18,7 +18,7 @@ from pathlib import Path
 
 import msgspec
 
-from hafw.conditions import Condition, leased
+from hafw.base.conditions import Condition, leased
 
 FIFO_PRIORITY = 20
 _MCL_CURRENT = 1

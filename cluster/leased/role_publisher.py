@@ -13,9 +13,9 @@ from contextlib import suppress
 from pathlib import Path
 
 from cluster.gate.deadlines import GateWriter
-from hafw.ipc.messages import RoleChange
-from hafw.paths import NodePaths
-from hafw.process.root_helper import AsRoot
+from hafw.base.ipc.messages import RoleChange
+from hafw.base.paths import NodePaths
+from hafw.base.process.root_helper import AsRoot
 
 
 def wake_socket(paths: NodePaths) -> Path:

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from concurrent.futures import Future
 
 from cluster.blocking_calls import BlockingCallExecutor
-from hafw.neighbours.asking import GroupSender, update_routers
+from hafw.kernel.neighbours.asking import GroupSender, update_routers
 
 
 class RouterUpdates:

@@ -17,12 +17,10 @@ from cluster.lease.ground import (
 )
 from cluster.lease.voters import founders_missing
 from cluster.leased.meters import LinkMeter
-from hafw.conditions import Condition, leased
-from hafw.conditions.model import as_condition, sentences
-from hafw.config.model import ClusterConfig
-from hafw.config.sections import VoterSet
-from hafw.human import epoch_node, format_epoch
-from hafw.ipc.messages import (
+from hafw.base.conditions import Condition, leased
+from hafw.base.conditions.model import as_condition, sentences
+from hafw.base.human import epoch_node, format_epoch
+from hafw.base.ipc.messages import (
     CandidateStatus,
     DampedStatus,
     GroupLeaseStatus,
@@ -33,6 +31,8 @@ from hafw.ipc.messages import (
     TakeoverStatus,
     VoterSetStatus,
 )
+from hafw.config.model import ClusterConfig
+from hafw.config.sections import VoterSet
 
 GateFacts = tuple[int, int, int, int]
 """A gate's announce and accept deadlines in the kernel, and its frames dropped in and out."""

@@ -5,7 +5,7 @@ arrived, and ticks. Leases and forwarding do not depend on this daemon. hafwd re
 back-off.
 
 It starts as root, to read its key and create its socket in a directory of root's. It then becomes
-its own user (`hafw.process.privileges`), without groups or capabilities. From then on it uses
+its own user (`hafw.base.process.privileges`), without groups or capabilities. From then on it uses
 relative paths in its state directory, because it may not traverse the parent directories.
 """
 
@@ -45,16 +45,12 @@ from cluster.raft.state import (
 )
 from cluster.raft.wire import RaftCodec
 from cluster.refusals import RAFTD_REFUSALS, RefusalLogLimiter
-from hafw.conditions import raftd
-from hafw.conditions.model import sentences
-from hafw.config.daemon_main import daemon_main
-from hafw.config.key_mismatch import key_conditions
-from hafw.config.model import ClusterConfig
-from hafw.config.sections import GroupConfig
-from hafw.crypto.keyring import read_key
-from hafw.errors import StateError
-from hafw.ipc.local_socket import bind_local
-from hafw.ipc.messages import (
+from hafw.base.conditions import raftd
+from hafw.base.conditions.model import sentences
+from hafw.base.crypto.keyring import read_key
+from hafw.base.errors import StateError
+from hafw.base.ipc.local_socket import bind_local
+from hafw.base.ipc.messages import (
     PACKET_BYTES_MAX,
     REPORT_BYTES_MAX,
     ProposeReply,
@@ -68,10 +64,14 @@ from hafw.ipc.messages import (
     decode_raft,
     encode_raft,
 )
-from hafw.paths import NodePaths
-from hafw.process.instance import claim_instance
-from hafw.process.logs import configure_logs
-from hafw.process.privileges import drop_privileges, user_of
+from hafw.base.paths import NodePaths
+from hafw.base.process.instance import claim_instance
+from hafw.base.process.logs import configure_logs
+from hafw.base.process.privileges import drop_privileges, user_of
+from hafw.config.daemon_main import daemon_main
+from hafw.config.key_mismatch import key_conditions
+from hafw.config.model import ClusterConfig
+from hafw.config.sections import GroupConfig
 
 if TYPE_CHECKING:
     import structlog

@@ -32,7 +32,7 @@ from typing import Any
 
 import msgspec
 
-from hafw.durable import fsync_directory, replace_file
+from hafw.base.durable import fsync_directory, replace_file
 
 Entry = tuple[bytes, int, int]
 """(command, index, term): the order that pysyncobj expects."""

@@ -33,7 +33,7 @@ from cluster.raft.pace import PAUSE_S, LeaderPace
 from cluster.raft.state import Command, State, decode_command, decode_state, encode
 from cluster.raft.state_machine import apply
 from cluster.raft.wire import REGULAR
-from hafw.process.optional_imports import hidden_modules
+from hafw.base.process.optional_imports import hidden_modules
 
 # pysyncobj loads cryptography for its own transport, which hafw replaces, and shutil loads
 # compression libraries for archives.

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 
 import msgspec
 
-from hafw.ipc.messages import ReceivedReport
+from hafw.base.ipc.messages import ReceivedReport
 
 PAUSE_S = 1.0
 """The shortest interval between two reports to one peer."""

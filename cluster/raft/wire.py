@@ -24,8 +24,8 @@ from typing import Annotated, Any
 import msgspec
 
 from cluster.raft.state import decode_command
-from hafw.crypto.cipher import Cipher, cipher_factory
-from hafw.errors import PeerError
+from hafw.base.crypto.cipher import Cipher, cipher_factory
+from hafw.base.errors import PeerError
 
 MAGIC = b"hafR"
 VERSION = 1

@@ -10,9 +10,9 @@ from string import Formatter
 
 import click
 
-from hafw.conditions import catalogue, model
-from hafw.conditions.fields import FIELD_TYPES, FieldType
-from hafw.conditions.model import KINDS, Kind, Subject
+from hafw.base.conditions import catalogue, model
+from hafw.base.conditions.fields import FIELD_TYPES, FieldType
+from hafw.base.conditions.model import KINDS, Kind, Subject
 
 HEAD = """\
 # Conditions

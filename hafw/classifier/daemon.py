@@ -20,17 +20,17 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from hafw.base.conditions import services
+from hafw.base.conditions.model import sentences
+from hafw.base.errors import HafwError, StateError
+from hafw.base.paths import NodePaths
+from hafw.base.process.instance import Instance, claim_instance
+from hafw.base.process.logs import configure_logs
+from hafw.base.process.privileges import Capability, drop_privileges
 from hafw.classifier import protocol
 from hafw.classifier.backlog import PacketBacklog
 from hafw.classifier.protocol import ClassdReport, ClassifierSpec
 from hafw.classifier.startup import ENDED, START_S_MAX, ClassifierProcess, printable
-from hafw.conditions import services
-from hafw.conditions.model import sentences
-from hafw.errors import HafwError, StateError
-from hafw.paths import NodePaths
-from hafw.process.instance import Instance, claim_instance
-from hafw.process.logs import configure_logs
-from hafw.process.privileges import Capability, drop_privileges
 
 if TYPE_CHECKING:
     import structlog

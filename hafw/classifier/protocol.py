@@ -9,8 +9,8 @@ from typing import Literal
 
 import msgspec
 
-from hafw.errors import ConstraintError, Violation
-from hafw.flow import (
+from hafw.base.errors import ConstraintError, Violation
+from hafw.base.flow import (
     HANDOFF_STEPS,
     HINT_DIRECTOR,
     HINT_NONE,
@@ -18,7 +18,7 @@ from hafw.flow import (
     hint_after_packets,
     hint_for_owner,
 )
-from hafw.ipc.daemon_report import DaemonReport
+from hafw.base.ipc.daemon_report import DaemonReport
 
 DAEMON = "classd"
 SPECS_FILE = "classd.orders"

@@ -18,8 +18,8 @@ from contextlib import ExitStack, suppress
 
 import msgspec
 
+from hafw.base.errors import RefusedError
 from hafw.classifier.protocol import READY, ClassifierSpec
-from hafw.errors import RefusedError
 
 START_S_MAX = 30.0
 END_S_MAX = 5.0

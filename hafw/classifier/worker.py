@@ -20,11 +20,11 @@ from types import ModuleType
 
 import msgspec
 
+from hafw.base.errors import ConstraintError
+from hafw.base.flow import CHOSEN_SHIFT, USER_MARK_MASK
+from hafw.base.process.privileges import User, drop_privileges
 from hafw.classifier.api import Accept, Drop, Packet
 from hafw.classifier.protocol import ACCEPTED, DROPPED, RAISED, READY, ClassifierSpec, encode_hint
-from hafw.errors import ConstraintError
-from hafw.flow import CHOSEN_SHIFT, USER_MARK_MASK
-from hafw.process.privileges import User, drop_privileges
 
 _PR_SET_PDEATHSIG = 1
 _MESSAGE_LENGTH_MAX = 200

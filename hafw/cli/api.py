@@ -16,16 +16,16 @@ from typing import Any
 import click
 from msgspec.structs import replace
 
+from hafw.base.errors import RefusedError, StateError
+from hafw.base.paths import NodePaths
 from hafw.cli.raft import own_node
 from hafw.cli.scope import find_scope, require_root, scope_options
 from hafw.cli.show.outcome import change_options, changing, give_result, json_option
 from hafw.cli.show.render import format_option, render
-from hafw.errors import RefusedError, StateError
-from hafw.paths import NodePaths
-from hafw.web import audit as audit_log
-from hafw.web import tokens
-from hafw.web.contract import NAME_PATTERN, TOKEN_PATTERN, Scope
-from hafw.web.tokens import StoredToken
+from hafw.node.web import audit as audit_log
+from hafw.node.web import tokens
+from hafw.node.web.contract import NAME_PATTERN, TOKEN_PATTERN, Scope
+from hafw.node.web.tokens import StoredToken
 
 
 @click.group()
@@ -148,7 +148,7 @@ def certificate(node: str | None, config_file: Path | None) -> None:
     from cryptography.hazmat.primitives.hashes import SHA256
     from cryptography.hazmat.primitives.serialization import Encoding
 
-    from hafw.web.certificate import certificate_file
+    from hafw.node.web.certificate import certificate_file
 
     require_root()
     file = certificate_file(NodePaths(own_node(find_scope(node, config_file))))

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 
 import click
 
+from hafw.base.errors import HafwError
 from hafw.cli.scope import Scope
-from hafw.errors import HafwError
 
 if TYPE_CHECKING:
     from hafw.status.model import StatusDocument
@@ -49,8 +49,8 @@ def wait_for_reports(scope: Scope) -> None:
 
     Call this once all nodes have taken the revision. It never fails, because the change is made.
     """
-    from hafw.conditions import comparison, status
-    from hafw.operations.status import collect
+    from hafw.base.conditions import comparison, status
+    from hafw.features.operations.status import collect
     from hafw.status.verdict import REPORTS_S
 
     outdated = (comparison.POLICIES_DIFFER, comparison.CLUSTER_FILE_DIFFERS, status.POLICY_LOADING)

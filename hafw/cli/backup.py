@@ -15,6 +15,8 @@ from typing import TYPE_CHECKING
 
 import click
 
+from hafw.base.errors import RefusedError, StateError
+from hafw.base.paths import NodePaths
 from hafw.cli.raft import ask_raft, propose
 from hafw.cli.restart import ask_own_hafwd
 from hafw.cli.scope import Scope, find_scope, require_root, running_gateway, scope_options
@@ -35,14 +37,12 @@ from hafw.cli.show.outcome import (
     json_option,
     outcome,
 )
-from hafw.errors import RefusedError, StateError
-from hafw.paths import NodePaths
 
 if TYPE_CHECKING:
-    from hafw.services.bundle import ServiceFile
-    from hafw.setup.backup_file import ApiFile, Backup
-    from hafw.setup.node_files import NodeFiles
-    from hafw.setup.plan import MachineInventory
+    from hafw.features.services.bundle import ServiceFile
+    from hafw.tools.setup.backup_file import ApiFile, Backup
+    from hafw.tools.setup.node_files import NodeFiles
+    from hafw.tools.setup.plan import MachineInventory
 
 POLL_S = 0.5
 
@@ -63,8 +63,8 @@ def backup(file: Path, keys: bool, node: str | None, config_file: Path | None) -
     overwritten only if it is a backup. With "-", the backup goes to standard output.
     """
     require_root()
-    from hafw.durable import write_atomically
-    from hafw.setup.backup_file import decode_backup, encode_backup
+    from hafw.base.durable import write_atomically
+    from hafw.tools.setup.backup_file import decode_backup, encode_backup
 
     to_stdout = str(file) == "-"
     if to_stdout and (sys.stdout.isatty() or outcome().json):
@@ -99,7 +99,7 @@ def _protect_output() -> None:
 
 def _require_replaceable(file: Path) -> None:
     """Raise RefusedError if the file exists and is anything but a backup."""
-    from hafw.setup.backup_file import looks_like_backup
+    from hafw.tools.setup.backup_file import looks_like_backup
 
     if not os.path.lexists(file):
         return
@@ -113,11 +113,11 @@ def _require_replaceable(file: Path) -> None:
 
 def files_in_force(paths: NodePaths) -> NodeFiles:
     """Return the cluster.yaml, policy and keys with which a gateway runs. Raises HafwError."""
-    from hafw.clients import api
-    from hafw.crypto.keyring import KEY_NAMES, read_key_file
+    from hafw.base.crypto.keyring import KEY_NAMES, read_key_file
     from hafw.policy.sources import unpack
     from hafw.policy.store.files import PolicyStore
-    from hafw.setup.node_files import NodeFiles
+    from hafw.runtime.clients import api
+    from hafw.tools.setup.node_files import NodeFiles
 
     head = PolicyStore(paths).ledger().head
     cluster = ask_own_hafwd(paths, api.RunningFile())["text"]
@@ -138,14 +138,14 @@ def _collect(paths: NodePaths, *, keys: bool) -> Backup:
     from typing import get_args
 
     from cluster.raft.state import decode_state
-    from hafw.clients.raft import LEADER_S
+    from hafw.base.version import running_version
+    from hafw.config.load import read_cluster
     from hafw.policy.store.clock import ClusterClock
     from hafw.policy.store.files import PolicyStore
     from hafw.policy.store.kernel_sets import read_lists
-    from hafw.setup.adapt import read_cluster
-    from hafw.setup.backup_file import VERSION, ApiFile, Backup, saved_groups, saved_lists
-    from hafw.setup.saved_leases import read_leases
-    from hafw.version import running_version
+    from hafw.runtime.clients.raft import LEADER_S
+    from hafw.tools.setup.backup_file import VERSION, ApiFile, Backup, saved_groups, saved_lists
+    from hafw.tools.setup.saved_leases import read_leases
 
     files = files_in_force(paths)
     store = PolicyStore(paths)
@@ -173,15 +173,15 @@ def _collect(paths: NodePaths, *, keys: bool) -> Backup:
 
 def _service_files(paths: NodePaths, cluster: str) -> dict[str, ServiceFile | None]:
     """Return the services' files in force, or from the disk if no revision has them yet."""
-    from hafw.policy.store.files import PolicyStore
-    from hafw.policy.store.revisions import bundle_name
-    from hafw.services.disk import (
+    from hafw.config.load import read_cluster
+    from hafw.features.services.disk import (
         declared_paths,
         files_in_directories,
         read_service_file,
         stored_bundle,
     )
-    from hafw.setup.adapt import read_cluster
+    from hafw.policy.store.files import PolicyStore
+    from hafw.policy.store.revisions import bundle_name
 
     config = read_cluster(cluster)
     in_force = stored_bundle(PolicyStore(paths), bundle_name(paths))
@@ -194,7 +194,7 @@ def _service_files(paths: NodePaths, cluster: str) -> dict[str, ServiceFile | No
 
 def _describe(saved: Backup) -> None:
     """Say what a backup has, and put that into the command's JSON document."""
-    from hafw.setup.adapt import read_cluster
+    from hafw.config.load import read_cluster
 
     name = read_cluster(saved.cluster).name
     entries = sum(map(len, saved.lists.values()))
@@ -247,11 +247,10 @@ def restore(
     missing. If the command is interrupted, run it again.
     """
     from hafw.cli.setup_handover import hand_over_ports
-    from hafw.config.load import read_cluster_text
-    from hafw.setup import restore as steps
-    from hafw.setup.adapt import read_cluster
-    from hafw.setup.backup_file import decode_backup
-    from hafw.setup.discovery import read_machine
+    from hafw.config.load import read_cluster, read_cluster_text
+    from hafw.tools.setup import restore as steps
+    from hafw.tools.setup.backup_file import decode_backup
+    from hafw.tools.setup.discovery import read_machine
 
     content = _read(file)
     cluster = read_cluster_text(cluster_file) if cluster_file else None
@@ -281,7 +280,7 @@ def restore(
 
 def _read(file: Path) -> bytes:
     """Read a backup's file, but not much more than a backup can have. Raises OSError."""
-    from hafw.setup.backup_file import BYTES_MAX
+    from hafw.tools.setup.backup_file import BYTES_MAX
 
     if str(file) == "-":
         return sys.stdin.buffer.read(BYTES_MAX + 1)
@@ -296,8 +295,8 @@ def _install(
 ) -> NodeFiles:
     """Check the backup against this machine, and install it. Raises HafwError."""
     from hafw.cli.setup_handover import require_programs
-    from hafw.setup import node_files
-    from hafw.setup.restore import install_backup, require_bare, restored_files
+    from hafw.tools.setup import node_files
+    from hafw.tools.setup.restore import install_backup, require_bare, restored_files
 
     require_bare(node)
     files, changes = restored_files(saved, node, machine)
@@ -326,7 +325,7 @@ def _install(
 
 def _confirm_peers(saved: Backup, *, yes: bool) -> None:
     """Name the backup's VPN peers, and ask whether to admit them. Raises Abort."""
-    from hafw.services.returning_peers import returning_peers
+    from hafw.features.services.returning_peers import returning_peers
 
     peers = returning_peers({}, saved.services)
     if not peers:
@@ -342,8 +341,8 @@ def _token_names(api: dict[ApiFile, bytes]) -> str:
     """Return the names of a backup's API tokens. Raises RefusedError if they are damaged."""
     import msgspec
 
-    from hafw.ipc.untrusted import one_line
-    from hafw.web.tokens import StoredToken
+    from hafw.base.ipc.untrusted import one_line
+    from hafw.node.web.tokens import StoredToken
 
     try:
         tokens = msgspec.json.decode(api.get("api-tokens.json", b"[]"), type=list[StoredToken])
@@ -361,8 +360,8 @@ def _start(saved: Backup, node: str) -> None:
         start_hafwd,
         wait_until_healthy,
     )
-    from hafw.setup.backup_file import group_commands
-    from hafw.setup.restore import mark_complete
+    from hafw.tools.setup.backup_file import group_commands
+    from hafw.tools.setup.restore import mark_complete
 
     start_hafwd(node, say)
     deadline = time.monotonic() + HEALTHY_S

@@ -6,12 +6,12 @@ from pathlib import Path
 
 import click
 
+from hafw.base.paths import NodePaths
 from hafw.cli.raft import ask_raft, print_alarms
 from hafw.cli.restart import restart
 from hafw.cli.scope import find_scope, require_root, scope_options
 from hafw.cli.show.render import format_option, render
 from hafw.cli.upgrade import allow_upgrades, upgrade
-from hafw.paths import NodePaths
 
 
 @click.group()
@@ -34,7 +34,7 @@ def members(node: str | None, config_file: Path | None, fmt: str) -> None:
     node votes until the cluster has been founded.
     """
     require_root()
-    from hafw.clients.client import LocalClient, Unavailable
+    from hafw.runtime.clients.client import LocalClient, Unavailable
     from hafw.status.raft_rows import member_rows
 
     asked, status = ask_raft(find_scope(node, config_file))

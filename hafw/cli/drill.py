@@ -14,6 +14,8 @@ from typing import TYPE_CHECKING
 
 import click
 
+from hafw.base.errors import RefusedError
+from hafw.base.paths import NodePaths
 from hafw.cli.lab import ROUTED_OPTION, ROUTING_OPTION, require_routed
 from hafw.cli.progress import (
     JSON_OPTION,
@@ -25,8 +27,6 @@ from hafw.cli.progress import (
 from hafw.cli.scope import find_scope, require_root, scope_options
 from hafw.cli.show.outcome import change_options, changing, give_result
 from hafw.cli.show.render import format_option, render
-from hafw.errors import RefusedError
-from hafw.paths import NodePaths
 
 if TYPE_CHECKING:
     from hafw.lab.drills.report import DrillReport, DrillResult
@@ -224,9 +224,9 @@ def add(
     docs/reference/drills.md.
     """
     require_root()
-    from hafw.report.drill_store import DrillEntry, DrillStore
-    from hafw.report.scheduled.moves import require_candidate
-    from hafw.report.text import format_local_time, parse_when
+    from hafw.features.drills.scheduled.moves import require_candidate
+    from hafw.status.drill_store import DrillEntry, DrillStore
+    from hafw.status.drill_text import format_local_time, parse_when
 
     try:
         start = parse_when(" ".join(when), datetime.now(UTC))
@@ -266,8 +266,8 @@ def add(
 def list_scheduled(node: str | None, config_file: Path | None, fmt: str) -> None:
     """List this machine's past and scheduled drills, with their results and reports."""
     require_root()
-    from hafw.report.drill_store import STAGES, DrillStore
-    from hafw.report.text import format_local_time
+    from hafw.status.drill_store import STAGES, DrillStore
+    from hafw.status.drill_text import format_local_time
 
     rows = [
         {
@@ -297,7 +297,7 @@ def list_scheduled(node: str | None, config_file: Path | None, fmt: str) -> None
 def cancel(wanted: str, node: str | None, config_file: Path | None) -> None:
     """Cancel a drill that has not started. Run this on the node that scheduled it."""
     require_root()
-    from hafw.report.drill_store import DrillStore
+    from hafw.status.drill_store import DrillStore
 
     for name in find_scope(node, config_file).nodes:
         diary = DrillStore(NodePaths(name))
@@ -331,8 +331,8 @@ def _parse_check_command(text: str) -> tuple[str, ...]:
 
 def _notify_hafwd(node: str) -> None:
     """Tell hafwd that the drill schedule changed, and print a warning if that fails."""
-    from hafw.clients import api
-    from hafw.clients.client import Unavailable, ask_hafwd
+    from hafw.runtime.clients import api
+    from hafw.runtime.clients.client import Unavailable, ask_hafwd
 
     reply = ask_hafwd(NodePaths(node), api.DrillsChanged(), 10.0)
     if isinstance(reply, Unavailable) or not reply.ok:

@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING
 
 import click
 
+from hafw.base.errors import RefusedError, StateError
+from hafw.base.paths import NodePaths
 from hafw.cli.arrival import force_option, lasting_problem
 from hafw.cli.scope import Scope, find_scope, require_root, scope_options
 from hafw.cli.show.outcome import (
@@ -24,13 +26,11 @@ from hafw.cli.show.outcome import (
     outcome,
 )
 from hafw.cli.show.render import format_option, print_rows
-from hafw.errors import RefusedError, StateError
-from hafw.paths import NodePaths
 
 if TYPE_CHECKING:
     from cluster.raft.state import Command
-    from hafw.clients import api
     from hafw.config.model import ClusterConfig
+    from hafw.runtime.clients import api
     from hafw.status.model import GroupRow, StatusDocument
 
 
@@ -74,7 +74,7 @@ def move(
     require_root()
     from hafw.cli.show.differences import print_differences
     from hafw.cli.status import collect
-    from hafw.clients import api
+    from hafw.runtime.clients import api
     from hafw.status.attraction import attraction_states
     from hafw.status.departure import is_probed, move_refusal
 
@@ -145,7 +145,7 @@ def force_active(
     cannot cause a split brain.
     """
     require_root()
-    from hafw.clients import api
+    from hafw.runtime.clients import api
 
     scope = find_scope(node, config_file)
     if not NodePaths(target).run.is_dir():
@@ -244,7 +244,7 @@ def weights(
     from cluster.raft.state import SetWeights, decode_state
     from cluster.raft.state_machine import apply
     from hafw.cli.raft import ask_raft, propose
-    from hafw.clients.raft import LEADER_S
+    from hafw.runtime.clients.raft import LEADER_S
     from hafw.status.weights import weights_in_force, why_not_online
 
     scope = find_scope(node, config_file)
@@ -365,7 +365,7 @@ def _describe_move(
     owned = next(
         (r["owned"] for r in document["sync"] if r["node"] == holder and r["group"] == name), None
     )
-    from hafw.human import first_few
+    from hafw.base.human import first_few
 
     flows = "its flows" if owned is None else f"its {owned} flows"
     kind = f"VRID {row['vrid']}" if row["vrid"] else "routed"
@@ -383,8 +383,8 @@ def request_move(scope: Scope, asked: str, request: api.Move) -> None:
     """
     import asyncio
 
-    from hafw.clients.client import MOVE_MARGIN_S, Unavailable, ask_hafwd
-    from hafw.node.group_move import move_group, unanswered_move_error
+    from hafw.features.membership.group_move import move_group, unanswered_move_error
+    from hafw.runtime.clients.client import MOVE_MARGIN_S, Unavailable, ask_hafwd
 
     reply = ask_hafwd(NodePaths(asked), request, request.wait_s + MOVE_MARGIN_S + 1.0)
     if not isinstance(reply, Unavailable):

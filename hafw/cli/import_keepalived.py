@@ -11,7 +11,7 @@ import click
 from hafw.cli.show.render import format_option, render
 
 if TYPE_CHECKING:
-    from hafw.migrate.keepalived.sources import LeftOutStatement
+    from hafw.tools.migrate.keepalived.sources import LeftOutStatement
 
 NAMED_MAX = 8
 """The most keywords or line numbers that are printed for one reason; `--json` has them all."""
@@ -37,10 +37,10 @@ def import_(files: tuple[Path, ...], output: Path | None, force: bool, fmt: str)
 
     A file may be 4 MiB in size with everything it includes, and includes may nest 16 deep.
     """
-    from hafw.durable import write_output
-    from hafw.errors import RefusedError
-    from hafw.migrate.keepalived.importer import import_files
-    from hafw.migrate.keepalived.local_host import read_local_host
+    from hafw.base.durable import write_output
+    from hafw.base.errors import RefusedError
+    from hafw.tools.migrate.keepalived.importer import import_files
+    from hafw.tools.migrate.keepalived.local_host import read_local_host
 
     imported = import_files(list(files), read_local_host())
     to_review = [row for row in imported.left_out if row.instead]
@@ -81,7 +81,7 @@ def import_(files: tuple[Path, ...], output: Path | None, force: bool, fmt: str)
 
 def _left_out_lines(left_out: list[LeftOutStatement]) -> list[str]:
     """Format the settings that were not imported, a line per reason, those with advice first."""
-    from hafw.migrate.keepalived.names import escape_unprintable
+    from hafw.tools.migrate.keepalived.names import escape_unprintable
 
     alike: dict[tuple[str, str], list[LeftOutStatement]] = {}
     for row in left_out:

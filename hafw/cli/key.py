@@ -9,11 +9,11 @@ from typing import Any, Literal
 
 import click
 
+from hafw.base.errors import HafwError, RefusedError, StateError, UnknownOutcomeError
+from hafw.base.paths import NodePaths
 from hafw.cli.scope import find_scope, require_root, running_gateway, scope_options
 from hafw.cli.show.outcome import change_options, changing, give_result
 from hafw.cli.show.render import format_option, render
-from hafw.errors import HafwError, RefusedError, StateError, UnknownOutcomeError
-from hafw.paths import NodePaths
 
 
 @click.group()
@@ -44,7 +44,7 @@ def init(node: str, source: Path | None, witness: bool, force: bool, missing: bo
     /etc/hafw/NODE over a trusted channel and name the copy with --from. A witness gets the lease
     key and the raft key, but never the sync key.
     """
-    from hafw.node.membership.keys import changes_keys, init_keys
+    from hafw.features.membership.keys import changes_keys, init_keys
 
     if not witness and _is_witness(node):
         raise RefusedError(
@@ -74,9 +74,9 @@ def show(node: str, fmt: str) -> None:
     state      rest: no rotation. accepted: it accepts a new key. switched: it encrypts with it.
                not heard: the peer is unreachable. another key N: two rotations were started
     """
-    from hafw.crypto.keyring import read_keyring
-    from hafw.membership.rotation import conflicts, peers_of, phase, step_of
-    from hafw.node.membership.rotate import syncd_status
+    from cluster.membership.rotation import conflicts, peers_of, phase, step_of
+    from hafw.base.crypto.keyring import read_keyring
+    from hafw.features.membership.rotate import syncd_status
 
     paths = NodePaths(node)
     _require_sync_key(paths)
@@ -105,7 +105,7 @@ def _row(
     node: str, opens: dict[int, int], seals: int | None, seals_s: float | None, state: str
 ) -> dict[str, Any]:
     """Build one gateway's row of `hafwctl key show`."""
-    from hafw.crypto.keyring import show_fingerprint
+    from hafw.base.crypto.keyring import show_fingerprint
 
     return {
         "node": node,
@@ -176,9 +176,9 @@ def rotate(without: tuple[str, ...], node: str | None, config_file: Path | None)
     Run the command on any gateway. It takes a few seconds, restarts nothing and loses no
     connection. If it is interrupted, run it again, which completes the rotation.
     """
-    from hafw.clients.api import RotateKey
-    from hafw.crypto.keyring import show_fingerprint
-    from hafw.operations.scope import ask_gateway
+    from hafw.base.crypto.keyring import show_fingerprint
+    from hafw.features.operations.scope import ask_gateway
+    from hafw.runtime.clients.api import RotateKey
 
     require_root()
     scope = find_scope(node, config_file)
@@ -205,9 +205,9 @@ def rotate(without: tuple[str, ...], node: str | None, config_file: Path | None)
 
 def _require_own_release(paths: NodePaths) -> None:
     """Raise RefusedError if the node's hafwd is of another release than this command."""
-    from hafw.clients.api import Status
-    from hafw.operations.scope import ask_gateway
-    from hafw.version import running_version
+    from hafw.base.version import running_version
+    from hafw.features.operations.scope import ask_gateway
+    from hafw.runtime.clients.api import Status
 
     for report in ask_gateway(paths, Status(), "hafwctl status")["reports"]:
         if report["of"] == paths.node and report["release"] != running_version():
@@ -219,9 +219,9 @@ def _require_own_release(paths: NodePaths) -> None:
 
 def _warn_of_relay_secret(node: str) -> None:
     """Tell the operator of a gateway with routed segments what a rotation does not replace."""
-    from hafw.attraction.routed import RELAY_DEVICE
-    from hafw.clients.namespace import node_namespace
+    from hafw.config.attraction.routed import RELAY_DEVICE
     from hafw.kernel.device_list import index_of
+    from hafw.runtime.clients.namespace import node_namespace
 
     with suppress(HafwError, OSError), node_namespace(node, NodePaths(node)):
         if index_of(RELAY_DEVICE):

@@ -210,8 +210,8 @@ def draw(folder: Path, gateways: int, groups: int, segments: int) -> None:
     An even number of gateways gets a witness. Each group's order starts with a different gateway.
     Existing files with different content are not overwritten.
     """
-    from hafw.durable import write_output
-    from hafw.errors import RefusedError, StateError
+    from hafw.base.durable import write_output
+    from hafw.base.errors import RefusedError, StateError
     from hafw.lab.config_files import generated_lab_files
 
     drawn = generated_lab_files(folder, gateways, groups, segments)
@@ -263,7 +263,7 @@ def exec_(node: str, command: tuple[str, ...]) -> None:
     Write `--` before the command. HAFW_NODE and HAFW_CONFIG are set; the exit status is the
     command's.
     """
-    from hafw.errors import RefusedError
+    from hafw.base.errors import RefusedError
 
     if os.geteuid() != 0:
         raise RefusedError("`lab exec` needs root to enter a network namespace; run it with sudo")

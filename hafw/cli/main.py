@@ -15,8 +15,8 @@ from typing import Any, NoReturn
 
 import click
 
-from hafw.errors import HafwError
-from hafw.process.quick_start import spare_collections
+from hafw.base.errors import HafwError
+from hafw.base.process.quick_start import spare_collections
 
 EXIT_REFUSED = 1
 EXIT_USAGE = click.UsageError.exit_code
@@ -158,7 +158,7 @@ def _print_version(ctx: click.Context, _parameter: click.Parameter, value: bool)
     """Print hafw's version for --version, and exit."""
     if not value or ctx.resilient_parsing:
         return
-    from hafw.version import running_version
+    from hafw.base.version import running_version
 
     click.echo(f"hafwctl {running_version()}")
     ctx.exit()

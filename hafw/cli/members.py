@@ -14,6 +14,7 @@ from typing import Literal
 
 from msgspec.structs import replace
 
+from cluster.membership.voters import change_problem
 from cluster.raft.state import (
     AddToken,
     ClearLosses,
@@ -29,6 +30,10 @@ from cluster.raft.state import (
     hash_token,
 )
 from cluster.raft.state_machine import dropped_voters_as_members, find_member
+from hafw.base.conditions.comparison import CLUSTER_FILE_DIFFERS
+from hafw.base.errors import RefusedError, StateError
+from hafw.base.ipc.messages import PeerStatus
+from hafw.base.paths import NodePaths
 from hafw.cli.backup import files_in_force
 from hafw.cli.raft import ask_raft, propose
 from hafw.cli.restart import ask_own_hafwd, follow_roll, read_roll
@@ -38,22 +43,16 @@ from hafw.cli.setup_command import invite, print_pack_commands, say
 from hafw.cli.show.outcome import DryRunEnded, changing, outcome
 from hafw.cli.status import collect
 from hafw.cli.voters import ask_leased, wait_for_change
-from hafw.clients import api
-from hafw.conditions.comparison import CLUSTER_FILE_DIFFERS
 from hafw.config.changes import Effect, compare_configs
-from hafw.config.load import load_installed_cluster
+from hafw.config.load import load_installed_cluster, read_cluster
 from hafw.config.model import ClusterConfig
 from hafw.config.sections import RESTART_WAIT_MS
-from hafw.errors import RefusedError, StateError
-from hafw.ipc.messages import PeerStatus
-from hafw.membership.voters import change_problem
-from hafw.paths import NodePaths
-from hafw.setup.adapt import read_cluster
-from hafw.setup.join_server import PORT, JoinServer
-from hafw.setup.node_files import NodeFiles, with_policy_at
+from hafw.runtime.clients import api
 from hafw.status.gather import node_namespace
 from hafw.status.model import ReportRow
 from hafw.status.verdict import newest_reports
+from hafw.tools.setup.join_server import PORT, JoinServer
+from hafw.tools.setup.node_files import NodeFiles, with_policy_at
 
 POLL_S = 0.2
 VOTE_S = 10.0

@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
+from hafw.base.errors import HafwError, RefusedError, StateError
+from hafw.base.paths import NodePaths
 from hafw.cli.arrival import force_option, lasting_problem
 from hafw.cli.raft import ProposalRefusedError, ask_raft, own_node, propose
 from hafw.cli.scope import (
@@ -23,12 +25,10 @@ from hafw.cli.scope import (
 )
 from hafw.cli.setup_command import handing_options
 from hafw.cli.show.outcome import change_options, confirm, outcome
-from hafw.errors import HafwError, RefusedError, StateError
-from hafw.paths import NodePaths
 
 if TYPE_CHECKING:
     from cluster.raft.state import ClusterMember, State
-    from hafw.ipc.messages import LeasedStatus
+    from hafw.base.ipc.messages import LeasedStatus
     from hafw.status.model import StatusDocument
 
 
@@ -365,7 +365,7 @@ def _member(scope: Scope, name: str | None, within_s: float = 0.0) -> tuple[Clus
     """
     from cluster.raft.state import decode_state
     from cluster.raft.state_machine import find_member
-    from hafw.clients.raft import LEADER_S
+    from hafw.runtime.clients.raft import LEADER_S
 
     _, status = ask_raft(scope, within_s=max(within_s, LEADER_S))
     state = decode_state(status.state)
@@ -401,7 +401,7 @@ def _set_state(
     why: str,
 ) -> None:
     """Commit a member's new state, with the operator's reason, through Raft."""
-    from hafw.operations.raft import member_state_command
+    from hafw.features.operations.raft import member_state_command
 
     if len(why) > WHY_CHARS_MAX:
         raise click.UsageError(f"--why takes {WHY_CHARS_MAX} characters at most")
@@ -492,7 +492,7 @@ def _force_away(scope: Scope, member: ClusterMember, state: State, held: list[st
     """Move the groups that the member's hafwd keeps because the other gateways are worse."""
     from hafw.cli.group import request_move
     from hafw.cli.status import collect
-    from hafw.clients import api
+    from hafw.runtime.clients import api
     from hafw.status.departure import forwarding_refusal, held_by
 
     if held:
@@ -595,7 +595,7 @@ def _wait_for_flows(scope: Scope, name: str, deadline: float, wait_s: float) -> 
 def _why_stuck(scope: Scope, state: State, group: str, node: str) -> list[str]:
     """Return why each other candidate cannot take the group, according to the holder's leased."""
     from cluster.raft.state_machine import find_group, find_member
-    from hafw.node.membership.mover import move_target_problem
+    from hafw.features.membership.mover import move_target_problem
 
     found = find_group(state, group)
     leased = _leased_statuses(scope).get(node)
@@ -608,7 +608,7 @@ def _why_stuck(scope: Scope, state: State, group: str, node: str) -> list[str]:
 
 def _leased_statuses(scope: Scope) -> dict[str, LeasedStatus]:
     """Return the status of each local leased that answers, by node."""
-    from hafw.clients.client import LocalClient, Unavailable
+    from hafw.runtime.clients.client import LocalClient, Unavailable
 
     answers = {name: LocalClient(NodePaths(name)).ask_leased() for name in scope.nodes}
     return {n: answer for n, answer in answers.items() if not isinstance(answer, Unavailable)}

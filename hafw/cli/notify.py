@@ -6,12 +6,12 @@ from pathlib import Path
 
 import click
 
+from hafw.base.errors import RefusedError, StateError
 from hafw.cli.scope import find_scope, require_root, running_gateway, scope_options
 from hafw.cli.show.outcome import give_result, json_option
-from hafw.clients import api
-from hafw.clients.client import Unavailable, ask_hafwd
-from hafw.errors import RefusedError, StateError
-from hafw.notifications.delivery import DELIVERY_S
+from hafw.features.notifications.delivery import DELIVERY_S
+from hafw.runtime.clients import api
+from hafw.runtime.clients.client import Unavailable, ask_hafwd
 
 
 @click.group()

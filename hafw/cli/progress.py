@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, NoReturn
 
 import click
 
-from hafw.durable import write_output
+from hafw.base.durable import write_output
 
 if TYPE_CHECKING:
     from tests.bench.harness import Progress

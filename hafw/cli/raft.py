@@ -7,15 +7,15 @@ from typing import TYPE_CHECKING
 
 import click
 
+from hafw.base.errors import ProposalRefusedError as ProposalRefusedError
+from hafw.base.errors import StateError
+from hafw.base.paths import NodePaths
 from hafw.cli.scope import DEFAULT_CONFIG, Scope
 from hafw.cli.show.outcome import changing, outcome
-from hafw.errors import ProposalRefusedError as ProposalRefusedError
-from hafw.errors import StateError
-from hafw.paths import NodePaths
 
 if TYPE_CHECKING:
     from cluster.raft.state import Command
-    from hafw.ipc.messages import RaftStatus
+    from hafw.base.ipc.messages import RaftStatus
 
 
 POLL_S = 0.1
@@ -49,8 +49,8 @@ def _ask_once(scope: Scope) -> tuple[str, RaftStatus]:
     """Ask each raftd in the scope once, and return the first writable status, or else the
     first.
     """
-    from hafw.clients.client import Unavailable
-    from hafw.clients.raft import RaftClient
+    from hafw.runtime.clients.client import Unavailable
+    from hafw.runtime.clients.raft import RaftClient
 
     found: list[tuple[str, RaftStatus]] = []
     reasons = []
@@ -78,7 +78,7 @@ def propose(name: str, command: Command) -> None:
     Raises StateError if raftd does not answer, and RefusedError if the cluster refuses. A dry
     run ends here.
     """
-    from hafw.operations.raft import commit
+    from hafw.features.operations.raft import commit
 
     with changing(lambda: _changes_state(name, command)):
         commit(name, command)
@@ -89,8 +89,8 @@ def _changes_state(name: str, command: Command) -> bool:
 
     A dry run is refused here if the cluster would refuse it. Raises StateError or RefusedError.
     """
-    from hafw.clients.raft import LEADER_S
-    from hafw.operations.raft import would_change
+    from hafw.features.operations.raft import would_change
+    from hafw.runtime.clients.raft import LEADER_S
 
     _, status = ask_raft(Scope([name], DEFAULT_CONFIG), within_s=LEADER_S)
     try:

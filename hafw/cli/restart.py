@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from hafw.base.errors import RefusedError, StateError
+from hafw.base.paths import NodePaths
 from hafw.cli.scope import find_scope, require_root, running_gateway, scope_options
 from hafw.cli.show.outcome import (
     UnknownOutcomeError,
@@ -16,12 +18,10 @@ from hafw.cli.show.outcome import (
     confirm,
     give_result,
 )
-from hafw.errors import RefusedError, StateError
-from hafw.paths import NodePaths
 
 if TYPE_CHECKING:
-    from hafw.clients.api import Request
     from hafw.node.restart.roll import Roll
+    from hafw.runtime.clients.api import Request
 
 POLL_S = 0.3
 ANSWER_S = 30.0
@@ -61,7 +61,7 @@ def restart(
     restart goes on if the command is interrupted. Run the command again to watch the progress.
     """
     require_root()
-    from hafw.clients import api
+    from hafw.runtime.clients import api
 
     paths = running_gateway(find_scope(node, config_file))
     roll = read_roll(paths)
@@ -82,8 +82,8 @@ def restart(
 
 def ask_own_hafwd(paths: NodePaths, request: Request) -> dict[str, Any]:
     """Send a request to a local hafwd and return the result. Raises RefusedError or StateError."""
-    from hafw.clients.client import Unavailable, ask_hafwd
-    from hafw.errors import PeerError
+    from hafw.base.errors import PeerError
+    from hafw.runtime.clients.client import Unavailable, ask_hafwd
 
     try:
         reply = ask_hafwd(paths, request, ANSWER_S)
@@ -108,9 +108,9 @@ def follow_roll(paths: NodePaths) -> None:
 
     Raises RefusedError if it fails or leaves a node out, and StateError if hafwd does not go on.
     """
+    from hafw.base.process.instance import running_pid
     from hafw.node.restart.roll import after_absence, current_node
     from hafw.node.restart.roll_file import boot_identity, boot_seconds
-    from hafw.process.instance import running_pid
 
     printed: set[str] = set()
     begun_s = boot_seconds()

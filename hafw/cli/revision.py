@@ -16,17 +16,17 @@ from typing import Any
 import click
 import msgspec
 
+from hafw.base.errors import RefusedError, StateError
+from hafw.base.paths import NodePaths
 from hafw.cli.arrival import wait_for_reports
 from hafw.cli.restart import follow_roll, read_roll
 from hafw.cli.scope import Scope, require_root, running_gateway
 from hafw.cli.show.outcome import UnknownOutcomeError, attempting, confirm, give_result, outcome
-from hafw.clients.api import ConfigRequest
-from hafw.clients.client import Unavailable, ask_hafwd
-from hafw.errors import RefusedError, StateError
-from hafw.node.revision.result import RevisionResult
-from hafw.operations.sessions import passing_options
-from hafw.paths import NodePaths
+from hafw.features.operations.sessions import passing_options
 from hafw.policy.store.decisions import Decision, ReplacedFile
+from hafw.revisions.result import RevisionResult
+from hafw.runtime.clients.api import ConfigRequest
+from hafw.runtime.clients.client import Unavailable, ask_hafwd
 
 ANSWER_S_MAX = 480.0
 """Longer than hafwd allows for all steps up to a decision."""

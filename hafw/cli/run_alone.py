@@ -7,23 +7,23 @@ import time
 import click
 
 from cluster.health.look_sockets import find_holder, plan_looks
-from hafw.attraction import group_interfaces
-from hafw.cli.scope import Scope
-from hafw.cli.show.outcome import changing, confirm
-from hafw.cli.voters import ask_leased
-from hafw.clients.client import LocalClient, Unavailable
-from hafw.conditions.leased import (
+from hafw.base.conditions.leased import (
     ERA_FILE_UNWRITABLE,
     NO_NEIGHBOUR_ANSWERS,
     VIP_ANSWERED,
     VOTERS_FILE_UNWRITABLE,
 )
+from hafw.base.errors import RefusedError, StateError
+from hafw.base.ipc.messages import LeasedStatus, RunAloneRequest
+from hafw.base.paths import NodePaths
+from hafw.cli.scope import Scope
+from hafw.cli.show.outcome import changing, confirm
+from hafw.cli.voters import ask_leased
+from hafw.config.attraction import group_interfaces
 from hafw.config.model import ClusterConfig
-from hafw.errors import RefusedError, StateError
-from hafw.ipc.messages import LeasedStatus, RunAloneRequest
-from hafw.paths import NodePaths
-from hafw.setup.vrid import listen_for_vrids
+from hafw.runtime.clients.client import LocalClient, Unavailable
 from hafw.status.gather import node_namespace
+from hafw.tools.setup.vrid import listen_for_vrids
 
 POLL_S = 0.1
 ACTIVE_S = 30.0

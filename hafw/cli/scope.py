@@ -13,11 +13,11 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from hafw.errors import RefusedError, StateError
-from hafw.operations.scope import Scope as Scope
-from hafw.operations.scope import hafwd_record
-from hafw.operations.scope import require_root as require_root
-from hafw.paths import NodePaths
+from hafw.base.errors import RefusedError, StateError
+from hafw.base.paths import NodePaths
+from hafw.features.operations.scope import Scope as Scope
+from hafw.features.operations.scope import hafwd_record
+from hafw.features.operations.scope import require_root as require_root
 
 DEFAULT_CONFIG = Path("/etc/hafw/cluster.yaml")
 
@@ -89,7 +89,7 @@ def running_gateway(scope: Scope) -> NodePaths:
 
     Only a gateway has sync.key. cluster.yaml is not read, because it may be half edited.
     """
-    from hafw.process.instance import running_pid
+    from hafw.base.process.instance import running_pid
 
     gateways = [paths for paths in map(NodePaths, scope.local_nodes()) if paths.sync_key.exists()]
     if not gateways:

@@ -14,17 +14,17 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from hafw.base.durable import write_atomically
+from hafw.base.errors import ConfigError, RefusedError, StateError
+from hafw.base.paths import NodePaths
 from hafw.cli.scope import require_root
 from hafw.cli.show.outcome import outcome
-from hafw.durable import write_atomically
-from hafw.errors import ConfigError, RefusedError, StateError
-from hafw.paths import NodePaths
 
 if TYPE_CHECKING:
     from hafw.config.model import ClusterConfig
-    from hafw.setup.node_files import NodeFiles
-    from hafw.setup.plan import ClusterPlan, MachineInventory
-    from hafw.setup.wire import JoinFiles
+    from hafw.tools.setup.node_files import NodeFiles
+    from hafw.tools.setup.plan import ClusterPlan, MachineInventory
+    from hafw.tools.setup.wire import JoinFiles
 
 HEALTHY_S = 600.0
 """How long to wait for a healthy cluster. hafwd may have to be started by hand on other nodes."""
@@ -252,8 +252,8 @@ def setup(
         choose_quorum,
         plan_from_flags,
     )
-    from hafw.setup.discovery import read_machine
-    from hafw.setup.node_files import CLUSTER, config_directory
+    from hafw.tools.setup.discovery import read_machine
+    from hafw.tools.setup.node_files import CLUSTER, config_directory
 
     if own_mac_if_needed and no_start:
         raise click.UsageError("--own-mac-if-needed tests a running cluster: leave out --no-start")
@@ -325,8 +325,8 @@ def _choose_vrid(plan: ClusterPlan, given: int | None, *, force: bool) -> int:
 
     A repeated setup keeps the VRID of its cluster.yaml, because it might hear its own cluster.
     """
-    from hafw.setup import node_files, vrid
-    from hafw.setup.adapt import read_cluster
+    from hafw.config.load import read_cluster
+    from hafw.tools.setup import node_files, vrid
 
     if not force:
         with suppress(ConfigError):
@@ -354,11 +354,11 @@ def _warn_if_nothing_is_forwarded(cluster: str, policy: str) -> None:
     access.
     """
     from hafw.config.document import parse_installed
+    from hafw.config.load import read_cluster
     from hafw.policy.reader import validate_policy
-    from hafw.setup.adapt import read_cluster
-    from hafw.setup.node_files import POLICY, config_directory
-    from hafw.setup.templates import outbound_rules
-    from hafw.validation import forwards_nothing
+    from hafw.revisions.validation import forwards_nothing
+    from hafw.tools.setup.node_files import POLICY, config_directory
+    from hafw.tools.setup.templates import outbound_rules
 
     file = config_directory() / POLICY
     if not forwards_nothing(validate_policy(parse_installed(str(file), policy))):
@@ -376,8 +376,8 @@ def _write(plan: Any, *, yes: bool, force: bool) -> NodeFiles:
     """Check, confirm and install the first node's files. Raises HafwError and changes nothing."""
     from hafw.cli.setup_handover import require_programs
     from hafw.cli.setup_provider import password_path
-    from hafw.setup import node_files
-    from hafw.setup.templates import cluster_text, policy_text
+    from hafw.tools.setup import node_files
+    from hafw.tools.setup.templates import cluster_text, policy_text
 
     node = plan.nodes[0].name
     cluster = cluster_text(plan)
@@ -417,9 +417,9 @@ def existing_files(name: str | None, *, for_others: bool = False, yes: bool = Fa
     """
     import socket
 
-    from hafw.setup import node_files
-    from hafw.setup.adapt import read_cluster
-    from hafw.setup.plan import name_of_host
+    from hafw.config.load import read_cluster
+    from hafw.tools.setup import node_files
+    from hafw.tools.setup.plan import name_of_host
 
     cluster = node_files.read_config_file(node_files.CLUSTER)
     config = read_cluster(cluster)
@@ -458,7 +458,7 @@ def check_ssh(policy: str, machine: MachineInventory, *, refuse: bool) -> None:
 
     With `refuse`, raises RefusedError if somebody is logged in and no port would stay open.
     """
-    from hafw.setup.adapt import closed_ssh_ports
+    from hafw.tools.setup.adapt import closed_ssh_ports
 
     closed = closed_ssh_ports(policy, machine.ssh_ports) if policy else []
     if not closed:
@@ -479,9 +479,9 @@ def _first_policy(config: ClusterConfig, node: str, *, yes: bool) -> str:
     """Propose a policy for a cluster.yaml that has none, and return its text once confirmed."""
     from hafw.cli.setup_prompter import Prompter
     from hafw.cli.setup_questions import plan_from_config
-    from hafw.setup import node_files
-    from hafw.setup.discovery import read_machine
-    from hafw.setup.templates import policy_text
+    from hafw.tools.setup import node_files
+    from hafw.tools.setup.discovery import read_machine
+    from hafw.tools.setup.templates import policy_text
 
     policy = policy_text(
         plan_from_config(config, node, read_machine(), Prompter(by_terminal=not yes))
@@ -498,9 +498,9 @@ def distribute(files: NodeFiles, *, by_hand: bool, minutes: int) -> NodeFiles:
 
     Returns this node's files, which may have been adapted to the others. Raises HafwError.
     """
-    from hafw.process.instance import running_pid
-    from hafw.setup.adapt import read_cluster
-    from hafw.setup.node_files import install_files
+    from hafw.base.process.instance import running_pid
+    from hafw.config.load import read_cluster
+    from hafw.tools.setup.node_files import install_files
 
     config = read_cluster(files.cluster)
     others = [name for name in config.nodes if name != files.node]
@@ -518,6 +518,7 @@ def distribute(files: NodeFiles, *, by_hand: bool, minutes: int) -> NodeFiles:
 
 def _start(ctx: click.Context, node: str, *, ask: bool, own_mac_if_needed: bool = False) -> None:
     """Start hafwd, wait for a healthy cluster, and try a move unless hafwd was running already."""
+    from hafw.base.process.instance import running_pid
     from hafw.cli.setup_macs import offer_own_mac, refused_segments
     from hafw.cli.setup_start import (
         apply_services,
@@ -526,7 +527,6 @@ def _start(ctx: click.Context, node: str, *, ask: bool, own_mac_if_needed: bool 
         try_move,
         wait_until_healthy,
     )
-    from hafw.process.instance import running_pid
 
     runs = running_pid(NodePaths(node), "hafwd") is not None
     start_hafwd(node, say)
@@ -553,7 +553,7 @@ def _serve_files(files: NodeFiles, others: list[str], minutes: int) -> NodeFiles
 
     Return the files as they were adapted to the interfaces that the joining nodes reported.
     """
-    from hafw.setup.join_server import JoinServer
+    from hafw.tools.setup.join_server import JoinServer
 
     say(
         "On each other node run `hafwctl setup join`, and paste the line for that node when it "
@@ -594,10 +594,10 @@ def join(given: str | None, force: bool, no_start: bool, prepare: bool | None = 
     from hafw.cli.setup_handover import hand_over_ports, require_programs
     from hafw.cli.setup_prepare import Preparation
     from hafw.cli.setup_start import start_hafwd
-    from hafw.setup import node_files
-    from hafw.setup.discovery import read_machine
-    from hafw.setup.join_client import fetch, unpack
-    from hafw.setup.token import decode_token
+    from hafw.tools.setup import node_files
+    from hafw.tools.setup.discovery import read_machine
+    from hafw.tools.setup.join_client import fetch, unpack
+    from hafw.tools.setup.token import decode_token
 
     machine = read_machine()
     preparation = Preparation(prepare, may_ask=given != "-", has_asked=given is None)
@@ -621,7 +621,7 @@ def join(given: str | None, force: bool, no_start: bool, prepare: bool | None = 
 
     place = partial(node_files.install_files, with_named=True)
     if given == "-":
-        from hafw.setup.wire import JoinFiles as Given
+        from hafw.tools.setup.wire import JoinFiles as Given
 
         files = unpack(machine)
         prints = node_files.key_fingerprints(files.keys)
@@ -688,7 +688,7 @@ def pack(name: str) -> None:
     hafwctl setup pack gw2 | ssh root@gw2 hafwctl setup join -
     """
     require_root()
-    from hafw.setup.join_client import pack as packed
+    from hafw.tools.setup.join_client import pack as packed
 
     if sys.stdout.isatty():
         raise click.UsageError("these are keys: pipe them to ssh, or into a file on a memory disk")
@@ -706,7 +706,7 @@ def stored_files() -> NodeFiles | None:
         waiting_revision,
     )
     from hafw.policy.store.revisions import running_policy, stored_nodes
-    from hafw.setup import node_files
+    from hafw.tools.setup import node_files
 
     names = [key.parent.name for key in node_files.config_directory().glob("*/sync.key")]
     stored = [name for name in names if name in stored_nodes()]

@@ -6,14 +6,14 @@ import time
 
 import click
 
+from hafw.base.errors import RefusedError
+from hafw.base.paths import NodePaths
+from hafw.base.process.instance import running_pid
+from hafw.config.load import read_cluster
 from hafw.config.model import ClusterConfig
-from hafw.errors import RefusedError
+from hafw.features.providers.requirements import missing_for_lines
+from hafw.features.providers.system_clients import PortUse, provider_port_uses
 from hafw.kernel.routes import read_routes
-from hafw.paths import NodePaths
-from hafw.process.instance import running_pid
-from hafw.providers.requirements import missing_for_lines
-from hafw.providers.system_clients import PortUse, provider_port_uses
-from hafw.setup.adapt import read_cluster
 
 HANDOVER_S = 3600.0
 POLL_S = 0.5

@@ -8,24 +8,24 @@ from functools import partial
 
 import click
 
+from hafw.base.conditions import self_test
+from hafw.base.durable import write_output
+from hafw.base.errors import HafwError, RefusedError
 from hafw.cli.revision import apply_revision
 from hafw.cli.scope import find_scope
 from hafw.cli.setup_start import POLL_S, retry_refusals
 from hafw.cli.status import collect
-from hafw.conditions import self_test
-from hafw.durable import write_output
-from hafw.errors import HafwError, RefusedError
 from hafw.kernel.hypervisor import detect_hypervisor
-from hafw.setup.adapt import with_own_mac
-from hafw.setup.node_files import (
+from hafw.status.attraction import foreign_macs
+from hafw.tools.setup.adapt import with_own_mac
+from hafw.tools.setup.node_files import (
     CLUSTER,
     NodeFiles,
     config_directory,
     read_config_file,
     read_included_files,
 )
-from hafw.setup.templates import own_mac_line
-from hafw.status.attraction import foreign_macs
+from hafw.tools.setup.templates import own_mac_line
 
 PROBES_S = 20.0
 """How long to wait for the probes with a spare MAC. A segment without probes has no result."""

@@ -10,18 +10,18 @@ from dataclasses import dataclass, field
 
 import click
 
-from hafw.doctor.findings import CheckedNode, Finding
-from hafw.doctor.preparation import Checks, find, node_checks, setup_port_checks
-from hafw.doctor.runner import run_commands
-from hafw.errors import RefusedError
-from hafw.ipc.untrusted import one_line
+from hafw.base.errors import RefusedError
+from hafw.base.ipc.untrusted import one_line
+from hafw.base.paths import NodePaths
+from hafw.base.process.instance import running_pid
+from hafw.config.load import read_cluster
 from hafw.kernel.device_list import read_devices
-from hafw.paths import NodePaths
-from hafw.process.instance import running_pid
-from hafw.setup.adapt import read_cluster
-from hafw.setup.join_server import PORT
-from hafw.setup.node_files import CLUSTER, config_directory
-from hafw.setup.plan import Address
+from hafw.tools.doctor.findings import CheckedNode, Finding
+from hafw.tools.doctor.preparation import Checks, find, node_checks, setup_port_checks
+from hafw.tools.doctor.runner import run_commands
+from hafw.tools.setup.join_server import PORT
+from hafw.tools.setup.node_files import CLUSTER, config_directory
+from hafw.tools.setup.plan import Address
 
 ANSWER_S = 60.0
 """How long the question waits if the terminal may belong to a script, as with ``ssh -t``."""

@@ -9,7 +9,7 @@ from typing import TypeVar
 
 import click
 
-from hafw.errors import RefusedError
+from hafw.base.errors import RefusedError
 
 T = TypeVar("T")
 

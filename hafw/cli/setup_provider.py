@@ -11,14 +11,14 @@ from pathlib import Path
 
 import click
 
+from hafw.base.errors import ConfigError, RefusedError
 from hafw.cli.setup_prompter import Prompter
 from hafw.config.fields import MAC_PATTERN
+from hafw.config.load import read_cluster
 from hafw.config.providers import PppoeConfig, ProviderConfig, derived_mac
 from hafw.config.text_file import read_text
-from hafw.errors import ConfigError, RefusedError
-from hafw.setup.adapt import read_cluster
-from hafw.setup.node_files import CLUSTER, config_directory, read_config_file
-from hafw.setup.plan import FoundDevice, FoundPort, MachineInventory, NodePlan
+from hafw.tools.setup.node_files import CLUSTER, config_directory, read_config_file
+from hafw.tools.setup.plan import FoundDevice, FoundPort, MachineInventory, NodePlan
 
 _KINDS = ("dhcp", "pppoe", "fixed", "none")
 _PAIR_PREFIX_MAX = 29

@@ -14,14 +14,14 @@ from functools import partial
 
 import click
 
+from hafw.base.errors import RefusedError
 from hafw.cli.setup_prompter import Prompter
 from hafw.cli.setup_provider import LineFlags, plan_line
 from hafw.config.fields import parse_network
 from hafw.config.model import ClusterConfig
 from hafw.config.sections import LONG_LEASE_MS_MAX
-from hafw.errors import RefusedError
 from hafw.kernel.hypervisor import VIRTUAL_LEASE_MS, Hypervisor
-from hafw.setup.plan import (
+from hafw.tools.setup.plan import (
     Address,
     ClusterPlan,
     DeviceRoles,
@@ -48,14 +48,14 @@ from hafw.setup.plan import (
     provider_network,
     with_modem_port,
 )
-from hafw.setup.routed import (
+from hafw.tools.setup.routed import (
     address_form,
     inside_networks,
     propose_routed_roles,
     routed_node,
     routed_vips,
 )
-from hafw.setup.vrid import propose_vrid
+from hafw.tools.setup.vrid import propose_vrid
 
 LEASE_MS_MIN = 40
 """The lease of the fast profile. Shorter ones are experimental."""

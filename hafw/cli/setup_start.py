@@ -16,21 +16,21 @@ from typing import TypeVar
 
 import click
 
+from hafw.base.conditions import self_test, status
+from hafw.base.conditions.model import FAILURE
+from hafw.base.durable import write_output
+from hafw.base.errors import HafwError, RefusedError, StateError
+from hafw.base.paths import NodePaths
+from hafw.base.process.instance import running_pid
+from hafw.base.process.runner import ProcessSpec, run_process
 from hafw.cli.group import find_holder, move
 from hafw.cli.raft import ask_raft
 from hafw.cli.revision import apply_revision
 from hafw.cli.scope import Scope, find_scope
 from hafw.cli.status import collect
-from hafw.conditions import self_test, status
-from hafw.conditions.model import FAILURE
-from hafw.durable import write_output
-from hafw.errors import HafwError, RefusedError, StateError
-from hafw.paths import NodePaths
 from hafw.policy.store.cluster_text import config_if_valid, read_record, stored_head
-from hafw.process.instance import running_pid
-from hafw.process.runner import ProcessSpec, run_process
-from hafw.setup.node_files import CLUSTER, config_directory
 from hafw.status.causes import find_causes
+from hafw.tools.setup.node_files import CLUSTER, config_directory
 
 T = TypeVar("T")
 

@@ -11,13 +11,13 @@ from pathlib import Path
 
 import click
 
+from hafw.base.errors import HafwError, StateError
+from hafw.base.human import format_duration_s
 from hafw.cli.main import EXIT_REFUSED, EXIT_UNKNOWN
 from hafw.cli.scope import Scope, find_scope, names_one_node, require_root, scope_options
 from hafw.cli.show.outcome import print_error
 from hafw.cli.show.render import Row, format_option, render, render_tables, terminal_width
-from hafw.errors import HafwError, StateError
-from hafw.human import format_duration_s
-from hafw.operations.status import collect as collect
+from hafw.features.operations.status import collect as collect
 from hafw.status.causes import find_causes
 from hafw.status.model import (
     CounterRow,

@@ -10,15 +10,15 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from hafw.base.errors import HafwError, RefusedError, StateError
+from hafw.base.paths import NodePaths
 from hafw.cli.main import EXIT_REFUSED
 from hafw.cli.scope import Scope, find_scope, names_one_node, require_root, scope_options
 from hafw.cli.show.outcome import change_options, changing, confirm, give_result, outcome
 from hafw.cli.show.render import format_option, render
-from hafw.errors import HafwError, RefusedError, StateError
-from hafw.paths import NodePaths
 
 if TYPE_CHECKING:
-    from hafw.clients.api import SyncResync, SyncVerify
+    from hafw.runtime.clients.api import SyncResync, SyncVerify
     from hafw.status.model import StatusDocument
     from hafw.status.sync_rows import VerifyRow
 
@@ -195,8 +195,8 @@ def _verify(scope: Scope, node: str) -> list[VerifyRow]:
     """Have one node verify its flows, and return a row for each group or one row with the
     error.
     """
-    from hafw.clients import api
-    from hafw.clients.client import VERIFY_S
+    from hafw.runtime.clients import api
+    from hafw.runtime.clients.client import VERIFY_S
     from hafw.status.sync_rows import unverified_row, verify_rows
 
     try:
@@ -208,8 +208,8 @@ def _verify(scope: Scope, node: str) -> list[VerifyRow]:
 
 def _resync(scope: Scope, node: str) -> dict[str, Any]:
     """Ask one node to fetch snapshots, and return the groups that it accepted and refused."""
-    from hafw.clients import api
-    from hafw.clients.client import HAFWD_S
+    from hafw.runtime.clients import api
+    from hafw.runtime.clients.client import HAFWD_S
 
     return _ask_syncd(scope, node, api.SyncResync(), HAFWD_S)
 
@@ -218,9 +218,9 @@ def _ask_syncd(
     scope: Scope, node: str, request: SyncVerify | SyncResync, timeout_s: float
 ) -> dict[str, Any]:
     """Send a request to syncd through hafwd, or directly if hafwd is down. Raises HafwError."""
-    from hafw.clients import api
-    from hafw.clients.client import LocalClient, Unavailable, ask_hafwd
-    from hafw.ipc.messages import VerifyReply
+    from hafw.base.ipc.messages import VerifyReply
+    from hafw.runtime.clients import api
+    from hafw.runtime.clients.client import LocalClient, Unavailable, ask_hafwd
     from hafw.status.sync_rows import encode_resync_reply, encode_verify_reply
 
     paths = NodePaths(node)

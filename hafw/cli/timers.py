@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from hafw.base.human import format_duration_s
 from hafw.cli.main import EXIT_REFUSED
 from hafw.cli.scope import find_scope, require_root, scope_options
 from hafw.cli.show.render import format_option, render, render_tables, terminal_width
-from hafw.human import format_duration_s
 from hafw.status.layout import paragraph
 
 if TYPE_CHECKING:

@@ -8,15 +8,15 @@ from typing import TYPE_CHECKING
 
 import click
 
+from hafw.base.errors import RefusedError, StateError
+from hafw.base.paths import NodePaths
 from hafw.cli.restart import ask_own_hafwd, follow_roll, read_roll
 from hafw.cli.scope import Scope, find_scope, require_root, running_gateway, scope_options
 from hafw.cli.show.outcome import change_options, changing, confirm, give_result, outcome
-from hafw.errors import RefusedError, StateError
-from hafw.paths import NodePaths
 
 if TYPE_CHECKING:
-    from hafw.clients.api import Package
     from hafw.node.restart.roll import Roll
+    from hafw.runtime.clients.api import Package
 
 READ_S = 60.0
 
@@ -70,7 +70,7 @@ def upgrade(
     reboot, and undoes nothing.
     """
     require_root()
-    from hafw.clients import api
+    from hafw.runtime.clients import api
 
     if files and system:
         raise click.UsageError("give either PACKAGE or --system")
@@ -169,7 +169,7 @@ def allow_upgrades(
     the KEY that `cluster upgrade` shows on a gateway. A rotation of sync.key ends the permission.
     """
     require_root()
-    from hafw.durable import write_atomically
+    from hafw.base.durable import write_atomically
     from hafw.node.restart.consent import KEY_PATTERN, allowed_key
 
     if revoke == (key is not None):
@@ -207,9 +207,9 @@ def _read_packages(files: tuple[Path, ...]) -> tuple[Package, ...]:
 
 def _read_package(file: Path) -> Package:
     """Describe a .deb file. Raises HafwError."""
-    from hafw.clients.api import Package
-    from hafw.ipc.untrusted import one_line
-    from hafw.process.runner import ProcessSpec, run_process
+    from hafw.base.ipc.untrusted import one_line
+    from hafw.base.process.runner import ProcessSpec, run_process
+    from hafw.runtime.clients.api import Package
 
     if not file.is_file() or not str(file).isprintable():
         raise RefusedError(f"{one_line(str(file))} is not a regular file with a printable name")

@@ -7,14 +7,14 @@ from typing import TYPE_CHECKING
 
 import click
 
+from hafw.base.errors import RefusedError, StateError
+from hafw.base.paths import NodePaths
 from hafw.cli.raft import ask_raft
 from hafw.cli.scope import Scope
-from hafw.errors import RefusedError, StateError
-from hafw.paths import NodePaths
 
 if TYPE_CHECKING:
     from cluster.raft.state import ClusterMember, State
-    from hafw.ipc.messages import LeasedStatus
+    from hafw.base.ipc.messages import LeasedStatus
 
 
 POLL_S = 0.2
@@ -22,7 +22,7 @@ POLL_S = 0.2
 
 def ask_leased(scope: Scope) -> tuple[str, LeasedStatus]:
     """Return the name and status of the first node whose leased answers. Raises StateError."""
-    from hafw.clients.client import LocalClient, Unavailable
+    from hafw.runtime.clients.client import LocalClient, Unavailable
 
     reasons = []
     for name in scope.nodes:
@@ -46,7 +46,7 @@ def wait_for_change(scope: Scope, member: ClusterMember, *, add: bool, wait_s: f
 
     Raises RefusedError after `wait_s`.
     """
-    from hafw.membership.voters import describe_change, redundancy_warning
+    from cluster.membership.voters import describe_change, redundancy_warning
 
     deadline = time.monotonic() + wait_s
     while True:

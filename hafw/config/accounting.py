@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Annotated, Any, Self
 
+from hafw.base.errors import Violation
 from hafw.config.fields import Address, Model, Network, raise_problems
 from hafw.config.pydantic_shim import BeforeValidator, Field, model_validator
-from hafw.errors import Violation
 
 PROTOCOLS = {
     "icmp": 1, "tcp": 6, "udp": 17, "gre": 47, "esp": 50, "ah": 51, "icmpv6": 58, "sctp": 132,

@@ -8,9 +8,9 @@ from collections.abc import Collection, Iterator, Mapping
 from ipaddress import IPv4Address
 from typing import Self
 
+from hafw.base.errors import Violation
 from hafw.config.fields import Model, Name, Network, SegmentName, raise_problems
 from hafw.config.pydantic_shim import Field, model_validator
-from hafw.errors import Violation
 
 TARGETS_MAX = 128
 """The most routes and Elastic IPs of one group."""

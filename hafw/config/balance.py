@@ -5,9 +5,9 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterator
 
+from hafw.base.human import first_few
 from hafw.config.model import ClusterConfig
 from hafw.config.sections import GroupConfig
-from hafw.human import first_few
 
 
 def handoff_segments(cluster: ClusterConfig, group: GroupConfig) -> list[str]:

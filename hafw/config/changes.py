@@ -14,6 +14,7 @@ from collections.abc import Iterable, Iterator
 from enum import StrEnum
 from typing import Any, NamedTuple
 
+from hafw.base.human import first_few
 from hafw.config.balance import handoff_segments, segments_without_ipv4_handoff
 from hafw.config.fields import Model
 from hafw.config.lease_changes import group_resources, moved_between_groups
@@ -23,7 +24,6 @@ from hafw.config.provider_entries import is_derived
 from hafw.config.replicas import omitted_groups
 from hafw.config.sections import GroupConfig
 from hafw.config.vlan_entries import follows_from_vlans
-from hafw.human import first_few
 
 
 class Effect(StrEnum):

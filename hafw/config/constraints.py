@@ -6,6 +6,7 @@ that a file is fixed in one pass.
 
 from __future__ import annotations
 
+from hafw.base.errors import Violation
 from hafw.config.group_constraints import (
     check_problems,
     device_problems,
@@ -44,7 +45,6 @@ from hafw.config.routed_constraints import (
     stand_in_problems,
 )
 from hafw.config.sections import ClusterSections
-from hafw.errors import Violation
 
 
 def cluster_problems(cluster: ClusterSections) -> list[Violation]:

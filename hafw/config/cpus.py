@@ -14,8 +14,8 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from hafw.base.errors import StateError
 from hafw.config.sections import CpuConfig
-from hafw.errors import StateError
 
 _ONLINE = Path("/sys/devices/system/cpu/online")
 

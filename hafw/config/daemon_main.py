@@ -8,11 +8,11 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
+from hafw.base.errors import ConfigError, ConfigProblem, HafwError
+from hafw.base.process.quick_start import skip_final_collections
 from hafw.config.inherited import inherited_cluster
 from hafw.config.model import ClusterConfig
 from hafw.config.pydantic_shim import inherits_cluster
-from hafw.errors import ConfigError, ConfigProblem, HafwError
-from hafw.process.quick_start import skip_final_collections
 
 
 def load_cluster(file: Path) -> ClusterConfig:

@@ -21,10 +21,10 @@ from typing import Any, TypeVar
 
 from pydantic import BaseModel, ValidationError
 
+from hafw.base.errors import ConfigError, ConfigProblem, KeyMessage
 from hafw.config.parsed import DEPTH_MAX, NEGATION_HINT, IgnoredInput, Path_, SourcePosition
 from hafw.config.plain_yaml import read_plain
 from hafw.config.text_file import FILE_BYTES_MAX, UNREADABLE, read_text
-from hafw.errors import ConfigError, ConfigProblem, KeyMessage
 
 PROBLEMS_MAX = 100
 """The most problems reported for one file. A generated file may repeat one mistake endlessly."""

@@ -15,6 +15,7 @@ from ipaddress import (
 )
 from typing import Annotated
 
+from hafw.base.errors import ConstraintError, Violation
 from hafw.config.pydantic_shim import (
     BaseModel,
     BeforeValidator,
@@ -24,7 +25,6 @@ from hafw.config.pydantic_shim import (
     PlainValidator,
     WithJsonSchema,
 )
-from hafw.errors import ConstraintError, Violation
 
 NAME_PATTERN = r"^[a-z][a-z0-9-]{0,31}$"
 SEGMENT_PATTERN = r"^[a-z][a-z0-9]{0,7}$"

@@ -15,6 +15,7 @@ from ruamel.yaml.error import MarkedYAMLError, YAMLError
 from ruamel.yaml.nodes import MappingNode, Node, ScalarNode, SequenceNode
 from ruamel.yaml.reader import ReaderError
 
+from hafw.base.errors import ConfigError, ConfigProblem
 from hafw.config.parsed import (
     DEPTH_MAX,
     NEGATION_HINT,
@@ -24,7 +25,6 @@ from hafw.config.parsed import (
     Path_,
     SourcePosition,
 )
-from hafw.errors import ConfigError, ConfigProblem
 
 _STANDARD = "tag:yaml.org,2002:"
 _TAG_TYPES = {

@@ -7,6 +7,7 @@ from ipaddress import (
     IPv4Address,
 )
 
+from hafw.base.errors import Violation
 from hafw.config.fields import (
     Address,
     needs_scope,
@@ -19,7 +20,6 @@ from hafw.config.roles import (
 )
 from hafw.config.sections import VIRTUAL_LINK_LOCALS, ClusterSections, NodeConfig, device_of
 from hafw.config.services import is_in_directories, variant_path
-from hafw.errors import Violation
 
 
 def role_problems(cluster: ClusterSections) -> Iterator[Violation]:

@@ -7,6 +7,7 @@ from ipaddress import ip_address
 from typing import Annotated, Self
 from urllib.parse import urlsplit
 
+from hafw.base.errors import Violation
 from hafw.config.fields import (
     Address,
     Device,
@@ -16,7 +17,6 @@ from hafw.config.fields import (
     raise_problems,
 )
 from hafw.config.pydantic_shim import Field, model_validator
-from hafw.errors import Violation
 
 CHECKS_MAX = 16
 TARGETS_MAX = 8

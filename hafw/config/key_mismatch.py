@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from hafw.conditions import Condition, keys
+from hafw.base.conditions import Condition, keys
 from hafw.config.model import ClusterConfig
 
 

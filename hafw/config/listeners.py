@@ -8,9 +8,9 @@ from ipaddress import (
     ip_address,
 )
 
+from hafw.base.errors import Violation
 from hafw.config.metrics import MetricsConfig
 from hafw.config.sections import ClusterSections
-from hafw.errors import Violation
 
 
 def _is_address(text: str) -> bool:

@@ -7,9 +7,9 @@ from functools import lru_cache
 from pathlib import Path
 
 from hafw.config.document import Document, locate, parse_document, parse_installed, validate
+from hafw.config.migrations import Values, migrate_cluster, settings_as_compared
 from hafw.config.model import ClusterConfig
 from hafw.config.text_file import read_text
-from hafw.migrations import Values, migrate_cluster, settings_as_compared
 
 CLUSTER_BYTES_MAX = 4 << 20
 """The size limit, well above 62 nodes with 50 segments and 15 groups with hundreds of VIPs."""
@@ -73,3 +73,8 @@ def _written_values(text: str) -> Values:
 def migration_warnings(text: str) -> list[str]:
     """Return what the author of a valid cluster.yaml should know about its earlier form."""
     return [remark.text for remark in migrate_cluster(dict(_written_values(text)))]
+
+
+def read_cluster(text: str) -> ClusterConfig:
+    """Parse and validate the text of a cluster.yaml. Raises ConfigError."""
+    return validate_cluster(parse_installed("cluster.yaml", text))

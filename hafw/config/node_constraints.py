@@ -9,12 +9,12 @@ from ipaddress import (
 )
 from itertools import combinations
 
+from hafw.base.errors import Violation
 from hafw.config.fields import (
     needs_scope,
 )
 from hafw.config.quorum import lacks_own_link, take_over_problems
 from hafw.config.sections import ClusterSections, NodeConfig
-from hafw.errors import Violation
 
 
 def port_problems(cluster: ClusterSections) -> Iterator[Violation]:

@@ -8,9 +8,9 @@ from contextlib import suppress
 from typing import Literal, Self
 from urllib.parse import urlsplit
 
+from hafw.base.errors import Violation
 from hafw.config.fields import Model, Name, raise_problems
 from hafw.config.pydantic_shim import Field, model_validator
-from hafw.errors import Violation
 
 RECEIVERS_MAX = 4
 
@@ -76,7 +76,9 @@ class Acknowledgement(Model):
     @model_validator(mode="after")
     def _check_constraints(self) -> Self:
         """Check that the code is that of a warning, and that there is a reason."""
-        from hafw.conditions.catalogue import WARNINGS  # Most daemons need only their own codes.
+        from hafw.base.conditions.catalogue import (
+            WARNINGS,  # Most daemons need only their own codes.
+        )
 
         problems = []
         if self.warning not in WARNINGS:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from hafw.errors import ConfigProblem
+from hafw.base.errors import ConfigProblem
 
 VALUES_MAX = 1_000_000
 """The most values that a document may have after its aliases are expanded."""

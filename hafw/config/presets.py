@@ -62,7 +62,7 @@ class Preset(NamedTuple):
     """The path of a file in radvd's syntax, in which hafw replaces the names of interfaces."""
 
 
-_WG_QUICK_STARTUP = Path(__file__).parent.with_name("services") / "wg-quick.bash"
+_WG_QUICK_STARTUP = Path(__file__).parents[1] / "features/services/wg-quick.bash"
 GENERAL = Preset()
 _BIND = Preset(
     probing=Probing(

@@ -3,7 +3,7 @@
 `problems_of` turns a ValidationError into (path, message, hint) triples. The names of union
 branches are removed from the path, and the errors of a union's branches are merged. Ranges and
 formats are described from the model's JSON Schema, and an unknown key gets a suggestion. Violated
-constraints (`hafw.errors.ConstraintError`) become one problem each.
+constraints (`hafw.base.errors.ConstraintError`) become one problem each.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from typing import Any
 
 from pydantic import BaseModel, ValidationError
 
+from hafw.base.errors import ConstraintError, KeyMessage, Violation
 from hafw.config.fields import PATTERN_DESCRIPTIONS
-from hafw.errors import ConstraintError, KeyMessage, Violation
 
 Path_ = tuple[str | int, ...]
 Problem = tuple[Path_, str, str | None]

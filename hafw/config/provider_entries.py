@@ -18,12 +18,12 @@ from collections.abc import Iterator, Sequence
 from ipaddress import IPv6Address
 from typing import Any
 
+from hafw.base.errors import Violation
 from hafw.config.node_constraints import node_interfaces
 from hafw.config.providers import ProviderConfig, password_service, routed_interface
 from hafw.config.sections import ClusterSections, DeviceConfig, GroupConfig
 from hafw.config.services import ServiceConfig
 from hafw.config.transit import TRANSIT_NETWORKS
-from hafw.errors import Violation
 
 _ROUTER_ADDRESSES = IPv6Address("fe80::141:0")
 """The derived link-local VIP is this address plus the group's index."""

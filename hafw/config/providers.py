@@ -6,6 +6,7 @@ import hashlib
 import operator
 from typing import Annotated, Literal, Self
 
+from hafw.base.errors import Violation
 from hafw.config.fields import (
     MAC_PATTERN,
     Address,
@@ -17,7 +18,6 @@ from hafw.config.fields import (
 )
 from hafw.config.pydantic_shim import Field, model_validator
 from hafw.config.services import path_problem
-from hafw.errors import Violation
 
 PROVIDERS_MAX = 8
 SUBNET_MAX = 0xFFFF

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import combinations
 
+from hafw.base.errors import Violation
 from hafw.config.sections import ClusterSections
-from hafw.errors import Violation
 
 OWN_LINK = "a link between the gateways on an interface of its own, such as a cable or a VLAN"
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Literal, Self
 
+from hafw.base.errors import Violation
 from hafw.config.fields import Address, Device, Interface, Model, Network, raise_problems
 from hafw.config.pydantic_shim import Field, model_validator
-from hafw.errors import Violation
 
 ROUTES_MAX, COMMANDS_MAX = 256, 32
 """The limits per group."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import combinations
 
+from hafw.base.errors import Violation
 from hafw.config.fields import (
     Network,
     needs_scope,
@@ -14,7 +15,6 @@ from hafw.config.routed import (
     ANNOUNCE_TABLE,
 )
 from hafw.config.sections import ClusterSections
-from hafw.errors import Violation
 
 
 def routed_problems(cluster: ClusterSections) -> Iterator[Violation]:

@@ -11,12 +11,12 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
+from hafw.base.durable import write_atomically
+from hafw.base.errors import HafwError, StateError
+from hafw.base.paths import NodePaths
+from hafw.base.process.root_helper import AsRoot, Descriptor
 from hafw.config.inherited import decode_cluster, encode_cluster
 from hafw.config.model import ClusterConfig
-from hafw.durable import write_atomically
-from hafw.errors import HafwError, StateError
-from hafw.paths import NodePaths
-from hafw.process.root_helper import AsRoot, Descriptor
 
 RECORDED = ("syncd", "raftd", "roled")
 """The children whose records a switch needs. hafwd and hafw-healthd have a record too."""

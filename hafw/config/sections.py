@@ -15,6 +15,9 @@ from ipaddress import (
 )
 from typing import Annotated, Literal, Self
 
+from hafw.base.errors import ConstraintError, Violation
+from hafw.base.ipc.messages import SEGMENT_WEIGHT
+from hafw.base.ipc.messages import WEIGHT_MAX as FAULT_WEIGHT_MAX
 from hafw.config.accounting import AccountingConfig
 from hafw.config.api import ApiConfig
 from hafw.config.aws import AwsConfig
@@ -54,9 +57,6 @@ from hafw.config.routed import (
 from hafw.config.self_test import SelfTestConfig
 from hafw.config.services import SERVICES_MAX, ServiceConfig
 from hafw.config.vlans import VLANS_MAX, VlanConfig
-from hafw.errors import ConstraintError, Violation
-from hafw.ipc.messages import SEGMENT_WEIGHT
-from hafw.ipc.messages import WEIGHT_MAX as FAULT_WEIGHT_MAX
 
 RESTART_WAIT_MS = 2000
 """M: a voter votes for nobody for M(1+ε) after it starts. M grows by as much as the lease

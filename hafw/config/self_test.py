@@ -13,7 +13,7 @@ class SelfTestConfig(Model):
     gateway, the way a host's packets go.
     """
 
-    # Read `ClusterConfig.runs_self_test` instead. `hafw.migrations` needs to know of a `true`.
+    # Read `ClusterConfig.runs_self_test` instead. The migrations need to know of a `true`.
     enabled: bool | None = Field(
         None, description="With `false`, the self-test does not run. It runs by default."
     )

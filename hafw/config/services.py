@@ -7,11 +7,11 @@ import re
 from collections.abc import Iterable
 from typing import Annotated, Literal, Self
 
+from hafw.base.errors import Violation
 from hafw.config.fields import Model, Name, raise_problems
 from hafw.config.health_checks import CHECK_WEIGHT
 from hafw.config.presets import Preset, preset_of
 from hafw.config.pydantic_shim import Field, model_validator
-from hafw.errors import Violation
 
 SERVICES_MAX = 32
 FILES_MAX = 32

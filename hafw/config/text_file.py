@@ -13,7 +13,7 @@ import stat
 from pathlib import Path
 from typing import Literal
 
-from hafw.errors import ConfigError, ConfigProblem
+from hafw.base.errors import ConfigError, ConfigProblem
 
 FILE_BYTES_MAX = 32 << 20
 """Twice what 100,000 rules need."""

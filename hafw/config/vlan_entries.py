@@ -16,10 +16,10 @@ from collections.abc import Iterator, Sequence
 from ipaddress import ip_interface
 from typing import Any, NamedTuple
 
+from hafw.base.errors import Violation
 from hafw.config.fields import Interface, Network, needs_scope
 from hafw.config.sections import ClusterSections, SegmentPort, device_of
 from hafw.config.vlans import VLAN_PREFIX, VlanConfig, vlan_interface
-from hafw.errors import Violation
 
 
 class VlanInterface(NamedTuple):

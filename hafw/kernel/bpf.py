@@ -20,7 +20,7 @@ from functools import partial
 from pathlib import Path
 from typing import Literal
 
-from hafw.errors import KernelError
+from hafw.base.errors import KernelError
 
 _MAP_CREATE = 0
 _MAP_UPDATE = 2

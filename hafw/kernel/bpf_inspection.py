@@ -11,10 +11,10 @@ import mmap
 import sys
 from ctypes import Structure, c_uint8, c_uint32, c_uint64, sizeof
 
-from hafw.flow import Tuple
+from hafw.base.flow import Tuple
+from hafw.base.paths import NodePaths
 from hafw.kernel import bpf
 from hafw.kernel.bpf_tuple import PADDED_TUPLE_BYTES, pack_tuple
-from hafw.paths import NodePaths
 
 SLOTS = 256
 LANES = 8

@@ -15,7 +15,7 @@ from ctypes import c_bool, c_char_p, c_int, c_size_t, c_void_p
 from functools import cache
 from pathlib import Path
 
-from hafw.errors import KernelError, StateError
+from hafw.base.errors import KernelError, StateError
 from hafw.kernel import bpf
 
 _OBJECTS = Path(__file__).with_name("bpf_objects")

@@ -8,7 +8,7 @@ from __future__ import annotations
 import struct
 import sys
 
-from hafw.flow import AF_INET, AF_INET6, Tuple
+from hafw.base.flow import AF_INET, AF_INET6, Tuple
 
 TUPLE_BYTES = {AF_INET: 16, AF_INET6: 40}
 PADDED_TUPLE_BYTES = TUPLE_BYTES[AF_INET6]

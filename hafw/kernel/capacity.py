@@ -12,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from hafw.errors import KernelError
+from hafw.base.errors import KernelError
 from hafw.kernel import uapi
 from hafw.kernel.netlink import attributes, dump, host_number
 

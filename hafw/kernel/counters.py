@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import NamedTuple
 
-from hafw.errors import KernelError
+from hafw.base.errors import KernelError
 from hafw.kernel import sysctl, uapi
 from hafw.kernel.netlink import CTNETLINK, NFGENMSG_BYTES, attributes, dump_datagrams, nfgenmsg
 

@@ -10,10 +10,10 @@ import os
 import struct
 from typing import NamedTuple
 
-from hafw.flow import Tuple
+from hafw.base.flow import Tuple
+from hafw.base.paths import NodePaths
 from hafw.kernel import bpf
 from hafw.kernel.bpf_tuple import pack_tuple
-from hafw.paths import NodePaths
 
 _QUERY = struct.Struct("=16x40sI36x")
 _ANSWER = struct.Struct("=60xI4Q")

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from hafw.errors import KernelError
+from hafw.base.errors import KernelError
 from hafw.kernel import bpf, uapi
 from hafw.kernel.netlink import CTNETLINK, NFTABLES, nfgenmsg, try_request
 from hafw.kernel.rtnetlink import link_header, link_info

@@ -8,8 +8,8 @@ import struct
 from contextlib import suppress
 from typing import Self
 
-from hafw.attraction.model import GroupInterface
-from hafw.errors import KernelError
+from hafw.base.errors import KernelError
+from hafw.config.attraction.model import GroupInterface
 from hafw.kernel import uapi
 from hafw.kernel.device_list import DeviceState, read_devices, read_link
 from hafw.kernel.netlink import attribute, open_socket, request, string, try_request, u32

@@ -19,7 +19,7 @@ import sys
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 
-from hafw.errors import KernelError
+from hafw.base.errors import KernelError
 from hafw.kernel import uapi
 from hafw.kernel.socket_filter import attach_filter
 

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from hafw.errors import KernelError, StateError
+from hafw.base.errors import KernelError, StateError
 
 NETNS_DIR = Path("/run/netns")
 """Where ``ip netns`` keeps named namespaces."""

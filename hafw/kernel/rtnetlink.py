@@ -296,7 +296,7 @@ def route_header(
 
 PAST_DETOUR = 0x80000000
 """The mark of a lookup that ignores the detour of the gateway's own traffic, and so finds the
-system's default route (`hafw.node.network.own_route`)."""
+system's default route (`hafw.features.uplinks.own_route`)."""
 
 
 def lookup_route(

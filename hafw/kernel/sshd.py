@@ -12,8 +12,8 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
+from hafw.base.process.runner import ProcessSpec, run_process
 from hafw.kernel.logins import SSH_PORT, TcpSocket, read_tcp_sockets, sshd_port
-from hafw.process.runner import ProcessSpec, run_process
 
 _PROC = Path("/proc")
 _BOOTED = Path("/run/systemd/system")

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
-from hafw.errors import KernelError
+from hafw.base.errors import KernelError
 
 _ROOT = Path("/proc/sys")
 
@@ -29,7 +29,7 @@ class Sysctl:
 STRICT_TCP = Sysctl(
     "net/netfilter/nf_conntrack_tcp_loose", "0", "a TCP connection must begin with a SYN"
 )
-"""`hafw.node.pickup` suspends this setting after a takeover, and enforces it otherwise."""
+"""`hafw.features.pickup` suspends this setting after a takeover, and enforces it otherwise."""
 NO_PICKUP_FILE = Path("/run/hafw-no-pickup")
 """While this file exists, TCP stays strict, so that drills and tests fail without replication."""
 GATEWAY = (

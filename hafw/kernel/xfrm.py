@@ -8,7 +8,7 @@ import struct
 from collections.abc import Iterator
 from ipaddress import ip_address
 
-from hafw.errors import KernelError
+from hafw.base.errors import KernelError
 from hafw.kernel import uapi
 from hafw.kernel.netlink import attributes, dump
 

@@ -21,8 +21,10 @@ from pathlib import Path
 from pyroute2 import IPRoute, NetlinkError
 
 from cluster.gate.deadlines import mount_bpffs
+from hafw.base.errors import KernelError, RefusedError, StateError
+from hafw.base.paths import NodePaths
+from hafw.base.process.instance import all_pids
 from hafw.config.load import load_cluster
-from hafw.errors import KernelError, RefusedError, StateError
 from hafw.kernel import netns
 from hafw.lab import container, files, topology
 from hafw.lab.files import LabState, lab_directory, run_root
@@ -35,8 +37,6 @@ from hafw.lab.namespaces import (
     read_cmdline,
 )
 from hafw.lab.timeouts import wait_until
-from hafw.paths import NodePaths
-from hafw.process.instance import all_pids
 
 BRIDGE_PREFIX = "hafw-"
 """The prefix of the bridge names in docker-compose.yml."""

@@ -17,17 +17,17 @@ from ipaddress import IPv4Address, ip_network
 from pathlib import Path
 from typing import Any
 
+from hafw.base.errors import RefusedError, StateError
 from hafw.config.model import ClusterConfig
 from hafw.config.routed import ANNOUNCE_TABLE
-from hafw.errors import RefusedError, StateError
+from hafw.features.roles.frr import REFRESH_LIST
+from hafw.features.roles.routes import PROTOCOL
 from hafw.kernel.routes import MAIN_TABLE, KernelRoute, routes_of_protocol
 from hafw.lab import subnets
 from hafw.lab.files import lab_directory
 from hafw.lab.namespaces import call_in, namespace_of, namespace_path
 from hafw.lab.subnets import Address, Network
 from hafw.lab.timeouts import run_with_idle_timeout, wait_until
-from hafw.roles.frr import REFRESH_LIST
-from hafw.roles.routes import PROTOCOL
 
 GATEWAY_AS = 65000
 HOLD_S = 3

@@ -15,10 +15,12 @@ from dataclasses import replace
 from pathlib import Path
 
 from cluster.gate.deadlines import mount_bpffs
+from hafw.base.durable import write_atomically
+from hafw.base.errors import StateError
+from hafw.base.paths import NodePaths
 from hafw.config.load import load_cluster
 from hafw.config.model import ClusterConfig
-from hafw.durable import write_atomically
-from hafw.errors import StateError
+from hafw.features.membership.keys import init_keys
 from hafw.lab import bgp, files, labd, machine, topology, wipe
 from hafw.lab.clock import make_clocks
 from hafw.lab.config_files import default_config_file
@@ -33,8 +35,6 @@ from hafw.lab.namespaces import (
 from hafw.lab.routers import LabRouters
 from hafw.lab.timeouts import IdleTimeout, run_with_idle_timeout
 from hafw.lab.topology import Topology
-from hafw.node.membership.keys import init_keys
-from hafw.paths import NodePaths
 
 LABD_START_WAIT_S = 10.0
 LABD_STOP_WAIT_S = labd.STOP_WAIT_S + 3.0

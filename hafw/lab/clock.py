@@ -13,7 +13,7 @@ import shutil
 import struct
 from pathlib import Path
 
-from hafw.errors import StateError
+from hafw.base.errors import StateError
 from hafw.lab.files import lab_directory
 from hafw.lab.timeouts import run_with_idle_timeout
 

@@ -9,9 +9,9 @@ from typing import Any
 from pydantic import ValidationError
 from ruamel.yaml import YAML
 
+from hafw.base.errors import ConfigError, ConfigProblem, RefusedError
 from hafw.config.model import ClusterConfig
 from hafw.config.sections import LeaseConfig
-from hafw.errors import ConfigError, ConfigProblem, RefusedError
 from hafw.lab import bgp
 from hafw.lab.files import STATIC_ROUTING, LabState
 

@@ -16,12 +16,12 @@ import signal
 import sys
 from pathlib import Path
 
+from hafw.base.errors import HafwError, KernelError
+from hafw.base.paths import NodePaths
 from hafw.config.load import load_cluster
-from hafw.errors import HafwError, KernelError
 from hafw.lab import topology, wipe
 from hafw.lab.builder import make_keys
 from hafw.lab.labd import Labd
-from hafw.paths import NodePaths
 
 CONFIG = Path("/etc/hafw/cluster.yaml")
 _MNT_DETACH = 2

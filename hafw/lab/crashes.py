@@ -13,9 +13,9 @@ from pathlib import Path
 
 import msgspec
 
+from hafw.base.paths import NodePaths
 from hafw.lab.files import lab_directory
 from hafw.lab.labd import DAEMONS
-from hafw.paths import NodePaths
 
 CRASHES_MIN = 5
 """So many equal crashes in a row are a loop. The log's rate limit lets more than these through."""

@@ -29,10 +29,10 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Literal
 
-from hafw.durable import write_atomically
-from hafw.errors import RefusedError, StateError
+from hafw.base.durable import write_atomically
+from hafw.base.errors import RefusedError, StateError
+from hafw.base.paths import NodePaths
 from hafw.kernel.sysctl import NO_PICKUP_FILE
-from hafw.paths import NodePaths
 
 MARKER = ".made-by-hafwctl-lab"
 

@@ -26,14 +26,15 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from hafw.clients.client import LocalClient, Unavailable
-from hafw.clients.raft import RaftClient
+from hafw.base.errors import ConfigError, RefusedError, StateError
+from hafw.base.ipc.messages import LeasedStatus, SyncdStatus
+from hafw.base.paths import NodePaths
+from hafw.base.process.instance import running_pid
 from hafw.config.load import load_cluster
 from hafw.config.model import ClusterConfig
 from hafw.config.running import recorded_config
 from hafw.config.sections import GroupConfig
-from hafw.errors import ConfigError, RefusedError, StateError
-from hafw.ipc.messages import LeasedStatus, SyncdStatus
+from hafw.features.providers.kernel import remove_lines
 from hafw.lab import adopted, bgp, builder, files, labd, machine, topology, wipe
 from hafw.lab.config_files import (
     FEATURES,
@@ -59,9 +60,8 @@ from hafw.lab.routers import LabRouters
 from hafw.lab.switch import Direction, FaultTime, Switch
 from hafw.lab.timeouts import IdleTimeout
 from hafw.lab.topology import Topology
-from hafw.paths import NodePaths
-from hafw.process.instance import running_pid
-from hafw.providers.kernel import remove_lines
+from hafw.runtime.clients.client import LocalClient, Unavailable
+from hafw.runtime.clients.raft import RaftClient
 
 DAEMONS = ("hafwd", "leased", "syncd", "raftd")
 READY_POLL_S = 0.1

@@ -30,13 +30,13 @@ from pathlib import Path
 
 import msgspec
 
-from hafw.errors import HafwError, StateError
+from hafw.base.errors import HafwError, StateError
+from hafw.base.paths import NodePaths
+from hafw.base.process.instance import running_pid
+from hafw.base.process.logs import configure_logs
 from hafw.lab.clock import clock_environment
 from hafw.lab.files import hold_file, lab_directory, read_state
 from hafw.lab.namespaces import namespace_of, namespace_path
-from hafw.paths import NodePaths
-from hafw.process.instance import running_pid
-from hafw.process.logs import configure_logs
 
 GATE_ALWAYS_PASS = "HAFW_UNSAFE_GATE_ALWAYS_PASS"
 """The variable that makes hafwd's gate pass everything, for drills that are meant to fail."""

@@ -8,7 +8,7 @@ import shutil
 from pathlib import Path
 
 from cluster.gate.deadlines import in_private_mount_namespace
-from hafw.errors import KernelError, RefusedError, StateError
+from hafw.base.errors import KernelError, RefusedError, StateError
 from hafw.kernel.features import missing_features
 
 TOOLS = {"ip": "iproute2", "nsenter": "util-linux", "nft": "nftables"}

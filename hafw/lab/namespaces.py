@@ -17,7 +17,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Generic, TypeVar
 
-from hafw.errors import KernelError, StateError
+from hafw.base.errors import KernelError, StateError
 from hafw.kernel import netns
 from hafw.lab.timeouts import IdleTimeout
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from hafw.base.errors import StateError
 from hafw.config.cpus import usable_cpus
-from hafw.errors import StateError
 from hafw.lab.probes.process import LineProcess, spawn_here
 
 ASK_S = 10.0

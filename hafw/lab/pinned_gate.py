@@ -6,8 +6,8 @@ import os
 from contextlib import suppress
 
 from cluster.gate.deadlines import GateReader
-from hafw.errors import HafwError
-from hafw.paths import NodePaths
+from hafw.base.errors import HafwError
+from hafw.base.paths import NodePaths
 
 
 class PinnedGate:

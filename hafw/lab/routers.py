@@ -18,11 +18,12 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from hafw.attraction.claims import claim_filter, probe_frame
+from hafw.base.errors import HafwError, KernelError, StateError
+from hafw.base.paths import NodePaths
 from hafw.config.load import load_cluster
 from hafw.config.model import ClusterConfig
-from hafw.errors import HafwError, KernelError, StateError
 from hafw.kernel import netlink, rtnetlink, uapi
+from hafw.kernel.claims import claim_filter, probe_frame
 from hafw.kernel.netns import entered
 from hafw.kernel.socket_filter import attach_filter
 from hafw.lab.files import Follow, lab_directory
@@ -32,7 +33,6 @@ from hafw.lab.probes.loop import become_realtime
 from hafw.lab.subnets import Address, Network, attracted, plan_subnets, table_of
 from hafw.lab.timeouts import run_with_idle_timeout, wait_until
 from hafw.lab.topology import FAMILY
-from hafw.paths import NodePaths
 
 POLL_S = 0.005
 PROBE_S, PROBES_MISSED_MAX = 0.05, 3

@@ -28,8 +28,8 @@ from ipaddress import (
 )
 from itertools import islice
 
+from hafw.base.errors import RefusedError
 from hafw.config.model import ClusterConfig
-from hafw.errors import RefusedError
 
 Address = IPv4Address | IPv6Address
 Interface = IPv4Interface | IPv6Interface

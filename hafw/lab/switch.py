@@ -22,7 +22,7 @@ from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import Literal
 
-from hafw.errors import KernelError, StateError
+from hafw.base.errors import KernelError, StateError
 from hafw.kernel.nft.libnftables import Nftables
 from hafw.lab.namespaces import PASS_MARK, SWITCH, enter, namespace_inode, namespace_of
 

@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from hafw.errors import StateError
+from hafw.base.errors import StateError
 
 if TYPE_CHECKING:
     import subprocess

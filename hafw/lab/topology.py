@@ -38,10 +38,10 @@ from typing import Any, NamedTuple
 
 from pyroute2 import IPRoute, NetlinkError
 
+from hafw.base.errors import ConfigError, ConfigProblem, KernelError, StateError
 from hafw.config.model import ClusterConfig
 from hafw.config.node_constraints import node_devices
 from hafw.config.vlan_entries import vlan_interfaces
-from hafw.errors import ConfigError, ConfigProblem, KernelError, StateError
 from hafw.lab.namespaces import (
     SWITCH,
     call_in,

@@ -14,14 +14,14 @@ import socket
 from pyroute2 import IPRoute, NetlinkError
 
 from cluster.gate.own_mac import remove_mac_translation
+from hafw.base.errors import KernelError, StateError
+from hafw.base.paths import NodePaths
 from hafw.config.vlans import VLAN_PREFIX
-from hafw.errors import KernelError, StateError
+from hafw.features.roles.announcer import place_routes
 from hafw.kernel import netlink, uapi
 from hafw.kernel.device_list import read_devices
 from hafw.lab.namespaces import call_in, namespace_path
 from hafw.lab.timeouts import run_with_idle_timeout
-from hafw.paths import NodePaths
-from hafw.roles.announcer import place_routes
 
 TABLE_PREFIX = "hafw_"
 NFT_WAIT_S = 30

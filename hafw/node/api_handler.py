@@ -7,25 +7,26 @@ import os
 from pathlib import Path
 from typing import Any, TypeVar, assert_never
 
-from hafw.clients import api
-from hafw.clients.client import Unavailable
+from hafw.base.errors import RefusedError
+from hafw.base.ipc.messages import ResyncReply, VerifyReply
 from hafw.config.model import ClusterConfig
-from hafw.errors import RefusedError
-from hafw.ipc.messages import ResyncReply, VerifyReply
-from hafw.metrics.exporter import MetricsExporter
-from hafw.node.drill_scheduler import DrillScheduler
-from hafw.node.group_move import move_group
-from hafw.node.key_rotation import KeyRotation
-from hafw.node.notifications import NotificationSender
-from hafw.node.own_status import DaemonClients, StatusCollector
-from hafw.node.policy.list_sharing import ListSharing
-from hafw.node.policy.manager import PolicyManager
+from hafw.features.drills.components import DrillScheduler
+from hafw.features.membership.group_move import move_group
+from hafw.features.membership.key_rotation import KeyRotation
+from hafw.features.metrics.components import MetricsExporter
+from hafw.features.notifications.components import NotificationSender
+from hafw.node.own_status import StatusCollector
 from hafw.node.restart.manager import RestartManager
-from hafw.node.revision.cluster_follower import ClusterFollower
-from hafw.node.revision.leader import RevisionLeader
-from hafw.node.revision.manager import RevisionManager
-from hafw.node.runtime.component import PolicyChecked, Publish
 from hafw.policy.store.kernel_sets import live_sets
+from hafw.revisions.cluster_follower import ClusterFollower
+from hafw.revisions.leader import RevisionLeader
+from hafw.revisions.manager import RevisionManager
+from hafw.revisions.policy.list_sharing import ListSharing
+from hafw.revisions.policy.manager import PolicyManager
+from hafw.runtime.clients import api
+from hafw.runtime.clients.client import Unavailable
+from hafw.runtime.clients.daemons import DaemonClients
+from hafw.runtime.component import PolicyChecked, Publish
 from hafw.status.rows import build_tables
 from hafw.status.sync_rows import encode_resync_reply, encode_verify_reply
 

@@ -20,7 +20,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NoReturn
 
-from hafw.errors import HafwError, KernelError, RefusedError
+from hafw.base.errors import HafwError, KernelError, RefusedError
+from hafw.base.paths import NodePaths
+from hafw.features.tunnels.rules import guard_stored_networks
 from hafw.kernel import netlink, sysctl
 from hafw.kernel.nft.guard import open_ports
 from hafw.kernel.nft.tables import (
@@ -31,9 +33,7 @@ from hafw.kernel.nft.tables import (
     own_tables_exist,
 )
 from hafw.node.forwarding_off import role_by_keys
-from hafw.node.network.tunnel_rules import guard_stored_networks
 from hafw.node.notify import Notifier
-from hafw.paths import NodePaths
 from hafw.policy.loader.stored_access import close_gateway, write_access
 
 _UNKNOWN_NODE = NodePaths("node")

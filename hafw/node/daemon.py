@@ -24,19 +24,19 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
 
-from hafw.durable import make_private
-from hafw.errors import HafwError, KernelError, StateError
+from hafw.base.durable import make_private
+from hafw.base.errors import HafwError, KernelError, StateError
+from hafw.base.paths import NodePaths
+from hafw.base.process.optional_imports import hidden_modules
+from hafw.base.process.quick_start import skip_final_collections
 from hafw.node.dependencies import HafwdDependencies, real_dependencies
 from hafw.node.forwarding_off import disable_unfiltered_forwarding, role_by_keys
-from hafw.paths import NodePaths
-from hafw.process.optional_imports import hidden_modules
-from hafw.process.quick_start import skip_final_collections
 
 if TYPE_CHECKING:
+    from hafw.base.process.instance import Instance
     from hafw.config.model import ClusterConfig
     from hafw.node.node import Node
     from hafw.node.notify import Notifier
-    from hafw.process.instance import Instance
 
 
 UNSAFE_GATE = "HAFW_UNSAFE_GATE_ALWAYS_PASS"
@@ -151,14 +151,14 @@ def _serve(
     """Take hafwd's lock and run the node's event loop, then start a new hafwd if one is wanted."""
     with hidden_modules(ssl=None):  # No connection of hafwd uses TLS.
         import asyncio
-    import_module("hafw.process.logs")  # It loads structlog without the optional rich.
+    import_module("hafw.base.process.logs")  # It loads structlog without the optional rich.
 
+    from hafw.base.process.logs import configure_logs
     from hafw.config.cpus import plan_cpus, usable_cpus
     from hafw.node.node import Node
     from hafw.node.notify import Notifier
     from hafw.node.run_directory import write_hafwd_record
-    from hafw.node.runtime.log_output import LogOutput
-    from hafw.process.logs import configure_logs
+    from hafw.runtime.log_output import LogOutput
 
     gc.freeze()
     gc.enable()
@@ -218,7 +218,7 @@ def _serve(
 def _close_ports_at_boot(config: ClusterConfig, name: str, parts: HafwdDependencies) -> None:
     """Close a gateway's ports if another one may have a newer policy than its first (ADR 0026).
 
-    `hafw.node.revision.manager` opens them. Raises KernelError.
+    `hafw.revisions.manager` opens them. Raises KernelError.
     """
     gateways = [other for other, node in config.nodes.items() if node.role == "gateway"]
     if name in gateways and len(gateways) > 1 and not parts.policy_in_kernel():
@@ -230,7 +230,7 @@ def _take_lock(paths: NodePaths) -> Instance:
 
     The children of that hafwd are still this process's, so those that have ended are reaped.
     """
-    from hafw.process.instance import claim_instance, resume_instance
+    from hafw.base.process.instance import claim_instance, resume_instance
 
     if not (kept := os.environ.pop(_KEPT_LOCK, "")):
         return claim_instance(paths, "hafwd")

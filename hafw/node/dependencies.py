@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from hafw.errors import StateError
+from hafw.base.errors import StateError
 
 if TYPE_CHECKING:
-    from hafw.conditions import Condition
+    from hafw.base.conditions import Condition
+    from hafw.base.paths import NodePaths
     from hafw.config.model import ClusterConfig
     from hafw.kernel.nft.blocking_chains import BlockingChain
-    from hafw.paths import NodePaths
 
 
 class HafwdDependencies(msgspec.Struct, frozen=True):
@@ -90,9 +90,9 @@ def _script(name: str) -> str:
 
 def _missing_features(config: ClusterConfig, node: str) -> list[str]:
     """Return the kernel features and the compiled parts that a node needs and lacks."""
+    from hafw.features.network.interfaces import uses_ipv6
     from hafw.kernel.bpf_loader import preload
     from hafw.kernel.features import missing_features
-    from hafw.node.network.interfaces import uses_ipv6
     from sync.native.loader import load
 
     role = config.nodes[node].role
@@ -112,14 +112,14 @@ def _check_node(
     config: ClusterConfig, node: str, gate_always_pass: bool
 ) -> tuple[list[str], list[Condition]]:
     """Return the faults of a node's devices that hafw can repair, and those that it cannot."""
-    from hafw.node.network.setup import inspect_node
+    from hafw.features.network.node_setup import inspect_node
 
     return inspect_node(config, node, gate_always_pass=gate_always_pass)
 
 
 def _watch_node(config: ClusterConfig, node: str) -> Callable[[], bool]:
     """Return a function that tells whether the node's gate or sysctls have changed since now."""
-    from hafw.node.network.drift import DriftDetector
+    from hafw.features.network.drift import DriftDetector
 
     return DriftDetector(config, node).changed
 
@@ -173,6 +173,6 @@ def _close_ports(paths: NodePaths, config: ClusterConfig) -> None:
 
 def _dead_ends(config: ClusterConfig, node: str) -> Sequence[BlockingChain]:
     """Return the foreign nftables chains that drop all new flows, or the node's heartbeats."""
-    from hafw.node.network.foreign_chains import find_dead_ends
+    from hafw.features.network.foreign_chains import find_dead_ends
 
     return find_dead_ends(config, node)

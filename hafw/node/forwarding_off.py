@@ -17,8 +17,8 @@ import sys
 from collections.abc import Callable
 from typing import Literal, Protocol
 
-from hafw.errors import KernelError
-from hafw.paths import NodePaths
+from hafw.base.errors import KernelError
+from hafw.base.paths import NodePaths
 
 
 class ForwardingControl(Protocol):
@@ -34,7 +34,7 @@ class ForwardingControl(Protocol):
 
 
 def role_by_keys(paths: NodePaths) -> Literal["gateway", "witness", "unknown"]:
-    """Return the node's role as its key files show it (`hafw.crypto.keyring.KEY_NAMES`)."""
+    """Return the node's role as its key files show it (`hafw.base.crypto.keyring.KEY_NAMES`)."""
     if os.path.exists(paths.sync_key):  # Also False without permission to look.
         return "gateway"
     return "witness" if os.path.exists(paths.lease_key) else "unknown"

@@ -14,12 +14,12 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from hafw.node.runtime.component import (
+from hafw.base.paths import NodePaths
+from hafw.runtime.component import (
     ON_TICK,
     NextPass,
     Reconciler,
 )
-from hafw.paths import NodePaths
 
 DISK_BYTES_MAX = 4 << 20
 """The size at which a log on disk is rotated."""

@@ -1,7 +1,7 @@
 """hafwd's list of components, and how they are started and stopped. Shell.
 
-`hafw.node.runtime.component` describes the pattern. To add a part to hafwd, write a `Component`
-and add one line to `Node._add_components`.
+`hafw.runtime.component` describes the pattern. Each feature adds its own components in its
+`add_to`, which `Node._add_components` calls.
 
 A node starts in this order, because each step makes the next one safe::
 
@@ -29,82 +29,73 @@ from pathlib import Path
 
 import structlog
 
-from cluster.gate.own_mac import MacTranslation
-from cluster.leased.placement_file import read_placement
+from hafw.base.errors import ConfigError, HafwError
+from hafw.base.paths import NodePaths
+from hafw.base.process.instance import Instance
 from hafw.config.cpus import CpuPlan
 from hafw.config.load import read_cluster_text
 from hafw.config.model import ClusterConfig
-from hafw.errors import ConfigError, HafwError
+from hafw.features import capacity, classifier, pickup
+from hafw.features.accounting import components as accounting
+from hafw.features.aws import components as aws
+from hafw.features.checks import components as checks
+from hafw.features.drills import components as drills
+from hafw.features.drills.components import DrillScheduler
+from hafw.features.inspection import components as inspection
+from hafw.features.membership import components as membership
+from hafw.features.membership.key_rotation import KeyRotation
+from hafw.features.metrics import components as metrics
+from hafw.features.metrics.components import MetricsExporter
+from hafw.features.network import components as network
+from hafw.features.network.devices import DeviceReconciler, DeviceSetup, Faults, devices_used
+from hafw.features.network.foreign_chains import ForeignChainMonitor
+from hafw.features.network.forwarding import ForwardingSwitch
+from hafw.features.network.scheduling import LeaseLoopScheduling
+from hafw.features.notifications import components as notifications
+from hafw.features.providers import components as providers
+from hafw.features.roles import components as roles
+from hafw.features.selftest import components as selftest
+from hafw.features.services import components as services
+from hafw.features.services.runner import ServiceRunner
+from hafw.features.tunnels import components as tunnels
+from hafw.features.uplinks import components as uplinks
 from hafw.kernel.device_list import read_devices
 from hafw.kernel.nft.tables import OWN_TABLES
-from hafw.metrics.exporter import MetricsExporter
 from hafw.node.api_handler import ApiHandler
-from hafw.node.attraction import AttractionMonitor
-from hafw.node.auxiliary import AccountingDaemon, ClassifierDaemon, RoleDaemon
-from hafw.node.aws import AwsDaemon
-from hafw.node.capacity import CapacityMonitor
-from hafw.node.checks import CheckMonitor
-from hafw.node.children import Children
-from hafw.node.cluster_file import ClusterFile
+from hafw.node.api_server import ApiServer
 from hafw.node.dependencies import HafwdDependencies
-from hafw.node.dhcp_leases import DhcpReplication
-from hafw.node.drill_scheduler import DrillScheduler
-from hafw.node.fast_path import FastPathPermission
-from hafw.node.health_port import HealthPortDaemon
-from hafw.node.inspection.monitor import InspectionMonitor
-from hafw.node.kernel_events import KernelEvents
-from hafw.node.key_rotation import KeyRotation
-from hafw.node.local.configure import configure_leased
-from hafw.node.local.faults import FaultReporter
-from hafw.node.local.server import ApiServer
 from hafw.node.log_copier import LogCopier
-from hafw.node.membership.raft_relay import RaftRelay
-from hafw.node.network.bridge_netfilter import BridgeNetfilter
-from hafw.node.network.devices import DeviceReconciler, DeviceSetup, Faults, devices_used
-from hafw.node.network.flow_cleanup import FlowCleanup
-from hafw.node.network.foreign_chains import ForeignChainMonitor
-from hafw.node.network.forwarded_links import ForwardedLinkMonitor
-from hafw.node.network.forwarding import ForwardingSwitch
-from hafw.node.network.group_devices import GroupDevices
-from hafw.node.network.inside_routes import InsideRouteMonitor
-from hafw.node.network.line_sets import LineSets
-from hafw.node.network.packet_relay import PacketRelay
-from hafw.node.network.relayed_traffic import RelayedTraffic, StaleHosts
-from hafw.node.network.routing_rules import RoutingRuleMonitor
-from hafw.node.network.scheduling import LeaseLoopScheduling
-from hafw.node.network.segment_options import SegmentOptions
-from hafw.node.network.sightings import SightingMonitor
-from hafw.node.network.strict_routers import ArpResolver
-from hafw.node.network.tunnels import TunnelTakeover
-from hafw.node.network.uplinks import UplinkRouting
-from hafw.node.network.vlans import VlanMonitor
-from hafw.node.notifications import NotificationSender
 from hafw.node.notify import Notifier, ServiceStatus
-from hafw.node.own_status import DaemonClients, StatusCollector
-from hafw.node.pickup import Pickup
-from hafw.node.policy.list_sharing import ListSharing
-from hafw.node.policy.live_lists import LiveLists
-from hafw.node.policy.manager import PolicyManager
-from hafw.node.policy.peers import GatewayPeers
-from hafw.node.policy.reconciler import PolicyReconciler
+from hafw.node.own_status import StatusCollector
 from hafw.node.poller import DaemonPoller
-from hafw.node.providers.lines import ProviderLines
-from hafw.node.providers.transit import Transit
 from hafw.node.readiness import Readiness
-from hafw.node.reporter import ReportExchange
 from hafw.node.restart.machine import Machine
 from hafw.node.restart.manager import RestartManager
 from hafw.node.restart.state import StateReader
-from hafw.node.revision.cluster_follower import ClusterFollower
-from hafw.node.revision.leader import RevisionLeader
-from hafw.node.revision.manager import RevisionManager
-from hafw.node.revision.operations import RevisionOperations
-from hafw.node.revision.service_files import ServiceFiles
-from hafw.node.revision.undo_restart import UndoRestart
-from hafw.node.revision.witness import WitnessFollower
-from hafw.node.routing_daemon import RoutingDaemonMonitor
 from hafw.node.run_directory import RunDirectory
-from hafw.node.runtime.component import (
+from hafw.node.serving import ServingMonitor
+from hafw.node.web.component import WebDaemon
+from hafw.node.web.requests import WebGuard, WebOperations
+from hafw.node.web.revocations import RevocationSharing
+from hafw.node.web.workers import WebWorkers
+from hafw.policy.store.files import PolicyStore
+from hafw.revisions.cluster_file import ClusterFile
+from hafw.revisions.cluster_follower import ClusterFollower
+from hafw.revisions.leader import RevisionLeader
+from hafw.revisions.manager import RevisionManager
+from hafw.revisions.operations import RevisionOperations
+from hafw.revisions.policy.list_sharing import ListSharing
+from hafw.revisions.policy.live_lists import LiveLists
+from hafw.revisions.policy.manager import PolicyManager
+from hafw.revisions.policy.reconciler import PolicyReconciler
+from hafw.revisions.service_files import ServiceFiles
+from hafw.revisions.switch import LEASED_S_MAX, ConfigSwitch, SwitchServices
+from hafw.revisions.undo_restart import UndoRestart
+from hafw.revisions.witness import WitnessFollower
+from hafw.runtime.children import Children
+from hafw.runtime.clients.configure import configure_leased
+from hafw.runtime.clients.daemons import DaemonClients
+from hafw.runtime.component import (
     Component,
     Components,
     ForeignRulesChanged,
@@ -116,20 +107,12 @@ from hafw.node.runtime.component import (
     StopRequested,
     SysctlsChanged,
 )
-from hafw.node.runtime.repair_log import RepairLog
-from hafw.node.self_test import SelfTestDaemon
-from hafw.node.service_monitor import ServiceMonitor
-from hafw.node.serving import ServingMonitor
-from hafw.node.switch import LEASED_S_MAX, ConfigSwitch, SwitchServices
-from hafw.node.token_revocations import RevocationSharing
-from hafw.node.tunnel_guard import TunnelGuard
-from hafw.node.web import WebDaemon
-from hafw.node.web_requests import WebGuard, WebOperations
-from hafw.node.web_workers import WebWorkers
-from hafw.paths import NodePaths
-from hafw.policy.store.files import PolicyStore
-from hafw.process.instance import Instance
-from hafw.services.runner import ServiceRunner
+from hafw.runtime.context import NodeContext
+from hafw.runtime.faults import FaultReporter
+from hafw.runtime.kernel_events import KernelEvents
+from hafw.runtime.peers import GatewayPeers
+from hafw.runtime.repair_log import RepairLog
+from hafw.status.reporter import ReportExchange
 from hafw.status.weights import WeightTracker
 from sync.conntrack.table import delete_group
 
@@ -185,171 +168,137 @@ class Node:
     ) -> None:
         """Build hafwd's components, each from those above it, and add them to the list."""
         config = self._config
-        config_file = self._config_file
         name = self._name
         paths = self._paths
-        parts = self._parts
-        cpus = self._cpus
         log = self._log
-        arguments = self._arguments
-        add = self.components.add
-        publish = self.components.publish
-        policy_checked = partial(publish, PolicyChecked())
-        watch_devices = partial(parts.watch_node, config, name)
-        dead_ends = partial(parts.dead_ends, config, name)
         policy = self._policy_manager()
         setup = self._device_setup(unsafe_gate=unsafe_gate)
         weights = WeightTracker(config, paths.weights, paths.peers_alike)
-        repairs = RepairLog()
+        node = self._add_runtime(setup, policy, unsafe_gate=unsafe_gate)
+        switch = self.switch
 
-        self._children = children = add(
-            Children(config, paths, cpus, self._commands(), log, reaps_adopted=True)
+        dead_ends = partial(self._parts.dead_ends, config, name)
+        chains = ForeignChainMonitor(config, name, node.faults.source("blocked"), dead_ends, log)
+        node.add(chains)
+        lines = providers.add_to(node, self._services.applied)
+        monitor = checks.add_to(node, lines.states)
+        routing = uplinks.add_to(
+            node, switch.old, lines.states, lines.public_addresses, monitor.failing_uplinks
+        )
+        providers.add_transit(node, lines, routing)
+        reporter = node.add(ReportExchange(config, self._config_file, name, node.daemons.raft))
+        node.add(ServingMonitor(config, paths, policy, reporter, node.leased))
+        segments = network.add_to(node, reporter, switch.unsettled, lambda: policy.stays_slow)
+        relay = membership.add_to(node)
+        policy_checked = partial(node.publish, PolicyChecked())
+        revisions = self._add_revisions(policy, policy_checked, chains, node.faults)
+        inspection.add_to(node)
+        takeover = tunnels.add_to(
+            node, self._services, lambda: revisions.gateway.head, routing.states, lines.states
+        )
+        self._add_start_order(node, setup, policy, revisions)
+        roles.add_to(node, switch.settled, segments.relay.is_blocked)
+        services.add_to(node, self._services)
+        aws.add_to(node)
+        pickup.add_to(node)
+        accounting.add_to(node)
+        selftest.add_to(node, switch.settled)
+        classifier.add_to(node, policy.classifiers)
+        scheduler = drills.add_to(node)
+
+        self.status = StatusCollector(
+            config, paths, self.components, node.children, node.daemons, revisions, reporter,
+            scheduler, weights, segments.attraction,
+        )  # fmt: skip
+        poller = DaemonPoller(
+            config, name, self.status, node.daemons, node.children, policy, revisions, relay,
+            reporter, scheduler, weights, takeover.memory, node.publish, log,
+        )  # fmt: skip
+        node.add(poller)
+        api = self._add_api(node, policy, revisions, reporter, scheduler)
+        if own is not None:
+            directory = RunDirectory(
+                config, self._config_file, paths, own, node.children, api, self._loader,
+                node.repairs, log,
+            )  # fmt: skip
+            node.add(directory)
+        node.add(LogCopier(paths, node.children.names))
+        node.add(ServiceStatus(notifier, self.status.summary))
+        node.add(node.repairs)
+
+    def _add_runtime(
+        self, setup: DeviceSetup, policy: PolicyManager, *, unsafe_gate: bool
+    ) -> NodeContext:
+        """Add the components that every feature builds on, and return the features' context."""
+        config = self._config
+        paths = self._paths
+        add = self.components.add
+        publish = self.components.publish
+        repairs = RepairLog()
+        self._children = add(
+            Children(config, paths, self._cpus, self._commands(), self._log, reaps_adopted=True)
         )
         daemons = add(DaemonClients(config, paths))
-        self.switch = switch = add(self._config_switch(setup, policy, daemons))
+        self.switch: ConfigSwitch = add(self._config_switch(setup, policy, daemons))
         add(KernelSubscription(publish, with_nftables=self._is_gateway))
+        watch_devices = partial(self._parts.watch_node, config, self._name)
         add(DeviceReconciler(setup, watch_devices, repairs, publish, unsafe_gate=unsafe_gate))
-        faults = add(FaultReporter(config, name, daemons.client, switch.may_load.is_set))
-        chains = add(ForeignChainMonitor(config, name, faults.source("blocked"), dead_ends, log))
-        lines = ProviderLines(
-            self._peers, self._services.applied, faults.source("providers"), publish, log
+        faults = add(
+            FaultReporter(config, self._name, daemons.client, self.switch.may_load.is_set)
         )
-        add(lines)
-        add(LineSets(config, paths, lines.states))
-        checks = add(
-            CheckMonitor(config, paths, faults.source("checks"), publish, log, lines.states)
-        )
-        uplinks = add(
-            UplinkRouting(
-                config.nodes[name], lambda: daemons.leased, repairs, log, checks.failing_uplinks,
-                config.groups.values(), lines.states,
-            )
+        return NodeContext(
+            config, paths, self._cpus, self._arguments, self._log, self.components,
+            self._children, daemons, faults, self._peers, repairs,
         )  # fmt: skip
-        add(Transit(self._peers, lines.states, uplinks.states, faults.source("ports"), log))
-        add(FlowCleanup(config, switch.old, paths, uplinks.states, log, lines.public_addresses))
-        add(GroupDevices(config, name, paths, log, switch.unsettled))
-        add(VlanMonitor(config, lambda: daemons.leased))
-        reporter = add(ReportExchange(config, config_file, name, daemons.raft))
-        add(ServingMonitor(config, paths, policy, reporter, lambda: daemons.leased))
-        self._add_segment_upkeep(faults, repairs, reporter)
-        relay = add(RaftRelay(config, name, daemons.client, daemons.raft, log))
-        revisions = self._add_revisions(policy, policy_checked, chains, faults)
-        add(
-            InspectionMonitor(config, paths, faults.source("inspection"), self._peers.channel, log)
-        )
-        add(TunnelGuard(self._peers, self._services, lambda: revisions.gateway.head, log))
-        lock = self._services.tunnel_lock
-        tunnels = add(TunnelTakeover(config, name, paths, log, lock, uplinks.states, lines.states))
-        forwarding = add(ForwardingSwitch(self._set_forwarding, repairs, log))
-        self._loader = loader = add(
-            PolicyReconciler(
-                policy, forwarding, repairs, policy_checked, log,
-                repair_tables=config.repair_policy, reload_by=revisions.reload,
-                may_load=switch.may_load,
-            )
-        )  # fmt: skip
-        add(Readiness(config, name, setup, policy, revisions, forwarding, children, log))
-        add(LeaseLoopScheduling(cpus.lease, repairs, log))
-        self._add_role_followers(faults)
-        add(AwsDaemon(config, paths, children, arguments))
-        add(FastPathPermission(config, name, daemons.client, lambda: policy.stays_slow))
-        add(Pickup(config, name, log))
-        add(AccountingDaemon(config, paths, children, arguments))
-        add(SelfTestDaemon(config, paths, children, faults, arguments, switch.settled))
-        add(ClassifierDaemon(paths, children, policy.classifiers))
-        drills = add(DrillScheduler(config, paths, cpus.hafwd, arguments, log))
-        attraction = add(
-            AttractionMonitor(
-                config, self.components.observations, reporter.peer_reports,
-                faults.source("attraction"),
-            )
-        )  # fmt: skip
-        self.status = status = StatusCollector(
-            config, paths, self.components, children, daemons, revisions, reporter, drills,
-            weights, attraction,
-        )  # fmt: skip
-        add(
-            DaemonPoller(
-                config, name, status, daemons, children, policy, revisions, relay, reporter,
-                drills, weights, tunnels.memory, publish, log,
-            )
-        )  # fmt: skip
-        api = self._add_api(daemons, policy, revisions, reporter, drills)
-        if own is not None:
-            add(RunDirectory(config, config_file, paths, own, children, api, loader, repairs, log))
-        add(LogCopier(paths, children.names))
-        add(ServiceStatus(notifier, status.summary))
-        add(repairs)
 
-    def _add_segment_upkeep(
-        self, faults: FaultReporter, repairs: RepairLog, reporter: ReportExchange
+    def _add_start_order(
+        self,
+        node: NodeContext,
+        setup: DeviceSetup,
+        policy: PolicyManager,
+        revisions: RevisionManager,
     ) -> None:
-        """Add the components that look after the segments' own interfaces."""
-        config = self._config
-        paths = self._paths
-        log = self._log
-        add = self.components.add
-        add(SegmentOptions(config, paths, log))
-        relay = add(PacketRelay(config, paths, faults.source("relay"), log, reporter.relay_peers))
-        add(RelayedTraffic(config, self._name, relay.sent, relay.is_blocked))
-        relayed = MacTranslation(config, paths).relayed
-        add(StaleHosts(config, self._name, relayed, lambda: read_placement(paths.standing)))
-        add(RoutingDaemonMonitor(config, paths, faults.source("routing"), relay.is_blocked))
-        add(InsideRouteMonitor(config, self._name, faults.source("routes")))
-        add(ArpResolver(config, self._name))
-        add(BridgeNetfilter(config.nodes[self._name], paths.run, repairs, log))
-        add(RoutingRuleMonitor(config, self._name))
-        add(SightingMonitor(config, self._name))
-        add(ForwardedLinkMonitor(config, self._name, reporter.peer_reports))
-
-    def _add_role_followers(self, faults: FaultReporter) -> None:
-        """Add the components that show this node's roles to services, routers and balancers."""
-        config = self._config
-        paths = self._paths
-        children = self._children
-        add = self.components.add
-        arguments = self._arguments
-        add(RoleDaemon(config, paths, children, arguments, self.switch.settled))
-        add(ServiceMonitor(config, self._services, faults.source("units"), self._log))
-        for name, service in config.services_of(self._name).items():
-            if service.preset.has_dhcp_leases and service.is_active_only:
-                add(DhcpReplication(name, self._peers, self._log))
-        add(HealthPortDaemon(config, paths, children, faults.source("health"), arguments))
+        """Add the components that load the policy, then forward, then start hafw-leased."""
+        config = node.config
+        log = node.log
+        forwarding = node.add(ForwardingSwitch(self._set_forwarding, node.repairs, log))
+        self._loader: PolicyReconciler = PolicyReconciler(
+            policy, forwarding, node.repairs, partial(node.publish, PolicyChecked()), log,
+            repair_tables=config.repair_policy, reload_by=revisions.reload,
+            may_load=self.switch.may_load,
+        )  # fmt: skip
+        node.add(self._loader)
+        node.add(
+            Readiness(config, node.name, setup, policy, revisions, forwarding, node.children, log)
+        )
+        node.add(LeaseLoopScheduling(node.cpus.lease, node.repairs, log))
 
     def _add_api(
         self,
-        daemons: DaemonClients,
+        node: NodeContext,
         policy: PolicyManager,
         revisions: RevisionManager,
         reporter: ReportExchange,
-        drills: DrillScheduler,
+        scheduler: DrillScheduler,
     ) -> ApiServer:
         """Add the components that carry out the requests of hafwctl and of HTTP clients."""
-        restarts = self._add_restarts(daemons)
+        restarts = self._add_restarts(node.daemons)
         fetch_list = self._lists.refresher.fetch_expected
-        operations = RevisionOperations(revisions, self._peers, policy, fetch_list)
+        operations = RevisionOperations(revisions, node.peers, policy, fetch_list)
         leader = RevisionLeader(
-            revisions, self._peers, operations, self._cluster, restarts, self._log
+            revisions, node.peers, operations, self._cluster, restarts, node.log
         )
-        self.components.add(leader)
-        metrics = self._add_metrics_and_web(policy, revisions)
-        notifications = self._add_alerting(daemons, reporter)
+        node.add(leader)
+        exporter = metrics.add_to(node, self.status.recent_facts)
+        self._add_web(policy, revisions, exporter)
+        capacity.add_to(node)
+        sender = notifications.add_to(node, self.status.recent_facts, reporter)
         self.api_handler = ApiHandler(
-            self._config, self._name, self.status, daemons, revisions, drills, metrics,
-            self.components.publish, restarts, self._cluster, leader, notifications, policy,
-            self._lists, KeyRotation(self._peers),
+            node.config, node.name, self.status, node.daemons, revisions, scheduler, exporter,
+            node.publish, restarts, self._cluster, leader, sender, policy, self._lists,
+            KeyRotation(node.peers),
         )  # fmt: skip
-        return self.components.add(ApiServer(self._paths, self.api_handler.handle))
-
-    def _add_alerting(
-        self, daemons: DaemonClients, reporter: ReportExchange
-    ) -> NotificationSender:
-        """Add the components that watch the machine's resources and that notify the operator."""
-        self.components.add(CapacityMonitor(self._paths))
-        sender = NotificationSender(
-            self._config, self._paths, self.status, daemons, reporter, self._cpus.hafwd, self._log
-        )
-        return self.components.add(sender)
+        return node.add(ApiServer(node.paths, self.api_handler.handle))
 
     def _add_revisions(
         self,
@@ -408,24 +357,22 @@ class Node:
             )
         )  # fmt: skip
 
-    def _add_metrics_and_web(
-        self, policy: PolicyManager, revisions: RevisionManager
-    ) -> MetricsExporter:
-        """Add the components that collect the metrics and that run hafw-webd."""
+    def _add_web(
+        self, policy: PolicyManager, revisions: RevisionManager, exporter: MetricsExporter
+    ) -> None:
+        """Add the components that run hafw-webd and carry out its requests."""
         config = self._config
         paths = self._paths
         status = self.status
         log = self._log
         add = self.components.add
-        metrics = add(MetricsExporter(config, self._name, status.recent_facts, log))
         workers = add(
             WebWorkers(paths, self._cluster_file.running, self._cpus.hafwd, policy.heavy_work)
         )
-        operations = WebOperations(config, paths, status, revisions, metrics, workers)
+        operations = WebOperations(config, paths, status, revisions, exporter, workers)
         guard = WebGuard(paths, operations, log, enabled=config.api.enabled)
         add(WebDaemon(config, paths, guard.answer, log))
         add(RevocationSharing(self._peers))
-        return metrics
 
     async def run(self) -> None:
         """Run all components until `stop` is called, then stop them in order.

@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, MutableMapping
 from contextlib import suppress
 
-from hafw.node.runtime.component import (
+from hafw.runtime.component import (
     ON_TICK,
     NextPass,
     NodeEvent,

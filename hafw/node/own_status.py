@@ -4,25 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import os
-import time
-from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from hafw.clients.client import LocalClient, Unavailable
-from hafw.clients.raft import RaftClient
-from hafw.conditions import Condition, Severity
+from hafw.base.conditions import Condition, Severity
+from hafw.base.ipc.messages import LeasedStatus, RaftStatus, SyncdStatus
+from hafw.base.paths import NodePaths
+from hafw.base.process.instance import process_state
 from hafw.config.model import ClusterConfig
-from hafw.ipc.messages import LeasedStatus, RaftStatus, SyncdStatus
-from hafw.node.attraction import AttractionMonitor
-from hafw.node.children import Children
-from hafw.node.drill_scheduler import DrillScheduler
-from hafw.node.reporter import ReportExchange
-from hafw.node.revision.manager import RevisionManager
-from hafw.node.runtime.component import Component, Components
-from hafw.node.supervisor import ChildState
-from hafw.paths import NodePaths
-from hafw.process.instance import process_state
+from hafw.features.drills.components import DrillScheduler
+from hafw.features.network.attraction import AttractionMonitor
+from hafw.revisions.manager import RevisionManager
+from hafw.runtime.children import Children
+from hafw.runtime.clients.client import Unavailable
+from hafw.runtime.clients.daemons import DaemonClients
+from hafw.runtime.component import Components
+from hafw.runtime.supervisor import ChildState
 from hafw.status.facts import DaemonFacts, NodeFacts
 from hafw.status.gather import (
     SYNC_DISABLED,
@@ -32,49 +29,8 @@ from hafw.status.gather import (
     read_gates,
     read_traffic,
 )
+from hafw.status.reporter import ReportExchange
 from hafw.status.weights import WeightTracker
-
-RECENT_S = 2.5
-"""How long the answers of a poll may stand in for fresh ones."""
-
-
-class DaemonAnswers(NamedTuple):
-    """The answers of the three main daemons to a status request."""
-
-    leased: LeasedStatus | Unavailable
-    syncd: SyncdStatus | Unavailable | None
-    """None if the node runs no hafw-syncd."""
-    raft: RaftStatus | Unavailable
-
-
-class DaemonClients(Component):
-    """The component that owns hafwd's clients for the main daemons, and their latest answers."""
-
-    def __init__(self, config: ClusterConfig, paths: NodePaths) -> None:
-        self.client = LocalClient(paths, keeps=True)
-        self.raft = RaftClient(paths)
-        self.has_syncd = config.nodes[paths.node].role == "gateway" and config.sync.enabled
-        self.leased: LeasedStatus | None = None
-        """hafw-leased's answer to the latest poll; None if it gave none."""
-        self._polled: DaemonAnswers | None = None
-        self._polled_at = 0.0
-
-    async def ask_syncd(self) -> SyncdStatus | Unavailable | None:
-        """Ask hafw-syncd for its status; return None if the node does not run one."""
-        return await self.client.ask_syncd_async() if self.has_syncd else None
-
-    def remember(self, answers: DaemonAnswers, *, asked_at: float) -> None:
-        """Store the answers of a poll, for `recent`."""
-        self._polled = answers
-        self._polled_at = asked_at
-
-    def recent(self) -> DaemonAnswers | None:
-        """Return the answers of the latest poll, or None if they are older than `RECENT_S`."""
-        return self._polled if time.monotonic() < self._polled_at + RECENT_S else None
-
-    def close(self) -> None:
-        """Close the socket that the client keeps open."""
-        self.client.close()
 
 
 class StatusCollector:

@@ -13,18 +13,18 @@ import time
 import structlog
 from msgspec.structs import replace
 
-from hafw.clients.client import Unavailable
+from hafw.base.ipc.messages import LeasedStatus, RaftStatus, SyncdStatus
 from hafw.config.model import ClusterConfig
-from hafw.ipc.messages import LeasedStatus, RaftStatus, SyncdStatus
-from hafw.node.children import Children
-from hafw.node.drill_scheduler import DrillScheduler
-from hafw.node.membership.raft_relay import RaftRelay
-from hafw.node.network.endpoints import EndpointTable, from_holder
-from hafw.node.own_status import DaemonAnswers, DaemonClients, StatusCollector
-from hafw.node.policy.manager import PolicyManager
-from hafw.node.reporter import ReportExchange
-from hafw.node.revision.manager import RevisionManager
-from hafw.node.runtime.component import (
+from hafw.features.drills.components import DrillScheduler
+from hafw.features.membership.components import RaftRelay
+from hafw.features.tunnels.endpoints import EndpointTable, from_holder
+from hafw.node.own_status import StatusCollector
+from hafw.revisions.manager import RevisionManager
+from hafw.revisions.policy.manager import PolicyManager
+from hafw.runtime.children import Children
+from hafw.runtime.clients.client import Unavailable
+from hafw.runtime.clients.daemons import DaemonAnswers, DaemonClients
+from hafw.runtime.component import (
     ON_TICK,
     LeasedPolled,
     NextPass,
@@ -38,6 +38,7 @@ from hafw.status.log_events import ConditionLog, MoveLog
 from hafw.status.model import ProblemRow
 from hafw.status.report import NodeReport
 from hafw.status.report_rows import fast_path_report, round_trips_report
+from hafw.status.reporter import ReportExchange
 from hafw.status.rows import assess_node
 from hafw.status.weights import WeightTracker
 

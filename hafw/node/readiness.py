@@ -10,12 +10,12 @@ import time
 import structlog
 
 from hafw.config.model import ClusterConfig
-from hafw.node.children import Children
-from hafw.node.network.devices import DeviceSetup
-from hafw.node.network.forwarding import ForwardingSwitch
-from hafw.node.policy.manager import PolicyManager
-from hafw.node.revision.manager import RevisionManager
-from hafw.node.runtime.component import (
+from hafw.features.network.devices import DeviceSetup
+from hafw.features.network.forwarding import ForwardingSwitch
+from hafw.revisions.manager import RevisionManager
+from hafw.revisions.policy.manager import PolicyManager
+from hafw.runtime.children import Children
+from hafw.runtime.component import (
     Component,
     DevicesChecked,
     LeasedPolled,

@@ -15,21 +15,21 @@ from pathlib import Path
 import msgspec
 import structlog
 
+from hafw.base.durable import write_atomically
+from hafw.base.errors import StateError
+from hafw.base.paths import NodePaths
+from hafw.base.process.instance import Instance, running_pid
 from hafw.config.model import ClusterConfig
-from hafw.durable import write_atomically
-from hafw.errors import StateError
-from hafw.node.children import Children
-from hafw.node.local.server import ApiServer
-from hafw.node.policy.reconciler import PolicyReconciler
-from hafw.node.runtime.component import (
+from hafw.node.api_server import ApiServer
+from hafw.revisions.policy.reconciler import PolicyReconciler
+from hafw.runtime.children import Children
+from hafw.runtime.component import (
     ON_TICK,
     NextPass,
     Reconciler,
 )
-from hafw.node.runtime.repair_log import RepairLog
-from hafw.node.supervisor import ChildReport, ChildState
-from hafw.paths import NodePaths
-from hafw.process.instance import Instance, running_pid
+from hafw.runtime.repair_log import RepairLog
+from hafw.runtime.supervisor import ChildReport, ChildState
 
 SKIPPED_TICKS = 4
 """How many checks in a row are skipped while the directory's mtime stays the same."""

@@ -7,6 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from hafw.base.errors import ConfigError, ConfigProblem
 from hafw.config.document import (
     Document,
     in_file_order,
@@ -15,7 +16,6 @@ from hafw.config.document import (
     validate,
 )
 from hafw.config.model import ClusterConfig
-from hafw.errors import ConfigError, ConfigProblem
 from hafw.policy.compiler.nat_coverage import cluster_conflicts
 from hafw.policy.schema.addresses import AddressList, union_of
 from hafw.policy.schema.list_files import read_list

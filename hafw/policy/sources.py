@@ -15,8 +15,8 @@ from pathlib import Path, PurePath
 
 import msgspec
 
+from hafw.base.errors import ConfigError, ConfigProblem
 from hafw.config.text_file import FILE_BYTES_MAX, UNREADABLE, Errors, read_text
-from hafw.errors import ConfigError, ConfigProblem
 from hafw.policy.schema.nft_text import Line
 
 MAGIC = b"\0hafw policy\0"

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import msgspec
 
-from hafw.attraction import group_interfaces
-from hafw.attraction.observed import UNKNOWN, AttractionState, why_not_followed
+from hafw.config.attraction import group_interfaces
+from hafw.config.attraction.observed import UNKNOWN, AttractionState, why_not_followed
 from hafw.config.model import ClusterConfig
 from hafw.status.model import ReportRow, StatusTables
 from hafw.status.verdict import newest_reports

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
-from hafw.conditions import Condition, capacity
+from hafw.base.conditions import Condition, capacity
 from hafw.kernel.capacity import DiskUsage, Supply, TableUsage
 
 LOW_SHARE = 0.1

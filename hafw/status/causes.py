@@ -1,13 +1,13 @@
 """Reduce the problems of status to their root causes, for people. Pure. JSON has every row.
 
-The catalogue says which conditions follow from which (`hafw.conditions.model.Follows`).
+The catalogue says which conditions follow from which (`hafw.base.conditions.model.Follows`).
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-from hafw.conditions import comparison, keys, status, syncd
+from hafw.base.conditions import comparison, keys, status, syncd
 from hafw.status.condition_rows import condition_of, problem_row
 from hafw.status.model import ProblemRow
 

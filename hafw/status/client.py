@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, cast
 
-from hafw.clients import api
-from hafw.clients.client import Unavailable, ask_hafwd
-from hafw.errors import PeerError, StateError
-from hafw.paths import NodePaths
+from hafw.base.errors import PeerError, StateError
+from hafw.base.paths import NodePaths
+from hafw.runtime.clients import api
+from hafw.runtime.clients.client import Unavailable, ask_hafwd
 
 if TYPE_CHECKING:
     from hafw.config.model import ClusterConfig

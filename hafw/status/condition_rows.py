@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from hafw.conditions import Condition
-from hafw.conditions.catalogue import FROM_LEASED, UNFIT
-from hafw.conditions.leased import NODE_STALLED
-from hafw.conditions.model import UNCLASSIFIED, accept, received
-from hafw.ipc.messages import LeasedStatus
+from hafw.base.conditions import Condition
+from hafw.base.conditions.catalogue import FROM_LEASED, UNFIT
+from hafw.base.conditions.leased import NODE_STALLED
+from hafw.base.conditions.model import UNCLASSIFIED, accept, received
+from hafw.base.ipc.messages import LeasedStatus
 from hafw.status.model import AlarmRow, ConditionColumns, NoteRow, ProblemRow, ReportRow
 
 CANNOT_FORWARD = "cannot forward: "

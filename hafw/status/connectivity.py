@@ -11,10 +11,10 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from cluster.leased.heartbeat_paths import plan_paths
-from hafw.conditions import Condition, hafwd, paths, status
+from hafw.base.conditions import Condition, hafwd, paths, status
+from hafw.base.ipc.messages import LeasedStatus
 from hafw.config.model import ClusterConfig
 from hafw.config.segments import segment_paths
-from hafw.ipc.messages import LeasedStatus
 from hafw.status.evidence import Evidence
 
 

@@ -11,9 +11,9 @@ from contextlib import suppress
 import msgspec
 
 from cluster.raft.state import HISTORY_MAX, MoveRecord, State
-from hafw.durable import write_atomically
-from hafw.ipc.messages import RaftStatus
-from hafw.paths import NodePaths
+from hafw.base.durable import write_atomically
+from hafw.base.ipc.messages import RaftStatus
+from hafw.base.paths import NodePaths
 from hafw.status.facts import raft_state
 from hafw.status.takeovers import with_corrections
 

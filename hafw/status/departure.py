@@ -9,12 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from hafw.attraction.observed import UNKNOWN
-from hafw.conditions import Condition
-from hafw.conditions.hafwd import GROUP_DEVICE_UNUSABLE
-from hafw.conditions.leased import UPSTREAM_CHECK_FAILS
-from hafw.conditions.model import FAILURE
-from hafw.conditions.status import LINK_UNREACHABLE
+from hafw.base.conditions import Condition
+from hafw.base.conditions.hafwd import GROUP_DEVICE_UNUSABLE
+from hafw.base.conditions.leased import UPSTREAM_CHECK_FAILS
+from hafw.base.conditions.model import FAILURE
+from hafw.base.conditions.status import LINK_UNREACHABLE
+from hafw.config.attraction.observed import UNKNOWN
 from hafw.config.model import ClusterConfig
 from hafw.status.attraction import (
     attraction_states,

@@ -16,8 +16,8 @@ from itertools import combinations
 
 import msgspec
 
-from hafw.conditions import Condition, comparison
-from hafw.conditions.model import UNCLASSIFIED
+from hafw.base.conditions import Condition, comparison
+from hafw.base.conditions.model import UNCLASSIFIED
 from hafw.status.model import ReportRow
 
 NAMES_MAX = 3

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import cast
 
-from hafw.conditions import status
-from hafw.errors import StateError
+from hafw.base.conditions import status
+from hafw.base.errors import StateError
 from hafw.status.condition_rows import alarm_row, note_row
 from hafw.status.differences import different_releases
 from hafw.status.model import COLUMNS, StatusDocument, StatusTables

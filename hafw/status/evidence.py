@@ -10,8 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
-from hafw.attraction.observed import UNKNOWN
-from hafw.conditions import (
+from hafw.base.conditions import (
     Condition,
     capacity,
     dhcp,
@@ -25,7 +24,8 @@ from hafw.conditions import (
     syncd,
     units,
 )
-from hafw.conditions.model import Kind, accept
+from hafw.base.conditions.model import Kind, accept
+from hafw.config.attraction.observed import UNKNOWN
 from hafw.config.model import ClusterConfig
 from hafw.status.model import ReportRow
 from hafw.status.report import NodeReport

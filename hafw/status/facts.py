@@ -8,9 +8,9 @@ from typing import Literal
 import msgspec
 
 from cluster.raft.state import State, decode_state
-from hafw.attraction.observed import AttractionState
-from hafw.conditions import Condition
-from hafw.ipc.messages import LeasedStatus, PolicyFacts, RaftStatus, SyncdStatus
+from hafw.base.conditions import Condition
+from hafw.base.ipc.messages import LeasedStatus, PolicyFacts, RaftStatus, SyncdStatus
+from hafw.config.attraction.observed import AttractionState
 from hafw.status.model import DaemonState, Serving
 from hafw.status.report import LinkEnds, NodeReport, TrafficReport
 

@@ -6,8 +6,8 @@ its own hafw-syncd still reports that it is synced.
 
 from __future__ import annotations
 
-from hafw.conditions import Condition, syncd
-from hafw.conditions.model import Kind, accept
+from hafw.base.conditions import Condition, syncd
+from hafw.base.conditions.model import Kind, accept
 from hafw.status.condition_rows import condition_of, condition_of_alarm
 from hafw.status.model import StatusTables
 from hafw.status.verdict import newest_reports

@@ -13,24 +13,24 @@ from pathlib import Path
 
 from cluster.gate.attachment import attached
 from cluster.gate.deadlines import GateReader
-from hafw.attraction import node_methods
-from hafw.attraction.model import GroupInterface
-from hafw.clients.client import LocalClient, Unavailable
-from hafw.clients.namespace import node_namespace as node_namespace
-from hafw.clients.raft import RaftClient
-from hafw.conditions import Condition
-from hafw.conditions.status import GATE_ALWAYS_PASSES, GATE_UNREADABLE
+from hafw.base.conditions import Condition
+from hafw.base.conditions.status import GATE_ALWAYS_PASSES, GATE_UNREADABLE
+from hafw.base.errors import HafwError
+from hafw.base.ipc.messages import PolicyFacts, ReportsReply, ReportsRequest
+from hafw.base.paths import NodePaths
+from hafw.base.process.instance import process_state, running_pid
+from hafw.config.attraction import node_methods
+from hafw.config.attraction.model import GroupInterface
 from hafw.config.model import ClusterConfig
-from hafw.errors import HafwError
-from hafw.ipc.messages import PolicyFacts, ReportsReply, ReportsRequest
 from hafw.kernel.counters import conntrack_size, device_counts
 from hafw.kernel.device_list import is_up
 from hafw.kernel.nft.tables import own_tables_exist
-from hafw.paths import NodePaths
 from hafw.policy.loader.client import read_policy_record
 from hafw.policy.store.files import PolicyStore
-from hafw.process.instance import process_state, running_pid
-from hafw.report.drill_store import DrillStore
+from hafw.runtime.clients.client import LocalClient, Unavailable
+from hafw.runtime.clients.namespace import node_namespace as node_namespace
+from hafw.runtime.clients.raft import RaftClient
+from hafw.status.drill_store import DrillStore
 from hafw.status.facts import (
     DaemonFacts,
     DeviceFacts,

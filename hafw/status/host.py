@@ -12,11 +12,14 @@ from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 from pathlib import Path
 from typing import NamedTuple, get_args
 
+from hafw.base.errors import KernelError
+from hafw.base.paths import NodePaths
+from hafw.base.process.runner import ProcessSpec, run_process
+from hafw.base.version import running_version
 from hafw.config.load import compared_settings
 from hafw.config.model import ClusterConfig
 from hafw.config.on_role_file import has_commands, without_commands
 from hafw.config.sections import Comparable, NodeConfig, device_of
-from hafw.errors import KernelError
 from hafw.kernel import sysctl, uapi
 from hafw.kernel.device_list import index_of, interface_name, mac_of, mtu_of, read_devices
 from hafw.kernel.netlink import (
@@ -31,12 +34,9 @@ from hafw.kernel.netlink import (
 from hafw.kernel.routes import MAIN_TABLE, KernelRoute, read_routes
 from hafw.kernel.rtnetlink import IFINFOMSG, link_header, lookup_route, unassigned_address
 from hafw.kernel.rules import RoutingRule, read_rules
-from hafw.paths import NodePaths
 from hafw.policy.store.cluster_text import read_record
-from hafw.process.runner import ProcessSpec, run_process
 from hafw.status.facts import HostFacts
 from hafw.status.report import TUNNELS_MAX, LinkEnds
-from hafw.version import running_version
 
 TABLES_MAX = 8
 """The most routing tables that are read besides the main one."""

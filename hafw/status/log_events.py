@@ -7,12 +7,12 @@ from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
 from cluster.raft.state import MoveRecord
-from hafw.conditions import Severity, status
-from hafw.conditions.fields import FIELD_TYPES, FieldType
-from hafw.conditions.leased import HELD_ALONE
+from hafw.base.conditions import Severity, status
+from hafw.base.conditions.fields import FIELD_TYPES, FieldType
+from hafw.base.conditions.leased import HELD_ALONE
+from hafw.base.human import format_epoch
+from hafw.base.ipc.messages import GroupLeaseStatus, LeasedStatus, RaftStatus
 from hafw.config.model import ClusterConfig
-from hafw.human import format_epoch
-from hafw.ipc.messages import GroupLeaseStatus, LeasedStatus, RaftStatus
 from hafw.status.condition_rows import condition_of, headline
 from hafw.status.facts import raft_state
 from hafw.status.model import ProblemRow

@@ -10,7 +10,7 @@ the value cannot be determined now, usually because the daemon that knows it doe
 
 from typing import Literal, NotRequired, TypedDict, get_args
 
-from hafw.conditions.fields import Value
+from hafw.base.conditions.fields import Value
 
 DaemonState = Literal["up", "starting", "silent", "stopping", "down", "off"]
 """``silent``: the process exists but does not answer. ``off``: it is not meant to run."""
@@ -119,7 +119,7 @@ class PolicyRow(TypedDict):
 
     node: str
     state: str
-    """One of the states of `hafw.ipc.messages.PolicyFacts`."""
+    """One of the states of `hafw.base.ipc.messages.PolicyFacts`."""
     hash: str | None
     """A hash that is equal on all nodes that have the same policy."""
     generation: int | None
@@ -457,7 +457,7 @@ class BalanceRow(TypedDict):
 
 
 class ConditionColumns(TypedDict):
-    """A `hafw.conditions.Condition` as JSON: its stable code and its fields."""
+    """A `hafw.base.conditions.Condition` as JSON: its stable code and its fields."""
 
     code: str
     fields: dict[str, Value]
@@ -495,7 +495,7 @@ class ProblemRow(TypedDict):
     problem: str
     """The text, for people."""
     severity: str
-    """A value of `hafw.conditions.Severity`."""
+    """A value of `hafw.base.conditions.Severity`."""
     do: str
     """The remedy. Empty if there is nothing to add to the text."""
     code: NotRequired[str]

@@ -10,14 +10,14 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from operator import itemgetter
 
-from hafw.conditions import Condition, aws, fitness, hafwd, leased, providers, status, syncd
-from hafw.conditions.catalogue import UNFIT
-from hafw.conditions.model import FAILURE
-from hafw.conditions.notifications import ACKNOWLEDGED
-from hafw.human import format_ago_s
-from hafw.report.text import drill_lines
+from hafw.base.conditions import Condition, aws, fitness, hafwd, leased, providers, status, syncd
+from hafw.base.conditions.catalogue import UNFIT
+from hafw.base.conditions.model import FAILURE
+from hafw.base.conditions.notifications import ACKNOWLEDGED
+from hafw.base.human import format_ago_s
 from hafw.status.causes import find_causes
 from hafw.status.condition_rows import condition_of, headline, stall_note_rows
+from hafw.status.drill_text import drill_lines
 from hafw.status.flood import lag_warnings
 from hafw.status.layout import columns, paragraph
 from hafw.status.model import ProblemRow, ReportRow, StatusDocument, SurvivalRow

@@ -19,14 +19,14 @@ from typing import get_args
 
 from msgspec.structs import replace
 
-from hafw.conditions import Condition
-from hafw.conditions.catalogue import FROM_PEER, UNFIT
-from hafw.conditions.fields import is_valid
-from hafw.conditions.model import FAILURE, UNCLASSIFIED, WARNING, Subject, accept, received
+from hafw.base.conditions import Condition
+from hafw.base.conditions.catalogue import FROM_PEER, UNFIT
+from hafw.base.conditions.fields import is_valid
+from hafw.base.conditions.model import FAILURE, UNCLASSIFIED, WARNING, Subject, accept, received
+from hafw.base.ipc.untrusted import sanitized
 from hafw.config.fields import NAME_PATTERN
 from hafw.config.model import ClusterConfig
 from hafw.config.sections import Comparable, NodeConfig
-from hafw.ipc.untrusted import sanitized
 from hafw.status.model import Serving
 from hafw.status.report import (
     TUNNELS_MAX,

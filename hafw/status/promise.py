@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hafw.conditions import comparison, leased, status
+from hafw.base.conditions import comparison, leased, status
 from hafw.status.model import ProblemRow, ReportRow, StatusTables, SurvivalRow
 from hafw.status.verdict import HOLDER_MISSING, newest_reports
 

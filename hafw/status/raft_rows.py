@@ -5,12 +5,12 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import TypedDict
 
+from cluster.membership.voters import describe_change
 from cluster.raft.state import State
 from cluster.raft.state_machine import assigned, dropped_voters_as_members, find_member
+from hafw.base.human import format_epoch
+from hafw.base.ipc.messages import LeasedStatus, RaftStatus
 from hafw.config.model import ClusterConfig
-from hafw.human import format_epoch
-from hafw.ipc.messages import LeasedStatus, RaftStatus
-from hafw.membership.voters import describe_change
 from hafw.status.facts import raft_state
 from hafw.status.model import MoveRow, RaftRow
 from hafw.status.takeovers import stall_corrections, with_corrections

@@ -12,11 +12,11 @@ import zlib
 
 import msgspec
 
-from hafw.attraction.observed import STALE, AttractionState
-from hafw.conditions import Condition
-from hafw.conditions.fields import Value
-from hafw.conditions.model import accept, received, without_numbers
-from hafw.ipc.messages import EngineStatus
+from hafw.base.conditions import Condition
+from hafw.base.conditions.fields import Value
+from hafw.base.conditions.model import accept, received, without_numbers
+from hafw.base.ipc.messages import EngineStatus
+from hafw.config.attraction.observed import STALE, AttractionState
 from hafw.status.model import Serving
 
 REPORT_BYTES = 8192
@@ -70,7 +70,7 @@ class GroupReport(_Part, frozen=True):
 
 
 class PolicyReport(_Part, frozen=True):
-    """The state and hashes of a node's policy, as in `hafw.ipc.messages.PolicyFacts`."""
+    """The state and hashes of a node's policy, as in `hafw.base.ipc.messages.PolicyFacts`."""
 
     state: str
     hash: str = ""
@@ -102,8 +102,8 @@ class ProblemReport(_Part, frozen=True):
 class OwnerReport(_Part, frozen=True, array_like=True):
     """The director's figures for one gateway of a balanced group.
 
-    The fields are those of `hafw.ipc.messages.OwnerStatus`. They are encoded by position to save
-    space, so add new ones at the end.
+    The fields are those of `hafw.base.ipc.messages.OwnerStatus`. They are encoded by position to
+    save space, so add new ones at the end.
     """
 
     share: float = 0.0
@@ -115,7 +115,7 @@ class OwnerReport(_Part, frozen=True, array_like=True):
 
 
 class BalanceReport(_Part, frozen=True):
-    """A node's view of a balanced group: `hafw.ipc.messages.BalanceStatus` with node names.
+    """A node's view of a balanced group: `hafw.base.ipc.messages.BalanceStatus` with node names.
 
     `carried` is None if hafw-syncd does not report the group.
     """
@@ -150,7 +150,7 @@ class NodeReport(_Part, frozen=True):
 
     `hafw.status.model.ReportRow` defines most fields. `defaults` tells, by family (4 and 6),
     whether there is a default route. `problem_count` includes the problems that were left out.
-    `endpoints` has the addresses of WireGuard peers (`hafw.node.network.endpoints`).
+    `endpoints` has the addresses of WireGuard peers (`hafw.features.tunnels.endpoints`).
     """
 
     node: str
@@ -183,7 +183,7 @@ class NodeReport(_Part, frozen=True):
     fast_path: FastPathReport | None = None
     """None if the fast path is not in use."""
     receipts: list[int] = []
-    """The notifications that have been delivered (`hafw.notifications.outbox`)."""
+    """The notifications that have been delivered (`hafw.features.notifications.outbox`)."""
     answers_relay_probes: bool = False
     """True if the node has routed segments, and its release returns the probes of tunnels."""
     underlay: dict[str, str] = {}

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import hashlib
 
-from hafw.conditions import Condition
-from hafw.conditions.leased import VOTER_TOO_DISTANT
+from hafw.base.conditions import Condition
+from hafw.base.conditions.leased import VOTER_TOO_DISTANT
+from hafw.base.ipc.messages import LeasedStatus, SyncdStatus
 from hafw.config.model import ClusterConfig
-from hafw.ipc.messages import LeasedStatus, SyncdStatus
 from hafw.status.condition_rows import condition_columns, condition_of, unfit_of_leased
 from hafw.status.evidence import EVIDENCE
 from hafw.status.facts import HostFacts, NodeFacts

@@ -10,11 +10,11 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
+from cluster.membership.rotation import conflicts, peers_of, step_of
 from cluster.raft.state import State
-from hafw.attraction.observed import why_not_followed
-from hafw.conditions import Condition, Severity
-from hafw.conditions.catalogue import FROM_LEASED, FROM_RAFTD, FROM_SYNCD
-from hafw.conditions.leased import (
+from hafw.base.conditions import Condition, Severity
+from hafw.base.conditions.catalogue import FROM_LEASED, FROM_RAFTD, FROM_SYNCD
+from hafw.base.conditions.leased import (
     NOT_A_VOTER,
     PEERS_NOT_VOTERS,
     SOLE_VOTER,
@@ -23,15 +23,13 @@ from hafw.conditions.leased import (
     TWO_NODE_QUORUM,
     VOTER_SET_CHANGING,
 )
-from hafw.conditions.model import as_condition, received
-from hafw.conditions.notifications import ACKNOWLEDGED
-from hafw.conditions.status import PEER_UNREACHABLE, SEGMENT_OPTIONAL
-from hafw.conditions.syncd import KEY_ROTATION_UNDER_WAY, KEY_ROTATIONS_CONFLICT, SLOW_CODEC
-from hafw.config.model import ClusterConfig
-from hafw.config.quorum import take_over_needs
-from hafw.crypto.keyring import show_fingerprint, show_keys
-from hafw.human import format_epoch
-from hafw.ipc.messages import (
+from hafw.base.conditions.model import as_condition, received
+from hafw.base.conditions.notifications import ACKNOWLEDGED
+from hafw.base.conditions.status import PEER_UNREACHABLE, SEGMENT_OPTIONAL
+from hafw.base.conditions.syncd import KEY_ROTATION_UNDER_WAY, KEY_ROTATIONS_CONFLICT, SLOW_CODEC
+from hafw.base.crypto.keyring import show_fingerprint, show_keys
+from hafw.base.human import format_epoch
+from hafw.base.ipc.messages import (
     GroupLeaseStatus,
     LeasedStatus,
     LinkStatus,
@@ -41,8 +39,10 @@ from hafw.ipc.messages import (
     SyncdStatus,
     SyncGroupStatus,
 )
-from hafw.ipc.untrusted import one_line
-from hafw.membership.rotation import conflicts, peers_of, step_of
+from hafw.base.ipc.untrusted import one_line
+from hafw.config.attraction.observed import why_not_followed
+from hafw.config.model import ClusterConfig
+from hafw.config.quorum import take_over_needs
 from hafw.status.attraction import attraction_states, foreign_macs
 from hafw.status.condition_rows import alarm_row, note_row
 from hafw.status.differences import differences_of

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from hafw.conditions import Condition, checks, comparison, hafwd, units
+from hafw.base.conditions import Condition, checks, comparison, hafwd, units
 from hafw.status.condition_rows import condition_of
 from hafw.status.differences import differences_of
 from hafw.status.evidence import counts_for

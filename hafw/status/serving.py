@@ -10,7 +10,7 @@ import hashlib
 from collections.abc import Hashable, Iterable, Mapping
 from typing import Generic, NamedTuple, TypeVar
 
-from hafw.conditions import Condition
+from hafw.base.conditions import Condition
 from hafw.config.model import ClusterConfig
 from hafw.status.differences import TUNNEL_PARTS
 from hafw.status.model import Serving

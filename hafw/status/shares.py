@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from hafw.human import first_few
+from hafw.base.human import first_few
 from hafw.status.layout import columns, paragraph
 from hafw.status.model import BalanceRow, StatusDocument
 

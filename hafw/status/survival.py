@@ -20,19 +20,19 @@ from cluster.lease.damping import NO_UPSTREAM
 from cluster.lease.events import LeaseParams
 from cluster.lease.ground import GROUND_CONDITIONS, Ground, Quorum
 from cluster.lease.two_node import would_hear_peer
-from hafw.attraction.observed import FOLLOWED, STALE
-from hafw.conditions import Condition, fitness, hafwd
-from hafw.conditions.leased import (
+from hafw.base.conditions import Condition, fitness, hafwd
+from hafw.base.conditions.leased import (
     ERA_FILE_UNWRITABLE,
     OPTIONAL_SEGMENT_FAULT,
     TWO_VOTERS,
     VOTER_TOO_DISTANT,
 )
-from hafw.conditions.model import Kind, as_condition
-from hafw.conditions.syncd import VIP_CONFLICT
+from hafw.base.conditions.model import Kind, as_condition
+from hafw.base.conditions.syncd import VIP_CONFLICT
+from hafw.base.ipc.messages import SEGMENT_WEIGHT, GroupLeaseStatus, LeasedStatus, PeerStatus
+from hafw.config.attraction.observed import FOLLOWED, STALE
 from hafw.config.model import ClusterConfig
 from hafw.config.sections import GroupConfig
-from hafw.ipc.messages import SEGMENT_WEIGHT, GroupLeaseStatus, LeasedStatus, PeerStatus
 from hafw.status.condition_rows import unfit_of_leased
 from hafw.status.connectivity import NO_LOSS, Connectivity, Loss
 from hafw.status.differences import Difference

@@ -6,8 +6,8 @@ from typing import Any, Literal, TypedDict, cast
 
 import msgspec
 
+from hafw.base.ipc.messages import ResyncReply, VerifyReply
 from hafw.config.model import ClusterConfig
-from hafw.ipc.messages import ResyncReply, VerifyReply
 from hafw.status.flood import lag_warnings
 from hafw.status.model import GroupRole, GroupRow, ReportRow, StatusDocument, StreamRow, SyncRow
 from hafw.status.verdict import newest_reports

@@ -9,11 +9,11 @@ from msgspec.structs import replace
 from cluster.lease.damping import NO_UPSTREAM
 from cluster.lease.fitting import fitting_lease_ms
 from cluster.raft.state import MoveRecord, State
-from hafw.conditions import Condition
-from hafw.conditions.leased import NODE_STALLED
+from hafw.base.conditions import Condition
+from hafw.base.conditions.leased import NODE_STALLED
+from hafw.base.human import epoch_node, format_ago_s
+from hafw.base.ipc.messages import GroupLeaseStatus, LeasedStatus, TakeoverStatus
 from hafw.config.model import ClusterConfig
-from hafw.human import epoch_node, format_ago_s
-from hafw.ipc.messages import GroupLeaseStatus, LeasedStatus, TakeoverStatus
 
 
 def find_takeover(leased: LeasedStatus, group: int, epoch: int) -> TakeoverStatus | None:

@@ -12,10 +12,10 @@ from contextlib import suppress
 from ipaddress import ip_address
 from typing import NamedTuple
 
-from hafw.conditions import Condition, comparison, fitness, hafwd, leased, status
-from hafw.conditions.fields import FIELD_TYPES, FieldType
-from hafw.conditions.model import UNCLASSIFIED
-from hafw.conditions.notifications import ACKNOWLEDGED
+from hafw.base.conditions import Condition, comparison, fitness, hafwd, leased, status
+from hafw.base.conditions.fields import FIELD_TYPES, FieldType
+from hafw.base.conditions.model import UNCLASSIFIED
+from hafw.base.conditions.notifications import ACKNOWLEDGED
 from hafw.status.condition_rows import (
     CANNOT_FORWARD,
     condition_columns,

@@ -16,10 +16,10 @@ import msgspec
 
 from cluster.raft.state import State, decode_state, encode
 from cluster.raft.state_machine import find_group, find_member
+from hafw.base.durable import write_atomically
+from hafw.base.errors import HafwError
+from hafw.base.ipc.messages import RaftStatus, Weights
 from hafw.config.model import ClusterConfig
-from hafw.durable import write_atomically
-from hafw.errors import HafwError
-from hafw.ipc.messages import RaftStatus, Weights
 from hafw.status.differences import differences_of
 from hafw.status.facts import PeerReportFacts, raft_state
 from hafw.status.report import NodeReport

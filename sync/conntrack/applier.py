@@ -30,8 +30,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, assert_never
 
-from hafw.errors import HafwError, KernelError
-from hafw.flow import (
+from hafw.base.errors import HafwError, KernelError
+from hafw.base.flow import (
     IPPROTO_TCP,
     IPS_EXPECTED,
     MARK_MASK,

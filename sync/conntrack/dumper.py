@@ -15,8 +15,8 @@ import threading
 from collections.abc import Iterator
 from pathlib import Path
 
-from hafw.errors import KernelError
-from hafw.flow import Expectation, FlowEntry
+from hafw.base.errors import KernelError
+from hafw.base.flow import Expectation, FlowEntry
 from sync.conntrack.requests import build_dump
 from sync.conntrack.sockets import Gather, RequestSocket
 

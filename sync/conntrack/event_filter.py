@@ -22,7 +22,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Collection
 
-from hafw.flow import (
+from hafw.base.flow import (
     GROUP_SHIFT,
     IPPROTO_SCTP,
     IPPROTO_TCP,

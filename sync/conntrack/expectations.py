@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import msgspec
 
-from hafw.flow import Expectation, ExpectNat, FlowKey, Tuple
+from hafw.base.flow import Expectation, ExpectNat, FlowKey, Tuple
 from sync.conntrack import attributes as nl
 from sync.conntrack.replies import (
     Buffer,

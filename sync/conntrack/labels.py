@@ -11,7 +11,7 @@ from __future__ import annotations
 import errno
 from collections.abc import Callable
 
-from hafw.flow import AF_INET, IPPROTO_UDP, IPS_CONFIRMED, FlowEntry, FlowKey, Tuple, inverse
+from hafw.base.flow import AF_INET, IPPROTO_UDP, IPS_CONFIRMED, FlowEntry, FlowKey, Tuple, inverse
 from sync.conntrack.requests import build_create, build_delete
 from sync.conntrack.sockets import RequestSocket
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from hafw.flow import Expectation, FlowEntry, FlowKey, SeqAdj
+from hafw.base.flow import Expectation, FlowEntry, FlowKey, SeqAdj
 
 
 class Create(msgspec.Struct, frozen=True):

@@ -13,7 +13,7 @@ from enum import IntEnum
 
 import msgspec
 
-from hafw.flow import (
+from hafw.base.flow import (
     AF_INET,
     AF_INET6,
     FlowEntry,

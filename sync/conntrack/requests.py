@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from hafw.flow import (
+from hafw.base.flow import (
     AF_INET,
     AF_INET6,
     IPPROTO_GRE,

@@ -9,8 +9,8 @@ from functools import cached_property
 from ipaddress import IPv4Network, IPv6Network
 from typing import Protocol
 
-from hafw import flow
-from hafw.flow import AF_INET, AF_INET6, FlowEntry, FlowKey, Tuple
+from hafw.base import flow
+from hafw.base.flow import AF_INET, AF_INET6, FlowEntry, FlowKey, Tuple
 from sync.conntrack import attributes as nl
 from sync.conntrack.attributes import PROTOS_WITH_PORTS
 from sync.conntrack.replies import message_around, parse_dump

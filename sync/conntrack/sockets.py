@@ -18,8 +18,8 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from typing import TYPE_CHECKING, Self
 
-from hafw.errors import KernelError
-from hafw.flow import Expectation, FlowEntry, FlowKey
+from hafw.base.errors import KernelError
+from hafw.base.flow import Expectation, FlowEntry, FlowKey
 from hafw.kernel import netlink, uapi
 from hafw.kernel.socket_filter import attach_filter
 from sync.conntrack.event_filter import event_filter

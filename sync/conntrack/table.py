@@ -15,8 +15,8 @@ from typing import Annotated
 
 import msgspec
 
-from hafw.errors import KernelError
-from hafw.flow import GROUP_MASK, GROUP_SHIFT, SENTINELS, FlowEntry, FlowKey, mark_group
+from hafw.base.errors import KernelError
+from hafw.base.flow import GROUP_MASK, GROUP_SHIFT, SENTINELS, FlowEntry, FlowKey, mark_group
 from hafw.kernel import uapi
 from hafw.kernel.netlink import attribute, dump, message, nfgenmsg
 from hafw.kernel.rtnetlink import DUMP_REQUESTS

@@ -24,11 +24,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from hafw.attraction import cached_interfaces
-from hafw.conditions import Condition, syncd
-from hafw.config.model import ClusterConfig
-from hafw.errors import KernelError
-from hafw.flow import (
+from hafw.base.conditions import Condition, syncd
+from hafw.base.errors import KernelError
+from hafw.base.flow import (
     TCP_FLAG_BE_LIBERAL,
     TCP_FLAG_CLOSE_INIT,
     TCP_OVER,
@@ -37,11 +35,13 @@ from hafw.flow import (
     FlowKey,
     Tuple,
 )
-from hafw.human import first_few
-from hafw.ipc.messages import FastPathPermit, FastPathStatus
+from hafw.base.human import first_few
+from hafw.base.ipc.messages import FastPathPermit, FastPathStatus
+from hafw.base.paths import NodePaths
+from hafw.config.attraction import cached_interfaces
+from hafw.config.model import ClusterConfig
 from hafw.kernel import netlink, rtnetlink, uapi
 from hafw.kernel.socket_filter import assemble
-from hafw.paths import NodePaths
 from sync.conntrack.applier import Applier
 from sync.conntrack.requests import (
     build_update,

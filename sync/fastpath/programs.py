@@ -17,13 +17,13 @@ from enum import IntEnum
 from functools import partial
 from itertools import islice
 
+from hafw.base.flow import AF_INET, AF_INET6, Tuple
+from hafw.base.paths import NodePaths
 from hafw.config.providers import LINE_PREFIX
-from hafw.flow import AF_INET, AF_INET6, Tuple
 from hafw.kernel import bpf
 from hafw.kernel.bpf_loader import load_compiled
 from hafw.kernel.bpf_tuple import PADDED_TUPLE_BYTES, TUPLE_BYTES, pack_tuple, unpack_tuple
 from hafw.kernel.device_list import index_of
-from hafw.paths import NodePaths
 
 CPUS = 64
 REVIEW_TUPLES_MAX = 256

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from hafw.flow import USER_MARK_MASK, Expectation, FlowEntry, FlowKey, mark_group
+from hafw.base.flow import USER_MARK_MASK, Expectation, FlowEntry, FlowKey, mark_group
 from sync.flows.registry import PLAIN, PUBLISHED_STATUS, Digest, ExpectTable, Record, Rich, rich_of
 from sync.native._codec import FlowTable
 from sync.wire.delta import Version

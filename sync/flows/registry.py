@@ -19,7 +19,7 @@ from typing import Protocol
 
 import msgspec
 
-from hafw.flow import (
+from hafw.base.flow import (
     IPS_ASSURED,
     IPS_SEEN_REPLY,
     IPS_SEQ_ADJUST,

@@ -14,10 +14,10 @@ from pathlib import Path
 
 import msgspec
 
-from hafw.durable import write_atomically
-from hafw.errors import StateError
-from hafw.paths import NodePaths
-from hafw.process.root_helper import AsRoot
+from hafw.base.durable import write_atomically
+from hafw.base.errors import StateError
+from hafw.base.paths import NodePaths
+from hafw.base.process.root_helper import AsRoot
 
 
 class CleanEpochs:

@@ -28,8 +28,8 @@ from itertools import islice
 
 import msgspec
 
-from hafw.errors import KernelError
-from hafw.flow import (
+from hafw.base.errors import KernelError
+from hafw.base.flow import (
     TCP_FLAG_CLOSE_INIT,
     TCP_STATES,
     FlowEntry,

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 import msgspec
 from msgspec.structs import replace
 
-from hafw.flow import FlowEntry, mark_group
+from hafw.base.flow import FlowEntry, mark_group
 from sync.conntrack.applier import Applier
 from sync.conntrack.operations import KernelOp, Remove
 from sync.groups.replica import ReplicaTable, Superseded

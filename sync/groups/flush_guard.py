@@ -26,8 +26,8 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
-from hafw.errors import KernelError
-from hafw.flow import (
+from hafw.base.errors import KernelError
+from hafw.base.flow import (
     IPS_ASSURED,
     IPS_CONFIRMED,
     IPS_SEEN_REPLY,

@@ -23,10 +23,17 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol
 
+from hafw.base.errors import KernelError
+from hafw.base.flow import (
+    IPS_EXPECTED,
+    IPS_SEEN_REPLY,
+    Expectation,
+    FlowEntry,
+    FlowKey,
+    mark_group,
+)
+from hafw.base.ipc.messages import NewEpochRequest, SyncPassStatus
 from hafw.config.model import ClusterConfig
-from hafw.errors import KernelError
-from hafw.flow import IPS_EXPECTED, IPS_SEEN_REPLY, Expectation, FlowEntry, FlowKey, mark_group
-from hafw.ipc.messages import NewEpochRequest, SyncPassStatus
 from sync.conntrack.applier import Applier
 from sync.conntrack.dumper import CHUNKS_AHEAD_MAX
 from sync.conntrack.expectations import ExpectEvent

@@ -27,8 +27,8 @@ from collections.abc import Callable, Mapping
 
 import msgspec
 
-from hafw.errors import KernelError
-from hafw.flow import (
+from hafw.base.errors import KernelError
+from hafw.base.flow import (
     EXPECT_INACTIVE,
     IPPROTO_TCP,
     Expectation,

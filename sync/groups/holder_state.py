@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from hafw.flow import FlowEntry, Tuple
-from hafw.ipc.messages import NewEpochRequest, SyncPassStatus
+from hafw.base.flow import FlowEntry, Tuple
+from hafw.base.ipc.messages import NewEpochRequest, SyncPassStatus
 from sync.conntrack.dumper import Dumper
 from sync.groups.liberal import LiberalFlows
 from sync.groups.postponed import PostponeLevel

@@ -16,8 +16,8 @@ import time
 from contextlib import suppress
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_interface
 
-from hafw.errors import KernelError
-from hafw.flow import AF_INET, HOST_PROBE_MARK, WINDOW_PROBE_ACK, FlowEntry, Tuple, inverse
+from hafw.base.errors import KernelError
+from hafw.base.flow import AF_INET, HOST_PROBE_MARK, WINDOW_PROBE_ACK, FlowEntry, Tuple, inverse
 from hafw.kernel import uapi
 from hafw.kernel.device_list import read_devices
 

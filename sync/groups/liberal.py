@@ -24,8 +24,8 @@ from collections.abc import Callable, Iterable
 from itertools import islice
 from typing import TYPE_CHECKING
 
-from hafw.errors import KernelError
-from hafw.flow import TCP_FLAG_RECHECK, TCP_STATES, FlowEntry, FlowKey
+from hafw.base.errors import KernelError
+from hafw.base.flow import TCP_FLAG_RECHECK, TCP_STATES, FlowEntry, FlowKey
 from sync.conntrack.applier import Applier
 from sync.conntrack.dumper import Dumper
 from sync.conntrack.operations import MakeStrict, RecheckWindows

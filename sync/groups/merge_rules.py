@@ -16,7 +16,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from enum import IntEnum
 
-from hafw.flow import (
+from hafw.base.flow import (
     IPS_SEEN_REPLY,
     TCP_FLAG_MAXACK_SET,
     TCP_FLAG_RECHECK,

@@ -26,7 +26,7 @@ from collections.abc import Callable, Mapping
 
 import msgspec
 
-from hafw.flow import IPS_ASSURED
+from hafw.base.flow import IPS_ASSURED
 from sync.conntrack.applier import Applier
 from sync.flows.registry import FlowRegistry
 from sync.groups.follower import NO_PROGRESS_S

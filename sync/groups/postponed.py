@@ -30,7 +30,7 @@ from typing import Protocol
 
 import msgspec
 
-from hafw.flow import (
+from hafw.base.flow import (
     IPPROTO_ICMP,
     IPPROTO_ICMPV6,
     IPPROTO_TCP,

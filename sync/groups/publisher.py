@@ -24,7 +24,7 @@ from typing import Protocol
 
 import msgspec
 
-from hafw.flow import (
+from hafw.base.flow import (
     IPPROTO_SCTP,
     IPPROTO_TCP,
     IPS_ASSURED,

@@ -22,9 +22,9 @@ from collections.abc import Callable, Collection
 
 import msgspec
 
-from hafw.errors import KernelError
-from hafw.flow import FlowEntry, FlowKey, hafw_mark, mark_group
-from hafw.human import epoch_node
+from hafw.base.errors import KernelError
+from hafw.base.flow import FlowEntry, FlowKey, hafw_mark, mark_group
+from hafw.base.human import epoch_node
 from sync.conntrack.applier import Applier
 from sync.conntrack.dumper import Dumper
 from sync.conntrack.operations import Adopt, KernelOp, Remove

@@ -1,9 +1,9 @@
 """Decides whether a received delta is authoritative, and which kernel operation follows. Pure.
 
-An epoch names its holder (`hafw.human.epoch_node`). A delta is authoritative if its sender is the
-node of its version's epoch, that epoch is not older than the group's newest known epoch, and the
-version is not older than the flow's. While this node holds the group, it accepts no delta at or
-below its own epoch. A delta with a newer epoch proves that the lease is gone (`Superseded`).
+An epoch names its holder (`hafw.base.human.epoch_node`). A delta is authoritative if its sender is
+the node of its version's epoch, that epoch is not older than the group's newest known epoch, and
+the version is not older than the flow's. While this node holds the group, it accepts no delta at
+or below its own epoch. A delta with a newer epoch proves that the lease is gone (`Superseded`).
 
 An unknown flow is created. A flow of the same incarnation is updated in place, and its TCP state
 never goes backwards within one version, because a snapshot can run ahead of the stream. A flow of
@@ -22,8 +22,8 @@ from typing import assert_never
 
 import msgspec
 
-from hafw.flow import Expectation, FlowEntry, FlowKey, mark_group
-from hafw.human import epoch_node
+from hafw.base.flow import Expectation, FlowEntry, FlowKey, mark_group
+from hafw.base.human import epoch_node
 from sync.conntrack.operations import Create, KernelOp, Remove, Replace, Update
 from sync.flows.registry import Flag, FlowRegistry, Record
 from sync.groups.replica_expectations import ReplicaExpectations

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import replace
 
-from hafw.flow import Expectation, FlowKey
+from hafw.base.flow import Expectation, FlowKey
 from sync.conntrack.operations import CreateExpectation, KernelOp, RemoveExpectation
 from sync.flows.registry import FlowRegistry, Record
 from sync.wire.delta import ExpectDestroy, ExpectUpsert

@@ -14,8 +14,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection
 
-from hafw.flow import FlowEntry
-from hafw.human import make_epoch
+from hafw.base.flow import FlowEntry
+from hafw.base.human import make_epoch
 from sync.groups.publisher import publishable
 from sync.snapshots.messages import RescueKind
 from sync.wire.delta import Upsert, Version

@@ -24,8 +24,8 @@ from collections.abc import Mapping
 
 import msgspec
 
-from hafw.human import epoch_node
-from hafw.ipc.messages import Rivals, RoleChange
+from hafw.base.human import epoch_node
+from hafw.base.ipc.messages import Rivals, RoleChange
 
 LEASED_SILENT_S = 1.0
 """Without a RoleChange for this long the role is unknown."""

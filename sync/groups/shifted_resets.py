@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from hafw.flow import IPS_SEQ_ADJUST, TCP_STATES, FlowEntry, SeqAdj
+from hafw.base.flow import IPS_SEQ_ADJUST, TCP_STATES, FlowEntry, SeqAdj
 from sync.conntrack.applier import Applier
 from sync.conntrack.operations import SetOffsets
 from sync.flows.registry import FlowRegistry

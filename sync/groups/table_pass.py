@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from hafw.flow import (
+from hafw.base.flow import (
     IPPROTO_GRE,
     IPPROTO_ICMP,
     IPPROTO_ICMPV6,
@@ -49,7 +49,7 @@ from hafw.flow import (
     mark_owner,
     with_owner,
 )
-from hafw.human import epoch_node
+from hafw.base.human import epoch_node
 from sync.conntrack.operations import Adopt, KernelOp, Loosen, Pristine
 from sync.conntrack.replies import CtEvent, EventKind
 from sync.conntrack.requests import tcp_is_offloaded

@@ -19,7 +19,14 @@ from collections.abc import Callable
 
 import msgspec
 
-from hafw.flow import TCP_FLAG_MAXACK_SET, TCP_FLAG_RECHECK, TCP_STATES, FlowEntry, FlowKey, Tuple
+from hafw.base.flow import (
+    TCP_FLAG_MAXACK_SET,
+    TCP_FLAG_RECHECK,
+    TCP_STATES,
+    FlowEntry,
+    FlowKey,
+    Tuple,
+)
 from sync.conntrack.applier import Applier
 from sync.conntrack.dumper import Dumper
 from sync.conntrack.operations import RecheckWindows, SetTimeout

@@ -9,10 +9,10 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from hafw.conditions import Condition, syncd
-from hafw.errors import KernelError
-from hafw.flow import FlowKey
-from hafw.ipc.messages import BalanceStatus, Fitness, FlowReply, OwnerStatus, Weights
+from hafw.base.conditions import Condition, syncd
+from hafw.base.errors import KernelError
+from hafw.base.flow import FlowKey
+from hafw.base.ipc.messages import BalanceStatus, Fitness, FlowReply, OwnerStatus, Weights
 from hafw.kernel.bpf_inspection import InspectionPage
 from hafw.kernel.device_list import index_of, mtu_of
 from sync.conntrack.replies import CtEvent, EventKind

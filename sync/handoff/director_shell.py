@@ -19,8 +19,8 @@ from typing import assert_never
 
 import msgspec
 
-from hafw.errors import KernelError
-from hafw.flow import (
+from hafw.base.errors import KernelError
+from hafw.base.flow import (
     AF_INET,
     HINT_DIRECTOR,
     HINT_NONE,
@@ -43,7 +43,7 @@ from hafw.flow import (
     mark_hint,
     with_owner,
 )
-from hafw.ipc.messages import FlowReply, OwnerStatus
+from hafw.base.ipc.messages import FlowReply, OwnerStatus
 from sync.conntrack.operations import SetTimeout
 from sync.conntrack.requests import build_update
 from sync.flows.registry import Flag, Record, Rich

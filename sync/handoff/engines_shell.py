@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 
-from hafw.ipc.messages import EngineStatus
+from hafw.base.ipc.messages import EngineStatus
 from hafw.kernel.bpf_inspection import SLOTS, InspectionPage
 from hafw.kernel.device_list import index_of
 from sync.handoff.director import Director

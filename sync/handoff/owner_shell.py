@@ -14,8 +14,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import assert_never
 
-from hafw.flow import IPPROTO_TCP, TCP_FLAG_MAXACK_SET, TCP_OVER, FlowEntry, FlowKey
-from hafw.ipc.messages import FlowReply
+from hafw.base.flow import IPPROTO_TCP, TCP_FLAG_MAXACK_SET, TCP_OVER, FlowEntry, FlowKey
+from hafw.base.ipc.messages import FlowReply
 from sync.conntrack.operations import Loosen, SetTimeout
 from sync.conntrack.replies import CtEvent, EventKind
 from sync.flows.registry import Flag

@@ -17,7 +17,7 @@ from zlib import crc32
 
 import msgspec
 
-from hafw.flow import AF_INET, IPPROTO_TCP, IPPROTO_UDP, FlowEntry, Tuple
+from hafw.base.flow import AF_INET, IPPROTO_TCP, IPPROTO_UDP, FlowEntry, Tuple
 from hafw.kernel import netlink, rtnetlink, uapi
 from hafw.kernel.device_list import index_of
 from hafw.kernel.netlink import attribute, attributes, u32

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 
 import msgspec
 
-from hafw.flow import FlowEntry
+from hafw.base.flow import FlowEntry
 from sync.conntrack.applier import Applier
 from sync.flows.registry import FlowRegistry
 from sync.groups.holder import Holder

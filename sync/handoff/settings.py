@@ -6,7 +6,7 @@ from ipaddress import IPv4Address, IPv6Address
 
 import msgspec
 
-from hafw.attraction import attraction_method, gated_device_groups
+from hafw.config.attraction import attraction_method, gated_device_groups
 from hafw.config.balance import (
     dispatch_tag,
     handoff_segments,

@@ -13,12 +13,12 @@ import struct
 import sys
 from collections.abc import Sequence
 
-from hafw.flow import AF_INET, AF_INET6, HANDOVER_MARK, Tuple
+from hafw.base.flow import AF_INET, AF_INET6, HANDOVER_MARK, Tuple
+from hafw.base.process.root_helper import AsRoot, Descriptor
 from hafw.kernel import bpf
 from hafw.kernel.bpf_loader import load_compiled, preload
 from hafw.kernel.bpf_tuple import PADDED_TUPLE_BYTES
 from hafw.kernel.device_list import index_of, mac_of
-from hafw.process.root_helper import AsRoot, Descriptor
 from sync.handoff import programs as p
 from sync.handoff.settings import HandoffSettings
 

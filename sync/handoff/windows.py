@@ -18,7 +18,7 @@ from itertools import count
 
 import msgspec
 
-from hafw.flow import TCP_OVER, FlowEntry, FlowKey
+from hafw.base.flow import TCP_OVER, FlowEntry, FlowKey
 from sync.conntrack.applier import Applier
 from sync.conntrack.operations import Loosen, MakeStrict, Pristine
 from sync.conntrack.requests import tcp_is_learnt, tcp_lacks_scale

@@ -1,6 +1,6 @@
 from collections.abc import Callable, Collection, Mapping, Sequence
 
-from hafw.flow import FlowEntry, FlowKey, SctpState, Tuple
+from hafw.base.flow import FlowEntry, FlowKey, SctpState, Tuple
 from sync.groups.replica import ReplicaGroup
 
 Bytes = bytes  # `Sender` has a counter of that name.

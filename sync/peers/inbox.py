@@ -16,7 +16,7 @@ from typing import assert_never
 
 import msgspec
 
-from hafw.crypto.replay_window import ReplayWindow
+from hafw.base.crypto.replay_window import ReplayWindow
 from sync.peers.audience import Audience
 from sync.peers.incoming_stream import (
     Deliver,

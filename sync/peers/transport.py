@@ -30,7 +30,7 @@ from ipaddress import ip_address
 
 import msgspec
 
-from hafw.conditions import Condition, syncd
+from hafw.base.conditions import Condition, syncd
 from hafw.config.model import ClusterConfig
 from hafw.config.segments import segment_paths
 from hafw.kernel.socket_filter import attach_filter, peer_filter

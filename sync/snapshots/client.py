@@ -14,7 +14,7 @@ from collections.abc import Callable
 import msgspec
 import zmq
 
-from hafw.crypto.keyring import Keyring
+from hafw.base.crypto.keyring import Keyring
 from hafw.kernel.device_list import vrf_of_address
 from sync.snapshots.curve import curve_keys
 from sync.snapshots.messages import (

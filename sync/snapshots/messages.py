@@ -9,7 +9,7 @@ from typing import Literal, Protocol
 
 import msgspec
 
-from hafw.flow import Expectation, FlowEntry, FlowKey
+from hafw.base.flow import Expectation, FlowEntry, FlowKey
 from sync.conntrack.table import DumpFilter
 from sync.flows.registry import FlowRegistry
 from sync.wire.delta import ExpectUpsert, Upsert

@@ -39,9 +39,9 @@ from collections.abc import Callable, Collection
 import msgspec
 import zmq
 
-from hafw.conditions import Condition, syncd
-from hafw.crypto.keyring import Keyring
-from hafw.flow import FlowEntry
+from hafw.base.conditions import Condition, syncd
+from hafw.base.crypto.keyring import Keyring
+from hafw.base.flow import FlowEntry
 from hafw.kernel.device_list import vrf_of_address
 from sync.conntrack.dumper import Dumper
 from sync.conntrack.replies import parse_dump

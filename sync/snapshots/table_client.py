@@ -7,11 +7,11 @@ from collections.abc import Iterator, Sequence
 import msgspec
 import zmq
 
+from hafw.base.crypto.keyring import Keyring
+from hafw.base.errors import PeerError
+from hafw.base.flow import FlowEntry, FlowKey
 from hafw.config.model import ClusterConfig
 from hafw.config.segments import segment_paths
-from hafw.crypto.keyring import Keyring
-from hafw.errors import PeerError
-from hafw.flow import FlowEntry, FlowKey
 from sync.conntrack.table import DumpFilter
 from sync.snapshots.client import connect
 from sync.snapshots.messages import (

@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterator
 
 import msgspec
 
-from hafw.errors import KernelError
-from hafw.flow import AF_INET, AF_INET6, FlowKey
+from hafw.base.errors import KernelError
+from hafw.base.flow import AF_INET, AF_INET6, FlowKey
 from sync.conntrack.dumper import Dumper
 from sync.conntrack.table import LocalConntrackTable
 from sync.snapshots.messages import TableAnswer, TableAsk, TableDump, TableKeys

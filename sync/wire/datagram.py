@@ -47,8 +47,8 @@ from typing import Protocol
 
 import msgspec
 
-from hafw.crypto.cipher import Cipher, cipher_factory
-from hafw.errors import PeerError
+from hafw.base.crypto.cipher import Cipher, cipher_factory
+from hafw.base.errors import PeerError
 from sync.wire.derivation import derive_key as derive_key
 
 MAGIC = b"hCTS"

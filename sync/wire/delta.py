@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
-from hafw.errors import PeerError
-from hafw.flow import Expectation, FlowEntry, FlowKey, Tuple
+from hafw.base.errors import PeerError
+from hafw.base.flow import Expectation, FlowEntry, FlowKey, Tuple
 
 
 class DeltaError(PeerError):

@@ -43,7 +43,7 @@ import struct
 from collections.abc import Callable
 from typing import TYPE_CHECKING, assert_never
 
-from hafw.flow import (
+from hafw.base.flow import (
     AF_INET,
     AF_INET6,
     IPPROTO_ICMP,

@@ -23,7 +23,7 @@ from __future__ import annotations
 
 import struct
 
-from hafw.flow import AF_INET6, Expectation, ExpectNat, FlowKey, Tuple
+from hafw.base.flow import AF_INET6, Expectation, ExpectNat, FlowKey, Tuple
 from sync.wire.delta import DeltaError
 from sync.wire.fields import counted, read_counted, read_varint, varint
 

@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import struct
 
-from hafw.flow import AF_INET, FlowEntry, FlowKey, Tuple
+from hafw.base.flow import AF_INET, FlowEntry, FlowKey, Tuple
 
 SECRET_BYTES = 32
 BUCKETS = 256

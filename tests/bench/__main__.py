@@ -5,7 +5,7 @@ import sys
 from contextlib import nullcontext
 from importlib import import_module
 
-from hafw.errors import HafwError
+from hafw.base.errors import HafwError
 from hafw.lab.files import pickup
 
 name, *arguments = sys.argv[1:]

@@ -7,8 +7,8 @@ import signal
 from dataclasses import replace
 from itertools import count
 
+from hafw.base.errors import RefusedError
 from hafw.config.model import ClusterConfig
-from hafw.errors import RefusedError
 from hafw.lab import files, labd, topology
 from hafw.lab.builder import make_keys
 from hafw.lab.config_files import _text, _yaml, routed_gateway_lines

@@ -14,8 +14,8 @@ from pathlib import Path
 import click
 from msgspec.structs import replace
 
+from hafw.base.errors import HafwError, RefusedError, StateError
 from hafw.cli.progress import JSON_OPTION, check_writable, ended_by_sigterm, progress, write_json
-from hafw.errors import HafwError, RefusedError, StateError
 from hafw.lab.drills.faults import ClusterObserver
 from hafw.lab.machine import require_machine
 from hafw.lab.probes.loop import now_ns

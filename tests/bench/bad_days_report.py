@@ -11,7 +11,7 @@ from itertools import product
 
 import msgspec
 
-from hafw.errors import RefusedError
+from hafw.base.errors import RefusedError
 from hafw.status.layout import table
 from tests.bench.harness import parse_names
 

@@ -9,8 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from hafw.clients.client import LocalClient, Unavailable
-from hafw.ipc.messages import LeasedStatus
+from hafw.base.ipc.messages import LeasedStatus
 from hafw.lab.config_files import default_config_file
 from hafw.lab.drills.faults import ClusterObserver, FaultInjector
 from hafw.lab.drills.machine_faults import MachineFaults
@@ -20,6 +19,7 @@ from hafw.lab.namespaces import SWITCH, kill_all_in, namespace_of
 from hafw.lab.probes.loop import now_ns
 from hafw.lab.switch import fault_commands
 from hafw.lab.topology import port_name
+from hafw.runtime.clients.client import LocalClient, Unavailable
 from tests.bench.bad_days_report import NODE_OFF_FAULTS, BadDaysSetup, Trial
 from tests.bench.harness import (
     lab_from_files,

@@ -23,14 +23,14 @@ from typing import Any
 
 import click
 
+from hafw.base.errors import RefusedError
+from hafw.base.ipc.messages import SyncdStatus
 from hafw.cli.progress import JSON_OPTION
-from hafw.clients.client import LocalClient
-from hafw.errors import RefusedError
-from hafw.ipc.messages import SyncdStatus
 from hafw.kernel.netns import entered
 from hafw.kernel.nfqueue import read_queues
 from hafw.lab.lab import Lab
 from hafw.lab.machine import require_machine
+from hafw.runtime.clients.client import LocalClient
 from tests.bench import harness
 from tests.bench.harness import Figure, Progress, render_figures, run_command, run_in
 from tests.bench.options import rounds_option, run_benchmark

@@ -16,10 +16,10 @@ from pathlib import Path
 import click
 from msgspec.structs import replace
 
+from hafw.base.errors import RefusedError, StateError
 from hafw.cli.drill import REPORT_OPTION, write_reports
 from hafw.cli.progress import JSON_OPTION, check_writable, ended_by_sigterm, progress
 from hafw.config.cpus import usable_cpus
-from hafw.errors import RefusedError, StateError
 from hafw.lab.config_files import balanced_config_file
 from hafw.lab.drills import moves
 from hafw.lab.drills.catalogue import Drill

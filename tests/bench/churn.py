@@ -31,10 +31,9 @@ from typing import Literal
 import click
 import msgspec
 
-from hafw.cli.progress import JSON_OPTION
-from hafw.conditions import syncd
-from hafw.errors import HafwError, StateError
-from hafw.flow import (
+from hafw.base.conditions import syncd
+from hafw.base.errors import HafwError, StateError
+from hafw.base.flow import (
     AF_INET,
     IPPROTO_TCP,
     TCP_FLAG_BE_LIBERAL,
@@ -43,6 +42,7 @@ from hafw.flow import (
     Tuple,
     hafw_mark,
 )
+from hafw.cli.progress import JSON_OPTION
 from hafw.kernel.netns import entered
 from sync.conntrack.requests import build_delete
 from sync.conntrack.sockets import RequestSocket

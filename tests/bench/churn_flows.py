@@ -24,7 +24,7 @@ from dataclasses import dataclass, replace
 from ipaddress import ip_address
 from random import Random
 
-from hafw.flow import (
+from hafw.base.flow import (
     AF_INET,
     AF_INET6,
     IPPROTO_ICMP,

@@ -12,9 +12,9 @@ from typing import Any
 
 import click
 
+from hafw.base.errors import StateError
 from hafw.cli.progress import ended_by_sigterm
 from hafw.cli.show.render import format_option, render
-from hafw.errors import StateError
 from hafw.kernel import sysctl
 from hafw.kernel.netns import empty_namespace, entered
 from sync.conntrack.requests import build_create

@@ -23,8 +23,8 @@ from typing import Any, NamedTuple
 from pyroute2.netlink import nla
 from pyroute2.netlink.nfnetlink.nfctsocket import nfct_msg
 
-from hafw.errors import KernelError
-from hafw.flow import (
+from hafw.base.errors import KernelError
+from hafw.base.flow import (
     AF_INET,
     AF_INET6,
     IPPROTO_SCTP,

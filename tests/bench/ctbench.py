@@ -15,8 +15,8 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import NamedTuple
 
-from hafw.errors import StateError
-from hafw.flow import (
+from hafw.base.errors import StateError
+from hafw.base.flow import (
     AF_INET,
     IPPROTO_SCTP,
     IPPROTO_TCP,

@@ -18,16 +18,16 @@ from pathlib import Path
 
 import click
 
+from hafw.base.errors import StateError
+from hafw.base.ipc.messages import MoveRequest
 from hafw.cli.progress import JSON_OPTION
-from hafw.clients.client import LocalClient
-from hafw.errors import StateError
-from hafw.ipc.messages import MoveRequest
 from hafw.lab.config_files import generated_lab_files
 from hafw.lab.drills.faults import MOVE_WAIT_S
 from hafw.lab.drills.run import lab_for_drills
 from hafw.lab.lab import Lab
 from hafw.lab.namespaces import SWITCH, namespace_of
 from hafw.lab.timeouts import wait_until
+from hafw.runtime.clients.client import LocalClient
 from tests.bench.forward import (
     ADDRESSES,
     FLOWS,

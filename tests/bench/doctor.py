@@ -19,11 +19,11 @@ from hafw.cli.progress import JSON_OPTION
 from hafw.cli.show.render import render
 from hafw.config.cpus import usable_cpus
 from hafw.config.load import load_cluster
-from hafw.doctor.findings import CheckedNode, select_checks
-from hafw.doctor.runner import run_checks
 from hafw.kernel.counters import device_counts
 from hafw.kernel.netns import entered
 from hafw.lab.machine import require_machine
+from hafw.tools.doctor.findings import CheckedNode, select_checks
+from hafw.tools.doctor.runner import run_checks
 from tests.bench.forward import LAB_CLUSTER, forwarding_testbed, gateway_rules
 from tests.bench.harness import Progress, each_round, load_average, run_command, run_in
 from tests.bench.options import rounds_option, run_benchmark

@@ -23,9 +23,9 @@ from pathlib import Path
 import click
 import msgspec
 
+from hafw.base.errors import HafwError, RefusedError, StateError
 from hafw.cli.progress import JSON_OPTION, check_writable, ended_by_sigterm, progress
 from hafw.config.cpus import usable_cpus
-from hafw.errors import HafwError, RefusedError, StateError
 from hafw.lab.checkers.overlap import percentile
 from hafw.lab.checkers.processes import FrameChecker
 from hafw.lab.probes.plan import ProbeSet, Snapshot, lab_addresses, plan_probes

@@ -23,14 +23,14 @@ import click
 import msgspec
 from msgspec.structs import replace
 
+from hafw.base.errors import HafwError, RefusedError, StateError
+from hafw.base.ipc.messages import SyncdStatus
 from hafw.cli.progress import JSON_OPTION
-from hafw.clients.client import LocalClient
-from hafw.errors import HafwError, RefusedError, StateError
-from hafw.ipc.messages import SyncdStatus
 from hafw.kernel import sysctl
 from hafw.lab.drills.faults import ClusterObserver
 from hafw.lab.namespaces import call_in, kill_all_in, namespace_of
 from hafw.lab.probes.plan import Addresses, ProbeSet, lab_addresses, plan_probes
+from hafw.runtime.clients.client import LocalClient
 from tests.bench import bad_days, harness, systems
 from tests.bench.ct_compare import raw_tuples
 from tests.bench.ctbench import conntrack_count, wait_for_count

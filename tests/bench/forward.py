@@ -44,14 +44,14 @@ import msgspec
 import hafw.lab
 from cluster.gate import attachment as gate
 from cluster.gate import deadlines as gate_page
+from hafw.base.errors import StateError
+from hafw.base.paths import NodePaths
 from hafw.cli.progress import JSON_OPTION
 from hafw.config.load import load_cluster
 from hafw.config.model import ClusterConfig
-from hafw.errors import StateError
+from hafw.features.network.fast_path_obstacles import check_machine
 from hafw.kernel.netns import empty_namespace, entered
 from hafw.kernel.nft.libnftables import Nftables
-from hafw.node.network.fast_path_obstacles import check_machine
-from hafw.paths import NodePaths
 from hafw.policy.compiler.compile import compile_policy
 from hafw.policy.reader import load_policy
 from sync.conntrack.applier import Applier

@@ -13,7 +13,7 @@ from itertools import chain, count, cycle, islice
 from socket import IPPROTO_TCP, IPPROTO_UDP
 from typing import NamedTuple
 
-from cluster.checksum import checksum
+from hafw.base.checksum import checksum
 
 CLIENT = 0
 SERVER = 1

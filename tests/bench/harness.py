@@ -16,7 +16,7 @@ from pathlib import Path
 
 import msgspec
 
-from hafw.errors import KernelError, RefusedError, StateError
+from hafw.base.errors import KernelError, RefusedError, StateError
 from hafw.kernel.netns import entered, path_of
 from hafw.lab.lab import Lab
 from hafw.lab.machine import CONNTRACK_MAX

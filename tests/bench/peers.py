@@ -24,8 +24,8 @@ from pathlib import Path
 import click
 import msgspec
 
+from hafw.base.errors import HafwError, RefusedError, StateError
 from hafw.cli.progress import JSON_OPTION, check_writable, ended_by_sigterm, progress, write_json
-from hafw.errors import HafwError, RefusedError, StateError
 from hafw.lab.checkers.overlap import percentile
 from hafw.lab.drills.faults import ClusterObserver
 from hafw.lab.lab import Lab

@@ -19,10 +19,10 @@ from pathlib import Path
 import click
 import msgspec
 
+from hafw.base.errors import StateError
 from hafw.cli.progress import JSON_OPTION
 from hafw.config.document import parse_document
 from hafw.config.load import load_cluster
-from hafw.errors import StateError
 from hafw.policy.compiler.compile import compile_policy
 from hafw.policy.reader import validate_policy
 from hafw.status.layout import table

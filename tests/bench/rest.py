@@ -18,12 +18,12 @@ from pathlib import Path
 import click
 import msgspec
 
+from hafw.base.errors import StateError
 from hafw.cli.progress import JSON_OPTION
-from hafw.clients.client import LocalClient, Unavailable
-from hafw.errors import StateError
 from hafw.lab.config_files import generated_lab_files
 from hafw.lab.drills.run import lab_for_drills
 from hafw.lab.lab import Lab
+from hafw.runtime.clients.client import LocalClient, Unavailable
 from tests.bench.harness import (
     Figure,
     Progress,

@@ -22,16 +22,16 @@ import click
 import msgspec
 from ruamel.yaml import YAML
 
-from hafw.attraction.steering import Steering
+from hafw.base.errors import StateError
+from hafw.base.flow import IPPROTO_TCP, mark_group
 from hafw.cli.progress import JSON_OPTION
-from hafw.clients.client import LocalClient, Unavailable
-from hafw.errors import StateError
-from hafw.flow import IPPROTO_TCP, mark_group
+from hafw.config.attraction.steering import Steering
 from hafw.kernel.netns import entered
 from hafw.lab.config_files import routed_lab_files
 from hafw.lab.drills.run import lab_for_drills
 from hafw.lab.files import Routing
 from hafw.lab.lab import Lab
+from hafw.runtime.clients.client import LocalClient, Unavailable
 from hafw.status.layout import table
 from sync.conntrack.sockets import RequestSocket
 from tests.bench.harness import (

@@ -18,9 +18,9 @@ from pathlib import Path
 import click
 import msgspec
 
+from hafw.base.errors import HafwError, RefusedError, StateError
 from hafw.cli.progress import JSON_OPTION, check_writable, ended_by_sigterm, progress, write_json
 from hafw.config.load import load_cluster
-from hafw.errors import HafwError, RefusedError, StateError
 from hafw.kernel.netns import entered
 from hafw.lab.checkers.overlap import MoveWindow
 from hafw.lab.checkers.processes import GateChecker, GateRecord

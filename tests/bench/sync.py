@@ -21,16 +21,16 @@ from typing import NamedTuple
 import click
 import msgspec
 
+from hafw.base.errors import HafwError, StateError
+from hafw.base.paths import NodePaths
 from hafw.cli.progress import JSON_OPTION
-from hafw.clients.client import LocalClient, Unavailable
-from hafw.errors import HafwError, StateError
 from hafw.kernel.netns import entered
 from hafw.lab.checkers.overlap import percentile
 from hafw.lab.drills.conductor import Conductor
 from hafw.lab.drills.run import lab_for_drills
 from hafw.lab.lab import Lab
 from hafw.lab.namespaces import namespace_of
-from hafw.paths import NodePaths
+from hafw.runtime.clients.client import LocalClient, Unavailable
 from sync.groups.holder import DIGEST_S
 from sync.wire.datagram import HEADER_BYTES, TAG_BYTES
 from tests.bench.ctbench import (

@@ -25,11 +25,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from hafw.durable import write_atomically
-from hafw.errors import StateError
-from hafw.flow import hafw_mark
-from hafw.human import make_epoch
-from hafw.ipc.messages import (
+from hafw.base.durable import write_atomically
+from hafw.base.errors import StateError
+from hafw.base.flow import hafw_mark
+from hafw.base.human import make_epoch
+from hafw.base.ipc.messages import (
     DATAGRAM_BYTES_MAX,
     NewEpochRequest,
     RoleChange,
@@ -40,8 +40,8 @@ from hafw.ipc.messages import (
     decode_syncd,
     encode,
 )
+from hafw.base.paths import NodePaths
 from hafw.lab.namespaces import kill_all_in
-from hafw.paths import NodePaths
 from tests.bench.harness import (
     COMMAND_TIMEOUT_S,
     add_namespaces,

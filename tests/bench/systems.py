@@ -21,7 +21,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
-from hafw.errors import RefusedError, StateError
+from hafw.base.errors import RefusedError, StateError
+from hafw.features.roles.announce import STANDBY_METRIC
 from hafw.lab import bgp
 from hafw.lab.checkers.overlap import open_spans
 from hafw.lab.checkers.processes import GateChecker
@@ -34,7 +35,6 @@ from hafw.lab.namespaces import call_in, namespace_of
 from hafw.lab.probes.loop import now_ns
 from hafw.lab.timeouts import run_with_idle_timeout, wait_until
 from hafw.lab.topology import Host, set_routes
-from hafw.roles.announce import STANDBY_METRIC
 from tests.bench.ctbench import flush_conntrack
 from tests.bench.harness import Progress, load_nft, nsenter, scratch_directory, wait_for
 from tests.bench.mac_filter import filter_macs

@@ -28,16 +28,16 @@ from typing import Any
 import click
 import msgspec
 
-from hafw.accounting.contract import AcctdReport
+from hafw.base.errors import StateError
+from hafw.base.human import epoch_counter
+from hafw.base.ipc.messages import LeasedStatus
 from hafw.cli.progress import JSON_OPTION
-from hafw.clients.client import LocalClient, Unavailable
-from hafw.errors import StateError
-from hafw.human import epoch_counter
-from hafw.ipc.messages import LeasedStatus
+from hafw.features.accounting.contract import AcctdReport
 from hafw.lab.config_files import default_config_file
 from hafw.lab.drills.run import lab_for_drills
 from hafw.lab.lab import Lab
 from hafw.lab.namespaces import namespace_of
+from hafw.runtime.clients.client import LocalClient, Unavailable
 from tests.bench.ctbench import Ctbench, compile_ctbench, write_flows
 from tests.bench.harness import (
     Figure,
@@ -117,7 +117,7 @@ def _webd_pid(hafwd: int) -> int:
     """Return the pid of the hafw-webd that a hafwd has started. Raises StateError."""
     for pid in Path(f"/proc/{hafwd}/task/{hafwd}/children").read_text().split():
         with suppress(OSError):
-            if b"hafw.web.server" in Path(f"/proc/{pid}/cmdline").read_bytes():
+            if b"hafw.node.web.server" in Path(f"/proc/{pid}/cmdline").read_bytes():
                 return int(pid)
     raise StateError("hafw-webd does not run")
 

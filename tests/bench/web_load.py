@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from contextlib import AsyncExitStack, closing, suppress
 from typing import NamedTuple
 
-from hafw.errors import StateError
+from hafw.base.errors import StateError
 from tests.bench.harness import UsageMeter, socket_in
 
 PORT = 80

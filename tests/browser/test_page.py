@@ -10,7 +10,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from hafw.web.contract import (
+from hafw.node.web.contract import (
     ApiError,
     CompareRevisions,
     FindFlows,

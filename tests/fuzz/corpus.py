@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import msgspec
 
-from hafw.flow import AF_INET6, FlowEntry, FlowKey, SeqAdj, SynProxy, Tuple, inverse
+from hafw.base.flow import AF_INET6, FlowEntry, FlowKey, SeqAdj, SynProxy, Tuple, inverse
 from sync.snapshots.messages import SnapshotChunk, SnapshotHead, SnapshotRefused, encode_snapshot
 from sync.wire.control import (
     Challenge,

@@ -10,7 +10,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from hafw.web.server.limits import RateLimiter
+from hafw.node.web.server.limits import RateLimiter
 from tests.support.web import WRITE_TOKEN, FakeBackend, serving
 
 # No schema can say which words of a search are addresses, so a valid `q` may be refused.

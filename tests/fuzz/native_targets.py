@@ -11,7 +11,7 @@ import struct
 import time
 from contextlib import suppress
 
-from hafw.human import make_epoch
+from hafw.base.human import make_epoch
 from sync.conntrack.replies import MalformedMessageError, parse_dump
 from sync.flows.native_registry import NativeRegistry
 from sync.flows.registry import Flag

@@ -5,11 +5,11 @@ import os
 import pytest
 
 from cluster.raft.state import ClearLosses
-from hafw.clients.client import Unavailable
-from hafw.clients.raft import RaftClient
+from hafw.base.paths import NodePaths
 from hafw.kernel.netns import entered
 from hafw.lab.lab import Lab
-from hafw.paths import NodePaths
+from hafw.runtime.clients.client import Unavailable
+from hafw.runtime.clients.raft import RaftClient
 from sync.conntrack.sockets import EventSocket, RequestSocket
 from tests.support.ct_gateways import gateways_of
 from tests.support.ct_namespaces import strict

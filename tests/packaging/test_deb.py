@@ -91,15 +91,15 @@ def test_it_runs_from_the_folder_it_is_unpacked_into(unpacked, tmp_path):
     assert codec == "True"
     assert file.startswith(str(unpacked))
     assert os.path.exists(cached)
-    for module in ("hafw.classifier.queue", "hafw.web.server.daemon"):
+    for module in ("hafw.classifier.queue", "hafw.node.web.server.daemon"):
         assert run(python, "-c", f"import {module}", cwd=tmp_path).stderr == ""
 
 
 def test_its_pruned_botocore_reads_a_route_table(unpacked, tmp_path):
     code = """if True:
         import sys
-        from hafw.aws.ec2 import Ec2
-        from hafw.aws.model import AwsPlan, Describe, VpcRoute
+        from hafw.features.aws.ec2 import Ec2
+        from hafw.features.aws.model import AwsPlan, Describe, VpcRoute
         route = VpcRoute(sys.argv[2], "::/0", "eth0")
         plan = AwsPlan("main", 1, "eu-central-1", sys.argv[1], 30, False, {}, [route], [])
         print(Ec2(plan, int, str).call(Describe.ROUTES).pointers[route].to)

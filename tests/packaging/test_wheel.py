@@ -59,8 +59,8 @@ def test_the_wheel_holds_three_packages_and_their_data(wheel):
     ):
         assert data in names
     modules = {name for name in tracked("hafw", "cluster", "sync") if name.endswith(".py")}
-    assert "hafw/paths.py" in modules
-    assert modules | set(tracked("hafw/web")) <= set(names)
+    assert "hafw/base/paths.py" in modules
+    assert modules | set(tracked("hafw/node/web")) <= set(names)
     programs = {name[4:-2] for name in tracked("bpf") if name.endswith(".bpf.c")}
     assert "gate.bpf" in programs
     assert {f"hafw/kernel/bpf_objects/{name}.o" for name in programs} <= set(names)

@@ -28,7 +28,8 @@ NESTED_DOCKER = """{
 }"""
 PRINT_MAPS = (
     "/usr/lib/hafw/bin/python3 -W error -c "
-    "'import pathlib, zmq, hafw.setup.tls; print(pathlib.Path(\"/proc/self/maps\").read_text())'"
+    "'import pathlib, zmq, hafw.tools.setup.tls; "
+    'print(pathlib.Path("/proc/self/maps").read_text())\''
 )
 
 
@@ -191,7 +192,7 @@ def test_the_daemons_of_the_arm64_image_load_in_an_emulator(with_docker):
       tar -xOf hafw-witness-*-arm64.tar.gz layer.tar | tar -xC $root
       cp /usr/bin/qemu-aarch64 $root
       chroot $root /qemu-aarch64 /usr/bin/python3 -c 'if True:
-        import cluster.leased.daemon, cluster.raft.daemon, hafw.node.node, hafw.setup.tls
+        import cluster.leased.daemon, cluster.raft.daemon, hafw.node.node, hafw.tools.setup.tls
         import platform
         assert platform.machine() == "aarch64"'
       rm -r $root"""

@@ -10,10 +10,10 @@ import random
 import types
 from collections import Counter
 
-from hafw.errors import HafwError, RefusedError, StateError
-from hafw.node.revision.changes import RevisionChange
-from hafw.node.revision.follower import RevisionFollower
+from hafw.base.errors import HafwError, RefusedError, StateError
 from hafw.policy.store.decisions import CompileSummary, PolicyAnswer, PolicyLedger, Revision
+from hafw.revisions.changes import RevisionChange
+from hafw.revisions.follower import RevisionFollower
 
 FIRST, TRIAL_S = "first", 20.0
 FAULTS = ("kill", "power", "all power", "cut", "raft", "disk", "worker", "witness")

@@ -8,8 +8,8 @@ from cluster.lease.events import NEWCOMER, OwnFaults, VoterRecord
 from cluster.lease.fitness import FAMILIES
 from cluster.lease.move_requests import FORCE_MS
 from cluster.lease.wire import LeaseRelease
+from hafw.base.human import epoch_era, format_epoch
 from hafw.config.sections import VoterSet
-from hafw.human import epoch_era, format_epoch
 from tests.simulation.lease_node import (
     CALM_NS,
     DRIFT_PPM,

@@ -30,7 +30,7 @@ from cluster.lease.events import (
     VotersPersisted,
 )
 from cluster.lease.wire import Codec, derive_key
-from hafw.ipc.messages import MoveReply, Position, PositionReply, SyncBeacon
+from hafw.base.ipc.messages import MoveReply, Position, PositionReply, SyncBeacon
 from tests.simulation.lease_checks import Judged
 from tests.simulation.lease_node import MS, NOT_WON, PPM, ViolationError
 

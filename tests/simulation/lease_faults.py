@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from cluster.lease.fitness import FAMILIES
 from cluster.lease.proposer import ClaimPhase
-from hafw.ipc.messages import Placement
+from hafw.base.ipc.messages import Placement
 from tests.simulation.ethernet import EthernetWorld
 from tests.simulation.lease_node import (
     ABSENT_NS,

@@ -20,7 +20,7 @@ from cluster.lease.steady import SteadyState
 from cluster.lease.view import NodeView
 from cluster.lease.voters import VoterChange
 from cluster.lease.wire import Beat, Codec, LeaseAccepted, LeaseRelease, Message, Promise
-from hafw.human import epoch_node, make_epoch
+from hafw.base.human import epoch_node, make_epoch
 from tests.simulation import two_node_mistakes
 from tests.simulation.lease_node import LEASE_NS, MS
 from tests.simulation.runs import patched

@@ -16,7 +16,7 @@ from cluster.lease.events import (
     VoterRecord,
 )
 from cluster.lease.wire import Codec
-from hafw.ipc.messages import Position
+from hafw.base.ipc.messages import Position
 
 MS = 1_000_000
 PPM = 1_000_000

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from cluster.lease.events import DampingParams, PledgeRecord
 from cluster.lease.look import LONG_ROUND_NS
-from hafw.ipc.messages import Placement
+from hafw.base.ipc.messages import Placement
 from tests.simulation import two_node_mistakes
 from tests.simulation.configurations import (
     ANY_SHAPE,

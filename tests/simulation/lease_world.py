@@ -31,7 +31,7 @@ from cluster.lease.events import (
     VoterRecord,
 )
 from cluster.lease.fitness import FAMILIES
-from hafw.ipc.messages import MoveRequest, NewEpochRequest, Position, SyncBeacon
+from hafw.base.ipc.messages import MoveRequest, NewEpochRequest, Position, SyncBeacon
 from tests.simulation.lease_engine import KEY, Engine, record_text
 from tests.simulation.lease_node import (
     BEACON_NS,

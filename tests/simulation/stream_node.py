@@ -10,7 +10,7 @@ from collections import Counter, deque
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from hafw.crypto.replay_window import ReplayWindow
+from hafw.base.crypto.replay_window import ReplayWindow
 from sync.peers.acks import AckTracker
 from sync.peers.incoming_stream import (
     Deliver,

@@ -11,7 +11,7 @@
 * *digests*: when the faults stop, the digests become equal and repairs end.
 """
 
-from hafw.flow import FlowKey, Tuple, mark_group
+from hafw.base.flow import FlowKey, Tuple, mark_group
 from sync.groups.publisher import publishable
 from sync.wire.delta import Upsert
 from tests.simulation.sync_node import GROUP, HASHES, Node

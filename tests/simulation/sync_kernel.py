@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from hafw.flow import FlowEntry, FlowKey
+from hafw.base.flow import FlowEntry, FlowKey
 from sync.conntrack.operations import (
     Adopt,
     Create,

@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from hafw.flow import FlowKey
+from hafw.base.flow import FlowKey
 from sync.conntrack.operations import KernelOp, Remove
 from sync.flows.digests import DigestState, digest_deltas
 from sync.flows.registry import Flag

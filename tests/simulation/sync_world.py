@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from hafw.flow import (
+from hafw.base.flow import (
     AF_INET,
     IPPROTO_TCP,
     IPPROTO_UDP,
@@ -21,8 +21,8 @@ from hafw.flow import (
     hafw_mark,
     inverse,
 )
-from hafw.human import make_epoch
-from hafw.ipc.messages import RoleChange
+from hafw.base.human import make_epoch
+from hafw.base.ipc.messages import RoleChange
 from sync.conntrack.replies import EventKind
 from sync.groups.publisher import Publisher
 from sync.groups.replica import ReplicaTable

@@ -7,10 +7,10 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
-from hafw.node.revision import changes, follower
-from hafw.node.revision.changes import RevisionChange
-from hafw.node.revision.follower import RevisionFollower
 from hafw.policy.store.decisions import AnnounceDecision, Decision, OfferDecision
+from hafw.revisions import changes, follower
+from hafw.revisions.changes import RevisionChange
+from hafw.revisions.follower import RevisionFollower
 from tests.simulation.decision_world import World, simulate
 
 

@@ -7,9 +7,9 @@ import pytest
 
 from cluster.lease.events import Announce, NotifySyncd
 from cluster.lease.rivals import RivalWatch
-from hafw.flow import IPPROTO_TCP, IPPROTO_UDP, IPS_CONFIRMED, FlowEntry
-from hafw.human import epoch_node, make_epoch
-from hafw.ipc.messages import Rivals, RoleChange
+from hafw.base.flow import IPPROTO_TCP, IPPROTO_UDP, IPS_CONFIRMED, FlowEntry
+from hafw.base.human import epoch_node, make_epoch
+from hafw.base.ipc.messages import Rivals, RoleChange
 from sync.conntrack.operations import Create, Replace
 from sync.conntrack.replies import EventKind
 from sync.groups.merge_rules import DeletionLog, FlowMerge

@@ -5,7 +5,7 @@ from contextlib import closing
 import pytest
 from msgspec.structs import replace
 
-from hafw.errors import RefusedError
+from hafw.base.errors import RefusedError
 from tests.support.node_facts import acting
 from tests.support.revision_world import NEW_POLICY, World
 from tests.support.small_office import TWO_PORTS

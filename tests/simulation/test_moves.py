@@ -16,8 +16,8 @@ from cluster.leased.meters import LinkMeter
 from cluster.leased.placement_file import placement_of
 from cluster.leased.status import leased_status
 from cluster.raft.state import ClusterMember, GroupSettings, MemberState, State
-from hafw.ipc.messages import LoopDelay
-from hafw.node.membership.mover import MovePlanner
+from hafw.base.ipc.messages import LoopDelay
+from hafw.features.membership.mover import MovePlanner
 from tests.simulation.lease_node import GROUP, LEASE_NS, RESTART_WAIT_NS, SEGMENTS
 from tests.simulation.lease_world import World
 from tests.support.node_facts import CONFIG

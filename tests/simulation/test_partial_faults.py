@@ -17,9 +17,9 @@ from cluster.lease.burden import Burden, Comparison, Cost
 from cluster.lease.fitness import FaultScale
 from cluster.lease.handover import HandOver
 from cluster.lease.view import NodeView
-from hafw.conditions.model import UNCLASSIFIED
-from hafw.ipc.messages import Fault
-from hafw.node.membership import mover
+from hafw.base.conditions.model import UNCLASSIFIED
+from hafw.base.ipc.messages import Fault
+from hafw.features.membership import mover
 from tests.simulation.lease_node import GROUP, HEARTBEAT_NS, LEASE_NS, MS, UPSTREAM_NS
 from tests.simulation.lease_world import World
 from tests.simulation.runs import patched

@@ -7,8 +7,8 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.leased.status import _voter_conditions
+from hafw.base.ipc.messages import Placement
 from hafw.config.sections import VoterSet
-from hafw.ipc.messages import Placement
 from tests.simulation.lease_node import LEASE_NS, MS
 from tests.simulation.pledge_schedule import MISTAKES, PARAMS, PLEDGES, PledgeWorld
 

@@ -15,10 +15,10 @@ from cluster.leased.disk_writer import DiskWriter
 from cluster.leased.meters import DelayMeter, LinkMeter
 from cluster.leased.status import leased_status
 from cluster.leased.voters_file import write_voters
+from hafw.base.errors import StateError
+from hafw.base.paths import NodePaths
 from hafw.config.model import ClusterConfig
 from hafw.config.sections import VoterSet
-from hafw.errors import StateError
-from hafw.paths import NodePaths
 from hafw.status.survival import survival_rows
 from tests.simulation.lease_node import LEASE_NS, RESTART_WAIT_NS
 from tests.simulation.lease_world import World

@@ -20,9 +20,9 @@ from cluster.lease.events import (
 )
 from cluster.leased.meters import FirstCopy, LinkMeter
 from cluster.leased.status import leased_status
-from hafw.conditions import checks, fitness, self_test
+from hafw.base.conditions import checks, fitness, self_test
+from hafw.base.ipc.messages import Fault, LoopDelay, MoveRequest
 from hafw.config.load import parse_cluster
-from hafw.ipc.messages import Fault, LoopDelay, MoveRequest
 from tests.simulation.lease_node import (
     GROUP,
     HEARTBEAT_NS,

@@ -6,8 +6,8 @@ from itertools import count
 
 import pytest
 
-from hafw.errors import HafwError, RefusedError
-from hafw.setup.adapt import for_witness
+from hafw.base.errors import HafwError, RefusedError
+from hafw.config.witness_file import for_witness
 from tests.support import revision_world
 from tests.support.local_revisions import store_locally
 from tests.support.revision_world import NEW, NEW_POLICY, OLD, OLD_POLICY, SLOWER, World

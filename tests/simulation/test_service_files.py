@@ -10,10 +10,10 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from hafw.errors import HafwError, RefusedError
-from hafw.node.revision import service_files
+from hafw.base.errors import HafwError, RefusedError
+from hafw.features.services import disk
 from hafw.policy.store.files import LEDGER, PolicyStore, encode_with_checksum
-from hafw.services import disk
+from hafw.revisions import service_files
 from tests.support.revision_world import NEW, NEW_POLICY, OLD, OLD_POLICY, World, current_node
 
 VPN = "/vpn/peers"
@@ -631,7 +631,7 @@ WON_POLICY = f"{OLD_POLICY}# won\n"
 @pytest.fixture
 def split(world, monkeypatch):
     """Return a cluster whose gateways are separated, and may each apply revisions."""
-    monkeypatch.setattr("hafw.node.policy.peers.GatewayPeers.may_decide_alone", True)
+    monkeypatch.setattr("hafw.runtime.peers.GatewayPeers.may_decide_alone", True)
     world.gw1.is_cut = world.gw2.is_cut = True
     return world
 
@@ -734,7 +734,7 @@ def test_a_change_of_the_cluster_file_does_not_hold_a_revocation_back(split):
 
 @pytest.mark.long
 def test_a_kill_at_any_step_of_a_merge_keeps_the_revocation(tmp_path, monkeypatch):
-    monkeypatch.setattr("hafw.node.policy.peers.GatewayPeers.may_decide_alone", True)
+    monkeypatch.setattr("hafw.runtime.peers.GatewayPeers.may_decide_alone", True)
     for step in count(1):
         with closing(prepared(tmp_path / str(step), monkeypatch)) as world:
             change(world, world.gw1)

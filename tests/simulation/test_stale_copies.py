@@ -4,8 +4,8 @@ from contextlib import closing
 
 import pytest
 
-from hafw.errors import RefusedError
-from hafw.node.revision.edits import base_note
+from hafw.base.errors import RefusedError
+from hafw.revisions.edits import base_note
 from tests.support.revision_world import NEW, OLD, OLD_POLICY, World
 
 COMMENTED, OTHER_POLICY = f"# A comment.\n{OLD}", f"# A comment.\n{OLD_POLICY}"

@@ -5,7 +5,7 @@ from random import Random
 import pytest
 
 from cluster.lease.events import PulsesAllowed
-from hafw.ipc.messages import Placement
+from hafw.base.ipc.messages import Placement
 from tests.simulation.lease_node import BEACON_NS, CALM_NS, GROUP, HEARTBEAT_NS, MS, SECOND_GROUP
 from tests.simulation.lease_world import World
 

@@ -11,7 +11,7 @@ from random import Random
 import pytest
 
 from cluster.lease.events import SyncdMessageReceived
-from hafw.ipc.messages import NearlySynced
+from hafw.base.ipc.messages import NearlySynced
 from sync.groups.synced import FollowFacts, HolderChanges, SmallLosses, why_follower_unsynced
 from tests.simulation.lease_node import BEACON_NS, GROUP, LEASE_NS, RESTART_WAIT_NS
 from tests.simulation.lease_world import World

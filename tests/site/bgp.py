@@ -4,8 +4,8 @@ import asyncio
 import json
 
 from hafw.config.model import ClusterConfig
+from hafw.features.roles.neighbours import read_sessions
 from hafw.lab import bgp
-from hafw.roles.neighbours import read_sessions
 from tests.site.features import BGP_SEGMENT, cluster_text
 from tests.site.paths import ROUTER, transit
 

@@ -16,7 +16,7 @@ from functools import partial
 from itertools import takewhile
 from pathlib import Path
 
-from hafw.attraction.model import eui64_link_local
+from hafw.config.attraction.model import eui64_link_local
 from hafw.kernel.netns import entered
 from hafw.lab.bgp import _TRACK
 from hafw.lab.namespaces import create_namespace, kill_all_in, namespace_path

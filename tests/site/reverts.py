@@ -31,7 +31,7 @@ REVERTS = {
         },
     },
     "outdated-policy-files": {
-        "hafw/node/revision/policy_files.py": {
+        "hafw/revisions/policy_files.py": {
             "if head.on_trial or current is None or wanted is None:": "if True:",
             "if not head.step or current is None or pack == head.pack:": "if True:",
         },
@@ -48,7 +48,9 @@ REVERTS = {
         },
     },
     "mac-filters": {
-        "hafw/node/self_test.py": {"reach_targets(config, paths.node) if wanted else {}": "{}"},
+        "hafw/features/selftest/components.py": {
+            "reach_targets(config, paths.node) if wanted else {}": "{}"
+        },
     },
     "distant-witness": {
         "cluster/lease/view.py": {
@@ -56,10 +58,10 @@ REVERTS = {
         },
     },
     "dependent-witness": {
-        "hafw/node/network/forwarded_links.py": {"return self._found": "return []"},
+        "hafw/features/network/forwarded_links.py": {"return self._found": "return []"},
     },
     "reply-to-sender": {
-        "hafw/node/network/sightings.py": {"self._senders.update(senders, now=now)": "pass"},
+        "hafw/features/network/sightings.py": {"self._senders.update(senders, now=now)": "pass"},
     },
     "drain-to-a-dead-port": {
         "hafw/cli/node.py": {
@@ -71,20 +73,20 @@ REVERTS = {
         "cluster/lease/events.py": {"_look_segments(config, group_name),": "(),"},
     },
     "pppoe-old-session": {
-        "hafw/node/providers/clients.py": {
+        "hafw/features/providers/clients.py": {
             'if session := self._facts.get("session"):': "if session := None:"
         },
     },
     "pppoe-dead-port": {
-        "hafw/node/providers/line.py": {" or self.clients.pppd.is_unanswered()": ""},
+        "hafw/features/providers/line.py": {" or self.clients.pppd.is_unanswered()": ""},
     },
     "old-connections": {
-        "hafw/node/revision/refused_flows.py": {
+        "hafw/revisions/refused_flows.py": {
             "ended = await self._end_flows(task)": "ended = 0",
         },
     },
     "tunnel-routes": {
-        "hafw/node/tunnel_guard.py": {
+        "hafw/features/tunnels/guard.py": {
             "to_thread(guard_networks, networks)": "to_thread(guard_networks, [])",
             "guard_stored_networks(peers.paths)": "pass",
         },

@@ -19,7 +19,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 from cluster.gate.deadlines import GateReader
-from hafw.errors import HafwError
+from hafw.base.errors import HafwError
 from hafw.kernel.netns import entered
 from tests.site.checker import Connection, Seen
 from tests.site.network import namespace_of

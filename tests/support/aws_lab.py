@@ -12,7 +12,7 @@ from ipaddress import ip_network
 
 import msgspec
 
-from hafw.aws.contract import read_report
+from hafw.features.aws.contract import read_report
 from hafw.kernel.device_list import mac_of
 from hafw.kernel.netns import entered
 from hafw.lab.files import Routing

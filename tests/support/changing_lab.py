@@ -8,13 +8,13 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 
 from cluster.gate.deadlines import GateReader
-from hafw.attraction import group_interfaces
+from hafw.base.durable import write_atomically
+from hafw.base.process.instance import running_pid
+from hafw.config.attraction import group_interfaces
 from hafw.config.running import recorded_config
-from hafw.durable import write_atomically
 from hafw.lab.files import lab_directory
 from hafw.lab.probes.plan import ProbeSet, lab_addresses, plan_probes
 from hafw.lab.probes.record import lost_reason
-from hafw.process.instance import running_pid
 from tests.support.commands import hafwctl
 from tests.support.config_edits import edited
 from tests.support.config_series import LOG, START

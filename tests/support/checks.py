@@ -1,9 +1,9 @@
 """The lab's configuration with `checks`, and hafwd's component for them without the rest."""
 
+from hafw.base.paths import NodePaths
 from hafw.config.model import ClusterConfig
-from hafw.node.checks import CheckMonitor
-from hafw.node.local.faults import FaultSource
-from hafw.paths import NodePaths
+from hafw.features.checks.components import CheckMonitor
+from hafw.runtime.faults import FaultSource
 from tests.support.node_facts import CONFIG
 
 

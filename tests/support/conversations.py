@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 
 from hafw.kernel.netns import entered
-from hafw.web.certificate import create_self_signed, server_context
+from hafw.node.web.certificate import create_self_signed, server_context
 from tests.support.inspection_lab import carry
 from tests.support.policy_namespaces import FAMILY, SERVER
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 
-from hafw.flow import FlowEntry, FlowKey
+from hafw.base.flow import FlowEntry, FlowKey
 from hafw.kernel.netns import entered
 from sync.conntrack.replies import EventKind
 from sync.conntrack.requests import build_create

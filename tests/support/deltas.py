@@ -5,7 +5,7 @@ from ipaddress import IPv4Address
 
 from hypothesis import strategies as st
 
-from hafw.flow import (
+from hafw.base.flow import (
     AF_INET,
     FlowEntry,
     FlowKey,

@@ -1,8 +1,8 @@
 """Files for dnsmasq in a temporary directory, and the options that old routers have."""
 
-from hafw.services import dnsmasq_file
-from hafw.services.dnsmasq_rules import dnsmasq_objections
-from hafw.services.file_view import FileView
+from hafw.features.services import dnsmasq_file
+from hafw.features.services.dnsmasq_rules import dnsmasq_objections
+from hafw.features.services.file_view import FileView
 from tests.support.config_edits import edited
 
 RANGE = "dhcp-range=192.0.2.100,192.0.2.199,12h"

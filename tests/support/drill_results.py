@@ -2,7 +2,7 @@
 
 import msgspec
 
-from hafw.human import make_epoch
+from hafw.base.human import make_epoch
 from hafw.lab.checkers.overlap import FrameVerdict, GateVerdict
 from hafw.lab.drills.report import (
     DrillResult,

@@ -5,7 +5,7 @@ import socket
 from collections import Counter
 from itertools import count, product
 
-from hafw.flow import TCP_FLAG_MAXACK_SET, TCP_STATES
+from hafw.base.flow import TCP_FLAG_MAXACK_SET, TCP_STATES
 from hafw.kernel import bpf
 from sync.conntrack.requests import tcp_is_offloaded
 from tests.support.frame_gateway import (

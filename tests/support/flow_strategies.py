@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from hypothesis import strategies as st
 
-from hafw.flow import (
+from hafw.base.flow import (
     AF_INET,
     AF_INET6,
     Expectation,

@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from ipaddress import ip_address
 
-from hafw.flow import AF_INET, AF_INET6, FlowEntry, FlowKey, Tuple
+from hafw.base.flow import AF_INET, AF_INET6, FlowEntry, FlowKey, Tuple
 
 COUNTING = bytes(range(1, 33))
 ZEROS = bytes(32)

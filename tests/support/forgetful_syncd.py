@@ -13,8 +13,8 @@ from dataclasses import replace
 
 import msgspec
 
+from hafw.base.flow import EXPECT_INACTIVE
 from hafw.config import daemon_main
-from hafw.flow import EXPECT_INACTIVE
 from sync import daemon
 from sync.conntrack import requests as ctnetlink_build
 from sync.groups import holder

@@ -12,8 +12,8 @@ import threading
 import traceback
 from importlib import import_module
 
+from hafw.base.process.quick_start import spare_collections
 from hafw.policy.loader.client import parse_result
-from hafw.process.quick_start import spare_collections
 from tests.support.paths import ROOT
 from tests.support.policy_worker import apply_policy, worker_command
 

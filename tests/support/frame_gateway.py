@@ -9,9 +9,9 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from ipaddress import ip_address
 
-from cluster.checksum import checksum
+from hafw.base.checksum import checksum
+from hafw.base.flow import FlowKey, Tuple
 from hafw.config.load import load_cluster
-from hafw.flow import FlowKey, Tuple
 from hafw.kernel.netns import entered
 from hafw.policy.compiler.compile import compile_policy
 from hafw.policy.reader import load_policy

@@ -18,11 +18,11 @@ import pytest
 
 from cluster.gate.deadlines import GateReader, GateWriter
 from cluster.leased.sockets import AnnouncementSender
-from hafw.attraction import attraction_method
+from hafw.base.paths import NodePaths
+from hafw.config.attraction import attraction_method
 from hafw.config.load import load_cluster
+from hafw.features.network.node_setup import prepare_node, teardown_node
 from hafw.kernel.netns import entered
-from hafw.node.network.setup import prepare_node, teardown_node
-from hafw.paths import NodePaths
 from tests.support.network import Port, add_addresses, bridge, cable, ip, namespaces, nsenter
 
 VRID = 7

@@ -8,10 +8,10 @@ import tempfile
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from hafw.clients import api
-from hafw.clients.client import Unavailable, ask_hafwd
-from hafw.paths import NodePaths
-from hafw.process.instance import running_pid
+from hafw.base.paths import NodePaths
+from hafw.base.process.instance import running_pid
+from hafw.runtime.clients import api
+from hafw.runtime.clients.client import Unavailable, ask_hafwd
 from tests.support.commands import hafwctl
 from tests.support.waiting import wait_15s as wait_for
 

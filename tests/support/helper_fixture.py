@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from hafw.flow import WINDOW_PROBE_ACK, hafw_mark
+from hafw.base.flow import WINDOW_PROBE_ACK, hafw_mark
 from hafw.kernel.netns import entered
 from sync.groups.holder_expectations import AGAIN_S
 from tests.support.ct_namespaces import join

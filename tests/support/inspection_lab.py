@@ -10,11 +10,11 @@ from contextlib import ExitStack, contextmanager
 from itertools import cycle, product
 from pathlib import Path
 
-from hafw.clients import api
-from hafw.clients.client import Unavailable, ask_hafwd
 from hafw.kernel.netns import entered
 from hafw.lab.lab import Lab
 from hafw.lab.timeouts import wait_until
+from hafw.runtime.clients import api
+from hafw.runtime.clients.client import Unavailable, ask_hafwd
 from tests.bench.balance import suricata_command
 from tests.support import inspection_engine
 from tests.support.commands import HAFWCTL

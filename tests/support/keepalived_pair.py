@@ -1,6 +1,6 @@
 """Typical configuration files of a keepalived and conntrackd pair.
 
-The real programs accept `PAIR` (tests/integration/hafw/migrate/test_keepalived_examples.py).
+The real programs accept `PAIR` (tests/integration/hafw/tools/migrate/test_keepalived_examples.py).
 """
 
 GW1 = """\

@@ -38,13 +38,13 @@ from cluster.lease.wire import (
 )
 from cluster.leased.meters import FirstCopy, LinkMeter
 from cluster.leased.status import leased_status
-from hafw.config.sections import RESTART_WAIT_MS, VoterSet
-from hafw.ipc.messages import (
+from hafw.base.ipc.messages import (
     LoopDelay,
     Position,
     PositionReply,
     SyncBeacon,
 )
+from hafw.config.sections import RESTART_WAIT_MS, VoterSet
 
 MS = 1_000_000
 VOTERS = VoterSet(id=1, members=(1, 2, 9))

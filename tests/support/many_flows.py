@@ -7,7 +7,7 @@ import os
 import sys
 from ipaddress import ip_address
 
-from hafw.flow import AF_INET, IPPROTO_UDP, FlowEntry, FlowKey, Tuple, hafw_mark
+from hafw.base.flow import AF_INET, IPPROTO_UDP, FlowEntry, FlowKey, Tuple, hafw_mark
 from sync.conntrack.requests import build_create
 from sync.conntrack.sockets import RequestSocket
 

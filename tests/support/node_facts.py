@@ -16,10 +16,8 @@ from cluster.raft.state import (
     encode,
 )
 from cluster.raft.state_machine import apply
-from hafw.config.load import load_cluster
-from hafw.config.model import ClusterConfig
-from hafw.human import make_epoch
-from hafw.ipc.messages import (
+from hafw.base.human import make_epoch
+from hafw.base.ipc.messages import (
     DurationStats,
     GroupLeaseStatus,
     LeasedStatus,
@@ -34,6 +32,8 @@ from hafw.ipc.messages import (
     SyncPeerStatus,
     VoterSetStatus,
 )
+from hafw.config.load import load_cluster
+from hafw.config.model import ClusterConfig
 from hafw.status.document import merge
 from hafw.status.facts import (
     DaemonFacts,

@@ -8,8 +8,8 @@ from contextlib import suppress
 from pathlib import Path
 
 import hafw.lab
-from hafw.paths import NodePaths
-from hafw.process.instance import running_pid
+from hafw.base.paths import NodePaths
+from hafw.base.process.instance import running_pid
 from tests.support.bare_machine import PROGRAM, Machine
 from tests.support.waiting import wait_for
 

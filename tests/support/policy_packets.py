@@ -3,9 +3,9 @@
 import itertools
 import socket
 
+from hafw.base.paths import NodePaths
 from hafw.config.load import load_cluster
 from hafw.kernel.netns import entered
-from hafw.paths import NodePaths
 from hafw.policy.loader.client import read_batch
 from hafw.policy.loader.install import prepare
 from hafw.policy.loader.prepared import install_prepared

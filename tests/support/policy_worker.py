@@ -3,8 +3,8 @@
 import sys
 from pathlib import Path
 
+from hafw.base.process.runner import ProcessSpec, run_process
 from hafw.policy.loader.client import LOAD_S_MAX, PolicyResult, parse_result
-from hafw.process.runner import ProcessSpec, run_process
 
 
 def worker_command(

@@ -2,9 +2,9 @@
 
 from contextlib import contextmanager
 
+from hafw.features.selftest.contract import ProbedReport
+from hafw.features.selftest.verdict import RESIGN_ROUNDS
 from hafw.lab.drills.faults import ClusterObserver
-from hafw.selftest.contract import ProbedReport
-from hafw.selftest.verdict import RESIGN_ROUNDS
 from hafw.status.client import collect_status
 from hafw.status.verdict import find_problems
 from tests.support.commands import hafwctl

@@ -11,7 +11,7 @@ import sys
 from contextlib import contextmanager
 from pathlib import Path
 
-from hafw.attraction.model import eui64_link_local
+from hafw.config.attraction.model import eui64_link_local
 from tests.support.network import inside, nsenter
 from tests.support.waiting import wait_for
 

@@ -9,13 +9,13 @@ A veth stands in for the PPP interface, and an nft table for the open gate.
 from contextlib import contextmanager
 from ipaddress import IPv6Network, ip_interface
 
+from hafw.base.flow import OPEN_MARK
+from hafw.base.paths import NodePaths
 from hafw.config.load import load_cluster
-from hafw.flow import OPEN_MARK
+from hafw.features.providers.line_sets import line_addresses
+from hafw.features.uplinks.line_state import LineState
 from hafw.kernel.netns import entered
-from hafw.node.network.line_sets import line_addresses
-from hafw.paths import NodePaths
 from hafw.policy.store.line_sets import save_lines, update_line_sets
-from hafw.providers.state import LineState
 from tests.support.network import ip, spaces, wait_up
 from tests.support.policy_namespaces import policy_site
 

@@ -13,9 +13,9 @@ from contextlib import ExitStack, contextmanager, suppress
 import pytest
 
 from cluster.raft.state import decode_state
-from hafw.clients.client import Unavailable
-from hafw.clients.raft import RaftClient
-from hafw.paths import NodePaths
+from hafw.base.paths import NodePaths
+from hafw.runtime.clients.client import Unavailable
+from hafw.runtime.clients.raft import RaftClient
 from tests.support.inherited_config import start_given
 from tests.support.network import Port, bridge, namespaces, run
 from tests.support.waiting import wait_15s as wait_for

@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import cast
 
-from hafw.flow import (
+from hafw.base.flow import (
     AF_INET6,
     FlowEntry,
     FlowKey,
@@ -26,7 +26,7 @@ from hafw.flow import (
     hafw_mark,
     inverse,
 )
-from hafw.human import epoch_node
+from hafw.base.human import epoch_node
 from sync.conntrack.applier import Applier
 from sync.conntrack.replies import parse_dump
 from sync.conntrack.sockets import RequestSocket

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from itertools import count
 from typing import cast
 
-from hafw.human import epoch_node
+from hafw.base.human import epoch_node
 from sync.conntrack.applier import Applier
 from sync.conntrack.sockets import RequestSocket
 from sync.datagram_reader import DatagramReader

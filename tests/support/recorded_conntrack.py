@@ -1,6 +1,6 @@
 """Conntrack messages, recorded from kernels."""
 
-from hafw.flow import AF_INET, Expectation, ExpectNat, FlowKey, Tuple
+from hafw.base.flow import AF_INET, Expectation, ExpectNat, FlowKey, Tuple
 
 # Written by a 6.18 kernel with nf_conntrack_timestamp=1.
 GOLDEN_TCP4_SNAT = (

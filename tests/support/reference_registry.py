@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from hafw.flow import USER_MARK_MASK, FlowEntry, FlowKey, mark_group
+from hafw.base.flow import USER_MARK_MASK, FlowEntry, FlowKey, mark_group
 from sync.flows.registry import PUBLISHED_STATUS, Digest, ExpectTable, Flag, Record, rich_of
 from sync.wire.delta import Version
 from sync.wire.flow_hash import BUCKETS, FlowHash, bucket_of

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable
 from hashlib import blake2b
 
-from hafw.crypto.cipher import cipher_factory
+from hafw.base.crypto.cipher import cipher_factory
 from sync.peers.acks import AckTracker
 from sync.peers.outbox import STAMP, Outbox
 from sync.peers.ring import DatagramRing

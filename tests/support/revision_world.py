@@ -16,30 +16,30 @@ from unittest.mock import AsyncMock
 
 import msgspec
 
-from hafw.clients.api import ConfigRequest
+from hafw.base.errors import HafwError, RefusedError
+from hafw.base.paths import NodePaths
 from hafw.config.link_addresses import separated_pairs
 from hafw.config.load import parse_cluster
-from hafw.errors import HafwError, RefusedError
-from hafw.node.policy.channel import PolicyChannel
-from hafw.node.policy.manager import PolicyManager
-from hafw.node.policy.peers import GatewayPeers
-from hafw.node.revision.cluster_follower import ClusterFollower
-from hafw.node.revision.leader import RevisionLeader
-from hafw.node.revision.manager import RevisionManager
-from hafw.node.revision.operations import RevisionOperations
-from hafw.node.revision.result import RevisionResult
-from hafw.node.revision.service_files import ServiceFiles
-from hafw.node.revision.undo_restart import UndoRestart
-from hafw.node.revision.witness import WitnessFollower
-from hafw.node.runtime.component import DevicesChecked
-from hafw.node.runtime.worker import WorkerResult
-from hafw.paths import NodePaths
 from hafw.policy.loader.client import PolicyResult
 from hafw.policy.sources import Sources
 from hafw.policy.store.clock import ClusterClock
 from hafw.policy.store.cluster_text import starting_text
 from hafw.policy.store.decisions import content_hash
 from hafw.policy.store.files import PolicyStore
+from hafw.revisions.cluster_follower import ClusterFollower
+from hafw.revisions.leader import RevisionLeader
+from hafw.revisions.manager import RevisionManager
+from hafw.revisions.operations import RevisionOperations
+from hafw.revisions.policy.manager import PolicyManager
+from hafw.revisions.result import RevisionResult
+from hafw.revisions.service_files import ServiceFiles
+from hafw.revisions.undo_restart import UndoRestart
+from hafw.revisions.witness import WitnessFollower
+from hafw.runtime.channel import PolicyChannel
+from hafw.runtime.clients.api import ConfigRequest
+from hafw.runtime.component import DevicesChecked
+from hafw.runtime.peers import GatewayPeers
+from hafw.runtime.worker import WorkerResult
 from tests.support.own_lab import FOLDER
 
 OLD = (FOLDER / "cluster.yaml").read_text()
@@ -401,8 +401,8 @@ class World:
             process = _process.get(None)  # hafwctl runs outside of any hafwd.
             return (process.node if process else self.gw1).uptime_s()
 
-        node = "hafw.node.policy"
-        revision = "hafw.node.revision"
+        node = "hafw.revisions.policy"
+        revision = "hafw.revisions"
         store = "hafw.policy.store"
         for name in ("boot_ms", "system_ms"):
             monkeypatch.setattr(f"hafw.kernel.clock.{name}", lambda: int(1e3 * self.clock.now))
@@ -410,7 +410,7 @@ class World:
         flush = AsyncMock(return_value=WorkerResult(b"0", ""))
         for targets, value in (
             ("asyncio.to_thread", in_this_thread),
-            ("hafw.node.runtime.component.until_tick_s", lambda: 1 - self.clock.now % 1),
+            ("hafw.runtime.component.until_tick_s", lambda: 1 - self.clock.now % 1),
             (f"{revision}.manager.START_POLL_S", 0.2),
             (f"{node}.peers.PolicyChannel", _Channel),
             (f"{node}.manager.LocalClient {revision}.manager.RaftClient", lambda _: None),

@@ -1,6 +1,6 @@
 """Series of edits that change each key of a routed cluster three times in a row.
 
-The keys of `aws` need a mock cloud, and are changed in tests/integration/hafw/aws.
+The keys of `aws` need a mock cloud, and are changed in tests/integration/hafw/features/aws.
 """
 
 from hafw.config.load import load_cluster

@@ -13,10 +13,10 @@ from contextlib import contextmanager, suppress
 from ipaddress import ip_address
 
 from cluster.gate.deadlines import GateReader
-from hafw.clients.client import LocalClient, Unavailable
-from hafw.errors import StateError
+from hafw.base.errors import StateError
 from hafw.kernel.netns import entered
 from hafw.lab.namespaces import SWITCH, namespace_of
+from hafw.runtime.clients.client import LocalClient, Unavailable
 from tests.support.commands import HAFWCTL, hafwctl, well
 from tests.support.network import inside
 from tests.support.waiting import wait_15s as wait_for

@@ -2,9 +2,9 @@
 
 from msgspec.structs import replace
 
-from hafw.conditions import fitness, hafwd, keys, leased, raftd, services, status, syncd
-from hafw.conditions.model import sentences
-from hafw.ipc.messages import PolicyFacts
+from hafw.base.conditions import fitness, hafwd, keys, leased, raftd, services, status, syncd
+from hafw.base.conditions.model import sentences
+from hafw.base.ipc.messages import PolicyFacts
 from hafw.status.facts import DaemonFacts, DeviceFacts, HostFacts
 from tests.support.node_facts import OPEN, SHUT, healthy
 

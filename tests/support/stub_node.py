@@ -22,10 +22,9 @@ from pathlib import Path
 
 from cluster.raft.state import State
 from cluster.raft.state import encode as encode_assignment
-from hafw.conditions.hafwd import INTERFACE_DOWN
-from hafw.config.running import ConfigOffers
-from hafw.errors import HafwError
-from hafw.ipc.messages import (
+from hafw.base.conditions.hafwd import INTERFACE_DOWN
+from hafw.base.errors import HafwError
+from hafw.base.ipc.messages import (
     ConfigOffered,
     ConfigureReply,
     ConfigureRequest,
@@ -41,10 +40,11 @@ from hafw.ipc.messages import (
     encode,
     encode_raft,
 )
+from hafw.base.paths import NodePaths
+from hafw.base.process.instance import claim_instance
+from hafw.config.running import ConfigOffers
 from hafw.node.daemon import parse_arguments, run_hafwd
 from hafw.node.dependencies import HafwdDependencies
-from hafw.paths import NodePaths
-from hafw.process.instance import claim_instance
 
 STUBS = Path(os.environ.get("HAFW_STUBS", "/nonexistent"))
 

@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from hafw.flow import (
+from hafw.base.flow import (
     AF_INET,
     IPPROTO_TCP,
     IPPROTO_UDP,
@@ -15,7 +15,7 @@ from hafw.flow import (
     hafw_mark,
     inverse,
 )
-from hafw.human import make_epoch
+from hafw.base.human import make_epoch
 from sync.wire.flow_hash import FlowHash
 
 GROUP = 1

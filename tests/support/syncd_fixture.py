@@ -12,7 +12,7 @@ from contextlib import ExitStack, contextmanager, suppress
 
 import pytest
 
-from hafw.paths import NodePaths
+from hafw.base.paths import NodePaths
 from tests.support.ct_namespaces import strict
 from tests.support.network import Port, bridge, inside, namespaces
 from tests.support.syncd_gateway import Gateway

@@ -5,7 +5,7 @@ replicates.
 from dataclasses import replace
 from ipaddress import ip_address
 
-from hafw.flow import (
+from hafw.base.flow import (
     AF_INET,
     AF_INET6,
     IPPROTO_TCP,

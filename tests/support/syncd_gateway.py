@@ -13,9 +13,9 @@ from ipaddress import ip_address
 from pathlib import Path
 from signal import SIGSTOP, SIGTERM
 
-from hafw.flow import SENTINELS
-from hafw.human import make_epoch
-from hafw.ipc.messages import (
+from hafw.base.flow import SENTINELS
+from hafw.base.human import make_epoch
+from hafw.base.ipc.messages import (
     DATAGRAM_BYTES_MAX,
     NearlySynced,
     NewEpochRequest,
@@ -31,9 +31,9 @@ from hafw.ipc.messages import (
     decode_syncd,
     encode,
 )
+from hafw.base.paths import NodePaths
 from hafw.kernel.netns import entered
 from hafw.lab.timeouts import wait_until
-from hafw.paths import NodePaths
 from sync.conntrack.requests import build_create, build_delete, build_update
 from sync.conntrack.sockets import RequestSocket
 from tests.support.inherited_config import start_given

@@ -14,12 +14,12 @@ from ipaddress import ip_network
 from itertools import count, product
 from typing import NamedTuple
 
+from hafw.base.flow import AF_INET, AF_INET6, Tuple
 from hafw.config.document import parse_document, validate
 from hafw.config.model import ClusterConfig
-from hafw.flow import AF_INET, AF_INET6, Tuple
+from hafw.features.operations.gateways import GatewayTables
 from hafw.kernel import sysctl
 from hafw.kernel.netns import entered
-from hafw.operations.gateways import GatewayTables
 from hafw.policy.loader.install import prepare
 from hafw.policy.loader.kernel_state import send_ruleset
 from hafw.policy.loader.uplink_routes import loaded_uplinks, update_uplink_routes

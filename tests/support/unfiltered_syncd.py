@@ -2,7 +2,7 @@
 
 import errno
 
-from hafw.errors import KernelError
+from hafw.base.errors import KernelError
 from sync.conntrack.sockets import EventSocket
 from sync.daemon import main
 

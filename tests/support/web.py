@@ -10,10 +10,10 @@ from typing import NamedTuple
 
 import msgspec
 
-from hafw.web import contract
-from hafw.web.contract import ApiError
-from hafw.web.server.app import api_application, metrics_application
-from hafw.web.server.listener import HttpPort
+from hafw.node.web import contract
+from hafw.node.web.contract import ApiError
+from hafw.node.web.server.app import api_application, metrics_application
+from hafw.node.web.server.listener import HttpPort
 from tests.support.node_facts import document, facts
 
 READ_TOKEN, WRITE_TOKEN = "r" * 40, "w" * 40

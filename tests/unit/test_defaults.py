@@ -9,14 +9,14 @@ from click.testing import CliRunner
 
 from cluster.gate.source_mac import wanted_source_macs
 from hafw.cli.setup_questions import Prompter, SetupFlags, ask_about_surroundings, choose_quorum
+from hafw.config.load import read_cluster
 from hafw.config.model import ClusterConfig
 from hafw.kernel.hypervisor import Hypervisor
-from hafw.migrate.keepalived.importer import import_files
-from hafw.migrate.keepalived.local_host import LocalHost
-from hafw.setup.adapt import read_cluster
-from hafw.setup.templates import cluster_text
+from hafw.tools.migrate.keepalived.importer import import_files
+from hafw.tools.migrate.keepalived.local_host import LocalHost
+from hafw.tools.setup.templates import cluster_text
 from tests.support.keepalived_pair import PAIR
-from tests.unit.hafw.setup.test_setup_plan import planned
+from tests.unit.hafw.tools.setup.test_setup_plan import planned
 
 ROOT = Path(__file__).parents[2]
 SECTIONS = ("lease", "sync", "raft", "self_test", "fast_path", "repair_policy", "quiet_segments")

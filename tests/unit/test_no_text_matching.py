@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from hafw.conditions.catalogue import KINDS
+from hafw.base.conditions.catalogue import KINDS
 
 ROOT = Path(__file__).resolve().parents[2]
 MESSAGE = re.compile(

@@ -12,7 +12,7 @@ from click.testing import CliRunner
 from docs.generate.commands import commands
 from hafw.cli.main import cli
 from hafw.cli.show.outcome import note_format
-from hafw.clients import raft as raft_client
+from hafw.runtime.clients import raft as raft_client
 
 READS = {
     "config diff", "config history",

@@ -1,4 +1,4 @@
-"""Test the rules of the source layout that no linter checks, such as the import layers."""
+"""Test the rules of the source layout that no linter checks. pyproject.toml has the layers."""
 
 import ast
 import re
@@ -9,45 +9,6 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-LAYERS = """
-hafw.api
-hafw.cli.live hafw.cli.policy
-hafw.cli.doctor hafw.cli.traffic
-hafw.cli
-hafw.report.scheduled
-hafw.cli.show
-hafw.node
-hafw.node.restart hafw.web.server
-hafw.doctor hafw.lab.drills hafw.metrics hafw.node.revision hafw.web
-hafw.lab.checkers hafw.node.inspection hafw.node.providers
-hafw.lab hafw.node.policy
-hafw.node.membership hafw.node.network
-hafw.node.local
-hafw.node.runtime
-hafw.notifications hafw.operations
-hafw.setup hafw.status
-hafw.validation
-hafw.policy.testing
-hafw.policy.trace hafw.providers hafw.services
-hafw.checks hafw.migrate.firewall hafw.policy.fetch hafw.policy.loader sync
-hafw.membership hafw.policy
-hafw.policy.lint hafw.policy.nft_files hafw.roles sync.fastpath sync.handoff
-cluster.leased hafw.policy.compiler sync.groups
-hafw.aws hafw.selftest
-cluster.health hafw.accounting hafw.policy.store hafw.report sync.snapshots
-cluster.gate hafw.classifier hafw.kernel.nft hafw.migrate.keepalived hafw.clients sync.conntrack
-hafw.neighbours
-cluster.raft hafw.kernel
-cluster.lease hafw.lab.probes hafw.policy.schema
-hafw.attraction sync.flows sync.peers
-hafw.config hafw.lab.timeouts sync.wire
-hafw.ipc
-hafw.crypto hafw.kernel.socket_filter hafw.neighbours.frames hafw.process
-hafw
-cluster cluster.native hafw.conditions hafw.migrate sync.native
-"""
-"""A package imports only from packages on lower lines. A module named here is a layer itself."""
-HAFWD_PACKAGES = ("hafw.cli", "hafw.node", "hafw.policy", "hafw.roles", "hafw.status")
 
 
 def modules(*tops):
@@ -71,53 +32,9 @@ def name_of(path):
     return ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")
 
 
-def upward_imports(importers):
-    """Return the imports that do not point down, given the names that each module imports."""
-    paths = {name_of(path): path for path in modules("hafw", "cluster", "sync")}
-    layers = {
-        package: layer
-        for layer, line in enumerate(reversed(LAYERS.split("\n")))
-        for package in line.split()
-    }
-
-    def package(name):
-        is_own_layer = paths[name].name == "__init__.py" or name in layers
-        return name if is_own_layer else name.rpartition(".")[0]
-
-    assert {package(name) for name in paths} == set(layers)
-    found = []
-    for name, names in importers.items():
-        imports = names & set(paths)
-        for imported in imports:
-            if not any(other.startswith(f"{imported}.") for other in imports):
-                here = package(name)
-                there = package(imported)
-                if here != there and layers[there] >= layers[here]:
-                    found.append(f"{name} imports {imported}")
-    return found
-
-
-@pytest.mark.system
-def test_packages_import_from_lower_layers_only():
-    paths = [path for path in modules("hafw", "cluster", "sync") if path.name != "__init__.py"]
-    assert upward_imports({name_of(path): imports_of(path) for path in paths}) == []
-
-
-@pytest.mark.parametrize(
-    ("importer", "imported"),
-    [
-        ("hafw.status.gather", "hafw.node.policy.manager"),
-        ("hafw.policy.fetch.client", "hafw.node.runtime.worker"),
-        ("hafw.node.web", "hafw.cli.show.render"),
-    ],
-)
-def test_an_upward_import_is_noticed(importer, imported):
-    assert upward_imports({importer: {imported}}) == [f"{importer} imports {imported}"]
-
-
 def test_no_daemon_imports_or_runs_the_command_line():
     """The layers do not see a module that is named in the arguments of a process."""
-    paths = modules("hafw/node", "hafw/operations", "hafw/web")
+    paths = modules("hafw/node", "hafw/revisions", "hafw/features", "hafw/runtime")
     assert [path for path in paths if re.search(r"hafw\.cli\b", path.read_text())] == []
 
 
@@ -132,7 +49,6 @@ def test_no_module_is_part_of_an_import_cycle():
 @pytest.mark.parametrize("top", ["cluster", "sync"])
 def test_the_cores_stand_apart(top):
     """This keeps hafw-leased and hafw-syncd from loading modules that only hafwd needs."""
-    other = {"cluster": "sync", "sync": "cluster"}[top]
     kernel = {
         f"hafw.kernel.{name}"
         for name in (
@@ -151,7 +67,6 @@ def test_the_cores_stand_apart(top):
     }
     for path in modules(top):
         for name in imports_of(path) - {"hafw.kernel.nft"}:
-            assert not name.startswith((f"{other}.", *HAFWD_PACKAGES)), path
             if name.startswith("hafw.kernel."):
                 assert name.startswith(tuple(kernel)), f"{path} imports {name}"
 
@@ -162,7 +77,7 @@ def test_the_cores_stand_apart(top):
         ('"libnftables.so', "hafw/kernel/nft/libnftables.py"),
         ("_libc.setns(", "hafw/kernel/netns.py"),
         ('b"mode=0700"', "cluster/gate/deadlines.py"),
-        ("% 0xFFFF", "cluster/checksum.py"),
+        ("% 0xFFFF", "hafw/base/checksum.py"),
     ],
     ids=["libnftables", "setns", "bpffs", "checksum"],
 )

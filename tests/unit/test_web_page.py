@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from hafw.conditions import catalogue
-from hafw.conditions.model import KINDS
+from hafw.base.conditions import catalogue
+from hafw.base.conditions.model import KINDS
 
 ROOT = Path(__file__).resolve().parents[2]
-FILES = {file.name: file.read_text() for file in (ROOT / "hafw/web/page").glob("[!.]*")}
+FILES = {file.name: file.read_text() for file in (ROOT / "hafw/node/web/page").glob("[!.]*")}
 SCRIPTS = {name: text for name, text in FILES.items() if name.endswith(".js")}
 FORBIDDEN = {
     "markup from text": r"(inner|outer)HTML|insertAdjacentHTML|setHTML|document\.write|DOMParser"

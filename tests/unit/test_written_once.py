@@ -14,58 +14,58 @@ STARTS_A_PROCESS = (
     r"|os\.(system|popen|posix_spawnp?|spawn\w+)"
 )
 MAY_START_A_PROCESS = {
-    "hafw/process/runner.py": "the runner",
-    "hafw/process/descendants.py": "the guard of a hook",
-    "hafw/roles/commands.py": "hooks and checks, whose background processes last for a role",
-    "hafw/node/processes.py": "the daemons",
-    "hafw/node/checks.py": "the permanent workers for checks",
-    "hafw/node/web.py": "hafw-webd",
+    "hafw/base/process/runner.py": "the runner",
+    "hafw/base/process/descendants.py": "the guard of a hook",
+    "hafw/features/roles/commands.py": "hooks and checks, whose processes last for a role",
+    "hafw/runtime/processes.py": "the daemons",
+    "hafw/features/checks/components.py": "the permanent workers for checks",
+    "hafw/node/web/component.py": "hafw-webd",
     "hafw/classifier/startup.py": "the permanent workers for classifiers",
     "hafw/cli/policy/revision_files.py": "the operator's editor, on the terminal",
-    "hafw/version.py": "setup.py runs this file without the package",
+    "hafw/base/version.py": "setup.py runs this file without the package",
 }
 COMMITS_A_FILE = r"os\.(replace|link|fsync|fdatasync)|shutil\.move|.*\.rename|Path\.replace"
 MAY_COMMIT_A_FILE = {
-    "hafw/durable.py": "the writer",
-    "hafw/setup/node_files.py": "renames several staged files together",
+    "hafw/base/durable.py": "the writer",
+    "hafw/tools/setup/node_files.py": "renames several staged files together",
     "cluster/leased/era_file.py": "preallocated records, which keep votes going on a full disk",
     "cluster/gate/attachment.py": "renames a pinned BPF program",
     "cluster/raft/journal.py": "appends to the journal, and sets damaged files aside",
-    "hafw/accounting/files.py": "rotates logs",
+    "hafw/features/accounting/files.py": "rotates logs",
     "hafw/node/log_copier.py": "appends to logs, and rotates them",
-    "hafw/web/audit.py": "appends to a log, and rotates it",
+    "hafw/node/web/audit.py": "appends to a log, and rotates it",
     "hafw/config/running.py": "takes an offer by renaming it",
-    "hafw/report/drill_store.py": "claims a drill by renaming it",
-    "hafw/roles/daemon.py": "CommandRunner.replace only looks like Path.replace",
+    "hafw/status/drill_store.py": "claims a drill by renaming it",
+    "hafw/features/roles/daemon.py": "CommandRunner.replace only looks like Path.replace",
 }
 WRITES_IN_PLACE = (
     r".*\.write_(text|bytes)|shutil\.copy(2|file|tree)?|os\.O_(CREAT|TRUNC)|open for writing"
 )
 MAY_WRITE_IN_PLACE = {
-    "hafw/durable.py": "the writer",
+    "hafw/base/durable.py": "the writer",
     "cluster/leased/era_file.py": "preallocated records",
     "cluster/raft/journal.py": "the journal",
-    "hafw/accounting/files.py": "logs",
+    "hafw/features/accounting/files.py": "logs",
     "hafw/node/log_copier.py": "logs",
-    "hafw/node/processes.py": "logs",
+    "hafw/runtime/processes.py": "logs",
     "hafw/node/restart/installer.py": "a log",
     "hafw/node/restart/machine.py": "the chunks of a package, whose hash is checked before use",
-    "hafw/web/audit.py": "a log",
+    "hafw/node/web/audit.py": "a log",
     "cluster/gate/deadlines.py": "a lock",
-    "hafw/node/network/setup.py": "a lock",
-    "hafw/process/instance.py": "locks",
-    "hafw/report/scheduled/worker.py": "a lock",
-    "hafw/accounting/daemon.py": "/proc",
+    "hafw/features/network/node_setup.py": "a lock",
+    "hafw/base/process/instance.py": "locks",
+    "hafw/features/drills/scheduled/worker.py": "a lock",
+    "hafw/features/accounting/daemon.py": "/proc",
     "hafw/classifier/worker.py": "/proc",
     "hafw/kernel/nft/inspection_device.py": "/proc",
     "hafw/kernel/sysctl.py": "/proc",
     "hafw/node/daemon.py": "/proc",
-    "hafw/process/runner.py": "/proc",
+    "hafw/base/process/runner.py": "/proc",
     "hafw/cli/setup_command.py": "/proc",
     "hafw/classifier/startup.py": "a file in memory",
     "cluster/leased/plan.py": "a file in memory",
     "hafw/kernel/nft/libnftables.py": "a file in memory",
-    "hafw/setup/node_files.py": "temporary copies to check",
+    "hafw/tools/setup/node_files.py": "temporary copies to check",
 }
 
 
@@ -126,18 +126,18 @@ def modules_that_use(pattern):
 @pytest.mark.system
 def test_there_is_no_private_runner():
     private = modules_that_use(STARTS_A_PROCESS) - MAY_START_A_PROCESS.keys()
-    assert not private, "use hafw.process.runner"
+    assert not private, "use hafw.base.process.runner"
 
 
 @pytest.mark.system
 def test_there_is_no_private_writer():
     private = modules_that_use(COMMITS_A_FILE) - MAY_COMMIT_A_FILE.keys()
-    assert not private, "use hafw.durable"
+    assert not private, "use hafw.base.durable"
 
 
 def test_no_file_is_written_in_place():
     private = modules_that_use(WRITES_IN_PLACE) - MAY_WRITE_IN_PLACE.keys()
-    assert not private, "use hafw.durable"
+    assert not private, "use hafw.base.durable"
 
 
 @pytest.mark.parametrize(

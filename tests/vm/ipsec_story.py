@@ -11,8 +11,8 @@ import tempfile
 from pathlib import Path
 
 import hafw.lab
-from hafw.clients.client import LocalClient
 from hafw.lab.lab import Lab
+from hafw.runtime.clients.client import LocalClient
 from tests.support.waiting import wait_for
 
 MORE = """

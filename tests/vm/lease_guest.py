@@ -8,8 +8,8 @@ from pathlib import Path
 
 from cluster.leased.daemon import main
 from hafw.config.inherited import inherited_cluster
+from hafw.features.network.node_setup import prepare_node
 from hafw.kernel.nft.tables import OWN_TABLES
-from hafw.node.network.setup import prepare_node
 
 if __name__ == "__main__":
     config = inherited_cluster()

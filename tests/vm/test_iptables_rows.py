@@ -22,7 +22,7 @@ INSIDE = """
 dpkg --force-unsafe-io --no-triggers --install build/vm/iptables/*.deb build/vm/hafw.deb >/dev/null
 modprobe -a nf_conntrack tun
 /usr/lib/hafw/bin/python3 -u -m pytest -q --noconftest --disable-warnings --tb=short \
-  tests/vm/whole_machine_rows.py tests/integration/hafw/migrate/test_iptables_page.py
+  tests/vm/whole_machine_rows.py tests/integration/hafw/tools/migrate/test_iptables_page.py
 """
 
 

@@ -19,7 +19,7 @@ import time
 from contextlib import ExitStack, contextmanager
 from functools import partial
 
-from hafw.conditions.model import FAILURE
+from hafw.base.conditions.model import FAILURE
 from hafw.config.load import load_cluster
 from hafw.kernel.netns import entered
 from hafw.kernel.sysctl import NO_PICKUP_FILE

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from hafw.kernel.netlink import message
-from tests.integration.hafw.migrate import test_iptables_page as page
-from tests.integration.hafw.migrate.test_iptables_page import (
+from tests.integration.hafw.tools.migrate import test_iptables_page as page
+from tests.integration.hafw.tools.migrate.test_iptables_page import (
     LOG,
     PORT_81,
     ROWS,

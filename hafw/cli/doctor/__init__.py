@@ -1,1 +1,1 @@
-"""The command `hafwctl doctor` and its output. The checks are in `hafw.doctor`."""
+"""The command `hafwctl doctor` and its output. The checks are in `hafw.tools.doctor`."""

@@ -9,14 +9,24 @@ from typing import Any
 
 import click
 
+from hafw.base.conditions.model import FAILURE
+from hafw.base.errors import HafwError, KernelError, StateError
+from hafw.base.paths import NodePaths
 from hafw.cli.doctor.text import as_text
 from hafw.cli.main import EXIT_REFUSED, EXIT_UNKNOWN
 from hafw.cli.scope import Scope, find_scope, require_root, scope_options
 from hafw.cli.show.outcome import attempting, dry_run_option, only_reading, outcome, print_error
 from hafw.cli.show.render import format_option, render_tables, terminal_width
 from hafw.cli.status import collect
-from hafw.conditions.model import FAILURE
-from hafw.doctor.findings import (
+from hafw.features.network.interfaces import system_interface_conditions
+from hafw.kernel import netns
+from hafw.kernel.device_list import read_devices
+from hafw.status.causes import find_causes
+from hafw.status.condition_rows import problem_row
+from hafw.status.gather import node_namespace
+from hafw.status.model import ProblemRow
+from hafw.status.verdict import newest_reports
+from hafw.tools.doctor.findings import (
     SUBJECTS,
     CheckedNode,
     Diagnosis,
@@ -24,18 +34,8 @@ from hafw.doctor.findings import (
     FindingRow,
     select_checks,
 )
-from hafw.doctor.runner import NodeCheckResult, run_checks
-from hafw.doctor.status_findings import findings_from_status
-from hafw.errors import HafwError, KernelError, StateError
-from hafw.kernel import netns
-from hafw.kernel.device_list import read_devices
-from hafw.node.network.interfaces import system_interface_conditions
-from hafw.paths import NodePaths
-from hafw.status.causes import find_causes
-from hafw.status.condition_rows import problem_row
-from hafw.status.gather import node_namespace
-from hafw.status.model import ProblemRow
-from hafw.status.verdict import newest_reports
+from hafw.tools.doctor.runner import NodeCheckResult, run_checks
+from hafw.tools.doctor.status_findings import findings_from_status
 
 _NAMES: dict[str, Any] = {"multiple": True, "type": click.Choice([*SUBJECTS]), "metavar": "NAME"}
 

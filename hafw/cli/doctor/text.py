@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import re
 
-from hafw.conditions import Severity
-from hafw.doctor.findings import Diagnosis, FindingRow
+from hafw.base.conditions import Severity
 from hafw.status.layout import paragraph
+from hafw.tools.doctor.findings import Diagnosis, FindingRow
 
 _INDENT = " " * 4
 

@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from hafw.base.errors import HafwError, StateError
+from hafw.base.paths import NodePaths
 from hafw.cli.scope import Scope, find_scope, require_root, scope_options
 from hafw.cli.show.render import format_option
 from hafw.cli.status import collect
-from hafw.errors import HafwError, StateError
-from hafw.paths import NodePaths
 from hafw.status.model import MoveRow
 from hafw.status.watch_events import Watcher, WatchEvent, printable
 
@@ -128,8 +128,8 @@ def watch(interval_s: float, node: str | None, config_file: Path | None, fmt: st
 
 def _history(scope: Scope, config: ClusterConfig) -> list[MoveRow] | None:
     """Return all recorded moves from the first hafw-raftd that has a leader, or None."""
-    from hafw.clients.raft import RaftClient
-    from hafw.ipc.messages import RaftStatus
+    from hafw.base.ipc.messages import RaftStatus
+    from hafw.runtime.clients.raft import RaftClient
     from hafw.status.corrections_file import corrected_state
     from hafw.status.raft_rows import history_rows
 
@@ -161,8 +161,8 @@ def metrics() -> None:
 @scope_options
 def show(node: str | None, config_file: Path | None) -> None:
     """Print a node's metrics, even if its HTTP endpoint is disabled."""
-    from hafw.clients import api
-    from hafw.clients.client import Unavailable, ask_hafwd
+    from hafw.runtime.clients import api
+    from hafw.runtime.clients.client import Unavailable, ask_hafwd
 
     require_root()
     name = find_scope(node, config_file).nodes[0]
@@ -176,7 +176,7 @@ def show(node: str | None, config_file: Path | None) -> None:
 @metrics.command()
 def alerts() -> None:
     """Print alert rules, for `rule_files` of prometheus.yml."""
-    from hafw.metrics.alerts import rule_file
+    from hafw.features.metrics.alerts import rule_file
 
     click.echo(rule_file(), nl=False)
 
@@ -184,6 +184,6 @@ def alerts() -> None:
 @metrics.command()
 def dashboard() -> None:
     """Print a dashboard, to import into Grafana."""
-    from hafw.metrics.dashboard import dashboard
+    from hafw.features.metrics.dashboard import dashboard
 
     click.echo(json.dumps(dashboard(), indent=2))

@@ -21,11 +21,11 @@ from ipaddress import ip_address, ip_network
 from operator import itemgetter
 from typing import Any
 
-from hafw import flow
+from hafw.base import flow
 from hafw.cli.traffic.rows import format_endpoints
+from hafw.features.operations.flow_query import FlowQuery, flow_row, parse_port, parse_protocol
 from hafw.kernel import uapi
 from hafw.kernel.fast_flows import FastFlows
-from hafw.operations.flow_query import FlowQuery, flow_row, parse_port, parse_protocol
 from sync.conntrack import attributes as nl
 from sync.conntrack.selection import entry_of
 

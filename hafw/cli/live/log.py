@@ -20,23 +20,23 @@ from typing import Any
 import click
 import msgspec
 
-from hafw.accounting.flows import PROTOCOL_NAMES
-from hafw.attraction import group_interfaces
+from hafw.base.errors import RefusedError, StateError
+from hafw.base.ipc.messages import LeasedStatus
+from hafw.base.ipc.untrusted import one_line
+from hafw.base.paths import NodePaths
+from hafw.base.process.privileges import Capability, drop_privileges, user_of
 from hafw.cli.live.commands import NICE
 from hafw.cli.scope import find_scope, require_root, scope_options
 from hafw.cli.show.render import format_option, render, terminal_width
 from hafw.cli.traffic.filters import parse_network
-from hafw.clients.client import LocalClient
+from hafw.config.attraction import group_interfaces
 from hafw.config.cpus import off_the_lease_cpu
 from hafw.config.model import ClusterConfig
-from hafw.errors import RefusedError, StateError
-from hafw.ipc.messages import LeasedStatus
-from hafw.ipc.untrusted import one_line
-from hafw.operations.flow_query import parse_port, parse_protocol
-from hafw.operations.packet_reader import PacketEvent, PacketReader, stop_recorder
-from hafw.paths import NodePaths
+from hafw.features.accounting.flows import PROTOCOL_NAMES
+from hafw.features.operations.flow_query import parse_port, parse_protocol
+from hafw.features.operations.packet_reader import PacketEvent, PacketReader, stop_recorder
 from hafw.policy.compiler.segment_networks import shared_interfaces
-from hafw.process.privileges import Capability, drop_privileges, user_of
+from hafw.runtime.clients.client import LocalClient
 from sync.conntrack.selection import Network
 
 LOST_S = 1.0

@@ -11,15 +11,15 @@ import time
 from contextlib import closing, nullcontext
 from functools import cache, partial
 
-from hafw import flow
+from hafw.base import flow
+from hafw.base.errors import HafwError
+from hafw.base.paths import NodePaths
 from hafw.cli.live.flow_stats import FlowCounter, TopFilter, parse_top_filter
 from hafw.cli.live.screen import TopData
 from hafw.cli.scope import Scope
 from hafw.cli.status import collect
-from hafw.errors import HafwError
 from hafw.kernel import sysctl
 from hafw.kernel.fast_flows import FastFlows
-from hafw.paths import NodePaths
 from hafw.status.gather import node_namespace
 from sync.conntrack import attributes as nl
 from sync.conntrack.replies import messages

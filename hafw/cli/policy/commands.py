@@ -6,13 +6,13 @@ from pathlib import Path
 
 import click
 
+from hafw.base.errors import RefusedError, StateError
+from hafw.base.paths import NodePaths
 from hafw.cli.policy.common import local_gateway
 from hafw.cli.policy.import_firewall import import_
 from hafw.cli.scope import find_scope, require_root, scope_options
 from hafw.cli.show.outcome import print_document
 from hafw.cli.show.render import format_option, print_rows
-from hafw.errors import RefusedError, StateError
-from hafw.paths import NodePaths
 from hafw.policy.sources import unpack
 from hafw.policy.store.revisions import read_revision
 from hafw.status.model import PolicyRow

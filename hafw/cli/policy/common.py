@@ -7,9 +7,9 @@ from typing import Any
 
 import click
 
-from hafw.operations.scope import ask_gateway as ask_gateway
-from hafw.operations.scope import gateways_of as gateways_of
-from hafw.operations.scope import local_gateway as local_gateway
+from hafw.features.operations.scope import ask_gateway as ask_gateway
+from hafw.features.operations.scope import gateways_of as gateways_of
+from hafw.features.operations.scope import local_gateway as local_gateway
 
 _UNITS_S = {"": 1, "s": 1, "m": 60, "min": 60, "h": 3600, "d": 86400, "w": 604800}
 

@@ -9,6 +9,7 @@ from typing import Any
 
 import click
 
+from hafw.base.paths import NodePaths
 from hafw.cli.policy.common import local_gateway, warn
 from hafw.cli.policy.connections import (
     check_flow_options,
@@ -36,7 +37,6 @@ from hafw.cli.show.outcome import (
 )
 from hafw.cli.show.render import format_option, render
 from hafw.cli.traffic.lockout import ssh_logins
-from hafw.paths import NodePaths
 from hafw.policy.store.files import PolicyStore
 from hafw.policy.store.revisions import StoredRevision, previous_revision, read_revision
 

@@ -15,20 +15,20 @@ from typing import TYPE_CHECKING, Any
 import click
 import msgspec
 
+from hafw.base.errors import ConfigError, HafwError
+from hafw.base.paths import NodePaths
+from hafw.base.process.instance import running_pid
 from hafw.cli.policy.common import local_gateway, warn
 from hafw.cli.revision import wait_until_reported
 from hafw.cli.scope import Scope
 from hafw.cli.show.outcome import DryRunEnded, attempting, give_result, outcome
 from hafw.cli.show.render import render
-from hafw.clients.api import EndedFlows
-from hafw.clients.client import Unavailable, ask_hafwd
-from hafw.errors import ConfigError, HafwError
-from hafw.node.revision.result import RevisionResult
-from hafw.operations.sessions import own_sessions
-from hafw.paths import NodePaths
+from hafw.features.operations.sessions import own_sessions
 from hafw.policy.store.decisions import Decision, FlowProgress
 from hafw.policy.store.files import PolicyStore
-from hafw.process.instance import running_pid
+from hafw.revisions.result import RevisionResult
+from hafw.runtime.clients.api import EndedFlows
+from hafw.runtime.clients.client import Unavailable, ask_hafwd
 
 if TYPE_CHECKING:
     from hafw.policy.store.revisions import StoredRevision
@@ -125,7 +125,7 @@ def _flush_replaced(scope: Scope, head: Decision) -> int:
     """End the flows that a decision treats unlike the policy before it, and return how many."""
     from hafw.cli.traffic.policy_flush import flush_changed
     from hafw.config.load import load_installed_cluster
-    from hafw.operations.flush import Change
+    from hafw.features.operations.flush import Change
     from hafw.policy.trace.changed import PolicyVersion
 
     dry_run = bool(outcome().dry_run)
@@ -224,7 +224,7 @@ def _judge(scope: Scope, paths: NodePaths, new: StoredRevision) -> Rows:
 
     from hafw.cli.traffic.gateways import ClusterTables
     from hafw.cli.traffic.policy_flush import preview_rows
-    from hafw.operations.flush import Change, preview_change
+    from hafw.features.operations.flush import Change, preview_change
 
     with ExitStack() as stack:
         *old, wanted = (stack.enter_context(_stored_version(one)) for one in (*earlier, new))

@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING
 
 import click
 
+from hafw.base.durable import write_output
+from hafw.base.errors import ConfigError, RefusedError, StateError
 from hafw.cli.scope import DEFAULT_CONFIG, find_scope
 from hafw.cli.show.render import format_option, print_rows
-from hafw.durable import write_output
-from hafw.errors import ConfigError, RefusedError, StateError
 
 if TYPE_CHECKING:
     from hafw.config.model import ClusterConfig
-    from hafw.migrate.firewall.report import ImportNote
+    from hafw.tools.migrate.firewall.report import ImportNote
 
 SHOWN_MAX = 10
 """The most rules that are printed for one reason; `--json` has them all."""
@@ -88,7 +88,7 @@ def import_(
     original, it is still written, and the exit code is 1.
     """
     from hafw.config.load import load_cluster
-    from hafw.migrate.firewall.importer import import_policy
+    from hafw.tools.migrate.firewall.importer import import_policy
 
     if output.suffix == ".nft":
         raise click.BadParameter("name the YAML file, such as policy.yaml", param_hint="--output")
@@ -154,8 +154,8 @@ def _report_lines(notes: list[ImportNote]) -> Iterator[str]:
     """Yield the lines of the import report, grouped by outcome and reason, the most serious
     last.
     """
-    from hafw.migrate.firewall.report import RuleOrigin
-    from hafw.migrate.keepalived.names import escape_unprintable
+    from hafw.tools.migrate.firewall.report import RuleOrigin
+    from hafw.tools.migrate.keepalived.names import escape_unprintable
 
     alike: dict[tuple[str, str], list[RuleOrigin]] = {}
     for note in notes:

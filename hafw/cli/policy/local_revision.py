@@ -15,6 +15,9 @@ from pathlib import Path
 import click
 from msgspec.structs import replace
 
+from hafw.base.errors import RefusedError, StateError
+from hafw.base.paths import NodePaths
+from hafw.base.process.instance import claim_instance, running_pid
 from hafw.cli.check import policy_errors
 from hafw.cli.policy.common import warn
 from hafw.cli.policy.connections import wait_until_ended
@@ -22,26 +25,15 @@ from hafw.cli.raft import ask_raft
 from hafw.cli.revision import is_policy_file, print_changes
 from hafw.cli.scope import Scope, require_root
 from hafw.cli.show.outcome import changing, give_result
-from hafw.clients.api import Ping
-from hafw.clients.client import LocalClient, Unavailable, ask_hafwd
 from hafw.config.changes import Effect, compare_configs
 from hafw.config.load import parse_cluster, parse_new_cluster, read_cluster_text
 from hafw.config.model import ClusterConfig
 from hafw.config.on_role_file import write_access_problem
 from hafw.config.running import recorded_config
-from hafw.errors import RefusedError, StateError
+from hafw.features.network.interfaces import uses_ipv6
+from hafw.features.operations.sessions import own_sessions, pass_options
 from hafw.kernel.device_list import read_devices
 from hafw.kernel.features import missing_features
-from hafw.node.network.interfaces import uses_ipv6
-from hafw.node.revision.changes import GATHER_S, LOADED_S, UNCHANGED
-from hafw.node.switch import (
-    new_interface_problems,
-    new_kernel_problems,
-    new_route_problems,
-    switch_obstacle,
-)
-from hafw.operations.sessions import own_sessions, pass_options
-from hafw.paths import NodePaths
 from hafw.policy.loader.admission import admit_file
 from hafw.policy.reader import pack
 from hafw.policy.sources import may_have_tests
@@ -61,7 +53,15 @@ from hafw.policy.store.revisions import (
     running_revision,
     store_local_revision,
 )
-from hafw.process.instance import claim_instance, running_pid
+from hafw.revisions.changes import GATHER_S, LOADED_S, UNCHANGED
+from hafw.revisions.switch import (
+    new_interface_problems,
+    new_kernel_problems,
+    new_route_problems,
+    switch_obstacle,
+)
+from hafw.runtime.clients.api import Ping
+from hafw.runtime.clients.client import LocalClient, Unavailable, ask_hafwd
 from hafw.status.gather import node_namespace
 
 POLL_S = 0.1

@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING
 
 import click
 
+from hafw.base.errors import ConfigError, HafwError
+from hafw.base.human import first_few
+from hafw.base.paths import NodePaths
 from hafw.cli.policy.common import Duration, local_gateway, warn
 from hafw.cli.scope import Scope
 from hafw.cli.show.outcome import confirm, outcome
-from hafw.errors import ConfigError, HafwError
-from hafw.human import first_few
 from hafw.kernel.logins import SSH_PORT
-from hafw.paths import NodePaths
 from hafw.policy.store.files import PolicyStore
 
 if TYPE_CHECKING:

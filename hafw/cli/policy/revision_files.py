@@ -18,6 +18,10 @@ from typing import Any, NamedTuple
 
 import click
 
+from hafw.base.errors import ConfigError, RefusedError, StateError
+from hafw.base.ipc.untrusted import file_line
+from hafw.base.paths import NodePaths
+from hafw.base.process.instance import running_pid
 from hafw.cli.policy.common import local_gateway, warn
 from hafw.cli.policy.connections import finish_revision, preview, print_preview
 from hafw.cli.policy.precautions import (
@@ -32,16 +36,13 @@ from hafw.cli.show.outcome import (
     outcome,
     print_document,
 )
-from hafw.clients.api import ConfigRequest
 from hafw.config.changes import compare_configs
 from hafw.config.load import parse_cluster, parse_new_cluster, read_cluster_text
 from hafw.config.model import ClusterConfig
 from hafw.config.on_role_file import has_commands
-from hafw.errors import ConfigError, RefusedError, StateError
-from hafw.ipc.untrusted import file_line
-from hafw.node.revision.edits import base_note
-from hafw.node.revision.policy_files import PolicyFiles, by_name, write_file
-from hafw.paths import NodePaths
+from hafw.features.services.bundle import ServiceBundle, diff_lines, file_changes
+from hafw.features.services.disk import collect_bundle, stored_bundle
+from hafw.features.services.installer import FileInstaller
 from hafw.policy.reader import pack
 from hafw.policy.sources import is_pattern, unpack
 from hafw.policy.store.cluster_text import stored_head, stored_text
@@ -54,10 +55,9 @@ from hafw.policy.store.revisions import (
     read_revision,
     running_revision,
 )
-from hafw.process.instance import running_pid
-from hafw.services.bundle import ServiceBundle, diff_lines, file_changes
-from hafw.services.disk import collect_bundle, stored_bundle
-from hafw.services.installer import FileInstaller
+from hafw.revisions.edits import base_note
+from hafw.revisions.policy_files import PolicyFiles, by_name, write_file
+from hafw.runtime.clients.api import ConfigRequest
 
 NOTIFY_S = 5.0
 """How long `show --to` waits for a hafwd that may be hanging."""
@@ -107,7 +107,7 @@ def print_diff(scope: Scope, sides: tuple[str, ...], *, exit_code: bool, private
 
 def revision_summary(store: PolicyStore, revision: Revision) -> list[str]:
     """Return the first settings that a revision changed, or none if its files cannot be read."""
-    from hafw.web.revision_diff import RevisionTexts, summarize_revision
+    from hafw.node.web.revision_diff import RevisionTexts, summarize_revision
 
     def read(cluster: str, policy: str) -> RevisionTexts:
         """Read one side. An unchanged cluster.yaml is not needed."""

@@ -10,6 +10,8 @@ from typing import Any
 
 import click
 
+from hafw.base.errors import RefusedError
+from hafw.base.human import format_ago_s
 from hafw.cli.policy.common import Duration, ask_gateway, local_gateway, warn
 from hafw.cli.scope import Scope, find_scope, scope_options
 from hafw.cli.show.outcome import (
@@ -20,11 +22,13 @@ from hafw.cli.show.outcome import (
     outcome,
 )
 from hafw.cli.show.render import format_option, render
-from hafw.clients import api
 from hafw.config.text_file import read_text, text_of
-from hafw.errors import RefusedError
-from hafw.human import format_ago_s
-from hafw.operations.lists import ask_live_sets, lifetime_ms, plan_list_change, sets_of_list
+from hafw.features.operations.lists import (
+    ask_live_sets,
+    lifetime_ms,
+    plan_list_change,
+    sets_of_list,
+)
 from hafw.policy.schema.addresses import MAC, AddressList, union_of
 from hafw.policy.schema.list_files import read_entries, read_list
 from hafw.policy.store.blocked_hosts import BLOCKED
@@ -43,6 +47,7 @@ from hafw.policy.store.spans import (
     spans_of,
     within,
 )
+from hafw.runtime.clients import api
 
 FILE_BYTES_MAX = 64 << 20
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from hafw.conditions import checks, fitness, hafwd, inspection, leased, units
+from hafw.base.conditions import checks, fitness, hafwd, inspection, leased, units
 from hafw.status.condition_rows import condition_of
 from hafw.status.differences import differences_of
 from hafw.status.verdict import newest_reports

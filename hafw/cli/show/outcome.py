@@ -17,8 +17,8 @@ from typing import Any
 
 import click
 
-from hafw.errors import RefusedError
-from hafw.errors import UnknownOutcomeError as UnknownOutcomeError
+from hafw.base.errors import RefusedError
+from hafw.base.errors import UnknownOutcomeError as UnknownOutcomeError
 
 Callback = Callable[..., Any]
 

@@ -14,7 +14,10 @@ from typing import Any
 
 import click
 
-from hafw import flow
+from hafw.base import flow
+from hafw.base.errors import RefusedError
+from hafw.base.flow import FlowEntry, FlowKey, Tuple
+from hafw.base.paths import NodePaths
 from hafw.cli.scope import find_scope, require_root, scope_options
 from hafw.cli.show.outcome import attempting, confirm, dry_run_option, outcome
 from hafw.cli.show.render import format_option, print_rows, render
@@ -22,11 +25,8 @@ from hafw.cli.traffic.filters import comma_list, filter_options
 from hafw.cli.traffic.gateways import ClusterTables
 from hafw.cli.traffic.rows import format_flow_count, stream_rows, tsv_line
 from hafw.config.replicas import replicating_gateways
-from hafw.errors import RefusedError
-from hafw.flow import FlowEntry, FlowKey, Tuple
-from hafw.operations.flow_query import COLUMNS, PROTOCOLS, FlowEndpoint, FlowRow, flow_row
-from hafw.operations.gateways import GatewayTables, end_flows
-from hafw.paths import NodePaths
+from hafw.features.operations.flow_query import COLUMNS, PROTOCOLS, FlowEndpoint, FlowRow, flow_row
+from hafw.features.operations.gateways import GatewayTables, end_flows
 from hafw.status.gather import node_namespace
 from sync.conntrack.attributes import PROTOS_WITH_PORTS
 from sync.conntrack.replies import CtEvent, EventKind

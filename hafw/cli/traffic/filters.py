@@ -8,8 +8,8 @@ from typing import Any
 
 import click
 
-from hafw import flow
-from hafw.operations.flow_query import parse_port, parse_protocol
+from hafw.base import flow
+from hafw.features.operations.flow_query import parse_port, parse_protocol
 from sync.conntrack.selection import STATUS, Network
 
 

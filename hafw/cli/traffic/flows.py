@@ -14,20 +14,19 @@ from pathlib import Path
 
 import click
 
-from hafw import flow
+from hafw.base import flow
+from hafw.base.errors import RefusedError
+from hafw.base.flow import FlowEntry, FlowKey
+from hafw.base.human import format_ago_s
+from hafw.base.ipc.messages import FlowReply
+from hafw.base.paths import NodePaths
 from hafw.cli.scope import find_scope, require_root, scope_options
 from hafw.cli.show.render import format_option, render
 from hafw.cli.traffic.filters import parse_network
 from hafw.cli.traffic.gateways import ClusterTables
 from hafw.cli.traffic.rows import format_endpoints, labelled_lines, stream_rows
-from hafw.clients.client import LocalClient
-from hafw.errors import RefusedError
-from hafw.flow import FlowEntry, FlowKey
-from hafw.human import format_ago_s
-from hafw.ipc.messages import FlowReply
-from hafw.kernel.bpf_inspection import inspecting_node
-from hafw.operations import fast_path
-from hafw.operations.flow_query import (
+from hafw.features.operations import fast_path
+from hafw.features.operations.flow_query import (
     FlowQuery,
     FlowRow,
     flow_row,
@@ -35,9 +34,10 @@ from hafw.operations.flow_query import (
     parse_port,
     parse_protocol,
 )
-from hafw.operations.gateways import find_flows, scan
-from hafw.operations.steering import why_steered
-from hafw.paths import NodePaths
+from hafw.features.operations.gateways import find_flows, scan
+from hafw.features.operations.steering import why_steered
+from hafw.kernel.bpf_inspection import inspecting_node
+from hafw.runtime.clients.client import LocalClient
 from sync.conntrack.selection import entry_of
 
 SHOWN = 40

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import click
 
-from hafw.operations.gateways import GatewayTables
-from hafw.operations.scope import Scope
+from hafw.features.operations.gateways import GatewayTables
+from hafw.features.operations.scope import Scope
 
 
 class ClusterTables(GatewayTables):

@@ -9,12 +9,12 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from hafw.base.flow import AF_INET, AF_INET6, IPPROTO_TCP, FlowEntry, FlowKey, Tuple, inverse
+from hafw.base.paths import NodePaths
 from hafw.cli.scope import Scope
-from hafw.clients.namespace import node_namespace
-from hafw.flow import AF_INET, AF_INET6, IPPROTO_TCP, FlowEntry, FlowKey, Tuple, inverse
 from hafw.kernel.logins import SSH_PORT, Login, read_logins
 from hafw.kernel.sshd import ssh_connection, sshd_ports
-from hafw.paths import NodePaths
+from hafw.runtime.clients.namespace import node_namespace
 
 if TYPE_CHECKING:
     from hafw.config.model import ClusterConfig

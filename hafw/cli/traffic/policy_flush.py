@@ -9,11 +9,11 @@ from typing import Any
 
 import click
 
+from hafw.base.flow import FlowEntry
 from hafw.cli.scope import Scope
 from hafw.cli.traffic.gateways import ClusterTables
 from hafw.cli.traffic.rows import format_flow_count
-from hafw.flow import FlowEntry
-from hafw.operations.flush import Change, end_changed_flows, preview_change
+from hafw.features.operations.flush import Change, end_changed_flows, preview_change
 
 
 def flush_changed(scope: Scope, change: Change, *, dry_run: bool = False) -> int:

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 
 from hafw.cli.show.outcome import outcome
 from hafw.cli.show.render import terminal_width
-from hafw.operations.flow_query import COLUMNS, FlowRow
+from hafw.features.operations.flow_query import COLUMNS, FlowRow
 from hafw.status.layout import paragraph
 
 

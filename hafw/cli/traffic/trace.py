@@ -14,8 +14,8 @@ from hafw.cli.show.render import format_option, render, terminal_width
 from hafw.cli.traffic.filters import comma_list
 from hafw.cli.traffic.gateways import ClusterTables
 from hafw.cli.traffic.rows import format_endpoints, labelled_lines
-from hafw.operations.flow_query import FlowRow
-from hafw.operations.trace import parse_packet, trace_flow, with_address_of
+from hafw.features.operations.flow_query import FlowRow
+from hafw.features.operations.trace import parse_packet, trace_flow, with_address_of
 from hafw.policy.schema.addresses import parse_mac
 from hafw.policy.trace.sandbox import SELF, SOME_MAC
 from hafw.status.layout import paragraph

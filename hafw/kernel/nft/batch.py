@@ -13,7 +13,7 @@ import socket
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 
-from hafw.errors import KernelError
+from hafw.base.errors import KernelError
 from hafw.kernel import netlink, uapi
 from hafw.kernel.netlink import attribute, attributes, be32, string, text
 from hafw.kernel.nft.dump import INET, TableContents

@@ -14,7 +14,7 @@ import socket
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, replace
 
-from hafw.conditions import Condition, fitness, hafwd
+from hafw.base.conditions import Condition, fitness, hafwd
 from hafw.kernel import uapi
 from hafw.kernel.netlink import text
 from hafw.kernel.nft.foreign_chains import dump_foreign_base_chains, has_drop_policy

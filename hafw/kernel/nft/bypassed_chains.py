@@ -15,7 +15,7 @@ from enum import Enum, auto
 from itertools import islice, product
 from typing import NamedTuple
 
-from hafw.attraction.model import GroupInterface
+from hafw.config.attraction.model import GroupInterface
 from hafw.kernel import uapi
 from hafw.kernel.netlink import Attributes, attributes, each_attribute, text
 from hafw.kernel.nft.foreign_chains import has_drop_policy

@@ -21,7 +21,7 @@ import sys
 from ipaddress import ip_address
 from pathlib import Path
 
-from hafw.errors import KernelError
+from hafw.base.errors import KernelError
 from hafw.kernel import uapi
 from hafw.kernel.device_list import index_of, is_up
 from hafw.kernel.links import LinkEditor

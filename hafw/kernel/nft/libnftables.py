@@ -18,7 +18,7 @@ from typing import Any, Self
 
 import msgspec
 
-from hafw.errors import KernelError
+from hafw.base.errors import KernelError
 
 LIBRARY = "libnftables.so.1"
 _OUTPUT_JSON = 1 << 4  # nftables/libnftables.h: NFT_CTX_OUTPUT_JSON

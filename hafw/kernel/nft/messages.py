@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import NamedTuple
 
-from hafw.errors import KernelError
+from hafw.base.errors import KernelError
 from hafw.kernel import uapi
 from hafw.kernel.netlink import (
     NFTABLES,

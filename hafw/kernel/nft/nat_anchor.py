@@ -33,8 +33,8 @@ import socket
 import struct
 from collections.abc import Iterator
 
-from hafw.errors import KernelError
-from hafw.flow import HANDOVER_MARK, IPS_CONFIRMED, OPEN_MARK
+from hafw.base.errors import KernelError
+from hafw.base.flow import HANDOVER_MARK, IPS_CONFIRMED, OPEN_MARK
 from hafw.kernel import netlink, uapi
 from hafw.kernel.netlink import attribute, be32, pack_attributes, string
 from hafw.kernel.nft.messages import (

@@ -10,7 +10,7 @@ import struct
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from hafw.errors import KernelError
+from hafw.base.errors import KernelError
 from hafw.kernel import uapi
 from hafw.kernel.netlink import attribute, be32, pack_attributes, string
 from hafw.kernel.nft.batch import send_batch, single_rule_batch

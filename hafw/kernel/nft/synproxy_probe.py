@@ -11,7 +11,7 @@ import socket
 import struct
 from functools import cache
 
-from hafw.errors import KernelError
+from hafw.base.errors import KernelError
 from hafw.kernel.links import LinkEditor
 from hafw.kernel.netns import empty_namespace, entered
 from hafw.kernel.nft.libnftables import Nftables

@@ -9,7 +9,7 @@ import errno
 import socket
 from contextlib import nullcontext
 
-from hafw.errors import KernelError
+from hafw.base.errors import KernelError
 from hafw.kernel import netlink, uapi
 from hafw.kernel.netlink import attributes, dump_nftables, text
 from hafw.kernel.socket_filter import assemble

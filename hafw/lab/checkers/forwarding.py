@@ -25,7 +25,7 @@ from functools import cache, partial
 from ipaddress import ip_address
 from pathlib import Path
 
-from cluster.checksum import checksum
+from hafw.base.checksum import checksum
 from hafw.config.daemon_main import load_cluster
 from hafw.config.model import ClusterConfig
 from hafw.kernel.socket_filter import assemble

@@ -34,16 +34,16 @@ import msgspec
 from cluster.gate.deadlines import Deadlines, GateReader
 from cluster.gate.program import TCX_DROP, Hook, program_name
 from cluster.leased.realtime import FIFO_PRIORITY
+from hafw.base.errors import HafwError
+from hafw.base.paths import NodePaths
 from hafw.config.cpus import lease_cpu, usable_cpus
 from hafw.config.daemon_main import load_cluster
 from hafw.config.model import ClusterConfig
-from hafw.errors import HafwError
 from hafw.kernel import bpf
 from hafw.lab.checkers.overlap import DeadlineChange, Span
 from hafw.lab.namespaces import enter
 from hafw.lab.pinned_gate import PinnedGate
 from hafw.lab.probes.loop import become_realtime, now_ns, write_line
-from hafw.paths import NodePaths
 
 SAMPLE_S = 0.001
 DEVICES_S = 0.1

@@ -10,8 +10,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
+from hafw.base.errors import RefusedError
 from hafw.config.model import ClusterConfig
-from hafw.errors import RefusedError
 from hafw.lab.drills import differs as drill_differs
 from hafw.lab.drills import links as drill_links
 from hafw.lab.drills import machine as drill_machine

@@ -24,8 +24,10 @@ from typing import Any, Self
 
 from msgspec import UNSET
 
-from hafw.errors import StateError
-from hafw.flow import IPPROTO_ICMP, Tuple
+from hafw.base.errors import StateError
+from hafw.base.flow import IPPROTO_ICMP, Tuple
+from hafw.features.drills.charts import Timeline
+from hafw.features.drills.lag import sample_lag
 from hafw.lab.checkers.overlap import MoveWindow, Span, open_spans
 from hafw.lab.checkers.processes import FrameChecker, GateChecker, GateRecord
 from hafw.lab.drills.faults import (
@@ -67,8 +69,6 @@ from hafw.lab.probes.plan import (
 from hafw.lab.probes.record import lost_reason
 from hafw.lab.steal_time import StallWatch
 from hafw.lab.timeouts import WAIT_S_MAX, wait_until
-from hafw.report.charts import Timeline
-from hafw.report.lag import sample_lag
 
 STRICT_WAIT_S = 1.0
 ESTABLISH_BOUND_S = 10.0

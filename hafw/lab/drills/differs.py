@@ -9,12 +9,12 @@ from __future__ import annotations
 import time
 from dataclasses import dataclass
 
-from hafw.clients import api
-from hafw.clients.client import Unavailable, ask_hafwd
-from hafw.conditions import comparison
-from hafw.errors import StateError
+from hafw.base.conditions import comparison
+from hafw.base.errors import StateError
 from hafw.lab.drills.conductor import Conductor
 from hafw.lab.drills.faults import wan_routers
+from hafw.runtime.clients import api
+from hafw.runtime.clients.client import Unavailable, ask_hafwd
 from hafw.status.client import collect_status
 from hafw.status.differences import differences_of
 from hafw.status.document import merge

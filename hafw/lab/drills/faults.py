@@ -20,13 +20,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from cluster.gate.deadlines import GateReader
-from hafw.clients.client import LocalClient, Unavailable
-from hafw.clients.raft import RaftClient
-from hafw.conditions import Condition
-from hafw.errors import HafwError, RefusedError, StateError
-from hafw.flow import IPS_ASSURED, IPS_SEEN_REPLY, FlowEntry, Tuple
-from hafw.human import epoch_era
-from hafw.ipc.messages import LeasedStatus, MoveRequest
+from hafw.base.conditions import Condition
+from hafw.base.errors import HafwError, RefusedError, StateError
+from hafw.base.flow import IPS_ASSURED, IPS_SEEN_REPLY, FlowEntry, Tuple
+from hafw.base.human import epoch_era
+from hafw.base.ipc.messages import LeasedStatus, MoveRequest
+from hafw.base.paths import NodePaths
 from hafw.lab.drills.report import StrictReading
 from hafw.lab.lab import Lab
 from hafw.lab.namespaces import SWITCH, call_in, namespace_of
@@ -37,7 +36,8 @@ from hafw.lab.subnets import plan_subnets
 from hafw.lab.switch import Direction
 from hafw.lab.timeouts import wait_for_one, wait_until
 from hafw.lab.topology import port_name
-from hafw.paths import NodePaths
+from hafw.runtime.clients.client import LocalClient, Unavailable
+from hafw.runtime.clients.raft import RaftClient
 from sync.conntrack.requests import build_delete
 from sync.conntrack.sockets import RequestSocket
 

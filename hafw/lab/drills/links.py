@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import time
 
-from hafw.conditions.leased import UPSTREAM_CHECK_FAILS
-from hafw.errors import StateError
+from hafw.base.conditions.leased import UPSTREAM_CHECK_FAILS
+from hafw.base.errors import StateError
 from hafw.lab.drills.conductor import Conductor
 from hafw.lab.drills.faults import DRILL_GROUP
 from hafw.lab.drills.steps import COMMAND_T, UPSTREAM_T

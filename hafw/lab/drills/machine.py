@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 
-from hafw.conditions.leased import ERA_FILE_UNWRITABLE
+from hafw.base.conditions.leased import ERA_FILE_UNWRITABLE
 from hafw.lab.drills.conductor import Conductor
 from hafw.lab.drills.steps import NO_NODE, all_restarted
 from hafw.lab.probes.loop import now_ns

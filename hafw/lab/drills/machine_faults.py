@@ -16,8 +16,9 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-from hafw.durable import write_atomically
-from hafw.errors import StateError
+from hafw.base.durable import write_atomically
+from hafw.base.errors import StateError
+from hafw.base.paths import NodePaths
 from hafw.lab import clock as lab_clock
 from hafw.lab.config_files import with_upstream
 from hafw.lab.drills.faults import DRILL_GROUP, FaultInjector
@@ -25,7 +26,6 @@ from hafw.lab.lab import Lab
 from hafw.lab.machine import mount_tmpfs
 from hafw.lab.probes.loop import now_ns
 from hafw.lab.timeouts import wait_until
-from hafw.paths import NodePaths
 from hafw.policy.store.revisions import running_policy, store_local_revision
 
 LOOPS_A_CPU = 2

@@ -10,13 +10,13 @@ import time
 from typing import TYPE_CHECKING, Literal
 
 from cluster.raft.state import SetMemberState
-from hafw.clients.client import Unavailable
-from hafw.clients.raft import RaftClient
-from hafw.errors import RefusedError
+from hafw.base.errors import RefusedError
+from hafw.base.paths import NodePaths
 from hafw.lab.drills.steps import all_restarted
 from hafw.lab.probes.loop import now_ns
 from hafw.lab.timeouts import wait_until
-from hafw.paths import NodePaths
+from hafw.runtime.clients.client import Unavailable
+from hafw.runtime.clients.raft import RaftClient
 
 if TYPE_CHECKING:
     from hafw.lab.drills.conductor import Conductor

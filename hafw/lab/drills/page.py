@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from hafw.features.drills import charts
+from hafw.features.drills.page import Html, figures, page, reasons, table, tag, verdict
 from hafw.lab.drills import report as text
 from hafw.lab.drills.report import DrillReport, DrillResult, StepResult
-from hafw.report import charts
-from hafw.report.page import Html, figures, page, reasons, table, tag, verdict
 
 REASONS_MAX = 3
 """The most failure reasons per drill at the top of the page. The drill's section lists all."""

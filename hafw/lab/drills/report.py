@@ -10,9 +10,9 @@ from collections.abc import Sequence
 
 import msgspec
 
-from hafw.human import format_epoch
+from hafw.base.human import format_epoch
+from hafw.features.drills.charts import Timeline
 from hafw.lab.checkers.overlap import FrameVerdict, GateVerdict, percentile
-from hafw.report.charts import Timeline
 from hafw.status.layout import table
 
 PROBE_HEAD = ("probe", "IP", "outage ms", "before", "after", "missing", "replica", "flow")

@@ -6,8 +6,8 @@ import os
 import signal
 from contextlib import ExitStack, suppress
 
-from hafw.conditions import fitness
-from hafw.errors import StateError
+from hafw.base.conditions import fitness
+from hafw.base.errors import StateError
 from hafw.lab import bgp
 from hafw.lab.drills.conductor import Conductor
 from hafw.lab.probes.loop import now_ns

@@ -20,10 +20,9 @@ from pathlib import Path
 
 from msgspec import UNSET, json
 
-from hafw.clients import api
-from hafw.clients.client import ask_hafwd
-from hafw.errors import HafwError, RefusedError
-from hafw.human import first_few
+from hafw.base.errors import HafwError, RefusedError
+from hafw.base.human import first_few
+from hafw.base.paths import NodePaths
 from hafw.lab.drills.catalogue import DRILLS_BY_NAME, Drill, Plan
 from hafw.lab.drills.conductor import Conductor, ProgressCallback
 from hafw.lab.drills.report import (
@@ -37,8 +36,9 @@ from hafw.lab.drills.report import (
 from hafw.lab.drills.timers import lengthen_lease, outlasting_lease_ms, restart_with
 from hafw.lab.files import STATIC_ROUTING, Routing, lab_directory
 from hafw.lab.lab import Lab
-from hafw.paths import NodePaths
-from hafw.report.drill_store import DrillEntry
+from hafw.runtime.clients import api
+from hafw.runtime.clients.client import ask_hafwd
+from hafw.status.drill_store import DrillEntry
 
 READY_BOUND_S = 30.0
 

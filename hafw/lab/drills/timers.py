@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 
-from hafw.durable import write_atomically
+from hafw.base.durable import write_atomically
 from hafw.lab import adopted
 from hafw.lab.config_files import with_timers
 from hafw.lab.lab import Lab

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Literal
 
-from hafw.conditions import fitness
-from hafw.errors import RefusedError
+from hafw.base.conditions import fitness
+from hafw.base.errors import RefusedError
 from hafw.lab.drills.conductor import Conductor
 from hafw.lab.drills.faults import DRILL_GROUP, wan_routers
 from hafw.lab.topology import set_routes

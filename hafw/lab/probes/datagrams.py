@@ -10,7 +10,7 @@ from contextlib import suppress
 
 import msgspec
 
-from cluster.checksum import checksum
+from hafw.base.checksum import checksum
 from hafw.lab.probes.flows import MS, BaseFlow, FlowSpec, family_of
 from hafw.lab.probes.loop import Loop, now_ns
 from hafw.lab.probes.record import FlowReport

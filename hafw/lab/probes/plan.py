@@ -16,9 +16,8 @@ from collections.abc import Mapping
 import msgspec
 from msgspec.structs import replace
 
-from hafw.config.model import ClusterConfig
-from hafw.errors import StateError
-from hafw.flow import (
+from hafw.base.errors import StateError
+from hafw.base.flow import (
     AF_INET,
     AF_INET6,
     IPPROTO_ICMP,
@@ -27,6 +26,7 @@ from hafw.flow import (
     IPPROTO_UDP,
     Tuple,
 )
+from hafw.config.model import ClusterConfig
 from hafw.lab.probes.agent import AgentReply, AgentReport, AgentRequest
 from hafw.lab.probes.flows import FlowSpec
 from hafw.lab.probes.process import LineProcess, Spawn

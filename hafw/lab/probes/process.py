@@ -14,9 +14,9 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
+from hafw.base.errors import StateError
 from hafw.config.inherited import cluster_memfd
 from hafw.config.pydantic_shim import inherit_on_fd
-from hafw.errors import StateError
 from hafw.lab.timeouts import COMMAND_POLL_S, IdleTimeout
 
 if TYPE_CHECKING:

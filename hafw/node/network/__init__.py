@@ -1,1 +1,1 @@
-"""The components that set up a node's devices, routes and forwarding, and undo foreign changes."""
+"""The commands that set up a node's network, and that remove it."""

@@ -19,9 +19,18 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
+from hafw.base.errors import HafwError
+from hafw.base.paths import NodePaths
+from hafw.base.process.instance import running_pid
 from hafw.config.load import parse_cluster
 from hafw.config.model import ClusterConfig
-from hafw.errors import HafwError
+from hafw.features.network.bridge_netfilter import restore_sysctls
+from hafw.features.network.node_setup import teardown_node
+from hafw.features.providers.kernel import remove_lines
+from hafw.features.providers.programs import remove_programs
+from hafw.features.providers.transit_path import remove_transit
+from hafw.features.tunnels.rules import guard_networks
+from hafw.features.uplinks.own_route import set_detours
 from hafw.kernel import sysctl
 from hafw.kernel.nft.batch import delete_tables_batch, send_batch
 from hafw.kernel.nft.dump import INET
@@ -34,18 +43,9 @@ from hafw.kernel.nft.tables import (
     file_tables,
     inet_table_exists,
 )
-from hafw.node.network.bridge_netfilter import restore_sysctls
-from hafw.node.network.own_route import set_detours
-from hafw.node.network.setup import teardown_node
-from hafw.node.network.transit_path import remove_transit
-from hafw.node.network.tunnel_rules import guard_networks
-from hafw.paths import NodePaths
 from hafw.policy.loader.stored_access import close_gateway
 from hafw.policy.loader.uplink_routes import update_uplink_routes
 from hafw.policy.store.cluster_text import current_text
-from hafw.process.instance import running_pid
-from hafw.providers.kernel import remove_lines
-from hafw.providers.programs import remove_programs
 
 STOP_S = 10.0
 """How long each daemon gets to stop. hafwd stops its main children within half of that."""

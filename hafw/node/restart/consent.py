@@ -12,8 +12,8 @@ import re
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from hafw.crypto.keyring import read_key, read_keyring
-from hafw.paths import NodePaths
+from hafw.base.crypto.keyring import read_key, read_keyring
+from hafw.base.paths import NodePaths
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey

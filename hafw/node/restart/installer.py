@@ -20,14 +20,14 @@ from pathlib import Path
 
 import msgspec
 
-from hafw.durable import write_atomically
-from hafw.errors import HafwError, StateError
-from hafw.human import first_few
+from hafw.base.durable import write_atomically
+from hafw.base.errors import HafwError, StateError
+from hafw.base.human import first_few
+from hafw.base.paths import NodePaths
+from hafw.base.process.runner import ProcessResult, ProcessSpec, run_process
+from hafw.base.version import metadata_version
 from hafw.node.restart.upgrade import Job, RunJob, file_name
-from hafw.paths import NodePaths
 from hafw.policy.store.cluster_text import starting_text, text_or_nothing
-from hafw.process.runner import ProcessResult, ProcessSpec, run_process
-from hafw.version import metadata_version
 
 JOB_FILE = "job.json"
 ORDER_FILE = "order.json"

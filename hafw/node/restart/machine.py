@@ -14,8 +14,12 @@ from typing import assert_never
 import msgspec
 from msgspec.structs import replace
 
-from hafw.durable import write_atomically
-from hafw.errors import RefusedError, StateError
+from hafw.base.durable import write_atomically
+from hafw.base.errors import RefusedError, StateError
+from hafw.base.paths import NodePaths
+from hafw.base.process.runner import ProcessResult, ProcessSpec, run_process_async
+from hafw.base.version import running_version
+from hafw.features.roles.commands import PATH
 from hafw.node.restart import consent
 from hafw.node.restart.installer import JOB_FILE, ORDER_FILE, PACKAGE_PREFIX
 from hafw.node.restart.roll_file import boot_identity, boot_seconds
@@ -28,11 +32,7 @@ from hafw.node.restart.upgrade import (
     StoreChunk,
     file_name,
 )
-from hafw.paths import NodePaths
 from hafw.policy.store.cluster_text import read_record
-from hafw.process.runner import ProcessResult, ProcessSpec, run_process_async
-from hafw.roles.commands import PATH
-from hafw.version import running_version
 
 UNIT = "hafw-upgrade.service"
 COMMAND_S = 20.0

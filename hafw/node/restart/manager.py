@@ -23,14 +23,11 @@ from msgspec.structs import replace
 
 from cluster.raft.state import SetMemberState, State, decode_state
 from cluster.raft.state_machine import find_member
-from hafw.clients.api import UpgradeNodes, Work
-from hafw.clients.client import Unavailable
-from hafw.clients.raft import RaftClient
-from hafw.conditions import Condition, hafwd
+from hafw.base.conditions import Condition, hafwd
+from hafw.base.errors import HafwError, PeerError, RefusedError, StateError
+from hafw.base.ipc.untrusted import one_line, sanitized
+from hafw.base.paths import NodePaths
 from hafw.config.model import ClusterConfig
-from hafw.errors import HafwError, PeerError, RefusedError, StateError
-from hafw.ipc.untrusted import one_line, sanitized
-from hafw.node.policy.channel import PolicyChannel
 from hafw.node.restart import consent
 from hafw.node.restart.machine import Machine
 from hafw.node.restart.roll import (
@@ -71,7 +68,11 @@ from hafw.node.restart.upgrade import (
     planned_steps,
     why_left_out,
 )
-from hafw.node.runtime.component import (
+from hafw.runtime.channel import PolicyChannel
+from hafw.runtime.clients.api import UpgradeNodes, Work
+from hafw.runtime.clients.client import Unavailable
+from hafw.runtime.clients.raft import RaftClient
+from hafw.runtime.component import (
     ON_TICK,
     WHEN_WOKEN,
     NextPass,
@@ -79,7 +80,6 @@ from hafw.node.runtime.component import (
     Reconciler,
     RestartAnnounced,
 )
-from hafw.paths import NodePaths
 
 TOPIC = "restart"
 ORDER_TOPIC = "upgrade"

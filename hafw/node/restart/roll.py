@@ -26,7 +26,6 @@ from msgspec.structs import replace
 
 from cluster.raft.state import ClusterMember, SetMemberState, State
 from cluster.raft.state_machine import apply, find_member
-from hafw.clients.api import Package
 from hafw.config.model import ClusterConfig
 from hafw.node.restart.upgrade import (
     Action,
@@ -42,6 +41,7 @@ from hafw.node.restart.upgrade import (
     way_back,
     way_back_by_hand,
 )
+from hafw.runtime.clients.api import Package
 
 DRAINED_WHY = "rolling restart"
 """The reason that marks a drain as a restart's. Any other drain is an operator's, and stays."""

@@ -13,10 +13,10 @@ from pathlib import Path
 
 import msgspec
 
-from hafw.durable import write_atomically
-from hafw.errors import StateError
+from hafw.base.durable import write_atomically
+from hafw.base.errors import StateError
+from hafw.base.paths import NodePaths
 from hafw.node.restart.roll import Roll
-from hafw.paths import NodePaths
 
 FILE_NAME = "restart.json"
 LAST_UPGRADE_FILE = "last-upgrade.json"

@@ -8,17 +8,17 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from hafw.conditions import comparison, hafwd, raftd
-from hafw.conditions.fitness import NO_INTERFACE
-from hafw.conditions.model import FAILURE
-from hafw.conditions.status import PEER_UNREACHABLE
+from hafw.base.conditions import comparison, hafwd, raftd
+from hafw.base.conditions.fitness import NO_INTERFACE
+from hafw.base.conditions.model import FAILURE
+from hafw.base.conditions.status import PEER_UNREACHABLE
+from hafw.base.errors import ConfigError
+from hafw.base.paths import NodePaths
 from hafw.config.changes import Effect, compare_configs
 from hafw.config.load import parse_cluster
 from hafw.config.model import ClusterConfig
 from hafw.config.on_role_file import write_access_problem
-from hafw.errors import ConfigError
 from hafw.node.restart.roll import NodeState
-from hafw.paths import NodePaths
 from hafw.policy.store.cluster_text import (
     starting_text,
 )

@@ -8,7 +8,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from hafw.clients.api import Package, Work
+from hafw.runtime.clients.api import Package, Work
 
 CHUNK_BYTES = 256 << 10
 """The part of a package that one request carries. Heartbeats may have to queue behind it."""

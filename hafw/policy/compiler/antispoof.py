@@ -25,7 +25,7 @@ from collections.abc import Mapping, Sequence
 from ipaddress import ip_network
 from itertools import groupby
 
-from hafw.flow import HOST_PROBE_MARK, WINDOW_PROBE_ACK
+from hafw.base.flow import HOST_PROBE_MARK, WINDOW_PROBE_ACK
 from hafw.policy.compiler.cluster_traffic import incoming_cluster_matches, outgoing_cluster_matches
 from hafw.policy.compiler.expressions import (
     ACCEPT,

@@ -23,8 +23,7 @@ from __future__ import annotations
 
 from itertools import product
 
-from hafw.config.balance import dispatch_tag
-from hafw.flow import (
+from hafw.base.flow import (
     GROUP_MASK,
     GROUP_SHIFT,
     MARK_MASK,
@@ -33,6 +32,7 @@ from hafw.flow import (
     USER_MARK_MASK,
     hafw_mark,
 )
+from hafw.config.balance import dispatch_tag
 from hafw.policy.compiler.event_masks import (
     add_event_mask_chains,
     disable_local_events,

@@ -15,8 +15,8 @@ from typing import Any
 
 import msgspec
 
+from hafw.base.errors import ConfigError, ConfigProblem
 from hafw.config.model import ClusterConfig
-from hafw.errors import ConfigError, ConfigProblem
 from hafw.policy.compiler.antispoof import add_raw_chains
 from hafw.policy.compiler.declared_block_list import add_declared_block_rules
 from hafw.policy.compiler.expressions import (

@@ -12,8 +12,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from hafw.base.human import first_few
 from hafw.config.model import ClusterConfig
-from hafw.human import first_few
 from hafw.policy.compiler.address_sets import add_address_set
 from hafw.policy.compiler.expressions import DROP, RETURN, TableWriter, count, goto, jump, payload
 from hafw.policy.compiler.gateway_view import GatewayView, Net

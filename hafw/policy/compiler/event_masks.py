@@ -30,7 +30,7 @@ error is `related` too, but to a confirmed flow.
 
 from __future__ import annotations
 
-from hafw.flow import CHOSEN_SHIFT, GROUP_MASK
+from hafw.base.flow import CHOSEN_SHIFT, GROUP_MASK
 from hafw.policy.compiler.expressions import (
     Expression,
     TableWriter,

@@ -13,7 +13,7 @@ the node's own addresses is tracked first; if NAT sends it on, chain forward dro
 
 from __future__ import annotations
 
-from hafw.flow import OPEN_MARK
+from hafw.base.flow import OPEN_MARK
 from hafw.policy.compiler.dialled import add_dialled_rules
 from hafw.policy.compiler.expressions import (
     DROP,

@@ -7,11 +7,11 @@ from dataclasses import dataclass
 from functools import cached_property
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 
-from hafw.attraction import gated_device_groups, node_methods
+from hafw.base.errors import RefusedError
+from hafw.config.attraction import gated_device_groups, node_methods
 from hafw.config.model import ClusterConfig
 from hafw.config.sections import GroupConfig, NodeConfig
 from hafw.config.segments import segment_paths
-from hafw.errors import RefusedError
 from hafw.policy.compiler.address_sets import AddressSets
 from hafw.policy.compiler.entry_ids import limit_names
 from hafw.policy.compiler.expressions import Expression

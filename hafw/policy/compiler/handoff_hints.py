@@ -1,7 +1,7 @@
 """The rules of table hafw_policy for hand-off hints (`owner`, `handoff`) and `ask`. Pure.
 
-A hand-off hint is a number in the ct mark (`hafw.flow`) that says which gateway should own a flow,
-or after how many packets the flow is handed off.
+A hand-off hint is a number in the ct mark (`hafw.base.flow`) that says which gateway should own a
+flow, or after how many packets the flow is handed off.
 
 =========== ===============================================================================
 wish_N      Writes hint N into the ct mark on the first packet of a balanced group's flow.
@@ -20,9 +20,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from zlib import crc32
 
-from hafw.classifier.protocol import ANSWER_TAG, ANSWER_TAG_MASK, ClassifierSpec, encode_hint
-from hafw.config.model import ClusterConfig
-from hafw.flow import (
+from hafw.base.flow import (
     CHOSEN_SHIFT,
     GROUP_MASK,
     HINT_DIRECTOR,
@@ -33,6 +31,8 @@ from hafw.flow import (
     hafw_mark,
     hinted_packets,
 )
+from hafw.classifier.protocol import ANSWER_TAG, ANSWER_TAG_MASK, ClassifierSpec, encode_hint
+from hafw.config.model import ClusterConfig
 from hafw.policy.compiler.expressions import (
     ACCEPT,
     DROP,

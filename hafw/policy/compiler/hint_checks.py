@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from hafw.base.errors import ConstraintError, Violation
 from hafw.classifier.protocol import DIRECTOR
 from hafw.config.model import ClusterConfig
-from hafw.errors import ConstraintError, Violation
 from hafw.policy.compiler.handoff_hints import queue_number, rule_hint
 from hafw.policy.compiler.shared_inspection import wants_sharing, why_not_shared
 from hafw.policy.schema.conditions import enabled

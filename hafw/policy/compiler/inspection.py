@@ -1,7 +1,7 @@
 """The rules of table hafw_policy for `inspect` (ADR 0046). Pure.
 
 =============== ============================================================================
-inspect_flow    Writes `hafw.flow.HINT_INSPECT` into the ct mark on a flow's first packet.
+inspect_flow    Writes `hafw.base.flow.HINT_INSPECT` into the ct mark on a flow's first packet.
 inspect (10)    Forward, after the filter: selects every packet of a flow with that hint.
 inspect_queue   Drops, until `hafw.kernel.nft.queue` replaces the rule with a queue statement.
 inspect_queues  A set that no rule uses. It tells hafwd which queues to watch.
@@ -13,7 +13,7 @@ translated. So the engine sees one connection, and the kernel's hash gives it on
 
 from __future__ import annotations
 
-from hafw.flow import (
+from hafw.base.flow import (
     CHOSEN_SHIFT,
     GROUP_MASK,
     HINT_INSPECT,

@@ -12,7 +12,7 @@ uplinks_done        Postrouting. Clears the uplink from the packet mark; otherwi
 
 The ruleset does not know which uplinks are down or which networks are internal. It asks the
 routing tables, which hafwd maintains from the sets uplinks4 and uplinks6
-(`hafw.node.network.uplinks`).
+(`hafw.features.uplinks.routing`).
 
 Chain first_packets has already handled the gate's handover mark. A packet that the gate has not
 let in is left unchanged.
@@ -22,7 +22,7 @@ from __future__ import annotations
 
 from itertools import product
 
-from hafw.flow import UPLINK_ID_MAX, UPLINK_SHIFT, USER_MARK_MASK
+from hafw.base.flow import UPLINK_ID_MAX, UPLINK_SHIFT, USER_MARK_MASK
 from hafw.kernel.rules import UPLINK_ASKED, UPLINK_BITS, uplink_mark
 from hafw.policy.compiler.expressions import (
     ACCEPT,

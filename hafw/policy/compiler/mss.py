@@ -2,8 +2,8 @@
 
 ``rt mtu`` is the smaller MTU of the packet's route and of the route back to its source. The kernel
 looks the latter up without a mark (nft_rt.c: get_tcpmss), and so misses the uplink on which a SYN
-has arrived. hafwd therefore keeps the uplinks' MTUs in a set (`hafw.node.network.uplinks`). There
-is a rule for each common MTU, because nft 1.0.6 cannot take a TCP option from a map.
+has arrived. hafwd therefore keeps the uplinks' MTUs in a set (`hafw.features.uplinks.routing`).
+There is a rule for each common MTU, because nft 1.0.6 cannot take a TCP option from a map.
 
 The kernel only ever lowers the MSS (nft_exthdr.c: nft_exthdr_tcp_set_eval).
 """

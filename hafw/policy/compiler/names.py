@@ -1,6 +1,8 @@
-"""The names of hafw's nftables tables. Pure."""
+"""The names and keys by which other programs find things in hafw's nftables tables. Pure."""
 
 from __future__ import annotations
+
+from zlib import crc32
 
 POLICY_TABLE = "hafw_policy"
 REPLACED_TABLES = ("hafw_policy",)
@@ -42,3 +44,14 @@ DIALLED_PREFIX = "dialled_"
 """The name prefix of the sets with the peers that have dialled a VIP at a tunnel's port."""
 LIMIT_PREFIX = "limit_"
 """The name prefix of the sets and objects that hold the state of a rule's limits."""
+NAMES_SET = "rule_names"
+"""A set in table hafw_policy that maps keys to rule names, which are the elements' comments. A key
+is the rule's number or its `log_key`. One extra key is `MASK_KEY` plus the mask of the ct mark
+bits that hold rule numbers.
+"""
+MASK_KEY = 1 << 16
+
+
+def log_key(group: int, prefix: str) -> int:
+    """Return the key in the set of rule names for a rule that logs with this group and prefix."""
+    return 1 << 31 | crc32(prefix.encode(), group)

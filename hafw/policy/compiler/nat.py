@@ -31,7 +31,7 @@ from ipaddress import IPv4Address, IPv6Address
 from itertools import product
 from typing import Any, TypeVar
 
-from hafw.flow import GROUP_MASK, GROUP_SHIFT
+from hafw.base.flow import GROUP_MASK, GROUP_SHIFT
 from hafw.policy.compiler.expressions import (
     ACCEPT,
     DROP,

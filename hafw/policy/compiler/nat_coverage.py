@@ -16,8 +16,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from hafw.base.errors import Violation
 from hafw.config.model import ClusterConfig
-from hafw.errors import Violation
 from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.hint_checks import hint_errors
 from hafw.policy.compiler.nat import LEASED_ADDRESS, SourcePart, destination_parts, source_parts

@@ -24,7 +24,7 @@ from __future__ import annotations
 
 from itertools import product
 
-from hafw.flow import UPLINK_SHIFT
+from hafw.base.flow import UPLINK_SHIFT
 from hafw.policy.compiler.antispoof import add_network_dispatch
 from hafw.policy.compiler.expressions import (
     DROP,

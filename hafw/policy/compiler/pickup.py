@@ -7,7 +7,7 @@ comes from a client. The policy's rules then decide about it as about a SYN.
 =========== ==================================================================================
 pickup      A set that has an element while the window is open. The element expires by itself.
 midstream   Lets a client's packet go on to the policy's rules, and drops all others.
-stray       Records a server's packet, so that hafwd can probe the client (`hafw.node.pickup`).
+stray       Records a server's packet, so that hafwd can probe the client (`hafw.features.pickup`).
 =========== ==================================================================================
 
 A packet does not say which side has opened its connection. Taking a server for a client would

@@ -7,8 +7,8 @@ and is dropped before conntrack can see it.
 
 from __future__ import annotations
 
-from hafw.attraction.routed import RELAY_DEVICE
-from hafw.flow import USER_MARK_MASK
+from hafw.base.flow import USER_MARK_MASK
+from hafw.config.attraction.routed import RELAY_DEVICE
 from hafw.policy.compiler.expressions import (
     ACCEPT,
     DROP,

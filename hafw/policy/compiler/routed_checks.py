@@ -1,6 +1,6 @@
 """Check a policy against the routed segments of a cluster. Pure.
 
-On a routed segment, a packet's addresses choose its group (`hafw.attraction.steering`). NAT
+On a routed segment, a packet's addresses choose its group (`hafw.config.attraction.steering`). NAT
 changes those addresses, so a reply may go to another group than its request. That is an error if
 a rule cannot work at all, and otherwise a warning.
 """
@@ -12,8 +12,8 @@ from collections.abc import Iterable, Iterator
 from ipaddress import ip_network
 from typing import NamedTuple
 
-from hafw.errors import Violation
-from hafw.human import first_few
+from hafw.base.errors import Violation
+from hafw.base.human import first_few
 from hafw.policy.compiler.gateway_view import GatewayView, Ip
 from hafw.policy.compiler.nat import destination_parts, source_parts
 from hafw.policy.schema.addresses import AddressList, list_of, union_of

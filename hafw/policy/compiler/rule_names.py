@@ -7,7 +7,7 @@ the rule's name, so it usually survives changes to other rules.
 =========== ===============================================================================
 named_N...  Replaces a rule's verdict: one rule sets the number, the next gives the verdict.
             In a single rule, a packet without a conntrack entry would get neither.
-rule_names  A set that no rule uses. hafw-acctd reads it (`hafw.accounting.contract`).
+rule_names  A set that no rule uses. hafw-acctd reads it (`hafw.features.accounting.contract`).
 =========== ===============================================================================
 """
 
@@ -16,9 +16,8 @@ from __future__ import annotations
 import re
 from zlib import crc32
 
-from hafw.accounting.contract import MASK_KEY, NAMES_SET, log_key
+from hafw.base.flow import UPLINK_ID_MAX, UPLINK_SHIFT, USER_MARK_MASK
 from hafw.config.model import ClusterConfig
-from hafw.flow import UPLINK_ID_MAX, UPLINK_SHIFT, USER_MARK_MASK
 from hafw.policy.compiler.expressions import (
     COMMENT_BYTES_MAX,
     Expression,
@@ -28,6 +27,7 @@ from hafw.policy.compiler.expressions import (
     mark_set,
     truncate_utf8,
 )
+from hafw.policy.compiler.names import MASK_KEY, NAMES_SET, log_key
 from hafw.policy.schema.marks import mark_mask
 from hafw.policy.schema.model import Policy
 

@@ -20,7 +20,16 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from hafw.flow import GROUP_MASK, HANDOVER_MARK, PROBE_ZONE
+from hafw.base.flow import GROUP_MASK, HANDOVER_MARK, PROBE_ZONE
+from hafw.config.probe_paths import (
+    HOP_LIMIT,
+    ROUTED_HOP_LIMIT_MIN,
+    TICKET_S,
+    Marker,
+    message_detour,
+    probe_address,
+    probe_paths,
+)
 from hafw.policy.compiler.cluster_traffic import link_matches
 from hafw.policy.compiler.expressions import (
     ACCEPT,
@@ -52,9 +61,6 @@ from hafw.policy.compiler.expressions import (
 )
 from hafw.policy.compiler.gateway_view import GatewayView, Ip
 from hafw.policy.compiler.nat import source_parts
-from hafw.selftest.contract import TICKET_S
-from hafw.selftest.paths import message_detour, probe_address, probe_paths
-from hafw.selftest.wire import HOP_LIMIT, ROUTED_HOP_LIMIT_MIN, Marker
 
 COUNTERS = {"self_test_forged": "packets that look like probes of the self-test and lack a ticket"}
 TICKETS = "self_test_tickets"
@@ -71,7 +77,7 @@ _LOAD_TICKET: Expression = {
 }
 """nft 1.0.6 has no set type for raw payload, so the ticket goes through the packet mark."""
 _OF_BACKUP = payload_bits("th", 64, 1, 1)
-"""The condition that a probe's ticket has `hafw.selftest.contract.BACKUP_BIT`."""
+"""The condition that a probe's ticket has `hafw.features.selftest.contract.BACKUP_BIT`."""
 
 
 def backup_probes(site: GatewayView) -> list[list[Expression]]:

@@ -12,8 +12,8 @@ from __future__ import annotations
 
 import re
 
+from hafw.base.flow import DIVERT_MARK, IPS_EXPECTED, IPS_HELPER, USER_MARK_MASK
 from hafw.config.model import ClusterConfig
-from hafw.flow import DIVERT_MARK, IPS_EXPECTED, IPS_HELPER, USER_MARK_MASK
 from hafw.kernel.nft.inspection_device import DEVICE, QUEUE_PRIORITY
 from hafw.policy.compiler.expressions import (
     ACCEPT,

@@ -1,14 +1,15 @@
 """The rules of table hafw_policy that record packets whose path a failover would break. Pure.
 
 They change no verdict. Each puts a packet's addresses into a set for a few seconds, where hafwd
-finds them (`hafw.node.network.sightings` and `hafw.node.network.forwarded_links`). The fast path
-hides neither kind: it takes only frames for a virtual MAC, and only flows that have had replies.
+finds them (`hafw.features.network.sightings` and `hafw.features.network.forwarded_links`). The
+fast path hides neither kind: it takes only frames for a virtual MAC, and only flows that have had
+replies.
 """
 
 from __future__ import annotations
 
+from hafw.base.flow import GROUP_MASK
 from hafw.config.balance import dispatch_tag
-from hafw.flow import GROUP_MASK
 from hafw.policy.compiler.cluster_rules import DISPATCH_TAG_BITS, TO_OWN_MAC
 from hafw.policy.compiler.expressions import (
     RETURN,

@@ -7,7 +7,7 @@ The group is cleared after the first packet has passed NAT, which needs it
 its group is restored.
 
 ===================== ======================================================================
-sync_never            Accepts, and adds `hafw.flow.NEVER_MARK` on the first packet.
+sync_never            Accepts, and adds `hafw.base.flow.NEVER_MARK` on the first packet.
 sync_delayed          Accepts. The first packet saves the group in the chosen-owner bits and
                       puts the flow into set delayed4 or delayed6 for `sync.delay_s`.
 sync_ungrouped (110)  Postrouting, after NAT: clears the group.
@@ -24,7 +24,7 @@ for `ct id`.
 
 from __future__ import annotations
 
-from hafw.flow import (
+from hafw.base.flow import (
     CHOSEN_SHIFT,
     GROUP_MASK,
     GROUP_SHIFT,

@@ -12,6 +12,7 @@ its provider's zone (`hafw.policy.compiler.zones`).
 
 from __future__ import annotations
 
+from hafw.base.flow import UPLINK_ID_MAX, UPLINK_SHIFT
 from hafw.config.transit import (
     TRANSIT_NETWORKS,
     transit_address,
@@ -20,7 +21,6 @@ from hafw.config.transit import (
     transit_peers,
     transit_providers,
 )
-from hafw.flow import UPLINK_ID_MAX, UPLINK_SHIFT
 from hafw.policy.compiler.event_masks import disable_local_events
 from hafw.policy.compiler.expressions import (
     ACCEPT,

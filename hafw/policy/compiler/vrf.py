@@ -24,9 +24,9 @@ import json
 from collections.abc import Iterator
 from typing import Any
 
+from hafw.base.errors import ConfigError, ConfigProblem, Violation
+from hafw.base.flow import USER_LABELS, VRF_LOOP_MARK
 from hafw.config.model import ClusterConfig
-from hafw.errors import ConfigError, ConfigProblem, Violation
-from hafw.flow import USER_LABELS, VRF_LOOP_MARK
 from hafw.policy.compiler.cluster_rules import FIRST_PACKETS
 from hafw.policy.compiler.expressions import (
     ACCEPT,

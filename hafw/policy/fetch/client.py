@@ -10,11 +10,11 @@ from contextlib import suppress
 
 import msgspec
 
-from hafw.policy.store.refreshes import ENTRIES_MAX, FETCH_S_MAX, FetchResult, FetchTask
-from hafw.process.runner import (
+from hafw.base.process.runner import (
     ProcessSpec,
     run_process_async,
 )
+from hafw.policy.store.refreshes import ENTRIES_MAX, FETCH_S_MAX, FetchResult, FetchTask
 
 COMMAND = (sys.executable, "-m", "hafw.policy.fetch.worker")
 OUTPUT_BYTES_MAX = 32 * ENTRIES_MAX + (1 << 16)

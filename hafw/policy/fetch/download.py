@@ -15,7 +15,7 @@ from contextlib import closing, contextmanager
 from http.client import HTTPConnection, HTTPException, HTTPResponse, HTTPSConnection
 from urllib.parse import SplitResult, unquote_to_bytes, urljoin, urlsplit
 
-from hafw.errors import RefusedError
+from hafw.base.errors import RefusedError
 from hafw.policy.schema.list_sources import url_problem
 from hafw.policy.store.refreshes import Validators
 

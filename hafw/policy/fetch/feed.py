@@ -17,9 +17,9 @@ from urllib.parse import unquote, urlsplit
 
 from msgspec.structs import replace
 
+from hafw.base.errors import ConfigError, RefusedError
+from hafw.base.human import first_few
 from hafw.config.text_file import text_of
-from hafw.errors import ConfigError, RefusedError
-from hafw.human import first_few
 from hafw.kernel.routes import read_local_routes
 from hafw.policy.fetch.download import BYTES_MAX, download
 from hafw.policy.lint.own_networks import UNSPECIFIED, routed_networks, too_wide

@@ -15,11 +15,11 @@ from typing import NoReturn
 
 import msgspec
 
-from hafw.errors import HafwError
-from hafw.ipc.untrusted import one_line
+from hafw.base.errors import HafwError
+from hafw.base.ipc.untrusted import one_line
+from hafw.base.process.privileges import drop_privileges, user_of
 from hafw.policy.fetch.resolve import resolve, system_lookup
 from hafw.policy.store.refreshes import FETCH_S_MAX, FetchResult, FetchTask
-from hafw.process.privileges import drop_privileges, user_of
 
 MEMORY_BYTES_MAX = 1 << 30
 NICENESS = 10

@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from hafw.base.human import first_few
 from hafw.config.model import ClusterConfig
-from hafw.human import first_few
 from hafw.kernel.routes import KernelRoute
 from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.segment_networks import segment_on_interface

@@ -8,10 +8,10 @@ from contextlib import suppress
 from ipaddress import ip_network
 from itertools import chain, product
 
+from hafw.base.errors import ConfigError
+from hafw.base.human import first_few
 from hafw.config.document import Document
 from hafw.config.model import ClusterConfig
-from hafw.errors import ConfigError
-from hafw.human import first_few
 from hafw.policy.compiler.declared_block_list import block_list_warnings
 from hafw.policy.compiler.expressions import Ip, Net
 from hafw.policy.compiler.gateway_view import GatewayView

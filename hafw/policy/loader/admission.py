@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
+from hafw.base.errors import ConfigError, RefusedError
+from hafw.base.paths import NodePaths
 from hafw.config.document import Document
 from hafw.config.model import ClusterConfig
-from hafw.errors import ConfigError, RefusedError
 from hafw.kernel.nft.synproxy_probe import drops_ipv6
-from hafw.paths import NodePaths
 from hafw.policy.compiler.entry_ids import entry_ids
 from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.matches import rule_matches

@@ -13,9 +13,9 @@ from pathlib import Path
 
 import msgspec
 
+from hafw.base.durable import write_atomically
+from hafw.base.paths import NodePaths
 from hafw.classifier.protocol import ClassifierSpec
-from hafw.durable import write_atomically
-from hafw.paths import NodePaths
 from hafw.policy.schema.list_sources import ListSource
 
 LOAD_S_MAX = 120.0

@@ -15,7 +15,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from hafw.flow import UPLINK_ID_MAX, UPLINK_SHIFT, USER_MARK_MASK
+from hafw.base.flow import UPLINK_ID_MAX, UPLINK_SHIFT, USER_MARK_MASK
 from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.matches import service_matches
 from hafw.policy.loader.load_record import (

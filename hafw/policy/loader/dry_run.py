@@ -19,9 +19,10 @@ from typing import Any
 
 import msgspec
 
+from hafw.base.errors import ConfigError, ConfigProblem, HafwError
+from hafw.base.process.runner import ProcessSpec, run_process
 from hafw.config.document import Document, locate
 from hafw.config.model import ClusterConfig
-from hafw.errors import ConfigError, ConfigProblem, HafwError
 from hafw.kernel.netns import empty_namespace, entered
 from hafw.kernel.nft.dump import TableContents, read_tables
 from hafw.kernel.nft.libnftables import Nftables, NftError
@@ -35,7 +36,6 @@ from hafw.policy.compiler.names import POLICY_TABLE, TABLES
 from hafw.policy.nft_files import guards, load
 from hafw.policy.nft_files.fast_path import FileObstacles, file_obstacles
 from hafw.policy.schema.model import Nat, Policy
-from hafw.process.runner import ProcessSpec, run_process
 
 DRY_RUN_S_MAX = 20.0
 _LOCAL_ERRORS = ("Interface does not exist", "Message too long", "Operation not permitted")

@@ -23,15 +23,15 @@ import msgspec
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from hafw.base.durable import write_atomically
+from hafw.base.errors import ConfigError, KernelError, StateError
+from hafw.base.paths import NodePaths
 from hafw.classifier.startup import check_startup
 from hafw.config.model import ClusterConfig
-from hafw.durable import write_atomically
-from hafw.errors import ConfigError, KernelError, StateError
 from hafw.kernel.nfqueue import read_queues
 from hafw.kernel.nft.batch import make_batch
 from hafw.kernel.nft.event_masks import with_listable_masks
 from hafw.kernel.nft.libnftables import Nftables, NftError
-from hafw.paths import NodePaths
 from hafw.policy.compiler.compile import compile_policy, document_hash, policy_hash
 from hafw.policy.compiler.entry_ids import entry_ids
 from hafw.policy.compiler.gateway_view import GatewayView

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import msgspec
 
-from hafw.durable import write_atomically
-from hafw.errors import KernelError, StateError
-from hafw.paths import NodePaths
+from hafw.base.durable import write_atomically
+from hafw.base.errors import KernelError, StateError
+from hafw.base.paths import NodePaths
 from hafw.policy.loader.kernel_state import loaded_marker
 from hafw.policy.loader.stored_access import Access
 

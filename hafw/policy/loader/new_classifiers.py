@@ -14,13 +14,13 @@ from contextlib import suppress
 
 import msgspec
 
+from hafw.base.durable import write_atomically
+from hafw.base.errors import KernelError, StateError
+from hafw.base.paths import NodePaths
+from hafw.base.process.instance import running_pid
 from hafw.classifier.protocol import ClassdReport, ClassifierSpec
-from hafw.durable import write_atomically
-from hafw.errors import KernelError, StateError
-from hafw.paths import NodePaths
 from hafw.policy.loader.client import read_policy_record
 from hafw.policy.loader.kernel_state import loaded_marker
-from hafw.process.instance import running_pid
 
 REQUEST_FILE = "classd.requested"
 READY_S_MAX = 5.0

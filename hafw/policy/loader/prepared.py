@@ -16,17 +16,18 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
+from hafw.base.durable import write_atomically
+from hafw.base.errors import KernelError, StateError
+from hafw.base.paths import NodePaths
+from hafw.base.process.instance import claim_instance
 from hafw.classifier.protocol import ClassifierSpec
 from hafw.config.model import ClusterConfig
-from hafw.durable import write_atomically
-from hafw.errors import KernelError, StateError
 from hafw.kernel.nft.batch import delete_tables_batch, send_batch
 from hafw.kernel.nft.dump import TableContents
 from hafw.kernel.nft.libnftables import Nftables
 from hafw.kernel.nft.queue import Queue, write_queues
 from hafw.kernel.nft.synproxy_anchor import keep_synproxy_hook
 from hafw.kernel.nft.tables import file_tables
-from hafw.paths import NodePaths
 from hafw.policy.compiler.names import POLICY_TABLE
 from hafw.policy.loader.client import (
     HASH_METHOD,
@@ -49,7 +50,6 @@ from hafw.policy.loader.new_classifiers import start_new_classifiers
 from hafw.policy.loader.stored_access import opening_for_nodes, write_access
 from hafw.policy.schema.list_sources import ListSource
 from hafw.policy.store.kernel_sets import BLOCKED, fill_messages, lists_are_long, live_sets
-from hafw.process.instance import claim_instance
 
 
 class PreparedPolicy(msgspec.Struct, frozen=True):

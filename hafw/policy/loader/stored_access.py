@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING
 import msgspec
 from msgspec.structs import replace
 
-from hafw.durable import write_atomically
-from hafw.errors import StateError
+from hafw.base.durable import write_atomically
+from hafw.base.errors import StateError
+from hafw.base.paths import NodePaths
 from hafw.kernel.logins import SSH_PORT
 from hafw.kernel.nft.guard import Opening, close_ports
-from hafw.paths import NodePaths
 
 if TYPE_CHECKING:
     from hafw.config.model import ClusterConfig

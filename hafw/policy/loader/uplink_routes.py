@@ -28,7 +28,7 @@ from collections.abc import Collection, Iterator
 from ipaddress import ip_address
 from typing import NamedTuple
 
-from hafw.errors import KernelError
+from hafw.base.errors import KernelError
 from hafw.kernel import sysctl
 from hafw.kernel.device_list import index_of, is_up
 from hafw.kernel.netlink import text

@@ -30,22 +30,22 @@ from pathlib import Path
 
 import msgspec
 
+from hafw.base.errors import HafwError, KernelError, RefusedError, StateError
+from hafw.base.paths import NodePaths
+from hafw.base.process.quick_start import spare_collections
 from hafw.config.cpus import policy_cpu, usable_cpus
 from hafw.config.daemon_main import load_cluster
 from hafw.config.model import ClusterConfig
 from hafw.config.pydantic_shim import INHERIT_ON_STDIN, inherits_cluster
 from hafw.config.sections import CpuConfig
-from hafw.errors import HafwError, KernelError, RefusedError, StateError
 from hafw.kernel.nft.foreign_chains import foreign_base_chains
 from hafw.kernel.nft.nat_anchor import ANCHOR_TABLE
-from hafw.paths import NodePaths
 from hafw.policy.compiler.names import TABLES
 from hafw.policy.loader.client import (
     PolicyResult,
     read_ruleset,
 )
 from hafw.policy.loader.kernel_state import kernel_contents, loaded_marker
-from hafw.process.quick_start import spare_collections
 
 _M_MXFAST = 1
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from hafw.attraction import cached_interfaces
+from hafw.config.attraction import cached_interfaces
 from hafw.config.model import ClusterConfig
 from hafw.kernel import uapi
 from hafw.kernel.netlink import attributes, text

@@ -10,8 +10,8 @@ import re
 from collections.abc import Collection
 from dataclasses import replace
 
-from hafw.errors import ConfigError
-from hafw.flow import MARK_MASK
+from hafw.base.errors import ConfigError
+from hafw.base.flow import MARK_MASK
 from hafw.kernel import uapi
 from hafw.kernel.netlink import attributes, host_number, text
 from hafw.kernel.nft.dump import TableContents

@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 
-from hafw.errors import ConfigError, ConfigProblem
-from hafw.flow import HOST_PROBE_MARK
+from hafw.base.errors import ConfigError, ConfigProblem
+from hafw.base.flow import HOST_PROBE_MARK
 from hafw.kernel import uapi
 from hafw.kernel.netlink import attributes
 from hafw.kernel.netns import entered

@@ -19,8 +19,8 @@ from typing import Annotated, Any, NamedTuple
 
 from pydantic import PlainSerializer, PlainValidator, WithJsonSchema
 
+from hafw.base.errors import ConstraintError, Violation
 from hafw.config.fields import NAME_PATTERN, parse_network
-from hafw.errors import ConstraintError, Violation
 from hafw.policy.schema.fields import as_flag, merge_ranges
 from hafw.policy.schema.list_sources import (
     KEEP_S,

@@ -10,6 +10,7 @@ from typing import Annotated, Any, Literal, Protocol, Self, TypeVar
 
 from pydantic import AfterValidator, Field, model_validator
 
+from hafw.base.errors import Violation
 from hafw.config.fields import (
     COMMENT_PATTERN,
     Address,
@@ -18,7 +19,6 @@ from hafw.config.fields import (
     SegmentName,
     without_scope,
 )
-from hafw.errors import Violation
 from hafw.policy.schema.addresses import AddressEntry, flattened
 from hafw.policy.schema.fields import (
     AnyCase,

@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from hafw.errors import ConstraintError, Violation
+from hafw.base.errors import ConstraintError, Violation
 
 SOURCES_MAX, HOSTS_MAX = 64, 256
 """The most refreshed lists of a policy, and the most host names of one list."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
-from hafw.errors import Violation
+from hafw.base.errors import Violation
 from hafw.policy.schema.addresses import AddressList, Entry
 from hafw.policy.schema.conditions import enabled
 from hafw.policy.schema.places import segment_names

@@ -12,14 +12,14 @@ from typing import TYPE_CHECKING, Annotated, Any, Protocol
 
 from pydantic import BeforeValidator, Field
 
-from hafw.config.fields import Model, Name, SegmentName
-from hafw.errors import Violation
-from hafw.flow import (
+from hafw.base.errors import Violation
+from hafw.base.flow import (
     HANDOVER_MARK,
     UPLINK_ID_MAX,
     UPLINK_SHIFT,
     USER_MARK_MASK,
 )
+from hafw.config.fields import Model, Name, SegmentName
 from hafw.policy.schema.conditions import Comment, Conditions, Names, OnlyAddresses, unknown_name
 from hafw.policy.schema.fields import Flag, ValueIfGiven
 from hafw.policy.schema.nat import Weight, own_addresses, unknown_places, vips_on
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from hafw.config.model import ClusterConfig
 
 OWN_PACKET_MARKS = range(HANDOVER_MARK, HANDOVER_MARK + 4)
-"""Packet marks that hafw uses itself; see `hafw.flow` and `hafw.policy.compiler.gate_marks`."""
+"""hafw's own packet marks; see `hafw.base.flow` and `hafw.policy.compiler.gate_marks`."""
 
 
 class Uplink(Model):

@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Annotated, Literal, Self, TypeVar
 
 from pydantic import AfterValidator, Field, model_validator
 
+from hafw.base.errors import Violation
 from hafw.config.fields import CHAIN_PATTERN, Model, Name, raise_problems
-from hafw.errors import Violation
 from hafw.policy.schema.addresses import (
     RESERVED_LIST_NAMES,
     AddressEntry,

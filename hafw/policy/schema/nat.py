@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, Self
 
 from pydantic import BeforeValidator, Field, PlainSerializer, PlainValidator, WithJsonSchema
 
+from hafw.base.errors import Violation
 from hafw.config.fields import Address, Model, Name, Network, parse_network, raise_problems
-from hafw.errors import Violation
 from hafw.policy.schema.addresses import AddressList, from_ranges
 from hafw.policy.schema.conditions import (
     SERVICES_DESCRIPTION,

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import NamedTuple
 
-from hafw.errors import ConfigError, ConfigProblem
+from hafw.base.errors import ConfigError, ConfigProblem
 
 _NO_CODE = re.compile(r'"[^"]*"|#.*')
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from hafw.errors import Violation
+from hafw.base.errors import Violation
 from hafw.policy.schema.addresses import BLOCK_LIST_NAMES, AddressList
 from hafw.policy.schema.conditions import unknown_name
 

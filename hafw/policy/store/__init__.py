@@ -1,4 +1,4 @@
 """Storage for the state that gateways share: revisions and live address lists.
 
-`hafw.node.policy` keeps this state equal on all gateways.
+`hafw.revisions.policy` keeps this state equal on all gateways.
 """

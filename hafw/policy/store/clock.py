@@ -7,7 +7,7 @@ from contextlib import suppress
 import msgspec
 from msgspec.structs import replace
 
-from hafw.errors import StateError
+from hafw.base.errors import StateError
 from hafw.kernel import clock as kernel
 from hafw.policy.store.cluster_time import ClockReading, after_boot, first_reading
 from hafw.policy.store.files import CLOCK, LISTS, PolicyStore, encode_with_checksum

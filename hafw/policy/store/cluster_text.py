@@ -13,13 +13,13 @@ from pathlib import Path
 
 import msgspec
 
+from hafw.base.errors import ConfigError
+from hafw.base.paths import NodePaths
+from hafw.base.process.instance import running_pid
 from hafw.config.load import parse_cluster, read_cluster_text
 from hafw.config.model import ClusterConfig
-from hafw.errors import ConfigError
-from hafw.paths import NodePaths
 from hafw.policy.store.decisions import Decision
 from hafw.policy.store.files import CLUSTER, LOCAL, PolicyStore
-from hafw.process.instance import running_pid
 
 
 class ClusterRecord(msgspec.Struct, frozen=True):

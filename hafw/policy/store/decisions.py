@@ -13,7 +13,7 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec.structs import replace
 
-from hafw.errors import RefusedError
+from hafw.base.errors import RefusedError
 from hafw.policy.store.cluster_time import ClockReading, Time
 from hafw.policy.store.refreshes import RefreshRecord
 

@@ -15,9 +15,9 @@ from typing import TypeVar
 
 import msgspec
 
-from hafw.durable import fsync_directory, write_atomically
-from hafw.errors import StateError
-from hafw.paths import NodePaths
+from hafw.base.durable import fsync_directory, write_atomically
+from hafw.base.errors import StateError
+from hafw.base.paths import NodePaths
 from hafw.policy.store.decisions import PolicyLedger, content_hash
 
 LEDGER = "ledger"

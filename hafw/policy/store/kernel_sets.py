@@ -13,6 +13,7 @@ from itertools import pairwise, product
 
 import msgspec
 
+from hafw.base.paths import NodePaths
 from hafw.config.model import ClusterConfig
 from hafw.kernel import uapi
 from hafw.kernel.netlink import (
@@ -32,7 +33,6 @@ from hafw.kernel.nft.messages import (
     pack_element,
     read_elements,
 )
-from hafw.paths import NodePaths
 from hafw.policy.schema.addresses import BLOCK_LIST_NAMES, AddressList, list_of
 from hafw.policy.store.blocked_hosts import MAC_SET, as_kernel_sets, hook_messages
 from hafw.policy.store.clock import ClusterClock

@@ -11,8 +11,9 @@ from ipaddress import IPv6Network
 
 import msgspec
 
+from hafw.base.durable import write_atomically
+from hafw.base.paths import NodePaths
 from hafw.config.model import ClusterConfig
-from hafw.durable import write_atomically
 from hafw.kernel import uapi
 from hafw.kernel.netlink import (
     NFGENMSG_BYTES,
@@ -33,7 +34,6 @@ from hafw.kernel.nft.messages import (
     pack_element,
     read_elements,
 )
-from hafw.paths import NodePaths
 from hafw.policy.store.line_addresses import (
     Element,
     LineAddresses,

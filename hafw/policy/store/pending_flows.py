@@ -11,9 +11,9 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
-from hafw.durable import write_atomically
-from hafw.errors import StateError
-from hafw.paths import NodePaths
+from hafw.base.durable import write_atomically
+from hafw.base.errors import StateError
+from hafw.base.paths import NodePaths
 from hafw.policy.store.decisions import FlowOptions, content_hash
 
 UNGROUPED = 0

@@ -10,8 +10,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from hafw.errors import RefusedError, StateError
-from hafw.paths import NodePaths
+from hafw.base.errors import RefusedError, StateError
+from hafw.base.paths import NodePaths
 from hafw.policy.store.cluster_text import (
     ClusterRecord,
     LocalRevision,

@@ -13,10 +13,10 @@ from contextlib import contextmanager, suppress
 from ipaddress import ip_address, ip_interface, ip_network
 from socket import if_nametoindex  # noqa: TID251 - a shell
 
-from hafw.attraction import group_interfaces
+from hafw.base.errors import KernelError
+from hafw.base.flow import AF_INET, AF_INET6, Tuple
+from hafw.config.attraction import group_interfaces
 from hafw.config.model import ClusterConfig
-from hafw.errors import KernelError
-from hafw.flow import AF_INET, AF_INET6, Tuple
 from hafw.kernel import rtnetlink, sysctl, uapi
 from hafw.kernel.netlink import attribute, message, open_socket, string, u32
 from hafw.kernel.routes import MAIN_TABLE

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from ipaddress import IPv4Address, IPv6Address
 from operator import itemgetter
 
-from hafw.flow import IPPROTO_ICMP, IPPROTO_ICMPV6
+from hafw.base.flow import IPPROTO_ICMP, IPPROTO_ICMPV6
 from hafw.policy.schema.addresses import AddressList, Range
 from hafw.policy.schema.conditions import TRANSPORTS, Service
 from hafw.policy.schema.fields import ICMP_TYPES, ICMPV6_TYPES, IP_PROTOCOLS, merge_ranges

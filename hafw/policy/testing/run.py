@@ -14,10 +14,10 @@ from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import NamedTuple
 
+from hafw.base.errors import ConfigError, ConfigProblem, KernelError
+from hafw.base.flow import IPPROTO_ICMP, IPPROTO_ICMPV6, Tuple
 from hafw.config.document import Document, locate
 from hafw.config.model import ClusterConfig
-from hafw.errors import ConfigError, ConfigProblem, KernelError
-from hafw.flow import IPPROTO_ICMP, IPPROTO_ICMPV6, Tuple
 from hafw.kernel.nft.batch import make_batch
 from hafw.kernel.nft.event_masks import with_listable_masks
 from hafw.policy.compiler.compile import compile_policy

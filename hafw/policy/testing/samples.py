@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 from itertools import pairwise, product
 from typing import NamedTuple
 
-from hafw.flow import AF_INET, AF_INET6, IPPROTO_ICMP, IPPROTO_ICMPV6, Tuple
+from hafw.base.flow import AF_INET, AF_INET6, IPPROTO_ICMP, IPPROTO_ICMPV6, Tuple
 from hafw.policy.schema.addresses import BLOCK_LIST_NAMES
 from hafw.policy.schema.conditions import TRANSPORTS
 from hafw.policy.schema.expectations import PolicyTest

@@ -12,14 +12,14 @@ from pathlib import Path
 
 import msgspec
 
+from hafw.base.errors import ConfigError, HafwError
+from hafw.base.process.quick_start import spare_collections
 from hafw.config.daemon_main import load_cluster
 from hafw.config.model import ClusterConfig
-from hafw.errors import ConfigError, HafwError
 from hafw.policy.loader.client import PolicyResult
 from hafw.policy.loader.worker import pin_to_policy_cpu
 from hafw.policy.reader import read_policy
 from hafw.policy.testing.run import run_tests
-from hafw.process.quick_start import spare_collections
 
 
 def why_tests_refuse(file: Path, cluster: ClusterConfig) -> str:

@@ -26,9 +26,8 @@ from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
-from hafw.config.model import ClusterConfig
-from hafw.errors import KernelError
-from hafw.flow import (
+from hafw.base.errors import KernelError
+from hafw.base.flow import (
     AF_INET6,
     IPPROTO_SCTP,
     IPPROTO_TCP,
@@ -39,6 +38,7 @@ from hafw.flow import (
     inverse,
     mark_group,
 )
+from hafw.config.model import ClusterConfig
 from hafw.kernel import rtnetlink, uapi
 from hafw.kernel.netlink import (
     NFGENMSG_BYTES,

@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
+from hafw.base.flow import FlowEntry, Tuple
 from hafw.config.document import Document
-from hafw.flow import FlowEntry, Tuple
 from hafw.kernel import uapi
 from hafw.kernel.netlink import text
 from hafw.kernel.nft.libnftables import Nftables

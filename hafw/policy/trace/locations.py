@@ -11,8 +11,8 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from hafw.base.human import first_few
 from hafw.config.document import Document
-from hafw.human import first_few
 from hafw.kernel.nft.tables import FAMILIES, FILE_TABLE_PREFIX
 from hafw.policy.schema.nft_text import Line, NftText
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import struct
 
-from cluster.checksum import checksum
-from hafw import flow
-from hafw.flow import AF_INET, AF_INET6, Tuple
+from hafw.base import flow
+from hafw.base.checksum import checksum
+from hafw.base.flow import AF_INET, AF_INET6, Tuple
 from sync.conntrack.selection import ICMP
 
 SYN = 0x02

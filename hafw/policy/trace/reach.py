@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterable
 from ipaddress import ip_address
 
-from hafw.flow import Tuple
+from hafw.base.flow import Tuple
 from hafw.policy.schema.model import Policy, conditions
 
 _ANY_ADDRESS = re.compile(r"@live_|addr\s+set\b|@nh\b")

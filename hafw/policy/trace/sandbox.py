@@ -27,12 +27,12 @@ from itertools import islice, pairwise
 from operator import attrgetter
 from pathlib import Path
 
-from hafw.attraction import gated_device_groups, group_interfaces
-from hafw.attraction.steering import AddressUse, Steering
+from hafw.base.errors import KernelError
+from hafw.base.flow import AF_INET, AF_INET6, Tuple
+from hafw.config.attraction import gated_device_groups, group_interfaces
+from hafw.config.attraction.steering import AddressUse, Steering
 from hafw.config.model import ClusterConfig
 from hafw.config.transit import transit_interface
-from hafw.errors import KernelError
-from hafw.flow import AF_INET, AF_INET6, Tuple
 from hafw.kernel import rtnetlink, sysctl, uapi
 from hafw.kernel.device_list import DeviceState, parse_devices
 from hafw.kernel.netlink import (

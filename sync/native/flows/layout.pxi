@@ -4,7 +4,7 @@ from libc.stdint cimport int16_t, int32_t, int64_t, uint8_t, uint16_t, uint32_t,
 from libc.stdlib cimport calloc, free, malloc, realloc
 from libc.string cimport memcmp, memcpy, memmove, memset
 
-from hafw.flow import FlowEntry, FlowKey, SctpState, TcpState, Tuple
+from hafw.base.flow import FlowEntry, FlowKey, SctpState, TcpState, Tuple
 
 cdef enum:
     FAMILY_V4 = 2
@@ -52,7 +52,7 @@ cdef packed struct Sctp:
     uint8_t state
 
 cdef struct Flow:
-    # hafw.flow.FlowEntry. Addresses as on the wire, keys (ports; ICMP id, type << 8 | code) in
+    # hafw.base.flow.FlowEntry. Addresses as on the wire, keys (ports; ICMP id, type << 8 | code) in
     # host order. A reply of another family or protocol than the original is RICH_ODD.
     uint8_t osrc[16]
     uint8_t odst[16]

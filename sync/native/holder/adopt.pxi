@@ -134,7 +134,7 @@ cdef class Adopter:
         if not self.is_plain(flow, h, slot) or not with_known(self.table, h, slot, flow):
             return False
         adopts = other or (self.table.epoch_of(slot) & 0xFF) != self.node_id
-        flow.mark ^= other << 22 | other << 16  # hafw.flow.with_owner
+        flow.mark ^= other << 22 | other << 16  # hafw.base.flow.with_owner
         if not self.say(flow, h, slot):
             return False
         self.table.flag_slot(slot, FLAG_UNPASSED, False)

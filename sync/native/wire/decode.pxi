@@ -116,7 +116,7 @@ cdef inline bint is_icmp(uint8_t proto) noexcept nogil:
 
 
 cdef uint8_t icmp_answer(uint8_t proto, uint8_t kind) noexcept nogil:
-    """Return the ICMP type that answers `kind`, or `kind` if none does, as `hafw.flow.inverse`."""
+    """Return the ICMP type that answers `kind`, or `kind` if none does, as `hafw.base.flow.inverse`."""
     if proto == PROTO_ICMP:
         if kind == 8:
             return 0

@@ -14,11 +14,11 @@ from contextlib import ExitStack
 
 import pytest
 
-from hafw.clients.client import LocalClient
+from hafw.base.paths import NodePaths
 from hafw.kernel.netns import entered
 from hafw.lab.lab import Lab
 from hafw.lab.namespaces import namespace_of
-from hafw.paths import NodePaths
+from hafw.runtime.clients.client import LocalClient
 from tests.support.operated_site import FOLDER, BareMachines
 from tests.support.paths import ROOT
 from tests.support.waiting import wait_for

@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from hafw.accounting.contract import AcctdReport
+from hafw.base.process.instance import running_pid
+from hafw.base.process.privileges import NOBODY_ID, Capability
+from hafw.features.accounting.contract import AcctdReport
 from hafw.kernel import bpf
 from hafw.kernel.netns import entered
 from hafw.lab.namespaces import namespace_of
-from hafw.process.instance import running_pid
-from hafw.process.privileges import NOBODY_ID, Capability
 from tests.support.own_lab import own_lab
 from tests.support.site import Site
 from tests.support.waiting import wait_20s
@@ -84,7 +84,9 @@ def test_the_first_scrape_starts_an_http_server_without_privileges(lab):
         found = []
         for pid in children_of(running_pid(lab.paths("gw1"), "hafwd")):
             with suppress(OSError):
-                found += [pid] * (b"hafw.web.server" in Path(f"/proc/{pid}/cmdline").read_bytes())
+                found += [pid] * (
+                    b"hafw.node.web.server" in Path(f"/proc/{pid}/cmdline").read_bytes()
+                )
         return found
 
     assert servers() == []

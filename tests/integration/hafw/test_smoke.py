@@ -12,11 +12,11 @@ from pathlib import Path
 
 import pytest
 
+from hafw.base.process.privileges import Capability, user_of
 from hafw.lab.drills.report import render_drill
 from hafw.lab.drills.run import run_with_retry
 from hafw.lab.drills.timers import LEASE_STEP_MS, lengthen_lease
 from hafw.lab.files import lab_directory
-from hafw.process.privileges import Capability, user_of
 from tests.support.api_page import examples
 from tests.support.commands import HAFWCTL, hafwctl, well
 from tests.support.own_lab import TOLERANT_TIMERS, own_lab

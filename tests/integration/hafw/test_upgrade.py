@@ -8,12 +8,12 @@ import signal
 import pytest
 
 from cluster.leased.voters_file import read_voters
-from hafw.clients.client import LocalClient
+from hafw.base.paths import NodePaths
 from hafw.lab.drills.conductor import Conductor
 from hafw.lab.drills.steps import all_restarted
 from hafw.lab.lab import not_ready
 from hafw.lab.probes.loop import now_ns
-from hafw.paths import NodePaths
+from hafw.runtime.clients.client import LocalClient
 from tests.support.commands import hafwctl
 from tests.support.earlier_release import READY_S, TODAY, previous_release_lab
 from tests.support.own_lab import FOLDER

@@ -12,7 +12,7 @@ from dataclasses import replace
 
 import pytest
 
-from hafw.flow import SctpState
+from hafw.base.flow import SctpState
 from hafw.kernel.netns import entered
 from tests.support.ct_namespaces import kernel_tree, world
 from tests.support.ct_traffic import (

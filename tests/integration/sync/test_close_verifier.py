@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from hafw.flow import TCP_STATES, WINDOW_PROBE_ACK, FlowKey
+from hafw.base.flow import TCP_STATES, WINDOW_PROBE_ACK, FlowKey
 from hafw.kernel.netns import entered
 from tests.support.ct_traffic import both_ways
 from tests.support.helper_fixture import (

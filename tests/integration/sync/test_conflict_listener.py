@@ -10,7 +10,7 @@ import pytest
 from hafw.config.load import load_cluster
 from hafw.kernel.netns import entered
 from hafw.lab.config_files import default_config_file
-from hafw.setup import vrid
+from hafw.tools.setup import vrid
 from sync import conflict_listener
 from sync.conflict_listener import ConflictListener
 from tests.support.claim_frames import OTHER_MAC, advertisement, arp, carp, tagged, vrrp2, vrrp3

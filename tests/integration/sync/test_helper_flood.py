@@ -12,7 +12,7 @@ from itertools import product
 
 import pytest
 
-from hafw.flow import IPS_EXPECTED
+from hafw.base.flow import IPS_EXPECTED
 from hafw.kernel.netns import entered
 from tests.integration.sync.test_sip_survive import EXPECTED_PER_CALL
 from tests.integration.sync.test_syncd_flood import warnings

@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from hafw.clients.client import LocalClient
-from hafw.crypto.keyring import encode_keyring, read_keyring
-from hafw.errors import RefusedError, StateError
-from hafw.membership import rotation
-from hafw.node.membership.keys import write_key
-from hafw.node.membership.rotate import take_step
+from cluster.membership import rotation
+from hafw.base.crypto.keyring import encode_keyring, read_keyring
+from hafw.base.errors import RefusedError, StateError
+from hafw.features.membership.keys import write_key
+from hafw.features.membership.rotate import take_step
+from hafw.runtime.clients.client import LocalClient
 from tests.support.syncd_fixture import syncd_world
 from tests.support.syncd_flows import mixed
 from tests.support.syncd_gateway import ROOT, Gateway

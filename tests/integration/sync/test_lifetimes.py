@@ -10,7 +10,7 @@ from dataclasses import replace
 
 import pytest
 
-from hafw.flow import IPPROTO_UDP
+from hafw.base.flow import IPPROTO_UDP
 from sync.conntrack.requests import build_update
 from tests.support.helper_fixture import Timers, helper_world
 from tests.support.plain_flows import OneWayUdp, TwoWayUdp, broken, opened

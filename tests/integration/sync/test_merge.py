@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from hafw.flow import GROUP_MASK, IPPROTO_UDP, IPS_ASSURED, IPS_CONFIRMED, mark_owner
+from hafw.base.flow import GROUP_MASK, IPPROTO_UDP, IPS_ASSURED, IPS_CONFIRMED, mark_owner
 from sync.conntrack.dumper import dump_assured_first
 from sync.conntrack.expectations import build_expect_create
 from sync.conntrack.replies import parse_dump

@@ -6,7 +6,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from hafw.flow import TCP_STATES
+from hafw.base.flow import TCP_STATES
 from hafw.kernel.netns import entered
 from tests.support.helper_fixture import FAMILY, INSIDE, OUTSIDE, WAIT_S, helper_world, listener
 from tests.support.waiting import wait_for

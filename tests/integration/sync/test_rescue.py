@@ -4,8 +4,8 @@ import signal
 
 import pytest
 
-from hafw.flow import IPPROTO_UDP
-from hafw.ipc.messages import RoleChange
+from hafw.base.flow import IPPROTO_UDP
+from hafw.base.ipc.messages import RoleChange
 from sync.conntrack.requests import build_update
 from tests.support.syncd_fixture import syncd_world
 from tests.support.syncd_flows import mixed

@@ -6,7 +6,7 @@ from contextlib import suppress
 
 import pytest
 
-from hafw.flow import GROUP_MASK, NEVER_MARK, delayed_mark, hafw_mark
+from hafw.base.flow import GROUP_MASK, NEVER_MARK, delayed_mark, hafw_mark
 from hafw.kernel.netns import entered
 from sync.conntrack.replies import EventKind
 from sync.conntrack.sockets import EventSocket, RequestSocket

@@ -10,7 +10,7 @@ from dataclasses import replace
 
 import pytest
 
-from hafw.flow import (
+from hafw.base.flow import (
     IPPROTO_ICMP,
     IPPROTO_UDP,
     TCP_FLAG_BE_LIBERAL,
@@ -23,7 +23,7 @@ from hafw.flow import (
     mark_group,
     mark_owner,
 )
-from hafw.ipc.messages import SyncPassStatus
+from hafw.base.ipc.messages import SyncPassStatus
 from sync.conntrack.requests import build_update, tcp_is_learnt
 from sync.groups.liberal import BY_GET_MAX
 from tests.support.syncd_flows import flow, mixed

@@ -13,7 +13,7 @@ from functools import partial
 import pytest
 import zmq
 
-from hafw.flow import IPPROTO_UDP, SENTINELS
+from hafw.base.flow import IPPROTO_UDP, SENTINELS
 from hafw.kernel.netns import entered
 from sync.conntrack.requests import build_create
 from sync.conntrack.sockets import EventSocket

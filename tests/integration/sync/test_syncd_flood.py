@@ -8,7 +8,7 @@ from itertools import count
 
 import pytest
 
-from hafw.flow import IPPROTO_UDP, IPS_CONFIRMED, IPS_SEEN_REPLY, TCP_STATES
+from hafw.base.flow import IPPROTO_UDP, IPS_CONFIRMED, IPS_SEEN_REPLY, TCP_STATES
 from sync.conntrack.requests import build_update
 from tests.support.syncd_fixture import syncd_world
 from tests.support.syncd_flows import ESTABLISHED, flow

@@ -6,9 +6,7 @@ import time
 
 import pytest
 
-from hafw.config.load import load_cluster
-from hafw.config.running import offer_config
-from hafw.ipc.messages import (
+from hafw.base.ipc.messages import (
     DATAGRAM_BYTES_MAX,
     ConfigOffered,
     FlowReply,
@@ -16,6 +14,8 @@ from hafw.ipc.messages import (
     decode_syncd,
     encode,
 )
+from hafw.config.load import load_cluster
+from hafw.config.running import offer_config
 from sync.event_reader import EVENTS_PER_TURN, PLAIN_PER_EVENT
 from tests.support.syncd_fixture import syncd_world
 from tests.support.syncd_flows import flow, mixed

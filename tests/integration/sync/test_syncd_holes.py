@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 
-from hafw.ipc.messages import RoleChange
+from hafw.base.ipc.messages import RoleChange
 from sync.conntrack.requests import build_update
 from tests.support.syncd_fixture import syncd_world
 from tests.support.syncd_flows import mixed

@@ -9,7 +9,7 @@ import time
 
 import pytest
 
-from hafw.ipc.messages import RoleChange
+from hafw.base.ipc.messages import RoleChange
 from tests.support.syncd_flows import mixed
 from tests.support.syncd_gateway import ROOT, epoch
 from tests.support.waiting import wait_for

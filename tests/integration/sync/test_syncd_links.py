@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from hafw.flow import (
+from hafw.base.flow import (
     IPPROTO_TCP,
     IPPROTO_UDP,
 )

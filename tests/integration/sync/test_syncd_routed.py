@@ -6,9 +6,9 @@ from collections import Counter
 import pytest
 from ruamel.yaml import YAML
 
-from hafw.clients.client import LocalClient
-from hafw.flow import mark_group
-from hafw.ipc.messages import RoleChange, VerifyReply
+from hafw.base.flow import mark_group
+from hafw.base.ipc.messages import RoleChange, VerifyReply
+from hafw.runtime.clients.client import LocalClient
 from sync.peers.link_state import OBSERVE_S
 from tests.support.network import batch, inside
 from tests.support.syncd_fixture import syncd_world

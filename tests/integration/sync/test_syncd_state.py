@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from hafw.flow import (
+from hafw.base.flow import (
     AF_INET,
     AF_INET6,
     IPPROTO_GRE,

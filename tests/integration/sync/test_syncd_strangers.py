@@ -19,8 +19,8 @@ from pathlib import Path
 import pytest
 import zmq
 
+from hafw.base.crypto.keyring import read_keyring
 from hafw.config.load import load_cluster
-from hafw.crypto.keyring import read_keyring
 from hafw.kernel.netns import entered
 from sync.snapshots.curve import CurveKeys, curve_keys
 from sync.snapshots.messages import ASK_BYTES_MAX, SnapshotRequest, encode_snapshot

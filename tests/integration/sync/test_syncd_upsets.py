@@ -8,8 +8,8 @@ from dataclasses import replace
 
 import pytest
 
+from hafw.base.flow import MARK_MASK, FlowKey, hafw_mark, inverse, mark_group
 from hafw.config.load import load_cluster
-from hafw.flow import MARK_MASK, FlowKey, hafw_mark, inverse, mark_group
 from sync.conntrack.requests import build_update
 from sync.groups.roles import LEASED_SILENT_S
 from tests.support.helper_fixture import listener

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from hafw.clients.client import LocalClient, Unavailable
+from hafw.runtime.clients.client import LocalClient, Unavailable
 from tests.support.syncd_flows import flow, mixed
 from tests.support.waiting import wait_for
 
@@ -71,7 +71,7 @@ def test_without_a_holder_there_is_nothing_to_compare_with(world):
 
 
 def test_a_resync_fetches_all_again(world, monkeypatch):
-    monkeypatch.setattr("hafw.clients.client.ASK_S", 10.0)
+    monkeypatch.setattr("hafw.runtime.clients.client.ASK_S", 10.0)
     lead(world)
     gw1, gw2 = world.gateways
     done = gw2.counter("snapshots_done")

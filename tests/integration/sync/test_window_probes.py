@@ -7,7 +7,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from hafw.flow import WINDOW_PROBE_ACK
+from hafw.base.flow import WINDOW_PROBE_ACK
 from sync.groups.table_pass import is_liberal
 from tests.support.ct_traffic import both_ways
 from tests.support.helper_fixture import OUTSIDE, dial, helper_world, listener

@@ -6,7 +6,7 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
-from hafw.flow import TCP_FLAG_MAXACK_SET
+from hafw.base.flow import TCP_FLAG_MAXACK_SET
 from sync.groups.liberal import POLL_S
 from sync.groups.table_pass import is_liberal
 from tests.support.ct_traffic import both_ways

@@ -1,4 +1,4 @@
-"""Test that the users of `hafw.attraction` work with a method that has no virtual MAC.
+"""Test that the users of `hafw.config.attraction` work with a method that has no virtual MAC.
 
 A structure test lists the modules that may know about virtual MACs."""
 
@@ -20,14 +20,14 @@ from cluster.gate.device_plan import (
     plan,
 )
 from cluster.health.needs import ForwardingRequirements, InterfaceModel
-from hafw import attraction
-from hafw.attraction import gated_device_groups, group_interfaces, node_methods
-from hafw.attraction.model import GroupInterface, Ingress
+from hafw.base.paths import NodePaths
+from hafw.config import attraction
+from hafw.config.attraction import gated_device_groups, group_interfaces, node_methods
+from hafw.config.attraction.model import GroupInterface, Ingress
 from hafw.config.load import load_cluster
+from hafw.features.network.devices import devices_used
 from hafw.kernel.device_list import DeviceState
 from hafw.kernel.rtnetlink import LinkMessage
-from hafw.node.network.devices import devices_used
-from hafw.paths import NodePaths
 from hafw.policy.compiler.compile import compile_policy
 from hafw.policy.reader import load_policy
 from hafw.status.gather import read_devices
@@ -141,12 +141,12 @@ KNOWLEDGE = re.compile(
     re.IGNORECASE,
 )
 MAY_KNOW = {
-    "hafw.attraction.virtual_mac": "the implementation",
-    "hafw.attraction.routed": "uses the virtual MAC on a group's Ethernet segments",
-    "hafw.attraction.claims": "parses VRRP and CARP",
-    "hafw.attraction.conflicts": "reports other users of the VRID",
-    "hafw.attraction": "chooses the method",
-    "hafw.conditions.syncd": "declares the conflicts",
+    "hafw.config.attraction.virtual_mac": "the implementation",
+    "hafw.config.attraction.routed": "uses the virtual MAC on a group's Ethernet segments",
+    "hafw.kernel.claims": "parses VRRP and CARP",
+    "hafw.kernel.conflicts": "reports other users of the VRID",
+    "hafw.config.attraction": "chooses the method",
+    "hafw.base.conditions.syncd": "declares the conflicts",
     "hafw.config.sections": "declares the keys",
     "hafw.config.group_constraints": "checks the keys",
     "hafw.config.routed_constraints": "checks that a routed group has no VRID",
@@ -156,24 +156,24 @@ MAY_KNOW = {
     "cluster.leased.plan": "notices that a VRID has changed",
     "cluster.gate.source_mac": "sends from the virtual MAC",
     "hafw.status.host": "knows which kinds of interface have a parent",
-    "hafw.node.network.own_route": "knows which kinds of interface lead to a provider",
-    "hafw.attraction.provider_line": "gives a provider's line a macvlan",
+    "hafw.features.uplinks.own_route": "knows which kinds of interface lead to a provider",
+    "hafw.config.attraction.provider_line": "gives a provider's line a macvlan",
     "hafw.config.provider_entries": "checks that a line's ports pass a second MAC",
-    "hafw.node.network.transit_path": "creates a BACKUP's macvlan beside a line",
-    "hafw.node.providers.line": "advertises a delegated network from the virtual MAC",
-    "hafw.providers.kernel": "recognizes a line's macvlan",
-    "hafw.node.revision.service_files": "reviews the services again when a VRID changes",
-    "hafw.services.dnsmasq_rules": "requires that dnsmasq serves on the interfaces with the VIPs",
-    "hafw.services.radvd_file": "gives radvd the names of the virtual MAC interfaces",
+    "hafw.features.providers.transit_path": "creates a BACKUP's macvlan beside a line",
+    "hafw.features.providers.line": "advertises a delegated network from the virtual MAC",
+    "hafw.features.providers.kernel": "recognizes a line's macvlan",
+    "hafw.revisions.service_files": "reviews the services again when a VRID changes",
+    "hafw.features.services.dnsmasq_rules": "requires that dnsmasq serves where the VIPs are",
+    "hafw.features.services.radvd_file": "gives radvd the names of the virtual MAC interfaces",
     "hafw.cli.run_alone": "listens for another user of the VRID",
-    "hafw.selftest.reach": "knows on which segments probes leave from the virtual MAC",
+    "hafw.features.selftest.reach": "knows on which segments probes leave from the virtual MAC",
     "hafw.cli.setup_command": "takes the option --vrid",
     "hafw.cli.setup_questions": "asks for the VRID",
 }
 MAY_KNOW_PACKAGES = {
     "hafw.kernel": "encodes every link type",
-    "hafw.migrate.keepalived": "converts VRRP instances",
-    "hafw.setup": "writes the key `vrid`",
+    "hafw.tools.migrate.keepalived": "converts VRRP instances",
+    "hafw.tools.setup": "writes the key `vrid`",
     "hafw.lab": "builds and checks Ethernet clusters",
 }
 
@@ -219,7 +219,7 @@ def test_only_the_listed_modules_know_about_virtual_macs():
         "segment in group.own_next_hop",
         'kind == "macvlan"',
         'mac.startswith("00:00:5e")',
-        "from hafw.attraction.virtual_mac import arp_frames",
+        "from hafw.config.attraction.virtual_mac import arp_frames",
     ],
 )
 def test_such_knowledge_is_noticed(mistake):

@@ -11,24 +11,26 @@ import msgspec
 import pytest
 import structlog
 
-from hafw.accounting.contract import AcctdReport, config_id
+from hafw.base.paths import NodePaths
 from hafw.config.cpus import plan_cpus, usable_cpus
 from hafw.config.load import load_cluster
 from hafw.config.sections import CpuConfig
+from hafw.features.accounting.components import AccountingDaemon
+from hafw.features.accounting.contract import AcctdReport, config_id
+from hafw.features.classifier import CLASSD_HUNG_POLLS, ClassifierDaemon
+from hafw.features.roles import health_component as health_port
 from hafw.lab.config_files import default_config_file
-from hafw.node import auxiliary_base, health_port
-from hafw.node.auxiliary import CLASSD_HUNG_POLLS, AccountingDaemon, ClassifierDaemon
-from hafw.node.children import Children
-from hafw.node.supervisor import ChildState
-from hafw.paths import NodePaths
+from hafw.runtime import auxiliary as auxiliary_base
+from hafw.runtime.children import Children
+from hafw.runtime.supervisor import ChildState
 from tests.support.config_edits import DMZ, SECOND, edited
 
 CONFIG = load_cluster(default_config_file())
 CPUS = plan_cpus(CpuConfig(), usable_cpus())
 ACCTD = """
 import sys
-from hafw.process.instance import claim_instance
-from hafw.paths import NodePaths
+from hafw.base.process.instance import claim_instance
+from hafw.base.paths import NodePaths
 with claim_instance(NodePaths("gw1"), "acctd"):
     print(flush=True)
     sys.stdin.read()

@@ -7,7 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hafw.attraction.claims import (
+from hafw.base.conditions.fields import is_valid
+from hafw.kernel.claims import (
     AddressClaim,
     VridClaim,
     claim_filter,
@@ -15,7 +16,6 @@ from hafw.attraction.claims import (
     probe_frame,
     vrid_of,
 )
-from hafw.conditions.fields import is_valid
 from hafw.kernel.socket_filter import attach_filter
 from tests.fuzz.mutation import fuzz
 from tests.support.claim_frames import (

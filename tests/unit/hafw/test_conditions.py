@@ -11,12 +11,12 @@ import pytest
 from msgspec.structs import replace
 
 from docs.generate.conditions import page
-from hafw.conditions import Condition, catalogue, fitness, raftd, status
-from hafw.conditions.fields import FIELD_TYPES, LISTS, FieldType
-from hafw.conditions.leased import UPSTREAM_CHECK_FAILS
-from hafw.conditions.model import KINDS, UNCLASSIFIED, Kind, accept, received
-from hafw.ipc.messages import decode_leased, encode
-from hafw.node.network.uplinks import upstream_check_fails
+from hafw.base.conditions import Condition, catalogue, fitness, raftd, status
+from hafw.base.conditions.fields import FIELD_TYPES, LISTS, FieldType
+from hafw.base.conditions.leased import UPSTREAM_CHECK_FAILS
+from hafw.base.conditions.model import KINDS, UNCLASSIFIED, Kind, accept, received
+from hafw.base.ipc.messages import decode_leased, encode
+from hafw.features.uplinks.routing import upstream_check_fails
 from hafw.status.document import merge
 from hafw.status.report import REPORT_BYTES, change_checksum, decode_report, encode_report
 from hafw.status.rows import build_tables
@@ -65,7 +65,7 @@ def test_every_call_of_a_kind_gives_exactly_its_fields():
         path for top in ("hafw", "cluster", "sync") for path in (ROOT / top).rglob("*.py")
     ):
         source = path.read_text()
-        for node in ast.walk(ast.parse(source)) if "hafw.conditions" in source else ():
+        for node in ast.walk(ast.parse(source)) if "hafw.base.conditions" in source else ():
             match node:
                 case ast.Call(ast.Attribute(ast.Name(module), name)) if module in modules:
                     kind = vars(modules[module]).get(name)
@@ -97,9 +97,9 @@ def test_the_reference_page_is_current():
 
 
 def test_a_daemon_loads_only_its_part_of_the_catalogue():
-    program = "import sys, hafw.conditions.leased; print(*sys.modules)"
+    program = "import sys, hafw.base.conditions.leased; print(*sys.modules)"
     loaded = subprocess.check_output([sys.executable, "-c", program], text=True).split()
-    assert not {"hafw.conditions.catalogue", "hafw.config", "pydantic"} & set(loaded)
+    assert not {"hafw.base.conditions.catalogue", "hafw.config", "pydantic"} & set(loaded)
 
 
 @pytest.mark.parametrize(

@@ -6,13 +6,14 @@ from pathlib import Path
 import pytest
 
 import hafw.lab
-from hafw.attraction import conflicts, node_methods
-from hafw.attraction.claims import AddressClaim, parse_claim, probe_frame
-from hafw.attraction.conflicts import ConflictDetector
-from hafw.conditions.catalogue import FROM_SYNCD
-from hafw.conditions.model import accept
+from hafw.base.conditions.catalogue import FROM_SYNCD
+from hafw.base.conditions.model import accept
+from hafw.base.errors import ConfigError
+from hafw.config.attraction import node_methods
 from hafw.config.load import load_cluster
-from hafw.errors import ConfigError
+from hafw.kernel import conflicts
+from hafw.kernel.claims import AddressClaim, parse_claim, probe_frame
+from hafw.kernel.conflicts import ConflictDetector
 from tests.support.claim_frames import OTHER_MAC, advertisement, arp, carp, vrrp2, vrrp3
 
 LAB_FILE = Path(hafw.lab.__file__).with_name("cluster.yaml")

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from ruamel.yaml import YAML
 
-from hafw.validation import check_file
+from hafw.revisions.validation import check_file
 
 FOLDER = Path(__file__).resolve().parents[3] / "docs/operating"
 

@@ -5,10 +5,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from hafw.doctor import system
-from hafw.doctor.findings import CheckedNode, Finding
-from hafw.doctor.runner import _examine
 from hafw.kernel import bpf_loader
+from hafw.tools.doctor import system
+from hafw.tools.doctor.findings import CheckedNode, Finding
+from hafw.tools.doctor.runner import _examine
 from tests.support.node_facts import CONFIG
 
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from hafw.durable import create_file, replace_file, write_atomically, write_output
-from hafw.errors import StateError
+from hafw.base.durable import create_file, replace_file, write_atomically, write_output
+from hafw.base.errors import StateError
 
 
 def test_the_file_is_synced_before_the_rename_and_its_directory_after(tmp_path, monkeypatch):

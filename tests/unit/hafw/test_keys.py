@@ -6,11 +6,11 @@ from contextlib import nullcontext
 import pytest
 from click.testing import CliRunner
 
+from hafw.base.crypto.keyring import read_key
+from hafw.base.errors import RefusedError, StateError
+from hafw.base.paths import NodePaths
 from hafw.cli.key import key
-from hafw.crypto.keyring import read_key
-from hafw.errors import RefusedError, StateError
-from hafw.node.membership.keys import init_keys
-from hafw.paths import NodePaths
+from hafw.features.membership.keys import init_keys
 from tests.support.paths import ROOT
 
 
@@ -107,10 +107,12 @@ def test_a_rotation_says_that_it_keeps_the_secret_of_the_relay(monkeypatch, rela
     rotated = {"gateways": ["gw1", "gw2"], "key": 1, "fingerprint": 7}
     monkeypatch.setattr("hafw.cli.key.require_root", lambda: None)
     monkeypatch.setattr("hafw.cli.key.running_gateway", lambda _: paths)
-    monkeypatch.setattr("hafw.operations.scope.ask_gateway", lambda *_: rotated)
+    monkeypatch.setattr("hafw.features.operations.scope.ask_gateway", lambda *_: rotated)
     monkeypatch.setenv("HAFW_CONFIG", str(ROOT / "hafw/lab/cluster.yaml"))
-    monkeypatch.setattr("hafw.clients.namespace.node_namespace", lambda *_: nullcontext())
-    monkeypatch.setattr("hafw.attraction.routed.RELAY_DEVICE", "lo" if relays else "missing")
+    monkeypatch.setattr("hafw.runtime.clients.namespace.node_namespace", lambda *_: nullcontext())
+    monkeypatch.setattr(
+        "hafw.config.attraction.routed.RELAY_DEVICE", "lo" if relays else "missing"
+    )
     result = CliRunner().invoke(key, ["rotate", "--node", "gw1"])
     assert result.exit_code == 0, result.output
     assert ("replace all keys" in result.stderr) == relays

@@ -4,17 +4,17 @@ from ipaddress import ip_address
 
 import pytest
 
-from hafw.attraction.claims import AddressClaim, parse_claim
-from hafw.neighbours.asking import (
+from hafw.base.frames import mac_octets
+from hafw.features.selftest.ports import SLOW_ROUND_S, PortTest
+from hafw.features.selftest.wire import HostsHeard
+from hafw.kernel.claims import AddressClaim, parse_claim
+from hafw.kernel.neighbours.asking import (
     QUIET_S,
     GroupSender,
     NeighbourAsker,
     ProbeSchedule,
     SegmentNetwork,
 )
-from hafw.neighbours.frames import mac_octets
-from hafw.selftest.ports import SLOW_ROUND_S, PortTest
-from hafw.selftest.wire import HostsHeard
 from tests.support.node_facts import CONFIG
 
 MAC = "02:00:00:00:00:01"

@@ -7,15 +7,15 @@ from msgspec.structs import replace
 from pydantic import ValidationError
 
 from cluster.gate.own_mac import address_owners
-from hafw.attraction import attraction_method, group_interfaces
-from hafw.attraction.observed import combine
-from hafw.ipc.messages import Placement
+from hafw.base.ipc.messages import Placement
+from hafw.config.attraction import attraction_method, group_interfaces
+from hafw.config.attraction.observed import combine
+from hafw.features.network.relayed_traffic import PAUSE_POLLS, WARNING_POLLS, StaleHosts
+from hafw.features.network.segment_options import RESULTS_FILE, OwnMacTrials
 from hafw.kernel.counters import ReceivedFrames
 from hafw.kernel.device_list import AddressState, DeviceState
-from hafw.node.network.relayed_traffic import PAUSE_POLLS, WARNING_POLLS, StaleHosts
-from hafw.node.network.segment_options import RESULTS_FILE, OwnMacTrials
-from hafw.node.runtime.component import LeasedPolled
-from hafw.node.switch import changes_faults
+from hafw.revisions.switch import changes_faults
+from hafw.runtime.component import LeasedPolled
 from tests.support.config_edits import BASE, SECOND, edited
 from tests.support.node_facts import leased
 

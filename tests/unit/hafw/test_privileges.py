@@ -11,15 +11,15 @@ from pathlib import Path
 
 import pytest
 
-from hafw.process.privileges import ACCOUNTS, NOBODY_ID, user_of
+from hafw.base.process.privileges import ACCOUNTS, NOBODY_ID, user_of
 
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can change its user")
 PROGRAM = """
 import os, sys
 from pathlib import Path
-from hafw.errors import KernelError, StateError
-from hafw.process.privileges import drop_privileges, user_of
-from hafw.process.root_helper import AsRoot, Descriptor, start_helper
+from hafw.base.errors import KernelError, StateError
+from hafw.base.process.privileges import drop_privileges, user_of
+from hafw.base.process.root_helper import AsRoot, Descriptor, start_helper
 
 file = Path(sys.argv[1], "secret")
 

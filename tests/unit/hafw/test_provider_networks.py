@@ -14,18 +14,18 @@ from ruamel.yaml import YAML
 from cluster.gate.device_plan import ObservedDevices, RemoveAddress, plan
 from cluster.health.needs import ForwardingRequirements
 from cluster.leased.heartbeat_paths import plan_paths
-from hafw.attraction import group_interfaces, node_methods
-from hafw.attraction.virtual_mac import solicited_node
+from hafw.config.attraction import group_interfaces, node_methods
+from hafw.config.attraction.virtual_mac import solicited_node
 from hafw.config.balance import balance_notes, dispatch_tag
 from hafw.config.model import ClusterConfig
 from hafw.config.segments import segment_paths
+from hafw.features.network.group_devices import role_fault
+from hafw.features.network.node_setup import vips_of
 from hafw.kernel.device_list import AddressState, DeviceState
-from hafw.node.network.group_devices import role_fault
-from hafw.node.network.setup import vips_of
 from hafw.policy.compiler.compile import compile_policy
 from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.schema.model import Policy
-from hafw.validation import check_file
+from hafw.revisions.validation import check_file
 from sync.handoff.settings import HandoffSettings
 from tests.support.booted_lab import added
 from tests.support.paths import ROOT

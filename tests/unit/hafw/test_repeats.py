@@ -6,7 +6,7 @@ import sys
 
 import structlog
 
-from hafw.process.logs import AGAIN_S, BURST, KINDS_MAX, LogRateLimiter, configure_logs
+from hafw.base.process.logs import AGAIN_S, BURST, KINDS_MAX, LogRateLimiter, configure_logs
 
 
 def line(event="raft_role_changed", **facts):

@@ -8,11 +8,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hafw.attraction import group_interfaces, is_group_interface, node_methods
-from hafw.attraction.steering import BUCKETS, Steering, bucket_of, bucket_table
+from hafw.config.attraction import group_interfaces, is_group_interface, node_methods
+from hafw.config.attraction.steering import BUCKETS, Steering, bucket_of, bucket_table
 from hafw.config.load import load_cluster
+from hafw.features.network.packet_relay import choose_link
 from hafw.lab.config_files import routed_config_file
-from hafw.node.network.packet_relay import choose_link
 from tests.support.config_edits import edited
 from tests.support.routed_config import routed_config
 

@@ -11,20 +11,20 @@ from cluster.raft.journal import Journal, read_dump
 from cluster.raft.log import REGULAR
 from cluster.raft.state import State, decode_command, decode_state
 from cluster.raft.state_machine import apply, find_group
+from hafw.base.crypto.keyring import read_key, read_keyring
+from hafw.base.paths import NodePaths
 from hafw.config.load import parse_cluster
 from hafw.config.sections import VoterSet
-from hafw.crypto.keyring import read_key, read_keyring
+from hafw.features.providers.memory import LineMemory
+from hafw.features.services.disk import stored_bundle
 from hafw.node.restart.roll_file import read_last_upgrade, read_roll_file
-from hafw.paths import NodePaths
+from hafw.node.web.tokens import read_tokens
 from hafw.policy.reader import load_policy
 from hafw.policy.store.cluster_text import starting_text
 from hafw.policy.store.files import PolicyStore
 from hafw.policy.store.kernel_sets import read_lists
 from hafw.policy.store.revisions import read_revision
-from hafw.providers.memory import LineMemory
-from hafw.services.disk import stored_bundle
-from hafw.setup.backup_file import decode_backup, restored_lists
-from hafw.web.tokens import read_tokens
+from hafw.tools.setup.backup_file import decode_backup, restored_lists
 from tests.support.paths import ROOT
 
 STORED = ROOT / "tests/stored"

@@ -8,7 +8,7 @@ from itertools import pairwise
 import pytest
 from packaging.version import Version
 
-from hafw.version import RELEASE, running_version, source_version
+from hafw.base.version import RELEASE, running_version, source_version
 from tests.support.paths import ROOT
 
 
@@ -29,7 +29,7 @@ def commit(tree, monkeypatch):
     """Return a function that commits with the given version file, and returns the version."""
 
     def commit(release):
-        monkeypatch.setattr("hafw.version.RELEASE", release)
+        monkeypatch.setattr("hafw.base.version.RELEASE", release)
         (tree / "hafw/VERSION").write_text(release)
         git(tree, "add", ".")
         git(tree, "commit", "--allow-empty", "-m", "change")
@@ -85,7 +85,7 @@ def test_an_sdist_keeps_its_version_inside_another_repository(tree):
 
 @pytest.mark.parametrize("release", ["0.9.0.dev", "0.9.0"])
 def test_sources_without_history_differ_by_their_contents(tree, monkeypatch, release):
-    monkeypatch.setattr("hafw.version.RELEASE", release)
+    monkeypatch.setattr("hafw.base.version.RELEASE", release)
     first = source_version(tree)
     assert str(Version(first)) == first == source_version(tree)
     (tree / "hafw/module.py").write_text("second")
@@ -95,5 +95,5 @@ def test_sources_without_history_differ_by_their_contents(tree, monkeypatch, rel
 def test_an_installed_package_has_the_version_of_the_metadata_beside_it(tree, monkeypatch):
     (tree / "hafw-0.1.0.post7.dist-info").mkdir()
     (tree / "hafw-0.1.0.post7.dist-info/METADATA").write_text("Version: 0.1.0.post7\n")
-    monkeypatch.setattr("hafw.version.__file__", str(tree / "hafw/version.py"))
+    monkeypatch.setattr("hafw.base.version.__file__", str(tree / "hafw/base/version.py"))
     assert running_version.__wrapped__() == "0.1.0.post7"

@@ -8,7 +8,7 @@ from ruamel.yaml import YAML
 
 from cluster.gate.device_plan import DeleteDevice, ObservedDevices, plan
 from cluster.health.needs import ForwardingRequirements, InterfaceModel
-from hafw.attraction import group_interfaces
+from hafw.config.attraction import group_interfaces
 from hafw.config.model import ClusterConfig
 from hafw.kernel import uapi
 from hafw.kernel.device_list import DeviceState
@@ -16,7 +16,7 @@ from hafw.kernel.netlink import attribute, string, u32
 from hafw.kernel.rtnetlink import LinkMessage, parse_link
 from hafw.policy.compiler.compile import compile_policy
 from hafw.policy.schema.model import Policy
-from hafw.validation import check_file
+from hafw.revisions.validation import check_file
 from tests.support.paths import ROOT
 
 LAB = YAML(typ="safe").load(ROOT / "hafw/lab/cluster.yaml")

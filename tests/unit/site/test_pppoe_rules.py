@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from hafw.providers.program_files import pppd_file
+from hafw.features.providers.program_files import pppd_file
 from tests.site import excuses, promise
 from tests.site.checker import check_status, check_ways_out
 from tests.site.features import PASSWORD

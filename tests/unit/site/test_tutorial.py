@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from ruamel.yaml import YAML
 
-from hafw.validation import check_file
+from hafw.revisions.validation import check_file
 from tests.site.features import EXAMPLE
 from tests.site.tutorial import (
     CLUSTER,

@@ -17,9 +17,9 @@ from cluster.gate.attachment import HookState, hook_state
 from cluster.gate.attachment import attached as gate_attached
 from cluster.gate.deadlines import GateReader, GateWriter
 from cluster.gate.program import GATE_HANDOVER_MARK, Hook, load_gate_program
-from hafw.attraction.virtual_mac import arp_frames
+from hafw.config.attraction.virtual_mac import arp_frames
+from hafw.features.network.node_setup import check_node, prepare_node
 from hafw.kernel import bpf
-from hafw.node.network.setup import check_node, prepare_node
 from tests.support.gate_env import (
     GROUP,
     LINK_LOCAL,
@@ -185,7 +185,7 @@ def test_a_deadline_too_far_ahead_is_our_mistake(gate):
 WRITER = """
 import sys, time
 from cluster.gate.deadlines import GateWriter
-from hafw.paths import NodePaths
+from hafw.base.paths import NodePaths
 writer = GateWriter.open(NodePaths("gw1"))
 print("ready", flush=True)
 while True:

@@ -28,7 +28,7 @@ from cluster.gate.program import (
     program_name,
 )
 from cluster.gate.renamed import load_blocking_program
-from hafw.errors import KernelError, StateError
+from hafw.base.errors import KernelError, StateError
 from hafw.kernel import bpf, bpf_loader
 from hafw.kernel.netns import entered
 from tests.support.network import batch, spaces

@@ -22,8 +22,8 @@ from cluster.gate.program import (
     Hook,
     load_gate_program,
 )
+from hafw.features.network.node_setup import check_node, prepare_node, teardown_node
 from hafw.kernel import bpf, bpf_loader
-from hafw.node.network.setup import check_node, prepare_node, teardown_node
 from tests.support.gate_env import GROUP, MAC, VIP4, built_net
 from tests.support.paths import ROOT
 from tests.support.waiting import wait_20s

@@ -14,16 +14,16 @@ from cluster.gate.look_answer import LookAnswer
 from cluster.gate.program import TCX_NEXT
 from cluster.health.look_sockets import LookSockets, find_holder, plan_looks
 from cluster.lease.events import LookRound
-from hafw.attraction import group_interfaces
-from hafw.attraction.claims import HOLDER_RANK, NO_RANK, marked_probe, probe_frame
+from hafw.base.errors import RefusedError
+from hafw.base.frames import mac_octets
 from hafw.cli import run_alone
+from hafw.config.attraction import group_interfaces
 from hafw.config.load import parse_cluster
-from hafw.errors import RefusedError
+from hafw.features.network.node_setup import check_node, prepare_node
+from hafw.features.network.segment_options import SegmentOptions
 from hafw.kernel import bpf
+from hafw.kernel.claims import HOLDER_RANK, NO_RANK, marked_probe, probe_frame
 from hafw.kernel.device_list import mac_of
-from hafw.neighbours.frames import mac_octets
-from hafw.node.network.segment_options import SegmentOptions
-from hafw.node.network.setup import check_node, prepare_node
 from tests.support.gate_env import (
     CONFIG_TEXT,
     GROUP,

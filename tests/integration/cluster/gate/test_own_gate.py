@@ -6,7 +6,7 @@ import pytest
 
 from cluster.gate.deadlines import GateReader, GateWriter
 from cluster.gate.own_packets import own_gate_is_right
-from hafw.node.network.setup import check_node, prepare_node, vips_of
+from hafw.features.network.node_setup import check_node, prepare_node, vips_of
 from tests.support.gate_env import GROUP, VIP4, VIP6, built_net, now_ns
 
 pytestmark = [pytest.mark.integration, pytest.mark.quick]

@@ -11,15 +11,20 @@ import pytest
 import structlog
 
 from cluster.gate import own_mac
-from hafw.attraction.virtual_mac import arp_frames
+from hafw.base.errors import KernelError, RefusedError
 from hafw.cli import run_alone
+from hafw.config.attraction.virtual_mac import arp_frames
 from hafw.config.load import parse_cluster
-from hafw.errors import KernelError, RefusedError
+from hafw.features.network.node_setup import (
+    SegmentSetupError,
+    check_node,
+    prepare_node,
+    teardown_node,
+)
+from hafw.features.network.segment_options import SegmentOptions
 from hafw.kernel import bpf
 from hafw.kernel.device_list import index_of, is_up, mac_of
-from hafw.node.network.segment_options import SegmentOptions
-from hafw.node.network.setup import SegmentSetupError, check_node, prepare_node, teardown_node
-from hafw.setup import vrid
+from hafw.tools.setup import vrid
 from sync.conflict_listener import ConflictListener
 from tests.support.gate_env import (
     CONFIG_TEXT,

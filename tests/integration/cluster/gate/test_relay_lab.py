@@ -15,8 +15,8 @@ from ipaddress import ip_address
 import pytest
 
 from cluster.gate import steering
-from hafw.attraction.routed import RELAY_DEVICE, internal_mac
-from hafw.attraction.steering import Steering
+from hafw.config.attraction.routed import RELAY_DEVICE, internal_mac
+from hafw.config.attraction.steering import Steering
 from hafw.kernel.device_list import read_devices
 from hafw.kernel.netns import entered
 from hafw.lab.config_files import routed_cluster_yaml

@@ -12,7 +12,7 @@ import pytest
 
 from cluster.leased.heartbeat_paths import PathPlan
 from cluster.leased.sockets import LinkSockets
-from hafw.attraction.virtual_mac import report_frames, solicited_node
+from hafw.config.attraction.virtual_mac import report_frames, solicited_node
 from tests.support.gate_env import LINK_LOCAL, MAC, VIP4, VIP6, Renewal, Sniffer, built_net
 from tests.support.waiting import wait_5s as wait_for
 

@@ -8,12 +8,12 @@ from ipaddress import ip_address, ip_network
 
 import pytest
 
-from cluster.checksum import checksum
 from cluster.gate import program as layout
 from cluster.gate import steering
 from cluster.gate.program import TCX_DROP, TCX_NEXT
-from hafw.attraction.routed import internal_mac
-from hafw.attraction.steering import Steering
+from hafw.base.checksum import checksum
+from hafw.config.attraction.routed import internal_mac
+from hafw.config.attraction.steering import Steering
 from hafw.kernel import bpf
 from hafw.kernel.device_list import AddressState, DeviceState
 from tests.support.policy_namespaces import datagram, ip_frame, tcp_segment

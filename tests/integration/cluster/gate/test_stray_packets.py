@@ -4,9 +4,9 @@ import socket
 
 import pytest
 
+from hafw.base.flow import hafw_mark
 from hafw.config.balance import dispatch_tag
 from hafw.config.load import load_cluster
-from hafw.flow import hafw_mark
 from hafw.kernel.netns import entered
 from hafw.policy.compiler.gate_marks import GATE_OPEN_MARK
 from sync.handoff.programs import dispatch_address

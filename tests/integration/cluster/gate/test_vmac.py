@@ -7,10 +7,10 @@ import socket
 import pytest
 
 from cluster.gate.deadlines import GateReader
+from hafw.features.network.node_setup import prepare_node
 from hafw.kernel import uapi
 from hafw.kernel.netlink import try_request, u32
 from hafw.kernel.rtnetlink import link_header, link_info
-from hafw.node.network.setup import prepare_node
 from tests.support.gate_env import (
     GROUP,
     LINK_LOCAL,

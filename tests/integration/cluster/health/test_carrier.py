@@ -4,7 +4,7 @@ import time
 
 import pytest
 
-from hafw.conditions.fitness import NO_CARRIER
+from hafw.base.conditions.fitness import NO_CARRIER
 from hafw.lab.drills.faults import ClusterObserver
 from hafw.lab.probes.plan import ProbeSet, lab_addresses, plan_probes
 from hafw.lab.probes.record import lost_reason, outage_ns

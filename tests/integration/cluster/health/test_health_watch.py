@@ -18,7 +18,7 @@ from hafw.config.load import parse_cluster
 from hafw.kernel.netns import entered
 from hafw.kernel.nft.tables import OWN_TABLES
 from hafw.lab.timeouts import IdleTimeout
-from hafw.node.switch import new_route_problems
+from hafw.revisions.switch import new_route_problems
 from tests.support.network import Port, add_addresses, batch, cable, inside, ip, namespaces, sysctl
 from tests.support.policy_namespaces import LAB
 from tests.support.waiting import wait_for

@@ -9,9 +9,9 @@ from msgspec.structs import replace
 from cluster.blocking_calls import BlockingCallExecutor
 from cluster.health.look_sockets import LookPlan, LookSockets
 from cluster.lease.events import ForeignAnswer, LookResult, LookRound
-from hafw.attraction.claims import probe_frame
+from hafw.kernel.claims import probe_frame
+from hafw.kernel.neighbours.asking import SegmentNetwork
 from hafw.kernel.netns import entered
-from hafw.neighbours.asking import SegmentNetwork
 from tests.integration.cluster.health.test_upstream import FAR, FAR4, FAR6, NODE
 from tests.integration.cluster.health.test_upstream import segment as segment
 from tests.support.network import run

@@ -10,11 +10,11 @@ from contextlib import contextmanager
 import pytest
 
 from cluster.raft.state import SetGroup
-from hafw.clients.raft import RaftClient
-from hafw.ipc.messages import ProposeReply
+from hafw.base.ipc.messages import ProposeReply
+from hafw.features.membership.mover import BACK_SOON_S
 from hafw.lab.drills.faults import FaultInjector
 from hafw.lab.timeouts import WAIT_S_MAX, wait_until
-from hafw.node.membership.mover import BACK_SOON_S
+from hafw.runtime.clients.raft import RaftClient
 from tests.support.commands import hafwctl
 from tests.support.own_lab import own_lab
 from tests.support.site import Site

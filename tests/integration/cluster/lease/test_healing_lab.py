@@ -5,10 +5,10 @@ from contextlib import ExitStack
 
 import pytest
 
-from hafw.clients.client import LocalClient
+from hafw.base.paths import NodePaths
 from hafw.lab.config_files import balanced_config_file
 from hafw.lab.namespaces import namespace_of
-from hafw.paths import NodePaths
+from hafw.runtime.clients.client import LocalClient
 from tests.support.commands import hafwctl
 from tests.support.ct_traffic import both_ways
 from tests.support.helper_fixture import dial, listener

@@ -8,11 +8,11 @@ from contextlib import ExitStack
 
 import pytest
 
-from hafw.clients.client import LocalClient, Unavailable
+from hafw.base.paths import NodePaths
+from hafw.features.membership.seen_takeovers import read_takeovers
 from hafw.lab.config_files import balanced_config_file, routed_config_file
 from hafw.lab.lab import Lab
-from hafw.node.membership.seen_takeovers import read_takeovers
-from hafw.paths import NodePaths
+from hafw.runtime.clients.client import LocalClient, Unavailable
 from tests.support.busy_connections import connections
 from tests.support.commands import hafwctl
 from tests.support.operated_site import FOLDER, POLICY, BareMachines

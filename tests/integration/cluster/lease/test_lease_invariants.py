@@ -15,14 +15,14 @@ from pathlib import Path
 import pytest
 
 from cluster.gate.deadlines import GateReader
-from hafw.clients.client import LocalClient, Unavailable
+from hafw.base.human import epoch_node
 from hafw.config.cpus import policy_cpu, usable_cpus
 from hafw.config.sections import RESTART_WAIT_MS
-from hafw.human import epoch_node
 from hafw.lab.checkers.forwarding import build_frame
 from hafw.lab.lab import Lab
 from hafw.lab.namespaces import call_in
 from hafw.lab.timeouts import IdleTimeout
+from hafw.runtime.clients.client import LocalClient, Unavailable
 from tests.support.paths import SUPPORT
 from tests.support.site import GROUP, Site, big_policy, boottime_ns
 from tests.support.time_bounds import assert_in_time, assert_lease_kept, assert_still_holder

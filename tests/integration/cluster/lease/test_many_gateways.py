@@ -3,14 +3,14 @@
 import pytest
 
 from cluster.gate.deadlines import GateReader
-from hafw.clients.client import LocalClient, Unavailable
-from hafw.errors import StateError
+from hafw.base.errors import StateError
+from hafw.base.paths import NodePaths
 from hafw.lab.checkers.overlap import MoveWindow
 from hafw.lab.checkers.processes import GateChecker
 from hafw.lab.config_files import default_config_file, generate_cluster_yaml
 from hafw.lab.lab import Lab
 from hafw.lab.probes.plan import Addresses, ProbeSet, plan_probes
-from hafw.paths import NodePaths
+from hafw.runtime.clients.client import LocalClient, Unavailable
 from tests.support.commands import table, well
 from tests.support.own_lab import TOLERANT_TIMERS
 from tests.support.site import boottime_ns

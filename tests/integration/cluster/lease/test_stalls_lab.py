@@ -9,8 +9,8 @@ from contextlib import suppress
 
 import pytest
 
-from hafw.clients.raft import RaftClient
 from hafw.lab.files import lab_directory
+from hafw.runtime.clients.raft import RaftClient
 from hafw.status.log_events import ROUTINE_S
 from tests.support.commands import hafwctl
 from tests.support.own_lab import own_lab

@@ -13,11 +13,11 @@ from pathlib import Path
 import pytest
 
 from cluster.gate.deadlines import GateReader
-from hafw.clients.client import LocalClient
+from hafw.base.ipc.messages import LeasedStatus
 from hafw.config.load import load_cluster
-from hafw.ipc.messages import LeasedStatus
+from hafw.features.network.node_setup import prepare_node, teardown_node
 from hafw.kernel.nft.tables import OWN_TABLES
-from hafw.node.network.setup import prepare_node, teardown_node
+from hafw.runtime.clients.client import LocalClient
 from tests.support.gate_env import CONFIG_TEXT, GROUP, built_net, now_ns
 from tests.support.time_bounds import assert_still_holder
 from tests.support.waiting import wait_5s as wait_for

@@ -25,10 +25,10 @@ from cluster.lease.events import VoterRecord
 from cluster.lease.wire import Codec, Envelope, LeasePrepare, Promise, SessionAck, derive_key
 from cluster.leased.voters_file import write_voters
 from cluster.refusals import LEASED_REFUSALS
-from hafw.conditions.leased import HEARTBEAT_VERSION_DIFFERS
+from hafw.base.conditions.leased import HEARTBEAT_VERSION_DIFFERS
+from hafw.base.human import make_epoch
+from hafw.base.ipc.messages import LeasedStatus, MoveRequest, StatusRequest, decode_leased, encode
 from hafw.config.load import load_cluster
-from hafw.human import make_epoch
-from hafw.ipc.messages import LeasedStatus, MoveRequest, StatusRequest, decode_leased, encode
 from hafw.kernel.netns import entered
 from hafw.lab.timeouts import IdleTimeout
 from tests.support.conditions import codes

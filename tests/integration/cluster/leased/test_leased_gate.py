@@ -18,12 +18,12 @@ from cluster.gate import attachment as gate
 from cluster.gate.watch import ROUND_NS
 from cluster.leased.daemon import Leased, now_boottime_ns
 from cluster.leased.realtime import GcSchedule
-from hafw.clients.client import LocalClient
-from hafw.ipc.messages import LeasedStatus, SyncBeacon, encode
+from hafw.base.ipc.messages import LeasedStatus, SyncBeacon, encode
+from hafw.base.process.instance import claim_instance
+from hafw.base.process.logs import configure_logs
+from hafw.features.network.node_setup import prepare_node, teardown_node
 from hafw.lab.timeouts import IdleTimeout
-from hafw.node.network.setup import prepare_node, teardown_node
-from hafw.process.instance import claim_instance
-from hafw.process.logs import configure_logs
+from hafw.runtime.clients.client import LocalClient
 from tests.support.gate_env import built_net
 from tests.support.inherited_config import start_given
 

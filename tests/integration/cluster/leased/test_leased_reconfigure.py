@@ -17,14 +17,14 @@ from cluster.gate.deadlines import GateReader
 from cluster.lease.events import VoterRecord
 from cluster.lease.settling import SETTLE_MS
 from cluster.leased.voters_file import write_voters
-from hafw.attraction.virtual_mac import arp_frames, na_frame
-from hafw.clients.client import LocalClient
+from hafw.base.ipc.messages import LeasedStatus, SyncBeacon, encode
+from hafw.config.attraction.virtual_mac import arp_frames, na_frame
 from hafw.config.lease_changes import cluster_digest
 from hafw.config.load import parse_cluster
-from hafw.ipc.messages import LeasedStatus, SyncBeacon, encode
+from hafw.features.network.node_setup import prepare_node, teardown_node
 from hafw.kernel.nft.tables import OWN_TABLES
-from hafw.node.local.configure import configure_leased
-from hafw.node.network.setup import prepare_node, teardown_node
+from hafw.runtime.clients.client import LocalClient
+from hafw.runtime.clients.configure import configure_leased
 from tests.support.conditions import codes
 from tests.support.gate_env import CONFIG_TEXT, GROUP, MAC, VIP4, Sniffer, built_net
 from tests.support.inherited_config import start_given

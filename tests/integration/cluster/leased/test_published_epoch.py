@@ -7,8 +7,8 @@ import pytest
 
 from cluster.gate.deadlines import GateWriter, ensure_map
 from cluster.leased.role_publisher import RolePublisher
-from hafw.ipc.messages import RoleChange
-from hafw.paths import NodePaths
+from hafw.base.ipc.messages import RoleChange
+from hafw.base.paths import NodePaths
 
 pytestmark = [pytest.mark.integration, pytest.mark.quick]
 

@@ -11,7 +11,7 @@ import pytest
 from cluster.blocking_calls import BlockingCallExecutor
 from cluster.leased.heartbeat_paths import PathPlan
 from cluster.leased.sockets import AnnouncementSender, LinkSockets
-from hafw.attraction.virtual_mac import announcement_frames, arp_frames
+from hafw.config.attraction.virtual_mac import announcement_frames, arp_frames
 from hafw.kernel.netns import empty_namespace, entered
 from tests.support.network import HERE, batch
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from hafw.attraction.virtual_mac import arp_frames
+from hafw.config.attraction.virtual_mac import arp_frames
 from hafw.kernel.netns import entered
 from hafw.lab.namespaces import namespace_of
 from tests.bench.harness import wakeup_count

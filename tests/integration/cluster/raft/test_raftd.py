@@ -27,11 +27,11 @@ from cluster.raft.state import (
     hash_token,
 )
 from cluster.raft.wire import RaftCodec, RaftFragment, encode_message
-from hafw.clients.client import Unavailable
-from hafw.conditions.keys import OTHER_KEYS
+from hafw.base.conditions.keys import OTHER_KEYS
+from hafw.base.ipc.messages import ProposeReply, RaftStatus, ReportsRequest
 from hafw.config.load import load_cluster
-from hafw.ipc.messages import ProposeReply, RaftStatus, ReportsRequest
 from hafw.kernel.netns import entered
+from hafw.runtime.clients.client import Unavailable
 from tests.support.commands import hafwctl
 from tests.support.conditions import codes
 from tests.support.raft_fixture import KEY, Member, World, raft_world

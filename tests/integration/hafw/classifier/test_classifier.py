@@ -14,9 +14,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from hafw.classifier.protocol import SPECS_FILE, ClassdReport
-from hafw.durable import write_atomically
-from hafw.flow import (
+from hafw.base.durable import write_atomically
+from hafw.base.flow import (
     HINT_DIRECTOR,
     NEVER_MARK,
     delayed_mark,
@@ -24,9 +23,10 @@ from hafw.flow import (
     hint_after_packets,
     hint_for_owner,
 )
+from hafw.base.paths import NodePaths
+from hafw.classifier.protocol import SPECS_FILE, ClassdReport
 from hafw.kernel.netns import entered
 from hafw.kernel.nft.batch import send_batch
-from hafw.paths import NodePaths
 from hafw.policy.loader.client import read_batch
 from tests.support.policy_namespaces import INNER, LAB, OWN_LAN, SERVER, VIP_WAN, silent
 from tests.support.waiting import wait_15s as wait_for

@@ -9,12 +9,12 @@ import socket
 
 import pytest
 
+from hafw.base.process.instance import running_pid
 from hafw.classifier.protocol import ClassdReport
-from hafw.clients import api
-from hafw.clients.client import Unavailable, ask_hafwd
 from hafw.kernel.netns import entered
 from hafw.lab.files import lab_directory
-from hafw.process.instance import running_pid
+from hafw.runtime.clients import api
+from hafw.runtime.clients.client import Unavailable, ask_hafwd
 from tests.support.network import run
 from tests.support.policy_namespaces import FAMILY, SERVER
 from tests.support.waiting import wait_15s as wait_for

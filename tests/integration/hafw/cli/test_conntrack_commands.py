@@ -16,7 +16,7 @@ from functools import partial
 
 import pytest
 
-from hafw.flow import mark_owner
+from hafw.base.flow import mark_owner
 from hafw.kernel.netns import entered
 from sync.conntrack.requests import build_create
 from sync.conntrack.sockets import RequestSocket

@@ -7,8 +7,8 @@ from contextlib import closing
 
 import pytest
 
-from hafw.errors import KernelError
-from hafw.flow import HANDOVER_MARK, OPEN_MARK
+from hafw.base.errors import KernelError
+from hafw.base.flow import HANDOVER_MARK, OPEN_MARK
 from hafw.kernel.netns import entered
 from hafw.kernel.nft.foreign_chains import foreign_base_chains
 from hafw.kernel.nft.nat_anchor import ANCHOR_TABLE, create_nat_anchor

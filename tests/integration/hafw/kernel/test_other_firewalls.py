@@ -12,11 +12,11 @@ from contextlib import ExitStack
 
 import pytest
 
+from hafw.base.ipc.messages import FastPathPermit
 from hafw.config.load import load_cluster
-from hafw.ipc.messages import FastPathPermit
+from hafw.features.network.fast_path_obstacles import check_machine
 from hafw.kernel.netns import empty_namespace, entered
 from hafw.kernel.nft.blocking_chains import chains_blocking_flows, chains_blocking_heartbeats
-from hafw.node.network.fast_path_obstacles import check_machine
 from tests.bench.forward import LAB_CLUSTER
 
 pytestmark = [pytest.mark.integration, pytest.mark.long, pytest.mark.online]

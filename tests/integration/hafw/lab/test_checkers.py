@@ -15,6 +15,7 @@ import pytest
 from cluster.gate.program import Hook, program_name
 from cluster.leased.realtime import FIFO_PRIORITY
 from hafw.config.cpus import lease_cpu, usable_cpus
+from hafw.features.network.node_setup import prepare_node, teardown_node
 from hafw.kernel import bpf
 from hafw.kernel.bpf_loader import load_compiled
 from hafw.lab.checkers.forwarding import TEST_MAC
@@ -23,7 +24,6 @@ from hafw.lab.checkers.overlap import DEVICE_CHECK_GAP_NS_MAX, MoveWindow
 from hafw.lab.checkers.processes import FrameChecker, GateChecker
 from hafw.lab.probes.loop import now_ns
 from hafw.lab.probes.plan import Addresses
-from hafw.node.network.setup import prepare_node, teardown_node
 from tests.support.gate_env import CONFIG_TEXT, GROUP, Renewal, built_net
 from tests.support.network import Port, bridge, ip, namespaces, sysctl
 from tests.support.time_bounds import assert_gates_clean, assert_in_time

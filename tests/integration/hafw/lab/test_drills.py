@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from hafw.errors import RefusedError
-from hafw.human import epoch_era
+from hafw.base.errors import RefusedError
+from hafw.base.human import epoch_era
 from hafw.lab.drills.faults import ClusterObserver, FaultInjector
 from hafw.lab.drills.run import lab_for_drills
 from hafw.lab.lab import Lab

@@ -14,12 +14,12 @@ from contextlib import ExitStack
 
 import pytest
 
-from hafw.errors import StateError
+from hafw.base.errors import StateError
+from hafw.base.paths import NodePaths
 from hafw.lab.files import hold_file
 from hafw.lab.lab import Lab
 from hafw.lab.namespaces import call_in, namespace_inode
 from hafw.lab.timeouts import IdleTimeout
-from hafw.paths import NodePaths
 from tests.support.network import inside, on
 
 pytestmark = [pytest.mark.integration, pytest.mark.timed]

@@ -15,12 +15,12 @@ from pathlib import Path
 
 import pytest
 
-from hafw.errors import StateError
+from hafw.base.errors import StateError
+from hafw.base.paths import NodePaths
 from hafw.lab import labd
 from hafw.lab.files import hold_file, lab_directory
 from hafw.lab.lab import Lab
 from hafw.lab.namespaces import namespace_inode
-from hafw.paths import NodePaths
 from tests.support.own_lab import TOLERANT_TIMERS
 from tests.support.waiting import wait_20s as wait_for
 

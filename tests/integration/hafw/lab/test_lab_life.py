@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from hafw.errors import RefusedError, StateError
+from hafw.base.errors import RefusedError, StateError
 from hafw.lab import files
 from hafw.lab.config_files import default_config_file
 from hafw.lab.lab import Lab

@@ -7,12 +7,12 @@ import subprocess
 
 import pytest
 
-from hafw.crypto.keyring import read_key
-from hafw.errors import RefusedError
+from hafw.base.crypto.keyring import read_key
+from hafw.base.errors import RefusedError
+from hafw.base.paths import NodePaths
 from hafw.lab.files import MARKER, is_marked
 from hafw.lab.lab import Lab
 from hafw.lab.namespaces import namespace_inode
-from hafw.paths import NodePaths
 from tests.support.network import inside
 
 pytestmark = pytest.mark.integration

@@ -8,8 +8,8 @@ from contextlib import closing
 
 import pytest
 
+from hafw.base.errors import StateError
 from hafw.config.cpus import usable_cpus
-from hafw.errors import StateError
 from hafw.lab import pause_watch
 from hafw.lab.pause_watch import PauseWatch
 from tests.support.waiting import wait_for

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from hafw.errors import StateError
+from hafw.base.errors import StateError
 from hafw.lab.probes.agent import AgentReply, AgentRequest
 from hafw.lab.probes.plan import Addresses, ProbeSet, plan_probes
 from hafw.lab.probes.process import LineProcess

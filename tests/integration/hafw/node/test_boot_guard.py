@@ -9,6 +9,7 @@ from ipaddress import ip_address
 
 import pytest
 
+from hafw.base.paths import NodePaths
 from hafw.kernel import sysctl
 from hafw.kernel.netns import empty_namespace, entered
 from hafw.kernel.nft.blocking_chains import chains_blocking_flows
@@ -17,7 +18,6 @@ from hafw.kernel.nft.guard import Opening, open_ports
 from hafw.kernel.nft.tables import BOOT_TABLE, OWN_TABLES, START_TABLE, inet_table_exists
 from hafw.node.dependencies import _set_forwarding
 from hafw.node.network.removal import remove_rules
-from hafw.paths import NodePaths
 from hafw.policy.loader.stored_access import Access, close_gateway, write_access
 from hafw.policy.reader import pack
 from hafw.policy.store.files import LISTS, PolicyStore, encode_with_checksum

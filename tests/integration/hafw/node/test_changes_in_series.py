@@ -9,10 +9,10 @@ import pytest
 
 from cluster.gate import own_packets
 from cluster.gate.deadlines import GateWriter
-from hafw.attraction import group_interfaces
+from hafw.base.errors import KernelError
+from hafw.config.attraction import group_interfaces
 from hafw.config.load import load_cluster
-from hafw.errors import KernelError
-from hafw.node.network.setup import check_node, prepare_node, teardown_node, vips_of
+from hafw.features.network.node_setup import check_node, prepare_node, teardown_node, vips_of
 from tests.integration.cluster.gate.test_own_gate import FAR, says
 from tests.support.gate_env import CONFIG_TEXT, GROUP, VIP4, VIP6, built_net, now_ns
 

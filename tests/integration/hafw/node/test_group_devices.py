@@ -10,7 +10,7 @@ import pytest
 import structlog
 
 from hafw.config.sections import DeviceConfig
-from hafw.node.network.group_devices import GroupDevices
+from hafw.features.network.group_devices import GroupDevices
 from tests.support.gate_env import built_net
 from tests.support.waiting import wait_5s as wait_for
 

@@ -16,8 +16,8 @@ from pathlib import Path
 
 import pytest
 
-from hafw.clients import api
-from hafw.process.instance import process_state
+from hafw.base.process.instance import process_state
+from hafw.runtime.clients import api
 from tests.support.commands import hafwctl
 from tests.support.hafwd_fixture import LAB_CONFIG, hafwd_world
 from tests.support.waiting import wait_15s as wait_for

@@ -15,8 +15,8 @@ from typing import Any
 
 import pytest
 
+from hafw.base.process.instance import running_pid
 from hafw.lab.drills.faults import ClusterObserver
-from hafw.process.instance import running_pid
 from tests.support.commands import hafwctl
 from tests.support.site import Site
 from tests.support.time_bounds import assert_in_time, assert_lease_kept, assert_still_holder

@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from hafw.clients import api
+from hafw.runtime.clients import api
 from tests.support.hafwd_fixture import hafwd_world
 from tests.support.waiting import wait_15s as wait_for
 

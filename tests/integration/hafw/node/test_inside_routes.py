@@ -5,10 +5,10 @@ import asyncio
 import pytest
 
 from hafw.config.load import load_cluster
+from hafw.features.network.inside_routes import InsideRouteMonitor
 from hafw.kernel.netns import entered
 from hafw.lab.config_files import routed_config_file
-from hafw.node.local.faults import FaultSource
-from hafw.node.network.inside_routes import InsideRouteMonitor
+from hafw.runtime.faults import FaultSource
 from tests.support.network import Port, cable, ip, namespaces
 
 pytestmark = [pytest.mark.integration, pytest.mark.quick]

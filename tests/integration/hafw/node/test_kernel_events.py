@@ -6,7 +6,7 @@ import pytest
 
 from hafw.kernel import sysctl
 from hafw.kernel.netns import empty_namespace, entered
-from hafw.node.kernel_events import KernelEvents
+from hafw.runtime.kernel_events import KernelEvents
 from tests.support.network import run
 
 pytestmark = [pytest.mark.integration, pytest.mark.quick]

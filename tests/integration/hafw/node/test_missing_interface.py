@@ -6,9 +6,14 @@ import subprocess
 import pytest
 
 from cluster.gate.attachment import attached, pinned_groups
+from hafw.features.network.drift import DriftDetector
+from hafw.features.network.node_setup import (
+    SegmentSetupError,
+    find_problems,
+    prepare_node,
+    teardown_node,
+)
 from hafw.kernel import sysctl
-from hafw.node.network.drift import DriftDetector
-from hafw.node.network.setup import SegmentSetupError, find_problems, prepare_node, teardown_node
 from tests.support.gate_env import GROUP, built_net
 from tests.support.waiting import wait_5s
 

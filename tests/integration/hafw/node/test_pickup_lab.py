@@ -8,12 +8,12 @@ from functools import partial
 
 import pytest
 
+from hafw.features.pickup import open_window
 from hafw.kernel import sysctl
 from hafw.lab.drills.faults import ClusterObserver, FaultInjector
 from hafw.lab.files import pickup
 from hafw.lab.namespaces import call_in, namespace_of
 from hafw.lab.timeouts import wait_until
-from hafw.node.pickup import open_window
 from tests.support.network import batch
 from tests.support.own_lab import own_lab
 

@@ -9,11 +9,11 @@ import pytest
 
 from cluster.leased.placement_file import read_placement
 from cluster.raft.state import ClearLosses
-from hafw.clients.raft import RaftClient
+from hafw.base.paths import NodePaths
 from hafw.lab.drills.report import render_drill
 from hafw.lab.drills.run import run_with_retry
 from hafw.lab.namespaces import kill_all_in, namespace_of
-from hafw.paths import NodePaths
+from hafw.runtime.clients.raft import RaftClient
 from tests.support.commands import hafwctl, table, well
 from tests.support.site import Site
 from tests.support.time_bounds import excused

@@ -10,12 +10,12 @@ from contextlib import contextmanager
 
 import pytest
 
+from hafw.base.crypto.keyring import Keyring, RingKey, encode_keyring
+from hafw.base.durable import write_atomically
+from hafw.base.paths import NodePaths
 from hafw.config.load import load_cluster
-from hafw.crypto.keyring import Keyring, RingKey, encode_keyring
-from hafw.durable import write_atomically
 from hafw.kernel.netns import empty_namespace, entered
-from hafw.node.policy.channel import CONNECTIONS_MAX, PolicyChannel
-from hafw.paths import NodePaths
+from hafw.runtime.channel import CONNECTIONS_MAX, PolicyChannel
 from tests.support.own_lab import FOLDER
 
 pytestmark = pytest.mark.integration
@@ -67,7 +67,7 @@ def test_megabytes_over_the_second_link(tmp_path, monkeypatch, sync, raft, answe
 
 def test_idle_connections_make_room_for_a_gateway(tmp_path, monkeypatch):
     monkeypatch.setenv("HAFW_ETC_ROOT", str(tmp_path))
-    monkeypatch.setattr("hafw.node.policy.channel.GREET_S", 60)
+    monkeypatch.setattr("hafw.runtime.channel.GREET_S", 60)
     config = load_cluster(FOLDER / "cluster.yaml")
     addresses = {
         node: str(config.nodes[node].links["sync1"].address.ip) for node in ("gw1", "gw2")

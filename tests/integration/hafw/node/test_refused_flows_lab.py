@@ -13,7 +13,7 @@ from ipaddress import ip_address
 
 import pytest
 
-from hafw.flow import FlowKey
+from hafw.base.flow import FlowKey
 from hafw.kernel.netns import entered
 from hafw.policy.store.files import PolicyStore
 from hafw.policy.store.pending_flows import read_pending

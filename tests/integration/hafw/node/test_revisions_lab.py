@@ -14,17 +14,17 @@ from pathlib import Path
 
 import pytest
 
+from hafw.base.process.instance import running_pid
 from hafw.config.load import parse_cluster
 from hafw.config.on_role_file import without_commands
 from hafw.config.running import recorded_config
+from hafw.config.witness_file import for_witness
 from hafw.kernel.netns import entered, path_of
 from hafw.lab.files import lab_directory
 from hafw.policy.sources import unpack
 from hafw.policy.store.cluster_text import read_record
 from hafw.policy.store.files import PolicyStore
 from hafw.policy.store.pending_flows import read_pending
-from hafw.process.instance import running_pid
-from hafw.setup.adapt import for_witness
 from tests.support.changing_lab import DMZ_HOST, POLICY, changing_lab
 from tests.support.commands import table
 from tests.support.config_series import command

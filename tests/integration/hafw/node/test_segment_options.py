@@ -14,11 +14,11 @@ from ruamel.yaml import YAML
 from cluster.gate.deadlines import GateWriter
 from cluster.gate.source_mac import map_entries, program_loader, wanted_source_macs
 from hafw.config.model import ClusterConfig
+from hafw.features.network import group_devices
+from hafw.features.network.node_setup import prepare_node, teardown_node
+from hafw.features.network.segment_options import SegmentOptions
 from hafw.kernel import bpf
 from hafw.kernel.device_list import read_devices
-from hafw.node.network import group_devices
-from hafw.node.network.segment_options import SegmentOptions
-from hafw.node.network.setup import prepare_node, teardown_node
 from hafw.status.host import HostReader
 from tests.support.booted_lab import added
 from tests.support.gate_env import CONFIG_TEXT, GROUP, MAC, Renewal, built_net, now_ns

@@ -16,20 +16,20 @@ from ruamel.yaml import YAML
 
 from cluster.gate.attachment import attached, forget_group
 from cluster.gate.deadlines import Deadlines, GateReader, GateWriter, check_bpffs
+from hafw.base.errors import StateError
+from hafw.base.process.instance import claim_instance
 from hafw.config.load import load_cluster
-from hafw.errors import StateError
-from hafw.kernel import bpf, sysctl
-from hafw.kernel.device_list import mac_of, mtu_of
-from hafw.kernel.features import missing_features
-from hafw.node.network.drift import SETTINGS_EACH, DriftDetector
-from hafw.node.network.setup import (
+from hafw.features.network.drift import SETTINGS_EACH, DriftDetector
+from hafw.features.network.node_setup import (
     SegmentSetupError,
     check_node,
     find_problems,
     prepare_node,
     teardown_node,
 )
-from hafw.process.instance import claim_instance
+from hafw.kernel import bpf, sysctl
+from hafw.kernel.device_list import mac_of, mtu_of
+from hafw.kernel.features import missing_features
 from tests.support.gate_env import CONFIG_TEXT, GROUP, MAC, VIP4, VIP6, Renewal, built_net
 from tests.support.waiting import wait_for
 

@@ -11,7 +11,7 @@ from ipaddress import ip_address
 
 import pytest
 
-from cluster.checksum import checksum
+from hafw.base.checksum import checksum
 from hafw.lab.config_files import default_config_file
 from hafw.lab.lab import Lab
 from hafw.lab.namespaces import call_in

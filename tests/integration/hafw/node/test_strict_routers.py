@@ -18,11 +18,16 @@ from cluster.blocking_calls import BlockingCallExecutor
 from cluster.health.look_sockets import LookSockets, plan_looks
 from cluster.lease.events import LookRound
 from cluster.leased.router_updates import RouterUpdates
+from hafw.base.frames import NO_ADDRESS, request_frame
 from hafw.config.document import parse_document, validate
 from hafw.config.model import ClusterConfig
-from hafw.kernel.netns import entered
-from hafw.neighbours import asking
-from hafw.neighbours.asking import (
+from hafw.features.network import strict_routers
+from hafw.features.network.strict_routers import resolve_neighbours, strict_senders
+from hafw.features.selftest.hosts import SegmentHosts
+from hafw.features.selftest.ports import HostAnswered, SolicitHosts
+from hafw.features.selftest.wire import HostsHeard
+from hafw.kernel.neighbours import asking
+from hafw.kernel.neighbours.asking import (
     QUIET_S,
     RETRY_S,
     NeighbourAsker,
@@ -30,12 +35,7 @@ from hafw.neighbours.asking import (
     group_senders,
     segment_network,
 )
-from hafw.neighbours.frames import NO_ADDRESS, request_frame
-from hafw.node.network import strict_routers
-from hafw.node.network.strict_routers import resolve_neighbours, strict_senders
-from hafw.selftest.hosts import SegmentHosts
-from hafw.selftest.ports import HostAnswered, SolicitHosts
-from hafw.selftest.wire import HostsHeard
+from hafw.kernel.netns import entered
 from tests.support.network import Port, batch, cable, namespaces, run, sysctl
 from tests.support.policy_namespaces import LAB
 from tests.support.waiting import wait_5s
@@ -245,5 +245,5 @@ def test_the_self_test_gets_an_answer_from_the_router(monkeypatch, answering):
     with entered(GATEWAY):
         assert hosts.draw("wan")[:2] == [ROUTER4, ROUTER6]
         wait_5s("the router answers", is_answered)
-        monkeypatch.setattr("hafw.selftest.hosts.LISTEN_S", 0)
+        monkeypatch.setattr("hafw.features.selftest.hosts.LISTEN_S", 0)
         is_answered()  # This round closes the sockets.

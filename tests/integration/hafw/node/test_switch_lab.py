@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from hafw.flow import GROUP_MASK, GROUP_SHIFT
+from hafw.base.flow import GROUP_MASK, GROUP_SHIFT
 from hafw.policy.loader.client import read_policy_record
 from tests.support.changing_lab import DMZ_HOST, changing_lab
 from tests.support.commands import well

@@ -8,19 +8,19 @@ from ipaddress import ip_address, ip_network
 
 import pytest
 
-from hafw.kernel.netns import empty_namespace, entered
-from hafw.kernel.rules import uplink_mark
-from hafw.node.network.tunnel_networks import RELEASE_S, TunnelMemory
-from hafw.node.network.tunnel_rules import (
+from hafw.base.paths import NodePaths
+from hafw.features.services.wireguard_setup import read_setup
+from hafw.features.tunnels.networks import RELEASE_S, TunnelMemory
+from hafw.features.tunnels.rules import (
     StoredNetworks,
     guard_networks,
     guard_stored_networks,
     store,
 )
-from hafw.node.network.tunnel_survey import TunnelSurveyor
-from hafw.paths import NodePaths
+from hafw.features.tunnels.survey import TunnelSurveyor
+from hafw.kernel.netns import empty_namespace, entered
+from hafw.kernel.rules import uplink_mark
 from hafw.policy.loader.uplink_routes import LoadedUplink, update_uplink_routes
-from hafw.services.wireguard_setup import read_setup
 from sync.conntrack.selection import Filter, find
 from sync.conntrack.table import LocalConntrackTable
 from tests.support.config_edits import edited

@@ -7,9 +7,9 @@ from contextlib import contextmanager
 import pytest
 from ruamel.yaml import YAML
 
+from cluster.membership.voters import redundancy_warning
+from hafw.base.paths import NodePaths
 from hafw.lab.lab import Lab
-from hafw.membership.voters import redundancy_warning
-from hafw.paths import NodePaths
 from tests.support.commands import hafwctl, told
 from tests.support.site import Site, in_force
 from tests.support.time_bounds import assert_lease_kept, assert_still_holder

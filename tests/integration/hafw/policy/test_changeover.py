@@ -5,13 +5,13 @@ import time
 
 import pytest
 
+from hafw.base.errors import RefusedError
+from hafw.base.paths import NodePaths
 from hafw.classifier.protocol import ClassifierSpec
 from hafw.classifier.startup import check_startup
 from hafw.config.load import load_cluster
-from hafw.errors import RefusedError
 from hafw.kernel.netns import entered
 from hafw.kernel.nft.nat_anchor import create_nat_anchor
-from hafw.paths import NodePaths
 from hafw.policy.loader import install
 from tests.support.network import ip
 from tests.support.policy_namespaces import SERVER, VIP_WAN

@@ -8,11 +8,11 @@ from ipaddress import ip_address
 import pytest
 import structlog
 
+from hafw.base.paths import NodePaths
 from hafw.config.load import load_cluster
+from hafw.features.tunnels import takeover as tunnels
+from hafw.features.tunnels.dialled import DialledVips
 from hafw.kernel.netns import entered
-from hafw.node.network import tunnels
-from hafw.node.network.dialled import DialledVips
-from hafw.paths import NodePaths
 from hafw.policy.loader.uplink_routes import loaded_uplinks, update_uplink_routes
 from hafw.status.report import PeerEndpoint
 from tests.support.nat_cases import Flows, at, cluster_text, furnish, ip_both, spelled

@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 
 import pytest
 
-from hafw.flow import TCP_STATES, FlowKey, SctpState, hafw_mark
+from hafw.base.flow import TCP_STATES, FlowKey, SctpState, hafw_mark
 from hafw.kernel.netns import entered
 from hafw.kernel.nft.libnftables import Nftables
 from hafw.policy.compiler.event_masks import add_event_mask_chains, tcp_mask_jump

@@ -6,9 +6,9 @@ import socket
 import pytest
 from netfilterqueue import NetfilterQueue
 
+from hafw.features.inspection.components import loaded_queues
 from hafw.kernel.netns import entered
 from hafw.kernel.nfqueue import read_queues
-from hafw.node.inspection.monitor import loaded_queues
 from tests.support.policy_namespaces import SERVER, silent
 from tests.support.waiting import wait_for
 

@@ -9,18 +9,18 @@ from ipaddress import ip_address
 
 import pytest
 
+from hafw.base.errors import KernelError
+from hafw.base.paths import NodePaths
 from hafw.config.load import load_cluster
-from hafw.errors import KernelError
 from hafw.kernel.netns import entered
 from hafw.kernel.nft.batch import send_batch
 from hafw.kernel.nft.tables import ruleset_generation
-from hafw.node.runtime.worker import run_worker
-from hafw.paths import NodePaths
 from hafw.policy.loader import install, prepared, worker
 from hafw.policy.loader.client import parse_result, read_batch
 from hafw.policy.store import kernel_sets
 from hafw.policy.store.files import LISTS, PolicyStore, encode_with_checksum
 from hafw.policy.store.spans import FOREVER, spans_of
+from hafw.runtime.worker import run_worker
 from tests.support.policy_packets import ZONES, arrived, passing, udp
 from tests.support.policy_worker import worker_command
 

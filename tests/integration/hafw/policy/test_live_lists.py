@@ -13,14 +13,12 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
+from hafw.base.paths import NodePaths
+from hafw.features.operations.lists import sets_of_list
 from hafw.kernel.clock import system_ms
 from hafw.kernel.netns import empty_namespace, entered
 from hafw.kernel.nft.batch import send_batch
 from hafw.kernel.nft.tables import ruleset_generation
-from hafw.node.policy import live_lists
-from hafw.node.policy.manager import PolicyManager
-from hafw.operations.lists import sets_of_list
-from hafw.paths import NodePaths
 from hafw.policy.store import kernel_sets
 from hafw.policy.store.files import LISTS, PolicyStore, encode_with_checksum
 from hafw.policy.store.list_names import sets_by_list
@@ -35,6 +33,8 @@ from hafw.policy.store.spans import (
     stamped_update,
     whole_content,
 )
+from hafw.revisions.policy import live_lists
+from hafw.revisions.policy.manager import PolicyManager
 
 pytestmark = pytest.mark.integration
 NOW, HOUR, SIZE = 1_800_000_000_000, 3_600_000, 40

@@ -5,8 +5,8 @@ from ipaddress import ip_address
 
 import pytest
 
+from hafw.base.flow import AF_INET, AF_INET6, IPPROTO_TCP, Tuple
 from hafw.config.load import load_cluster
-from hafw.flow import AF_INET, AF_INET6, IPPROTO_TCP, Tuple
 from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.reader import load_policy
 from hafw.policy.testing.network import described_sandbox, route_remote_addresses

@@ -14,12 +14,12 @@ from cluster.health.needs import ForwardingRequirements, InterfaceModel
 from cluster.health.routes import DefaultRoute, default_route
 from cluster.health.upstream_sockets import echo_request as echo_request_of_check
 from cluster.health.upstream_sockets import is_echo_reply, open_ping_socket
+from hafw.base.flow import HANDOVER_MARK, HOST_PROBE_MARK
 from hafw.config.load import load_cluster
-from hafw.flow import HANDOVER_MARK, HOST_PROBE_MARK
+from hafw.features.uplinks.routing import UplinkRouting, update_uplink_mtus
 from hafw.kernel.netns import entered
-from hafw.node.network.uplinks import UplinkRouting, update_uplink_mtus
-from hafw.node.runtime.repair_log import RepairLog
 from hafw.policy.loader.uplink_routes import loaded_uplinks, update_uplink_routes
+from hafw.runtime.repair_log import RepairLog
 from tests.support.helped_flows import EVERY, SPOKEN, announce, begin, helpers_in
 from tests.support.nat_cases import (
     LEFT,

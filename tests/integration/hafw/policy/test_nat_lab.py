@@ -10,7 +10,7 @@ from ipaddress import ip_address
 
 import pytest
 
-from hafw.flow import AF_INET6, IPPROTO_TCP, Tuple, mark_owner
+from hafw.base.flow import AF_INET6, IPPROTO_TCP, Tuple, mark_owner
 from hafw.kernel.fast_flows import FastFlows
 from hafw.lab.namespaces import SWITCH, namespace_of
 from tests.support.commands import hafwctl

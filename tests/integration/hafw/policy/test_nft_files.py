@@ -5,11 +5,11 @@ import socket
 
 import pytest
 
-from hafw.errors import ConfigError
+from hafw.base.errors import ConfigError
 from hafw.kernel.netns import entered
 from hafw.policy.reader import load_policy, pack
 from hafw.policy.sources import unpack
-from hafw.validation import check_file
+from hafw.revisions.validation import check_file
 from tests.support.network import mac_of
 from tests.support.policy_namespaces import LAB, SERVER, VIP_WAN, datagram, send_frame, silent
 from tests.support.policy_packets import ZONES, arrived, load

@@ -8,8 +8,8 @@ from itertools import count, cycle
 import pytest
 
 from hafw.config.load import load_cluster
-from hafw.migrate.firewall.importer import import_policy
 from hafw.policy.reader import load_policy
+from hafw.tools.migrate.firewall.importer import import_policy
 from tests.support.fast_path_machines import kernel_has
 from tests.support.policy_namespaces import LAB, _with_checksum, ip_frame
 from tests.support.tap_routers import Packet, addresses_of, gateway, load, plain_router

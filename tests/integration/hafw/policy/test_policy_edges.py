@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 
+from hafw.base.errors import ConfigError
+from hafw.base.flow import OPEN_MARK
 from hafw.config.load import parse_cluster
-from hafw.errors import ConfigError
-from hafw.flow import OPEN_MARK
 from hafw.kernel.netns import entered
 from hafw.policy.loader.install import prepare
 from hafw.policy.loader.kernel_state import send_ruleset

@@ -12,12 +12,12 @@ from typing import Any
 
 import pytest
 
-from hafw.errors import KernelError
+from hafw.base.errors import KernelError
+from hafw.base.paths import NodePaths
 from hafw.kernel.netlink import NFTABLES, attribute, message
 from hafw.kernel.netns import entered
 from hafw.kernel.nft.batch import send_batch
 from hafw.kernel.nft.libnftables import Nftables, NftError
-from hafw.paths import NodePaths
 from hafw.policy.compiler.names import TABLES
 from hafw.policy.loader import prepared, worker
 from hafw.policy.loader.client import parse_result, read_batch, read_ruleset

@@ -13,7 +13,7 @@ import pytest
 
 from hafw.policy.schema.fields import ICMP_TYPES, ICMPV6_TYPES
 from hafw.policy.schema.services import BUILT_IN
-from hafw.validation import check_file
+from hafw.revisions.validation import check_file
 from tests.support.kernel_helpers import PRESENT_HELPERS
 from tests.support.network import ip
 from tests.support.policy_namespaces import CLIENT, INNER, SERVER, VIP_WAN, WAIT_S, silent

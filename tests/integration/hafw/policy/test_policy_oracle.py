@@ -21,9 +21,9 @@ from typing import Any
 
 import pytest
 
+from hafw.base.errors import ConfigError
 from hafw.config.document import parse_document
 from hafw.config.load import load_cluster
-from hafw.errors import ConfigError
 from hafw.kernel.netns import entered
 from hafw.kernel.nft.libnftables import Nftables
 from hafw.policy.compiler.compile import compile_policy

@@ -7,9 +7,9 @@ import struct
 
 import pytest
 
+from hafw.base.paths import NodePaths
 from hafw.kernel.netlink import NETLINK_NETFILTER, attribute, message
 from hafw.kernel.netns import entered
-from hafw.paths import NodePaths
 from hafw.policy.loader import large_sets
 from hafw.policy.loader.client import read_ruleset
 from tests.support.policy_namespaces import CLIENT, SERVER, VIP_WAN, tcp_segment

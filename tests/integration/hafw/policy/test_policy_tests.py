@@ -8,8 +8,8 @@ import pytest
 
 from hafw.policy.reader import load_policy
 from hafw.policy.testing import run
-from hafw.setup.node_files import check_texts
-from hafw.validation import check_file
+from hafw.revisions.validation import check_file
+from hafw.tools.setup.node_files import check_texts
 from tests.support.paths import ROOT
 
 pytestmark = [pytest.mark.integration, pytest.mark.early]

@@ -9,7 +9,7 @@ from ipaddress import ip_address
 
 import pytest
 
-from hafw.flow import (
+from hafw.base.flow import (
     IPPROTO_UDP,
     WINDOW_PROBE_ACK,
     Expectation,

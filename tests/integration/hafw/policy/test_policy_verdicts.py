@@ -18,8 +18,8 @@ from typing import NamedTuple
 import pytest
 
 from hafw.config.document import parse_document
+from hafw.features.operations.trace import trace_flow
 from hafw.kernel.netns import entered
-from hafw.operations.trace import trace_flow
 from hafw.policy.reader import validate_policy
 from hafw.policy.testing.run import FailedTestsError, run_tests
 from tests.support.two_gateways import (

@@ -14,15 +14,15 @@ import pytest
 import structlog
 from msgspec.structs import replace
 
+from hafw.base.flow import OPEN_MARK
+from hafw.base.paths import NodePaths
 from hafw.config.load import load_cluster
-from hafw.flow import OPEN_MARK
+from hafw.features.providers.line_sets import LineSets
+from hafw.features.tunnels.dialled import DialledVips
+from hafw.features.uplinks.line_state import LineState
+from hafw.features.uplinks.routing import UplinkRouting
 from hafw.kernel.netns import entered
-from hafw.node.network.dialled import DialledVips
-from hafw.node.network.line_sets import LineSets
-from hafw.node.network.uplinks import UplinkRouting
-from hafw.node.runtime.repair_log import RepairLog
-from hafw.paths import NodePaths
-from hafw.providers.state import LineState
+from hafw.runtime.repair_log import RepairLog
 from hafw.status.report import PeerEndpoint
 from tests.support.nat_cases import Flows
 from tests.support.network import inside, ip, spaces, wait_up

@@ -8,17 +8,17 @@ from contextlib import closing
 
 import pytest
 
+from hafw.base.paths import NodePaths
 from hafw.config.load import load_cluster
+from hafw.features.operations.trace import parse_packet
 from hafw.kernel.netns import entered
-from hafw.operations.trace import parse_packet
-from hafw.paths import NodePaths
 from hafw.policy.loader.client import read_batch
 from hafw.policy.loader.kernel_state import send_ruleset
 from hafw.policy.store.kernel_sets import fill_messages
 from hafw.policy.trace.follow import trace_packet
 from hafw.policy.trace.packets import build
 from hafw.policy.trace.sandbox import SOME_MAC, gateway_sandbox
-from hafw.validation import check_file
+from hafw.revisions.validation import check_file
 from sync.conntrack.table import LocalConntrackTable
 from tests.support.network import inside, ip, run
 from tests.support.policy_namespaces import (

@@ -4,10 +4,10 @@ from contextlib import closing
 
 import pytest
 
-from hafw.errors import StateError
+from hafw.base.errors import StateError
+from hafw.features.operations import packet_reader
+from hafw.features.operations.packet_reader import PacketReader
 from hafw.kernel.netns import entered
-from hafw.operations import packet_reader
-from hafw.operations.packet_reader import PacketReader
 from hafw.policy.compiler import log_points
 from tests.support.policy_namespaces import OWN_LAN, VIP_LAN, datagram
 from tests.support.policy_packets import load, passing, udp

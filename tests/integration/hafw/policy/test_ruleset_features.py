@@ -12,13 +12,13 @@ from itertools import count
 
 import pytest
 
+from hafw.base.errors import ConfigError
 from hafw.config.load import load_cluster
-from hafw.errors import ConfigError
 from hafw.kernel.netns import entered
 from hafw.kernel.nft.blocking_chains import chains_blocking_flows
 from hafw.policy.compiler.names import TABLES
 from hafw.policy.loader.uplink_routes import loaded_uplinks, update_uplink_routes
-from tests.integration.hafw.migrate.test_policy_import import CLUSTER, RULESETS, TUNNELS
+from tests.integration.hafw.tools.migrate.test_policy_import import CLUSTER, RULESETS, TUNNELS
 from tests.support.policy_namespaces import datagram, ip_frame
 from tests.support.same_packets import fate
 from tests.support.tap_routers import ICMP, Packet, gateway, load

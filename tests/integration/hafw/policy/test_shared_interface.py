@@ -12,7 +12,7 @@ from ipaddress import ip_address
 
 import pytest
 
-from hafw.attraction.steering import Steering
+from hafw.config.attraction.steering import Steering
 from hafw.lab.namespaces import namespace_of
 from tests.support.commands import hafwctl, table
 from tests.support.network import inside, run

@@ -10,13 +10,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from hafw.conditions import paths
+from hafw.base.conditions import paths
+from hafw.features.network import sightings
+from hafw.features.network.forwarded_links import ForwardedLinkMonitor
 from hafw.kernel.device_list import mac_of
 from hafw.kernel.netns import entered
-from hafw.node.network import sightings
-from hafw.node.network.forwarded_links import ForwardedLinkMonitor
-from hafw.node.runtime.component import LeasedPolled
 from hafw.policy.compiler.names import SIGHTING_S
+from hafw.runtime.component import LeasedPolled
 from hafw.status.facts import PeerReportFacts
 from hafw.status.host import read_underlay
 from hafw.status.report import LinkEnds, NodeReport

@@ -2,8 +2,8 @@
 
 import pytest
 
+from hafw.base.errors import ConfigError
 from hafw.config.load import load_cluster
-from hafw.errors import ConfigError
 from hafw.kernel.netns import empty_namespace, entered
 from hafw.kernel.nft.libnftables import Nftables
 from hafw.policy.compiler import expressions

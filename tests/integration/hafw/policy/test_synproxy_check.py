@@ -2,10 +2,10 @@
 
 import pytest
 
+from hafw.base.errors import RefusedError
+from hafw.base.paths import NodePaths
 from hafw.config.load import load_cluster
-from hafw.errors import RefusedError
 from hafw.kernel.nft.synproxy_probe import answers_syn, drops_ipv6
-from hafw.paths import NodePaths
 from hafw.policy.loader import admission
 from hafw.policy.reader import pack
 from tests.support.paths import ROOT

@@ -8,12 +8,12 @@ from ipaddress import ip_address
 import pytest
 from click.testing import CliRunner
 
+from hafw.base.errors import HafwError
+from hafw.base.flow import FlowEntry, FlowKey, Tuple, hafw_mark, inverse
 from hafw.cli.traffic.trace import trace
 from hafw.config.load import load_cluster
-from hafw.errors import HafwError
-from hafw.flow import FlowEntry, FlowKey, Tuple, hafw_mark, inverse
+from hafw.features.uplinks.own_route import Detour, set_detours
 from hafw.kernel.netns import empty_namespace, entered
-from hafw.node.network.own_route import Detour, set_detours
 from hafw.policy.loader.uplink_routes import LoadedUplink, update_uplink_routes
 from hafw.policy.trace import sandbox
 from hafw.policy.trace.changed import Control, GatewayCopy, PolicyVersion, changed_flows

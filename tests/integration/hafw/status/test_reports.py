@@ -9,10 +9,10 @@ import sys
 
 import pytest
 
-from hafw.clients import api
-from hafw.clients.client import Unavailable, ask_hafwd
-from hafw.ipc.messages import ReportsReply, ReportsRequest
-from hafw.paths import NodePaths
+from hafw.base.ipc.messages import ReportsReply, ReportsRequest
+from hafw.base.paths import NodePaths
+from hafw.runtime.clients import api
+from hafw.runtime.clients.client import Unavailable, ask_hafwd
 from hafw.status.document import merge
 from tests.support.hafwd_fixture import STUB
 from tests.support.raft_fixture import raft_world

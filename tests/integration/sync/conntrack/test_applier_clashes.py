@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from hafw.flow import IPS_CONFIRMED, IPS_EXPECTED, IPS_SEEN_REPLY, hafw_mark
+from hafw.base.flow import IPS_CONFIRMED, IPS_EXPECTED, IPS_SEEN_REPLY, hafw_mark
 from hafw.kernel.netns import entered
 from sync.conntrack.applier import Applier
 from sync.conntrack.operations import Create

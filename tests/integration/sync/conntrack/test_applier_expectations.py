@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from hafw.flow import IPS_EXPECTED, SeqAdj
+from hafw.base.flow import IPS_EXPECTED, SeqAdj
 from hafw.kernel.netns import entered
 from sync.conntrack.applier import Applier
 from sync.conntrack.operations import (

@@ -8,11 +8,11 @@ from dataclasses import replace
 
 import pytest
 
+from hafw.base.crypto.keyring import read_keyring
+from hafw.base.errors import PeerError
+from hafw.base.flow import SENTINELS, FlowEntry, FlowKey, TcpState, inverse
 from hafw.cli.traffic.conntrack import list_
 from hafw.config.load import load_cluster
-from hafw.crypto.keyring import read_keyring
-from hafw.errors import PeerError
-from hafw.flow import SENTINELS, FlowEntry, FlowKey, TcpState, inverse
 from hafw.kernel.netns import entered
 from sync.conntrack.replies import parse_dump
 from sync.conntrack.requests import build_create

@@ -13,7 +13,7 @@ from ipaddress import ip_address
 
 import pytest
 
-from hafw.flow import IPS_FIXED_TIMEOUT, FlowEntry, FlowKey, SeqAdj, TcpState, inverse
+from hafw.base.flow import IPS_FIXED_TIMEOUT, FlowEntry, FlowKey, SeqAdj, TcpState, inverse
 from hafw.kernel.netns import entered
 from sync.conntrack.replies import parse_events
 from sync.conntrack.requests import (

@@ -13,7 +13,7 @@ import time
 
 import pytest
 
-from hafw.flow import TCP_FLAG_BE_LIBERAL
+from hafw.base.flow import TCP_FLAG_BE_LIBERAL
 from hafw.lab.timeouts import IdleTimeout
 from sync.conntrack.requests import build_create, clear_liberal, tcp_is_learnt
 from tests.support.ct_namespaces import world

@@ -7,8 +7,8 @@ import struct
 
 import pytest
 
-from hafw.errors import KernelError
-from hafw.flow import FlowKey, TcpState
+from hafw.base.errors import KernelError
+from hafw.base.flow import FlowKey, TcpState
 from hafw.kernel.netns import entered
 from sync.conntrack.dumper import Dumper, Waker
 from sync.conntrack.replies import EventKind, MalformedMessageError, parse_dump

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from hafw.flow import (
+from hafw.base.flow import (
     AF_INET,
     IPPROTO_ICMP,
     IPPROTO_SCTP,

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from hafw.ipc.messages import FastPathPermit
+from hafw.base.ipc.messages import FastPathPermit
+from hafw.base.paths import NodePaths
 from hafw.kernel.bpf_tuple import pack_tuple
 from hafw.kernel.fast_flows import FastFlows
 from hafw.kernel.netns import entered
-from hafw.paths import NodePaths
 from sync.conntrack.requests import build_delete, set_offloaded, tcp_is_offloaded
 from sync.fastpath.manager import TCP_SAMPLE
 from sync.groups.table_pass import is_liberal

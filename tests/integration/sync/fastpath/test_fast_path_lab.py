@@ -8,13 +8,13 @@ from contextlib import ExitStack, closing
 
 import pytest
 
+from hafw.base.flow import TCP_FLAG_BE_LIBERAL, TCP_FLAG_OFFLOADED
 from hafw.cli.live.flow_stats import FlowCounter, TopFilter
-from hafw.clients.client import LocalClient
 from hafw.config.cpus import plan_cpus, usable_cpus
-from hafw.flow import TCP_FLAG_BE_LIBERAL, TCP_FLAG_OFFLOADED
 from hafw.kernel.fast_flows import FastFlows
 from hafw.lab.drills.faults import ClusterObserver
 from hafw.lab.namespaces import call_in
+from hafw.runtime.clients.client import LocalClient
 from sync.conntrack import attributes as nl
 from sync.conntrack.replies import messages
 from sync.conntrack.requests import tcp_is_offloaded

@@ -5,15 +5,15 @@ import time
 
 import pytest
 
+from hafw.base.ipc.messages import FastPathPermit
 from hafw.config.load import load_cluster
-from hafw.ipc.messages import FastPathPermit
+from hafw.features.network.fast_path_obstacles import check_machine
+from hafw.features.operations.fast_path import predict
 from hafw.kernel import bpf
 from hafw.kernel.bpf_loader import load_compiled
 from hafw.kernel.netns import empty_namespace, entered
-from hafw.node.network.fast_path_obstacles import check_machine
-from hafw.operations.fast_path import predict
 from hafw.policy.loader.install import prepare
-from hafw.validation import check_file
+from hafw.revisions.validation import check_file
 from sync.conntrack.requests import tcp_is_offloaded
 from sync.fastpath.manager import UNCHECKED_S_MAX
 from tests.bench.forward import LAB_CLUSTER, _with_segments

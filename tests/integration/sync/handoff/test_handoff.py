@@ -9,11 +9,11 @@ from itertools import count
 
 import pytest
 
-from hafw.clients.client import LocalClient
-from hafw.flow import TCP_FLAG_MAXACK_SET, TCP_STATES, FlowKey, Tuple, mark_owner
+from hafw.base.flow import TCP_FLAG_MAXACK_SET, TCP_STATES, FlowKey, Tuple, mark_owner
 from hafw.lab.checkers.forwarding import build_frame
 from hafw.lab.namespaces import call_in
 from hafw.lab.probes.stream import MARKED_PORT
+from hafw.runtime.clients.client import LocalClient
 from sync.conntrack.requests import build_delete
 from sync.conntrack.sockets import RequestSocket
 from sync.groups.table_pass import is_liberal

@@ -9,9 +9,9 @@ from itertools import count
 
 import pytest
 
-from hafw.clients.client import LocalClient
 from hafw.lab.namespaces import call_in
 from hafw.lab.timeouts import wait_until
+from hafw.runtime.clients.client import LocalClient
 from sync.handoff.balance import NeighbourProber
 from sync.handoff.director_shell import OTHER_PATH
 from sync.handoff.routing import IPSEC

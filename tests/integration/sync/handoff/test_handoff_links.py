@@ -5,8 +5,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from hafw.clients.client import LocalClient
-from hafw.ipc.messages import SyncdStatus
+from hafw.base.ipc.messages import SyncdStatus
+from hafw.runtime.clients.client import LocalClient
 from tests.integration.sync.handoff.test_handoff import TCP, UDP, direct, handed, who_forwards
 from tests.support.own_lab import FOLDER, own_lab
 

@@ -8,7 +8,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from hafw.flow import AF_INET, AF_INET6, Tuple
+from hafw.base.flow import AF_INET, AF_INET6, Tuple
 from hafw.kernel import bpf
 from sync.handoff import programs as p
 from sync.handoff.tables import load_admit_program, load_dispatch_program

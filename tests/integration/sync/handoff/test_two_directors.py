@@ -5,9 +5,9 @@ from contextlib import ExitStack
 
 import pytest
 
-from hafw.clients.client import LocalClient
 from hafw.lab.config_files import generate_cluster_yaml
 from hafw.lab.namespaces import call_in
+from hafw.runtime.clients.client import LocalClient
 from tests.support.commands import hafwctl
 from tests.support.own_lab import own_lab
 from tests.support.waiting import wait_20s

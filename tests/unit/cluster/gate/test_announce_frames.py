@@ -5,9 +5,9 @@ from ipaddress import IPv4Address, IPv6Address
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hafw.attraction import node_methods
-from hafw.attraction.model import eui64_link_local
-from hafw.attraction.virtual_mac import (
+from hafw.config.attraction import node_methods
+from hafw.config.attraction.model import eui64_link_local
+from hafw.config.attraction.virtual_mac import (
     announcement_frames,
     arp_frames,
     na_frame,

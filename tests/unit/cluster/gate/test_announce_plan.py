@@ -3,7 +3,7 @@
 from ipaddress import IPv4Address, IPv6Address
 
 from cluster.lease.group import BATCH_FRAMES, AnnounceQueue
-from hafw.attraction.virtual_mac import announcement_frames, report_frames
+from hafw.config.attraction.virtual_mac import announcement_frames, report_frames
 
 MAC = "00:00:5e:00:01:2a"
 

@@ -26,7 +26,7 @@ from cluster.gate.device_plan import (
     UnpinGroup,
     plan,
 )
-from hafw.attraction.model import GroupInterface, eui64_link_local
+from hafw.config.attraction.model import GroupInterface, eui64_link_local
 from hafw.kernel.device_list import AddressState, DeviceState
 
 PARENTS = {"lan0": 2, "wan0": 3}

@@ -16,9 +16,9 @@ from cluster.lease.events import (
     OwnFaults,
     RequestPosition,
 )
-from hafw.conditions.checks import CHECK_FAILS
+from hafw.base.conditions.checks import CHECK_FAILS
+from hafw.base.ipc.messages import Fault
 from hafw.config.load import load_cluster
-from hafw.ipc.messages import Fault
 from tests.support.lease_fixture import (
     HEARTBEAT,
     MS,

@@ -9,8 +9,8 @@ from cluster.lease.wire import (
     Promise,
     Propose,
 )
-from hafw.human import make_epoch
-from hafw.ipc.messages import Position
+from hafw.base.human import make_epoch
+from hafw.base.ipc.messages import Position
 from tests.support.lease_fixture import KEPT, MS, T, params
 
 ERA = 3

@@ -17,9 +17,9 @@ from cluster.lease.wire import (
     Codec,
     NodeReport,
 )
-from hafw.conditions import fitness
+from hafw.base.conditions import fitness
+from hafw.base.errors import ConfigError
 from hafw.config.load import load_cluster
-from hafw.errors import ConfigError
 from tests.support.lease_fixture import LAB, PAIR, START, VOTED, Alone, T, done, params
 from tests.support.node_facts import CONFIG
 

@@ -18,9 +18,9 @@ from cluster.lease.core import LeaseCore
 from cluster.lease.events import GroupParams, SyncdMessageReceived
 from cluster.lease.view import COUNTER_MAX
 from cluster.lease.wire import AdvertisedVoters, Beat, GroupBeat, LeasePrepare
+from hafw.base.human import make_epoch
+from hafw.base.ipc.messages import NearlySynced, Placement, SyncBeacon
 from hafw.config.sections import VoterSet
-from hafw.human import make_epoch
-from hafw.ipc.messages import NearlySynced, Placement, SyncBeacon
 from tests.support.lease_fixture import HEARTBEAT, MS, START, VOTED, Bench, T, params, sent
 from tests.support.ranking import rank
 

@@ -11,8 +11,8 @@ from cluster.lease.events import (
 )
 from cluster.lease.handover import POSITION_BEATS
 from cluster.lease.wire import Beat, GroupBeat, LeasePrepare, LeaseRelease, Propose
-from hafw.human import make_epoch
-from hafw.ipc.messages import MoveRequest, Position, PositionReply
+from hafw.base.human import make_epoch
+from hafw.base.ipc.messages import MoveRequest, Position, PositionReply
 from tests.support.lease_fixture import (
     HEARTBEAT,
     MS,

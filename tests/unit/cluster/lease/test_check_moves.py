@@ -3,8 +3,8 @@
 import pytest
 
 from cluster.lease.events import BlockedReported, PlacementChanged, RequestPosition
-from hafw.conditions.checks import CHECK_FAILS
-from hafw.ipc.messages import Fault, Placement
+from hafw.base.conditions.checks import CHECK_FAILS
+from hafw.base.ipc.messages import Fault, Placement
 from tests.support.lease_fixture import HEARTBEAT, WORSE, done, holder
 
 DNS = Fault(1, "check:dns", CHECK_FAILS(check="dns", reason=""), weight=100, soft=True)

@@ -22,9 +22,9 @@ from cluster.lease.wire import (
     Promise,
     Propose,
 )
+from hafw.base.human import epoch_era, make_epoch
+from hafw.base.ipc.messages import NewEpochRequest
 from hafw.config.sections import VoterSet
-from hafw.human import epoch_era, make_epoch
-from hafw.ipc.messages import NewEpochRequest
 from tests.support.lease_fixture import (
     HEARTBEAT,
     KEPT,

@@ -21,11 +21,11 @@ from cluster.lease.events import (
 )
 from cluster.lease.view import REACHABLE_BEATS
 from cluster.lease.wire import Beat, GroupBeat, LeaseRelease, Propose
-from hafw.conditions.leased import DAMPED
+from hafw.base.conditions.leased import DAMPED
+from hafw.base.human import make_epoch
+from hafw.base.ipc.messages import DampedStatus, Placement
 from hafw.config.load import load_cluster
 from hafw.config.sections import VoterSet
-from hafw.human import make_epoch
-from hafw.ipc.messages import DampedStatus, Placement
 from tests.support.lease_fixture import HEARTBEAT, LAB, MS, START, VOTED, Bench, T, sent, status
 from tests.support.ranking import rank
 

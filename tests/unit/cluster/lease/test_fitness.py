@@ -21,9 +21,9 @@ from cluster.lease.wire import (
     LeasePrepare,
     LeaseRelease,
 )
-from hafw.conditions import fitness
-from hafw.conditions.model import UNCLASSIFIED
-from hafw.ipc.messages import Fault, MoveRequest, Position, PositionReply
+from hafw.base.conditions import fitness
+from hafw.base.conditions.model import UNCLASSIFIED
+from hafw.base.ipc.messages import Fault, MoveRequest, Position, PositionReply
 from tests.support.lease_fixture import HEARTBEAT, MS, Alone, Bench, T, done, holder, sent
 from tests.support.provider_series import LIVE_PROVIDERS
 

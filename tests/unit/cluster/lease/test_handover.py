@@ -30,9 +30,9 @@ from cluster.lease.wire import (
     Promise,
     Propose,
 )
+from hafw.base.human import make_epoch
+from hafw.base.ipc.messages import BEACON_LATE, MoveReply, MoveRequest, Position
 from hafw.config.sections import VoterSet
-from hafw.human import make_epoch
-from hafw.ipc.messages import BEACON_LATE, MoveReply, MoveRequest, Position
 from tests.support.lease_fixture import (
     FOUR,
     HEARTBEAT,

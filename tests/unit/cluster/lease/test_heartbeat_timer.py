@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from cluster.lease.events import SendEnvelope
 from cluster.lease.heartbeat_timer import HeartbeatTimer
 from cluster.lease.wire import Beat, LeaseAccepted, Propose
-from hafw.human import make_epoch
+from hafw.base.human import make_epoch
 from tests.support.lease_fixture import HEARTBEAT, MS, Bench, T
 
 US = 1_000

@@ -3,8 +3,8 @@
 from cluster.lease.events import MoveRequested, PlacementChanged, ReplyMove, SetGate
 from cluster.lease.move_requests import FORCE_MS
 from cluster.lease.wire import ForwardedMove, LeasePrepare, LeaseRelease, MoveAnswer
-from hafw.human import make_epoch
-from hafw.ipc.messages import MoveRequest, Placement
+from hafw.base.human import make_epoch
+from hafw.base.ipc.messages import MoveRequest, Placement
 from tests.support.lease_fixture import HEARTBEAT, MS, Bench, T, done, holder, position, sent
 
 

@@ -7,7 +7,7 @@ from cluster.lease.events import Announce, PlacementChanged
 from cluster.lease.wire import LeasePrepare, LeaseRelease
 from cluster.leased.placement_file import placement_of, read_placement, write_placement
 from cluster.raft.state import ClusterMember, GroupSettings, State
-from hafw.ipc.messages import Placement
+from hafw.base.ipc.messages import Placement
 from tests.support.lease_fixture import HEARTBEAT, MS, Bench, T, sent
 
 NOBODY = Placement({}, [], [])

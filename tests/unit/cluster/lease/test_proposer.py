@@ -7,8 +7,8 @@ import pytest
 from cluster.lease.events import EraPersisted, StopRequested, SyncdMessageReceived
 from cluster.lease.proposer import Proposer
 from cluster.lease.wire import LeaseAccepted, LeasePrepare, LeaseRelease, Promise, Propose
-from hafw.human import make_epoch
-from hafw.ipc.messages import NewEpochRequest
+from hafw.base.human import make_epoch
+from hafw.base.ipc.messages import NewEpochRequest
 from tests.support.lease_fixture import HEARTBEAT, MS, Bench, T, sent
 
 Report = tuple[int, int, bool]

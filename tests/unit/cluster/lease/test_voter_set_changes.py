@@ -2,7 +2,7 @@
 
 from cluster.lease.voters import SETTLE_WAITS_MAX
 from cluster.lease.wire import Beat, GroupBeat
-from hafw.human import make_epoch
+from hafw.base.human import make_epoch
 from tests.support.lease_fixture import (
     FOUR,
     HEARTBEAT,

@@ -21,8 +21,8 @@ from cluster.lease.wire import (
     Promise,
     Propose,
 )
+from hafw.base.human import make_epoch
 from hafw.config.sections import VoterSet
-from hafw.human import make_epoch
 from tests.support.lease_fixture import (
     FOUR,
     HEARTBEAT,

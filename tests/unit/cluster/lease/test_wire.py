@@ -23,7 +23,7 @@ from cluster.lease.wire import (
     SessionAck,
     derive_key,
 )
-from hafw.ipc.messages import Position
+from hafw.base.ipc.messages import Position
 
 KEY = derive_key(bytes(32), cluster_id=7)
 U63 = st.integers(0, (1 << 63) - 1)

@@ -17,10 +17,10 @@ from cluster.leased.disk_writer import DiskWriter
 from cluster.leased.era_file import had_voters, read_era
 from cluster.leased.longest_file import read_longest_ms
 from cluster.leased.voters_file import read_voters, write_voters
+from hafw.base.errors import StateError
+from hafw.base.paths import NodePaths
 from hafw.config.model import ClusterConfig
 from hafw.config.sections import VoterSet
-from hafw.errors import StateError
-from hafw.paths import NodePaths
 
 FOUNDERS = VoterRecord(VoterSet(id=1, members=(1, 2, 9)))
 CONFIG = cast(ClusterConfig, SimpleNamespace(quorum="majority", voters=FOUNDERS.current))

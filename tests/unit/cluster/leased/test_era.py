@@ -3,7 +3,7 @@
 import pytest
 
 from cluster.leased.era_file import ERA_MAX, ERA_SANE, had_voters, read_era, write_era
-from hafw.errors import StateError
+from hafw.base.errors import StateError
 
 
 def test_missing_is_zero(tmp_path):

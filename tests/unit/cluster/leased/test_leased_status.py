@@ -14,9 +14,9 @@ from cluster.lease.wire import AdvertisedVoters, Beat
 from cluster.leased.heartbeat_paths import plan_paths
 from cluster.leased.meters import DelayMeter, FirstCopy, LinkMeter, SlidingHistogram
 from cluster.leased.status import leased_status
+from hafw.base.ipc.messages import LoopDelay, decode_leased, encode
 from hafw.config.load import load_cluster
 from hafw.config.sections import VoterSet
-from hafw.ipc.messages import LoopDelay, decode_leased, encode
 from tests.support.lease_fixture import HEARTBEAT, LAB, MS, VOTED, VOTERS, Bench, Peer, T, status
 
 

@@ -3,8 +3,8 @@
 from cluster.lease.events import MoveRequested, SyncdMessageReceived
 from cluster.lease.wire import LeaseAccepted, LeasePrepare, LeaseRelease, Promise, Propose
 from cluster.leased.daemon import awaits_syncd
-from hafw.human import make_epoch
-from hafw.ipc.messages import MoveRequest, NewEpochRequest, Position, PositionReply
+from hafw.base.human import make_epoch
+from hafw.base.ipc.messages import MoveRequest, NewEpochRequest, Position, PositionReply
 from tests.support.lease_fixture import MS, Bench, T, sent
 
 HERE = Position(sender_id=1, session=77, seq=500)

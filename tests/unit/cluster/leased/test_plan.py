@@ -14,13 +14,13 @@ from cluster.blocking_calls import BlockingCallExecutor
 from cluster.health.upstream import UpstreamChecks, UpstreamPlan
 from cluster.leased.meters import FirstCopy, LinkMeter
 from cluster.leased.plan import LeasedPlan, PlanLoader
+from hafw.base.ipc.local_socket import LocalSocket
+from hafw.base.ipc.messages import ConfigureRequest, decode_leased, encode
+from hafw.base.paths import NodePaths
 from hafw.config.inherited import encode_cluster
 from hafw.config.lease_changes import cluster_digest
 from hafw.config.load import parse_cluster
-from hafw.ipc.local_socket import LocalSocket
-from hafw.ipc.messages import ConfigureRequest, decode_leased, encode
-from hafw.node.local.configure import configure_leased
-from hafw.paths import NodePaths
+from hafw.runtime.clients.configure import configure_leased
 from tests.support.inherited_config import start_given
 
 TEXT = """

@@ -14,8 +14,8 @@ from cluster.lease.events import PledgeRecord, VoterRecord
 from cluster.leased.disk_writer import DiskWriter
 from cluster.leased.era_file import read_era
 from cluster.leased.voters_file import read_voters, write_voters
+from hafw.base.paths import NodePaths
 from hafw.config.sections import VoterSet
-from hafw.paths import NodePaths
 from tests.support.earlier_release import PREVIOUS, ROOT
 
 DIRECTORY = Path(__file__).with_name("voters_samples")

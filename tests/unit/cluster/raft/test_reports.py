@@ -4,7 +4,7 @@ import pytest
 
 from cluster.raft.reports import PAUSE_S, REPEAT_S, REPLY_BYTES_MAX, SILENT_S, Reports
 from cluster.raft.wire import REPORT, RaftWireError, decode_message
-from hafw.ipc.messages import REPORT_BYTES_MAX
+from hafw.base.ipc.messages import REPORT_BYTES_MAX
 
 
 def sent(reports, *connected, now):

@@ -1,6 +1,6 @@
 """Test that `hafwctl status` shows root causes and groups their consequences under them."""
 
-from hafw.conditions import comparison, fitness, hafwd, keys, leased, raftd, status, syncd
+from hafw.base.conditions import comparison, fitness, hafwd, keys, leased, raftd, status, syncd
 from hafw.status.causes import find_causes
 from hafw.status.condition_rows import problem_row as row
 from hafw.status.overview import root_causes

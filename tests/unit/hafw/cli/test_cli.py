@@ -12,16 +12,16 @@ import pytest
 from click.testing import CliRunner
 
 from docs.generate.commands import commands
+from hafw.base.errors import PeerError, StateError
+from hafw.base.paths import NodePaths
+from hafw.base.version import running_version
 from hafw.cli.main import _COMMANDS, cli, main
 from hafw.cli.scope import Scope
 from hafw.cli.status import collect
-from hafw.clients.client import Unavailable
-from hafw.errors import PeerError, StateError
-from hafw.node.membership.keys import init_keys
+from hafw.features.membership.keys import init_keys
 from hafw.node.run_directory import write_hafwd_record
-from hafw.paths import NodePaths
 from hafw.policy.loader.client import PolicyRecord
-from hafw.version import running_version
+from hafw.runtime.clients.client import Unavailable
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.early
@@ -120,7 +120,7 @@ def test_what_the_machine_refuses_is_one_line(error, line, monkeypatch, capsys):
     def refuse(*_, **__):
         raise error
 
-    monkeypatch.setattr("hafw.node.membership.keys.init_keys", refuse)
+    monkeypatch.setattr("hafw.features.membership.keys.init_keys", refuse)
     with pytest.raises(SystemExit) as ended:
         main(["key", "init", "--node", "gw1"])
     assert (ended.value.code, capsys.readouterr().err) == (1, f"hafwctl: error: {line}\n")

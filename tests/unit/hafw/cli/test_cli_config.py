@@ -10,17 +10,17 @@ import pytest
 from click.testing import CliRunner
 from msgspec.structs import replace
 
+from hafw.base.errors import HafwError
+from hafw.base.paths import NodePaths
 from hafw.cli.main import cli
 from hafw.cli.scope import Scope
-from hafw.clients.api import Reply, decode_reply, encode
-from hafw.clients.client import Unavailable
 from hafw.config.load import compared_settings
-from hafw.errors import HafwError
-from hafw.paths import NodePaths
+from hafw.config.witness_file import for_witness
 from hafw.policy.reader import pack
 from hafw.policy.store.decisions import content_hash
 from hafw.policy.store.files import PolicyStore
-from hafw.setup.adapt import for_witness
+from hafw.runtime.clients.api import Reply, decode_reply, encode
+from hafw.runtime.clients.client import Unavailable
 from hafw.status.facts import HostFacts
 from tests.support.node_facts import document, healthy
 from tests.support.revision_world import NEW, NEW_POLICY, OLD, OLD_POLICY, SLOWER, World
@@ -398,7 +398,7 @@ def test_flows_cannot_be_ended_on_trial(world):
 
 @pytest.mark.system
 def test_an_overruled_cluster_file_is_reported_until_the_next_apply(world, monkeypatch):
-    monkeypatch.setattr("hafw.node.policy.peers.GatewayPeers.may_decide_alone", True)
+    monkeypatch.setattr("hafw.runtime.peers.GatewayPeers.may_decide_alone", True)
     won = OLD, f"{OLD_POLICY}# won\n"
     world.gw1.is_cut = world.gw2.is_cut = True
     for gateway, edit in ((world.gw1, AFTER), (world.gw2, won)):
@@ -430,7 +430,7 @@ def overruled_on(node):
     ids=["the loser changed cluster.yaml", "the winner changed it"],
 )
 def test_an_overruled_revision_is_reported_and_restored(world, monkeypatch, lost, won, asked):
-    monkeypatch.setattr("hafw.node.policy.peers.GatewayPeers.may_decide_alone", True)
+    monkeypatch.setattr("hafw.runtime.peers.GatewayPeers.may_decide_alone", True)
     gateways = world.gw1, world.gw2
     node = world.nodes[asked]
 
@@ -508,7 +508,7 @@ def reported_differences(world):
 def test_a_cluster_file_of_only_the_loser_is_reported_until_an_apply(
     world, monkeypatch, asked, text
 ):
-    monkeypatch.setattr("hafw.node.policy.peers.GatewayPeers.may_decide_alone", True)
+    monkeypatch.setattr("hafw.runtime.peers.GatewayPeers.may_decide_alone", True)
     won = f"{OLD_POLICY}# won\n"
     world.gw1.edit(NEW)
     world.gw2.edit(policy=won)

@@ -10,16 +10,16 @@ from msgspec.structs import replace
 
 from cluster.raft.state import ClearLosses, DropVoter, Leave, SetMemberState, SetVotes, encode
 from cluster.raft.state_machine import apply, find_member
+from hafw.base.errors import RefusedError
+from hafw.base.ipc.messages import ProposeReply
+from hafw.base.paths import NodePaths
 from hafw.cli import members
 from hafw.cli import node as node_commands
 from hafw.cli.main import cli
 from hafw.cli.show.outcome import outcome
-from hafw.clients.client import LocalClient
-from hafw.clients.raft import RaftClient
-from hafw.errors import RefusedError
-from hafw.ipc.messages import ProposeReply
-from hafw.paths import NodePaths
-from hafw.setup.node_files import NodeFiles
+from hafw.runtime.clients.client import LocalClient
+from hafw.runtime.clients.raft import RaftClient
+from hafw.tools.setup.node_files import NodeFiles
 from tests.support.node_facts import FOUNDED, IDS, ROOT, acting, agreed, raft
 
 LAB = ROOT / "hafw/lab/cluster.yaml"

@@ -19,10 +19,10 @@ import click
 import pytest
 
 from docs.generate.commands import commands
+from hafw.base.paths import NodePaths
 from hafw.cli.main import main
-from hafw.clients import raft as raft_client
-from hafw.node.membership.keys import init_keys
-from hafw.paths import NodePaths
+from hafw.features.membership.keys import init_keys
+from hafw.runtime.clients import raft as raft_client
 
 pytestmark = pytest.mark.early
 LAB = Path(__file__).resolve().parents[4] / "hafw/lab"

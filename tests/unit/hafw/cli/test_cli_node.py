@@ -9,11 +9,11 @@ from msgspec import structs
 from cluster.leased import placement_file
 from cluster.raft.state import SetMemberState, encode
 from cluster.raft.state_machine import apply
+from hafw.base.errors import RefusedError
+from hafw.base.ipc.messages import ProposeReply
 from hafw.cli import node as module
 from hafw.cli.main import cli
-from hafw.clients.raft import RaftClient
-from hafw.errors import RefusedError
-from hafw.ipc.messages import ProposeReply
+from hafw.runtime.clients.raft import RaftClient
 from tests.support.node_facts import ASSIGNMENT, leased, raft
 from tests.support.paths import ROOT
 

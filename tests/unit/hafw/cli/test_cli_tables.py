@@ -9,7 +9,7 @@ import click
 from hafw.cli.traffic.gateways import ClusterTables
 from hafw.config import cpus
 from hafw.config.sections import CpuConfig
-from hafw.operations import gateways
+from hafw.features.operations import gateways
 from tests.support.node_facts import CONFIG, document, facts
 
 

@@ -9,7 +9,7 @@ from click.testing import CliRunner
 
 from hafw.cli.main import cli
 from hafw.config.document import read_document
-from hafw.validation import check_file
+from hafw.revisions.validation import check_file
 from tests.support.paths import ROOT
 
 LAB = ROOT / "hafw/lab"

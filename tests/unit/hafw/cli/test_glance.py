@@ -6,8 +6,8 @@ import pytest
 from msgspec import structs
 from msgspec.structs import replace
 
-from hafw.conditions.hafwd import CHILD_EXITED, UPGRADE_RUNNING
-from hafw.human import format_ago_s
+from hafw.base.conditions.hafwd import CHILD_EXITED, UPGRADE_RUNNING
+from hafw.base.human import format_ago_s
 from hafw.status.document import merge, unknown_tables
 from hafw.status.facts import DaemonFacts, PeerReportFacts
 from hafw.status.layout import columns, fits, paragraph

@@ -7,9 +7,9 @@ from datetime import UTC, datetime
 import pytest
 from msgspec.structs import replace
 
-from hafw.accounting.packets import LoggedPacket
 from hafw.cli.live.log import PacketFilter, format_packet, holder_hints, log, place_names
-from hafw.operations.packet_reader import PacketEvent, packet_event
+from hafw.features.accounting.packets import LoggedPacket
+from hafw.features.operations.packet_reader import PacketEvent, packet_event
 from hafw.policy.compiler.log_points import LogPoint
 from tests.support.node_facts import CONFIG, leased
 

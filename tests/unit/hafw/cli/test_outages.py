@@ -6,10 +6,10 @@ import pytest
 from msgspec import structs
 from msgspec.structs import replace
 
-from hafw.conditions import fitness
-from hafw.conditions.leased import VOTE_PLEDGED
-from hafw.conditions.model import sentences
-from hafw.conditions.status import GATES_UNKNOWN, NO_ACTIVE_NODE
+from hafw.base.conditions import fitness
+from hafw.base.conditions.leased import VOTE_PLEDGED
+from hafw.base.conditions.model import sentences
+from hafw.base.conditions.status import GATES_UNKNOWN, NO_ACTIVE_NODE
 from hafw.status import report_rows
 from hafw.status.condition_rows import problem_row
 from hafw.status.document import merge

@@ -11,13 +11,12 @@ from msgspec import structs
 
 from cluster.raft.state import encode
 from cluster.raft.state_machine import apply
+from hafw.base.ipc.messages import ProposeReply
+from hafw.base.paths import NodePaths
 from hafw.cli import cluster, group, node, scope
 from hafw.cli.main import cli
 from hafw.cli.traffic.rows import stream_rows
-from hafw.clients import raft as raft_client
-from hafw.ipc.messages import ProposeReply
-from hafw.operations.lists import _differs
-from hafw.paths import NodePaths
+from hafw.features.operations.lists import _differs
 from hafw.policy.store.spans import (
     DELETED,
     FOREVER,
@@ -28,6 +27,7 @@ from hafw.policy.store.spans import (
     spans_of,
     stamped_update,
 )
+from hafw.runtime.clients import raft as raft_client
 from tests.support.node_facts import FOUNDED, raft
 from tests.support.paths import ROOT
 

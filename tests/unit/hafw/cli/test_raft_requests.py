@@ -7,12 +7,12 @@ from msgspec import structs
 
 from cluster.raft.state import ClusterMember, Command, Join, SetMemberState, State, encode
 from cluster.raft.state_machine import apply
+from hafw.base.errors import RefusedError, StateError
+from hafw.base.ipc.messages import ProposeReply, RaftStatus
 from hafw.cli import raft as module
 from hafw.cli.scope import Scope
-from hafw.clients import raft as raft_client
-from hafw.clients.client import Unavailable
-from hafw.errors import RefusedError, StateError
-from hafw.ipc.messages import ProposeReply, RaftStatus
+from hafw.runtime.clients import raft as raft_client
+from hafw.runtime.clients.client import Unavailable
 from tests.support.node_facts import raft
 
 DONE = ProposeReply(True)

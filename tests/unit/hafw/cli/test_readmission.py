@@ -5,8 +5,8 @@ import pytest
 from click.testing import CliRunner
 
 from hafw.cli import revision
-from hafw.node.revision.result import RevisionResult
 from hafw.policy.store.decisions import Decision
+from hafw.revisions.result import RevisionResult
 
 
 @pytest.mark.parametrize(

@@ -6,10 +6,10 @@ import pytest
 from click.testing import CliRunner
 from msgspec.structs import replace
 
+from hafw.base.errors import StateError
+from hafw.base.paths import NodePaths
 from hafw.cli import status as module
 from hafw.cli.main import cli
-from hafw.errors import StateError
-from hafw.paths import NodePaths
 from hafw.status.client import collect_status, require_local
 from hafw.status.facts import PeerReportFacts
 from hafw.status.report import GroupReport, NodeReport, ProblemReport
@@ -68,7 +68,8 @@ def on_gw1(tmp_path, monkeypatch):
         for row in tables["peers"]:
             row["alive"] = alive
         monkeypatch.setattr(
-            "hafw.operations.status._collect_node", lambda _scope, node: {"gw1": tables}[node]
+            "hafw.features.operations.status._collect_node",
+            lambda _scope, node: {"gw1": tables}[node],
         )
         return CliRunner().invoke(cli, ["status", "--node", *words])
 

@@ -3,8 +3,8 @@
 import pytest
 from click.testing import CliRunner
 
+from hafw.base.flow import FlowKey, Tuple
 from hafw.cli.main import cli
-from hafw.flow import FlowKey, Tuple
 from sync.snapshots.messages import ASK_BYTES_MAX, TableKeys, encode_snapshot
 from sync.snapshots.table_client import KEYS_PER_ASK
 

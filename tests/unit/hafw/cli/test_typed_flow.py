@@ -4,8 +4,8 @@ from ipaddress import ip_address, ip_network
 
 import pytest
 
-from hafw.flow import AF_INET, AF_INET6, FlowEntry, FlowKey, Tuple
-from hafw.operations.flow_query import FlowQuery, parse_flow
+from hafw.base.flow import AF_INET, AF_INET6, FlowEntry, FlowKey, Tuple
+from hafw.features.operations.flow_query import FlowQuery, parse_flow
 
 
 def entry(proto, *directions):

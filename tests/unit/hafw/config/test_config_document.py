@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 from pydantic import BaseModel
 from ruamel.yaml import YAML
 
+from hafw.base.errors import ConfigError
 from hafw.config.document import parse_document, read_document, validate
-from hafw.errors import ConfigError
 from hafw.policy.schema.model import Policy
 
 

@@ -4,10 +4,10 @@ from pathlib import Path
 
 import pytest
 
+from hafw.base.errors import ConfigError
 from hafw.config.load import load_cluster
 from hafw.config.model import ClusterConfig
 from hafw.config.sections import GroupConfig
-from hafw.errors import ConfigError
 from tests.support.paths import ROOT
 
 LAB = Path("hafw/lab/cluster.yaml")

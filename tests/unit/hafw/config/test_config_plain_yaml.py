@@ -7,9 +7,9 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from hafw.base.errors import ConfigError
 from hafw.config.full_yaml import FullYamlParser
 from hafw.config.plain_yaml import DEPTH_MAX, read_plain
-from hafw.errors import ConfigError
 from tests.support.paths import ROOT
 
 PIECES = [

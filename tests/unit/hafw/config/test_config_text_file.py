@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
+from hafw.base.errors import ConfigError
 from hafw.config.document import SHORT_CHARACTERS, read_document
 from hafw.config.load import CLUSTER_BYTES_MAX, load_cluster
 from hafw.config.text_file import read_text
-from hafw.errors import ConfigError
 from tests.support.paths import ROOT
 
 CLUSTER = ROOT / "hafw/lab/cluster.yaml"

@@ -7,9 +7,9 @@ import sys
 
 import pytest
 
+from hafw.base.errors import StateError
 from hafw.config.cpus import CpuPlan, lease_cpu, parse_cpus, plan_cpus, policy_cpu, usable_cpus
 from hafw.config.sections import CpuConfig
-from hafw.errors import StateError
 
 
 @pytest.mark.parametrize(

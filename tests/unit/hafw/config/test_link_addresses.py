@@ -4,8 +4,8 @@ import pytest
 
 from cluster.leased.plan import LeasedPlan
 from hafw.config.changes import Effect, compare_configs, overall_effect, restarts_syncd
-from hafw.node.revision.readdress import absence_warnings
-from hafw.setup.adapt import read_cluster
+from hafw.config.load import read_cluster
+from hafw.revisions.readdress import absence_warnings
 from tests.support.config_edits import edited
 from tests.support.small_office import TWO_PORTS, WITH_CABLE
 

@@ -5,13 +5,13 @@ from datetime import UTC, datetime
 import pytest
 
 from cluster.lease.settling import files_digest
-from hafw.conditions import hafwd
-from hafw.conditions.leased import SOLE_VOTER
+from hafw.base.conditions import hafwd
+from hafw.base.conditions.leased import SOLE_VOTER
+from hafw.base.errors import ConfigError
 from hafw.config.changes import Effect, compare_configs
 from hafw.config.lease_changes import cluster_digest
-from hafw.errors import ConfigError
-from hafw.node.cluster_file import compare_with_file
-from hafw.setup.adapt import read_cluster
+from hafw.config.load import read_cluster
+from hafw.revisions.cluster_file import compare_with_file
 from hafw.status.document import merge
 from hafw.status.overview import render_overview
 from hafw.status.rows import build_tables

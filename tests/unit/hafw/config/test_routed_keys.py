@@ -2,9 +2,9 @@
 
 import pytest
 
+from hafw.base.errors import ConfigError
 from hafw.config.changes import Effect, compare_configs, overall_effect
 from hafw.config.inherited import decode_cluster, encode_cluster
-from hafw.errors import ConfigError
 from tests.support.commands import hafwctl
 from tests.support.config_edits import DMZ, edited
 from tests.support.routed_config import routed_config

@@ -9,10 +9,10 @@ import pytest
 
 from cluster.leased.heartbeat_paths import PathPlan, plan_paths
 from cluster.leased.sockets import LinkSockets
+from hafw.base.errors import ConfigError
 from hafw.config.changes import Effect, compare_configs, overall_effect
+from hafw.config.load import read_cluster
 from hafw.config.segments import segment_paths
-from hafw.errors import ConfigError
-from hafw.setup.adapt import read_cluster
 from sync.handoff.settings import HandoffSettings
 from sync.peers.transport import Transport
 from tests.support.small_office import TWO_PORTS, WITH_CABLE

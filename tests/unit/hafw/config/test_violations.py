@@ -6,8 +6,8 @@ import pickle
 import pytest
 from pydantic import BaseModel, ValidationError, model_validator
 
+from hafw.base.errors import ConstraintError, Violation
 from hafw.config import problems
-from hafw.errors import ConstraintError, Violation
 
 
 class Pair(BaseModel):

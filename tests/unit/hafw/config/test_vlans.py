@@ -5,16 +5,16 @@ from pathlib import Path
 import pytest
 
 from cluster.lease.settling import group_subjects
+from hafw.base.errors import ConfigError
 from hafw.config.changes import Effect, compare_configs, overall_effect
 from hafw.config.inherited import decode_cluster, encode_cluster
 from hafw.config.load import parse_new_cluster
 from hafw.config.model import ClusterConfig
 from hafw.config.vlan_entries import vlan_interfaces
-from hafw.errors import ConfigError
 from hafw.lab.config_files import default_config_file
-from hafw.setup.adapt import adapt_cluster
-from hafw.setup.plan import FoundDevice
-from hafw.validation import check_file
+from hafw.revisions.validation import check_file
+from hafw.tools.setup.adapt import adapt_cluster
+from hafw.tools.setup.plan import FoundDevice
 from tests.support.config_edits import SECOND, edited
 
 LAB = default_config_file().read_text()

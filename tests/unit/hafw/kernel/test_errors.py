@@ -5,7 +5,7 @@ import struct
 
 import pytest
 
-from hafw.errors import KernelError, StateError
+from hafw.base.errors import KernelError, StateError
 from hafw.kernel import netns, sysctl
 from hafw.kernel.nft import foreign_chains
 from hafw.kernel.nft.messages import Expression

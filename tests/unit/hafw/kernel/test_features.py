@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from hafw.errors import KernelError, StateError
+from hafw.base.errors import KernelError, StateError
 from hafw.kernel.features import FeatureProbes, missing_features
 from hafw.lab import machine
 

@@ -5,7 +5,7 @@ from ipaddress import ip_address
 import pytest
 
 from hafw.kernel.logins import Login, logins_in, sshd_port
-from hafw.setup.discovery import read_machine
+from hafw.tools.setup.discovery import read_machine
 
 LINES = [
     "   0: 010200C0:0016 320200C0:D431 01 00000000:00000000",

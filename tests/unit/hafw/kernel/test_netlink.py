@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given, seed
 from hypothesis import strategies as st
 
-from hafw.errors import KernelError
+from hafw.base.errors import KernelError
 from hafw.kernel import netlink, rtnetlink, uapi
 from hafw.kernel.netlink import attribute, message
 from hafw.kernel.nft import messages

@@ -7,8 +7,8 @@ from ipaddress import ip_address, ip_network
 import pytest
 from ruamel.yaml import YAML
 
+from hafw.base.errors import RefusedError
 from hafw.config.load import load_cluster
-from hafw.errors import RefusedError
 from hafw.kernel import netns
 from hafw.lab import adopted, topology
 from hafw.lab.config_files import default_config_file

@@ -5,9 +5,9 @@ import signal
 
 import pytest
 
+from hafw.base.paths import NodePaths
 from hafw.lab.crashes import CRASHES_MIN, find_crash_loop
 from hafw.lab.files import lab_directory
-from hafw.paths import NodePaths
 
 TRACEBACK = '  | Traceback:\n  | ValueError: planted\n  +-----\n{"event": "started"}\nTraceb'
 

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from hafw.errors import RefusedError, StateError
+from hafw.base.errors import RefusedError, StateError
 from hafw.lab.checkers.overlap import NO_SAMPLE, Span, evaluate_frames
 from hafw.lab.config_files import default_config_file, sets_timers, with_timers
 from hafw.lab.drills import run as drills

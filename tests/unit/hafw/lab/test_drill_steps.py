@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from hafw.human import make_epoch
+from hafw.base.human import make_epoch
 from hafw.lab.checkers.overlap import DeadlineChange, Span
 from hafw.lab.drills.faults import ActiveNode
 from hafw.lab.drills.report import evaluate_drill

@@ -5,7 +5,7 @@ import re
 import msgspec
 import pytest
 
-from hafw.human import make_epoch
+from hafw.base.human import make_epoch
 from hafw.lab.drills.catalogue import rows
 from hafw.lab.drills.faults import ActiveNode
 from hafw.lab.drills.report import evaluate_drill

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from hafw.errors import StateError
+from hafw.base.errors import StateError
 from hafw.lab import clock as lab_clock
 
 ASK = """

@@ -2,13 +2,13 @@
 
 import pytest
 
+from hafw.base.errors import ConfigError
+from hafw.base.paths import NodePaths
 from hafw.config.load import load_cluster
 from hafw.config.running import record_config
-from hafw.errors import ConfigError
 from hafw.lab.config_files import default_config_file
 from hafw.lab.files import LabState, lab_directory, write_state
 from hafw.lab.lab import Lab
-from hafw.paths import NodePaths
 
 
 @pytest.fixture

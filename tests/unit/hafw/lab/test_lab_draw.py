@@ -3,9 +3,9 @@
 import pytest
 from click.testing import CliRunner
 
+from hafw.base.errors import RefusedError
 from hafw.cli.main import cli
 from hafw.config.load import load_cluster
-from hafw.errors import RefusedError
 from hafw.lab import topology
 from hafw.lab.config_files import GATEWAYS_MAX, GROUPS_MAX, SEGMENTS_MAX, generate_cluster_yaml
 

@@ -2,8 +2,8 @@
 
 import pytest
 
+from hafw.base.errors import ConfigError, StateError
 from hafw.config.load import load_cluster
-from hafw.errors import ConfigError, StateError
 from hafw.lab.config_files import (
     default_config_file,
     generate_cluster_yaml,

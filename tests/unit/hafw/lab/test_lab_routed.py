@@ -5,16 +5,16 @@ from ipaddress import ip_address, ip_network
 import pytest
 from click.testing import CliRunner
 
-from hafw.attraction.steering import Steering
+from hafw.base.errors import ConfigError, RefusedError
 from hafw.cli.main import cli
-from hafw.errors import ConfigError, RefusedError
+from hafw.config.attraction.steering import Steering
+from hafw.config.load import read_cluster
 from hafw.lab import topology
 from hafw.lab.checkers.gate_record import DeadlineRecord, DeviceRecord
 from hafw.lab.checkers.overlap import DeadlineChange
 from hafw.lab.checkers.processes import GateRecord
 from hafw.lab.config_files import default_config_file, routed_cluster_yaml, routed_config_file
 from hafw.lab.drills.catalogue import needs_met, plan_drills
-from hafw.setup.adapt import read_cluster
 from tests.bench.added_machines import with_added_gateway
 from tests.bench.balance_load import sharded_addresses
 from tests.bench.shard_drills import one_holder_each

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from hafw.errors import StateError
+from hafw.base.errors import StateError
 from hafw.lab import timeouts
 from hafw.lab.probes.process import LineProcess
 from hafw.lab.timeouts import WAIT_S_MAX, IdleTimeout, run_with_idle_timeout

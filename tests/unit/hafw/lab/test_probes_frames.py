@@ -4,7 +4,7 @@ import struct
 
 import pytest
 
-from cluster.checksum import checksum
+from hafw.base.checksum import checksum
 from hafw.lab.checkers.forwarding import build_frame, parse_frame
 from hafw.lab.checkers.injection import ForwardingLog
 from hafw.lab.checkers.overlap import DualFrame

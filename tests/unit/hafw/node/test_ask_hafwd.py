@@ -5,11 +5,11 @@ import threading
 import pytest
 import zmq
 
-from hafw.clients import client
-from hafw.clients.api import Ping, PolicyApply, Reply, Request, decode_request, encode
-from hafw.clients.client import Unavailable, ask_hafwd
-from hafw.paths import NodePaths
-from hafw.process.instance import claim_instance
+from hafw.base.paths import NodePaths
+from hafw.base.process.instance import claim_instance
+from hafw.runtime.clients import client
+from hafw.runtime.clients.api import Ping, PolicyApply, Reply, Request, decode_request, encode
+from hafw.runtime.clients.client import Unavailable, ask_hafwd
 
 
 @pytest.fixture

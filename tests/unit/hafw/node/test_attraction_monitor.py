@@ -7,12 +7,11 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.raft.state import SetMemberState
-from hafw.attraction.observed import AttractionState, Observation, combine
-from hafw.conditions import aws
-from hafw.errors import RefusedError
-from hafw.node.attraction import AttractionMonitor
-from hafw.node.local.faults import FaultSource
-from hafw.node.membership.mover import MovePlanner
+from hafw.base.conditions import aws
+from hafw.base.errors import RefusedError
+from hafw.config.attraction.observed import AttractionState, Observation, combine
+from hafw.features.membership.mover import MovePlanner
+from hafw.features.network.attraction import AttractionMonitor
 from hafw.node.poller import DaemonPoller
 from hafw.node.restart.roll import (
     DRAINED_WHY,
@@ -24,15 +23,16 @@ from hafw.node.restart.roll import (
     start_problem,
 )
 from hafw.node.restart.state import node_state
-from hafw.node.runtime.component import LeasedPolled
-from hafw.node.web_requests import WebOperations
+from hafw.node.web import contract
+from hafw.node.web.requests import WebOperations
+from hafw.runtime.component import LeasedPolled
+from hafw.runtime.faults import FaultSource
 from hafw.status.attraction import drain_obstacle, move_obstacle, why_not_arrived
 from hafw.status.document import merge
 from hafw.status.facts import PeerReportFacts
 from hafw.status.peer_report import accept_report
 from hafw.status.report import encode_report
 from hafw.status.rows import build_tables
-from hafw.web import contract
 from tests.support.node_facts import CONFIG, FOUNDED, IDS, agreed, build_report, healthy, leased
 
 SERVING = AttractionState(True, arrived=True)

@@ -7,11 +7,11 @@ import structlog
 from msgspec import structs
 from msgspec.structs import replace
 
+from hafw.features.network import foreign_chains
+from hafw.features.network.foreign_chains import ForeignChainMonitor, blocked_groups
 from hafw.kernel.nft.blocking_chains import BlockingChain
-from hafw.node.local.faults import FaultSource
-from hafw.node.network import foreign_chains
-from hafw.node.network.foreign_chains import ForeignChainMonitor, blocked_groups
-from hafw.node.runtime.component import ForeignRulesChanged, LeasedPolled
+from hafw.runtime.component import ForeignRulesChanged, LeasedPolled
+from hafw.runtime.faults import FaultSource
 from hafw.status.causes import find_causes
 from tests.support.node_facts import CONFIG, document, healthy, leased
 

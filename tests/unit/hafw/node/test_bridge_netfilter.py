@@ -5,10 +5,10 @@ import asyncio
 import pytest
 import structlog
 
+from hafw.features.network import bridge_netfilter
 from hafw.kernel import sysctl
 from hafw.kernel.bridges import SYSCTLS, TAGGED_SYSCTL, Bridge
-from hafw.node.network import bridge_netfilter
-from hafw.node.runtime.repair_log import RepairLog
+from hafw.runtime.repair_log import RepairLog
 from tests.support.node_facts import CONFIG
 
 

@@ -5,11 +5,11 @@ import socket
 
 import pytest
 
+from hafw.base.durable import write_atomically
+from hafw.base.errors import RefusedError
+from hafw.base.paths import NodePaths
 from hafw.config.load import parse_cluster
-from hafw.durable import write_atomically
-from hafw.errors import RefusedError
-from hafw.node.policy.channel import PolicyChannel
-from hafw.paths import NodePaths
+from hafw.runtime.channel import PolicyChannel
 from tests.support.own_lab import FOLDER
 
 KEYS = {"sync.key": b"s" * 32, "raft.key": b"r" * 32, "lease.key": b"l" * 32}
@@ -20,8 +20,8 @@ WITNESS_KEYS = {name: KEYS[name] for name in ("raft.key", "lease.key")}
 def ask(tmp_path, monkeypatch):
     """Return a function that sends one request from a client with these keys to a server."""
     monkeypatch.setenv("HAFW_ETC_ROOT", str(tmp_path))
-    monkeypatch.setattr("hafw.node.policy.channel.CONNECT_S", 20)
-    monkeypatch.setattr("hafw.node.policy.channel.GREET_S", 20)
+    monkeypatch.setattr("hafw.runtime.channel.CONNECT_S", 20)
+    monkeypatch.setattr("hafw.runtime.channel.GREET_S", 20)
 
     async def policy(_):
         return b"policy"

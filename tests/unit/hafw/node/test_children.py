@@ -7,12 +7,12 @@ from unittest.mock import AsyncMock, Mock, call
 import pytest
 import structlog
 
-from hafw.clients.client import LocalClient
-from hafw.conditions.leased import LOCKED_OUT, LOCKOUT_ENDING
-from hafw.node.children import Children
-from hafw.node.runtime.component import LeasedPolled
-from hafw.node.supervisor import ChildStarted
-from hafw.paths import NodePaths
+from hafw.base.conditions.leased import LOCKED_OUT, LOCKOUT_ENDING
+from hafw.base.paths import NodePaths
+from hafw.runtime.children import Children
+from hafw.runtime.clients.client import LocalClient
+from hafw.runtime.component import LeasedPolled
+from hafw.runtime.supervisor import ChildStarted
 from tests.support.config_edits import edited
 
 MAIN = ("leased", "syncd", "raftd")
@@ -22,7 +22,7 @@ MAIN = ("leased", "syncd", "raftd")
 def processes(monkeypatch):
     made = Mock()
     made.start = lambda name: ChildStarted(name, 10, adopted=False)
-    monkeypatch.setattr("hafw.node.children.Processes", Mock(return_value=made))
+    monkeypatch.setattr("hafw.runtime.children.Processes", Mock(return_value=made))
     return made
 
 
@@ -48,7 +48,7 @@ def test_all_main_daemons_restart_when_a_lockout_may_end(children, processes):
 
 
 def test_a_shutdown_keeps_asking_hafw_leased(children, monkeypatch):
-    monkeypatch.setattr("hafw.node.children.STOP_POLL_S", 0.001)
+    monkeypatch.setattr("hafw.runtime.children.STOP_POLL_S", 0.001)
     monkeypatch.setattr(LocalClient, "ask_leased_async", AsyncMock())
 
     async def first_answer():

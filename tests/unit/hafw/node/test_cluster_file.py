@@ -9,13 +9,13 @@ import pytest
 import structlog
 from structlog.testing import LogCapture
 
-from hafw.errors import RefusedError
+from hafw.base.errors import RefusedError
+from hafw.base.paths import NodePaths
 from hafw.lab.config_files import default_config_file
-from hafw.node import cluster_file
-from hafw.node.cluster_file import ClusterFile, compare_with_file
-from hafw.node.policy.manager import PolicyManager
-from hafw.node.runtime.component import ReloadRequested
-from hafw.paths import NodePaths
+from hafw.revisions import cluster_file
+from hafw.revisions.cluster_file import ClusterFile, compare_with_file
+from hafw.revisions.policy.manager import PolicyManager
+from hafw.runtime.component import ReloadRequested
 from tests.support.node_facts import CONFIG
 
 TEXT = default_config_file().read_text()

@@ -11,13 +11,8 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from hafw.base.paths import NodePaths
 from hafw.kernel import clock
-from hafw.node.policy import live_lists, peers
-from hafw.node.policy.list_sharing import ListSharing
-from hafw.node.revision.changes import RevisionChange
-from hafw.node.revision.exchange import PeerExchange
-from hafw.node.revision.follower import RevisionFollower
-from hafw.paths import NodePaths
 from hafw.policy.store import kernel_sets
 from hafw.policy.store.decisions import (
     AnnounceDecision,
@@ -30,6 +25,12 @@ from hafw.policy.store.decisions import (
 )
 from hafw.policy.store.files import LEDGER, LISTS, PolicyStore, encode_with_checksum
 from hafw.policy.store.spans import DELETED, FOREVER, Lists, active_spans, merged, spans_of
+from hafw.revisions.changes import RevisionChange
+from hafw.revisions.exchange import PeerExchange
+from hafw.revisions.follower import RevisionFollower
+from hafw.revisions.policy import live_lists
+from hafw.revisions.policy.list_sharing import ListSharing
+from hafw.runtime import peers
 
 MINUTE, HOUR, DAY = 60_000, 3_600_000, 86_400_000
 START = 4_000_000_000_000

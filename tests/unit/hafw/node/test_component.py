@@ -5,8 +5,8 @@ import time
 
 import pytest
 
-from hafw.node.runtime import component
-from hafw.node.runtime.component import ON_TICK, WHEN_WOKEN, NextPass, Reconciler
+from hafw.runtime import component
+from hafw.runtime.component import ON_TICK, WHEN_WOKEN, NextPass, Reconciler
 
 
 class Recorder(Reconciler):

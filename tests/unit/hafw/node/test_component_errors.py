@@ -5,8 +5,8 @@ import errno
 
 import pytest
 
-from hafw.node.runtime import component
-from hafw.node.runtime.component import (
+from hafw.runtime import component
+from hafw.runtime.component import (
     WHEN_WOKEN,
     Component,
     Components,

@@ -6,8 +6,8 @@ import pytest
 import structlog
 
 from cluster.gate.device_plan import SetMtu
-from hafw.node.network.devices import DeviceSetup
-from hafw.node.network.setup import _describe_fault
+from hafw.features.network.devices import DeviceSetup
+from hafw.features.network.node_setup import _describe_fault
 
 SMALL_MTU = _describe_fault(SetMtu("hv1-lan", 9000))
 DOWN = "hv1-lan is not up"

@@ -12,15 +12,14 @@ import msgspec
 import pytest
 import structlog
 
+from hafw.base.errors import PeerError
+from hafw.base.paths import NodePaths
 from hafw.config.load import load_cluster
-from hafw.errors import PeerError
+from hafw.features.services import dhcp_file, dhcp_leases, dhcp_table
+from hafw.features.services.dhcp_file import DhcpSettings, parse_settings
+from hafw.features.services.dhcp_leases import DhcpMessage, DhcpReplication
 from hafw.lab.config_files import default_config_file
-from hafw.node import dhcp_leases
-from hafw.node.dhcp_leases import DhcpMessage, DhcpReplication
-from hafw.node.runtime import component
-from hafw.paths import NodePaths
-from hafw.services import dhcp_file, dhcp_table
-from hafw.services.dhcp_file import DhcpSettings, parse_settings
+from hafw.runtime import component
 
 FIRST = b"0 02:00:00:00:00:01 192.0.2.101 first *\n"
 SECOND = b"0 7 2001:db8:1::1002 second 00:03:00:01:02:00:00:00:00:02\n"

@@ -1,6 +1,6 @@
 """Test how the endpoints of WireGuard peers are passed on to the next ACTIVE node."""
 
-from hafw.node.network.endpoints import (
+from hafw.features.tunnels.endpoints import (
     PEERS_MAX,
     REPORTED_MAX,
     REPORTED_TIMES,

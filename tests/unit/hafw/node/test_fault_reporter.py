@@ -13,14 +13,14 @@ from cluster.lease.burden import WHOLE_GROUP
 from cluster.lease.events import BlockedReported, LeaseParams
 from cluster.lease.fitness import FitnessTracker
 from cluster.leased.daemon import local_event
-from hafw.clients.client import LocalClient
-from hafw.conditions import Condition, fitness
-from hafw.conditions.model import UNCLASSIFIED
-from hafw.ipc.messages import DATAGRAM_BYTES_MAX, Blocked, Fault, decode_leased, encode
+from hafw.base.conditions import Condition, fitness
+from hafw.base.conditions.model import UNCLASSIFIED
+from hafw.base.ipc.messages import DATAGRAM_BYTES_MAX, Blocked, Fault, decode_leased, encode
+from hafw.base.paths import NodePaths
+from hafw.features.network.foreign_chains import ForeignChainMonitor
 from hafw.kernel.nft.blocking_chains import BlockingChain
-from hafw.node.local.faults import FaultReporter
-from hafw.node.network.foreign_chains import ForeignChainMonitor
-from hafw.paths import NodePaths
+from hafw.runtime.clients.client import LocalClient
+from hafw.runtime.faults import FaultReporter
 from tests.support.node_facts import CONFIG
 
 DNS = Fault(1, "check:dns", UNCLASSIFIED(text="dns fails"), weight=50, settle_ms=1000)

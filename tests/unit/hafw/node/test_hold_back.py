@@ -2,7 +2,7 @@
 
 import pytest
 
-from hafw.node.revision.hold_back import SERVING_S, HoldBack
+from hafw.revisions.hold_back import SERVING_S, HoldBack
 
 
 def observe(rule, now, *, raft_is_ahead=True, has_peer=False, is_active=False):

@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from hafw.features.inspection.drops import blocked_connection
+from hafw.features.inspection.sharing import reported_connections
 from hafw.kernel.bpf_tuple import pack_tuple
 from hafw.kernel.nfqueue import QueueSample, QueueWatch
-from hafw.node.inspection.drops import blocked_connection
-from hafw.node.inspection.sharing import reported_connections
 from tests.support.inspection_engine import drop_record
 
 ENDS = "192.0.2.1", "192.0.2.2", 1000, 80

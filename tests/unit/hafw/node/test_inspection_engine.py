@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from hafw.node.inspection.drop_log import DropLog
-from hafw.node.inspection.drops import DropTally
-from hafw.node.inspection.monitor import examine_process
+from hafw.features.inspection.components import examine_process
+from hafw.features.inspection.drop_log import DropLog
+from hafw.features.inspection.drops import DropTally
 from tests.support.inspection_engine import drop_record
 from tests.support.paths import ROOT
 

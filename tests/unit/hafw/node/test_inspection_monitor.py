@@ -8,8 +8,9 @@ from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import Mock
 
+from hafw.features.inspection import components as monitor
+from hafw.features.inspection import drop_log, sharing
 from hafw.kernel.nfqueue import QueueSample
-from hafw.node.inspection import drop_log, monitor, sharing
 from tests.support.inspection_engine import drop_record
 
 
@@ -73,7 +74,7 @@ def test_a_stopped_engine_is_reported_although_no_packet_waits(tmp_path, monkeyp
     with subprocess.Popen(["sleep", "600"]) as engine:
         try:
             process = Path(f"/proc/{engine.pid}")
-            monkeypatch.setattr("hafw.node.inspection.monitor._owner", lambda _: process)
+            monkeypatch.setattr("hafw.features.inspection.components._owner", lambda _: process)
             asyncio.run(scenario(engine.pid))
         finally:
             engine.kill()

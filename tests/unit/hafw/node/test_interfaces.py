@@ -3,9 +3,9 @@
 import pytest
 
 from hafw.config.load import load_cluster
+from hafw.features.network.interfaces import interface_conditions, with_node
 from hafw.kernel.device_list import AddressState, DeviceState
 from hafw.lab.config_files import default_config_file
-from hafw.node.network.interfaces import interface_conditions, with_node
 
 NODES = load_cluster(default_config_file()).nodes
 

@@ -9,11 +9,9 @@ import msgspec
 import pytest
 import structlog
 
-from hafw.errors import RefusedError
+from hafw.base.errors import RefusedError
+from hafw.base.paths import NodePaths
 from hafw.kernel import clock
-from hafw.node.policy import list_refresh, live_lists
-from hafw.node.policy.list_refresh import ListRefresher
-from hafw.paths import NodePaths
 from hafw.policy.schema.list_sources import ListSource
 from hafw.policy.store import kernel_sets, refreshes
 from hafw.policy.store.decisions import PolicyAnswer, Request, ShareLists
@@ -24,6 +22,8 @@ from hafw.policy.store.spans import (
     active_spans,
     whole_content,
 )
+from hafw.revisions.policy import list_refresh, live_lists
+from hafw.revisions.policy.list_refresh import ListRefresher
 
 FEED = ListSource(600, "https://me:s3cret@feeds.test/s3cret")
 NAMES = ListSource(60, hosts=("a.test", "b.test"), keep_s=300)

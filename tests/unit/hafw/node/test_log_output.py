@@ -14,9 +14,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from hafw.node.revision.manager import describe_decision
-from hafw.node.runtime import log_output
-from hafw.node.runtime.log_output import (
+from hafw.policy.store.decisions import Decision, Revision
+from hafw.revisions.manager import describe_decision
+from hafw.runtime import log_output
+from hafw.runtime.log_output import (
     QUEUE_LINES,
     LogOutput,
     QueuedWriter,
@@ -24,7 +25,6 @@ from hafw.node.runtime.log_output import (
     sentence_of,
     syslog_entry,
 )
-from hafw.policy.store.decisions import Decision, Revision
 from tests.support.waiting import wait_20s as wait_for
 
 

@@ -5,10 +5,10 @@ import asyncio
 import pytest
 import structlog
 
+from hafw.base.paths import NodePaths
 from hafw.config.load import load_cluster
+from hafw.features.tunnels import takeover as tunnels
 from hafw.kernel.device_list import DeviceState
-from hafw.node.network import tunnels
-from hafw.paths import NodePaths
 from tests.support.node_facts import ROOT
 
 

@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from hafw.clients import client
-from hafw.ipc.messages import BEACON_LATE, POSITION_LATE, MoveReply, MoveRequest
-from hafw.paths import NodePaths
+from hafw.base.ipc.messages import BEACON_LATE, POSITION_LATE, MoveReply, MoveRequest
+from hafw.base.paths import NodePaths
+from hafw.runtime.clients import client
 
 MOVED = MoveReply(moved=True, released=True, epoch=7, reason="")
 LATE = MoveReply(moved=False, released=False, epoch=0, reason=POSITION_LATE)

@@ -15,8 +15,8 @@ from cluster.raft.state import (
     SetVotes,
     State,
 )
-from hafw.ipc.messages import DampedStatus, LinkStatus
-from hafw.node.membership.mover import (
+from hafw.base.ipc.messages import DampedStatus, LinkStatus
+from hafw.features.membership.mover import (
     BACK_SOON_S,
     REFUSED_S,
     RETURNED_S,

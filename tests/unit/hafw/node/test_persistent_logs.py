@@ -4,9 +4,9 @@ import os
 
 import pytest
 
+from hafw.base.paths import NodePaths
 from hafw.node import log_copier
 from hafw.node.log_copier import LogCopier
-from hafw.paths import NodePaths
 
 
 @pytest.fixture

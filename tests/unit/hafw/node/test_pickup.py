@@ -2,8 +2,8 @@
 
 from ipaddress import ip_address
 
-from hafw.flow import AF_INET, IPPROTO_TCP, FlowEntry, FlowKey, Tuple, hafw_mark
-from hafw.node.pickup import GUESSES_MAX, KnownServices
+from hafw.base.flow import AF_INET, IPPROTO_TCP, FlowEntry, FlowKey, Tuple, hafw_mark
+from hafw.features.pickup import GUESSES_MAX, KnownServices
 
 VIP = "198.51.100.254"
 OUTSIDE = "203.0.113.7"

@@ -8,14 +8,14 @@ from click.testing import CliRunner
 from msgspec.structs import replace
 
 import hafw.lab
+from hafw.base.errors import StateError
+from hafw.base.paths import NodePaths
 from hafw.cli.check import check
-from hafw.errors import StateError
-from hafw.node.revision.policy_files import PolicyFiles
 from hafw.node.run_directory import write_hafwd_record
-from hafw.paths import NodePaths
 from hafw.policy.reader import pack
 from hafw.policy.store.decisions import HISTORY_MAX, Decision, PolicyLedger, Revision
 from hafw.policy.store.files import LEDGER, PolicyStore, encode_with_checksum
+from hafw.revisions.policy_files import PolicyFiles
 
 CLUSTER = Path(hafw.lab.__file__).with_name("cluster.yaml")
 LIST = "addresses: {bad: {file: %s}}\n"

@@ -10,14 +10,14 @@ import sys
 import pytest
 import structlog
 
-from hafw.errors import RefusedError
-from hafw.node.network.forwarding import ForwardingSwitch
-from hafw.node.policy import manager as keeping
-from hafw.node.policy.manager import PolicyManager
-from hafw.node.policy.reconciler import PolicyReconciler
-from hafw.node.runtime.component import Author, OwnTablesChanged
-from hafw.node.runtime.repair_log import RepairLog
-from hafw.paths import NodePaths
+from hafw.base.errors import RefusedError
+from hafw.base.paths import NodePaths
+from hafw.features.network.forwarding import ForwardingSwitch
+from hafw.revisions.policy import manager as keeping
+from hafw.revisions.policy.manager import PolicyManager
+from hafw.revisions.policy.reconciler import PolicyReconciler
+from hafw.runtime.component import Author, OwnTablesChanged
+from hafw.runtime.repair_log import RepairLog
 
 WORKER = """
 import json, pathlib, sys, time

@@ -5,16 +5,16 @@ import os
 import sys
 from pathlib import Path
 
+from hafw.base.paths import NodePaths
+from hafw.base.process.runner import WORKER_OOM_SCORE
 from hafw.config.cpus import plan_cpus, usable_cpus
 from hafw.config.inherited import encode_cluster
 from hafw.config.load import load_cluster
 from hafw.config.sections import CpuConfig
 from hafw.lab.config_files import default_config_file
-from hafw.node.processes import LEASED_NICE, Processes
-from hafw.node.runtime.worker import run_worker
-from hafw.node.supervisor import ChildStarted
-from hafw.paths import NodePaths
-from hafw.process.runner import WORKER_OOM_SCORE
+from hafw.runtime.processes import LEASED_NICE, Processes
+from hafw.runtime.supervisor import ChildStarted
+from hafw.runtime.worker import run_worker
 
 CONFIG = load_cluster(default_config_file())
 COPY_GIVEN = """

@@ -5,10 +5,10 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
-from hafw.attraction.observed import combine
-from hafw.node.network.packet_relay import ALARM_ROUNDS, ProbeSeries, choose_link
-from hafw.node.network.relayed_traffic import PAUSE_POLLS, WARNING_POLLS, RelayedTraffic
-from hafw.node.runtime.component import LeasedPolled
+from hafw.config.attraction.observed import combine
+from hafw.features.network.packet_relay import ALARM_ROUNDS, ProbeSeries, choose_link
+from hafw.features.network.relayed_traffic import PAUSE_POLLS, WARNING_POLLS, RelayedTraffic
+from hafw.runtime.component import LeasedPolled
 from tests.support.announcing import announcing_config, changed
 from tests.support.node_facts import leased
 

@@ -1,8 +1,8 @@
 """Test that hafwd's repeated repairs are reported with a count and logged once a minute."""
 
-from hafw.conditions import Severity
-from hafw.conditions.model import sentences
-from hafw.node.runtime.repair_log import RepairLog
+from hafw.base.conditions import Severity
+from hafw.base.conditions.model import sentences
+from hafw.runtime.repair_log import RepairLog
 
 
 def test_once_is_said_for_a_minute():

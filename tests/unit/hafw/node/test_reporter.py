@@ -3,11 +3,11 @@
 import asyncio
 import time
 
-from hafw.ipc.messages import ReceivedReport, ReportsReply
+from hafw.base.ipc.messages import ReceivedReport, ReportsReply
 from hafw.lab.lab import Lab
-from hafw.node.reporter import HOST_S, ReportExchange
 from hafw.status.facts import HostFacts
 from hafw.status.report import NodeReport, encode_report
+from hafw.status.reporter import HOST_S, ReportExchange
 
 
 class Raft:

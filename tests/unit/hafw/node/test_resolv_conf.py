@@ -3,7 +3,7 @@
 import os
 import stat
 
-from hafw.node.providers.lines import write_resolv_conf
+from hafw.features.providers.lines import write_resolv_conf
 
 
 def test_the_file_is_readable_when_it_appears_whatever_the_umask(tmp_path, monkeypatch):

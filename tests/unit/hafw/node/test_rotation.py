@@ -6,15 +6,7 @@ from random import Random
 import msgspec
 import pytest
 
-from hafw.crypto.keyring import (
-    RingKey,
-    decode_keyring,
-    encode_keyring,
-    fingerprint,
-    flow_secret_of,
-)
-from hafw.errors import RefusedError
-from hafw.membership.rotation import (
+from cluster.membership.rotation import (
     SETTLED_S,
     PeerKeyUse,
     accept,
@@ -27,6 +19,14 @@ from hafw.membership.rotation import (
     switch,
     taking_part,
 )
+from hafw.base.crypto.keyring import (
+    RingKey,
+    decode_keyring,
+    encode_keyring,
+    fingerprint,
+    flow_secret_of,
+)
+from hafw.base.errors import RefusedError
 
 FIRST = decode_keyring(bytes(range(32)))
 NAMES = ("gw1", "gw2", "gw3", "gw4")

@@ -8,10 +8,10 @@ import pytest
 from msgspec.structs import replace
 
 import hafw.lab
-from hafw.attraction import group_interfaces
+from hafw.config.attraction import group_interfaces
 from hafw.config.load import load_cluster
+from hafw.features.network.routing_rules import bypassed_rules
 from hafw.kernel.rtnetlink import FIB_RULE_HDR, parse_rule
-from hafw.node.network.routing_rules import bypassed_rules
 
 LAB = load_cluster(Path(hafw.lab.__file__).with_name("cluster.yaml"))
 INTERFACES = group_interfaces(LAB, "gw1")

@@ -3,15 +3,15 @@
 import asyncio
 import os
 
+from hafw.base.paths import NodePaths
+from hafw.base.process.instance import claim_instance, running_pid
 from hafw.config.cpus import plan_cpus, usable_cpus
 from hafw.config.load import load_cluster
 from hafw.config.sections import CpuConfig
 from hafw.lab.config_files import default_config_file
-from hafw.node.processes import Processes
 from hafw.node.run_directory import ChildFiles
-from hafw.node.supervisor import ChildReport, ChildState
-from hafw.paths import NodePaths
-from hafw.process.instance import claim_instance, running_pid
+from hafw.runtime.processes import Processes
+from hafw.runtime.supervisor import ChildReport, ChildState
 
 
 def test_a_raftd_that_is_slow_to_start_has_not_lost_the_socket_of_the_one_before(

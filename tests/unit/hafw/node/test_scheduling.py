@@ -10,9 +10,9 @@ from typing import cast
 import pytest
 
 from cluster.leased.realtime import FIFO_PRIORITY
+from hafw.base.ipc.messages import LeasedStatus
 from hafw.config.cpus import usable_cpus
-from hafw.ipc.messages import LeasedStatus
-from hafw.node.network.scheduling import restore_scheduling
+from hafw.features.network.scheduling import restore_scheduling
 
 
 @dataclass

@@ -4,12 +4,12 @@ from ipaddress import ip_address
 
 import pytest
 
+from hafw.base.flow import AF_INET, IPPROTO_UDP, FlowEntry, FlowKey, Tuple
+from hafw.base.paths import NodePaths
 from hafw.config.document import parse_document, validate
 from hafw.config.model import ClusterConfig
-from hafw.flow import AF_INET, IPPROTO_UDP, FlowEntry, FlowKey, Tuple
-from hafw.node.network.flow_cleanup import VipHistory
-from hafw.node.network.stale_flows import Losses, Tenure, UplinkState
-from hafw.paths import NodePaths
+from hafw.features.uplinks.flow_cleanup import VipHistory
+from hafw.features.uplinks.stale_flows import Losses, Tenure, UplinkState
 from tests.support.nat_cases import cluster_text
 
 PHONE, SERVER, OLD, NEW = (ip_address(f"198.51.100.{host}").packed for host in (5, 6, 254, 253))

@@ -2,10 +2,10 @@
 
 from ipaddress import IPv4Address
 
+from hafw.base.frames import request_frame
 from hafw.config.document import parse_document, validate
 from hafw.config.model import ClusterConfig
-from hafw.neighbours.frames import request_frame
-from hafw.node.network.strict_routers import strict_senders
+from hafw.features.network.strict_routers import strict_senders
 from tests.support.paths import ROOT
 
 LAB = ROOT / "hafw/lab/cluster.yaml"

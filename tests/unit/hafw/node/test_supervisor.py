@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.lease.events import PledgeParams
-from hafw.node.supervisor import (
+from hafw.runtime.supervisor import (
     BACKOFF_S_MAX,
     BACKOFF_S_MIN,
     HANDOVER_S_MAX,

@@ -10,16 +10,16 @@ from typing import Any
 import pytest
 import structlog
 
-from hafw.attraction import group_interfaces
-from hafw.conditions import hafwd
+from hafw.base.conditions import hafwd
+from hafw.base.errors import ConfigError, RefusedError
+from hafw.base.paths import NodePaths
+from hafw.config.attraction import group_interfaces
 from hafw.config.running import ConfigOffers, record_config
-from hafw.errors import ConfigError, RefusedError
-from hafw.node import switch
-from hafw.node.local.configure import Configured
-from hafw.node.network import devices
-from hafw.node.runtime.worker import WorkerResult
-from hafw.node.switch import ConfigSwitch, SwitchServices
-from hafw.paths import NodePaths
+from hafw.features.network import devices
+from hafw.revisions import switch
+from hafw.revisions.switch import ConfigSwitch, SwitchServices
+from hafw.runtime.clients.configure import Configured
+from hafw.runtime.worker import WorkerResult
 from hafw.status.rows import assess_node, build_tables
 from tests.support.config_edits import DMZ, SECOND, edited
 from tests.support.node_facts import healthy

@@ -1,7 +1,7 @@
 """Test which sysctls a gateway's segments get."""
 
+from hafw.features.network.sysctls import node_sysctls
 from hafw.kernel import sysctl
-from hafw.node.network.sysctls import node_sysctls
 from tests.support.node_facts import CONFIG
 
 

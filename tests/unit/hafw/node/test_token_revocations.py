@@ -8,12 +8,12 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
+from hafw.base.errors import PeerError
+from hafw.base.paths import NodePaths
 from hafw.cli import api
-from hafw.errors import PeerError
-from hafw.node import token_revocations
-from hafw.node.token_revocations import RevocationSharing
-from hafw.paths import NodePaths
-from hafw.web import audit, tokens
+from hafw.node.web import audit, tokens
+from hafw.node.web import revocations as token_revocations
+from hafw.node.web.revocations import RevocationSharing
 
 NODES = ("gw1", "gw2", "wit")
 SECRET = "s" * 40

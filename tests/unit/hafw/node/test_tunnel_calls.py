@@ -6,10 +6,10 @@ from ipaddress import IPv4Interface
 import structlog
 from msgspec.structs import replace
 
-from hafw.node.network.tunnels import TunnelTakeover
-from hafw.node.runtime.component import LinesChanged
-from hafw.paths import NodePaths
-from hafw.providers.state import LineState
+from hafw.base.paths import NodePaths
+from hafw.features.tunnels.takeover import TunnelTakeover
+from hafw.features.uplinks.line_state import LineState
+from hafw.runtime.component import LinesChanged
 from hafw.status.report import PeerEndpoint
 from tests.support.checks import with_providers
 

@@ -9,8 +9,9 @@ import msgspec
 import pytest
 import structlog
 
-from hafw.node import tunnel_guard
-from hafw.node.network.tunnel_networks import (
+from hafw.base.paths import NodePaths
+from hafw.features.tunnels import guard as tunnel_guard
+from hafw.features.tunnels.networks import (
     NETWORKS_MAX,
     RELEASE_S,
     UNDO_S,
@@ -19,9 +20,8 @@ from hafw.node.network.tunnel_networks import (
     TunnelMemory,
     TunnelNetwork,
 )
-from hafw.node.network.tunnel_rules import StoredNetworks, read_stored, store
-from hafw.node.network.tunnel_survey import TunnelSurveyor
-from hafw.paths import NodePaths
+from hafw.features.tunnels.rules import StoredNetworks, read_stored, store
+from hafw.features.tunnels.survey import TunnelSurveyor
 from hafw.policy.store.decisions import Decision
 from tests.support.config_edits import edited
 

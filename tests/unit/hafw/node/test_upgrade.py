@@ -16,17 +16,17 @@ from click.testing import CliRunner
 from msgspec.structs import replace
 
 from cluster.raft.state import SetMemberState
+from hafw.base.errors import HafwError, PeerError, RefusedError
+from hafw.base.paths import NodePaths
+from hafw.base.process.runner import ProcessResult
 from hafw.cli.main import cli
-from hafw.clients.api import Package, UpgradeNodes, Work
-from hafw.errors import HafwError, PeerError, RefusedError
 from hafw.node.restart import consent, installer, machine, manager
 from hafw.node.restart.installer import JOB_FILE, ORDER_FILE
 from hafw.node.restart.machine import Machine
 from hafw.node.restart.manager import ORDER_TOPIC, RestartManager, SignedOrder
 from hafw.node.restart.roll_file import FILE_NAME
 from hafw.node.restart.upgrade import CHUNK_BYTES, Job, Reboot, RunJob, StoreChunk, file_name
-from hafw.paths import NodePaths
-from hafw.process.runner import ProcessResult
+from hafw.runtime.clients.api import Package, UpgradeNodes, Work
 from tests.support.node_facts import CONFIG, agreed
 from tests.unit.hafw.node.test_restart import ALL, Cluster
 

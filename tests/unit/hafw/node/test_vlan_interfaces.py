@@ -6,10 +6,9 @@ from types import SimpleNamespace
 import pytest
 
 from cluster.gate.device_plan import AddAddress, DeleteDevice, RemoveAddress, SetMtu
-from hafw.errors import StateError
-from hafw.ipc.messages import LinkStatus
-from hafw.kernel.device_list import AddressState, DeviceState
-from hafw.node.network.vlans import (
+from hafw.base.errors import StateError
+from hafw.base.ipc.messages import LinkStatus
+from hafw.features.network.vlans import (
     OWN_GROUP,
     CreateVlan,
     SetVlanUp,
@@ -19,6 +18,7 @@ from hafw.node.network.vlans import (
     require_free_vlan_names,
     vlan_conditions,
 )
+from hafw.kernel.device_list import AddressState, DeviceState
 from tests.support.config_edits import edited
 
 GUEST = {"vlans.guest": {"id": 30, "on": "lan", "vip": ["10.0.2.254/24", "fd00::fe/64"]}}

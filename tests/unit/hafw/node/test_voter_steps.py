@@ -4,6 +4,13 @@ import pytest
 from msgspec import structs
 from msgspec.structs import replace
 
+from cluster.membership.voters import (
+    SETTLED_S,
+    VoterPlanner,
+    change_problem,
+    describe_change,
+    redundancy_warning,
+)
 from cluster.raft.state import (
     AddToken,
     ClusterMember,
@@ -16,15 +23,8 @@ from cluster.raft.state import (
     hash_token,
 )
 from cluster.raft.state_machine import apply, dropped_voters_as_members, find_member
-from hafw.conditions.leased import VOTE_PLEDGED
-from hafw.ipc.messages import VoterSetStatus, VotersRequest
-from hafw.membership.voters import (
-    SETTLED_S,
-    VoterPlanner,
-    change_problem,
-    describe_change,
-    redundancy_warning,
-)
+from hafw.base.conditions.leased import VOTE_PLEDGED
+from hafw.base.ipc.messages import VoterSetStatus, VotersRequest
 from hafw.status.raft_rows import member_rows, target_problem
 from hafw.status.rows import build_tables, voter_conditions
 from hafw.status.survival import survival_rows

@@ -5,12 +5,12 @@ import asyncio
 import msgspec
 import pytest
 
-from hafw.ipc.messages import HEAVY_S_MAX
-from hafw.node import web_workers
-from hafw.node.policy.long_lease import HeavyWorkTracker
-from hafw.node.runtime.worker import WorkerResult
-from hafw.paths import NodePaths
-from hafw.web import contract
+from hafw.base.ipc.messages import HEAVY_S_MAX
+from hafw.base.paths import NodePaths
+from hafw.node.web import contract
+from hafw.node.web import workers as web_workers
+from hafw.revisions.policy.long_lease import HeavyWorkTracker
+from hafw.runtime.worker import WorkerResult
 
 TRACE = contract.TracePacket(contract.Packet("icmp", "192.0.2.7", "198.51.100.9"))
 

@@ -8,10 +8,10 @@ from msgspec.structs import replace
 
 from cluster.raft.state import Configure, GroupSettings, SetMemberState, SetWeights, digest, encode
 from cluster.raft.state_machine import apply
+from hafw.base.ipc.messages import BalanceStatus, OwnerStatus, ProposeReply, Weights
 from hafw.cli.main import cli
-from hafw.clients.raft import RaftClient
 from hafw.config.load import load_cluster
-from hafw.ipc.messages import BalanceStatus, OwnerStatus, ProposeReply, Weights
+from hafw.runtime.clients.raft import RaftClient
 from hafw.status.document import COLUMNS, merge
 from hafw.status.facts import PeerReportFacts
 from hafw.status.overview import render_overview

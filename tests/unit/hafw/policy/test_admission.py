@@ -2,9 +2,9 @@
 
 import pytest
 
+from hafw.base.errors import RefusedError
+from hafw.base.paths import NodePaths
 from hafw.config.load import load_cluster
-from hafw.errors import RefusedError
-from hafw.paths import NodePaths
 from hafw.policy.loader import admission
 from hafw.policy.reader import pack
 from tests.support.paths import ROOT

@@ -2,7 +2,7 @@
 
 from ipaddress import ip_address
 
-from hafw.operations.blocked_hosts import host_changes, with_hosts_lifted
+from hafw.features.operations.blocked_hosts import host_changes, with_hosts_lifted
 from hafw.policy.schema.addresses import MAC
 from hafw.policy.store.blocked_hosts import BLOCKED, as_kernel_sets, blocked_macs, mac_list
 from hafw.policy.store.list_names import entries_with_timeouts, sets_by_list

@@ -9,7 +9,7 @@ from hafw.config.document import parse_document
 from hafw.config.load import load_cluster
 from hafw.policy.lint.warnings import policy_warnings
 from hafw.policy.reader import validate_policy
-from hafw.validation import check_file
+from hafw.revisions.validation import check_file
 from tests.support.paths import ROOT
 
 ZONES = "zones: {lan: [lan], wan: [wan], dmz: [dmz], spare: [spare], vpn: [vpn]}\n"

@@ -5,11 +5,11 @@ from typing import Any
 
 import pytest
 
-from hafw.attraction import gated_device_groups
+from hafw.base.errors import ConfigError
+from hafw.config.attraction import gated_device_groups
 from hafw.config.document import parse_document, validate
 from hafw.config.gated_devices import name_matches
 from hafw.config.model import ClusterConfig
-from hafw.errors import ConfigError
 from hafw.policy.compiler.compile import compile_policy
 from hafw.policy.reader import validate_policy
 from tests.support.paths import ROOT

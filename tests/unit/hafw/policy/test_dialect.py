@@ -2,9 +2,9 @@
 
 import pytest
 
+from hafw.base.errors import ConfigError
 from hafw.config.document import parse_document
 from hafw.config.load import load_cluster
-from hafw.errors import ConfigError
 from hafw.policy.compiler.compile import compile_policy, policy_hash
 from hafw.policy.lint.warnings import policy_warnings
 from hafw.policy.reader import validate_policy

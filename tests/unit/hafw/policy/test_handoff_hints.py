@@ -3,9 +3,9 @@
 import msgspec
 import pytest
 
+from hafw.base.errors import ConfigError
+from hafw.base.flow import HANDOFF_STEPS, INSPECT_HINTS, hint_after_packets
 from hafw.config.load import load_cluster
-from hafw.errors import ConfigError
-from hafw.flow import HANDOFF_STEPS, INSPECT_HINTS, hint_after_packets
 from hafw.policy.compiler.compile import compile_policy, policy_hash
 from hafw.policy.compiler.handoff_hints import min_handoff_packets
 from hafw.policy.lint.warnings import policy_warnings

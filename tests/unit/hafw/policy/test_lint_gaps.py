@@ -11,7 +11,7 @@ from hafw.config.document import parse_document
 from hafw.policy.lint import samples
 from hafw.policy.lint.warnings import policy_warnings
 from hafw.policy.reader import validate_policy
-from hafw.validation import check_file
+from hafw.revisions.validation import check_file
 from tests.unit.hafw.policy.test_policy_warnings import LAB, LAB_FOLDER
 
 HEAD = """zones: {lan: [lan], wan: [wan]}

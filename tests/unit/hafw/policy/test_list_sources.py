@@ -8,9 +8,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import hafw.lab
+from hafw.base.errors import ConfigError
 from hafw.config.document import parse_document
 from hafw.config.load import load_cluster
-from hafw.errors import ConfigError
 from hafw.policy.compiler.compile import compile_policy, policy_hash
 from hafw.policy.lint.list_fetches import blocked_fetches
 from hafw.policy.lint.nft_files import file_warnings

@@ -4,9 +4,9 @@ import json
 
 import pytest
 
+from hafw.base.errors import ConfigError, RefusedError
 from hafw.config.document import parse_document
 from hafw.config.load import load_cluster
-from hafw.errors import ConfigError, RefusedError
 from hafw.policy.compiler.compile import compile_policy, policy_hash
 from hafw.policy.fetch.feed import parse_feed
 from hafw.policy.reader import validate_policy

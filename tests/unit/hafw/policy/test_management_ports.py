@@ -2,7 +2,7 @@
 
 import pytest
 
-from hafw.validation import check_file
+from hafw.revisions.validation import check_file
 from tests.support.policy_namespaces import LAB
 
 DEVICES = "devices: {mgmt: {device: eno1}, vpn: {device: wg0, group: main}}\n"

@@ -5,13 +5,13 @@ import re
 
 import pytest
 
+from hafw.base.errors import ConfigError
 from hafw.config.document import parse_document
 from hafw.config.load import load_cluster, load_installed_cluster
-from hafw.errors import ConfigError
 from hafw.policy.compiler.compile import compile_policy
 from hafw.policy.lint.warnings import policy_warnings
 from hafw.policy.reader import load_policy, pack, read_policy
-from hafw.setup.node_files import check_texts
+from hafw.tools.setup.node_files import check_texts
 from tests.support.own_lab import FOLDER
 
 CLUSTER = load_cluster(FOLDER / "cluster.yaml")

@@ -7,14 +7,14 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from hafw.base.errors import RefusedError
+from hafw.base.paths import NodePaths
 from hafw.classifier.protocol import ClassdReport, ClassifierSpec
-from hafw.errors import RefusedError
-from hafw.node.policy.manager import PolicyManager
-from hafw.node.runtime.worker import WorkerResult
-from hafw.paths import NodePaths
 from hafw.policy.loader import new_classifiers
 from hafw.policy.loader.client import PolicyRecord, PolicyResult, policy_record_file
 from hafw.policy.loader.new_classifiers import READY_S_MAX, REQUEST_FILE, requested_classifiers
+from hafw.revisions.policy.manager import PolicyManager
+from hafw.runtime.worker import WorkerResult
 
 OLD = ClassifierSpec("old", 40000, "a.py", "", "classify", "drop", 100, 10, {})
 NEW = replace(OLD, name="new", queue=40001)

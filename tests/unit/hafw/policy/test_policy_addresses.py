@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from hafw.base.errors import ConfigError
 from hafw.config.load import load_cluster
-from hafw.errors import ConfigError
 from hafw.policy.compiler.compile import compile_policy, policy_hash
 from hafw.policy.reader import load_policy
 from hafw.policy.schema.addresses import AddressList, _parse_list, referenced_files, set_elements

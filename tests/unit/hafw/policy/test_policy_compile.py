@@ -16,11 +16,11 @@ from hypothesis import strategies as st
 
 from cluster.gate.program import GATE_HANDOVER_MARK as GATE_MARK
 from cluster.gate.program import GATE_OPEN_MARK as OPEN_MARK
+from hafw.base.errors import ConfigError, RefusedError
+from hafw.base.flow import MARK_MASK, hafw_mark
 from hafw.config.document import parse_document, validate
 from hafw.config.load import load_cluster
 from hafw.config.model import ClusterConfig
-from hafw.errors import ConfigError, RefusedError
-from hafw.flow import MARK_MASK, hafw_mark
 from hafw.policy.compiler.compile import compile_policy, document_hash, document_rules, policy_hash
 from hafw.policy.compiler.gate_marks import GATE_HANDOVER_MARK, GATE_OPEN_MARK
 from hafw.policy.compiler.names import FORMER_TABLES, TABLES

@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from hafw.base.errors import ConfigError
 from hafw.config.document import parse_document, validate
 from hafw.config.model import ClusterConfig
 from hafw.config.sections import GroupConfig
-from hafw.errors import ConfigError
 from hafw.policy.compiler.compile import compile_policy
 from hafw.policy.compiler.nat_coverage import coverage_gaps
 from hafw.policy.reader import validate_policy

@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from hafw.base.paths import NodePaths
 from hafw.config.load import load_cluster
-from hafw.paths import NodePaths
 from hafw.policy.loader.client import (
     PolicyResult,
     RulesetRecord,

@@ -12,9 +12,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from hafw.base.errors import ConfigError
 from hafw.config.document import parse_document
 from hafw.config.load import load_cluster
-from hafw.errors import ConfigError
 from hafw.policy.lint.blocked_forwards import blocked_port_forwards
 from hafw.policy.reader import load_policy, policy_file, validate_policy
 from hafw.policy.schema.fields import _parse_target, merge_ranges

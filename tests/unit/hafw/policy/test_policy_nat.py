@@ -5,10 +5,10 @@ from typing import get_args
 
 import pytest
 
+from hafw.base.errors import ConfigError
+from hafw.base.flow import HANDOVER_MARK, HOST_PROBE_MARK
 from hafw.config.document import parse_document, validate
 from hafw.config.model import ClusterConfig
-from hafw.errors import ConfigError
-from hafw.flow import HANDOVER_MARK, HOST_PROBE_MARK
 from hafw.policy.compiler.compile import compile_policy, policy_hash
 from hafw.policy.compiler.gate_marks import GATE_OPEN_MARK, SHUT_MARK
 from hafw.policy.lint.warnings import policy_warnings

@@ -5,10 +5,10 @@ from ipaddress import IPv6Address, IPv6Network
 
 import pytest
 
+from hafw.base.errors import ConfigError
+from hafw.base.flow import AF_INET6, Tuple
 from hafw.config.document import parse_document, validate
 from hafw.config.model import ClusterConfig
-from hafw.errors import ConfigError
-from hafw.flow import AF_INET6, Tuple
 from hafw.policy.lint.warnings import policy_warnings
 from hafw.policy.reader import validate_policy
 from hafw.policy.schema.nptv6 import NeutralMapping

@@ -5,13 +5,13 @@ from ipaddress import IPv6Address, IPv6Network, ip_interface
 
 import pytest
 
+from hafw.base.paths import NodePaths
 from hafw.config.load import load_cluster
-from hafw.node.network import line_sets
-from hafw.paths import NodePaths
+from hafw.features.providers import line_sets
+from hafw.features.uplinks.line_state import LineState
 from hafw.policy.store.line_addresses import LineAddresses, is_line_set, set_elements
 from hafw.policy.store.line_sets import saved_lines
-from hafw.providers.state import LineState
-from hafw.validation import check_without_tests
+from hafw.revisions.validation import check_without_tests
 from tests.support.provider_site import CABLE, CLUSTER, FIXED_CLUSTER
 
 ZONES = "zones: {lan: [lan], guest: [guest], wan: [cable, dsl]}\nuplinks: {cable: {}, dsl: {}}\n"

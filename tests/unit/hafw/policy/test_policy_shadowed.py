@@ -7,7 +7,7 @@ from hafw.config.load import load_cluster
 from hafw.policy.lint.blocked_forwards import blocked_port_forwards
 from hafw.policy.lint.warnings import policy_warnings
 from hafw.policy.reader import validate_policy
-from hafw.validation import check_file
+from hafw.revisions.validation import check_file
 from tests.support.paths import ROOT
 
 LAB = load_cluster(ROOT / "hafw/lab/cluster.yaml")

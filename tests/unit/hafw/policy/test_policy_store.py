@@ -4,11 +4,11 @@ import os
 
 import pytest
 
-from hafw.node.policy.manager import hash_of_files
-from hafw.paths import NodePaths
+from hafw.base.paths import NodePaths
 from hafw.policy.store.decisions import Decision, PolicyLedger
 from hafw.policy.store.files import LEDGER, PolicyStore, encode_with_checksum
-from hafw.setup.node_files import NodeFiles, install_files
+from hafw.revisions.policy.manager import hash_of_files
+from hafw.tools.setup.node_files import NodeFiles, install_files
 
 KEPT = PolicyLedger(Decision(7, "id"))
 

@@ -9,7 +9,7 @@ from hafw.config.load import load_cluster
 from hafw.policy.compiler.nat_coverage import coverage_gaps
 from hafw.policy.lint.warnings import WARNINGS_MAX, policy_warnings
 from hafw.policy.reader import validate_policy
-from hafw.validation import check_file
+from hafw.revisions.validation import check_file
 from tests.support.paths import ROOT
 
 LAB_FOLDER = ROOT / "hafw/lab"

@@ -7,10 +7,9 @@ import re
 
 import pytest
 
+from hafw.base.errors import ConfigError
 from hafw.config.document import parse_document
 from hafw.config.load import load_cluster
-from hafw.errors import ConfigError
-from hafw.migrate.firewall.importer import import_policy
 from hafw.policy.compiler.compile import compile_policy, policy_hash
 from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.handoff_hints import classifier_queues
@@ -18,8 +17,9 @@ from hafw.policy.lint.warnings import policy_warnings
 from hafw.policy.loader.cut_flows import statements
 from hafw.policy.reader import validate_policy
 from hafw.policy.schema.model import Policy
-from hafw.setup.adapt import closed_ssh_ports
-from hafw.validation import check_file
+from hafw.revisions.validation import check_file
+from hafw.tools.migrate.firewall.importer import import_policy
+from hafw.tools.setup.adapt import closed_ssh_ports
 from tests.support.paths import ROOT
 
 LAB = load_cluster(ROOT / "hafw/lab/cluster.yaml")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from hafw.errors import ConfigError
+from hafw.base.errors import ConfigError
 from hafw.policy.lint.warnings import uplink_warnings
 from hafw.policy.schema.marks import marks_site_problems
 from hafw.policy.schema.model import Policy

@@ -4,7 +4,7 @@ from ipaddress import ip_address
 
 import pytest
 
-from hafw.flow import AF_INET, AF_INET6, Tuple
+from hafw.base.flow import AF_INET, AF_INET6, Tuple
 from hafw.policy.reader import load_policy
 from hafw.policy.trace.reach import looked_up_addresses
 

@@ -5,11 +5,11 @@ from ipaddress import ip_address, ip_network
 
 import pytest
 
-from hafw.attraction.steering import Steering
+from hafw.base.errors import ConfigError
+from hafw.config.attraction.steering import Steering
 from hafw.config.document import parse_document
 from hafw.config.load import load_cluster
 from hafw.config.routed import RoutedConfig
-from hafw.errors import ConfigError
 from hafw.lab.config_files import routed_config_file, routed_lab_files
 from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.nat import source_parts

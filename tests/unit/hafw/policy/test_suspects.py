@@ -4,12 +4,12 @@ from ipaddress import ip_address
 
 import pytest
 
+from hafw.features.operations.sessions import sessions_of
 from hafw.kernel.logins import Login
-from hafw.node.revision.refused_flows import changed_spans
-from hafw.operations.sessions import sessions_of
 from hafw.policy.reader import load_policy
 from hafw.policy.store.spans import DELETED, FOREVER, spans_of
 from hafw.policy.trace.suspects import EVERYBODY, span_addresses, suspect_addresses
+from hafw.revisions.refused_flows import changed_spans
 
 OPEN = "{from: lan, action: accept}"
 HOST = "{from: lan, source: 192.0.2.66, action: drop}"

@@ -3,9 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
-from hafw.conditions import capacity
+from hafw.base.conditions import capacity
+from hafw.base.errors import ConfigError
 from hafw.config.load import parse_cluster
-from hafw.errors import ConfigError
 from hafw.status.document import merge
 from hafw.status.facts import PeerReportFacts
 from hafw.status.overview import render_overview

@@ -6,10 +6,10 @@ import pytest
 
 from cluster.leased.meters import GONE_DATAGRAMS, FirstCopy, LinkMeter
 from hafw.config.load import load_cluster
-from hafw.doctor import cards
-from hafw.doctor.findings import CheckedNode
+from hafw.revisions.validation import check_file
 from hafw.status.shares import share_lines
-from hafw.validation import check_file
+from hafw.tools.doctor import cards
+from hafw.tools.doctor.findings import CheckedNode
 from tests.support.paths import ROOT
 
 LAB = ROOT / "hafw/lab"

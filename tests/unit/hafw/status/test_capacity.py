@@ -3,10 +3,10 @@
 import pytest
 from msgspec.structs import replace
 
-from hafw.conditions.capacity import CONNECTIONS_DROPPED
-from hafw.doctor.status_findings import findings_from_status
+from hafw.base.conditions.capacity import CONNECTIONS_DROPPED
 from hafw.kernel.capacity import DiskUsage, Supply, TableUsage
 from hafw.status.capacity import CapacityReading, CapacityTracker
+from hafw.tools.doctor.status_findings import findings_from_status
 from tests.support.node_facts import document, healthy
 
 MIB = 1 << 20

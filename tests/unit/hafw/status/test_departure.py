@@ -8,23 +8,23 @@ import pytest
 from click.testing import CliRunner
 from msgspec.structs import replace
 
-from hafw.attraction.observed import AttractionState
+from hafw.base.conditions import capacity, checks, fitness, hafwd, leased, units
+from hafw.base.errors import RefusedError, StateError
+from hafw.base.ipc.messages import PolicyFacts, ProposeReply
+from hafw.base.paths import NodePaths
 from hafw.cli import arrival, group, node
 from hafw.cli.main import cli
-from hafw.clients.raft import RaftClient
-from hafw.conditions import capacity, checks, fitness, hafwd, leased, units
-from hafw.errors import RefusedError, StateError
-from hafw.ipc.messages import PolicyFacts, ProposeReply
-from hafw.node import web_requests
+from hafw.config.attraction.observed import AttractionState
 from hafw.node.restart.state import node_state
-from hafw.paths import NodePaths
+from hafw.node.web import contract
+from hafw.node.web import requests as web_requests
+from hafw.runtime.clients.raft import RaftClient
 from hafw.status.attraction import holder_of
 from hafw.status.departure import drain_refusal, move_refusal
 from hafw.status.document import merge
 from hafw.status.facts import PeerReportFacts
 from hafw.status.rows import build_tables
 from hafw.status.verdict import REPORTS_S
-from hafw.web import contract
 from tests.support.node_facts import CONFIG, OPEN, ROOT, SHUT, build_report, raft
 from tests.support.status_faults import Cluster
 
@@ -179,7 +179,7 @@ class Story:
         monkeypatch.setattr("asyncio.sleep", AsyncMock(side_effect=self.sleep))
         monkeypatch.setattr("os.geteuid", lambda: 0)
         monkeypatch.setattr("hafw.cli.status.collect", self.status)
-        monkeypatch.setattr("hafw.operations.status.collect", self.status)
+        monkeypatch.setattr("hafw.features.operations.status.collect", self.status)
         monkeypatch.setattr(node, "_holders", lambda _: {"main": holder_of(self.status(), "main")})
         monkeypatch.setattr(node, "_leased_statuses", lambda _: {})
         monkeypatch.setattr(RaftClient, "status", lambda _: raft("gw1"))

@@ -4,9 +4,9 @@ from typing import Any
 
 import pytest
 
+from hafw.base.conditions.checks import CHECK_FAILS
+from hafw.base.conditions.hafwd import RELAY_BLOCKED
 from hafw.cli.show.differences import print_differences
-from hafw.conditions.checks import CHECK_FAILS
-from hafw.conditions.hafwd import RELAY_BLOCKED
 from hafw.config.load import load_cluster
 from hafw.config.sections import DeviceConfig, MayDifferConfig
 from hafw.kernel.routes import KernelRoute

@@ -11,8 +11,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from hafw.doctor.status_findings import findings_from_status
-from hafw.metrics.catalogue import exposition, metric_tables, samples_of
+from hafw.features.metrics.catalogue import exposition, metric_tables, samples_of
 from hafw.status.causes import find_causes
 from hafw.status.document import merge
 from hafw.status.facts import PeerReportFacts
@@ -21,6 +20,7 @@ from hafw.status.peer_report import accept_report
 from hafw.status.report import encode_report
 from hafw.status.rows import build_tables
 from hafw.status.watch_events import Watcher
+from hafw.tools.doctor.status_findings import findings_from_status
 from tests.support.node_facts import CONFIG, IDS, build_report, document, healthy
 from tests.support.status_faults import FAULTS
 

@@ -6,10 +6,10 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.raft.state import MoveRecord, encode
-from hafw.conditions import raftd, status
-from hafw.conditions.leased import HELD_ALONE
-from hafw.ipc.messages import CandidateStatus
-from hafw.process.logs import LogRateLimiter
+from hafw.base.conditions import raftd, status
+from hafw.base.conditions.leased import HELD_ALONE
+from hafw.base.ipc.messages import CandidateStatus
+from hafw.base.process.logs import LogRateLimiter
 from hafw.status.condition_rows import problem_row
 from hafw.status.log_events import (
     FLAPS,

@@ -3,7 +3,7 @@
 from cluster.lease.events import LeaseParams
 from cluster.lease.handover import no_candidate
 from cluster.leased.status import readable_log_fields
-from hafw.human import make_epoch
+from hafw.base.human import make_epoch
 from tests.support.node_facts import CONFIG
 
 

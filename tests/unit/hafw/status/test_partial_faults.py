@@ -4,10 +4,10 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.lease.burden import EXTENT_BITS
-from hafw.conditions import fitness
-from hafw.conditions import leased as of_leased
-from hafw.conditions.status import OPTIONAL_LINK_UNREACHABLE
-from hafw.ipc.messages import CandidateStatus, VoterSetStatus
+from hafw.base.conditions import fitness
+from hafw.base.conditions import leased as of_leased
+from hafw.base.conditions.status import OPTIONAL_LINK_UNREACHABLE
+from hafw.base.ipc.messages import CandidateStatus, VoterSetStatus
 from hafw.status.causes import find_causes
 from hafw.status.condition_rows import problem_row
 from hafw.status.rows import build_tables

@@ -17,24 +17,23 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.leased.placement_file import placement_of
+from cluster.membership.voters import VoterPlanner
 from cluster.raft.state import DampedNode, MoveRecord, decode_state, encode
+from hafw.base.conditions import comparison, fitness, keys
+from hafw.base.conditions import status as kinds
+from hafw.base.conditions.hafwd import CHAIN_DROPS_HEARTBEATS
+from hafw.base.ipc.messages import MoveReply, decode_leased, encode_raft
+from hafw.base.ipc.messages import encode as encode_message
 from hafw.cli.live.screen import TopData, TopSettings, screen
 from hafw.cli.status import _render_status
-from hafw.clients.client import _Question
-from hafw.clients.raft_answers import accept_answer
-from hafw.conditions import comparison, fitness, keys
-from hafw.conditions import status as kinds
-from hafw.conditions.hafwd import CHAIN_DROPS_HEARTBEATS
 from hafw.config.load import load_cluster
-from hafw.doctor.status_findings import findings_from_status
-from hafw.ipc.messages import MoveReply, decode_leased, encode_raft
-from hafw.ipc.messages import encode as encode_message
+from hafw.features.membership.components import RaftRelay, unrecorded_takeovers
+from hafw.features.membership.mover import MovePlanner, PlannedMove
+from hafw.features.metrics.catalogue import exposition, metric_tables, samples_of
+from hafw.features.tunnels.endpoints import from_holder
 from hafw.kernel.nft.blocking_chains import BlockingChain
-from hafw.membership.voters import VoterPlanner
-from hafw.metrics.catalogue import exposition, metric_tables, samples_of
-from hafw.node.membership.mover import MovePlanner, PlannedMove
-from hafw.node.membership.raft_relay import RaftRelay, unrecorded_takeovers
-from hafw.node.network.endpoints import from_holder
+from hafw.runtime.clients.client import _Question
+from hafw.runtime.clients.raft_answers import accept_answer
 from hafw.status.causes import find_causes
 from hafw.status.condition_rows import problem_row
 from hafw.status.document import merge
@@ -56,6 +55,7 @@ from hafw.status.report import (
 )
 from hafw.status.rows import build_tables
 from hafw.status.watch_events import Watcher
+from hafw.tools.doctor.status_findings import findings_from_status
 from tests.support.checks import with_providers
 from tests.support.node_facts import ASSIGNMENT, IDS, ROOT, facts, leased, raft
 

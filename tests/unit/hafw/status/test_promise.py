@@ -7,12 +7,12 @@ from msgspec.structs import replace
 
 from cluster.leased.heartbeat_paths import plan_paths
 from cluster.raft.state import encode
-from hafw.attraction.observed import AttractionState
-from hafw.conditions import dhcp, hafwd, leased, paths, self_test, syncd
+from hafw.base.conditions import dhcp, hafwd, leased, paths, self_test, syncd
+from hafw.base.ipc.messages import LinkStatus
+from hafw.config.attraction.observed import AttractionState
 from hafw.config.model import ClusterConfig
-from hafw.ipc.messages import LinkStatus
-from hafw.node.network.forwarded_links import routed_link_ends
-from hafw.node.network.sightings import REMEMBERED_MAX, Sightings
+from hafw.features.network.forwarded_links import routed_link_ends
+from hafw.features.network.sightings import REMEMBERED_MAX, Sightings
 from hafw.status.document import merge
 from hafw.status.facts import HostFacts, PeerReportFacts
 from hafw.status.overview import survival_advice, survival_sentence

@@ -21,8 +21,8 @@ from cluster.raft.state import (
     encode,
 )
 from cluster.raft.state_machine import apply
-from hafw.human import make_epoch
-from hafw.ipc.messages import (
+from hafw.base.human import make_epoch
+from hafw.base.ipc.messages import (
     CandidateStatus,
     DampedStatus,
     MoveReply,
@@ -30,14 +30,14 @@ from hafw.ipc.messages import (
     TakeoverStatus,
     Tenure,
 )
-from hafw.node.membership.raft_relay import (
+from hafw.base.paths import NodePaths
+from hafw.features.membership.components import (
     RaftRelay,
     newly_damped,
     planned_move,
     unrecorded_takeovers,
 )
-from hafw.node.membership.seen_takeovers import read_takeovers
-from hafw.paths import NodePaths
+from hafw.features.membership.seen_takeovers import read_takeovers
 from hafw.status.raft_rows import assigned_node, history_rows, member_rows, raft_row
 from tests.support.node_facts import ASSIGNMENT, CONFIG, EPOCH, leased, raft
 

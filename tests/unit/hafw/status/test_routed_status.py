@@ -2,12 +2,12 @@
 
 from msgspec.structs import replace
 
-from hafw.ipc.messages import LinkStatus
+from hafw.base.ipc.messages import LinkStatus
 from hafw.kernel.routes import KernelRoute
+from hafw.revisions.validation import check_file
 from hafw.status import host
 from hafw.status.survival import survival_rows
 from hafw.status.worst_case import MeasuredDelays, relations, votes_of, worst_cases
-from hafw.validation import check_file
 from tests.support.node_facts import leased
 from tests.support.routed_config import routed_config
 

@@ -10,15 +10,15 @@ from msgspec.structs import replace
 from cluster.lease.fitting import fitting_lease_ms
 from cluster.raft.state import encode as encode_state
 from cluster.raft.state_machine import apply
-from hafw.cli.timers import timers_document
-from hafw.conditions.leased import VOTER_TOO_DISTANT
-from hafw.ipc.messages import (
+from hafw.base.conditions.leased import VOTER_TOO_DISTANT
+from hafw.base.ipc.messages import (
     DurationStats,
     StallStatus,
     TakeoverStatus,
 )
-from hafw.node.membership.raft_relay import RaftRelay, unrecorded_takeovers
-from hafw.paths import NodePaths
+from hafw.base.paths import NodePaths
+from hafw.cli.timers import timers_document
+from hafw.features.membership.components import RaftRelay, unrecorded_takeovers
 from hafw.status.corrections_file import corrected_state
 from hafw.status.document import merge
 from hafw.status.facts import PeerReportFacts

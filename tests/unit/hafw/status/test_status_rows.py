@@ -10,10 +10,9 @@ from msgspec import structs
 from msgspec.structs import replace
 
 from cluster.raft.state import encode
-from hafw.cli.status import _loop, _pretty, _replication, _survival
-from hafw.conditions import fitness, hafwd, status
-from hafw.conditions.model import UNCLASSIFIED
-from hafw.ipc.messages import (
+from hafw.base.conditions import fitness, hafwd, status
+from hafw.base.conditions.model import UNCLASSIFIED
+from hafw.base.ipc.messages import (
     DampedStatus,
     LeasedStatus,
     LinkStatus,
@@ -21,6 +20,7 @@ from hafw.ipc.messages import (
     PolicyFacts,
     SyncPassStatus,
 )
+from hafw.cli.status import _loop, _pretty, _replication, _survival
 from hafw.status.document import COLUMNS, merge
 from hafw.status.facts import DaemonFacts, DeviceFacts, GateFacts
 from hafw.status.rows import build_tables

@@ -2,11 +2,11 @@
 
 from msgspec import structs
 
-from hafw.conditions.fitness import NO_CARRIER
-from hafw.conditions.leased import SOLE_VOTER, TWO_NODE_FALLBACK
-from hafw.conditions.status import LINK_UNREACHABLE
-from hafw.conditions.syncd import VIP_CONFLICT
-from hafw.ipc.messages import LinkStatus
+from hafw.base.conditions.fitness import NO_CARRIER
+from hafw.base.conditions.leased import SOLE_VOTER, TWO_NODE_FALLBACK
+from hafw.base.conditions.status import LINK_UNREACHABLE
+from hafw.base.conditions.syncd import VIP_CONFLICT
+from hafw.base.ipc.messages import LinkStatus
 from hafw.status.differences import Difference
 from hafw.status.evidence import Evidence
 from hafw.status.survival import survival_rows

@@ -7,14 +7,14 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
+from hafw.base.conditions import syncd
+from hafw.base.ipc.messages import ResyncReply, SyncVerdict, VerifyReply
 from hafw.cli import sync as commands
 from hafw.cli.scope import Scope
-from hafw.conditions import syncd
 from hafw.config.load import parse_cluster
-from hafw.ipc.messages import ResyncReply, SyncVerdict, VerifyReply
-from hafw.metrics.catalogue import metric_tables, samples_of
+from hafw.features.metrics.catalogue import metric_tables, samples_of
+from hafw.features.operations.gateways import GatewayTables
 from hafw.node.restart.state import node_state
-from hafw.operations.gateways import GatewayTables
 from hafw.status.document import merge
 from hafw.status.facts import PeerReportFacts
 from hafw.status.overview import node_rows
@@ -167,7 +167,7 @@ def test_all_readers_on_a_backup_agree_on_its_lag(monkeypatch, lagging, acknowle
     file = ROOT / "hafw/lab/cluster.yaml"
     config = parse_cluster(file, f"{file.read_text()}\nacknowledged: {acknowledged}\n")
     document = status_on("gw2", syncd.REPLICATION_LAGS(peer=lagging, age_s=2), config=config)
-    monkeypatch.setattr("hafw.operations.gateways.collect", lambda scope: document)
+    monkeypatch.setattr("hafw.features.operations.gateways.collect", lambda scope: document)
     monkeypatch.setattr(Scope, "config", lambda scope: config)
     tables = GatewayTables(Scope(["gw2"], ROOT), print, print)
     metrics = {metric.name: series for metric, series in samples_of(metric_tables(document))}

@@ -4,8 +4,8 @@ import errno
 from dataclasses import replace
 from typing import cast
 
-from hafw.errors import KernelError
-from hafw.flow import FlowEntry, SynProxy
+from hafw.base.errors import KernelError
+from hafw.base.flow import FlowEntry, SynProxy
 from sync.conntrack.applier import Applier
 from sync.conntrack.operations import Create, Update
 from sync.conntrack.requests import build_delete

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hafw.flow import (
+from hafw.base.flow import (
     AF_INET,
     IPPROTO_TCP,
     FlowEntry,

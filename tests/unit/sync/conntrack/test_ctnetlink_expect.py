@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hafw.flow import AF_INET6
+from hafw.base.flow import AF_INET6
 from sync.conntrack.expectations import (
     ExpectEvent,
     build_expect_create,

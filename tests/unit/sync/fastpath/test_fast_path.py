@@ -7,9 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hafw.config.changes import replication_settings
-from hafw.config.load import load_cluster
-from hafw.flow import (
+from hafw.base.flow import (
     IPS_ASSURED,
     IPS_SEQ_ADJUST,
     TCP_FLAG_BE_LIBERAL,
@@ -21,11 +19,13 @@ from hafw.flow import (
     hafw_mark,
     inverse,
 )
+from hafw.config.changes import replication_settings
+from hafw.config.load import load_cluster
+from hafw.features.operations.fast_path import why_never_fast, why_slow_now
 from hafw.kernel import uapi
 from hafw.kernel.fast_flows import FastCounts
 from hafw.kernel.netlink import attribute
 from hafw.kernel.rtnetlink import neighbour_body
-from hafw.operations.fast_path import why_never_fast, why_slow_now
 from hafw.status.peer_report import accept_report
 from hafw.status.report import FastPathReport, NodeReport, change_checksum, encode_report
 from sync.fastpath.manager import NeighbourMacs

@@ -9,7 +9,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from hafw.flow import (
+from hafw.base.flow import (
     AF_INET,
     IPPROTO_TCP,
     Expectation,

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from hafw.flow import FlowEntry, FlowKey
+from hafw.base.flow import FlowEntry, FlowKey
 from sync.codecs import make_registry
 from sync.conntrack.operations import KernelOp, SetTimeout
 from sync.conntrack.replies import CtEvent, EventKind

@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from hafw.flow import SeqAdj
+from hafw.base.flow import SeqAdj
 from sync.conntrack.operations import Create, CreateExpectation, Remove, RemoveExpectation
 from sync.conntrack.replies import CtEvent, EventKind
 from sync.flows.registry import ExpectTable

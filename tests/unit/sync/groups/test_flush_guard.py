@@ -4,7 +4,7 @@ from typing import cast
 
 import pytest
 
-from hafw.flow import AF_INET, SENTINELS, FlowEntry, FlowKey
+from hafw.base.flow import AF_INET, SENTINELS, FlowEntry, FlowKey
 from sync.codecs import make_registry
 from sync.conntrack.applier import Applier
 from sync.conntrack.operations import Pristine

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from hafw.flow import IPS_CONFIRMED, IPS_SEEN_REPLY
+from hafw.base.flow import IPS_CONFIRMED, IPS_SEEN_REPLY
 from sync.conntrack.expectations import ExpectEvent
 from sync.conntrack.replies import CtEvent, EventKind
 from sync.flows.native_registry import NativeRegistry

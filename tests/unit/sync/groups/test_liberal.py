@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from hafw.flow import TcpState
+from hafw.base.flow import TcpState
 from sync.conntrack.operations import MakeStrict
 from sync.flows.native_registry import NativeRegistry
 from sync.flows.registry import Flag

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from hafw.flow import IPS_CONFIRMED, TCP_FLAG_BE_LIBERAL, TCP_OVER, TcpState, hafw_mark
+from hafw.base.flow import IPS_CONFIRMED, TCP_FLAG_BE_LIBERAL, TCP_OVER, TcpState, hafw_mark
 from sync.groups import merge_rules
 from sync.groups.follower import NO_PROGRESS_S
 from sync.groups.merge_rules import DeletionLog, FlowMerge

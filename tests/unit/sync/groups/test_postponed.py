@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from hafw.flow import IPS_CONFIRMED, IPS_EXPECTED, IPS_SEEN_REPLY, TCP_STATES, TcpState
+from hafw.base.flow import IPS_CONFIRMED, IPS_EXPECTED, IPS_SEEN_REPLY, TCP_STATES, TcpState
 from sync.codecs import make_adopter_factory
 from sync.conntrack.replies import EventKind, parse_dump, parse_events
 from sync.flows.native_registry import NativeRegistry

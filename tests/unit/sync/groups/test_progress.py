@@ -1,6 +1,6 @@
 """Test the progress that is reported for table passes and snapshots."""
 
-from hafw.ipc.messages import SyncPassStatus
+from hafw.base.ipc.messages import SyncPassStatus
 from sync.groups.follower import SnapshotFetch, SnapshotPhase
 from sync.groups.holder_state import PassProgress
 from sync.snapshots.messages import SnapshotHead

@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from hafw.flow import IPPROTO_SCTP, SctpState, SynProxy, TcpState
+from hafw.base.flow import IPPROTO_SCTP, SctpState, SynProxy, TcpState
 from sync.conntrack.replies import CtEvent, EventKind
 from sync.groups.publisher import LookUp, Publisher
 from sync.wire.delta import Destroy, Upsert, Version

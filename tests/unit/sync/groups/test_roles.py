@@ -2,7 +2,7 @@
 
 import pytest
 
-from hafw.ipc.messages import RoleChange
+from hafw.base.ipc.messages import RoleChange
 from sync.groups.roles import (
     LEASED_SILENT_S,
     BecomeStale,

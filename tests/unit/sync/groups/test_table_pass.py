@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from hafw.flow import FlowKey, TcpState, hafw_mark, mark_owner
+from hafw.base.flow import FlowKey, TcpState, hafw_mark, mark_owner
 from sync.conntrack.operations import Adopt, Loosen, Pristine, op_key
 from sync.conntrack.replies import CtEvent, EventKind
 from sync.flows.registry import Flag

@@ -6,7 +6,7 @@ from dataclasses import replace
 from itertools import islice
 from typing import Any
 
-from hafw.flow import TCP_FLAG_BE_LIBERAL, TCP_FLAG_MAXACK_SET, TcpState
+from hafw.base.flow import TCP_FLAG_BE_LIBERAL, TCP_FLAG_MAXACK_SET, TcpState
 from sync.conntrack.operations import SetTimeout
 from sync.flows.registry import Flag
 from sync.groups.window_probes import START_AFTER_S, WindowProbes

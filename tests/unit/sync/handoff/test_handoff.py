@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hafw import flow
+from hafw.base import flow
 from hafw.config.load import load_cluster
 from hafw.kernel import rules
 from sync.handoff import routing

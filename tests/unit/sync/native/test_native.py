@@ -15,9 +15,9 @@ import sys
 sys.modules["sync.native._codec"] = sys.modules["cluster.native._pulses"] = None
 from pathlib import Path
 import cluster.leased.daemon, cluster.raft.daemon, hafw.cli.main, hafw.node.daemon, hafw.node.node
-import hafw.operations.gateways
+import hafw.features.operations.gateways
 from hafw.config.load import load_cluster
-from hafw.crypto.cipher import cipher_factory
+from hafw.base.crypto.cipher import cipher_factory
 from hafw.node.dependencies import _missing_features
 cipher_factory()(bytes(32)).seal_bytes(bytes(12), b"text", b"")
 config = load_cluster(Path("hafw/lab/cluster.yaml"))

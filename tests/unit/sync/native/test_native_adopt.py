@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from hafw.flow import TCP_STATES, TcpState, hafw_mark
+from hafw.base.flow import TCP_STATES, TcpState, hafw_mark
 from sync.codecs import make_adopter_factory
 from sync.conntrack.applier import Applier
 from sync.conntrack.replies import parse_dump

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hafw.flow import MARK_MASK, FlowKey, Tuple
+from hafw.base.flow import MARK_MASK, FlowKey, Tuple
 from sync.conntrack.requests import build_create, build_delete, build_update, clear_liberal
 from sync.native import _codec as native
 from sync.wire.delta import DeltaError, Destroy, ExpectDestroy, ExpectUpsert, Upsert

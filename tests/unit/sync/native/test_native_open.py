@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from hafw.flow import hafw_mark
+from hafw.base.flow import hafw_mark
 from sync.groups.follower import SnapshotSource
 from sync.wire.datagram import MessageType
 from sync.wire.delta import Upsert, Version

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from hafw.flow import IPPROTO_SCTP, FlowKey, SctpState, SynProxy, TcpState
+from hafw.base.flow import IPPROTO_SCTP, FlowKey, SctpState, SynProxy, TcpState
 from sync.conntrack.replies import EventKind, parse_events
 from sync.conntrack.requests import build_get
 from sync.flows.native_registry import NativeRegistry

@@ -17,7 +17,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hafw.flow import TCP_STATES
+from hafw.base.flow import TCP_STATES
 from sync.conntrack.replies import EventKind
 from sync.flows.native_registry import NativeRegistry
 from sync.flows.registry import Flag

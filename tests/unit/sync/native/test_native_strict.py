@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from hafw.flow import TcpState, mark_group
+from hafw.base.flow import TcpState, mark_group
 from sync.conntrack.replies import MalformedMessageError, parse_dump
 from sync.conntrack.requests import clear_liberal, recheck_windows, tcp_is_learnt
 from sync.flows.native_registry import NativeRegistry

@@ -7,7 +7,7 @@ from typing import cast
 import pytest
 import zmq
 
-from hafw.crypto.keyring import Keyring, RingKey
+from hafw.base.crypto.keyring import Keyring, RingKey
 from sync.conntrack.dumper import Dumper
 from sync.snapshots.messages import (
     SnapshotCredit,

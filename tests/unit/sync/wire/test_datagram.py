@@ -9,7 +9,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hafw.crypto.replay_window import ReplayWindow
+from hafw.base.crypto.replay_window import ReplayWindow
 from sync.native import _codec
 from sync.wire.datagram import (
     CACHED_KEYS_MAX,

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hafw.flow import FlowKey, SeqAdj, inverse
+from hafw.base.flow import FlowKey, SeqAdj, inverse
 from sync.wire.flow_hash import BUCKETS, FlowHash, bucket_of
 from tests.support.flow_strategies import entries
 from tests.support.flowhash_vectors import COUNTING, ENTRIES, VECTORS, ZEROS

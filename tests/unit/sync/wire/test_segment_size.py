@@ -11,7 +11,7 @@ from unittest.mock import Mock
 import pytest
 import zmq
 
-from hafw.node.policy import channel
+from hafw.runtime import channel
 from sync.prober import PathProber
 from sync.snapshots.server import SnapshotServer
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from hafw.errors import StateError
+from hafw.base.errors import StateError
 from tests.bench import forward
 from tests.bench.forward import measure_forward, render_forward
 

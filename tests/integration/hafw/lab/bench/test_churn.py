@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from hafw.errors import StateError
-from hafw.flow import FlowEntry, FlowKey, SctpState, SeqAdj, TcpState, Tuple, hafw_mark
+from hafw.base.errors import StateError
+from hafw.base.flow import FlowEntry, FlowKey, SctpState, SeqAdj, TcpState, Tuple, hafw_mark
 from hafw.kernel.netns import entered
 from sync.conntrack.requests import build_create
 from sync.conntrack.sockets import RequestSocket

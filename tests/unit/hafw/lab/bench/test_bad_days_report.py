@@ -6,8 +6,8 @@ import pytest
 from click.testing import CliRunner
 from msgspec.structs import replace
 
+from hafw.base.errors import RefusedError
 from hafw.config.load import load_cluster
-from hafw.errors import RefusedError
 from tests.bench.bad_days import main
 from tests.bench.bad_days_report import (
     EVENTS,

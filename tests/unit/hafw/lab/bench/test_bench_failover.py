@@ -7,7 +7,7 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
-from hafw.errors import RefusedError
+from hafw.base.errors import RefusedError
 from tests.bench.arp_checker import build_request, parse_answer
 from tests.bench.failover import (
     LOADS,

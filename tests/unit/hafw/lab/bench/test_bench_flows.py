@@ -2,7 +2,7 @@
 
 import pytest
 
-from hafw.errors import RefusedError
+from hafw.base.errors import RefusedError
 from sync.conntrack.requests import build_create
 from tests.bench.ctbench import bench_flow, flow_requests
 from tests.bench.sync import parse_measurements, per_flow_us

@@ -3,7 +3,7 @@
 import pytest
 from click.testing import CliRunner
 
-from hafw.flow import FlowEntry
+from hafw.base.flow import FlowEntry
 from tests.bench.churn import main
 from tests.bench.churn_flows import random_flow
 

@@ -3,7 +3,7 @@
 import pytest
 from click.testing import CliRunner
 
-from hafw.errors import RefusedError
+from hafw.base.errors import RefusedError
 from tests.bench.flood import FLOOD_SYSTEMS, flood_spec, main, survival_figure
 
 AGES_S = {1: 8.0, 2: 5.1, 3: 1.1, 4: 0.9}

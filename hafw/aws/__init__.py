@@ -1,4 +1,0 @@
-"""The daemon hafw-awsd, which points routes and Elastic IPs of a VPC at the ACTIVE node.
-
-Only `hafw.aws.ec2` imports botocore, and only hafw-awsd imports that module.
-"""

@@ -1,0 +1,1 @@
+"""What every daemon needs: errors, paths, conditions, local messages, keys and processes."""

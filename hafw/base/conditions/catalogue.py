@@ -1,0 +1,73 @@
+"""The whole catalogue, and which codes each sender may use. Pure."""
+
+from __future__ import annotations
+
+from types import ModuleType
+
+from hafw.base.conditions import (
+    aws,
+    capacity,
+    checks,
+    comparison,
+    dhcp,
+    fitness,
+    hafwd,
+    inspection,
+    keys,
+    leased,
+    lists,
+    notifications,
+    paths,
+    providers,
+    raftd,
+    self_test,
+    services,
+    status,
+    syncd,
+    units,
+)
+from hafw.base.conditions.model import KINDS, NOTE, WARNING, Kind
+
+MODULES = {
+    fitness: "Reasons why a node cannot forward",
+    status: "Groups, daemons, peers and policy",
+    comparison: "Comparisons between nodes",
+    hafwd: "hafwd",
+    paths: "The paths of packets",
+    capacity: "Disks, memory and kernel tables",
+    notifications: "Notifications and acknowledgements",
+    providers: "Providers",
+    checks: "Checks",
+    units: "Services",
+    dhcp: "DHCP leases",
+    inspection: "Inspection",
+    lists: "Refreshed address lists",
+    leased: "hafw-leased",
+    syncd: "hafw-syncd",
+    raftd: "hafw-raftd",
+    keys: "Keys",
+    self_test: "The self-test",
+    aws: "AWS",
+    services: "Accounting and classifiers",
+}
+"""The modules of the catalogue, each with its heading on the reference page."""
+
+
+def codes_of(*modules: ModuleType) -> list[str]:
+    """Return the codes that these modules of the catalogue declare, in their order."""
+    return [
+        kind.code for module in modules for kind in vars(module).values() if isinstance(kind, Kind)
+    ]
+
+
+WARNINGS = frozenset(code for code, kind in KINDS.items() if kind.severity is WARNING)
+UNFIT = frozenset(codes_of(fitness))
+FROM_LEASED = frozenset(codes_of(fitness, leased, keys))
+FROM_SYNCD = frozenset(codes_of(syncd, keys))
+FROM_RAFTD = frozenset(codes_of(raftd, keys))
+FROM_PROBED = frozenset(codes_of(self_test))
+FROM_SERVICES = frozenset(codes_of(services))
+FROM_PEER = {code for code, kind in KINDS.items() if kind.severity is not NOTE} - {
+    *codes_of(comparison)
+}
+"""The codes that each kind of sender may use."""

@@ -1,0 +1,33 @@
+"""The conditions of packets that take a path which a failover would break, or which is wrong."""
+
+from __future__ import annotations
+
+from hafw.base.conditions.model import FAILURE, WARNING, Follows, Kind
+
+LINK_FORWARDED = Kind(
+    "link_forwarded",
+    WARNING,
+    "link {link} of {peer} passes through {observer}, and would fail with that gateway",
+    "route the packets between {peer} and {address} past the VIPs, in both directions",
+)
+SENT_TO_OWN_MAC = Kind(
+    "sent_to_own_mac",
+    WARNING,
+    "segment {segment}: the host {mac} sends to the gateway's own MAC, so its connections end "
+    "when their group moves",
+    "make the host route through the VIP on {segment}, and not through the gateway's own address",
+)
+MISROUTED = Kind(
+    "connections_misrouted",
+    WARNING,
+    "new connections are dropped, because the route to a segment's host uses another interface",
+    "on {node}: `hafwctl log`; delete the route to the addresses that it shows as misrouted",
+    follows=[Follows("route_competes", node="node")],
+)
+PROVIDER_PORT_DEAD = Kind(
+    "provider_port_dead",
+    FAILURE,
+    "its port on the provider's segment {segment} does not reach another gateway",
+    "check the cable, switch port and VLAN of {node} on {segment}; the gateways' ports must reach "
+    "each other",
+)

@@ -1,0 +1,205 @@
+"""The conditions that status derives from the facts of one node: daemons, gates, peers, policy."""
+
+from __future__ import annotations
+
+from hafw.base.conditions.model import FAILURE, NOTE, WARNING, Follows, Kind, Subject
+
+_HAFWD_DOWN = Follows("hafwd_down", node="node")
+_BY_LEASED = {"daemon": "leased"}
+
+# ---- groups ------------------------------------------------------------------------------------
+
+_START_VOTERS = (
+    "make sure that the other gateways are switched off, and on the last one: "
+    "`hafwctl node run-alone`. Or regain a majority of the {voters} voters: start {peers: and }; "
+    "if they run, check the links and the packet filter of {observer}"
+)
+
+NO_ACTIVE_NODE = Kind(
+    "no_active_node",
+    FAILURE,
+    "no node is ACTIVE, so its VIPs do not answer",
+    f"[{_START_VOTERS}|if this lasts, end any maintenance with `hafwctl node online GATEWAY`, "
+    "or fix the other problems. As a last resort, on a gateway: "
+    "`hafwctl group force-active GROUP GATEWAY`]",
+    subject=Subject.GROUP,
+)
+NO_MAJORITY = Kind(
+    "no_majority",
+    FAILURE,
+    "not known who is ACTIVE: {peer} cannot reach a majority of the voters, and is not forwarding",
+    f"[{_START_VOTERS}]",
+    subject=Subject.GROUP,
+)
+HOLDER_UNKNOWN = Kind(
+    "holder_unknown",
+    FAILURE,
+    "not known who is ACTIVE: hafw-leased on {peer} does not answer",
+    "on another node: `hafwctl status`",
+    subject=Subject.GROUP,
+)
+GATES_UNKNOWN = Kind(
+    "gates_unknown",
+    FAILURE,
+    "not known who is ACTIVE: the gates cannot be read, and hafw-leased does not answer",
+    subject=Subject.GROUP,
+)
+ACTIVE_GATE_CLOSED = Kind(
+    "active_gate_closed",
+    FAILURE,
+    "hafw-leased on {peer} reports ACTIVE, but its gate is {text}",
+    subject=Subject.GROUP,
+)
+BACKUP_GATE_OPEN = Kind(
+    "backup_gate_open",
+    FAILURE,
+    "the gate of {peer} is open, but its hafw-leased does not [{answers}report ACTIVE|answer]",
+    subject=Subject.GROUP,
+)
+
+# ---- daemons -----------------------------------------------------------------------------------
+
+RESTART_HAFWD = "on {node}: `systemctl restart hafwd`; for its log: journalctl -u hafwd"
+
+HAFWD_DOWN = Kind("hafwd_down", FAILURE, "hafwd is down[: {reason}]", RESTART_HAFWD)
+HAFWD_SILENT = Kind("hafwd_silent", FAILURE, "hafwd is silent[: {reason}]", RESTART_HAFWD)
+DAEMON_DOWN = Kind(
+    "daemon_down",
+    FAILURE,
+    "hafw-{daemon} is down[: {reason}]",
+    follows=[_HAFWD_DOWN, Follows("policy_missing", only=_BY_LEASED, node="node")],
+)
+DAEMON_SILENT = Kind("daemon_silent", FAILURE, "hafw-{daemon} is silent[: {reason}]")
+DAEMON_STOPPED = Kind(
+    "daemon_stopped",
+    FAILURE,
+    "{program} is silent: the process is stopped (SIGSTOP or a debugger)",
+    "on {node}: `kill -CONT {pid}`",
+    extra=["daemon"],
+)
+DAEMON_NOT_READY = Kind(
+    "daemon_not_ready", FAILURE, "{program} is {state}[: {reason}]", extra=["daemon"]
+)
+NODE_UNKNOWN = Kind("node_unknown", FAILURE, "nothing is known about this node: {reason}")
+
+# ---- gates and virtual MAC interfaces ----------------------------------------------------------
+
+GATE_UNREADABLE = Kind(
+    "gate_unreadable", FAILURE, "the gate cannot be read: {error}", follows=[_HAFWD_DOWN]
+)
+GATE_ALWAYS_PASSES = Kind(
+    "gate_always_passes",
+    FAILURE,
+    "UNSAFE: this gate always passes (a drill's variant): split brain is possible",
+)
+DEVICE_MISSING = Kind(
+    "device_missing",
+    FAILURE,
+    "virtual MAC interface {interface} is missing",
+    follows=[_HAFWD_DOWN, Follows("vmac_missing", node="node", interface="interface")],
+)
+DEVICE_DOWN = Kind(
+    "device_down",
+    FAILURE,
+    "virtual MAC interface {interface} is down",
+    follows=[Follows("vmac_down", node="node", interface="interface")],
+)
+DEVICE_UP_UNGATED = Kind(
+    "device_up_ungated",
+    FAILURE,
+    "virtual MAC interface {interface} is up WITHOUT the gate: it counts as open",
+)
+DEVICE_UNGATED = Kind("device_ungated", FAILURE, "virtual MAC interface {interface} has no gate")
+
+SEGMENT_OPTIONAL = Kind(
+    "segment_optional", NOTE, "segment {segment} is optional: its faults move no group"
+)
+
+# ---- peers and voters --------------------------------------------------------------------------
+
+PEER_UNREACHABLE = Kind(
+    "peer_unreachable",
+    FAILURE,
+    "no heartbeat from {peer} on any link",
+    "if {peer} is up, there: `journalctl -u hafwd`",
+    follows=[
+        Follows("policy_missing", node="peer"),
+        Follows("chain_drops_heartbeats", node="node"),
+        Follows("iptables_drops_heartbeats", node="node"),
+        Follows("other_keys", where=_BY_LEASED, peer="node"),
+        Follows("other_keys", where=_BY_LEASED, peer="peer"),
+        Follows("keys_differ", where=_BY_LEASED, peer="node", other="peer"),
+        Follows("keys_differ", where=_BY_LEASED, peer="peer", other="node"),
+    ],
+)
+LINK_UNREACHABLE = Kind(
+    "link_unreachable",
+    FAILURE,
+    "no heartbeat from {peer} on link {link}",
+    follows=[
+        rule
+        for side in ("node", "peer")
+        for rule in (
+            Follows("segment_no_carrier", node=side, segment="link"),
+            Follows("segment_no_interface", node=side, segment="link"),
+            Follows("self_test_port", node=side, segment="link"),
+            Follows("vlan_not_carried", node=side, segment="link"),
+            # Heartbeats go over IPv4.
+            Follows("address_missing", where={"family": 4}, node=side, segment="link"),
+            Follows("interface_missing", node=side, segment="link"),
+            Follows("interface_missing", node=side, link="link"),
+        )
+    ],
+)
+OPTIONAL_LINK_UNREACHABLE = Kind(
+    "optional_link_unreachable",
+    WARNING,
+    "no heartbeat from {peer} on segment {segment}; no group moves, because {segment} is optional",
+    "check the cables and switch ports of {segment} on {node} and {peer}",
+    follows=[Follows("optional_segment_fault", node="peer", segment="segment")],
+)
+LINK_FLAPPING = Kind(
+    "link_flapping",
+    WARNING,
+    "link[s{several}] {links: and } flapped {count} times in the last 5 minutes",
+    "check cable, switch port and driver at both ends: `ip -s link; dmesg`",
+)
+VOTE_PENDING = Kind("vote_pending", WARNING, "may not vote yet")
+CANNOT_VOTE = Kind(
+    "cannot_vote",
+    FAILURE,
+    "[this node does not vote: set {voter_set} is {peers}|cannot vote]",
+    "`hafwctl cluster members`",
+)
+
+# ---- replication -------------------------------------------------------------------------------
+
+NOT_SYNCED = Kind(
+    "not_synced",
+    FAILURE,
+    "not synced for group {group}: [{reason}|no reason given]",
+    follows=[Follows("other_keys", where=_BY_LEASED, peer="node")],
+)
+STALE_ENTRIES = Kind("stale_entries", WARNING, "{count} stale entries in group {group}")
+
+# ---- policy ------------------------------------------------------------------------------------
+
+_APPLY = "[fix the file, then: `hafwctl config apply {file}`]"
+
+POLICY_MISSING = Kind(
+    "policy_missing", FAILURE, "no policy is in force[: {error}]", _APPLY, follows=[_HAFWD_DOWN]
+)
+POLICY_KEPT = Kind(
+    "policy_kept",
+    FAILURE,
+    "the new policy failed, [revision {generation}|what was loaded from {file}] is kept"
+    "[: {error}]",
+    _APPLY,
+)
+POLICY_GONE = Kind(
+    "policy_gone",
+    FAILURE,
+    "the policy's tables are gone from the kernel[: {error}]",
+    follows=[_HAFWD_DOWN],
+)
+POLICY_LOADING = Kind("policy_loading", WARNING, "the policy is being loaded[: {error}]")

@@ -1,0 +1,82 @@
+"""Build ARP requests and neighbour solicitations. Pure.
+
+A neighbour learns from a request that the sender's address is at the sender's MAC.
+`hafw.kernel.neighbours.asking` therefore decides which sender a gateway may use.
+"""
+
+from __future__ import annotations
+
+import struct
+from ipaddress import IPv4Address, IPv6Address
+
+from hafw.base.checksum import checksum
+
+Address = IPv4Address | IPv6Address
+
+NO_ADDRESS = IPv4Address(0)
+"""The sender of an ARP probe (RFC 5227, section 1.1)."""
+MAGIC = b"hf"
+"""The start of a *mark*, which has six bytes and tells a gateway's request from a host's."""
+ETH_ARP = 0x0806
+ARP_REQUEST = 1
+ARP_REPLY = 2
+
+# Offsets in an Ethernet frame.
+ARP_OPERATION = 20
+ARP_SENDER_MAC = 22
+ARP_SENDER = 28
+ARP_MARK = 32
+ARP_TARGET = 38
+ARP_END = 42
+
+_ETH_IPV4 = 0x0800
+_ETH_IPV6 = 0x86DD
+_ICMPV6 = 58
+_ON_LINK_HOPS = 255
+_SOLICITATION = 135
+_SOURCE_MAC_OPTION = b"\x01\x01"
+_NONCE_OPTION = b"\x0e\x01"
+_SOLICITED_NODE = int(IPv6Address("ff02::1:ff00:0"))
+
+
+def request_frame(mac: bytes, sender: Address, wanted: Address, mark: bytes = b"") -> bytes:
+    """Build the Ethernet frame in which `sender`, at `mac`, asks for the MAC of `wanted`.
+
+    A mark goes into ARP's unused target MAC, or into a nonce option (RFC 3971, section 5.3.2).
+    """
+    if isinstance(wanted, IPv6Address):
+        assert isinstance(sender, IPv6Address)
+        return _solicitation(mac, sender, wanted, mark)
+    assert isinstance(sender, IPv4Address)
+    return arp_frame(ARP_REQUEST, mac, sender, wanted, mark)
+
+
+def arp_frame(
+    operation: int, mac: bytes, sender: IPv4Address, target: IPv4Address, target_mac: bytes
+) -> bytes:
+    """Build a broadcast ARP message (RFC 826). An empty `target_mac` is filled with zeros."""
+    header = struct.pack("!HHHBBH", ETH_ARP, 1, _ETH_IPV4, 6, 4, operation)
+    addresses = struct.pack("!6s4s6s4s", mac, sender.packed, target_mac, target.packed)
+    return b"\xff" * 6 + mac + header + addresses
+
+
+def solicited_node(address: IPv6Address) -> IPv6Address:
+    """Return the solicited-node multicast address of an IPv6 address (RFC 4291, 2.7.1)."""
+    return IPv6Address(_SOLICITED_NODE | int(address) & 0xFFFFFF)
+
+
+def mac_octets(mac: str) -> bytes:
+    """Convert a MAC address from text to its six bytes."""
+    return bytes.fromhex(mac.replace(":", ""))
+
+
+def _solicitation(mac: bytes, sender: IPv6Address, wanted: IPv6Address, mark: bytes) -> bytes:
+    """Build a neighbour solicitation (RFC 4861, section 4.3)."""
+    group = solicited_node(wanted).packed
+    ends = sender.packed + group
+    body = struct.pack("!B7x", _SOLICITATION) + wanted.packed + _SOURCE_MAC_OPTION + mac
+    if mark:
+        body += _NONCE_OPTION + mark
+    total = checksum(ends + struct.pack("!II", len(body), _ICMPV6) + body)
+    header = struct.pack("!HIHBB", _ETH_IPV6, 6 << 28, len(body), _ICMPV6, _ON_LINK_HOPS) + ends
+    return b"\x33\x33" + group[12:] + mac + header + body[:2] + total.to_bytes(2) + body[4:]

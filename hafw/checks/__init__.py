@@ -1,4 +1,0 @@
-"""The `checks` of cluster.yaml: single attempts, their counting, and the process that makes them.
-
-`hafw.node.checks` is the component of hafwd that acts on the results.
-"""

@@ -1,0 +1,166 @@
+"""The netlink sockets on which hafw-acctd receives from the kernel. Shell.
+
+No socket requests reliable delivery, because a hung reader would then keep entries in the
+conntrack table. Messages that do not fit into a queue are dropped and counted.
+"""
+
+from __future__ import annotations
+
+import errno
+import socket
+import struct
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from itertools import repeat
+
+from hafw.features.accounting.flows import ATTRIBUTES_AT, BY_SYNCD
+from hafw.kernel import netlink, uapi
+from hafw.kernel.netlink import CTNETLINK, HEADER_BYTES, NFGENMSG_BYTES, message, messages
+from hafw.kernel.socket_filter import Line, assemble, attach_filter
+
+QUEUE_BYTES = 128 << 20
+"""The queue size for destroy events, enough for about 200,000, because the kernel's garbage
+collector expires flows in bursts. The kernel doubles the value and allocates only what is used.
+"""
+LOG_QUEUE_BYTES = 4 << 20
+EVENTS_PER_BATCH = 1000
+_CT_NEW = CTNETLINK | uapi.IPCTNL_MSG_CT_NEW
+_KEY_ATTRIBUTES = (uapi.CTA_TUPLE_ORIG, uapi.CTA_TUPLE_REPLY, uapi.CTA_ZONE)
+_COPY_BYTES = 256
+_LOG_DELAY_CENTISECONDS = 1
+
+
+def netfilter_socket(queue_bytes: int = 4 << 20) -> socket.socket:
+    """Open a non-blocking netfilter socket that drops silently when full. Raises OSError."""
+    sock = netlink.open_socket(uapi.NETLINK_NETFILTER, timeout_s=0, receive_bytes=queue_bytes)
+    sock.setsockopt(uapi.SOL_NETLINK, uapi.NETLINK_NO_ENOBUFS, 1)
+    return sock
+
+
+def _receive_queued(sock: socket.socket, most: int, size: int) -> list[bytes]:
+    """Receive up to `most` queued datagrams without blocking."""
+    found: list[bytes] = []
+    with suppress(BlockingIOError):
+        found.extend(map(sock.recv, repeat(size, most)))
+    return found
+
+
+def _replica_filter() -> bytes:
+    """Return a classic BPF filter that drops the events for packetless entries deleted by
+    hafw-syncd.
+
+    This keeps replicas from waking a BACKUP node. See `sync.conntrack.event_filter`.
+    """
+    load = 0x20
+    load_x = 0x40
+    number = 0x00
+    number_x = 0x01
+    to_x = 0x07
+    equals = 0x15
+    find = (load, "", "", 0xFFFFF00C)
+    find_inside = (load, "", "", 0xFFFFF010)
+    lines: list[Line | str] = [(load, "", "", 12), (equals, "", "pass", int.from_bytes(BY_SYNCD))]
+    for counters, if_none in ((uapi.CTA_COUNTERS_ORIG, ""), (uapi.CTA_COUNTERS_REPLY, "drop")):
+        lines += [(number, "", "", ATTRIBUTES_AT), (number_x, "", "", counters), find]
+        lines += [(equals, "drop", "", 0), (number_x, "", "", uapi.CTA_COUNTERS_PACKETS)]
+        lines += [find_inside, (to_x, "", "", 0)]
+        lines += [(load_x, "", "", 4), (equals, "", "pass", 0)]
+        lines += [(load_x, "", "", 8), (equals, if_none, "pass", 0)]
+    return assemble(lines)
+
+
+class DestroyEventSocket:
+    """A subscription to the events that conntrack sends when it destroys an entry."""
+
+    def __init__(self, queue_bytes: int = QUEUE_BYTES) -> None:
+        self.socket = netfilter_socket(queue_bytes)
+        attach_filter(self.socket, _replica_filter())
+        self.socket.bind((0, 1 << uapi.NFNLGRP_CONNTRACK_DESTROY - 1))
+        self._dropped = 0
+
+    def read(self) -> list[bytes]:
+        """Return one batch of the queued events without blocking."""
+        return _receive_queued(self.socket, EVENTS_PER_BATCH, 1024)
+
+    def take_lost(self) -> int:
+        """Return the number of events that the kernel has dropped since the last call."""
+        meminfo = self.socket.getsockopt(socket.SOL_SOCKET, uapi.SO_MEMINFO, 36)
+        before = self._dropped
+        self._dropped = struct.unpack("=9I", meminfo)[8]
+        return (self._dropped - before) % (1 << 32)
+
+
+def read_and_reset_counters(has_news: Callable[[bytes], bool]) -> Iterator[list[bytes]]:
+    """Read and reset the counters of the conntrack entries that `has_news` selects, in batches.
+
+    Each entry is requested separately, because a dump that zeroes counters loses those of every
+    entry that does not fit into its datagram.
+    """
+    with netfilter_socket() as dump, netfilter_socket() as requester:
+        dump.settimeout(5)
+        get = uapi.IPCTNL_MSG_CT_GET
+        get_and_zero = uapi.IPCTNL_MSG_CT_GET_CTRZERO
+        dumped = netlink.dump_datagrams(
+            dump, CTNETLINK | get, netlink.nfgenmsg(), check_done=False
+        )
+        for received in dumped:
+            requests = [
+                message(CTNETLINK | get_and_zero, uapi.NLM_F_REQUEST, _key(content))
+                for kind, content in received
+                if kind == _CT_NEW and has_news(bytes(HEADER_BYTES) + content)
+            ]
+            if requests:
+                requester.send(b"".join(requests))
+            answers = _receive_queued(requester, len(requests), 4096)
+            yield [answer for answer in answers if netlink.message_type(answer) == _CT_NEW]
+
+
+def _key(content: bytes) -> bytes:
+    """Return the family, tuples and zone that begin a dumped entry (ctnetlink_fill_info)."""
+    spans = netlink.attribute_spans(content, NFGENMSG_BYTES, len(content))
+    return content[: next(offset for kind, offset, _ in spans if kind not in _KEY_ATTRIBUTES)]
+
+
+class NflogSocket:
+    """A subscription to the packets of one NFLOG group. The kernel allows one reader per group."""
+
+    def __init__(self, group: int, queue_bytes: int = LOG_QUEUE_BYTES) -> None:
+        self.socket = netfilter_socket(queue_bytes)
+        self._next = self._lost = 0
+        settings: dict[int, bytes | int] = {
+            uapi.NFULA_CFG_TIMEOUT: _LOG_DELAY_CENTISECONDS,
+            uapi.NFULA_CFG_FLAGS: uapi.NFULNL_CFG_F_SEQ.to_bytes(2),
+        }
+        try:
+            body = netlink.nflog_config(group, _COPY_BYTES, settings)
+            netlink.send_request(self.socket, netlink.NFLOG | uapi.NFULNL_MSG_CONFIG, body)
+            with suppress(BlockingIOError):
+                kind, content = next(messages(self.socket.recv(64, socket.MSG_PEEK)))
+                if kind == uapi.NLMSG_ERROR:
+                    netlink.raise_for_errno(content)
+        except OSError as error:
+            self.socket.close()
+            if error.errno in (errno.EPERM, errno.EBUSY):
+                error.strerror = "another program uses it: cat /proc/net/netfilter/nfnetlink_log"
+            raise
+
+    def read(self) -> list[dict[int, bytes]]:
+        """Return the netlink attributes of each queued packet without blocking, and count gaps."""
+        found = [
+            netlink.attributes(content[NFGENMSG_BYTES:])
+            for datagram in _receive_queued(self.socket, 16, 1 << 16)
+            for kind, content in messages(datagram)
+            if kind == netlink.NFLOG | uapi.NFULNL_MSG_PACKET
+        ]
+        for number in (int.from_bytes(s[uapi.NFULA_SEQ]) for s in found if uapi.NFULA_SEQ in s):
+            self._lost += (number - self._next) % (1 << 32)
+            self._next = number + 1
+        return found
+
+    def take_lost(self) -> int:
+        """Return the number of packets lost since the last call. A loss shows with the next
+        packet.
+        """
+        lost = self._lost
+        self._lost = 0
+        return lost

@@ -1,0 +1,1 @@
+"""Set up a node's devices, routes and forwarding, and undo foreign changes."""

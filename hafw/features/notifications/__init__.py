@@ -1,0 +1,1 @@
+"""Notifications of failovers and conditions (ADR 0057)."""

@@ -1,0 +1,89 @@
+"""The worker process that ends the flows that only earlier rules or lists have allowed.
+
+hafwd runs this module with a `PendingFlows` on stdin (`hafw.revisions.refused_flows`).
+It works on the conntrack table of its own network namespace, and prints the number of
+ended flows.
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import click
+import msgspec
+
+from hafw.base.errors import HafwError
+from hafw.base.flow import FlowEntry, mark_group
+from hafw.base.paths import NodePaths
+from hafw.base.process.quick_start import spare_collections
+from hafw.config.cpus import off_the_lease_cpu
+from hafw.config.load import load_installed_cluster
+from hafw.features.operations.flush import Change, FlowSource
+from hafw.policy.store.pending_flows import UNGROUPED, PendingFlows, Rules, flows_directory
+from hafw.policy.trace.changed import PolicyVersion
+from sync.conntrack.table import LocalConntrackTable
+from sync.native.loader import gather
+
+BATCH_FLOWS = 2000
+BATCH_PAUSE_S = 0.1
+"""The pause between two batches of deletions, in which hafw-syncd reads their events."""
+
+
+def _version(paths: NodePaths, rules: Rules) -> PolicyVersion:
+    """Return a policy with its cluster.yaml, from hafwd's copies."""
+    cluster = load_installed_cluster(flows_directory(paths) / rules.cluster)
+    return PolicyVersion(flows_directory(paths) / rules.pack, cluster)
+
+
+def _delete(table: LocalConntrackTable, flows: list[FlowEntry]) -> Iterator[int]:
+    """Delete flows in batches, and yield how many of each batch still existed."""
+    for start in range(0, len(flows), BATCH_FLOWS):
+        if start:
+            time.sleep(BATCH_PAUSE_S)
+        yield table.delete([entry.key for entry in flows[start : start + BATCH_FLOWS]])
+
+
+def _run(paths: NodePaths, config: Path, task: PendingFlows, *, only_search: bool) -> int:
+    """Carry out a task, and return the number to print. Raises HafwError."""
+    assert task.current, "hafwd has loaded a policy"
+    cluster = load_installed_cluster(config)
+    change = Change(
+        earlier=[_version(paths, rules) for rules in task.earlier],
+        new=_version(paths, task.current),
+        addresses=task.addresses,
+        sessions=task.sessions,
+        was_unfiltered=task.was_unfiltered,
+    )
+
+    def is_own(mark: int) -> bool:
+        """Return True if the task includes the flow with this ct mark."""
+        return mark_group(mark) in task.groups
+
+    with off_the_lease_cpu(cluster.cpus), closing(LocalConntrackTable(gather())) as table:
+        source = FlowSource(paths.node, table, is_own, ungrouped=task.groups == {UNGROUPED})
+        if only_search:
+            return int(any(change.suspect_flows(source)))
+        return sum(_delete(table, list(change.judge(cluster, paths, source).changed)))
+
+
+@click.command()
+@click.option("--node", required=True)
+@click.option("--config", required=True, type=Path)
+@click.option("--search", "only_search", is_flag=True, help="Print 1 if any flow needs a test.")
+def main(node: str, config: Path, only_search: bool) -> None:
+    """End the flows that the task on stdin refuses, and print how many."""
+    task = msgspec.msgpack.decode(sys.stdin.buffer.read(), type=PendingFlows)
+    try:
+        click.echo(_run(NodePaths(node), config, task, only_search=only_search))
+    except HafwError as error:
+        click.echo(f"hafw: error: {error}", err=True)
+        raise SystemExit(1) from None
+
+
+if __name__ == "__main__":
+    spare_collections()
+    main()

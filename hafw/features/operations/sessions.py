@@ -1,0 +1,56 @@
+"""Tell hafwd which ssh session makes a change, so that the change spares it (ADR 0100). Shell."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+
+from hafw.base.errors import StateError
+from hafw.base.paths import NodePaths
+from hafw.kernel.logins import Login, read_logins, ssh_clients, sshd_port
+from hafw.kernel.sshd import ssh_connection
+from hafw.policy.store.decisions import FlowOptions
+from hafw.policy.store.pending_flows import ChangeKind, store_options, take_options
+from hafw.runtime.clients.namespace import node_namespace
+
+
+def sessions_of(connection: str, logins: list[Login]) -> tuple[str, ...]:
+    """Return the logins that a value of SSH_CONNECTION stands for, as `FlowOptions` names them.
+
+    Under tmux the variable may be that of an earlier login. All logins of its client count then.
+    """
+    clients = ssh_clients(connection, ())
+    own = [login for login in logins if login.client in clients]
+    exact = [login for login in own if connection.split()[1:2] == [str(login.client_port)]]
+    return tuple(f"{login.client} {login.client_port}" for login in exact or own)
+
+
+def own_sessions(paths: NodePaths) -> tuple[str, ...]:
+    """Return the ssh session in which this command runs, if any."""
+    if not (connection := ssh_connection()):
+        return ()
+    with node_namespace(paths.node, paths):
+        return sessions_of(connection, read_logins(sshd_port(connection)))
+
+
+@contextmanager
+def passing_options(paths: NodePaths, kind: ChangeKind, *, keep: bool = False) -> Iterator[None]:
+    """Leave this command's options for the change that hafwd makes during the block.
+
+    Raises StateError if `keep` cannot be passed on.
+    """
+    pass_options(paths, kind, keep=keep)
+    try:
+        yield
+    except Exception:  # After an interruption, hafwd still makes the change.
+        take_options(paths, kind)
+        raise
+    take_options(paths, kind)
+
+
+def pass_options(
+    paths: NodePaths, kind: ChangeKind, *, keep: bool = False, pack: str = ""
+) -> None:
+    """Leave this command's options for a change. Raises StateError only with `keep`."""
+    with suppress(*(() if keep else (StateError,))):  # A full /run must not prevent a change.
+        store_options(paths, kind, FlowOptions(keep, own_sessions(paths)), pack)

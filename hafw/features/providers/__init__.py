@@ -1,0 +1,1 @@
+"""Lines with DHCP, PPPoE or a fixed address: their programs, leases and routes."""

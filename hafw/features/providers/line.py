@@ -1,0 +1,361 @@
+"""One provider's line on one gateway: what is known, whether it works, and what to say. Shell."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from ipaddress import IPv6Network, ip_address, ip_interface
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from hafw.base.conditions import Condition, providers
+from hafw.base.paths import NodePaths
+from hafw.config.attraction.model import eui64_link_local
+from hafw.config.model import ClusterConfig
+from hafw.config.providers import line_interface
+from hafw.features.providers import wire
+from hafw.features.providers.clients import LineClients
+from hafw.features.providers.facts import Fact, Subject, current, merge
+from hafw.features.providers.memory import LineMemory
+from hafw.features.providers.plan import (
+    DOWN_METRIC,
+    LineAddress,
+    LinePlan,
+    LinePlanner,
+    LineRoute,
+    Network,
+    advertised_networks,
+    own_address,
+)
+from hafw.features.providers.program_files import VALID_S_MAX, Advertisement, radvd_file
+from hafw.features.providers.reports import REPORT_BYTES_MAX, REPORTS, parse_report
+from hafw.features.uplinks.line_state import LineState
+from hafw.kernel.device_list import DeviceState, has_carrier
+
+ASK_S = 0.9
+"""The shortest time between two ARP requests, so that every tick sends one."""
+UNANSWERED_MAX = 4
+"""How many of them in a row the router may leave unanswered."""
+CONNECT_S = 10.0
+"""How long a line may wait for a lease or a session before that is a failure."""
+PREFIX_S = 30.0
+"""How long a line that has come up may wait for its IPv6 prefix and router without a warning."""
+RENEWAL_OVERDUE = 0.75
+"""The part of a lease after which it should have been renewed. A client tries from 0.5 on."""
+NETWORKS_MAX = 8
+"""The most networks that are advertised on a segment, retired ones included."""
+_BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
+
+
+def boot_time() -> float:
+    """Return the clock of the facts, which goes on while the machine is suspended."""
+    return time.clock_gettime(time.CLOCK_BOOTTIME)
+
+
+def _is_renewal_overdue(lease: Fact, now: float) -> bool:
+    """Return True if the lease of an address or a prefix should have been renewed by now."""
+    return now - lease.learnt_at >= RENEWAL_OVERDUE * lease.valid_s
+
+
+class Line:
+    """The state of one line. `ProviderLines` calls its methods in the order of the class."""
+
+    def __init__(
+        self,
+        config: ClusterConfig,
+        paths: NodePaths,
+        name: str,
+        applied: Callable[[str], bytes | None],
+    ) -> None:
+        self.name = name
+        self.provider = config.providers[name]
+        self.group = config.provider_group(name)
+        self.directory = paths.providers / name
+        self.interface = config.devices[name].device
+        self.port = config.nodes[paths.node].segments[self.provider.segment]
+        self._mac = config.line_mac(name)
+        self.identity = f"{self.provider.kind} {self._mac}"
+        """Facts are valid only between gateways whose lines have the same identity."""
+        self._config = config
+        self._node = config.nodes[paths.node]
+        self._origin = f"{paths.node} {_BOOT_ID.read_text().strip()}"
+        self._planner = LinePlanner(config, paths.node, name)
+        self._memory = LineMemory(paths, name, self.identity, now=boot_time())
+        self.facts = self._memory.facts
+        self.clients = LineClients(
+            config, name, self.directory, self.facts, self._origin, applied, boot_time
+        )
+        self.plan = LinePlan()
+        self.term = 0
+        """The gate's term, or 0 on a BACKUP."""
+        self.trouble = ""
+        """Why this gateway could not use the line, apart from its programs."""
+        self._has_session = False
+        self._has_carrier = False
+        self._probe: wire.RouterProbe | None = None
+        self._asked_at = 0.0
+        self._unanswered = 0
+        self._down_since = 0.0
+        self._awaits_ipv6_until = 0.0
+        self._was_not_renewed = False
+        """True if the renewal of the last IPv4 lease was overdue."""
+
+    def follow_role(self, term: int) -> None:
+        """Note the gateway's role. A new holder takes over its predecessor's view of the line."""
+        if term != self.term:
+            now = boot_time()
+            health = self.facts.get("health")
+            self._unanswered = UNANSWERED_MAX + 1 if health and health.is_silent else 0
+            self._asked_at = 0.0
+            self._down_since = now
+            self._awaits_ipv6_until = now + PREFIX_S
+            self.close_probe()
+        self.term = term
+
+    def learn(self) -> None:
+        """Read what the programs have reported, and the number of pppd's session."""
+        for name in REPORTS:
+            with suppress(OSError), (self.directory / name).open("rb") as file:
+                content = file.read(REPORT_BYTES_MAX)
+                merge(self.facts, parse_report(name, content, self._origin, self.facts))
+        if self.term and self.provider.pppoe:
+            session = wire.read_session(line_interface(self.name))
+            if session:
+                self._record("session", value=str(session[0]), router=session[1])
+
+    def update(
+        self, device: DeviceState | None, site: Collection[Network], routed: Collection[Network]
+    ) -> None:
+        """Make the line's plan, and judge the line. `device` is its routed interface."""
+        now = boot_time()
+        self._has_carrier = has_carrier(line_interface(self.name))
+        self._has_session = self._is_dialled(device)
+        self.plan = self._planner.plan(
+            self.facts, site, routed, has_session=self._has_session, now=now
+        )
+        if self._has_session and self.plan.refusal:
+            self.clients.pppd.pause()  # The session has a route to the address of its peer.
+        if lease := current(self.facts, "lease", now=now):
+            self._was_not_renewed = _is_renewal_overdue(lease, now)
+        if self.term:
+            self._ask_router(now)
+            reason, is_silent = self._why_down(now)
+            self._record("health", value=reason, is_silent=is_silent)
+            if reason:
+                self._awaits_ipv6_until = now + PREFIX_S
+            else:
+                self._down_since = now
+                if not self._ipv6_problems():
+                    self._awaits_ipv6_until = now
+        if self._knows_prefix():
+            self._memory.prefix = self.plan.prefix
+            self._memory.advertised = advertised_networks(
+                self._memory.advertised,
+                self.plan.networks,
+                until=now + VALID_S_MAX,
+                now=now,
+                limit=NETWORKS_MAX,
+            )
+        self._memory.save()
+
+    def addresses(self) -> list[LineAddress]:
+        """Return the addresses that this gateway should have for the line."""
+        addresses = self.plan.addresses + self.plan.sources
+        # A deprecated address keeps the route by which hosts learn that their source is invalid.
+        for segment, networks in self._retired().items():
+            for network in set(networks).difference(self.plan.networks.values()):
+                address = str(own_address(network, self._node.id))
+                until = self._memory.advertised[segment][str(network)]
+                device = self._node.segments[segment].device
+                addresses.append(LineAddress(device, address, 0.0, until))
+        return addresses
+
+    def routes(self) -> list[LineRoute]:
+        """Return the routes that this gateway should have for the line."""
+        health = self.facts.get("health")
+        is_down = not self._has_carrier or bool(health and health.is_silent)
+        routes = [
+            route._replace(metric=route.metric + DOWN_METRIC * is_down)
+            for route in self.plan.default_routes
+        ]
+        return routes + self.plan.other_routes
+
+    def radvd_file(self) -> str:
+        """Return the configuration of radvd, or "" if the hosts need no advertisements."""
+        now = boot_time()
+        group = self._config.groups[self.group]
+        prefix = self.facts.get("prefix")
+        retired = self._retired()
+        advertisements = []
+        for segment in sorted({*self.plan.networks, *retired}):
+            vips = group.vips.get(segment, [])
+            if all(vip.version == 4 for vip in vips):
+                continue  # The group's interface there has no link-local address to send from.
+            advertisement = Advertisement(
+                interface=group.device(segment),
+                source=str(eui64_link_local(group.virtual_mac)),
+                network=str(self.plan.networks.get(segment, "")),
+                preferred_left_s=prefix.preferred_until - now if prefix else 0.0,
+                valid_left_s=prefix.valid_until - now if prefix else 0.0,
+                retired=[str(network) for network in retired.get(segment, ())],
+                has_other_networks=any(vip.version == 6 for vip in group.routable_vips[segment]),
+            )
+            advertisements.append(advertisement)
+        return radvd_file(advertisements) if advertisements else ""
+
+    def state(self) -> LineState:
+        """Return what the other components may know."""
+        plan = self.plan
+        health = self.facts.get("health")
+        addresses = [entry.address for entry in plan.addresses if entry.device == self.interface]
+        if self._has_session and plan.address:
+            addresses.append(plan.address)
+        return LineState(
+            interface=self.interface,
+            is_active=bool(self.term),
+            addresses=tuple(map(ip_interface, addresses)),
+            prefix=IPv6Network(self._memory.prefix) if self._memory.prefix else None,
+            networks=self._hosts_networks(),
+            retired=self._retired(),
+            name_servers=tuple(map(ip_address, plan.name_servers)),
+            why_down=health.value if health else "no gateway has used it yet",
+            is_silent=bool(health and health.is_silent),
+        )
+
+    def conditions(self) -> list[Condition]:
+        """Return a note on the line, and its problems. Only the holder judges the provider."""
+        state = self.state()
+        note = providers.PROVIDER_LINE(
+            provider=self.name,
+            mode={"dhcp": "DHCP", "pppoe": "PPPoE", "fixed": "fixed"}[self.provider.kind],
+            state="down" if state.why_down else "up",
+            address="" if state.why_down and self.provider.pppoe else self.plan.address,
+            network=self.plan.prefix,
+            reason=state.why_down,
+            mac=self._mac,
+        )
+        # Each gateway judges by its own networks, so a BACKUP may refuse what the holder uses.
+        refusals = [self.plan.refusal] if self.plan.refusal else self.plan.ipv6_refusals
+        if self.plan.refusal or not (self.term and self._has_carrier):
+            return [note, *refusals]  # A lost carrier is the segment's fault.
+        return [note, *refusals, *self._provider_problems(state, boot_time())]
+
+    def close_probe(self) -> None:
+        """Close the socket that asks the router."""
+        if self._probe:
+            self._probe.close()
+            self._probe = None
+
+    def _record(
+        self, subject: Subject, *, value: str, router: str = "", is_silent: bool = False
+    ) -> None:
+        """Record what this gateway has observed itself, unless that is known already."""
+        now = boot_time()
+        fact = Fact(self._origin, now, now, value, router, is_silent=is_silent)
+        known = self.facts.get(subject)
+        if known is None or replace(known, origin=fact.origin, stamp=now, learnt_at=now) != fact:
+            self.facts[subject] = fact
+
+    def _is_dialled(self, device: DeviceState | None) -> bool:
+        """Return True if this gateway's PPP interface has the address that the hook reported."""
+        reported = self.facts.get("ppp")
+        if not (self.term and self.provider.pppoe and reported and device and device.up):
+            return False
+        return any(entry.text.startswith(f"{reported.value}/") for entry in device.addresses)
+
+    def _ask_router(self, now: float) -> None:
+        """Note the router's answer, and ask again if that is due."""
+        ends = self.plan.address, self.plan.router
+        if self._probe and self._probe.ends != ends:
+            self.close_probe()
+            self._unanswered = 0
+        if not (self.plan.router and self._has_carrier):
+            self._unanswered = 0
+            return
+        try:
+            self._probe = self._probe or wire.RouterProbe(self.interface, self._mac, *ends)
+            if self._probe.has_answered():
+                self._unanswered = 0
+            if now - self._asked_at >= ASK_S:
+                self._unanswered += 1
+                self._asked_at = now
+                self._probe.ask()
+        except OSError:
+            self.close_probe()  # The interface is down, or was created again.
+
+    def _why_down(self, now: float) -> tuple[str, bool]:
+        """Return why the line carries no traffic or "", and whether nothing answers on it."""
+        plan = self.plan
+        is_overdue = now - self._down_since >= CONNECT_S
+        if not self._has_carrier:
+            return f"{self.port.device} has no carrier", False
+        if plan.refusal:
+            return "what it has assigned cannot be used", False
+        if self.provider.pppoe:
+            if self._has_session:
+                return "", False
+            if self.clients.pppd.is_login_refused():
+                return "the login is refused", False
+            is_silent = is_overdue or self.clients.pppd.is_unanswered()
+            return "there is no PPPoE session", is_silent and not self.clients.problem()
+        if not plan.address:
+            is_silent = is_overdue or self._was_not_renewed
+            return "there is no DHCP lease", is_silent and not self.clients.problem()
+        if self._unanswered > UNANSWERED_MAX:
+            return f"its router {plan.router} does not reply to ARP", True
+        return "", False
+
+    def _provider_problems(self, state: LineState, now: float) -> list[Condition]:
+        """Return the failures and warnings that the provider causes."""
+        name = self.name
+        if self.clients.pppd.is_login_refused() and not self._has_session:
+            return [providers.PROVIDER_REFUSES_LOGIN(provider=name)]
+        if state.is_silent:
+            return [providers.PROVIDER_SILENT(provider=name, reason=state.why_down, mac=self._mac)]
+        found = self._ipv6_problems() if now >= self._awaits_ipv6_until else []
+        for subject in ("lease", "prefix"):
+            fact = current(self.facts, subject, now=now)
+            if fact and _is_renewal_overdue(fact, now):
+                left_s = int(fact.valid_until - now)
+                found.append(
+                    providers.PROVIDER_NOT_RENEWING(
+                        provider=name, address=fact.value, left_s=left_s
+                    )
+                )
+        return found
+
+    def _ipv6_problems(self) -> list[Condition]:
+        """Return what the provider has not sent yet for IPv6."""
+        plan = self.plan
+        if self.provider.delegate and not (plan.prefix or plan.ipv6_refusals):
+            return [providers.PROVIDER_NO_PREFIX(provider=self.name)]
+        if plan.prefix and all(route.to != "::/0" for route in plan.default_routes):
+            return [providers.PROVIDER_NO_ROUTER(provider=self.name, ipv6=True)]
+        return []
+
+    def _knows_prefix(self) -> bool:
+        """Return False after a boot, until a peer or the provider has told the prefix."""
+        return "prefix" in self.facts or not self.provider.delegate
+
+    def _hosts_networks(self) -> dict[str, IPv6Network]:
+        """Return each segment's network. After a boot, the last one still tells forged sources."""
+        found = {}
+        for segment, ends in self._memory.advertised.items():
+            for network, end in ends.items():
+                if end == math.inf and segment in self.provider.delegate:
+                    found[segment] = IPv6Network(network)
+        return found
+
+    def _retired(self) -> dict[str, tuple[IPv6Network, ...]]:
+        """Return the networks that each segment has lost. A boot makes that unknown at first."""
+        if not self._knows_prefix():
+            return {}
+        found = {}
+        for segment, ends in self._memory.advertised.items():
+            networks = [IPv6Network(network) for network, end in ends.items() if end < math.inf]
+            if networks and segment in self._node.segments:
+                found[segment] = tuple(networks)
+        return found

@@ -1,0 +1,1 @@
+"""Continue tunnels after a takeover, and keep their traffic off other interfaces."""

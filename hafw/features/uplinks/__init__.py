@@ -1,0 +1,1 @@
+"""Route by the uplinks that work, and end the flows of those that are gone."""

@@ -1,0 +1,187 @@
+"""Find the MAC that an address has, and tell a host's MAC from a router's (ADR 0101). Shell.
+
+The gateways' neighbour tables know the hosts to which they have forwarded lately. A host that is
+missing there, or whose entry may be outdated, is asked.
+"""
+
+from __future__ import annotations
+
+import select
+import socket
+import time
+from collections.abc import Collection, Iterable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
+
+from hafw.base.frames import (
+    ARP_END,
+    ARP_MARK,
+    ARP_OPERATION,
+    ARP_REPLY,
+    ARP_SENDER,
+    ARP_SENDER_MAC,
+    ETH_ARP,
+    request_frame,
+)
+from hafw.config.model import ClusterConfig
+from hafw.kernel import netlink, rtnetlink, uapi
+from hafw.kernel.neighbours.asking import segment_network
+from hafw.kernel.socket_filter import assemble
+from hafw.kernel.tap import open_tap
+
+ASKED_MAX = 1024
+"""No more addresses are asked for at one time."""
+ROUNDS, ROUND_S = 3, 0.2
+"""How often a silent address is asked for, and how long each round waits."""
+_REQUESTS_AT_ONCE = 16
+"""The answers to this many requests fit into a tap."""
+_ETH_ALL = 3
+_ADVERTISEMENT = 136
+_ICMPV6_TYPE, _ROUTER_FLAG, _TARGET, _TARGET_END = 54, 58, 62, 78
+"""Offsets in the frame of a neighbour advertisement."""
+_LOAD_HALF, _LOAD_BYTE, _IF_EQUAL = 0x28, 0x30, 0x15
+_ANSWERS = assemble(
+    [
+        (_LOAD_HALF, "", "", 12),
+        (_IF_EQUAL, "pass", "", ETH_ARP),
+        (_IF_EQUAL, "", "drop", 0x86DD),
+        (_LOAD_BYTE, "", "", 20),
+        (_IF_EQUAL, "", "drop", socket.IPPROTO_ICMPV6),
+        (_LOAD_BYTE, "", "", _ICMPV6_TYPE),
+        (_IF_EQUAL, "pass", "drop", _ADVERTISEMENT),
+    ]
+)
+_VRRP_PREFIXES = (bytes.fromhex("00005e0001"), bytes.fromhex("00005e0002"))
+
+
+@dataclass(slots=True)
+class Neighbours:
+    """What some gateways know about their neighbours. Addresses and MACs are packed.
+
+    `macs` has the MAC of each address. `routers` are the MACs that have called themselves routers
+    in IPv6, and `next_hops` has the interface of each address through which routes lead.
+    `own_macs` are those of the gateways' interfaces, and `networks` are by interface.
+    """
+
+    macs: dict[bytes, bytes] = field(default_factory=dict)
+    routers: set[bytes] = field(default_factory=set)
+    next_hops: dict[bytes, str] = field(default_factory=dict)
+    own_macs: set[bytes] = field(default_factory=set)
+    networks: dict[str, set[IPv4Network | IPv6Network]] = field(default_factory=dict)
+
+    def add(self, network: Iterable[bytes]) -> None:
+        """Add one gateway's rtnetlink dump. What an earlier gateway knows is kept."""
+        names: dict[int, str] = {}
+        for kind, body in (message for chunk in network for message in netlink.messages(chunk)):
+            if kind == uapi.RTM_NEWLINK and (link := rtnetlink.parse_link(body)):
+                names[link.index] = link.name
+                self.own_macs.add(link.mac)
+            elif kind == uapi.RTM_NEWADDR and (own := rtnetlink.parse_address(body)):
+                subnet = ip_network((own.octets, own.prefix), strict=False)
+                if not subnet.is_link_local:
+                    self.networks.setdefault(names.get(own.index, ""), set()).add(subnet)
+            elif kind == uapi.RTM_NEWROUTE and (route := rtnetlink.parse_route(body)):
+                for index, router in route.next_hops():
+                    if router:
+                        self.next_hops[router] = names.get(index, "")
+            elif kind == uapi.RTM_NEWNEIGH and (found := rtnetlink.ethernet_neighbour(body)):
+                address, mac, is_router = found
+                self.macs.setdefault(address, mac)
+                if is_router:
+                    self.routers.add(mac)
+
+    def addresses_of(self, mac: bytes) -> list[bytes]:
+        """Return the known addresses of a MAC, those of IPv4 first."""
+        found = (address for address, its_mac in self.macs.items() if its_mac == mac)
+        return sorted(found, key=lambda address: (len(address), address))
+
+    def segment_of(self, config: ClusterConfig, address: bytes) -> str | None:
+        """Return the segment in whose networks an address is, so that no router leads to it."""
+        host = ip_address(address)
+        for node in config.nodes.values():
+            for segment, port in node.segments.items():
+                is_next_hop = self.next_hops.get(address) == port.device  # It may be link-local.
+                if is_next_hop or any(host in net for net in self.networks.get(port.device, ())):
+                    return config.proxied_hosts.get(host, segment)
+        return None
+
+    def why_node(self, config: ClusterConfig, mac: bytes) -> str | None:
+        """Return why a MAC belongs to the cluster itself, or None if it does not."""
+        addresses = self.addresses_of(mac)
+        for name, node in config.nodes.items():
+            own = [link.address for link in node.links.values()]
+            own += [address for port in node.segments.values() for address in port.addresses]
+            if any(address.ip.packed in addresses for address in own):
+                return f"it belongs to {name}"
+        return "it belongs to a gateway" if mac in self.own_macs else None
+
+    def why_router(self, mac: bytes) -> str | None:
+        """Return why other hosts may be behind a MAC, or None if it seems to be one host's."""
+        addresses = self.addresses_of(mac)
+        if hops := [address for address in addresses if address in self.next_hops]:
+            return f"routes lead through {ip_address(hops[0])}"
+        if mac in self.routers or mac.startswith(_VRRP_PREFIXES):
+            return "it calls itself a router"
+        ipv4 = [str(ip_address(address)) for address in addresses if len(address) == 4]
+        return f"it answers for both {ipv4[0]} and {ipv4[1]}" if len(ipv4) > 1 else None
+
+    def ask(self, config: ClusterConfig, node: str, addresses: Iterable[bytes]) -> set[bytes]:
+        """Ask for the MACs of those addresses that are on a segment, and return who has answered.
+
+        The calling thread must be in the network namespace of `node`.
+        """
+        wanted: dict[str, list[bytes]] = {}
+        for address in addresses:
+            segment = self.segment_of(config, address)
+            if segment in config.nodes[node].segments and segment not in config.routed.segments:
+                wanted.setdefault(str(segment), []).append(address)
+        answered: set[bytes] = set()
+        for segment, listed in wanted.items():
+            with suppress(OSError), open_tap(_ANSWERS) as tap:  # The interface may be down.
+                answered |= self._ask_on(tap, config, node, segment, set(listed[:ASKED_MAX]))
+        return answered
+
+    def _ask_on(
+        self, tap: socket.socket, config: ClusterConfig, node: str, segment: str,
+        wanted: Collection[bytes],
+    ) -> set[bytes]:  # fmt: skip
+        """Do the work of `ask` on one segment. Raises OSError."""
+        network = segment_network(config, node, segment)
+        tap.bind((network.device, _ETH_ALL))
+        own_mac = tap.getsockname()[4]
+        silent = set(wanted) - network.gateways
+        asked = set(silent)
+        for _ in range(ROUNDS):
+            for count, address in enumerate(sorted(silent), 1):
+                host = ip_address(address)
+                if sender := network.own_sender(host, own_mac.hex(":")):
+                    tap.send(request_frame(own_mac, sender, host))
+                if count % _REQUESTS_AT_ONCE == 0:
+                    self._read_answers(tap, silent, 0.002)
+            self._read_answers(tap, silent, ROUND_S)
+        return asked - silent
+
+    def _read_answers(self, tap: socket.socket, silent: set[bytes], wait_s: float) -> None:
+        """Record the answers that arrive in time, and remove their addresses from `silent`."""
+        until = time.monotonic() + wait_s
+        while silent and (left_s := until - time.monotonic()) > 0:
+            if not select.select([tap], [], [], left_s)[0]:
+                break
+            address, mac, is_router = _parse_answer(tap.recv(_TARGET_END))
+            if address in silent:
+                silent.remove(address)
+                self.macs[address] = mac
+                if is_router:
+                    self.routers.add(mac)
+
+
+def _parse_answer(frame: bytes) -> tuple[bytes, bytes, bool]:
+    """Return the address, the MAC and the router flag in an ARP reply or an advertisement."""
+    if int.from_bytes(frame[12:14]) == ETH_ARP:
+        is_reply = int.from_bytes(frame[ARP_OPERATION:ARP_SENDER_MAC]) == ARP_REPLY
+        if is_reply and len(frame) >= ARP_END:
+            return frame[ARP_SENDER:ARP_MARK], frame[6:12], False
+    elif len(frame) == _TARGET_END:
+        return frame[_TARGET:], frame[6:12], bool(frame[_ROUTER_FLAG] & 0x80)
+    return b"", b"", False

@@ -1,1 +1,0 @@
-"""The components of hafwd that run the lines to providers."""

@@ -1,0 +1,351 @@
+"""The JSON documents that the HTTP API returns. Pure types.
+
+Keys are a contract, and are only ever added. The docstrings appear in the OpenAPI document.
+"""
+
+from typing import TypedDict
+
+from hafw.node.web.contract import ErrorCode
+from hafw.status.model import MoveRow
+
+
+class Error(TypedDict):
+    """Why a request has failed. `code` is stable, and `error` is for people."""
+
+    code: ErrorCode
+    error: str
+
+
+class Probe(TypedDict):
+    """The answer of `/health` and `/active`. `ok` is true with status 200, and false with 503."""
+
+    node: str
+    ok: bool
+
+
+class Changed(TypedDict):
+    """The outcome of a change. In a dry run, `changed` says whether something would change."""
+
+    changed: bool
+    dry_run: bool
+    warnings: list[str]
+
+
+# ---- the overview ------------------------------------------------------------------------------
+
+
+class TopologyNode(TypedDict):
+    """A node of cluster.yaml, with the names of its links and segments."""
+
+    node: str
+    role: str
+    links: list[str]
+    segments: list[str]
+
+
+class TopologyGroup(TypedDict):
+    """A group of cluster.yaml. `holder` is its ACTIVE node, or null if none is known."""
+
+    group: str
+    holder: str | None
+    segments: list[str]
+
+
+class Topology(TypedDict):
+    """The nodes and groups of the cluster."""
+
+    nodes: list[TopologyNode]
+    groups: list[TopologyGroup]
+
+
+class Consequence(TypedDict):
+    """A problem that follows from a root cause. `scopes` are the nodes or groups that have it."""
+
+    scopes: list[str]
+    text: str
+
+
+class Cause(TypedDict):
+    """A problem that follows from no other. `remedy` is empty if none is known."""
+
+    scopes: list[str]
+    text: str
+    remedy: str
+    consequences: list[Consequence]
+
+
+class NodeCells(TypedDict):
+    """A node's row in `hafwctl status`, as text for people. `-` means unknown."""
+
+    node: str
+    role: str
+    fit: str
+    synced: str
+    lag: str
+    policy: str
+    last_move: str
+
+
+class Overview(TypedDict):
+    """What `hafwctl status` shows on `node`. The texts may change with a release."""
+
+    cluster: str
+    node: str
+    healthy: bool
+    verdict: str
+    problems: list[Cause]
+    warnings: list[Cause]
+    nodes: list[NodeCells]
+    survival: str
+    topology: Topology
+
+
+class History(TypedDict):
+    """All recorded moves, oldest first. A row whose `to` is `-` records a flap damping."""
+
+    moves: list[MoveRow]
+
+
+# ---- counters and flows ------------------------------------------------------------------------
+
+
+class SegmentTraffic(TypedDict):
+    """The counters of a segment's interface. They restart when the interface is recreated."""
+
+    segment: str
+    received_bytes: int
+    received_packets: int
+    sent_bytes: int
+    sent_packets: int
+
+
+class ConntrackSize(TypedDict):
+    """The number of entries in the conntrack table, and its limit."""
+
+    count: int | None
+    max: int | None
+
+
+class Traffic(TypedDict):
+    """One node's counters at the Unix time `time_s`. A witness has no `conntrack`."""
+
+    node: str
+    time_s: float
+    segments: list[SegmentTraffic]
+    conntrack: ConntrackSize | None
+
+
+class RuleCounter(TypedDict):
+    """What the rules with the comment `rule` have matched."""
+
+    section: str
+    rule: str
+    packets: int
+    bytes: int
+
+
+class NamedCounter(TypedDict):
+    """A named nftables counter, of hafw's own drops or of an nft file."""
+
+    table: str
+    counter: str
+    packets: int
+    bytes: int
+
+
+class Rules(TypedDict):
+    """One node's rule counters, read `age_s` ago. `age_s` is null if they have not been read."""
+
+    node: str
+    age_s: float | None
+    left_out: int
+    rules: list[RuleCounter]
+    counters: list[NamedCounter]
+
+
+class Flow(TypedDict):
+    """A row of `hafwctl flows --json`."""
+
+    group: str
+    owner: str
+    protocol: str
+    state: str
+    src: str
+    sport: int | None
+    dst: str
+    dport: int | None
+    nat_src: str
+    nat_sport: int | None
+    nat_dst: str
+    nat_dport: int | None
+    zone: int
+
+
+class Flows(TypedDict):
+    """The flows that match a search. `truncated` is true if there are more."""
+
+    node: str
+    truncated: bool
+    flows: list[Flow]
+    warnings: list[str]
+
+
+# ---- the policy in force -----------------------------------------------------------------------
+
+
+class TableRow(TypedDict):
+    """An entry of the policy, such as `rules.3`, with the keys that it sets as text for people.
+
+    The counters are null if the kernel has none for the entry, as for a disabled rule.
+    """
+
+    rule: str
+    settings: dict[str, str]
+    packets: int | None
+    bytes: int | None
+
+
+class TableRows(TypedDict):
+    """A part of a table that has `total` rows, of which `matching` match the search."""
+
+    node: str
+    total: int
+    matching: int
+    rows: list[TableRow]
+
+
+class RefusedPacket(TypedDict):
+    """A dropped or rejected packet, as in `hafwctl log --json`.
+
+    For one of hafw's built-in rules, `comment` explains the rule.
+    """
+
+    time: str
+    action: str
+    rule: str | None
+    comment: str | None
+    in_device: str | None
+    out_device: str | None
+    protocol: str | None
+    src: str | None
+    sport: int | None
+    dst: str | None
+    dport: int | None
+    icmp_type: int | None
+    icmp_code: int | None
+    tcp_flags: list[str] | None
+
+
+class RefusedPackets(TypedDict):
+    """The latest packets that one gateway has refused after the time `since`, newest first.
+
+    `sampled` is true if packets have come too fast for all of them to be recorded.
+    """
+
+    node: str
+    since: str
+    sampled: bool
+    packets: list[RefusedPacket]
+
+
+class TraceStep(TypedDict):
+    """An entry of the policy that a traced packet has matched. One in an nft file has no `key`."""
+
+    key: str | None
+    file: str
+    line: int | None
+    text: str
+
+
+class Trace(TypedDict):
+    """What would happen to a packet, as in `hafwctl trace`."""
+
+    node: str
+    verdict: str
+    why: str
+    in_device: str
+    out_device: str | None
+    protocol: str
+    src: str
+    sport: int | None
+    dst: str
+    dport: int | None
+    nat_src: str
+    nat_sport: int | None
+    nat_dst: str
+    nat_dport: int | None
+    group: str | None
+    owner: str | None
+    steps: list[TraceStep]
+    notes: list[str]
+
+
+# ---- lists and revisions -----------------------------------------------------------------------
+
+
+class ListSummary(TypedDict):
+    """A live list. `in_use` is false if the policy in force does not have it."""
+
+    list: str
+    entries: int
+    in_use: bool
+
+
+class Lists(TypedDict):
+    """All live lists."""
+
+    lists: list[ListSummary]
+
+
+class ListEntry(TypedDict):
+    """An address, network or range. `left_s` is null if it never expires."""
+
+    entry: str
+    left_s: int | None
+
+
+class ListEntries(TypedDict):
+    """The entries that were added to a live list. `truncated` is true if there are more."""
+
+    entries: list[ListEntry]
+    truncated: bool
+    list: str
+
+
+class Revision(TypedDict):
+    """A revision, and which files it has changed. `generation` is an older key for `revision`."""
+
+    revision: int
+    generation: int
+    state: str
+    when: str
+    by: str
+    hash: str
+    rules: int
+    file: str
+    changes: list[str]
+
+
+class Revisions(TypedDict):
+    """The recent revisions of cluster.yaml and the policy, oldest first."""
+
+    revisions: list[Revision]
+
+
+class FileDifference(TypedDict):
+    """The changed settings of a file, without secrets. `truncated` is true if there are more.
+
+    A line starts with `-`, `+`, or a space if it is unchanged. `@@` stands for omitted lines.
+    """
+
+    file: str
+    lines: list[str]
+    truncated: bool
+
+
+class RevisionDifference(TypedDict):
+    """The files that differ between two revisions."""
+
+    old: int
+    new: int
+    files: list[FileDifference]

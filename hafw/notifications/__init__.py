@@ -1,1 +1,0 @@
-"""Notifications of failovers and conditions (ADR 0057). `hafw.node.notifications` runs them."""

@@ -1,1 +1,0 @@
-"""The lines to providers: their leases, their programs, and their addresses and routes."""

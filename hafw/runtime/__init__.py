@@ -1,0 +1,1 @@
+"""What hafwd's components are built from: base classes, the supervisor, peers and clients."""

@@ -1,0 +1,70 @@
+"""Test that a line's conditions leave no gap when the provider lets a lease run out."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from hafw.base.paths import NodePaths
+from hafw.config.load import parse_new_cluster
+from hafw.features.providers import line as line_module
+from hafw.features.providers.facts import Fact
+from tests.support.provider_lab import provider_cluster
+
+CONFIG = parse_new_cluster(Path("cluster.yaml"), json.dumps(provider_cluster()))
+
+
+@pytest.fixture
+def problems_at(tmp_path, monkeypatch):
+    """Return a function that updates a holder's line at a time, and returns its problems."""
+    for root in ("RUN", "LIB"):
+        monkeypatch.setenv(f"HAFW_{root}_ROOT", str(tmp_path / root))
+    monkeypatch.setattr(line_module, "has_carrier", lambda _interface: True)
+    monkeypatch.setattr(line_module, "boot_time", lambda: 0.0)
+    monkeypatch.setattr(line_module.Line, "_ask_router", lambda _line, _now: None)
+    line = line_module.Line(CONFIG, NodePaths("gw1"), "cable", lambda _name: None)
+    line.follow_role(1)
+
+    def update(now, **facts):
+        monkeypatch.setattr(line_module, "boot_time", lambda: now)
+        line.facts.update(facts)
+        line.update(None, (), ())
+        return [condition.code for condition in line.conditions()[1:]]
+
+    return update
+
+
+def lease(valid_s):
+    return Fact("gw1", 0, 0, "100.64.0.100", "100.64.0.1", valid_s=valid_s, length=24)
+
+
+def ipv6(valid_s):
+    return {
+        "prefix": Fact("gw1", 0, 0, "2001:db8:7000::/56", valid_s=valid_s),
+        "router6": Fact("gw1", 0, 0, "fe80::1"),
+    }
+
+
+def test_a_line_that_has_just_come_up_may_wait_for_its_prefix(problems_at):
+    assert problems_at(1) == []
+    assert problems_at(2, lease=lease(1000)) == []
+    assert problems_at(25) == []
+    assert problems_at(35) == ["provider_no_prefix"]
+
+
+def test_an_expired_prefix_is_reported_at_once(problems_at):
+    assert problems_at(1, lease=lease(1000), **ipv6(100)) == []
+    assert problems_at(99) == ["provider_not_renewing"]
+    assert problems_at(101) == ["provider_no_prefix"]
+
+
+def test_an_expired_address_is_reported_at_once(problems_at):
+    assert problems_at(1, lease=lease(100), **ipv6(1000)) == []
+    assert problems_at(99) == ["provider_not_renewing"]
+    assert problems_at(101) == ["provider_silent"]
+
+
+def test_a_refused_lease_may_be_replaced_without_a_failure(problems_at):
+    assert problems_at(50, lease=lease(100), **ipv6(1000)) == []
+    assert problems_at(51, lease=Fact("gw1", 51, 51)) == []
+    assert problems_at(61) == ["provider_silent"]
