@@ -62,8 +62,8 @@ def own_trees(monkeypatch):
     monkeypatch.setattr(service_files, "_stamp", lambda path: stamp(own(path)))
     monkeypatch.setattr(service_files, "check_services", check)
     # The tests need not run as root.
-    for module in ("policy.cluster_follower", "revision.leader"):
-        monkeypatch.setattr(f"hafw.node.{module}.write_access_problem", lambda *_: "")
+    for module in ("cluster_follower", "leader"):
+        monkeypatch.setattr(f"hafw.revisions.{module}.write_access_problem", lambda *_: "")
 
 
 def prepared(directory, monkeypatch):
@@ -139,6 +139,8 @@ def test_an_edit_is_reported_applied_from_either_gateway_and_rolled_back(world):
 
 def test_the_first_apply_shows_and_keeps_what_it_overwrites(fresh):
     write(fresh.gw2, VPN, "eve\n")
+    for node in (fresh.gw1, fresh.gw2):
+        on(node, VPN).chmod(0o644)  # A private file's lines are not shown.
     plan = change(fresh, fresh.gw1, may_restart=False)
     (replaced,) = plan.replaced
     assert (replaced.node, replaced.path, plan.decided) == ("gw2", VPN, False)

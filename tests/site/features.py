@@ -714,6 +714,7 @@ def provider(files):
     if "uplinks" in files.policy:
         files.policy["uplinks"][LINE_NAME] = {}
     nat = files.policy["nat"]
+    del nat["dnat"][0]["from"]
     nat["dnat"][0]["on"] = [LINE_NAME, UPLINKS[1]]
     for entry in (*nat.get("netmap", ()), *nat.get("nptv6", ())):
         entry["on"] = LINE_NAME

@@ -412,7 +412,7 @@ class World:
             ("asyncio.to_thread", in_this_thread),
             ("hafw.runtime.component.until_tick_s", lambda: 1 - self.clock.now % 1),
             (f"{revision}.manager.START_POLL_S", 0.2),
-            (f"{node}.peers.PolicyChannel", _Channel),
+            ("hafw.runtime.peers.PolicyChannel", _Channel),
             (f"{node}.manager.LocalClient {revision}.manager.RaftClient", lambda _: None),
             (f"{node}.manager._compiler_hash", bytes),
             (f"{node}.manager.referenced_files", lambda _: []),

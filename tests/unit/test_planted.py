@@ -7,7 +7,9 @@ from tests.support.paths import ROOT
 
 TEST = """
 import product
+import pytest
 
+@pytest.mark.runs(part="ci")
 class TestProduct:
     def test_answer(self):
         assert product.ANSWER == 42

@@ -53,9 +53,12 @@ def test_the_cores_stand_apart(top):
         f"hafw.kernel.{name}"
         for name in (
             "bpf",
+            "claims",
+            "conflicts",
             "device_list",
             "nft.nat_anchor",
             "nft.synproxy_anchor",
+            "neighbours",
             "netlink",
             "nft.tables",
             "rtnetlink",

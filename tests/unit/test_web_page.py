@@ -79,7 +79,7 @@ def test_the_wheel_includes_every_file():
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())
     patterns = project["tool"]["setuptools"]["package-data"]["hafw"]
     for name in FILES:
-        assert any(fnmatch(f"web/page/{name}", pattern) for pattern in patterns), name
+        assert any(fnmatch(f"node/web/page/{name}", pattern) for pattern in patterns), name
 
 
 def luminance(colour):

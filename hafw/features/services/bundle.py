@@ -176,7 +176,7 @@ def diff_lines(
             continue
         is_private = any(not file.access.mode & S_IROTH for file in (before, after) if file)
         if is_private and not with_private:
-            yield f"The file is {change}. It is private; to see it: hafwctl config diff --private"
+            yield f"The file is {change}. It is private: see `config diff --private` on its node."
             continue
         old_lines = old_content.decode(errors="replace").splitlines()
         new_lines = new_content.decode(errors="replace").splitlines()

@@ -127,8 +127,8 @@ def test_diff_apply_history_and_rollback(world):
 
 @pytest.mark.system
 def test_a_diff_shows_a_service_file_that_only_one_side_has(world, tmp_path, monkeypatch):
-    for module in ("policy.cluster_follower", "revision.leader"):  # The test need not run as root.
-        monkeypatch.setattr(f"hafw.node.{module}.write_access_problem", lambda *_: "")
+    for module in ("cluster_follower", "leader"):  # The test need not run as root.
+        monkeypatch.setattr(f"hafw.revisions.{module}.write_access_problem", lambda *_: "")
     file = tmp_path / "hosts"
     file.write_text("printer\n")
     world.gw1.edit(f"{OLD}services: {{dns: {{files: [{file}]}}}}\n")
@@ -532,8 +532,8 @@ def test_a_cluster_file_of_only_the_loser_is_reported_until_an_apply(
 def test_an_edited_service_does_not_keep_a_stopped_gateway_from_its_cluster_file(
     world, monkeypatch, tmp_path
 ):
-    for module in ("policy.cluster_follower", "revision.leader"):
-        monkeypatch.setattr(f"hafw.node.{module}.write_access_problem", lambda *_: "")
+    for module in ("cluster_follower", "leader"):
+        monkeypatch.setattr(f"hafw.revisions.{module}.write_access_problem", lambda *_: "")
     script = tmp_path / "script"
     script.write_text("applied")
     text = f"{OLD}services: {{hook: {{files: [{script}]}}}}\n"

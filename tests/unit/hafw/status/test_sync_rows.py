@@ -51,7 +51,14 @@ def test_every_key_and_counter_of_the_page_is_there():
     assert len(named) > 20
     source = "".join(
         file.read_text()
-        for folder in ("sync", "cluster", "hafw/node")
+        for folder in (
+            "sync",
+            "cluster",
+            "hafw/node",
+            "hafw/features",
+            "hafw/revisions",
+            "hafw/status",
+        )
         for file in (ROOT / folder).rglob("*.py")
     )
     for name in named:
