@@ -93,10 +93,6 @@ build/%-venv/.installed: requirements/%.txt | debian
 	$(PYTHON) -m venv --clear $(@D)
 	$(@D)/bin/pip install --quiet --disable-pip-version-check --require-hashes --only-binary :all: -r $<
 	@touch $@
-build/schemathesis/.installed: | debian
-	$(PYTHON) -m venv --clear $(@D)
-	$(@D)/bin/pip install --quiet --disable-pip-version-check schemathesis==4.32.5
-	@touch $@
 
 check: install ## format, lint, layers, types
 	$(BIN)/ruff format --check .
@@ -139,8 +135,8 @@ test-system: install-ci ## the other tests that CI runs
 	@$(MAKE_ALL) tiers-shared tier-alone
 planted-test: install ## require that a test of CI catches each planted mistake
 	$(BIN)/python -m tests.planted
-api-fuzz: install build/schemathesis/.installed
-	$(BIN)/python -m tests.fuzz.http_api build/schemathesis/bin/st --max-examples $(or $(EXAMPLES),100) $(if $(SEED),--seed $(SEED))
+api-fuzz: install build/schemathesis-venv/.installed
+	$(BIN)/python -m tests.fuzz.http_api build/schemathesis-venv/bin/st --max-examples $(or $(EXAMPLES),100) $(if $(SEED),--seed $(SEED))
 SITE = tests/world -m tests.site.main $(if $(ROUTED),--routed) $(if $(PROVIDER),--provider)
 site-test: install $(VENV)/.programs ## random features, operations and faults on a site (SEED=)
 	$(SITE) $(if $(SEED),--seed $(SEED)) $(if $(SEEDS),--seeds $(SEEDS)) $(if $(STEPS),--steps $(STEPS)) $(if $(PLAN),--plan '$(PLAN)') \
