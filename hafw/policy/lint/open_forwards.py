@@ -17,7 +17,6 @@ from hafw.policy.lint.samples import (
     RuleSampler,
     SamplePacket,
     has_port,
-    is_conditional,
     matches_zones,
     range_around,
     refuses,
@@ -32,9 +31,8 @@ from hafw.policy.schema.nat import public_places
 _FEW_HOSTS = 64
 """A `destination` range up to this size is taken to mean certain hosts, and not a network."""
 _LIMITS = attrgetter(
-    "source", "except_source", "source_ports", "mark", "nft",
-    "limit", "limit_per_source", "connections_per_source",
-)  # fmt: skip
+    "source", "except_source", "further_conditions", "limit_per_source", "connections_per_source"
+)
 _SSH = ("tcp", 22)
 _USUAL_OWN_PORTS = (("udp", 53), ("tcp", 53), ("udp", 123), _SSH)
 """The ports on which a gateway is assumed to serve if a rule accepts all ports."""
@@ -67,7 +65,7 @@ def _may_be_a_limit(rule: Rule) -> bool:
 
 def _selects_clients(rule: Rule) -> bool:
     """Return True if a rule matches only some of the connections to a service."""
-    return bool(rule.source or rule.except_source) or is_conditional(rule)
+    return bool(rule.source or rule.except_source) or rule.is_conditional
 
 
 def _drops_excess(rule: Rule) -> bool:
@@ -202,7 +200,7 @@ class _Forward:
         """Check an accept rule, after which the port forward may accept the other clients."""
         clients = self._matched_clients(rule)
         start = f"rules.{number} does not limit {self._path}, which accepts what no rule refuses"
-        if is_conditional(rule) and None in self._deciding_rules(rule, clients, ports):
+        if rule.is_conditional and None in self._deciding_rules(rule, clients, ports):
             return (
                 f"{start}: let the rule match `{self._translated_keys()}`, and add "
                 f"{self._closing_rule()} after it"

@@ -199,7 +199,7 @@ def _blocking_ends(rule: Rule) -> Iterator[tuple[str, list[str], list[Entry], li
     """Yield (key, zones, addresses, exceptions) if a rule blocks by source or destination
     alone.
     """
-    is_partial = rule.all_services or rule.source_ports or rule.mark or rule.limit or rule.nft
+    is_partial = rule.all_services or rule.is_conditional
     if rule.action not in ("drop", "reject") or is_partial:
         return
     if rule.source and not rule.destination:

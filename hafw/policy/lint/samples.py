@@ -74,11 +74,6 @@ def refuses(rule: Rule) -> bool:
     return rule.action in ("drop", "reject")
 
 
-def is_conditional(rule: Rule) -> bool:
-    """Return True if a rule has conditions that a `SamplePacket` does not describe."""
-    return bool(rule.limit or rule.nft or rule.mark or rule.source_ports)
-
-
 def matches_zones(rule: Rule, from_zone: str, to_zone: str) -> bool:
     """Return True if a rule's `from` and `to` match packets between two zones."""
     if UNDECLARED in (from_zone, to_zone):
@@ -268,7 +263,7 @@ class RuleSampler:
                 self.matches_port(rule, packet.port)
                 and self.matches_destination(rule, packet.family, packet.destination)
                 and self._admits(rule.source, rule.except_source, packet.family, packet.source)
-                and (rule is assumed or not is_conditional(rule))
+                and (rule is assumed or not rule.is_conditional)
             ):
                 return number
         return None

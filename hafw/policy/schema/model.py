@@ -681,13 +681,22 @@ class Rule(Conditions):
     )
 
     @property
+    def further_conditions(self) -> tuple[object, ...]:
+        """The values of the keys that match by something other than zone, address and service."""
+        return self.source_ports, self.mark, self.limit, self.nft
+
+    @property
+    def is_conditional(self) -> bool:
+        """True if the rule has one of the `further_conditions`."""
+        return any(self.further_conditions)
+
+    @property
     def is_narrowed(self) -> bool:
         """True if the rule does not decide about all traffic that its zones, addresses and
         services match.
         """
         excepted = self.except_source or self.except_destination or self.except_services
-        further = self.source_ports or self.mark or self.limit or self.nft or self.jump
-        return bool(excepted or further) or self.action == "continue"
+        return bool(excepted or self.jump) or self.is_conditional or self.action == "continue"
 
 
 class Policy(Model):
