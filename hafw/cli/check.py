@@ -24,9 +24,7 @@ from hafw.revisions.validation import CheckReport, check_file
 
 
 @click.command()
-@click.argument(
-    "file", required=False, envvar="HAFW_CONFIG", type=click.Path(dir_okay=False, path_type=Path)
-)
+@click.argument("file", required=False, envvar="HAFW_CONFIG", type=click.Path(path_type=Path))
 @click.option(
     "--cluster",
     type=click.Path(dir_okay=False, path_type=Path),
@@ -36,7 +34,7 @@ from hafw.revisions.validation import CheckReport, check_file
 def check(file: Path | None, cluster: Path | None) -> None:
     """Validate FILE: a cluster.yaml with the policy that it names, or a policy.yaml.
 
-    The default is this machine's cluster.yaml, or HAFW_CONFIG.
+    A directory stands for its cluster.yaml. The default is this machine's, or HAFW_CONFIG.
 
     The check loads nothing, contacts no daemon and does not need root. Each problem is reported
     with its line and a hint. `nft:` conditions are tested in a separate network namespace, if the
@@ -46,6 +44,8 @@ def check(file: Path | None, cluster: Path | None) -> None:
     Only root can run the policy's `tests`. A note says if they were not run.
     """
     file = file or _own_cluster_file()
+    if file.is_dir():
+        file /= DEFAULT_CONFIG.name
     report = check_file(file, cluster)
     if report.kind == "cluster" and not report.problems and file.is_file():
         check_revision(file, report)

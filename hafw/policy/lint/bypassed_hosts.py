@@ -11,12 +11,15 @@ from itertools import product
 
 from hafw.policy.lint.gap import Gap
 from hafw.policy.lint.partial_refusals import OTHER_FAMILY, Side, is_accepted
-from hafw.policy.lint.samples import RuleSampler, matches_zones, range_around, refuses, yaml_list
+from hafw.policy.lint.samples import EVERYTHING, RuleSampler, matches_zones, refuses
 from hafw.policy.schema.addresses import BLOCK_LIST_NAMES, Entry, Range, address_text
 from hafw.policy.schema.conditions import enabled
 from hafw.policy.schema.macs import inside_segments
 from hafw.policy.schema.model import Rule, service_families
 from hafw.policy.schema.places import lines_with
+
+NAMED_MAX = 3
+"""The most addresses and ranges that a message names."""
 
 
 def bypassed_hosts(sampler: RuleSampler) -> Iterator[Gap]:
@@ -36,10 +39,10 @@ def bypassed_hosts(sampler: RuleSampler) -> Iterator[Gap]:
         for segment, family in product(segments, (4, 6)):
             hosts = _hosts(sampler, entries, segment, family)
             other = OTHER_FAMILY[family]
-            if not hosts or _is_complete(sampler, rule, segment, len(hosts), other):
+            if not hosts or _is_complete(sampler, rule, segment, _size(hosts), other):
                 continue
             if (accept := _accepting_rule(sampler, number, segment, other)) is not None:
-                yield _gap(rule, number, accept, address_text(hosts[-1], family), family)
+                yield _gap(rule, number, accept, hosts, family)
                 break
     yield from _bypassed_block_list(sampler, segments)
 
@@ -51,9 +54,9 @@ def _bypassed_block_list(sampler: RuleSampler, segments: Sequence[str]) -> Itera
     for segment, family in product(segments if names else (), (4, 6)):
         hosts = _hosts(sampler, names, segment, family)
         other = OTHER_FAMILY[family]
-        needed = len(hosts) if family == 4 else min(len(hosts), 1)
+        needed = _size(hosts) if family == 4 else min(len(hosts), 1)
         if needed > len(policy.macs_in(names)) + _count(sampler, names, segment, other):
-            host = address_text(hosts[-1], family)
+            host = address_text(hosts[-1][0], family)
             yield Gap(
                 (f"addresses.{names[0]}.{host}",),
                 f"addresses.{names[0]} blocks {host} only in IPv{family}, and the same host can "
@@ -61,21 +64,29 @@ def _bypassed_block_list(sampler: RuleSampler, segments: Sequence[str]) -> Itera
             )
 
 
-def _gap(rule: Rule, number: int, accept: int, host: str, family: int) -> Gap:
-    """Return the gap of a rule that keeps out `host` only in its own IP version."""
+def _gap(rule: Rule, number: int, accept: int, hosts: Sequence[Range], family: int) -> Gap:
+    """Return the gap of a rule that keeps out `hosts` only in their own IP version."""
     key = "source" if refuses(rule) else "except_source"
     other = OTHER_FAMILY[family]
     everywhere = "0.0.0.0/0" if family == 4 else '"::/0"'
+    named = [_range_text(found, family) for found in hosts[:NAMED_MAX]]
+    if len(hosts) > NAMED_MAX:
+        named.append("more")
     remedy = (
-        f"write `{key}: {yaml_list([host, 'MAC'])}` with the MAC that `ip neigh show {host}` shows"
+        f"in `{key}`, replace each such address by the MAC of its host, which `ip neigh` shows"
     )
     if refuses(rule):
         remedy += f"; to refuse only IPv{family}, add `destination: {everywhere}`"
     return Gap(
         (f"rules.{number}",),
-        f"rules.{number} keeps out {host} only in IPv{family}, and rules.{accept} accepts the "
-        f"same host in IPv{other}: {remedy}",
+        f"rules.{number} keeps out {' and '.join(named)} only in IPv{family}, and rules.{accept} "
+        f"accepts the same hosts in IPv{other}: {remedy}",
     )
+
+
+def _range_text(addresses: Range, family: int) -> str:
+    """Return an address, or a range as the policy writes it."""
+    return "-".join(address_text(address, family) for address in dict.fromkeys(addresses))
 
 
 def _kept_out(rule: Rule) -> Sequence[Entry]:
@@ -95,18 +106,36 @@ def _has_family(sampler: RuleSampler, place: str, family: int) -> bool:
     return bool(sampler.networks[place].of(family))
 
 
-def _hosts(sampler: RuleSampler, entries: Sequence[Entry], segment: str, family: int) -> list[int]:
-    """Return the single addresses of a condition that are on a segment."""
-    network = sampler.networks[segment].of(family)
-    found = []
-    for entry in entries:
-        if isinstance(entry, str):
-            ranges = sampler.site.policy.listed(entry).of(family)
-            sampler.spend(len(ranges) // 100)
-            found += [first for first, last in ranges if first == last]
-        elif entry.version == family and entry.prefixlen == entry.max_prefixlen:
-            found.append(int(entry.network_address))
-    return [address for address in dict.fromkeys(found) if range_around(network, address)]
+def _hosts(
+    sampler: RuleSampler, entries: Sequence[Entry], segment: str, family: int
+) -> list[Range]:
+    """Return the addresses of a condition that are on a segment.
+
+    `hafw.policy.lint.partial_refusals` reports a whole network, if cluster.yaml has the other one.
+    """
+    if sampler.ranges(entries, family) == EVERYTHING.of(family):
+        return []  # That selects an IP version on purpose.
+    networks = sampler.networks[segment]
+    found = _on_segment(sampler, entries, segment, family)
+    if networks.of(OTHER_FAMILY[family]):
+        return [part for part in found if part not in networks.of(family)]
+    return found
+
+
+def _on_segment(
+    sampler: RuleSampler, entries: Sequence[Entry], segment: str, family: int
+) -> list[Range]:
+    """Return the parts of a condition's ranges that are in a segment's networks."""
+    ranges = sampler.ranges(entries, family)
+    sampler.spend(len(ranges) // 100)
+    pairs = product(ranges, sampler.networks[segment].of(family))
+    parts = ((max(first, start), min(last, end)) for (first, last), (start, end) in pairs)
+    return [(first, last) for first, last in parts if first <= last]
+
+
+def _size(ranges: Sequence[Range]) -> int:
+    """Return the number of addresses in some ranges."""
+    return sum(last - first + 1 for first, last in ranges)
 
 
 def _is_complete(sampler: RuleSampler, rule: Rule, segment: str, hosts: int, family: int) -> bool:
@@ -134,11 +163,7 @@ def _count(sampler: RuleSampler, entries: Sequence[Entry], segment: str, family:
     """Return how many addresses of one IP version a condition has on a segment."""
     if not entries:
         return 0
-    count = 0
-    for (first, last), (start, end) in product(
-        sampler.ranges(entries, family), sampler.networks[segment].of(family)
-    ):
-        count += max(0, min(last, end) - max(first, start) + 1)
+    count = _size(_on_segment(sampler, entries, segment, family))
     for name in (entry for entry in entries if isinstance(entry, str) and family == 6):
         delegated = sampler.site.policy.listed(name).delegated
         count += bool(delegated and delegated.segment == segment)

@@ -32,7 +32,7 @@ OTHER_FAMILY = {4: 6, 6: 4}
 def missed_families(sampler: RuleSampler) -> Iterator[Gap]:
     """Yield a gap for each rule that keeps out a dual-stack segment in only one IP version.
 
-    Only whole networks count. `hafw.policy.lint.bypassed_hosts` is about single hosts.
+    Only whole networks count. `hafw.policy.lint.bypassed_hosts` is about their parts.
     """
     policy = sampler.site.policy
     segments = [name for name, found in sampler.networks.items() if found.ipv4 and found.ipv6]

@@ -27,11 +27,14 @@ def gaps(*rules, cluster=LAB, zones="{lan: [lan], wan: [wan]}"):
 @pytest.mark.parametrize(
     ("rules", "remedy"),
     [
-        ([f"{DROP} 192.0.2.9", OUT], "`source: [192.0.2.9, MAC]`"),
-        ([f"{DROP} printer", OUT], "`source: [192.0.2.9, MAC]`"),
-        ([f"{DROP} '2001:db8:1::9'", OUT], '`source: ["2001:db8:1::9", MAC]`'),
-        ([f"{DROP} [whole, 192.0.2.8]", OUT], "`source: [192.0.2.8, MAC]`"),
-        ([f"{OUT}, except_source: 192.0.2.9"], "`except_source: [192.0.2.9, MAC]`"),
+        ([f"{DROP} 192.0.2.9", OUT], "out 192.0.2.9 only in IPv4"),
+        ([f"{DROP} printer", OUT], "out 192.0.2.9 only in IPv4"),
+        ([f"{DROP} '2001:db8:1::9'", OUT], "out 2001:db8:1::9 only in IPv6"),
+        ([f"{DROP} [whole, 192.0.2.7]", OUT], "out 192.0.2.7 and 192.0.2.9 only"),
+        ([f"{DROP} [192.0.2.10, 192.0.2.30]", OUT], "out 192.0.2.10 and 192.0.2.30 only"),
+        ([f"{DROP} 192.0.2.0/25", OUT], "out 192.0.2.0-192.0.2.127 only"),
+        ([f"{DROP} 192.0.2.10-192.0.2.11", OUT], "out 192.0.2.10-192.0.2.11 only"),
+        ([f"{OUT}, except_source: 192.0.2.9"], "in `except_source`, replace each"),
     ],
 )
 def test_a_host_that_passes_in_the_other_version_is_a_gap(rules, remedy):
@@ -51,6 +54,8 @@ def test_a_host_that_passes_in_the_other_version_is_a_gap(rules, remedy):
         [f"{DROP} 192.0.2.9", f"{OUT}, source: 192.0.2.0/24"],
         [f"{DROP} 192.0.2.9, tcp: 25", f"{OUT}, tcp: 443"],
         [f"{DROP} 10.9.0.9", OUT],
+        [f"{DROP} 0.0.0.0/0", OUT],
+        [f"{DROP} [192.0.2.0/25, '2001:db8:1::/65']", OUT],
         ["from: wan, source: 198.51.100.9, action: drop", "from: wan, to: lan, action: accept"],
     ],
 )
@@ -65,6 +70,7 @@ def test_a_delegated_prefix_gives_a_segment_ipv6(tmp_path):
     zones = f"{{lan: [lan], wan: [{next(iter(cluster.providers))}]}}"
     [gap] = gaps(f"{DROP} {lan[9]}", OUT, cluster=cluster, zones=zones)
     assert "in IPv6" in gap.text
+    assert len(gaps(f"{DROP} {lan}", OUT, cluster=cluster, zones=zones)) == 1
 
 
 @pytest.mark.parametrize(

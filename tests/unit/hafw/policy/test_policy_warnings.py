@@ -68,7 +68,7 @@ def test_who_comes_too_late_is_named(first, second):
         "{action: drop}, {to: self, action: accept}",
         "{from: lan, action: drop}, {from: [lan, wan], action: accept}",
         "{services: dns, action: drop}, {action: accept}",
-        "{source: office, action: drop}, {action: accept}",
+        "{source: office, destination: 0.0.0.0/0, action: drop}, {action: accept}",
         "{action: accept}, {services: dns, action: accept}",
         "{action: drop, nft: [{match: {op: '==', left: {meta: {key: mark}}, right: 1}}]},"
         " {action: accept}",
