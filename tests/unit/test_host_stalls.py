@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from hafw.lab import steal_time
 from hafw.lab.drills.report import evaluate_drill
 from hafw.lab.pause_watch import PauseWatch
-from tests.support import running
+from tests.support import time_bounds
 from tests.support.drill_results import GATE, GOOD
 from tests.support.time_bounds import *
 
@@ -34,8 +34,8 @@ def result_with(gate):
 
 def run_drill_with(*gates):
     results = map(result_with, gates)
-    running.run_drill = lambda *_: next(results)
-    assert running.run(None, "", "").passed
+    time_bounds.run_drill = lambda *_: next(results)
+    assert time_bounds.drill_result(None, "", "").passed
 
 @pytest.fixture(autouse=True)
 def attempt(request):

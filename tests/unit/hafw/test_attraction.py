@@ -143,8 +143,6 @@ KNOWLEDGE = re.compile(
 MAY_KNOW = {
     "hafw.config.attraction.virtual_mac": "the implementation",
     "hafw.config.attraction.routed": "uses the virtual MAC on a group's Ethernet segments",
-    "hafw.kernel.claims": "parses VRRP and CARP",
-    "hafw.kernel.conflicts": "reports other users of the VRID",
     "hafw.config.attraction": "chooses the method",
     "hafw.base.conditions.syncd": "declares the conflicts",
     "hafw.config.sections": "declares the keys",
@@ -171,7 +169,7 @@ MAY_KNOW = {
     "hafw.cli.setup_questions": "asks for the VRID",
 }
 MAY_KNOW_PACKAGES = {
-    "hafw.kernel": "encodes every link type",
+    "hafw.kernel": "encodes every link type, parses VRRP and reports other users of a VRID",
     "hafw.tools.migrate.keepalived": "converts VRRP instances",
     "hafw.tools.setup": "writes the key `vrid`",
     "hafw.lab": "builds and checks Ethernet clusters",
