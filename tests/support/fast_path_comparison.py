@@ -45,7 +45,7 @@ class Allowed(Enum):
     """See `joined`."""
     DELAY = "delayed changes"
     """Packets are sent only after a change has been handled, and entries read after a review."""
-    UNCHECKED = "unchecked sequence numbers"
+    RESTART = "restart of hafw-syncd"
     """The programs stay attached during a comparison."""
 
 

@@ -1,4 +1,4 @@
-"""Test labs of an installation without native modules, and a witness without privileges."""
+"""Test labs of a plain copy, and a witness without privileges or native modules."""
 
 import json
 import os
@@ -23,19 +23,23 @@ ORDINARY_USER = ("prlimit", "--rtprio=0", "unshare", "--map-user=1000", "--map-g
 
 
 class Installation:
-    """A copy of hafw without its native modules, in a virtual environment of its own."""
+    """A copy of hafw, in a virtual environment of its own."""
 
     def __init__(self, directory):
         venv.create(directory, symlinks=True)
         self.bin = directory / "bin"
         (self.packages,) = directory.glob("lib/*/site-packages")
         (self.packages / "dependencies.pth").write_text(sysconfig.get_path("purelib"))
-        left_out = shutil.ignore_patterns("*.so", "*.pyc.*")  # Python is writing the latter.
+        left_out = shutil.ignore_patterns("*.pyc.*")  # Python is writing these.
         for package in ("hafw", "cluster", "sync"):
             shutil.copytree(ROOT / package, self.packages / package, ignore=left_out)
         for script in Path(sys.executable).parent.glob("hafw*"):
             (self.bin / script.name).write_text(f"#!{self.bin}/python\n{script.read_text()}")
             (self.bin / script.name).chmod(0o755)
+
+    def remove_native_modules(self):
+        for module in self.packages.rglob("*.so"):
+            module.unlink()
 
     def hafwctl(self, *arguments):
         command = [self.bin / "hafwctl", *arguments]
@@ -49,7 +53,7 @@ def installation(lab_alone, tmp_path, monkeypatch):
     Lab().down()
 
 
-def test_gateways_sync_and_an_unprivileged_witness_carries_a_takeover(installation):
+def test_gateways_sync_and_an_unprivileged_witness_carries_a_takeover(installation, tmp_path):
     started = installation.hafwctl(*LAB_UP, "--no-wait")
     assert started.returncode == 0, started.stderr
     lab = Lab()
@@ -69,13 +73,15 @@ def test_gateways_sync_and_an_unprivileged_witness_carries_a_takeover(installati
         codes = {row["code"] for row in status()["problems"] if row["scope"] == "wit"}
         return {code for code in codes if code.startswith(("loop_", "child_", "component_"))}
 
-    hafwd = [installation.bin / "hafwd", "--node", "wit", "--config", lab.config_file]
+    pure = Installation(tmp_path / "pure")
+    pure.remove_native_modules()
+    hafwd = [pure.bin / "hafwd", "--node", "wit", "--config", lab.config_file]
     witness = lab.spawn(
         "wit", [*ORDINARY_USER, *hafwd], cwd="/", env=os.environ | {"HAFW_SYSLOG": ""}
     )
     try:
         lab.wait_ready(READY_S)
-        assert "_codec.cpython" not in Path(f"/proc/{lab.pids('gw1')['syncd']}/maps").read_text()
+        assert "_codec.cpython" not in Path(f"/proc/{lab.pids('wit')['raftd']}/maps").read_text()
         assert os.sched_getscheduler(lab.pids("wit")["leased"]) == os.SCHED_OTHER
         wait_for("the witness misses no privilege", lambda: not witness_problems(), READY_S)
         holder = wait_for("a gateway is ACTIVE", holders, READY_S).pop()

@@ -110,6 +110,7 @@ def test_a_vip_does_not_say_that_a_port_is_closed(site, family):
 def test_a_list_from_a_file_is_what_its_rules_meet(site, family):
     (site.run_root / "banned.txt").write_text(
         f"# two hosts and a network\r\n{CLIENT[family]}\r\n203.0.113.0/24\r\n2001:db8:99::/48"
+        f"\r\n{CLIENT[4 if family == 6 else 6]}"  # An apply requires both IP versions.
     )
     load(site, """
 addresses: {banned: {file: banned.txt}, servers: [198.51.100.10-198.51.100.12, "2001:db8:2::10"]}

@@ -125,6 +125,8 @@ def imported(files, folder, **options):
     devices = {old: place for place, old in OLD.items()}
     made = import_policy(files, CLUSTER, devices=devices, addresses={}, **options)
     for name, text in made.files.items():
+        if name == "policy.yaml" and "clamp_mss" not in text:
+            text += "clamp_mss: false\n"  # By default hafw clamps tunnels, unlike the original.
         (folder / name).write_text(text)
     return made
 
