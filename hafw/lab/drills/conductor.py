@@ -292,7 +292,8 @@ class Conductor:
         self._note_holder(step)
         is_new_epoch = step.after.epoch > before.epoch
         step.retaken = takeover == "anew" and is_new_epoch and step.after.node == before.node
-        self._check_alive(0.0 if stays else (now_ns() - fault_ns) / 1e9)
+        # A command may wait long after its move, while the traffic flows.
+        self._check_alive(0.0 if stays or commanded else (now_ns() - fault_ns) / 1e9)
         self._strict += self.observer.strict(f"after {what}")
 
     def bound_outage_by_first_step(self) -> None:
