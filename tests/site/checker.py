@@ -309,6 +309,15 @@ def check_services(state, statuses, copies, *, is_merging=False):
     return found
 
 
+def _probes_all_ports(state):
+    """Return True if the self-test tries the BACKUP's ports. Otherwise only a switchover does.
+
+    Without `spare_mac`, it tries only veths.
+    """
+    has_only_veths = not {"bridge", "vlan"} & set(state.features)
+    return "self-test" in state.features and ("spare-mac" in state.features or has_only_veths)
+
+
 def _check_promise_is_made(state, statuses):
     """Require that a sound site gets the promise, so that caution cannot pass the test."""
     found = []
@@ -318,8 +327,7 @@ def _check_promise_is_made(state, statuses):
         is_sound = not has_orders and STRAY_HOSTS not in codes
         # Before the step `upgrade`, the site runs a release without this key.
         promise = status.get("survives_any_loss", True)
-        # Without the self-test, only a switchover shows that a BACKUP's ports pass its MAC.
-        is_untested = promise is None and "self-test" not in state.features
+        is_untested = promise is None and not _probes_all_ports(state)
         if is_sound and not (promise or is_untested):
             reasons = sorted({row["why"] for row in status["survival"] if not row["survives"]})
             found.append(Finding("no-promise", f"{node} makes no promise: {reasons}"))

@@ -159,6 +159,9 @@ def files_of(features):
     # The self-test is a feature here, so that sites without it are tested.
     files.cluster["self_test"] = {"enabled": False}
     files.cluster.pop("services", None)  # The example's services need systemd.
+    forward = files.policy["nat"]["dnat"][0]  # A plan may begin with 0.11.0, which needs `on`.
+    del forward["from"], forward["services"]
+    forward |= {"on": list(UPLINKS), "protocol": ["tcp", "udp"], "ports": [443]}
     for each in FEATURES.values():
         if each.name in features:
             each.configure(files)
@@ -714,7 +717,6 @@ def provider(files):
     if "uplinks" in files.policy:
         files.policy["uplinks"][LINE_NAME] = {}
     nat = files.policy["nat"]
-    del nat["dnat"][0]["from"]
     nat["dnat"][0]["on"] = [LINE_NAME, UPLINKS[1]]
     for entry in (*nat.get("netmap", ()), *nat.get("nptv6", ())):
         entry["on"] = LINE_NAME
