@@ -628,6 +628,10 @@ class RevisionManager(Component):
         found += self._exchange.conditions()
         found += self._overruled_warning()
         found += self._overruled_cluster_warning()
+        if self.flows.error:
+            found.append(
+                hafwd.TRIAL_FLOWS_REMAIN(generation=head.in_force, error=self.flows.error)
+            )
         if self.store.error:
             found.append(hafwd.POLICY_NOT_STORED(error=self.store.error))
         return found + [
@@ -678,8 +682,6 @@ class RevisionManager(Component):
             notes.append(hafwd.POLICY_FILE_DIFFERS(file=file, error=self._files_error))
         elif not head.step and self.own and await asyncio.to_thread(self.own.has_policy_draft):
             notes.append(hafwd.POLICY_FILE_DIFFERS(file=file, error=""))
-        if self.flows.error:
-            notes.append(hafwd.TRIAL_FLOWS_REMAIN(generation=head.in_force))
         if count := self.lists.blocked:
             notes.append(hafwd.ADDRESSES_BLOCKED(count=count))
         return notes

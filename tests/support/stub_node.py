@@ -19,6 +19,7 @@ import sys
 import time
 from contextlib import suppress
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 from cluster.raft.state import State
 from cluster.raft.state import encode as encode_assignment
@@ -70,6 +71,9 @@ def main():
 
 
 def hafwd(arguments):
+    from hafw.policy.store.pending_flows import Rules
+    from hafw.revisions import refused_flows
+
     def program(role):
         return (sys.executable, __file__, role)
 
@@ -80,6 +84,9 @@ def hafwd(arguments):
             file.write_text(wanted)
         return [] if was == wanted else ["net.ipv4.ip_forward"]
 
+    # The stub of the policy worker loads no rules by which flows could be judged.
+    refused_flows.copy_rules = lambda *_: Rules("stub", "stub")
+    refused_flows.RefusedFlows._ask_worker = AsyncMock(return_value=0)
     parts = HafwdDependencies(
         children={name: program(name) for name in ("leased", "syncd", "raftd")},
         setup=program("setup"),

@@ -367,10 +367,9 @@ POLICY_FILE_DIFFERS = Kind(
 )
 TRIAL_FLOWS_REMAIN = Kind(
     "trial_flows_remain",
-    NOTE,
-    "flows that revision {generation} let in could not be ended",
-    "`hafwctl conntrack delete`",
-    inline=True,
+    WARNING,
+    "connections that revision {generation} or a list refuses could not be ended[: {error}]",
+    "on {node}: end them with `hafwctl conntrack delete`",
 )
 ADDRESSES_BLOCKED = Kind(
     "addresses_blocked",
