@@ -312,8 +312,10 @@ def check_services(state, statuses, copies, *, is_merging=False):
 def _probes_all_ports(state):
     """Return True if the self-test tries the BACKUP's ports. Otherwise only a switchover does.
 
-    Without `spare_mac`, it tries only veths.
+    Without `spare_mac`, it tries only veths. Behind cards that prune, it is inconclusive.
     """
+    if "pruning-cards" in state.features:
+        return False
     has_only_veths = not {"bridge", "vlan"} & set(state.features)
     return "self-test" in state.features and ("spare-mac" in state.features or has_only_veths)
 
