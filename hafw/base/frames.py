@@ -33,6 +33,7 @@ _ETH_IPV4 = 0x0800
 _ETH_IPV6 = 0x86DD
 _ICMPV6 = 58
 _ON_LINK_HOPS = 255
+_ECHO = 128
 _SOLICITATION = 135
 _SOURCE_MAC_OPTION = b"\x01\x01"
 _NONCE_OPTION = b"\x0e\x01"
@@ -72,11 +73,21 @@ def mac_octets(mac: str) -> bytes:
 
 def _solicitation(mac: bytes, sender: IPv6Address, wanted: IPv6Address, mark: bytes) -> bytes:
     """Build a neighbour solicitation (RFC 4861, section 4.3)."""
-    group = solicited_node(wanted).packed
-    ends = sender.packed + group
     body = struct.pack("!B7x", _SOLICITATION) + wanted.packed + _SOURCE_MAC_OPTION + mac
     if mark:
         body += _NONCE_OPTION + mark
+    return _multicast_frame(mac, sender, solicited_node(wanted), body)
+
+
+def echo_to_all_nodes(mac: bytes, sender: IPv6Address) -> bytes:
+    """Build an echo request to all IPv6 nodes of a link (RFC 4443, section 4.1)."""
+    return _multicast_frame(mac, sender, IPv6Address("ff02::1"), struct.pack("!B7x", _ECHO))
+
+
+def _multicast_frame(mac: bytes, sender: IPv6Address, to: IPv6Address, body: bytes) -> bytes:
+    """Build the frame of an ICMPv6 message to a multicast group, and fill in its checksum."""
+    group = to.packed
+    ends = sender.packed + group
     total = checksum(ends + struct.pack("!II", len(body), _ICMPV6) + body)
     header = struct.pack("!HIHBB", _ETH_IPV6, 6 << 28, len(body), _ICMPV6, _ON_LINK_HOPS) + ends
     return b"\x33\x33" + group[12:] + mac + header + body[:2] + total.to_bytes(2) + body[4:]

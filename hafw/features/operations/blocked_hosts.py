@@ -105,6 +105,7 @@ def _ask(scope: Scope, local: Neighbours, addresses: list[bytes], warn: Tell) ->
     paths = local_gateway(scope)
     with node_namespace(paths.node, paths):
         neighbours.ask(scope.config(), paths.node, [*neighbours.next_hops, *addresses])
+        neighbours.sweep(scope.config(), paths.node, addresses)
     return neighbours
 
 

@@ -12,7 +12,7 @@ import time
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
-from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
+from ipaddress import IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
 
 from hafw.base.frames import (
     ARP_END,
@@ -22,6 +22,7 @@ from hafw.base.frames import (
     ARP_SENDER,
     ARP_SENDER_MAC,
     ETH_ARP,
+    echo_to_all_nodes,
     request_frame,
 )
 from hafw.config.model import ClusterConfig
@@ -52,6 +53,16 @@ _ANSWERS = assemble(
         (_IF_EQUAL, "pass", "drop", _ADVERTISEMENT),
     ]
 )
+_ICMPV6 = assemble(
+    [
+        (_LOAD_HALF, "", "", 12),
+        (_IF_EQUAL, "", "drop", 0x86DD),
+        (_LOAD_BYTE, "", "", 20),
+        (_IF_EQUAL, "pass", "drop", socket.IPPROTO_ICMPV6),
+    ]
+)
+_SOURCE, _SOURCE_END = 22, 38
+"""The offsets of the source address in the frame of an IPv6 packet."""
 _VRRP_PREFIXES = (bytes.fromhex("00005e0001"), bytes.fromhex("00005e0002"))
 
 
@@ -142,6 +153,31 @@ class Neighbours:
                 answered |= self._ask_on(tap, config, node, segment, set(listed[:ASKED_MAX]))
         return answered
 
+    def sweep(self, config: ClusterConfig, node: str, addresses: Iterable[bytes]) -> None:
+        """Ask for all IPv4 addresses in the networks of these, so that `why_router` knows them."""
+        hosts = [ip_address(address) for address in addresses]
+        for network in set().union(*self.networks.values()):
+            is_small = network.version == 4 and network.num_addresses <= ASKED_MAX
+            if is_small and any(host in network for host in hosts):
+                self.ask(config, node, [host.packed for host in network.hosts()])
+
+    def lack_ipv6(self, config: ClusterConfig, node: str, addresses: Collection[bytes]) -> bool:
+        """Return True if all these hosts are on, and none shows more than a link-local address.
+
+        The calling thread must be in the network namespace of `node`.
+        """
+        if self.ask(config, node, addresses) != set(addresses):
+            return False
+        macs = {self.macs[address] for address in addresses}
+        known = (ip_address(address) for mac in macs for address in self.addresses_of(mac))
+        if any(address.version == 6 and not address.is_link_local for address in known):
+            return False
+        segments = {str(self.segment_of(config, address)) for address in addresses}
+        try:
+            return not any(macs & _ipv6_senders(config, node, segment) for segment in segments)
+        except OSError:
+            return False
+
     def _ask_on(
         self, tap: socket.socket, config: ClusterConfig, node: str, segment: str,
         wanted: Collection[bytes],
@@ -174,6 +210,30 @@ class Neighbours:
                 self.macs[address] = mac
                 if is_router:
                     self.routers.add(mac)
+
+
+def _ipv6_senders(config: ClusterConfig, node: str, segment: str) -> set[bytes]:
+    """Ping all nodes of a segment, and return the MACs that react from more than a link-local
+    address. Raises OSError.
+    """
+    port = config.nodes[node].segments[segment]
+    own = [address.ip for address in port.addresses if isinstance(address.ip, IPv6Address)]
+    senders = [address for address in own if not address.is_link_local]
+    if not senders:
+        raise OSError("the gateway has no IPv6 address from which to ask")
+    macs = set()
+    with open_tap(_ICMPV6) as tap:
+        tap.bind((port.device, _ETH_ALL))
+        for _ in range(ROUNDS):
+            tap.send(echo_to_all_nodes(tap.getsockname()[4], senders[0]))
+            until = time.monotonic() + ROUND_S
+            while select.select([tap], [], [], max(until - time.monotonic(), 0))[0]:
+                frame = tap.recv(_SOURCE_END)
+                if len(frame) == _SOURCE_END and not ip_address(frame[_SOURCE:]).is_link_local:
+                    macs.add(frame[6:12])
+                if time.monotonic() >= until:
+                    break
+    return macs
 
 
 def _parse_answer(frame: bytes) -> tuple[bytes, bytes, bool]:

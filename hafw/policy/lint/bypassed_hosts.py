@@ -18,6 +18,8 @@ from hafw.policy.schema.macs import inside_segments
 from hafw.policy.schema.model import Rule, service_families
 from hafw.policy.schema.places import lines_with
 
+PROBED_MAX = 16
+"""The most hosts of one rule that an apply asks whether they have IPv6."""
 NAMED_MAX = 3
 """The most addresses and ranges that a message names."""
 
@@ -42,7 +44,8 @@ def bypassed_hosts(sampler: RuleSampler) -> Iterator[Gap]:
             if not hosts or _is_complete(sampler, rule, segment, _size(hosts), other):
                 continue
             if (accept := _accepting_rule(sampler, number, segment, other)) is not None:
-                yield _gap(rule, number, accept, hosts, family)
+                gap = _gap(rule, number, accept, hosts, family)
+                yield gap._replace(ipv4_hosts=_static_hosts(sampler, segment, hosts, family))
                 break
     yield from _bypassed_block_list(sampler, segments)
 
@@ -82,6 +85,18 @@ def _gap(rule: Rule, number: int, accept: int, hosts: Sequence[Range], family: i
         f"rules.{number} keeps out {' and '.join(named)} only in IPv{family}, and rules.{accept} "
         f"accepts the same hosts in IPv{other}: {remedy}",
     )
+
+
+def _static_hosts(
+    sampler: RuleSampler, segment: str, hosts: Sequence[Range], family: int
+) -> tuple[bytes, ...]:
+    """Return a few IPv4 hosts, unless the gateways may hand out IPv6 addresses to them."""
+    site = sampler.site
+    presets = [service.preset for service in site.cluster.services.values()]
+    advertises = any(preset.radvd_file or preset.has_dhcp_leases for preset in presets)
+    if family == 6 or _size(hosts) > PROBED_MAX or advertises or segment in site.delegated:
+        return ()
+    return tuple(host.to_bytes(4) for first, last in hosts for host in range(first, last + 1))
 
 
 def _range_text(addresses: Range, family: int) -> str:

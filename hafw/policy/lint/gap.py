@@ -14,3 +14,5 @@ class Gap(NamedTuple):
 
     paths: tuple[str, ...]
     text: str
+    ipv4_hosts: tuple[bytes, ...] = ()
+    """The hosts that could get past the entry over IPv6, if they configure an address by hand."""

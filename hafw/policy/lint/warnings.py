@@ -54,14 +54,12 @@ def warning_texts(findings: Sequence[str | Gap]) -> list[str]:
     return [*shown, "there are more such warnings"] if findings[WARNINGS_MAX:] else shown
 
 
-def gaps_by_id(findings: Iterable[str | Gap], entry_ids: Mapping[str, str]) -> dict[str, str]:
-    """Return the text of each gap, by an id that does not change when its entries move."""
-    gaps: dict[str, str] = {}
+def gaps_by_id(findings: Iterable[str | Gap], entry_ids: Mapping[str, str]) -> dict[str, Gap]:
+    """Return each gap by an id that does not change when its entries move."""
+    gaps: dict[str, Gap] = {}
     for found in findings:
         if isinstance(found, Gap):
-            gaps.setdefault(
-                " ".join(entry_ids.get(path, path) for path in found.paths), found.text
-            )
+            gaps.setdefault(" ".join(entry_ids.get(path, path) for path in found.paths), found)
     return gaps
 
 

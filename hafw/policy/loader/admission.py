@@ -7,12 +7,15 @@ the policy in force has too is never a reason to refuse, so that unrelated chang
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from contextlib import closing
+from itertools import islice
 from pathlib import Path
 
 from hafw.base.errors import ConfigError, RefusedError
 from hafw.base.paths import NodePaths
 from hafw.config.document import Document
 from hafw.config.model import ClusterConfig
+from hafw.kernel.neighbours.hosts import Neighbours
 from hafw.kernel.nft.synproxy_probe import drops_ipv6
 from hafw.policy.compiler.entry_ids import entry_ids
 from hafw.policy.compiler.gateway_view import GatewayView
@@ -30,6 +33,7 @@ from hafw.policy.store.cluster_text import config_if_valid, read_record
 from hafw.policy.store.files import SOURCES, PolicyStore
 from hafw.policy.store.refreshes import RefreshRecord, StoredRefreshes
 from hafw.policy.store.revisions import running_policy
+from sync.conntrack.table import LocalConntrackTable
 
 
 def all_findings(policy: Policy, cluster: ClusterConfig) -> list[str | Gap]:
@@ -37,13 +41,25 @@ def all_findings(policy: Policy, cluster: ClusterConfig) -> list[str | Gap]:
     return [*synproxy_gaps(policy, cluster), *lint(policy, cluster)]
 
 
-def new_gaps(paths: NodePaths, cluster: ClusterConfig, gaps: Mapping[str, str]) -> tuple[str, ...]:
-    """Return the texts of those gaps that the policy in force lacks."""
-    known: Mapping[str, str] = {}
+def new_gaps(paths: NodePaths, cluster: ClusterConfig, gaps: Mapping[str, Gap]) -> tuple[str, ...]:
+    """Return the texts of those gaps that the policy in force lacks, and that a host can use."""
+    known: Mapping[str, Gap] = {}
     if gaps and (in_force := _in_force(paths, cluster)):
         policy, running = in_force
         known = gaps_by_id(all_findings(policy, running), entry_ids(policy))
-    return tuple(text for key, text in gaps.items() if key not in known)[:WARNINGS_MAX]
+    new = (gap for key, gap in gaps.items() if key not in known)
+    usable = (gap.text for gap in new if not _lack_ipv6(cluster, paths.node, gap.ipv4_hosts))
+    return tuple(islice(usable, WARNINGS_MAX))
+
+
+def _lack_ipv6(cluster: ClusterConfig, node: str, hosts: tuple[bytes, ...]) -> bool:
+    """Return True if there are hosts, and all of them prove to have only IPv4 (ADR 0101)."""
+    if not hosts:
+        return False
+    neighbours = Neighbours()
+    with closing(LocalConntrackTable()) as table:
+        neighbours.add(table.network())
+    return neighbours.lack_ipv6(cluster, node, hosts)
 
 
 def new_lists(
@@ -65,7 +81,7 @@ def new_lists(
 def admit_locally(
     paths: NodePaths,
     cluster: ClusterConfig,
-    gaps: Mapping[str, str],
+    gaps: Mapping[str, Gap],
     used: Mapping[str, ListSource],
 ) -> None:
     """Raise RefusedError for the new gaps and lists of a policy that one gateway loads alone."""
@@ -88,10 +104,11 @@ def admit_file(paths: NodePaths, cluster: ClusterConfig, file: Path) -> None:
 
 def located_gaps(
     source: Document, findings: Iterable[str | Gap], ids: Mapping[str, str]
-) -> dict[str, str]:
-    """Return the text of each gap with its line in the file, by the gap's id."""
+) -> dict[str, Gap]:
+    """Return each gap by its id, with its line in the file added to its text."""
     gaps = gaps_by_id(findings, ids)
-    return dict(zip(gaps, with_lines(source, gaps.values()), strict=True))
+    texts = with_lines(source, [gap.text for gap in gaps.values()])
+    return {key: gaps[key]._replace(text=text) for key, text in zip(gaps, texts, strict=True)}
 
 
 def used_lists(policy: Policy, cluster: ClusterConfig) -> dict[str, ListSource]:

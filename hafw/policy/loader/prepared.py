@@ -29,6 +29,7 @@ from hafw.kernel.nft.queue import Queue, write_queues
 from hafw.kernel.nft.synproxy_anchor import keep_synproxy_hook
 from hafw.kernel.nft.tables import file_tables
 from hafw.policy.compiler.names import POLICY_TABLE
+from hafw.policy.lint.gap import Gap
 from hafw.policy.loader.client import (
     HASH_METHOD,
     PolicyResult,
@@ -80,7 +81,7 @@ class PreparedPolicy(msgspec.Struct, frozen=True):
     used_lists: dict[str, ListSource] = {}
     """The sources of the refreshed lists on which the policy depends."""
     needs: HostNeeds = HostNeeds()
-    gaps: dict[str, str] = {}
+    gaps: dict[str, Gap] = {}
     """The text of each entry that lets more pass than it says, by the gap's id."""
 
 
