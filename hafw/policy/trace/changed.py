@@ -68,6 +68,8 @@ from hafw.policy.trace.sandbox import FIRST, SELF, SOME_MAC, Sandbox, ask, chain
 
 PACKETS_AT_ONCE = 200
 """Well below net.core.netdev_max_backlog."""
+ROUNDS_MAX = 4
+"""How often a flow is tested at most, each time with other slots for the branches."""
 TRIES_MAX = 256
 """Maximum number of attempts for one flow. If more remain, the result is unclear."""
 _OURS = b"hafw"
@@ -136,7 +138,8 @@ class _FlowTest:
     `reaches_server` says that a packet left for the flow's present destination, and
     `aims_at_server` that DNAT chose it. `ends_here` says that the gateway itself got the packet of
     a forwarded flow. `mac_tests` has the kinds of `Branch.mac` that the packets met. `was_sent`
-    says that the sandbox has taken at least one of the packets.
+    says that the sandbox has taken at least one of the packets. `reached` has the numbers of the
+    branches that they met, and `shares_slots` says that two of those had the same slot.
     """
 
     entry: FlowEntry
@@ -156,6 +159,8 @@ class _FlowTest:
     mac: bytes = SOME_MAC
     mac_tests: frozenset[str] = frozenset()
     was_sent: bool = False
+    shares_slots: bool = False
+    reached: set[int] = field(default_factory=set)
 
     @property
     def is_refused(self) -> bool:
@@ -248,6 +253,28 @@ def _test_flows(
     gateway: GatewayCopy, flows: Iterable[FlowEntry], control: Control,
     *, any_uplink: bool = False, names_rules: bool = False,
 ) -> Iterator[_FlowTest]:  # fmt: skip
+    """Test flows as `_test_once` does, and repeat those that met two branches with one slot.
+
+    A ruleset may have far more branches than a packet has slots, but a flow meets only a few.
+    """
+    apart: list[int] = []
+    for rounds_left in reversed(range(ROUNDS_MAX)):
+        again = []
+        reached = set()
+        for case in _test_once(gateway, flows, control, any_uplink, names_rules, apart):
+            if case.shares_slots and not case.fits and rounds_left:
+                again.append(case.entry)
+                reached |= case.reached
+            else:
+                yield case
+        flows = again
+        apart = sorted(reached)
+
+
+def _test_once(
+    gateway: GatewayCopy, flows: Iterable[FlowEntry], control: Control,
+    any_uplink: bool, names_rules: bool, apart: Sequence[int],
+) -> Iterator[_FlowTest]:  # fmt: skip
     """Test flows in a sandbox of the gateway, and yield the results in any order.
 
     The calling thread is in the sandbox until the last result is read. Without flows, no sandbox
@@ -275,6 +302,7 @@ def _test_flows(
         any_uplink=any_uplink,
         is_unknown_set=is_unknown_set,
         names_refusals=names_rules,
+        apart=apart,
     )
     with_mac: list[tuple[FlowEntry, bytes]] = []
     with (
@@ -485,6 +513,8 @@ def _record_attempt(case: _FlowTest, tags: list[Tag], left: list[Tuple]) -> None
             faces = faces | {branch.slot: 0}
     if len({branch.slot for branch in branches}) < len(set(map(id, branches))):
         case.certain = False  # Two branches that share a slot cannot be forced separately.
+        case.shares_slots = True
+    case.reached.update(branch.number for branch in branches)
     if case.tries and case.made >= TRIES_MAX:
         case.certain = False
         case.tries = []

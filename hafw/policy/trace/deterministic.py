@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import sys
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from itertools import takewhile
 from typing import Literal, NamedTuple
 
@@ -53,6 +53,7 @@ packet.
 """
 CLOCK_SLOTS = _HOUR_SLOT, _DAY_SLOT = SLOTS - 2, SLOTS - 1
 """The slots of the time of day and of the weekday. Other branches take the rest in turn."""
+OWN_SLOTS_MAX = 32
 
 _RULE = NFTABLES | uapi.NFT_MSG_NEWRULE
 _SET = NFTABLES | uapi.NFT_MSG_NEWSET
@@ -101,6 +102,8 @@ class Branch(NamedTuple):
     """The results that can lead to different outcomes."""
     mac: Literal["", "listed", "other"] = ""
     """Whether the source MAC is looked up in one of hafw's lists, or is tested otherwise."""
+    number: int = 0
+    """The branch's position in the ruleset, which does not depend on the slots."""
 
 
 class Refusal(NamedTuple):
@@ -225,7 +228,8 @@ class DeterministicRuleset:
 
     `is_unknown_set` says of a set's name whether a lookup in it is a branch too. `knows_mac` says
     of a set's name, or of "" for any other test, whether the test packet's source MAC decides.
-    With `names_refusals`, a rule reports its name before it refuses a packet.
+    With `names_refusals`, a rule reports its name before it refuses a packet. The branches whose
+    numbers are in `apart` get slots of their own.
     """
 
     def __init__(
@@ -236,7 +240,9 @@ class DeterministicRuleset:
         is_unknown_set: Callable[[str], bool] = lambda _: False,
         knows_mac: Callable[[str], bool] = lambda _: False,
         names_refusals: bool = False,
+        apart: Sequence[int] = (),
     ) -> None:
+        self._own_slots = {number: slot for slot, number in enumerate(apart[:OWN_SLOTS_MAX])}
         self._any_uplink = any_uplink
         self._is_unknown_set = is_unknown_set
         self._knows_mac = knows_mac
@@ -306,6 +312,7 @@ class DeterministicRuleset:
         """Return the load of the source MAC, or a branch in place of it and of its test."""
         name = _looked_up(rest[0]) if rest else ""
         if self._knows_mac(name) or not self._remove_test(rest, table):
+            self._branch_count += 1  # The later branches keep their numbers.
             return pack_expression(*load)
         is_listed = table[1:].startswith(b"hafw_") and name.endswith("mac")
         kind: Literal["listed", "other"] = "listed" if is_listed else "other"
@@ -405,10 +412,12 @@ class DeterministicRuleset:
     def _branch(
         self, register: int, faces: set[int], mac: Literal["", "listed", "other"] = ""
     ) -> bytes:
-        """Return the expressions of a new branch, which takes the next slot."""
-        slot = self._branch_count % (SLOTS - len(CLOCK_SLOTS))
+        """Return the expressions of a new branch, which takes its own slot or the next one."""
+        number = self._branch_count
         self._branch_count += 1
-        return self._read_slot(register, Branch(slot, tuple(sorted(faces)), mac))
+        shared = range(len(self._own_slots), min(CLOCK_SLOTS))
+        slot = self._own_slots.get(number, shared[number % len(shared)])
+        return self._read_slot(register, Branch(slot, tuple(sorted(faces)), mac, number))
 
     def _read_slot(self, register: int, branch: Branch) -> bytes:
         """Return expressions that report a branch by NFLOG and load its slot into a register."""

@@ -17,6 +17,7 @@ from hafw.kernel.netns import empty_namespace, entered
 from hafw.policy.loader.uplink_routes import LoadedUplink, update_uplink_routes
 from hafw.policy.trace import sandbox
 from hafw.policy.trace.changed import Control, GatewayCopy, PolicyVersion, changed_flows
+from hafw.policy.trace.deterministic import CLOCK_SLOTS
 from sync.conntrack.table import LocalConntrackTable
 from tests.support.network import ip, run
 from tests.support.policy_namespaces import CLIENT, INNER, OWN_LAN, SERVER, VIP_WAN, silent
@@ -335,6 +336,15 @@ def test_limits_and_what_an_entry_does_not_tell_end_nothing(gateway, family):
     ends = f"{CLIENT[family][:-2]}99", SERVER[family]  # No neighbour has this address.
     stay = [made(*ends, port, sport=n) for port in (80, 443, 22, 53, 993) for n in range(1, 100)]
     compare(gateway, OPEN, new, stay=stay, go=[made(*ends, 25)])
+
+
+def test_a_flow_that_meets_two_limits_with_the_same_slot_is_judged(gateway):
+    others = range(1000, 1000 + min(CLOCK_SLOTS) - 1)
+    new = "rules:\n" + "".join(
+        f"  - {{from: lan, tcp: {port}, limit: 1/minute, action: drop}}\n"
+        for port in (25, *others, 25)
+    )
+    compare(gateway, OPEN, new, stay=[], go=[made(CLIENT[4], SERVER[4], 25)])
 
 
 @FAMILIES
