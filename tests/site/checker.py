@@ -284,7 +284,7 @@ def awaits_merge(statuses):
 
 
 def check_services(state, statuses, copies, *, is_merging=False):
-    """Return the findings about the service. `copies` were read after `statuses`.
+    """Return the findings about the service. `copies` did not change while `statuses` ran.
 
     While a merge is awaited, equal copies keep the promise, although their text will change.
     """

@@ -299,8 +299,10 @@ class Site:
             unsettled := bgp.unsettled_sessions(state, self.network.bgp_control)
         ):
             return [Finding("redundancy", f"the BGP sessions of {unsettled} have not settled")]
+        gateways = state.present_gateways
+        serving = gateways if "services" in state.features else ()
+        copies = {name: self.services.copy_on(name) for name in serving}
         with ThreadPoolExecutor() as pool:
-            gateways = state.present_gateways
             statuses = dict(zip(gateways, pool.map(self.status, gateways), strict=True))
         if silent := [name for name, status in statuses.items() if status is None]:
             return [Finding("redundancy", f"{name} has no status") for name in silent]
@@ -309,8 +311,9 @@ class Site:
             rows = status["problems"]
             status["problems"] = [row for row in rows if row["code"] not in self.expected_codes]
         findings = check(state, seen, statuses)
-        if "services" in state.features:
-            copies = {name: self.services.copy_on(name) for name in gateways}
+        if copies != {name: self.services.copy_on(name) for name in serving}:
+            findings.append(Finding("services", "the copies have changed during the status"))
+        elif serving:
             findings += checker.check_services(state, statuses, copies, is_merging=is_merging)
         backups = state.backups_behind(seen.active.get("main"))
         sources = {
