@@ -124,6 +124,14 @@ class Site:
 
 
 @pytest.fixture
+def frozen_clocks(monkeypatch):
+    """Running clocks are rounded to milliseconds separately, which can shift an expiry by one."""
+    frozen_ms = system_ms()
+    monkeypatch.setattr("hafw.kernel.clock.system_ms", lambda: frozen_ms)
+    monkeypatch.setattr("hafw.kernel.clock.boot_ms", lambda: 1000)
+
+
+@pytest.fixture
 def site(tmp_path, monkeypatch, capsys):
     return Site(tmp_path, monkeypatch, capsys)
 
@@ -136,11 +144,7 @@ def bare(site):
 
 
 @pytest.mark.parametrize("keys", [False, True])
-def test_what_is_in_force_comes_back_and_the_keys_only_on_request(site, keys, monkeypatch):
-    # Running clocks are rounded to milliseconds separately, which can shift an expiry by one.
-    frozen_ms = system_ms()
-    monkeypatch.setattr("hafw.kernel.clock.system_ms", lambda: frozen_ms)
-    monkeypatch.setattr("hafw.kernel.clock.boot_ms", lambda: 1000)
+def test_what_is_in_force_comes_back_and_the_keys_only_on_request(site, keys, frozen_clocks):
     old = site.paths.sync_key.read_bytes()
     site.backup(*["--keys"] * keys)
     assert site.file.stat().st_mode & 0o777 == 0o600
@@ -206,7 +210,7 @@ def test_a_policy_with_another_name_gets_the_usual_one(bare):
         (restore, "mark_complete"),
     ],
 )
-def test_an_interrupted_restore_goes_on(site, monkeypatch, module, step):
+def test_an_interrupted_restore_goes_on(site, frozen_clocks, monkeypatch, module, step):
     def fail(*_, **__):
         raise StateError("interrupted")
 
