@@ -106,8 +106,9 @@ def test_a_takeover_picks_up_only_what_the_policy_can_judge_and_only_for_a_while
         in_new = partial(call_in, namespace_of(new))
 
         def has_entries(pairs):
-            ports = {flow.sport for flow in observer.conntrack(new)}
-            return [client.getsockname()[1] in ports for client, _ in pairs]
+            ports = {(flow.sport, flow.dport) for flow in observer.conntrack(new)}
+            ends = [(client.getsockname()[1], client.getpeername()[1]) for client, _ in pairs]
+            return [pair in ports for pair in ends]
 
         examples = hosts.through_nat()
         assert wait_until(WAIT_S, lambda: all(has_entries(examples)), poll_s=0.05)
