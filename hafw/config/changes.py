@@ -122,6 +122,7 @@ RULES: dict[str, Rule] = {
     "providers.*.pppoe": _LIVE,
     "providers.*.address": _LIVE,
     "providers.*.router": _LIVE,
+    "providers.*.name_servers": _LIVE,
     "providers.*.delegate": _LIVE,
     "providers.*.prefix_length": _LIVE,
     "providers.*.group": _LIVE,

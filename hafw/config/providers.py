@@ -77,6 +77,13 @@ class ProviderConfig(Model):
     router: Address | None = Field(
         None, description="With `address`: the provider's router.", exclude_if=operator.not_
     )
+    name_servers: list[Address] = Field(
+        default=[],
+        max_length=3,
+        description="The name servers to use with this line. The default is those that the "
+        "provider sends, and a fixed line has none.",
+        exclude_if=operator.not_,
+    )
     delegate: dict[SegmentName, Annotated[int, Field(ge=0, le=SUBNET_MAX)]] = Field(
         default={},
         description="Ask for an IPv6 prefix by DHCPv6. Each segment gets the /64 with this number "

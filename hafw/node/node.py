@@ -198,7 +198,7 @@ class Node:
         )
         self._add_start_order(node, setup, policy, revisions)
         roles.add_to(node, switch.settled, segments.relay.is_blocked)
-        services.add_to(node, self._services)
+        services.add_to(node, self._services, lines.states)
         aws.add_to(node)
         pickup.add_to(node)
         accounting.add_to(node)

@@ -49,6 +49,7 @@ ON_SUCCESSOR = (
     hafwd.WG_MISSING,
     hafwd.SCRIPT_MISSING,
     units.SERVICE_FAILED,
+    units.NO_NAME_SERVER,
     providers.PROVIDER_UNUSABLE,
     providers.PROVIDER_CONFLICT,
     hafwd.BRIDGE_NETFILTER_ON,

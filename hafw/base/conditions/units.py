@@ -21,3 +21,19 @@ ENDPOINT_UNRESOLVED = Kind(
     "correct the Endpoint, or try its name on {node} with `getent ahosts`; hafwd keeps trying",
 )
 """The tunnel works for its other peers. Only the first such peer of a service is reported."""
+
+NO_NAME_SERVER = Kind(
+    "no_name_server",
+    FAILURE,
+    "service {service} cannot resolve outside names, because {file} has no name server but itself",
+    "add a name server to that file on {node}, or a line server=ADDRESS to dnsmasq's file",
+    extra=["groups"],
+)
+"""dnsmasq has no upstream server on this gateway, or would have none after a takeover."""
+
+NAME_SERVERS_OUTDATED = Kind(
+    "name_servers_outdated",
+    FAILURE,
+    "its name servers come from a provider's line that no longer has any, and a reboot loses them",
+    "give the provider name_servers in cluster.yaml, or write your own /etc/resolv.conf on {node}",
+)

@@ -19,7 +19,6 @@ import time
 from collections.abc import Callable, Collection, Container, Mapping
 from contextlib import closing, suppress
 from ipaddress import IPv6Network, ip_address, ip_interface, ip_network
-from pathlib import Path
 
 import msgspec
 import structlog
@@ -27,7 +26,6 @@ import structlog
 from cluster.gate.deadlines import GateReader
 from cluster.leased.role_publisher import lines_wake_socket
 from hafw.base.conditions import Condition, providers
-from hafw.base.durable import replace_file
 from hafw.base.errors import HafwError, KernelError, PeerError, RefusedError
 from hafw.base.frames import mac_octets
 from hafw.base.ipc.local_socket import bind_local
@@ -70,15 +68,6 @@ SEND_S_MAX = 2.0
 """A fact seems younger by the time that it has travelled, which the leases' margin covers."""
 LATE_S = 15.0
 """How long an exchange may fail before that is reported. A hafwd restarts in less."""
-
-
-def write_resolv_conf(file: Path, text: str) -> None:
-    """Replace the file with the name servers. Raises OSError.
-
-    All users can read the file from the moment it appears, because dnsmasq does not try again.
-    """
-    owner = os.geteuid(), os.getegid()
-    replace_file(file, text.encode(), mode=0o644, durable=False, owner=owner)
 
 
 class ProviderLines(Reconciler):
@@ -125,7 +114,6 @@ class ProviderLines(Reconciler):
         self._missing: dict[str, str] = {}
         self._packages_checked_at = -PACKAGES_S
         self._known_ports: set[int] = set()
-        self._resolv_conf = ""
         self._watches: list[int] = []
         self._wake_socket: socket.socket | None = None
 
@@ -339,7 +327,7 @@ class ProviderLines(Reconciler):
             line.trouble = next(refused, "")
 
     def _announce(self) -> None:
-        """Tell the other components, the log and the resolver what has changed."""
+        """Tell the other components and the log what has changed."""
         states = {line.name: line.state() for line in self._lines}
         if states == self._states:
             return
@@ -348,14 +336,6 @@ class ProviderLines(Reconciler):
                 self._log.info("provider_changed", message=str(line.conditions()[0]))
         self._states = states
         self._publish(LinesChanged())
-        # A provider's name servers usually answer only its own customers.
-        by_preference = sorted(states.values(), key=lambda state: bool(state.why_down))
-        servers = next((state.name_servers for state in by_preference if state.name_servers), ())
-        text = "".join(f"nameserver {server}\n" for server in servers)
-        if text and text != self._resolv_conf:
-            with suppress(OSError):
-                write_resolv_conf(self._paths.resolv_conf, text)
-                self._resolv_conf = text
 
     def _why_unusable(self, line: Line) -> str:
         """Return why a line does not work on this gateway, or would not after a takeover."""

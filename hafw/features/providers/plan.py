@@ -146,6 +146,8 @@ class LinePlanner:
             for server in plan.name_servers
             if not (_overlap(server, site) or ip_address(server).is_link_local)
         ]
+        if self._provider.name_servers:
+            plan.name_servers = list(map(str, self._provider.name_servers))
         return plan
 
     def _add_ipv4(

@@ -7,6 +7,7 @@ stops it from forwarding. A wrong answer is no fault, because all gateways have 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable, Mapping
 from functools import partial
 
 import structlog
@@ -15,13 +16,12 @@ from hafw.base.conditions import Condition, units
 from hafw.base.ipc.messages import Fault
 from hafw.config.model import ClusterConfig
 from hafw.features.services.dhcp_leases import DhcpReplication
+from hafw.features.services.name_servers import SETTLE_MS, NameServers
 from hafw.features.services.runner import ManagedService, ServiceRunner
+from hafw.features.uplinks.line_state import LineState
 from hafw.runtime.component import TICK_S, Component, until_tick_s
 from hafw.runtime.context import NodeContext
 from hafw.runtime.faults import FaultSource
-
-SETTLE_MS = 5000
-"""How long a holder waits for another gateway to find the same failure, or for a rollback."""
 
 
 class ServiceMonitor(Component):
@@ -104,8 +104,12 @@ def _condition(service: ManagedService, reason: str) -> Condition:
     )
 
 
-def add_to(node: NodeContext, runner: ServiceRunner) -> None:
-    """Monitor the services, and replicate their DHCP leases."""
+def add_to(
+    node: NodeContext, runner: ServiceRunner, lines: Callable[[], Mapping[str, LineState]]
+) -> None:
+    """Monitor the services and the name servers, and replicate the DHCP leases."""
+    faults = node.faults.source("name_servers")
+    node.add(NameServers(node.config, node.paths, lines, faults, node.log))
     node.add(ServiceMonitor(node.config, runner, node.faults.source("units"), node.log))
     for name, service in node.config.services_of(node.name).items():
         if service.preset.has_dhcp_leases and service.is_active_only:

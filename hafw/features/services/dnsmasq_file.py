@@ -20,6 +20,10 @@ MAIN_FILE = "/etc/dnsmasq.conf"
 DIRECTORY = "/etc/dnsmasq.d"
 DEFAULTS_FILE = "/etc/default/dnsmasq"
 HOSTS_FILE = "/etc/hosts"
+RESOLV_CONF = "/etc/resolv.conf"
+RESOLVCONF_PROGRAM = "/sbin/resolvconf"
+RESOLVCONF_FILE = "/run/dnsmasq/resolv.conf"
+"""If that program is installed, Debian's unit makes dnsmasq read this file."""
 FILES_MAX = 1000
 """The most files with options that are followed."""
 DEPTH_MAX = 32
@@ -43,9 +47,12 @@ _NAMES = (
     "no-dhcpv6-interface", "dhcp-range", "dhcp-option", "dhcp-option-force", "dhcp-host",
     "dhcp-relay", "dhcp-leasefile", "dhcp-lease-max", "enable-ra", "log-facility", "tftp-no-fail",
     "dhcp-mac", "dhcp-match", "dhcp-vendorclass", "dhcp-userclass", "tag-if", "dhcp-boot",
-    "dhcp-ignore",
+    "dhcp-ignore", "no-resolv",
 )  # fmt: skip
-_OPTION = re.compile(rf"[ \t\r\f\v]*({'|'.join(_NAMES)})(?![\w-])")
+_FOR_ALL_NAMES = r"(?:server|address|local)(?=\s*=\s*(?:[^/\s]|/[#.]/))"
+"""The options that say where all names resolve. Those for one domain can be very many."""
+_OPTION = re.compile(rf"[ \t\r\f\v]*({'|'.join(_NAMES)}|{_FOR_ALL_NAMES})(?![\w-])")
+_IGNORES_RESOLVCONF = re.compile(rb"""(?m)^\s*(?:export\s+)?IGNORE_RESOLVCONF=["']?yes""")
 _PIECE = re.compile(r'"((?:[^"\\]|\\.)*)"|(?<!\S)(#.*)|(,)|([^",#]+|.)')
 """Quoted text, a comment, a comma, or other text."""
 _VARIABLE = re.compile(r"\s*(?:export\s+)?([A-Z_]+)=(.*)")
@@ -59,6 +66,7 @@ _SHORT_OPTIONS = {
     "C": "conf-file", "7": "conf-dir", "i": "interface", "I": "except-interface",
     "a": "listen-address", "z": "bind-interfaces", "2": "no-dhcp-interface", "F": "dhcp-range",
     "O": "dhcp-option", "p": "port", "l": "dhcp-leasefile", "H": "addn-hosts", "h": "no-hosts",
+    "R": "no-resolv", "r": "resolv-file", "S": "server",
 }  # fmt: skip
 
 
@@ -113,10 +121,24 @@ class DnsmasqFiles:
             paths.append("/etc/ethers")
         for option in self.named(*_DATA):
             # Each gateway may rightly have its own upstream servers, which another program writes.
-            is_written = real_path(option.path).startswith(("/run/", "/etc/resolv.conf"))
+            is_written = real_path(option.path).startswith(("/run/", RESOLV_CONF))
             if not (option.name == "resolv-file" and is_written):
                 paths += self._files_of(option)
         return paths
+
+    def upstream_files(self) -> list[str]:
+        """Return the files of which one must name an upstream server. There may be no need."""
+        if self.named("no-resolv", "server", "address", "local", "servers-file", "conf-script"):
+            return []
+        if self.values("port")[-1:] == ["0"]:
+            return []
+        files = [option.path for option in self.named("resolv-file")]
+        has_resolvconf = self._view.size(RESOLVCONF_PROGRAM) is not None
+        if has_resolvconf and not _IGNORES_RESOLVCONF.search(
+            self._view.read(DEFAULTS_FILE) or b""
+        ):
+            files.append(RESOLVCONF_FILE)
+        return files or [RESOLV_CONF]
 
     def _add(self, option: Option, depth: int) -> None:
         """Take an option, and those of the files that it names."""
@@ -253,5 +275,5 @@ def _command_line(words: list[str]) -> Iterator[tuple[str, str]]:
         elif word.startswith("-"):
             name = _SHORT_OPTIONS.get(word[1:2], "")
             value = word[2:]
-        if name in _NAMES:
+        if name in (*_NAMES, "server"):
             yield name, value or ("" if following.startswith("-") else following)
