@@ -117,7 +117,13 @@ class ScriptConverter:
     def _tracked(
         self, group: PlannedGroup, node: str, instance: VrrpInstance
     ) -> Iterator[tuple[Statement, Keys]]:
-        """Yield each line of `track_interface` and `track_script` that needs a check."""
+        """Yield the instance's interface and each tracked line, if they need a check."""
+        if instance.tracks_own_device and self._needs_own_check(group, node, instance):
+            line = Statement(instance.file, instance.line, (instance.device,))
+            yield line, {"interface": {"device": instance.device}}
+            what = f"the advertisements on {instance.device[:40]}"
+            why = "its failure still moves the group, but heartbeats use only links and segments"
+            self._report(line, what, why, "nodes.NAME.links, unless it is listed there")
         for line in instance.tracked_devices:
             if "reverse" in line.words:
                 why = "a check cannot require that an interface is down"
@@ -138,6 +144,12 @@ class ScriptConverter:
                 self._report(line, what, why, "`interval_ms` and `count` in `upstream`")
             elif keys := self._script_check(file, script, line, instance):
                 yield line, keys
+
+    def _needs_own_check(self, group: PlannedGroup, node: str, instance: VrrpInstance) -> bool:
+        """Return True unless the instance's interface is a segment, or in `track_interface`."""
+        if self._segment_of.get((node, instance.device)) in group.vips:
+            return False
+        return all(line.keyword != instance.device for line in instance.tracked_devices)
 
     def _script_check(
         self, file: KeepalivedConfig, script: Statement, line: Statement, instance: VrrpInstance

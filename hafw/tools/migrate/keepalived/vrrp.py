@@ -70,6 +70,8 @@ class VrrpInstance:
     sources: list[Address] = field(default_factory=list)
     peers: list[Address] = field(default_factory=list)
     keeps_mac: bool = False
+    tracks_own_device: bool = True
+    """False with `dont_track_primary`."""
     tracked_devices: list[Statement] = field(default_factory=list)
     """The `track_interface` lines of the instance and of its sync group."""
     tracked_scripts: list[Statement] = field(default_factory=list)
@@ -258,6 +260,9 @@ class _VrrpReader:
                     vmac_names.append(statement.value)
                 case keyword if keyword in _SHARED_WORDS:
                     _add_shared(instance, statement, "INSTANCE", instance.name)
+                case "dont_track_primary":
+                    instance.tracks_own_device = False
+                    self._report_unsupported(statement)
                 case "virtual_routes":
                     instance.routes += statement.inner
                 case "preempt_delay":

@@ -58,6 +58,13 @@ def test_a_tracked_device_becomes_a_check_or_is_reported(imported, text, words):
     assert bool(words) == bool(said(made, "track_interface"))
 
 
+@pytest.mark.parametrize("more", ["", "dont_track_primary"])
+def test_an_interface_that_only_carries_advertisements_becomes_a_check(imported, more):
+    made = imported(instance(more, device="eth3", vip="192.0.2.254/24 dev eth1"))
+    assert ("interface: {device: eth3}" in made.text) == (not more)
+    assert ("nodes.NAME.links" in said(made, "the advertisements on eth3")) == (not more)
+
+
 @pytest.mark.parametrize(
     ("command", "is_needless"),
     [
