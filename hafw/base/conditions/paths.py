@@ -17,6 +17,12 @@ SENT_TO_OWN_MAC = Kind(
     "when their group moves",
     "make the host route through the VIP on {segment}, and not through the gateway's own address",
 )
+REPLIES_DROPPED = Kind(
+    "replies_dropped",
+    FAILURE,
+    "segment {segment}: {mac} sends replies to this BACKUP's own address, where they are dropped",
+    "on the router or host {mac}, make the VIP on {segment} the next hop",
+)
 MISROUTED = Kind(
     "connections_misrouted",
     WARNING,

@@ -11,17 +11,25 @@ import time
 from collections.abc import Iterable
 
 from hafw.base.conditions import Condition, paths
+from hafw.base.conditions.model import Kind
+from hafw.base.ipc.messages import LeasedStatus
 from hafw.config.model import ClusterConfig
 from hafw.kernel import netlink, uapi
 from hafw.kernel.nft.messages import TABLE_ATTRIBUTE, element_key, name_set, parse_elements
 from hafw.kernel.nft.tables import open_query_socket
-from hafw.policy.compiler.names import OWN_MAC_SENDERS_SET, POLICY_TABLE, SIGHTING_S
+from hafw.policy.compiler.names import (
+    LOST_REPLIES_SET,
+    OWN_MAC_SENDERS_SET,
+    POLICY_TABLE,
+    SIGHTING_S,
+)
 from hafw.runtime.component import TICK_S, Component, LeasedPolled, NodeEvent
 
 SIGHTINGS_MIN = 3
 """One short burst can be seen by two polls."""
 OWN_MAC_S = 300.0
 """How long a sender is remembered. Its connections are at risk even while they are idle."""
+LOST_REPLIES_S = 10.0
 MISROUTED_S = 20.0
 REMEMBERED_MAX = 256
 _INET = netlink.nfgenmsg(uapi.NFPROTO_INET)
@@ -60,7 +68,9 @@ class SightingMonitor(Component):
             for name, port in config.nodes[node].segments.items()
             if name not in config.routed.segments
         }
+        self._groups = list(config.groups.values())
         self._senders = Sightings(OWN_MAC_S)
+        self._lost_replies = Sightings(LOST_REPLIES_S)
         self._misrouted = Sightings(MISROUTED_S)
         self._misrouted_packets: int | None = None
         self._socket: socket.socket | None = None
@@ -74,7 +84,8 @@ class SightingMonitor(Component):
         self._poll_at = now + SIGHTING_S - TICK_S / 2
         self._socket = self._socket or open_query_socket()
         try:
-            senders = self._read_senders(self._socket)
+            senders = self._read_senders(self._socket, OWN_MAC_SENDERS_SET, paths.SENT_TO_OWN_MAC)
+            repliers = self._read_senders(self._socket, LOST_REPLIES_SET, paths.REPLIES_DROPPED)
             packets = _read_counter(self._socket, "misrouted")
         except (FileNotFoundError, PermissionError):
             return  # This release's policy is not loaded, which other components report.
@@ -82,23 +93,36 @@ class SightingMonitor(Component):
         self._misrouted_packets = packets
         self._misrouted.update([paths.MISROUTED()] if has_grown else [], now=now)
         self._senders.update(senders, now=now)
+        # The holder accepts the replies of its flows, so it has seen only stray packets.
+        held = self._held_segments(event.status)
+        lost = [found for found in repliers if found.fields["segment"] not in held]
+        self._lost_replies.update(lost, now=now)
 
     def conditions(self) -> list[Condition]:
-        """Return the warnings, with one sender for each segment."""
-        by_segment: dict[str, Condition] = {}
-        for sender in self._senders.confirmed():
-            by_segment.setdefault(str(sender.fields["segment"]), sender)
-        return [*by_segment.values(), *self._misrouted.confirmed()]
+        """Return the conditions, with one sender of each kind for each segment."""
+        first: dict[tuple[str, str], Condition] = {}
+        for sender in (*self._lost_replies.confirmed(), *self._senders.confirmed()):
+            first.setdefault((sender.code, str(sender.fields["segment"])), sender)
+        return [*first.values(), *self._misrouted.confirmed()]
 
     def close(self) -> None:
         """Close the netlink socket."""
         if self._socket is not None:
             self._socket.close()
 
-    def _read_senders(self, sock: socket.socket) -> list[Condition]:
-        """Return a condition for each recorded sender on a segment. Raises OSError."""
+    def _held_segments(self, status: LeasedStatus | None) -> set[str]:
+        """Return the segments all of whose groups are ACTIVE on this gateway."""
+        active = {group.group for group in status.groups if group.active} if status else set()
+        held = set(self._segments.values())
+        for group in self._groups:
+            if group.index not in active:
+                held.difference_update(group.segments)
+        return held
+
+    def _read_senders(self, sock: socket.socket, name: str, report: Kind) -> list[Condition]:
+        """Return a condition for each sender on a segment in a set. Raises OSError."""
         kind = netlink.NFTABLES | uapi.NFT_MSG_GETSETELEM
-        query = _INET + name_set(POLICY_TABLE, OWN_MAC_SENDERS_SET)
+        query = _INET + name_set(POLICY_TABLE, name)
         keys: set[bytes] = set()
         for received in netlink.dump_datagrams(sock, kind, query):
             for _, body in received:
@@ -107,7 +131,7 @@ class SightingMonitor(Component):
         for key in sorted(keys):
             if segment := self._segments.get(netlink.text(key[:_NAME_BYTES])):
                 mac = key[_NAME_BYTES : _NAME_BYTES + 6].hex(":")
-                found.append(paths.SENT_TO_OWN_MAC(segment=segment, mac=mac))
+                found.append(report(segment=segment, mac=mac))
         return found
 
 

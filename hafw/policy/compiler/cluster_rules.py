@@ -8,7 +8,7 @@ forward         Before the policy's rules: selects conntrack events
                 that are untracked, invalid, or new and not sent to a group.
 without_flow    Drops the untracked and invalid packets, so that other packets pass one check.
 to_own_mac      Drops packets of another gateway's flows, even established ones. The senders
-                of other packets are recorded (`hafw.policy.compiler.sightings`).
+                of all packets are recorded (`hafw.policy.compiler.sightings`).
 input           Drops new flows that reach a VIP on the wrong interface. Invalid packets to a
                 VIP go to `hafw.policy.compiler.vip_rules`. A flow that ends here is local: its
                 mark is cleared, so it is never replicated.
@@ -67,6 +67,7 @@ from hafw.policy.compiler.gateway_view import GatewayView
 FIRST_PACKETS = "first_packets"
 UNKNOWN_TO_VIP = "unknown_to_vip"
 TO_OWN_MAC = "to_own_mac"
+LOST_REPLY = "lost_reply"
 WITHOUT_FLOW = "without_flow"
 DISPATCH_TAG_BITS = 56, 24
 """The offset and length of the tag in the Ethernet header of a dispatched frame."""
@@ -164,6 +165,7 @@ def _drop_other_gateways_flows(table: TableWriter, site: GatewayView) -> None:
     exempt: an owner gets them this way, before the flow's mark names it.
     """
     table.chain(TO_OWN_MAC)
+    table.chain(LOST_REPLY)
     not_ours = ct_mark_is(OWNER_MASK, site.node.id << OWNER_SHIFT, "!=")
     table.rule("forward", *_sent_to_own_mac(site), jump(TO_OWN_MAC))
     for group in sorted(site.cluster.groups.values(), key=lambda group: group.index):
@@ -171,6 +173,7 @@ def _drop_other_gateways_flows(table: TableWriter, site: GatewayView) -> None:
         if group.is_balanced:
             tag = int.from_bytes(dispatch_tag(site.cluster, group))
             matches.append(payload_bits("ll", *DISPATCH_TAG_BITS, tag, "!="))
+        table.rule(TO_OWN_MAC, *matches, jump(LOST_REPLY))
         table.rule(TO_OWN_MAC, *matches, count("other_way"), DROP)
 
 

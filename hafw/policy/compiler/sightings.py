@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from hafw.base.flow import GROUP_MASK
 from hafw.config.balance import dispatch_tag
-from hafw.policy.compiler.cluster_rules import DISPATCH_TAG_BITS, TO_OWN_MAC
+from hafw.policy.compiler.cluster_rules import DISPATCH_TAG_BITS, LOST_REPLY, TO_OWN_MAC
 from hafw.policy.compiler.expressions import (
     RETURN,
     Expression,
@@ -21,9 +21,15 @@ from hafw.policy.compiler.expressions import (
     meta,
     payload,
     payload_bits,
+    tcp_flags,
 )
 from hafw.policy.compiler.gateway_view import GatewayView
-from hafw.policy.compiler.names import OWN_MAC_SENDERS_SET, SIGHTING_S, TUNNEL_ENDS_SET
+from hafw.policy.compiler.names import (
+    LOST_REPLIES_SET,
+    OWN_MAC_SENDERS_SET,
+    SIGHTING_S,
+    TUNNEL_ENDS_SET,
+)
 
 ELEMENTS_MAX = 256
 """A full set keeps the elements that packets renew, and takes no others."""
@@ -33,18 +39,29 @@ _TUNNELS = "record_tunnels"
 
 
 def record_own_mac_senders(table: TableWriter, site: GatewayView) -> None:
-    """Record who sends packets of a group's established flows to this node's own MAC.
+    """Record who sends packets of a group's flows to this node's own MAC.
 
     Call it after `add_early_forward_rules`, whose drops must come first.
     """
     key_types = ["ifname", "ether_addr"]
-    table.set(OWN_MAC_SENDERS_SET, key_types, [], flags=["timeout"], size=ELEMENTS_MAX)
+    for name in (OWN_MAC_SENDERS_SET, LOST_REPLIES_SET):
+        table.set(name, key_types, [], flags=["timeout"], size=ELEMENTS_MAX)
     for group in sorted(site.cluster.groups.values(), key=lambda group: group.index):
         if group.is_balanced:
             tag = int.from_bytes(dispatch_tag(site.cluster, group))
             table.rule(TO_OWN_MAC, payload_bits("ll", *DISPATCH_TAG_BITS, tag), RETURN)
-    record = _record(OWN_MAC_SENDERS_SET, {"meta": {"key": "iifname"}}, _field("ether", "saddr"))
+    sender = {"meta": {"key": "iifname"}}, _field("ether", "saddr")
+    record = _record(OWN_MAC_SENDERS_SET, *sender)
     table.rule(TO_OWN_MAC, ct_state("established"), ct_mark_is(GROUP_MASK, 0, "!="), record)
+
+    # A reply is invalid if it arrives before the replica of its flow.
+    table.rule(TO_OWN_MAC, ct_state("invalid"), jump(LOST_REPLY))
+    for protocol, gateways in (("ip", "@gateways4"), ("ip6", "@gateways6")):
+        table.rule(LOST_REPLY, payload(protocol, "daddr", gateways), RETURN)
+    # Later TCP segments are left out: they come for a while after a host has used the former MAC.
+    record = _record(LOST_REPLIES_SET, *sender)
+    table.rule(LOST_REPLY, tcp_flags(("syn", "ack"), ("syn", "ack")), record)
+    table.rule(LOST_REPLY, meta("l4proto", "tcp", "!="), record)
 
 
 def record_tunnel_ends(table: TableWriter) -> None:

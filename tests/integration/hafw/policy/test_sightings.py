@@ -22,7 +22,14 @@ from hafw.status.host import read_underlay
 from hafw.status.report import LinkEnds, NodeReport
 from tests.support.network import ip, run
 from tests.support.node_facts import CONFIG, leased
-from tests.support.policy_namespaces import CLIENT, SERVER, VIRTUAL_MAC, datagram, send_frame
+from tests.support.policy_namespaces import (
+    CLIENT,
+    SERVER,
+    VIRTUAL_MAC,
+    datagram,
+    send_frame,
+    tcp_segment,
+)
 from tests.support.waiting import wait_for
 
 pytestmark = [
@@ -30,6 +37,7 @@ pytestmark = [
     pytest.mark.usefixtures("afresh"),
     pytest.mark.parametrize("family", [4, 6]),
 ]
+SYN, ACK = 0x02, 0x10
 OWN_WAN = {4: "198.51.100.1", 6: "2001:db8:2::1"}
 BACKUP_LAN = {4: "192.0.2.2", 6: "2001:db8:1::2"}
 POLICY = """
@@ -46,11 +54,11 @@ def warnings(site, monkeypatch):
     clock = count(step=SIGHTING_S)
     monkeypatch.setattr(sightings, "time", SimpleNamespace(monotonic=lambda: next(clock)))
 
-    def poll(send):
+    def poll(send, status=None):
         for _ in range(sightings.SIGHTINGS_MIN):
             send()
             with entered(site.gateway):
-                monitor.on_event(LeasedPolled(None))
+                monitor.on_event(LeasedPolled(status))
         return monitor.conditions()
 
     with closing(sightings.SightingMonitor(CONFIG, "gw1")) as monitor:
@@ -83,6 +91,23 @@ def test_only_established_flows_to_the_own_mac_are_reported(site, family, warnin
     found = warnings(lambda: send(site.client, family, ends, (4000, 4001), own))
     assert found == [paths.SENT_TO_OWN_MAC(segment="lan", mac="02:00:00:00:00:01")]
     site.nft("flush set inet hafw_policy own_mac_senders")
+
+
+def test_replies_that_a_backup_drops_are_reported(site, family, warnings):
+    with entered(site.gateway):
+        own = bytes.fromhex(str(mac_of("lan0")).replace(":", ""))
+    ends = CLIENT[family], SERVER[family]
+
+    def answer(flags):
+        segment = tcp_segment(family, *ends, 443, 4010, flags)
+        return lambda: send_frame(site.client, family, *ends, socket.IPPROTO_TCP, segment, own)
+
+    site.nft("flush set inet hafw_policy lost_replies")
+    assert warnings(answer(SYN)) == []
+    assert warnings(answer(SYN | ACK), leased("gw1", active=True)) == []
+    found = warnings(answer(SYN | ACK), leased("gw1", active=False))
+    assert found == [paths.REPLIES_DROPPED(segment="lan", mac="02:00:00:00:00:01")]
+    site.nft("flush set inet hafw_policy lost_replies")
 
 
 def test_a_more_specific_route_through_another_interface_is_reported(site, family, warnings):
