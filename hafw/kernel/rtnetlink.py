@@ -381,6 +381,17 @@ def neighbour_mac(body: bytes) -> bytes | None:
     return attributes(body[_NDMSG.size :]).get(uapi.NDA_LLADDR)
 
 
+def neighbour_state(body: bytes) -> int:
+    """Return the NUD state in a neighbour message."""
+    return int(_NDMSG.unpack_from(body)[2])
+
+
+def neighbour_query(index: int, address: bytes, flags: int = 0) -> bytes:
+    """Build the body of a request that names one neighbour."""
+    header = struct.pack("=BxxxixxBx", _family_of(address), index, flags)
+    return header + attribute(uapi.NDA_DST, address)
+
+
 def ethernet_neighbour(body: bytes) -> tuple[bytes, bytes, bool] | None:
     """Return the packed address, the MAC and the router flag of a resolved unicast neighbour."""
     family, _, address = parse_neighbour(body) or (0, 0, b"")

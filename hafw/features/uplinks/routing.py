@@ -7,7 +7,6 @@
 from __future__ import annotations
 
 import asyncio
-import errno
 import struct
 import time
 from collections.abc import Callable, Collection, Mapping
@@ -24,19 +23,9 @@ from hafw.base.ipc.messages import LeasedStatus
 from hafw.config.sections import GroupConfig, NodeConfig
 from hafw.features.uplinks.line_state import LineState
 from hafw.features.uplinks.own_route import Detour, choose_detours, set_detours
-from hafw.kernel import uapi
+from hafw.features.uplinks.router_macs import replace_elements, update_router_macs
 from hafw.kernel.device_list import has_carrier, mtu_of
-from hafw.kernel.netlink import attribute
-from hafw.kernel.nft.batch import send_batch
-from hafw.kernel.nft.messages import (
-    element_key,
-    name_set,
-    nft_request,
-    pack_element,
-    read_elements,
-)
 from hafw.policy.compiler.names import (
-    POLICY_TABLE,
     UPLINK_MTU_SET,
     UPLINK_MTU_SHIFT,
     UPLINK_MTUS,
@@ -76,18 +65,7 @@ def update_uplink_mtus(uplinks: Collection[LoadedUplink]) -> None:
         if UPLINK_MTUS[0] <= mtu <= UPLINK_MTUS[-1]:
             rounded = max(step for step in UPLINK_MTUS if step <= mtu)
             wanted.add(struct.pack("=I", rounded << UPLINK_MTU_SHIFT | uplink.id << UPLINK_SHIFT))
-    try:
-        if wanted == set(map(element_key, read_elements(POLICY_TABLE, UPLINK_MTU_SET))):
-            return
-        named = name_set(POLICY_TABLE, UPLINK_MTU_SET)
-        batch = nft_request(uapi.NFT_MSG_DELSETELEM, named)
-        for key in wanted:
-            element = attribute(uapi.NFTA_SET_ELEM_LIST_ELEMENTS, pack_element(key))
-            batch += nft_request(uapi.NFT_MSG_NEWSETELEM, named + element, uapi.NLM_F_CREATE)
-        send_batch(batch)
-    except KernelError as error:
-        if error.errno != errno.ENOENT:
-            raise
+    replace_elements(UPLINK_MTU_SET, wanted)
 
 
 class UplinkRouting(Reconciler):
@@ -185,6 +163,7 @@ class UplinkRouting(Reconciler):
         changed, refusals = update_uplink_routes(ways, down)
         if ways:
             update_uplink_mtus(ways)
+            update_router_macs(ways)
         closed = [device for device, line in lines.items() if not line.is_active]
         self._detours = choose_detours(ways, down, self._node, self._held_groups(), closed)
         changed |= set_detours(self._detours)

@@ -47,7 +47,7 @@ from hafw.policy.compiler.expressions import (
 from hafw.policy.compiler.gate_marks import SHUT_MARK
 from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.matches import rule_matches
-from hafw.policy.compiler.names import CHECKED_UPLINK_SET, LINE_ROUTERS
+from hafw.policy.compiler.names import CHECKED_UPLINK_SET, LINE_ROUTERS, router_mac_set
 from hafw.policy.compiler.nat import by_weight, rule_comment
 from hafw.policy.compiler.zones import zone_cases
 from hafw.policy.schema.conditions import enabled
@@ -83,6 +83,8 @@ def add_mark_rules(table: TableWriter, site: GatewayView) -> None:
         _add_router_sets(table, site, uplinks)
     for name in uplinks:
         _add_uplink_rules(table, site, name)
+    for place in dict.fromkeys(policy.uplinks[name].segment for name in uplinks):
+        _assign_inbound_flows(table, site, place)
     for name in sorted(uplinks):
         if policy.uplinks[name].segment in site.cluster.devices:
             _keep_local_flows_on(table, site, name)
@@ -149,6 +151,38 @@ def _add_router_sets(table: TableWriter, site: GatewayView, uplinks: list[str]) 
         table.set(f"uplinks{family}", ["mark", "ifname", f"ipv{family}_addr"], rows)
 
 
+def _uplinks_on(site: GatewayView, place: str) -> list[str]:
+    """Return the uplinks on a segment or device, first those that `marks` prefer."""
+    preferred = [
+        name for _, item in enabled(site.policy.marks) for _, name in _uplink_choices(item)
+    ]
+    names = dict.fromkeys([*preferred, *sorted(site.policy.uplinks)])
+    return [name for name in names if site.policy.uplinks[name].segment == place]
+
+
+def _assign_inbound_flows(table: TableWriter, site: GatewayView, place: str) -> None:
+    """Add the rules that give a flow the uplink by which its first packet has arrived.
+
+    If several routers share the interface, the source MAC tells them apart. A frame from another
+    MAC, as a VRRP router sends, gets the preferred uplink. The last rule that matches decides.
+    """
+
+    def assign(name: str, *matches: Expression) -> None:
+        """Add a rule that gives this uplink to the flows that match."""
+        take = mark_set(_ALL ^ _CT_UPLINK_MASK, uplink_id(site.policy, name) << UPLINK_SHIFT)
+        table.rule("mark_flow", arrives, *matches, take, comment=f"uplinks.{name}")
+
+    arrives = iifname(one_of([site.egress_device(place), *site.virtual_devices(place)]))
+    names = _uplinks_on(site, place)
+    assign(names[0])
+    for name in reversed(names) if len(names) > 1 else ():
+        for router in site.policy.uplinks[name].via or ():
+            macs = router_mac_set(uplink_id(site.policy, name), router.version)
+            # The flag exempts the elements from the comparison of the ruleset.
+            table.set(macs, "ether_addr", [], flags=["timeout"])
+            assign(name, family_is(router.version), payload("ether", "saddr", f"@{macs}"))
+
+
 def _keep_local_flows_on(table: TableWriter, site: GatewayView, name: str) -> None:
     """Add the rule that assigns an uplink to the local flows that begin on its device.
 
@@ -194,9 +228,8 @@ def _add_uplink_rules(table: TableWriter, site: GatewayView, name: str) -> None:
     rule("uplinks_output", taken, steer, ACCEPT)
     rule("uplinks_done", meta_mark_is(UPLINK_BITS, mark), unsteer)
 
-    # With two routers on one segment, there is no way to tell which one a packet came from.
-    if name == min(n for n, other in site.policy.uplinks.items() if other.segment == place):
-        rule("mark_flow", iifname(one_of(devices)), take)
+    # The source address of a local flow does not tell the routers of one segment apart.
+    if name == _uplinks_on(site, place)[0]:
         own = site.node.segments[place].addresses if place in site.node.segments else []
         addresses = [
             a for a in (*site.vips_on([place]), *(a.ip for a in own)) if not a.is_link_local

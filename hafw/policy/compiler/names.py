@@ -25,6 +25,8 @@ INSPECT_DEVICES_SET = "inspect_devices"
 FIXED_SOURCES_SET = "fixed_sources"
 """The set with the first and last address of each IPv4 range that the policy names for source NAT.
 It exists if a device is `active_only`."""
+ROUTER_MAC_PREFIX = "router_mac"
+"""The name prefix of the sets with the MAC of an uplink's router. hafwd fills them."""
 UPLINK_MTU_SET = "uplink_mtus"
 """The set with each uplink's bits of the ct mark, and its MTU above them. hafwd fills it."""
 UPLINK_MTU_SHIFT = 16
@@ -52,6 +54,11 @@ is the rule's number or its `log_key`. One extra key is `MASK_KEY` plus the mask
 bits that hold rule numbers.
 """
 MASK_KEY = 1 << 16
+
+
+def router_mac_set(uplink_id: int, family: int) -> str:
+    """Return the name of the set with the MAC of an uplink's router for one IP version."""
+    return f"{ROUTER_MAC_PREFIX}{family}_{uplink_id}"
 
 
 def log_key(group: int, prefix: str) -> int:

@@ -5,6 +5,7 @@ import select
 import socket
 from collections import Counter
 from contextlib import ExitStack, contextmanager
+from itertools import product
 from types import SimpleNamespace
 
 import pytest
@@ -18,6 +19,8 @@ from hafw.base.flow import HANDOVER_MARK, HOST_PROBE_MARK
 from hafw.config.load import load_cluster
 from hafw.features.uplinks.routing import UplinkRouting, update_uplink_mtus
 from hafw.kernel.netns import entered
+from hafw.kernel.nft.messages import read_elements
+from hafw.policy.compiler.names import POLICY_TABLE, router_mac_set
 from hafw.policy.loader.uplink_routes import loaded_uplinks, update_uplink_routes
 from hafw.runtime.repair_log import RepairLog
 from tests.support.helped_flows import EVERY, SPOKEN, announce, begin, helpers_in
@@ -39,6 +42,7 @@ from tests.support.nat_cases import (
 )
 from tests.support.network import inside, ip, spaces
 from tests.support.policy_namespaces import SILENCE_S, WAIT_S, echo_request, silent
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.integration
 both = pytest.mark.parametrize("family", [4, 6])
@@ -184,6 +188,30 @@ def test_the_node_itself_speaks_by_the_uplink_of_its_address(flows, family):
     syncd.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, HOST_PROBE_MARK)
     syncd.sendto(b"?", far.getsockname())
     assert far.recv(1) == b"?"
+
+
+def test_replies_return_to_the_router_that_sent_the_request(site, hosts):
+    def knows_both_routers():
+        reconcile_uplinks(site, ())
+        with entered(site.gateway):
+            names = [router_mac_set(number, family) for number in (2, 3) for family in (4, 6)]
+            return all(list(read_elements(POLICY_TABLE, name)) for name in names)
+
+    spare = spelled("uplinks:\n  spare: {segment: wan2, via: [<wan2.20>], id: 3}\n")
+    policy = POLICY.replace("uplinks:\n", spare)
+    with spaces("second") as (second,), loaded(site, policy), ExitStack() as stack:
+        ip(hosts["other"], f"link add eth0 link eth0 netns {second} type macvlan")
+        inside(second, "sysctl", "-qw", "net.ipv6.conf.eth0.accept_dad=0")
+        ip_both(second, "link set lo up", "link set eth0 up", "address add wan2.20/N dev eth0")
+        ip_both(second, "address add far.1 dev lo", "route add default via wan2.vip")
+        wait_for("hafwd knows both routers", knows_both_routers)
+        load(site, policy.replace("7009", "7019"))  # A load keeps the MACs.
+        flows = Flows({**hosts, "second": second}, stack)
+        for router, family in product(("other", "second"), (4, 6)):
+            flows.connect(
+                Case(f"{router} far.1 wan2.vip 8000", "client far.1 lan.20 8001"), family
+            )
+            flows.connect(Case(f"{router} far.1 wan2.vip 7100", "gw far.1 wan2.vip 7100"), family)
 
 
 @both
