@@ -25,7 +25,7 @@ ENDPOINT_UNRESOLVED = Kind(
 NO_NAME_SERVER = Kind(
     "no_name_server",
     FAILURE,
-    "service {service} cannot resolve outside names, because {file} has no name server but itself",
+    "service {service} cannot resolve outside names, because {file} has no usable name server",
     "add a name server to that file on {node}, or a line server=ADDRESS to dnsmasq's file",
     extra=["groups"],
 )
