@@ -14,6 +14,7 @@ from hafw.base.errors import StateError
 from hafw.status.condition_rows import alarm_row, note_row
 from hafw.status.differences import different_releases
 from hafw.status.model import COLUMNS, StatusDocument, StatusTables
+from hafw.status.online import find_verdict
 from hafw.status.promise import survives_any_loss
 from hafw.status.verdict import find_problems, newest_reports
 
@@ -50,10 +51,12 @@ def merge(cluster: str, parts: Iterable[StatusTables], *, alone: bool = False) -
     problems = find_problems(tables, alone=alone)
     if different := different_releases(newest_reports(tables)):
         tables["notes"].append(note_row("-", "reports", different))
+    verdict = find_verdict(tables, find_problems(tables) if alone else problems)
     return {
         "cluster": cluster,
         "healthy": not problems,
-        "survives_any_loss": survives_any_loss(tables, problems),
+        "verdict": verdict,
+        "survives_any_loss": verdict["state"] != "outage" and survives_any_loss(tables, problems),
         "problems": problems,
         **tables,
     }
@@ -75,4 +78,4 @@ def reported_by(node: str, local: StatusDocument) -> StatusDocument:
             f"this machine has no current report of {node}: run the command on {node}, or see "
             "hafwctl status, without --node"
         )
-    return document
+    return {**document, "verdict": local["verdict"]}

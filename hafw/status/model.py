@@ -18,6 +18,8 @@ GroupRole = Literal["ACTIVE", "BACKUP", "-"]
 """A node's role in a group. ``-`` is for a node that is not a candidate."""
 GateState = Literal["open", "accept only", "shut"]
 """What the gate lets through. It is ``accept only`` during a planned hand-over."""
+OnlineState = Literal["online", "outage", "unknown"]
+"""Whether hosts have what they need from the gateways."""
 
 
 # ---- nodes and groups --------------------------------------------------------------------------
@@ -502,6 +504,38 @@ class ProblemRow(TypedDict):
     fields: NotRequired[dict[str, Value]]
 
 
+# ---- the verdict -------------------------------------------------------------------------------
+
+
+class NeedRow(TypedDict):
+    """Whether hosts have one thing that they need, in one address family."""
+
+    need: str
+    """A value of `hafw.base.conditions.model.Need`."""
+    family: int
+    """4 or 6."""
+    state: OnlineState
+    scope: str
+    """The gateway that meets the need, or the gateway or group that has the cause."""
+    part: str
+    """``group NAME`` or ``segment NAME`` if only that part of the site is affected."""
+    code: str
+    """The code of the cause. Empty if there is none."""
+    cause: str
+    """The text of the cause, for people."""
+
+
+class Verdict(TypedDict):
+    """Whether hosts are online. `hafw.status.online` finds it."""
+
+    state: OnlineState
+    """``outage`` if any need has that state, else ``unknown`` if the router has."""
+    summary: str
+    """The verdict in one sentence, for people."""
+    needs: list[NeedRow]
+    """The needs that hafw can see. Without a line or a name service, their rows are absent."""
+
+
 # ---- reports -----------------------------------------------------------------------------------
 
 
@@ -656,6 +690,8 @@ class ReportRow(TypedDict):
     fast_path: NotRequired[FastPathColumns | None]
     attraction: NotRequired[dict[str, AttractionColumns]]
     """The groups whose traffic the node observes."""
+    needs: NotRequired[list[NeedRow]]
+    """What hosts get from the gateway while it is ACTIVE."""
 
 
 # ---- the document ------------------------------------------------------------------------------
@@ -693,6 +729,7 @@ class StatusDocument(StatusTables):
     """The cluster's name."""
     healthy: bool
     """True if there are no problems."""
+    verdict: Verdict
     survives_any_loss: NotRequired[bool | None]
     """True if the loss of any one node, link or segment would be survived."""
     problems: list[ProblemRow]

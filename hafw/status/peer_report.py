@@ -22,18 +22,27 @@ from msgspec.structs import replace
 from hafw.base.conditions import Condition
 from hafw.base.conditions.catalogue import FROM_PEER, UNFIT
 from hafw.base.conditions.fields import is_valid
-from hafw.base.conditions.model import FAILURE, UNCLASSIFIED, WARNING, Subject, accept, received
+from hafw.base.conditions.model import (
+    FAILURE,
+    UNCLASSIFIED,
+    WARNING,
+    Need,
+    Subject,
+    accept,
+    received,
+)
 from hafw.base.ipc.untrusted import sanitized
 from hafw.config.fields import NAME_PATTERN
 from hafw.config.model import ClusterConfig
 from hafw.config.sections import Comparable, NodeConfig
-from hafw.status.model import Serving
+from hafw.status.model import OnlineState, Serving
 from hafw.status.report import (
     TUNNELS_MAX,
     BalanceReport,
     FastPathReport,
     GroupReport,
     LinkEnds,
+    NeedReport,
     NodeReport,
     PeerEndpoint,
     ProblemReport,
@@ -107,6 +116,7 @@ def accept_report(config: ClusterConfig, sender_id: int, packed: bytes) -> NodeR
         },
         distant_voters=[peer for peer in report.distant_voters if peer in config.nodes],
         serving=_serving(config, report.serving) if sender.role == "gateway" else {},
+        needs=[need for need in report.needs if sender.role == "gateway" and _is_need(need)],
         problem_count=max(report.problem_count, 0),
         endpoints=[peer for peer in report.endpoints if _is_endpoint(config, peer)],
         drills=[drill for drill in report.drills if _is_drill(drill)],
@@ -125,6 +135,12 @@ def _group(group: GroupReport) -> GroupReport:
     """Return a peer's group report with an invalid role or lag cleared."""
     role = group.role if group.role in _GROUP_ROLES else ""
     return replace(group, role=role, lag=_count(group.lag))
+
+
+def _is_need(need: NeedReport) -> bool:
+    """Return True if this release knows a need, its family and its state."""
+    is_known = need.need in list(Need) and need.family in (4, 6)
+    return is_known and need.state in get_args(OnlineState) and is_valid("warning", need.code)
 
 
 def _serving(config: ClusterConfig, serving: Serving) -> Serving:

@@ -99,6 +99,17 @@ class ProblemReport(_Part, frozen=True):
     fields: dict[str, Value] = {}
 
 
+class NeedReport(_Part, frozen=True):
+    """What hosts get from a gateway, with the columns of `hafw.status.model.NeedRow`."""
+
+    need: str
+    family: int
+    state: str = "online"
+    part: str = ""
+    code: str = ""
+    cause: str = ""
+
+
 class OwnerReport(_Part, frozen=True, array_like=True):
     """The director's figures for one gateway of a balanced group.
 
@@ -195,6 +206,7 @@ class NodeReport(_Part, frozen=True):
     round_trips_ms: dict[str, float] = {}
     distant_voters: list[str] = []
     serving: Serving = {}
+    needs: list[NeedReport] = []
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -309,6 +321,7 @@ def change_checksum(report: NodeReport) -> int:
         unfit=[],
         unfit_conditions=[],
         problems=[],
+        needs=[msgspec.structs.replace(need, cause="") for need in report.needs],
         acknowledged=[Condition(warning.code) for warning in report.acknowledged],
         balance={name: _zero_or_nonzero(group) for name, group in report.balance.items()},
     )

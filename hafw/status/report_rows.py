@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from typing import cast
 
 from hafw.base.conditions import Condition
 from hafw.base.conditions.leased import VOTER_TOO_DISTANT
@@ -11,10 +12,12 @@ from hafw.config.model import ClusterConfig
 from hafw.status.condition_rows import condition_columns, condition_of, unfit_of_leased
 from hafw.status.evidence import EVIDENCE
 from hafw.status.facts import HostFacts, NodeFacts
-from hafw.status.model import GroupRow, ProblemRow, ReportRow, StatusTables
+from hafw.status.model import GroupRow, NeedRow, OnlineState, ProblemRow, ReportRow, StatusTables
+from hafw.status.offer import own_needs
 from hafw.status.report import (
     FastPathReport,
     GroupReport,
+    NeedReport,
     NodeReport,
     PolicyReport,
     ProblemReport,
@@ -64,6 +67,7 @@ def own_report(
             if row.get("code") == VOTER_TOO_DISTANT.code
         ],
         problem_count=len(problems),
+        needs=[_need(row) for row in own_needs(config, facts, tables, unfit)],
         answers_relay_probes=any(
             name in config.routed.segments for name in config.nodes[facts.node].segments
         ),
@@ -101,6 +105,12 @@ def _problem(node: str, row: ProblemRow) -> ProblemReport:
     do = row["do"] if len(row["do"]) <= TEXT_CHARS else f"on {node}: hafwctl status"
     text = _short(row["problem"])
     return ProblemReport(row["scope"], text, row["severity"], do, condition.code, condition.fields)
+
+
+def _need(row: NeedRow) -> NeedReport:
+    """Return a need as it is sent to the peers."""
+    cause = _short(row["cause"])
+    return NeedReport(row["need"], row["family"], row["state"], row["part"], row["code"], cause)
 
 
 def _shortened(condition: Condition) -> Condition:
@@ -225,6 +235,18 @@ def report_row(node: str, report: NodeReport, age_ms: float) -> ReportRow:
             for group in report.groups
             if (state := group.attraction)
         },
+        "needs": [
+            {
+                "need": need.need,
+                "family": need.family,
+                "state": cast(OnlineState, need.state),
+                "scope": report.node,
+                "part": need.part,
+                "code": need.code,
+                "cause": need.cause,
+            }
+            for need in report.needs
+        ],
     }
 
 

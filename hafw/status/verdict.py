@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from hafw.base.conditions import Condition, comparison, fitness, hafwd, leased, status
 from hafw.base.conditions.fields import FIELD_TYPES, FieldType
-from hafw.base.conditions.model import UNCLASSIFIED
+from hafw.base.conditions.model import KINDS, NOTE, UNCLASSIFIED
 from hafw.base.conditions.notifications import ACKNOWLEDGED
 from hafw.status.condition_rows import (
     CANNOT_FORWARD,
@@ -106,6 +106,7 @@ def _all_problems(tables: StatusTables, *, alone: bool) -> list[ProblemRow]:
     found += _vote_problems(tables)
     found += _sync_problems(tables)
     found += _policy_problems(tables)
+    found += _line_problems(tables)
     unfit = {(row["of"], reason) for row in tables["reports"] for reason in row["unfit"]}
     found += [
         _Found(row["node"], condition_of_alarm(row), row["source"])
@@ -314,6 +315,17 @@ def _fitness_problems(tables: StatusTables) -> Iterator[_Found]:
                 yield _Found(row["of"], reason.replace(router=router))
             else:
                 yield _Found(row["of"], reason)
+
+
+def _line_problems(tables: StatusTables) -> Iterator[_Found]:
+    """Yield the asked ACTIVE gateways that have no line, if only a note says why."""
+    for row in tables["reports"]:
+        if row["of"] != row["node"] or "ACTIVE" not in row["roles"].values():
+            continue
+        for need in row.get("needs", ()):
+            if need["code"] in KINDS and KINDS[need["code"]].severity is NOTE:
+                yield _Found(row["of"], status.NO_INTERNET(reason=need["cause"]))
+                break
 
 
 def _default_router(tables: StatusTables, family: int, lacking: ReportRow) -> str:

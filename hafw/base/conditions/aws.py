@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hafw.base.conditions.model import FAILURE, NOTE, WARNING, Follows, Kind
+from hafw.base.conditions.model import FAILURE, NOTE, WARNING, Follows, Kind, Need
 
 _AWS = "AWS, group {group}: "
 
@@ -17,6 +17,7 @@ NOT_MOVED = Kind(
         Follows(code, node="node", group="group")
         for code in ("aws_denied", "aws_call_fails", "aws_no_interface", "aws_no_secondary")
     ],
+    takes=Need.ROUTER,
 )
 CONTESTED = Kind(
     "aws_contested",
@@ -60,6 +61,7 @@ SOURCE_CHECK = Kind(
     "AWS: the source/destination check of {interface} is on, and drops forwarded packets",
     "`aws ec2 modify-network-interface-attribute --region {region} --network-interface-id {eni} "
     "--no-source-dest-check`",
+    takes=Need.ROUTER,
 )
 NO_SECONDARY = Kind(
     "aws_no_secondary",

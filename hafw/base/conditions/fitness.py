@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from hafw.base.conditions.model import FAILURE, Follows, Kind
+from hafw.base.conditions.model import FAILURE, Follows, Kind, Need
 
 
 def _reason(
@@ -17,10 +17,22 @@ def _reason(
     *follows: Follows,
     extra: Iterable[str] = (),
     inline: bool = True,
+    takes: Need | None = Need.ROUTER,
+    takes_family: int = 0,
 ) -> Kind:
     """Declare a reason whose remedy is to be carried out on the unfit node."""
     remedy = "on {node}: " + remedy
-    return Kind(code, FAILURE, text, remedy, extra=extra, follows=follows, inline=inline)
+    return Kind(
+        code,
+        FAILURE,
+        text,
+        remedy,
+        extra=extra,
+        follows=follows,
+        inline=inline,
+        takes=takes,
+        takes_family=takes_family,
+    )
 
 
 _HAFWD_REPAIRS = "hafwd repairs it, or: `systemctl restart hafwd`"
@@ -56,6 +68,7 @@ INTERFACE_FORWARDING_OFF = _reason(
     "interface_forwarding_off",
     "IPv4 forwarding is disabled on {interface}",
     "`sysctl -w net.ipv4.conf.{interface}.forwarding=1`",
+    takes_family=4,
 )
 ADDRESS_MISSING = _reason(
     "address_missing",
@@ -67,6 +80,7 @@ LINK_LOCAL_MISSING = _reason(
     "link_local_missing",
     "{interface} lacks a link-local address",
     "`ip addr add {address} dev {interface}`",
+    takes_family=6,
 )
 VRF_NOT_ENABLED = _reason(
     "vrf_not_enabled",
@@ -94,6 +108,7 @@ DEFAULT_ROUTE_MISSING = _reason(
     "default_route_missing",
     "no [IPv6{ipv6}|IPv4] default route for forwarding, a peer has one",
     "`ip[ -6{ipv6}] route add default via [{router}`|ROUTER` (ROUTER: as on another gateway)]",
+    takes=Need.INTERNET,
 )
 
 # ---- virtual MAC interfaces, which hafwd repairs -----------------------------------------------
@@ -104,12 +119,12 @@ VMAC_WRONG_MAC = _reason("vmac_wrong_mac", "{interface} has the wrong MAC addres
 VIP_MISSING = _reason(
     "vip_missing", "{interface} lacks {address}[ and others{more}]", _HAFWD_REPAIRS
 )
-GATE_MISSING = _reason("gate_missing", "{interface} has no gate", _HAFWD_REPAIRS)
+GATE_MISSING = _reason("gate_missing", "{interface} has no gate", _HAFWD_REPAIRS, takes=None)
 
 # ---- found by hafwd, which tells hafw-leased ---------------------------------------------------
 
 POLICY_OUTDATED = _reason(
-    "policy_outdated", "it lacks the cluster's policy", "`hafwctl policy show`"
+    "policy_outdated", "it lacks the cluster's policy", "`hafwctl policy show`", takes=None
 )
 
 NOT_STEERED = _reason(

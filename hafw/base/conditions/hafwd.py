@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hafw.base.conditions.model import FAILURE, NOTE, WARNING, Follows, Kind
+from hafw.base.conditions.model import FAILURE, NOTE, WARNING, Follows, Kind, Need
 
 # ---- child processes ---------------------------------------------------------------------------
 
@@ -72,6 +72,7 @@ NOTHING_ANNOUNCED = Kind(
     "segment {segment}: the BGP neighbours get no IPv{family} prefix of a group",
     "on {node}: check the routing daemon's export filters; FRR also needs "
     "`no bgp network import-check`",
+    takes=Need.ROUTER,
 )
 PREFIX_NOT_ANNOUNCED = Kind(
     "prefix_not_announced",
@@ -208,6 +209,7 @@ BRIDGE_NETFILTER_ON = Kind(
     "br_netfilter stops the traffic of {interfaces}, and hafwd cannot switch it off: {error}",
     "on {node}: `sysctl -w net.bridge.bridge-nf-call-iptables=0 "
     "net.bridge.bridge-nf-call-ip6tables=0`",
+    takes=Need.ROUTER,
 )
 ROUTING_RULE_BYPASSED = Kind(
     "routing_rule_bypassed",
@@ -223,7 +225,9 @@ ROUTING_RULE_BYPASSED = Kind(
 _UPLINK = "uplink {uplink} by {interface} (ip route show table {table})"
 
 UPLINK_UP = Kind("uplink_up", NOTE, _UPLINK + " is up")
-UPLINK_DOWN = Kind("uplink_down", NOTE, _UPLINK + " takes no new flows: {reason}")
+UPLINK_DOWN = Kind(
+    "uplink_down", NOTE, _UPLINK + " takes no new flows: {reason}", takes=Need.INTERNET
+)
 OWN_TRAFFIC_REROUTED = Kind(
     "own_traffic_rerouted",
     NOTE,

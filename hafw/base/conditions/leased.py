@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from hafw.base.conditions.model import FAILURE, NOTE, WARNING, Follows, Kind
+from hafw.base.conditions.model import FAILURE, NOTE, WARNING, Follows, Kind, Need
 
 # ---- groups ------------------------------------------------------------------------------------
 
 UPSTREAM_CHECK_FAILS = Kind(
-    "upstream_check_fails", FAILURE, "group {group}: the upstream check of segment {segment} fails"
+    "upstream_check_fails",
+    FAILURE,
+    "group {group}: the upstream check of segment {segment} fails",
+    takes=Need.INTERNET,
 )
 OPTIONAL_SEGMENT_FAULT = Kind(
     "optional_segment_fault",

@@ -46,6 +46,14 @@ class Subject(StrEnum):
     CLUSTER = "cluster"
 
 
+class Need(StrEnum):
+    """What hosts need from the gateways. The values appear in JSON and in metrics."""
+
+    ROUTER = "router"
+    INTERNET = "internet"
+    NAMES = "names"
+
+
 class Command(NamedTuple):
     """A command line, the node to type it on, and the rest of the remedy."""
 
@@ -160,6 +168,11 @@ class Kind:
     names fields that neither shows. ``[A]`` is left out if the first field in A is empty, 0 or
     false, and ``[A|B]`` then shows B. In `remedy`, ``{node}`` is the node that has the condition,
     and a command stands in backticks. With `inline`, the remedy is also appended to the sentence.
+
+    `takes` is what hosts lose while a group or an ACTIVE gateway has the condition, and with
+    `takes_as_backup` while any gateway has it (`hafw.status.online`). The loss is limited to the
+    address family in `takes_family` or in the field ``family``, ``ipv6``, ``address`` or
+    ``network``, and to the line in the field ``provider``, ``uplink`` or ``segment``.
     """
 
     def __init__(
@@ -173,6 +186,9 @@ class Kind:
         extra: Iterable[str] = (),
         follows: Iterable[Follows] = (),
         inline: bool = False,
+        takes: Need | None = None,
+        takes_family: int = 0,
+        takes_as_backup: bool = False,
     ) -> None:
         self.code = code
         self.severity = severity
@@ -180,6 +196,9 @@ class Kind:
         self.text = text
         self.remedy = remedy
         self.inline = inline
+        self.takes = takes
+        self.takes_family = takes_family
+        self.takes_as_backup = takes_as_backup
         self.follows = tuple(follows)
         in_remedy = [name for name in placeholders(remedy) if name != "node"]
         self.fields = tuple(dict.fromkeys((*placeholders(text), *in_remedy, *extra)))

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from hafw.base.conditions.model import FAILURE, NOTE, WARNING, Kind
+from hafw.base.conditions.model import FAILURE, NOTE, WARNING, Kind, Need
 
 PROVIDER_LINE = Kind(
     "provider_line",
     NOTE,
     "provider {provider} ({mode}) is {state}[, with {address}][, prefix {network}][: {reason}]",
     extra=["mac"],
+    takes=Need.INTERNET,
+    takes_family=4,
 )
 PROVIDER_SILENT = Kind(
     "provider_silent",
@@ -16,30 +18,37 @@ PROVIDER_SILENT = Kind(
     "provider {provider} does not answer: {reason}",
     "check the modem and the line. If the provider knows you by a MAC other than {mac}, set "
     "providers.{provider}.mac",
+    takes=Need.INTERNET,
+    takes_family=4,
 )
 PROVIDER_REFUSES_LOGIN = Kind(
     "provider_refuses_login",
     FAILURE,
     "provider {provider} refuses the user name or the password",
     "correct providers.{provider}.pppoe or its password file, and run `hafwctl config apply`",
+    takes=Need.INTERNET,
 )
 PROVIDER_CONFLICT = Kind(
     "provider_conflict",
     FAILURE,
     "provider {provider} has assigned {address}, which is not used because the site has {network}",
     "give the modem or that network other addresses",
+    takes=Need.INTERNET,
 )
 PROVIDER_NO_ROUTER = Kind(
     "provider_no_router",
     FAILURE,
     "provider {provider} names no [{ipv6}IPv6|IPv4] router",
     "ask the provider, or check the modem's settings",
+    takes=Need.INTERNET,
 )
 PROVIDER_NO_PREFIX = Kind(
     "provider_no_prefix",
     WARNING,
     "provider {provider} delegates no usable IPv6 prefix",
     "ask the provider, or remove providers.{provider}.delegate",
+    takes=Need.INTERNET,
+    takes_family=6,
 )
 PROVIDER_PREFIX_TOO_SMALL = Kind(
     "provider_prefix_too_small",

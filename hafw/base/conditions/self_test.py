@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from hafw.base.conditions.model import FAILURE, NOTE, Follows, Kind
+from hafw.base.conditions.model import FAILURE, NOTE, Follows, Kind, Need
 
 _PROBES = "self-test of {group}: [IPv{family} ]probes"
 
@@ -14,6 +14,7 @@ PORT_DEAD = Kind(
     FAILURE,
     "self-test: hosts on {segment} answer another gateway, but not this one",
     "check the cable, switch port and VLAN of {node} on {segment}",
+    takes=Need.ROUTER,
 )
 MAC_REFUSED = Kind(
     "self_test_mac_refused",
@@ -54,6 +55,7 @@ GROUP_MAC_LOSES = Kind(
     "look up the virtual MAC in the switch: another router may use the VRID, or port security "
     "may refuse it",
     follows=[_BEHIND_MAC_FILTER],
+    takes=Need.ROUTER,
 )
 FORWARDING_LOSES = Kind(
     "self_test_forwarding",
@@ -72,12 +74,14 @@ FORWARDING_LOSES = Kind(
             "iptables_drops_flows",
         )
     ],
+    takes=Need.ROUTER,
 )
 CONNTRACK_LOSES = Kind(
     "self_test_conntrack",
     FAILURE,
     _PROBES + " are not forwarded, and the conntrack table is full",
     "on {node}: `sysctl net.netfilter.nf_conntrack_max`, and raise it on every gateway",
+    takes=Need.ROUTER,
 )
 DELIVERY_LOSES = Kind(
     "self_test_delivery",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hafw.base.conditions.model import FAILURE, NOTE, WARNING, Follows, Kind, Subject
+from hafw.base.conditions.model import FAILURE, NOTE, WARNING, Follows, Kind, Need, Subject
 
 _HAFWD_DOWN = Follows("hafwd_down", node="node")
 _BY_LEASED = {"daemon": "leased"}
@@ -23,6 +23,7 @@ NO_ACTIVE_NODE = Kind(
     "or fix the other problems. As a last resort, on a gateway: "
     "`hafwctl group force-active GROUP GATEWAY`]",
     subject=Subject.GROUP,
+    takes=Need.ROUTER,
 )
 NO_MAJORITY = Kind(
     "no_majority",
@@ -49,6 +50,7 @@ ACTIVE_GATE_CLOSED = Kind(
     FAILURE,
     "hafw-leased on {peer} reports ACTIVE, but its gate is {text}",
     subject=Subject.GROUP,
+    takes=Need.ROUTER,
 )
 BACKUP_GATE_OPEN = Kind(
     "backup_gate_open",
@@ -56,6 +58,13 @@ BACKUP_GATE_OPEN = Kind(
     "the gate of {peer} is open, but its hafw-leased does not [{answers}report ACTIVE|answer]",
     subject=Subject.GROUP,
 )
+NO_INTERNET = Kind(
+    "no_internet",
+    FAILURE,
+    "hosts have no Internet: {reason}",
+    "check the modem, its cables and the line",
+)
+"""No line is up, and no other problem or warning says so."""
 
 # ---- daemons -----------------------------------------------------------------------------------
 

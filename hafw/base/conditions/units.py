@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hafw.base.conditions.model import FAILURE, WARNING, Kind
+from hafw.base.conditions.model import FAILURE, WARNING, Kind, Need
 
 SERVICE_FAILED = Kind(
     "service_failed",
@@ -11,6 +11,7 @@ SERVICE_FAILED = Kind(
     "on {node}: [`systemctl status {unit}`; after the repair, `systemctl reset-failed {unit}`"
     "|repair what services.{service} in cluster.yaml runs]",
     extra=["groups"],
+    takes=Need.NAMES,
 )
 """The service has failed on this gateway, or could not start if the gateway took over."""
 

@@ -105,7 +105,8 @@ def test_a_node_asked_alone_says_that_its_peer_is_drained():
 
 def test_every_row_has_exactly_the_declared_keys():
     result = document(healthy())
-    assert set(result) == {"cluster", "healthy", "survives_any_loss", "problems", *COLUMNS}
+    verdicts = {"healthy", "verdict", "survives_any_loss"}
+    assert set(result) == {"cluster", "problems", *verdicts, *COLUMNS}
     for table, columns in COLUMNS.items():
         if table in ("alarms", "balance", "damped", "notes"):
             continue

@@ -1,0 +1,97 @@
+"""Tell from cluster.yaml and a gateway's conditions what hosts get from that gateway. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from hafw.base.conditions import Condition, hafwd, providers
+from hafw.base.conditions.model import Need, Severity
+from hafw.config.model import ClusterConfig
+from hafw.config.providers import routed_interface
+from hafw.status.condition_rows import condition_of_alarm
+from hafw.status.facts import NodeFacts
+from hafw.status.model import NeedRow, StatusTables
+from hafw.status.online import Line, Offer, judge_gateway
+
+
+def own_needs(
+    config: ClusterConfig, facts: NodeFacts, tables: StatusTables, unfit: list[Condition]
+) -> list[NeedRow]:
+    """Return what hosts get from this node, or would get if it were ACTIVE."""
+    node = facts.node
+    if config.nodes[node].role != "gateway":
+        return []
+    notes = [condition for condition in facts.conditions if condition.severity is Severity.NOTE]
+    held = tables["nodes"][0]["active_for"] or list(config.groups)
+    offer = _offer(config, node, notes)
+    idle_segments = set(config.optional_segments) - {line.segment for line in offer.lines}
+    conditions = [
+        condition
+        for condition in (*unfit, *map(condition_of_alarm, tables["alarms"]), *notes)
+        if _counts_for(held, condition) and condition.fields.get("segment") not in idle_segments
+    ]
+    needs = judge_gateway(node, offer, conditions)
+    lost = {(row["need"], row["family"]) for row in needs if row["state"] == "outage"}
+    unwatched = set()
+    if facts.assembled_by != "hafwd":
+        unwatched = {Need.INTERNET, Need.NAMES}
+    elif config.providers and (Need.INTERNET, 4) in lost:
+        unwatched = {Need.INTERNET}  # A line that is down in IPv4 is not judged in IPv6.
+    for row in needs:
+        if row["state"] == "online" and row["need"] in unwatched:
+            row["state"] = "unknown"
+    return needs
+
+
+def _counts_for(groups: Collection[str], condition: Condition) -> bool:
+    """Return False if a condition is only about other groups than these."""
+    named = condition.fields.get("groups") or condition.fields.get("group")
+    if not named:
+        return True
+    return any(group in groups for group in (named if isinstance(named, list) else [named]))
+
+
+def _offer(config: ClusterConfig, node: str, notes: list[Condition]) -> Offer:
+    """Return what a gateway is configured to give the hosts."""
+    groups = config.groups.values()
+    vips = {vip.version for group in groups for vips in group.vips.values() for vip in vips}
+    ports = config.nodes[node].segments.values()
+    families = vips or {address.version for port in ports for address in port.addresses}
+    if any(provider.delegate for provider in config.providers.values()):
+        families = families | {6}
+    name_services = [
+        name
+        for name, service in config.services_of(node).items()
+        if service.preset.probing and service.preset.probing.dns_name
+    ]
+    checks_upstream = any(group.upstream for group in groups)
+    lines = _lines(config, node, families, notes)
+    return Offer(families, lines, checks_upstream, name_services, vips)
+
+
+def _lines(
+    config: ClusterConfig, node: str, families: Collection[int], notes: list[Condition]
+) -> list[Line]:
+    """Return the providers, and the uplinks of the policy in force that are no tunnels."""
+    # Whoever acknowledges this warning does not expect IPv6 from the provider.
+    needs_prefix = providers.PROVIDER_NO_PREFIX.code not in {
+        entry.warning for entry in config.acknowledged
+    }
+    by_interface = {
+        routed_interface(name, provider): Line(
+            (4, 6) if provider.delegate and needs_prefix else (4,), name, provider.segment
+        )
+        for name, provider in config.providers.items()
+    }
+    segments = {port.device: name for name, port in config.nodes[node].segments.items()}
+    uplinks = []
+    for note in notes:
+        if note.kind not in (hafwd.UPLINK_UP, hafwd.UPLINK_DOWN):
+            continue
+        interface = str(note.fields["interface"])
+        number = int(str(note.fields["uplink"]))
+        if interface in by_interface:
+            by_interface[interface] = by_interface[interface]._replace(uplink=number)
+        elif interface in segments:
+            uplinks.append(Line(families, segment=segments[interface], uplink=number))
+    return [*by_interface.values(), *uplinks]

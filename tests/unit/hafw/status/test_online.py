@@ -1,0 +1,168 @@
+"""Test the verdict: what hosts get, judged from the conditions of the gateways."""
+
+import json
+
+import pytest
+from msgspec.structs import replace
+from ruamel.yaml import YAML
+
+from hafw.base.conditions import fitness, hafwd, leased, providers, units
+from hafw.base.ipc.messages import VoterSetStatus
+from hafw.config.load import parse_cluster
+from hafw.status.document import merge
+from hafw.status.facts import PeerReportFacts
+from hafw.status.peer_report import accept_report
+from hafw.status.report import NeedReport, encode_report
+from hafw.status.rows import build_tables
+from tests.support.node_facts import CONFIG, IDS, ROOT, build_report
+from tests.support.status_faults import FAULTS, Cluster
+
+MAC = "02:00:00:00:00:01"
+SILENT = providers.PROVIDER_SILENT(provider="isp", reason="there is no DHCP lease", mac=MAC)
+DNS_FAILED = units.SERVICE_FAILED(service="dns", groups=["main"], unit="dnsmasq", reason="")
+
+
+def office(*more_providers, **keys):
+    """Return the lab's cluster behind a provider, with dnsmasq."""
+    file = ROOT / "hafw/lab/cluster.yaml"
+    cluster = YAML(typ="safe").load(file)
+    del cluster["groups"]["main"]["vips"]["wan"]
+    cluster["providers"] = {"isp": {"segment": "wan", "dhcp": True, "delegate": {"lan": 1}}}
+    cluster["providers"] |= {
+        f"{name}1": {"segment": name, "dhcp": True} for name in more_providers
+    }
+    for gateway in ("gw1", "gw2"):
+        for name in ("wan", *more_providers):
+            cluster["nodes"][gateway]["segments"][name] = {"device": f"{name}0"}
+    cluster["services"] = {"dns": {"unit": "dnsmasq"}, "proxy": {"unit": "squid"}}
+    return parse_cluster(file, json.dumps(cluster | keys))
+
+
+def line(why_down=""):
+    return providers.PROVIDER_LINE(
+        provider="isp", mode="DHCP", state="down" if why_down else "up", address="", network="",
+        reason=why_down, mac=MAC,
+    )  # fmt: skip
+
+
+def uplink(number, interface, why_down=""):
+    fields = {"uplink": number, "interface": interface, "table": 74100 + number}
+    return hafwd.UPLINK_DOWN(**fields, reason=why_down) if why_down else hafwd.UPLINK_UP(**fields)
+
+
+def status_on(node, cluster, config, edit_report=lambda report: report):
+    """Return the status of one node, which knows the others by their reports."""
+    heard = []
+    for name, facts in cluster.nodes.items():
+        if name != node:
+            packed = encode_report(edit_report(build_report(config, facts)))
+            heard.append(PeerReportFacts(accept_report(config, IDS[name], packed), 5.0))
+    return merge("lab", [build_tables(config, replace(cluster.nodes[node], heard=heard))])
+
+
+def status(cluster, config=CONFIG):
+    """Return the status on gw1, and assert that the other nodes have the same verdict."""
+    first, *others = [status_on(node, cluster, config) for node in IDS]
+    assert all(other["verdict"] == first["verdict"] for other in others)
+    return first
+
+
+def lost(document):
+    rows = document["verdict"]["needs"]
+    return [(row["need"], row["family"], row["code"]) for row in rows if row["state"] == "outage"]
+
+
+def test_the_verdict_names_only_what_hafw_can_see():
+    assert status(Cluster())["verdict"]["summary"] == "hosts have their router (IPv4 and IPv6)"
+    verdict = status(Cluster().alarm("gw1", "hafwd", line()), office())["verdict"]
+    assert verdict["state"] == "online"
+    assert verdict["summary"].endswith("router, Internet and name service (IPv4 and IPv6)")
+
+
+def test_the_only_line_is_an_outage_and_ends_the_promise():
+    document = status(Cluster().alarm("gw1", "hafwd", line("no lease"), SILENT), office())
+    assert lost(document) == [("internet", 4, "provider_silent")]
+    assert document["verdict"]["summary"] == "hosts have no Internet"
+    assert document["survives_any_loss"] is False
+    assert [row["code"] for row in document["problems"]] == ["provider_silent"]
+
+
+def test_a_line_that_is_down_without_a_problem_is_never_healthy():
+    document = status(Cluster().alarm("gw1", "hafwd", line("there is no DHCP lease")), office())
+    assert lost(document) == [("internet", 4, "provider_line")]
+    assert [row["code"] for row in document["problems"]] == ["no_internet"]
+
+
+def test_a_second_line_keeps_only_its_own_family_online():
+    dead = providers.PROVIDER_REFUSES_LOGIN(provider="isp")
+    document = status(Cluster().alarm("gw1", "hafwd", dead), office("lte"))
+    assert lost(document) == [("internet", 6, "provider_refuses_login")]
+    assert document["verdict"]["summary"] == "hosts have no Internet over IPv6"
+
+
+def test_an_acknowledged_lack_of_ipv6_is_no_outage():
+    cluster = Cluster().alarm("gw1", "hafwd", providers.PROVIDER_NO_PREFIX(provider="isp"))
+    assert lost(status(cluster, office())) == [("internet", 6, "provider_no_prefix")]
+    accepted = office(acknowledged=[{"warning": "provider_no_prefix", "reason": "none sold"}])
+    assert status(cluster, accepted)["verdict"]["state"] == "online"
+
+
+@pytest.mark.parametrize(
+    ("uplinks", "state"),
+    [
+        ([uplink(1, "wan0", "check a fails"), uplink(2, "wan0")], "online"),
+        ([uplink(1, "wan0", "check a fails"), uplink(2, "wan0", "check b fails")], "outage"),
+        ([uplink(1, "wg0", "no carrier")], "online"),
+        ([uplink(1, "wan0", "check a fails"), uplink(2, "wg0")], "outage"),
+    ],
+)
+def test_hosts_have_internet_while_one_uplink_that_is_no_tunnel_is_up(uplinks, state):
+    document = status(Cluster().alarm("gw1", "hafwd", *uplinks))
+    assert document["verdict"]["state"] == state
+    assert document["healthy"] is (state == "online")
+
+
+def test_a_dead_port_takes_the_line_or_the_router_by_its_segment():
+    modem = Cluster().unfit("gw1", fitness.NO_CARRIER(segment="wan", interface="wan0"))
+    assert status(modem, office())["verdict"]["summary"] == "hosts have no Internet"
+    lan = Cluster().unfit("gw1", fitness.NO_CARRIER(segment="lan", interface="lan0"))
+    assert status(lan, office())["verdict"]["summary"] == "hosts have no router for segment lan"
+
+
+def test_a_failed_upstream_check_takes_the_internet():
+    failed = leased.UPSTREAM_CHECK_FAILS(group="main", segment="wan")
+    assert lost(status(Cluster().alarm("gw1", "leased", failed)))[0][0] == "internet"
+
+
+def test_only_the_name_server_of_the_active_gateway_counts():
+    proxy_failed = DNS_FAILED.replace(service="proxy")
+    assert not lost(status(Cluster().alarm("gw2", "hafwd", DNS_FAILED), office()))
+    assert not lost(status(Cluster().alarm("gw1", "hafwd", proxy_failed), office()))
+    verdict = status(Cluster().alarm("gw1", "hafwd", DNS_FAILED), office())["verdict"]
+    assert verdict["summary"] == "hosts have no name service"
+
+
+def test_a_holder_with_an_old_policy_still_is_a_router():
+    assert not lost(status(Cluster().unfit("gw1", fitness.POLICY_OUTDATED())))
+
+
+def test_no_active_node_is_an_outage_and_a_minority_does_not_know():
+    assert lost(status(FAULTS["nobody active"]()))[0] == ("router", 4, "no_active_node")
+    cut_off = Cluster().isolate("gw2").group("gw2", holder_id=0)
+    cut_off.answer("gw2", "leased", voters=VoterSetStatus(1, [1, 2, 9], [1, 2, 9]))
+    assert status_on("gw2", cut_off, CONFIG)["verdict"]["state"] == "unknown"
+
+
+def test_a_holder_whose_report_has_no_needs_is_judged_by_its_problems():
+    cluster = Cluster().unfit("gw1", fitness.FORWARDING_OFF(ipv6=True))
+    document = status_on("gw2", cluster, CONFIG, lambda report: replace(report, needs=[]))
+    assert lost(document) == [("router", 6, "forwarding_off")]
+
+
+def test_needs_of_a_later_release_are_ignored():
+    strange = [NeedReport("time", 4, "outage"), NeedReport("router", 4, "slow")]
+
+    def extend(report):
+        return replace(report, needs=report.needs + strange)
+
+    assert status_on("gw2", Cluster(), CONFIG, extend)["verdict"]["state"] == "online"
