@@ -40,6 +40,7 @@ GATEWAY = (
         "1",
         "flows created before hafw-syncd starts must send events too",
     ),
+    Sysctl("net/netfilter/nf_conntrack_acct", "1", "a flow gets counters at its start, or never"),
     Sysctl("net/ipv4/conf/all/arp_ignore", "1", "a BACKUP must not answer ARP for a VIP"),
     Sysctl(
         "net/ipv4/conf/all/arp_announce",

@@ -12,16 +12,17 @@ from __future__ import annotations
 import heapq
 import re
 import sys
-from collections import Counter
-from collections.abc import Callable, Collection
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass, field, replace
-from ipaddress import ip_address, ip_network
+from ipaddress import ip_network
 from operator import itemgetter
 from typing import Any
 
 from hafw.base import flow
+from hafw.cli.live.hosts import KnownHost, host_label
 from hafw.cli.traffic.rows import format_endpoints
 from hafw.features.operations.flow_query import FlowQuery, flow_row, parse_port, parse_protocol
 from hafw.kernel import uapi
@@ -107,11 +108,22 @@ class FlowStats:
 class FlowCounter:
     """The accumulator of flow statistics for one conntrack dump that starts at `now`.
 
-    Rates are computed against the census `before`, which must not be used afterwards.
+    Rates are computed against the census `before`, which must not be used afterwards. The
+    addresses of a host in `known` are counted together.
     """
 
-    def __init__(self, choice: TopFilter, before: FlowCounter | None, *, now: float) -> None:
+    def __init__(
+        self,
+        choice: TopFilter,
+        before: FlowCounter | None,
+        known: Mapping[bytes, KnownHost],
+        *,
+        now: float,
+    ) -> None:
         self._choice = choice
+        self._known = known
+        self._used: defaultdict[bytes, set[bytes]] = defaultdict(set)
+        """For the main address of each known host, those of its addresses that have flows."""
         self._needles = choice.ends.needles()
         self._begun: float = now
         self._span_s = now - before._begun if before else 0.0
@@ -162,7 +174,11 @@ class FlowCounter:
             counts += [(fast.packets, fast.octets), (fast.reply_packets, fast.reply_octets)]
         octets, packets, whole = self._gain(message[orig:reply], counts) if counts else (0, 0, -1)
         for address in (client, server):
-            host = self._hosts.setdefault(address, [0, 0, 0, 0])
+            main = address
+            if known := self._known.get(address):
+                main = known.address
+                self._used[main].add(address)
+            host = self._hosts.setdefault(main, [0, 0, 0, 0])
             host[:] = host[0] + octets, host[1] + packets, host[2] + 1, host[3] + bool(counts)
         self._flows.append((octets, packets, whole, whose[0], message))
         if len(self._flows) > 50 * SHOWN_MAX:
@@ -229,7 +245,7 @@ class FlowCounter:
         self._before = {}
         hosts = [
             {
-                "name": str(ip_address(address)),
+                "name": self._label(address),
                 "flows": flows,
                 **self._rates(size, count, known > 0),
             }
@@ -241,6 +257,11 @@ class FlowCounter:
             row |= {"name": format_endpoints(row), "bytes": whole if whole >= 0 else None}
             flows.append(row | self._rates(octets, packets, whole >= 0))
         return FlowStats(self._states, hosts, flows)
+
+    def _label(self, main: bytes) -> str:
+        """Return how the host with this main address is shown."""
+        known = self._known.get(main)
+        return host_label(known.name if known else "", self._used.get(main) or [main])
 
     def _rates(self, octets: int, packets: int, known: bool) -> Talker:
         """Convert bytes and packets since the previous dump to bits and packets per second."""

@@ -8,19 +8,21 @@ dumps in the order of a keyed hash, so the first entries are a random sample.
 from __future__ import annotations
 
 import time
-from contextlib import closing, nullcontext
+from contextlib import closing, nullcontext, suppress
 from functools import cache, partial
 
 from hafw.base import flow
 from hafw.base.errors import HafwError
 from hafw.base.paths import NodePaths
 from hafw.cli.live.flow_stats import FlowCounter, TopFilter, parse_top_filter
+from hafw.cli.live.hosts import KnownHost, known_hosts
 from hafw.cli.live.screen import TopData
 from hafw.cli.scope import Scope
 from hafw.cli.status import collect
-from hafw.kernel import sysctl
+from hafw.kernel import netlink, rtnetlink, uapi
 from hafw.kernel.fast_flows import FastFlows
 from hafw.status.gather import node_namespace
+from hafw.tools.setup.saved_leases import read_leases
 from sync.conntrack import attributes as nl
 from sync.conntrack.replies import messages
 from sync.conntrack.table import DumpFilter, LocalConntrackTable
@@ -29,7 +31,8 @@ SHARE = 0.25
 SAMPLE_S = 3.0
 """How long a dump may take before the entries read so far are shown as a sample."""
 SAMPLE_ENTRIES_MIN = 1000
-_ACCOUNTING = "net/netfilter/nf_conntrack_acct"
+HOSTS_FRESH_S = 5.0
+"""How long the names and addresses of hosts are reused."""
 
 
 class TopPoller:
@@ -50,6 +53,8 @@ class TopPoller:
         self._local = [name for name in self._gateways if name in scope.nodes]
         self._choice = TopFilter()
         self._last: tuple[object, FlowCounter] | None = None
+        self._hosts: dict[bytes, KnownHost] = {}
+        self._hosts_due = 0.0
 
     def set_filter(self, words: str) -> None:
         """Set the flow filter from the words that were typed. Raises ValueError."""
@@ -80,12 +85,14 @@ class TopPoller:
         held = seen.held
         forwarding = {*held.values(), *(row["owner"] for row in seen.document["balance"])}
         read = [name for name in self._local if name in forwarding] or self._local[:1]
-        last = self._last
+        if begun >= self._hosts_due:
+            self._hosts = self._read_hosts(read)
+            begun = time.monotonic()
+            self._hosts_due = begun + HOSTS_FRESH_S
+        before = self._last[1] if self._last and self._last[0] == (choice, held) else None
         self._last = None
         seen.walked = 0
-        census = FlowCounter(
-            choice, last[1] if last and last[0] == (choice, held) else None, now=begun
-        )
+        census = FlowCounter(choice, before, self._hosts, now=begun)
         others = [name for name in self._gateways if name in forwarding and name not in read]
         hint = (
             f"rates are known where flows pass: hafwctl top on {', '.join(others)}"
@@ -95,10 +102,6 @@ class TopPoller:
         try:
             for node in read:
                 with node_namespace(node, NodePaths(node)):
-                    if node in forwarding and sysctl.read(_ACCOUNTING) == "0":
-                        hint = (
-                            f"for rates of new flows: sysctl {sysctl.dotted_name(_ACCOUNTING)}=1"
-                        )
                     table = LocalConntrackTable()
                 owner_of = cache(partial(self._owner, node, read, held))
                 fast = FastFlows.open(NodePaths(node))
@@ -128,6 +131,17 @@ class TopPoller:
         seen.walk_s = time.monotonic() - begun
         self._last = (choice, held), census
 
+    def _read_hosts(self, nodes: list[str]) -> dict[bytes, KnownHost]:
+        """Return what these gateways know about hosts. A failure only leaves addresses bare."""
+        leases: list[str] = []
+        neighbours: list[tuple[bytes, bytes, bool]] = []
+        for node in nodes:
+            with suppress(HafwError, OSError):
+                leases += read_leases(self.config, node)
+            with suppress(HafwError, OSError), node_namespace(node, NodePaths(node)):
+                neighbours += _read_neighbours()
+        return known_hosts(leases, neighbours)
+
     def _has_sample(self, begun: float) -> bool:
         """Return True if the dump that started at `begun` is slow, and has read enough to show."""
         return self.seen.walked >= SAMPLE_ENTRIES_MIN and time.monotonic() - begun >= SAMPLE_S
@@ -148,3 +162,10 @@ class TopPoller:
                 marked = self.config.node_name(flow.mark_owner(mark))
                 owner = marked if group.is_balanced else held.get(name) or marked
         return (owner, owner == node) if node == (owner if owner in read else read[0]) else None
+
+
+def _read_neighbours() -> list[tuple[bytes, bytes, bool]]:
+    """Return each resolved neighbour's address, MAC and router flag. Raises KernelError."""
+    request = rtnetlink.DUMP_REQUESTS[uapi.RTM_GETNEIGH]
+    answers = netlink.dump(uapi.NETLINK_ROUTE, uapi.RTM_GETNEIGH, request, "the neighbours")
+    return [found for _, body in answers if (found := rtnetlink.ethernet_neighbour(body))]

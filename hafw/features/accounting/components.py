@@ -32,7 +32,7 @@ class AccountingDaemon(AuxiliaryDaemon):
     """The component that runs hafw-acctd if cluster.yaml has `accounting`.
 
     A hafw-acctd that hangs is reported but not killed, because its queue in the kernel would be
-    lost. Create this component before hafw-syncd starts: a conntrack entry gets its counters when
+    lost. Create this component before hafw-syncd starts: a conntrack entry gets its times when
     it is created, or never. `arguments` are ``--node`` and ``--config`` with their values.
     """
 

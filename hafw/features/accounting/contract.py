@@ -14,10 +14,7 @@ from hafw.kernel.sysctl import Sysctl
 DAEMON = "acctd"
 STOP_S = 3.0
 """The time that a stopping daemon may spend on recording the open flows."""
-SYSCTLS = (
-    Sysctl("net/netfilter/nf_conntrack_acct", "1", "packets and bytes of flows are counted"),
-    Sysctl("net/netfilter/nf_conntrack_timestamp", "1", "flows have their times"),
-)
+SYSCTLS = (Sysctl("net/netfilter/nf_conntrack_timestamp", "1", "flows have their times"),)
 
 
 def config_id(config: ClusterConfig) -> int:

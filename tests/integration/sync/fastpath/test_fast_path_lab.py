@@ -244,7 +244,7 @@ def test_status_explain_and_trace_say_what_goes_fast(lab, stack):
 def test_top_and_accounting_count_the_bytes_that_went_fast(lab, stack, records):
     flow, _ = fast_flows(lab, stack, TCP)
     holder, _ = holder_and_backup(lab)
-    census = FlowCounter(TopFilter(), None, now=0.0)
+    census = FlowCounter(TopFilter(), None, {}, now=0.0)
     with (
         closing(call_in(f"hafw-{holder}", LocalConntrackTable)) as kernel,
         closing(FastFlows.open(lab.paths(holder))) as counters,

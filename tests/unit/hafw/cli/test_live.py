@@ -14,6 +14,7 @@ from rich.cells import cell_len
 
 from hafw.cli.live import commands, flow_stats, poller
 from hafw.cli.live.app import Lines, Top
+from hafw.cli.live.hosts import known_hosts
 from hafw.cli.live.screen import TopData, TopSettings, screen
 from hafw.kernel.netlink import attribute, message
 from hafw.status.report import TrafficReport
@@ -42,11 +43,11 @@ def udp(client, size):
     return message(0x100, 2, body + nest(9, (size // 100).to_bytes(8), size.to_bytes(8)))
 
 
-def counted(*walks, words=""):
+def counted(*walks, words="", known=()):
     last = None
     for at, sizes in enumerate(walks):
         last = flow_stats.FlowCounter(
-            flow_stats.parse_top_filter(words, NODES), last, now=2.0 * at
+            flow_stats.parse_top_filter(words, NODES), last, dict(known), now=2.0 * at
         )
         for client, size in sizes.items():
             last.add(udp(client, size), lambda mark: ("gw1", True))
@@ -69,6 +70,40 @@ def test_beyond_its_memory_it_finds_the_busiest_and_invents_none(monkeypatch):
     assert {row["name"] for row in found.hosts if row["bits"]} == {"10.0.3.1", "10.0.3.2"}
     assert [row["src"] for row in found.flows if row["bits"]] == ["10.0.3.1"]
     assert found.states == {"REPLIED": 250}
+
+
+def host_rates(leases, neighbours, addresses):
+    """Return the rates of the hosts that each send 1000 bytes in 2 s from these addresses."""
+    packed = [(ip_address(address).packed, mac, router) for address, mac, router in neighbours]
+    lines = [f"0 02:00:00:00:00:01 {address} {name} *" for address, name in leases.items()]
+    found = counted({}, dict.fromkeys(addresses, 1000), known=known_hosts(lines, packed))
+    servers = {str(ip_address(address) + 1) for address in addresses}
+    return {row["name"]: row["bits"] for row in found.hosts if row["name"] not in servers}
+
+
+def test_a_host_has_one_row_with_its_name_and_the_addresses_that_it_uses():
+    addresses = ["2001:db8::10", "2001:db8::20", "10.0.0.1"]
+    neighbours = [(address, b"pc", False) for address in (*addresses, "fe80::1")]
+    leases = {"10.0.0.1": "anna", "10.0.0.5": "printer"}
+    assert host_rates(leases, neighbours, [*addresses, "10.0.0.5"]) == {
+        "anna 10.0.0.1, 2001:db8::10 and 1 more": 12000,
+        "printer 10.0.0.5": 4000,
+    }
+    assert host_rates(leases, neighbours, addresses[:1]) == {"anna 2001:db8::10": 4000}
+
+
+@pytest.mark.parametrize(("other", "is_router"), [("10.0.0.5", False), ("2001:db8::10", True)])
+def test_hosts_behind_one_mac_stay_apart(other, is_router):
+    neighbours = [("10.0.0.1", b"box", False), (other, b"box", is_router)]
+    rates = host_rates({"10.0.0.1": "box"}, neighbours, ["10.0.0.1", other])
+    assert rates == {"box 10.0.0.1": 4000, other: 4000}
+
+
+@pytest.mark.parametrize(
+    ("name", "shown"), [("*", ""), ("10.0.0.9", ""), ("\x1b[2J", ""), ("x" * 200, "x" * 24 + " ")]
+)
+def test_a_name_cannot_hide_or_imitate_an_address(name, shown):
+    assert list(host_rates({"10.0.0.1": name}, [], ["10.0.0.1"])) == [f"{shown}10.0.0.1"]
 
 
 def test_filters():
@@ -117,7 +152,7 @@ def slow_table(monkeypatch):
     monkeypatch.setattr(poller, "collect", lambda scope: alarmed())
     monkeypatch.setattr(poller, "node_namespace", lambda *_: nullcontext())
     monkeypatch.setattr(poller, "LocalConntrackTable", lambda: table)
-    monkeypatch.setattr(poller.sysctl, "read", lambda name: "1")
+    monkeypatch.setattr(poller, "_read_neighbours", list)
     monkeypatch.setattr(poller.FastFlows, "open", lambda paths: None)
     monkeypatch.setattr(poller.TopPoller, "_owner", lambda *_: ("gw1", True))
     monkeypatch.setattr(commands, "require_root", int)

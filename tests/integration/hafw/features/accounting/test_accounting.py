@@ -83,7 +83,7 @@ def loaded(tmp_path_factory):
         assert (result := site.apply(POLICY)).ok, result.error
         ip(site.gateway, "link set lo up")
         with entered(site.gateway):
-            sysctl.apply([*SYSCTLS, *sysctl.GATEWAY[:3]])
+            sysctl.apply([*SYSCTLS, *sysctl.GATEWAY[:4]])
         yield site
 
 

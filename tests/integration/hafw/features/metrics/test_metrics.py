@@ -102,9 +102,6 @@ def read_until(fd, pattern, meanwhile=int):
 
 def test_a_flow_shows_in_top_and_in_the_counter_of_its_rule(lab):
     active = Site(lab).active()
-    for node in lab.gateways:
-        with entered(f"hafw-{node}"):
-            sysctl.write("net/netfilter/nf_conntrack_acct", "1")
     with ExitStack() as stack:
         with entered("hafw-server"):
             stack.enter_context(socket.create_server(("198.51.100.10", 7777)))
