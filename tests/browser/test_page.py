@@ -37,12 +37,17 @@ HOSTILE_SHOWN = f"{MARKUP}\ufffd\ufffd[31m{'W' * 120}"
 
 
 class Backend(FakeBackend):
-    """A gw1 that knows its peers. It answers nothing while `awake` is cleared."""
+    """A gw1 that knows its peers. It answers nothing while `awake` is cleared.
+
+    It holds back the answers to traces while `traces` is cleared.
+    """
 
     def __init__(self):
         super().__init__()
         self.awake = threading.Event()
         self.awake.set()
+        self.traces = threading.Event()
+        self.traces.set()
         self.show(healthy())
 
     def show(self, nodes):
@@ -51,7 +56,10 @@ class Backend(FakeBackend):
     async def call(self, caller, request):
         while not self.awake.is_set():
             await asyncio.sleep(0.05)
-        return await super().call(caller, request)
+        answer = await super().call(caller, request)
+        while isinstance(request, TracePacket) and not self.traces.is_set():
+            await asyncio.sleep(0.05)
+        return answer
 
 
 @pytest.fixture(scope="module")
@@ -414,6 +422,132 @@ def test_rules_are_paged_and_packets_traced_and_revisions_compared(tab, backend)
     wait_for_request(CompareRevisions(1, 2))
     tab.wait("#diff-list ins", "clamp_mss: true")
     photograph(tab, "policy")
+
+
+# ---- answers that become false -----------------------------------------------------------------
+
+
+def asked(backend, kind):
+    return [request for request in backend.requests if isinstance(request, kind)]
+
+
+def fail_over(backend):
+    for row in backend.answers["status"]["groups"]:
+        row |= {"holder": "gw2", "role": "BACKUP", "gate": "shut"}
+
+
+def load_policy_locally(backend):
+    backend.answers["status"]["reports"][0]["policy"] = "another"
+
+
+@pytest.mark.parametrize("change", [add_revision, fail_over, load_policy_locally])
+def test_a_change_removes_traces_and_flows_and_renews_the_rules(page, backend, change):
+    page.wait("#revision-list td")
+    trace(page)
+    search(page, "")
+    page.wait("#trace-summary", "As of")
+    page.wait("#flow-list", "443")
+    backend.answers["policy"]["rows"][0]["rule"] = "rules.new"
+    change(backend)
+    for panel in ("trace", "flow"):
+        page.wait(f"#{panel}-summary", "Ask again")
+        assert page.texts(f"#{panel}-list td, #{panel}-summary .tag") == []
+    page.wait("#policy-list", "rules.new")
+    assert len(asked(backend, TracePacket | FindFlows)) == 2
+
+
+def test_errors_go_when_the_node_is_back(page, backend):
+    working = dict(backend.answers)
+    backend.answers |= dict.fromkeys(working, ApiError("unavailable", "hafwd is silent"))
+    assert_unknown(page)
+    click(page, "#policy-search button")
+    trace(page)
+    for panel in ("policy", "trace"):
+        page.wait(f"#{panel}-summary .error", "hafwd is silent")
+    backend.answers |= working
+    page.wait("#banner[data-tone=good]")
+    wait_until_equal(lambda: page.texts(".error"), [])
+
+
+def test_the_pickers_agree_with_the_difference(page, backend):
+    add_revision(backend)
+    click(page, "#diff-form button")
+    page.wait("#diff-list ins")
+    revisions = backend.answers["revisions"]["revisions"]
+    revisions.append(revisions[-1] | {"revision": 3})
+    page.wait("#revision-list td.title", "3")
+    pickers = "[...document.querySelectorAll('#diff-form select')]"
+    assert page.run(f"{pickers}.map((at) => at.value)") == ["1", "2"]
+    page.run(f"{pickers}[1].value = 3; {pickers}[1].form.dispatchEvent(new Event('change'))")
+    wait_until_equal(lambda: asked(backend, CompareRevisions)[-1], CompareRevisions(1, 3))
+
+
+def test_the_counters_of_rules_grow_while_they_are_in_view(page, backend):
+    page.wait("#policy-list td")
+    page.wait("#revision-list td")
+    page.run("document.querySelector('#rules').scrollIntoView()")
+    backend.answers["policy"]["rows"][0]["packets"] = 4711
+    page.wait("#policy-list", "4,711")
+
+
+def test_quick_clicks_make_one_request_and_the_last_question_is_answered(page, backend):
+    page.wait("#revision-list td")
+    backend.traces.clear()
+    try:
+        for _ in range(6):
+            trace(page)
+        page.type("#trace-dport", "22")
+        page.press("Enter")
+    finally:
+        backend.traces.set()
+    page.wait("#trace-list td")
+    assert [request.packet.dport for request in asked(backend, TracePacket)] == [443, 22]
+
+
+def test_a_backup_points_to_the_active_gateway(page, backend):
+    assert page.texts(".elsewhere") == []
+    fail_over(backend)
+    page.wait("#refusals .elsewhere", "open its page: gw2")
+
+
+def test_the_chart_leaves_a_time_without_readings_hatched(page, backend):
+    def report(time_s):
+        traffic = {"at_s": time_s, "bytes": 0, "packets": 0, "entries": time_s}
+        backend.answers["status"]["reports"][0]["traffic"] = traffic
+        page.wait("#gateways", f" {time_s} conntrack")
+
+    for time_s in (1, 2, 3):
+        report(time_s)
+    page.run("{ const now = Date.now; Date.now = () => now() + 60e3 }")
+    report(64)
+    chart = "document.querySelector('#gateways svg')"
+    assert "gradient" in page.run(f"getComputedStyle({chart}).backgroundImage")
+    covers = page.run(
+        f"[...{chart}.querySelectorAll('rect')].map((at) => [at.x, at.width])"
+        ".map((lengths) => lengths.map((length) => length.baseVal.value))"
+    )
+    assert covers[-1][0] - sum(covers[-2]) >= 60
+
+
+def test_a_new_problem_shows_while_the_page_is_scrolled_down(page, backend):
+    page.wait("#rule-list td")
+    page.run("document.querySelector('#flows').scrollIntoView()")
+    assert page.texts("#reminder") == []
+    backend.show(FAULTS["no carrier"]().nodes)
+    page.wait("#reminder", "carrier")
+    assert page.run("document.querySelector('#reminder').getBoundingClientRect().top") == 0
+    page.run("scrollTo(0, 0)")
+    wait_until_equal(lambda: page.texts("#reminder"), [])
+
+
+def test_a_phone_shows_all_of_a_flow(page, backend):
+    address = "2001:db8:aaaa:bbbb:cccc:dddd:eeee:1000"
+    backend.answers["flows"]["flows"][0] |= {"dst": address, "nat_dst": address}
+    page.emulate(**VIEWS["phone"])
+    search(page, "")
+    page.wait("#flow-list", "443")
+    flows = "document.querySelector('#flow-list')"
+    assert page.run(f"{flows}.scrollWidth <= {flows}.clientWidth")
 
 
 # ---- hostile text and the keyboard -------------------------------------------------------------

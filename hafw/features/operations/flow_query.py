@@ -166,7 +166,7 @@ def parse_flow(text: str) -> FlowQuery:
         elif word.isdecimal() and ends[-1].port is None:
             ends[-1] = FlowEndpoint(ends[-1].address, parse_port(word))
         elif word not in _FILLERS:
-            ends.append(_parse_endpoint(word))
+            ends.append(parse_endpoint(word))
     if not 1 <= len(ends) <= 2:
         raise ValueError(f"name one or two addresses, not {len(ends)}")
     if len(ends[0].address) != len(ends[-1].address):
@@ -192,7 +192,7 @@ def _words(text: str) -> list[str]:
     return re.sub(r"<?-*>|<-+|[→,]|/(?=[a-z])", " ", text).split()
 
 
-def _parse_endpoint(word: str) -> FlowEndpoint:
+def parse_endpoint(word: str) -> FlowEndpoint:
     """Parse an address with an optional port after ":", "." or "#". Raises ValueError."""
     with suppress(ValueError):
         return FlowEndpoint(ip_address(word.strip("[]")).packed)

@@ -136,6 +136,13 @@ def trace_flow(
             journey.left.dst, neighbours.macs.get(journey.left.dst)
         ):
             notes.append("the destination is in the list `blocked`, so its replies are dropped")
+    ports = cluster.config.nodes[node].segments
+    segments = [name for name, port in ports.items() if port.device == way]
+    if segments and way not in ports and not journey.passes:
+        notes.append(
+            f"{way} stands for frames to the gateway's own MAC. For what hosts send to their "
+            f"router, name the segment: {' or '.join(segments)}"
+        )
     if sandbox.left_out:
         notes.append(f"{sandbox.left_out} addresses, routes or routing rules could not be copied")
     row = _row(cluster, node, packet, device, journey, candidate=file) | {"notes": notes}

@@ -22,6 +22,7 @@ LENGTH_BYTES = 4
 KEEPALIVE_S = 5.0
 """How often a hafw-webd without calls sends the length 0, to show that it does not hang."""
 ENTRIES_MAX = 10_000
+SEARCHED_MAX = 4
 NAME_PATTERN = r"^[a-z][a-z0-9-]{0,31}$"
 TOKEN_PATTERN = r"[A-Za-z0-9._~+/=-]{32,128}"
 
@@ -162,8 +163,8 @@ class FindFlows(_Request, frozen=True):
     """A request for the first flows that have the protocol, and all networks and ports."""
 
     protocol: Annotated[str, Meta(pattern=r"^[a-z0-9]*$", max_length=8)] = ""
-    networks: Annotated[tuple[Addresses, ...], Meta(max_length=4)] = ()
-    ports: Annotated[tuple[Port, ...], Meta(max_length=4)] = ()
+    networks: Annotated[tuple[Addresses, ...], Meta(max_length=SEARCHED_MAX)] = ()
+    ports: Annotated[tuple[Port, ...], Meta(max_length=SEARCHED_MAX)] = ()
     limit: Annotated[int, Meta(ge=1, le=1000)] = 100
 
 

@@ -21,7 +21,23 @@ function condition(tone, label, { scopes, text, remedy, consequences }) {
   );
 }
 
+/** Repeat the first problem or warning in a bar, for a reader who has scrolled down. */
+function showReminder({ problems, warnings }) {
+  const [first, ...others] = [...problems, ...warnings];
+  const more = others.length > 0 && ` (and ${others.length} more)`;
+  byId("reminder").dataset.tone = problems.length > 0 ? "failure" : "warning";
+  show(byId("reminder"), first && [`${some(first.scopes)}: ${first.text}`, more]);
+}
+
+export function watchBanner() {
+  const observer = new IntersectionObserver((entries) => {
+    byId("reminder").hidden = entries.at(-1).isIntersecting;
+  });
+  observer.observe(byId("banner"));
+}
+
 export function showConditions(overview, status) {
+  showReminder(overview);
   show(
     byId("conditions"),
     overview.problems.map((cause) => condition("failure", "Problem", cause)),

@@ -1,8 +1,8 @@
 // Search the flows on request. A search reads the conntrack table, so it is never repeated.
 
-import { byId, html, muted, table } from "./dom.js";
-import { clock, endpoint, plural } from "./format.js";
-import { query } from "./query.js";
+import { byId, html, muted, records } from "./dom.js";
+import { endpoint, plural } from "./format.js";
+import { Query } from "./query.js";
 
 const LIMIT = 100;
 const COLUMNS = [
@@ -27,10 +27,12 @@ function cells(flow) {
 
 function render({ node, flows, truncated, warnings }) {
   const more = truncated ? " There are more; add a word to narrow the search." : "";
-  const found = `Found ${plural(flows.length, "flow")} on ${node} at ${clock(Date.now())}.${more}`;
-  return [[muted(found), warnings.map((text) => muted(`Warning: ${text}.`))], flows.length > 0 && table("", COLUMNS, flows.map(cells))];
+  const found = `Found ${plural(flows.length, "flow")} on ${node}.${more}`;
+  return [[muted(found), warnings.map((text) => muted(`Warning: ${text}.`))], records(COLUMNS, flows.map(cells))];
 }
 
+const query = new Query("flow", "flows", render, { repeats: false });
+
 export function searchFlows() {
-  query("flow", "flows", { q: byId("flow-words").value.trim(), limit: LIMIT }, render);
+  query.ask({ q: byId("flow-words").value.trim(), limit: LIMIT });
 }

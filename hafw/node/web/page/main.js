@@ -1,18 +1,18 @@
 // Sign in, then poll the API and pass each answer to the module that shows it.
 
 import { get } from "./api.js";
-import { showConditions } from "./conditions.js";
+import { showConditions, watchBanner } from "./conditions.js";
 import { byId, show } from "./dom.js";
 import { searchFlows } from "./flows.js";
 import { showPicture } from "./picture.js";
 import { startPolicy } from "./policy.js";
-import { onSubmit } from "./query.js";
+import { noteFact, onSubmit } from "./query.js";
 import { showRefusals } from "./refusals.js";
-import { compareRevisions, showRevisions } from "./revisions.js";
+import { compareRevisions, followPickers, showRevisions } from "./revisions.js";
 import { showRules } from "./rules.js";
 import { signIn, signOut } from "./session.js";
 import { showTimeline } from "./timeline.js";
-import { tracePacket, updatePortFields } from "./trace.js";
+import { offerSegments, tracePacket, updatePortFields } from "./trace.js";
 import { showGateways, showSegments } from "./traffic.js";
 import { showUnknown, showVerdict } from "./verdict.js";
 
@@ -21,6 +21,7 @@ const RULES_POLL_MS = 5000;
 const CURRENT_MS = 10000;
 
 let last = null; // The last overview that was shown, and its time.
+let returns = 0; // How often the node has answered again after its state was unknown.
 
 async function repeat(intervalMs, step) {
   for (;;) {
@@ -32,8 +33,24 @@ async function repeat(intervalMs, step) {
 /** Withdraw a verdict that has aged without a failed request, as after the computer has slept. */
 function withdrawOldVerdict() {
   if (last?.current && !document.hidden && Date.now() - last.timeMs > CURRENT_MS) {
+    last.current = false;
     showUnknown("The browser has paused this page.", last);
   }
+}
+
+/** Record what the answers to queries depend on. */
+function noteFacts({ node, topology }, status) {
+  if (last && !last.current) returns++;
+  noteFact("returns", returns);
+  noteFact("holders", topology.groups.map((row) => row.holder));
+  noteFact("policy", status.reports.find((row) => row.of === node)?.policy ?? null);
+}
+
+/** In each panel about this node's own packets, name the gateways that forward the others. */
+function pointToHolders({ node, topology }) {
+  const others = new Set(topology.groups.map((row) => row.holder).filter((holder) => holder && holder !== node));
+  const text = `This shows only the packets of ${node}. For the traffic of an ACTIVE gateway, open its page: ${[...others].join(", ")}.`;
+  for (const element of document.querySelectorAll(".elsewhere")) show(element, others.size > 0 && text);
 }
 
 async function refreshState() {
@@ -44,6 +61,9 @@ async function refreshState() {
     showPicture(overview, status);
     showGateways(overview, status);
     showVerdict(overview);
+    pointToHolders(overview);
+    offerSegments(overview);
+    noteFacts(overview, status);
     if (!last) startPolicyPanels(overview);
     last = { overview, timeMs: Date.now(), current: true };
   } catch (error) {
@@ -86,6 +106,8 @@ byId("trace-protocol").addEventListener("change", updatePortFields);
 onSubmit(byId("flow-search"), searchFlows);
 onSubmit(byId("trace-form"), tracePacket);
 onSubmit(byId("diff-form"), compareRevisions);
+byId("diff-form").addEventListener("change", followPickers);
+watchBanner();
 document.addEventListener("visibilitychange", withdrawOldVerdict);
 
 repeat(POLL_MS, refreshState);

@@ -1,10 +1,12 @@
 // Show one table of the policy in force, a page at a time. The node does the searching.
 
 import { byId, html, muted, records } from "./dom.js";
-import { clock, count, plural, scaled } from "./format.js";
-import { onSubmit, query } from "./query.js";
+import { count, plural, scaled } from "./format.js";
+import { onSubmit, Query } from "./query.js";
 
 const LIMIT = 100;
+const REFRESH_MS = 5000;
+const REST_FACTOR = 10; // A large policy is slow to read, so the node rests this many times as long.
 const TONES = { accept: "good", drop: "failure", reject: "failure" };
 const COLUMNS = [["Rule", "title"], ["Action", "word"], ["Settings", "text"], ["Packets", "number"], ["Bytes", "number"]];
 
@@ -34,20 +36,30 @@ function render({ node, total, matching, rows }) {
   byId("policy-next").disabled = offset + LIMIT >= matching;
   const range = rows.length > 0 && rows.length < matching ? `${count(offset + 1)}–${count(offset + rows.length)} of ` : "";
   const found = matching < total ? `${plural(matching, "matching rule")} among ${count(total)}` : plural(total, "rule");
-  return [muted(`${range}${found} on ${node}, counted at ${clock(Date.now())}.`), records(COLUMNS, rows.map(cells))];
+  return [muted(`${range}${found} on ${node}.`), records(COLUMNS, rows.map(cells))];
 }
+
+const query = new Query("policy", "policy", render, { repeats: true });
 
 function showPage(first) {
   offset = Math.max(0, first);
-  query("policy", "policy", { ...search, offset, limit: LIMIT }, render);
+  query.ask({ ...search, offset, limit: LIMIT });
 }
 
 /** Show the first page of a new search, or the current page again with new counters. */
-export function refreshPolicy() {
+function refreshPolicy() {
   const wanted = { table: byId("policy-table").value, q: byId("policy-words").value.trim() };
   const isSame = wanted.table === search.table && wanted.q === search.q;
   search = wanted;
   showPage(isSame ? offset : 0);
+}
+
+/** Renew the counters while somebody can see them. */
+async function followCounters() {
+  const { top, bottom } = byId("rules").getBoundingClientRect();
+  const begunMs = performance.now();
+  if (!document.hidden && bottom > 0 && top < innerHeight) await query.refresh();
+  setTimeout(followCounters, Math.max(REFRESH_MS, REST_FACTOR * (performance.now() - begunMs)));
 }
 
 export function startPolicy() {
@@ -56,4 +68,5 @@ export function startPolicy() {
   byId("policy-previous").addEventListener("click", () => showPage(offset - LIMIT));
   byId("policy-next").addEventListener("click", () => showPage(offset + LIMIT));
   refreshPolicy();
+  setTimeout(followCounters, REFRESH_MS);
 }

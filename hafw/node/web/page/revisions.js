@@ -2,27 +2,30 @@
 
 import { byId, html, muted, records, show } from "./dom.js";
 import { dateAndClock, plural } from "./format.js";
-import { refreshPolicy } from "./policy.js";
-import { query } from "./query.js";
+import { noteFact, Query } from "./query.js";
 
 const COLUMNS = [["Revision", "title"], ["State", "state"], ["Applied", "text"], ["Changed", "text"]];
 const LINE_TAGS = { "+": "ins", "-": "del" };
+
+const query = new Query("diff", "revisions/diff", render, { repeats: true });
 
 let shown = null;
 
 export function showRevisions({ revisions }) {
   const answer = JSON.stringify(revisions);
   if (answer === shown) return;
-  if (shown) refreshPolicy();
   shown = answer;
   const rows = [...revisions].reverse();
   const cells = (row) => [row.revision, row.state, `${dateAndClock(row.when)} by ${row.by}`, row.changes.join(", ")];
   show(byId("revision-list"), records(COLUMNS, rows.map(cells)) || muted("There is no revision yet. To create one: hafwctl config apply"));
   byId("diff-form").hidden = rows.length < 2;
   [byId("diff-new"), byId("diff-old")].forEach((choice, index) => {
+    const compared = query.isAsked ? rows.findIndex((row) => String(row.revision) === choice.value) : -1;
     show(choice, rows.map((row) => html("option", {}, row.revision)));
-    choice.selectedIndex = index;
+    choice.selectedIndex = compared < 0 ? index : compared;
   });
+  followPickers();
+  noteFact("revisions", revisions);
 }
 
 function fileDifference({ file, lines, truncated }) {
@@ -36,9 +39,18 @@ function fileDifference({ file, lines, truncated }) {
   );
 }
 
-export function compareRevisions() {
-  query("diff", "revisions/diff", { old: byId("diff-old").value, new: byId("diff-new").value }, (answer) => [
+function render(answer) {
+  return [
     muted(`${plural(answer.files.length, "file")} changed from revision ${answer.old} to ${answer.new}. URLs, commands and code are hidden.`),
     answer.files.map(fileDifference),
-  ]);
+  ];
+}
+
+export function compareRevisions() {
+  query.ask({ old: byId("diff-old").value, new: byId("diff-new").value });
+}
+
+/** Keep a difference that is shown in agreement with the pickers. */
+export function followPickers() {
+  if (query.isAsked) compareRevisions();
 }

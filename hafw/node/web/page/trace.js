@@ -1,8 +1,8 @@
 // Ask the node what its policy would do with a packet.
 
-import { byId, html, muted, records } from "./dom.js";
+import { byId, html, muted, records, show } from "./dom.js";
 import { endpoint } from "./format.js";
-import { query } from "./query.js";
+import { Query } from "./query.js";
 
 const TONES = { dropped: "failure", rejected: "failure", taken: "unknown" };
 const COLUMNS = [["Matching rule", "title"], ["As written", "text"]];
@@ -31,6 +31,14 @@ function render(trace) {
   return [summary, records(COLUMNS, trace.steps.map(cells))];
 }
 
+const query = new Query("trace", "trace", render, { repeats: false });
+
+/** Offer the segments of the node that serves the page. */
+export function offerSegments({ node, topology }) {
+  const segments = topology.nodes.find((row) => row.node === node)?.segments ?? [];
+  show(byId("trace-segments"), segments.map((segment) => html("option", {}, segment)));
+}
+
 /** Enable the fields for ports only if the protocol has ports. */
 export function updatePortFields() {
   const hasPorts = ["tcp", "udp", "sctp"].includes(byId("trace-protocol").value);
@@ -39,5 +47,5 @@ export function updatePortFields() {
 
 export function tracePacket() {
   const fields = [...new FormData(byId("trace-form"))].map(([name, value]) => [name, value.trim()]);
-  query("trace", "trace", fields.filter(([, value]) => value), render);
+  query.ask(fields.filter(([, value]) => value));
 }

@@ -32,10 +32,12 @@ function chart(points, top, spanS, nowS) {
     runs.at(-1).push([spanS - (nowS - point.timeS), CHART_HEIGHT * (1 - point.bits / top)]);
   });
   const area = (run) => [[run[0][0], CHART_HEIGHT], ...run, [run.at(-1)[0], CHART_HEIGHT]];
+  // The chart's background is hatched, and only the times with readings cover it.
+  const cover = (run) => ({ x: run[0][0], width: run.at(-1)[0] - run[0][0], height: CHART_HEIGHT });
   return svg(
     "svg",
     { viewBox: `0 0 ${spanS} ${CHART_HEIGHT}`, preserveAspectRatio: "none", "aria-hidden": "true" },
-    runs.map((run) => [svg("polygon", { points: area(run).join(" ") }), svg("polyline", { points: run.join(" ") })]),
+    runs.map((run) => [svg("rect", cover(run)), svg("polygon", { points: area(run).join(" ") }), svg("polyline", { points: run.join(" ") })]),
   );
 }
 
@@ -53,7 +55,7 @@ export function showGateways(overview, status) {
       {},
       html("figcaption", {}, html("b", {}, node), " sends ", html("strong", {}, scaled(bits(rates.bytes), "bit/s"))),
       chart(points, top, spanS, nowS),
-      html("p", { class: "axis" }, html("span", {}, `${spanS} s ago`), html("span", {}, `scale: ${scaled(top, "bit/s")}`)),
+      html("p", { class: "axis" }, html("span", {}, `${spanS} s ago`), html("span", {}, "hatched: no readings"), html("span", {}, `scale: ${scaled(top, "bit/s")}`)),
       muted(traffic ? `${scaled(rates.packets)} packets/s · ${count(traffic.entries)} conntrack entries` : "No current report."),
     );
   show(byId("gateways"), gateways.map(tile));

@@ -13,7 +13,7 @@ from typing import Annotated, Any, Literal, TypeVar
 import msgspec
 from msgspec import Meta
 
-from hafw.features.operations.flow_query import parse_protocol
+from hafw.features.operations.flow_query import parse_endpoint, parse_port, parse_protocol
 from hafw.node.web import contract, model
 from hafw.node.web.contract import ApiError, ErrorCode, Name, Request, Scope
 from hafw.status.model import StatusDocument
@@ -57,7 +57,7 @@ class FlowSearch(NoQuery, frozen=True):
         Meta(
             max_length=200,
             description="Words that must all match, before or after NAT: one protocol, up to "
-            "four addresses or networks, and up to four port numbers.",
+            "four addresses or networks, and up to four port numbers. An address may have a port.",
             examples=["tcp 192.0.2.0/24 443"],
         ),
     ] = ""
@@ -129,11 +129,18 @@ def _find_flows(search: FlowSearch) -> contract.FindFlows:
     found: dict[str, Any] = {"networks": [], "ports": [], "limit": search.limit}
     for word in search.q.lower().split():
         if word.isdecimal():
-            found["ports"].append(int(word))
-        elif "." in word or ":" in word:
+            found["ports"].append(parse_port(word))
+        elif "/" in word:
             found["networks"].append(str(ip_network(word, strict=False)))
+        elif "." in word or ":" in word:
+            end = parse_endpoint(word)
+            found["networks"].append(str(ip_network(end.address)))
+            if end.port is not None:
+                found["ports"].append(end.port)
         elif parse_protocol(word) and found.setdefault("protocol", word) != word:
             raise ValueError("a flow has only one protocol")
+    if max(len(found["networks"]), len(found["ports"])) > contract.SEARCHED_MAX:
+        raise ValueError(f"name at most {contract.SEARCHED_MAX} addresses and as many ports")
     return msgspec.convert(found, contract.FindFlows)
 
 

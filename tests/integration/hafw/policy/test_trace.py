@@ -252,6 +252,13 @@ def test_an_unknown_way_in_is_asked_for(gateway):
     assert traced(gateway, "ping 198.18.0.1 10.9.0.1 --in vpn", "in", "out") == ("tun7", "wan0")
 
 
+def test_a_segments_interface_as_the_way_in_points_to_the_segment(gateway):
+    words = f"tcp {CLIENT[4]} {SERVER[4]} 80 --in lan0"
+    verdict, notes = traced(gateway, words, "verdict", "notes")
+    assert verdict == "dropped"
+    assert any(note.endswith("name the segment: lan") for note in notes)
+
+
 def test_devices_that_each_namespace_begins_with_are_not_in_the_way(gateway, monkeypatch):
     @contextmanager
     def inhabited():

@@ -160,6 +160,15 @@ def test_bad_input_does_not_reach_hafwd(server, backend, path, body, status):
     assert backend.requests == []
 
 
+def test_a_search_takes_endpoints_as_the_page_prints_them_and_names_a_bad_port():
+    [route] = (route for route in ROUTES if route.operation == "flows")
+    request = route.request(None, {"q": "198.51.100.10:7 [2001:db8::1]:443"}, b"")
+    assert request.networks == ("198.51.100.10/32", "2001:db8::1/128")
+    assert request.ports == (7, 443)
+    with pytest.raises(contract.ApiError, match="99999 is not a port"):
+        route.request(None, {"q": "99999"}, b"")
+
+
 def test_any_search_is_refused_or_becomes_a_request_that_hafwd_accepts():
     [route] = (route for route in ROUTES if route.operation == "flows")
     wanted = contract.FindFlows("tcp", ("192.0.2.0/24", "2001:db8::1/128"), (443,), 5)
