@@ -226,6 +226,7 @@ class RevisionLeader(Reconciler):
         new = replace(
             wanted.revision,
             by=self._operations.author(request),
+            comment=request.comment,
             confirm_s=request.confirm_s,
             services=wanted.services.bundle,
         )

@@ -77,7 +77,10 @@ class RevisionOperations:
         if request.verb == "confirm":
             return await change.confirm()
         head = self._gateway.head
-        done = await change.undo(f"rolled back by {self.author(request)}", keep_flows=True)
+        why = f"rolled back by {self.author(request)}"
+        if request.comment:
+            why += f": {request.comment}"
+        done = await change.undo(why, keep_flows=True)
         if request.dry_run:
             return done
         if head.last.cluster_back:  # The way back may need a rolling restart.
@@ -129,7 +132,9 @@ class RevisionOperations:
         except RefusedError as error:
             raise RefusedError(f"{error} {UNCHANGED}") from None
         author = self.author(request)
-        wanted = Revision(0, pack, file=file, by=author, confirm_s=request.confirm_s)
+        wanted = Revision(
+            0, pack, file=file, by=author, confirm_s=request.confirm_s, comment=request.comment
+        )
         admit = partial(self.admit, dry_run=request.dry_run)
         try:
             await self.run_tests(pack)

@@ -566,11 +566,12 @@ def test_text_from_rules_and_peers_stays_text(tab, backend):
     answers["refused"]["packets"][0]["comment"] = HOSTILE
     answers["trace"]["steps"][0]["text"] = HOSTILE
     answers["diff"]["files"][0]["lines"] = [f"+{HOSTILE}"]
+    answers["revisions"]["revisions"][0]["comment"] = HOSTILE
     add_revision(backend)
     sign_in(tab)
     click(tab, "#diff-form button")
     trace(tab)
-    for place in ("#policy-list", "#refusal-list", "#trace-list", "#diff-list"):
+    for place in ("#policy-list", "#refusal-list", "#trace-list", "#revision-list", "#diff-list"):
         tab.wait(place, HOSTILE_SHOWN)
     search(tab, "tcp")
     for place in (".remedy", "#notes", "#picture", "#timeline", "#rule-list", "#flow-summary"):

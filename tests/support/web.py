@@ -76,7 +76,7 @@ def default_answers():
         "revisions": {"revisions": [{
             "revision": 1, "generation": 1, "state": "in force", "when": when, "by": "root@gw1",
             "hash": "c0ffee" * 8, "rules": 31, "file": "/etc/hafw/policy.yaml",
-            "changes": ["policy"],
+            "changes": ["policy"], "comment": "open the web server",
         }]},
         "policy": {"node": "gw1", "total": 1, "matching": 1, "rows": [{
             "rule": "rules.0", **counts,

@@ -40,6 +40,8 @@ from hafw.cli.traffic.lockout import ssh_logins
 from hafw.policy.store.files import PolicyStore
 from hafw.policy.store.revisions import StoredRevision, previous_revision, read_revision
 
+COMMENT_MAX = 200
+
 Command = Callable[..., Any]
 _number = click.argument("revision", required=False, type=click.IntRange(0, 1 << 32))
 _force = click.option(
@@ -59,10 +61,22 @@ _without = click.option(
 )
 
 
+def _checked_comment(text: str) -> str:
+    """Return a revision's comment. Raises ValueError if a table could not show it."""
+    if len(text) > COMMENT_MAX or not text.isprintable():
+        raise ValueError(f"must be one line of at most {COMMENT_MAX} printable characters")
+    return text
+
+
+_comment = click.option(
+    "--comment", type=_checked_comment, metavar="TEXT", help="Say why, for the history."
+)
+
+
 def _revision_options(command: Command) -> Command:
     """Add the options of a command that makes a new revision."""
     command = _without(scope_options(change_options(command)))
-    command = _yes(command)
+    command = _comment(_yes(command))
     return trial_option(command)
 
 
@@ -261,7 +275,7 @@ def acknowledge(revision: int, node: str | None, config_file: Path | None) -> No
 @scope_options
 @format_option
 def history(node: str | None, config_file: Path | None, fmt: str) -> None:
-    """List the recent revisions: who applied each, when, what it changed, and its state."""
+    """List the recent revisions: who applied each, when and why, its changes, and its state."""
     from hafw.cli.policy.revision_files import revision_summary
 
     store = PolicyStore(local_gateway(find_scope(node, config_file)))
@@ -281,6 +295,7 @@ def history(node: str | None, config_file: Path | None, fmt: str) -> None:
                 "by": revision.by,
                 "changes": changed if fmt == "json" else ", ".join(changed),
                 "summary": summary if fmt == "json" else "; ".join(summary),
+                "comment": revision.comment,
             }
         )
     if not rows:
@@ -322,7 +337,7 @@ def _refuse_cluster_options(how: dict[str, Any]) -> None:
     """Raise a usage error if --local comes with an option that needs the whole cluster."""
     if _has_cluster_options(how):
         raise click.UsageError(
-            "--confirm, --flush-changed and --without cannot be used with --local"
+            "--comment, --confirm, --flush-changed and --without cannot be used with --local"
         )
 
 

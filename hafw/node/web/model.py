@@ -324,6 +324,7 @@ class Revision(TypedDict):
     rules: int
     file: str
     changes: list[str]
+    comment: str
 
 
 class Revisions(TypedDict):

@@ -376,7 +376,7 @@ class WebOperations:
                 {
                     "revision": revision.number,
                     "generation": revision.number,
-                    "state": head.state_of(revision),
+                    "state": without_urls(head.state_of(revision)),
                     "when": datetime.fromtimestamp(revision.at_s, UTC).isoformat(
                         timespec="seconds"
                     ),
@@ -385,6 +385,7 @@ class WebOperations:
                     "rules": revision.rules,
                     "file": revision.file,
                     "changes": revision.changed_files(),
+                    "comment": without_urls(revision.comment),
                 }
                 for revision in head.history
                 if revision.pack

@@ -76,6 +76,8 @@ class Revision(msgspec.Struct, frozen=True):
     services: PackName = ""
     services_back: PackName = ""
     """The bundle with the services' files, and the one before it. They are equal if inherited."""
+    comment: str = ""
+    """The operator's words. A gateway of 0.11.0 drops them from the history that it passes on."""
 
     @property
     def packs(self) -> list[str]:

@@ -59,6 +59,8 @@ class ConfigRequest(_Request, frozen=True, omit_defaults=True):
     """Decide even if nodes must restart or edits are overwritten. Otherwise that is a plan."""
     nodes: tuple[str, ...] = ()
     """The nodes whose progress is wanted."""
+    comment: str = ""
+    """What the history says about the new revision, or about the end of a trial."""
 
 
 class EndedFlows(_Request, frozen=True):

@@ -4,7 +4,7 @@ import { byId, html, muted, records, show } from "./dom.js";
 import { dateAndClock, plural } from "./format.js";
 import { noteFact, Query } from "./query.js";
 
-const COLUMNS = [["Revision", "title"], ["State", "state"], ["Applied", "text"], ["Changed", "text"]];
+const COLUMNS = [["Revision", "title"], ["State", "state"], ["Applied", "text"], ["Changed", "text"], ["Comment", "text"]];
 const LINE_TAGS = { "+": "ins", "-": "del" };
 
 const query = new Query("diff", "revisions/diff", render, { repeats: true });
@@ -16,7 +16,7 @@ export function showRevisions({ revisions }) {
   if (answer === shown) return;
   shown = answer;
   const rows = [...revisions].reverse();
-  const cells = (row) => [row.revision, row.state, `${dateAndClock(row.when)} by ${row.by}`, row.changes.join(", ")];
+  const cells = (row) => [row.revision, row.state, `${dateAndClock(row.when)} by ${row.by}`, row.changes.join(", "), row.comment];
   show(byId("revision-list"), records(COLUMNS, rows.map(cells)) || muted("There is no revision yet. To create one: hafwctl config apply"));
   byId("diff-form").hidden = rows.length < 2;
   [byId("diff-new"), byId("diff-old")].forEach((choice, index) => {

@@ -392,6 +392,31 @@ def test_a_rollback_after_an_expired_trial_says_what_it_undoes(world):
     assert "so this undoes revision 1" in CliRunner().invoke(cli, words).stderr
 
 
+@pytest.mark.system
+def test_a_comment_reaches_the_history_of_every_gateway(world):
+    gw1, gw2 = world.gw1, world.gw2
+    gw1.edit(*AFTER)
+    config(gw1, "apply", "--comment", "a second VIP, für Anna")
+    config(gw2, "rollback", "--comment", "too early")
+    gw1.edit(policy=f"{OLD_POLICY}# more\n")
+    config(gw1, "apply", gw1.file.with_name("policy.yaml"), "--comment", "try", "--confirm", "60s")
+    config(gw1, "rollback", "--comment", "no use")
+    for gateway in (gw1, gw2):
+        rows = config(gateway, "history")
+        assert [row["comment"] for row in rows] == [
+            "",
+            "a second VIP, für Anna",
+            "too early",
+            "try",
+        ]
+        assert rows[-1]["state"].endswith("@gw1: no use")
+
+
+@pytest.mark.parametrize("comment", ["two\nlines", "\x1b[2J", "x" * 201])
+def test_a_comment_is_one_printable_line(world, comment):
+    config(world.gw1, "apply", "--comment", comment, code=2)
+
+
 def test_flows_cannot_be_ended_on_trial(world):
     config(world.gw1, "apply", "--flush-changed", "--confirm", "60s", code=2)
 
