@@ -160,7 +160,8 @@ def print_changes(changes: Iterable[Mapping[str, str]]) -> None:
     """Print the changes of cluster.yaml, each with the way in which it takes effect."""
     for change in changes:
         reason = f" ({change['reason']})" if change["reason"] else ""
-        give_result(f"{change['effect']:<8} {change['text']}{reason}")
+        effect = "no restart" if change["effect"] == "live" else change["effect"]
+        give_result(f"{effect:<10}  {change['text']}{reason}")
 
 
 def ask_about_config(

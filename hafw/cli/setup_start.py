@@ -25,7 +25,7 @@ from hafw.base.process.instance import running_pid
 from hafw.base.process.runner import ProcessSpec, run_process
 from hafw.cli.group import find_holder, move
 from hafw.cli.raft import ask_raft
-from hafw.cli.revision import apply_revision
+from hafw.cli.revision import apply_revision, wait_until_reported
 from hafw.cli.scope import Scope, find_scope
 from hafw.cli.status import collect
 from hafw.policy.store.cluster_text import config_if_valid, read_record, stored_head
@@ -93,7 +93,8 @@ def apply_services(node: str, within_s: float) -> None:
     scope = Scope([node], config_directory() / CLUSTER)
     ask_raft(scope, within_s=within_s)
     if not stored_head(paths).services:  # hafwd may have learnt a revision meanwhile.
-        retry_refusals(partial(apply_revision, scope, yes=True))
+        result = retry_refusals(partial(apply_revision, scope, yes=True))
+        wait_until_reported(scope, result)  # Older reports call the files unapplied.
 
 
 def wait_until_healthy(node: str, within_s: float, say: Callable[[str], None]) -> None:

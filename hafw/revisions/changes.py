@@ -43,10 +43,7 @@ class CannotDecideError(RefusedError):
         do = "see hafwctl status"
         if silent:
             why = f"the hafwd of {' and '.join(silent)} does not answer on any link"
-            do = (
-                "is it down, or has it other keys? To let it follow later: --without "
-                + " --without ".join(silent)
-            )
+            do = f"is it down, or has it other keys? {_follow_later(silent)}"
         super().__init__(f"{why} {UNCHANGED}: {do}. To change only this node: --local")
 
 
@@ -80,6 +77,8 @@ class RevisionChange:
     skips_nodes: bool = False
     """True if the operator has left nodes out, which `names` therefore lacks."""
     flows: FlowOptions = DEFAULT_FLOW_OPTIONS
+    node: str = ""
+    """The gateway that leads the change."""
     _raft_step: int = 0
     """The step that is proposed. Concurrent changes propose the same, so that only one wins."""
     _base: Decision = field(default_factory=Decision)
@@ -260,9 +259,15 @@ class RevisionChange:
         """Send a request to all participating gateways. Raises RefusedError unless all succeed."""
         answers = await self.gateway.machine.ask(self._present, request)
         lost = PolicyAnswer("its hafwd stopped answering; try again")
-        if errors := _errors({name: answers.get(name, lost) for name in self._present}):
-            raise RefusedError(f"{errors} {UNCHANGED}")
-        return answers
+        answers = {name: answers.get(name, lost) for name in self._present}
+        failed = [name for name, answer in answers.items() if answer.error]
+        if not failed:
+            return answers
+        message = f"{_errors(answers)} {UNCHANGED}"
+        # An offer has passed all tests, so only the gateway itself can be at fault.
+        if isinstance(request, OfferDecision) and self.node not in failed:
+            message += f". {_follow_later(failed)}"
+        raise RefusedError(message)
 
     async def decide(self, history: tuple[Revision, ...]) -> Decision:
         """Offer a new history to the gateways and have Raft choose it; return the decision."""
@@ -328,6 +333,11 @@ class RevisionChange:
                     f"agreed, but not in force on {errors or late}; see hafwctl status"
                 )
             await machine.sleep(POLL_S)
+
+
+def _follow_later(names: Sequence[str]) -> str:
+    """Return the advice to leave these nodes out of a change."""
+    return "To let it follow later: " + " ".join(f"--without {name}" for name in names)
 
 
 def _errors(answers: dict[str, PolicyAnswer]) -> str:

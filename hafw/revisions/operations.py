@@ -58,7 +58,7 @@ class RevisionOperations:
             self._gateway, names, uuid4().hex, now_s, peers.may_decide_alone,
             request.dry_run, dated_s=system_ms() / 1e3,
             skips_nodes=len(names) < len(peers.names),
-            flows=take_options(peers.paths, "revision"),
+            flows=take_options(peers.paths, "revision"), node=peers.paths.node,
         )  # fmt: skip
 
     def author(self, request: ConfigRequest) -> str:

@@ -10,7 +10,7 @@ import pytest
 from click.testing import CliRunner
 from msgspec.structs import replace
 
-from hafw.base.errors import HafwError
+from hafw.base.errors import HafwError, StateError
 from hafw.base.paths import NodePaths
 from hafw.cli.main import cli
 from hafw.cli.scope import Scope
@@ -415,6 +415,19 @@ def test_a_comment_reaches_the_history_of_every_gateway(world):
 @pytest.mark.parametrize("comment", ["two\nlines", "\x1b[2J", "x" * 201])
 def test_a_comment_is_one_printable_line(world, comment):
     config(world.gw1, "apply", "--comment", comment, code=2)
+
+
+@pytest.mark.system
+def test_a_peer_that_cannot_store_a_revision_can_be_left_out(world, monkeypatch):
+    async def keep():
+        raise StateError("No space left on device")
+
+    monkeypatch.setattr(world.gw2.process.manager, "keep", keep)
+    for gateway in (world.gw1, world.gw2):
+        gateway.edit(policy=f"{OLD_POLICY}# more\n")
+    assert "--without" not in config(world.gw2, "apply", code=1)["error"]
+    assert config(world.gw1, "apply", code=1)["error"].endswith("--without gw2")
+    assert config(world.gw1, "apply", "--without", "gw2")["revision"] == 1
 
 
 def test_flows_cannot_be_ended_on_trial(world):
