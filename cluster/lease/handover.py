@@ -405,6 +405,7 @@ class HandOver:
         move.repeat_until_ns = now_ns + lease_ns
         move.until_ns = now_ns + TARGET_LEASES * lease_ns + 5 * self._view.params.heartbeat_ns
         self._group.drop_lease()
+        self._group.role.released(move.epoch)
         release = LeaseRelease(index, move.epoch, move.target, move.position)
         self._group.acceptor.release(self._view.params.node_id, release)
         self._view.counters["moves_released"] += 1

@@ -29,7 +29,7 @@ class Role:
         self.previous_since_ns = 0
         """When this node learnt of `previous_epoch`."""
         self.released_epoch = 0
-        """The newest epoch that a peer is known to have given up before it expired."""
+        """The newest epoch that its holder is known to have given up before it expired."""
         self.tenure: Tenure | None = None
         """Since when this node is ACTIVE. Only the history of moves uses it."""
         self._since_ns = 0
@@ -74,7 +74,7 @@ class Role:
             self.tenure = replace(self.tenure, latest_ns=now_ns)
 
     def released(self, epoch: int) -> None:
-        """Record that a peer has given up `epoch`. An abandoned claim does not count."""
+        """Record that its holder has given up `epoch`. An abandoned claim does not count."""
         if self.released_epoch < epoch <= self.epoch:
             self.released_epoch = epoch
 

@@ -16,7 +16,13 @@ from hafw.config.model import ClusterConfig
 from hafw.status.condition_rows import condition_of, headline
 from hafw.status.facts import raft_state
 from hafw.status.model import ProblemRow
-from hafw.status.takeovers import find_takeover, stall_reason, takeover_reason, with_fault
+from hafw.status.takeovers import (
+    find_takeover,
+    is_handover,
+    stall_reason,
+    takeover_reason,
+    with_fault,
+)
 
 REASON_WAIT_S = 2.5
 """How long a move waits for Raft's history to say that it was planned."""
@@ -188,6 +194,8 @@ class MoveLog:
         self._own_id = config.nodes[node].id
         self._names = {group.index: name for name, group in config.groups.items()}
         self._logged: dict[int, _Logged] = {}
+        self._has_history = False
+        """False while this node's Raft learns of no moves, as with a full disk."""
         self._explained: dict[int, int] = {}
         """For each group, the last epoch whose stall needs no line of its own."""
 
@@ -196,6 +204,7 @@ class MoveLog:
     ) -> list[LogEvent]:
         """Return the lines that are due, given the daemons' answers to a poll."""
         events: list[LogEvent] = []
+        self._has_history = raft is not None and not raft.read_only
         for group in leased.groups:
             if group.group not in self._names:
                 continue
@@ -308,6 +317,9 @@ class MoveLog:
             why = stall_reason(self._config, takeover)
         elif record is not None and (planned or record.from_id == from_id):
             why = record.why
+        elif not self._has_history and is_handover(leased, takeover, from_id):
+            planned = True
+            why = f"{old} handed it over, and reports no fault"
         else:
             if from_id == self._own_id:
                 why = f"{old} has released or lost its lease"

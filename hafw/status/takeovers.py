@@ -24,6 +24,14 @@ def find_takeover(leased: LeasedStatus, group: int, epoch: int) -> TakeoverStatu
     return None
 
 
+def is_handover(leased: LeasedStatus, takeover: TakeoverStatus | None, from_id: int) -> bool:
+    """Return True if `from_id` has released a group, is still reachable, and has no fault."""
+    if takeover is None or takeover.from_id != from_id or not takeover.released or takeover.fault:
+        return False
+    reachable = [peer.node_id for peer in leased.peers if peer.alive]
+    return from_id in (leased.node_id, *reachable)
+
+
 def takeover_reason(
     config: ClusterConfig,
     leased: LeasedStatus,

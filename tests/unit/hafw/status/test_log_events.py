@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from cluster.raft.state import MoveRecord, encode
 from hafw.base.conditions import raftd, status
 from hafw.base.conditions.leased import HELD_ALONE
-from hafw.base.ipc.messages import CandidateStatus
+from hafw.base.ipc.messages import CandidateStatus, TakeoverStatus
 from hafw.base.process.logs import LogRateLimiter
 from hafw.status.condition_rows import problem_row
 from hafw.status.log_events import (
@@ -198,6 +198,32 @@ def test_a_failover_from_a_reachable_gateway_names_its_fault(node):
     assert moves.at(1, "gw2", 1, fault="no carrier") == []
     [event] = moves.events(1 + REASON_WAIT_S, "gw2", 1, fault="no carrier")
     assert (event.level, event.facts["why"].endswith("no carrier")) == ("warning", True)
+
+
+@pytest.mark.parametrize("node", IDS)
+@pytest.mark.parametrize(
+    ("released", "fault", "read_only", "planned"),
+    [
+        (True, "", True, True),
+        (True, "no carrier", True, False),
+        (False, "", True, False),
+        (True, "", False, False),
+    ],
+)
+def test_a_node_without_raft_tells_a_handover_from_a_failover(
+    node, released, fault, read_only, planned
+):
+    leased = node_facts.leased(node, active=node == "gw2", holder="gw2")
+    leased = replace(
+        leased,
+        groups=[replace(leased.groups[0], epoch=EPOCH + 1)],
+        takeovers=[TakeoverStatus(1, EPOCH + 1, IDS["gw1"], released, fault=fault)],
+    )
+    raft = replace(node_facts.raft(node), read_only=read_only)
+    log = Moves(node).log
+    assert log.update(leased, raft, now=1) == []
+    [event] = log.update(leased, raft, now=1 + REASON_WAIT_S)
+    assert event.facts["planned"] is planned
 
 
 def test_moves_between_two_polls_come_from_the_history():
