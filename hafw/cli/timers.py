@@ -119,7 +119,8 @@ def timers_document(
     trip_ms = rtt_ms if rtt_ms is not None else ASSUMED_MS if found is None else found
     loop_ms = max((row["loop_p99_ms"] for row in status["lease"]), default=0.0)
     stalls = _stalls(status)
-    stall_ms = max((row["stall_ms"] for row in stalls if row["lost_lease"]), default=0)
+    bearable = [row for row in stalls if row["fitting_lease_ms"]]
+    stall_ms = max((row["stall_ms"] for row in bearable if row["lost_lease"]), default=0)
     move_ms = None
     farthest = None
     is_distant = _is_too_distant(config.lease, trip_ms)
@@ -148,7 +149,7 @@ def timers_document(
             }
             for relation in relations(config, measured)
         ],
-        "profiles": _profiles(config, measured, votes, stalls),
+        "profiles": _profiles(config, measured, votes, bearable),
         "round_trips": _round_trips(status),
         "voters_from": votes.source,
         "voters": [{"voter": name, "votes": name in votes.voting} for name in votes.members],

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from cluster.lease.damping import NO_UPSTREAM
-from cluster.lease.fitting import fitting_lease_ms
+from cluster.lease.fitting import outlasting_lease_ms
 from cluster.raft.state import MoveRecord, State
 from hafw.base.conditions import Condition
 from hafw.base.conditions.leased import NODE_STALLED
@@ -68,11 +68,10 @@ def lost_reason(
 
 
 def stall_reason(config: ClusterConfig, takeover: TakeoverStatus) -> str:
-    """Name the stall that caused a takeover, and the lease that would have outlasted it."""
-    fitting_ms = fitting_lease_ms(takeover.stall_ms + config.lease.heartbeat_ms)
-    lease = f"a lease_ms of {fitting_ms}" if fitting_ms else "no lease"
-    name = config.node_name(takeover.from_id)
-    return f"{name} stalled for {takeover.stall_ms} ms; {lease} outlasts that"
+    """Name the stall that caused a takeover, and any sensible lease that outlasts it."""
+    lease_ms = outlasting_lease_ms(takeover.stall_ms, heartbeat_ms=config.lease.heartbeat_ms)
+    advice = f"; a lease_ms of {lease_ms} outlasts that" if lease_ms else ""
+    return f"{config.node_name(takeover.from_id)} stalled for {takeover.stall_ms} ms{advice}"
 
 
 def stall_notes(config: ClusterConfig, leased: LeasedStatus) -> list[Condition]:
@@ -85,7 +84,9 @@ def stall_notes(config: ClusterConfig, leased: LeasedStatus) -> list[Condition]:
             age_s=round(stall.age_s),
             text=format_ago_s(stall.age_s),
             count=stall.count if stall.count > 1 else 0,
-            fitting_ms=fitting_lease_ms(stall.length_ms + config.lease.heartbeat_ms),
+            fitting_ms=outlasting_lease_ms(
+                stall.length_ms, heartbeat_ms=config.lease.heartbeat_ms
+            ),
         )
         for stall in leased.stalls
     ]

@@ -259,7 +259,7 @@ NODE_STALLED = Kind(
     "node_stalled",
     NOTE,
     "{peer} stalled for {stall_ms} ms[ and lost its lease{lost}], {text}[ (the worst of {count} "
-    "stalls)]; [a lease_ms of {fitting_ms} outlasts that|no lease outlasts that]",
+    "stalls)][; a lease_ms of {fitting_ms} outlasts that]",
     extra=["age_s"],
 )
 CLOCK_RATE = Kind(

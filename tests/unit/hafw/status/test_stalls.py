@@ -28,7 +28,7 @@ from hafw.status.peer_report import accept_report
 from hafw.status.raft_rows import history_rows, last_move_rows
 from hafw.status.report import encode_report
 from hafw.status.rows import build_tables
-from hafw.status.takeovers import stall_corrections
+from hafw.status.takeovers import stall_corrections, stall_reason
 from tests.support.node_facts import ASSIGNMENT, CONFIG, build_report, healthy, leased, raft
 from tests.unit.hafw.status.test_raft_rows import NEXT, took
 
@@ -103,6 +103,18 @@ def test_timers_know_the_backups_round_trip_on_any_node(asked, trip_ms):
     assert (timers["farthest_voter"], timers["round_trip_ms"]) == ("wit", trip_ms)
     expected_ms = None if trip_ms > 100 else pytest.approx(281 + timers["loop_ms"])
     assert timers["worst_cases"][0]["worst_ms"] == expected_ms
+
+
+def test_a_long_pause_leads_to_no_advice():
+    facts = healthy()["gw2"]
+    stalled = replace(facts.leased, stalls=[StallStatus(1, 45_000, 9.0, True, 1)])
+    status = merge("lab", [build_tables(CONFIG, replace(facts, leased=stalled))])
+    text = render_overview(status, width=200, now=datetime.now(UTC))
+    assert "stalled for 45000 ms" in text
+    assert "lease_ms" not in text
+    assert timers_document(CONFIG, status)["fitting_lease_ms"] == 100
+    takeover = TakeoverStatus(1, NEXT, 1, stall_ms=45_000)
+    assert stall_reason(CONFIG, takeover) == "gw1 stalled for 45000 ms"
 
 
 def test_no_lease_is_recommended_that_cluster_yaml_would_refuse():
