@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 import click
 
 from hafw.base.errors import HafwError
+from hafw.cli.progress import WaitLine
 from hafw.cli.scope import Scope
 
 if TYPE_CHECKING:
@@ -33,14 +34,10 @@ def lasting_problem(scope: Scope, find: Callable[[StatusDocument], str], wait_s:
     from hafw.cli.status import collect
 
     deadline = time.monotonic() + wait_s
-    is_announced = False
-    while (problem := find(collect(scope))) and time.monotonic() < deadline:
-        if not is_announced:
-            click.echo(f"waiting: {problem}", err=True)
-            is_announced = True
-        time.sleep(POLL_S)
-    if is_announced and not problem:
-        click.echo("done waiting: this is resolved", err=True)
+    with WaitLine("reading the status") as line:
+        while (problem := find(collect(scope))) and time.monotonic() < deadline:
+            line.text = f"waiting, because {problem}"
+            time.sleep(POLL_S)
     return problem
 
 
@@ -55,7 +52,7 @@ def wait_for_reports(scope: Scope) -> None:
 
     outdated = (comparison.POLICIES_DIFFER, comparison.CLUSTER_FILE_DIFFERS, status.POLICY_LOADING)
     begun = time.monotonic()
-    with suppress(HafwError):
+    with suppress(HafwError), WaitLine("waiting for the reports of all nodes"):
         while codes := {row.get("code") for row in collect(scope)["problems"]}:
             is_outdated = any(kind.code in codes for kind in outdated)
             if time.monotonic() - begun >= (REVISION_S if is_outdated else REPORTS_S):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from os import environ
 from pathlib import Path
 from typing import Any
@@ -19,6 +19,7 @@ import msgspec
 from hafw.base.errors import RefusedError, StateError
 from hafw.base.paths import NodePaths
 from hafw.cli.arrival import wait_for_reports
+from hafw.cli.progress import WaitLine
 from hafw.cli.restart import follow_roll, read_roll
 from hafw.cli.scope import Scope, require_root, running_gateway
 from hafw.cli.show.outcome import UnknownOutcomeError, attempting, confirm, give_result, outcome
@@ -180,7 +181,8 @@ def ask_about_config(
 
 def _request(paths: NodePaths, request: ConfigRequest, *, keep: bool = False) -> RevisionResult:
     """Send a request that may lead to a decision."""
-    with passing_options(paths, "revision", keep=keep), attempting():
+    line = WaitLine("the nodes check the revision")
+    with passing_options(paths, "revision", keep=keep), attempting(), line:
         return msgspec.convert(ask_about_config(paths, request), RevisionResult)
 
 
@@ -236,7 +238,15 @@ def wait_until_taken(paths: NodePaths, decision: Decision, nodes: Iterable[str])
 def _wait_until_settled(
     paths: NodePaths, decision: Decision, nodes: tuple[str, ...]
 ) -> RevisionResult:
-    """Poll until no node is still taking a decision, or the time is up. Raises HafwError."""
+    """Wait until no node is still taking a decision, or the time is up. Raises HafwError."""
+    with WaitLine("the nodes load the revision") as line:
+        return _poll_until_settled(paths, decision, nodes, line.print)
+
+
+def _poll_until_settled(
+    paths: NodePaths, decision: Decision, nodes: tuple[str, ...], say: Callable[[str], None]
+) -> RevisionResult:
+    """Poll the progress of a decision, and name the nodes that are late. Raises HafwError."""
     begun = answered = time.monotonic()
     printed: set[str] = set()
     while True:
@@ -258,7 +268,7 @@ def _wait_until_settled(
             if not (waiting or found.leading) or now - begun > TAKEN_S_MAX:
                 return found
             for line in sorted(set(waiting) - printed) if now - begun > REPORT_AFTER_S else ():
-                click.echo(f"waiting for {line}", err=True)
+                say(f"waiting for {line}")
                 printed.add(line)
         elif now - answered > SILENT_S_MAX:
             raise StateError(
