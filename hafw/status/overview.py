@@ -11,7 +11,7 @@ from datetime import datetime
 from operator import itemgetter
 
 from hafw.base.conditions import Condition, aws, fitness, hafwd, leased, providers, status, syncd
-from hafw.base.conditions.catalogue import UNFIT
+from hafw.base.conditions.catalogue import ROUTINE_NOTES, UNFIT
 from hafw.base.conditions.model import FAILURE
 from hafw.base.conditions.notifications import ACKNOWLEDGED
 from hafw.base.human import format_ago_s
@@ -68,11 +68,9 @@ def render_overview(
     shown = [row["note"] for row in document["notes"] if row.get("code") in shown_codes]
     for note in dict.fromkeys(shown):
         lines += paragraph(f"Note: {note}", width)
-    if document["notes"] and not verbose:
-        count = len(document["notes"])
-        lines.append(
-            f"{count} note{'s' if count > 1 else ''}, and more details: hafwctl status -v"
-        )
+    count = sum(row.get("code") not in ROUTINE_NOTES for row in document["notes"])
+    if count and not verbose:
+        lines.append(f"{count} note{'s' if count > 1 else ''}: hafwctl status -v")
     return "\n".join(lines) + "\n"
 
 

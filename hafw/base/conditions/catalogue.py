@@ -61,6 +61,20 @@ def codes_of(*modules: ModuleType) -> list[str]:
 
 
 WARNINGS = frozenset(code for code, kind in KINDS.items() if kind.severity is WARNING)
+ROUTINE_NOTES = frozenset(
+    kind.code
+    for kind in (
+        aws.POINTS_HERE,
+        checks.CHECK_PASSES,
+        checks.CHECK_PAUSED,
+        hafwd.UPLINK_UP,
+        inspection.INSPECTION_RUNS,
+        providers.PROVIDER_LINE,
+        self_test.PASSES,
+        status.SEGMENT_OPTIONAL,
+    )
+)
+"""The notes that only say that something works as it was configured."""
 UNFIT = frozenset(codes_of(fitness))
 FROM_LEASED = frozenset(codes_of(fitness, leased, keys))
 FROM_SYNCD = frozenset(codes_of(syncd, keys))

@@ -92,6 +92,7 @@ def test_target_that_never_comes_is_reported_as_released_not_moved():
     [reply] = replies(bench.pass_time(5 * T, lambda: [*bench.beacon(), *bench.beat(2)]))
     assert (reply.moved, reply.released) == (False, True)
     assert "the best-ranked node will claim it" in reply.reason
+    assert [group.role.released_epoch for group in bench.core.groups.values()] == [epoch]
 
 
 def test_lease_taken_by_another_than_the_target_is_said():
