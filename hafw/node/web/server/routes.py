@@ -130,7 +130,7 @@ def _find_flows(search: FlowSearch) -> contract.FindFlows:
     for word in search.q.lower().split():
         if word.isdecimal():
             found["ports"].append(parse_port(word))
-        elif "/" in word:
+        elif "/" in word or "%" in word:
             found["networks"].append(str(ip_network(word, strict=False)))
         elif "." in word or ":" in word:
             end = parse_endpoint(word)
