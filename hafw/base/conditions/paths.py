@@ -20,7 +20,7 @@ SENT_TO_OWN_MAC = Kind(
 REPLIES_DROPPED = Kind(
     "replies_dropped",
     FAILURE,
-    "segment {segment}: {mac} sends replies to this BACKUP's own address, where they are dropped",
+    "segment {segment}: {mac} sends IPv{family} replies to this BACKUP, which drops them",
     "on the router or host {mac}, make the VIP on {segment} the next hop",
 )
 MISROUTED = Kind(

@@ -9,9 +9,9 @@ from __future__ import annotations
 import socket
 import time
 from collections.abc import Iterable
+from typing import NamedTuple
 
 from hafw.base.conditions import Condition, paths
-from hafw.base.conditions.model import Kind
 from hafw.base.ipc.messages import LeasedStatus
 from hafw.config.model import ClusterConfig
 from hafw.kernel import netlink, uapi
@@ -34,6 +34,16 @@ MISROUTED_S = 20.0
 REMEMBERED_MAX = 256
 _INET = netlink.nfgenmsg(uapi.NFPROTO_INET)
 _NAME_BYTES = 16
+_FAMILY_AT = 24
+"""The place of the family in a key, after the interface and the padded MAC."""
+
+
+class _Sender(NamedTuple):
+    """A host that the ruleset has recorded. Only the set of lost replies tells the family."""
+
+    segment: str
+    mac: str
+    family: int
 
 
 class Sightings:
@@ -84,25 +94,31 @@ class SightingMonitor(Component):
         self._poll_at = now + SIGHTING_S - TICK_S / 2
         self._socket = self._socket or open_query_socket()
         try:
-            senders = self._read_senders(self._socket, OWN_MAC_SENDERS_SET, paths.SENT_TO_OWN_MAC)
-            repliers = self._read_senders(self._socket, LOST_REPLIES_SET, paths.REPLIES_DROPPED)
+            senders = self._read_senders(self._socket, OWN_MAC_SENDERS_SET)
+            repliers = self._read_senders(self._socket, LOST_REPLIES_SET)
             packets = _read_counter(self._socket, "misrouted")
         except (FileNotFoundError, PermissionError):
             return  # This release's policy is not loaded, which other components report.
         has_grown = self._misrouted_packets is not None and packets > self._misrouted_packets
         self._misrouted_packets = packets
         self._misrouted.update([paths.MISROUTED()] if has_grown else [], now=now)
-        self._senders.update(senders, now=now)
+        found = [paths.SENT_TO_OWN_MAC(segment=each.segment, mac=each.mac) for each in senders]
+        self._senders.update(found, now=now)
         # The holder accepts the replies of its flows, so it has seen only stray packets.
         held = self._held_segments(event.status)
-        lost = [found for found in repliers if found.fields["segment"] not in held]
+        lost = [
+            paths.REPLIES_DROPPED(**each._asdict())
+            for each in repliers
+            if each.segment not in held
+        ]
         self._lost_replies.update(lost, now=now)
 
     def conditions(self) -> list[Condition]:
-        """Return the conditions, with one sender of each kind for each segment."""
-        first: dict[tuple[str, str], Condition] = {}
+        """Return the conditions, with one sender for each segment and family."""
+        first: dict[tuple[str, ...], Condition] = {}
         for sender in (*self._lost_replies.confirmed(), *self._senders.confirmed()):
-            first.setdefault((sender.code, str(sender.fields["segment"])), sender)
+            fields = sender.fields
+            first.setdefault((str(fields["segment"]), str(fields.get("family"))), sender)
         return [*first.values(), *self._misrouted.confirmed()]
 
     def close(self) -> None:
@@ -119,8 +135,8 @@ class SightingMonitor(Component):
                 held.difference_update(group.segments)
         return held
 
-    def _read_senders(self, sock: socket.socket, name: str, report: Kind) -> list[Condition]:
-        """Return a condition for each sender on a segment in a set. Raises OSError."""
+    def _read_senders(self, sock: socket.socket, name: str) -> list[_Sender]:
+        """Return the senders in a set that are on a segment. Raises OSError."""
         kind = netlink.NFTABLES | uapi.NFT_MSG_GETSETELEM
         query = _INET + name_set(POLICY_TABLE, name)
         keys: set[bytes] = set()
@@ -131,7 +147,8 @@ class SightingMonitor(Component):
         for key in sorted(keys):
             if segment := self._segments.get(netlink.text(key[:_NAME_BYTES])):
                 mac = key[_NAME_BYTES : _NAME_BYTES + 6].hex(":")
-                found.append(report(segment=segment, mac=mac))
+                is_ipv6 = key[_FAMILY_AT : _FAMILY_AT + 1] == bytes([socket.AF_INET6])
+                found.append(_Sender(segment, mac, 6 if is_ipv6 else 4))
         return found
 
 

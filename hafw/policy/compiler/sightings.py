@@ -44,8 +44,8 @@ def record_own_mac_senders(table: TableWriter, site: GatewayView) -> None:
     Call it after `add_early_forward_rules`, whose drops must come first.
     """
     key_types = ["ifname", "ether_addr"]
-    for name in (OWN_MAC_SENDERS_SET, LOST_REPLIES_SET):
-        table.set(name, key_types, [], flags=["timeout"], size=ELEMENTS_MAX)
+    table.set(OWN_MAC_SENDERS_SET, key_types, [], flags=["timeout"], size=ELEMENTS_MAX)
+    table.set(LOST_REPLIES_SET, [*key_types, "nf_proto"], [], flags=["timeout"], size=ELEMENTS_MAX)
     for group in sorted(site.cluster.groups.values(), key=lambda group: group.index):
         if group.is_balanced:
             tag = int.from_bytes(dispatch_tag(site.cluster, group))
@@ -59,7 +59,7 @@ def record_own_mac_senders(table: TableWriter, site: GatewayView) -> None:
     for protocol, gateways in (("ip", "@gateways4"), ("ip6", "@gateways6")):
         table.rule(LOST_REPLY, payload(protocol, "daddr", gateways), RETURN)
     # Later TCP segments are left out: they come for a while after a host has used the former MAC.
-    record = _record(LOST_REPLIES_SET, *sender)
+    record = _record(LOST_REPLIES_SET, *sender, {"meta": {"key": "nfproto"}})
     table.rule(LOST_REPLY, tcp_flags(("syn", "ack"), ("syn", "ack")), record)
     table.rule(LOST_REPLY, meta("l4proto", "tcp", "!="), record)
 

@@ -106,7 +106,7 @@ def test_replies_that_a_backup_drops_are_reported(site, family, warnings):
     assert warnings(answer(SYN)) == []
     assert warnings(answer(SYN | ACK), leased("gw1", active=True)) == []
     found = warnings(answer(SYN | ACK), leased("gw1", active=False))
-    assert found == [paths.REPLIES_DROPPED(segment="lan", mac="02:00:00:00:00:01")]
+    assert found == [paths.REPLIES_DROPPED(segment="lan", mac="02:00:00:00:00:01", family=family)]
     site.nft("flush set inet hafw_policy lost_replies")
 
 
