@@ -50,6 +50,7 @@ GATEWAY = (
     Sysctl(
         "net/ipv4/conf/all/arp_filter", "0", "the route to an ARP sender uses another interface"
     ),
+    Sysctl("net/ipv4/conf/all/proxy_arp", "0", "a gateway would answer ARP for other hosts"),
     Sysctl("net/ipv4/conf/all/rp_filter", "0", "packets arrive on the virtual MAC interface"),
     Sysctl("net/ipv4/conf/all/send_redirects", "0", "hosts must not learn a node's own address"),
     Sysctl("net/ipv4/conf/all/accept_redirects", "0", "a router must ignore ICMP redirects"),
@@ -61,6 +62,7 @@ PHYSICAL = (
         "2",
         "ARP requests must not use a VIP of another interface",
     ),
+    Sysctl("net/ipv4/conf/{}/proxy_arp", "0", "a gateway would answer ARP for other hosts"),
     Sysctl("net/ipv4/conf/{}/rp_filter", "0", "packets arrive on the virtual MAC interface"),
     Sysctl("net/ipv4/conf/{}/send_redirects", "0", "hosts must not learn a node's own address"),
     Sysctl(

@@ -86,6 +86,12 @@ METRIC_NOT_ANNOUNCED = Kind(
     "segment {segment}: the BGP neighbours get {network} without hafw's metric",
     "on {node}: let the export filters pass the metric as MED, or routers may keep a dead gateway",
 )
+ANNOUNCEMENTS_SAVED = Kind(
+    "announcements_saved",
+    WARNING,
+    "{file} has hafw's network statements, so FRR would attract traffic at boot before hafw runs",
+    "delete the lines that name a route map hafw-NUMBER from that file on {node}",
+)
 STILL_RELAYING = Kind(
     "still_relaying",
     WARNING,

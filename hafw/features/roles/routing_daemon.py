@@ -6,10 +6,11 @@ import asyncio
 import os
 from collections.abc import Callable
 from contextlib import suppress
+from pathlib import Path
 
 from cluster.leased.placement_file import read_placement
 from cluster.leased.role_publisher import wake_roled
-from hafw.base.conditions import Condition, fitness
+from hafw.base.conditions import Condition, fitness, hafwd
 from hafw.base.errors import KernelError
 from hafw.base.ipc.messages import Fault, LeasedStatus
 from hafw.base.paths import NodePaths
@@ -18,6 +19,7 @@ from hafw.config.model import ClusterConfig
 from hafw.config.routed import ANNOUNCE_TABLE
 from hafw.features.roles.announcer import relay_marker
 from hafw.features.roles.exports import ExportCheck
+from hafw.features.roles.frr import parse_running_config
 from hafw.features.roles.neighbours import Advertised, BgpSession, read_advertised, read_sessions
 from hafw.features.roles.routes import PROTOCOL
 from hafw.kernel.routes import routes_of_protocol
@@ -41,6 +43,17 @@ RELISTING_POLLS = 2
 """How often the advertised routes are listed while nothing changes, and while they are wrong."""
 DOUBTFUL_POLLS = 2
 """The polls without a known holder after which this gateway counts as unable to relay."""
+FRR_FILES = ("/etc/frr/frr.conf", "/etc/frr/bgpd.conf")
+
+
+def saved_announcements() -> list[Condition]:
+    """Return a warning for each file in which `write memory` has saved hafw's statements."""
+    found = []
+    for file in FRR_FILES:
+        with suppress(OSError):
+            if parse_running_config(Path(file).read_text(errors="replace")).networks:
+                found.append(hafwd.ANNOUNCEMENTS_SAVED(file=file))
+    return found
 
 
 def _export_checks(config: ClusterConfig, group: str) -> list[ExportCheck]:
@@ -86,6 +99,7 @@ class RoutingDaemonMonitor(Reconciler):
         self._advertised: dict[BgpSession, Advertised | None] = {}
         self._listed_for: dict[str, int] = {}
         self._listing_age = 0
+        self._saved: list[Condition] = []
 
     def on_event(self, event: NodeEvent) -> None:
         """Follow the gateway's fitness and maintenance."""
@@ -95,7 +109,7 @@ class RoutingDaemonMonitor(Reconciler):
     def conditions(self) -> list[Condition]:
         """Return the differences between the advertised routes and `announce`."""
         found = [check.failure() or check.warning() for check in self._checks]
-        return list(dict.fromkeys(filter(None, found)))
+        return [*dict.fromkeys(filter(None, found)), *self._saved]
 
     def observations(self) -> list[Observation]:
         """Return for each group whether the neighbours get all its prefixes."""
@@ -183,6 +197,7 @@ class RoutingDaemonMonitor(Reconciler):
         if is_due or placed != self._listed_for or used != self._advertised.keys():
             self._listing_age = 0
             self._listed_for = placed
+            self._saved = saved_announcements() if daemon == "frr" else []
             self._advertised = dict.fromkeys(used)
             with suppress(TimeoutError):  # A slow listing is no fault of the gateway.
                 async with asyncio.timeout(ANSWER_S):

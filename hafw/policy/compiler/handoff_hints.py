@@ -53,6 +53,7 @@ from hafw.policy.compiler.expressions import (
 from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.inspection import INSPECT_FLOW, not_inspected, queue_untracked
 from hafw.policy.compiler.sync_classes import accept_as, add_sync_class_rules
+from hafw.policy.schema.marks import mark_mask
 from hafw.policy.schema.model import Dnat, Policy, Rule
 
 _GROUP_AND_OWNER = GROUP_MASK | OWNER_MASK
@@ -184,7 +185,8 @@ def _add_answer_chains(table: TableWriter, site: GatewayView) -> None:
     table.rule("answers", meta_mark_is(ANSWER_TAG_MASK, ANSWER_TAG), jump("answer"))
     table.chain("answer")
     for bit in (1 << shift for shift in range(CHOSEN_SHIFT)):
-        table.rule("answer", meta_mark_is(bit, bit), mark_set(0xFFFFFFFF ^ bit, bit))
+        if bit & mark_mask(site.policy):  # The other bits hold the flow's uplink.
+            table.rule("answer", meta_mark_is(bit, bit), mark_set(0xFFFFFFFF ^ bit, bit))
     hints = meta_mark_is(0x3F << CHOSEN_SHIFT, 0, "!=")
     for ours in _balanced_flow_matches(site):
         matches = hints, ours, not_inspected(site)

@@ -16,6 +16,7 @@ from hafw.policy.compiler.declared_block_list import block_list_warnings
 from hafw.policy.compiler.expressions import Ip, Net
 from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.hint_checks import hint_warnings
+from hafw.policy.compiler.log_points import GROUP as LOG_POINT_GROUP
 from hafw.policy.compiler.nat_coverage import reply_path_warnings
 from hafw.policy.compiler.segment_networks import segment_networks
 from hafw.policy.lint.blocked_forwards import blocked_port_forwards
@@ -27,14 +28,16 @@ from hafw.policy.lint.nft_files import file_warnings
 from hafw.policy.lint.open_forwards import diverted_services, missed_port_forwards
 from hafw.policy.lint.own_networks import list_warnings
 from hafw.policy.lint.partial_refusals import missed_families, missed_interfaces
-from hafw.policy.lint.samples import RuleSampler, SamplePacket, StepsExhaustedError
+from hafw.policy.lint.samples import UNDECLARED, RuleSampler, SamplePacket, StepsExhaustedError
 from hafw.policy.lint.shadowed import shadowed_rules
 from hafw.policy.lint.unmatchable import AddressIndex, unmatchable_conditions
 from hafw.policy.schema.addresses import Entry
 from hafw.policy.schema.conditions import enabled
-from hafw.policy.schema.model import Policy
+from hafw.policy.schema.model import Log, Policy
 from hafw.policy.schema.nat import Dnat, public_places, vips_on
 from hafw.policy.schema.nptv6 import NeutralMapping
+from hafw.policy.testing.ranges import EVERYTHING
+from hafw.policy.testing.traffic import SiteTraffic
 
 WARNINGS_MAX = 20
 YAML_CHARACTERS_MAX = 500_000
@@ -82,6 +85,7 @@ def lint(policy: Policy, cluster: ClusterConfig) -> list[str | Gap]:
         unmatchable_conditions(policy, cluster),
         hint_warnings(policy, cluster),
         uplink_warnings(policy, cluster),
+        reserved_log_groups(policy, cluster),
     )
     return list(found)
 
@@ -100,6 +104,7 @@ def _sampled_gaps(policy: Policy, cluster: ClusterConfig) -> Iterator[Gap]:
         bypassed_hosts,
         missed_interfaces,
         exposed_management_ports,
+        open_resolvers,
     )
     seen = set()
     for site, check in product(sites.values(), checks):
@@ -249,6 +254,41 @@ def _exposing_rules(sampler: RuleSampler, sender: str, port: str) -> Iterator[in
             is_forwarded = sampler.deciding_rule(packet, rule) == number
             if is_forwarded and accepts(on_backup) and not accepts(on_active):
                 yield number
+
+
+# ---- Find rules that let the Internet use the site's resolver -----------------------------------
+# dnsmasq answers whoever reaches it. Other servers have access lists of their own.
+
+
+def open_resolvers(sampler: RuleSampler) -> Iterator[Gap]:
+    """Yield a gap for each rule without `source` that opens dnsmasq to the Internet."""
+    policy = sampler.site.policy
+    cluster = sampler.site.cluster
+    if not any(service.preset.has_dnsmasq_options for service in cluster.services.values()):
+        return
+    for place, family in product(SiteTraffic(policy, cluster).internet(EVERYTHING), (4, 6)):
+        zone = sampler.zone_of(place)
+        stranger = sampler.hosts(UNDECLARED, family)[0][0]
+        for number, rule in sampler.rules_between(zone, "self"):
+            if rule.action != "accept" or rule.source or rule.destination:
+                continue
+            packet = SamplePacket(zone, "self", family, stranger, 0, ("udp", 53))
+            if sampler.deciding_rule(packet) == number:
+                yield Gap(
+                    (f"rules.{number}",),
+                    f"rules.{number} lets anybody behind {place} use dnsmasq, also for attacks on "
+                    "others. Name only inner zones in `from`, or list the clients under `source`",
+                )
+
+
+def reserved_log_groups(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
+    """Yield a warning for each use of the NFLOG group that `hafwctl log` reads."""
+    advice = f"NFLOG group {LOG_POINT_GROUP} is that of `hafwctl log`; choose another"
+    for number, rule in enabled(policy.rules):
+        if isinstance(rule.log, Log) and rule.log.group == LOG_POINT_GROUP:
+            yield f"rules.{number}: {advice}"
+    if cluster.accounting and LOG_POINT_GROUP in cluster.accounting.log_groups:
+        yield f"accounting.log_groups in cluster.yaml: {advice}"
 
 
 # ---- Find port forwards that take their port on more VIPs than they can be meant for ------------

@@ -99,7 +99,7 @@ def test_what_cannot_be_said(load, text, words):
     ],
 )
 def test_what_does_nothing(load, text, words):
-    (warning,) = policy_warnings(*load(text, balance="off"))
+    (warning,) = policy_warnings(*load(text, balance='"off"'))
     assert words in warning
 
 
@@ -146,3 +146,14 @@ def test_an_engine_without_a_rule_is_a_warning_and_adds_no_rules(load):
 
 def test_no_packet_count_is_taken_for_inspection():
     assert set(map(hint_after_packets, HANDOFF_STEPS)).isdisjoint(INSPECT_HINTS)
+
+
+@pytest.mark.parametrize(
+    ("uplinks", "bits"), [("", 16), ("uplinks: {wan: {via: [198.51.100.10]}}\n", 8)]
+)
+def test_a_classifiers_mark_cannot_change_the_uplink(load, uplinks, bits):
+    made = compile_policy(*load(DECLARED + uplinks + rule("ask: dns"), balance="off"), "gw1")
+    added = [
+        command["add"]["rule"] for command in made["nftables"] if "rule" in command.get("add", {})
+    ]
+    assert len([found for found in added if found["chain"] == "answer"]) == bits + 1

@@ -9,9 +9,11 @@ import pytest
 
 from hafw.config.document import parse_document
 from hafw.policy.lint import samples
-from hafw.policy.lint.warnings import policy_warnings
+from hafw.policy.lint.gap import Gap
+from hafw.policy.lint.warnings import lint, policy_warnings
 from hafw.policy.reader import validate_policy
 from hafw.revisions.validation import check_file
+from tests.support.config_edits import edited
 from tests.unit.hafw.policy.test_policy_warnings import LAB, LAB_FOLDER
 
 HEAD = """zones: {lan: [lan], wan: [wan]}
@@ -159,3 +161,27 @@ def test_check_reports_weekdays_outside_utc_with_their_line(
     warnings = check_file(file, LAB_FOLDER / "cluster.yaml").warnings
     assert len(warnings) == count
     assert all(warning.endswith("in UTC (rules.0 is on line 4)") for warning in warnings)
+
+
+@pytest.mark.parametrize(
+    ("rules", "is_open"),
+    [
+        ("{from: wan, to: self, services: dns, action: accept}", True),
+        ("{from: any, to: self, action: accept}", True),
+        ("{from: lan, to: self, services: dns, action: accept}", False),
+        ("{from: wan, to: self, source: office, services: dns, action: accept}", False),
+        ("{from: wan, to: self, action: drop}, {from: any, to: self, action: accept}", False),
+    ],
+)
+def test_a_rule_that_opens_dnsmasq_to_the_internet_is_a_gap(rules, is_open):
+    cluster = edited({"services.dns": {"unit": "dnsmasq"}})
+    policy = validate_policy(parse_document("p", f"{HEAD}rules: [{rules}]\n"), cluster)
+    gaps = [found.text for found in lint(policy, cluster) if isinstance(found, Gap)]
+    assert [text.split()[0] for text in gaps if "dnsmasq" in text] == ["rules.0"] * is_open
+    assert not any("dnsmasq" in warning for warning in warned(rules))
+
+
+def test_the_log_group_of_hafwctl_log_is_reported():
+    (warning,) = warned("{from: lan, to: wan, action: accept, log: {group: 26726}}")
+    assert warning.startswith("rules.0: NFLOG group 26726")
+    assert warned("{from: lan, to: wan, action: accept, log: {group: 2}}") == []

@@ -7,6 +7,7 @@ from contextlib import suppress
 
 import pytest
 
+from hafw.features.roles import routing_daemon
 from hafw.features.roles.exports import UNSENT_POLLS, ExportCheck
 from hafw.features.roles.frr import (
     ANSWER_S,
@@ -250,3 +251,14 @@ def test_only_a_takeover_with_a_small_table_causes_a_refresh(
     edits = [command.split()[0] for command in asked if "hafw-refresh" in command]
     assert edits == ["bgp", "no"] * refreshes
     assert not client.error
+
+
+def test_statements_that_write_memory_has_saved_are_reported(tmp_path, monkeypatch):
+    file = tmp_path / "frr.conf"
+    monkeypatch.setattr(routing_daemon, "FRR_FILES", (str(file), str(tmp_path / "missing")))
+    file.write_text("router bgp 65001\n  network 10.9.0.0/24\n")
+    assert routing_daemon.saved_announcements() == []
+    file.write_text("router bgp 65001\n  network 10.9.0.0/24 route-map hafw-100\n")
+    assert [found.code for found in routing_daemon.saved_announcements()] == [
+        "announcements_saved"
+    ]
