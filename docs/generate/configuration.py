@@ -14,7 +14,6 @@ from typing import Any
 import click
 from pydantic import BaseModel
 
-from docs.generate.constraints import CLUSTER_CONSTRAINTS, POLICY_CONSTRAINTS
 from hafw.config.fields import PATTERN_DESCRIPTIONS, PATTERN_NAMES
 from hafw.config.model import ClusterConfig
 from hafw.config.problems import describe_format, describe_range
@@ -28,8 +27,8 @@ Schema = dict[str, Any]
 
 def pages() -> dict[str, str]:
     """Return the content of each generated configuration reference file, by file name."""
-    cluster = _Page(ClusterConfig, "cluster.yaml", CLUSTER_CONSTRAINTS).text()
-    policy = _Page(Policy, "policy.yaml", POLICY_CONSTRAINTS).text()
+    cluster = _Page(ClusterConfig, "cluster.yaml").text()
+    policy = _Page(Policy, "policy.yaml").text()
     return {
         "cluster.md": cluster,
         "cluster.schema.json": _json(ClusterConfig),
@@ -76,10 +75,9 @@ class _Page:
     Schema.
     """
 
-    def __init__(self, model: type[BaseModel], file: str, relations: tuple[str, ...]) -> None:
+    def __init__(self, model: type[BaseModel], file: str) -> None:
         self._schema = model.model_json_schema(by_alias=True)
         self._file = file
-        self._relations = relations
         self._seen: set[str] = set()
 
     def text(self) -> str:
@@ -88,7 +86,8 @@ class _Page:
             f"# {self._file}",
             "",
             "Generated from the models (`python -m docs.generate.configuration`); do not edit. "
-            "Unknown keys and keys given twice are errors.",
+            "Unknown keys and keys given twice are errors. "
+            "`hafwctl check` names any settings that contradict each other.",
             "",
             *self._section("", self._schema),
             "## Names",
@@ -97,10 +96,6 @@ class _Page:
                 f"- *{name}*: {PATTERN_DESCRIPTIONS[pattern].removeprefix(f'a {name}: ')}"
                 for pattern, name in PATTERN_NAMES.items()
             ),
-            "",
-            "## What must agree",
-            "",
-            *(f"- {relation}" for relation in self._relations),
         ]
         return "\n".join(lines) + "\n"
 
