@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hafw.base.conditions.model import FAILURE, WARNING, Follows, Kind
+from hafw.base.conditions.model import FAILURE, WARNING, Follows, Kind, Need
 
 LINK_FORWARDED = Kind(
     "link_forwarded",
@@ -22,6 +22,8 @@ REPLIES_DROPPED = Kind(
     FAILURE,
     "segment {segment}: {mac} sends IPv{family} replies to this BACKUP, which drops them",
     "on the router or host {mac}, make the VIP on {segment} the next hop",
+    takes=Need.ROUTER,
+    takes_as_backup=True,
 )
 MISROUTED = Kind(
     "connections_misrouted",

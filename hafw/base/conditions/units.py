@@ -29,6 +29,7 @@ NO_NAME_SERVER = Kind(
     "service {service} cannot resolve outside names, because {file} has no usable name server",
     "add a name server to that file on {node}, or a line server=ADDRESS to dnsmasq's file",
     extra=["groups"],
+    takes=Need.NAMES,
 )
 """dnsmasq has no upstream server on this gateway, or would have none after a takeover."""
 

@@ -35,7 +35,7 @@ UPLINK_MTUS = (576, 1000, 1200, 1280, 1340, 1380, 1400, 1420, 1440, 1460, 1480, 
 OWN_MAC_SENDERS_SET = "own_mac_senders"
 """The set with the interface and MAC of each host that sends a group's packets to our own MAC."""
 LOST_REPLIES_SET = "lost_replies"
-"""The same, with the IP version, for the hosts whose replies to new connections are dropped for that reason."""
+"""The set with the interface, MAC and family of each host whose replies are dropped there."""
 TUNNEL_ENDS_SET = "tunnel_ends{}"
 """The sets, by IP version, with the addresses and destination port of forwarded tunnels."""
 SIGHTING_S = 3

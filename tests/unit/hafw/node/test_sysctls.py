@@ -17,3 +17,9 @@ def test_only_a_segment_with_accept_ra_takes_advertisements_while_forwarding(mon
         ("net/ipv6/conf/wan0/accept_ra", "2"),
     ]
     assert ("net/ipv6/conf/wan0/disable_ipv6", "0") in found, "even without an IPv6 address"
+
+
+def test_a_gateway_answers_no_arp_request_for_other_hosts():
+    found = {setting.key: setting.value for setting in node_sysctls(CONFIG.nodes["gw1"])}
+    for device in ("all", "lan0", "wan0"):
+        assert found[f"net/ipv4/conf/{device}/proxy_arp"] == "0"

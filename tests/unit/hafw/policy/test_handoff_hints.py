@@ -99,7 +99,7 @@ def test_what_cannot_be_said(load, text, words):
     ],
 )
 def test_what_does_nothing(load, text, words):
-    (warning,) = policy_warnings(*load(text, balance='"off"'))
+    (warning,) = policy_warnings(*load(text, balance="off"))
     assert words in warning
 
 

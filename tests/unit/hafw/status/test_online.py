@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 from ruamel.yaml import YAML
 
-from hafw.base.conditions import fitness, hafwd, leased, providers, units
+from hafw.base.conditions import fitness, hafwd, leased, paths, providers, units
 from hafw.base.ipc.messages import VoterSetStatus
 from hafw.config.load import parse_cluster
 from hafw.status.document import merge
@@ -120,6 +120,18 @@ def test_hosts_have_internet_while_one_uplink_that_is_no_tunnel_is_up(uplinks, s
     document = status(Cluster().alarm("gw1", "hafwd", *uplinks))
     assert document["verdict"]["state"] == state
     assert document["healthy"] is (state == "online")
+
+
+def test_name_servers_count_on_the_active_gateway_and_dropped_replies_on_a_backup():
+    lack = units.NO_NAME_SERVER(service="dns", groups=["main"], file="/etc/resolv.conf")
+    verdict = status(Cluster().alarm("gw1", "hafwd", line(), lack), office())["verdict"]
+    assert verdict["summary"] == "hosts have no name service"
+    document = status(
+        Cluster().alarm("gw1", "hafwd", line()).alarm("gw2", "hafwd", lack), office()
+    )
+    assert (lost(document), document["healthy"]) == ([], False)
+    dropped = paths.REPLIES_DROPPED(segment="wan", mac=MAC, family=4)
+    assert lost(status(Cluster().alarm("gw2", "hafwd", dropped))) == [("router", 4, dropped.code)]
 
 
 def test_a_dead_port_takes_the_line_or_the_router_by_its_segment():
