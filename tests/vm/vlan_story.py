@@ -36,6 +36,7 @@ POLICY = {
 }
 DNSMASQ = """interface=hv*
 bind-dynamic
+no-resolv
 dhcp-authoritative
 dhcp-range=192.0.2.100,192.0.2.199,255.255.255.0,12h
 """
