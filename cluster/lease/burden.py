@@ -156,3 +156,9 @@ class Comparison(msgspec.Struct, frozen=True):
         """Return True if no candidate, synced or not, is lighter than the node."""
         total = self.burdens[node].total
         return not any(other.total.is_lighter(total) for other in self.burdens.values())
+
+    def is_shared(self, node: int) -> bool:
+        """Return True if another candidate has the node's faults, and none has lighter ones."""
+        total = self.burdens[node].total
+        alike = [other for other in self.burdens.values() if other.total == total]
+        return len(alike) > 1 and self.is_lightest(node)

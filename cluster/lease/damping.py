@@ -14,6 +14,8 @@ count:
 
 - being unsynced, because every planned move leaves a node unsynced for a while;
 - silence while the node's lease still runs, which is what a long lease is for;
+- a fault that the candidates share. They notice its beginning and its end at different times. So a
+  loss is withdrawn when a peer shows the same faults, and a peer's earlier recovery is no loss;
 - anything that happens while the node is drained or in maintenance.
 
 Each `quiet_max` without a loss removes one loss, which halves the next wait. A node that flaps
@@ -64,6 +66,12 @@ class _Record(msgspec.Struct):
     fit_since_ns: int = 0
     counted_ns: int = 0
     """The time up to which stable periods have been credited."""
+    tolerated: int = 0
+    """The cost of the faults that the node has had since no other one was better off."""
+    before: _Record | None = None
+    """The record without its latest losses, while their faults last and may prove to be shared."""
+    cost: int = 0
+    """The cost of the faults at the latest loss."""
 
 
 class Damping:
@@ -81,8 +89,34 @@ class Damping:
         doublings = max(0, losses - self._params.losses)
         return min(self._params.quiet_ns << doublings, self._params.quiet_ns_max)
 
-    def observe(self, node: int, fault: str, now_ns: int) -> bool:
-        """Record a node's current fault ("" if fit). Return True for a loss that damps it."""
+    def is_to_blame(self, node: int, cost: int, *, is_worse: bool) -> bool:
+        """Record the cost of a node's faults. Return True if they have made it worse off.
+
+        That is not so if only the others have recovered. A `cost` of 0 is unknown or none.
+        """
+        record = self._records.setdefault(node, _Record())
+        if cost < record.cost:
+            record.before = None
+        if is_worse and not 0 < cost <= record.tolerated:
+            return True
+        record.tolerated = cost
+        return False
+
+    def unproven(self) -> list[int]:
+        """Return the nodes whose latest loss may still prove to be shared."""
+        return [node for node, record in self._records.items() if record.before]
+
+    def withdraw(self, node: int, cost: int) -> None:
+        """Undo the latest losses of a node, if the faults that it now shares include theirs."""
+        record = self._records[node]
+        if record.before and cost >= record.cost:
+            self._records[node] = msgspec.structs.replace(record.before, tolerated=cost)
+
+    def observe(self, node: int, fault: str, now_ns: int, cost: int = 0) -> bool:
+        """Record a node's current fault ("" if fit). Return True for a loss that damps it.
+
+        Only a loss with a `cost` can be withdrawn.
+        """
         record = self._records.setdefault(node, _Record())
         if record.fault == fault:
             return False
@@ -94,6 +128,9 @@ class Damping:
         if was != "":
             return False  # It was already unfit, or its state was unknown.
         self._decay(record, now_ns)
+        earlier = record.before or msgspec.structs.replace(record, fault="")
+        record.before = earlier if cost else None
+        record.cost = cost
         record.losses = min(record.losses + 1, self._losses_max)
         record.why = fault
         return record.losses >= self._params.losses
@@ -109,6 +146,7 @@ class Damping:
         if record is None or not record.losses:
             return False
         record.losses = 0
+        record.before = None
         return True
 
     def keep_only(self, nodes: Collection[int]) -> None:

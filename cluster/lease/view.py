@@ -1001,15 +1001,15 @@ class FlapWatch:
 
     def on_heartbeat(self, peer: PeerView, now_ns: int) -> None:
         """Record the peer's fitness for each group from its latest heartbeat."""
-        for index, (order, damping) in self._groups.items():
+        for index, (order, _) in self._groups.items():
             beat = peer.groups.get(index)
             if beat is None or peer.node_id not in order:
                 continue
             fault = "" if beat.upstream else NO_UPSTREAM
             fault = fault if beat.carrier else beat.reason
-            if fault and self._is_lightest(peer.node_id, index, now_ns):
-                fault = ""
-            self._observe(damping, peer.node_id, fault, now_ns)
+            advertised = peer.burdens.get(index)
+            burden = advertised[0] if advertised else NO_BURDEN
+            self._weigh(peer.node_id, index, fault, burden, now_ns)
 
     def on_restart(self, node: int, now_ns: int) -> None:
         """Count a restart of the peer's hafw-leased as a loss in each of its groups."""
@@ -1047,10 +1047,9 @@ class FlapWatch:
         if group not in self._groups:
             return
         fitness = self._view.fitness
-        fault = ""
-        if group in fitness.burdens and not self._is_lightest(self._own, group, now_ns):
-            fault = fitness.why_not(group) or fitness.upstream(group)
-        self._observe(self._groups[group][1], self._own, fault, now_ns)
+        burden = fitness.burdens.get(group)
+        fault = (fitness.why_not(group) or fitness.upstream(group)) if burden else ""
+        self._weigh(self._own, group, fault, burden or NO_BURDEN, now_ns)
 
     def listened_until(self, at_ns: int) -> None:
         """Record that the loop was not stalled until `at_ns`, although it sent no heartbeat."""
@@ -1064,6 +1063,19 @@ class FlapWatch:
                     damping.clear(node)
         self._cleared = dict(cleared)
 
+    def _weigh(self, node: int, group: int, fault: str, burden: Burden, now_ns: int) -> None:
+        """Record a node's fault as far as it is its own, and withdraw losses that are shared."""
+        damping = self._groups[group][1]
+        cost = burden.total.amount
+        is_worse = bool(fault) and not self._is_lightest(node, group, now_ns)
+        if not damping.is_to_blame(node, cost, is_worse=is_worse):
+            fault = ""
+        self._observe(damping, node, fault, now_ns, cost)
+        for suspect in damping.unproven():
+            comparison = self._view.comparison(group, now_ns)
+            if comparison is not None and comparison.is_shared(suspect):
+                damping.withdraw(suspect, comparison.burdens[suspect].total.amount)
+
     def _is_lightest(self, node: int, group: int, now_ns: int) -> bool:
         """Return True if no candidate is better off than the node, so its faults are no loss."""
         fitness = self._view.fitness
@@ -1074,12 +1086,14 @@ class FlapWatch:
         comparison = self._view.comparison(group, now_ns)
         return comparison is not None and comparison.is_lightest(node)
 
-    def _observe(self, damping: Damping, node: int, fault: str, now_ns: int) -> None:
+    def _observe(
+        self, damping: Damping, node: int, fault: str, now_ns: int, cost: int = 0
+    ) -> None:
         """Record a node's fault for one group, unless it is drained or in maintenance."""
         standing = self._view.standing
         if node in standing.last or node in standing.out:
             damping.excuse(node)
-        elif damping.observe(node, fault, now_ns):
+        elif damping.observe(node, fault, now_ns, cost):
             self._view.counters["nodes_damped"] += 1
 
     # ---- telling ------------------------------------------------------------------------------

@@ -335,6 +335,28 @@ def test_a_cable_that_flaps_beside_a_shared_fault_is_damped():
     assert machine.core.view.flaps.damped(GROUP, machine.local(site.world.now)) == {1}
 
 
+WEB = Faults(checks=frozenset({"web"}))
+
+
+@pytest.mark.parametrize(
+    "steps",
+    [
+        [(1, DNS), (2, DNS), (1, Faults()), (2, Faults())],
+        [(2, WAN), (1, WAN), (1, Faults()), (2, Faults())],
+        [(2, DNS), (1, WEB), (2, DNS | WEB), (1, DNS | WEB)]
+        + [(1, DNS), (2, DNS), (2, Faults()), (1, Faults())],
+    ],
+)
+def test_a_shared_fault_damps_nobody_whoever_notices_it_first(steps):
+    site = Site()
+    for node, faults in steps * 3:
+        site.set(node, faults)
+        site.wait(2 * LEASE_NS)
+    for node in (1, 2):
+        machine = site.world.nodes[node]
+        assert machine.core.view.flaps.damped(GROUP, machine.local(site.world.now)) == set()
+
+
 @pytest.mark.parametrize("older", [1, 2])
 def test_beside_an_older_release_only_a_gateway_without_faults_takes_over(older):
     site = Site()
