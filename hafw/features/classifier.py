@@ -83,14 +83,14 @@ class ClassifierDaemon(AuxiliaryDaemon):
         return NextPass(poll_s=CLASSD_POLL_S)
 
     def conditions(self) -> list[Condition]:
-        """Return hafw-classd's own conditions, and whether it is misconfigured or has crashed."""
+        """Return hafw-classd's own conditions, and whether it is misconfigured."""
         if not self._classifiers():
             return []
         report = ClassdReport.read(self._paths)
         found = received(report.alarms, report.conditions, FROM_SERVICES)
         if self._write_error:
             found.append(hafwd.CLASSD_NOT_CONFIGURED(error=self._write_error))
-        return found + self._recent_crash(hafwd.CLASSD_CRASHED)
+        return found
 
     def counters(self) -> dict[str, int]:
         """Return the counters from hafw-classd's report, and how often it has crashed."""

@@ -131,7 +131,9 @@ class StatusCollector:
         The devices are left out: reading them is costly, and hafw-leased reports their faults.
         """
         own = process_state(os.getpid())
-        daemons = [DaemonFacts("hafwd", "up", os.getpid(), None if own is None else own[1])]
+        up_s = None if own is None else own[1]
+        exits = self._children.own_exits.count
+        daemons = [DaemonFacts("hafwd", "up", os.getpid(), up_s, exits=exits)]
         daemons.append(self._child_facts("leased", leased))
         if self._is_gateway:
             has_syncd = self._daemons.has_syncd
@@ -166,6 +168,7 @@ class StatusCollector:
         facts = daemon_facts(
             self._paths, name, answer, restarts=report.restarts, reason_down=report.last_exit
         )
+        facts = replace(facts, exits=report.crashes)
         if report.state is ChildState.STOPPING and facts.state != "down":
             return replace(facts, state="stopping")
         return facts

@@ -11,16 +11,12 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-from hafw.base.conditions import Condition
-from hafw.base.conditions.model import Kind
 from hafw.base.paths import NodePaths
 from hafw.base.process.instance import running_pid
 from hafw.runtime.children import Children
 from hafw.runtime.component import Reconciler
 from hafw.runtime.supervisor import AuxiliaryTimers, ChildReport
 
-CRASH_ALARM_S = 60.0
-"""How long a daemon's crash is reported."""
 START_POLLS = 60
 """The polls without a first sign of life after which a starting daemon is killed."""
 
@@ -36,7 +32,7 @@ class AuxiliaryDaemonSpec(NamedTuple):
 
 
 class AuxiliaryDaemon(Reconciler):
-    """A component that starts or adopts one daemon, and notices when it crashes or hangs.
+    """A component that starts or adopts one daemon, and notices when it hangs.
 
     `arguments` follow the module on the daemon's command line. `wanted` says whether the daemon
     is to run from the start.
@@ -93,13 +89,6 @@ class AuxiliaryDaemon(Reconciler):
             self._on_exit()
         elif not self._is_current():
             self._children.restart(name)
-
-    def _recent_crash(self, kind: Kind) -> list[Condition]:
-        """Return a condition of this kind if the daemon has crashed within `CRASH_ALARM_S`."""
-        child = self._child
-        if child.since_crash_s is None or child.since_crash_s >= CRASH_ALARM_S:
-            return []
-        return [kind(reason=child.last_crash)]
 
     def _silent_s(self, reported_at: float, *, now: float) -> float:
         """Return how long the daemon has been running since its last report."""

@@ -12,16 +12,20 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import assert_never
 
+import msgspec
 import structlog
 
 from hafw.base.conditions import Condition
 from hafw.base.conditions.leased import LOCKOUT_ENDING
+from hafw.base.durable import write_atomically
+from hafw.base.errors import StateError
 from hafw.base.paths import NodePaths
 from hafw.base.process.instance import running_pid
 from hafw.config.cpus import CpuPlan
 from hafw.config.model import ClusterConfig
 from hafw.runtime.clients.client import LocalClient, Unavailable
-from hafw.runtime.component import LeasedPolled, NextPass, NodeEvent, Reconciler
+from hafw.runtime.component import LeasedPolled, NextPass, NodeEvent, Reconciler, StopRequested
+from hafw.runtime.exits import Exits
 from hafw.runtime.processes import Processes
 from hafw.runtime.supervisor import (
     AuxiliaryTimers,
@@ -40,6 +44,7 @@ from hafw.runtime.supervisor import (
     Supervisor,
 )
 
+EXITS_FILE = "hafwd-exits.json"
 STOP_POLL_S = 1.0
 """How often a hafw-leased that is slow to stop is asked whether it still works."""
 
@@ -66,9 +71,10 @@ class Children(Reconciler):
         super().__init__()
         self._log = log
         self._paths = paths
+        self._stable_s_max = config.damping.quiet_s_max
         self._main = tuple(commands)
         self._commands = dict(commands)
-        self._supervisor = Supervisor(self._main)
+        self._supervisor = Supervisor(self._main, self._stable_s_max)
         self._processes = Processes(
             paths, self._commands, cpus, self._on_exit, config, reaps_adopted=reaps_adopted
         )
@@ -77,9 +83,10 @@ class Children(Reconciler):
         self._signalled: set[str] = set()
         """The daemons that were asked to stop, so that their exit is no warning."""
         self._all_stopped = asyncio.Event()
-        for name in commands:
-            if running_pid(paths, name) is not None:
-                self.want(name)
+        running = [name for name in commands if running_pid(paths, name) is not None]
+        for name in running:
+            self.want(name)
+        self.own_exits = self._count_own_exits(has_orphans=bool(running))
 
     @property
     def names(self) -> list[str]:
@@ -128,7 +135,9 @@ class Children(Reconciler):
                     self.record_answer("leased")
 
     def on_event(self, event: NodeEvent) -> None:
-        """Restart the main daemons if the peers refuse them (`cluster.lease.lockout`)."""
+        """Note an orderly stop. Restart daemons that peers refuse (`cluster.lease.lockout`)."""
+        if isinstance(event, StopRequested):
+            self._save_own_exits(self.own_exits, is_running=False)
         if not isinstance(event, LeasedPolled) or event.status is None:
             return
         codes = {condition.code for condition in event.status.conditions}
@@ -163,12 +172,35 @@ class Children(Reconciler):
         return NextPass(poll_s=None if deadline is None else deadline - time.monotonic())
 
     def conditions(self) -> list[Condition]:
-        """Return a failure for each main daemon that is down, held back or not answering."""
-        return self._supervisor.conditions(now=time.monotonic())
+        """Return the daemons that are down, held back or not answering, or that have exited."""
+        now = time.monotonic()
+        own = self.own_exits.conditions("hafwd", self._stable_s_max, now=now)
+        return self._supervisor.conditions(now=now) + own
 
     def close(self) -> None:
         """Stop watching the daemons, and leave them running."""
         self._processes.close()
+
+    def _count_own_exits(self, *, has_orphans: bool) -> Exits:
+        """Return the exits of hafwd, including that of a predecessor which was not told to stop.
+
+        If no daemon has outlived that hafwd, the whole node went down, and the count starts anew.
+        """
+        exits = Exits()
+        if has_orphans:
+            with suppress(OSError, msgspec.DecodeError):
+                saved = (self._paths.run / EXITS_FILE).read_bytes()
+                exits, was_running = msgspec.json.decode(saved, type=tuple[Exits, bool])
+                if was_running:
+                    exits.record("", now=time.monotonic())
+        self._save_own_exits(exits, is_running=True)
+        return exits
+
+    def _save_own_exits(self, exits: Exits, *, is_running: bool) -> None:
+        """Leave the exits for the next hafwd. A full /run must not stop this one."""
+        with suppress(StateError):
+            saved = msgspec.json.encode((exits, is_running))
+            write_atomically(self._paths.run / EXITS_FILE, saved, mode=0o600)
 
     def _submit(self, event: Event) -> None:
         """Queue an event for the supervisor."""

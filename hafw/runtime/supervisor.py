@@ -25,6 +25,7 @@ child in DOWN.
 
 from __future__ import annotations
 
+import math
 from enum import Enum
 from typing import assert_never
 
@@ -32,6 +33,7 @@ import msgspec
 
 from hafw.base.conditions import Condition, hafwd
 from hafw.base.conditions.model import sentences
+from hafw.runtime.exits import Exits
 
 BACKOFF_S_MIN = 0.1
 BACKOFF_S_MAX = 5.0
@@ -139,7 +141,6 @@ class ChildReport(msgspec.Struct, frozen=True):
     crashes: int = 0
     """How often the child has exited, or failed to start, while it should have been running."""
     last_crash: str = ""
-    since_crash_s: float | None = None
 
 
 class AuxiliaryTimers(msgspec.Struct, frozen=True):
@@ -176,21 +177,20 @@ class _Child(msgspec.Struct):
     give_up_at: float | None = None
     """When a shutdown stops waiting for the child; None once that time has passed."""
     last_exit: str = ""
-    crashes: int = 0
-    last_crash: str = ""
-    crashed_at: float | None = None
+    exits: Exits = msgspec.field(default_factory=Exits)
 
 
 class Supervisor:
     """The state machine for all children. `names` are the main ones, in the order they stop."""
 
-    def __init__(self, names: tuple[str, ...]) -> None:
+    def __init__(self, names: tuple[str, ...], stable_s_max: float = math.inf) -> None:
+        self._stable_s_max = stable_s_max
         self._main = [_Child(name) for name in names]
         self._children = {child.name: child for child in self._main}
         self._stopping_since: float | None = None
 
     def add_auxiliary(self, name: str, timers: AuxiliaryTimers) -> None:
-        """Add a child that is stopped after the main ones and raises no alarms here."""
+        """Add a child that is stopped after the main ones. Only its exits are reported here."""
         assert name not in self._children, name
         self._children[name] = _Child(name, timers)
 
@@ -283,7 +283,7 @@ class Supervisor:
         return min(times, default=None)
 
     def conditions(self, *, now: float) -> list[Condition]:
-        """Return a failure for each main child that is down, held back or not answering."""
+        """Return each main child that is down, held back or not answering, and all exits."""
         found = []
         for child in self._main:
             daemon = child.name
@@ -297,6 +297,9 @@ class Supervisor:
                     found.append(hafwd.CHILD_NOT_STARTED(daemon=daemon, reason=reason))
                 elif child.last_exit:
                     found.append(hafwd.CHILD_EXITED(daemon=daemon, reason=child.last_exit))
+        for child in self._children.values():
+            if child.wanted:
+                found += child.exits.conditions(child.name, self._stable_s_max, now=now)
         return found
 
     def alarms(self, *, now: float) -> list[str]:
@@ -320,9 +323,8 @@ class Supervisor:
             up_s=None if child.pid is None else now - child.up_since,
             silent_s=None if child.pid is None else now - child.answered_at,
             last_exit=child.last_exit or ("" if child.wanted else child.unwanted_reason),
-            crashes=child.crashes,
-            last_crash=child.last_crash,
-            since_crash_s=None if child.crashed_at is None else now - child.crashed_at,
+            crashes=child.exits.count,
+            last_crash=child.exits.reason,
         )
 
     def _terminate(self, child: _Child, now: float) -> SignalChild:
@@ -343,9 +345,7 @@ class Supervisor:
         if child.once:
             child.wanted = False
         elif child.state is not ChildState.STOPPING:
-            child.crashes = child.crashes + 1
-            child.last_crash = how
-            child.crashed_at = now
+            child.exits.record(how, now=now)
         child.state = ChildState.DOWN
         child.starting = False
         child.last_exit = how

@@ -26,6 +26,7 @@ class DaemonFacts(msgspec.Struct, frozen=True):
     reason: str = ""
     stopped: bool = False
     """True if SIGSTOP or a debugger has stopped the process."""
+    exits: int | None = None
 
 
 class GateFacts(msgspec.Struct, frozen=True):

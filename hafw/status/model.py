@@ -60,6 +60,8 @@ class DaemonRow(TypedDict):
     """Why the daemon is not up: its last error, or what it waits for."""
     stopped: NotRequired[bool]
     """True if SIGSTOP or a debugger has stopped the process."""
+    exits: NotRequired[int | None]
+    """How often the daemon has exited or failed to start, although it was not told to stop."""
 
 
 class GroupRow(TypedDict):

@@ -171,7 +171,7 @@ def _node_tables(config: ClusterConfig, facts: NodeFacts) -> StatusTables:
         {
             "node": facts.node, "daemon": daemon.daemon, "state": daemon.state,
             "pid": daemon.pid, "up_s": rounded(daemon.up_s), "restarts": daemon.restarts,
-            "reason": daemon.reason, "stopped": daemon.stopped,
+            "reason": daemon.reason, "stopped": daemon.stopped, "exits": daemon.exits,
         }
         for daemon in facts.daemons
     ]  # fmt: skip

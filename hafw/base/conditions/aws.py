@@ -102,4 +102,9 @@ NO_BOTOCORE = Kind(
     "on {node}: `pip install --require-hashes -r requirements/aws.txt`, with the pip of hafw's "
     "virtual environment",
 )
-AWSD_CRASHED = Kind("awsd_crashed", FAILURE, "AWS: hafw-awsd was down: {reason}")
+AWSD_CRASHED = Kind(
+    "awsd_crashed",
+    FAILURE,
+    "AWS: hafw-awsd was down: {reason}",
+    follows=[Follows("daemon_keeps_exiting", where={"daemon": "awsd"}, node="node")],
+)

@@ -42,13 +42,24 @@ CHILD_NOT_STARTED = Kind(
     "hafw-{daemon} is not started: {reason}",
     follows=[_WITHOUT_POLICY],
 )
+DAEMON_KEEPS_EXITING = Kind(
+    "daemon_keeps_exiting",
+    FAILURE,
+    "{program} keeps exiting, {count} times so far[: {reason}]",
+    "on {node}: `journalctl -u hafwd`; after an upgrade, go back to the previous release",
+    extra=["daemon"],
+    follows=[Follows("daemon_down", node="node", daemon="daemon")],
+)
 COMPONENT_FAILED = Kind(
     "component_failed", FAILURE, "{error} (in hafwd's {what}, which keeps trying)"
 )
 """A system call has failed in one part of hafwd. The other parts go on."""
 
 ACCTD_CRASHED = Kind(
-    "acctd_crashed", FAILURE, "accounting: hafw-acctd was down, records are missing: {reason}"
+    "acctd_crashed",
+    FAILURE,
+    "accounting: hafw-acctd was down, records are missing: {reason}",
+    follows=[Follows("daemon_keeps_exiting", where={"daemon": "acctd"}, node="node")],
 )
 ACCTD_HANGS = Kind(
     "acctd_hangs",
@@ -59,7 +70,10 @@ ACCTD_HANGS = Kind(
 )
 ACCOUNTING_NOTE = Kind("accounting_note", NOTE, "accounting: {text}")
 CLASSD_CRASHED = Kind(
-    "classd_crashed", FAILURE, "hafw-classd was down, and fail modes applied: {reason}"
+    "classd_crashed",
+    FAILURE,
+    "hafw-classd was down, and fail modes applied: {reason}",
+    follows=[Follows("daemon_keeps_exiting", where={"daemon": "classd"}, node="node")],
 )
 CLASSD_NOT_CONFIGURED = Kind(
     "classd_not_configured", FAILURE, "hafw-classd does not know the policy's classifiers: {error}"
@@ -482,6 +496,7 @@ WG_MISSING = Kind(
 )
 METRICS_FAILED = Kind("metrics_failed", WARNING, "metrics: {error}")
 DEFAULT_METRICS_FAILED = Kind("default_metrics_failed", NOTE, METRICS_FAILED.text)
+"""The metrics endpoint has failed, but cluster.yaml does not ask for metrics."""
 API_FAILED = Kind("api_failed", WARNING, "HTTP API: {error}")
 API_CERTIFICATE_EXPIRES = Kind(
     "api_certificate_expires",
@@ -490,9 +505,11 @@ API_CERTIFICATE_EXPIRES = Kind(
     "replace /etc/hafw/{node}/api.pem, or remove it to get a new self-signed certificate",
 )
 WEBD_CRASHED = Kind(
-    "webd_crashed", WARNING, "hafw-webd, which serves the metrics and the API, was down: {reason}"
+    "webd_crashed",
+    WARNING,
+    "hafw-webd, which serves the metrics and the API, was down: {reason}",
+    follows=[Follows("daemon_keeps_exiting", where={"daemon": "webd"}, node="node")],
 )
-"""The metrics endpoint has failed, but cluster.yaml does not ask for metrics."""
 
 # ---- the relay between gateways with routed segments -------------------------------------------
 

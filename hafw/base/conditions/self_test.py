@@ -106,7 +106,12 @@ INCONCLUSIVE = Kind(
     "hears it; either this port refuses it, or the others' cards use source pruning",
     "connect a host to {segment}, or run `hafwctl doctor` on the other gateways",
 )
-PROBED_CRASHED = Kind("probed_crashed", FAILURE, "self-test: hafw-probed was down: {reason}")
+PROBED_CRASHED = Kind(
+    "probed_crashed",
+    FAILURE,
+    "self-test: hafw-probed was down: {reason}",
+    follows=[Follows("daemon_keeps_exiting", where={"daemon": "probed"}, node="node")],
+)
 PROBED_HANGS = Kind(
     "probed_hangs", FAILURE, "self-test: hafw-probed hangs", "on {node}: `kill -9 {pid}`"
 )

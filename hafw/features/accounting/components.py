@@ -60,14 +60,12 @@ class AccountingDaemon(AuxiliaryDaemon):
         return AcctdReport.read(self._paths).config == config_id(self._config)
 
     def conditions(self) -> list[Condition]:
-        """Return hafw-acctd's own conditions, and whether it has crashed lately or hangs."""
+        """Return hafw-acctd's own conditions, and whether it hangs."""
         if not self._wanted:
             return []
         report = AcctdReport.read(self._paths)
         alarms = received(report.alarms, report.conditions, FROM_SERVICES)
-        if crash := self._recent_crash(hafwd.ACCTD_CRASHED):
-            alarms += crash
-        elif self._silent_s(report.at, now=time.monotonic()) > ACCTD_SILENT_S:
+        if self._silent_s(report.at, now=time.monotonic()) > ACCTD_SILENT_S:
             alarms = [hafwd.ACCTD_HANGS(pid=report.pid or self._child.pid or 0)]
         return alarms + [hafwd.ACCOUNTING_NOTE(text=text) for text in report.notes]
 

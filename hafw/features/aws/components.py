@@ -117,10 +117,10 @@ class AwsDaemon(AuxiliaryDaemon):
         return list(self._observed.values())
 
     def conditions(self) -> list[Condition]:
-        """Return hafw-awsd's conditions, and why it does not run or has not run."""
+        """Return hafw-awsd's conditions, and why it does not run."""
         if self._lacks_botocore:
             return [aws.NO_BOTOCORE()]
-        return self._report.conditions + self._recent_crash(aws.AWSD_CRASHED)
+        return self._report.conditions
 
     def counters(self) -> dict[str, int]:
         """Return the counters from hafw-awsd's report."""

@@ -201,8 +201,7 @@ class SelfTestDaemon(AuxiliaryDaemon):
         found = [accept(condition, _UNKNOWN, FROM_PROBED) for condition in report.conditions]
         unproven = sorted({target.segment for target in self._reach.inconclusive})
         notes = [self_test.INCONCLUSIVE(segment=name) for name in unproven[:CONDITIONS_MAX]]
-        crash = self._recent_crash(self_test.PROBED_CRASHED)
-        return self._reach_failures(found) + found + notes + crash
+        return self._reach_failures(found) + found + notes
 
     def _reach_failures(self, known: list[Condition]) -> list[Condition]:
         """Return the refusals, and the other failures of VIPs that `known` does not explain."""

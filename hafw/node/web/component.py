@@ -37,8 +37,8 @@ from hafw.node.web.certificate import (
 )
 from hafw.node.web.contract import CALL_BYTES_MAX, LENGTH_BYTES, Call, Reply, frame
 from hafw.node.web.tokens import read_tokens
-from hafw.runtime.auxiliary import CRASH_ALARM_S
 from hafw.runtime.component import NextPass, Reconciler
+from hafw.runtime.exits import Exits
 
 COMMAND = (sys.executable, "-m", "hafw.node.web.server.daemon")
 LISTEN_AGAIN_S = 5.0
@@ -86,8 +86,7 @@ class WebDaemon(Reconciler):
         self._outdated = asyncio.Event()
         """Set when a running hafw-webd lacks a listener or the current certificate."""
         self._last_line = ""
-        self._crash = ""
-        self._crashed_at = 0.0
+        self._exits = Exits()
 
     async def run(self) -> None:
         """Keep the ports open and run hafw-webd when it is needed, until cancelled."""
@@ -97,8 +96,7 @@ class WebDaemon(Reconciler):
                 await self._until_needed()
                 if crash := await self._run_daemon(tasks):
                     self._log.warning("child_exited", child="webd", how=crash)
-                    self._crash = crash
-                    self._crashed_at = time.monotonic()
+                    self._exits.record(crash, now=time.monotonic())
                     await asyncio.sleep(RESTART_S)
 
     async def reconcile(self) -> NextPass:
@@ -122,8 +120,8 @@ class WebDaemon(Reconciler):
             "api": hafwd.API_FAILED,
         }
         found = [kinds[section](error=text) for (section, _), text in self._errors.items()]
-        if self._crash and time.monotonic() - self._crashed_at < CRASH_ALARM_S:
-            found.append(hafwd.WEBD_CRASHED(reason=self._crash))
+        stable_s_max = self._config.damping.quiet_s_max
+        found += self._exits.conditions("webd", stable_s_max, now=time.monotonic())
         if self._renewal:
             overdue_s, expires_s = self._renewal
             if time.time() >= overdue_s:

@@ -22,6 +22,7 @@ from hafw.features.roles import health_component as health_port
 from hafw.lab.config_files import default_config_file
 from hafw.runtime import auxiliary as auxiliary_base
 from hafw.runtime.children import Children
+from hafw.runtime.component import StopRequested
 from hafw.runtime.supervisor import ChildState
 from tests.support.config_edits import DMZ, SECOND, edited
 
@@ -131,3 +132,16 @@ def test_a_hung_daemon_is_killed_and_its_successor_gets_time_to_start(running):
     assert asyncio.run(polls_until_killed()) == CLASSD_HUNG_POLLS
     on_exit()
     assert asyncio.run(polls_until_killed()) == auxiliary_base.START_POLLS
+
+
+def test_a_hafwd_counts_the_predecessors_that_were_not_told_to_stop(acctd):
+    async def start(*, stops=False):
+        children = Children(CONFIG, NodePaths("gw1"), CPUS, {"acctd": []}, structlog.get_logger())
+        if stops:
+            children.on_event(StopRequested(is_replaced=False))
+        children.close()
+        return [condition.code for condition in children.conditions()]
+
+    for stops in (True, True, True, False, False, False):
+        assert "daemon_keeps_exiting" not in asyncio.run(start(stops=stops))
+    assert "daemon_keeps_exiting" in asyncio.run(start())

@@ -304,3 +304,37 @@ def test_at_most_one_process_of_a_name_and_a_wanted_child_comes_back(script):
             world.take(world.core.handle(ChildExited(name, "exit code 1"), now=now))
     world.take(world.core.tick(now=now + BACKOFF_S_MAX))
     assert world.starting == {"leased", "syncd"}
+
+
+def codes(core, now):
+    return [condition.code for condition in core.conditions(now=now)]
+
+
+def test_a_daemon_that_keeps_exiting_is_a_problem_until_it_outlasts_its_runs():
+    core = running()
+    for now, expected in ((15, []), (30, []), (45, ["daemon_keeps_exiting"])):
+        restart_delay(core, now)
+        core.answered("syncd", now=now + 100)
+        core.answered("leased", now=now + 100)
+        assert codes(core, now + 14) == expected
+    assert codes(core, 45 + 29) == ["daemon_keeps_exiting"]
+    assert codes(core, 45 + 31) == []
+
+
+def test_rare_exits_and_requested_restarts_are_no_problem():
+    core = running()
+    for now in (400, 800, 1200):
+        restart_delay(core, now)
+    for now in (1201, 1202, 1203):
+        core.handle(RestartChild("leased"), now=now)
+        restart_delay(core, now)
+    assert "daemon_keeps_exiting" not in codes(core, 1204)
+
+
+def test_one_exit_of_an_auxiliary_daemon_is_reported_for_a_minute():
+    core = Supervisor(())
+    core.add_auxiliary("acctd", AuxiliaryTimers(1.0, 1.0, 1.0))
+    core.handle(SetWanted("acctd", wanted=True), now=0)
+    core.handle(StartFailed("acctd", "no such file"), now=1)
+    assert codes(core, 60) == ["acctd_crashed"]
+    assert codes(core, 62) == []

@@ -154,6 +154,17 @@ def test_only_the_name_server_of_the_active_gateway_counts():
     assert verdict["summary"] == "hosts have no name service"
 
 
+def test_a_gateway_without_name_servers_is_an_outage_once_it_is_active():
+    lacking = units.NO_NAME_SERVER(service="dns", file="/etc/resolv.conf", groups=["main"])
+    assert not lost(status(Cluster().alarm("gw2", "hafwd", lacking), office()))
+    assert lost(status(Cluster().alarm("gw1", "hafwd", lacking), office()))[0][0] == "names"
+
+
+def test_replies_that_the_backup_drops_are_an_outage():
+    cluster = Cluster().alarm("gw2", "hafwd", paths.REPLIES_DROPPED(segment="wan", mac=MAC))
+    assert status(cluster)["verdict"]["summary"] == "hosts have no router for segment wan"
+
+
 def test_a_holder_with_an_old_policy_still_is_a_router():
     assert not lost(status(Cluster().unfit("gw1", fitness.POLICY_OUTDATED())))
 

@@ -87,7 +87,6 @@ def test_a_gateway_can_have_its_own_endpoint(example):
 def test_without_botocore_a_gateway_says_so_until_it_is_installed(example, monkeypatch, tmp_path):
     monkeypatch.setenv("HAFW_RUN_ROOT", str(tmp_path))
     children = Mock()
-    children.report.return_value.since_crash_s = None
     component = AwsDaemon(example(), NodePaths("gw1"), children, [])
     with monkeypatch.context() as patch:
         patch.setitem(sys.modules, "botocore", None)

@@ -465,7 +465,7 @@ def test_a_certificate_is_reported_before_it_expires(
     daemon = Web(paths, monkeypatch).daemon
     asyncio.run(daemon._check_certificate())
     later = time.time() + days_later * 86400
-    monkeypatch.setattr(web, "time", SimpleNamespace(time=lambda: later))
+    monkeypatch.setattr(web, "time", SimpleNamespace(monotonic=time.monotonic, time=lambda: later))
     assert [condition.fields["count"] for condition in daemon.conditions()] == reported
     monkeypatch.setattr("hafw.node.web.certificate.VALID_DAYS", 5000)
     certificate_file(paths).unlink()
