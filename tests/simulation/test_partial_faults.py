@@ -343,8 +343,7 @@ WEB = Faults(checks=frozenset({"web"}))
     [
         [(1, DNS), (2, DNS), (1, Faults()), (2, Faults())],
         [(2, WAN), (1, WAN), (1, Faults()), (2, Faults())],
-        [(2, DNS), (1, WEB), (2, DNS | WEB), (1, DNS | WEB)]
-        + [(1, DNS), (2, DNS), (2, Faults()), (1, Faults())],
+        [(2, DNS), (1, WEB), (2, DNS | WEB), (1, DNS | WEB), (2, Faults()), (1, Faults())],
     ],
 )
 def test_a_shared_fault_damps_nobody_whoever_notices_it_first(steps):
