@@ -87,6 +87,8 @@ $(VENV)/.programs: $(VENV)/.created Makefile
 build/suricata/.installed: tests/suricata
 	debian/packages install debootstrap
 	tests/suricata
+build/dhcpcd/dhcpcd: tests/dhcpcd
+	$<
 
 # Sphinx, Ansible and Schemathesis have environments of their own.
 build/%-venv/.installed: requirements/%.txt | debian
@@ -204,6 +206,7 @@ $(GATE_TESTS): gate-%: install-system
 	@$(MAKE_ALL) PART=$* tier-parallel tier-timed tier-alone
 site-plan/%: install $(VENV)/.programs
 	$(SITE) --name $* --shrink 0
+gate-providers: build/dhcpcd/dhcpcd
 gate-api:
 	$(MAKE) api-fuzz EXAMPLES=10 SEED=1
 # The seeds lie above those of the soak. They depend on the version alone, so that a repeat runs the schedule that failed.

@@ -58,6 +58,11 @@ def bind_tap(tap: socket.socket, device: str, multicast_macs: Iterable[bytes]) -
     return True
 
 
+def take_outgoing(tap: socket.socket, *, is_wanted: bool) -> None:
+    """Let a tap receive the frames that its interface sends too, or end that. Raises OSError."""
+    tap.setsockopt(uapi.SOL_PACKET, _PACKET_IGNORE_OUTGOING, not is_wanted)
+
+
 def open_global_tap(program: bytes, *, outgoing: bool = False) -> socket.socket:
     """Open a non-blocking tap on all interfaces. Raises OSError.
 

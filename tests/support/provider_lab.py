@@ -65,10 +65,15 @@ class ProviderLab(Site):
 
 
 @contextmanager
-def provider_lab(folder, *, provider=CABLE, more=None, policy=POLICY, **options):
-    """Yield a `ProviderLab` without systemd. `options` are for its `Provider`."""
+def provider_lab(folder, *, provider=CABLE, more=None, policy=POLICY, dhcpcd=None, **options):
+    """Yield a `ProviderLab` without systemd. `options` are for its `Provider`.
+
+    `dhcpcd` is a directory with another version of that program.
+    """
     cluster = json.dumps(provider_cluster(provider, more))
     path = f"{sys.prefix}/bin:{os.environ['PATH']}:{unpacked_programs()}"
+    if dhcpcd:
+        path = f"{dhcpcd}:{path}"
     with ExitStack() as stack:
         stack.enter_context(mock.patch.dict(os.environ, PATH=path))
         lab = stack.enter_context(own_lab(folder, "", policy, cluster))

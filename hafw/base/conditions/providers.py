@@ -21,6 +21,13 @@ PROVIDER_SILENT = Kind(
     takes=Need.INTERNET,
     takes_family=4,
 )
+PROVIDER_NOT_FORWARDING = Kind(
+    "provider_not_forwarding",
+    FAILURE,
+    "provider {provider} does not forward [{ipv6}IPv6|IPv4]: nothing comes back",
+    "check the modem, and ask the provider",
+    takes=Need.INTERNET,
+)
 PROVIDER_REFUSES_LOGIN = Kind(
     "provider_refuses_login",
     FAILURE,

@@ -14,7 +14,9 @@ from hafw.config.model import ClusterConfig
 from hafw.config.providers import line_interface
 from hafw.features.providers import wire
 from hafw.features.providers.facts import Fact, Facts, Subject, current
+from hafw.features.providers.healing import AskSchedule
 from hafw.features.providers.program_files import (
+    dhcpcd6_file,
     dhcpcd_file,
     parse_password,
     pppd_file,
@@ -30,6 +32,8 @@ FAILURES_TO_REPORT = 2
 """A provider may refuse one login because it still counts the previous session."""
 STEADY_S = 10.0
 """After running for this long, a program has no failures."""
+FIRST_SOLICIT_S = 20.0
+"""How long the first request for a prefix with an address may have no result."""
 _LOGIN_REFUSED = 19
 _HUNG_UP = 16
 _HANGUPS_AT_ONCE = 3
@@ -146,6 +150,59 @@ class KeptProgram:
         return f"{program.name} ends with exit code {self.exit_code}; see {program.log_hint()}"
 
 
+class DhcpClient(KeptProgram):
+    """The dhcpcd of one IP version, which asks again by starting afresh, as after a failover."""
+
+    def __init__(
+        self,
+        program: LineProgram,
+        subject: Subject,
+        interface: str,
+        facts: Facts,
+        clock: Callable[[], float],
+    ) -> None:
+        super().__init__(program, self._restore_lease)
+        self.schedule = AskSchedule()
+        self._subject = subject
+        self._file = program.state_directory / f"{interface}.{_LEASE_FILES[subject]}"
+        self._facts = facts
+        self._clock = clock
+        self._offers_lease = True
+
+    def ask_if_due(
+        self, *, has_trouble: bool, is_router_silent: bool = False, is_patient: bool = True
+    ) -> bool:
+        """End the program and return True if it is time to ask again. `keep` then starts it.
+
+        Unless it `is_patient`, a program without an answer gets no more time than one with it.
+        """
+        now = self._clock()
+        lease = current(self._facts, self._subject, now=now)
+        is_answered = bool(lease and lease.learnt_at >= self.schedule.asked_at)
+        is_repeating = is_patient and not is_answered
+        if not self.schedule.take_turn(
+            has_trouble=has_trouble, is_repeating=is_repeating, now=now
+        ):
+            return False
+        # A server that has forgotten the lease ignores its renewal (RFC 2131, section 4.3.2).
+        self._offers_lease = is_answered and not is_router_silent
+        self.program.kill()
+        return True
+
+    def _restore_lease(self) -> None:
+        """Give dhcpcd the lease that it shall renew. It takes the age from the file's time."""
+        now = self._clock()
+        self.schedule.on_asked(now=now)
+        self._file.parent.mkdir(exist_ok=True)
+        self._file.unlink(missing_ok=True)
+        fact = current(self._facts, self._subject, now=now)
+        if fact and fact.message and self._offers_lease:
+            replace_file(self._file, fact.message, mode=0o600, durable=False)
+            learnt_at = time.time() - (now - fact.learnt_at)
+            os.utime(self._file, (learnt_at, learnt_at))
+        self._offers_lease = True
+
+
 class LineClients:
     """The programs of one line.
 
@@ -175,9 +232,15 @@ class LineClients:
         self._applied = applied
         self._clock = clock
         self.pppd = KeptProgram(LineProgram(directory, "pppd"), self._end_last_session)
-        self._dhcpcd = KeptProgram(LineProgram(directory, "dhcpcd"), self._restore_leases)
+        interface = self._interface
+        self.dhcp = DhcpClient(LineProgram(directory, "dhcpcd"), "lease", interface, facts, clock)
+        self.dhcp6 = DhcpClient(
+            LineProgram(directory, "dhcpcd6"), "prefix", interface, facts, clock
+        )
         self._radvd = KeptProgram(LineProgram(directory, "radvd"), lambda: None)
-        self._all = self.pppd, self._dhcpcd, self._radvd
+        self._all = self.pppd, self.dhcp, self.dhcp6, self._radvd
+        self._asks_for_address6 = True
+        self._has_alternated = False
         self._error = ""
 
     def problem(self) -> str:
@@ -192,7 +255,8 @@ class LineClients:
 
     async def stand_by(self) -> None:
         """Keep the programs stopped, and prepare the dial of a takeover."""
-        self._dhcpcd.stop()
+        self.dhcp.stop()
+        self.dhcp6.stop()
         self._radvd.stop()
         self._error = ""
         file = ""
@@ -218,14 +282,41 @@ class LineClients:
         """End a peer's session once more, because a split may have swallowed the first request."""
         self._ended = None
 
-    async def serve(self, *, has_interface: bool, radvd_file: str) -> bool:
-        """Keep dhcpcd and radvd running as needed. Return True to be called again at once."""
+    async def serve(self, *, has_interface: bool, address: str, radvd_file: str) -> bool:
+        """Keep dhcpcd and radvd running as needed. Return True to be called again at once.
+
+        `address` is the line's IPv4 address, or "".
+        """
         provider = self._provider
+        line = self._name, provider, self._mac, self._directory
         file = ""
-        if has_interface and (provider.dhcp or provider.delegate):
-            file = dhcpcd_file(self._name, provider, self._mac, self._directory)
-        is_urgent = await self._keep(self._dhcpcd, file)
+        file6 = ""
+        if has_interface and provider.dhcp:
+            file = dhcpcd_file(*line, address)
+        if has_interface and provider.delegate:
+            file6 = dhcpcd6_file(*line, asks_for_address=self._asks_for_address6)
+        is_urgent = await self._keep(self.dhcp, file)
+        is_urgent |= await self._keep(self.dhcp6, file6)
         return await self._keep(self._radvd, radvd_file) or is_urgent
+
+    def ask_for_prefix_if_due(self, *, has_trouble: bool) -> None:
+        """Ask again for the prefix. Requests in vain alternate with and without an address.
+
+        Some servers refuse the prefix together with the address (RFC 7550, section 4.1), and
+        others delegate it only with one. An address that was assigned is never given up.
+        """
+        now = self._clock()
+        schedule = self.dhcp6.schedule
+        address = self._facts.get("address6")
+        has_had_address = bool(address and address.value)
+        has_prefix = current(self._facts, "prefix", now=now) is not None
+        may_alternate = not (has_had_address or has_prefix or schedule.is_owed)
+        is_first_over = not self._has_alternated and now - schedule.asked_at >= FIRST_SOLICIT_S
+        is_patient = not (may_alternate and is_first_over)
+        if self.dhcp6.ask_if_due(has_trouble=has_trouble, is_patient=is_patient) and may_alternate:
+            self._has_alternated = True
+            self._asks_for_address6 = not self._asks_for_address6
+        self._asks_for_address6 |= has_had_address
 
     async def _keep(self, kept: KeptProgram, configuration: str) -> bool:
         """Keep a program running, or stopped if it has no configuration."""
@@ -277,17 +368,3 @@ class LineClients:
             self._ended = session
             interface = line_interface(self._name)
             wire.end_session(interface, self._mac, int(session.value), session.router)
-
-    def _restore_leases(self) -> None:
-        """Give dhcpcd the leases that it shall renew. It takes their age from the files' times."""
-        directory = self._dhcpcd.program.state_directory
-        directory.mkdir(exist_ok=True)
-        now = self._clock()
-        for subject, suffix in _LEASE_FILES.items():
-            file = directory / f"{self._interface}.{suffix}"
-            file.unlink(missing_ok=True)
-            fact = current(self._facts, subject, now=now)
-            if fact and fact.message:
-                replace_file(file, fact.message, mode=0o600, durable=False)
-                learnt_at = time.time() - (now - fact.learnt_at)
-                os.utime(file, (learnt_at, learnt_at))

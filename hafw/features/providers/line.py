@@ -19,6 +19,7 @@ from hafw.config.providers import line_interface
 from hafw.features.providers import wire
 from hafw.features.providers.clients import LineClients
 from hafw.features.providers.facts import Fact, Subject, current, merge
+from hafw.features.providers.healing import AskSchedule
 from hafw.features.providers.memory import LineMemory
 from hafw.features.providers.plan import (
     DOWN_METRIC,
@@ -32,19 +33,18 @@ from hafw.features.providers.plan import (
 )
 from hafw.features.providers.program_files import VALID_S_MAX, Advertisement, radvd_file
 from hafw.features.providers.reports import REPORT_BYTES_MAX, REPORTS, parse_report
+from hafw.features.providers.watch import LineWatch
 from hafw.features.uplinks.line_state import LineState
 from hafw.kernel.device_list import DeviceState, has_carrier
 
-ASK_S = 0.9
-"""The shortest time between two ARP requests, so that every tick sends one."""
-UNANSWERED_MAX = 4
-"""How many of them in a row the router may leave unanswered."""
 CONNECT_S = 10.0
 """How long a line may wait for a lease or a session before that is a failure."""
 PREFIX_S = 30.0
 """How long a line that has come up may wait for its IPv6 prefix and router without a warning."""
 RENEWAL_OVERDUE = 0.75
 """The part of a lease after which it should have been renewed. A client tries from 0.5 on."""
+ASK_AGAIN = 0.6
+"""The part of a lifetime after which hafw asks afresh. Some servers hear only broadcasts."""
 NETWORKS_MAX = 8
 """The most networks that are advertised on a segment, retired ones included."""
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
@@ -95,24 +95,31 @@ class Line:
         """Why this gateway could not use the line, apart from its programs."""
         self._has_session = False
         self._has_carrier = False
-        self._probe: wire.RouterProbe | None = None
-        self._asked_at = 0.0
-        self._unanswered = 0
+        self._watch = LineWatch(self.interface, self._mac, 4)
+        self._watch6 = LineWatch(self.interface, self._mac, 6)
+        self._naks: wire.NakListener | None = None
+        self._listened_at = 0.0
+        self._refused_at = -math.inf
+        """A lease from before this time has been answered with a NAK."""
+        self._solicitations = AskSchedule()
+        self._carried_address: str | None = None
+        """The address with which IPv4 has worked in the last pass, or "", or None at first."""
         self._down_since = 0.0
         self._awaits_ipv6_until = 0.0
-        self._was_not_renewed = False
-        """True if the renewal of the last IPv4 lease was overdue."""
+        self._was_failing = False
+        """True if the last IPv4 lease did not work, or if its renewal was overdue."""
 
     def follow_role(self, term: int) -> None:
         """Note the gateway's role. A new holder takes over its predecessor's view of the line."""
         if term != self.term:
             now = boot_time()
             health = self.facts.get("health")
-            self._unanswered = UNANSWERED_MAX + 1 if health and health.is_silent else 0
-            self._asked_at = 0.0
+            self.close()
+            self._watch.reset(is_silent=bool(health and health.is_silent))
             self._down_since = now
             self._awaits_ipv6_until = now + PREFIX_S
-            self.close_probe()
+            self._carried_address = None
+            self._solicitations.on_asked(now=now)  # dhcpcd does so when it starts.
         self.term = term
 
     def learn(self) -> None:
@@ -139,11 +146,14 @@ class Line:
         if self._has_session and self.plan.refusal:
             self.clients.pppd.pause()  # The session has a route to the address of its peer.
         if lease := current(self.facts, "lease", now=now):
-            self._was_not_renewed = _is_renewal_overdue(lease, now)
+            has_failed = self._watch.is_silent or self._watch.forwarding.has_failed
+            self._was_failing = has_failed or _is_renewal_overdue(lease, now)
         if self.term:
-            self._ask_router(now)
+            if not self.provider.pppoe:
+                self._observe(now)
             reason, is_silent = self._why_down(now)
             self._record("health", value=reason, is_silent=is_silent)
+            self._ask_again(now, is_down=bool(reason))
             if reason:
                 self._awaits_ipv6_until = now + PREFIX_S
             else:
@@ -243,11 +253,17 @@ class Line:
             return [note, *refusals]  # A lost carrier is the segment's fault.
         return [note, *refusals, *self._provider_problems(state, boot_time())]
 
-    def close_probe(self) -> None:
-        """Close the socket that asks the router."""
-        if self._probe:
-            self._probe.close()
-            self._probe = None
+    def close(self) -> None:
+        """Close the sockets that watch the line."""
+        self._watch.reset()
+        self._watch6.reset()
+        self._close_naks()
+
+    def _close_naks(self) -> None:
+        """Close the socket that hears NAKs."""
+        if self._naks:
+            self._naks.close()
+            self._naks = None
 
     def _record(
         self, subject: Subject, *, value: str, router: str = "", is_silent: bool = False
@@ -266,25 +282,61 @@ class Line:
             return False
         return any(entry.text.startswith(f"{reported.value}/") for entry in device.addresses)
 
-    def _ask_router(self, now: float) -> None:
-        """Note the router's answer, and ask again if that is due."""
-        ends = self.plan.address, self.plan.router
-        if self._probe and self._probe.ends != ends:
-            self.close_probe()
-            self._unanswered = 0
-        if not (self.plan.router and self._has_carrier):
-            self._unanswered = 0
+    def _observe(self, now: float) -> None:
+        """Watch the routers and the traffic. A router that returns may have lost its customers."""
+        plan = self.plan
+        for watch, client, address, router in (
+            (self._watch, self.clients.dhcp, plan.address, plan.router),
+            (self._watch6, self.clients.dhcp6, plan.prefix, plan.router6),
+        ):
+            was_silent = watch.is_silent
+            watch.update(address, router if self._has_carrier else "", now=now)
+            if was_silent and watch.has_router_answered:
+                client.schedule.ask_once()
+        if not (self.provider.dhcp and self._has_carrier):
+            self._close_naks()
             return
-        try:
-            self._probe = self._probe or wire.RouterProbe(self.interface, self._mac, *ends)
-            if self._probe.has_answered():
-                self._unanswered = 0
-            if now - self._asked_at >= ASK_S:
-                self._unanswered += 1
-                self._asked_at = now
-                self._probe.ask()
-        except OSError:
-            self.close_probe()  # The interface is down, or was created again.
+        with suppress(OSError):
+            self._naks = self._naks or wire.NakListener(self.interface, self._mac)
+            if self._naks.has_heard():
+                self._refused_at = self._listened_at
+        self._listened_at = now
+
+    def _ask_again(self, now: float, *, is_down: bool) -> None:
+        """Ask the provider again for what is missing or does not work, if that is due."""
+        if not self._has_carrier:
+            return  # dhcpcd asks by itself when the carrier returns.
+        is_down = is_down or self._watch.forwarding.has_failed
+        if self.provider.dhcp:
+            lease = self.facts.get("lease")
+            is_refused = bool(lease and lease.learnt_at < self._refused_at)
+            is_doubtful = self._watch.forwarding.is_suspect or self._is_stale("lease", now)
+            self.clients.dhcp.ask_if_due(
+                has_trouble=is_down or is_refused or is_doubtful,
+                is_router_silent=self._watch.is_silent,
+            )
+        address = "" if is_down else self.plan.address
+        has_returned = self._carried_address not in (None, address)
+        self._carried_address = address
+        if not self.provider.delegate or is_down:
+            return  # While the whole line is down, the requests for IPv4 are enough.
+        if has_returned and not self.provider.pppoe:
+            self.clients.dhcp6.schedule.ask_once()
+        lacks_prefix = not self.plan.prefix or self._is_stale("prefix", now)
+        is_suspect = self._watch6.forwarding.is_suspect and not self._watch6.is_silent
+        self.clients.ask_for_prefix_if_due(has_trouble=lacks_prefix or is_suspect)
+        lacks_router = self._watch6.is_silent or self._is_stale("router6", now)
+        if self._solicitations.take_turn(
+            has_trouble=lacks_router and bool(self.plan.prefix) and not self.provider.pppoe,
+            is_repeating=False,
+            now=now,
+        ):
+            wire.solicit_routers(self.interface)
+
+    def _is_stale(self, subject: Subject, now: float) -> bool:
+        """Return True if a fact is missing, or should have been renewed by now."""
+        fact = current(self.facts, subject, now=now)
+        return fact is None or now - fact.learnt_at >= ASK_AGAIN * fact.valid_s
 
     def _why_down(self, now: float) -> tuple[str, bool]:
         """Return why the line carries no traffic or "", and whether nothing answers on it."""
@@ -302,9 +354,9 @@ class Line:
             is_silent = is_overdue or self.clients.pppd.is_unanswered()
             return "there is no PPPoE session", is_silent and not self.clients.problem()
         if not plan.address:
-            is_silent = is_overdue or self._was_not_renewed
+            is_silent = is_overdue or self._was_failing
             return "there is no DHCP lease", is_silent and not self.clients.problem()
-        if self._unanswered > UNANSWERED_MAX:
+        if self._watch.is_silent:
             return f"its router {plan.router} does not reply to ARP", True
         return "", False
 
@@ -313,9 +365,16 @@ class Line:
         name = self.name
         if self.clients.pppd.is_login_refused() and not self._has_session:
             return [providers.PROVIDER_REFUSES_LOGIN(provider=name)]
+        found = []
+        if self._watch6.is_silent or self._watch6.forwarding.has_failed:
+            found.append(providers.PROVIDER_NOT_FORWARDING(provider=name, ipv6=True))
         if state.is_silent:
-            return [providers.PROVIDER_SILENT(provider=name, reason=state.why_down, mac=self._mac)]
-        found = self._ipv6_problems() if now >= self._awaits_ipv6_until else []
+            silent = providers.PROVIDER_SILENT(provider=name, reason=state.why_down, mac=self._mac)
+            return [silent, *found]
+        if self._watch.forwarding.has_failed:
+            return [providers.PROVIDER_NOT_FORWARDING(provider=name, ipv6=False), *found]
+        if now >= self._awaits_ipv6_until:
+            found += self._ipv6_problems()
         for subject in ("lease", "prefix"):
             fact = current(self.facts, subject, now=now)
             if fact and _is_renewal_overdue(fact, now):

@@ -145,7 +145,7 @@ class ProviderLines(Reconciler):
         """Stop the programs, unless the gateway stays ACTIVE without this hafwd."""
         self._close_watches()
         for line, term in zip(self._lines, self._terms(), strict=True):
-            line.close_probe()
+            line.close()
             if not term:
                 line.clients.stop()
 
@@ -185,7 +185,9 @@ class ProviderLines(Reconciler):
             if line.term:
                 interface = devices.get(line.interface)
                 is_urgent |= await line.clients.serve(
-                    has_interface=bool(interface and interface.up), radvd_file=line.radvd_file()
+                    has_interface=bool(interface and interface.up),
+                    address=line.plan.address,
+                    radvd_file=line.radvd_file(),
                 )
         self._report_faults()
         if not self._lines:

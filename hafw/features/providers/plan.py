@@ -64,6 +64,7 @@ class LinePlan:
     """The IPv4 address. On a BACKUP with PPPoE, it is that of the ACTIVE gateway's session."""
     router: str = ""
     prefix: str = ""
+    router6: str = ""
     addresses: list[LineAddress] = field(default_factory=list)
     sources: list[LineAddress] = field(default_factory=list)
     """The gateway's own delegated address once more, on the line's interface. The kernel then
@@ -253,6 +254,7 @@ class LinePlanner:
                 )
             )
         if router := current(facts, "router6", now=now):
+            plan.router6 = router.value
             route = LineRoute("::/0", self._metric, self._interface, router.value)
             plan.default_routes.append(route)
 

@@ -19,31 +19,49 @@ _ROUTER_LIFETIME_S = 1800
 _HEADER = "# hafwd writes this file from `providers` in cluster.yaml."
 
 
-def dhcpcd_file(name: str, provider: ProviderConfig, mac: str, reports: Path) -> str:
-    """Return the configuration of a dhcpcd that only speaks the protocols."""
-    lines = [
+def dhcpcd_file(name: str, provider: ProviderConfig, mac: str, reports: Path, address: str) -> str:
+    """Return the configuration of the dhcpcd for IPv4. `address` is the one in use, or ""."""
+    lines = _dhcpcd_lines(name, provider, mac, reports)
+    lines += [
+        "ipv4only",
+        "noarp",  # The gateways have the address already, and a failover must not give it up.
+        "noipv4ll",
+        "option domain_name_servers",
+        "clientid",
+    ]
+    if address:
+        lines.append(f"request {address}")
+    return _text(lines)
+
+
+def dhcpcd6_file(
+    name: str, provider: ProviderConfig, mac: str, reports: Path, *, asks_for_address: bool
+) -> str:
+    """Return the configuration of the dhcpcd for IPv6."""
+    lines = _dhcpcd_lines(name, provider, mac, reports)
+    lines += ["ipv6only", "option dhcp6_name_servers"]
+    if not provider.pppoe:
+        lines.append("ipv6rs")
+        if asks_for_address:
+            lines.append("ia_na 1")
+    lines.append(f"ia_pd 2/::/{provider.prefix_length}" if provider.prefix_length else "ia_pd 2")
+    return _text(lines)
+
+
+def _dhcpcd_lines(name: str, provider: ProviderConfig, mac: str, reports: Path) -> list[str]:
+    """Return the beginning of the configuration of a dhcpcd that only speaks the protocols."""
+    return [
         _HEADER,
         f"script {HOOK}",
         f"env HAFW_REPORTS={reports}",
         f"duid 00:03:00:01:{mac}",
         "noconfigure",
         "nodelay",
-        "noarp",  # The gateways have the address already, and a failover must not give it up.
-        "noipv4ll",
         "noipv6rs",  # Or the DHCPv6 client would wait for the flags of an advertisement.
         "vendorclassid",
-        "option domain_name_servers",
-        "option dhcp6_name_servers",
         f"interface {routed_interface(name, provider)}",
         "iaid 1",
     ]
-    lines += ["clientid"] if provider.dhcp else ["ipv6only"]
-    if not provider.delegate:
-        return _text([*lines, "ipv4only"])
-    if not provider.pppoe:
-        lines += ["ipv6rs", "ia_na 1"]
-    lines.append(f"ia_pd 2/::/{provider.prefix_length}" if provider.prefix_length else "ia_pd 2")
-    return _text(lines)
 
 
 def parse_password(content: bytes) -> str:
@@ -97,8 +115,10 @@ def session_settings(configuration: str) -> list[str]:
     """Return the lines of a configuration whose change needs a new session.
 
     pppd calls its hook only once, so a release that has the hook elsewhere must not end it.
+    What dhcpcd asks for matters only until it has a lease.
     """
-    return [line for line in configuration.splitlines() if not line.startswith("ip-up-script ")]
+    for_start = "ip-up-script ", "request ", "ia_na "
+    return [line for line in configuration.splitlines() if not line.startswith(for_start)]
 
 
 def _quoted(text: str) -> str:

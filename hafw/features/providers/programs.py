@@ -22,6 +22,8 @@ from hafw.config.providers import ProviderConfig
 from hafw.features.roles.commands import PATH, has_systemd
 
 PACKAGES = {"dhcpcd": "dhcpcd-base", "pppd": "ppp", "radvd": "radvd"}
+_INSTANCES = {"dhcpcd6": "dhcpcd"}
+"""IPv6 has its own dhcpcd, so that asking again in one IP version sends nothing in the other."""
 START_S_MAX = 10.0
 _RUN = 'echo $$ >"$0.pid"; [ ! -p "$0.held" ] || read _ <"$0.held"; "$@"; echo $? >"$0.exit"'
 """The script that runs a program, and records its process group and its exit code."""
@@ -57,7 +59,7 @@ class LineProgram:
     """One program of one line. Its files in `directory` begin with the program's name."""
 
     def __init__(self, directory: Path, program: str) -> None:
-        self.name = program
+        self.name = _INSTANCES.get(program, program)
         self._directory = directory
         self._stem = directory / program
         self._unit = f"hafw-{program}-{directory.name}"
@@ -172,6 +174,6 @@ class LineProgram:
 
 def remove_programs(directory: Path) -> None:
     """Kill the programs of a line, and delete its directory."""
-    for program in PACKAGES:
+    for program in (*PACKAGES, *_INSTANCES):
         LineProgram(directory, program).kill()
     shutil.rmtree(directory, ignore_errors=True)

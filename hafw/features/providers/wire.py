@@ -1,18 +1,22 @@
-"""The two things that hafwd itself sends on a line: ARP requests, and the end of a session. Shell.
+"""What hafwd itself sends and hears on a line. Shell.
 
-Both leave through the line's interface, whose gate drops them on a BACKUP.
+All of it passes the line's interface, whose gate drops it on a BACKUP. Nothing that hafwd sends
+goes further than the provider's router.
 """
 
 from __future__ import annotations
 
 import socket
 import struct
+from collections.abc import Iterator
 from contextlib import suppress
-from ipaddress import IPv4Address
+from ipaddress import IPv4Address, ip_address
 from pathlib import Path
 
 from hafw.base import frames
-from hafw.kernel.socket_filter import assemble, attach_filter
+from hafw.features.providers.healing import Remote, Sample
+from hafw.kernel import tap
+from hafw.kernel.socket_filter import Line, assemble, attach_filter
 
 _ETH_PPPOE_DISCOVERY = 0x8863
 _VERSION_AND_TYPE = 0x11
@@ -21,14 +25,35 @@ SESSIONS = Path("/proc/thread-self/net/pppoe")
 _REPLIES_MAX = 64
 _LOAD_WORD = 0x20
 _LOAD_HALF_WORD = 0x28
+_LOAD_BYTE = 0x30
 _IF_EQUAL = 0x15
+_IF_ANY_BIT = 0x45
+_RETURN = 0x06
+_ETHERTYPES = {4: 0x0800, 6: 0x86DD}
+_ETHERNET_BYTES = 14
+_HEADERS_BYTES = 96
+_ROUTER_SOLICITATION = 133
+_NEIGHBOUR_SOLICITATION = 135
+_NEIGHBOUR_ADVERTISEMENT = 136
+_ON_LINK_HOPS = 255
+_ECHO_REQUESTS = {socket.IPPROTO_ICMP: 8, socket.IPPROTO_ICMPV6: 128}
+_ECHO_REPLIES = {socket.IPPROTO_ICMP: 0, socket.IPPROTO_ICMPV6: 129}
+_ANSWERED_UDP_PORTS = (53, 123, 443)
+_TCP_RST = 0x04
+_DHCP_SERVER_PORT = 67
+_DHCP_CLIENT_PORT = 68
+_DHCP_CHADDR = 28
+_DHCP_OPTIONS = 240
+_DHCP_MESSAGE_TYPE = 53
+_DHCP_NAK = b"\x06"
+_UDP_BYTES = 8
 
 
 def read_session(interface: str) -> tuple[int, str] | None:
     """Return the number and the access concentrator's MAC of an interface's PPPoE session."""
     with suppress(OSError):
         for line in SESSIONS.read_text().splitlines()[1:]:
-            number, mac, device = line.split()
+            number, mac, device, *_ = line.split()
             if device == interface:
                 # pppoe_seq_show prints the number without converting it from network byte order.
                 return socket.ntohs(int(number, 16)), mac
@@ -48,7 +73,6 @@ class RouterProbe:
 
     def __init__(self, interface: str, mac: str, address: str, router: str) -> None:
         """Open the socket. Raises OSError."""
-        self.ends = address, router
         self._request = frames.request_frame(
             frames.mac_octets(mac), IPv4Address(address), IPv4Address(router)
         )
@@ -71,11 +95,9 @@ class RouterProbe:
     def has_answered(self) -> bool:
         """Return True if the router has answered since the last call."""
         has_answered = False
-        with suppress(OSError):
-            for _ in range(_REPLIES_MAX):
-                reply = self._socket.recv(frames.ARP_END)
-                self._router_mac = reply[frames.ARP_SENDER_MAC : frames.ARP_SENDER]
-                has_answered = True
+        for reply in _drain(self._socket):
+            self._router_mac = reply[frames.ARP_SENDER_MAC : frames.ARP_SENDER]
+            has_answered = True
         return has_answered
 
     def close(self) -> None:
@@ -93,3 +115,188 @@ def _replies_of(router: IPv4Address) -> bytes:
             (_IF_EQUAL, "pass", "drop", int(router)),
         ]
     )
+
+
+def _open_discovery(interface: str) -> socket.socket:
+    """Open a socket for neighbour discovery, which receives advertisements. Raises OSError."""
+    kind = socket.SOCK_RAW | socket.SOCK_NONBLOCK
+    opened = socket.socket(socket.AF_INET6, kind, socket.IPPROTO_ICMPV6)
+    try:
+        wanted = [(_LOAD_BYTE, "", "", 0), (_IF_EQUAL, "pass", "drop", _NEIGHBOUR_ADVERTISEMENT)]
+        attach_filter(opened, assemble([*wanted]))
+        opened.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, interface.encode())
+        for option in (socket.IPV6_UNICAST_HOPS, socket.IPV6_MULTICAST_HOPS):
+            opened.setsockopt(socket.IPPROTO_IPV6, option, _ON_LINK_HOPS)
+    except OSError:
+        opened.close()
+        raise
+    return opened
+
+
+def solicit_routers(interface: str) -> None:
+    """Send one router solicitation (RFC 4861, section 4.1). dhcpcd hears the answer."""
+    with suppress(OSError), _open_discovery(interface) as sender:
+        sender.sendto(struct.pack("!B7x", _ROUTER_SOLICITATION), ("ff02::2", 0))
+
+
+class Router6Probe:
+    """The neighbour solicitations that show whether a line's IPv6 router is there."""
+
+    def __init__(self, interface: str, router: str) -> None:
+        """Open the socket. Raises OSError."""
+        self._router = ip_address(router)
+        self._socket = _open_discovery(interface)
+
+    def ask(self) -> None:
+        """Send a solicitation. Raises OSError."""
+        message = struct.pack("!B7x", _NEIGHBOUR_SOLICITATION) + self._router.packed
+        with suppress(BlockingIOError):
+            self._socket.sendto(message, (str(self._router), 0))
+
+    def has_answered(self) -> bool:
+        """Return True if the router has answered since the last call."""
+        return self._router.packed in {reply[8:24] for reply in _drain(self._socket)}
+
+    def close(self) -> None:
+        """Close the socket."""
+        self._socket.close()
+
+
+def _drain(receiver: socket.socket) -> Iterator[bytes]:
+    """Yield the messages that wait in a socket."""
+    with suppress(OSError):
+        for _ in range(_REPLIES_MAX):
+            yield receiver.recv(1500)
+
+
+class NakListener:
+    """A receiver of the NAKs to a renewal, which are broadcast (RFC 2131, section 4.1).
+
+    dhcpcd misses them, because it listens only on the leased address by then. Its manager mode
+    would hear them, but it takes the port for all interfaces, and so from a second line.
+    """
+
+    def __init__(self, interface: str, mac: str) -> None:
+        """Open the socket. Raises OSError."""
+        octets = frames.mac_octets(mac)
+        for_line: list[Line | str] = [
+            (_LOAD_WORD, "", "", _UDP_BYTES + _DHCP_CHADDR),
+            (_IF_EQUAL, "", "drop", int.from_bytes(octets[:4])),
+            (_LOAD_HALF_WORD, "", "", _UDP_BYTES + _DHCP_CHADDR + 4),
+            (_IF_EQUAL, "pass", "drop", int.from_bytes(octets[4:])),
+        ]
+        self._socket = socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+        try:
+            attach_filter(self._socket, assemble(for_line))
+            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, interface.encode())
+            self._socket.bind(("255.255.255.255", _DHCP_CLIENT_PORT))
+        except OSError:
+            self._socket.close()
+            raise
+
+    def has_heard(self) -> bool:
+        """Return True if a NAK has arrived since the last call."""
+        return any(map(is_nak, list(_drain(self._socket))))
+
+    def close(self) -> None:
+        """Close the socket."""
+        self._socket.close()
+
+
+def is_nak(message: bytes) -> bool:
+    """Return True if a DHCP message has the type DHCPNAK (RFC 2132, section 9.6)."""
+    options = message[_DHCP_OPTIONS:]
+    while len(options := options.lstrip(b"\0")) > 2:
+        code, length = options[:2]
+        if code == _DHCP_MESSAGE_TYPE:
+            return options[2:3] == _DHCP_NAK
+        options = options[2 + length :]
+    return False
+
+
+class TrafficTap:
+    """A source of samples of what passes a line's router in one IP version.
+
+    A tap also sees the packets of the fast path. Its queue is full after a few packets, and it
+    takes outgoing ones only while nothing comes in, so a busy line pays only for the filter.
+    """
+
+    def __init__(self, interface: str, router: str) -> None:
+        """Open the socket. Raises OSError."""
+        self._socket = tap.open_tap(_traffic_filter(ip_address(router)))
+        try:
+            if not tap.bind_tap(self._socket, interface, ()):
+                raise OSError
+        except OSError:
+            self._socket.close()
+            raise
+
+    def sample(self) -> Sample:
+        """Return some of the packets since the last call. Raises OSError."""
+        received: list[Remote] = []
+        requests: list[Remote] = []
+        others: list[Remote] = []
+        with suppress(BlockingIOError):
+            for _ in range(_REPLIES_MAX):
+                frame, (_, _, kind, *_) = self._socket.recvfrom(_HEADERS_BYTES)
+                is_sent = kind == socket.PACKET_OUTGOING
+                remote, is_part_of_exchange = remote_end(frame, is_sent=is_sent)
+                if is_sent:
+                    (requests if is_part_of_exchange else others).append(remote)
+                elif is_part_of_exchange:
+                    received.append(remote)
+        # If outgoing packets have filled the queue, answers may be lost, so only listen next.
+        has_overflowed = tap.count_drops(self._socket) > 0
+        tap.take_outgoing(self._socket, is_wanted=not (received or has_overflowed))
+        return Sample(received, requests, others)
+
+    def close(self) -> None:
+        """Close the socket."""
+        self._socket.close()
+
+
+def remote_end(frame: bytes, *, is_sent: bool) -> tuple[Remote, bool]:
+    """Return a frame's far end, and whether it calls for an answer if sent, or else is one.
+
+    An ICMP error is no answer, because the provider sends those when it cannot forward.
+    """
+    packet = frame[_ETHERNET_BYTES:].ljust(_HEADERS_BYTES, b"\0")
+    if packet[0] >> 4 == 4:
+        protocol = packet[9]
+        address = packet[16:20] if is_sent else packet[12:16]
+        payload = packet[4 * (packet[0] & 0x0F) :]
+    else:
+        protocol = packet[6]
+        address = packet[24:40] if is_sent else packet[8:24]
+        payload = packet[40:]
+    if protocol in _ECHO_REQUESTS:
+        wanted = _ECHO_REQUESTS if is_sent else _ECHO_REPLIES
+        is_echo = payload[0] == wanted[protocol]
+        return Remote(address, protocol, 0 if is_echo else 1), is_echo
+    if protocol not in (socket.IPPROTO_TCP, socket.IPPROTO_UDP):
+        return Remote(address, protocol, 0), not is_sent
+    port = int.from_bytes(payload[2:4] if is_sent else payload[:2])
+    remote = Remote(address, protocol, port)
+    if protocol == socket.IPPROTO_TCP:
+        return remote, not (is_sent and payload[13] & _TCP_RST)
+    return remote, port in _ANSWERED_UDP_PORTS if is_sent else port != _DHCP_SERVER_PORT
+
+
+def _traffic_filter(router: frames.Address) -> bytes:
+    """Return a filter for the headers of the unicast packets that go beyond a router."""
+    lines: list[Line | str] = [
+        (_LOAD_HALF_WORD, "", "", 12),
+        (_IF_EQUAL, "", "drop", _ETHERTYPES[router.version]),
+        (_LOAD_BYTE, "", "", 0),
+        (_IF_ANY_BIT, "drop", "", 1),
+    ]
+    if router.version == 4:
+        for offset in (12, 16):
+            lines.append((_LOAD_WORD, "", "", _ETHERNET_BYTES + offset))
+            lines.append((_IF_EQUAL, "drop", "", int(router)))
+    else:
+        for offset in (8, 24):
+            lines.append((_LOAD_HALF_WORD, "", "", _ETHERNET_BYTES + offset))
+            lines.append((_IF_EQUAL, "drop", "", 0xFE80))
+    return assemble([*lines, (_RETURN, "", "", _HEADERS_BYTES)])

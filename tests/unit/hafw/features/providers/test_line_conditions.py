@@ -21,7 +21,7 @@ def problems_at(tmp_path, monkeypatch):
         monkeypatch.setenv(f"HAFW_{root}_ROOT", str(tmp_path / root))
     monkeypatch.setattr(line_module, "has_carrier", lambda _interface: True)
     monkeypatch.setattr(line_module, "boot_time", lambda: 0.0)
-    monkeypatch.setattr(line_module.Line, "_ask_router", lambda _line, _now: None)
+    monkeypatch.setattr(line_module.Line, "_observe", lambda _line, _now: None)
     line = line_module.Line(CONFIG, NodePaths("gw1"), "cable", lambda _name: None)
     line.follow_role(1)
 
