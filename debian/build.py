@@ -32,6 +32,7 @@ ROOT = HERE.parent
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 HOME = "usr/lib/hafw"
 """The virtual environment's path, which the units and maintainer scripts rely on."""
+NEEDRESTART_FILE = "etc/needrestart/conf.d/hafw.conf"
 AWS_SERVICES = ("ec2", "signin", "sso", "sso-oidc", "sts")
 """The API descriptions that the package keeps of botocore's: EC2, and those for credentials."""
 SYSTEM_PACKAGES = Path("/usr/lib/python3/dist-packages")
@@ -244,6 +245,7 @@ def add_files(stage: Path, upstream: str, version: str) -> None:
     for unit in (*HERE.glob("*.service"), *HERE.glob("*.target")):
         write_text(stage / "usr/lib/systemd/system" / unit.name, unit.read_text())
     write_text(stage / "etc/default/hafw", (HERE / "hafw.default").read_text())
+    write_text(stage / NEEDRESTART_FILE, (HERE / "needrestart.conf").read_text())
     (stage / "etc/hafw").mkdir()
     share = stage / "usr/share"
     write_text(share / "bash-completion/completions/hafwctl", completion.bash())
@@ -383,7 +385,7 @@ def write_control_files(stage: Path, version: str, python: tuple[int, int]) -> N
     for script in ("postinst", "prerm", "postrm"):
         shutil.copyfile(HERE / script, directory / script)
         (directory / script).chmod(0o755)
-    (directory / "conffiles").write_text("/etc/default/hafw\n")
+    (directory / "conffiles").write_text(f"/etc/default/hafw\n/{NEEDRESTART_FILE}\n")
     text = CONTROL.format(
         version=version,
         architecture=run("dpkg", "--print-architecture"),

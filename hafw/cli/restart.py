@@ -109,7 +109,7 @@ def follow_roll(paths: NodePaths) -> None:
     Raises RefusedError if it fails or leaves a node out, and StateError if hafwd does not go on.
     """
     from hafw.base.process.instance import running_pid
-    from hafw.node.restart.roll import after_absence, current_node
+    from hafw.node.restart.roll import after_absence
     from hafw.node.restart.roll_file import boot_identity, boot_seconds
 
     printed: set[str] = set()
@@ -123,8 +123,8 @@ def follow_roll(paths: NodePaths) -> None:
                 roll = after_absence(roll, boot_identity(), now=begun_s)
                 late_s = boot_seconds() - roll.deadline
                 if late_s > ANSWER_S:
-                    raise StateError(_not_continued(roll))
-                lines.append(_STEPS.get(roll.step, "").format(current_node(roll)))
+                    raise StateError(_give_up(paths, roll))
+                lines.append(_activity(roll))
                 if roll.upgrade and roll.step != "prepare" and roll.pending[0] == paths.node:
                     lines.append("if this session ends, follow with: hafwctl cluster upgrade")
                 if running_pid(paths, "hafwd") is not None:
@@ -139,6 +139,7 @@ def follow_roll(paths: NodePaths) -> None:
             give_result(restarted=list(roll.done))
             if roll.upgrade:
                 give_result(rebooted=list(roll.upgrade.rebooted), remaining=roll.upgrade.remaining)
+                give_result(kept_back=roll.upgrade.kept_back, outdated=roll.upgrade.outdated)
             if roll.error:
                 raise UnknownOutcomeError(roll.error)
             if roll.state == "done":
@@ -154,18 +155,42 @@ def follow_roll(paths: NodePaths) -> None:
     raise StateError(f"{paths.node} has no record of a rolling restart: see hafwctl status")
 
 
+def _activity(roll: Roll) -> str:
+    """Return what a running roll is doing, or ""."""
+    from hafw.node.restart.roll import current_node
+
+    name = current_node(roll)
+    if roll.trial and roll.trial.failure:
+        return f"moving the traffic back to {name}"
+    if roll.upgrade and roll.trial and roll.trial.begun_at is not None:
+        gateways = ", ".join(roll.trial.gateways)
+        return f"trying {gateways} for {roll.upgrade.work.trial_s:g} s, while {name} stands by"
+    return _STEPS.get(roll.step, "").format(name)
+
+
 def _require_complete(roll: Roll) -> None:
-    """Raise UnknownOutcomeError if an upgrade has left out a node that was asked for."""
-    if roll.upgrade and roll.upgrade.remaining:
-        only = " ".join(f"--only {name}" for name in roll.done)
-        raise UnknownOutcomeError(
+    """Raise UnknownOutcomeError if a node that was asked for lacks a part of an upgrade."""
+    if roll.upgrade is None:
+        return
+    lines = []
+    if roll.upgrade.remaining:
+        only = " ".join(f"--only {name}" for name in roll.finished)
+        lines.append(
             f"not upgraded: {', '.join(roll.upgrade.remaining)}. Follow the steps above. If that "
             f"is somebody else's job, next time give {only}"
         )
+    for name, packages in roll.upgrade.kept_back.items():
+        lines.append(
+            f"apt has kept back {', '.join(packages)} on {name}; for the reason, there: "
+            f"apt-get --simulate install {' '.join(packages)}"
+        )
+    if lines:
+        raise UnknownOutcomeError("\n".join(lines))
 
 
-def _not_continued(roll: Roll) -> str:
-    """Return the error about a running roll whose leader has missed its deadline."""
+def _give_up(paths: NodePaths, roll: Roll) -> str:
+    """Stop an upgrade whose leader has missed its deadline, and return the error about a roll."""
+    from hafw.node.restart.roll_file import request_stop
     from hafw.node.restart.upgrade import way_back_by_hand
 
     lines = [
@@ -173,8 +198,9 @@ def _not_continued(roll: Roll) -> str:
         "see hafwctl status, and journalctl -u hafwd"
     ]
     if roll.upgrade:
-        lines.append("To keep it from going on later: hafwctl cluster upgrade --stop")
-        if roll.pending[0] == roll.leader:
+        request_stop(paths, roll)
+        lines.append("The upgrade takes no further step")
+        if roll.leader in (roll.pending[0], *roll.done):
             lines.append(way_back_by_hand(roll.upgrade.work, roll.leader))
     return "\n".join(lines).rstrip()
 
@@ -187,11 +213,19 @@ def _achieved(roll: Roll) -> list[str]:
     lines = []
     for name, summary in upgrade.prepared.items():
         lines.append(f"{name} has passed the check; to install: {summary}")
+    lines += [f"{name} has nothing new, and is not restarted" for name in upgrade.current]
     for name in roll.done:
         action = "rebooted" if name in upgrade.rebooted else "restarted"
         lines.append(f"{name} has {action} and is ready")
-    if roll.state == "done":
-        lines.append(f"the upgrade of {', '.join(roll.done)} is complete")
+    if upgrade.is_proven:
+        lines.append("the trial has passed")
+    if roll.state == "done" and not upgrade.kept_back:
+        lines.append(f"the upgrade of {', '.join(roll.finished)} is complete")
     if roll.state != "running":
+        for name, programs in upgrade.outdated.items():
+            lines.append(
+                f"still using old libraries on {name}: {', '.join(programs)}. Restart them, or "
+                f"run: hafwctl cluster upgrade --reboot --only {name}"
+            )
         lines += upgrade.remaining.values()
     return lines

@@ -32,6 +32,15 @@ READ_S = 60.0
 @click.option("--reboot", is_flag=True, help="Reboot each node, even if no update needs that.")
 @click.option("--only", "names", metavar="NODE", multiple=True, help="Take only this node.")
 @click.option("--allow-downgrades", is_flag=True, help="Accept a PACKAGE of an older version.")
+@click.option(
+    "--trial",
+    "trial_s",
+    type=click.FloatRange(0, 86400),
+    default=60.0,
+    show_default=True,
+    metavar="SECONDS",
+    help="Have the first gateway carry the traffic for this long before the next one is changed.",
+)
 @click.option("--stop", is_flag=True, help="Have the running upgrade take no further step.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @click.option(
@@ -51,6 +60,7 @@ def upgrade(
     reboot: bool,
     names: tuple[str, ...],
     allow_downgrades: bool,
+    trial_s: float,
     stop: bool,
     yes: bool,
     step_s: float,
@@ -59,15 +69,16 @@ def upgrade(
 ) -> None:
     """Install each PACKAGE, or the system's updates, on all nodes without losing a connection.
 
-    A PACKAGE is a .deb file on this gateway. All nodes first check the upgrade. Each node in turn
-    is then drained, upgraded, restarted or rebooted, and put online again when it is ready. The
+    A PACKAGE is a .deb file on this gateway. All nodes first check the upgrade. Each node that has
+    something new is then drained, upgraded, restarted or rebooted, and put online again when it is
+    ready. The first gateway carries the traffic on trial, and gives it back if that fails. The
     upgrade stops at the first failure. A witness takes part only after `cluster allow-upgrades`.
-    The exit code is 0 only if all nodes, or all that --only names, were upgraded.
+    The exit code is 0 only if all nodes, or all that --only names, have every package.
 
     Run the command on a gateway. Its hafwd does the work, so the upgrade goes on if the command is
     interrupted or the gateway reboots. Without PACKAGE, --system and --reboot, the command shows
     the progress or the result of this gateway's last upgrade. --stop interrupts neither apt nor a
-    reboot, and undoes nothing.
+    reboot, and ends a trial like a failure.
     """
     require_root()
     from hafw.runtime.clients import api
@@ -86,11 +97,11 @@ def upgrade(
             _show(paths, last)
         return
     paths = running_gateway(scope)
-    work = api.Work(_read_packages(files), system, reboot, allow_downgrades)
+    work = api.Work(_read_packages(files), system, reboot, allow_downgrades, trial_s)
     roll = read_roll(paths)
     if roll and roll.upgrade:
         is_same = roll.state == "running" and roll.upgrade.work == work
-        if is_same and set(names) <= {*roll.pending, *roll.done}:
+        if is_same and set(names) <= {*roll.pending, *roll.finished}:
             _show(paths, roll)
             return
     plan = ask_own_hafwd(paths, api.UpgradeNodes(work, names, step_s, dry_run=True))
@@ -98,6 +109,8 @@ def upgrade(
     click.echo("the plan, one node at a time:", err=True)
     for name, steps in plan["steps"].items():
         click.echo(f"  {name}: {steps}", err=True)
+    if trial_s and len(plan["steps"]) > 1:
+        click.echo(f"  a second gateway waits for a trial of {trial_s:g} s", err=True)
     for text in plan["remaining"].values():
         click.echo(f"  {text}", err=True)
     confirm("Upgrade?", yes=yes)

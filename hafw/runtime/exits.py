@@ -14,7 +14,7 @@ REPEATED = 3
 REPEATED_WITHIN_S = 600.0
 STABLE_S_MIN = 10.0
 
-_COSTLY = {
+COSTLY = {
     "acctd": hafwd.ACCTD_CRASHED,
     "awsd": aws.AWSD_CRASHED,
     "classd": hafwd.CLASSD_CRASHED,
@@ -58,6 +58,6 @@ class Exits(msgspec.Struct):
                         daemon=daemon, program=program, count=self.count, reason=self.reason
                     )
                 )
-        if daemon in _COSTLY and since_s < CRASH_ALARM_S:
-            found.append(_COSTLY[daemon](reason=self.reason))
+        if daemon in COSTLY and since_s < CRASH_ALARM_S:
+            found.append(COSTLY[daemon](reason=self.reason))
         return found

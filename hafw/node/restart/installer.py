@@ -15,10 +15,13 @@ import os
 import re
 import shutil
 import sys
+import time
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from hafw.base.durable import write_atomically
 from hafw.base.errors import HafwError, StateError
@@ -26,6 +29,7 @@ from hafw.base.human import first_few
 from hafw.base.paths import NodePaths
 from hafw.base.process.runner import ProcessResult, ProcessSpec, run_process
 from hafw.base.version import metadata_version
+from hafw.node.restart.outdated import outdated_programs
 from hafw.node.restart.upgrade import Job, RunJob, file_name
 from hafw.policy.store.cluster_text import starting_text, text_or_nothing
 
@@ -34,9 +38,13 @@ ORDER_FILE = "order.json"
 LOG_FILE = "output.log"
 COMMAND_S_MAX = 24 * 3600.0
 """An interrupted dpkg leaves a broken system, so only the leader gives up on a slow command."""
+LOCK_S = 600.0
+"""How long a command waits for a lock. apt by itself would wait only for those of dpkg."""
+LOCK_POLL_S = 2.0
+HAFWD_UNIT = "hafwd.service"
+JOB_UNIT = "hafw-upgrade.service"
 _APT = (
     "apt-get", "--yes", "--quiet", "--no-remove",
-    "-o", "DPkg::Lock::Timeout=120",
     "-o", "Dpkg::Use-Pty=0",
     "-o", "Dpkg::Options::=--force-confdef",
     "-o", "Dpkg::Options::=--force-confold",
@@ -51,6 +59,20 @@ PACKAGE_PREFIX = Path("/usr/lib/hafw")
 """The virtual environment of the Debian package."""
 _UNFINISHED = re.compile(r"^(?:half-\w+|unpacked|triggers-\w+) (\S+)$", re.MULTILINE)
 _SIMULATED_INSTALL = re.compile(r"^Inst (\S+) (?:\[\S+\] )?\((\S+) ", re.MULTILINE)
+_KEPT_BACK = re.compile(
+    r"^The following .* (?:kept back|deferred due to phasing):\n((?: .*\n)+)", re.MULTILINE
+)
+_LOCKED = re.compile(r"^E: Could not get lock |^dpkg: .* locked by another", re.MULTILINE)
+
+
+class _Changes(NamedTuple):
+    """What an order would do on this machine."""
+
+    versions: dict[str, str]
+    """The version of each package to install."""
+    kept_back: tuple[str, ...] = ()
+    repairs: tuple[Path, ...] = ()
+    """The given files of packages whose installation has failed or was interrupted."""
 
 
 class Installer:
@@ -72,10 +94,7 @@ class Installer:
         order = self._order
         try:
             self._verify_files()
-            if order.action == "prepare":
-                job = Job(order.roll, order.action, is_done=True, summary=self._prepare())
-            else:
-                job = Job(order.roll, order.action, is_done=True, version=self._install())
+            job = self._prepare() if order.action == "prepare" else self._install()
         except (HafwError, OSError) as error:
             job = Job(order.roll, order.action, error=str(error))
         shutil.rmtree(self._scratch, ignore_errors=True)
@@ -91,8 +110,8 @@ class Installer:
                 if hashlib.file_digest(stream, "sha256").hexdigest() != digest:
                     raise StateError("a package has changed since the upgrade began")
 
-    def _prepare(self) -> str:
-        """Download and check the upgrade, and return what it would install."""
+    def _prepare(self) -> Job:
+        """Download and check the upgrade."""
         self._log.unlink(missing_ok=True)
         self._checked.unlink(missing_ok=True)
         if self._run("systemctl", "is-enabled", "hafwd").error:
@@ -104,26 +123,45 @@ class Installer:
                     f"dpkg has not finished installing {first_few(unfinished)}, so the machine "
                     "may not boot; there: dpkg --configure --pending"
                 )
-            return "nothing"
+            return self._result(summary="nothing")
+        # This changes no package. It replays the journal of an interrupted dpkg, which apt needs.
+        self._dpkg("--set-selections")
         if self._order.system:
             self._apt("update", "--error-on=any")
-        pending, _ = self._pending()
-        self._apt(*self._request(), "--download-only")
+        pending, kept_back, repairs = self._changes()
+        if not repairs:
+            self._apt(*self._request(), "--download-only")
         if "hafw" in pending:
             self._check_with(pending["hafw"])
             write_atomically(self._checked, pending["hafw"].encode(), mode=0o600)
-        return first_few([f"{name} {version}" for name, version in pending.items()]) or "nothing"
+        summary = first_few([f"{name} {version}" for name, version in pending.items()])
+        job = self._result(summary=summary or "nothing", kept_back=kept_back)
+        has_work = pending or self._unfinished() or HAFWD_UNIT in outdated_programs()
+        return replace(job, is_current=not has_work)
 
-    def _install(self) -> str:
-        """Install what `_prepare` has checked. Return the new version of hafw, or ""."""
-        pending, repeated = self._pending()
+    def _install(self) -> Job:
+        """Install what `_prepare` has checked."""
+        pending, kept_back, repairs = self._changes()
         version = pending.get("hafw")
         if version and version != text_or_nothing(self._checked):
             raise StateError(f"hafw {version} has appeared since the check")
-        if repeated and (error := self._run("dpkg", "--unpack", *repeated).error):
-            raise StateError(f"dpkg: {error} ({self._log} there has its output)")
-        self._apt(*self._request())
-        return _packaged_version() if version else ""
+        if repairs:
+            downgrades = "--force" if self._order.allow_downgrades else "--refuse"
+            self._dpkg(f"{downgrades}-downgrade", "--unpack", *repairs)
+            self._apt(*self._request(), "--fix-broken")
+        else:
+            self._apt(*self._request())
+        return self._result(version=_packaged_version() if version else "", kept_back=kept_back)
+
+    def _result(
+        self, *, summary: str = "", version: str = "", kept_back: tuple[str, ...] = ()
+    ) -> Job:
+        """Return the job as done."""
+        outdated = tuple(sorted(outdated_programs() - {HAFWD_UNIT, JOB_UNIT}))
+        return Job(
+            self._order.roll, self._order.action, is_done=True, summary=summary, version=version,
+            kept_back=kept_back, outdated=outdated,
+        )  # fmt: skip
 
     def _request(self) -> list[str]:
         """Return the arguments of apt-get for the order. A new kernel is a new package."""
@@ -135,21 +173,26 @@ class Installer:
             words.append("--allow-downgrades")
         return words
 
-    def _pending(self) -> tuple[dict[str, str], list[Path]]:
-        """Return the version of each package to install, and the files that apt would ignore.
+    def _changes(self) -> _Changes:
+        """Find out what the order would do.
 
-        After a failed installation, apt does not unpack a repaired file of the same version.
+        apt cannot be asked about a repair. It would not unpack a file of the same version again,
+        and does nothing at all while a package without an archive is half installed.
         """
-        pending = dict(_SIMULATED_INSTALL.findall(self._apt(*self._request(), "--simulate")))
-        repeated = []
+        given = {}
+        repairs = []
         unfinished = self._unfinished()
         for file in self._files.values():
             shown = self._run("dpkg-deb", "--show", file).text
             name, _, version = shown.strip().partition("\t")
-            if name in unfinished and name not in pending:
-                pending[name] = version
-                repeated.append(file)
-        return pending, repeated
+            given[name] = version
+            if name in unfinished:
+                repairs.append(file)
+        if repairs:
+            return _Changes(given, repairs=tuple(repairs))
+        simulated = self._apt(*self._request(), "--simulate")
+        kept_back = " ".join(_KEPT_BACK.findall(simulated)).split()
+        return _Changes(dict(_SIMULATED_INSTALL.findall(simulated)), tuple(kept_back))
 
     def _unfinished(self) -> list[str]:
         """Return the packages whose installation has failed or was interrupted."""
@@ -204,12 +247,21 @@ class Installer:
             raise StateError(f"apt-get: {reason} ({self._log} there has its output)")
         return result.text
 
+    def _dpkg(self, *words: str | Path) -> None:
+        """Run dpkg."""
+        if error := self._run("dpkg", *words).error:
+            raise StateError(f"dpkg: {error} ({self._log} there has its output)")
+
     def _run(self, *words: str | Path, directory: Path | None = None) -> ProcessResult:
-        """Run a command, and append its output to the log."""
+        """Run a command as soon as it gets the locks of apt and dpkg, and log its output."""
         argv = [str(word) for word in words]
         environment = {**os.environ, **_ENVIRONMENT, "HAFW_NODE": self._paths.node}
         spec = ProcessSpec(argv, COMMAND_S_MAX, b"", environment, str(directory or "/"))
+        gives_up_at = time.monotonic() + LOCK_S
         result = run_process(spec)
+        while _LOCKED.search(result.error_output) and time.monotonic() < gives_up_at:
+            time.sleep(LOCK_POLL_S)
+            result = run_process(spec)
         with suppress(OSError), self._log.open("ab") as log:
             log.write(f"# {' '.join(argv)}\n".encode() + result.stdout + result.stderr)
         return result

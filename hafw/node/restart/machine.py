@@ -21,7 +21,7 @@ from hafw.base.process.runner import ProcessResult, ProcessSpec, run_process_asy
 from hafw.base.version import running_version
 from hafw.features.roles.commands import PATH
 from hafw.node.restart import consent
-from hafw.node.restart.installer import JOB_FILE, ORDER_FILE, PACKAGE_PREFIX
+from hafw.node.restart.installer import JOB_FILE, JOB_UNIT, ORDER_FILE, PACKAGE_PREFIX
 from hafw.node.restart.roll_file import boot_identity, boot_seconds
 from hafw.node.restart.upgrade import (
     Job,
@@ -34,7 +34,6 @@ from hafw.node.restart.upgrade import (
 )
 from hafw.policy.store.cluster_text import read_record
 
-UNIT = "hafw-upgrade.service"
 COMMAND_S = 20.0
 CGROUPS = Path("/proc/self/cgroup")
 REBOOT_REQUIRED = Path("/run/reboot-required")
@@ -123,14 +122,14 @@ class Machine:
         if job is None:
             return None
         if self._may_be_busy:
-            unit = await _run("systemctl", "show", "--value", "--property=ActiveState", UNIT)
+            unit = await _run("systemctl", "show", "--value", "--property=ActiveState", JOB_UNIT)
             if unit.text.strip() not in ("inactive", "failed"):
                 return Job(job.roll, job.action)
             self._may_be_busy = False
             job = self._stored_job() or job
         if job.is_done or job.error:
             return job
-        return replace(job, error=f"the job has ended early; there: journalctl -u {UNIT}")
+        return replace(job, error=f"the job has ended early; there: journalctl -u {JOB_UNIT}")
 
     def _stored_job(self) -> Job | None:
         """Read the job's file, which the job replaces with its result."""
@@ -172,12 +171,12 @@ class Machine:
             await asyncio.to_thread(write_atomically, directory / name, encoded, mode=0o600)
         self._challenge = secrets.token_hex(16)
         self._may_be_busy = True
-        options = ["--quiet", "--collect", f"--unit={UNIT}", "--nice=10"]
+        options = ["--quiet", "--collect", f"--unit={JOB_UNIT}", "--nice=10"]
         options.append(f"--description=hafw: {order.action} an upgrade")
         command = [sys.executable, "-m", "hafw.node.restart.installer"]
         command += [self._paths.node, str(self._config_file).replace("$", "$$")]
         if error := (await _run("systemd-run", *options, *command)).error:
-            raise StateError(f"{UNIT} cannot be started: {error}")
+            raise StateError(f"{JOB_UNIT} cannot be started: {error}")
 
     async def _reboot(self) -> None:
         """Have systemd reboot the machine, unless it is shutting down already."""

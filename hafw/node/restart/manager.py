@@ -42,6 +42,7 @@ from hafw.node.restart.roll import (
     advance,
     after_absence,
     current_node,
+    halted,
     is_drained_by_roll,
     restart_order,
     start_problem,
@@ -302,33 +303,38 @@ class RestartManager(Reconciler):
         stored = self.roll
         self.roll = after_absence(stored, boot_identity(), now=boot_seconds())
         view = await self._view(with_machines=stored.upgrade is not None)
+        roll = self.roll
         if stored.upgrade and is_stop_requested(self._paths, stored):
-            await self._keep(stopped(self.roll, view, "an operator has asked for that"), stored)
-            return NextPass(rest_s=POLL_S, poll_s=0.0)
-        roll, effect = advance(self.roll, view, now=boot_seconds())
-        roll = await self._keep(roll, stored)
-        if not roll.error and (refusal := await self._carry_out(effect, roll, view)):
-            await self._keep(stopped(roll, view, refusal), roll)
+            roll = halted(roll, view, "an operator has asked for that", now=boot_seconds())
+        roll, effect = advance(roll, view, now=boot_seconds())
+        is_stored = await self._keep(roll, stored, view)
+        if is_stored and (refusal := await self._carry_out(effect, roll, view)):
+            await self._keep(stopped(roll, view, refusal), roll, view)
         return NextPass(rest_s=POLL_S, poll_s=0.0)
 
-    async def _keep(self, roll: Roll, stored: Roll) -> Roll:
-        """Store the roll's new state, and log its end. Return it, with an error if that fails."""
+    async def _keep(self, roll: Roll, stored: Roll, view: ClusterView) -> bool:
+        """Store the roll's new state, and log its end. If that fails, halt it and return False."""
+        is_stored = True
         try:
             on_disk = read_roll_file(self._paths)
             if roll != stored or on_disk is None or on_disk.id != roll.id:
                 await asyncio.to_thread(write_roll_file, self._paths, roll)
         except StateError as error:  # The next hafwd would not know how to go on.
-            roll = replace(roll, error=f"the {roll.title} has stopped: {error}")
+            is_stored = False
+            if not roll.error:
+                roll = _unstorable(stored, view, f"{roll.leader} {error}")
+            with suppress(StateError):
+                await asyncio.to_thread(write_roll_file, self._paths, roll)
         self.roll = roll
         if roll.error:
             self._log.error("rolling_restart_failed", message=roll.error.replace("\n", ". "))
         elif not roll.pending:
-            message = f"the {roll.title} of {', '.join(roll.done)} is complete"
+            message = f"the {roll.title} of {', '.join(roll.finished)} is complete"
             self._log.info("rolling_restart_completed", message=message)
         if roll.state != "running":
             request = RestartRequest(result=roll.state)
             await asyncio.gather(*(self._ask(name, request) for name in self._config.nodes))
-        return roll
+        return is_stored
 
     def conditions(self) -> list[Condition]:
         """Return a note during a roll, or a warning about a drain that nobody will end."""
@@ -510,6 +516,7 @@ class RestartManager(Reconciler):
         now = boot_seconds()
         if request.result:
             self._progress = None
+            self._awaited = ("", 0.0)  # The leader may have been unable to store the end.
         if request.result == "failed" and self._last_upgrade.is_newest_roll:
             self._last_request_s = now - ABANDONED_S
         elif request.turn or not request.with_machine:  # The plan of an upgrade ends no drain.
@@ -528,6 +535,13 @@ class RestartManager(Reconciler):
         if last != self._last_upgrade and self._is_gateway(self._paths.node):
             self._last_upgrade = last
             await asyncio.to_thread(write_last_upgrade, self._paths, last)
+
+
+def _unstorable(roll: Roll, view: ClusterView, reason: str) -> Roll:
+    """Halt a roll that cannot be stored. If it was halted already, stop it."""
+    if roll.trial and roll.trial.failure:
+        return stopped(roll, view, f"{roll.trial.failure}\n{reason}")
+    return halted(roll, view, reason, now=boot_seconds())
 
 
 def _may_stop(state: NodeState) -> bool:

@@ -5,7 +5,8 @@ One gateway leads the restart, and takes each node through these steps::
     check ──► drain ──► restart ──► ready ──► online ──► the next node
 
 An upgrade begins with ``prepare`` on all nodes. It has ``install`` after the drain, and ``reboot``
-in place of the restart where that is wanted or needed.
+in place of the restart where that is wanted or needed. Once a gateway is upgraded, the next one
+stays in ``drain`` for a trial (`hafw.node.restart.trial`). If that fails, the two change places.
 
 `advance` compares the `Roll` with what the nodes say about themselves, and repeats its effect
 until that shows. All effects are idempotent, so the leading hafwd may end at any point, as it does
@@ -27,6 +28,7 @@ from msgspec.structs import replace
 from cluster.raft.state import ClusterMember, SetMemberState, State
 from cluster.raft.state_machine import apply, find_member
 from hafw.config.model import ClusterConfig
+from hafw.node.restart.trial import Trial, begin_trial, observe
 from hafw.node.restart.upgrade import (
     Action,
     Job,
@@ -49,6 +51,8 @@ STEP_S = 180.0
 """The default limit for one step, in which a gateway may load a policy and fetch all flows."""
 ABSENT_S = 60.0
 """A leader that notices a deadline this late has not been running."""
+RETURN_S = 60.0
+"""How long the leader tries to move the traffic back after a failed trial."""
 
 Step = Literal["prepare", "check", "drain", "install", "restart", "reboot", "ready", "online"]
 
@@ -85,6 +89,11 @@ class NodeState(msgspec.Struct, frozen=True, omit_defaults=True):
     """The id of the upgrade whose leader this gateway has heard within the limit of one step."""
     machine: MachineState | None = None
     """None unless an upgrade has asked."""
+    outages: dict[str, str] = {}
+    """What the hosts lack by the verdict of `status`, and the recent exits of the daemons that are
+    not in `processes`. The keys are equal on all nodes."""
+    processes: dict[str, int] = {}
+    """The process id of hafwd, and of each main daemon that runs."""
 
 
 class ClusterView(msgspec.Struct, frozen=True):
@@ -125,6 +134,21 @@ class Roll(msgspec.Struct, frozen=True):
     def state(self) -> Literal["running", "done", "failed"]:
         """Whether the restart goes on, is complete, or has stopped with `error`."""
         return "failed" if self.error else "running" if self.pending else "done"
+
+    @property
+    def trial(self) -> Trial | None:
+        """The trial that is under way or has failed."""
+        return self.upgrade.trial if self.upgrade else None
+
+    @property
+    def finished(self) -> tuple[str, ...]:
+        """The nodes that are done, and those that had nothing new."""
+        return (*self.upgrade.current, *self.done) if self.upgrade else self.done
+
+    def with_upgrade(self, **changes: object) -> Roll:
+        """Return the roll with other values in its `upgrade`."""
+        assert self.upgrade is not None
+        return replace(self, upgrade=replace(self.upgrade, **changes))
 
 
 class RestartNode(msgspec.Struct, frozen=True):
@@ -224,6 +248,8 @@ def advance(roll: Roll, view: ClusterView, *, now: float) -> tuple[Roll, Effect 
     while roll.state == "running":
         if failure := _upgrade_failure(roll, view):
             return stopped(roll, view, failure), None
+        if roll.upgrade and roll.trial and not roll.upgrade.is_resuming:
+            return _advance_trial(roll, view, now)
         waiting, effect = _waits_for(roll, view)
         if waiting:
             is_first = roll.step in ("prepare", "check") and not roll.done
@@ -234,6 +260,17 @@ def advance(roll: Roll, view: ClusterView, *, now: float) -> tuple[Roll, Effect 
         if roll.step == "check":
             break  # The other nodes' answers may be older than this node's return.
     return roll, None
+
+
+def halted(roll: Roll, view: ClusterView, reason: str, *, now: float) -> Roll:
+    """Return the roll after a reason to stop it. During a trial, the traffic first goes back."""
+    trial = roll.trial
+    if trial is None:
+        return stopped(roll, view, reason)
+    if trial.failure:
+        return roll
+    roll = replace(roll, deadline=now + RETURN_S, waiting="")
+    return roll.with_upgrade(trial=replace(trial, failure=reason))
 
 
 def stopped(roll: Roll, view: ClusterView, reason: str) -> Roll:
@@ -249,8 +286,11 @@ def after_absence(roll: Roll, boot: str, *, now: float) -> Roll:
         return roll
     # If only its own return is left, the leader can do no harm however late it is.
     is_last = roll.pending == (roll.leader,) and roll.step in ("reboot", "ready", "online")
-    upgrade = replace(roll.upgrade, leader_boot=boot, is_resuming=not is_last)
-    return replace(roll, upgrade=upgrade, deadline=now + roll.step_s)
+    if (trial := roll.trial) and not trial.failure:
+        failure = f"{roll.leader}, which leads it, was away during the trial"
+        roll = roll.with_upgrade(trial=replace(trial, failure=failure))
+    roll = roll.with_upgrade(leader_boot=boot, is_resuming=not is_last)
+    return replace(roll, deadline=now + roll.step_s)
 
 
 def current_node(roll: Roll) -> str:
@@ -258,6 +298,73 @@ def current_node(roll: Roll) -> str:
     if roll.upgrade and roll.step == "prepare":
         return next(name for name in roll.pending if name not in roll.upgrade.prepared)
     return roll.pending[0]
+
+
+def _gateways_to_try(roll: Roll, view: ClusterView) -> list[str]:
+    """Return the upgraded gateways that must pass a trial before the current node is changed."""
+    if roll.upgrade is None or roll.upgrade.is_proven or not roll.upgrade.work.trial_s:
+        return []
+    assert view.raft is not None
+    gateways = {member.name for member in view.raft.members if member.role == "gateway"}
+    name, *later = roll.pending
+    upgraded = [other for other in roll.finished if other in gateways]
+    if name not in gateways:
+        return []
+    # Of three gateways, the second may have no traffic to give to the first.
+    has_traffic = any(view.nodes[other].groups for other in (name, *upgraded))
+    return upgraded if has_traffic or gateways.isdisjoint(later) else []
+
+
+def _advance_trial(roll: Roll, view: ClusterView, now: float) -> tuple[Roll, Effect | None]:
+    """Do the work of `advance` during a trial."""
+    assert roll.upgrade is not None
+    assert roll.trial is not None
+    if roll.trial.failure:
+        return _move_back(roll, roll.trial, view, now)
+    trial_s = roll.upgrade.work.trial_s
+    waiting, effect = _waits_for(roll, view)
+    trial = observe(roll.trial, view.nodes, roll.pending[0], is_drained=not waiting, now=now)
+    if trial.has_passed(trial_s, now=now):
+        roll = replace(roll, deadline=now + roll.step_s, waiting="")
+        return roll.with_upgrade(trial=None, is_proven=True), None
+    if trial.begun_at is not None:
+        roll = replace(roll, deadline=trial.begun_at + trial_s + roll.step_s)
+    if trial.failure or now >= roll.deadline:
+        reason = trial.failure or waiting or "the trial has not ended"
+        return halted(roll, view, reason, now=now), None
+    return replace(roll, waiting=waiting).with_upgrade(trial=trial), effect
+
+
+def _move_back(
+    roll: Roll, trial: Trial, view: ClusterView, now: float
+) -> tuple[Roll, Effect | None]:
+    """Move the traffic away from the gateways whose trial has failed, and then stop."""
+    waiting, effect = _waits_for_return(roll.pending[0], trial, view)
+    if not waiting:
+        return stopped(roll, view, f"{trial.failure}\nThe traffic has gone back"), None
+    if now >= roll.deadline:
+        reason = f"{trial.failure}\nThe traffic has not gone back: {waiting}"
+        return stopped(roll, view, reason), None
+    return replace(roll, waiting=waiting), effect
+
+
+def _waits_for_return(drained: str, trial: Trial, view: ClusterView) -> tuple[str, Effect | None]:
+    """Return what the way back from a trial still waits for, or "", and the effect for that."""
+    if view.raft is None:
+        return "there is no Raft leader", None
+    if is_drained_by_roll(find_member(view.raft, drained)):
+        return f"{drained} is not online", SetMemberState(drained, "online")
+    for name in trial.gateways:
+        if _is_online_gateway(find_member(view.raft, name)):
+            if refusal := _drain_refusal(view.raft, name, view.nodes.get(name, NodeState())):
+                return refusal, None
+            return f"{name} is not drained", SetMemberState(name, "draining", DRAINED_WHY)
+    if not any(state.groups for name, state in view.nodes.items() if name not in trial.gateways):
+        return "no other gateway holds a group", None
+    for name in trial.gateways:
+        if name in view.nodes and view.nodes[name].groups:
+            return f"{name} still holds a group", None
+    return "", None
 
 
 def _waits_for(roll: Roll, view: ClusterView) -> tuple[str, Effect | None]:
@@ -375,31 +482,71 @@ def _is_awaited(roll: Roll, view: ClusterView) -> bool:
     return any(state.awaits == roll.id for state in others)
 
 
-def _next_upgrade_step(roll: Roll, upgrade: Upgrade, view: ClusterView) -> Roll | None:
-    """Do the work of `_next_step` where an upgrade differs from a restart; else return None."""
+def _next_upgrade_step(roll: Roll, upgrade: Upgrade, view: ClusterView) -> Roll:
+    """Do the work of `_next_step` for an upgrade."""
     if upgrade.is_resuming:
         return replace(roll, upgrade=replace(upgrade, is_resuming=False))
     name = current_node(roll)
     machine = view.nodes[name].machine or MachineState()
+    if job := _own_job(roll, machine):
+        upgrade = _with_findings(upgrade, name, job)
+        roll = replace(roll, upgrade=upgrade)
     if roll.step == "prepare":
-        assert machine.job is not None
-        prepared = upgrade.prepared | {name: machine.job.summary}
-        step: Step = "check" if len(prepared) == len(roll.pending) else "prepare"
-        return replace(roll, step=step, upgrade=replace(upgrade, prepared=prepared))
+        assert job is not None
+        roll = roll.with_upgrade(prepared=upgrade.prepared | {name: job.summary})
+        return _after_prepare(roll, view)
+    if roll.step == "check" and (gateways := _gateways_to_try(roll, view)):
+        roll = roll.with_upgrade(trial=begin_trial(gateways, view.nodes))
     if roll.step == "drain" and upgrade.work.installs:
         return replace(roll, step="install")
     if roll.step in ("drain", "install") and (upgrade.work.reboot or machine.needs_reboot):
         return replace(roll, step="reboot", upgrade=replace(upgrade, node_boot=machine.boot))
     if roll.step == "reboot":
-        rebooted = (*upgrade.rebooted, name)
-        return replace(roll, step="ready", upgrade=replace(upgrade, rebooted=rebooted))
-    return None
+        outdated = {other: found for other, found in upgrade.outdated.items() if other != name}
+        roll = roll.with_upgrade(rebooted=(*upgrade.rebooted, name), outdated=outdated)
+        return replace(roll, step="ready")
+    return _next_restart_step(roll, view)
+
+
+def _with_findings(upgrade: Upgrade, name: str, job: Job) -> Upgrade:
+    """Record what a node's job has left undone."""
+    if job.kept_back:
+        upgrade = replace(upgrade, kept_back=upgrade.kept_back | {name: job.kept_back})
+    outdated = upgrade.outdated | {name: job.outdated}
+    return replace(upgrade, outdated={node: found for node, found in outdated.items() if found})
+
+
+def _after_prepare(roll: Roll, view: ClusterView) -> Roll:
+    """Once all nodes have checked the upgrade, leave out those that have nothing new."""
+    assert roll.upgrade is not None
+    if not roll.upgrade.prepared.keys() >= set(roll.pending):
+        return roll
+    current = tuple(name for name in roll.pending if _has_nothing_new(roll, view, name))
+    pending = tuple(name for name in roll.pending if name not in current)
+    return replace(roll, step="check", pending=pending).with_upgrade(current=current)
+
+
+def _has_nothing_new(roll: Roll, view: ClusterView, name: str) -> bool:
+    """Return True if a node needs no restart. One that an upgrade has left drained needs one."""
+    assert roll.upgrade is not None
+    state = view.nodes.get(name, NodeState())
+    job = _own_job(roll, state.machine)
+    if job is None or state.machine is None or view.raft is None:
+        return False
+    if roll.upgrade.work.reboot or state.machine.needs_reboot or state.not_ready:
+        return False
+    return job.is_current and not is_drained_by_roll(find_member(view.raft, name))
 
 
 def _next_step(roll: Roll, view: ClusterView) -> Roll:
     """Return the roll after its current step is complete."""
-    if roll.upgrade and (upgraded := _next_upgrade_step(roll, roll.upgrade, view)):
-        return upgraded
+    if roll.upgrade:
+        return _next_upgrade_step(roll, roll.upgrade, view)
+    return _next_restart_step(roll, view)
+
+
+def _next_restart_step(roll: Roll, view: ClusterView) -> Roll:
+    """Do the work of `_next_step` where an upgrade does not differ from a restart."""
     name, *later = roll.pending
     match roll.step:
         case "prepare" | "reboot":
@@ -424,12 +571,12 @@ def _obstacle(roll: Roll, view: ClusterView) -> str:
     name, *later = roll.pending
     if other := _other_leader(roll, view):
         return f"{other} is leading another rolling restart or upgrade"
-    for participant in (*roll.pending, *roll.done):
+    for participant in (*roll.pending, *roll.finished):
         if participant not in view.nodes:
             return f"hafwd on {participant} does not answer"
     if view.raft is None:
         return "there is no Raft leader"
-    for participant in (*later, *roll.done):
+    for participant in (*later, *roll.finished):
         if view.nodes[participant].not_ready:
             return f"{participant} is not ready: {view.nodes[participant].not_ready}"
     state = view.nodes[name]
@@ -478,21 +625,28 @@ def is_drained_by_roll(member: ClusterMember | None) -> bool:
 
 def _failure(roll: Roll, view: ClusterView, waiting: str) -> str:
     """Say why a rolling restart has stopped, and in which state it leaves the nodes."""
+    if not roll.pending:
+        return f"the {roll.title} has stopped: {waiting}"
     name, *later = roll.pending
     is_touched = roll.step not in ("prepare", "check", "drain")
     untouched = later if is_touched else roll.pending
     parts = [f"the {roll.title} has stopped: {waiting}"]
     if untouched:
         parts.append(f"Not {'changed' if roll.upgrade else 'restarted'}: {', '.join(untouched)}")
-    if view.raft and is_drained_by_roll(find_member(view.raft, name)):
-        parts.append(f"{name} stays drained until you go on, or run: hafwctl node online {name}")
+    tried = roll.trial.gateways if roll.trial else ()
+    for node in (*tried, name):
+        if view.raft and is_drained_by_roll(find_member(view.raft, node)):
+            online = f"hafwctl node online {node}"
+            parts.append(f"{node} stays drained until you go on, or run: {online}")
     if roll.upgrade is None:
         command = f"hafwctl cluster restart {' '.join(roll.pending)}"
         return ". ".join([*parts, f"After a repair, go on with: {command}"])
     work = roll.upgrade.work
-    parts.append(f"After a repair, go on with: {command_line(work, roll.pending, roll.step_s)}")
-    if back := way_back(work, (*roll.done, name) if is_touched else roll.done):
-        parts.append(back)
-    if is_touched and name not in view.nodes and (by_hand := way_back_by_hand(work, name)):
-        parts.append(by_hand)
-    return "\n".join(parts)
+    # Without the nodes that have the upgrade, the command would skip their trial.
+    is_trial_due = work.trial_s and not (roll.upgrade.is_proven or is_touched)
+    nodes = (*roll.finished, *roll.pending) if is_trial_due else roll.pending
+    parts.append(f"After a repair, go on with: {command_line(work, nodes, roll.step_s)}")
+    changed = dict.fromkeys((*roll.done, name) if is_touched else (*roll.done, *tried))
+    parts.append(way_back(work, changed))
+    parts += [way_back_by_hand(work, node) for node in changed if node not in view.nodes]
+    return "\n".join(filter(None, parts))

@@ -1,7 +1,8 @@
 """The file in which a gateway keeps the rolling restart or upgrade that it leads. Shell.
 
 A restart's file is in /run. It outlasts hafwd, but not a boot: nodes must not restart because of a
-command of long ago. An upgrade reboots its leader, so its file is on the disk (ADR 0097).
+command of long ago. An upgrade reboots its leader, so its file is on the disk (ADR 0097). If the
+disk is full, that file moves to /run too.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from pathlib import Path
 
 import msgspec
 
-from hafw.base.durable import write_atomically
+from hafw.base.durable import fsync_directory, write_atomically
 from hafw.base.errors import StateError
 from hafw.base.paths import NodePaths
 from hafw.node.restart.roll import Roll
@@ -58,16 +59,38 @@ def read_roll_file(paths: NodePaths) -> Roll | None:
 
 
 def write_roll_file(paths: NodePaths, roll: Roll) -> None:
-    """Store a roll. Raises StateError."""
+    """Store a roll. Raises StateError.
+
+    An upgrade needs the disk only while it may still change its leader.
+    """
     if roll.upgrade is None:
         write_atomically(paths.run / FILE_NAME, msgspec.json.encode(roll), mode=0o600)
         return
     try:
+        _write_to_disk(paths, roll)
+    except StateError:
+        is_ending = roll.error or (roll.trial and roll.trial.failure)
+        if roll.leader in roll.pending and not is_ending:
+            raise
+        _write_until_boot(paths, roll)
+
+
+def _write_to_disk(paths: NodePaths, roll: Roll) -> None:
+    """Store an upgrade so that it outlasts a boot. Raises StateError."""
+    try:
         paths.upgrade.mkdir(mode=0o700, parents=True, exist_ok=True)
+        write_atomically(paths.upgrade / FILE_NAME, msgspec.json.encode(roll), mode=0o600)
         (paths.run / FILE_NAME).unlink(missing_ok=True)
     except OSError as error:
         raise StateError(f"cannot write {error.filename}: {error.strerror}") from None
-    write_atomically(paths.upgrade / FILE_NAME, msgspec.json.encode(roll), mode=0o600)
+
+
+def _write_until_boot(paths: NodePaths, roll: Roll) -> None:
+    """Store an upgrade in /run, and remove its older state from the disk. Raises StateError."""
+    with suppress(OSError):
+        (paths.upgrade / FILE_NAME).unlink()
+        fsync_directory(paths.upgrade)
+    write_atomically(paths.run / FILE_NAME, msgspec.json.encode(roll), mode=0o600)
 
 
 def read_last_upgrade(paths: NodePaths) -> LastUpgrade:
@@ -82,16 +105,25 @@ def write_last_upgrade(paths: NodePaths, last: LastUpgrade) -> None:
     """Store the newest upgrade's leader. It serves only messages, so a failure is ignored."""
     with suppress(OSError, StateError):
         paths.upgrade.mkdir(mode=0o700, parents=True, exist_ok=True)
+        (paths.upgrade / LAST_UPGRADE_FILE).unlink(
+            missing_ok=True
+        )  # A full disk must not keep it.
         write_atomically(paths.upgrade / LAST_UPGRADE_FILE, msgspec.json.encode(last), mode=0o600)
 
 
 def request_stop(paths: NodePaths, roll: Roll) -> None:
     """Have an upgrade take no further step, even if hafwd starts later. Raises StateError."""
-    write_atomically(paths.upgrade / STOP_FILE, roll.id.encode(), mode=0o600)
+    try:
+        write_atomically(paths.upgrade / STOP_FILE, roll.id.encode(), mode=0o600)
+    except StateError:
+        _write_until_boot(paths, roll)
+        write_atomically(paths.run / STOP_FILE, roll.id.encode(), mode=0o600)
 
 
 def is_stop_requested(paths: NodePaths, roll: Roll) -> bool:
     """Return True if the operator has asked to stop this upgrade."""
-    with suppress(OSError):
-        return (paths.upgrade / STOP_FILE).read_bytes() == roll.id.encode()
+    for directory in (paths.upgrade, paths.run):
+        with suppress(OSError):
+            if (directory / STOP_FILE).read_bytes() == roll.id.encode():
+                return True
     return False

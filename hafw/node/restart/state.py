@@ -8,9 +8,9 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from hafw.base.conditions import comparison, hafwd, raftd
+from hafw.base.conditions import comparison, hafwd, paths, raftd, units
 from hafw.base.conditions.fitness import NO_INTERFACE
-from hafw.base.conditions.model import FAILURE
+from hafw.base.conditions.model import FAILURE, Need
 from hafw.base.conditions.status import PEER_UNREACHABLE
 from hafw.base.errors import ConfigError
 from hafw.base.paths import NodePaths
@@ -22,6 +22,7 @@ from hafw.node.restart.roll import NodeState
 from hafw.policy.store.cluster_text import (
     starting_text,
 )
+from hafw.runtime.exits import COSTLY
 from hafw.status.attraction import attraction_states, why_not_arrived
 from hafw.status.condition_rows import condition_of
 from hafw.status.departure import drain_refusal, segment_faults, why_still_needed
@@ -32,6 +33,16 @@ from hafw.status.model import StatusDocument
 from hafw.status.rows import build_tables
 from hafw.status.shares import flows_left
 from hafw.status.verdict import newest_reports
+
+_EXITS = (*COSTLY.values(), hafwd.DAEMON_KEEPS_EXITING)
+"""The conditions that show the exits of the daemons which have no row in the status."""
+_NOT_BY_RESTART = (
+    raftd.CONFIG_DIFFERS,
+    hafwd.OWN_PACKETS_NOT_GATED,
+    paths.REPLIES_DROPPED,
+    units.NO_NAME_SERVER,
+    units.NAME_SERVERS_OUTDATED,
+)
 
 
 class StateReader:
@@ -94,7 +105,27 @@ def node_state(config: ClusterConfig, node: str, status: StatusDocument) -> Node
         failures=_failures(status),
         missing_interfaces=_missing_interfaces(node, status),
         losses=_losses(config, status) if config.nodes[node].role == "gateway" else {},
+        outages=_outages(status),
+        processes={row["daemon"]: row["pid"] for row in status["daemons"] if row["pid"]},
     )
+
+
+def _outages(status: StatusDocument) -> dict[str, str]:
+    """Return `NodeState.outages`. A key has no cause, because that may change with a move."""
+    verdict = status["verdict"]
+    found = {}
+    for row in verdict["needs"]:
+        if row["state"] == "online":
+            continue
+        # While a provider is down, the holder's IPv6 prefix can look usable until the next move.
+        is_line_down = (row["need"], row["family"]) == (Need.INTERNET, 4)
+        for family in (4, 6) if is_line_down else (row["family"],):
+            key = f"{row['need']} {family} {row['part']} {row['state']}"
+            found[key] = ": ".join(filter(None, [verdict["summary"], row["cause"]]))
+    for problem in status["problems"]:
+        if (condition := condition_of(problem)).kind in _EXITS:
+            found[f"{condition.code} {condition.fields.get('daemon', '')}"] = problem["problem"]
+    return found
 
 
 def _required_segments(
@@ -125,7 +156,12 @@ def _missing_interfaces(node: str, status: StatusDocument) -> tuple[str, ...]:
 
 
 def _losses(config: ClusterConfig, status: StatusDocument) -> dict[str, str]:
-    """Return why the loss of a node would not be survived, for each node of which that is true."""
+    """Return why the loss of a node would not be survived, for each node of which that is true.
+
+    A gateway without hafw-leased knows no holder, and leaves the judgement to the others.
+    """
+    if not status["lease"]:
+        return {}
     reasons = {name: why_still_needed(config, status, name, ()) for name in config.nodes}
     return {name: reason for name, reason in reasons.items() if reason}
 
@@ -203,13 +239,14 @@ def _failures(status: StatusDocument) -> dict[str, str]:
     """Return the node's failures, except those that a change of cluster.yaml brings with it.
 
     The nodes' files differ until the last one has restarted, and a new node starts only then.
-    A kernel without BTF is no result of the restart either, although releases word it differently.
+    A kernel without BTF and the site's routers and name servers are no result of the restart
+    either, although 0.11.0 words these failures differently or does not see them.
     """
     outsiders = {row["peer"] for row in status["peers"]}.difference(_voters(status))
     found = {}
     for row in status["problems"]:
         condition = condition_of(row)
-        expected = condition.kind in (raftd.CONFIG_DIFFERS, hafwd.OWN_PACKETS_NOT_GATED) or (
+        expected = condition.kind in _NOT_BY_RESTART or (
             str(condition.fields.get("peer")) in outsiders
         )
         if row["severity"] == FAILURE and not expected:

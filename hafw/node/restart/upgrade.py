@@ -8,6 +8,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
+from hafw.node.restart.trial import Trial
 from hafw.runtime.clients.api import Package, Work
 
 CHUNK_BYTES = 256 << 10
@@ -22,7 +23,7 @@ Digest = Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{64}\Z")]
 
 
 class Upgrade(msgspec.Struct, frozen=True):
-    """The part of a roll that only an upgrade has. The next release must be able to read it."""
+    """The part of a roll that only an upgrade has. The adjacent releases must read it too."""
 
     work: Work
     leader_boot: str
@@ -36,6 +37,17 @@ class Upgrade(msgspec.Struct, frozen=True):
     rebooted: tuple[str, ...] = ()
     is_resuming: bool = False
     """True from an absence of the leader until another gateway says that it may go on."""
+    current: tuple[str, ...] = ()
+    """The nodes that have nothing new, and are therefore not restarted."""
+    kept_back: dict[str, tuple[str, ...]] = {}
+    """`Job.kept_back` of each node that has any."""
+    outdated: dict[str, tuple[str, ...]] = {}
+    """`Job.outdated` of each node that has any, and has not rebooted."""
+    trial: Trial | None = None
+    """The trial that is under way or has failed. It is a part of the step ``drain``, because
+    0.11.0 could not read a roll with a step of its own."""
+    is_proven: bool = False
+    """True once a trial has passed."""
 
 
 class Job(msgspec.Struct, frozen=True):
@@ -48,6 +60,12 @@ class Job(msgspec.Struct, frozen=True):
     error: str = ""
     version: str = ""
     """The version of hafw that the job has installed, if any, as `MachineState` would name it."""
+    is_current: bool = False
+    """True if there is nothing to install, and hafw's daemons run what is installed."""
+    kept_back: tuple[str, ...] = ()
+    """The packages with an update that apt does not install."""
+    outdated: tuple[str, ...] = ()
+    """The services and programs, other than hafw's, that use files which have been replaced."""
 
 
 class MachineState(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -176,7 +194,8 @@ def planned_steps(work: Work, machine: MachineState, *, is_gateway: bool) -> str
         steps.append("reboot, which an earlier update needs")
     else:
         steps.append("restart hafw, or reboot if that is needed")
-    return f"{', '.join(steps)} (now hafw {machine.version})"
+    condition = "" if work.reboot or machine.needs_reboot else "if anything is new: "
+    return f"{condition}{', '.join(steps)} (now hafw {machine.version})"
 
 
 def command_line(work: Work, nodes: Collection[str], step_s: float = UPGRADE_STEP_S) -> str:
@@ -189,6 +208,8 @@ def command_line(work: Work, nodes: Collection[str], step_s: float = UPGRADE_STE
         words.append("--reboot")
     if work.allow_downgrades:
         words.append("--allow-downgrades")
+    if work.trial_s != Work().trial_s:
+        words += ["--trial", f"{work.trial_s:g}"]
     if step_s != UPGRADE_STEP_S:
         words += ["--wait", f"{step_s:g}"]
     for name in nodes:
@@ -197,12 +218,15 @@ def command_line(work: Work, nodes: Collection[str], step_s: float = UPGRADE_STE
 
 
 def way_back_by_hand(work: Work, name: str) -> str:
-    """Return how to undo the work on a node whose hafwd takes no orders, or ""."""
+    """Return how to undo the work on a node whose hafwd takes no orders, or "".
+
+    apt would refuse after a power cut in dpkg.
+    """
     if not work.packages:
         return ""
     names = dict.fromkeys(package.name for package in work.packages)
     files = [f"./OLD-{package}.deb" for package in names]
-    command = shlex.join(["apt-get", "install", "--allow-downgrades", *files])
+    command = shlex.join(["dpkg", "--install", *files])
     return f"If hafwd does not start on {name} (journalctl -u hafwd), first run there: {command}"
 
 

@@ -165,6 +165,8 @@ class Work(msgspec.Struct, frozen=True):
     reboot: bool = False
     """If True, a node reboots even if no update needs that."""
     allow_downgrades: bool = False
+    trial_s: float = 60.0
+    """How long an upgraded gateway carries the traffic before the next one is changed."""
 
     @property
     def installs(self) -> bool:

@@ -8,7 +8,7 @@ import shutil
 import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, contextmanager
 
 import pytest
 from ruamel.yaml import YAML
@@ -49,14 +49,21 @@ def pack(tree, file):
     return file
 
 
-def later_hafw(package, folder, version):
-    """Return a copy of hafw's package that has another version, for dpkg and for `status`."""
+def later_hafw(package, folder, version, *, crash_after_s=0):
+    """Return a copy of hafw's package that has another version, for dpkg and for `status`.
+
+    With `crash_after_s`, its hafw-leased dies that long after each start.
+    """
     tree = folder / "tree"
     subprocess.run(["dpkg-deb", "--raw-extract", package, tree], check=True)
     (metadata,) = tree.glob("usr/lib/hafw/lib/*/site-packages/hafw-*.dist-info/METADATA")
     for file in (metadata, tree / "DEBIAN/control"):
         text = re.sub(r"(?m)^Version: .*", f"Version: {version}", file.read_text(), count=1)
         file.write_text(text)
+    if crash_after_s:
+        script = tree / "usr/lib/hafw/bin/hafw-leased"
+        alarm = f"import signal, sys\nsignal.alarm({crash_after_s})\n"
+        script.write_text(script.read_text().replace("import sys\n", alarm))
     return pack(tree, folder / f"hafw-{version}.deb")
 
 
@@ -200,7 +207,7 @@ def stop_for_a_refused_configuration(cluster, folder):
 def upgrade_and_reboot(cluster, package):
     active, backup = cluster.roles()
     # The leader reboots first, and so must take the upgrade up again.
-    result = cluster.upgrade(backup, f"{copy_to(backup, package)} --reboot")
+    result = cluster.upgrade(backup, f"{copy_to(backup, package)} --reboot --trial 2")
     assert "error" not in result
     assert result["rebooted"] == cluster.boots == [backup.name, active.name, "wit"]
     cluster.site.wait_healthy()
@@ -239,7 +246,7 @@ def repair_with_the_pending_updates(cluster, folder, package):
     for host in cluster.hosts.values():
         publish(host, [kernel, package])
     daemons = active.run(LEASED_PID)
-    result = cluster.upgrade(active, "--system")
+    result = cluster.upgrade(active, "--system --trial 2")
     assert "error" not in result
     assert result["restarted"] == [backup.name, active.name, "wit"]
     assert result["rebooted"] == cluster.boots == [backup.name]
@@ -264,20 +271,28 @@ def stop_for_a_gateway_that_does_not_come_back(cluster):
         assert "no node was changed" in refused.stdout
 
 
-def test_one_command_upgrades_and_reboots_all_nodes_and_stops_safely(lab_alone, deb, tmp_path):  # noqa: F811
-    first, second = (later_hafw(deb, tmp_path, version) for version in ("91", "92"))
+@contextmanager
+def running_cluster(folder, package):
+    """Yield a healthy cluster of this package, with one idle connection."""
     timers = "lease: {heartbeat_ms: 100, lease_ms: 1000}\n"
     files = {
         "/etc/hafw/cluster.yaml": (FOLDER / "cluster.yaml").read_text() + timers,
         "/etc/hafw/policy.yaml": (FOLDER / "policy.yaml").read_text().partition("helpers:")[0],
     }
-    with booted_lab(tmp_path) as site, closing(Cluster(site)) as cluster:
-        site.install(f"{ONLY_OWN_MIRROR}dpkg -i {deb}\n", files, "")
+    with booted_lab(folder) as site, closing(Cluster(site)) as cluster:
+        site.install(f"{ONLY_OWN_MIRROR}dpkg -i {package}\n", files, "")
         for host in cluster.hosts.values():
             host.prepare(JOURNAL_OF_ALL_BOOTS)
             cluster.boot(host)
         site.wait_healthy()
         assert site.connect("idle", "client", "server", "198.51.100.10") == "198.51.100.254"
+        yield cluster
+
+
+def test_one_command_upgrades_and_reboots_all_nodes_and_stops_safely(lab_alone, deb, tmp_path):  # noqa: F811
+    first, second = (later_hafw(deb, tmp_path, version) for version in ("91", "92"))
+    with running_cluster(tmp_path, deb) as cluster:
+        site = cluster.site
         with connections():
             agree_on_the_witness(cluster, first)
             stop_for_a_refused_configuration(cluster, tmp_path)
@@ -289,6 +304,88 @@ def test_one_command_upgrades_and_reboots_all_nodes_and_stops_safely(lab_alone, 
             repair_with_the_pending_updates(cluster, tmp_path, second)
             stop_for_a_gateway_that_does_not_come_back(cluster)
             site.speak(5)
+
+
+# ---- the trial, and the ways back ---------------------------------------------------------------
+
+GATEWAYS = "--only gw1 --only gw2"
+HOLD_APT_LOCKS = """
+import fcntl, os, time
+for name in ("/var/lib/apt/lists/lock", "/var/cache/apt/archives/lock"):
+    fcntl.lockf(os.open(name, os.O_RDWR | os.O_CREAT), fcntl.LOCK_EX)
+time.sleep(15)
+"""
+
+
+def go_back(cluster, leader, error, old_package):
+    """Run the command that an error names, with the old package under the name that it shows."""
+    command = re.search(r"To go back: hafwctl cluster upgrade (OLD-\S+)(.*)", error)
+    leader.run(f"cp {copy_to(leader, old_package)} /{command[1]}")
+    result = cluster.upgrade(leader, f"/{command[1]}{command[2]}")
+    assert "error" not in result
+    cluster.site.wait_healthy()
+
+
+def test_a_crashing_release_never_reaches_the_second_gateway(lab_alone, deb, tmp_path):  # noqa: F811
+    crashing = later_hafw(deb, tmp_path, "91", crash_after_s=15)
+    with running_cluster(tmp_path, deb) as cluster:
+        before = cluster.versions()
+        active, backup = cluster.roles()
+        untouched = f"dpkg-query -W hafw; {LEASED_PID}"
+        old = active.run(untouched)
+
+        error = cluster.upgrade(active, f"{copy_to(active, crashing)} {GATEWAYS}")["error"]
+        assert "trial" in error
+        assert backup.run("dpkg-query -W hafw") == "hafw\t91\n"
+        assert active.run(untouched) == old
+        assert cluster.roles() == (active, backup)
+        assert states(active) == {active.name: "online", backup.name: "draining", "wit": "online"}
+
+        go_back(cluster, active, error, deb)
+        assert cluster.versions() == before
+        assert active.run(untouched) == old
+        cluster.site.speak(5)
+
+
+def go_back_after_a_power_cut_in_dpkg(cluster, folder):
+    active, backup = cluster.roles()
+    old = small_package(folder, "sample", "1", {})
+    backup.run(f"dpkg --install {copy_to(backup, old)}")
+    script = "#!/bin/sh\ntouch /root/unpacking\nsleep infinity\n"
+    new = small_package(folder, "sample", "2", {"DEBIAN/preinst": script})
+
+    def cut_the_power():
+        wait_for("dpkg unpacks", (backup.disk / "upper/root/unpacking").exists, UPGRADE_S)
+        backup.off()
+
+    with ThreadPoolExecutor() as pool:
+        pool.submit(cut_the_power)
+        error = cluster.upgrade(active, f"{copy_to(active, new)} {GATEWAYS}")["error"]
+    assert cluster.boots == [backup.name]
+    assert "half-installed" in backup.run("dpkg-query --status sample")
+    go_back(cluster, active, error, old)
+    assert backup.run("dpkg-query -W -f '${Version} ${db:Status-Status}' sample") == "1 installed"
+
+
+def name_old_libraries_and_restart_only_what_is_new(cluster, folder):
+    active, backup = cluster.roles()
+    backup.run(
+        "cp /bin/sleep /usr/bin/sample; systemd-run --unit=sample /usr/bin/sample infinity\n"
+        f"systemd-run python3 -c '{HOLD_APT_LOCKS}'"
+    )
+    update = small_package(folder, "sample", "3", {"usr/bin/sample": ""})
+    for host in (active, backup):
+        publish(host, [update])
+    result = cluster.upgrade(active, f"--system --trial 0 {GATEWAYS}")
+    assert "error" not in result
+    assert result["restarted"] == [backup.name]
+    assert result["outdated"] == {backup.name: ["sample.service"]}
+
+
+def test_an_upgrade_copes_with_an_interrupted_dpkg_and_with_locks(lab_alone, deb, tmp_path):  # noqa: F811
+    with running_cluster(tmp_path, deb) as cluster, connections():
+        go_back_after_a_power_cut_in_dpkg(cluster, tmp_path)
+        name_old_libraries_and_restart_only_what_is_new(cluster, tmp_path)
 
 
 # ---- from the previous release ------------------------------------------------------------------
@@ -383,4 +480,12 @@ def test_the_previous_release_upgrades_itself_without_losing_a_connection(
             assert gw1.run("hafwctl config history --json") == history
             change_the_service(cluster, "third")
             assert make_and_end_a_pledge(cluster) > term
+            site.speak(5)
+
+            # The leader goes back first, so the previous release must finish the upgrade.
+            _, backup = cluster.roles()
+            result = cluster.upgrade(backup, f"{copy_to(backup, previous)} --allow-downgrades")
+            assert "error" not in result
+            site.wait_healthy()
+            assert cluster.versions() == dict.fromkeys(NODES, "0.11.0")
             site.speak(5)

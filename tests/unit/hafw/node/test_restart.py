@@ -345,7 +345,8 @@ def state_of(tmp_path, monkeypatch):
 
 def test_a_healthy_backup_has_no_reason_against_a_restart_and_the_holder_one(state_of):
     backup = state_of(1, 2, 9)
-    assert backup == NodeState(losses=backup.losses, segments={"main": {"lan": "", "wan": ""}})
+    segments = {"main": {"lan": "", "wan": ""}}
+    assert backup == NodeState(losses=backup.losses, segments=segments, processes=backup.processes)
     assert "gw1" not in backup.losses
     holder = state_of(1, 2, 9, active=True)
     assert (holder.groups, bool(holder.not_drained)) == (1, True)
@@ -358,6 +359,11 @@ def test_a_vote_is_needed_unless_the_others_are_a_majority_or_two_nodes_run_alon
     two_node = CONFIG.model_copy(update={"quorum": "two-node"})
     assert not state_of(1, 2, config=two_node).needed
     assert state_of(1, 2, silent=[2], config=two_node).needed
+
+
+def test_a_gateway_without_leased_does_not_veto_its_own_repair(state_of):
+    state = state_of(1, 2, 9, leased=None)
+    assert (state.losses, state.needed, state.not_drained) == ({}, "", "")
 
 
 def test_a_node_is_not_ready_without_its_replicas_or_raft(state_of):

@@ -16,19 +16,25 @@ from click.testing import CliRunner
 from msgspec.structs import replace
 
 from cluster.raft.state import SetMemberState
-from hafw.base.errors import HafwError, PeerError, RefusedError
+from hafw.base.conditions import hafwd, providers
+from hafw.base.errors import HafwError, PeerError, RefusedError, StateError
 from hafw.base.paths import NodePaths
 from hafw.base.process.runner import ProcessResult
 from hafw.cli.main import cli
-from hafw.node.restart import consent, installer, machine, manager
+from hafw.node.restart import consent, installer, machine, manager, outdated, roll_file
 from hafw.node.restart.installer import JOB_FILE, ORDER_FILE
 from hafw.node.restart.machine import Machine
 from hafw.node.restart.manager import ORDER_TOPIC, RestartManager, SignedOrder
-from hafw.node.restart.roll_file import FILE_NAME
+from hafw.node.restart.roll_file import FILE_NAME, read_roll_file
+from hafw.node.restart.state import node_state
+from hafw.node.restart.trial import TOLERATED_S
 from hafw.node.restart.upgrade import CHUNK_BYTES, Job, Reboot, RunJob, StoreChunk, file_name
 from hafw.runtime.clients.api import Package, UpgradeNodes, Work
+from tests.support import status_faults
 from tests.support.node_facts import CONFIG, agreed
+from tests.support.paths import ROOT
 from tests.unit.hafw.node.test_restart import ALL, Cluster
+from tests.unit.hafw.status.test_online import DNS_FAILED, SILENT, line, office, status_on
 
 NODE: ContextVar[str] = ContextVar("node")
 """The node whose code is running."""
@@ -54,6 +60,8 @@ class Machines(Cluster):
         self.absence_ticks = 2
         self.installed_version = "1"
         """The version of hafw that a job installs. Every hafwd runs version 1."""
+        self.results: dict[str, dict[str, Any]] = {}
+        """Further fields of a job's result, by its event."""
         self.machines: dict[str, Machine] = {}
         super().__init__()
 
@@ -110,6 +118,7 @@ class Machines(Cluster):
         self.events.append(f"{order.action} {name}")
         error = "apt-get has failed" if self.events[-1] in self.failing else ""
         job = Job(order.roll, order.action, not error, error=error)
+        job = replace(job, **self.results.get(self.events[-1], {}))
         if order.action == "install":
             job = replace(job, version=self.installed_version)
         (directory / JOB_FILE).write_bytes(msgspec.json.encode(job))
@@ -135,6 +144,23 @@ class Machines(Cluster):
                 return
             asyncio.run(self.tick())
         raise AssertionError(self.events)
+
+    def begin_trial(self, work=SYSTEM, leader="gw1"):
+        """Begin an upgrade, and return when gw2 has carried the traffic for five seconds."""
+        self.faults_after_restart.setdefault("gw2", {})["processes"] = {"leased": 7}
+        self.begin(work, leader)
+        for _ in range(100):
+            asyncio.run(self.tick())
+            trial = self.managers[leader].roll.trial
+            if trial and trial.begun_at and self.now == trial.begun_at + 5:
+                assert self.holder == "gw2"
+                return
+        raise AssertionError(self.events)
+
+    def assert_gone_back(self):
+        assert "install gw1" not in self.events
+        assert self.holder == "gw1"
+        assert self.states() == {"gw1": "online", "gw2": "draining", "wit": "online"}
 
     def conditions(self):
         """Return the code and the fields of the condition of each node that has one."""
@@ -245,13 +271,195 @@ def test_the_way_back_does_not_need_a_hafwd_that_the_package_has_broken(cluster,
     cluster.begin(Work((package,)))
     cluster.tick_until("install gw2")
     cluster.down["gw2"] = 1000
-    assert cluster.finish().error.endswith("apt-get install --allow-downgrades ./OLD-sample.deb")
+    assert cluster.finish().error.endswith("dpkg --install ./OLD-sample.deb")
 
 
 def run_command(node, *words):
     """Run `cluster upgrade` on a node, and return its error, or ""."""
     result = CliRunner().invoke(cli, ["cluster", "upgrade", *words, "--node", node])
     return str(result.exception or "")
+
+
+@pytest.mark.parametrize("leader", ["gw1", "gw2"])
+def test_the_first_gateway_carries_the_traffic_for_a_minute(cluster, leader):
+    cluster.begin_trial(leader=leader)
+    begun_at = cluster.now - 5
+    cluster.tick_until("install gw1")
+    assert 60 <= cluster.now - begun_at <= 63
+    assert cluster.finish(leader).error == ""
+
+
+@pytest.mark.parametrize("leader", ["gw1", "gw2"])
+@pytest.mark.parametrize(
+    ("fault", "reason"),
+    [
+        ({"processes": {"leased": 8}}, "its leased has exited"),
+        ({"processes": {}}, "its leased has exited"),
+        ({"outages": {"dns": "no name service"}}, "no name service"),
+    ],
+)
+def test_a_failed_trial_moves_the_traffic_back_and_stops(cluster, package, leader, fault, reason):
+    cluster.begin_trial(Work((package,)), leader)
+    cluster.faults["gw2"] = cluster.faults["gw2"] | fault
+    error = cluster.finish(leader).error
+    assert f"gw2 has failed its trial: {reason}\nThe traffic has gone back" in error
+    assert "--only gw2 --only gw1\n" in error
+    assert error.endswith("OLD-sample.deb --allow-downgrades --only gw2")
+    cluster.assert_gone_back()
+
+
+def test_a_trial_fails_if_the_old_gateway_has_to_take_over(cluster):
+    cluster.begin_trial()
+    cluster.holder = "gw1"
+    asyncio.run(cluster.managers["gw1"].reconcile())
+    assert "gw1 had to take the traffic back" in cluster.finish().error
+    cluster.assert_gone_back()
+
+
+def test_the_traffic_does_not_go_back_into_an_outage(cluster):
+    cluster.begin_trial()
+    cluster.faults["gw2"] = {"keeps_traffic": "gw1 has no carrier"}
+    assert "has not gone back: gw1 has no carrier" in cluster.finish().error
+    assert (cluster.holder, set(cluster.states().values())) == ("gw2", {"online"})
+
+
+def test_an_outage_from_before_is_not_blamed_on_the_release(cluster):
+    outage = {"outages": {"line": "the provider is silent"}}
+    cluster.faults["gw1"] = outage
+    cluster.begin_trial()
+    cluster.faults = {"gw2": cluster.faults["gw2"] | outage}
+    assert cluster.finish().error == ""
+
+
+def test_a_backup_knows_the_holders_outage_by_a_key_that_does_not_depend_on_the_cause():
+    def outages(node, *conditions):
+        faulty = status_faults.Cluster().alarm("gw1", "hafwd", *conditions)
+        return set(node_state(office(), node, status_on(node, faulty, office())).outages)
+
+    before = outages("gw2", line("no lease"), SILENT)
+    assert not outages("gw1", line())
+    assert set() < outages("gw1", providers.PROVIDER_REFUSES_LOGIN(provider="isp")) <= before
+    assert outages("gw1", line(), DNS_FAILED) - before
+    assert outages("gw1", line(), hafwd.WEBD_CRASHED(reason="exit code 1")) - before
+
+
+@pytest.mark.parametrize(("times", "passes"), [(1, True), (2, False)])
+def test_short_problems_are_tolerated_until_they_add_up(cluster, times, passes):
+    cluster.begin_trial()
+    for _ in range(times):
+        for outages in ({"line": "dialling"}, {}):
+            cluster.faults["gw2"]["outages"] = outages
+            for _ in range(int(TOLERATED_S) - 5):
+                asyncio.run(cluster.tick())
+    assert (cluster.finish().error == "") is passes
+
+
+def test_a_stop_or_a_reboot_of_the_leader_ends_the_trial_like_a_failure(cluster):
+    cluster.begin_trial()
+    assert run_command("gw1", "--stop") == ""
+    assert "an operator has asked" in cluster.finish().error
+    cluster.assert_gone_back()
+    cluster.begin_trial()
+    cluster.boot("gw1")
+    assert "was away during the trial" in cluster.finish().error
+    cluster.assert_gone_back()
+
+
+def test_an_upgrade_that_the_previous_release_has_begun_gets_its_trial(cluster):
+    stored = (ROOT / "tests/stored/b2c44758/lib/upgrade/restart.json").read_text()
+    stored = stored.replace('"boot"', '"0"').replace('"1"', f'"{"a" * 32}"')
+    NodePaths("gw1").upgrade.mkdir(parents=True)
+    (NodePaths("gw1").upgrade / FILE_NAME).write_text(stored)
+    cluster.start_hafwd("gw1")
+    cluster.tick_until("install gw1")
+    assert cluster.now > 60
+
+
+def test_a_node_with_nothing_new_is_not_restarted_but_still_tried(cluster):
+    cluster.results = {"prepare gw2": {"is_current": True}}
+    roll = cluster.upgrade(SYSTEM, nodes=("gw1", "gw2"))
+    assert (cluster.restarts, roll.done, roll.upgrade.is_proven) == (["gw1"], ("gw1",), True)
+    cluster.results["prepare gw1"] = {"is_current": True}
+    assert cluster.upgrade(SYSTEM, nodes=("gw1", "gw2")).done == ()
+    assert run_command("gw1") == ""
+    cluster.wants_reboot = {"gw2"}
+    assert cluster.upgrade(SYSTEM).done == ("gw2",)
+
+
+def test_a_gateway_that_was_left_drained_is_restarted_although_nothing_is_new(cluster):
+    cluster.failing = {"install gw2"}
+    cluster.upgrade(SYSTEM)
+    cluster.failing = set()
+    cluster.results = {"prepare gw2": {"is_current": True}}
+    assert cluster.upgrade(SYSTEM, nodes=("gw2",)).done == ("gw2",)
+
+
+def test_what_apt_has_kept_back_is_an_error_and_old_libraries_are_named(cluster):
+    cluster.results = {
+        "prepare gw1": {"kept_back": ("linux-image-amd64",)},
+        "install gw1": {"outdated": ("ssh.service",)},
+        "install gw2": {"outdated": ("cron.service",)},
+    }
+    cluster.wants_reboot = {"gw2"}
+    roll = cluster.upgrade(SYSTEM, nodes=("gw1", "gw2"))
+    assert roll.upgrade.outdated == {"gw1": ("ssh.service",)}
+    assert "kept back linux-image-amd64 on gw1" in run_command("gw1")
+
+
+def test_only_replaced_code_makes_a_program_outdated(tmp_path, monkeypatch):
+    processes = {
+        "1": ("r-xp", "/usr/lib/libssl.so.3 (deleted)", "/system.slice/ssh.service"),
+        "2": ("r-xp", "/usr/bin/bash (deleted)", "/user.slice/user@0.service/app.scope"),
+        "3": ("r--p", "/usr/lib/locale/locale-archive (deleted)", "/system.slice/a.service"),
+        "4": ("r-xp", "/memfd:jit (deleted)", "/system.slice/b.service"),
+        "5": ("r-xp", "/usr/lib/libssl.so.3", "/system.slice/c.service"),
+    }
+    for pid, (mode, file, cgroup) in processes.items():
+        (tmp_path / pid).mkdir()
+        (tmp_path / pid / "maps").write_text(f"10-20 {mode} 00000000 08:01 12     {file}\n")
+        (tmp_path / pid / "cgroup").write_text(f"0::{cgroup}\n")
+        (tmp_path / pid / "comm").write_text("bash\n")
+    monkeypatch.setattr(outdated, "PROCESSES", tmp_path)
+    assert outdated.outdated_programs() == {"ssh.service", "bash"}
+
+
+@pytest.fixture
+def full_disks(monkeypatch):
+    """The nodes on whose disk no roll can be stored."""
+    names = set()
+    write = roll_file.write_atomically
+
+    def write_unless_full(path, content, *, mode):
+        if any(path.parent == NodePaths(name).upgrade for name in names):
+            raise StateError(f"cannot write {path}: No space left on device")
+        write(path, content, mode=mode)
+
+    monkeypatch.setattr(roll_file, "write_atomically", write_unless_full)
+    return names
+
+
+def test_a_full_disk_stops_the_upgrade_for_good_but_not_the_way_back(cluster, full_disks):
+    cluster.begin(SYSTEM)
+    cluster.tick_until("install gw2")
+    full_disks.add("gw1")
+    assert "No space left" in cluster.finish().error
+    assert "To go back" in run_command("gw1")
+    cluster.start_hafwd("gw1")
+    assert cluster.managers["gw1"].roll.state == "failed"
+    assert cluster.upgrade(SYSTEM, nodes=("gw2",)).error == ""
+    cluster.boot("gw1")
+    assert read_roll_file(NodePaths("gw1")) is None
+
+
+@pytest.mark.parametrize("is_stopped", [False, True])
+def test_the_traffic_goes_back_although_the_leaders_disk_is_full(cluster, full_disks, is_stopped):
+    cluster.begin_trial()
+    full_disks.add("gw1")
+    if is_stopped:
+        assert run_command("gw1", "--stop") == ""
+        cluster.start_hafwd("gw1")
+    assert ("an operator has asked" if is_stopped else "No space") in cluster.finish().error
+    cluster.assert_gone_back()
 
 
 def test_an_operator_stops_the_upgrade_although_its_hafwd_does_not_run(cluster):
