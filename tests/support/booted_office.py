@@ -45,6 +45,8 @@ class Office:
         subprocess.run(["cp", "-a", self._image, host.disk], check=True)
         self.power_on(host)
         if host.name in self.site.lab.gateways:
+            # Nothing listens there, so a query for an outside name fails at once.
+            host.run("echo nameserver 127.0.0.2 >/etc/resolv.conf")
             host.run("systemctl enable --now dnsmasq")  # Debian's package does this.
 
     def power_on(self, host):

@@ -88,5 +88,6 @@ def test_a_policy_without_macs_leads_no_packet_to_a_new_comparison():
     assert {rule["chain"] for rule in rules if '"ether"' in json.dumps(rule)} == {
         "blocked_macs",
         "to_own_mac",
+        "lost_reply",
     }
     assert not any("blocked_macs" in json.dumps(rule["expr"]) for rule in rules)

@@ -45,8 +45,6 @@ def office(lab_alone, tmp_path_factory):
     with booted_lab(tmp_path_factory.mktemp("office")) as site:
         made = Office(site)
         made.hosts["client"].run(PRINTER)
-        for name in ("gw1", "gw2"):  # Nothing listens there, so a query fails at once.
-            write_file(made.hosts[name], "/etc/resolv.conf", "nameserver 127.0.0.2\n")
         made.form_cluster(made.hosts["gw1"], SETUP, {"gw2": JOIN, "wit": JOIN})
         yield made
 
