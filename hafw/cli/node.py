@@ -348,7 +348,17 @@ def _wait_ready(
     scope: Scope, member: ClusterMember, state: State, deadline: float, wait_s: float
 ) -> None:
     """Wait until an online member could take over, or votes. Raises RefusedError on timeout."""
-    while missing := _why_not_ready(scope, member, state):
+    from hafw.cli.status import collect
+    from hafw.status.departure import why_not_a_successor
+    from hafw.status.online import verdict_sentence
+
+    while True:
+        missing = _why_not_ready(scope, member, state)
+        if not missing:
+            document = collect(scope)
+            missing = why_not_a_successor(document, member.name)
+        if not missing:
+            break
         if time.monotonic() > deadline:
             raise RefusedError(
                 f"{member.name} is online, but after {wait_s:g} s not ready: {missing}"
@@ -356,6 +366,8 @@ def _wait_ready(
         time.sleep(POLL_S)
     able = "votes" if member.role == "witness" else "could take over"
     click.echo(f"{member.name} is online and {able}", err=True)
+    if document["verdict"]["state"] == "outage":
+        click.echo(f"{verdict_sentence(document['verdict'])}; see hafwctl status", err=True)
 
 
 def _member(scope: Scope, name: str | None, within_s: float = 0.0) -> tuple[ClusterMember, State]:
@@ -633,7 +645,7 @@ def _holders(scope: Scope) -> dict[str, str | None]:
 
 
 def _why_not_ready(scope: Scope, member: ClusterMember, state: State) -> str:
-    """Return why the member could not take over its groups now, or "" if it could."""
+    """Return why the member does not vote or is not synced yet, or ""."""
     leased = _leased_statuses(scope)
     own = leased.pop(member.name, None)
     if member.name in scope.nodes and (own is None or not own.may_vote):

@@ -30,6 +30,8 @@ from hafw.cli.scope import Scope, find_scope
 from hafw.cli.status import collect
 from hafw.policy.store.cluster_text import config_if_valid, read_record, stored_head
 from hafw.status.causes import find_causes
+from hafw.status.online import verdict_sentence
+from hafw.status.overview import worst_first
 from hafw.tools.setup.node_files import CLUSTER, config_directory
 
 T = TypeVar("T")
@@ -98,7 +100,7 @@ def apply_services(node: str, within_s: float) -> None:
 
 
 def wait_until_healthy(node: str, within_s: float, say: Callable[[str], None]) -> None:
-    """Wait until the cluster has no failure, and print those that persist.
+    """Wait until the cluster has no failure, and print those that persist, and the verdict.
 
     Raises RefusedError after `within_s`, or earlier if the policy does not load or a port
     refuses the virtual MAC.
@@ -121,6 +123,7 @@ def wait_until_healthy(node: str, within_s: float, say: Callable[[str], None]) -
             printed = problem
         time.sleep(POLL_S)
     say("all nodes are healthy")
+    say(verdict_sentence(collect(find_scope(node, config_directory() / CLUSTER))["verdict"]))
 
 
 def _problem(node: str) -> tuple[str, bool]:
@@ -148,7 +151,7 @@ def _problem(node: str) -> tuple[str, bool]:
             # The remedy is a revision, which needs all nodes.
             if not is_outdated and all(peer["alive"] for peer in document["peers"]):
                 raise RefusedError(f"{row['scope']}: {row['problem']}")
-    broken = [row for row in find_causes(document["problems"]) if row["severity"] == FAILURE]
+    broken = [row for row in find_causes(worst_first(document)) if row["severity"] == FAILURE]
     return f"{broken[0]['scope']}: {broken[0]['problem']}" if broken else "", False
 
 

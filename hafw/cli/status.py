@@ -32,7 +32,7 @@ from hafw.status.model import (
     StreamRow,
     SyncRow,
 )
-from hafw.status.overview import first_line, render_overview
+from hafw.status.overview import first_line, render_overview, worst_first
 
 WATCH_S = 1.0
 
@@ -152,7 +152,7 @@ def _log_line(document: StatusDocument) -> str:
     """Return one log line with the time, the verdict and the first problem."""
     now = datetime.now().astimezone().isoformat(timespec="seconds")
     problems = [
-        f"{row['scope']}: {row['problem']}" for row in find_causes(document["problems"])[:1]
+        f"{row['scope']}: {row['problem']}" for row in find_causes(worst_first(document))[:1]
     ]
     return " - ".join([f"{now} {first_line(document)}", *problems]) + "\n"
 

@@ -184,7 +184,7 @@ class Children(Reconciler):
     def _count_own_exits(self, *, has_orphans: bool) -> Exits:
         """Return the exits of hafwd, including that of a predecessor which was not told to stop.
 
-        If no daemon has outlived that hafwd, the whole node went down, and the count starts anew.
+        If no daemon has outlived that hafwd, the whole node went down, and the count starts again.
         """
         exits = Exits()
         if has_orphans:

@@ -11,7 +11,7 @@ from hafw.base.conditions import comparison, keys, status, syncd
 from hafw.status.condition_rows import condition_of, problem_row
 from hafw.status.model import ProblemRow
 
-_WORST = (comparison.SPLIT_BRAIN.code, status.NO_ACTIVE_NODE.code)
+_WORST = (comparison.OUTAGE.code, comparison.SPLIT_BRAIN.code, status.NO_ACTIVE_NODE.code)
 
 
 class CauseRow(ProblemRow):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from hafw.base.conditions import Condition
 from hafw.base.conditions.catalogue import FROM_LEASED, UNFIT
+from hafw.base.conditions.fitness import POLICY_OUTDATED
 from hafw.base.conditions.leased import NODE_STALLED
 from hafw.base.conditions.model import UNCLASSIFIED, accept, received
 from hafw.base.ipc.messages import LeasedStatus
@@ -61,7 +62,8 @@ def problem_row(scope: str, condition: Condition, source: str = "") -> ProblemRo
 
 def headline(condition: Condition) -> str:
     """Return the text that status shows for a condition."""
-    return (CANNOT_FORWARD if condition.code in UNFIT else "") + condition.text
+    is_stopped = condition.code in UNFIT and condition.kind is not POLICY_OUTDATED
+    return (CANNOT_FORWARD if is_stopped else "") + condition.text
 
 
 def unfit_of_leased(leased: LeasedStatus) -> list[Condition]:

@@ -45,6 +45,17 @@ def move_refusal(tables: StatusTables, group: str, target: str) -> str:
     )
 
 
+def why_not_a_successor(tables: StatusTables, node: str) -> str:
+    """Return why hosts would get less from `node` than from the holders of its groups, or ""."""
+    report = next((row for row in newest_reports(tables) if row["of"] == node), None)
+    if report is None:
+        return "it has sent no report yet"
+    for group in report["roles"]:
+        if holder_of(tables, group) != node and (refusal := move_refusal(tables, group, node)):
+            return refusal
+    return ""
+
+
 def forwarding_refusal(tables: StatusTables, group: str, target: str) -> str:
     """Return why `target` is known to forward less of a group's traffic than its holder, or ""."""
     if obstacle := move_obstacle(tables, group, target):

@@ -13,14 +13,15 @@ from typing import NamedTuple
 
 from hafw.base.conditions import Condition, comparison, providers, status
 from hafw.base.conditions.model import Need, Subject
-from hafw.status.condition_rows import condition_of, headline
+from hafw.status.condition_rows import condition_of, headline, problem_row
 from hafw.status.model import NeedRow, OnlineState, ProblemRow, ReportRow, StatusTables, Verdict
 from hafw.status.verdict import HOLDER_MISSING, newest_reports
 
 _IN_DOUBT = HOLDER_MISSING - {status.NO_ACTIVE_NODE.code} | {comparison.SPLIT_BRAIN.code}
 """The conditions of a group with which it is not known whether hosts have their router."""
+_ALARMS = {status.NO_MAJORITY.code: "NO MAJORITY", comparison.SPLIT_BRAIN.code: "SPLIT BRAIN"}
 _WORST_FIRST: tuple[OnlineState, ...] = ("outage", "unknown", "online")
-_WORDS = {Need.ROUTER: "router", Need.INTERNET: "Internet", Need.NAMES: "name service"}
+_WORDS = {Need.ROUTER: "router", Need.INTERNET: "Internet", Need.NAMES: "DNS"}
 
 
 class Line(NamedTuple):
@@ -158,7 +159,7 @@ def find_verdict(tables: StatusTables, problems: list[ProblemRow]) -> Verdict:
     if any(row["state"] == "outage" for row in needs):
         return {"state": "outage", "summary": _outage_summary(needs), "needs": needs}
     if routers != {"online"}:
-        summary = "it is not known here whether hosts have their router"
+        summary = "it is not known whether hosts have their router"
         return {"state": "unknown", "summary": summary, "needs": needs}
     return {"state": "online", "summary": _online_summary(needs), "needs": needs}
 
@@ -190,9 +191,9 @@ def _needs_by_holders(tables: StatusTables) -> Iterator[NeedRow]:
     """Yield what each ACTIVE gateway says that hosts get from it."""
     reports = {row["of"]: row for row in newest_reports(tables)}
     has_one_group = len({row["group"] for row in tables["groups"]}) <= 1
-    for node in holders(tables):
+    for node in _holders(tables):
         for row in (
-            needs_of(reports[node], tables) if node in reports else _unreported(node, tables)
+            _needs_of(reports[node], tables) if node in reports else _unreported(node, tables)
         ):
             if row["need"] == Need.ROUTER and row["state"] == "outage" and not has_one_group:
                 # Unfitness is not reported by group, so the gateway may still forward its own.
@@ -201,7 +202,7 @@ def _needs_by_holders(tables: StatusTables) -> Iterator[NeedRow]:
                 yield row
 
 
-def holders(tables: StatusTables) -> list[str]:
+def _holders(tables: StatusTables) -> list[str]:
     """Return the gateways that hold a group, by hafw-leased or else by the reports."""
     views = {row["holder"] for row in tables["groups"] if row["holder"] is not None}
     if views:
@@ -209,7 +210,7 @@ def holders(tables: StatusTables) -> list[str]:
     return sorted(row["of"] for row in newest_reports(tables) if "ACTIVE" in row["roles"].values())
 
 
-def needs_of(report: ReportRow, tables: StatusTables) -> list[NeedRow]:
+def _needs_of(report: ReportRow, tables: StatusTables) -> list[NeedRow]:
     """Return what hosts get from a gateway while it is ACTIVE, also if it runs 0.11.0."""
     if needs := report.get("needs"):
         return needs
@@ -234,7 +235,7 @@ def _vip_families(tables: StatusTables) -> list[int]:
 
 
 def _online_summary(needs: list[NeedRow]) -> str:
-    """Return a sentence such as ``hosts have their router and Internet (IPv4 and IPv6)``."""
+    """Return a sentence such as ``hosts have their router and Internet (IPv4, IPv6)``."""
     by_families: dict[str, list[str]] = {}
     for need, word in _WORDS.items():
         if families := _family_names(needs, need, "online"):
@@ -258,9 +259,9 @@ def _outage_summary(needs: list[NeedRow]) -> str:
 
 
 def _family_names(needs: list[NeedRow], need: Need, state: OnlineState) -> str:
-    """Return the families in which a need has this state, such as ``IPv4 and IPv6``."""
+    """Return the families in which a need has this state, such as ``IPv4, IPv6``."""
     rows = [row for row in needs if (row["need"], row["state"]) == (need, state)]
-    return " and ".join(f"IPv{row['family']}" for row in rows)
+    return ", ".join(f"IPv{row['family']}" for row in rows)
 
 
 def _join(words: list[str]) -> str:
@@ -269,12 +270,17 @@ def _join(words: list[str]) -> str:
 
 
 def verdict_sentence(verdict: Verdict) -> str:
-    """Return the verdict for people: its summary, after ``OUTAGE`` if it is one."""
-    prefix = "OUTAGE: " if verdict["state"] == "outage" else ""
-    return prefix + verdict["summary"]
+    """Return the verdict for people: its summary, after a word of alarm unless all is well."""
+    if verdict["state"] == "outage":
+        return f"OUTAGE: {verdict['summary']}"
+    for row in verdict["needs"]:
+        if row["code"] in _ALARMS:
+            return f"{_ALARMS[row['code']]}: {verdict['summary']}"
+    return verdict["summary"]
 
 
-def first_cause(verdict: Verdict) -> NeedRow | None:
-    """Return the need whose cause explains a verdict other than ``online``."""
-    causes = (row for row in verdict["needs"] if row["state"] == verdict["state"] and row["code"])
-    return next(causes, None)
+def outage_rows(cluster: str, verdict: Verdict) -> list[ProblemRow]:
+    """Return an outage as one problem of the cluster, for those who are told only of problems."""
+    if verdict["state"] != "outage":
+        return []
+    return [problem_row(cluster, comparison.OUTAGE(text=verdict["summary"]))]

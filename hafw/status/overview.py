@@ -10,8 +10,17 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from operator import itemgetter
 
-from hafw.base.conditions import Condition, aws, fitness, hafwd, leased, providers, status, syncd
-from hafw.base.conditions.catalogue import ROUTINE_NOTES, UNFIT
+from hafw.base.conditions import (
+    Condition,
+    aws,
+    comparison,
+    hafwd,
+    leased,
+    providers,
+    status,
+    syncd,
+)
+from hafw.base.conditions.catalogue import ROUTINE_NOTES
 from hafw.base.conditions.model import FAILURE
 from hafw.base.conditions.notifications import ACKNOWLEDGED
 from hafw.base.human import format_ago_s
@@ -21,15 +30,21 @@ from hafw.status.drill_text import drill_lines
 from hafw.status.flood import lag_warnings
 from hafw.status.layout import columns, paragraph
 from hafw.status.model import ProblemRow, ReportRow, StatusDocument, SurvivalRow
+from hafw.status.online import verdict_sentence
 from hafw.status.promise import deciding_rows, survives_any_loss, unsynced_successors
 from hafw.status.shares import engine_lines, flows_left, newest_shares, share_lines
-from hafw.status.verdict import HOLDER_MISSING, SAID_ABOVE, newest_reports
+from hafw.status.verdict import SAID_ABOVE, newest_reports
 
 HEADS = ("node", "role", "fit", "synced", "lag", "policy", "last move")
 NAMES_MAX = 3
 CONSEQUENCES_MAX = 4
 """The most lines about consequences under one root cause."""
 STATES = {"draining": "being drained", "maintenance": "in maintenance", "left": "no member"}
+_SHOWN_NOTES = (
+    ACKNOWLEDGED.code,
+    leased.TAKE_OVER_UNAVAILABLE.code,
+    comparison.RELEASES_DIFFER.code,
+)
 
 
 def render_overview(
@@ -38,9 +53,14 @@ def render_overview(
     """Render the overview of a status document. With `verbose`, the caller adds the details."""
     lines = paragraph(first_line(document), width)
     for title, failures in (("PROBLEMS", True), ("WARNINGS", False)):
-        found = root_causes(holders_first(document), failures=failures)
+        found = root_causes(worst_first(document), failures=failures)
         if found:
             lines += ["", title, *_problem_lines(found, width)]
+    if promise := promise_sentences(document):
+        lines += [""] if document["problems"] else []
+        lines += paragraph(promise[0], width)
+        for advice in promise[1:]:
+            lines += paragraph(advice, width, first="  -> ", rest="     ")
     table = node_rows(document, now)
     lines += ["", *columns(HEADS, table, width, drop=("lag", "policy", "last move", "synced"))]
     if uplinks := provider_sentences(document):
@@ -51,10 +71,7 @@ def render_overview(
         lines += ["", *(line for sentence in fast for line in paragraph(sentence, width))]
     if not document["nodes"]:
         lines += ["", *paragraph(_source_sentence(document), width)]
-    elif not any(row.get("code") in HOLDER_MISSING for row in document["problems"]):
-        lines += ["", *paragraph(survival_sentence(document), width)]
-        for advice in survival_advice(document):
-            lines += paragraph(advice, width, first="  -> ", rest="     ")
+    notes_from = len(lines)
     lines += _return_lines(document, width)
     for line in drill_lines(newest_reports(document), now):
         lines += paragraph(line, width)
@@ -64,13 +81,14 @@ def render_overview(
     for row in stall_note_rows(document["notes"]):
         if row["fields"]["lost"]:
             lines += paragraph(f"Note: {row['note']}", width)
-    shown_codes = ACKNOWLEDGED.code, leased.TAKE_OVER_UNAVAILABLE.code
-    shown = [row["note"] for row in document["notes"] if row.get("code") in shown_codes]
+    shown = [row["note"] for row in document["notes"] if row.get("code") in _SHOWN_NOTES]
     for note in dict.fromkeys(shown):
         lines += paragraph(f"Note: {note}", width)
     count = sum(row.get("code") not in ROUTINE_NOTES for row in document["notes"])
     if count and not verbose:
         lines.append(f"{count} note{'s' if count > 1 else ''}: hafwctl status -v")
+    if lines[notes_from:]:
+        lines.insert(notes_from, "")
     return "\n".join(lines) + "\n"
 
 
@@ -107,71 +125,32 @@ def first_line(document: StatusDocument) -> str:
 
 
 def summary(document: StatusDocument) -> str:
-    """Return the verdict in a few words, and which nodes are kept from carrying groups."""
+    """Return the verdict, the number of problems, and the nodes that may not carry groups."""
     failures = len(root_causes(document["problems"], failures=True))
     warnings = len(root_causes(document["problems"], failures=False))
     words = []
     if failures:
         words.append(f"{failures} problem{'s' if failures > 1 else ''}")
     if warnings:
-        works = "" if failures else "works, "
-        words.append(f"{works}{warnings} warning{'s' if warnings > 1 else ''}")
-    outage = _outage(document) or _possible_outage(document)
-    verdict = outage + (", ".join(words) or "healthy")
+        words.append(f"{warnings} warning{'s' if warnings > 1 else ''}")
+    verdict = document["verdict"]
+    counts = ", ".join(words)
+    if verdict["state"] == "online":
+        parts = [counts or "healthy", verdict_sentence(verdict)]
+    else:
+        parts = [verdict_sentence(verdict), counts]
     busy = {row["holder"] for row in document["groups"]}
     for node, state in _offline_nodes(document):
         is_drained = state == "draining" and node not in busy and not flows_left(document, node)
-        verdict += f"; {node} is {'drained' if is_drained else STATES[state]}"
-    return verdict
+        parts.append(f"{node} is {'drained' if is_drained else STATES[state]}")
+    return "; ".join(filter(None, parts))
 
 
-def _outage(document: StatusDocument) -> str:
-    """Return the ``OUTAGE`` prefix of the verdict if no node forwards some group, else "".
-
-    Unfitness is not reported by group. With several groups, an unfit ACTIVE node may still forward
-    some, so it counts as a problem and not as an outage.
-    """
-    groups = {row["group"] for row in document["groups"]}
-    problems = document["problems"]
-    free = sorted(
-        {row["scope"] for row in problems if row.get("code") == status.NO_ACTIVE_NODE.code}
-    )
-    if free:
-        of_groups = "" if groups <= set(free) else f" of {_join_some(free)}"
-        return f"OUTAGE{of_groups}, no node is ACTIVE: "
-    held = _unfit_holders(document)
-    if not held or len(groups) != 1:
-        return ""
-    faults = [row for row in problems if row["scope"] == held[0] and row.get("code") in UNFIT]
-    dead = (fitness.NO_CARRIER.code, fitness.NO_INTERFACE.code)
-    if faults and all(row.get("code") in dead for row in faults):
-        segments = sorted({str(condition_of(row).fields["segment"]) for row in faults})
-        return f"OUTAGE of segment{'s' if len(segments) > 1 else ''} {_join_some(segments)}: "
-    return f"OUTAGE, {min(groups)} is held by {held[0]}, which cannot forward: "
-
-
-def _possible_outage(document: StatusDocument) -> str:
-    """Return the verdict's prefix for a minority, which cannot tell whether a peer forwards."""
-    if any(row.get("code") == status.NO_MAJORITY.code for row in document["problems"]):
-        return "NO MAJORITY here, traffic may have stopped: "
-    return ""
-
-
-def _unfit_holders(document: StatusDocument) -> list[str]:
-    """Return the names of the ACTIVE nodes that cannot forward."""
+def worst_first(document: StatusDocument) -> list[ProblemRow]:
+    """Return the problems, starting with those that the verdict names as its causes."""
+    causes = {(row["scope"], row["code"]) for row in document["verdict"]["needs"]}
     return sorted(
-        row["of"]
-        for row in newest_reports(document)
-        if row["unfit"] and "ACTIVE" in _roles_now(document, row).values()
-    )
-
-
-def holders_first(document: StatusDocument) -> list[ProblemRow]:
-    """Return the problems, starting with those that keep an ACTIVE node from forwarding."""
-    held = _unfit_holders(document)
-    return sorted(
-        document["problems"],
-        key=lambda row: not (row["scope"] in held and row.get("code") in UNFIT),
+        document["problems"], key=lambda row: (row["scope"], row.get("code")) not in causes
     )
 
 
@@ -246,6 +225,11 @@ def root_causes(problems: list[ProblemRow], *, failures: bool) -> list[RootCause
         fields = problem.get("fields", {})
         peers = fields.get("peers")
         names_scope = scope == fields.get("peer") or (isinstance(peers, list) and scope in peers)
+        if condition.kind is status.PEER_UNREACHABLE:
+            # The broken thing is the peer, and not each node that misses it.
+            text += f" (seen by {_join_some(_observers(condition, problems))})"
+            scope = str(fields["peer"])
+            names_scope = True
         root = found.setdefault((text, do), RootCause(text, do, names_scope))
         _add_once(root.scopes, scope)
         for row in problem["consequences"]:
@@ -254,6 +238,11 @@ def root_causes(problems: list[ProblemRow], *, failures: bool) -> list[RootCause
                 scopes = root.consequences.setdefault(headline(condition_of(row)), [])
                 _add_once(scopes, row["scope"])
     return list(found.values())
+
+
+def _observers(condition: Condition, problems: list[ProblemRow]) -> list[str]:
+    """Return the nodes that have this condition."""
+    return sorted({row["scope"] for row in problems if condition_of(row) == condition})
 
 
 def _longest_damping(condition: Condition, problems: list[ProblemRow]) -> Condition:
@@ -414,53 +403,65 @@ def _source_sentence(document: StatusDocument) -> str:
     )
 
 
+# ---- the promise -------------------------------------------------------------------------------
+
+
+def promise_sentences(document: StatusDocument) -> list[str]:
+    """Return the promise about failovers and its advice, but only while hosts are online."""
+    if document["verdict"]["state"] != "online" or not document["nodes"]:
+        return []
+    return [survival_sentence(document), *survival_advice(document)]
+
+
 def survival_sentence(document: StatusDocument) -> str:
-    """Return the sentence that says which single losses the cluster would not survive.
+    """Return whether any single loss would be survived, or else the worst reason why not.
 
     The view of each group's ACTIVE node is used if that node was asked.
     """
     rows = deciding_rows(document)
     if not rows:
         return "Whether one more loss would be survived is not known: no hafw-leased answered."
-    lost = [row for row in rows if not row["survives"]]
-    if not lost:
-        differs = {row["why"] for row in rows if row.get("differs")}
-        more = f" ({'; '.join(sorted(differs))})" if differs else ""
-        if _outage(document):
-            return f"Losing one node, link or segment would not worsen the outage{more}."
-        if behind := unsynced_successors(document):
-            return f"A failover may lose connections until {' or '.join(behind)} is synced."
-        promise = survives_any_loss(document, document["problems"])
-        if promise is None:
-            return f"A failover is untested{more}."
-        if not promise:
-            return "The effect of one more loss cannot be predicted while these problems last."
-        return f"The loss of any one node, link or segment would be survived{more}."
-    sentences = []
-    if certain := [row for row in lost if not row.get("unconfirmed")]:
-        sentences.append(f"Would NOT survive the loss of {_losses_by_cause(certain)}")
-    if doubtful := [row for row in lost if row.get("unconfirmed")]:
-        sentences.append(f"May not survive the loss of {_losses_by_cause(doubtful)}")
-    return ". ".join(sentences)
+    if risk := _worst_risk(document):
+        losing = (
+            f"a port on {risk['losing']}"
+            if risk["kind"] == "segment"
+            else f"{risk['kind']} {risk['losing']}"
+        )
+        verb = "may not" if risk.get("unconfirmed") else "would NOT"
+        return (
+            f"At risk: {risk.get('cause', risk['why'])}. The loss of {losing} {verb} be survived."
+        )
+    if behind := unsynced_successors(document):
+        return f"A failover may lose connections until {' or '.join(behind)} is synced."
+    differs = {row["why"] for row in rows if row.get("differs")}
+    more = f" ({'; '.join(sorted(differs))})" if differs else ""
+    promise = survives_any_loss(document, document["problems"])
+    if promise is None:
+        return f"A failover is untested{more}."
+    if not promise:
+        return "The effect of one more loss cannot be predicted while these problems last."
+    return f"The loss of any one node, link or gateway port would be survived{more}."
 
 
-def _losses_by_cause(rows: list[SurvivalRow]) -> str:
-    """List the losses of these rows, with each cause named once."""
-    losses: dict[str, list[str]] = {}
-    for row in rows:
-        of_cause = losses.setdefault(row.get("cause", row["why"]), [])
-        _add_once(of_cause, f"{row['kind']} {row['losing']}")
-    return "; ".join(f"{' or '.join(what)} ({why})" for why, what in losses.items())
+def _worst_risk(document: StatusDocument) -> SurvivalRow | None:
+    """Return the first loss that would not be survived, preferring one with a known remedy."""
+    lost = [row for row in deciding_rows(document) if not row["survives"]]
+    has_remedy = bool(document["problems"])
+    return min(
+        lost,
+        key=lambda row: (bool(row.get("unconfirmed")), not (has_remedy or row.get("do"))),
+        default=None,
+    )
 
 
 def survival_advice(document: StatusDocument) -> list[str]:
-    """Return the remedies that no problem has named, or else what the promise assumes."""
+    """Return the remedy of the worst risk unless a problem has it, or what the promise assumes."""
     rows = deciding_rows(document)
     promise = survives_any_loss(document, document["problems"])
     if promise is False:
-        named = {"", *(row["do"] for row in document["problems"])}
-        remedies = dict.fromkeys(row.get("do", "") for row in rows if not row.get("assumes"))
-        return [do for do in remedies if do not in named]
+        risk = _worst_risk(document)
+        do = "" if risk is None or risk.get("assumes") else risk.get("do", "")
+        return [] if do in {"", *(row["do"] for row in document["problems"])} else [do]
     assumed: dict[str, set[str]] = {}
     for row in rows:
         if assumes := row.get("assumes"):

@@ -16,6 +16,7 @@ from hafw.status.model import ReportRow
 
 _FAILURES = {
     units.SERVICE_FAILED: "service",
+    units.NO_NAME_SERVER: "service",
     checks.CHECK_FAILS: "check",
     hafwd.SCRIPT_MISSING: "file",
 }

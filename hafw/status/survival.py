@@ -533,7 +533,7 @@ class _ClusterView:
                 service = self._service_loss(self._group_names[index], name, holder)
                 if service and name not in self._unfit:
                     return SurvivalVerdict(False, service.cause, do=service.do)
-                if why == NO_UPSTREAM:
+                if why in (NO_UPSTREAM, fitness.POLICY_OUTDATED().text):
                     return SurvivalVerdict(False, f"{name} could take over, but {why}")
                 return SurvivalVerdict(False, f"no fit successor: {name} cannot forward ({why})")
         for name in candidates:

@@ -92,6 +92,7 @@ class Watcher:
         self._problems: dict[tuple[str, ...], ProblemRow] = {}
         self._moves: list[MoveRow] | None = None
         self._healthy: bool | None = None
+        self._verdict = ""
         self._last_error = ""
 
     def update(self, document: StatusDocument, history: list[MoveRow] | None) -> list[WatchEvent]:
@@ -111,8 +112,10 @@ class Watcher:
             self._moves = history
             events += [_move(row) for row in history if row not in known]
         events += self._changed_problems(document)
-        if document["healthy"] != self._healthy:
+        verdict = document["verdict"]["summary"]
+        if (document["healthy"], verdict) != (self._healthy, self._verdict):
             self._healthy = document["healthy"]
+            self._verdict = verdict
             text = summary(document)
             events.append(_event("cluster", document["cluster"], text, healthy=self._healthy))
         return events

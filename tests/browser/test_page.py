@@ -246,7 +246,7 @@ def test_one_failing_panel_leaves_the_verdict(page, backend):
     history = backend.answers["history"]
     backend.answers["history"] = ApiError("unavailable", "hafw-raftd is silent")
     page.wait("#failovers .error", "hafw-raftd is silent")
-    assert page.texts("#banner h1") == ["healthy"]
+    assert page.texts("#banner h1") == ["healthy; hosts have their router (IPv4, IPv6)"]
     backend.answers["history"] = history
     wait_until_equal(lambda: page.texts(".error"), [])
 

@@ -159,3 +159,5 @@ RELEASES_DIFFER = Kind(
     "the nodes run different releases of hafw: {text}",
     subject=Subject.CLUSTER,
 )
+OUTAGE = Kind("outage", FAILURE, "OUTAGE: {text}", subject=Subject.CLUSTER)
+"""The verdict, as a notification. In `status`, it is the first line instead."""

@@ -124,7 +124,10 @@ GATE_MISSING = _reason("gate_missing", "{interface} has no gate", _HAFWD_REPAIRS
 # ---- found by hafwd, which tells hafw-leased ---------------------------------------------------
 
 POLICY_OUTDATED = _reason(
-    "policy_outdated", "it lacks the cluster's policy", "`hafwctl policy show`", takes=None
+    "policy_outdated",
+    "it lacks the cluster's policy, and has only an older one",
+    "`hafwctl policy show`; if its release is too old to read the policy, upgrade it",
+    takes=None,
 )
 
 NOT_STEERED = _reason(

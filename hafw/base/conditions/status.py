@@ -129,8 +129,8 @@ SEGMENT_OPTIONAL = Kind(
 PEER_UNREACHABLE = Kind(
     "peer_unreachable",
     FAILURE,
-    "no heartbeat from {peer} on any link",
-    "if {peer} is up, there: `journalctl -u hafwd`",
+    "{peer} is unreachable: no heartbeat on any link",
+    "check the power and the cables of {peer}; if it runs, there: `journalctl -u hafwd`",
     follows=[
         Follows("policy_missing", node="peer"),
         Follows("chain_drops_heartbeats", node="node"),

@@ -14,7 +14,7 @@ from hafw.cli.live.flow_stats import FlowStats, Talker
 from hafw.cli.traffic.rows import endpoints
 from hafw.status.flood import lag_warnings
 from hafw.status.model import StatusDocument, TrafficColumns
-from hafw.status.overview import first_line, root_causes
+from hafw.status.overview import first_line, root_causes, worst_first
 from hafw.status.verdict import newest_reports
 from hafw.status.watch_events import describe_move, holders, member_states, printable
 
@@ -200,7 +200,7 @@ def _problems(document: StatusDocument, width: int | None) -> list[Line]:
     """Return a line for each root cause. With a `width`, wrap it and add the remedy."""
     lines = []
     for failures in (True, False):
-        for root in root_causes(document["problems"], failures=failures):
+        for root in root_causes(worst_first(document), failures=failures):
             texts = [f"! {', '.join(root.scopes)}: {root.text}"]
             if width:
                 if root.do:

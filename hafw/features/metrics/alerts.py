@@ -26,6 +26,9 @@ class Alert(NamedTuple):
 
 
 ALERTS = (
+    Alert("HafwOutage", "critical", "1m",
+          "max by (cluster, need, family) (hafw_hosts_online) == 0",
+          "OUTAGE: hosts lack their {need} in IPv{family}", "hafwctl status"),
     Alert("HafwNobodyActive", "critical", "1m",
           "max by (cluster, group) (hafw_group_held or hafw_group_active) == 0",
           "No node forwards for group {group}", "hafwctl status"),

@@ -18,6 +18,7 @@ from hafw.base.conditions.model import FAILURE, WARNING, without_numbers
 from hafw.status.condition_rows import unfit_of_report
 from hafw.status.flood import lag_warnings
 from hafw.status.model import StatusTables
+from hafw.status.online import find_verdict
 from hafw.status.verdict import find_problems
 
 
@@ -39,6 +40,8 @@ Samples = list[tuple[Metric, list[tuple[list[str], float]]]]
 _DECLARED = """
 own role release
   node_info one: Always 1.
+needs need family
+  hosts_online online: 1 if hosts have this `need` (router, internet or names), 0 in an outage.
 problems severity
   problems count: What `hafwctl status --node` finds: `failure`, or `look` for a warning.
 conditions code severity
@@ -178,6 +181,11 @@ def metric_tables(tables: StatusTables) -> MetricTables:
         "sync": [
             {**row, "synced": row["synced"] and row["group"] not in lagging}
             for row in tables["sync"]
+        ],
+        "needs": [
+            {"need": row["need"], "family": str(row["family"]), "online": row["state"] == "online"}
+            for row in find_verdict(tables, find_problems(tables))["needs"]
+            if row["state"] != "unknown"
         ],
         "own": [self_test | own],
         "self_test": [

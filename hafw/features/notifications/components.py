@@ -26,6 +26,7 @@ from hafw.runtime.component import TICK_S, Component, until_tick_s
 from hafw.runtime.context import NodeContext
 from hafw.status.facts import NodeFacts
 from hafw.status.log_events import ROUTINE_S, MoveLog
+from hafw.status.online import find_verdict, outage_rows
 from hafw.status.reporter import ReportExchange
 from hafw.status.rows import build_tables
 from hafw.status.verdict import REPORT_MS_MAX, find_problems, newest_reports
@@ -139,7 +140,9 @@ class NotificationSender(Component):
         """Find the cluster's problems as `status` does, and return the events that follow."""
         tables = build_tables(self._config, await self._recent_facts())
         silent = self._config.nodes.keys() - {row["of"] for row in newest_reports(tables)}
-        return self._episodes.update(find_problems(tables), silent, now=now, time=_wall_time())
+        problems = find_problems(tables)
+        outage = outage_rows(self._config.name, find_verdict(tables, problems))
+        return self._episodes.update(outage + problems, silent, now=now, time=_wall_time())
 
     def _dispatch(self, events: list[Notice], deliveries: asyncio.TaskGroup, now: float) -> None:
         """Queue events, exchange receipts, and run at most one delivery for each receiver."""

@@ -7,22 +7,18 @@ from datetime import datetime
 from hafw.node.web.model import Cause, NodeCells, Overview, Topology
 from hafw.status.model import StatusDocument
 from hafw.status.overview import (
-    holders_first,
     node_rows,
+    promise_sentences,
     root_causes,
     summary,
-    survival_advice,
-    survival_sentence,
+    worst_first,
 )
-from hafw.status.verdict import HOLDER_MISSING
 from hafw.status.watch_events import holders
 
 
 def build_overview(document: StatusDocument, topology: Topology, now: datetime) -> Overview:
     """Return the verdict, the root causes and the nodes of one node's status document."""
     held = {name: row["holder"] for name, row in holders(document).items() if row["holder"] != "-"}
-    is_held = not any(row.get("code") in HOLDER_MISSING for row in document["problems"])
-    survival = [survival_sentence(document), *survival_advice(document)]
     return {
         "cluster": document["cluster"],
         "node": document["nodes"][0]["node"],
@@ -31,7 +27,7 @@ def build_overview(document: StatusDocument, topology: Topology, now: datetime) 
         "problems": _causes(document, failures=True),
         "warnings": _causes(document, failures=False),
         "nodes": [_cells(*row) for row in node_rows(document, now)],
-        "survival": " \N{EM DASH} ".join(survival) if is_held else "",
+        "survival": " \N{EM DASH} ".join(promise_sentences(document)),
         "topology": {
             "nodes": topology["nodes"],
             "groups": [
@@ -52,7 +48,7 @@ def _causes(document: StatusDocument, *, failures: bool) -> list[Cause]:
                 {"scopes": scopes, "text": text} for text, scopes in root.consequences.items()
             ],
         }
-        for root in root_causes(holders_first(document), failures=failures)
+        for root in root_causes(worst_first(document), failures=failures)
     ]
 
 

@@ -19,6 +19,8 @@ from tests.support.node_facts import CONFIG, document, facts, healthy
 NOW = datetime.fromtimestamp(0, UTC) + timedelta(hours=3)
 HASH = "c0ffee" * 8
 
+ONLINE = "hosts have their router (IPv4, IPv6)"
+
 
 def shown(result, width=80):
     return render_overview(result, width=width, now=NOW)
@@ -44,14 +46,13 @@ def test_a_healthy_cluster_of_three_fits_a_screen_whoever_is_asked():
     alone = shown(asked_on_gw1(report("gw2"), witness))
     assert alone == shown(document(healthy()))
     assert alone == (
-        "cluster lab: healthy\n"
+        f"cluster lab: healthy; {ONLINE}\n"
+        "The loss of any one node, link or gateway port would be survived.\n"
         "\n"
         "node  role     fit  synced  lag  policy    last move\n"
         "gw1   ACTIVE   yes  yes     -    c0ffeec0  took main 3 h ago\n"
         "gw2   BACKUP   yes  yes     2    c0ffeec0  lost main 3 h ago\n"
         "wit   witness  -    -       -    -         -\n"
-        "\n"
-        "The loss of any one node, link or segment would be survived.\n"
     )
 
 
@@ -94,7 +95,7 @@ def test_what_another_node_says_of_itself_counts_unless_one_was_named():
     )  # fmt: skip
     said = report("gw2", unfit=["net.ipv4.ip_forward is 0"], problems=[wrong], problem_count=3)
     text = shown(asked_on_gw1(said))
-    assert text.startswith("cluster lab: 2 problems\n\nPROBLEMS\n")
+    assert text.startswith(f"cluster lab: 2 problems; {ONLINE}\n\nPROBLEMS\n")
     assert "  gw2: cannot forward: net.ipv4.ip_forward is 0\n    -> on gw2: sysctl" in text
     assert "  gw2: 2 more problems\n    -> on gw2: hafwctl status\n" in text
     assert "gw2 BACKUP NO yes 2" in " ".join(text.split())
@@ -107,10 +108,10 @@ def test_a_node_that_rests_is_named_with_how_it_comes_back():
     for row in result["peers"]:
         row["state"] = "draining" if row["peer"] == "gw2" else "online"
     text = shown(result)
-    assert text.startswith("cluster lab: healthy; gw2 is drained\n")
+    assert text.startswith(f"cluster lab: healthy; {ONLINE}; gw2 is drained\n")
     assert "\nWhen gw2 may carry groups again: hafwctl node online gw2\n" in text
     result["nodes"][0]["state"] = "draining"
-    assert "; gw1 is being drained;" in shown(result)
+    assert "; gw1 is being drained;" in " ".join(shown(result).split())
 
 
 def test_a_node_that_a_running_upgrade_has_drained_needs_no_command():
@@ -143,7 +144,7 @@ def test_what_two_daemons_say_of_one_thing_is_one_problem():
         daemons=[*nodes["gw1"].daemons[:3], down],
     )  # fmt: skip
     text = shown(document(nodes))
-    assert text.startswith("cluster lab: 1 problem\n")
+    assert text.startswith(f"cluster lab: 1 problem; {ONLINE}\n")
     assert "as said above" not in text
 
 
@@ -151,7 +152,7 @@ def test_a_node_that_fell_silent_is_not_shown_from_memory():
     old = replace(report("gw2"), age_ms=240_000.0)
     text = " ".join(shown(asked_on_gw1(old)).split())
     assert "gw2: it has not reported for 240 s" in text
-    assert "May not survive the loss of node gw1" in text
+    assert "The loss of node gw1 may not be survived" in text
     assert "gw2 silent for 4 min" in text
     assert "gw2 no report yet - - - - " in " ".join(shown(asked_on_gw1()).split())
 
@@ -181,7 +182,7 @@ def test_no_word_is_broken_and_no_line_too_long(gateways, length, width):
     words = {word.rstrip(",;:") for word in text.split()}
     assert {*names, *groups} <= words
     assert " ".join(text.split()).count("no heartbeat from wit") == 1, "what all say is said once"
-    assert text.startswith("cluster lab: 1 problem\n")
+    assert text.startswith(f"cluster lab: 1 problem; {ONLINE}\n")
 
 
 def replace_scope(problem, scope):

@@ -14,6 +14,7 @@ from hafw.status import report_rows
 from hafw.status.condition_rows import problem_row
 from hafw.status.document import merge
 from hafw.status.facts import HostFacts, PeerReportFacts
+from hafw.status.online import find_verdict
 from hafw.status.overview import first_line, render_overview
 from hafw.status.report import GroupReport, NodeReport, ProblemReport
 from hafw.status.rows import build_tables
@@ -35,7 +36,9 @@ def unfit(node, *reasons, **more):
 def test_a_dead_segment_is_an_outage_of_that_segment_only():
     dead = fitness.NO_CARRIER(segment="wan", interface="wan0")
     nodes = healthy() | {"gw1": unfit("gw1", dead, active=True), "gw2": unfit("gw2", dead)}
-    assert first_line(document(nodes)).startswith("cluster lab: OUTAGE of segment wan: ")
+    assert first_line(document(nodes)).startswith(
+        "cluster lab: OUTAGE: hosts have no router for segment wan;"
+    )
 
 
 def test_an_outage_is_called_one_and_the_active_nodes_reasons_come_first():
@@ -48,7 +51,7 @@ def test_an_outage_is_called_one_and_the_active_nodes_reasons_come_first():
     )
     nodes["wit"] = replace(nodes["wit"], leased=leased("wit", holder="gw2"))
     result = document(nodes)
-    outage = "cluster lab: OUTAGE, main is held by gw2, which cannot forward: 2 problems"
+    outage = "cluster lab: OUTAGE: hosts have no router; 2 problems"
     assert first_line(result) == outage
     assert shown(result).startswith(f"{outage} PROBLEMS gw2: cannot forward: hv1-lan is down")
 
@@ -56,8 +59,8 @@ def test_an_outage_is_called_one_and_the_active_nodes_reasons_come_first():
 @pytest.mark.parametrize(
     ("free", "said"),
     [
-        (["main"], "OUTAGE of main, no node is ACTIVE: 1 problem"),
-        (["main", "dmz"], "OUTAGE, no node is ACTIVE: 1 problem"),
+        (["main"], "OUTAGE: hosts have no router for group main; 1 problem"),
+        (["main", "dmz"], "OUTAGE: hosts have no router; 1 problem"),
     ],
 )
 def test_of_several_groups_those_without_a_node_are_named(free, said):
@@ -65,13 +68,16 @@ def test_of_several_groups_those_without_a_node_are_named(free, said):
     result["groups"] += [{**row, "group": "dmz"} for row in result["groups"]]
     nobody = NO_ACTIVE_NODE(voters=0, observer="", peers=[])
     result["problems"] = [problem_row(group, nobody) for group in free]
+    result["verdict"] = find_verdict(result, result["problems"])
     assert first_line(result) == f"cluster lab: {said}"
 
 
 def test_one_unfit_backup_is_no_outage():
     nodes = healthy()
     nodes["gw2"] = unfit("gw2", DROPS)
-    assert first_line(document(nodes)) == "cluster lab: 1 problem"
+    assert first_line(document(nodes)).startswith(
+        "cluster lab: 1 problem; hosts have their router"
+    )
 
 
 def test_a_default_route_is_named_with_the_router_of_the_others():
@@ -102,7 +108,7 @@ def test_a_node_that_is_cut_off_does_not_say_that_nobody_is_active():
         "not known who is ACTIVE: gw1 cannot reach a majority of the voters, and is not forwarding"
     ]
     assert "OUTAGE" not in first_line(alone())
-    assert "NO MAJORITY here, traffic may have stopped: " in first_line(alone())
+    assert "NO MAJORITY: it is not known" in first_line(alone())
 
 
 def test_what_a_cut_off_node_said_last_is_not_said_of_now():

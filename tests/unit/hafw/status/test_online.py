@@ -1,6 +1,7 @@
 """Test the verdict: what hosts get, judged from the conditions of the gateways."""
 
 import json
+from datetime import UTC, datetime
 
 import pytest
 from msgspec.structs import replace
@@ -9,8 +10,12 @@ from ruamel.yaml import YAML
 from hafw.base.conditions import fitness, hafwd, leased, paths, providers, units
 from hafw.base.ipc.messages import VoterSetStatus
 from hafw.config.load import parse_cluster
+from hafw.features.notifications.episodes import Episodes
+from hafw.status.departure import why_not_a_successor
 from hafw.status.document import merge
 from hafw.status.facts import PeerReportFacts
+from hafw.status.online import outage_rows
+from hafw.status.overview import render_overview
 from hafw.status.peer_report import accept_report
 from hafw.status.report import NeedReport, encode_report
 from hafw.status.rows import build_tables
@@ -50,11 +55,11 @@ def uplink(number, interface, why_down=""):
     return hafwd.UPLINK_DOWN(**fields, reason=why_down) if why_down else hafwd.UPLINK_UP(**fields)
 
 
-def status_on(node, cluster, config, edit_report=lambda report: report):
+def status_on(node, cluster, config, edit_report=lambda report: report, only=IDS):
     """Return the status of one node, which knows the others by their reports."""
     heard = []
     for name, facts in cluster.nodes.items():
-        if name != node:
+        if name != node and name in only:
             packed = encode_report(edit_report(build_report(config, facts)))
             heard.append(PeerReportFacts(accept_report(config, IDS[name], packed), 5.0))
     return merge("lab", [build_tables(config, replace(cluster.nodes[node], heard=heard))])
@@ -73,10 +78,10 @@ def lost(document):
 
 
 def test_the_verdict_names_only_what_hafw_can_see():
-    assert status(Cluster())["verdict"]["summary"] == "hosts have their router (IPv4 and IPv6)"
+    assert status(Cluster())["verdict"]["summary"] == "hosts have their router (IPv4, IPv6)"
     verdict = status(Cluster().alarm("gw1", "hafwd", line()), office())["verdict"]
     assert verdict["state"] == "online"
-    assert verdict["summary"].endswith("router, Internet and name service (IPv4 and IPv6)")
+    assert verdict["summary"].endswith("router, Internet and DNS (IPv4, IPv6)")
 
 
 def test_the_only_line_is_an_outage_and_ends_the_promise():
@@ -125,7 +130,7 @@ def test_hosts_have_internet_while_one_uplink_that_is_no_tunnel_is_up(uplinks, s
 def test_name_servers_count_on_the_active_gateway_and_dropped_replies_on_a_backup():
     lack = units.NO_NAME_SERVER(service="dns", groups=["main"], file="/etc/resolv.conf")
     verdict = status(Cluster().alarm("gw1", "hafwd", line(), lack), office())["verdict"]
-    assert verdict["summary"] == "hosts have no name service"
+    assert verdict["summary"] == "hosts have no DNS"
     document = status(
         Cluster().alarm("gw1", "hafwd", line()).alarm("gw2", "hafwd", lack), office()
     )
@@ -151,7 +156,7 @@ def test_only_the_name_server_of_the_active_gateway_counts():
     assert not lost(status(Cluster().alarm("gw2", "hafwd", DNS_FAILED), office()))
     assert not lost(status(Cluster().alarm("gw1", "hafwd", proxy_failed), office()))
     verdict = status(Cluster().alarm("gw1", "hafwd", DNS_FAILED), office())["verdict"]
-    assert verdict["summary"] == "hosts have no name service"
+    assert verdict["summary"] == "hosts have no DNS"
 
 
 def test_a_gateway_without_name_servers_is_an_outage_once_it_is_active():
@@ -161,8 +166,12 @@ def test_a_gateway_without_name_servers_is_an_outage_once_it_is_active():
 
 
 def test_replies_that_the_backup_drops_are_an_outage():
-    cluster = Cluster().alarm("gw2", "hafwd", paths.REPLIES_DROPPED(segment="wan", mac=MAC))
-    assert status(cluster)["verdict"]["summary"] == "hosts have no router for segment wan"
+    cluster = Cluster().alarm(
+        "gw2", "hafwd", paths.REPLIES_DROPPED(segment="wan", mac=MAC, family=4)
+    )
+    assert (
+        status(cluster)["verdict"]["summary"] == "hosts have no router for segment wan over IPv4"
+    )
 
 
 def test_a_holder_with_an_old_policy_still_is_a_router():
@@ -189,3 +198,43 @@ def test_needs_of_a_later_release_are_ignored():
         return replace(report, needs=report.needs + strange)
 
     assert status_on("gw2", Cluster(), CONFIG, extend)["verdict"]["state"] == "online"
+
+
+def shown(document):
+    return render_overview(document, width=200, now=datetime.now(UTC)).splitlines()
+
+
+def test_an_outage_comes_first_with_its_cause_and_without_a_promise():
+    cluster = Cluster().alarm("gw1", "hafwd", DNS_FAILED.replace(service="proxy"), SILENT)
+    lines = shown(status(cluster, office()))
+    assert lines[0] == "cluster lab: OUTAGE: hosts have no Internet; 2 problems"
+    assert lines[3].startswith("  gw1: provider isp does not answer")
+    assert not any("surviv" in text for text in lines)
+
+
+def test_a_dead_gateway_is_named_first_and_one_risk_follows():
+    lines = shown(status_on("gw1", Cluster().isolate("gw2"), CONFIG, only=["wit"]))
+    assert lines[3] == "  gw2 is unreachable: no heartbeat on any link (seen by gw1, wit)"
+    assert lines[4].startswith("    -> check the power")
+    assert lines[6].endswith(". The loss of node gw1 would NOT be survived.")
+
+
+def test_a_standby_with_an_old_policy_is_not_said_to_stop_traffic():
+    text = "\n".join(shown(status(Cluster().unfit("gw2", fitness.POLICY_OUTDATED()))))
+    assert "gw2 could take over, but it lacks the cluster's policy" in text
+    assert "cannot forward" not in text
+
+
+def test_a_gateway_whose_name_server_would_fail_is_no_successor():
+    assert not why_not_a_successor(status(Cluster(), office()), "gw2")
+    cluster = Cluster().alarm("gw2", "hafwd", DNS_FAILED)
+    assert "service dns does not work" in why_not_a_successor(status(cluster, office()), "gw2")
+
+
+def test_an_outage_is_the_first_notification():
+    document = status(Cluster().alarm("gw1", "hafwd", SILENT), office())
+    problems = document["problems"] + outage_rows("lab", document["verdict"])
+    episodes = Episodes()
+    rounds = [episodes.update(problems, (), now=now, time="") for now in range(0, 20, 5)]
+    assert [notice.code for notice in rounds[-1]] == ["outage", "provider_silent"]
+    assert rounds[-1][0].text == "OUTAGE: hosts have no Internet"

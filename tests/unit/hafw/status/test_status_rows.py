@@ -96,11 +96,11 @@ def test_a_node_asked_alone_says_that_its_peer_is_drained():
         name: replace(node, raft=structs.replace(raft(name), state=agreed))
         for name, node in healthy().items()
     }
-    first = "cluster lab: healthy; gw2 is drained"
+    first = "cluster lab: healthy; hosts have their router (IPv4, IPv6); gw2 is drained"
     for asked in (["gw1"], ["gw2"], ["gw1", "gw2", "wit"]):
         told = merge("lab", [build_tables(CONFIG, nodes[name]) for name in asked])
         assert _pretty(told, verbose=False).splitlines()[0] == first, asked
-    assert _pretty(document(healthy()), verbose=False).startswith("cluster lab: healthy\n")
+    assert _pretty(document(healthy()), verbose=False).startswith("cluster lab: healthy; ")
 
 
 def test_every_row_has_exactly_the_declared_keys():
@@ -304,7 +304,7 @@ def test_a_dead_peer_is_said_once_and_a_dead_link_by_name():
     fields = {name: getattr(status, name) for name in status.__struct_fields__}
     nodes["gw1"] = replace(nodes["gw1"], leased=LeasedStatus(**{**fields, "peers": changed}))
     assert problems(nodes) == [
-        "gw1: no heartbeat from gw2 on any link",
+        "gw1: gw2 is unreachable: no heartbeat on any link",
         "gw1: no heartbeat from wit on link sync0",
     ]
 

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from hafw.base.conditions import fitness
 from hafw.base.errors import ConfigError
 from hafw.config.listeners import listen_addresses
 from hafw.config.load import load_cluster
@@ -19,6 +20,7 @@ from hafw.features.metrics.dashboard import dashboard
 from hafw.node.poller import status_fingerprint
 from hafw.status.rows import build_tables
 from tests.support.node_facts import CONFIG, ROOT, facts, leased, syncd
+from tests.support.status_faults import Cluster
 
 PROMTOOL = Path(sys.prefix) / "prometheus/usr/bin/promtool"
 ODD = ['a "b" \\ %s {c}\nü', "a.b", "a b", "a_b", "../x"]
@@ -62,6 +64,13 @@ def test_figures_are_those_of_the_status_and_the_unknown_has_none():
     assert not {"fit{}", "group_active{group=main}"} & figures(facts("wit")).keys()
 
 
+def test_the_verdict_has_a_series_for_each_need_and_family():
+    cluster = Cluster().unfit("gw1", fitness.FORWARDING_OFF(ipv6=True))
+    found = figures(cluster.nodes["gw1"])
+    assert found["hosts_online{need=router,family=4}"] == "1"
+    assert found["hosts_online{need=router,family=6}"] == "0"
+
+
 def test_relay_metrics_exist_only_on_a_gateway_with_a_relay():
     expected = {"relay_sent_packets_total{}": "3", "relay_received_packets_total{}": "4"}
     routed = replace(facts("gw1"), counters={"relay_sent": 3, "relay_received": 4})
@@ -79,6 +88,7 @@ def test_what_people_write_stays_a_label_and_a_word():
 MOVED = [("group_active", "gw1", "1x15 0x5"), ("group_active", "gw2", "0x14 1x6")]
 FAULTS = {
     "": [],
+    "Outage": [("hosts_online", "", "0x20")],
     "NobodyActive": [("group_(held|active)", "", "0x20")],
     "TwoActive": [("group_active", "", "1x20")],
     "NodeNotScraped": [("", "gw2", "stale"), ("node_info", "gw2", "1x5 stale")],
