@@ -139,7 +139,7 @@ planted-test: install ## require that a test of CI catches each planted mistake
 	$(BIN)/python -m tests.planted
 api-fuzz: install build/schemathesis-venv/.installed
 	$(BIN)/python -m tests.fuzz.http_api build/schemathesis-venv/bin/st --max-examples $(or $(EXAMPLES),100) $(if $(SEED),--seed $(SEED))
-SITE = tests/world -m tests.site.main $(if $(ROUTED),--routed) $(if $(PROVIDER),--provider)
+SITE = tests/world -m tests.site.main $(if $(ROUTED),--routed) $(if $(PROVIDER),--provider) $(if $(DHCP),--dhcp)
 site-test: install $(VENV)/.programs ## random features, operations and faults on a site (SEED=)
 	$(SITE) $(if $(SEED),--seed $(SEED)) $(if $(SEEDS),--seeds $(SEEDS)) $(if $(STEPS),--steps $(STEPS)) $(if $(PLAN),--plan '$(PLAN)') \
 	  $(if $(SHRINK),--shrink $(SHRINK)) $(if $(REVERT),--revert $(REVERT)) $(if $(NAME),--name $(NAME))

@@ -8,7 +8,7 @@ from hafw.status.causes import find_causes
 from tests.site import excuses
 from tests.site.features import BGP_SEGMENT, LINE_NAME, PROXY, PROXY_MODE, proxy_text
 from tests.site.model import ALL_LINKS, DISK, ORDERS, PROVIDER
-from tests.site.paths import DELEGATED, LINE, LINKS, Probe, delegated_host
+from tests.site.paths import DELEGATED, LINE, LINKS, UPLINK, UPLINKS, Probe, delegated_host
 
 BOUNDS_S = {
     "split-brain": 0,
@@ -31,6 +31,7 @@ BOUNDS_S = {
     "connection-stalled": 10,
     "redundancy": 20,
     "true-cause": 20,
+    "verdict": 15,
     "services": 20,
     "healthy": 30,
     "promise": 0,
@@ -69,6 +70,8 @@ STRAY_HOSTS = "sent_to_own_mac"
 """The warning that stays for minutes once the step `stray` has been repeated."""
 REPAIRED_STEPS = {"flush", "remove"}
 """The steps that damage something of hafw's. Only they explain the warning `repaired`."""
+FALSE_HEALTH = "says that the hosts are online, although they are not"
+FALSE_OUTAGE = "reports an outage, although the hosts are online"
 
 
 class Finding(NamedTuple):
@@ -254,6 +257,11 @@ def check_status(state, seen, statuses: Mapping[str, Any]):
     """Return the findings about `hafwctl status --json` of each present gateway."""
     found = check_redundancy(state, seen, statuses)
     found += _check_line_status(state, seen, statuses)
+    for node, status in statuses.items():
+        wrong = wrong_verdict(state, seen, status)
+        # Some faults leave evidence for a problem, but not for the hosts' loss.
+        if wrong == FALSE_OUTAGE or (wrong and status["healthy"]):
+            found.append(Finding("verdict", f"{node} {wrong}: {status['verdict']}"))
     if not state.failures:
         found += [
             Finding("healthy", f"{node} reports {row['code']}: {row['scope']}: {row['problem']}")
@@ -272,6 +280,25 @@ def check_status(state, seen, statuses: Mapping[str, Any]):
         node = seen.active.get("main") or next(iter(statuses))
         found += _check_cause(state, seen, failed, node, statuses[node]["problems"])
     return found
+
+
+def ways_out(state, family):
+    """Return the probes with which the hosts should reach the Internet in one IP version."""
+    outward = (probe for probe in state.usable if probe.path.server.segment == UPLINK)
+    return {probe for probe in outward if probe.family == family}
+
+
+def wrong_verdict(state, seen, status):
+    """Return how the verdict of `status` contradicts the hosts' traffic, or an empty string."""
+    verdict = status.get("verdict", {}).get("state")  # The last release has none.
+    by_family = [ways_out(state, family) for family in (4, 6)]
+    if any(probes.isdisjoint(seen.answered) for probes in by_family):
+        return FALSE_HEALTH if verdict == "online" else ""
+    inside = set(state.segments).difference(UPLINKS)
+    if any(fault.network in inside for fault in state.failures):
+        return ""  # Not every segment has a host that goes to the Internet.
+    is_online = set.union(*by_family) <= seen.answered.keys()
+    return FALSE_OUTAGE if is_online and verdict == "outage" else ""
 
 
 def awaits_merge(statuses):

@@ -82,6 +82,11 @@ def has_lost_its_address(state, connection):
     return "provider" in state.features and any(map(state.has_lost, addresses))
 
 
+def is_refused(step):
+    """A customer must stop using an address that the provider refuses (RFC 2131, section 3.2)."""
+    return step[:2] == ("trouble", "refuses")
+
+
 def waits_for_a_lease(before, after, probe):
     """A provider withdraws an address or a prefix before it grants the next one.
 

@@ -45,6 +45,9 @@ PLANS = {
     "renumber address; renumber prefix; reboot gw1; renumber prefix",
     "provider-halted": "provider provider-dhcp provider-prefix self-test: "
     "halt internet dhcp; lose gw1; move main gw1; undo halt internet dhcp; blackout",
+    "provider-forgets": "provider provider-dhcp provider-prefix: "
+    "trouble forgets alone; trouble renumbers beside",
+    "provider-refuses": "provider provider-dhcp: trouble refuses alone; trouble restarts alone",
     "provider-expired": "provider provider-dhcp: expire internet wan; move main gw2",
     "provider-fixed": "provider strict-routers: "
     "mute gw1 wan; undo mute gw1 wan; mute internet wan",

@@ -14,6 +14,7 @@ from tests.site.reverts import REVERTS, SHORT_PLANS, reverted
 from tests.site.runner import BUILD, run
 
 FINDINGS_SHOWN_MAX = 8
+REQUIRED = {"routed": "routed", "provider": "provider", "dhcp": "provider provider-dhcp"}
 NAMED_PLANS = PLANS | SHORT_PLANS
 
 
@@ -50,10 +51,10 @@ def main():
     parser.add_argument("--seeds", type=int, default=1, help="how many seeds to run")
     parser.add_argument("--steps", type=int, default=10, help="the steps of each seed")
     only = parser.add_mutually_exclusive_group()
-    for name, sites in (("routed", "routed sites"), ("provider", "sites with a provider's line")):
+    for name, features in REQUIRED.items():
         only.add_argument(
-            f"--{name}", action="store_const", const=name, dest="required", default="",
-            help=f"draw only {sites}",
+            f"--{name}", action="store_const", const=features, dest="required", default="",
+            help=f"draw only sites with the features: {features}",
         )  # fmt: skip
     parser.add_argument("--plan", help="run this printed plan instead of a seed")
     parser.add_argument(

@@ -146,6 +146,15 @@ CLUSTER_PORTS = "meta l4proto { tcp, udp } th dport 7410-7423"
 _FROM_VIRTUAL_MAC = "ether saddr & ff:ff:ff:ff:ff:00 == 00:00:5e:00:01:00"
 OBSERVER_MAC = "02:77:69:72:65:01"
 RELAYED = "udp dport 7417"
+_CUSTOMERS = {
+    4: ("ether type ip meta l4proto != udp", "ether type ip udp dport != { 67, 68 }"),
+    6: (
+        "ether type ip6 meta l4proto != { udp, ipv6-icmp }",
+        "ether type ip6 udp dport != { 546, 547 }",
+        "ether type ip6 icmpv6 type != 130-143",
+    ),
+}
+"""The packets of each IP version that a provider passes only for a customer whom it knows."""
 WIREGUARD = ("env", "GOMAXPROCS=1", "wireguard-go", "-f")
 
 
@@ -822,6 +831,16 @@ class Network:
         if takes_router:
             commands.append(f"route del ::/0 via {Place(host, VIP['main']).address(6)}")
         _ip(_enter(host), commands)
+
+    def block_customer(self, families, *, is_off=False):
+        """Let the provider pass only ARP, neighbour discovery and DHCP in some IP versions.
+
+        While its modem `is_off`, nothing passes. The gateways keep their carrier in either case.
+        """
+        outside = f"{{ {PROVIDER}-{LINE.network}, branch-{LINE.network} }}"
+        packets = [""] if is_off else [at for family in families for at in _CUSTOMERS[family]]
+        ways = f'iifname {outside} oifname "gw*"', f'iifname "gw*" oifname {outside}'
+        self._drop("customer", [f"{way} {packet}" for way in ways for packet in packets])
 
     def line_macs(self):
         """Return the gateways' MACs that the provider has seen, for `addressed` and `flooded`."""

@@ -52,7 +52,7 @@ def parse(text):
 
 
 def draw(seed, count, required=""):
-    """Return the plan of a seed, with `count` steps. `required` is `routed`, `provider` or ""."""
+    """Return the plan of a seed, with `count` steps. `required` names some features."""
     rng = random.Random(seed)
     features = frozenset(required.split())
     is_released = rng.random() < RELEASED_CHANCE and not required
@@ -79,6 +79,8 @@ def draw(seed, count, required=""):
         if rng.random() < chance and KINDS[name].choices(state):
             regular.append(name)
     regular = rng.sample(regular, min(len(regular), count // 2))
+    if "provider-dhcp" in features:
+        regular.insert(0, "trouble")
     if "split" in regular:
         count -= 1  # It takes as long as two steps.
     for _ in range(count * TRIES_MAX):

@@ -23,17 +23,22 @@ LEASE_S = 3600
 SHORT_LEASE_S = 20
 """dhcpcd rounds a shorter lease up to this."""
 RENEWAL_S = 4
+SLOW_RENEWAL_S = LEASE_S // 2
+"""As at a real provider. No renewal then comes during the test."""
 RETRY_S = 70
 """How long a client may wait before it asks a silent server again (RFC 2131, section 4.1)."""
 REDIAL_S = 10
 SESSION_NETWORK = "2001:db8:ffff::/64"
 """The provider's network in a PPPoE session, by which dhcpd recognizes its interface."""
 _ROUTER = Place(LINE.network, ROUTER)
-_SETTINGS = f"""
+
+
+def _settings(renewal_s):
+    return f"""
 authoritative;
 ping-check false;
-option dhcp-renewal-time {RENEWAL_S};
-option dhcp-rebinding-time {2 * RENEWAL_S};
+option dhcp-renewal-time {renewal_s};
+option dhcp-rebinding-time {min(2 * renewal_s, LEASE_S - 1)};
 """
 
 
@@ -41,10 +46,10 @@ def _lifetime(lease_s):
     return "".join(f"{name}-lease-time {lease_s};\n" for name in ("default", "min", "max"))
 
 
-def _address_text(lease, lease_s):
+def _address_text(lease, lease_s, renewal_s=RENEWAL_S):
     """Return the configuration of a DHCP server that serves only the line's MAC."""
     network = prefixes(LINE.network)[0].removesuffix("/24")
-    return f"""{_SETTINGS}{_lifetime(lease_s)}
+    return f"""{_settings(renewal_s)}{_lifetime(lease_s)}
 subnet {network} netmask 255.255.255.0 {{
   option routers {_ROUTER.address(4)};
   option domain-name-servers {_ROUTER.address(4)};
@@ -53,11 +58,19 @@ host customer {{ hardware ethernet {LINE_MAC}; fixed-address {lease.address}; }}
 """
 
 
-def _prefix_text(lease, network):
+def _refusal_text(lease):
+    """Return the configuration of a DHCP server that answers with a NAK, and offers nothing."""
+    network = prefixes(LINE.network)[0].removesuffix("/24")
+    return f"""{_settings(RENEWAL_S)}
+subnet {network} netmask 255.255.255.0 {{ pool {{ range {lease.address}; deny all clients; }} }}
+"""
+
+
+def _prefix_text(lease, network, renewal_s=RENEWAL_S):
     """Return the configuration of a DHCPv6 server that has one prefix."""
     prefix = IPv6Network(lease.prefix)
     first = prefix.network_address
-    return f"""{_SETTINGS}{_lifetime(LEASE_S)}
+    return f"""{_settings(renewal_s)}{_lifetime(LEASE_S)}
 subnet6 {network} {{ prefix6 {first} {first} /{prefix.prefixlen}; }}
 """
 
@@ -138,12 +151,30 @@ class Provider:
         self._serve(4, _address_text(lease, SHORT_LEASE_S))
         self.await_grant(4, lease)
 
+    def postpone_renewals(self, state):
+        """Give the customer leases that it has no reason to renew."""
+        self._serve(4, _address_text(state.lease, LEASE_S, SLOW_RENEWAL_S))
+        if "provider-prefix" in state.features:
+            self._serve(6, _prefix_text(state.lease, self._network, SLOW_RENEWAL_S))
+        for family in state.line_families:
+            self.await_grant(family, state.lease)
+
+    def stop_granting(self, lease, *, refuses):
+        """Stop the DHCP servers, or let the one for IPv4 refuse the customer."""
+        self._serve(4, _refusal_text(lease) if refuses else None)
+        self._serve(6, None)
+
+    def has_granted(self, family, lease):
+        """Return True if the server that runs now has granted the address or the prefix."""
+        line = f"DHCPACK on {lease.address} "
+        if family == 6:
+            line = f"Reply PD: address {lease.prefix} "
+        return line in (self._folder / f"dhcpd{family}.log").read_text()
+
     def await_grant(self, family, lease):
         """Require that the customer gets its address or prefix from the server that runs now."""
-        granted = lease.address if family == 4 else lease.prefix
-        line = f"DHCPACK on {granted} " if family == 4 else f"Reply PD: address {granted} "
-        log = self._folder / f"dhcpd{family}.log"
-        if not wait_until(RETRY_S, lambda: line in log.read_text(), poll_s=0.05):
+        if not wait_until(RETRY_S, lambda: self.has_granted(family, lease), poll_s=0.05):
+            granted = lease.address if family == 4 else lease.prefix
             raise BrokenRuleError(Finding("lease", f"no gateway asks for {granted}"))
 
     def _serve(self, family, text):

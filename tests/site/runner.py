@@ -28,11 +28,11 @@ from tests.site.features import (
     policy_texts,
     proxy_text,
 )
-from tests.site.model import State
+from tests.site.model import PROVIDER, State
 from tests.site.network import COMMAND_S, PROGRAMS, Network
 from tests.site.outages import FAILOVER_S, LEASE_END_S, SELF_TEST_S, check_outages, routers_s
 from tests.site.partitions import Partition
-from tests.site.paths import FORGED, VIP, prefixes
+from tests.site.paths import FORGED, LINE, VIP, prefixes
 from tests.site.plan import Plan, states_of
 from tests.site.provider import SHORT_LEASE_S
 from tests.site.routers import Routers
@@ -40,6 +40,7 @@ from tests.site.services import Services
 from tests.site.steps import KINDS
 from tests.site.surroundings import Surroundings
 from tests.site.traffic import Traffic
+from tests.site.troubles import Trouble
 from tests.site.way_out import own_source
 from tests.site.wire import CleartextTap, Wire
 from tests.support import earlier_release
@@ -206,20 +207,29 @@ class Site:
             lapsed=excuses.cannot_renew(step),
             late_dialler=excuses.cannot_dial(step),
             has_no_room=excuses.has_no_room(step, self.active),
+            is_refused=excuses.is_refused(step),
         ):
             KINDS[name].carry_out(self, before, *arguments)
 
     @contextmanager
     def checked_change(
-        self, states, bound_s, *, lapsed=None, late_dialler=None, has_no_room=False
+        self,
+        states,
+        bound_s,
+        *,
+        lapsed=None,
+        late_dialler=None,
+        has_no_room=False,
+        is_refused=False,
     ):
         """Check all rules for a block that takes the site through three states."""
         before, during, after = states
         earlier = self._seen
         is_lost = excuses.has_lost_all_copies(during) or excuses.has_lost_all_copies(after)
         kept = set() if is_lost else set(after.usable)
+        leased = after.with_fault("expire", PROVIDER, LINE.segment) if is_refused else after
         for probe, connection in earlier.connections.items():
-            if excuses.has_lost_its_address(after, connection):
+            if excuses.has_lost_its_address(leased, connection):
                 kept.discard(probe)
         self.traffic.begin_step(after.usable, kept, refused=after.refused)
         self._has_booted = self._is_hung_up = False
@@ -487,6 +497,9 @@ class Site:
 
     def split(self, state, story, order):
         Partition(self, state, story).play(order)
+
+    def trouble(self, states, kind):
+        Trouble(self, self._say, states).play(kind)
 
     def await_lease(self, state, family):
         self.network.provider.await_grant(family, state.lease)

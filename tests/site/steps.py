@@ -958,6 +958,42 @@ class Renumber(_OnAGateway):
         site.renumber(self.after(state, part), 4 if part == "address" else 6)
 
 
+class Trouble(_OnAGateway):
+    """Let the provider fail for a while, and then serve the site only once it has asked again.
+
+    Meanwhile the line is `alone`, or the second uplink works `beside` it.
+    """
+
+    weight = 4
+    needs = "provider-dhcp"
+    KINDS = ("forgets", "renumbers", "refuses", "restarts")
+
+    def choices(self, state):
+        if "provider-dhcp" not in state.features or state.faults:
+            return []
+        return list(product(self.KINDS, ("alone", "beside")))
+
+    def during(self, state, kind, way):
+        return state.with_fault("dead", "", UPLINKS[1]) if way == "alone" else state
+
+    def after(self, state, kind, way):
+        if kind != "renumbers":
+            return state
+        lease = state.lease
+        for part, name in Renumber.FEATURES:
+            if name in state.features:
+                lease = _other_lease(lease, part)
+        return replace(state, lease=lease)
+
+    def outage_s(self, state, active, kind, way):
+        return inf  # The step has its own bound.
+
+    def carry_out(self, site, state, *arguments):
+        site.await_failback(state)
+        states = state, self.during(state, *arguments), self.after(state, *arguments)
+        site.trouble(states, arguments[0])
+
+
 class Redial(_OnAGateway):
     """End the PPPoE session, and give the next one the `same` address or a `new` one.
 

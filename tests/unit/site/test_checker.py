@@ -417,3 +417,22 @@ def test_cleartext_for_the_branch_is_found():
     state = State()
     seen = replace(correct(state), cleartext=frozenset({"10.0.9.10"}))
     assert rules(check_packets(state, seen, state.allowed)) == {"cleartext"}
+
+
+@pytest.mark.parametrize(
+    ("lost_families", "verdict", "is_wrong"),
+    [
+        ((), "online", False),
+        ((), "outage", True),
+        ((4,), "online", True),
+        ((6,), "online", True),
+        ((4, 6), "outage", False),
+    ],
+)
+def test_the_verdict_must_agree_with_the_traffic(lost_families, verdict, is_wrong):
+    state = State()
+    seen = correct(state)
+    answered = {at: by for at, by in seen.answered.items() if at.family not in lost_families}
+    statuses = status(verdict={"state": verdict}, healthy=verdict == "online", survival=[])
+    findings = check_status(state, replace(seen, answered=answered), statuses)
+    assert ("verdict" in rules(findings)) == is_wrong
