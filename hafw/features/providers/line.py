@@ -233,6 +233,11 @@ class Line:
             name_servers=tuple(map(ip_address, plan.name_servers)),
             why_down=health.value if health else "no gateway has used it yet",
             is_silent=bool(health and health.is_silent),
+            stalled=frozenset(
+                family
+                for family, watch in ((4, self._watch), (6, self._watch6))
+                if watch.forwarding.has_failed
+            ),
         )
 
     def conditions(self) -> list[Condition]:

@@ -27,3 +27,5 @@ class LineState(msgspec.Struct, frozen=True):
     """Why the line carries no traffic, as the ACTIVE gateway last reported it, or ""."""
     is_silent: bool = False
     """Whether the reason is that nothing answers, which a dead port would cause too."""
+    stalled: frozenset[int] = frozenset()
+    """The IP versions in which the router replies, but no answer comes back from behind it."""

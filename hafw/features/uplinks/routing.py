@@ -160,12 +160,17 @@ class UplinkRouting(Reconciler):
                 reasons[way.id] = why_down or checks.get(way.id, "")
         self._uplinks = {way: reasons[way.id] for way in ways}
         down = {way.id for way, why in self._uplinks.items() if why}
-        changed, refusals = update_uplink_routes(ways, down)
+        # A stalled line keeps its flows: the evidence is weak, and they show when it works again.
+        stalled = {
+            way for way in ways if way.device in lines and way.family in lines[way.device].stalled
+        }
+        changed, refusals = update_uplink_routes(ways, down | stalled)
         if ways:
             update_uplink_mtus(ways)
             update_router_macs(ways)
         closed = [device for device, line in lines.items() if not line.is_active]
-        self._detours = choose_detours(ways, down, self._node, self._held_groups(), closed)
+        avoided = down | {way.id for way in stalled if way.family == 4}
+        self._detours = choose_detours(ways, avoided, self._node, self._held_groups(), closed)
         changed |= set_detours(self._detours)
         return RouteUpdate(changed, refusals)
 

@@ -146,12 +146,12 @@ def named_uplinks(names: Collection[str]) -> dict[str, NamedUplink] | None:
 
 
 def update_uplink_routes(
-    ways: Collection[LoadedUplink], down: Collection[str | int] = ()
+    ways: Collection[LoadedUplink], down: Collection[LoadedUplink | str | int] = ()
 ) -> RouteUpdate:
     """Install the ip rules and routes of exactly these uplinks, and remove those of all others.
 
-    Uplinks whose device or id is in `down` take no new flows. Raises KernelError, but a refused
-    route is only reported in the result.
+    Uplinks that are in `down`, themselves or by their device or id, take no new flows. Raises
+    KernelError, but a refused route is only reported in the result.
     """
     changed = False
     refusals = []
@@ -161,9 +161,10 @@ def update_uplink_routes(
         except KernelError as error:
             if way.router or way.family == 4:  # A tunnel may be without IPv6.
                 refusals.append(f"the uplink by {way.device} has no route: {error}")
-    wanted = {
-        rule for way in ways for rule in way.rules(down=way.device in down or way.id in down)
-    }
+    wanted: set[UplinkRule] = set()
+    for way in ways:
+        is_down = way in down or way.device in down or way.id in down
+        wanted.update(way.rules(down=is_down))
     first = {(way.family, way.device): way for way in sorted(ways, reverse=True) if way.router}
     wanted |= {rule for way in first.values() for rule in way.device_rules()}
     found = {rule for rule in uplink_rules() if not rule.iif}  # The others are a detour's.
