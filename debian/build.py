@@ -26,6 +26,7 @@ from pathlib import Path
 
 import completion
 import manual
+from hafw.features.providers.system_clients import network_manager_file, networkd_file
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent
@@ -244,6 +245,8 @@ def add_files(stage: Path, upstream: str, version: str) -> None:
     """Add the systemd units, shell completions, man pages and documentation to `stage`."""
     for unit in (*HERE.glob("*.service"), *HERE.glob("*.target")):
         write_text(stage / "usr/lib/systemd/system" / unit.name, unit.read_text())
+    write_text(stage / "usr/lib/systemd/network/00-hafw.network", networkd_file())
+    write_text(stage / "usr/lib/NetworkManager/conf.d/hafw.conf", network_manager_file())
     write_text(stage / "etc/default/hafw", (HERE / "hafw.default").read_text())
     write_text(stage / NEEDRESTART_FILE, (HERE / "needrestart.conf").read_text())
     (stage / "etc/hafw").mkdir()

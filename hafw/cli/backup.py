@@ -274,7 +274,7 @@ def restore(
     else:
         files = _install(saved, node, machine, digest, force=force, yes=yes)
     distribute(files, by_hand=by_hand, minutes=minutes)
-    hand_over_ports(files.cluster, node, wait=True)
+    hand_over_ports(files.cluster, node, starts=True)
     _start(saved, node)
 
 

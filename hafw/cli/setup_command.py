@@ -282,7 +282,7 @@ def setup(
     if no_start:
         say("Pass --no-start to the other nodes too, or hafwd starts there when they join.")
     files = distribute(files, by_hand=by_hand, minutes=minutes)
-    hand_over_ports(files.cluster, files.node, wait=not no_start)
+    hand_over_ports(files.cluster, files.node, starts=not no_start)
     if no_start:
         say("If you edit a node's files before its start, run there: hafwctl config apply --local")
     else:
@@ -634,7 +634,7 @@ def join(given: str | None, force: bool, no_start: bool, prepare: bool | None = 
         files = fetch(token, machine, before=before, say=say, place=place)
     say(f"{files.node} has its files, in {node_files.config_directory()}")
     preparation.prepare_node(files.cluster, files.node)
-    hand_over_ports(files.cluster, files.node, wait=not no_start)
+    hand_over_ports(files.cluster, files.node, starts=not no_start)
     if not no_start:
         start_hafwd(files.node, say)
     preparation.require_success()

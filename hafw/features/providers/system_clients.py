@@ -10,7 +10,7 @@ import os
 import re
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 from ipaddress import ip_interface
 from pathlib import Path
@@ -20,6 +20,9 @@ from hafw.config.model import ClusterConfig
 from hafw.config.sections import SegmentPort
 from hafw.kernel.device_list import DeviceState, read_devices
 
+OWN_INTERFACES = ("hv*-*", "hr*-*", "hp-*", "hb-*", "hq-*", "ppp-*", "hafw-*")
+"""The names of the interfaces that hafw creates. Many of them have the MAC of a port."""
+_NETPLAN_SECTIONS = {"vlan": "vlans", "bond": "bonds", "bridge": "bridges"}
 _CLIENTS = ("dhclient", "dhcpcd", "udhcpc", "pppd")
 """The programs that name their interface on their command line, or in their process title."""
 _NETWORKD = "systemd-network"
@@ -33,6 +36,8 @@ class PortUse:
     problem: str
     commands: list[str]
     advice: str = ""
+    needs_person: bool = False
+    """True if the commands could end something that the site needs, such as a VLAN."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,8 +59,12 @@ def provider_port_uses(config: ClusterConfig, node: str) -> list[PortUse]:
     programs = running_programs()
     uses = []
     for port in ports:
-        if port.device in devices:
-            uses += port_uses(port, devices[port.device], programs)
+        if device := devices.get(port.device):
+            found = port_uses(port, device, programs)
+            parents = {other.parent_ifindex for other in devices.values() if other.kind == "vlan"}
+            if port.addresses or device.ifindex in parents:
+                found = [replace(use, needs_person=True) for use in found]
+            uses += found
     return uses
 
 
@@ -64,9 +73,9 @@ def port_uses(
 ) -> list[PortUse]:
     """Return the system's uses of a port, in the order in which to end them."""
     running = {program.name for program in programs}
-    uses = [*_ifupdown(device.name, root)]
+    uses = [*_ifupdown(port, root)]
     if _NETWORKD in running:
-        uses += _networkd(device, root)
+        uses += _networkd(port, device, root)
     if "NetworkManager" in running:
         uses += _network_manager(device, root)
     if any(_is_dhcpcd_manager(program) for program in programs):
@@ -77,10 +86,28 @@ def port_uses(
         address = ip_interface(state.text)
         if address.version == 4 and address not in port.addresses:
             command = f"ip address delete {address} dev {quote(device.name)}"
-            advice = "The command is needed only if the address is still there by then."
-            problem = f"{device.name} has the address {address}"
-            uses.append(PortUse(problem, [command], advice if uses else ""))
+            advice = "If the system sets it at boot, remove it there too."
+            if uses:
+                advice = "The command is needed only if the address is still there by then."
+            uses.append(PortUse(f"{device.name} has the address {address}", [command], advice))
     return uses
+
+
+def networkd_file(*ports: str) -> str:
+    """Return a file that keeps systemd-networkd off these ports and hafw's interfaces."""
+    return f"[Match]\nName={' '.join((*ports, *OWN_INTERFACES))}\n[Link]\nUnmanaged=yes\n"
+
+
+def network_manager_file(*ports: str) -> str:
+    """Return a file that keeps NetworkManager off these ports and hafw's interfaces."""
+    names = ";".join(f"interface-name:{name}" for name in (*ports, *OWN_INTERFACES))
+    return f"[keyfile]\nunmanaged-devices+={names}\n"
+
+
+def _write_command(text: str, file: str) -> str:
+    """Return the shell command that writes a file."""
+    escaped = text.replace("\n", r"\n")
+    return f"printf {quote(escaped)} >{quote(file)}"
 
 
 def running_programs() -> list[RunningProgram]:
@@ -103,49 +130,69 @@ def _read(file: Path) -> str:
     return ""
 
 
-def _ifupdown(device: str, root: Path) -> Iterator[PortUse]:
-    """Yield each file of ifupdown that gives the port an address by DHCP (interfaces(5))."""
+def _ifupdown(port: SegmentPort, root: Path) -> Iterator[PortUse]:
+    """Yield each file of ifupdown that gives the port an address (interfaces(5))."""
+    device = port.device
+    methods = "dhcp|auto" if port.addresses else "dhcp|auto|static"
+    name = device.replace(".", "[.]")
     directory = root / "etc/network"
     files = [directory / "interfaces"]
     for keyword, pattern in re.findall(r"(?m)^\s*(source\S*)[ \t]+(\S+)", _read(files[0])):
         pattern += "/*" if keyword == "source-directory" else ""
         files += sorted((root if pattern.startswith("/") else directory).glob(pattern.lstrip("/")))
     for file in files:
-        if re.search(rf"(?m)^\s*iface\s+{re.escape(device)}\s+inet6?\s+(dhcp|auto)", _read(file)):
-            yield PortUse(
-                f"ifupdown runs DHCP on {device}",
-                [f"ifdown {quote(device)}", f"ip link set {quote(device)} up"],
-                f"Then remove {device} from {file}: its `iface` stanzas, and its name after "
-                "`auto` or `allow-hotplug`.",
-            )
+        if re.search(rf"(?m)^\s*iface\s+{re.escape(device)}\s+inet6?\s+({methods})", _read(file)):
+            script = rf"s/^(\s*iface\s+{name}\s+inet6?\s+)({methods})/\1manual/"
+            commands = [f"ifdown {quote(device)}", f"sed -E -i {quote(script)} {quote(str(file))}"]
+            commands.append(f"ip link set {quote(device)} up")
+            yield PortUse(f"ifupdown configures {device}, by {file}", commands)
 
 
-def _networkd(device: DeviceState, root: Path) -> Iterator[PortUse]:
-    """Yield the use by systemd-networkd, if the port's file enables DHCP (systemd.network(5))."""
+def _networkd(port: SegmentPort, device: DeviceState, root: Path) -> Iterator[PortUse]:
+    """Yield the use by systemd-networkd, if the port gets an address (systemd.network(5))."""
     state = _read(root / f"run/systemd/netif/links/{device.ifindex}")
     file = re.search(r"(?m)^NETWORK_FILE=/(.+)$", state)
-    if file and re.search(r"(?mi)^\s*DHCP\s*=\s*(yes|true|on|1|ipv[46])", _read(root / file[1])):
-        own_file = quote(f"/etc/systemd/network/00-hafw-{device.name}.network")
-        text = quote(rf"[Match]\nName={device.name}\n[Link]\nUnmanaged=yes\n")
-        yield PortUse(
-            f"systemd-networkd runs DHCP on {device.name}, by /{file[1]}",
-            [
-                f"printf {text} >{own_file}",
-                "networkctl reload",
-                f"networkctl reconfigure {quote(device.name)}",
-            ],
-        )
+    if not file:
+        return
+    text = _read(root / file[1])
+    has_dhcp = re.search(r"(?mi)^\s*DHCP\s*=\s*(yes|true|on|1|ipv[46])", text)
+    has_address = not port.addresses and re.search(r"(?m)^\s*Address\s*=", text)
+    if not (has_dhcp or has_address):
+        return
+    problem = f"systemd-networkd configures {device.name}, by /{file[1]}"
+    if re.search(r"(?m)^\s*(VLAN|MACVLAN|IPVLAN|VXLAN|Tunnel)\s*=", text):
+        advice = "Other interfaces depend on that entry, so remove only its DHCP and addresses."
+        yield PortUse(problem, [], advice, needs_person=True)
+        return
+    own_file = f"/etc/systemd/network/00-hafw-{device.name}.network"
+    commands = [_write_command(networkd_file(device.name), own_file)]
+    if entry := re.fullmatch(r"10-netplan-([\w.-]+)\.network", Path(file[1]).name):
+        commands += _netplan_commands(entry[1], device)
+    commands += ["networkctl reload", f"networkctl reconfigure {quote(device.name)}"]
+    yield PortUse(problem, commands)
+
+
+def _netplan_commands(entry: str, device: DeviceState) -> list[str]:
+    """Return the commands that keep a boot from waiting for the port to get an address.
+
+    A later file amends an entry (netplan(5)), so cloud-init may write its own file again.
+    """
+    section = _NETPLAN_SECTIONS.get(device.kind, "ethernets")
+    text = f'network:\n  version: 2\n  {section}:\n    "{entry}":\n      optional: true\n'
+    file = f"/etc/netplan/99-hafw-{device.name}.yaml"
+    return [_write_command(text, file), f"chmod 600 {quote(file)}", "netplan generate"]
 
 
 def _network_manager(device: DeviceState, root: Path) -> Iterator[PortUse]:
     """Yield the use by NetworkManager, which tries DHCP on each port that it manages."""
     if "managed=true" in _read(root / f"run/NetworkManager/devices/{device.ifindex}").split():
-        own_file = quote(f"/etc/NetworkManager/conf.d/hafw-{device.name}.conf")
-        text = quote(rf"[keyfile]\nunmanaged-devices+=interface-name:{device.name}\n")
-        yield PortUse(
-            f"NetworkManager manages {device.name}",
-            [f"printf {text} >{own_file}", f"nmcli device set {quote(device.name)} managed no"],
-        )
+        own_file = f"/etc/NetworkManager/conf.d/hafw-{device.name}.conf"
+        commands = [_write_command(network_manager_file(device.name), own_file)]
+        commands += [
+            "nmcli general reload conf",
+            f"nmcli device set {quote(device.name)} managed no",
+        ]
+        yield PortUse(f"NetworkManager manages {device.name}", commands)
 
 
 def _is_dhcpcd_manager(program: RunningProgram) -> bool:
@@ -166,7 +213,7 @@ def _dhcpcd_manager(device: str, root: Path) -> Iterator[PortUse]:
         fnmatchcase(device, pattern) for pattern in patterns("allowinterfaces") or "*"
     )
     if is_allowed and not is_denied:
-        script = quote(f"1i denyinterfaces {device} hp-* hb-* hv*")
+        script = quote(f"1i denyinterfaces {device} {' '.join(OWN_INTERFACES)}")
         yield PortUse(
             f"the system's dhcpcd serves {device}",
             [f"sed -i {script} /etc/dhcpcd.conf", "systemctl restart dhcpcd"],

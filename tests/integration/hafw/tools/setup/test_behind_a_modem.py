@@ -70,16 +70,15 @@ def site(lab_alone, tmp_path, monkeypatch):
 
 
 def run_setup(site, tmp_path):
-    """Answer setup's questions, and end the system's DHCP client in the way that setup shows."""
+    """Answer setup's questions, and let it end the system's DHCP client."""
     gw1 = site.machines["gw1"]
     gw1.start(subprocess.DEVNULL, "unshare", "--mount", "sh", "-ec", SYSTEM_CLIENT)
     wait_for("gw1 has a lease", lambda: "default" in shell("ip route", "gw1"), 60)
     (tmp_path / "answers").write_text("".join(f"{answer}\n" for answer in ANSWERS.values()))
     setup = gw1.hafwctl("setup", "--lease-ms", "1000", given=tmp_path / "answers")
     site.join("gw1", "gw2", "wit")
-    gw1.says("^waiting until you have done this")
-    assert "start hafwd here" not in gw1.output.read_text()
-    shell(gw1.says(r"^ +(kill \d+)$")[0])
+    gw1.says("^the provider's port is free")
+    assert "inet " not in shell("ip address show wan0", "gw1")
     gw1.says("^start hafwd here")
     site.start_hafwd("gw1")
     gw1.ends(setup, 0, LONG_S)

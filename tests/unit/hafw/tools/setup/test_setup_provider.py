@@ -218,14 +218,34 @@ def test_missing_programs_are_named_before_anything_changes(setup, tmp_path, mon
     assert not (tmp_path / "etc").exists()
 
 
-def test_setup_waits_until_the_port_is_free(monkeypatch, capsys):
-    use = PortUse("ifupdown runs DHCP on eth0", ["ifdown eth0"])
-    polls = [[use], [use], []]
-    monkeypatch.setattr(setup_handover, "provider_port_uses", lambda *_: polls.pop(0))
+@pytest.mark.parametrize(
+    ("starts", "has_login", "needs_person", "is_run"),
+    [
+        (True, False, False, True),
+        (False, False, False, False),
+        (True, True, False, False),
+        (True, False, True, False),
+    ],
+)
+def test_setup_frees_the_port_unless_that_could_lock_somebody_out(
+    tmp_path, monkeypatch, capsys, starts, has_login, needs_person, is_run
+):
+    done = tmp_path / "done"
+    use = PortUse("ifupdown configures eth0", [f"touch {done}"], needs_person=needs_person)
+    polls = [[use]] * 5
+
+    def uses(*_):
+        return polls.pop() if polls and not done.exists() else []
+
+    monkeypatch.setattr(setup_handover, "provider_port_uses", uses)
+    monkeypatch.setattr(setup_handover, "_has_login_on_ports", lambda *_: has_login)
     monkeypatch.setattr(setup_handover, "POLL_S", 0)
-    setup_handover.hand_over_ports(cluster_text(line_plan()), "gw1", wait=True)
-    assert not polls
-    assert capsys.readouterr().err.count("ifdown eth0") == 1
+    setup_handover.hand_over_ports(cluster_text(line_plan()), "gw1", starts=starts)
+    shown = capsys.readouterr().err
+    assert done.exists() == is_run
+    assert shown.count(f"touch {done}") == 1
+    assert ("waiting until" in shown) == (starts and not is_run)
+    assert ("port is free" in shown) == starts
 
 
 def test_the_interfaces_of_a_running_line_are_not_proposed():

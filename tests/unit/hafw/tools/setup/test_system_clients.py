@@ -3,6 +3,7 @@
 import subprocess
 
 import pytest
+from ruamel.yaml import YAML
 
 from hafw.config.sections import SegmentPort
 from hafw.features.providers.system_clients import RunningProgram, port_uses
@@ -71,6 +72,43 @@ def test_the_systems_dhcpcd_is_kept_off_every_interface_on_the_port(tmp_path):
     (use,) = uses("eth0")
     edit = use.commands[0].replace("/etc", f"{tmp_path}/etc")
     subprocess.run(["sh", "-c", edit], check=True)
-    for name in ("eth0", "hp-isp", "hb-isp"):
+    for name in ("eth0", "hp-isp", "hb-isp", "hq-guest", "hv1-lan"):
         assert not uses(name), name
     assert uses("eth1")
+
+
+def uses_in(root, files, program="sh"):
+    for name, text in files.items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(text)
+    port = SegmentPort(device="eth0")
+    device = DeviceState("eth0", 2, True, "", "", "", 0)
+    return port_uses(port, device, [RunningProgram(7, program, [program])], root)
+
+
+def test_ifupdown_keeps_its_other_ports(tmp_path):
+    text = "iface eth0 inet static\niface eth0 inet6 auto\niface eth01 inet dhcp\n"
+    (use,) = uses_in(tmp_path, {INTERFACES: text})
+    subprocess.run(["sh", "-c", use.commands[1]], check=True)
+    wanted = text.replace("static", "manual").replace("auto", "manual")
+    assert (tmp_path / INTERFACES).read_text() == wanted
+    assert not uses_in(tmp_path, {})
+
+
+def test_netplan_stops_waiting_for_the_port_and_networkd_leaves_all_interfaces_alone(tmp_path):
+    generated = "run/systemd/network/10-netplan-wan.network"
+    files = {"run/systemd/netif/links/2": f"NETWORK_FILE=/{generated}\n", generated: "DHCP=ipv4\n"}
+    files |= {"etc/netplan/50.yaml": "", "etc/systemd/network/lan.network": ""}
+    (use,) = uses_in(tmp_path, files, "systemd-network")
+    for command in use.commands[:3]:
+        subprocess.run(["sh", "-c", command.replace("/etc/", f"{tmp_path}/etc/")], check=True)
+    amended = YAML(typ="safe").load(tmp_path / "etc/netplan/99-hafw-eth0.yaml")
+    assert amended["network"]["ethernets"]["wan"]["optional"]
+    text = (tmp_path / "etc/systemd/network/00-hafw-eth0.network").read_text()
+    assert {"Name=eth0", "hp-*", "hq-*", "Unmanaged=yes"} <= set(text.split())
+
+
+def test_an_entry_that_creates_a_vlan_is_left_to_a_person(tmp_path):
+    files = LINK | {"etc/wan.network": "DHCP=yes\nVLAN=lan\n"}
+    (use,) = uses_in(tmp_path, files, "systemd-network")
+    assert (use.needs_person, use.commands) == (True, [])
