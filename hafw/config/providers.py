@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import operator
+import re
 from typing import Annotated, Literal, Self
 
 from hafw.base.errors import Violation
@@ -24,6 +25,18 @@ SUBNET_MAX = 0xFFFF
 """The last /64 of a /48, which is the largest prefix that hafw divides."""
 LINE_PREFIX = "hp-"
 PPP_PREFIX = "ppp-"
+OCTETS_PATTERN = r"^[0-9a-fA-F]{2}(:[0-9a-fA-F]{2})+$"
+_DHCP_TEXT_PATTERN = r"^[A-Za-z0-9_.,:/@=+()-]+( [A-Za-z0-9_.,:/@=+()-]+)*$"
+"""The characters that have no meaning in dhcpcd's file."""
+
+_CLIENT_ID_MAX = 47
+"""dhcpcd takes 48 octets, of which the first is the type."""
+_NEEDS = {
+    "prefix_length": "delegate",
+    "duid": "delegate",
+    "client_id": "dhcp",
+    "vendor_class": "dhcp",
+}
 
 ProviderKind = Literal["dhcp", "pppoe", "fixed"]
 
@@ -40,7 +53,12 @@ class PppoeConfig(Model):
     service: str = Field(
         "", max_length=255, description="The service name, if the provider requires one."
     )
-    mtu: int = Field(1492, ge=1280, le=1500, description="The MTU and MRU of the session.")
+    mtu: int = Field(
+        1492,
+        ge=1280,
+        le=1500,
+        description="The MTU and MRU of the session. It is at most the port's MTU minus 8.",
+    )
 
     @model_validator(mode="after")
     def _check_constraints(self) -> Self:
@@ -105,6 +123,29 @@ class ProviderConfig(Model):
         "default is derived from the names of the cluster and the provider, and from the VRID.",
         exclude_if=operator.not_,
     )
+    client_id: str | None = Field(
+        None,
+        max_length=140,
+        pattern=_DHCP_TEXT_PATTERN,
+        description="With `dhcp`: the client identifier (option 61) that the provider requires, "
+        "as a text or as octets with colons. The default is the MAC.",
+        exclude_if=operator.not_,
+    )
+    vendor_class: str | None = Field(
+        None,
+        max_length=140,
+        pattern=_DHCP_TEXT_PATTERN,
+        description="With `dhcp`: the vendor class (option 60) that the provider requires.",
+        exclude_if=operator.not_,
+    )
+    duid: str | None = Field(
+        None,
+        max_length=140,
+        pattern=OCTETS_PATTERN,
+        description="With `delegate`: the client identifier for DHCPv6 that the provider "
+        "requires, as octets with colons. The default is derived from the MAC.",
+        exclude_if=operator.not_,
+    )
     group: Name | None = Field(
         None,
         description="The group that uses the line. It is required if there are several groups.",
@@ -118,6 +159,11 @@ class ProviderConfig(Model):
             return "pppoe"
         return "dhcp" if self.dhcp else "fixed"
 
+    @property
+    def has_octets_as_id(self) -> bool:
+        """Whether `client_id` is written as octets, and not as a text."""
+        return bool(re.fullmatch(OCTETS_PATTERN, self.client_id or ""))
+
     @model_validator(mode="after")
     def _check_constraints(self) -> Self:
         """Check that the line has one kind, and the keys that belong to it."""
@@ -129,8 +175,11 @@ class ProviderConfig(Model):
             problems.append(Violation(kinds[1], f"cannot be combined with `{kinds[0]}`"))
         else:
             problems += self._address_problems()
-        if self.prefix_length and not self.delegate:
-            problems.append(Violation("prefix_length", "has no effect without `delegate`"))
+        for key, needed in _NEEDS.items():
+            if getattr(self, key) and not getattr(self, needed):
+                problems.append(Violation(key, f"has no effect without `{needed}`"))
+        if len(self.client_id or "") > _CLIENT_ID_MAX and not self.has_octets_as_id:
+            problems.append(Violation("client_id", f"has more than {_CLIENT_ID_MAX} characters"))
         problems += self._subnet_problems()
         if self.mac and (int(self.mac[:2], 16) & 1 or not self.mac.strip("0:-")):
             problems.append(Violation("mac", "must be the MAC of one host"))

@@ -24,10 +24,12 @@ FAR = {4: "198.19.0.1", 6: "2001:db8:99::1"}
 """A host on the Internet, which the provider's namespace is too."""
 DHCP4 = """\
 authoritative; ping-check false;
+option classless-routes code 121 = array of unsigned integer 8;
 default-lease-time {lease_s}; max-lease-time {lease_s}; min-lease-time 1;
 subnet 0.0.0.0 netmask 0.0.0.0 {{
   option subnet-mask {netmask}; option routers {router}; option domain-name-servers {name_server};
   option domain-name "$(touch /run/provider-text) `id`";
+  {options}
 }}
 host customer {{ hardware ethernet {mac}; fixed-address {address}; }}
 """
@@ -66,6 +68,8 @@ class Provider:
         self.netmask = "255.255.255.0"
         self.prefix = PREFIX
         self.lease_s = lease_s
+        self.options = ""
+        """Further statements for the DHCP server's subnet."""
         self._namespace = namespace
         self._device = device
         self._mac = mac

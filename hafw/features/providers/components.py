@@ -21,5 +21,6 @@ def add_to(node: NodeContext, applied: Callable[[str], bytes | None]) -> Provide
 
 def add_transit(node: NodeContext, lines: ProviderLines, uplinks: UplinkRouting) -> None:
     """Lead a BACKUP's own traffic through the ACTIVE gateway. The uplinks need the lines first."""
+    lines.uplinks = uplinks.states
     faults = node.faults.source("ports")
     node.add(Transit(node.peers, lines.states, uplinks.states, faults, node.log))

@@ -47,6 +47,8 @@ class Fact(msgspec.Struct, frozen=True, omit_defaults=True):
     is_silent: bool = False
     length: Annotated[int, msgspec.Meta(ge=0, le=32)] = 32
     """The prefix length of the IPv4 lease's subnet."""
+    mtu: Annotated[int, msgspec.Meta(ge=0, le=0xFFFF)] = 0
+    """The MTU that the IPv4 lease names, or 0."""
 
     @property
     def valid_until(self) -> float:

@@ -100,6 +100,8 @@ class ForwardingCheck:
         """True if that has lasted. On a quiet line, one dead server may be the reason."""
         self.has_failed = False
         """True if the silent ones are several, or have answered just before."""
+        self.heard_at = -math.inf
+        """When something has come back last."""
         self._answering: dict[Remote, float] = {}
         """When each end has answered, the latest last."""
         self._silent: set[bytes] = set()
@@ -111,6 +113,7 @@ class ForwardingCheck:
     def on_sample(self, sample: Sample, *, now: float) -> None:
         """Take note of a sample."""
         for remote in sample.received:
+            self.heard_at = now
             self._answering.pop(remote, None)
             self._answering[remote] = now
             if len(self._answering) > REMEMBERED_MAX:

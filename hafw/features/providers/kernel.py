@@ -17,6 +17,7 @@ from hafw.config.attraction.provider_line import is_line_interface
 from hafw.features.providers.plan import LineAddress, LineRoute, is_own_address
 from hafw.kernel import uapi
 from hafw.kernel.device_list import DeviceState, index_of, read_devices
+from hafw.kernel.links import LinkEditor
 from hafw.kernel.netlink import attribute, try_request, u32
 from hafw.kernel.routes import MAIN_TABLE, own_routes
 from hafw.kernel.rtnetlink import address_body, route_header
@@ -81,6 +82,12 @@ def line_addresses(devices: Iterable[DeviceState], node_id: int) -> list[tuple[s
 def remove_lines(node_id: int) -> None:
     """Remove the addresses and routes of all lines. Raises KernelError."""
     LineInstaller().install([], [], line_addresses(read_devices(), node_id), now=0.0)
+
+
+def set_mtu(interface: str, mtu: int) -> None:
+    """Change the MTU of a line's interface. Raises KernelError."""
+    with LinkEditor() as links:
+        links.set_mtu(interface, mtu)
 
 
 def _add_address(address: LineAddress, now: float) -> int:

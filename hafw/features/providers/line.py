@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from ipaddress import IPv6Network, ip_address, ip_interface
 from pathlib import Path
@@ -15,7 +15,7 @@ from hafw.base.conditions import Condition, providers
 from hafw.base.paths import NodePaths
 from hafw.config.attraction.model import eui64_link_local
 from hafw.config.model import ClusterConfig
-from hafw.config.providers import line_interface
+from hafw.config.providers import PROVIDERS_MAX, line_interface
 from hafw.features.providers import wire
 from hafw.features.providers.clients import LineClients
 from hafw.features.providers.facts import Fact, Subject, current, merge
@@ -36,6 +36,7 @@ from hafw.features.providers.reports import REPORT_BYTES_MAX, REPORTS, parse_rep
 from hafw.features.providers.watch import LineWatch
 from hafw.features.uplinks.line_state import LineState
 from hafw.kernel.device_list import DeviceState, has_carrier
+from hafw.policy.loader.uplink_routes import LoadedUplink
 
 CONNECT_S = 10.0
 """How long a line may wait for a lease or a session before that is a failure."""
@@ -45,6 +46,10 @@ RENEWAL_OVERDUE = 0.75
 """The part of a lease after which it should have been renewed. A client tries from 0.5 on."""
 ASK_AGAIN = 0.6
 """The part of a lifetime after which hafw asks afresh. Some servers hear only broadcasts."""
+HEARD_S = 5.0
+"""How long an IPv6 packet from outside shows that IPv6 works on an uplink that is down."""
+DEPRECATE_S = 3.0
+"""How long IPv6 may have no way out before the hosts are told. A new dial takes less."""
 NETWORKS_MAX = 8
 """The most networks that are advertised on a segment, retired ones included."""
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
@@ -104,6 +109,11 @@ class Line:
         self._solicitations = AskSchedule()
         self._carried_address: str | None = None
         """The address with which IPv4 has worked in the last pass, or "", or None at first."""
+        self._is_bypassed = False
+        """True if the line's uplink is down, and another one is up."""
+        self._has_other_ipv6 = False
+        self._had_ipv6_at = 0.0
+        """When IPv6 had a way out last."""
         self._down_since = 0.0
         self._awaits_ipv6_until = 0.0
         self._was_failing = False
@@ -118,6 +128,7 @@ class Line:
             self._watch.reset(is_silent=bool(health and health.is_silent))
             self._down_since = now
             self._awaits_ipv6_until = now + PREFIX_S
+            self._had_ipv6_at = now
             self._carried_address = None
             self._solicitations.on_asked(now=now)  # dhcpcd does so when it starts.
         self.term = term
@@ -132,6 +143,14 @@ class Line:
             session = wire.read_session(line_interface(self.name))
             if session:
                 self._record("session", value=str(session[0]), router=session[1])
+
+    def follow_uplinks(self, uplinks: Mapping[LoadedUplink, str]) -> None:
+        """Note which uplinks work. `uplinks` has the reason why each is down, or ""."""
+        is_down = any(why for way, why in uplinks.items() if way.device == self.interface)
+        working = [way for way, why in uplinks.items() if way.has_route and not why]
+        others = [way for way in working if way.device != self.interface]
+        self._is_bypassed = is_down and bool(others)
+        self._has_other_ipv6 = any(way.family == 6 for way in others)
 
     def update(
         self, device: DeviceState | None, site: Collection[Network], routed: Collection[Network]
@@ -154,6 +173,9 @@ class Line:
             reason, is_silent = self._why_down(now)
             self._record("health", value=reason, is_silent=is_silent)
             self._ask_again(now, is_down=bool(reason))
+            has_route6 = any(route.to == "::/0" for route in self._default_routes())
+            if self._has_other_ipv6 or (has_route6 and not self._refuses_ipv6(now)):
+                self._had_ipv6_at = now
             if reason:
                 self._awaits_ipv6_until = now + PREFIX_S
             else:
@@ -187,10 +209,13 @@ class Line:
         """Return the routes that this gateway should have for the line."""
         health = self.facts.get("health")
         is_down = not self._has_carrier or bool(health and health.is_silent)
-        routes = [
-            route._replace(metric=route.metric + DOWN_METRIC * is_down)
-            for route in self.plan.default_routes
-        ]
+        routes = []
+        for route in self._default_routes():
+            is_refused = route.to == "::/0" and self._refuses_ipv6(boot_time())
+            metric = route.metric + DOWN_METRIC * (is_down or is_refused)
+            routes.append(route._replace(metric=metric))
+            if is_refused:  # The line's own route stays, because the uplink's checks need it.
+                routes.append(LineRoute(route.to, metric - PROVIDERS_MAX))
         return routes + self.plan.other_routes
 
     def radvd_file(self) -> str:
@@ -199,6 +224,9 @@ class Line:
         group = self._config.groups[self.group]
         prefix = self.facts.get("prefix")
         retired = self._retired()
+        preferred_left_s = prefix.preferred_until - now if prefix else 0.0
+        if now - self._had_ipv6_at >= DEPRECATE_S:
+            preferred_left_s = 0.0  # Hosts then choose IPv4 (RFC 6724, section 6, rule 3).
         advertisements = []
         for segment in sorted({*self.plan.networks, *retired}):
             vips = group.vips.get(segment, [])
@@ -208,7 +236,7 @@ class Line:
                 interface=group.device(segment),
                 source=str(eui64_link_local(group.virtual_mac)),
                 network=str(self.plan.networks.get(segment, "")),
-                preferred_left_s=prefix.preferred_until - now if prefix else 0.0,
+                preferred_left_s=preferred_left_s,
                 valid_left_s=prefix.valid_until - now if prefix else 0.0,
                 retired=[str(network) for network in retired.get(segment, ())],
                 has_other_networks=any(vip.version == 6 for vip in group.routable_vips[segment]),
@@ -269,6 +297,17 @@ class Line:
         if self._naks:
             self._naks.close()
             self._naks = None
+
+    def _default_routes(self) -> list[LineRoute]:
+        """Return the default routes. Without one for IPv6, hosts get an error at once."""
+        is_dead = self._watch6.is_silent or bool(self.term and not self._has_carrier)
+        routes = self.plan.default_routes
+        return [route for route in routes if not (is_dead and route.to == "::/0")]
+
+    def _refuses_ipv6(self, now: float) -> bool:
+        """Return True if traffic has left this line for uplinks that have only IPv4."""
+        is_quiet = now - self._watch6.forwarding.heard_at >= HEARD_S
+        return bool(self.term) and self._is_bypassed and not self._has_other_ipv6 and is_quiet
 
     def _record(
         self, subject: Subject, *, value: str, router: str = "", is_silent: bool = False

@@ -32,7 +32,7 @@ from hafw.base.ipc.local_socket import bind_local
 from hafw.base.ipc.messages import SEGMENT_WEIGHT, Fault
 from hafw.features.providers import line_sets
 from hafw.features.providers.facts import Fact, Facts, Subject, merge, shifted
-from hafw.features.providers.kernel import LineInstaller, line_addresses
+from hafw.features.providers.kernel import LineInstaller, line_addresses, set_mtu
 from hafw.features.providers.line import Line, boot_time
 from hafw.features.providers.plan import Network, configured_networks
 from hafw.features.providers.programs import missing_programs, remove_programs
@@ -43,6 +43,7 @@ from hafw.kernel import sysctl
 from hafw.kernel.device_list import DeviceState, read_devices
 from hafw.kernel.links import LinkEditor
 from hafw.kernel.routes import read_routes
+from hafw.policy.loader.uplink_routes import LoadedUplink
 from hafw.policy.store.line_sets import update_line_sets
 from hafw.runtime.component import (
     ON_TICK,
@@ -103,6 +104,8 @@ class ProviderLines(Reconciler):
         self._senders = [FactSender(name, peers, exchange) for name in gateways - {paths.node}]
         if self._lines:
             peers.channel.serve(TOPIC, exchange.answer)
+        self.uplinks: Callable[[], Mapping[LoadedUplink, str]] = dict
+        """The source of the reason why each uplink is down, or ""."""
         self._installer = LineInstaller()
         self._states: dict[str, LineState] = {}
         self._shared: list[Facts] = []
@@ -176,8 +179,10 @@ class ProviderLines(Reconciler):
         for line in self._lines:
             own = {line.interface, line.port.device}
             site = self._site + _networks_of(devices, leased, but=own)
+            line.follow_uplinks(self.uplinks())
             line.update(devices.get(line.interface), site, self._routed)
         self._share()
+        await self._set_mtus(devices)
         await self._prepare_source_nat()
         await self._install(leased)
         self._announce()
@@ -296,6 +301,17 @@ class ProviderLines(Reconciler):
             self._shared = facts
             for sender in self._senders:
                 sender.wake()
+
+    async def _set_mtus(self, devices: Mapping[str, DeviceState]) -> None:
+        """Give each DHCP line the MTU of its lease, or else its port's. Raises KernelError."""
+        for line in self._lines:
+            interface = devices.get(line.interface)
+            port = devices.get(line.port.device)
+            if line.provider.dhcp and line.plan.address and interface and port:
+                mtu = min(port.mtu, line.plan.mtu or port.mtu)
+                if interface.mtu != mtu:
+                    await asyncio.to_thread(set_mtu, line.interface, mtu)
+                    self._devices = None
 
     async def _prepare_source_nat(self) -> None:
         """Tell the ruleset the address of a new PPPoE session, before the session gets routes.

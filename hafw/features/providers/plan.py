@@ -1,8 +1,8 @@
 """Decide which addresses and routes a line's facts give a gateway. Pure.
 
 A provider cannot take over a network of the site. The subnet of an IPv4 lease gets no route,
-and routes in a lease are ignored. An address or a prefix that lies in one of the site's networks
-is refused.
+and of the routes in a lease only the default route counts. An address or a prefix that lies in one
+of the site's networks is refused.
 """
 
 from __future__ import annotations
@@ -65,6 +65,8 @@ class LinePlan:
     router: str = ""
     prefix: str = ""
     router6: str = ""
+    mtu: int = 0
+    """The MTU that the lease names, or 0."""
     addresses: list[LineAddress] = field(default_factory=list)
     sources: list[LineAddress] = field(default_factory=list)
     """The gateway's own delegated address once more, on the line's interface. The kernel then
@@ -175,6 +177,7 @@ class LinePlanner:
             plan.name_servers += lease.name_servers
             if not provider.pppoe:
                 plan.router = lease.router
+                plan.mtu = lease.mtu
                 until = lease.valid_until
                 plan.addresses.append(
                     LineAddress(self._interface, str(own), until, until, is_on_link=False)

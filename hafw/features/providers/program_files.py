@@ -26,12 +26,21 @@ def dhcpcd_file(name: str, provider: ProviderConfig, mac: str, reports: Path, ad
         "ipv4only",
         "noarp",  # The gateways have the address already, and a failover must not give it up.
         "noipv4ll",
-        "option domain_name_servers",
-        "clientid",
+        "option domain_name_servers, classless_static_routes, interface_mtu",
+        f"clientid {_client_id(provider)}".rstrip(),
     ]
+    if provider.vendor_class:
+        lines.append(f'vendorclassid "{provider.vendor_class}"')
     if address:
         lines.append(f"request {address}")
     return _text(lines)
+
+
+def _client_id(provider: ProviderConfig) -> str:
+    """Return the client identifier as octets, or "". A text has the type 0 (RFC 2132, 9.14)."""
+    if not provider.client_id or provider.has_octets_as_id:
+        return provider.client_id or ""
+    return (b"\0" + provider.client_id.encode()).hex(":")
 
 
 def dhcpcd6_file(
@@ -54,7 +63,7 @@ def _dhcpcd_lines(name: str, provider: ProviderConfig, mac: str, reports: Path) 
         _HEADER,
         f"script {HOOK}",
         f"env HAFW_REPORTS={reports}",
-        f"duid 00:03:00:01:{mac}",
+        f"duid {provider.duid or f'00:03:00:01:{mac}'}",
         "noconfigure",
         "nodelay",
         "noipv6rs",  # Or the DHCPv6 client would wait for the flags of an advertisement.

@@ -14,7 +14,7 @@ from itertools import count
 
 from msgspec.structs import replace
 
-from hafw.features.providers.facts import Fact, Facts
+from hafw.features.providers.facts import Fact, Facts, Subject
 
 REPORTS = ("dhcp", "dhcp6", "ra", "ppp")
 """The names of the hook's files."""
@@ -22,6 +22,10 @@ REPORT_BYTES_MAX = 1 << 17
 NAME_SERVERS_MAX = 3
 MARGIN_S = 2
 """A lease ends this much early. It began before the server's reply arrived."""
+LEASE_S_MIN = 20
+"""dhcpcd renews a shorter IPv4 lease as if it had this duration."""
+_MTUS = range(1280, 1500)
+"""The MTUs that a lease may set. Some modems name 576 although their line carries 1500."""
 _FOR_EVER = 0xFFFFFFFF
 Variables = Mapping[str, str]
 
@@ -43,8 +47,7 @@ def parse_report(name: str, content: bytes, origin: str, known: Facts) -> Facts:
     if name == "dhcp":
         return {"lease": _lease(variables, gone)}
     if name == "dhcp6":
-        prefix = _prefix(variables, gone, known.get("prefix", gone).value)
-        return {"prefix": prefix, "address6": _address6(variables, gone)}
+        return _delegation(variables, gone, known)
     if name == "ra":
         # dhcpcd forgets the routers when this gateway's carrier is lost, but the peers need them.
         return {"router6": _router6(variables, gone)} if "nd1_from" in variables else {}
@@ -59,18 +62,47 @@ def _lease(variables: Variables, gone: Fact) -> Fact:
     address = _address(variables.get("new_ip_address", ""), 4)
     if variables.get("reason") == "NAK" or not address or ip_address(address).is_link_local:
         return gone
+    lease_s = _number(variables.get("new_dhcp_lease_time", str(_FOR_EVER)))
+    mtu = _number(variables.get("new_interface_mtu", ""))
     return replace(
         gone,
         value=address,
-        router=_address(variables.get("new_routers", ""), 4),
+        router=_router(variables),
         name_servers=_addresses(variables.get("new_domain_name_servers", ""), 4),
-        valid_s=_lifetime_s(variables.get("new_dhcp_lease_time", str(_FOR_EVER))),
+        valid_s=_lifetime_s(max(lease_s, LEASE_S_MIN)),
+        mtu=mtu if mtu in _MTUS else 0,
         length=min(32, _number(variables.get("new_subnet_cidr", "32"))),
     )
 
 
-def _prefix(variables: Variables, gone: Fact, in_use: str) -> Fact:
-    """Return the prefix to use. A reply may also have the previous one, with shorter lifetimes."""
+def _router(variables: Variables) -> str:
+    """Return the IPv4 router. A default among the classless routes comes first (RFC 3442)."""
+    words = variables.get("new_classless_static_routes", "").split()
+    routes = dict(zip(words[::2], words[1::2], strict=False))
+    return _address(f"{routes.get('0.0.0.0/0', '')} {variables.get('new_routers', '')}", 4)
+
+
+def _delegation(variables: Variables, gone: Fact, known: Facts) -> Facts:
+    """Return the news in a DHCPv6 reply. It may have a former prefix too, with less lifetime.
+
+    What a reply neither mentions nor replaces stays as it is (RFC 8415, section 18.2.10.1).
+    """
+    offers: dict[Subject, list[Fact]] = {
+        "prefix": _prefixes(variables, gone),
+        "address6": _addresses6(variables, gone),
+    }
+    news: Facts = {}
+    for subject, offered in offers.items():
+        in_use = known.get(subject, gone).value
+        if valid := [fact for fact in offered if fact.valid_s]:
+            news[subject] = max(valid, key=lambda fact: (fact.preferred_s, fact.value == in_use))
+        elif not in_use or any(fact.value == in_use for fact in offered):
+            news[subject] = gone
+    return news
+
+
+def _prefixes(variables: Variables, gone: Fact) -> list[Fact]:
+    """Return the prefixes in a reply."""
     servers = _addresses(variables.get("new_dhcp6_name_servers", ""), 6)
     found = []
     for number in count(1):
@@ -81,26 +113,22 @@ def _prefix(variables: Variables, gone: Fact, in_use: str) -> Fact:
             prefix = IPv6Network(f"{variables[key]}/{variables.get(f'{key}_length')}")
         except ValueError:
             continue
-        fact = _with_lifetimes(variables, key, replace(gone, name_servers=servers))
-        if fact.valid_s and "%" not in variables[key]:
-            found.append(replace(fact, value=str(prefix)))
-
-    def rank(fact: Fact) -> tuple[float, bool]:
-        return fact.preferred_s, fact.value == in_use
-
-    return max(found, key=rank, default=gone)
+        if "%" not in variables[key]:
+            fact = replace(gone, value=str(prefix), name_servers=servers)
+            found.append(_with_lifetimes(variables, key, fact))
+    return found
 
 
-def _address6(variables: Variables, gone: Fact) -> Fact:
-    """Return the line's own IPv6 address. Many providers assign none."""
+def _addresses6(variables: Variables, gone: Fact) -> list[Fact]:
+    """Return the line's own IPv6 addresses in a reply. Many providers assign none."""
     found = []
     for number in count(1):
         key = f"new_dhcp6_ia_na1_ia_addr{number}"
         if key not in variables:
             break
-        fact = _with_lifetimes(variables, key, gone)
-        found.append(replace(fact, value=_address(variables[key], 6)))
-    return max(found, key=lambda fact: (fact.preferred_s, fact.valid_s), default=gone)
+        if address := _address(variables[key], 6):
+            found.append(_with_lifetimes(variables, key, replace(gone, value=address)))
+    return found
 
 
 def _router6(variables: Variables, gone: Fact) -> Fact:
@@ -123,14 +151,13 @@ def _with_lifetimes(variables: Variables, key: str, fact: Fact) -> Fact:
     """Return a fact with the lifetimes of a DHCPv6 address or prefix."""
     return replace(
         fact,
-        valid_s=_lifetime_s(variables.get(f"{key}_vltime", "")),
-        preferred_s=_lifetime_s(variables.get(f"{key}_pltime", "")),
+        valid_s=_lifetime_s(_number(variables.get(f"{key}_vltime", ""))),
+        preferred_s=_lifetime_s(_number(variables.get(f"{key}_pltime", ""))),
     )
 
 
-def _lifetime_s(text: str) -> float:
+def _lifetime_s(seconds: int) -> float:
     """Return for how long a lease with this duration may be used."""
-    seconds = _number(text)
     return math.inf if seconds >= _FOR_EVER else max(0, seconds - MARGIN_S)
 
 

@@ -148,9 +148,9 @@ class Router6Probe:
         self._socket = _open_discovery(interface)
 
     def ask(self) -> None:
-        """Send a solicitation. Raises OSError."""
+        """Send a solicitation."""
         message = struct.pack("!B7x", _NEIGHBOUR_SOLICITATION) + self._router.packed
-        with suppress(BlockingIOError):
+        with suppress(OSError):
             self._socket.sendto(message, (str(self._router), 0))
 
     def has_answered(self) -> bool:

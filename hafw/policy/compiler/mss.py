@@ -54,7 +54,7 @@ def add_mss_rules(table: TableWriter, site: GatewayView) -> None:
 
 
 def add_default_mss_rules(table: TableWriter, site: GatewayView) -> None:
-    """Add the rules that clamp the MSS on tunnels and PPPoE, unless `clamp_mss` is false.
+    """Add the rules that clamp the MSS on tunnels and lines, unless `clamp_mss` is false.
 
     cluster.yaml does not tell which of its `devices` are tunnels, and the others take no harm.
     The route back may be another line's, so arriving packets are also clamped to the line's `mtu`.
@@ -69,9 +69,12 @@ def add_default_mss_rules(table: TableWriter, site: GatewayView) -> None:
             for way in (oifname(device), iifname(device)):
                 table.rule(TCP_ENDS, syn, way, to_route, comment="MSS of a tunnel")
     for name, provider in site.providers.items():
+        device = site.egress_device(name)
+        if provider.dhcp and not site.policy.clamp_mss:  # Its lease may name a smaller MTU.
+            for way in (oifname(device), iifname(device)):
+                table.rule(TCP_ENDS, syn, way, to_route, comment="MSS of a lease")
         if provider.pppoe is None:
             continue
-        device = site.egress_device(name)
         for way in (oifname(device), iifname(device)):
             table.rule(TCP_ENDS, syn, way, to_route, comment="MSS of PPPoE")
         for family, header_bytes in _HEADER_BYTES.items():

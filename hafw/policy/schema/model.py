@@ -738,8 +738,8 @@ class Policy(Model):
     clamp_mss: Flag = Field(
         False,
         description="Clamp the MSS of forwarded TCP connections to the route's MTU. If the key "
-        "is left out, the connections through tunnels, other `devices` and PPPoE are clamped. "
-        "`true` clamps all connections, and `false` none.",
+        "is left out, the connections through tunnels, other `devices`, PPPoE and DHCP lines are "
+        "clamped. `true` clamps all connections, and `false` none.",
         exclude_if=operator.not_,
     )
     nat: Nat = Field(Nat(), description="Sources and destinations to translate.")

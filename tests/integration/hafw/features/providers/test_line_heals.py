@@ -12,17 +12,25 @@ import pytest
 
 from tests.support.paths import ROOT
 from tests.support.provider import FAR, ROUTER, unpacked_programs
-from tests.support.provider_lab import provider_lab
+from tests.support.provider_lab import CABLE, provider_lab
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.gate("providers")]
 log = logging.getLogger(__name__)
 NOTICE_S = 15
 HEALING_S = 30
-SILENCE_S = 135
+SILENCE_S = 145
 """By then dhcpcd's own pause would have grown to 64 s, and the next one would have just begun."""
 REQUESTS_PER_MINUTE_MAX = 6
 """DHCP, DHCPv6 and router solicitations together."""
+LINE = CABLE | {"client_id": "customer 7", "vendor_class": "modem (1.0)"}
+PARTICULAR = r"""
+if option dhcp-client-identifier = "\000customer 7"
+    and option vendor-class-identifier = "modem (1.0)" {
+  option classless-routes 0, 100, 65, 0, 2; option interface-mtu 1400;
+}
+"""
+"""Only the line's identifiers get the router that exists, and they get it as a classless route."""
 FORGETFUL = """
 table inet provider {
   counter requests {}
@@ -43,7 +51,8 @@ def site(request, lab_alone, tmp_path_factory):
     directory = ROOT / "build/dhcpcd" if request.param == "Debian 13's" else unpacked_programs()
     assert (directory / "dhcpcd").exists(), "the program is not here: make build/dhcpcd/dhcpcd"
     log.info(subprocess.check_output([directory / "dhcpcd", "--version"], text=True).split()[1])
-    with provider_lab(tmp_path_factory.mktemp("heals"), lease_s=86400, dhcpcd=directory) as made:
+    folder = tmp_path_factory.mktemp("heals")
+    with provider_lab(folder, provider=LINE, lease_s=86400, dhcpcd=directory) as made:
         made.provider.run(f"nft -f - <<END{FORGETFUL}END")
         yield made
 
@@ -126,22 +135,30 @@ def test_a_provider_that_answers_only_arp_is_asked_seldom_and_found_again(site):
 def test_a_modem_that_has_restarted_is_asked_although_no_host_sends(site):
     active = begin(site)
     forget_customer(site)
-    site.provider.run("ip link set wan0 arp off")
+    provider = site.provider
+    source = site.preferred_address(provider.prefix)
+    provider.run("ip link set wan0 arp off; nft insert rule inet provider input iifname wan0 drop")
     site.wait_problem(active, "provider_silent", NOTICE_S)
-    site.provider.run("ip link set wan0 arp on")
+    wait_for("hosts avoid IPv6", lambda: not site.preferred_address(provider.prefix), NOTICE_S)
+    assert "No route" in site.tried("client", f"ping -c1 -W1 -I {source} {FAR[6]}").stdout
+    provider.run(
+        f"ip link set wan0 arp on; nft flush table inet provider; nft -f - <<END{FORGETFUL}END"
+    )
     site.provider.start()
     for name, grant in (("dhcp4", "DHCPACK"), ("dhcp6", "Reply PD")):
         wait_for(grant, lambda name=name, grant=grant: grant in site.provider.log(name), HEALING_S)
-    site.provider.run("nft flush chain inet provider known")
     wait_for("the LAN is online", lambda: is_online(site), 10)
 
 
-def test_a_provider_that_renumbers_is_found_again(site):
+def test_a_provider_that_renumbers_is_found_again_with_its_options(site):
     active = begin(site)
     provider = site.provider
     forget_customer(site)
     provider.address = "100.65.0.100"
     provider.router = "100.65.0.1"
     provider.prefix = "2001:db8:7100::/56"
-    provider.run(f"ip address del {ROUTER}/24 dev wan0; ip address add 100.65.0.1/24 dev wan0")
+    provider.options = PARTICULAR
+    provider.run(f"ip address del {ROUTER}/24 dev wan0; ip address add 100.65.0.2/24 dev wan0")
     await_healing(site, active)
+    for gateway in site.lab.gateways:
+        site.wait(gateway, "ip link show hp-cable | grep -q 'mtu 1400'")

@@ -9,6 +9,7 @@ from hafw.base.paths import NodePaths
 from hafw.config.load import parse_new_cluster
 from hafw.features.providers import line as line_module
 from hafw.features.providers.facts import Fact
+from hafw.policy.loader.uplink_routes import LoadedUplink
 from tests.support.provider_lab import provider_cluster
 
 CONFIG = parse_new_cluster(Path("cluster.yaml"), json.dumps(provider_cluster()))
@@ -31,6 +32,7 @@ def problems_at(tmp_path, monkeypatch):
         line.update(None, (), ())
         return [condition.code for condition in line.conditions()[1:]]
 
+    update.line = line
     return update
 
 
@@ -68,3 +70,20 @@ def test_a_refused_lease_may_be_replaced_without_a_failure(problems_at):
     assert problems_at(50, lease=lease(100), **ipv6(1000)) == []
     assert problems_at(51, lease=Fact("gw1", 51, 51)) == []
     assert problems_at(61) == ["provider_silent"]
+
+
+@pytest.mark.parametrize(
+    ("others", "is_refused"),
+    [({4: ""}, True), ({4: "", 6: ""}, False), ({4: "no carrier"}, False), ({}, False)],
+)
+def test_ipv6_is_refused_while_only_uplinks_without_it_work(problems_at, others, is_refused):
+    line = problems_at.line
+    problems_at(1, lease=lease(1000), **ipv6(1000))
+    uplinks = {LoadedUplink(1, family, "hp-cable", ""): "check far fails" for family in (4, 6)}
+    uplinks |= {LoadedUplink(2, family, "ppp-dsl", ""): why for family, why in others.items()}
+    line.follow_uplinks(uplinks)
+    problems_at(5)
+    routes = [route for route in line.routes() if route.to == "::/0"]
+    assert min(routes, key=lambda route: route.metric).device == ("" if is_refused else "hp-cable")
+    assert any(route.router == "fe80::1" for route in routes)
+    assert ("AdvPreferredLifetime 0;" in line.radvd_file()) == is_refused

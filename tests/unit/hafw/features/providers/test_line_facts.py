@@ -120,6 +120,40 @@ def test_a_reply_with_the_old_and_the_new_prefix_gives_the_new_one():
     assert plan_of(learn(facts, "dhcp6", reply, at=110.0)).prefix == "2001:db8:7100::/56"
 
 
+def test_a_reply_ends_the_prefix_only_if_it_says_so():
+    facts = learn({}, "dhcp6", delegation("2001:db8:7000::/56"))
+    for at, reply in enumerate(({}, delegation("2001:db8:7100::/56", 0, 0)), 110):
+        assert plan_of(learn(facts, "dhcp6", reply, at=at), now=120).prefix == "2001:db8:7000::/56"
+    assert not plan_of(facts, now=700.0).prefix
+    withdrawal = delegation("2001:db8:7000::/56", 0, 0)
+    assert not plan_of(learn(facts, "dhcp6", withdrawal, at=130.0), now=131.0).prefix
+
+
+@pytest.mark.parametrize(
+    ("routes", "router"),
+    [
+        ("100.64.0.9/32 0.0.0.0 0.0.0.0/0 100.64.0.9", "100.64.0.9"),
+        ("192.0.2.0/25 100.64.0.9", "100.64.0.1"),
+        ("0.0.0.0/0 0.0.0.0 0.0.0.0/0", "100.64.0.1"),
+    ],
+)
+def test_of_the_classless_routes_only_the_default_counts(routes, router):
+    plan = plan_of(learn({}, "dhcp", LEASE | {"new_classless_static_routes": routes}))
+    routed = [(route.to, route.router) for route in plan.default_routes + plan.other_routes]
+    assert routed == [("0.0.0.0/0", router)]
+
+
+@pytest.mark.parametrize(("named", "used"), [("1400", 1400), ("576", 0), ("9000", 0), ("x", 0)])
+def test_a_lease_may_lower_the_mtu_as_far_as_ipv6_allows(named, used):
+    assert plan_of(learn({}, "dhcp", LEASE | {"new_interface_mtu": named})).mtu == used
+
+
+def test_a_very_short_lease_lasts_until_dhcpcd_has_renewed_it():
+    facts = learn({}, "dhcp", LEASE | {"new_dhcp_lease_time": "10"})
+    assert plan_of(facts, now=112.0).address
+    assert not plan_of(facts, now=120.0).address
+
+
 def test_only_the_router_itself_withdraws_the_route():
     facts = learn({}, "ra", ROUTER)
     assert current(learn(facts, "ra", {}, at=101.0), "router6", now=102.0)
