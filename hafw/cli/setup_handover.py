@@ -53,10 +53,6 @@ def hand_over_ports(cluster: str, node: str, *, starts: bool) -> None:
         if not _await_operator(config, node, uses, waits=starts):
             return
         _say("the provider's port is free")
-        _say(
-            "If the port's client has supplied this machine's name servers, use the line's: "
-            f"ln -sf {NodePaths(node).resolv_conf} /etc/resolv.conf"
-        )
     _warn_of_default_routes(config, node)
 
 
