@@ -202,6 +202,8 @@ def _check_line(state, seen):
     for segment in DELEGATED if holder and "provider-prefix" in state.features else ():
         preferred = seen.preferred.get(segment, frozenset())
         expected = {state.lease.address_of(delegated_host(segment), 6)}
+        if not (preferred or state.works(holder, LINE.segment)):
+            continue  # Without a way out, the prefix is deprecated.
         if state.works(holder, segment) and preferred != expected:
             yield Finding("prefix", f"the host on {segment} prefers {sorted(preferred)}")
 
