@@ -167,7 +167,8 @@ class DhcpClient(KeptProgram):
         self._file = program.state_directory / f"{interface}.{_LEASE_FILES[subject]}"
         self._facts = facts
         self._clock = clock
-        self._offers_lease = True
+        self.offers_lease = True
+        """Whether the next start renews the lease. Otherwise it looks for any server."""
 
     def ask_if_due(
         self, *, has_trouble: bool, is_router_silent: bool = False, is_patient: bool = True
@@ -185,7 +186,7 @@ class DhcpClient(KeptProgram):
         ):
             return False
         # A server that has forgotten the lease ignores its renewal (RFC 2131, section 4.3.2).
-        self._offers_lease = is_answered and not is_router_silent
+        self.offers_lease = is_answered and not is_router_silent
         self.program.kill()
         return True
 
@@ -196,11 +197,11 @@ class DhcpClient(KeptProgram):
         self._file.parent.mkdir(exist_ok=True)
         self._file.unlink(missing_ok=True)
         fact = current(self._facts, self._subject, now=now)
-        if fact and fact.message and self._offers_lease:
+        if fact and fact.message and self.offers_lease:
             replace_file(self._file, fact.message, mode=0o600, durable=False)
             learnt_at = time.time() - (now - fact.learnt_at)
             os.utime(self._file, (learnt_at, learnt_at))
-        self._offers_lease = True
+        self.offers_lease = True
 
 
 class LineClients:
@@ -292,7 +293,7 @@ class LineClients:
         file = ""
         file6 = ""
         if has_interface and provider.dhcp:
-            file = dhcpcd_file(*line, address)
+            file = dhcpcd_file(*line, "" if self.dhcp.offers_lease else address)
         if has_interface and provider.delegate:
             file6 = dhcpcd6_file(*line, asks_for_address=self._asks_for_address6)
         is_urgent = await self._keep(self.dhcp, file)

@@ -20,7 +20,10 @@ _HEADER = "# hafwd writes this file from `providers` in cluster.yaml."
 
 
 def dhcpcd_file(name: str, provider: ProviderConfig, mac: str, reports: Path, address: str) -> str:
-    """Return the configuration of the dhcpcd for IPv4. `address` is the one in use, or ""."""
+    """Return the configuration of the dhcpcd for IPv4.
+
+    With an `address` to request, dhcpcd ignores its stored lease and begins with a DISCOVER.
+    """
     lines = _dhcpcd_lines(name, provider, mac, reports)
     lines += [
         "ipv4only",
