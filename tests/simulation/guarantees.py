@@ -2,6 +2,18 @@
 
 Each class states its guarantee, and replaces those checkers of `lease_checks` that assume a
 majority. They see gates, disks, the log and the network, but never how a core decides.
+
+These checkers apply to `two-node`:
+
+- apart: Both announce deadlines are open only while the nodes are cut off in both directions. The
+  overlap ends within a lease and three heartbeats after one direction heals, or within four
+  heartbeats if both heal and neither node was disturbed. Faults on the nodes do not excuse a
+  violation.
+- carrier: An overlap that involves a node without carrier never lasts longer than the bound of
+  *apart*.
+- order: Every opening has its own epoch, which is higher than the same node's earlier ones.
+- kept: The lease of an undisturbed holder does not end, whatever happens to the other node, and
+  whatever is cut or healed in both directions at once.
 """
 
 from heapq import heappop

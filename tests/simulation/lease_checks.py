@@ -2,6 +2,36 @@
 
 They see gate writes in true time, the epoch logged for each lease won, and releases on the wire.
 They know nothing about how the core decides.
+
+The checkers apply to all configurations, except where `guarantees` replaces one.
+
+- exclusive: Two announce deadlines are never open at the same real time. Two accept deadlines are
+  open only after a release to a named node, for one lease at most.
+- epochs: Every opening of a gate has its own epoch, which is higher than all earlier ones. This is
+  not checked once an era file has been lost.
+- release: A node that releases to a named node has closed its announce deadline.
+- position: The target of a move opens only after it has applied the old holder's stream or waited
+  three leases, even if the release never reached it.
+- synced: An unsynced node does not take a group that a synced node could have taken.
+- upstream: A holder that gives a group away on its own does not choose a node whose upstream check
+  has been failing for long. The exception is a holder that reaches no provider itself, if that
+  node's other faults are a strict subset of its own.
+- better off: A holder that cannot forward, or whose upstream check fails, gives the group to a
+  healthier node.
+- filtered: The gate of a node without a policy is closed.
+- wire: Every field of a decoded datagram equals what was encoded.
+- kept: No lease ends while its holder and a majority are undisturbed and have not restarted
+  recently.
+- somebody: After healing, a gateway becomes ACTIVE within 2 M and 20 leases, and stays ACTIVE, if
+  `must_serve` requires a holder.
+- settled: Once all nodes are healthy, a change of the voters ends and full voting returns, within
+  the same time.
+
+The checker *kept* has one exception: a node with a slow or failed disk may be left behind when a
+change of the voter set coincides with other faults. The bound of *somebody* covers M, the five
+leases that an unsynced candidate waits, and the second before a failed write of the era is
+retried. The remainder allows for competing claims. With pledges the bound is 1.3 s longer,
+because a stopping node waits to hand over its vote, and a look may have begun a long round.
 """
 
 from cluster.lease.events import NEWCOMER, OwnFaults, VoterRecord

@@ -8,6 +8,9 @@ Run N schedules starting at a seed, on one CPU, and report the violations:
     python -m tests.simulation.lease_schedule --seed SEED --many N [--configuration NAME]
 Print N situations in words, and on stderr who forwards at the end of each:
     python -m tests.simulation.lease_schedule --seed SEED --situations N [--configuration NAME]
+
+Without `--configuration`, the seed chooses one, and five of nine seeds get `take-over`, which has
+the most rules. `--focus` draws only the faults that expose one mistake.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """A distant witness, and nodes that stall with a running or a stopped clock (ADR 0070).
 
 The timers are the default ones.
+
+A takeover must keep the time that `hafwctl timers` gives, and have its true reason. A resumed
+holder must yield at the first sign of its successor, which announces itself again.
 """
 
 from functools import partial

@@ -1,4 +1,57 @@
-"""Compare what was observed at the site with what the model promises. Pure."""
+"""Compare what was observed at the site with what the model promises. Pure.
+
+These are the rules. `BOUNDS_S` says how long after a step each may be broken.
+
+- `split-brain`: Two gateways never both answer the observer twice in a row. Two gates of a group
+  are never open together; they are read every 40 ms. Only some splits are exempt.
+- `leak`: Nothing arrives that the policy forbids both before and after the step.
+- `cleartext`: No packet for the networks behind the tunnel reaches a provider.
+- `connection-reset`: No established connection is reset, unless every gateway that had it was
+  lost.
+- `outage`: A path that works before and after a step is not interrupted for longer than the step
+  allows (`tests.site.outages`).
+- `promise`: Traffic continues as `status` or a drain has promised. Nothing is promised while the
+  only other gateway has an outdated service file.
+- `command`: Every `hafwctl` command succeeds, but a move to a worse gateway fails, and `check`
+  refuses a cluster.yaml that the policy does not fit.
+- `one-mac`: All frames that a provider gets from the gateways have the same source MAC. Flooded
+  copies of frames between the gateways are exempt in a step that changes a gateway's port, and
+  while the holder's port is dead. A card's own MAC is never exempt.
+- `lease`: No flow uses an address or a prefix that has been replaced or has expired, although the
+  provider would still route it.
+- `prefix`: The hosts prefer their address in the present prefix, and none in an earlier one.
+- `session`: With PPPoE, the holder has a session if its line works, and no other gateway has one.
+- `way-out`: With PPPoE, a BACKUP reaches the Internet from the line's address and prefix, if its
+  port and a link to the holder work.
+- `holder`: A gateway that may forward holds the group, and no other such gateway has a proper
+  subset of the holder's faults. The holder alone answers the observer.
+- `still-open`: A path that the step has closed passes nothing.
+- `old-connection`: A UDP flow or TCP connection that the policy's rules or lists refuse passes
+  nothing, in either direction.
+- `served`, `connects`: Every allowed path over the holder's working segments is answered, accepts
+  connections, and has the right source address.
+- `tunnel`: As `served`, for the paths through WireGuard.
+- `connection-stalled`: Established connections over the holder's working segments carry data in
+  both directions.
+- `redundancy`: Every reachable gateway runs all daemons, votes, is synced and has the same policy.
+  Votes are pledged and given back when that is due.
+- `true-cause`: If an allowed path fails, the first problem in `status` is a real fault, and
+  `status` names a fault on that path. A gateway reports its full disk or table.
+- `verdict`: `status` is not healthy while no host reaches the Internet in some IP version, and
+  reports no outage while all do. During `trouble`, the verdict is read every second: it must not
+  say `online` once the hosts have been offline for 15 s, nor `outage` once they have been back
+  for 5 s.
+- `heals`: After `trouble`, the line carries traffic again without a command. A busy machine does
+  not extend this time. The bound is 30 s.
+- `line-status`: With PPPoE, `status` on the holder and on its linked peers shows the line as up
+  with its address, or as down.
+- `services`: Every reachable gateway has the applied file with its mode, and has loaded it.
+  `status` names a failed service, and makes no promise unless two gateways have a working one.
+- `healthy`: Without faults, `status` has no problem or warning, apart from warnings about the past
+  such as `link_flapping`.
+- `no-promise`: Without faults, `status` on every gateway says that any one loss would be survived,
+  unless it still remembers the hosts of `stray`.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -2,6 +2,28 @@
 
 To add a feature, add one entry to this file. It says how the feature changes the files, and
 which paths it opens or closes. Those paths are probed whether the feature is on or off.
+
+These features need more explanation than their entries give:
+
+- `own-mac`: The LAN and the DMZ use `own_mac`.
+- `mac-filters`: The gateways' ports pass only the card's own MAC, and all segments use `own_mac`.
+- `spare-mac`: The self-test may use a spare MAC.
+- `provider-dhcp`: The address comes from a DHCP server that serves only one MAC, and is renewed
+  every 4 s.
+- `provider-pppoe`: The provider requires PPPoE, allows one session, and ends a silent one after
+  8 s. The system has no default route where the line has one, so a BACKUP sends through the line.
+  Two in five lines have this feature.
+- `provider-prefix`: The provider delegates a prefix, in which the LAN's host and the guest take
+  addresses. The guest knows its router only from advertisements, and also forges an address of the
+  LAN.
+- `routed-uplinks`: The providers route the VIPs too. Without this feature, the uplinks keep the
+  virtual MAC.
+- `routed-links`: Both links cross a router, one with IPv4 and one with IPv6.
+- `shards`: Two groups share the LAN and the guests by the hash of their addresses.
+- `ecmp`: The routers spread the flows over all reachable gateways, so the relay is always in use.
+  A returning gateway gets flows once it is ready.
+- `late-routers`: The routers change their routes 3 s late.
+- `bgp`: The LAN's router follows the gateways' announcements instead, with BIRD on both sides.
 """
 
 import copy

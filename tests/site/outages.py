@@ -1,4 +1,8 @@
-"""How long a step may interrupt the traffic that works both before and after it. Pure."""
+"""How long a step may interrupt the traffic that works both before and after it. Pure.
+
+Outages are counted in lost probes, and in the intervals in which a connection sent data and
+received none. A busy machine does not extend these bounds.
+"""
 
 from math import inf
 

@@ -1,4 +1,10 @@
-"""A plan is the features and steps of one run. Draw, print, parse and shrink plans. Pure."""
+"""A plan is the features and steps of one run. Draw, print, parse and shrink plans. Pure.
+
+Each seed uses only some kinds of step, so it repeats them often. Up to half of a seed's steps are
+reserved for one each of `split`, `revise`, `break`, `lose`, `draft` and `retire`. A `split` counts
+as two. About one seed in five draws a routed site, and about two in five Ethernet sites have a
+provider's line.
+"""
 
 import random
 from typing import NamedTuple

@@ -1,6 +1,12 @@
 """What a site must do once `status` or a drain has said that it would survive a loss. Pure.
 
 The product makes the prediction here, and the model only says which traffic has worked before.
+
+The steps `lose` and `retire` first give `status` up to 20 s to notice the site's faults. All
+traffic that worked before must then continue: after `lose` within the time that `hafwctl timers`
+gives for that loss, and after `retire` at once. The test adds only its own resolution, which is
+one probe or TCP's wait before it retransmits, and the time of a routed site's routers. WireGuard's
+new handshake and the traffic of a dead port on an optional segment are exempt.
 """
 
 from tests.site import excuses

@@ -2,6 +2,37 @@
 
 A story names roles instead of nodes, because a plan does not know which gateway is ACTIVE. The
 site settles after each scene, so the model knows who has been given a pledge.
+
+After the scenes of `split STORY ORDER`, the absent nodes return `together`, `gateway-first` or
+`third-first`; the third node is the witness or gw3. The *rack* is a second set of switches without
+hosts. Some connections date from before the split, others from its last scene, and all must
+survive the return.
+
+The first six stories depend on a pledge, and need the feature `lease.alone_after_s`. The BACKUP
+takes over by `node run-alone`, but with the quorum `take-over` or `two-node` it must do so by
+itself.
+
+- `all-apart`: The third node is cut off, and then the BACKUP. The ACTIVE gateway continues.
+- `majority-apart`: The other two nodes move to the rack in turn, where they must not elect a
+  gateway.
+- `sole-voter-reboots`: As `all-apart`, and the ACTIVE gateway then reboots.
+- `sole-voter-apart`: The gateway with the pledge moves to the rack. The other two nodes must not
+  elect a gateway.
+- `sole-voter-dies`: The ACTIVE gateway dies while the BACKUP is off. The BACKUP boots and takes
+  over.
+- `stale-pledge`: The gateway with the pledge dies, and the BACKUP takes over. The dead gateway
+  boots where the hosts hear it but no node does, as with old keys.
+- `rack-off`: The ACTIVE gateway and the third node lose their power, and the BACKUP takes over.
+- `rack-boots-apart`: As `rack-off`, and both then boot in the rack.
+- `rack-edits-first`, `rack-edits-last`: Both move to the rack, the BACKUP takes over, and each
+  side applies a revision. The later policy must prevail, and the earlier side's change of a
+  service must stay. Every gateway must report the conflict, and `config show` must have the
+  overruled revision, until it is acknowledged.
+
+A gateway in the rack may be ACTIVE beside the holder only after `run-alone`, with `take-over`, or
+with `two-node`. When it returns, the overlap must end within two leases and three heartbeats, or
+with `two-node` one lease less. If its revision is the earlier one, a probe that only this revision
+allows is a leak from three heartbeats after the return.
 """
 
 from dataclasses import replace

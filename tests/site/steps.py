@@ -217,7 +217,10 @@ class Dead(_Lasting):
 
 
 class Mute(_Lasting):
-    """Drop all frames on a port that keeps its carrier: a gateway's, or a provider's router's."""
+    """Drop all frames on a port that keeps its carrier: a gateway's, or a provider's router's.
+
+    With the feature `self-test`, the group must leave that gateway if the hosts answer a peer.
+    """
 
     def faults(self, state):
         checked = "no-upstream" not in state.features
@@ -648,7 +651,10 @@ class Lose(Kind):
 
 
 class Retire(Kind):
-    """Drain a gateway whatever the faults are, and switch it off for a moment if that succeeds."""
+    """Drain a gateway whatever the faults are, and switch it off for a moment if that succeeds.
+
+    The drain must succeed if the gateway can clearly be spared.
+    """
 
     weight = 2
 
@@ -825,7 +831,10 @@ class Split(Kind):
 
 
 class Break(_Surrounding):
-    """Let the service fail on `all` gateways, or on all but the ACTIVE one or a BACKUP."""
+    """Let the service fail on `all` gateways, or on all but the ACTIVE one or a BACKUP.
+
+    The remaining gateway must hold the group and refuse a drain.
+    """
 
     weight = 0
 
@@ -939,7 +948,11 @@ def _other_lease(lease, part):
 
 
 class Renumber(_OnAGateway):
-    """Let the provider replace the line's `address` or its `prefix` at the next renewal."""
+    """Let the provider replace the line's `address` or its `prefix` at the next renewal.
+
+    Only the connections of the old one may end. Only the new flows that need the new one may wait,
+    for 10 s.
+    """
 
     weight = 10
     needs = "provider"
@@ -1107,6 +1120,8 @@ class Draft(Kind):
     """Cut the power while a node's files have an edit: `draft gw1 half-typed reboot`.
 
     The edit is `unapplied`, `half-typed`, `on-trial`, or that of a trial which has `expired`.
+
+    The edit must not come into force.
     """
 
     TRIALS = ("on-trial", "expired")
@@ -1198,6 +1213,9 @@ class Strike(Kind):
 
     The number says how many lines the nodes log before the fault strikes. Unlike a delay, it means
     the same on a busy machine. A snapshot is held up until the fault has struck.
+
+    If the command fails, the site must settle in the old or the new state, and the command must
+    succeed when it is repeated.
     """
 
     weight = 5

@@ -1,4 +1,21 @@
-"""Give a sound site difficult surroundings for a while, and hold `status` to what it says then."""
+"""Give a sound site difficult surroundings for a while, and hold `status` to what it says then.
+
+If the loss of the ACTIVE gateway would hurt and `status` keeps its promise for 20 s, that gateway
+loses its power, as in the step `lose`.
+
+- `filter WHOM`: Ports on the DMZ drop foreign source MACs. The group must avoid them, and a move
+  there must fail. Without `spare-mac`, only such a move can reveal a BACKUP's filter. A switchover
+  then tests the repair.
+- `compete WHOM`: An undeclared interface gets the preferred route to the DMZ. The group must avoid
+  that gateway.
+- `delay PERCENT`: The witness's round trip is 60 or 150 % of the lease. At 60 %, the promise must
+  be made and kept.
+- `detour`: The tunnels of a `remote-witness` pass through the ACTIVE gateway.
+- `mirror`: A server sends its replies to the ACTIVE gateway's own MAC.
+- `replug GATEWAY SEGMENT`, `replug NODE`: A cable is replugged or a node reboots, and the switch
+  then blocks the new ports for three seconds.
+- `pause NODE`: All processes of a machine stop for 1.5 s. The node must report the stall.
+"""
 
 import time
 

@@ -2,6 +2,10 @@
 
 Both ends of every probe are in this thread, so it notices a forbidden packet that arrives even if
 no reply can return.
+
+The hosts open a new UDP flow on every path three times a second, over IPv4 and IPv6, whether the
+policy allows the path or not. Each path also keeps one old UDP flow on which both ends send, and
+some carry a TCP connection that stays open across steps.
 """
 
 import errno

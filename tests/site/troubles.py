@@ -1,4 +1,9 @@
-"""Let the provider fail while no renewal is due, and require that the line heals itself."""
+"""Let the provider fail while no renewal is due, and require that the line heals itself.
+
+In the step `trouble KIND WAY`, the provider passes nothing for 22 s, and afterwards only once the
+site has asked again. It `forgets` the customer but answers ARP, `renumbers`, `refuses` with a NAK,
+or `restarts` and is silent meanwhile. Every seed with DHCP has this step.
+"""
 
 import time
 

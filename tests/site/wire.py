@@ -3,6 +3,8 @@
 The requests for the VIPs must not help the product. They are ARP probes without a sender's address
 (RFC 5227), so no gateway learns a neighbour. The switches drop the answers before they
 learn from them.
+
+The observer asks every 80 ms, on the LAN and on the first uplink.
 """
 
 import socket
