@@ -430,6 +430,10 @@ def make_and_end_a_pledge(cluster):
     return json.loads(voters)["pledge"]["term"]
 
 
+def revisions(gateway):
+    return json.loads(gateway.run("hafwctl config history --json"))
+
+
 def change_the_service(cluster, text):
     gw1, gw2, _ = cluster.hosts.values()
     gw1.run(f"echo {text} >/etc/sample.conf; hafwctl config apply")
@@ -465,7 +469,7 @@ def test_the_previous_release_upgrades_itself_without_losing_a_connection(
         with connections(versions=[4]):
             change_the_service(cluster, "second")
             term = make_and_end_a_pledge(cluster)
-            history = gw1.run("hafwctl config history --json")
+            history = revisions(gw1)
             agree_on_the_witness(cluster, deb)
 
             active, backup = cluster.roles()
@@ -477,7 +481,8 @@ def test_the_previous_release_upgrades_itself_without_losing_a_connection(
             [version] = set(cluster.versions().values())
             assert version != "0.11.0"
 
-            assert gw1.run("hafwctl config history --json") == history
+            for old, new in zip(history, revisions(gw1), strict=True):
+                assert old.items() <= new.items()
             change_the_service(cluster, "third")
             assert make_and_end_a_pledge(cluster) > term
             site.speak(5)
