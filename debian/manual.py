@@ -80,6 +80,9 @@ def _block(block: str) -> str:
     """Convert a heading, a code block without empty lines, a flat list or a paragraph to roff."""
     if code := re.fullmatch(r"```\n(.*)\n```", block, re.DOTALL):
         return f".PP\n.RS 4\n{_verbatim(code[1])}\n.RE\n.nh"  # .EE turns hyphenation on.
+    if re.fullmatch(r"(\d+\. .+(\n|\Z))+", block):
+        steps = (line.split(" ", 1) for line in block.splitlines())
+        return "\n".join(f".IP {number} 4\n{_inline(text)}" for number, text in steps)
     if re.search(r"^ *(```|###|[|>]|\d+\. | - )", block, re.MULTILINE):
         raise ValueError(f"cannot convert this Markdown to a man page:\n{block}")
     if block.startswith("# "):

@@ -63,7 +63,9 @@ def test_the_emergency_man_page_has_every_command_and_names_installed_files(to_r
     assert [file for file in files if not (docs / file).is_file()] == []
 
 
-@pytest.mark.parametrize("markdown", ["| a | b |", "1. a", "- a\n  - b", "```\na\n\nb\n```"])
+@pytest.mark.parametrize(
+    "markdown", ["| a | b |", "1. a\n   - b", "- a\n  - b", "```\na\n\nb\n```"]
+)
 def test_markdown_that_the_man_page_would_garble_is_refused(to_roff, markdown):
     with pytest.raises(ValueError, match="cannot convert"):
         to_roff(markdown, "1")
