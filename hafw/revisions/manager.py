@@ -22,6 +22,7 @@ from hafw.base.conditions import Condition, hafwd
 from hafw.base.errors import HafwError, RefusedError, StateError
 from hafw.base.ipc.messages import LeasedStatus, PolicyFacts, RaftStatus
 from hafw.base.process.instance import running_pid
+from hafw.config.changes import compare_configs
 from hafw.config.load import parse_cluster
 from hafw.kernel.nft.start_guard import open_ports
 from hafw.policy.store.decisions import (
@@ -284,11 +285,14 @@ class RevisionManager(Component):
         text = await self.cluster_text(request.cluster)
         state = await self._cluster.check(text, on_trial=request.on_trial)
         await self.fetch(request.pack)
-        facts = await self._try(request.pack, self.store.path(request.cluster))
+        config = await asyncio.to_thread(parse_cluster, Path("cluster.yaml"), text)
+        # hafwd keeps its own text if another means the same, and the load reuses only such a test.
+        is_other = compare_configs(self._peers.config, config)
+        file = self.store.path(request.cluster) if is_other else self._policy.running_file
+        facts = await self._try(request.pack, file)
         if not (request.services and self.services):
             return PolicyAnswer(facts=facts, cluster=state)
         await self.fetch(request.services)
-        config = await asyncio.to_thread(parse_cluster, Path("cluster.yaml"), text)
         answer = await self.services.check(config, request.services)
         return msgspec.structs.replace(answer, facts=facts, cluster=state)
 

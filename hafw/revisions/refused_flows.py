@@ -25,6 +25,7 @@ from hafw.policy.store.pending_flows import (
     UNGROUPED,
     AddressSpan,
     PendingFlows,
+    Rules,
     copy_rules,
     read_pending,
     take_options,
@@ -162,7 +163,7 @@ class RefusedFlows(Reconciler):
             return  # The policy is still the one for the previous cluster.yaml.
         if self._work and not is_same:
             self._work.cancel()  # It would end flows that this policy accepts.
-        if before is None or is_same:
+        if before is None or is_same or self._refuses_nothing(before, rules):
             self._save(current=rules, ruleset=ruleset, ended=0)
         else:
             earlier = [other for other in (*pending.earlier, before) if other != rules]
@@ -173,6 +174,13 @@ class RefusedFlows(Reconciler):
         if self._has_local_policy():
             self._take(take_options(self._paths, "local", rules.pack))
             self._take(take_options(self._paths, "load"))
+
+    def _refuses_nothing(self, before: Rules, loaded: Rules) -> bool:
+        """Return True if no flow awaits a judgement, and the load has only allowed more."""
+        record = self._policy.record
+        if record is None or self._pending.groups or before.cluster != loaded.cluster:
+            return False
+        return record.widens == before.pack
 
     def _record_repair(self) -> None:
         """Record that flows may have got in past the policy (ADR 0102)."""

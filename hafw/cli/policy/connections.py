@@ -19,6 +19,7 @@ from hafw.base.errors import ConfigError, HafwError
 from hafw.base.paths import NodePaths
 from hafw.base.process.instance import running_pid
 from hafw.cli.policy.common import local_gateway, warn
+from hafw.cli.progress import WaitLine
 from hafw.cli.revision import wait_until_reported
 from hafw.cli.scope import Scope
 from hafw.cli.show.outcome import DryRunEnded, attempting, give_result, outcome
@@ -36,7 +37,6 @@ if TYPE_CHECKING:
 
 ANSWER_S = 10.0
 WAIT_S_MAX = 120.0
-REPORT_AFTER_S = 5.0
 POLL_S = 0.05
 ROWS_MAX = 20
 """People get this many rows of a preview."""
@@ -80,22 +80,23 @@ def wait_until_ended(paths: NodePaths, nodes: Collection[str]) -> int:
     Print and return how many they were. The gateways go on if this command ends.
     """
     begun = time.monotonic()
-    has_reported = False
-    while True:
-        reply = ask_hafwd(paths, EndedFlows(), ANSWER_S)
-        if isinstance(reply, Unavailable) or not reply.ok:
-            warn(f"{paths.node} does not say whether the refused connections have ended")
-            return 0
-        answers = msgspec.convert(reply.result, dict[str, FlowProgress | None])
-        reports = {name: report for name, report in answers.items() if report and name in nodes}
-        busy = [name for name, report in reports.items() if report.is_busy and not report.error]
-        waited_s = time.monotonic() - begun
-        if not busy or waited_s > WAIT_S_MAX:
-            break
-        if waited_s > REPORT_AFTER_S and not has_reported:
-            has_reported = True
-            click.echo(f"waiting for {', '.join(busy)} to end refused connections", err=True)
-        time.sleep(max(POLL_S, waited_s / 20))
+    with WaitLine("the gateways end refused connections") as line:
+        while True:
+            reply = ask_hafwd(paths, EndedFlows(), ANSWER_S)
+            if isinstance(reply, Unavailable) or not reply.ok:
+                answers = None
+                break
+            answers = msgspec.convert(reply.result, dict[str, FlowProgress | None])
+            reports = {name: flows for name, flows in answers.items() if flows and name in nodes}
+            busy = [name for name, flows in reports.items() if flows.is_busy and not flows.error]
+            waited_s = time.monotonic() - begun
+            if not busy or waited_s > WAIT_S_MAX:
+                break
+            line.text = f"waiting for {', '.join(busy)} to end refused connections"
+            time.sleep(max(POLL_S, waited_s / 20))
+    if answers is None:
+        warn(f"{paths.node} does not say whether the refused connections have ended")
+        return 0
     for name in answers.keys() & nodes:
         if name not in reports:
             warn(f"{name} runs an earlier release, which does not end refused connections")

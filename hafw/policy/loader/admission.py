@@ -123,11 +123,16 @@ def _in_force(paths: NodePaths, cluster: ClusterConfig) -> tuple[Policy, Cluster
     running = (config_if_valid(record.text) if record else None) or cluster
     if not (pack := running_policy(paths)):
         return None
-    file = Path("policy.yaml")
     try:
-        return read_policy(file, running, Sources(file, unpack(pack, str(file))))[1], running
+        return packed_policy(pack, running), running
     except ConfigError:
         return None
+
+
+def packed_policy(pack: bytes, cluster: ClusterConfig) -> Policy:
+    """Return the policy in a pack. Raises ConfigError."""
+    file = Path("policy.yaml")
+    return read_policy(file, cluster, Sources(file, unpack(pack, str(file))))[1]
 
 
 # ---- Find the `synproxy` rules whose IPv6 connections this kernel would drop --------------------

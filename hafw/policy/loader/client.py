@@ -30,6 +30,7 @@ class PolicyResult(msgspec.Struct, frozen=True):
     the policy accepts. `flows_stay` says, per balanced group, why flows cannot be handed off.
     `stays_slow` says why the fast path cannot be used. `ignored_lines` have unknown YAML tags.
     `new_gaps` and `new_lists` are what a check has found with `hafw.policy.loader.admission`.
+    `widens` names a pack whose flows this policy all accepts, under the same cluster.yaml.
     """
 
     ok: bool
@@ -48,6 +49,7 @@ class PolicyResult(msgspec.Struct, frozen=True):
     list_sources: dict[str, ListSource] | msgspec.UnsetType = msgspec.UNSET
     stays_slow: str | msgspec.UnsetType = msgspec.UNSET
     ignored_lines: tuple[int, ...] | msgspec.UnsetType = msgspec.UNSET
+    widens: str | msgspec.UnsetType = msgspec.UNSET
     new_gaps: tuple[str, ...] = ()
     new_lists: dict[str, ListSource] = {}
 
@@ -94,6 +96,7 @@ class PolicyRecord(msgspec.Struct, frozen=True):
     list_sources: dict[str, ListSource] | msgspec.UnsetType = msgspec.UNSET
     stays_slow: str | msgspec.UnsetType = msgspec.UNSET
     ignored_lines: tuple[int, ...] | msgspec.UnsetType = msgspec.UNSET
+    widens: str | msgspec.UnsetType = msgspec.UNSET
 
 
 def policy_record_file(paths: NodePaths) -> Path:

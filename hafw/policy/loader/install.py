@@ -20,7 +20,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import msgspec
-from msgspec import UNSET
+from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from hafw.base.durable import write_atomically
@@ -51,6 +51,7 @@ from hafw.policy.loader.admission import (
     located_gaps,
     new_gaps,
     new_lists,
+    packed_policy,
     used_lists,
 )
 from hafw.policy.loader.client import (
@@ -78,6 +79,11 @@ from hafw.policy.nft_files.load import uses_nft_syntax
 from hafw.policy.reader import read_policy
 from hafw.policy.schema.model import Policy
 from hafw.policy.sources import MAGIC, Sources
+from hafw.policy.store.decisions import content_hash
+from hafw.policy.trace.suspects import suspect_addresses
+
+COMPARED_BYTES_MAX = 16_384
+"""Reading longer policies twice would cost more than the flush worker's start."""
 
 
 def prepare(
@@ -115,7 +121,7 @@ def _prepare(
         raise StateError("`ask` needs NetfilterQueue: pip install -r requirements/classifier.txt")
     source.value = None  # This frees much memory. Errors are located in the text.
     # The temporary copy for the hash is gone before the ruleset is built.
-    content_hash = policy_hash(policy, cluster)
+    own_hash = policy_hash(policy, cluster)
     document = with_listable_masks(compile_policy(policy, cluster, node, merged=merged))
     if logged:
         document = with_log_points(document)
@@ -130,7 +136,7 @@ def _prepare(
     warnings += time_zone_warnings(policy, node)
     result = PolicyResult(
         ok=True,
-        hash=content_hash,
+        hash=own_hash,
         ruleset=document_hash(document),
         rules=sum(len(table.rules) for table in (wanted, *wanted.beside.values())),
         file=str(file),
@@ -188,6 +194,8 @@ def check_policy(
             with Nftables() as nft:  # The fallback that the load would use.
                 nft.json_cmd(json.loads(zlib.decompress(prepared.document)), dry_run=True)
     check_classifiers(paths, prepared)
+    widens = _widened_pack(paths, cluster, prepared.pack)
+    prepared = replace(prepared, result=replace(prepared.result, widens=widens))
     with suppress(OSError, StateError):  # If /run is full, the load compiles again.
         staged.parent.mkdir(exist_ok=True)
         write_atomically(staged, msgspec.msgpack.encode(prepared), mode=0o600)
@@ -198,6 +206,17 @@ def check_policy(
         new_gaps=new_gaps(paths, cluster, prepared.gaps),
         new_lists=new_lists(paths, cluster, prepared.used_lists),
     )
+
+
+def _widened_pack(paths: NodePaths, cluster: ClusterConfig, pack: bytes) -> str | UnsetType:
+    """Return the name of the loaded pack, if `pack` is known to accept all flows that it does."""
+    with suppress(OSError, ConfigError):
+        loaded = paths.loaded_pack.read_bytes()
+        if max(len(loaded), len(pack)) <= COMPARED_BYTES_MAX:
+            old = packed_policy(loaded, cluster)
+            if not suspect_addresses(old, packed_policy(pack, cluster)).count:
+                return content_hash(loaded)
+    return UNSET
 
 
 def _unread_queue_warnings(paths: NodePaths, prepared: PreparedPolicy) -> list[str]:

@@ -497,6 +497,7 @@ class PolicyManager:
                 ignored_lines=report.ignored_lines,
                 classifiers=report.classifiers,
                 list_sources=report.list_sources,
+                widens=report.widens,
             )
         )
         self._paths.load_begun.unlink(missing_ok=True)

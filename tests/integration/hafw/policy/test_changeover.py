@@ -13,6 +13,7 @@ from hafw.config.load import load_cluster
 from hafw.kernel.netns import entered
 from hafw.kernel.nft.nat_anchor import create_nat_anchor
 from hafw.policy.loader import install
+from hafw.policy.store.decisions import content_hash
 from tests.support.network import ip
 from tests.support.policy_namespaces import SERVER, VIP_WAN
 from tests.support.policy_packets import ZONES, load
@@ -109,6 +110,19 @@ def test_a_change_of_notrack_is_warned_of(site, check):
     assert work(site, PLAIN + NOTRACK, check=check).warnings == ()
     (removed,) = work(site, PLAIN, check=check).warnings
     assert "notrack is removed or changed (notrack.0 " in removed
+
+
+def test_a_check_names_the_loaded_policy_only_if_the_new_one_accepts_all_its_flows(site):
+    def rules(*actions):
+        listed = (f"{{from: lan, to: wan, tcp: {port}, action: {does}}}" for port, does in actions)
+        return f"rules: [{', '.join(listed)}]\n"
+
+    work(site, rules((80, "accept")))
+    loaded = content_hash(NodePaths("gw1").loaded_pack.read_bytes())
+    assert work(site, rules((80, "accept"), (22, "accept")), check=True).widens == loaded
+    assert not work(site, rules((22, "accept")), check=True).widens
+    assert not work(site, rules((80, "drop"), (80, "accept")), check=True).widens
+    assert not work(site, rules((80, "accept")) + NAT, check=True).widens
 
 
 @pytest.mark.parametrize("check", [True, False], ids=["check", "load"])
