@@ -139,6 +139,15 @@ class TestChanges:
         assert stopped(*mail, *logins)
         assert all(map(passes, (web, own)))
 
+    def test_what_a_wider_policy_lets_in_ends_with_its_rollback(self, site):
+        site.config("apply", policy(NO_MAIL, TO_GATEWAYS))
+        wait_for("nothing is pending", site.is_idle)
+        assert site.config("apply", policy(TO_GATEWAYS))["flows_ended"] == 0
+        assert site.is_idle()  # Otherwise the BACKUP would wait for the holder's worker.
+        mail = site.open_pair(SERVER[4], 25)
+        assert site.config("rollback")["flows_ended"] == 1
+        assert stopped(mail)
+
     def test_a_trial_ends_connections_only_once_it_is_confirmed(self, site):
         mail = site.open_pair(SERVER[4], 25)
         done = site.config("apply --confirm 1h", policy(NO_MAIL))
