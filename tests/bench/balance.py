@@ -2,6 +2,24 @@
 
 Every engine has the same small CPU quota, so that two cores can stand for four machines. The
 baseline is the director's engine alone, with `inspection.balance: false`, in the same lab.
+
+Four gateways run Suricata 7 with 3,000 generated signatures. A cgroup limits each Suricata
+process, or *engine*, to a tenth of a CPU, so that two CPUs can simulate four machines. The
+benchmark measures the throughput with one, two, three and four engines. It does so three times
+(`--rounds`), and reports the medians. With one engine, shared inspection is off
+(`inspection.balance: false`).
+
+There are sixteen HTTP clients for each engine, and half of them use IPv6. The clients connect
+through source NAT with frames of 1,500 bytes. The benchmark fails if a connection fails, or if a
+response is wrong.
+
+Each connection fetches:
+
+- `web`: five responses of 1 to 200 kB, with a mean of 33 kB
+- `short`: one response of 100 bytes
+
+The CPU limit applies only to the engines, not to the lab's switch or the director's forwarding.
+The benchmark therefore does not show at what throughput the director would become the bottleneck.
 """
 
 from __future__ import annotations
@@ -233,7 +251,7 @@ def main(rounds: int, seconds: int, suricata_root: Path, json_file: Path | None)
     """Measure the throughput through Suricata on one to four gateways.
 
     Builds its own lab, and gives each gateway's engine a tenth of a CPU. Run nothing else
-    meanwhile. See docs/internals/drills.md.
+    meanwhile. tests/bench/balance.py describes the method.
     """
     run_benchmark(
         lambda say: measure_balance(suricata_root, rounds, seconds, say),

@@ -4,6 +4,45 @@ Like all drills, they run with the conductor's probes and both checkers. The loa
 from one drill to the next. Each drill first verifies in the switch that every gateway forwards its
 share. Before a cut the director's share is set to zero, so that the probes are certain to be
 handed off.
+
+The command needs two idle CPUs, and `ulimit -Hn` must be more than 1.5 times the number of flows.
+The drills are:
+
+- `shares`: It sets the weights to 20/50 with two gateways, or 20/50/30 with three. The first
+  weight is the director's. No packet may be lost.
+- `weights`: It sets the director's weight to 100, 50 and 0 in turn, and each other gateway's
+  weight to 0, 50 and 100. No packet may be lost.
+- `owner-cut`: It cuts an owner's power, and starts it again. Packets may be lost for one lease.
+- `director-cut`: It cuts the director's power, and starts it again. Packets may be lost for four
+  leases, as in any failover.
+- `link-cut`: It cuts and restores each sync link of the director in turn. The carrier stays up.
+  Packets may be lost for one lease.
+- `drain`: It drains an owner and then the director, and brings each back online. No packet may be
+  lost.
+- `rolling-restart`: It drains and restarts each gateway in turn, and then restarts the witness. No
+  packet may be lost.
+
+A drill allows packet loss only during the injected failure. It fails if a hand-off before or after
+that failure loses a packet.
+
+The load consists of 10,000 flows. With three gateways, it has at most 2,000 flows for each CPU.
+The drill prints the number, and `--flows` overrides it. The flows are divided equally among the
+eight combinations of TCP or UDP, SNAT or DNAT, and IPv4 or IPv6. Each flow sends a numbered
+64-byte message about once a second and verifies the echo. On a slow machine the flows send less
+often. The drill's report counts the correctly echoed messages as `exchanges`. The same flows stay
+open through all drills of a lab.
+
+- shares: A capture at the switch shows which gateway forwards each flow, in both directions. The
+  shares must be within 3 percentage points of the weights. A gateway with weight 0 must carry no
+  flow and no bulk stream.
+- stable distribution: At most 0.5 % of the flows may change their gateway from one capture at the
+  switch to the next. The distribution may take 45 s to settle.
+- lost flows: A flow is lost if it is reset, receives a wrong byte or a duplicate datagram, changes
+  its translated port, or stays unanswered for both 10 s and three rounds of sending.
+- outage: The outage lasts from the failure to the last lost datagram of the load. With up to
+  10,000 flows, the UDP flows together send 1,000 to 5,000 datagrams per second.
+- retransmissions: Captures at the client's and server's ports count TCP segments that repeat data,
+  including in the bulk streams. The step fails if a capture misses a frame.
 """
 
 from __future__ import annotations
@@ -286,7 +325,7 @@ def main(
 
     NAME is shares, weights, owner-cut, director-cut, link-cut, drain or rolling-restart; the
     default is all of them. Exits with 0 only if the requirements of `drill run` are met, the
-    shares follow the weights, and no hand-off loses a packet. See docs/internals/drills.md.
+    shares follow the weights, and no hand-off loses a packet.
     """
     if unknown := [name for name in names if name not in SCRIPTS]:
         raise RefusedError(f"there is no drill {unknown[0]}; there are {', '.join(SCRIPTS)}")

@@ -4,6 +4,23 @@ A lab of two gateways runs with its daemons, so the programs, maps and rules are
 is ACTIVE for three groups: one is not balanced, one keeps its flows and one hands all flows to
 gw2. Packets are sent as in bench-forward, and are dropped and counted at some point of their path.
 A cost is the difference between two paths: from a gateway's interface to the next switch port.
+
+One CPU sends UDP packets with 18 bytes of payload, for 1,000 translated flows per address family
+and group. The benchmark times each path below 30 times (`--rounds`), and reports the lowest time
+for each. It fails if a packet does not reach the end of its path.
+
+- full path: From the gateway's LAN interface to its WAN switch port, without balancing and without
+  the fast path.
+- director, a packet that stays: From the director's LAN interface to its WAN switch port, for a
+  flow that is not handed off.
+- director, a dispatched packet: From the director's LAN interface to its switch port on a sync
+  link, for a flow that is handed off.
+- owner, a dispatched packet: From the owner's sync link interface to its WAN switch port.
+
+Throughput is calculated from the CPU times per packet, not measured. The calculation assumes one
+CPU per gateway, so the busiest gateway limits the rate. In the output, "best weights" are the
+weights that load all gateways equally. The interfaces are veth pairs. A real network card's driver
+adds its cost to every row, so balancing gains less on real hardware.
 """
 
 from __future__ import annotations
@@ -215,6 +232,6 @@ def main(rounds: int, json_file: Path | None) -> None:
 
     Reports the CPU time against normal forwarding, for IPv4 and IPv6, and derives the throughput
     of 1, 2 and 3 gateways. Builds its own lab. Run nothing else meanwhile.
-    docs/internals/drills.md explains the figures.
+    tests/bench/dispatch.py explains the figures.
     """
     run_benchmark(lambda say: measure_dispatch(rounds, say), render_dispatch, json_file)

@@ -3,6 +3,20 @@
 Each setup runs in its own lab. The steps are: cost at rest, sessions through power cuts, outages
 as in bench-failover, and cost under load. The load comes last, so that no takeover has to carry
 its leftover flows. The structs are the JSON output, so their field names are a contract.
+
+- failure: The switch drops all frames of the master until the other gateway has taken over. The
+  master then returns with its state intact, as after a switch failure.
+- outage: The longest gap in a 1 kHz UDP flow through SNAT.
+- split brain: How long both gateways answered ARP for the VIP, per failure.
+- NAT flows: Idle and busy TCP connections through SNAT and DNAT, 1.5 s old. A connection is lost
+  if it is reset, receives wrong bytes, or gets no answer for 4 s. For busy connections, that
+  limit is extended by twice the length of the outage.
+- FTP flows: Active and passive FTP through the kernel's helper. At the failure, a session is
+  either idle, has negotiated a transfer, or is in the middle of a transfer.
+- CPU, memory: The total of all processes on all nodes, including hafw's witness and its privileged
+  helper processes. Memory is the proportional set size (PSS).
+- bytes: The traffic that all nodes send. While the cluster is idle, it is counted on all
+  interfaces. At 1,000 new connections per second, it is counted on the sync links.
 """
 
 from __future__ import annotations
@@ -449,7 +463,7 @@ def main(
     Measures outage, split brain, lost NAT and FTP flows, CPU, memory and traffic in under 5
     minutes. Run nothing else meanwhile. Exits 1 only if hafw lost a flow or had two ACTIVE nodes,
     or if a measurement failed. With --rounds 0 --cuts-s 0, it measures only the costs.
-    docs/internals/drills.md describes the method.
+    tests/bench/peers.py describes the method.
     """
     names = parse_names(setups or ",".join(SETUPS), tuple(SETUPS), "setup")
     check_writable(json_file)

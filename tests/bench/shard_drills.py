@@ -2,6 +2,18 @@
 
 One load of verified flows stays open through all steps. After each step every flow must answer,
 new connections must open at the first SYN, and no group may have had two ACTIVE nodes.
+
+The labs have four and eight gateways. The load is that of `balance_drills`, from all addresses of
+the client and to all port forwards, and each flow sends every 5 s. TCP tracking must stay strict,
+and the gates are read 100 times per lease.
+
+- `open`: It opens the flows. The kernels of client and server must not have to retransmit any SYN
+  or SYN-ACK. No datagram may be lost.
+- `rehash`: It changes the ECMP hash of both routers. No datagram may be lost.
+- `power-cut`: It cuts the power of an ACTIVE node, and starts the node again. Datagrams may be
+  lost for up to four lease durations.
+- `add-node`: It connects a new gateway, and then runs `config apply` (which restarts the nodes one
+  by one), `node add` and `group move`. No datagram may be lost.
 """
 
 from __future__ import annotations
@@ -326,8 +338,7 @@ def main(
     """Test shards behind ECMP routers with different hashes, under a load of verified flows.
 
     STEP is rehash, power-cut or add-node; the default is all of them. Exits with 0 only if every
-    connection opens at its first SYN, no flow is lost, and no group has two ACTIVE nodes. See
-    docs/internals/drills.md.
+    connection opens at its first SYN, no flow is lost, and no group has two ACTIVE nodes.
     """
     if unknown := [name for name in names if name not in STEPS]:
         raise RefusedError(f"there is no step {unknown[0]}; there are {', '.join(STEPS)}")
