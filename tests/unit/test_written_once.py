@@ -32,6 +32,7 @@ MAY_COMMIT_A_FILE = {
     "cluster/gate/attachment.py": "renames a pinned BPF program",
     "cluster/raft/journal.py": "appends to the journal, and sets damaged files aside",
     "hafw/features/accounting/files.py": "rotates logs",
+    "hafw/features/services/name_servers.py": "sets the system's resolv.conf aside",
     "hafw/node/log_copier.py": "appends to logs, and rotates them",
     "hafw/node/web/audit.py": "appends to a log, and rotates it",
     "hafw/config/running.py": "takes an offer by renaming it",
