@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from contextlib import suppress
+from ipaddress import ip_address
 
 from hafw.base.conditions import Condition, hafwd, providers
 from hafw.base.conditions.model import Need, Severity
@@ -23,7 +25,7 @@ def own_needs(
         return []
     notes = [condition for condition in facts.conditions if condition.severity is Severity.NOTE]
     held = tables["nodes"][0]["active_for"] or list(config.groups)
-    offer = _offer(config, node, notes)
+    offer = _offer(config, facts, notes)
     idle_segments = set(config.optional_segments) - {line.segment for line in offer.lines}
     conditions = [
         condition
@@ -51,8 +53,9 @@ def _counts_for(groups: Collection[str], condition: Condition) -> bool:
     return any(group in groups for group in (named if isinstance(named, list) else [named]))
 
 
-def _offer(config: ClusterConfig, node: str, notes: list[Condition]) -> Offer:
+def _offer(config: ClusterConfig, facts: NodeFacts, notes: list[Condition]) -> Offer:
     """Return what a gateway is configured to give the hosts."""
+    node = facts.node
     groups = config.groups.values()
     vips = {vip.version for group in groups for vips in group.vips.values() for vip in vips}
     ports = config.nodes[node].segments.values()
@@ -66,6 +69,9 @@ def _offer(config: ClusterConfig, node: str, notes: list[Condition]) -> Offer:
     ]
     checks_upstream = any(group.upstream for group in groups)
     lines = _lines(config, node, families, notes)
+    if lines and not config.providers:
+        others = _default_segments(config, facts) - {line.segment for line in lines}
+        lines += [Line(families, segment=segment) for segment in sorted(others)]
     return Offer(families, lines, checks_upstream, name_services, vips)
 
 
@@ -93,5 +99,21 @@ def _lines(
         if interface in by_interface:
             by_interface[interface] = by_interface[interface]._replace(uplink=number)
         elif interface in segments:
-            uplinks.append(Line(families, segment=segments[interface], uplink=number))
+            carried = [family for family in families if note.fields["family"] in (0, family)]
+            uplinks.append(Line(carried, segment=segments[interface], uplink=number))
     return [*by_interface.values(), *uplinks]
+
+
+def _default_segments(config: ClusterConfig, facts: NodeFacts) -> set[str]:
+    """Return the groups' segments with a default router, which flows without an uplink use."""
+    routers = []
+    for route in facts.host.routes or ():
+        with suppress(ValueError):  # Any other route.
+            routers.append(ip_address(route.removeprefix("default via ")))
+    forwarded = {segment for group in config.groups.values() for segment in group.segments}
+    return {
+        name
+        for name, port in config.nodes[facts.node].segments.items()
+        for address in port.addresses
+        if name in forwarded and any(router in address.network for router in routers)
+    }

@@ -242,7 +242,8 @@ ROUTING_RULE_BYPASSED = Kind(
 
 # ---- uplinks -----------------------------------------------------------------------------------
 
-_UPLINK = "uplink {uplink} by {interface} (ip route show table {table})"
+_UPLINK = "[IPv{family} ]uplink {uplink} by {interface} (ip route show table {table})"
+"""`family` is 0 for an uplink with both address families."""
 
 UPLINK_UP = Kind("uplink_up", NOTE, _UPLINK + " is up")
 UPLINK_DOWN = Kind(

@@ -126,7 +126,7 @@ class UplinkRouting(Reconciler):
             changed = False
             self._failures = [hafwd.UPLINKS_NOT_SET_UP(error=str(error))]
         if before != (self._uplinks, self._failures, self._detours):
-            notes = {_note(way, why) for way, why in (self._uplinks or {}).items()}
+            notes = {_note(way, self.states()) for way in self.states()}
             for family, detour in self._detours.items():
                 notes.add(
                     hafwd.OWN_TRAFFIC_REROUTED(family=family, interface=detour.uplink.device)
@@ -210,9 +210,15 @@ def upstream_check_fails(leased: LeasedStatus, segment: str) -> bool:
     )
 
 
-def _note(way: LoadedUplink, why_down: str) -> Condition:
+def _note(way: LoadedUplink, states: Mapping[LoadedUplink, str]) -> Condition:
     """Return the note that an uplink is up, or why it takes no new flows."""
-    table = TABLES_FROM + way.id
-    if why_down:
-        return hafwd.UPLINK_DOWN(uplink=way.id, interface=way.device, table=table, reason=why_down)
-    return hafwd.UPLINK_UP(uplink=way.id, interface=way.device, table=table)
+    has_both = any(other.id == way.id and other.family != way.family for other in states)
+    fields: dict[str, int | str] = {
+        "uplink": way.id,
+        "family": 0 if has_both else way.family,
+        "interface": way.device,
+        "table": TABLES_FROM + way.id,
+    }
+    if why_down := states[way]:
+        return hafwd.UPLINK_DOWN(**fields, reason=why_down)
+    return hafwd.UPLINK_UP(**fields)

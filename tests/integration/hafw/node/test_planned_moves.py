@@ -61,7 +61,7 @@ def test_drained_a_node_hands_over_ranks_last_and_stays_so_through_a_restart_of_
     assert f"{first} is being drained: first hafwctl node online {first}" in refused.stderr
     assert "moves from" not in refused.stderr, "announced, and then refused"
     told = hafwctl("status").stdout.partition("\n\n")[0]
-    assert " ".join(told.split()).endswith(f"; {first} is drained")
+    assert f"; {first} is drained" in " ".join(told.split())
     refused = hafwctl("node", "drain", second, "--yes")
     assert refused.returncode == 1
     assert "no node could take its groups" in refused.stderr

@@ -13,7 +13,7 @@ from hafw.config.load import parse_cluster
 from hafw.features.notifications.episodes import Episodes
 from hafw.status.departure import why_not_a_successor
 from hafw.status.document import merge
-from hafw.status.facts import PeerReportFacts
+from hafw.status.facts import HostFacts, PeerReportFacts
 from hafw.status.online import outage_rows
 from hafw.status.overview import render_overview
 from hafw.status.peer_report import accept_report
@@ -50,8 +50,8 @@ def line(why_down=""):
     )  # fmt: skip
 
 
-def uplink(number, interface, why_down=""):
-    fields = {"uplink": number, "interface": interface, "table": 74100 + number}
+def uplink(number, interface, why_down="", family=0):
+    fields = {"uplink": number, "interface": interface, "table": 74100 + number, "family": family}
     return hafwd.UPLINK_DOWN(**fields, reason=why_down) if why_down else hafwd.UPLINK_UP(**fields)
 
 
@@ -137,6 +137,20 @@ def test_name_servers_count_on_the_active_gateway_and_dropped_replies_on_a_backu
     assert (lost(document), document["healthy"]) == ([], False)
     dropped = paths.REPLIES_DROPPED(segment="wan", mac=MAC, family=4)
     assert lost(status(Cluster().alarm("gw2", "hafwd", dropped))) == [("router", 4, dropped.code)]
+
+
+def test_an_uplink_keeps_only_its_own_family_online():
+    uplinks = uplink(1, "wan0", "check a fails"), uplink(2, "wan0", family=4)
+    assert lost(status(Cluster().alarm("gw1", "hafwd", *uplinks))) == [
+        ("internet", 6, "uplink_down")
+    ]
+
+
+def test_a_default_route_beside_the_uplinks_is_a_line_too():
+    cluster = Cluster().alarm("gw1", "hafwd", uplink(1, "lan0", "check a fails"))
+    assert lost(status(cluster))
+    cluster.set("gw1", host=HostFacts(routes=("default via 198.51.100.100",)))
+    assert not lost(status(cluster))
 
 
 def test_a_dead_port_takes_the_line_or_the_router_by_its_segment():
