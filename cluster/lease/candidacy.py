@@ -18,6 +18,8 @@ node waits for it until the group has been claimable for `LAST_RESORT_LEASES` le
 A lease counts as at most one second here, but an unsynced candidate waits at least a whole lease.
 Only at a cold start with all candidates present is there nobody to wait for. The first of them
 then claims after `COLD_START_NS`, however long the lease is.
+
+Upstream checks do not count when the faults of synced candidates are compared.
 """
 
 from __future__ import annotations

@@ -3,6 +3,16 @@
 libbpf only relocates a program and passes it to the kernel. The caller creates the maps, and
 attaches and pins the program, with `hafw.kernel.bpf`. The library is opened at the first use, so
 a daemon that loads no program does not pay for it.
+
+A source file must keep to these rules:
+
+- At most one global variable that is not constant. Python creates an array map for it, and shares
+  that memory with the program.
+- At most one `const volatile` variable, for the settings that differ from one load to the next,
+  such as the group. The verifier knows its value.
+- Maps that declare only their type, key and value. Python creates them, and chooses their size.
+- A function name that is at least as long as the name that the program gets in the kernel, because
+  the loader overwrites the function's name in the object.
 """
 
 from __future__ import annotations

@@ -15,6 +15,12 @@ and that were not released since. The kernel dispatches until twice `patience_s`
 order was first sent; the owner keeps its flows for three times `patience_s`. Once packets may have
 passed through the director instead, the owner's TCP windows are out of date, so all its flows are
 taken back before it gets new ones.
+
+The director measures each flow's packet rate every 4 s, and counts the lower of the last two
+measurements. Every 5 s, it compares each gateway's packets with its share. If two gateways are
+out of balance by 10 % of all packets, and by at least 200 packets a second, they exchange busy
+flows for quiet ones. The busiest flows go first, up to 20 at a time. A flow stays if moving it
+would only reverse the imbalance.
 """
 
 from __future__ import annotations

@@ -2,6 +2,12 @@
 
 Each trial builds a new lab, injects the standing fault, opens connections and carries out the
 event. The outcome is judged only by traffic, in the same way for both systems.
+
+- lost connections: Of 12 TCP connections (idle and busy through SNAT, busy through DNAT), those
+  that are reset, corrupted or silent. After traffic has returned, they get 2 s plus the length of
+  the outage to answer.
+- split brain: How long two connected gateways both answered ARP for the LAN's VIP. A gateway that
+  answers while it is cut off shows only in the JSON file; for hafw, that too fails the run.
 """
 
 from __future__ import annotations

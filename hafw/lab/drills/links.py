@@ -139,7 +139,11 @@ def sync_link(conductor: Conductor, variant: str) -> None:
 
 
 def sync_links(conductor: Conductor, variant: str) -> None:
-    """Cut all sync links of one gateway, and require that replication continues over a segment."""
+    """Cut all sync links of one gateway, and require that replication continues over a segment.
+
+    `status` on both nodes must name that segment, the BACKUP must stay synced, and a flow opened
+    during the cut must get a replica.
+    """
     lab = conductor.lab
     observer = conductor.observer
     faults = conductor.faults

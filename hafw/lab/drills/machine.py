@@ -74,7 +74,11 @@ def disk(conductor: Conductor, _variant: str) -> None:
 
 
 def clock(conductor: Conductor, variant: str) -> None:
-    """Step the gateways' wall clocks by an hour, and require that the group does not move."""
+    """Step the gateways' wall clocks by an hour, and require that the group does not move.
+
+    hafw/lab/clock_step.c shifts the C library's time. Leases and conntrack do not use the wall
+    clock, so only the times in logs and history jump.
+    """
     machine = conductor.machine
     step_s = HOUR_S if variant == "ahead" else -HOUR_S
     gateways = conductor.lab.gateways
@@ -138,7 +142,11 @@ def backup_power_cycle(conductor: Conductor, _variant: str) -> None:
 
 
 def restart_all(conductor: Conductor, _variant: str) -> None:
-    """Restart the daemons of each node in turn, and require that the ACTIVE node hands over."""
+    """Restart the daemons of each node in turn, and require that the ACTIVE node hands over.
+
+    After a voter's restart, the ACTIVE node wins a new epoch only when it needs that vote. Any
+    later step therefore accepts one such epoch, if the lease did not expire.
+    """
     lab = conductor.lab
     observer = conductor.observer
     faults = conductor.faults

@@ -47,6 +47,8 @@ def small_loss(conductor: Conductor, _variant: str) -> None:
 
     A routing daemon adds its own delay to every outage, so an ordinary power cut measures that
     delay first.
+
+    The outage may then be 1 T longer than in that power cut. The takeover keeps its bound.
     """
     has_routing_daemon = conductor.lab.routing.kind != "static"
     if has_routing_daemon:
