@@ -1,4 +1,4 @@
-// Send the packets of inspected flows through the engine of their owner (ADR 0047).
+// Send the packets of inspected flows through the engine of their owner (ADR 0025).
 //
 //   director: segment egress (divert) --> link ==> owner: link ingress (receive) --> hafw-inspect, queue
 //   director: segment <-- link ingress (receive) <== link <-- owner: hafw-inspect egress (accepted)

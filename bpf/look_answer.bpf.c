@@ -1,4 +1,4 @@
-// Answer another gateway's look from the card's own MAC, which no card prunes (ADR 0092).
+// Answer another gateway's look from the card's own MAC, which no card prunes (ADR 0073).
 //
 // The program runs on the ingress of a virtual MAC device. The answer leaves by the same device, so
 // the gate decides whether it is sent. cluster/gate/look_answer.py builds the answers.

@@ -1,4 +1,4 @@
-// The gate on an interface that hafw did not create, such as a tunnel (ADR 0022).
+// The gate on an interface that hafw did not create, such as a tunnel (ADR 0004).
 //
 // Traffic for the node itself must enter on a BACKUP too, and only the routing decision tells it
 // from traffic to forward. So this program drops nothing. It marks packets while the gate is open,

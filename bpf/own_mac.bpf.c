@@ -1,7 +1,7 @@
 // Translate between a group's virtual MAC and the card's own MAC, on a segment in `own_mac`.
 //
 // Both programs run on the segment's own interface, so the group's macvlan and its gate work as on
-// any other segment. They only choose a way, and the gate decides what passes (ADR 0069).
+// any other segment. They only choose a way, and the gate decides what passes (ADR 0032).
 // cluster/gate/own_mac.py fills the maps.
 #include "gate.h"
 #include "packet.h"

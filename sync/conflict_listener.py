@@ -1,7 +1,7 @@
 """Listen on the segments for other hosts with a group's VRID, virtual MAC or VIP. Shell.
 
 This has nothing to do with replication. It runs in hafw-syncd because that daemon has given up
-root, knows the roles, and is not the lease loop (ADR 0034). The sockets never wake the daemon:
+root, knows the roles, and is not the lease loop (ADR 0033). The sockets never wake the daemon:
 it reads a bounded number of frames once a second, and the kernel drops what does not fit.
 """
 

@@ -1,6 +1,6 @@
 """Attach ``bpf/look_answer.bpf.c``, with which a holder answers looks from its card's MAC. Shell.
 
-The answer is a marked request for the VIP with the best rank (ADR 0092). It says nothing about the
+The answer is a marked request for the VIP with the best rank (ADR 0073). It says nothing about the
 VIP's MAC, and every release that looks stands back for it. A provider must see only one MAC, so on
 its line both the request and the answer are broadcasts from the line's MAC.
 

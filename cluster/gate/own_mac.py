@@ -1,4 +1,4 @@
-"""Attach the programs of ``bpf/own_mac.bpf.c`` to the segments in `own_mac` (ADR 0069). Shell.
+"""Attach the programs of ``bpf/own_mac.bpf.c`` to the segments in `own_mac` (ADR 0032). Shell.
 
 The programs are attached without a link, so they outlive every daemon, and a gateway whose hafwd
 has stopped still relays. Their name contains a hash of their settings, and other programs replace

@@ -3,7 +3,7 @@
 Forwarded packets leave through a segment's own interface, with the node's own MAC. A host that
 replies to the sender's MAC would lose its connections when the group moves, and a switch that
 binds the public address to one MAC drops them. ``bpf/source_mac.bpf.c`` therefore rewrites their
-source MAC on that interface's egress, for as long as the group's gate is open (ADR 0035).
+source MAC on that interface's egress, for as long as the group's gate is open (ADR 0032).
 
 The program is attached without a link or a pin, so it lives as long as its interface and outlives
 every daemon. Its name contains a hash of its settings. All functions work in the caller's network

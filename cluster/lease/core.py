@@ -6,7 +6,7 @@ At most one node is ACTIVE for each group (ADR 0005), for these reasons:
 2. A holder uses T(1-ε), counted from when it *sent* the granted request (`proposer`).
 3. A voter votes for nobody for M(1+ε) after it starts. It also refuses every epoch of an era below
    its own, which it raised and stored on disk first (this module). M exceeds the longest lease
-   that the voter may have granted, also under an earlier cluster.yaml (ADR 0051).
+   that the voter may have granted, also under an earlier cluster.yaml (ADR 0005).
 4. The gate takes absolute deadlines, so an effect that is carried out late can only end early.
 5. Only the holder releases a lease, for its own epoch, and after closing its announce gate.
 6. A group that leaves cluster.yaml keeps its acceptor, so a voter that gets the group back still
@@ -25,7 +25,7 @@ sender's own gate.
 
 An epoch of a higher era than ours is answered only after that era is on our disk. The era is
 raised as soon as a heartbeat shows a higher one, so a claim seldom waits for a disk. The renewal
-of a running lease never does (`NodeView.waives_era`, ADR 0056).
+of a running lease never does (`NodeView.waives_era`, ADR 0005).
 """
 
 from __future__ import annotations

@@ -128,11 +128,11 @@ class PledgeParams(msgspec.Struct, frozen=True):
     linger_ns: int = 500 * NS_PER_MS
     """How long a stopping node with a pledged vote waits to see whether its gateway stops too."""
     partner: int = 0
-    """The gateway with which this one may fall back to the two-node rules, or 0 (ADR 0059)."""
+    """The gateway with which this one may fall back to the two-node rules, or 0 (ADR 0014)."""
     needed_ns_max: int = 30_000 * NS_PER_MS
     """What replaces `leave_ns_max` while the last gateway would stop without that vote."""
     lone_takeover: bool = False
-    """Whether a look on the wire lets this gateway replace `partner` (ADR 0074)."""
+    """Whether a look on the wire lets this gateway replace `partner` (ADR 0073)."""
 
 
 class VoterRecord(msgspec.Struct, frozen=True):

@@ -23,13 +23,13 @@ class Ground(Enum):
     MAJORITY = "majority"
     """Most voters grant the lease."""
     PLEDGE = "pledge"
-    """A voter has pledged its vote to this gateway, so every majority includes it (ADR 0054)."""
+    """A voter has pledged its vote to this gateway, so every majority includes it (ADR 0014)."""
     SILENCE = "silence"
     """The other of two gateways grants the lease, or is silent (`cluster.lease.two_node`)."""
     OPERATOR = "operator"
-    """An operator has told this gateway to run alone (ADR 0055)."""
+    """An operator has told this gateway to run alone (ADR 0014)."""
     WIRE = "wire"
-    """The other gateway was silent, and a look found a neighbour but no VIP (ADR 0074)."""
+    """The other gateway was silent, and a look found a neighbour but no VIP (ADR 0073)."""
 
 
 OWN_VOTE_SUFFICES = (Ground.PLEDGE, Ground.OPERATOR, Ground.WIRE)

@@ -15,7 +15,7 @@ A request on a provider's line comes from the line's MAC, and draws the holder's
 holder answers. The lines are therefore asked only when nothing else holds the gateway back.
 
 A gateway's answer is always an obstacle. So is a host's or an ARP proxy's, unless its segment is
-in `ignore_conflicts`, or most voters are reachable and know no holder (ADR 0092).
+in `ignore_conflicts`, or most voters are reachable and know no holder (ADR 0073).
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 r"""Let the last gateway keep forwarding, with a vote that another voter has pledged to it. Pure.
 
 Of two or three voters, one may *pledge* its vote to a gateway. Every majority then includes that
-gateway, so its own vote is enough: it is the *sole* voter (ADR 0054). A pledge is made for one
+gateway, so its own vote is enough: it is the *sole* voter (ADR 0014). A pledge is made for one
 *term*, a number that the gateway stores and raises to give the pledge back. ::
 
     gateway   asks(t)                        sole ... stores t + 1, waits   shows t + 1
@@ -22,14 +22,14 @@ Safety rests on these rules, and not on when a pledge is requested or given back
 7. A node that has lost its files may have forgotten a pledge. Beside a sole voter it does not
    found set 1, and it votes again only after it has pledged itself to that node.
 
-An operator can also make a gateway the sole voter without a pledge (ADR 0055). That is safe only
+An operator can also make a gateway the sole voter without a pledge (ADR 0014). That is safe only
 if no other gateway forwards, and it ends as soon as the gateway reaches a majority.
 
 With `quorum: fallback`, a sole voter whose witness is absent pledges its own vote in return
-(ADR 0059). A gateway that both gives and counts a pledge is *paired*. It follows the rules of
+(ADR 0014). A gateway that both gives and counts a pledge is *paired*. It follows the rules of
 `cluster.lease.two_node` and ignores the witness. Each of the two pledges follows the rules above.
 
-`take-over` does that too, and a gateway that lacks votes does what an operator would (ADR 0074).
+`take-over` does that too, and a gateway that lacks votes does what an operator would (ADR 0073).
 Its partner must have been silent on every path, and a look must find a neighbour but no VIP
 (`cluster.lease.look`).
 """
@@ -86,7 +86,7 @@ class Pledges:
         self._commanded = False
         """True if an operator has forced this process, and not only an earlier one."""
         self._by_wire = False
-        """True if this process has forced itself (ADR 0074). That is never stored."""
+        """True if this process has forced itself (ADR 0073). That is never stored."""
         self._grants_end_ns = view.votes_from_ns
         """When the grants from before this node's pledge end, or 0 once they have ended."""
         self._leases_end_ns = view.votes_from_ns if stored.term > 1 else 0

@@ -1,4 +1,4 @@
-"""End a split in favour of the gateway that has loaded the later revision (ADR 0077). Pure.
+"""End a split in favour of the gateway that has loaded the later revision (ADR 0003). Pure.
 
 A gateway's heartbeats name its revision while it holds a group beside a rival
 (`cluster.lease.rivals`), and shortly afterwards. When two such gateways hear each other:

@@ -2,7 +2,7 @@
 
 A *rival* is a candidate that was out of contact while this node won or renewed its lease. Usually
 it is switched off, but it may also forward on the other side of a split. Rivals matter
-when the split heals (ADR 0076):
+when the split heals (ADR 0024):
 
 - If a rival has held the group with a later revision, it goes first (`cluster.lease.precedence`).
 - If a rival becomes the holder, this node's hafw-syncd offers it the group's flows.

@@ -1,4 +1,4 @@
-"""Notice that this node has stalled, and remember the stalls of all nodes (ADR 0070). Pure.
+"""Notice that this node has stalled, and remember the stalls of all nodes (ADR 0005). Pure.
 
 To its peers, a stall looks like a fault of the network. So each node finds its own stalls:
 

@@ -1,4 +1,4 @@
-"""The steady state, in which native code renews the leases with *pulses* (ADR 0048). Pure.
+"""The steady state, in which native code renews the leases with *pulses* (ADR 0002). Pure.
 
 1. A node on which nothing has changed for a while puts a digest of the *terms* in its heartbeats.
    The terms are the session of every node, the voter set, the timers and the epoch of each group.

@@ -1,7 +1,7 @@
 """Cut a heartbeat down to what one peer needs, where each peer gets its own copy anyway. Pure.
 
 A whole heartbeat has an entry for every group and every node. Sent to every peer by unicast, it
-would make a node's traffic grow with the square of the cluster (ADR 0051). A peer's copy has only:
+would make a node's traffic grow with the square of the cluster (ADR 0002). A peer's copy has only:
 
 - the groups for which the sender or that peer is a candidate, since only candidates are ACTIVE
   and only candidates rank and claim;

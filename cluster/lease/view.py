@@ -355,7 +355,7 @@ class NodeView:
         return (self.era_durable or self.pair is not None) and self.may_renew(now_ns)
 
     def may_vote_for_itself(self, now_ns: int) -> bool:
-        """Return True if this node may vote for a new lease of its own (ADR 0055)."""
+        """Return True if this node may vote for a new lease of its own (ADR 0014)."""
         return self.may_renew(now_ns) if self.pledge.diskless else self.may_vote(now_ns)
 
     @property
@@ -370,7 +370,7 @@ class NodeView:
         return self.is_voter and not self.voters_lost and now_ns >= self.votes_from_ns
 
     def waives_era(self, ask: LeasePrepare | Propose, now_ns: int) -> bool:
-        """Return True if this node answers the request whatever its own era is (ADR 0056).
+        """Return True if this node answers the request whatever its own era is (ADR 0005).
 
         Eras only make the epochs of new leases grow. While some disk lags, the holder may be
         unable to win a new epoch, so its running lease is renewed under the old one.

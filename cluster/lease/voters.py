@@ -1,4 +1,4 @@
-"""Change the voter set, one voter at a time, with majorities of both sets (ADR 0017). Pure.
+"""Change the voter set, one voter at a time, with majorities of both sets (ADR 0005). Pure.
 
 Sets are numbered, and each differs from its predecessor by exactly one voter. Majorities of two
 consecutive sets therefore share a voter, and leases exclude each other across them as they do

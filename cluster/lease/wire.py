@@ -142,7 +142,7 @@ class StallReport(msgspec.Struct, frozen=True, gc=False):
 
 
 class NodeReport(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
-    """What a heartbeat says about its sender, in named and optional fields (ADR 0087).
+    """What a heartbeat says about its sender, in named and optional fields (ADR 0002).
 
     A receiver ignores names that it does not know, also in `pledge` and `stall`. A new field needs
     a default that is safe, because the previous release does not send it. Never rename a field, or
@@ -172,7 +172,7 @@ class NodeReport(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     burdens: dict[GroupIndex, tuple[Burden, bool]] = {}
     """Its burden in each group in which it has faults, and whether it is otherwise synced."""
     marks_answers: bool = False
-    """True if it answers a look with its mark while it is ACTIVE (ADR 0092)."""
+    """True if it answers a look with its mark while it is ACTIVE (ADR 0073)."""
     lease_ns: U63 = 0
     """Its `lease.lease_ms` if it may take over alone, which sets how soon it would, or else 0."""
 

@@ -7,7 +7,7 @@ are used while contact with a peer is in doubt (`cluster.lease.view.NodeView.cho
 always in two-node mode.
 
 `MulticastTracker` finds the peers whose multicast arrives over every path. Such a peer is told so
-in each heartbeat, and then leaves out its unicast copies (ADR 0043).
+in each heartbeat, and then leaves out its unicast copies (ADR 0002).
 """
 
 from __future__ import annotations

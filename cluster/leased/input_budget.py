@@ -1,4 +1,4 @@
-"""Bound the CPU time that input can cost the lease loop (ADR 0056). Pure.
+"""Bound the CPU time that input can cost the lease loop (ADR 0005). Pure.
 
 The loop runs at real-time priority, so nothing else limits it. A descriptor that exceeds its
 allowance counts as *flooded* for `FLOODED_NS`. Flooded descriptors are still read, but in turn,

@@ -1,4 +1,4 @@
-"""Read and write the longest lease that this node may have granted or held (ADR 0051). Shell.
+"""Read and write the longest lease that this node may have granted or held (ADR 0005). Shell.
 
 The file `NodePaths.longest_lease` contains a number of milliseconds and a newline. It exists only
 while that number exceeds `LEASE_MS_MAX`. The next process waits that long before it votes,

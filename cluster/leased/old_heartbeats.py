@@ -1,4 +1,4 @@
-"""Read the positional heartbeats with which a node of 0.11.0 starts (ADR 0087). Pure.
+"""Read the positional heartbeats with which a node of 0.11.0 starts (ADR 0002). Pure.
 
 Such a heartbeat has no `NodeReport`. It carries the report in false entries of `Beat.echoes`,
 whose meaning depends on their position::

@@ -2,7 +2,7 @@
 
 The roles are stored in the gate's shared page, where a slow reader cannot stall the lease loop. A
 term is an unbroken period as ACTIVE, identified by its first epoch. It continues when the holder
-takes a new epoch for a restarted hafw-syncd (ADR 0012).
+takes a new epoch for a restarted hafw-syncd (ADR 0008).
 """
 
 from __future__ import annotations

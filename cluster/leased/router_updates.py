@@ -1,4 +1,4 @@
-"""Accompany a holder's announcements with requests to its routers (ADR 0089). Shell.
+"""Accompany a holder's announcements with requests to its routers (ADR 0073). Shell.
 
 The requests are sent beside the lease loop, because looking up the routers may block. The gate
 drops them after the lease has ended, so a late one does no harm.

@@ -3,7 +3,7 @@
 Each link and segment has its own UDP socket, bound to its device, so that the routing table cannot
 move a heartbeat to another path. A datagram for all nodes is sent by multicast (switches always
 flood 224.0.0.0/24). Some networks drop multicast, so it is also sent by unicast to each peer that
-has not confirmed the multicast (ADR 0043). A datagram for one peer is sent by unicast.
+has not confirmed the multicast (ADR 0002). A datagram for one peer is sent by unicast.
 `cluster.leased.heartbeat_paths` chooses the paths.
 
 Routed links and IPv6 links carry only unicast. Their sockets are also bound to the link's address,

@@ -38,7 +38,7 @@ def change_problem(leased: LeasedStatus, member: ClusterMember, *, add: bool) ->
     if not voters.id:
         return "this node is new and knows no voters yet"
     for condition in leased.conditions:
-        if condition.code == VOTE_PLEDGED.code:  # A pledged voter stores no next set (ADR 0054).
+        if condition.code == VOTE_PLEDGED.code:  # A pledged voter stores no next set (ADR 0014).
             return f"{condition.text}: {condition.remedy(member.name)}"
     if leased.voters_next is not None:
         return f"set {leased.voters_next.id} is not in force yet"

@@ -217,7 +217,7 @@ class Newcomer:
         self._change_vote("yes")
 
     def _is_readmitted(self) -> bool:
-        """Return True if a sole voter will readmit this voter's new machine (ADR 0054)."""
+        """Return True if a sole voter will readmit this voter's new machine (ADR 0014)."""
         if not self.is_voter():
             return False
         leased = ask_leased(self._scope)[1]

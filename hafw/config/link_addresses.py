@@ -2,7 +2,7 @@
 
 A rolling restart cannot carry such a change, because restarted nodes would not reach the others.
 If only one node gets another address, the change is live instead: that node is cut off while the
-nodes switch, and the others keep their links and their majority (ADR 0071).
+nodes switch, and the others keep their links and their majority (ADR 0032).
 """
 
 from __future__ import annotations

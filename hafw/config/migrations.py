@@ -5,7 +5,7 @@ validation, and leaves today's form alone. It also leaves alone what was never v
 validation reports it. Nothing is converted on the disk: revisions are named by their hash, and the
 previous release must still read them. Pure.
 
-``tests/stored/`` has a sample of each released format (ADR 0104).
+``tests/stored/`` has a sample of each released format (ADR 0003).
 """
 
 from __future__ import annotations

@@ -210,7 +210,7 @@ def link_problems(cluster: ClusterSections) -> Iterator[Violation]:
 
 
 def segment_link_problems(cluster: ClusterSections) -> Iterator[Violation]:
-    """Yield errors for links that use the interface of an Ethernet segment (ADR 0071)."""
+    """Yield errors for links that use the interface of an Ethernet segment (ADR 0032)."""
     segment_links = cluster.segment_links
     gateways = {name: node for name, node in cluster.nodes.items() if node.segments}
     first_links: dict[str, str] = {}

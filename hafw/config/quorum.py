@@ -1,4 +1,4 @@
-"""What a cluster needs for each value of `quorum` in cluster.yaml (ADR 0088). Pure."""
+"""What a cluster needs for each value of `quorum` in cluster.yaml (ADR 0014). Pure."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ OWN_LINK = "a link between the gateways on an interface of its own, such as a ca
 
 
 def lacks_own_link(cluster: ClusterSections) -> bool:
-    """Return True if two gateways have only links that use a segment's interface (ADR 0071)."""
+    """Return True if two gateways have only links that use a segment's interface (ADR 0032)."""
     gateways = [node for node in cluster.nodes.values() if node.segments]
     for first, other in combinations(gateways, 2):
         common = first.links.keys() & other.links.keys()

@@ -60,7 +60,7 @@ from hafw.config.vlans import VLANS_MAX, VlanConfig
 
 RESTART_WAIT_MS = 2000
 """M: a voter votes for nobody for M(1+ε) after it starts. M grows by as much as the lease
-exceeds `LEASE_MS_MAX` (ADR 0051).
+exceeds `LEASE_MS_MAX` (ADR 0005).
 """
 LEASE_MS_MAX = 1000
 """The longest lease that every voter grants, whatever its cluster.yaml and its release."""

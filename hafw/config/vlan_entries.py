@@ -1,6 +1,6 @@
 """Check `vlans` against the rest of cluster.yaml, and derive its entries there. Pure.
 
-A VLAN is shorthand for entries that the rest of hafw knows already (ADR 0098):
+A VLAN is shorthand for entries that the rest of hafw knows already (ADR 0032):
 
 =============================== ===============================================================
 nodes.*.segments.NAME           the interface ``hq-NAME``, with the gateway's own addresses

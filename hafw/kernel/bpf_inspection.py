@@ -1,4 +1,4 @@
-"""The pinned maps of ``bpf/inspect.bpf.c``, which shares inspection among gateways (ADR 0047).
+"""The pinned maps of ``bpf/inspect.bpf.c``, which shares inspection among gateways (ADR 0025).
 
 hafwd attaches the programs, and writes the state of the local engine into the page. hafw-syncd
 writes what it knows about the other gateways. Whichever daemon comes first creates the page. The

@@ -3,7 +3,7 @@
 Only the group's ACTIVE node judges, and only after `SETTLE_S`. It then knows that no peer sends
 from the virtual MAC, and a cluster that waits beside keepalived reports nothing. Its own frames
 may still come back from a switch, so a claim from the virtual MAC counts only for an address that
-is not the cluster's. A conflict is only reported: a move would not end it (ADR 0034).
+is not the cluster's. A conflict is only reported: a move would not end it (ADR 0033).
 """
 
 from __future__ import annotations

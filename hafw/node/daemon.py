@@ -216,7 +216,7 @@ def _serve(
 
 
 def _close_ports_at_boot(config: ClusterConfig, name: str, parts: HafwdDependencies) -> None:
-    """Close a gateway's ports if another one may have a newer policy than its first (ADR 0026).
+    """Close a gateway's ports if another one may have a newer policy than its first (ADR 0003).
 
     `hafw.revisions.manager` opens them. Raises KernelError.
     """

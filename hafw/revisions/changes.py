@@ -52,7 +52,7 @@ class RevisionChange:
     """One policy command for the whole cluster, with the steps that carry it out.
 
     `names` are the gateways that should take part, this one included, and `id` is random. With
-    `two_node`, a gateway that reaches no other decides alone (ADRs 0014, 0054). The public methods
+    `two_node`, a gateway that reaches no other decides alone (ADR 0014). The public methods
     raise HafwError, and return the facts of the gateways that have done the work. With
     `dry_run` they make the same checks, and leave in `planned` what they would decide.
     """

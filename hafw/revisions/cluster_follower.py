@@ -1,4 +1,4 @@
-"""Bring one node, gateway or witness, to the cluster.yaml of a revision (ADR 0039). Shell.
+"""Bring one node, gateway or witness, to the cluster.yaml of a revision (ADR 0003). Shell.
 
 The one step that counts is writing the record of `hafw.policy.store.cluster_text`, because every
 later hafwd starts from it. The running hafwd then replaces itself, and the new one updates the

@@ -356,7 +356,7 @@ class RevisionLeader(Reconciler):
         return self._cluster.record.agreed or self._cluster.record.text
 
     async def _shared_edit(self, head: Decision, agreed: str) -> str:
-        """Return a text that all gateways run and that a rollback must keep, or "" (ADR 0060)."""
+        """Return a text that all gateways run and that a rollback must keep, or "" (ADR 0003)."""
         cluster = self._cluster
         running = cluster.record.text
         own = self._manager.own

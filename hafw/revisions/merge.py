@@ -1,4 +1,4 @@
-"""Apply again what only the overruled side of a split has changed (ADR 0077). Shell.
+"""Apply again what only the overruled side of a split has changed (ADR 0003). Shell.
 
 The first reachable gateway makes an ordinary revision of it, which all gateways check. Once that
 revision has lasted, the gateway records the files that are left over. Nothing else is stored, so

@@ -1,4 +1,4 @@
-"""Look after a gateway's configuration while no decision names it (ADR 0060). Shell.
+"""Look after a gateway's configuration while no decision names it (ADR 0003). Shell.
 
 That is so for revision 0, and after a local apply.
 """

@@ -1,4 +1,4 @@
-"""Decide whether the gateways' objections to a revision's services stop it (ADR 0093). Pure."""
+"""Decide whether the gateways' objections to a revision's services stop it (ADR 0078). Pure."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Bring a running node from one cluster.yaml to another (ADR 0040). Shell.
+"""Bring a running node from one cluster.yaml to another (ADR 0003). Shell.
 
 hafwd replaces itself and reads the new file. The new hafwd finds a record of the configuration
 that was last in force, and takes these steps::

@@ -1,6 +1,6 @@
 """Store the reasons for moves that this node learnt after Raft had recorded them. Shell.
 
-Raft has no command that corrects a move, and older members could not apply a new one (ADR 0070).
+Raft has no command that corrects a move, and older members could not apply a new one (ADR 0005).
 """
 
 from __future__ import annotations

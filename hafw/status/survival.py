@@ -288,7 +288,7 @@ class _ClusterView:
         return None
 
     def _lone_survivor(self, lost: Collection[str], group: GroupConfig, holder: str) -> str:
-        """Return the gateway that might keep the flows without a majority (ADR 0074), or ""."""
+        """Return the gateway that might keep the flows without a majority (ADR 0073), or ""."""
         if self._two_node or not holder:
             return ""
         left = [name for name in group.order if name in self._alive and name not in lost]
@@ -380,7 +380,7 @@ class _ClusterView:
         return hindered[0] if hindered else self._no_successor(candidates, index, holder)
 
     def _held_back(self, group: GroupConfig, holder: str, name: str) -> SurvivalVerdict | None:
-        """Return a verdict if a host's answer would stop the look of `name` (ADR 0092)."""
+        """Return a verdict if a host's answer would stop the look of `name` (ADR 0073)."""
         for conflict in self._evidence.of(holder, VIP_CONFLICT):
             fields = conflict.fields
             if fields["group"] != self._group_names[group.index]:

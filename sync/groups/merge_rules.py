@@ -1,4 +1,4 @@
-"""Decides which of a former rival's flows the holder takes when a split heals (ADR 0076). Pure.
+"""Decides which of a former rival's flows the holder takes when a split heals (ADR 0024). Pure.
 
 The holder takes every flow that it lacks, with three exceptions:
 

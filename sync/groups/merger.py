@@ -1,4 +1,4 @@
-"""Fetches the flows of a gateway that has lost a group when a split healed (ADR 0076). Shell.
+"""Fetches the flows of a gateway that has lost a group when a split healed (ADR 0024). Shell.
 
 ::
 

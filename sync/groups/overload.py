@@ -1,4 +1,4 @@
-"""Decides when the holder begins and ends postponing flows (ADR 0081). Pure.
+"""Decides when the holder begins and ends postponing flows (ADR 0010). Pure.
 
 The level rises by one whenever a peer lags and its backlog keeps growing. A peer that has only
 stalled raises nothing, because its backlog shrinks from the moment at which it runs again.

@@ -1,4 +1,4 @@
-"""Which flows the holder postpones while a peer cannot keep up (ADR 0081). Pure.
+"""Which flows the holder postpones while a peer cannot keep up (ADR 0010). Pure.
 
 A postponed flow is not in the registry. Digests and snapshots therefore leave it out, and the
 peers stay synced without it. A flow that was published once is never postponed.

@@ -1,7 +1,7 @@
 """Makes the hosts of idle liberal flows send the ACKs from which the kernel learns. Shell.
 
 A flow becomes strict only after two ACKs of each host (`sync.groups.liberal`), which an idle
-connection may not send for hours. One slow dump therefore visits every liberal flow (ADR 0107)::
+connection may not send for hours. One slow dump therefore visits every liberal flow (ADR 0024)::
 
     probe the silent hosts --1 s--> both answered: recheck, probe again --1 s--> done
                                 --> else: the flow stays liberal until it has traffic

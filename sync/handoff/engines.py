@@ -1,7 +1,7 @@
 """Decides which gateways' engines inspect a group's flows, and in which proportions. Pure.
 
 The kernel gives a flow the owner that the *slots* name for its hash, and keeps that owner until
-its deadline passes (ADR 0047). So the shares apply to new flows only. An owner needs no routes,
+its deadline passes (ADR 0025). So the shares apply to new flows only. An owner needs no routes,
 segments or replicas, because it only returns the packets that its engine accepts.
 """
 

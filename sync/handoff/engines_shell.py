@@ -1,4 +1,4 @@
-"""Tells the inspection programs about one group's other gateways (ADR 0047). Shell."""
+"""Tells the inspection programs about one group's other gateways (ADR 0025). Shell."""
 
 from __future__ import annotations
 

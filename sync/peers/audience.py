@@ -1,7 +1,7 @@
 """Decides which peers get this node's deltas, and which datagrams a receiver may skip. Pure.
 
 A node has one stream for all groups that it holds. Each peer's beacon names the groups that the
-peer replicates, which puts the peer into one of three classes (docs/adr/0050):
+peer replicates, which puts the peer into one of three classes (ADR 0008):
 
 ========= ========================================= ===========================
 class     the peer replicates                       it gets

@@ -30,7 +30,7 @@ that is resumed twice, and both copies then continue with the same session and s
 a BLAKE2b-64, keyed with a secret of the sender, of 16 bytes from the kernel's generator, the
 preceding header and the payload. Two copies diverge at the first random byte that differs. Even if
 the generator repeats itself, a nonce recurs only for the same plaintext, which gives the same
-ciphertext. A retransmission resends the stored bytes and encrypts nothing again (docs/adr/0008).
+ciphertext. A retransmission resends the stored bytes and encrypts nothing again (ADR 0008).
 
 *Trust.* The payload is not parsed before the tag is verified. Header fields are read earlier only
 to find the key. A forged datagram costs at most one key derivation and no memory, because a key is

@@ -1,4 +1,4 @@
-/* Pledged votes among two gateways and a witness (ADR 0054, cluster/lease/pledges.py).
+/* Pledged votes among two gateways and a witness (ADR 0014, cluster/lease/pledges.py).
  *
  * The model checks that the two gateways never hold the lease at once. It leaves out all policy:
  * any node may pledge at any time, and a gateway may count a pledge or end its term at any time.

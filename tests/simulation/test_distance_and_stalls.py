@@ -1,4 +1,4 @@
-"""A distant witness, and nodes that stall with a running or a stopped clock (ADR 0070).
+"""A distant witness, and nodes that stall with a running or a stopped clock (ADR 0005).
 
 The timers are the default ones.
 

@@ -1,4 +1,4 @@
-"""A split heals: what the lease cores report, and which connections survive (ADR 0076)."""
+"""A split heals: what the lease cores report, and which connections survive (ADR 0024)."""
 
 from dataclasses import dataclass, replace
 from itertools import product

@@ -1,4 +1,4 @@
-"""A split ends in favour of the gateway with the later revision, on real cores (ADR 0077)."""
+"""A split ends in favour of the gateway with the later revision, on real cores (ADR 0003)."""
 
 from random import Random
 

@@ -1,4 +1,4 @@
-"""A sole voter that is cut off while it gives its pledge back keeps the pledge (ADR 0054)."""
+"""A sole voter that is cut off while it gives its pledge back keeps the pledge (ADR 0014)."""
 
 import pytest
 

@@ -418,7 +418,7 @@ class NewEpochRequest(Message, frozen=True):
     """A request that hafw-leased claim a higher epoch for a group that this node holds.
 
     hafw-syncd sends it after a restart on the ACTIVE node, because it has lost its registry (ADR
-    0012).
+    0008).
     """
 
     group: int

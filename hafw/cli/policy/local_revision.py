@@ -1,4 +1,4 @@
-"""Apply or roll back a configuration on one node, without a majority or hafwd (ADR 0060).
+"""Apply or roll back a configuration on one node, without a majority or hafwd (ADR 0003).
 
 hafwctl tests the files and stores them. A running hafwd is then asked to replace itself, and a
 stopped one finds them at its start.

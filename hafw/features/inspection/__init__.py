@@ -1,1 +1,1 @@
-"""What hafwd does for the engine that reads the packets of `inspect` (ADR 0046)."""
+"""What hafwd does for the engine that reads the packets of `inspect` (ADR 0025)."""

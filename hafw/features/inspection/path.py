@@ -1,4 +1,4 @@
-"""Set up the way on which inspected packets reach the engine of any gateway (ADR 0047). Shell.
+"""Set up the way on which inspected packets reach the engine of any gateway (ADR 0025). Shell.
 
 The policy queues packets itself, except between the interfaces in the set `inspect_devices`. An
 interface enters that set by its index, once it has the program that diverts the packets. The

@@ -1,4 +1,4 @@
-"""hafwd's part in sharing inspection among the gateways of a balanced group (ADR 0047). Shell."""
+"""hafwd's part in sharing inspection among the gateways of a balanced group (ADR 0025). Shell."""
 
 from __future__ import annotations
 

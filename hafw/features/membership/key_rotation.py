@@ -1,4 +1,4 @@
-"""Rotate the sync key on all gateways (ADR 0009). Shell.
+"""Rotate the sync key on all gateways (ADR 0008). Shell.
 
 `cluster.membership.rotation` makes the decisions. The gateway on which `hafwctl key rotate` is
 typed asks the gateways for one step after another.

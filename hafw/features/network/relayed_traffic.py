@@ -1,4 +1,4 @@
-"""Notice from the relay's counters that traffic has not followed a group (ADR 0066)."""
+"""Notice from the relay's counters that traffic has not followed a group (ADR 0049)."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Plan the steps that bring a gateway's VLAN interfaces to what `vlans` says. Pure.
 
 hafwd creates each interface in the device group `OWN_GROUP`, which the kernel sets together with
-the name. Only an interface with that mark is ever changed or deleted (ADR 0098).
+the name. Only an interface with that mark is ever changed or deleted (ADR 0032).
 """
 
 from __future__ import annotations

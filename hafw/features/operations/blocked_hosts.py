@@ -1,4 +1,4 @@
-"""Extend a change of the list `blocked` from addresses to their hosts (ADR 0101). Shell."""
+"""Extend a change of the list `blocked` from addresses to their hosts (ADR 0041). Shell."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Decide which prefixes a gateway announces, and with which metric (ADR 0052). Pure.
+"""Decide which prefixes a gateway announces, and with which metric (ADR 0049). Pure.
 
 Routers prefer the lowest metric, which BGP calls MED. A gateway that has lost power cannot
 withdraw its routes, so its successor has to beat them: the metric falls as the epoch grows.

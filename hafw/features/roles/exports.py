@@ -1,4 +1,4 @@
-"""Compare what the routing daemon advertises with what hafw has given it (ADR 0066). Pure."""
+"""Compare what the routing daemon advertises with what hafw has given it (ADR 0049). Pure."""
 
 from __future__ import annotations
 

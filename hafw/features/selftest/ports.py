@@ -1,7 +1,7 @@
 """Find out whose port is dead when probes do not cross a segment. Pure.
 
 Two gateways cannot tell that by themselves, so both ask the segment's hosts for their MAC
-addresses (ADR 0058). A node calls its own port *dead* if, `DEAD_ROUNDS` times in a row, nobody has
+addresses (ADR 0033). A node calls its own port *dead* if, `DEAD_ROUNDS` times in a row, nobody has
 answered it while one of the same hosts has answered a peer. Silence alone is no evidence.
 """
 

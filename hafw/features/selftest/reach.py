@@ -13,7 +13,7 @@ evidence::
 
 After a failure, the rounds are diagnoses with every `hafw.features.selftest.wire.Marker`. Any host
 can divert the frames for a MAC address that it knows. A port therefore counts as *refusing* only
-if it loses what no host can divert: a broadcast, or a frame to a secret address (ADR 0068).
+if it loses what no host can divert: a broadcast, or a frame to a secret address (ADR 0033).
 
 The peer has the virtual MAC too, and a card with *source pruning* drops frames from its own
 addresses. If only those frames are missing, hosts must decide, and without one nothing is proven.

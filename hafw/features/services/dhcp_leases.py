@@ -1,4 +1,4 @@
-"""Replicate dnsmasq's DHCP leases between the gateways of its group (ADR 0080). Shell.
+"""Replicate dnsmasq's DHCP leases between the gateways of its group (ADR 0078). Shell.
 
 ::
 
@@ -44,7 +44,7 @@ LATE_S = 15.0
 CLOCK_OFFSET_S_MAX = 120.0
 """The largest difference between two gateways' clocks. It is dnsmasq's shortest lease."""
 MANY_LEASES = 5_000
-"""Above this number of leases, dnsmasq's start takes about a second or more (ADR 0080)."""
+"""Above this number of leases, dnsmasq's start takes about a second or more (ADR 0078)."""
 
 
 class DhcpMessage(msgspec.Struct, frozen=True):

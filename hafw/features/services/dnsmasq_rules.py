@@ -1,4 +1,4 @@
-"""Find the options with which dnsmasq would start, but serve the hosts wrongly (ADR 0093).
+"""Find the options with which dnsmasq would start, but serve the hosts wrongly (ADR 0078).
 
 A host's broadcast reaches dnsmasq twice: on the segment's own interface, here called the card, and
 on the interface that has the VIPs. By default, dnsmasq names the address of that interface as the

@@ -1,6 +1,6 @@
 """Find the files that a known program reads but no revision carries, and digest them. Shell.
 
-The gateways compare the digests, at an apply and in their reports (ADR 0093). A report reaches the
+The gateways compare the digests, at an apply and in their reports (ADR 0078). A report reaches the
 witness, and a file may hold a password, so the digests have a key that only the gateways know.
 """
 

@@ -1,4 +1,4 @@
-"""Ask a gateway's own DNS and DHCP servers as a host would (ADR 0096). Shell.
+"""Ask a gateway's own DNS and DHCP servers as a host would (ADR 0078). Shell.
 
 The requests go over the loopback interface, which every policy accepts. The kernel tells the
 program that they have arrived on the interface with the destination address.
@@ -320,7 +320,7 @@ class _Exchange:
             self._answers[self._pending.pop(ack.xid)] = ack
 
 
-# ---- Find where the files of a DNS or DHCP server say that it answers (ADR 0096) ----------------
+# ---- Find where the files of a DNS or DHCP server say that it answers (ADR 0078) ----------------
 # In doubt a file promises nothing, because a wrong promise would fail a server that works.
 
 

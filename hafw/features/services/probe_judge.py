@@ -1,7 +1,7 @@
 """What a gateway asks its DNS and DHCP servers, when, and which answers are wrong. Pure.
 
 Silence is a failure where the program's files promise an answer, and where the same process has
-answered before (ADR 0096).
+answered before (ADR 0078).
 """
 
 from __future__ import annotations

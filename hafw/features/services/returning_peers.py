@@ -1,4 +1,4 @@
-"""Name the WireGuard peers that earlier files would admit again (ADR 0094). Pure.
+"""Name the WireGuard peers that earlier files would admit again (ADR 0078). Pure.
 
 Every file in WireGuard's format counts, because a hook may load any of them.
 """

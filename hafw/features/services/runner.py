@@ -1,4 +1,4 @@
-"""Start, reload and monitor the services of one gateway (ADR 0079). Shell.
+"""Start, reload and monitor the services of one gateway (ADR 0078). Shell.
 
 A failover does not wait for this module: hafw-roled starts the group's target, and systemd starts
 the units that the target wants.

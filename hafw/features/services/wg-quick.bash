@@ -1,4 +1,4 @@
-# hafwd's drop-in makes wg-quick read this file first (ADR 0094).
+# hafwd's drop-in makes wg-quick read this file first (ADR 0078).
 #
 # wg refuses a whole file while one Endpoint's name does not resolve, and the start then fails or
 # hangs. In that case the file is loaded without the names, and hafwd sets those endpoints later.

@@ -1,4 +1,4 @@
-"""Bring a running WireGuard interface to what its service's files ask for (ADR 0094). Shell.
+"""Bring a running WireGuard interface to what its service's files ask for (ADR 0078). Shell.
 
 ``systemctl reload wg-quick@`` is not enough. It changes no route, keeps a preshared key that the
 file no longer has, deletes the peers that a hook has loaded, and removes nobody while one peer's

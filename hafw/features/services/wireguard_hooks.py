@@ -1,4 +1,4 @@
-"""Read the shell commands in the hooks of a wg-quick file (ADR 0094). Pure.
+"""Read the shell commands in the hooks of a wg-quick file (ADR 0078). Pure.
 
 This is no parser of the shell. It recognizes what people usually write, and treats every other
 hook as one that may do anything to the tunnel.

@@ -1,4 +1,4 @@
-"""What a tunnel's files ask for, and how that differs from what was loaded (ADR 0094). Pure."""
+"""What a tunnel's files ask for, and how that differs from what was loaded (ADR 0078). Pure."""
 
 from __future__ import annotations
 

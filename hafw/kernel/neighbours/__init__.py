@@ -1,1 +1,1 @@
-"""The one way in which hafw asks a neighbour for its MAC address (ADR 0089)."""
+"""The one way in which hafw asks a neighbour for its MAC address (ADR 0073)."""

@@ -1,4 +1,4 @@
-"""Find a segment's routers and hosts, and ask them for their MAC addresses (ADR 0089). Shell.
+"""Find a segment's routers and hosts, and ask them for their MAC addresses (ADR 0073). Shell.
 
 A router that ignores foreign addresses answers only a sender in its own network, or 0.0.0.0.
 Where a provider gives one address, a gateway therefore has two ways to ask:

@@ -1,4 +1,4 @@
-"""Find the MAC that an address has, and tell a host's MAC from a router's (ADR 0101). Shell.
+"""Find the MAC that an address has, and tell a host's MAC from a router's (ADR 0041). Shell.
 
 The gateways' neighbour tables know the hosts to which they have forwarded lately. A host that is
 missing there, or whose entry may be outdated, is asked.

@@ -1,4 +1,4 @@
-"""The interface through which BPF programs pass packets to an inspection engine (ADR 0047).
+"""The interface through which BPF programs pass packets to an inspection engine (ADR 0025).
 
 A program cannot queue a packet, so it lets the packet arrive on this interface. The policy's first
 prerouting chain queues it. The next chain sends it out of the interface again, to another program.

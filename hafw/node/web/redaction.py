@@ -1,4 +1,4 @@
-"""Keep the secrets of the configuration out of the API's documents (ADR 0063). Pure."""
+"""Keep the secrets of the configuration out of the API's documents (ADR 0030). Pure."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Compare two revisions without showing their secrets. Pure.
 
 The comparison is between parsed settings, because the text can hold a secret where no key marks
-it, such as in a comment (ADR 0063).
+it, such as in a comment (ADR 0030).
 """
 
 from __future__ import annotations

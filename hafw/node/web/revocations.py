@@ -1,4 +1,4 @@
-"""Bring the revocations of API tokens to every node (ADR 0036). Shell.
+"""Bring the revocations of API tokens to every node (ADR 0030). Shell.
 
 A gateway sends each other node all revocations that it knows, and gets that node's in return. A
 revocation only takes access away, so those of a witness count too.

@@ -15,7 +15,7 @@ therefore admitted: heartbeats, and replication from the fallback address used w
 down (`hafw.config.segments`; the snapshot port is open only then). A packet from the snapshot port
 must not open a connection, or that source port would reach every local service.
 
-A link may share its interface and address with segments (ADR 0071). Only the addresses of its
+A link may share its interface and address with segments (ADR 0032). Only the addresses of its
 peers then tell its packets from those of the segments.
 """
 

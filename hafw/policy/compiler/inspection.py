@@ -1,4 +1,4 @@
-"""The rules of table hafw_policy for `inspect` (ADR 0046). Pure.
+"""The rules of table hafw_policy for `inspect` (ADR 0025). Pure.
 
 =============== ============================================================================
 inspect_flow    Writes `hafw.base.flow.HINT_INSPECT` into the ct mark on a flow's first packet.

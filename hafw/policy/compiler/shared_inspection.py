@@ -1,4 +1,4 @@
-"""The rules with which the engines of a balanced group share the inspected flows (ADR 0047). Pure.
+"""The rules with which the engines of a balanced group share the inspected flows (ADR 0025). Pure.
 
 =============== ============================================================================
 inspect_devices The set of the interfaces that have ``bpf/inspect.bpf.c``. hafwd fills it.

@@ -53,7 +53,7 @@ def new_gaps(paths: NodePaths, cluster: ClusterConfig, gaps: Mapping[str, Gap]) 
 
 
 def _lack_ipv6(cluster: ClusterConfig, node: str, hosts: tuple[bytes, ...]) -> bool:
-    """Return True if there are hosts, and all of them prove to have only IPv4 (ADR 0101)."""
+    """Return True if there are hosts, and all of them prove to have only IPv4 (ADR 0041)."""
     if not hosts:
         return False
     neighbours = Neighbours()

@@ -1,4 +1,4 @@
-"""The MACs in live lists, and the hook by which the kernel drops blocked ones (ADR 0101). Pure.
+"""The MACs in live lists, and the hook by which the kernel drops blocked ones (ADR 0041). Pure.
 
 A MAC is blocked if an operator has added it, or for as long as an address of its host is blocked.
 Each such host has a stored list of its own, which has no kernel set. The list is named after the

@@ -1,4 +1,4 @@
-"""Decide which text of cluster.yaml a node runs (ADR 0060). Shell.
+"""Decide which text of cluster.yaml a node runs (ADR 0003). Shell.
 
 A node runs the text in its record, and its file is a draft. Only a node without a record starts
 from the file.

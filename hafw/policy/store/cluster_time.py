@@ -1,4 +1,4 @@
-"""Cluster time, by which list entries expire and updates are ordered (ADR 0105). Pure.
+"""Cluster time, by which list entries expire and updates are ordered (ADR 0041). Pure.
 
 Cluster time starts at the system clock, and from then on advances with the time since the boot.
 After a boot it resumes at the last stored value, so it may be behind but is never ahead. Of two

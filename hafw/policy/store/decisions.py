@@ -234,7 +234,7 @@ class Decision(msgspec.Struct, frozen=True):
 
 
 class OverruledRevision(msgspec.Struct, frozen=True):
-    """A revision that was applied, and that the winning decision does not know (ADR 0077)."""
+    """A revision that was applied, and that the winning decision does not know (ADR 0003)."""
 
     original: Revision = msgspec.field(name="generation")
     acknowledged_by: str = ""

@@ -1,4 +1,4 @@
-"""Read and write a node's stored revisions without its hafwd (ADR 0060). Shell.
+"""Read and write a node's stored revisions without its hafwd (ADR 0003). Shell.
 
 Revision 0 is the configuration with which a node was set up. Each node stores it by itself, and
 it enters the history with the first decision.

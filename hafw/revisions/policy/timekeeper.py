@@ -1,4 +1,4 @@
-"""Keep this gateway's cluster time equal to that of the others (ADR 0105). Shell."""
+"""Keep this gateway's cluster time equal to that of the others (ADR 0041). Shell."""
 
 from __future__ import annotations
 

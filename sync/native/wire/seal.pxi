@@ -103,7 +103,7 @@ cdef class Sealer:
         return SEALED
 
     cdef bint draw_to(self, uint8_t* out) noexcept nogil:
-        """Write 16 random bytes for one datagram. None are drawn in advance (docs/adr/0008)."""
+        """Write 16 random bytes for one datagram. None are drawn in advance (ADR 0008)."""
         if self.drawn_by_python:
             with gil:
                 return self.draw_by_python(out)

@@ -1,4 +1,4 @@
-"""Test that real syncds merge their tables when a split heals (ADR 0076)."""
+"""Test that real syncds merge their tables when a split heals (ADR 0024)."""
 
 from dataclasses import replace
 
