@@ -28,6 +28,7 @@ COPIES = 2
 """How many copies of the tree are tested side by side."""
 DIFFERENTIAL = "tests/integration/sync/fastpath/test_fast_path_differential.py"
 EDGES = "tests/integration/hafw/policy/test_policy_edges.py"
+ORDER = "tests/integration/hafw/policy/test_policy_order.py"
 VERDICTS = "tests/integration/hafw/policy/test_policy_verdicts.py"
 
 
@@ -107,6 +108,22 @@ MISTAKES = (
         'none_of("daddr", rule.except_destination',
         'none_of("saddr", rule.except_destination',
         "tests/integration/hafw/policy/test_policy_rules.py",
+    ),
+    Mistake(
+        "compiler",
+        "rule-overtakes-one-for-several-zones",
+        "hafw/policy/compiler/ordering.py",
+        "overlapping = self._unrestricted[packet_field]",
+        "overlapping = 0",
+        ORDER,
+    ),
+    Mistake(
+        "compiler",
+        "limit-hides-the-next-rule-in-a-map",
+        "hafw/policy/compiler/verdict_maps.py",
+        "if first is rule or not rules[first.number].limit:",
+        "if first:",
+        ORDER,
     ),
     Mistake(
         "compiler",

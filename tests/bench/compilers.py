@@ -48,7 +48,7 @@ def measure(rulesets):
         for testbed, ruleset in zip(testbeds[2:], rulesets.values(), strict=True):
             testbed.use_hafw(ruleset)
             testbed.use_fast_path()
-        ends = [forward._TrafficEnds(testbed, stack) for testbed in testbeds]
+        ends = [forward.TrafficEnds(testbed, stack) for testbed in testbeds]
         os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})
         for family in (4, 6):
             rounds = forward._time_rounds(ends, forward.HANDSHAKES, family, ROUNDS)

@@ -191,7 +191,7 @@ def measure_forward(
         if fast_path:
             testbeds[-2].use_fast_path()
             testbeds[-1].use_fast_path(group=_GROUP + 1)
-        ends = [_TrafficEnds(testbed, stack) for testbed in testbeds]
+        ends = [TrafficEnds(testbed, stack) for testbed in testbeds]
         stack.callback(os.sched_setaffinity, 0, cpus := os.sched_getaffinity(0))
         os.sched_setaffinity(0, {min(cpus)})
         for workload in workloads:
@@ -225,7 +225,7 @@ def _flowtable_refusal() -> str:
 
 
 def _time_rounds(
-    ends: Sequence[_TrafficEnds], workload: str, family: int, rounds: int
+    ends: Sequence[TrafficEnds], workload: str, family: int, rounds: int
 ) -> Iterator[list[float]]:
     """Yield for each round how many more ns a packet took in each testbed than in the first."""
     client, server, snat = (
@@ -251,7 +251,7 @@ def _time_rounds(
         yield [costs[end] - costs[ends[0]] for end in ends[1:]]
 
 
-def _reach_steady_state(ends: Sequence[_TrafficEnds], timed: Iterator[Packet], flows: int) -> None:
+def _reach_steady_state(ends: Sequence[TrafficEnds], timed: Iterator[Packet], flows: int) -> None:
     """Send one packet in each direction of each flow, and have the fast path cache it for good."""
     time.sleep(UDP_ASSURED_AFTER_S)
     packets = islice(timed, 2 * flows)
@@ -288,12 +288,12 @@ def workload_figure(
 
 def gateway_rules(segments: int) -> dict[str, Any]:
     """Compile the lab's policy to nftables JSON for a gateway with this number of segments."""
-    cluster = _with_segments(load_cluster(LAB_CLUSTER), segments)
+    cluster = with_segments(load_cluster(LAB_CLUSTER), segments)
     policy = load_policy(LAB_CLUSTER.with_name("policy.yaml"), cluster)
     return compile_policy(policy, cluster, "gw1")
 
 
-def _with_segments(cluster: ClusterConfig, count: int) -> ClusterConfig:
+def with_segments(cluster: ClusterConfig, count: int) -> ClusterConfig:
     """Return the cluster configuration with VLAN segments added until it has `count` segments."""
     document = msgspec.json.decode(cluster.model_dump_json(by_alias=True, exclude_none=True))
     gateways = [node for node in document["nodes"].values() if node["segments"]]
@@ -502,7 +502,7 @@ def forwarding_testbed(
         yield stack.enter_context(closing(ForwardingTestbed(names, directory)))
 
 
-class _TrafficEnds:
+class TrafficEnds:
     """The client and the server of a testbed, which send raw frames and count what arrives."""
 
     def __init__(self, testbed: ForwardingTestbed, stack: ExitStack) -> None:

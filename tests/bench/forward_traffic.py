@@ -173,3 +173,9 @@ WORKLOADS: dict[str, Callable[[Endpoints], Workload]] = {
     "web": web_mix,
     HANDSHAKES: handshakes,
 }
+
+
+def first_packets(ends: Endpoints) -> Iterator[Packet]:
+    """Yield the first datagrams of endless new flows from the client, to ports from 10,000 up."""
+    for number in count():
+        yield _FlowFrames(ends, IPPROTO_UDP, number).packet(CLIENT, SMALL_BYTES)

@@ -2,10 +2,14 @@
 
 import itertools
 import socket
+from contextlib import contextmanager
+
+import pytest
 
 from hafw.base.paths import NodePaths
 from hafw.config.load import load_cluster
 from hafw.kernel.netns import entered
+from hafw.policy.compiler import dispatch
 from hafw.policy.loader.client import read_batch
 from hafw.policy.loader.install import prepare
 from hafw.policy.loader.prepared import install_prepared
@@ -24,6 +28,15 @@ def load(site, text, **options):
         result = install_prepared(NodePaths("gw1"), prepared)
     assert read_batch(NodePaths("gw1")), "the kernel took back what it told"
     return result
+
+
+@contextmanager
+def split_by_zones(wanted):
+    """If `wanted`, make the compiler give even the shortest policy a chain for each zone."""
+    with pytest.MonkeyPatch.context() as patch:
+        for name in ("CHAIN_RULES_MIN", "SPLIT_RULES_MIN", "RULES_PER_COPY") if wanted else ():
+            patch.setattr(dispatch, name, 1)
+        yield
 
 
 def passing(site, packets):

@@ -408,15 +408,18 @@ class TableWriter:
             {"map": self._object(name=name, type=key, map=value, flags=["timeout"])}
         )
 
-    def verdict_map(self, name: str, of: Sequence[str], elements: list[Any]) -> None:
-        """Add a named verdict map with a counter on each element.
+    def verdict_map(
+        self, name: str, of: Sequence[str], elements: list[Any], *, counted: bool = True
+    ) -> None:
+        """Add a named verdict map. With `counted`, each element has a counter.
 
         The size is declared, so that the kernel uses a fixed-size hash.
         """
         built = self._object(name=name, type=of[0] if len(of) == 1 else of, map="verdict")
-        self._maps.append(
-            {"map": {**built, "size": len(elements), "stmt": [count()], "elem": elements}}
-        )
+        built["size"] = len(elements)
+        if counted:
+            built["stmt"] = [count()]
+        self._maps.append({"map": {**built, "elem": elements}})
 
     def fixed_set(self, name: str, of: str, elements: Sequence[str]) -> None:
         """Add a set that does not grow while the policy is loaded.
@@ -500,12 +503,17 @@ class TableWriter:
         return {chain["name"]: chain["hook"] for chain in chains if "hook" in chain}
 
     def reached_from(self, *hooks: str) -> Collection[str]:
-        """Return the base chains of these hooks, and the chains that their rules jump or go to."""
+        """Return the base chains of these hooks, and the chains that they jump or go to."""
+        maps = {f"@{built['map']['name']}": built["map"]["elem"] for built in self._maps}
         calls: defaultdict[str, list[str]] = defaultdict(list)
         for built in self._rules:
             last = built["rule"]["expr"][-1]
-            if call := last.get("jump") or last.get("goto"):
-                calls[built["rule"]["chain"]].append(call["target"])
+            verdicts = [last]
+            if isinstance(name := last.get("vmap", {}).get("data"), str):
+                verdicts = [verdict for _, verdict in maps.get(name, ())]
+            for verdict in verdicts:
+                if call := verdict.get("jump") or verdict.get("goto"):
+                    calls[built["rule"]["chain"]].append(call["target"])
         waiting = [chain for chain, hook in self.hooks().items() if hook in hooks]
         found: dict[str, None] = {}
         while waiting:
@@ -518,10 +526,11 @@ class TableWriter:
 
         Only the rules added after the table had `since` rules are moved.
         """
+        by_chain: defaultdict[str, list[Expression]] = defaultdict(list)
+        for built in self._rules[since:]:
+            by_chain[built["rule"]["chain"]].append(built["rule"])
         for chain in chains:
-            rules = [
-                built["rule"] for built in self._rules[since:] if built["rule"]["chain"] == chain
-            ]
+            rules = by_chain[chain]
             for start in range(0, len(rules), PIECE_RULES) if len(rules) > PIECE_RULES else ():
                 self.chain(name := f"{chain}{PIECE_INFIX}{start // PIECE_RULES}")
                 self.rule(chain, jump(name))

@@ -31,6 +31,7 @@ from hafw.policy.compiler.cluster_traffic import (
     add_peer_sets,
     protect_cluster_ports,
 )
+from hafw.policy.compiler.dispatch import write_rules
 from hafw.policy.compiler.expressions import (
     ACCEPT,
     DROP,
@@ -66,7 +67,6 @@ from hafw.policy.compiler.sightings import record_own_mac_senders, record_tunnel
 from hafw.policy.compiler.sync_classes import add_sync_class_chains
 from hafw.policy.compiler.transit import forward_for_backups
 from hafw.policy.compiler.untracked import add_notrack_rules
-from hafw.policy.compiler.verdict_maps import write_rules
 from hafw.policy.compiler.zones import ROUTED, TO_GATEWAYS, add_zone_sets, to_gateway
 from hafw.policy.compiler.zones import zone_set as zone_set  # Of the first release.
 from hafw.policy.schema.model import Log
@@ -97,7 +97,7 @@ _CLOSED: dict[int, list[tuple[str, int]]] = {
 def add_filter_rules(table: TableWriter, site: GatewayView, *, merged: bool = True) -> None:
     """Add the forward, input and output chains with all their sets and rules, in evaluation order.
 
-    With `merged`, runs of similar rules become verdict maps.
+    With `merged`, similar rules become verdict maps.
     """
     for name in COUNTERS:
         table.counter(name)

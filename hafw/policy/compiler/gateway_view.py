@@ -38,6 +38,19 @@ class InterfacePeers:
     others: tuple[Ip, ...]
 
 
+@dataclass(frozen=True, slots=True, eq=False)
+class Placement:
+    """A filter chain in which a rule belongs, and the conditions for its zones there.
+
+    Rules with equal zones share their placements, which are therefore compared by identity.
+    """
+
+    chain: str
+    matches: list[Expression]
+    family: int | None = None
+    """The IP version that the conditions imply. None stands for both."""
+
+
 class GatewayView:
     """The policy and cluster configuration as seen from one gateway, with lookups for the
     compiler.
@@ -72,7 +85,7 @@ class GatewayView:
         self._services: dict[str, Service] = {}
         self.shared_interfaces = shared_interfaces(self.node)
         """The routed segments of each interface that has more than one."""
-        self.compiled_zones: dict[Hashable, list[tuple[str, list[Expression], int | None]]] = {}
+        self.compiled_zones: dict[Hashable, list[Placement]] = {}
         self.compiled_services: dict[Hashable, list[tuple[int | None, list[Expression]]]] = {}
         """The conditions that rules with equal zones or services share. Do not modify them."""
         self.lists = AddressSets(policy)

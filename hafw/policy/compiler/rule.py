@@ -18,8 +18,9 @@ that are named after the rule's content, so that a load keeps it (`hafw.policy.l
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import product
+from typing import NamedTuple
 
 from hafw.policy.compiler.expressions import (
     ACCEPT,
@@ -43,10 +44,11 @@ from hafw.policy.compiler.expressions import (
     tcp_flags,
     truncate_utf8,
 )
-from hafw.policy.compiler.gateway_view import GatewayView
+from hafw.policy.compiler.gateway_view import GatewayView, Placement
 from hafw.policy.compiler.handoff_hints import accept_verdict
 from hafw.policy.compiler.helpers import assign_helper
 from hafw.policy.compiler.matches import TRANSPORTS, Matches, rule_matches, service_matches
+from hafw.policy.compiler.ordering import Footprint, traffic_footprint
 from hafw.policy.compiler.zones import ROUTED, rule_placements, to_gateway
 from hafw.policy.schema.conditions import enabled
 from hafw.policy.schema.fields import Rate
@@ -63,23 +65,70 @@ def comment_of(number: int, rule: Rule) -> str:
     return f"rules.{number}: {rule.comment}" if rule.comment else f"rules.{number}"
 
 
-def write_rule(table: TableWriter, site: GatewayView, number: int, rule: Rule) -> None:
-    """Add the nft rules and chains for one policy rule to the table."""
-    comment = comment_of(number, rule)
-    shared = _add_shared_chains(table, site, rule, number, comment)
-    marked = [ct_mark_is(site.names.mark_mask, rule.mark)] if rule.mark else []
-    conditions = list(rule_matches(site, rule))
-    for chain, way, only in rule_placements(site, rule):
-        for family, matches in _behind_active(site, rule) if chain == ROUTED else conditions:
-            if only is not None and family not in (None, only):
-                continue
-            if shared is not None:
-                table.rule(chain, *way, *matches, *marked, shared, comment=comment)
-                continue
-            expressions = [*way, *matches, *marked, *_json_conditions(rule)]
-            if rule.action == "reject" and chain == "input":
-                _no_reject_to_vips(table, chain, family or only, expressions, rule, comment)
-            _add_verdict(table, site, chain, expressions, rule, comment)
+class PlacedRule(NamedTuple):
+    """The number of a policy rule, and one of its placements."""
+
+    number: int
+    placement: Placement
+
+
+class RuleWriter:
+    """A writer of the nft rules for policy rules. It begins by adding their shared chains."""
+
+    def __init__(self, table: TableWriter, site: GatewayView) -> None:
+        self._table = table
+        self._site = site
+        self._footprints: dict[int, Footprint] = {}
+        self.calls: dict[int, Expression] = {}
+        """The jump to the shared chains of each rule that has some, by the rule's number."""
+        for number, rule in enabled(site.policy.rules):
+            if call := _add_shared_chains(table, site, rule, number):
+                self.calls[number] = call
+
+    def footprint(self, number: int) -> Footprint:
+        """Return the footprint of a rule's addresses and services."""
+        if number not in self._footprints:
+            rule = self._site.policy.rules[number]
+            self._footprints[number] = traffic_footprint(self._site, rule)
+        return self._footprints[number]
+
+    def write(self, chain: str, rules: Iterable[PlacedRule]) -> None:
+        """Append the nft rules for policy rules to a chain, one rule after the other."""
+        site = self._site
+        for placed in rules:
+            rule = site.policy.rules[placed.number]
+            marked = [ct_mark_is(site.names.mark_mask, rule.mark)] if rule.mark else []
+            conditions = _behind_active if placed.placement.chain == ROUTED else rule_matches
+            for family, matches in conditions(site, rule):
+                self.write_case(chain, placed, family, [*matches, *marked])
+
+    def write_case(
+        self, chain: str, placed: PlacedRule, family: int | None, matches: list[Expression]
+    ) -> None:
+        """Append the nft rules that apply a rule to its zones' packets that meet `matches`."""
+        number, placement = placed
+        if {family, placement.family} == {4, 6}:
+            return
+        rule = self._site.policy.rules[number]
+        comment = comment_of(number, rule)
+        matches = [*placement.matches, *matches]
+        if number in self.calls:
+            self._table.rule(chain, *matches, self.calls[number], comment=comment)
+            return
+        matches += _json_conditions(rule)
+        if rule.action == "reject" and placement.chain == "input":
+            family = family or placement.family
+            _no_reject_to_vips(self._table, chain, family, matches, rule, comment)
+        _add_verdict(self._table, self._site, chain, matches, rule, comment, placement)
+
+
+def accepting(
+    table: TableWriter, site: GatewayView, rule: Rule, comment: str, placement: Placement | None
+) -> Expression:
+    """Return the verdict of an accepting rule in a placement, or else in its shared chains."""
+    if placement and placement.chain in ("input", ROUTED, "output"):
+        return ACCEPT  # Local flows skip the sync class chains, which would only accept them.
+    return site.names.accepting(table, rule.comment or comment, accept_verdict(rule))
 
 
 def _behind_active(site: GatewayView, rule: Rule) -> Iterator[Matches]:
@@ -112,7 +161,7 @@ def nft_text_conditions(number: int, rule: Rule) -> tuple[str, str, str] | None:
 
 
 def _add_shared_chains(
-    table: TableWriter, site: GatewayView, rule: Rule, number: int, comment: str
+    table: TableWriter, site: GatewayView, rule: Rule, number: int
 ) -> Expression | None:
     """Add the chains that all nft rules of a policy rule share, and return the jump to them.
 
@@ -131,6 +180,7 @@ def _add_shared_chains(
     ):
         return None
     name = f"rules_{number}"
+    comment = comment_of(number, rule)
     state = site.limit_names.get(number, "")
     refuses = rule.action in ("drop", "reject")
     later = _later_packets(site, rule)
@@ -259,12 +309,13 @@ def add_synproxy_ack_rules(table: TableWriter, site: GatewayView) -> None:
     rules = [(number, rule) for number, rule in enabled(site.policy.rules) if rule.synproxy]
     third = [ct_state("invalid", "new"), tcp_flags(("syn", "ack", "fin", "rst"), ("ack",))]
     for number, rule in rules:
-        for (chain, way, only), (family, matches) in product(
+        for placement, (family, matches) in product(
             rule_placements(site, rule), rule_matches(site, rule)
         ):
-            if _protocol_of(matches) in (None, "tcp") and {only, family} != {4, 6}:
+            if _protocol_of(matches) in (None, "tcp") and {placement.family, family} != {4, 6}:
+                conditions = [*third, *placement.matches, *matches]
                 table.rule(
-                    chain, *third, *way, *matches, _synproxy(rule), comment=f"rules.{number}"
+                    placement.chain, *conditions, _synproxy(rule), comment=f"rules.{number}"
                 )
     if rules:
         table.rule(
@@ -328,16 +379,14 @@ def _add_verdict(
     matches: list[Expression],
     rule: Rule,
     comment: str,
+    placement: Placement | None = None,
 ) -> None:
     """Add the nft rules that apply a rule's action (accept, continue, drop or reject) to the
     matches.
     """
     counter = count() if rule.counter else None
     if rule.action == "accept":
-        # Local flows skip the sync class chains, which would only accept them.
-        verdict = ACCEPT
-        if chain not in ("input", ROUTED, "output"):
-            verdict = site.names.accepting(table, rule.comment or comment, accept_verdict(rule))
+        verdict = accepting(table, site, rule, comment, placement)
         table.rule(chain, *matches, counter, verdict, comment=comment)
     elif rule.action == "continue":
         table.rule(chain, *matches, counter, {"continue": None}, comment=comment)

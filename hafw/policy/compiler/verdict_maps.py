@@ -4,19 +4,18 @@ A rule that only matches addresses and services is split into *entries*, one per
 destination and port. Each entry has a `Shape`: zones, family, prefix lengths and protocol. Entries
 of one shape are the keys of one hash map; for duplicate keys the first rule wins.
 
-A run of such rules becomes a sequence of maps. An entry joins the last map of its shape, which
-moves it ahead of all later maps. That is allowed only if none of those could give one of its
-packets a different verdict; otherwise the entry starts a new map. Every packet thus gets the
-verdict that the order in the file gives it. If two rules with the same verdict match, either may
-count the packet.
+The rules of a chain become a sequence of maps and plain rules (`hafw.policy.compiler.ordering`).
+Every packet gets the verdict that the order in the file gives it. Only within a long run of such
+rules may two with the same verdict change places, so that either may count a packet.
 
-Each element carries its rule's counter and comment. A small map is written out as rules.
+An element carries its rule's counter and comment. That of a rule with a log or a limit jumps to
+the rule's own chain instead, which counts. A small map is written out as rules.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from collections import Counter, defaultdict
+from collections.abc import Hashable, Iterator, Sequence
 from functools import cache, partial
 from itertools import groupby, product
 from typing import Any, NamedTuple
@@ -28,32 +27,38 @@ from hafw.policy.compiler.expressions import (
     DROP,
     Expression,
     TableWriter,
-    count,
     goto,
     ports_in,
     truncate_utf8,
 )
 from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.matches import service_matches
-from hafw.policy.compiler.rule import add_reject_chain, comment_of, write_rule
-from hafw.policy.compiler.sync_classes import accept_as
-from hafw.policy.compiler.zones import ROUTED, TO_GATEWAYS, rule_placements
+from hafw.policy.compiler.ordering import Item, regroup
+from hafw.policy.compiler.rule import (
+    PlacedRule,
+    RuleWriter,
+    accepting,
+    add_reject_chain,
+    comment_of,
+)
 from hafw.policy.schema.addresses import Entry, address_text
 from hafw.policy.schema.conditions import enabled
 from hafw.policy.schema.model import PLAIN_KEYS, Rule
 
 RUN_MIN = 16
-"""Shorter runs of rules are not merged, because plain rules are easier to read."""
+"""In a shorter run of simple rules, a packet is always counted by the first that matches."""
 MAP_MIN = 8
-"""A map with fewer entries is written out as rules."""
+"""A shape that fewer rules of a chain have gets no map. Nor do fewer entries."""
 ENTRIES_MAX = 64
 """A rule with more entries is not merged."""
-SHAPES_MAX = 256
-"""Maximum number of maps that are open for new entries at one time."""
 MAPS_MAX = 1024
 """Maximum number of maps, because the kernel finds a set by linear search."""
 
-_KEYS = PLAIN_KEYS | {"sync", "source_ports", "log"}
+_KEYS = (
+    PLAIN_KEYS
+    | {"except_from", "except_to", "sync", "source_ports"}
+    | {"log", "limit", "limit_per_source", "connections_per_source"}
+)
 _REJECTED = "rules_reject"
 _ANYBODY = [(0, 0, "")]
 Key = tuple[str, str, int]
@@ -65,8 +70,8 @@ class Shape(NamedTuple):
     lengths and protocol.
     """
 
-    from_: tuple[str, ...]
-    to: tuple[str, ...]
+    zones: bytes
+    """The conditions for the zones, as JSON."""
     family: int
     source_length: int
     destination_length: int
@@ -76,93 +81,179 @@ class Shape(NamedTuple):
     rest: bytes
     """The remaining conditions, as JSON."""
 
-    def overlaps(self, other: Shape) -> bool:
-        """Return True if one packet could match both shapes."""
-        return (
-            self.family == other.family
-            and (self.protocol == other.protocol or not (self.protocol and other.protocol))
-            and all(
-                not {*zones}.isdisjoint(other_zones) or "any" in (*zones, *other_zones)
-                for zones, other_zones in ((self.from_, other.from_), (self.to, other.to))
-            )
-        )
+
+class _Part(NamedTuple):
+    """The entries of a rule that have one shape, or else a whole rule that is not merged."""
+
+    rule: PlacedRule
+    shape: Shape | None = None
+    keys: Sequence[Key] = ()
 
 
-@dataclass(slots=True)
-class _VerdictMap:
-    """A verdict map under construction: the entries of one shape and its position among the
-    maps.
-    """
+class MapWriter:
+    """A writer of policy rules that merges the similar rules of a chain into verdict maps."""
 
-    shape: Shape
-    place: int
-    entries: dict[Key, int] = field(default_factory=dict)
-    """The number of the policy rule for each key."""
-    actions: set[str] = field(default_factory=set)
-    behind: set[str] = field(default_factory=set)
-    """The actions of later maps that could match the same packets."""
-
-
-def write_rules(table: TableWriter, site: GatewayView, *, merged: bool) -> None:
-    """Add the enabled rules of the policy to the table; with `merged`, runs of simple rules become
-    maps.
-    """
-    rules = site.policy.rules
-    names = (f"rules_map_{n}" for n in range(MAPS_MAX))
-    reader = _RuleSplitter(site)
-    merged = merged and len(rules) >= RUN_MIN
-    entries = {number: reader.entries(rule) if merged else [] for number, rule in enabled(rules)}
-    if any(found and rules[number].action == "reject" for number, found in entries.items()):
-        add_reject_chain(table, site, _REJECTED)
-    before = table.rules
-    for plain, found in groupby(entries, key=lambda number: bool(entries[number])):
-        row = list(found)
-        if plain and len(row) >= RUN_MIN:
-            for vmap in _build_maps(
-                [(n, rules[n].action + rules[n].sync, entries[n]) for n in row]
-            ):
-                _add_map(
-                    table, site, vmap, next(names, None) if len(vmap.entries) >= MAP_MIN else None
-                )
-        else:
-            for number in row:
-                write_rule(table, site, number, rules[number])
-    for rule in rules:
-        if rule.disabled and rule.jump:  # An nft file may add to the chain without declaring it.
-            table.users_chain(rule.jump)
-    table.split_long_chains(before, ("forward", TO_GATEWAYS, "input", ROUTED, "output"))
-
-
-class _RuleSplitter:
-    """A splitter that turns policy rules into verdict map entries, caching shapes and ports."""
-
-    def __init__(self, site: GatewayView) -> None:
+    def __init__(self, table: TableWriter, site: GatewayView, writer: RuleWriter) -> None:
+        self._table = table
+        self._site = site
+        self._writer = writer
         # A cached method would be a reference cycle, which keeps the whole policy in memory.
         self._ports = cache(partial(_service_ports, site))
         self._shape = cache(Shape)
+        self._maps = 0
+        self._has_reject_chain = False
+        self._effects: dict[int, Hashable] = {}
+        rules = enabled(site.policy.rules)
+        for is_simple, found in groupby(rules, key=lambda pair: _is_simple(pair[1])):
+            run = dict(found)
+            for number, rule in run.items() if is_simple and len(run) >= RUN_MIN else ():
+                if number not in writer.calls:
+                    self._effects[number] = next(iter(run)), rule.action, rule.sync
 
-    def entries(self, rule: Rule) -> list[tuple[Shape, Key]]:
-        """Return the map entries of a rule, or an empty list if the rule cannot be merged."""
-        if rule.action == "continue" or rule.log or not rule.model_fields_set <= _KEYS:
-            return []
+    def effect(self, number: int) -> Hashable:
+        """Return a value that is equal for rules whose order does not matter."""
+        return self._effects.get(number, number)
+
+    def write(self, chain: str, rules: Sequence[PlacedRule]) -> None:
+        """Append rules to a chain."""
+        entries = [self._entries(rule) for rule in rules] if len(rules) >= MAP_MIN else []
+        uses = Counter(shape for shapes in entries for shape in shapes)
+        common = {shape for shape, count in uses.items() if count >= MAP_MIN}
+        if not common:
+            self._writer.write(chain, rules)
+            return
+        parts = []
+        for rule, shapes in zip(rules, entries, strict=True):
+            if common.isdisjoint(shapes):
+                parts.append(_Part(rule))
+            else:
+                parts += [_Part(rule, shape, keys) for shape, keys in shapes.items()]
+        if len(uses) == 1 and all(entries):
+            self._write_maps(chain, parts)
+            return
+        for group in regroup(self._item(part, part.shape in common) for part in parts):
+            members = [parts[position] for position in group.positions]
+            if group.kind is None:
+                self._write_plain(chain, members)
+            else:
+                self._write_maps(chain, members)
+
+    def _entries(self, placed: PlacedRule) -> dict[Shape, list[Key]]:
+        """Return the keys of a rule's entries by shape, or nothing if it cannot be merged."""
+        rule = self._site.policy.rules[placed.number]
+        if not _is_simple(rule):
+            return {}
         sources = _networks(rule.source)
         destinations = _networks(rule.destination)
         ports = self._ports(tuple(rule.all_services or ()), tuple(rule.source_ports or ()))
-        if len(sources) * len(destinations) * len(ports) > ENTRIES_MAX or sources is destinations:
-            return []
-        zones = tuple(rule.from_), tuple(rule.to)
-        found = []
+        if len(sources) * len(destinations) * len(ports) > ENTRIES_MAX:
+            return {}
+        zones = encode(placed.placement.matches)
+        found = defaultdict(list)
         for (source_family, bits, source), (
             destination_family,
             other_bits,
             destination,
         ) in product(sources, destinations):
             family = source_family or destination_family
-            for only, protocol, port, rest in ports if destination_family in (0, family) else ():
+            if {destination_family, placed.placement.family} - {0, None, family}:
+                continue
+            for only, protocol, port, rest in ports:
                 if only in (None, family):
-                    shape = self._shape(*zones, family, bits, other_bits, protocol, port > 0, rest)
-                    found.append((shape, (source, destination, port)))
+                    shape = self._shape(zones, family, bits, other_bits, protocol, port > 0, rest)
+                    found[shape].append((source, destination, port))
         return found
+
+    def _item(self, part: _Part, is_common: bool) -> Item:
+        """Describe a part for `regroup`. The kind of a part that gets no map is None."""
+        number = part.rule.number
+        footprint = self._writer.footprint(number)
+        if part.shape is None:
+            return Item(None, (*footprint, None, None), self.effect(number))
+        protocols = [part.shape.protocol] if part.shape.protocol else None
+        return Item(
+            part.shape if is_common else None,
+            (*footprint, [part.shape.family], protocols),
+            self.effect(number),
+        )
+
+    def _write_plain(self, chain: str, parts: Sequence[_Part]) -> None:
+        """Append parts to a chain as plain rules."""
+        for rule, shape, keys in parts:
+            if shape is None:
+                self._writer.write(chain, [rule])
+                continue
+            for key in keys:
+                matches = [
+                    {"match": {"op": "==", "left": left, "right": value}}
+                    for (left, _), value in zip(_key_fields(shape), filter(None, key), strict=True)
+                ]
+                self._writer.write_case(chain, rule, shape.family, matches + decode(shape.rest))
+
+    def _write_maps(self, chain: str, parts: Sequence[_Part]) -> None:
+        """Append the lookups for parts of one shape.
+
+        A packet beyond a rule's `limit` goes on, so the next rule with its key needs another map.
+        """
+        shape = parts[0].shape
+        assert shape is not None
+        rules = self._site.policy.rules
+        maps: list[dict[Key, PlacedRule]] = [{}]
+        for rule, _, keys in parts:
+            for key in dict.fromkeys(keys):
+                for entries in maps:
+                    first = entries.setdefault(key, rule)
+                    if first is rule or not rules[first.number].limit:
+                        break
+                else:
+                    maps.append({key: rule})
+        for entries in maps:
+            if len(entries) >= MAP_MIN and self._maps < MAPS_MAX:
+                self._add_map(chain, shape, entries)
+            else:
+                self._write_plain(chain, [_Part(r, shape, [key]) for key, r in entries.items()])
+
+    def _add_map(self, chain: str, shape: Shape, entries: dict[Key, PlacedRule]) -> None:
+        """Add a verdict map to the table, and its lookup to a chain."""
+        name = f"rules_map_{self._maps}"
+        self._maps += 1
+        key_fields = list(_key_fields(shape))
+        elements = [self._element(key, rule) for key, rule in entries.items()]
+        self._table.verdict_map(name, [key_type for _, key_type in key_fields], elements)
+        lookup = {
+            "vmap": {"key": _concatenated([left for left, _ in key_fields]), "data": f"@{name}"}
+        }
+        first = next(iter(entries.values()))
+        matches = [*first.placement.matches, *decode(shape.rest)]
+        self._table.rule(chain, *matches, lookup, comment=f"rules.{first.number} and its like")
+
+    def _element(self, key: Key, placed: PlacedRule) -> list[Any]:
+        """Return the element of a verdict map for one entry of a rule."""
+        value = _concatenated([part for part in key if part])
+        if call := self._writer.calls.get(placed.number):
+            return [value, call]  # With a comment, the packet would be counted twice.
+        rule = self._site.policy.rules[placed.number]
+        comment = comment_of(placed.number, rule)
+        if rule.action == "accept":
+            verdict = accepting(self._table, self._site, rule, comment, placed.placement)
+        else:
+            verdict = DROP if rule.action == "drop" else self._rejecting()
+        comment = truncate_utf8(comment, COMMENT_BYTES_MAX) if rule.comment else comment
+        return [{"elem": {"val": value, "comment": comment}}, verdict]
+
+    def _rejecting(self) -> Expression:
+        """Return the verdict of an element that rejects. Its chain is added on first use."""
+        if not self._has_reject_chain:
+            self._has_reject_chain = True
+            add_reject_chain(self._table, self._site, _REJECTED)
+        return goto(_REJECTED)
+
+
+def _is_simple(rule: Rule) -> bool:
+    """Return True for a rule that gives a verdict for addresses that it spells out."""
+    addresses = [*(rule.source or ()), *(rule.destination or ())]
+    has_addresses = bool(addresses) and str not in map(type, addresses)
+    return has_addresses and rule.action != "continue" and rule.model_fields_set <= _KEYS
 
 
 def _service_ports(
@@ -199,84 +290,6 @@ def _networks(entries: Sequence[Entry] | None) -> list[tuple[int, int, str]]:
             (net.version, net.prefixlen, address_text(int(net.network_address), net.version))
         )
     return found
-
-
-def _build_maps(row: Sequence[tuple[int, str, list[tuple[Shape, Key]]]]) -> list[_VerdictMap]:
-    """Group the entries of consecutive rules into maps without changing any packet's verdict."""
-    maps: list[_VerdictMap] = []
-    last: dict[Shape, _VerdictMap] = {}
-    overlaps = cache(Shape.overlaps)
-    for number, action, entries in row:
-        for shape, key in entries:
-            vmap = last.pop(shape, None)
-            if vmap is None or not vmap.behind <= {action}:
-                maps.append(vmap := _VerdictMap(shape, len(maps)))
-            if action not in vmap.actions:
-                vmap.actions.add(action)
-                for ahead in last.values():
-                    if ahead.place < vmap.place and overlaps(shape, ahead.shape):
-                        ahead.behind.add(action)
-            vmap.entries.setdefault(key, number)
-            last[shape] = vmap
-            if len(last) > SHAPES_MAX:
-                del last[next(iter(last))]
-    return maps
-
-
-def _add_map(table: TableWriter, site: GatewayView, vmap: _VerdictMap, name: str | None) -> None:
-    """Add a verdict map and its lookup rules to the table, or plain rules if `name` is None."""
-    shape = vmap.shape
-    rules = site.policy.rules
-    key_fields = list(_key_fields(shape))
-    rest = decode(shape.rest)
-    first = next(iter(vmap.entries.values()))
-    ways = [
-        (c, way)
-        for c, way, only in rule_placements(site, rules[first])
-        if only in (None, shape.family)
-    ]
-    elements = []
-    for key, number in vmap.entries.items():
-        rule = rules[number]
-        values = [value for value in key if value]
-        verdict = _verdict(rule)
-        comment = comment_of(number, rule)
-        if rule.action == "accept":
-            verdict = site.names.accepting(table, rule.comment or comment, verdict)
-        if name is None:
-            matches = [
-                {"match": {"op": "==", "left": left, "right": value}}
-                for (left, _), value in zip(key_fields, values, strict=True)
-            ]
-            for chain, way in ways:
-                table.rule(
-                    chain,
-                    *way,
-                    *matches,
-                    *rest,
-                    count() if rule.counter else None,
-                    verdict,
-                    comment=comment,
-                )
-        else:
-            comment = truncate_utf8(comment, COMMENT_BYTES_MAX) if rule.comment else comment
-            elements.append(
-                [{"elem": {"val": _concatenated(values), "comment": comment}}, verdict]
-            )
-    if name is not None:
-        table.verdict_map(name, [key_type for _, key_type in key_fields], elements)
-        lookup = {
-            "vmap": {"key": _concatenated([left for left, _ in key_fields]), "data": f"@{name}"}
-        }
-        for chain, way in ways:
-            table.rule(chain, *way, *rest, lookup, comment=f"rules.{first} and its like")
-
-
-def _verdict(rule: Rule) -> Expression:
-    """Return the verdict for a rule's elements in a verdict map."""
-    if rule.action == "accept":
-        return accept_as(rule.sync)
-    return DROP if rule.action == "drop" else goto(_REJECTED)
 
 
 def _concatenated(parts: list[Any]) -> Any:

@@ -25,7 +25,7 @@ from hafw.policy.compiler.expressions import (
     one_of,
     payload,
 )
-from hafw.policy.compiler.gateway_view import GatewayView
+from hafw.policy.compiler.gateway_view import GatewayView, Placement
 from hafw.policy.compiler.line_sets import delegated_matches
 from hafw.policy.schema.addresses import list_of, set_elements
 from hafw.policy.schema.model import Rule
@@ -35,11 +35,6 @@ ROUTED = "input_routed"
 TO_GATEWAYS = "to_gateways"
 """The chain in which the ACTIVE node decides about those packets."""
 
-RulePlacement = tuple[str, list[Expression], int | None]
-"""A chain, the interface conditions of a rule there, and the IP version they imply (None:
-both).
-"""
-
 
 def zone_set(zone: str, way: str) -> str:
     """Return the name of the set of a zone's incoming (`way` "in") or outgoing ("out")
@@ -48,11 +43,19 @@ def zone_set(zone: str, way: str) -> str:
     return f"zone_{zone}_{way}"
 
 
+def zone_sets(site: GatewayView) -> dict[str, list[str]]:
+    """Return the interfaces in each zone's two sets, by the names of the sets."""
+    sets = {}
+    for zone in ["any", *site.policy.zones]:
+        sets[zone_set(zone, "in")] = site.incoming(zone)
+        sets[zone_set(zone, "out")] = _outgoing(site, zone)
+    return sets
+
+
 def add_zone_sets(table: TableWriter, site: GatewayView) -> None:
     """Add the sets of incoming and outgoing interfaces for every zone."""
-    for zone in ["any", *site.policy.zones]:
-        table.device_set(zone_set(zone, "in"), site.incoming(zone))
-        table.device_set(zone_set(zone, "out"), _outgoing(site, zone))
+    for name, devices in zone_sets(site).items():
+        table.device_set(name, devices)
     for segment in (name for segments in site.shared_interfaces.values() for name in segments):
         networks = site.cluster.routed.segments[segment].networks
         for family in (4, 6) if networks else ():
@@ -68,7 +71,7 @@ def _outgoing(site: GatewayView, zone: str) -> list[str]:
     return [*site.outgoing(zone), *map(transit_interface, lines)]
 
 
-def rule_placements(site: GatewayView, rule: Rule) -> Iterator[RulePlacement]:
+def rule_placements(site: GatewayView, rule: Rule) -> Iterator[Placement]:
     """Yield each chain in which a rule belongs, with the conditions for its `from` and `to`
     zones.
     """
@@ -78,17 +81,17 @@ def rule_placements(site: GatewayView, rule: Rule) -> Iterator[RulePlacement]:
     yield from site.compiled_zones[key]
 
 
-def _compile_placements(site: GatewayView, rule: Rule) -> Iterator[RulePlacement]:
+def _compile_placements(site: GatewayView, rule: Rule) -> Iterator[Placement]:
     """Do the work of `rule_placements`, which depends only on the rule's zones."""
     ingress = [zone for zone in rule.from_ if zone != "self"]
     egress = [zone for zone in rule.to if zone != "self"]
     if "any" in ingress and "any" in egress:
         # New flows from links need no check here: `add_unknown_flow_rules` has dropped them.
-        yield "forward", _except_links(site, "out"), None
+        yield Placement("forward", _except_links(site, "out"))
     elif ingress and egress:
         way_in = by_zones(site, ingress, "in")
         for way_out, family in zone_cases(site, egress, "out"):
-            yield "forward", [*way_in, *way_out], family
+            yield Placement("forward", [*way_in, *way_out], family)
     if ingress and "self" in rule.to:
         yield from _local_placements(site, "input", ingress, "in")
         yield from _to_all_gateways(site, ingress)
@@ -98,11 +101,11 @@ def _compile_placements(site: GatewayView, rule: Rule) -> Iterator[RulePlacement
 
 def _local_placements(
     site: GatewayView, chain: str, zones: Sequence[str], way: str
-) -> list[RulePlacement]:
+) -> list[Placement]:
     """Return the placements for packets between this node and the given zones."""
     if "any" in zones:
-        return [(chain, _except_links(site, way), None)]
-    return [(chain, matches, family) for matches, family in zone_cases(site, zones, way)]
+        return [Placement(chain, _except_links(site, way))]
+    return [Placement(chain, matches, family) for matches, family in zone_cases(site, zones, way)]
 
 
 def zone_cases(
@@ -149,24 +152,24 @@ def to_gateway(family: int) -> Expression:
     return payload("ip" if family == 4 else "ip6", "daddr", f"@gateways{family}")
 
 
-def _to_all_gateways(site: GatewayView, zones: Sequence[str]) -> Iterator[RulePlacement]:
+def _to_all_gateways(site: GatewayView, zones: Sequence[str]) -> Iterator[Placement]:
     """Yield the extra placements that make a rule to `self` apply to every gateway.
 
     The ACTIVE node forwards the packets for the other gateways, and a standby receives them
     routed.
     """
     if site.other_gateways(4) or site.other_gateways(6):
-        yield TO_GATEWAYS, _zones_or_any(site, zones, "in"), None
+        yield Placement(TO_GATEWAYS, _zones_or_any(site, zones, "in"))
     if "any" in zones:
-        yield ROUTED, [], None
+        yield Placement(ROUTED, [])
         return
     networks = [n for zone in zones for s in site.zone_segments(zone) for n in site.networks(s)]
     for family in (4, 6):
         if sources := address_in("saddr", networks, family):
-            yield ROUTED, [sources], family
+            yield Placement(ROUTED, [sources], family)
     for zone in zones:
         for delegated in delegated_matches(site, "saddr", site.zone_segments(zone)):
-            yield ROUTED, [delegated], 6
+            yield Placement(ROUTED, [delegated], 6)
 
 
 def _zones_or_any(site: GatewayView, zones: Sequence[str], way: str) -> list[Expression]:

@@ -32,7 +32,7 @@ from hafw.policy.compiler.expressions import PIECE_INFIX
 from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.handoff_hints import classifier_queues
 from hafw.policy.compiler.inspection import INSPECT_QUEUE
-from hafw.policy.compiler.names import POLICY_TABLE, TABLES
+from hafw.policy.compiler.names import POLICY_TABLE, TABLES, ZONE_CHAIN_PREFIX
 from hafw.policy.nft_files import guards, load
 from hafw.policy.nft_files.fast_path import FileObstacles, file_obstacles
 from hafw.policy.schema.model import Nat, Policy
@@ -52,7 +52,7 @@ def split_transactions(document: dict[str, Any]) -> list[dict[str, Any]]:
     """Split a large compiled policy into transactions that together build the same tables.
 
     libnftables needs about 16 KiB for each rule of a transaction. The simple rules at the end of
-    each piece of a long chain are therefore appended later.
+    each zone's chain, and of each piece of a long chain, are therefore appended later.
     """
     first = []
     later = []
@@ -62,7 +62,7 @@ def split_transactions(document: dict[str, Any]) -> list[dict[str, Any]]:
         rule = command.get("add", {}).get("rule")
         if rule is None:
             declarations += 1
-        elif PIECE_INFIX in rule["chain"] and rule["chain"] not in closed_chains:
+        elif _has_policy_rules(rule["chain"]) and rule["chain"] not in closed_chains:
             if not _NEEDS_FIRST_TRANSACTION.search(msgspec.json.encode(rule["expr"])):
                 later.append(command)
                 continue
@@ -76,6 +76,11 @@ def split_transactions(document: dict[str, Any]) -> list[dict[str, Any]]:
     later.reverse()
     parts = [later[start : start + size] for start in range(0, len(later), size)]
     return [{"nftables": commands} for commands in (first, *parts)]
+
+
+def _has_policy_rules(chain: str) -> bool:
+    """Return True for a chain that holds nothing but a share of the policy's rules."""
+    return PIECE_INFIX in chain or chain.startswith(ZONE_CHAIN_PREFIX)
 
 
 @dataclass(frozen=True, slots=True)

@@ -43,6 +43,7 @@ from tests.support.policy_model import (
     subnet,
 )
 from tests.support.policy_namespaces import VIRTUAL_MAC, _sum
+from tests.support.policy_packets import split_by_zones
 from tests.support.tap_routers import ECHO, ICMP, Packet, Router
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
@@ -331,8 +332,10 @@ def some_probe(rng):
 def test_packets_at_the_edges_arrive_where_the_manual_says(gateways, seed):
     rng = random.Random(seed)
     steps = set()
-    for _ in range(POLICIES):
-        model = Model(load_some_policy(rng, gateways), some_detours(rng))
+    for number in range(POLICIES):
+        with split_by_zones(number % 2):
+            policy = load_some_policy(rng, gateways)
+        model = Model(policy, some_detours(rng))
         wrong = []
         with gateways.routing(model.detours):
             for _ in range(PROBES):

@@ -2,7 +2,7 @@
 
 The oracle decides whether a policy accepts a first packet. A seed determines the policies and the
 packets. Each packet carries a number, which the test looks for at the packet's destination: a
-host's interface, or behind the gateway's own rules.
+host's interface, or behind the gateway's own rules. `test_policy_order` draws long policies.
 """
 
 from __future__ import annotations
@@ -41,6 +41,7 @@ from tests.support.policy_namespaces import (
     ip_frame,
     tcp_segment,
 )
+from tests.support.policy_packets import split_by_zones
 
 pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("afresh"), pytest.mark.quick]
 CLUSTER = load_cluster(LAB / "cluster.yaml")
@@ -311,10 +312,12 @@ def judged_otherwise(site, wire, policy, packets, document):
 def test_the_kernel_judges_packets_as_the_policy_reads(site, vrf):
     rng = random.Random(7)
     with wires(site) as wire:
-        for _ in range(POLICIES):
+        for number in range(POLICIES):
             policy = some_policy(rng)
             packets = rng.sample(every_packet(), PACKETS)
-            wrong = judged_otherwise(site, wire, policy, packets, compiled(policy, vrf=vrf))
+            with split_by_zones(number % 2):
+                document = compiled(policy, vrf=vrf)
+            wrong = judged_otherwise(site, wire, policy, packets, document)
             assert not wrong, f"{json.dumps(policy)}\n" + "\n".join(wrong)
 
 

@@ -198,7 +198,7 @@ def test_rules_in_maps_decide_as_they_do_one_by_one(site, seed):
     load(site, text)
     before = site.digest()
     assert passing(site, packets) == wanted
-    assert "rules_map_0" in site.nft("list chain inet hafw_policy forward")
+    assert "@rules_map_0" in site.nft("list table inet hafw_policy")
     assert site.digest() == before
 
 
@@ -227,7 +227,7 @@ def test_a_long_chain_keeps_its_order_in_pieces(site):
         + f"rules:\n{idle}- {{services: one, action: drop}}\n{idle}"
         + "- {except_services: two, action: accept}",
     )
-    assert "forward_piece_1" in site.nft("list chain inet hafw_policy forward")
+    assert "_piece_1" in site.nft("list table inet hafw_policy")
     assert arrived(site, [1, 2, 3]) == [3]
 
 

@@ -78,7 +78,7 @@ def test_a_rule_in_a_verdict_map_is_named(site, family, more):
     rule = '- {{source: "{}", {}action: {}, comment: host {}}}\n'.format
     rules = [rule(udp(family, 1, 20 + n)[0], more, actions[n % 3], n) for n in range(30)]
     load(site, NAMES + "rules:\n" + "".join(rules))
-    assert "rules_map_0" in site.nft("list chain inet hafw_policy forward")
+    assert "@rules_map_0" in site.nft("list table inet hafw_policy")
     passed, events = reported(site, [udp(family, 1, 20 + n) for n in (3, 4, 5)], 2)
     assert passed == [0]
     assert [(event.action, event.rule, event.comment) for event in events] == [

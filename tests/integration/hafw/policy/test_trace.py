@@ -447,6 +447,19 @@ def test_by_default_only_refused_and_redirected_flows_go(gateway, family):
     assert reasons[led(80, 17)] == "it is translated differently"
 
 
+def test_a_long_policy_is_judged_and_traced_by_the_rules_of_its_zones(gateway):
+    rule = "- {{from: [lan, vpn], to: wan, source: 192.0.2.{}, tcp: 80, {}}}\n".format
+    endings = "action: drop", "action: reject, log: true", "action: accept, limit: 1/day"
+    new = "rules:\n" + "".join(rule(30 + n, endings[n % 3]) for n in range(30))
+    refused = [made(f"192.0.2.{host}", SERVER[4], 80) for host in (33, 34, 99)]
+    flows = {"stay": [made("192.0.2.35", SERVER[4], 80)], "go": refused}
+    compare(gateway, OPEN, new, **flows)
+    reasons = compare(gateway, OPEN, new, names_rules=True, **flows)
+    assert [reasons[flow] for flow in refused] == ["rules.3", "rules.4", "no rule accepts it"]
+    said = traced(gateway, f"tcp 192.0.2.34 {SERVER[4]} 80 --policy {gateway.run_root}/new.yaml")
+    assert said == "rejected: by rules.4 (new.yaml:7)"
+
+
 def test_new_translations_and_the_maps_of_nft_files_count(gateway):
     def spread(name, *hosts):
         targets = ", ".join(f"{at}0-{at}9 : 192.0.2.{n}" for at, n in enumerate(hosts, 1))

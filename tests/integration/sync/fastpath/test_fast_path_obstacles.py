@@ -16,7 +16,7 @@ from hafw.policy.loader.install import prepare
 from hafw.revisions.validation import check_file
 from sync.conntrack.requests import tcp_is_offloaded
 from sync.fastpath.manager import UNCHECKED_S_MAX
-from tests.bench.forward import LAB_CLUSTER, _with_segments
+from tests.bench.forward import LAB_CLUSTER, with_segments
 from tests.support.fast_path_checks import fast_path_interfaces, opened
 from tests.support.fast_path_comparison import machine
 from tests.support.fast_path_machines import ACCEPT, CLSACT, MIRROR, PARTS, Part, chain
@@ -25,7 +25,7 @@ from tests.support.paths import ROOT
 from tests.unit.sync.fastpath.test_fast_path import ENTRY, cluster_with
 
 pytestmark = [pytest.mark.integration, pytest.mark.system]
-THREE_SEGMENTS = _with_segments(load_cluster(LAB_CLUSTER), 3)
+THREE_SEGMENTS = with_segments(load_cluster(LAB_CLUSTER), 3)
 LAN_AND_WAN = {"lan0", "wan0", "hv1-lan", "hv1-wan"}
 TIMEOUT = "ct timeout short { protocol tcp; l3proto ip; policy = { established: 60 }; }"
 

@@ -26,8 +26,8 @@ def compiled_rules(rules):
 
 
 def test_equal_zones_and_services_are_compiled_once():
-    rules = compiled_rules(["from: lan, to: wan, services: ssh"] * 20)
-    assert len(rules) == 20
+    rules = compiled_rules(["from: lan, to: wan, services: ssh"] * 10)
+    assert len(rules) == 10
     assert len({id(part) for rule in rules for part in rule if "match" in part}) == 3
 
 

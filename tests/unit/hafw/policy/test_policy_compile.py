@@ -438,7 +438,7 @@ def test_sets_that_many_rules_repeat_are_shared_and_say_the_same():
     made = compile_policy(
         validate_policy(parse_document("p", text), LAB), LAB, "gw1", merged=False
     )
-    forward = rules(made, "hafw_policy", "forward")
+    forward = rules(made, "hafw_policy", "zones_forward_from_lan_to_wan")
     named = {
         c["add"]["set"]["name"]: c["add"]["set"]
         for c in made["nftables"]
