@@ -123,7 +123,8 @@ MISTAKES = (
         "hafw/policy/compiler/verdict_maps.py",
         "if first is rule or not rules[first.number].limit:",
         "if first:",
-        ORDER,
+        "tests/integration/hafw/policy/test_policy_rules.py"
+        "::test_a_packet_beyond_a_limit_in_a_map_meets_the_next_rule_for_its_key",
     ),
     Mistake(
         "compiler",

@@ -219,6 +219,15 @@ def test_host_rules_are_one_look_up_and_each_counts(site):
     assert "packets 1 " in line
 
 
+def test_a_packet_beyond_a_limit_in_a_map_meets_the_next_rule_for_its_key(site):
+    host = "- {{source: 192.0.2.{}, services: one, {}}}\n".format
+    endings = "limit: 1/day, action: drop", "limit: 2/day, action: accept", "action: reject"
+    rules = [host(number, ending) for ending in endings for number in range(10, 20)]
+    load(site, NAMES + "rules:\n" + "".join(rules) + "- {action: accept}")
+    assert passing(site, [udp(4, 1) for _ in range(5)]) == [1, 2]
+    assert "@rules_map_2" in site.nft("list table inet hafw_policy")
+
+
 def test_a_long_chain_keeps_its_order_in_pieces(site):
     idle = "- {services: ssh, action: accept}\n" * 999
     load(
