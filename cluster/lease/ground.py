@@ -2,7 +2,7 @@
 
 Every node has exactly one `Ground` at a time, which `ground_of` computes. Counting votes, the
 look, the status and its prediction all start from that value. `cluster.lease.pledges` makes the
-transitions between grounds, and docs/internals/overview.md has a table of them.
+transitions between grounds, and docs/internals/lease.md has a table of them.
 """
 
 from __future__ import annotations

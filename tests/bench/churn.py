@@ -7,6 +7,8 @@
    periodic refresh, or at once after a new epoch.
 4. An independent reader (`ct_compare`) compares both tables field by field.
 5. gw2 takes over. No real TCP connection may break, or still be liberal after 5 s.
+
+The test has 1,000,000 flows, and drops 1 % of the frames.
 """
 
 from __future__ import annotations

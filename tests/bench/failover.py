@@ -6,6 +6,23 @@ cluster is healthy. Each cut falls at a random point of the heartbeat or advert 
 
 A *series* is one system under one load. The load *starved* adds two busy loops per CPU at normal
 priority. The structs are the JSON output, so their field names are a contract.
+
+Outage. The client sends one UDP datagram per millisecond through SNAT, and the server answers
+each. The outage is the longest gap between two answers from the cut to the reconnection, with a
+resolution of 2 ms. With hafw, a TCP flow through SNAT must also survive. keepalived does not
+replicate connections.
+
+Split brain (`dual`). Every millisecond, an ARP request for the VIP is sent to both gateways, each
+at its own switch port. Two answers to one request count as a millisecond of split brain. For hafw,
+the deadlines of the gates are checked too.
+
+False takeovers. The benchmark counts the takeovers in one minute without a fault on the starved
+machine, and multiplies them by 60. A result of 0 therefore means fewer than 60 an hour.
+
+The disconnected node's processes keep running. A hafw node knows that it has lost its lease, but a
+keepalived node remains MASTER until it receives an advertisement. The lab is rebuilt for each
+system. Each part of the benchmark gets an equal share of the remaining time, and slow systems run
+last.
 """
 
 from __future__ import annotations
@@ -607,7 +624,7 @@ def main(
     Each system runs in its own lab. Time that a fast system does not need is given to the slower
     ones. Run nothing else meanwhile. Results are saved after each system and load, and are also
     shown after an interrupt. Exits 1 only if hafw lost a flow or had two ACTIVE nodes, or if a
-    measurement failed. docs/internals/measurements.md explains the figures.
+    measurement failed. tests/bench/failover.py explains the figures.
     """
     plan = FailoverPlan(
         parse_names(systems or ",".join(DEFAULT_SYSTEMS), tuple(SYSTEMS), "system"),

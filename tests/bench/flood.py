@@ -4,6 +4,38 @@ A large gateway forwards on many cores, but inserts replicas on one. To get that
 lab, the BACKUP's replication daemon is stopped for most of the time. A first lab measures how many
 flows hafw then replicates. Every system gets the same multiple of that rate, each time in a new
 lab.
+
+Signals stop that daemon for 44 of every 48 ms. The limit stays after a takeover and after the
+flood. The lease lasts one second, so that these pauses are short beside it. Each flood has a new
+lab, with IPv4, NAT and strict TCP.
+
+*The floods* are raw frames from the client and the server. An *unanswered* flow is one UDP
+datagram. An *answered* flow is a TCP connection that is closed right after its handshake. The
+*capacity* for each kind is the rate at which the limited BACKUP stores a burst of such flows, with
+hafw and without postponing. Every system then gets three times that rate. The run fails if a flood
+is more than a tenth too slow.
+
+- `hafw`: The replication has its default settings.
+- `hafw-control`: `sync.postpone` is `false`.
+- `peer-tuned`: keepalived and conntrackd are tuned as in bench-peers. Their ruleset reports only
+  assured flows, so unanswered flows are never replicated. keepalived's timeout counts as its
+  lease.
+- `peer`: The same pair gets all events, so it also replicates unanswered flows.
+
+- `unanswered`, `answered`: Four times a second, an idle and a busy TCP connection are opened
+  through SNAT, and a busy one through DNAT. After 10 s of flood, the ACTIVE node is cut off, and
+  the flood continues. A connection is lost if it fails, or if it gets no answer after the takeover
+  within 2 s plus the length of the outage. Unanswered flows expire after 5 s.
+- `cpu`: The CPU time of the ACTIVE node's replication daemon, minus what it uses when idle, is
+  divided by the number of unanswered flows in 4 s of a steady flood. The flows expire after 2 s,
+  so the figure includes both their start and their end. The baseline is hafw at the same rate,
+  without postponing and without the limit. The kernel's work to create and filter the events is
+  not counted.
+- `recovery`: An unanswered flood ends after 10 s without a failover, and its flows stay. The time
+  runs until both kernels have the same flows with the same translations. After a minute, the
+  number of differing flows is reported instead.
+
+The JSON also has the status of both hafw-syncd during each flood.
 """
 
 from __future__ import annotations
@@ -467,7 +499,7 @@ def main(
 
     Also measures the ACTIVE node's CPU time per flow, and the time until both tables are equal
     after a flood. Builds its own labs. Run nothing else meanwhile. Exits 1 only if hafw had two
-    ACTIVE nodes, or if a measurement failed. docs/internals/measurements.md describes the method.
+    ACTIVE nodes, or if a measurement failed. tests/bench/flood.py describes the method.
     """
     plan = FloodPlan(
         () if systems is None else parse_names(systems, FLOOD_SYSTEMS, "system"),

@@ -18,6 +18,12 @@ is the cost of sending them, and is subtracted from the others.
 Two gateways have the fast path. One uses it, and is charged with the work that hafw-syncd does for
 it after each burst. The other has no flow that may go fast. Flows that stay open are measured in
 the steady state: they are cached before the first round, and no cached decision expires.
+
+The plain ruleset has one forward chain and SNAT. The equivalent one adds a block list, source
+checks, helpers and the port forward. In the JSON, `figures` compares with the plain ruleset, and
+`baselines` with the others. TCP is strict everywhere. Client and server send raw frames from one
+CPU, and on veth a packet's whole way counts as CPU time of its sender. Each of 50 rounds has 2,100
+packets. The benchmark fails unless every packet arrives, with its address translated.
 """
 
 from __future__ import annotations
@@ -746,7 +752,7 @@ def main(rounds: int, json_file: Path | None, workloads: str = "") -> None:
 
     Reports the CPU time per packet for several kinds of traffic, for IPv4 and IPv6, with 2 and
     with 50 segments, and with the fast path. Uses private namespaces. Run nothing else meanwhile.
-    docs/internals/measurements.md explains the figures.
+    tests/bench/forward.py explains the figures.
     """
     chosen = parse_names(workloads, list(WORKLOADS), "workload") if workloads else tuple(WORKLOADS)
     run_benchmark(

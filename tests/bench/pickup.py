@@ -8,6 +8,10 @@ after the takeover. The control makes the same cuts while nothing is picked up.
 A cut drops all frames of the ACTIVE gateway in one transaction. The delay is on the WAN, in a
 relay that needs no netem. All connections of a kind go to one service, so hafwd always finds an
 example of their translation.
+
+A connection must complete both exchanges within 8 s of the cut. Each cut comes after 200 to
+300 ms of traffic, and lasts until the connections have been judged. The benchmark exits with code
+1 if hafw loses a connection, or if the control loses none.
 """
 
 from __future__ import annotations

@@ -2,6 +2,11 @@
 
 A daemon's figures include its root helper. For the baseline, all nodes are powered off, and the
 bare loops of `rest_floor` run on the same links, at the same pace and for the same time.
+
+All nodes share one machine, so a sender's time includes the work of the receiver's kernel, both
+for the daemons and for the floor. Voters send their heartbeats in step with the ACTIVE gateway
+(`cluster/lease/heartbeat_timer.py`). The floor's loops are not synchronized, so they wake up more
+often.
 """
 
 from __future__ import annotations
@@ -240,6 +245,6 @@ def main(seconds: float, segments: int, json_file: Path | None) -> None:
 
     A daemon's figures include its privileged helper process. The benchmark uses the lab, and
     powers the nodes off while it measures the minimal loop. Run nothing else meanwhile.
-    docs/internals/measurements.md explains the figures.
+    tests/bench/rest.py explains the figures.
     """
     run_benchmark(lambda say: run_rest_bench(seconds, segments, say), render_rest, json_file)

@@ -3,6 +3,11 @@
 Each cluster is a routed lab behind ECMP routers, with one shard for each gateway and the next
 gateway as its second candidate. Every shard gets the same translated TCP connections. As a
 control, the smallest cluster above two gateways runs again with all of them as candidates.
+
+The connections are translated TCP over IPv4, and exchange one byte each way. The tables are
+counted before the short connections begin. The links' routers then count IP bytes by UDP port for
+10 s. The CPU times are those of the daemons, and leave out the kernel's work for forwarding and
+relaying. The run fails if a connection fails or a group moves during the measurement.
 """
 
 from __future__ import annotations
@@ -286,7 +291,7 @@ def main(gateways: str, flows: int, rate: int, seconds: int, json_file: Path | N
     """Measure each gateway's table, traffic and CPU time as gateways are added.
 
     Each gateway holds one shard and gets the same load. Builds its own routed labs. Run nothing
-    else meanwhile. docs/internals/measurements.md explains the figures.
+    else meanwhile. tests/bench/scale.py explains the figures.
     """
     sizes = sorted(map(int, parse_names(gateways, SIZES, "cluster size")))
     load = ShardLoad(flows, rate, seconds)

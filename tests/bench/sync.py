@@ -2,7 +2,39 @@
 
 Each figure is compared with conntrackd or with a *floor*, which is a C loop that does only the
 unavoidable kernel work. Targets are printed with the figures, but a missed target does not fail
-the run. docs/internals/measurements.md explains how to read the results.
+the run.
+
+Setup. Two gateways run in namespaces, each with a real `hafw-syncd`. There are two sync links, a
+client and a server. The benchmark uses no lease, and assigns the roles by datagram. For both hafw
+and conntrackd, the sending daemon (the owner) is pinned to the first CPU, and the receiving daemon
+(the replica) to the second. Only the part `power-cut` builds the lab. `sync.postpone` is `false`,
+so that every flow of a burst is replicated at once.
+
+Flows. The flows are IPv4 TCP connections that are ESTABLISHED and ASSURED, with SNAT to the VIP.
+Each causes one event. `tests/bench/ctbench.c` creates them through ctnetlink. One system call
+creates 64 flows at full speed, or the flows of one millisecond at a fixed rate. The part `packets`
+instead creates each flow with one UDP packet.
+
+*CPU time* is the time of the process, minus what it uses when idle. Work that the kernel does for
+the process in interrupts is not counted. *Memory* is the growth of the process's PSS.
+
+- CPU per event: The sending daemon's CPU time is divided by the number of flows. Floor: A C loop
+  receives the same events, 64 per system call, without parsing them.
+- CPU per entry: The receiving daemon's CPU time is divided by the number of flows. Floor: Prebuilt
+  requests create the same entries, 64 per system call. A listening socket's filter drops the
+  resulting events.
+- flows/s: The rate is raised in steps and then bisected. A rate passes if no event is lost, both
+  tables are equal, and the last entry arrives in time.
+- bytes per new flow: The datagrams on the first sync link are measured at a fixed rate, and their
+  overhead is divided among the flows. conntrackd's figure includes its acknowledgements.
+- event to entry: The kernel's timestamps of the event on the two gateways are compared.
+- snapshot: gw2's hafw-syncd starts with an empty table. Floor: The loop of "CPU per entry" is
+  measured in elapsed time instead of CPU time.
+- takeover: The old owner is killed, and the new one is given its role. Both times include changing
+  a route.
+- successor: Three gateways run without CPU pinning. The ACTIVE one is killed, and the second is
+  given its role. When the second has adopted the replicas, the first starts with an empty table.
+- power cut: The power cut of bench-failover is repeated with replicas in the table.
 """
 
 from __future__ import annotations
@@ -969,7 +1001,7 @@ def main(
     """Compare the cost of replication with that of conntrackd, and of the kernel's work alone.
 
     Uses private namespaces; only power-cut needs the lab. Run nothing else meanwhile. Exits 1 only
-    if a measurement failed. docs/internals/measurements.md explains the figures.
+    if a measurement failed. tests/bench/sync.py explains the figures.
     """
     sizes = QUICK if quick else SyncBenchSizes()
     sizes = replace(

@@ -2,6 +2,20 @@
 
 A `FailoverCluster` is a whole failover system in the lab, for bench-failover and bench-peers. A
 `Replicator` is only a pair of replication daemons on a `SyncTestbed`, for bench-sync.
+
+In bench-failover, keepalived is version 2.2.7 from Debian 12, tuned for its best result. It uses
+VRRPv3, one sync group for LAN and WAN, `use_vmac`, the priorities 254 and 253, 5 gratuitous ARPs
+at once, and `nopreempt`. It runs at real-time priority 50 with locked memory. `vrrp_rlimit_rttime`
+is 1 s, because with the default of 10 ms the kernel kills keepalived on a busy machine. Only
+IPv4 is measured. keepalived's floor is three advertisement intervals plus the surviving node's
+skew time.
+
+In bench-sync, conntrackd is version 1.4.7 from Debian 12, tuned for its best result. It is
+measured in the modes FTFW (reliable) and NOTRACK. Both have `DisableExternalCache yes`, and
+NOTRACK also has `DisableInternalCache yes`. conntrackd uses multicast on one sync link, socket
+buffers of 64 MB, and a netlink buffer of 64 MB that may grow to 256 MB. It has a `HashSize` of a
+quarter of the flows, `ResendQueueSize 262144`, and no logging. Its filter accepts TCP and UDP, and
+excludes 127.0.0.1.
 """
 
 from __future__ import annotations

@@ -5,6 +5,12 @@ makes no difference to a packet. Each packet begins a UDP flow from the LAN to t
 the last rule accepts it. The same rules are measured in hafw, and in a plain nft gateway with a
 chain for each source zone. In each round, all gateways get the same burst in turn. The time that
 sending takes is subtracted, and the result is the median of the rounds' ratios.
+
+There are 40 rounds, with IPv4 and without the fast path. The time includes the new conntrack entry
+and SNAT. The other rules are drawn with a fixed seed, and each names a destination host and a
+port. Of these rules, 20 % have a source host, 20 % a named list and 20 % a port range. 10 %
+reject, 10 % drop, 10 % log and 5 % have a limit. The plain gateway finds the chain by a verdict
+map of the incoming interface.
 """
 
 from __future__ import annotations
