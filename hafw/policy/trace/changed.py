@@ -452,6 +452,7 @@ class PacketTester(_FlowTester):
 
     def __init__(self, sandbox: Sandbox, batch: bytes) -> None:
         super().__init__(sandbox, SampleRuleset(batch), [])
+        self._batch = batch
 
     def _send(self, way: str, orig: Tuple, packet: bytes, mac: bytes) -> bool:
         """Send one attempt. Raises KernelError, so that a lost packet is not taken as refused."""
@@ -460,15 +461,36 @@ class PacketTester(_FlowTester):
         return True
 
     def _test_all(self, arrivals: list[Arrival]) -> Iterator[_FlowTest]:
-        """Test each packet until it passes or no attempt is left, and yield the results."""
+        """Test each packet until it passes or no attempt is left, and yield the results.
+
+        Those that have met two branches with one slot are repeated, as in `_test_flows`.
+        """
         for start in range(0, len(arrivals), PACKETS_AT_ONCE):
-            cases = []
-            for way, packet, ttl in arrivals[start : start + PACKETS_AT_ONCE]:
-                entry = FlowEntry(FlowKey(0, packet), inverse(packet), 0)
-                cases.append(_FlowTest(entry, [(way, {})], ttl=ttl))
-            while waiting := [case for case in cases if case.tries]:
-                self._send_attempts(waiting)
+            some = arrivals[start : start + PACKETS_AT_ONCE]
+            cases = list(map(self._test_of, some))
+            for rounds_left in reversed(range(ROUNDS_MAX)):
+                while waiting := [case for case in cases if case.tries]:
+                    self._send_attempts(waiting)
+                again = [
+                    at for at, case in enumerate(cases) if case.shares_slots and not case.fits
+                ]
+                if not (again and rounds_left):
+                    break
+                self._set_apart({number for at in again for number in cases[at].reached})
+                for at in again:
+                    cases[at] = self._test_of(some[at])
             yield from cases
+
+    def _test_of(self, arrival: Arrival) -> _FlowTest:
+        """Start the test of a packet."""
+        entry = FlowEntry(FlowKey(0, arrival.packet), inverse(arrival.packet), 0)
+        return _FlowTest(entry, [(arrival.way, {})], ttl=arrival.ttl)
+
+    def _set_apart(self, numbers: set[int]) -> None:
+        """Load the ruleset again, with slots of their own for these branches."""
+        ruleset = SampleRuleset(self._batch, apart=sorted(numbers))
+        self._tags = ruleset.tags
+        self._twin.load(ruleset.batch, [])
 
     def fates(self, arrivals: list[Arrival]) -> Iterator[PacketFate]:
         """Yield the fate of each packet."""

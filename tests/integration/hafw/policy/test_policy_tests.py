@@ -126,6 +126,14 @@ def test_limits_and_times_do_not_decide_the_result(check):
     assert "passes when a limit, a time" in check([GUESTS], [past])
 
 
+def test_limits_that_a_packet_does_not_meet_leave_its_result_certain(check):
+    met = "from: guest, to: lan, tcp: 22, limit: 1/hour, action: drop"
+    others = [
+        f"from: dmz, to: lan, tcp: {port}, limit: 1/hour, action: drop" for port in range(1, 41)
+    ]
+    assert check([GUESTS], [met, *others, met.replace("hour", "day")]) == ""
+
+
 def test_a_narrower_test_is_an_exception_and_an_equal_one_is_not(check):
     rules = ["from: lan, tcp: 25, action: reject", "from: lan, to: [wan, vpn], action: accept"]
     wide = "from: lan, to: [wan, vpn], expect: accepted"
