@@ -17,6 +17,7 @@ _FIXED = _NO_ADDRESSES | {
 _DHCP = _NO_ADDRESSES | {
     "providers.cable": _LINE
     | {"dhcp": True, "delegate": {"lan": 1}, "prefix_length": 56, "group": "main"}
+    | {"client_id": "office", "vendor_class": "router", "duid": f"00:03:00:01:{MAC}"}
 }
 LIVE_PROVIDERS = [
     edited(START, {"groups.main.on_role": [], "damping.losses": 0}, edit)
