@@ -147,8 +147,9 @@ def summary(document: StatusDocument) -> str:
 
 
 def worst_first(document: StatusDocument) -> list[ProblemRow]:
-    """Return the problems, starting with those that the verdict names as its causes."""
-    causes = {(row["scope"], row["code"]) for row in document["verdict"]["needs"]}
+    """Return the problems, starting with those that cause an outage."""
+    lost = [row for row in document["verdict"]["needs"] if row["state"] == "outage"]
+    causes = {(row["scope"], row["code"]) for row in lost}
     return sorted(
         document["problems"], key=lambda row: (row["scope"], row.get("code")) not in causes
     )

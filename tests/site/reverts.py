@@ -61,7 +61,7 @@ REVERTS = {
         "hafw/features/network/forwarded_links.py": {"return self._found": "return []"},
     },
     "reply-to-sender": {
-        "hafw/features/network/sightings.py": {"self._senders.update(senders, now=now)": "pass"},
+        "hafw/features/network/sightings.py": {"self._senders.update(found, now=now)": "pass"},
     },
     "drain-to-a-dead-port": {
         "hafw/cli/node.py": {

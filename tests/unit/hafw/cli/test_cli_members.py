@@ -15,10 +15,12 @@ from hafw.base.ipc.messages import ProposeReply
 from hafw.base.paths import NodePaths
 from hafw.cli import members
 from hafw.cli import node as node_commands
+from hafw.cli import status as status_command
 from hafw.cli.main import cli
 from hafw.cli.show.outcome import outcome
 from hafw.runtime.clients.client import LocalClient
 from hafw.runtime.clients.raft import RaftClient
+from hafw.status import departure
 from hafw.tools.setup.node_files import NodeFiles
 from tests.support.node_facts import FOUNDED, IDS, ROOT, acting, agreed, raft
 
@@ -71,6 +73,8 @@ class Cluster:
             ),
             (members, "node_namespace", lambda *_: nullcontext()),
             (members, "collect", lambda _: {"problems": self.problems, "reports": self.reports()}),
+            (status_command, "collect", lambda _: {"verdict": {"state": "online"}}),
+            (departure, "why_not_a_successor", lambda *_: ""),
             (members, "read_roll", lambda _: None),
             (members, "JoinServer", Server),
             (members, "VOTE_S", 0.0),

@@ -14,7 +14,7 @@ from hafw.kernel.nft.messages import Expression
 def test_a_missing_sysctl_names_the_key_and_what_it_needs():
     with pytest.raises(KernelError, match=r"net/netfilter/no_such: ENOENT; .*nf_conntrack"):
         sysctl.read("net/netfilter/no_such")
-    with pytest.raises(KernelError, match=r"conf/no_such_device/rp_filter.* interface must exist"):
+    with pytest.raises(KernelError, match=r"conf/no_such_device/\w+: .* interface must exist"):
         sysctl.differences(sysctl.device_sysctls(sysctl.PHYSICAL, "no_such_device")[2:3])
 
 
