@@ -1,4 +1,4 @@
-"""The interfaces and addresses by which a BACKUP uses a provider's line (ADR 0086). Pure."""
+"""The interfaces and addresses by which a BACKUP uses a provider's line (ADR 0085). Pure."""
 
 from __future__ import annotations
 

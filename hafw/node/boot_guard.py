@@ -1,4 +1,4 @@
-"""Keep a gateway closed whenever it has no policy (hafw-boot.service, ADR 0102). Shell::
+"""Keep a gateway closed whenever it has no policy (hafw-boot.service, ADR 0067). Shell::
 
     python -m hafw.node.boot_guard --node gw1 --config /etc/hafw/cluster.yaml --boot
 

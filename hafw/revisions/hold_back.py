@@ -1,4 +1,4 @@
-"""Decide whether a gateway that has started alone must wait for a revision (ADR 0102). Pure.
+"""Decide whether a gateway that has started alone must wait for a revision (ADR 0067). Pure.
 
 Raft has the step of the newest decision, but not its files. With the witness, a gateway can
 therefore learn that its own revision is outdated, but not what the later one forbids.

@@ -1,4 +1,4 @@
-"""End the flows that a lasting change of the policy or of a live list refuses (ADR 0100). Shell.
+"""End the flows that a lasting change of the policy or of a live list refuses (ADR 0067). Shell.
 
 Each gateway records what has changed, whoever has changed it. It then judges the flows that only
 it has, and those of the groups that it holds. hafw-syncd removes the replicas and the fast path's
@@ -183,7 +183,7 @@ class RefusedFlows(Reconciler):
         return record.widens == before.pack
 
     def _record_repair(self) -> None:
-        """Record that flows may have got in past the policy (ADR 0102)."""
+        """Record that flows may have got in past the policy (ADR 0067)."""
         self._record(was_unfiltered=True)
 
     def _take(self, options: FlowOptions) -> None:

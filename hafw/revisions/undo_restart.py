@@ -1,4 +1,4 @@
-"""Restart a node whose trial is over, if no rolling restart does so (ADR 0061). Shell.
+"""Restart a node whose trial is over, if no rolling restart does so (ADR 0042). Shell.
 
 A rolling restart needs a healthy cluster, and the revision on trial may be what has broken it.
 """

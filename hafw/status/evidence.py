@@ -1,4 +1,4 @@
-"""What the nodes' reports say about the outcome of a failover (ADR 0072). Pure.
+"""What the nodes' reports say about the outcome of a failover (ADR 0021). Pure.
 
 The conditions that are listed here make no gateway unfit, so the lease does not know of them. To
 let another condition withdraw the promise of `hafwctl status`, add it to one of the lists.

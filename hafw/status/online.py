@@ -1,4 +1,4 @@
-"""The verdict: whether hosts have their router, Internet and name service (ADR 0072). Pure.
+"""The verdict: whether hosts have their router, Internet and name service (ADR 0021). Pure.
 
 The catalogue says what a condition takes away from the hosts (`Kind.takes`). Each gateway judges
 by its own conditions what hosts get from it (`judge_gateway`), and puts that into its report. The

@@ -1,4 +1,4 @@
-"""Tell which service a group would lose on another gateway (ADR 0072). Pure.
+"""Tell which service a group would lose on another gateway (ADR 0021). Pure.
 
 The promise of `hafwctl status`, moves and drains all ask `service_loss`, so that they agree.
 """

@@ -6,7 +6,7 @@ The reports add whom each node hears (`hafw.status.connectivity`), and what woul
 
 A segment is lost at one gateway's port, with everything else that uses the port. A link is lost in
 that way too, or for all nodes at once. A loss is survived if no published flow is lost, and some
-node that is no worse than the holder forwards the group afterwards (ADR 0072).
+node that is no worse than the holder forwards the group afterwards (ADR 0021).
 """
 
 from __future__ import annotations

@@ -214,7 +214,7 @@ class BootedLab(Connections):
         self.lab.silence(name)
         self.active.off()
         if (self.active.disk / "lower").exists():
-            self.active.prepare("nft flush ruleset")  # An older nft can crash on it (ADR 0023).
+            self.active.prepare("nft flush ruleset")  # An older nft can crash on it (ADR 0006).
         self.lab.power_off(name)
         lost = "ip -$v route flush proto 104; ip -$v address flush dev lo scope global"
         self.lab.spawn(name, ["sh", "-c", f"for v in 4 6; do {lost}; done"]).wait()

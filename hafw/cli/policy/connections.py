@@ -1,4 +1,4 @@
-"""What `hafwctl config` asks for and says about live connections (ADR 0100).
+"""What `hafwctl config` asks for and says about live connections (ADR 0067).
 
 hafwd ends the connections that a change refuses. The modules that judge them are slow to import.
 """

@@ -1,4 +1,4 @@
-"""Notice that this gateway forwards the packets of another gateway's link (ADR 0072). Shell.
+"""Notice that this gateway forwards the packets of another gateway's link (ADR 0021). Shell.
 
 Such a link fails with this gateway, just when the other one needs its votes. The ends of routed
 links are in cluster.yaml, and the gateways report the ends of their tunnels. Flows are looked up

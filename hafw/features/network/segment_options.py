@@ -130,7 +130,7 @@ class SegmentOptions(Reconciler):
         return errors[0] if errors else ""
 
 
-# ---- Remember whether the hosts of a segment in `own_mac` follow a move (ADR 0072) --------------
+# ---- Remember whether the hosts of a segment in `own_mac` follow a move (ADR 0021) --------------
 # Only the gateway that a group has left can tell, because outdated hosts keep sending to its MAC.
 # Each departure is therefore a *trial*. Its result is stored, and only another trial replaces it.
 

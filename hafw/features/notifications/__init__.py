@@ -1,1 +1,1 @@
-"""Notifications of failovers and conditions (ADR 0057)."""
+"""Notifications of failovers and conditions (ADR 0021)."""

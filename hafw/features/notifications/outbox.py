@@ -1,7 +1,7 @@
 """The events that wait for one receiver, and the receipts of those that it has. Pure.
 
 Every gateway queues every event, and waits for its turn. A gateway that has delivered an event
-puts a receipt into its report, and the others then drop their copies (ADR 0057).
+puts a receipt into its report, and the others then drop their copies (ADR 0021).
 
 The events of a message that the receiver has refused step aside: later events pass them, and they
 are repeated one at a time. An event is given up only if the receiver accepts other messages.

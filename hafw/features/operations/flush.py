@@ -1,4 +1,4 @@
-"""Find the live flows that a change of the policy or of a list ends (ADR 0100). Shell."""
+"""Find the live flows that a change of the policy or of a list ends (ADR 0067). Shell."""
 
 from __future__ import annotations
 

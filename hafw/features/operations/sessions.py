@@ -1,4 +1,4 @@
-"""Tell hafwd which ssh session makes a change, so that the change spares it (ADR 0100). Shell."""
+"""Tell hafwd which ssh session makes a change, so that the change spares it (ADR 0067). Shell."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Decide whether this gateway's port to a provider is dead (ADR 0086). Pure.
+"""Decide whether this gateway's port to a provider is dead (ADR 0085). Pure.
 
 A BACKUP sends a probe each second, and the ACTIVE gateway answers it. If that fails, either port
 may be dead, and the provider decides which: the ACTIVE gateway's port works if its line does.

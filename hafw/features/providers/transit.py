@@ -1,4 +1,4 @@
-"""Give a BACKUP the Internet through the ACTIVE gateway, and test the ports (ADR 0086). Shell.
+"""Give a BACKUP the Internet through the ACTIVE gateway, and test the ports (ADR 0085). Shell.
 
 ::
 

@@ -1,4 +1,4 @@
-"""Set up the transit interfaces, and route a BACKUP's own traffic through them (ADR 0086). Shell.
+"""Set up the transit interfaces, and route a BACKUP's own traffic through them (ADR 0085). Shell.
 
 A BACKUP has the routes of its lines, but their gate is closed. So these ip rules precede those of
 `hafw.features.uplinks.own_route`, and like them they ignore lookups with the mark `PAST_DETOUR`::

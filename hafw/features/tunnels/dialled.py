@@ -1,4 +1,4 @@
-"""Read and write which VIP each peer of a tunnel has dialled (ADR 0091). Shell.
+"""Read and write which VIP each peer of a tunnel has dialled (ADR 0062). Shell.
 
 The kernel records that in sets of the ruleset (`hafw.policy.compiler.dialled`). The ACTIVE gateway
 reads them for its reports, and the other gateways write the reported VIPs into their own sets.

@@ -1,4 +1,4 @@
-"""The component that keeps tunnels' traffic off all other interfaces (ADR 0103). Shell.
+"""The component that keeps tunnels' traffic off all other interfaces (ADR 0062). Shell.
 
 It learns the tunnels' networks from this gateway and from the others, because a BACKUP may lack a
 tunnel that it must guard from the moment of a takeover. It also ends the flows of removed peers.

@@ -1,4 +1,4 @@
-"""Remember which networks belong to tunnels, also while no route says so (ADR 0103). Pure.
+"""Remember which networks belong to tunnels, also while no route says so (ADR 0062). Pure.
 
 A network is *claimed* while a gateway routes it into a tunnel, or the revision asks for that.
 It is remembered beyond that, because the end of a route is exactly when traffic would leak.

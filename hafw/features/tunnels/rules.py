@@ -1,4 +1,4 @@
-"""Keep the traffic for tunnels' networks off all other interfaces (ADR 0103). Shell.
+"""Keep the traffic for tunnels' networks off all other interfaces (ADR 0062). Shell.
 
 A network of the main table gets two ip rules, which precede those of uplinks::
 

@@ -1,4 +1,4 @@
-"""Find the networks that this gateway's routes and files lead into tunnels (ADR 0103). Shell."""
+"""Find the networks that this gateway's routes and files lead into tunnels (ADR 0062). Shell."""
 
 from __future__ import annotations
 

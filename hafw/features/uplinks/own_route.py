@@ -1,4 +1,4 @@
-"""Route the gateway's own traffic around an uplink that is down (ADR 0090). Shell.
+"""Route the gateway's own traffic around an uplink that is down (ADR 0062). Shell.
 
 While the system's default route leads to such an uplink, two ip rules precede the main table::
 

@@ -1,4 +1,4 @@
-"""The tables that close a gateway while it has no policy, or an outdated one (ADR 0102).
+"""The tables that close a gateway while it has no policy, or an outdated one (ADR 0067).
 
 ================ ================================================================================
 hafw_boot        No policy is loaded. Nothing is forwarded. Of the incoming flows, only TCP

@@ -1,7 +1,7 @@
 """The file in which a gateway keeps the rolling restart or upgrade that it leads. Shell.
 
 A restart's file is in /run. It outlasts hafwd, but not a boot: nodes must not restart because of a
-command of long ago. An upgrade reboots its leader, so its file is on the disk (ADR 0097). If the
+command of long ago. An upgrade reboots its leader, so its file is on the disk (ADR 0042). If the
 disk is full, that file moves to /run too.
 """
 

@@ -1,4 +1,4 @@
-"""The worker process that keeps a gateway's latest refused packets for the API (ADR 0038). Shell.
+"""The worker process that keeps a gateway's latest refused packets for the API (ADR 0006). Shell.
 
 It runs only while clients ask, and gives way to `hafwctl log`. A connection to its socket sends
 one byte: `STOP`, or any other to get the packets.

@@ -2,7 +2,7 @@
 
 A WireGuard peer adopts the source of each packet as its endpoint, and a peer behind NAT receives
 nothing from another address. For a device with `vip_port`, one set for each VIP therefore holds
-the addresses and ports that last sent to that VIP (ADR 0091). hafwd copies the sets to the other
+the addresses and ports that last sent to that VIP (ADR 0062). hafwd copies the sets to the other
 gateways (`hafw.features.tunnels.dialled`).
 
 A provider that is an uplink has one such set for IPv4. Its address changes, so hafwd keeps that in

@@ -1,4 +1,4 @@
-"""The sets that hold the peers which have dialled a VIP or a provider (ADR 0091). Pure.
+"""The sets that hold the peers which have dialled a VIP or a provider (ADR 0062). Pure.
 
 hafwd reads and writes these sets, and must not load the compiler and the policy's schema for that.
 Their rules are therefore in `hafw.policy.compiler.dialled`.

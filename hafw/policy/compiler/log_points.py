@@ -5,7 +5,7 @@ the rule. It follows all matches of its rule, so a packet that is merely accepte
 one. Without a reader the kernel returns from it at once (nfnetlink_log.c: nfulnl_log_packet).
 
 The elements of a verdict map share one log point for each action. Its prefix describes the map's
-key, so that the reader can look the rule up (ADR 0038).
+key, so that the reader can look the rule up (ADR 0006).
 """
 
 from __future__ import annotations

@@ -602,7 +602,7 @@ def _accept_translated(
 # nftables cannot add, and its registers do not outlast a rule. These chains therefore compute the
 # new address bit by bit in the header of a flow's first packet, and end with ``snat to ip6 saddr``
 # or ``dnat to ip6 daddr``. Conntrack has recorded the original address by then, so the result is
-# an ordinary NAT entry (ADR 0082).
+# an ordinary NAT entry (ADR 0006).
 
 
 def add_mapping_chains(

@@ -1,7 +1,7 @@
 """Record in each flow's ct mark which rule accepted it, for `accounting`. Pure.
 
 The rule's number is stored in user bits of the ct mark that the policy leaves free. No other field
-is both replicated at no cost and reported when an entry ends (ADR 0029). The number is a hash of
+is both replicated at no cost and reported when an entry ends (ADR 0021). The number is a hash of
 the rule's name, so it usually survives changes to other rules.
 
 =========== ===============================================================================

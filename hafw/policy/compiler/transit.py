@@ -1,4 +1,4 @@
-"""The rules of table hafw_policy for a BACKUP's own traffic to a provider (ADR 0086). Pure.
+"""The rules of table hafw_policy for a BACKUP's own traffic to a provider (ADR 0085). Pure.
 
 =============== ==============================================================================
 to_transit      On the BACKUP, before the rules from `self`: what must never take this way.

@@ -1,4 +1,4 @@
-"""Rewrite a load so that it keeps unchanged limits, counters and live lists (ADR 0037).
+"""Rewrite a load so that it keeps unchanged limits, counters and live lists (ADR 0006).
 
 A prepared transaction deletes table hafw_policy and creates it again. The rewritten one deletes
 the table's contents instead, except for the sets and objects that hold state and that the new

@@ -2,5 +2,5 @@
 
 nft parses them in an empty namespace that already has hafw's tables, with the cluster's facts
 defined as variables. The result in the kernel is checked, then copied to the node with the rest of
-the ruleset in one transaction (ADR 0023).
+the ruleset in one transaction (ADR 0006).
 """

@@ -105,7 +105,7 @@ class Revision(msgspec.Struct, frozen=True):
 
 
 class FlowOptions(msgspec.Struct, frozen=True):
-    """What an operator wants for the connections that a change refuses (ADR 0100)."""
+    """What an operator wants for the connections that a change refuses (ADR 0067)."""
 
     keep: bool = False
     sessions: tuple[str, ...] = ()

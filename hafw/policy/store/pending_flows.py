@@ -1,4 +1,4 @@
-"""``RUN/flows``: the changes whose refused flows a gateway has yet to end (ADR 0100). Shell.
+"""``RUN/flows``: the changes whose refused flows a gateway has yet to end (ADR 0067). Shell.
 
 The directory outlives a restart of hafwd, but not the conntrack table that it describes.
 """

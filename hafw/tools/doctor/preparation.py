@@ -1,4 +1,4 @@
-"""Select the findings that `hafwctl setup` offers to fix before hafwd first starts (ADR 0099)."""
+"""Select the findings that `hafwctl setup` offers to fix before hafwd first starts (ADR 0042)."""
 
 from __future__ import annotations
 
