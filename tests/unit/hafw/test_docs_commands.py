@@ -16,7 +16,7 @@ from hafw.cli.main import cli
 ROOT = Path(__file__).resolve().parents[3]
 REFERENCES = (
     "backup", "conflicts", "failover", "keepalived", "flows", "logs",
-    "membership", "network", "replication", "revisions", "rules", "scripting", "security",
+    "network", "replication", "revisions", "rules", "scripting", "security",
     "self-test", "sizing",
 )  # fmt: skip
 PAGES = [
