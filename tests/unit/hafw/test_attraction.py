@@ -167,6 +167,7 @@ MAY_KNOW = {
     "hafw.features.selftest.reach": "knows on which segments probes leave from the virtual MAC",
     "hafw.cli.setup_command": "takes the option --vrid",
     "hafw.cli.setup_questions": "asks for the VRID",
+    "hafw.features.providers.system_clients": "keeps network managers off the virtual interfaces",
 }
 MAY_KNOW_PACKAGES = {
     "hafw.kernel": "encodes every link type, parses VRRP and reports other users of a VRID",
