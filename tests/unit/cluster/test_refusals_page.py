@@ -1,4 +1,4 @@
-"""Test that docs/reference/refusals.md matches the counters and log events in the code."""
+"""Test that docs/internals/refusals.md matches the counters and log events in the code."""
 
 import re
 from pathlib import Path
@@ -8,7 +8,7 @@ import pytest
 from cluster.refusals import LEASED_REFUSALS, RAFTD_REFUSALS
 
 ROOT = Path(__file__).resolve().parents[3]
-PAGE = ROOT / "docs/reference/refusals.md"
+PAGE = ROOT / "docs/internals/refusals.md"
 SOURCES = {"leased": "cluster", "raftd": "cluster", "syncd": "sync"}
 
 

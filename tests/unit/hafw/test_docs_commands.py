@@ -15,8 +15,8 @@ from hafw.cli.main import cli
 
 ROOT = Path(__file__).resolve().parents[3]
 REFERENCES = (
-    "backup", "conflicts", "failover", "keepalived", "flows", "logs",
-    "network", "replication", "revisions", "rules", "scripting", "security",
+    "conflicts", "failover", "keepalived", "flows", "logs",
+    "network", "replication", "revisions", "rules", "scripting",
     "self-test", "sizing",
 )  # fmt: skip
 PAGES = [
