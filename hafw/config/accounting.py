@@ -41,7 +41,9 @@ class Collector(Model):
 
 
 class AccountingConfig(Model):
-    """Settings for recording forwarded flows and logged packets ([accounting](accounting.md))."""
+    """Settings for recording forwarded flows and logged packets
+    ([guide](../operating/record-flows.md)).
+    """
 
     folder: str | None = Field(
         None,

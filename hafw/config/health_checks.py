@@ -134,8 +134,8 @@ class InterfaceCheck(Model):
 
 
 class CheckConfig(Model):
-    """A test that each gateway repeats ([manual](checks.md)). It has exactly one of `command`,
-    `tcp`, `http`, `ping` and `interface`.
+    """A test that each gateway repeats ([guide](../operating/checks.md)). It has exactly one of
+    `command`, `tcp`, `http`, `ping` and `interface`.
     """
 
     command: CommandCheck | None = Field(None, description="Run a command.")

@@ -32,8 +32,8 @@ OWN_PACKET_MARKS = range(HANDOVER_MARK, HANDOVER_MARK + 4)
 
 
 class Uplink(Model):
-    """A connection to the Internet ([recipes](nat.md#several-uplinks)). Replies leave through the
-    uplink that the request arrived on.
+    """A connection to the Internet ([guide](../operating/second-provider.md)). Replies leave
+    through the uplink that the request arrived on.
     """
 
     segment: SegmentName = Field(

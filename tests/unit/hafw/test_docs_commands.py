@@ -15,7 +15,7 @@ from hafw.cli.main import cli
 
 ROOT = Path(__file__).resolve().parents[3]
 REFERENCES = (
-    "conflicts", "failover", "keepalived", "flows", "logs",
+    "conflicts", "failover", "keepalived", "notifications",
     "network", "replication", "revisions", "rules", "scripting",
     "self-test", "sizing",
 )  # fmt: skip

@@ -20,6 +20,9 @@ from tests.support.nat_cases import at, cluster_text
 from tests.support.paths import ROOT
 
 PAGE = (ROOT / "docs/reference/nat.md").read_text()
+UPLINKS_PAGE = (ROOT / "docs/operating/second-provider.md").read_text()
+RECIPES = re.findall(r"(?ms)^```yaml\n(?!# )(.*?)^```", PAGE + UPLINKS_PAGE)
+"""The blocks that start with a file's name need providers (test_policy_providers.py)."""
 TEXT = cluster_text().replace("wan: [", "wan: [198.51.100.252, 198.51.100.253, ")
 ONE, TWO = (
     validate(parse_document("c", at(TEXT + more, 4)), ClusterConfig)
@@ -152,7 +155,7 @@ def test_what_is_warned_of(cluster, text, words):
     assert all(words in warning for warning in warnings)
 
 
-@pytest.mark.parametrize("text", re.findall(r"(?s)```yaml\n(.*?)```", PAGE), ids=len)
+@pytest.mark.parametrize("text", RECIPES, ids=len)
 def test_the_recipes_pass_without_a_warning(text):
     cluster = SINGLE_VIP if "dnat:" in text else ONE
     assert policy_warnings(read(text, cluster), cluster) == []

@@ -1,9 +1,12 @@
 """Test the checks, the hash and the changing sets of a policy for a site with `providers`."""
 
 import asyncio
+import json
+import re
 from ipaddress import IPv6Address, IPv6Network, ip_interface
 
 import pytest
+from ruamel.yaml import YAML
 
 from hafw.base.paths import NodePaths
 from hafw.config.load import load_cluster
@@ -12,6 +15,8 @@ from hafw.features.uplinks.line_state import LineState
 from hafw.policy.store.line_addresses import LineAddresses, is_line_set, set_elements
 from hafw.policy.store.line_sets import saved_lines
 from hafw.revisions.validation import check_without_tests
+from tests.support.booted_lab import added
+from tests.support.paths import ROOT
 from tests.support.provider_site import CABLE, CLUSTER, FIXED_CLUSTER
 
 ZONES = "zones: {lan: [lan], guest: [guest], wan: [cable, dsl]}\nuplinks: {cable: {}, dsl: {}}\n"
@@ -32,6 +37,20 @@ def test_a_plain_site_has_no_remarks_and_its_summary_names_the_providers(tmp_pat
     assert not [note for note in report.also.notes if "wan" in note or "modem" in note]
     assert {"provider cable", "provider dsl"} <= dict(report.facts).keys()
     assert "devices" not in dict(report.facts)
+
+
+def test_the_guide_to_a_second_provider_leaves_a_policy_without_a_warning(tmp_path):
+    load = YAML(typ="safe").load
+    one_line = "".join(line for line in CLUSTER.splitlines(True) if "modem" not in line)
+    policy = "zones: {lan: [lan], wan: [cable]}\nnat: {masquerade: [{from: lan, to: wan}]}"
+    files = {"cluster": load(one_line), "policy": load(policy)}
+    page = (ROOT / "docs/operating/second-provider.md").read_text()
+    for name, block in re.findall(r"(?s)```yaml\n *# (\w+).yaml\n(.*?)```", page):
+        files[name] = added(files[name], load(block))
+    assert files["cluster"]["providers"] == load(CLUSTER)["providers"]
+    report = check(tmp_path, json.dumps(files["policy"]), json.dumps(files["cluster"]))
+    assert report.ok, report.lines
+    assert not report.also.warnings
 
 
 @pytest.mark.parametrize(
