@@ -221,7 +221,7 @@ def add(
     Run this on a gateway. If that gateway is ACTIVE at the time, the group moves to the first
     other gateway in its order and back. Otherwise the group moves to this gateway and back. The
     drill starts only if the cluster is healthy. The schedule survives restarts. See
-    docs/reference/drills.md.
+    docs/operating/scheduled-drills.md.
     """
     require_root()
     from hafw.features.drills.scheduled.moves import require_candidate

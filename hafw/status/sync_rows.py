@@ -17,45 +17,74 @@ class SyncSummaryRow(TypedDict):
     """A row of `hafwctl sync status`. Most fields are those of `SyncRow` and `StreamRow`."""
 
     node: str
+    """The gateway."""
     group: str
     role: GroupRole | None
+    """``ACTIVE`` or ``BACKUP``. ``-`` if the gateway is not a candidate for the group, and
+    ``null`` if hafw-leased does not answer.
+    """
     flows: int | None
-    """The flows owned on the ACTIVE node, and the replicas on the other nodes."""
+    """The number of owned connections on the ACTIVE gateway, and of replicas on the others."""
     in_sync: bool
+    """True if this node has the group's connections, so that a takeover would keep them. It is
+    false while the warning ``replication_lags`` names this node.
+    """
     reason: str
+    """Why it is not in sync."""
     lag_deltas: int | None
+    """Datagrams from the ACTIVE gateway that are not applied yet. This key and the next two are
+    ``null`` on the ACTIVE gateway.
+    """
     delay_p50_ms: float | None
+    """As in the table ``streams``."""
     delay_p99_ms: float | None
+    """The 99th percentile of the replication delay."""
     clean_s: float | None
+    """As in the table ``sync``."""
     differing: int | None
+    """As in ``sync``."""
     repairs: int | None
+    """As in ``sync``."""
     repaired: int | None
+    """As in ``sync``."""
     liberal: int | None
+    """As in ``sync``."""
     codec: str | None
+    """As in ``sync``."""
 
 
 class VerifyRow(TypedDict):
     """A row of `hafwctl sync verify`. If the node did not answer, most fields are None."""
 
     node: str
+    """The gateway."""
     group: str | None
     role: GroupRole | None
+    """``ACTIVE`` or ``BACKUP``, according to hafw-syncd."""
     verdict: Literal["equal", "differs", "unknown"]
+    """``equal``, ``differs``, or ``unknown`` if something could not be compared."""
     flows: int | None
-    """The flows that hafw-syncd knows."""
+    """The number of connections that hafw-syncd knows."""
     entries: int | None
-    """The group's entries in the kernel."""
+    """The number of the group's entries in the kernel."""
     missing: int | None
-    """The flows that the kernel lacks."""
+    """Connections that hafw-syncd knows but the kernel does not have."""
     stale: int | None
-    """The kernel's entries that are out of date."""
+    """Kernel entries that are out of date. Either the entry belongs to another connection with the
+    same addresses and ports, or its TCP windows may be too old.
+    """
     left_over: int | None
-    """The kernel's entries that hafw-syncd does not know."""
+    """Kernel entries that hafw-syncd does not know."""
     differing: int | None
-    """The digest buckets that differ from the ACTIVE node's."""
+    """The gateways compare their connections in 256 parts. This is the number of parts that differ
+    from the ACTIVE gateway's. ``null`` on the ACTIVE gateway, and if no comparison was possible.
+    """
     seq: int | None
-    """The position in the ACTIVE node's stream at which the digests were compared."""
+    """The sequence number in the ACTIVE gateway's replication stream at which the connections were
+    compared; 0 if they were not.
+    """
     took_s: float | None
+    """How long the verification took."""
     error: str
     """Why the verdict is ``unknown``."""
 

@@ -1,4 +1,4 @@
-"""Test that every command of hafwctl keeps the promises of docs/reference/scripting.md.
+"""Test that every command of hafwctl keeps the promises of docs/operating/scripting.md.
 
 A new command fails here until it is entered in one of the three tables.
 """

@@ -3,7 +3,7 @@
 A command that changes something takes `change_options`, and makes each change inside `changing`.
 A dry run ends at the first such block, after all checks and before anything is changed. The
 command's `Outcome` collects what happened, and becomes its JSON document unless the command
-prints one itself. docs/reference/scripting.md describes the result.
+prints one itself. docs/operating/scripting.md describes the result.
 """
 
 from __future__ import annotations

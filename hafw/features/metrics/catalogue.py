@@ -1,6 +1,6 @@
 """The list of all metrics, and the table and column that each one is read from. Pure.
 
-Names and labels are a contract: docs/reference/metrics.md lists them, and a test compares the two.
+Names and labels are a contract: docs/reference/metrics.md is generated from them.
 The tables are those of `hafwctl status`, of `metric_tables` and of the metrics component. An
 unknown value has no sample. A name that ends in ``_total`` is a counter. Times are in seconds.
 """
@@ -141,6 +141,23 @@ def _declared() -> Iterator[Metric]:
 
 
 METRICS = tuple(_declared())
+"""All metrics. The reference adds these remarks to their help texts:
+
+hafw_node_info: The labels give the node's role and version.
+hafw_hosts_online: A need that the node cannot judge has no series.
+hafw_synced: It is 0 while the ACTIVE gateway warns that this node lags in a flood. Postponed
+    connections do not count; ``hafw_conditions`` of the ACTIVE gateway shows them.
+hafw_sync_delay_p99_seconds: It is known only in a lab, where the gateways share a clock.
+hafw_accounting_missed_total: Each gap counts as one.
+hafw_slow_path_packets_total: They are not counted while cluster.yaml disables the fast path.
+hafw_self_test_rounds_total: A round is inconclusive if an answer was late or missing.
+hafw_rule_packets_total: ``rule`` is the comment. ``section`` is the rule's place in policy.yaml,
+    such as ``rules`` or ``nat.dnat``, or its table in an nft file. Most rules see only the first
+    packet of a connection, so use accounting to measure traffic volume.
+hafw_rules_age_seconds: For a small policy, they are read at each scrape. hafw spends at most 0.3 %
+    of one core on this, so with tens of thousands of rules they can be minutes old. The first
+    scrape after a policy load may have no rule counters.
+"""
 _OWN_COUNTERS = (
     "replicas_refused", "fast_path_packets", "fast_path_slow_packets", "relay_sent",
     "relay_received", "flows_postponed",

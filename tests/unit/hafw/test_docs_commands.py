@@ -15,8 +15,8 @@ from hafw.cli.main import cli
 
 ROOT = Path(__file__).resolve().parents[3]
 REFERENCES = (
-    "conflicts", "failover", "keepalived", "notifications",
-    "network", "replication", "revisions", "rules", "scripting",
+    "conflicts", "failover", "keepalived",
+    "network", "replication", "revisions", "rules",
     "self-test", "sizing",
 )  # fmt: skip
 PAGES = [

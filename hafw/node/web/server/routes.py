@@ -252,4 +252,22 @@ ROUTES = (
         "write", model.Changed, contract.SetNodeOnline, body=contract.StateChange,
     ),
 )
+"""All operations. The reference adds these remarks to their summaries:
+
+health: The failure of another node does not count.
+overview: It also has the state of each node.
+rules: ``metrics.rules_max`` limits the number of rules.
+policy: The table ``nft`` has the nft files. A value is cut after 1,000 characters.
+refused: The answer has the last 100 packets, each with its rule. The recording ends ten minutes
+    after the last request. Above 100 packets a second it takes samples. While ``hafwctl log``
+    runs, the status is 409.
+trace: The groups' leases last at least 1 s meanwhile, as during a policy load.
+revisions: The key ``changes`` says what a revision changed: cluster.yaml (``cluster``), the policy
+    (``policy``) or services and their files (``services``). ``comment`` is the text of
+    ``--comment``.
+revision_diff: The answer has at most 2,000 lines. URLs, commands and classifier code appear as
+    ``(hidden 1)``, with another number for another value. ``#`` comments are left out.
+lists: The answer has their names and sizes.
+online: This ends a drain or maintenance.
+"""
 # fmt: on

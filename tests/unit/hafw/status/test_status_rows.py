@@ -30,7 +30,6 @@ from tests.support.node_facts import (
     EPOCH,
     NOW_NS,
     OPEN,
-    ROOT,
     SHUT,
     build_report,
     document,
@@ -166,17 +165,6 @@ def test_survival_is_shown_as_the_active_node_sees_it():
     assert {row["says"] for row in _survival(result, True)} == {"gw1", "gw2", "wit"}
     nobody = document({"gw2": facts("gw2"), "wit": facts("wit")})
     assert {row["says"] for row in _survival(nobody, False)} == {"gw2", "wit"}
-
-
-def test_every_key_is_documented():
-    page = (ROOT / "docs/reference/status.md").read_text()
-    sections = {
-        part.split("`", 2)[1]: part for part in page.split("\n## Table ")[1:] if "`" in part
-    }
-    assert set(sections) == set(COLUMNS)
-    for table, columns in COLUMNS.items():
-        for column in columns:
-            assert f"| `{column}` |" in sections[table], f"{table}.{column}"
 
 
 def test_group_rows_show_both_words_kernel_and_leased():

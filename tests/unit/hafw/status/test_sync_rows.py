@@ -39,14 +39,8 @@ EQUAL = SyncVerdict(
 )  # fmt: skip
 
 
-def test_every_key_and_counter_of_the_page_is_there():
-    page = (ROOT / "docs/reference/status.md").read_text()
-    for command, keys in (("status", SYNC_KEYS), ("verify", VERIFY_KEYS)):
-        section = page.split(f"# `hafwctl sync {command}`\n")[1].split("\n# `")[0]
-        assert re.findall(r"^\| `(\w+)` \|", section, re.MULTILINE) == list(keys)
-    section = (
-        page.split("\n## Table `counters`")[1].split("\n## ")[0].split("when it is normal")[1]
-    )
+def test_every_counter_of_the_page_is_there():
+    section = (ROOT / "docs/internals/counters.md").read_text().split("when it is normal")[1]
     named = re.findall(r"`([a-z_]+)`", "".join(re.findall(r"^\|[^|]*", section, re.MULTILINE)))
     assert len(named) > 20
     source = "".join(

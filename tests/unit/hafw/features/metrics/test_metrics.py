@@ -42,12 +42,7 @@ def promtool(*arguments, given=None):
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_the_manual_has_every_name_and_alert():
-    text = (ROOT / "docs/reference/metrics.md").read_text()
-    named = re.findall(r"^\| `(hafw_\w+)` \| (.*?) \|", text, re.MULTILINE)
-    assert named == [(metric.name, ", ".join(metric.labels)) for metric in METRICS]
-    told = re.findall(r"^\| `(Hafw\w+)` \| (\w+) \| (\w+) .* `(.*)` \|$", text, re.MULTILINE)
-    assert told == [(*alert[:3], alert.do) for alert in ALERTS]
+def test_the_alerts_use_only_metrics_that_exist():
     assert set(re.findall(r"hafw_\w+", rule_file())) <= {metric.name for metric in METRICS}
 
 
