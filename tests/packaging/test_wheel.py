@@ -12,7 +12,7 @@ from tests.packaging.conftest import new_machine
 from tests.packaging.test_deb import CLUSTER, SCRIPTS
 
 pytestmark = pytest.mark.online
-PAGE = ROOT / "docs/reference/machine.md"
+PAGE = ROOT / "docs/operating/platforms.md"
 
 
 @pytest.fixture(scope="module")

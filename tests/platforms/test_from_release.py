@@ -62,7 +62,7 @@ def with_package(signed):
 
 @pytest.fixture(scope="module")
 def with_wheel():
-    text = section("reference/machine.md", "Without the package")
+    text = section("operating/platforms.md", "Without the package")
     packages = re.search(r"`(conntrack .+?)`", text)[1]
     script = "rm /usr/bin/apt* /usr/bin/dpkg*\n" + commands(text)
     return fresh_system("trixie-wheel", f"systemd python3-venv procps {packages}", script)

@@ -58,11 +58,13 @@ def sections_of(page):
 
 
 def from_the_page(*headings, more=None):
-    """Return the files (by path) and the shell commands that sections of the roles page show.
+    """Return the files (by path) and the shell commands that sections of the manual show.
 
+    The sections are those of the pages on roles and on IPsec.
     YAML blocks are merged into the lab's cluster.yaml and policy.yaml.
     """
     page = (ROOT / "docs/reference/roles.md").read_text()
+    page += (ROOT / "docs/operating/ipsec.md").read_text()
     if "Redistribution" in headings:
         page += (ROOT / "tests/support/role_programs.md").read_text()
     sections = sections_of(page)

@@ -1,4 +1,4 @@
-"""What `test_ipsec_recipe` runs in its machine: the section "strongSwan" of the roles page.
+"""What `test_ipsec_recipe` runs in its machine: the steps of docs/operating/ipsec.md.
 
 The server is the partner. The client and both gateways keep sending to the partner's networks,
 and the switch counts what leaves a gateway unencrypted. There is no witness, to save CPU time.
@@ -54,7 +54,7 @@ def mirrored(swanctl):
 
 def recipe():
     """Return the files in /etc/hafw, and the services' files, each by path."""
-    files, _ = from_the_page("strongSwan", more=SLOW | {"quorum": "two-node"})
+    files, _ = from_the_page("Set up strongSwan", more=SLOW | {"quorum": "two-node"})
     cluster = YAML(typ="safe").load(files["/etc/hafw/cluster.yaml"])
     del cluster["nodes"]["wit"]
     files["/etc/hafw/cluster.yaml"] = as_yaml(cluster)

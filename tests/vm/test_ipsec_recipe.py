@@ -11,7 +11,7 @@ from tests.vm.machines import run_in_one
 pytestmark = [pytest.mark.long, pytest.mark.timeout(7200)]
 NEEDED = [
     *("build/vm/hafw.deb", "build/vm/charon-systemd", "docs/reference/roles.md", "tests/booted"),
-    *("tests/vm/ipsec_recipe_story.py", "tests/vm/pppoe_site.py"),
+    *("tests/vm/ipsec_recipe_story.py", "tests/vm/pppoe_site.py", "docs/operating/ipsec.md"),
 ]
 INSIDE = """
 echo exit 101 | install /dev/stdin /usr/sbin/policy-rc.d  # The packages' own units must not start.

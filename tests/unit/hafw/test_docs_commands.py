@@ -15,9 +15,9 @@ from hafw.cli.main import cli
 
 ROOT = Path(__file__).resolve().parents[3]
 REFERENCES = (
-    "conflicts", "failover", "keepalived",
+    "failover",
     "network", "replication", "revisions", "rules",
-    "self-test", "sizing",
+    "self-test",
 )  # fmt: skip
 PAGES = [
     ROOT / "README.md",
