@@ -75,7 +75,7 @@ _PREPARE = click.option(
     default=None,
     help="Change the settings of this machine that conflict with hafw: IP forwarding at boot, "
     "nftables.service, closed ports, a small connection table and chrony's slew rate.  "
-    "[default: asked at a terminal, or else only shown]",
+    "[default: yes, after a question at a terminal]",
 )
 
 
@@ -220,7 +220,7 @@ _PREPARE = click.option(
 @click.option(
     "--yes",
     is_flag=True,
-    help="Accept the proposals without asking. This does not include --prepare.",
+    help="Accept the proposals without asking.",
 )
 @click.option("--force", is_flag=True, help="Replace existing files.")
 @_PREPARE

@@ -260,10 +260,11 @@ class RevisionChange:
         answers = await self.gateway.machine.ask(self._present, request)
         lost = PolicyAnswer("its hafwd stopped answering; try again")
         answers = {name: answers.get(name, lost) for name in self._present}
-        failed = [name for name, answer in answers.items() if answer.error]
-        if not failed:
+        errors = _errors(answers)
+        if not errors:
             return answers
-        message = f"{_errors(answers)} {UNCHANGED}"
+        message = f"{errors} {UNCHANGED}"
+        failed = [name for name, answer in answers.items() if answer.error]
         # An offer has passed all tests, so only the gateway itself can be at fault.
         if isinstance(request, OfferDecision) and self.node not in failed:
             message += f". {_follow_later(failed)}"
