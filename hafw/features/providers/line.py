@@ -271,13 +271,14 @@ class Line:
     def conditions(self) -> list[Condition]:
         """Return a note on the line, and its problems. Only the holder judges the provider."""
         state = self.state()
+        why_down = state.why_down or ("nothing comes back" if 4 in state.stalled else "")
         note = providers.PROVIDER_LINE(
             provider=self.name,
             mode={"dhcp": "DHCP", "pppoe": "PPPoE", "fixed": "fixed"}[self.provider.kind],
-            state="down" if state.why_down else "up",
+            state="down" if why_down else "up",
             address="" if state.why_down and self.provider.pppoe else self.plan.address,
             network=self.plan.prefix,
-            reason=state.why_down,
+            reason=why_down,
             mac=self._mac,
         )
         # Each gateway judges by its own networks, so a BACKUP may refuse what the holder uses.
