@@ -63,14 +63,15 @@ def take_outgoing(tap: socket.socket, *, is_wanted: bool) -> None:
     tap.setsockopt(uapi.SOL_PACKET, _PACKET_IGNORE_OUTGOING, not is_wanted)
 
 
-def open_global_tap(program: bytes, *, outgoing: bool = False) -> socket.socket:
+def open_global_tap(
+    program: bytes, *, outgoing: bool = False, kind: int = socket.SOCK_RAW
+) -> socket.socket:
     """Open a non-blocking tap on all interfaces. Raises OSError.
 
     Its first frames may have come before the filter. With `outgoing`, it also receives the frames
-    that other sockets send.
+    that other sockets send. With the `kind` SOCK_DGRAM, they come without the link's header.
     """
-    kind = socket.SOCK_RAW | socket.SOCK_NONBLOCK
-    tap = socket.socket(socket.AF_PACKET, kind, socket.htons(_ETH_P_ALL))
+    tap = socket.socket(socket.AF_PACKET, kind | socket.SOCK_NONBLOCK, socket.htons(_ETH_P_ALL))
     try:
         attach_filter(tap, program)
         tap.setsockopt(uapi.SOL_PACKET, _PACKET_IGNORE_OUTGOING, not outgoing)

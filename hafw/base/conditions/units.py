@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hafw.base.conditions.model import FAILURE, WARNING, Kind, Need
+from hafw.base.conditions.model import FAILURE, WARNING, Follows, Kind, Need
 
 SERVICE_FAILED = Kind(
     "service_failed",
@@ -32,6 +32,24 @@ NO_NAME_SERVER = Kind(
     takes=Need.NAMES,
 )
 """dnsmasq has no upstream server on this gateway, or would have none after a takeover."""
+
+NAME_SERVERS_SILENT = Kind(
+    "name_servers_silent",
+    FAILURE,
+    "service {service} cannot resolve outside names, because no upstream name server answers",
+    "repair those servers, or add a line server=ADDRESS with another one to dnsmasq's file",
+    extra=["groups"],
+    follows=[
+        Follows("provider_silent", node="node"),
+        Follows("provider_not_forwarding", node="node"),
+        Follows("provider_refuses_login", node="node"),
+        Follows("provider_conflict", node="node"),
+        Follows("provider_no_router", node="node"),
+        Follows("upstream_check_fails", node="node"),
+    ],
+    takes=Need.NAMES,
+)
+"""The ACTIVE gateway has asked for several names for ten seconds, and has had no answer."""
 
 NAME_SERVERS_OUTDATED = Kind(
     "name_servers_outdated",

@@ -18,6 +18,7 @@ from hafw.config.model import ClusterConfig
 from hafw.features.services.dhcp_leases import DhcpReplication
 from hafw.features.services.name_servers import SETTLE_MS, NameServers
 from hafw.features.services.runner import ManagedService, ServiceRunner
+from hafw.features.services.upstream_watch import UpstreamWatch
 from hafw.features.uplinks.line_state import LineState
 from hafw.runtime.component import TICK_S, Component, until_tick_s
 from hafw.runtime.context import NodeContext
@@ -109,8 +110,11 @@ def add_to(
 ) -> None:
     """Monitor the services and the name servers, and replicate the DHCP leases."""
     faults = node.faults.source("name_servers")
-    node.add(NameServers(node.config, node.paths, lines, faults, node.log))
+    servers = NameServers(node.config, node.paths, lines, faults, node.log)
+    node.add(servers)
     node.add(ServiceMonitor(node.config, runner, node.faults.source("units"), node.log))
     for name, service in node.config.services_of(node.name).items():
+        if service.preset.has_dnsmasq_options:
+            node.add(UpstreamWatch(node.config, name, lambda: servers.upstream))
         if service.preset.has_dhcp_leases and service.is_active_only:
             node.add(DhcpReplication(name, node.peers, node.log))

@@ -132,6 +132,12 @@ class DnsmasqFiles:
             return []
         if self.values("port")[-1:] == ["0"]:
             return []
+        return self.resolv_files()
+
+    def resolv_files(self) -> list[str]:
+        """Return the files from which dnsmasq may take upstream servers."""
+        if self.named("no-resolv"):
+            return []
         files = [option.path for option in self.named("resolv-file")]
         has_resolvconf = self._view.size(RESOLVCONF_PROGRAM) is not None
         if has_resolvconf and not _IGNORES_RESOLVCONF.search(

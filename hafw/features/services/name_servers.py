@@ -27,6 +27,7 @@ from hafw.features.roles.commands import has_systemd
 from hafw.features.services.commands import ServiceCommands
 from hafw.features.services.dnsmasq_file import RESOLV_CONF, DnsmasqFiles
 from hafw.features.services.file_view import FileView, printable, real_path
+from hafw.features.services.upstream_check import Server, parse_server
 from hafw.features.uplinks.line_state import LineState
 from hafw.runtime.component import ON_TICK, LinesChanged, NextPass, NodeEvent, Reconciler
 from hafw.runtime.faults import FaultSource
@@ -51,6 +52,19 @@ def servers_in(view: FileView, path: str) -> set[Address]:
     if servers & _RESOLVED_STUBS and path != RESOLVED_FILE:
         servers |= servers_in(view, RESOLVED_FILE)
     return servers - _RESOLVED_STUBS
+
+
+def upstream_servers(view: FileView, dnsmasq: DnsmasqFiles) -> set[Server]:
+    """Return the servers that dnsmasq may ask for any name, or none if some are not known."""
+    if dnsmasq.named("servers-file", "conf-script"):
+        return set()
+    try:
+        servers = set(map(parse_server, dnsmasq.values("server", "local")))
+    except ValueError:
+        return set()
+    for file in dnsmasq.resolv_files():
+        servers.update(map(Server, servers_in(view, file)))
+    return servers
 
 
 def write_resolv_conf(file: Path, text: str) -> None:
@@ -101,6 +115,8 @@ class NameServers(Reconciler):
         self._view: FileView | None = None
         """The files from which `_conditions` follow, or None if they must be read again."""
         self._conditions: list[Condition] = []
+        self.upstream: frozenset[Server] = frozenset()
+        """The servers that dnsmasq asks for outside names."""
 
     def on_event(self, event: NodeEvent) -> None:
         """Wake the loop if a line has changed."""
@@ -157,10 +173,13 @@ class NameServers(Reconciler):
             await commands.attempt(["systemctl", "try-restart", "--no-block", service.unit_name])
 
     def _judge(self, view: FileView) -> list[Condition]:
-        """Return the conditions that follow from the files."""
+        """Note dnsmasq's servers, and return the conditions that follow from the files."""
         found = []
         dnsmasq = DnsmasqFiles(view) if self._forwarders else None
         files = dnsmasq.upstream_files() if dnsmasq else []
+        if dnsmasq:
+            own = set(map(Server, self._vips))
+            self.upstream = frozenset(upstream_servers(view, dnsmasq) - own)
         if not self._may_get_servers() and any(map(self._is_lines_file, [RESOLV_CONF, *files])):
             found.append(units.NAME_SERVERS_OUTDATED())
         if dnsmasq is None or not files or self._awaits_servers(files):

@@ -164,3 +164,21 @@ def test_the_file_is_readable_when_it_appears_whatever_the_umask(tmp_path, monke
         os.umask(umask)
     assert modes == [0o644]
     assert (tmp_path / "resolv.conf").read_text() == "nameserver 192.0.2.53\n"
+
+
+@pytest.mark.parametrize(
+    ("options", "servers"),
+    [
+        ("server=/corp/198.19.1.1\n", {"198.19.9.9"}),
+        ("server=198.19.1.1\nserver=192.0.2.254\n", {"198.19.1.1", "198.19.9.9"}),
+        ("no-resolv\nserver=198.19.1.1\n", {"198.19.1.1"}),
+        ("server=dns.example.org\n", set()),
+        ("servers-file=/nonexistent\n", set()),
+    ],
+)
+def test_servers_for_all_names_are_watched_if_all_are_known(gateway, options, servers):
+    gateway.system.write_text(OUTSIDE)
+    gateway.options.write_text(options)
+    component = gateway.start(DNSMASQ)
+    assert codes(component) == []
+    assert {str(server.address) for server in component.upstream} == servers

@@ -1,0 +1,161 @@
+"""Notice that no upstream server answers dnsmasq, without sending anything. Shell.
+
+dnsmasq keeps a socket for each query until the answer comes. Only after such a socket has stayed
+for a tick does a tap look at the packets, and the first answer closes the tap. dnsmasq's own
+statistics (`servers.bind`) count neither answers nor names.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+import time
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from pathlib import Path
+
+from hafw.base.conditions import Condition, units
+from hafw.config.model import ClusterConfig
+from hafw.features.services.dhcp_file import processes_named
+from hafw.features.services.upstream_check import (
+    LAYOUTS,
+    Server,
+    Silence,
+    asked_name,
+    is_exchanged_with,
+)
+from hafw.kernel.socket_filter import Line, assemble
+from hafw.kernel.tap import open_global_tap
+from hafw.runtime.component import (
+    ON_TICK,
+    WHEN_WOKEN,
+    LeasedPolled,
+    LinesChanged,
+    NextPass,
+    NodeEvent,
+    Reconciler,
+)
+
+SEARCH_S = 30.0
+"""How often dnsmasq's processes are looked up, while those that were found still run."""
+_PACKETS_MAX = 512
+_PACKET_BYTES = 320
+_LOAD_WORD = 0x20
+_LOAD_HALF = 0x28
+_IF_EQUAL = 0x15
+_RETURN = 0x06
+
+
+class UpstreamWatch(Reconciler):
+    """The component that reports a dnsmasq whose queries all go unanswered.
+
+    That is no fault for hafw-leased, because another gateway would ask the same servers.
+    """
+
+    gateway_only = True
+
+    def __init__(
+        self, config: ClusterConfig, name: str, servers: Callable[[], frozenset[Server]]
+    ) -> None:
+        super().__init__()
+        self._name = name
+        self._groups = config.service_groups(config.services[name])
+        self._indexes = {config.groups[group].index for group in self._groups}
+        self._find_servers = servers
+        self._servers: frozenset[Server] = frozenset()
+        self._is_active = False
+        self._processes: list[Path] = []
+        self._search_at = 0.0
+        self._files: set[str] = set()
+        self._new_files: set[str] = set()
+        self._tap: socket.socket | None = None
+        self._silence = Silence(now=0.0)
+
+    def on_event(self, event: NodeEvent) -> None:
+        """Follow the gateway's role. What was seen on a line that has changed no longer counts."""
+        if isinstance(event, LinesChanged):
+            self._silence = Silence(now=time.monotonic())
+        elif isinstance(event, LeasedPolled) and event.status:
+            active = {group.group for group in event.status.groups if group.active}
+            is_active = bool(active & self._indexes)
+            if is_active != self._is_active:
+                self._is_active = is_active
+                self._search_at = 0.0
+                self.wake()
+
+    def conditions(self) -> list[Condition]:
+        """Return the failure while it lasts."""
+        if self._tap and self._silence.has_failed:
+            return [units.NAME_SERVERS_SILENT(service=self._name, groups=self._groups)]
+        return []
+
+    async def reconcile(self) -> NextPass:
+        """Read the tap, or open it if a query waits."""
+        now = time.monotonic()
+        servers = self._find_servers() if self._is_active else frozenset()
+        if self._tap and (servers != self._servers or not self._is_still_silent(self._tap, now)):
+            await asyncio.to_thread(self.close)  # Closing waits for an RCU grace period.
+        self._servers = servers
+        if servers and not self._tap and self._has_waiting_query(now):
+            self._silence = Silence(now=now)
+            self._tap = open_global_tap(_filter(servers), outgoing=True, kind=socket.SOCK_DGRAM)
+        return ON_TICK if self._is_active else WHEN_WOKEN
+
+    def close(self) -> None:
+        """Close the tap."""
+        tap = self._tap
+        self._tap = None
+        if tap:
+            tap.close()
+
+    def _has_waiting_query(self, now: float) -> bool:
+        """Return True if dnsmasq still has a socket that was new at the last call."""
+        if now >= self._search_at or not self._processes:
+            self._processes = list(processes_named("dnsmasq"))
+            self._search_at = now + SEARCH_S
+        files = set()
+        for process in self._processes:
+            try:
+                for descriptor in os.listdir(process / "fd"):
+                    with suppress(FileNotFoundError):
+                        files.add(os.readlink(f"{process}/fd/{descriptor}"))
+            except OSError:
+                self._search_at = now
+        is_waiting = not files.isdisjoint(self._new_files)
+        self._new_files = files - self._files
+        self._files = files
+        return is_waiting
+
+    def _is_still_silent(self, tap: socket.socket, now: float) -> bool:
+        """Read the tap, and return False if a server has answered or nobody asks any more."""
+        names = set()
+        with suppress(BlockingIOError):
+            for _ in range(_PACKETS_MAX):
+                packet, (_, _, kind, *_) = tap.recvfrom(_PACKET_BYTES)
+                is_sent = kind == socket.PACKET_OUTGOING
+                if not is_exchanged_with(self._servers, packet, is_sent=is_sent):
+                    continue
+                if not is_sent:
+                    return False
+                names.add(asked_name(packet))
+        self._silence.on_unanswered(names, now=now)
+        return not self._silence.is_outdated(now=now)
+
+
+def _filter(servers: Collection[Server]) -> bytes:
+    """Return a filter for the packets with a server's port and the last word of its address."""
+    lines: list[Line | str] = []
+    for address, port in servers:
+        layout = LAYOUTS[address.version]
+        for address_at, port_at in ((layout.source, 0), (layout.destination, 2)):
+            other = f"other {len(lines)}"
+            lines += [
+                (_LOAD_WORD, "", "", address_at + len(address.packed) - 4),
+                (_IF_EQUAL, "", other, int.from_bytes(address.packed[-4:])),
+                (_LOAD_HALF, "", "", layout.udp + port_at),
+                (_IF_EQUAL, "", other, port),
+                (_RETURN, "", "", _PACKET_BYTES),
+                other,
+            ]
+    return assemble([*lines, (_RETURN, "", "", 0)])
