@@ -16,7 +16,7 @@ from click.testing import CliRunner
 from msgspec.structs import replace
 
 from cluster.raft.state import SetMemberState
-from hafw.base.conditions import hafwd, providers
+from hafw.base.conditions import hafwd, providers, units
 from hafw.base.errors import HafwError, PeerError, RefusedError, StateError
 from hafw.base.paths import NodePaths
 from hafw.base.process.runner import ProcessResult
@@ -340,6 +340,7 @@ def test_a_backup_knows_the_holders_outage_by_a_key_that_does_not_depend_on_the_
     assert not outages("gw1", line())
     assert set() < outages("gw1", providers.PROVIDER_REFUSES_LOGIN(provider="isp")) <= before
     assert outages("gw1", line(), DNS_FAILED) - before
+    assert not outages("gw1", line(), units.NAME_SERVERS_SILENT(service="dns", groups=["main"]))
     assert outages("gw1", line(), hafwd.WEBD_CRASHED(reason="exit code 1")) - before
 
 
