@@ -118,8 +118,6 @@ def _outages(status: StatusDocument) -> dict[str, str]:
     for row in verdict["needs"]:
         if row["state"] == "online":
             continue
-        if row["code"] == units.NAME_SERVERS_SILENT.code:
-            continue  # The servers are at fault, and the former holder may not have noticed it.
         # While a provider is down, the holder's IPv6 prefix can look usable until the next move.
         is_line_down = (row["need"], row["family"]) == (Need.INTERNET, 4)
         for family in (4, 6) if is_line_down else (row["family"],):

@@ -340,7 +340,7 @@ def test_a_backup_knows_the_holders_outage_by_a_key_that_does_not_depend_on_the_
     assert not outages("gw1", line())
     assert set() < outages("gw1", providers.PROVIDER_REFUSES_LOGIN(provider="isp")) <= before
     assert outages("gw1", line(), DNS_FAILED) - before
-    assert not outages("gw1", line(), units.NAME_SERVERS_SILENT(service="dns", groups=["main"]))
+    assert outages("gw1", line(), units.NAME_SERVERS_SILENT(service="dns", groups=["main"]))
     assert outages("gw1", line(), hafwd.WEBD_CRASHED(reason="exit code 1")) - before
 
 
