@@ -110,6 +110,11 @@ class ForwardingCheck:
         self._first_at = 0.0
         self._last_at = -math.inf
 
+    @property
+    def is_waiting(self) -> bool:
+        """True if the last samples have had only packets without an answer."""
+        return self._attempts > 1
+
     def on_sample(self, sample: Sample, *, now: float) -> None:
         """Take note of a sample."""
         for remote in sample.received:

@@ -369,6 +369,8 @@ class Line:
             self.clients.dhcp6.schedule.ask_once()
         lacks_prefix = not self.plan.prefix or self._is_stale("prefix", now)
         is_suspect = self._watch6.forwarding.is_suspect and not self._watch6.is_silent
+        if self.provider.dhcp and self._watch.forwarding.is_waiting:
+            is_suspect = False  # The whole line may be about to prove down.
         self.clients.ask_for_prefix_if_due(has_trouble=lacks_prefix or is_suspect)
         lacks_router = self._watch6.is_silent or self._is_stale("router6", now)
         if self._solicitations.take_turn(
