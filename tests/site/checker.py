@@ -395,8 +395,9 @@ def _probes_all_ports(state):
     """Return True if the self-test tries the BACKUP's ports. Otherwise only a switchover does.
 
     Without `spare_mac`, it tries only veths. Behind cards that prune, it is inconclusive.
+    It never tries an optional segment (`reach_targets`).
     """
-    if "pruning-cards" in state.features:
+    if state.features & {"pruning-cards", "optional-segments"}:
         return False
     has_only_veths = not {"bridge", "vlan"} & set(state.features)
     return "self-test" in state.features and ("spare-mac" in state.features or has_only_veths)
