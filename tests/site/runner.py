@@ -692,7 +692,7 @@ class Site:
         holder = self.traffic.observe(0).active["main"]
 
         def change_rules(verb):
-            for network in ("dmz", "vlan", "wan"):  # The probes from the LAN go to one of these.
+            for network in ("dmz", "vlan", "wan", "wan2"):  # The LAN's probes go to one of these.
                 selector = "from", prefixes("lan")[0], "to", prefixes(network)[0]
                 self._machines[holder].run("ip", "rule", verb, *selector, "blackhole", "pref", 1)
 
