@@ -471,14 +471,17 @@ class PacketTester(_FlowTester):
             for rounds_left in reversed(range(ROUNDS_MAX)):
                 while waiting := [case for case in cases if case.tries]:
                     self._send_attempts(waiting)
-                again = [
-                    at for at, case in enumerate(cases) if case.shares_slots and not case.fits
-                ]
-                if not (again and rounds_left):
+                unclear = {
+                    index: case
+                    for index, case in enumerate(cases)
+                    if case.shares_slots and not case.fits
+                }
+                if not (unclear and rounds_left):
                     break
-                self._set_apart({number for at in again for number in cases[at].reached})
-                for at in again:
-                    cases[at] = self._test_of(some[at])
+                reached = {number for case in unclear.values() for number in case.reached}
+                self._set_apart(reached)
+                for index in unclear:
+                    cases[index] = self._test_of(some[index])
             yield from cases
 
     def _test_of(self, arrival: Arrival) -> _FlowTest:
