@@ -49,7 +49,7 @@ class SyncStatusBuilder:
         self._detour = parts.reach.detour
         self._clean_epochs = parts.clean_epochs
         self._vacant = VacantGroups()
-        self._small_losses = SmallLosses(config.lease.lease_ms / 1e3)
+        self._small_losses = SmallLosses(config.lease.base_ms / 1e3)
         self._peer_ids = sorted(
             node.id
             for node in config.nodes.values()

@@ -131,9 +131,9 @@ class Acceptor:
         is_latest = self.promised == self.accepted_epoch == epoch > self._dead_epoch
         return is_latest and self.opened and self.in_set and bool(self.running_for(now_ns))
 
-    def extend(self, granted_ns: int) -> None:
-        """Record that such a renewal was granted at `granted_ns`, for the usual duration."""
-        self.until_ns = max(self.until_ns, granted_ns + self._params.longer(self._params.lease_ns))
+    def extend(self, granted_ns: int, lease_ns: int) -> None:
+        """Record that such a renewal for `lease_ns` was granted at `granted_ns`."""
+        self.until_ns = max(self.until_ns, granted_ns + self._params.longer(lease_ns))
 
     def refuse(self, epoch: int, *, era: int, now_ns: int) -> LeaseNack:
         """Return the refusal for a second process with the holder's id while the lease runs."""

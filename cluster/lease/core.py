@@ -15,6 +15,8 @@ At most one node is ACTIVE for each group (ADR 0005), for these reasons:
 8. A gateway's own vote is enough only while every majority must include it (`pledges`).
    An operator or the fallback can waive that, and the wire is then asked first (`look`).
 
+None of these depends on T, so each request may have another length (`tuning`).
+
 `handle` applies one event and `tick` the passing of time. Both return effects in the order in
 which they must be carried out, and `deadline` says when to tick next.
 
@@ -52,6 +54,7 @@ from cluster.lease.events import (
     MulticastReceived,
     OwnFaults,
     PersistEra,
+    PersistTuning,
     PlacementChanged,
     PulsesAllowed,
     Reconfigured,
@@ -61,6 +64,7 @@ from cluster.lease.events import (
     RunAloneRequested,
     StopRequested,
     SyncdMessageReceived,
+    TuningRecord,
     UnreadableDatagram,
     VoterChangeRequested,
     VoterRecord,
@@ -125,12 +129,13 @@ class LeaseCore:
         now_ns: int,
         standing: Placement | None = None,
         record: VoterRecord | None = None,
+        tuning: TuningRecord | None = None,
     ) -> None:
         """Create the core at the start of the process. Voting begins M(1+ε) after `now_ns`.
 
         `era` is the value from the era file, plus one if the raised era is on disk
         (`era_durable`). `record` is the content of the voters file, and defaults to the founding
-        set.
+        set. `tuning` is the last `PersistTuning` of an earlier process.
         """
         assert params.lease_ns_max <= params.restart_wait_ns
         sessions = SessionTable(
@@ -146,6 +151,7 @@ class LeaseCore:
             sessions=sessions,
             rng=rng,
             now_ns=now_ns,
+            tuning=tuning,
         )
         if standing is not None:
             self.view.standing = standing
@@ -233,7 +239,7 @@ class LeaseCore:
                 self.view.standing = standing
                 self.view.flaps.apply_resets(standing.cleared)
             case HeavyWorkUntil(until_ns):
-                self.view.heavy_until_ns = until_ns
+                self.view.length.heavy_until_ns = until_ns
                 self.view.beat_soon = True  # Renew now, with the new lease duration.
             case RevisionReported(revision):
                 self.view.fitness.revision = revision
@@ -505,6 +511,7 @@ class LeaseCore:
             running = {n: group.acceptor.running_for(now_ns) for n, group in self.groups.items()}
             view.flaps.check(running, now_ns)
         view.choose_paths(now_ns, rests=self.steady.rests)
+        view.review_length(now_ns, rests=self.steady.rests)
         current, follows = self.voters.advertised()
         contested = tuple(
             index for index, group in self.groups.items() if group.precedence.is_contested(now_ns)
@@ -531,6 +538,8 @@ class LeaseCore:
         effects: list[Effect] = [*sent, *view.fitness.changes_to_log()]
         for group in self.groups.values():
             effects += group.grant_alone(now_ns)
+        if view.length.tuner is not None and (tuning := view.length.tuner.take_record(now_ns)):
+            effects.append(PersistTuning(tuning))
         return effects + self._asks.tick(now_ns)
 
     def _on_beat(self, sender: int, beat: Beat, seq: int, now_ns: int) -> None:
@@ -541,9 +550,12 @@ class LeaseCore:
             peer.files_changed_ns = now_ns
             view.on_files_changed(now_ns)
         known_pledge = peer.pledge
+        known_wish = peer.report.wanted
         if not peer.take(beat, seq, now_ns):
             view.counters["beats_overtaken"] += 1
             return
+        if beat.report.wanted != known_wish:
+            view.agree_on_length(now_ns)
         view.flaps.on_heartbeat(peer, now_ns)
         view.want_era(beat.era)
         if view.voters.id == NEWCOMER:
@@ -631,6 +643,9 @@ class LeaseCore:
             if now_ns - peer.heard_ns > CUT_OFF_NS:
                 peer.rejoined_ns = now_ns
         peer.heard_ns = now_ns
+        if view.length.missed_ns is not None:  # The network, or the voters, were away until now.
+            view.observe_delay(now_ns - view.length.missed_ns, now_ns, at_rest=True)
+            view.length.missed_ns = None
         self._announce_after_rival(peer, now_ns)
         messages = envelope.messages
         if not self._same_voters(envelope):

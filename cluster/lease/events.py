@@ -7,7 +7,7 @@ from typing import Annotated, Protocol
 import msgspec
 
 from cluster.lease.settling import SETTLE_MS, Subjects, files_digest, group_subjects
-from cluster.lease.wire import TERM_MAX, AdvertisedVoters, Envelope, NodeId
+from cluster.lease.wire import TERM_MAX, U24, U63, AdvertisedVoters, Envelope, NodeId
 from hafw.base.conditions import Condition
 from hafw.base.ipc.messages import (
     Fault,
@@ -153,6 +153,21 @@ class VoterRecord(msgspec.Struct, frozen=True):
         return cls(VoterSet(id=NEWCOMER, members=founders.members))
 
 
+class DelayRecord(msgspec.Struct, frozen=True):
+    """A delay that ended `age_ns` ago, and that keeps the lease long for `held_ns` from then."""
+
+    delay_ns: U63
+    age_ns: U63
+    held_ns: U63
+
+
+class TuningRecord(msgspec.Struct, frozen=True):
+    """The lease that a node wants, and the last delay that needed each length in milliseconds."""
+
+    lease_ms: U24
+    delays: dict[int, DelayRecord] = {}
+
+
 class DampingParams(msgspec.Struct, frozen=True):
     """Flap damping settings: the losses that damp a node, and the stable time that clears it."""
 
@@ -217,6 +232,7 @@ class LeaseParams(msgspec.Struct, frozen=True):
     groups: tuple[GroupParams, ...]
     heartbeat_ns: int
     lease_ns: int
+    """The lease unless it is tuned. Every wait for a peer's silence is measured against it."""
     restart_wait_ns: int = RESTART_WAIT_MS * NS_PER_MS
     lease_ns_max: int = LEASE_MS_MAX * NS_PER_MS
     """The longest lease that every voter grants, and that `restart_wait_ns` covers."""
@@ -242,6 +258,8 @@ class LeaseParams(msgspec.Struct, frozen=True):
     """False if `longest_ns` could not be stored for the next process at the start."""
     pledges: PledgeParams | None = None
     """None if this node takes no part in pledges, as in two-node mode."""
+    is_tuned: bool = False
+    """True if the nodes choose the length of leases (`cluster.lease.tuning`)."""
 
     @classmethod
     def from_config(cls, config: ClusterConfig, node_name: str) -> LeaseParams:
@@ -286,12 +304,13 @@ class LeaseParams(msgspec.Struct, frozen=True):
             ),
             node_names=tuple((node.id, name) for name, node in config.nodes.items()),
             heartbeat_ns=config.lease.heartbeat_ms * NS_PER_MS,
-            lease_ns=config.lease.lease_ms * NS_PER_MS,
+            lease_ns=config.lease.base_ms * NS_PER_MS,
             beacon_ns=config.sync.beacon_ms * NS_PER_MS,
             rest_beacon_ns=config.sync.rest_beacon_ms * NS_PER_MS,
             announce_interval_ns=int(config.lease.announce_interval_s * 1e9),
             unicast=all(is_unicast_link(config, node_name, link) for link in node.links),
             two_node=config.quorum == "two-node",
+            is_tuned=config.lease.lease_ms is None and config.quorum != "two-node",
             files_digest=files_digest(config),
             pledges=_pledge_params(config, node_name),
             damping=DampingParams(
@@ -619,6 +638,12 @@ class PersistEra(msgspec.Struct, frozen=True):
     era: int
 
 
+class PersistTuning(msgspec.Struct, frozen=True):
+    """The effect of storing a record for the next process, in the background and if possible."""
+
+    record: TuningRecord
+
+
 class PersistVoters(msgspec.Struct, frozen=True):
     """The effect of writing the voters file in the background.
 
@@ -684,6 +709,7 @@ Effect = (
     | SetGate
     | Announce
     | PersistEra
+    | PersistTuning
     | PersistVoters
     | NotifySyncd
     | RequestPosition

@@ -282,7 +282,7 @@ class Pledges:
     def _contacts(self, now_ns: int) -> list[PeerView]:
         """Return the other voters of this node's set that acknowledge its heartbeats."""
         view = self._view
-        since_ns = now_ns - view.params.step_ns - view.params.heartbeat_ns
+        since_ns = now_ns - view.step_ns - view.params.heartbeat_ns
         return [
             peer
             for peer in view.peers.values()

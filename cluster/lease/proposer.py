@@ -80,6 +80,10 @@ class Claim(msgspec.Struct):
     promises: dict[int, Promise] = msgspec.field(default_factory=dict)
     requests: dict[int, PendingPropose] = msgspec.field(default_factory=dict)
     deadline_ns: int = 0
+    due_ns: int = 0
+    """When the request that follows the last granted one is due."""
+    rested: bool = False
+    """True if the last granted request was a pulse of a rest."""
     opened: bool = False
     contiguous: bool = False
     succeeds: int = 0
@@ -324,6 +328,10 @@ class Proposer:
         if deadline_ns <= now_ns:
             view.counters["grants_too_late"] += 1  # The lease would already have expired.
             return None
+        if claim.opened:
+            view.observe_delay(now_ns - claim.due_ns, now_ns, at_rest=claim.rested)
+        claim.due_ns = request.sent_ns + view.params.heartbeat_ns
+        claim.rested = False
         if deadline_ns <= claim.deadline_ns:
             return None
         claim.deadline_ns = deadline_ns
@@ -375,7 +383,7 @@ class Proposer:
             return False
         if view.pair is not None and epoch_era(held.epoch) < view.era:
             return True
-        return held.deadline_ns - now_ns <= view.params.lease_ns // 2
+        return held.deadline_ns - now_ns <= view.lease_ns // 2
 
     def voters_changed(self, now_ns: int) -> list[Effect]:
         """Discard pending requests and claims, because grants of two voter sets do not add up."""

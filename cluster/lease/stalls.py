@@ -17,6 +17,7 @@ import msgspec
 
 from cluster.lease.events import NS_PER_MS
 from cluster.lease.group import GroupCore
+from cluster.lease.tuning import pulse_interval_ns
 from cluster.lease.view import NodeView
 from cluster.lease.wire import StallReport
 
@@ -66,13 +67,18 @@ class StallWatch:
 
     def on_gap(self, gap_ns: int, now_ns: int) -> None:
         """Record a stall if the loop has not run for more than half a lease."""
-        if gap_ns <= self._shortest_ns:
+        view = self._view
+        resting_ns = view.length.resting_ns
+        is_short = 0 < resting_ns < view.params.lease_ns
+        # A voter waits half a short lease for a request that does not come.
+        if gap_ns <= (3 * resting_ns // 4 if is_short else self._shortest_ns):
             return
         began_ns = now_ns - gap_ns
         self._deaf_from_ns = began_ns
-        self._deaf_until_ns = now_ns + self._view.params.step_ns
+        self._deaf_until_ns = now_ns + view.params.step_ns
         # A policy load is expected to delay the loop, and has a long lease for that reason.
-        if gap_ns > self._view.lease_asked_ns(began_ns, opened=True) // 2:
+        is_heavy = began_ns < view.length.heavy_until_ns
+        if not is_heavy or gap_ns > view.lease_asked_ns(began_ns, opened=True) // 2:
             self._record(gap_ns, began_ns, now_ns)
 
     def on_echo(self, sent_ns: int, held_ns: int, now_ns: int) -> None:
@@ -91,6 +97,9 @@ class StallWatch:
             _append(self._own, Stall(self._view.counters["stalls"], now_ns))
         stall = self._own[-1]
         stall.length_ns = max(stall.length_ns, length_ns)
+        view = self._view
+        interval_ns = pulse_interval_ns(view.params, view.length.resting_ns or view.lease_ns)
+        view.observe_delay(length_ns - interval_ns, now_ns, at_rest=bool(view.length.resting_ns))
 
     def is_overdrawn(self, now_ns: int) -> bool:
         """Return True if our clock has just stopped, so that our leases may really be over."""
@@ -109,7 +118,7 @@ class StallWatch:
         if not self._own or now_ns - self._own[-1].ended_ns > ADVERTISED_NS:
             return None
         stall = self._own[-1]
-        lease_ns = self._view.params.lease_ns
+        lease_ns = self._view.lease_ns
         # A holder may yield before it learns that its clock had stopped.
         first_ns = stall.ended_ns - (lease_ns if self.is_overdrawn(stall.ended_ns) else 0)
         for index, group in self._groups.items():

@@ -11,7 +11,7 @@
 A pulse is a `Propose` or a `LeaseAccepted` in short form. Leases stay exclusive for these reasons:
 
 - The key of the pulses depends on the terms, so a pulse counts only for the same processes, voters
-  and epochs.
+  and epochs, and means the same length of lease to the holder and its voters.
 - The order grants only what the acceptors would grant, and `review` cancels it at the end of the
   call of the core in which that changes.
 - `catch_up` writes all grants into the acceptors before the core handles anything else.
@@ -28,6 +28,7 @@ import msgspec
 from cluster.lease.events import Effect, PulseSettings, SendPulse, SetGate
 from cluster.lease.group import GroupCore
 from cluster.lease.move_requests import MoveRouter
+from cluster.lease.tuning import pulse_interval_ns
 from cluster.lease.view import NodeView
 from cluster.lease.voters import VoterChange
 from hafw.base.human import epoch_node
@@ -59,6 +60,10 @@ class StandingOrder(msgspec.Struct, frozen=True, kw_only=True):
     votes_needed: int
     """The grants of peers that make a majority."""
     interval_ns: int
+    request_gap_ns: int
+    """The time after a holder's request at which its next one is overdue."""
+    silence_ns: int
+    """The time after which a link or another peer is overdue."""
     usable_ns: int
     """How long the holder may use a grant, from the time of its request."""
 
@@ -69,6 +74,7 @@ class _Situation(msgspec.Struct, frozen=True):
     terms: object
     holders: dict[int, int]
     grants: frozenset[int]
+    lease_ns: int
     usable_ns: int
     reported: object
     """What the heartbeats say about this node. A change must be sent at the full rate."""
@@ -110,19 +116,26 @@ class SteadyState:
         for index, holder in situation.holders.items():
             group = self._groups[index]
             if holder in situation.grants and (asked_ns := renewer.progress(holder)[2]):
-                group.acceptor.extend(asked_ns)
+                group.acceptor.extend(asked_ns, situation.lease_ns)
             if (held := group.proposer.held) is not None:
                 held.deadline_ns = group.gate_ns = max(held.deadline_ns, renewer.deadline_ns)
                 group.renewals += renewer.renewals
+                if self.rests:
+                    held.due_ns = renewer.granted_ns + renewer.interval_ns
+                    held.rested = True
         for node, peer in view.peers.items():
-            peer.pulse_number, heard_ns, _ = renewer.progress(node)
+            peer.pulse_number, heard_ns, asked_ns = renewer.progress(node)
             peer.heard_ns = max(peer.heard_ns, heard_ns)
             if self.rests:  # A peer that had missed our previous pulse would have said so.
                 peer.echoed_ns = max(peer.echoed_ns or 0, heard_ns - view.params.heartbeat_ns)
+                if asked_ns and self._is_short() and peer.report.terms:
+                    peer.short_lease_ns = situation.lease_ns
+        if self.rests:
+            view.observe_delay(renewer.delay_ns, renewer.delayed_until_ns, at_rest=True)
         view.flaps.listened_until(renewer.sent_ns)
         view.counters["pulses_sent"] = self._number = renewer.number
         view.counters["pulses_ignored"] += renewer.ignored
-        renewer.renewals = renewer.ignored = 0
+        renewer.renewals = renewer.ignored = renewer.delay_ns = 0
 
     def pulsed_ns(self) -> int:
         """Return when a resting node last sent its request, or else an answer. Otherwise 0."""
@@ -204,16 +217,18 @@ class SteadyState:
         routes = view.fitness.routes, view.fitness.group_routes
         reported = beats, view.era, view.able(), routes, params, self.settings
         grants = frozenset(holders.values()) - refused
-        usable_ns = params.shorter(view.slowed(params.lease_ns, now_ns))
-        return _Situation(self._terms(epochs), holders, grants, usable_ns, reported)
+        lease_ns = view.length.tuned_ns
+        usable_ns = params.shorter(view.slowed(lease_ns, now_ns))
+        terms = self._terms(epochs, lease_ns)
+        return _Situation(terms, holders, grants, lease_ns, usable_ns, reported)
 
-    def _terms(self, epochs: Mapping[int, int]) -> object:
+    def _terms(self, epochs: Mapping[int, int], lease_ns: int) -> object:
         """Return what all nodes must agree on for a pulse to mean the same to each."""
         view = self._view
         params = self._view.params
         sessions = [(node, peer.session) for node, peer in view.peers.items()]
         sessions.append((params.node_id, view.sessions.own))
-        timers = params.heartbeat_ns, params.lease_ns
+        timers = params.heartbeat_ns, lease_ns
         return sorted(sessions), view.advertised_voters, timers, sorted(epochs.items())
 
     def _is_idle(self, now_ns: int) -> bool:
@@ -225,7 +240,7 @@ class SteadyState:
             and view.may_vote(now_ns)
             and not view.pledge.is_engaged  # Pulses count votes by the ordinary rules.
             and view.era_wanted <= view.era
-            and now_ns >= view.heavy_until_ns
+            and now_ns >= view.length.heavy_until_ns
             and self._voters.idle
             and self._moves.idle
             and not (view.stopping or fitness.burdens or fitness.settling.active)
@@ -240,7 +255,7 @@ class SteadyState:
         if settings is None or not view.peers:
             return False
         # The end of a rest discards the grants in flight, which costs up to one more heartbeat.
-        trip_ns_max = view.params.shorter(view.params.lease_ns) - 2 * view.params.heartbeat_ns
+        trip_ns_max = view.params.shorter(view.lease_ns) - 2 * view.params.heartbeat_ns
         return all(
             settings.links.get(node)
             and peer.typical_rtt_ns < trip_ns_max
@@ -273,6 +288,7 @@ class SteadyState:
                 self.renewer = Renewer(self._order(situation, self.settings), now_ns=now_ns)
         elif not self.rests and now_ns < self.renewer.doubt_ns():
             self.rests = True
+            self._view.length.resting_ns = situation.lease_ns
             self._view.counters["rests_begun"] += 1
             self._view.pace.set_interval(self.settings.heartbeat_ns, now_ns)
 
@@ -280,6 +296,9 @@ class SteadyState:
         """Build the standing order for the present situation."""
         view = self._view
         own = self._view.params.node_id
+        silence_ns = 3 * view.params.heartbeat_ns // 2
+        is_short = situation.lease_ns < view.params.lease_ns
+        request_gap_ns = situation.lease_ns // 2 if is_short else silence_ns
         return StandingOrder(
             node=own,
             key=self._key,
@@ -288,14 +307,23 @@ class SteadyState:
             holders=frozenset(situation.holders.values()),
             grants=situation.grants,
             votes_needed=view.majority - (own in situation.grants),
-            interval_ns=view.params.heartbeat_ns,
+            interval_ns=pulse_interval_ns(view.params, situation.lease_ns),
+            request_gap_ns=request_gap_ns,
+            silence_ns=max(silence_ns, request_gap_ns),
             usable_ns=situation.usable_ns,
         )
+
+    def _is_short(self) -> bool:
+        """Return True during a rest with a lease that heartbeats could not renew in time."""
+        return 0 < self._view.length.resting_ns < self._view.params.lease_ns
 
     def _cancel(self, now_ns: int) -> None:
         """Withdraw the digest and the order, and tell the peers at once if they rely on pulses."""
         if self.renewer is not None:
             self._view.pace.set_interval(self._view.params.heartbeat_ns, now_ns)
+        if self._is_short():  # There is time for only one attempt at a renewal.
+            self._view.use_all_paths(now_ns)
+        self._view.length.resting_ns = 0
         self.renewer = None
         self.rests = False
         self.digest = 0

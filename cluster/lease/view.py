@@ -17,6 +17,7 @@ from cluster.lease.events import (
     OwnFaults,
     Rng,
     SendEnvelope,
+    TuningRecord,
 )
 from cluster.lease.fitness import FitnessTracker
 from cluster.lease.ground import (
@@ -28,6 +29,7 @@ from cluster.lease.ground import (
 )
 from cluster.lease.heartbeat_timer import HeartbeatTimer
 from cluster.lease.session import SessionTable, SessionVerdict
+from cluster.lease.tuning import LeaseLength
 from cluster.lease.two_node import PeerSilenceTimer, would_hear_peer
 from cluster.lease.unicast import messages_for
 from cluster.lease.wire import (
@@ -47,6 +49,7 @@ from cluster.lease.wire import (
     PledgeReport,
     Propose,
     StallReport,
+    WantedLease,
 )
 from hafw.base.conditions.fitness import POLICY_OUTDATED
 from hafw.base.human import epoch_counter, epoch_era, make_epoch
@@ -102,6 +105,8 @@ class PeerView(msgspec.Struct):
     """When the peer was last heard again after a silence of more than half a lease."""
     rejoined_ns: int | None = None
     """When the peer was last heard again after it had been cut off."""
+    short_lease_ns: int = 0
+    """The short lease that the peer renews with pulses, or 0. It may be silent for that long."""
 
     @property
     def ground(self) -> Ground:
@@ -162,6 +167,8 @@ class PeerView(msgspec.Struct):
         self.groups = {group.group: group for group in beat.groups}
         self.routes = beat.report.routes
         self.pledge = beat.report.pledge
+        if not beat.report.terms:
+            self.short_lease_ns = 0
         if self.ground in WITHOUT_CONSENT:
             self.forced_ns = now_ns
         self.burdens = {}
@@ -180,6 +187,8 @@ ALL_PATHS_LEASES = 10
 """For how many leases all paths stay in use, even after contact returns: the fault may recur."""
 UNHEARD_NS = 3_000_000_000
 """The age that a peer's last heartbeat may reach in the steady state, where they are rare."""
+WISH_NS = 60_000_000_000
+"""For how long the lease that a peer wants still counts after the peer has fallen silent."""
 BEACONS_STALE = 3
 """After this many missed beacons of hafw-syncd, this node counts as unsynced."""
 COUNTER_MAX = (1 << 32) - 1
@@ -202,6 +211,7 @@ class NodeView:
         sessions: SessionTable,
         rng: Rng,
         now_ns: int,
+        tuning: TuningRecord | None = None,
     ) -> None:
         # No more than 29 attributes: Python 3.11 calls the methods of larger objects slowly.
         self.params = params
@@ -225,7 +235,7 @@ class NodeView:
         self.fitness = FitnessTracker(params)
         self.standing = Placement({}, [], [])
         self.stopping = False
-        self.heavy_until_ns = 0
+        self.length = LeaseLength(params, tuning, now_ns)
         self.beat_soon = False
         self.everywhere = False
         """True if datagrams go over every path, instead of in round robin."""
@@ -445,7 +455,7 @@ class NodeView:
         """Return how long a claim may take: two round trips, and a third after a refusal."""
         params = self.params
         trips_ns = [peer.typical_rtt_ns for peer in self._voting_peers(now_ns)]
-        trip_ns = min(max(trips_ns, default=0), params.lease_ns)
+        trip_ns = min(max(trips_ns, default=0), self.lease_ns)
         return max(params.step_ns, 3 * trip_ns + 2 * params.heartbeat_ns)
 
     def _voting_peers(self, now_ns: int) -> list[PeerView]:
@@ -510,10 +520,58 @@ class NodeView:
                 return None
         return make_epoch(era, counter, self.params.node_id)
 
+    # ---- the length of leases -----------------------------------------------------------------
+
+    @property
+    def lease_ns(self) -> int:
+        """The usual lease outside a rest. It is fixed while the two-node rules apply."""
+        if self.pair is not None:
+            return self.params.lease_ns
+        return max(self.params.lease_ns, self.length.tuned_ns)
+
+    @property
+    def step_ns(self) -> int:
+        """`LeaseParams.step_ns` for the tuned lease."""
+        return min(self.lease_ns, self.params.lease_ns_max)
+
+    def observe_delay(self, delay_ns: int, now_ns: int, *, at_rest: bool) -> None:
+        """Record by how much a renewal or the loop was late, and lengthen the lease if needed."""
+        if self.length.observe(delay_ns, now_ns, at_rest=at_rest):
+            self.agree_on_length(now_ns)
+            self.beat_soon = True
+
+    def review_length(self, now_ns: int, *, rests: bool) -> None:
+        """Take the present round trips and wishes into account, once per heartbeat."""
+        if self.length.tuner is None:
+            return
+        voters = self._voting_peers(now_ns) if self.params.gateway else []
+        trip_ns = max((peer.typical_rtt_ns for peer in voters), default=0)
+        self.length.tuner.review(trip_ns, now_ns, rests=rests)
+        self.agree_on_length(now_ns)
+
+    def agree_on_length(self, now_ns: int) -> None:
+        """Choose the lease from the nodes' wishes.
+
+        A stalled witness costs no lease while the gateways are a majority. Its wish then counts
+        only if it is for fixed timers.
+        """
+        if self.length.tuner is None:
+            return
+        own = self.params.node_id
+        wishes: dict[int, WantedLease | None] = {own: self.length.tuner.wanted}
+        for node, peer in self.peers.items():
+            if peer.beat is not None and now_ns - peer.heard_ns < WISH_NS:
+                wishes[node] = peer.report.wanted
+        gateways = {node for group in self.params.groups for node in group.order}
+        voting = {own} | {peer.node_id for peer in self._voting_peers(now_ns)}
+        if len(voting & gateways) >= self.majority:
+            wishes = {node: wish for node, wish in wishes.items() if node in gateways or not wish}
+        self.length.agree(wishes)
+
     def lease_asked_ns(self, now_ns: int, *, opened: bool) -> int:
         """Return the lease duration to request: the maximum during heavy work, else the usual.
 
-        Two-node mode always uses the usual one, because the peer's silence is measured against it.
+        Two-node mode uses a fixed one, because the peer's silence is measured against it.
         A longer lease than every voter grants is shortened to what the running peers grant.
         """
         params = self.params
@@ -524,9 +582,9 @@ class NodeView:
                 if peer.beat is not None and now_ns - peer.heard_ns < params.lease_ns
             ]
             return max(params.lease_ns_max, min([params.lease_ns, *limits]))
-        if opened and now_ns < self.heavy_until_ns and self.pair is None:
+        if opened and now_ns < self.length.heavy_until_ns and self.pair is None:
             return self.params.lease_ns_max
-        return self.params.lease_ns
+        return self.length.resting_ns or self.lease_ns
 
     def slowed(self, duration_ns: int, now_ns: int) -> int:
         """Return the least that the clock advances in a duration, if it is being slowed down."""
@@ -571,7 +629,7 @@ class NodeView:
         peer = self.peers.get(node)
         if peer is None or peer.echoed_ns is None:
             return False
-        return peer.heard_ns - peer.echoed_ns > 2 * self.params.lease_ns
+        return peer.heard_ns - peer.echoed_ns > 2 * self.lease_ns
 
     def unheard_by_successor(self, node: int) -> list[int]:
         """Return the nodes that a peer does not hear, if a move to it would fail for that reason.
@@ -593,10 +651,8 @@ class NodeView:
         return unheard if len(self.voters.members) - len(unheard) < self.majority else []
 
     def _is_reachable(self, peer: PeerView, now_ns: int) -> bool:
-        """Return True if the peer's verified session was active within `REACHABLE_BEATS`
-        heartbeats.
-        """
-        heard_for_ns = REACHABLE_BEATS * self.params.heartbeat_ns
+        """Return True if the peer's verified session was active within `REACHABLE_BEATS`."""
+        heard_for_ns = peer.short_lease_ns or REACHABLE_BEATS * self.params.heartbeat_ns
         return peer.beat is not None and now_ns - peer.heard_ns <= heard_for_ns
 
     def round_trip_at(self, node: int, now_ns: int) -> int | None:
@@ -887,6 +943,14 @@ class NodeView:
         is_paired = self.ground is Ground.SILENCE and not self.params.two_node
         self.everywhere = rests or is_paired or now_ns < self._search_until_ns
 
+    def use_all_paths(self, now_ns: int) -> None:
+        """Use all paths and unicast copies at once, without waiting for a missing echo."""
+        self._search_until_ns = now_ns + ALL_PATHS_LEASES * self.params.step_ns
+        self.everywhere = True
+        for peer in self.peers.values():
+            peer.unicast_until_ns = self._search_until_ns
+            peer.needs_unicast = True
+
     def echoes(self, now_ns: int) -> list[Echo]:
         """Return the round trips for a heartbeat."""
         echoes = [
@@ -929,6 +993,7 @@ class NodeView:
             files_digest=params.files_digest if params.gateway else 0,
             burdens=burdens,
             marks_answers=params.gateway,
+            wanted=None if self.length.tuner is None else self.length.tuner.wanted,
         )
 
     def send_heartbeat(self, messages: list[Message]) -> tuple[int, list[SendEnvelope]]:
@@ -1033,7 +1098,7 @@ class FlapWatch:
             node
             for node, peer in view.peers.items()
             if peer.beat is not None
-            and now_ns - max(peer.heard_ns, self._listening_ns) > params.lease_ns
+            and now_ns - max(peer.heard_ns, self._listening_ns) > view.lease_ns
         ]
         deaf = len(silent) == len(view.peers) > 1
         for index, (order, damping) in self._groups.items():

@@ -141,10 +141,21 @@ class StallReport(msgspec.Struct, frozen=True, gc=False):
     lost_groups: U63
 
 
+class WantedLease(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
+    """The shortest lease that a node wants (`cluster.lease.tuning`), and the delay behind that.
+
+    `limit` is a `LeaseLimit`. It is text, so that a later release can add to them.
+    """
+
+    lease_ms: U24
+    limit: Annotated[str, msgspec.Meta(max_length=32)]
+    delay_ns: U63 = 0
+
+
 class NodeReport(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """What a heartbeat says about its sender, in named and optional fields (ADR 0002).
 
-    A receiver ignores names that it does not know, also in `pledge` and `stall`. A new field needs
+    A receiver ignores names that it does not know, also in nested maps. A new field needs
     a default that is safe, because the previous release does not send it. Never rename a field, or
     change its type or its default.
     """
@@ -175,6 +186,8 @@ class NodeReport(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """True if it answers a look with its mark while it is ACTIVE (ADR 0073)."""
     lease_ns: U63 = 0
     """Its `lease.lease_ms` if it may take over alone, which sets how soon it would, or else 0."""
+    wanted: WantedLease | None = None
+    """The lease that it wants, or None if its timers are fixed."""
 
 
 NO_REPORT = NodeReport()

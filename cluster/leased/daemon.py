@@ -55,6 +55,7 @@ from cluster.lease.events import (
     NotifySyncd,
     OwnFaults,
     PersistEra,
+    PersistTuning,
     PersistVoters,
     PlacementChanged,
     PulsesAllowed,
@@ -73,6 +74,7 @@ from cluster.lease.events import (
     VoterChangeRequested,
 )
 from cluster.lease.group import BATCH_GAP_NS, GroupCore
+from cluster.lease.tuning import shortest_lease_ns
 from cluster.lease.wire import PULSE_MAGIC, VERSION, DatagramError, derive_key
 from cluster.leased.disk_writer import DiskWriter
 from cluster.leased.heartbeat_paths import MulticastTracker
@@ -103,7 +105,8 @@ from cluster.leased.sockets import (
     LinkSockets,
     heartbeat_filter,
 )
-from cluster.leased.status import GateFacts, leased_status, readable_log_fields
+from cluster.leased.status import GateFacts, leased_status, length_status, readable_log_fields
+from cluster.leased.tuning_file import read_tuning
 from cluster.refusals import LEASED_REFUSALS, RefusalLogLimiter
 from hafw.base.conditions import Condition
 from hafw.base.conditions.leased import HEARTBEAT_PATH_FLOODED, HEARTBEAT_VERSION_DIFFERS
@@ -119,6 +122,8 @@ from hafw.base.ipc.messages import (
     HeavyWork,
     LeasedMessage,
     LeasedStatus,
+    LeaseLengthRequest,
+    LeaseLengthStatus,
     LoadedRevision,
     MoveReply,
     MoveRequest,
@@ -227,9 +232,9 @@ def local_event(message: LeasedMessage, sender: str, now_ns: int) -> Event | Non
             return VoterChangeRequested(sender, VoterSet(id=number, members=tuple(members)))
         case RunAloneRequest(dry_run):
             return RunAloneRequested(sender, dry_run)
-        case StatusRequest() | ConfigureRequest():
+        case StatusRequest() | LeaseLengthRequest() | ConfigureRequest():
             return None
-        case MoveReply() | VotersReply() | ConfigureReply() | LeasedStatus():
+        case MoveReply() | VotersReply() | ConfigureReply() | LeasedStatus() | LeaseLengthStatus():
             return None
         case _:
             assert_never(message)
@@ -314,7 +319,8 @@ class Leased:
         self._stopping = False
         self._realtime = RealtimeSetup(realtime=False)
         self._clock_rate = ClockRate(*read_clocks())
-        self._slew = SlewMeter(self._core.params.lease_ns, read_skew_ns(), now_boottime_ns())
+        shortest_ns = shortest_lease_ns(self._core.params)
+        self._slew = SlewMeter(shortest_ns, read_skew_ns(), now_boottime_ns())
 
     def _open_gate(self, node_name: str) -> GateWriter:
         """Open the gate's map. Raises StateError if a device is up without its gate attached."""
@@ -349,6 +355,7 @@ class Leased:
             now_ns=now_boottime_ns(),
             standing=read_placement(self._paths.standing),
             record=disk.record,
+            tuning=read_tuning(self._paths.lease_tuning),
         )
 
     def _measure_paths(self, expected_ns: int = 0) -> None:
@@ -671,6 +678,8 @@ class Leased:
                 self._execute(self._core.handle(event, now_ns=now_ns))
             elif isinstance(message, StatusRequest):
                 clients.append(sender)
+            elif isinstance(message, LeaseLengthRequest):
+                self._local.send(encode(length_status(self._core.view)), sender)
             elif isinstance(message, ConfigureRequest):
                 self._local.send(encode(self._loader.on_request(message.digest)), sender)
             elif not isinstance(message, Blocked):
@@ -768,6 +777,8 @@ class Leased:
                     self._looks.begin(effect, self._loader.plan.looks, now_boottime_ns())
                 case PersistEra(era):
                     self._disk.write_era(era)
+                case PersistTuning(tuning):
+                    self._disk.write_tuning(tuning)
                 case PersistVoters(record):
                     self._disk.write_voters(record)
                 case NotifySyncd(message):

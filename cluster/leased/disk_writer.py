@@ -21,6 +21,7 @@ from cluster.lease.events import (
     NEWCOMER,
     EraFailed,
     EraPersisted,
+    TuningRecord,
     VoterRecord,
     VotersFailed,
     VotersPersisted,
@@ -28,8 +29,10 @@ from cluster.lease.events import (
 from cluster.leased.era_file import had_voters, read_era, reserve_space, write_durable, write_era
 from cluster.leased.longest_file import read_longest_ms, write_longest_ms
 from cluster.leased.realtime import set_helper_priority
+from cluster.leased.tuning_file import encode_tuning
 from cluster.leased.voters_file import convert_voters, encode_voters, read_voters, write_voters
 from hafw.base.conditions import Condition, leased
+from hafw.base.durable import write_atomically
 from hafw.base.errors import StateError
 from hafw.base.paths import NodePaths
 from hafw.base.process.root_helper import AsRoot
@@ -88,6 +91,8 @@ class DiskWriter:
         self._alarm_until = 0.0
         self._store = AsRoot(self._store_files)
         self._store_longest = AsRoot(self._store_longest_file)
+        self._tuning: deque[TuningRecord] = deque(maxlen=1)
+        self._store_tuning = AsRoot(self._store_tuning_file)
         self._missing = AsRoot(self._missing_files)
 
     def begin(self) -> str:
@@ -121,6 +126,10 @@ class DiskWriter:
         threading.Thread(
             target=self._write_voters_in_thread, args=(record,), name="voters", daemon=True
         ).start()
+
+    def write_tuning(self, record: TuningRecord) -> None:
+        """Have the monitor store the record within a second, unless a newer one follows."""
+        self._tuning.append(record)
 
     def finished(self) -> list[WriteResult]:
         """Remove and return the results of completed writes, as events for the core."""
@@ -171,6 +180,11 @@ class DiskWriter:
         """Write the longest lease."""
         write_longest_ms(self._paths.longest_lease, longest_ms)
 
+    def _store_tuning_file(self, content: bytes) -> None:
+        """Write the tuning record. If that fails, the next process starts with an older one."""
+        with suppress(StateError):
+            write_atomically(self._paths.lease_tuning, content, mode=0o600)
+
     def forget_earlier_leases(self, now: float) -> None:
         """Store this process's own longest lease, once those of earlier ones have ended."""
         if self.longest_ms > self._own_longest_ms and now >= self._earlier_end:
@@ -190,6 +204,9 @@ class DiskWriter:
         while True:
             time.sleep(FILE_CHECK_S)
             self.forget_earlier_leases(time.monotonic())
+            if self._tuning:
+                with suppress(OSError):  # The root helper has ended, and the daemon is stopping.
+                    self._store_tuning(encode_tuning(self._tuning.pop()))
             if message := self.restore_missing():
                 log("state_files_removed", text=message)
 

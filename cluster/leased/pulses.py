@@ -93,7 +93,7 @@ class PulseWaiter:
         for delay_ns in loop.delays_ns:
             self._delay.add(delay_ns, now_ns)
         if steady.rests and loop.delays_ns:  # A voter's late answers would hide its stall.
-            self._stalls.on_gap(max(loop.delays_ns) + self._view.params.heartbeat_ns, now_ns)
+            self._stalls.on_gap(max(loop.delays_ns) + steady.renewer.interval_ns, now_ns)
         if loop.send_errors:
             self._view.counters["send_errors"] += loop.send_errors
         return ready, messages

@@ -15,6 +15,8 @@ from cluster.lease.ground import (
     Ground,
     ground_of,
 )
+from cluster.lease.tuning import pulse_interval_ns
+from cluster.lease.view import NodeView
 from cluster.lease.voters import founders_missing
 from cluster.leased.meters import LinkMeter
 from hafw.base.conditions import Condition, leased
@@ -25,6 +27,8 @@ from hafw.base.ipc.messages import (
     DampedStatus,
     GroupLeaseStatus,
     LeasedStatus,
+    LeaseLengthStatus,
+    LeaseLimit,
     LoopDelay,
     PeerStatus,
     StallStatus,
@@ -80,7 +84,7 @@ def leased_status(
         voters_next=_voters_status(core, core.voters.next, now_ns),
         voters_lost=view.voters_lost,
         lease_ms=view.lease_asked_ns(now_ns, opened=True) / NS_PER_MS,
-        heavy_left_s=max(0, view.heavy_until_ns - now_ns) / 1e9,
+        heavy_left_s=max(0, view.length.heavy_until_ns - now_ns) / 1e9,
         two_node=params.two_node,
         unfit=view.fitness.all_reasons(),
         damped=[status for index in core.groups for status in _damped_status(core, index, now_ns)],
@@ -89,6 +93,25 @@ def leased_status(
         ],
         stalls=[*_stalls(core, now_ns)],
         takeovers=[*_takeovers(core, now_ns)],
+    )
+
+
+def length_status(view: NodeView) -> LeaseLengthStatus:
+    """Build the reply that says how long the leases are, and why they are not shorter."""
+    length = view.length
+    lease_ns = length.resting_ns or view.lease_ns
+    known = {limit.value: limit for limit in LeaseLimit}
+    limit = known.get(length.reason.limit, LeaseLimit.DELAY)
+    if view.pair is not None and length.tuner is not None:
+        limit = LeaseLimit.SILENCE
+    elif length.tuned_ns < lease_ns:
+        limit = LeaseLimit.NOT_AT_REST
+    return LeaseLengthStatus(
+        lease_ms=lease_ns // NS_PER_MS,
+        renewal_ms=pulse_interval_ns(view.params, lease_ns) / NS_PER_MS,
+        limit=limit,
+        node_id=length.node,
+        delay_ms=length.reason.delay_ns / NS_PER_MS,
     )
 
 
@@ -216,7 +239,7 @@ def _peer_status(core: LeaseCore, node: int, now_ns: int, links: LinkMeter) -> P
     view = core.view
     peer = core.view.peers[node]
     # What the peers sent during a stall of this node may still be unread.
-    lease_ns = core.params.step_ns + now_ns - core.stalls.listened_until_ns(now_ns)
+    lease_ns = view.step_ns + now_ns - core.stalls.listened_until_ns(now_ns)
     age_ns = now_ns - peer.heard_ns if peer.heard_ns else None
     ready = {
         index: view.readiness(node, core.groups[index].role.holder, index, now_ns)
@@ -285,17 +308,17 @@ def _conditions(core: LeaseCore, now_ns: int, delay: LoopDelay) -> Iterator[Cond
     trips_ns = [peer.typical_rtt_ns for peer in view.alive_peers(now_ns)]
     round_trip_ms = max(trips_ns, default=0) / NS_PER_MS
     needed_ms = params.heartbeat_ns / NS_PER_MS + 2 * round_trip_ms + delay.p99_ms
-    if needed_ms > params.lease_ns / NS_PER_MS:
-        yield leased.LEASE_TOO_SHORT(lease_ms=params.lease_ns // NS_PER_MS, needed_ms=needed_ms)
+    if needed_ms > view.lease_ns / NS_PER_MS:
+        yield leased.LEASE_TOO_SHORT(lease_ms=view.lease_ns // NS_PER_MS, needed_ms=needed_ms)
 
 
 def _distant_voters(core: LeaseCore, now_ns: int) -> Iterator[Condition]:
     """Yield the reachable voters with whose grants this gateway could not keep a lease."""
     params = core.params
     heartbeat_ms = params.heartbeat_ns / NS_PER_MS
-    lease_ms = params.lease_ns // NS_PER_MS
+    lease_ms = core.view.lease_ns // NS_PER_MS
     for node, peer in core.view.peers.items():
-        if not core.view.counts(node) or now_ns - peer.heard_ns > params.lease_ns:
+        if not core.view.counts(node) or now_ns - peer.heard_ns > core.view.lease_ns:
             continue
         trip_ms = peer.typical_rtt_ns / NS_PER_MS
         if is_too_distant(trip_ms, heartbeat_ms=heartbeat_ms, lease_ms=lease_ms):

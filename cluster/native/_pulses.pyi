@@ -11,6 +11,12 @@ class Renewer:
     sent_ns: int
     next_ns: int
     """When the next request is due."""
+    interval_ns: int
+    granted_ns: int
+    """When the newest request that a majority has granted was sent."""
+    delay_ns: int
+    """The longest time by which a peer's request, or a majority's grant, was late."""
+    delayed_until_ns: int
 
     def __init__(self, order: StandingOrder, *, now_ns: int) -> None: ...
     def progress(self, node: int) -> tuple[int, int, int]:

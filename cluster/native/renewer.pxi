@@ -45,6 +45,11 @@ cdef void write_number(unsigned char *at, int64_t value) noexcept:
         at[n] = <uint64_t>value >> (56 - 8 * n) & 0xFF
 
 
+cdef int64_t after(int64_t at_ns, int64_t wait_ns) noexcept:
+    """Return the time `wait_ns` after an event, or 0 if the event has not happened."""
+    return at_ns + wait_ns if at_ns else 0
+
+
 cdef class Renewer:
     """One node's requests, grants and vote counts during one steady state."""
 
@@ -52,17 +57,19 @@ cdef class Renewer:
     cdef int ids[NODES_MAX]
     cdef int peer_count, node, votes_needed, answered_to_all
     cdef uint64_t holders, grants
-    cdef int64_t interval_ns, usable_ns, granted_ns
+    cdef int64_t request_gap_ns, silence_ns, usable_ns
     cdef object mac
     cdef list last_pulses
-    cdef public int64_t deadline_ns, renewals, ignored
-    cdef readonly int64_t number, next_ns, sent_ns
+    cdef public int64_t deadline_ns, renewals, ignored, delay_ns
+    cdef readonly int64_t number, interval_ns, next_ns, sent_ns, granted_ns, delayed_until_ns
 
     def __init__(self, order, *, now_ns):
         if not all([0 < node < NODES_MAX for node in (order.node, *order.links)]):
             raise ValueError("a node id is out of range")
         self.node, self.votes_needed = order.node, order.votes_needed
         self.interval_ns, self.usable_ns = order.interval_ns, order.usable_ns
+        self.request_gap_ns = order.request_gap_ns
+        self.silence_ns = order.silence_ns
         self.holders = sum([1 << node for node in order.holders])
         self.answered_to_all = 0 if order.node in order.holders else min(order.holders, default=0)
         self.grants = sum([1 << node for node in order.grants])
@@ -83,18 +90,21 @@ cdef class Renewer:
         return self.peers[node].number, self.peers[node].heard_ns, self.peers[node].asked_ns
 
     cpdef int64_t doubt_ns(self) noexcept:
-        cdef int64_t oldest = NEVER
+        cdef int64_t first = NEVER
         cdef Peer *peer
         cdef int n, link
         for n in range(self.peer_count):
             peer = &self.peers[self.ids[n]]
-            oldest = min(oldest, peer.asked_ns if self.holders >> self.ids[n] & 1 else peer.heard_ns)
+            if self.holders >> self.ids[n] & 1:
+                first = min(first, after(peer.asked_ns, self.request_gap_ns))
+            else:
+                first = min(first, after(peer.heard_ns, self.silence_ns))
             for link in range(LINKS_MAX):
                 if peer.links >> link & 1:
-                    oldest = min(oldest, peer.link_heard_ns[link])
+                    first = min(first, after(peer.link_heard_ns[link], self.silence_ns))
         if self.next_ns != NEVER:  # The grant of the next request also needs a round trip.
-            oldest = min(oldest, self.granted_ns and self.granted_ns + self.interval_ns // 4)
-        return oldest + 3 * self.interval_ns // 2 if 0 < oldest < NEVER else 0
+            first = min(first, after(self.granted_ns, self.request_gap_ns + self.interval_ns // 4))
+        return first if first < NEVER else 0
 
     cpdef bytes request(self, int64_t now_ns):
         if now_ns < self.next_ns:
@@ -116,6 +126,7 @@ cdef class Renewer:
             peer.number, peer.heard_ns = number, now_ns
             self.last_pulses[sender] = pulse
         if holder == sender and number > peer.request_number:
+            self.note_delay(peer.asked_ns, now_ns)
             peer.request_number, peer.asked_ns = number, now_ns
             return self.build(holder, requested_ns if self.grants >> holder & 1 else 0, now_ns)
         if holder == self.node and peer.granted_ns < requested_ns <= self.peers[holder].asked_ns:
@@ -134,9 +145,17 @@ cdef class Renewer:
         for n in range(self.peer_count):
             votes += self.peers[self.ids[n]].granted_ns >= requested_ns
         if votes >= self.votes_needed and requested_ns > self.granted_ns and now_ns < self.deadline_ns:
+            self.note_delay(self.granted_ns, now_ns)
             self.granted_ns = requested_ns
             self.deadline_ns = max(self.deadline_ns, requested_ns + self.usable_ns)
             self.renewals += 1
+
+    cdef void note_delay(self, int64_t previous_ns, int64_t now_ns) noexcept:
+        """Keep the longest delay of a request or grant. The previous request was at `previous_ns`."""
+        cdef int64_t delay_ns = now_ns - previous_ns - self.interval_ns
+        if previous_ns and delay_ns > self.delay_ns:
+            self.delay_ns = delay_ns
+            self.delayed_until_ns = now_ns
 
     cdef bint is_authentic(self, bytes pulse) except -1:
         if len(pulse) != PULSE_BYTES:

@@ -179,6 +179,11 @@ class NodePaths:
         return self.lib / "longest-lease"
 
     @property
+    def lease_tuning(self) -> Path:
+        """The file with the lease that this node wants (`cluster.leased.tuning_file`)."""
+        return self.lib / "lease-tuning"
+
+    @property
     def standing(self) -> Path:
         """The file with Raft's last candidate ranking (`cluster.leased.placement_file`)."""
         return self.lib / "standing"

@@ -117,7 +117,7 @@ def _listen(config: ClusterConfig, name: str, seconds: float) -> None:
 def _wait_until_active(scope: Scope, config: ClusterConfig, name: str) -> None:
     """Wait until the gateway's groups have a holder. Raises StateError if that takes too long."""
     wanted = {group.index for group in config.groups.values() if name in group.order}
-    deadline = time.monotonic() + ACTIVE_S + 2 * config.lease.lease_ms / 1000
+    deadline = time.monotonic() + ACTIVE_S + 2 * config.lease.base_ms / 1000
     while True:
         time.sleep(POLL_S)
         leased = ask_leased(scope)[1]

@@ -130,17 +130,17 @@ def timers_document(
         is_distant = needs_distant_voter(votes, reports)
     measured = MeasuredDelays(trip_ms, loop_ms, move_ms, is_distant, stall_ms)
     need_ms = max(needed_ms(config.lease, measured), config.lease.heartbeat_ms + stall_ms)
-    fits = need_ms <= config.lease.lease_ms
+    fits = need_ms <= config.lease.base_ms
     return {
         "cluster": config.name,
         "profile": profile_of(config.lease),
         "heartbeat_ms": config.lease.heartbeat_ms,
-        "lease_ms": config.lease.lease_ms,
+        "lease_ms": config.lease.base_ms,
         "round_trip_ms": trip_ms,
         "round_trip_source": source,
         "farthest_voter": farthest,
         "loop_ms": loop_ms,
-        "fitting_lease_ms": config.lease.lease_ms if fits else fitting_lease_ms(need_ms) or None,
+        "fitting_lease_ms": config.lease.base_ms if fits else fitting_lease_ms(need_ms) or None,
         "stalls": stalls,
         "relations": [
             {
@@ -161,7 +161,7 @@ def _is_too_distant(lease: LeaseConfig, trip_ms: float) -> bool:
     """Return True if these timers cannot keep a lease over this round trip."""
     from cluster.lease.fitting import is_too_distant
 
-    return is_too_distant(trip_ms, heartbeat_ms=lease.heartbeat_ms, lease_ms=lease.lease_ms)
+    return is_too_distant(trip_ms, heartbeat_ms=lease.heartbeat_ms, lease_ms=lease.base_ms)
 
 
 def _voter_at(
@@ -213,8 +213,8 @@ def _profiles(config: ClusterConfig, measured: MeasuredDelays, votes: Votes, sta
         rows.append(
             {
                 "profile": name, "in_force": name == own, "heartbeat_ms": lease.heartbeat_ms,
-                "lease_ms": lease.lease_ms, "needs_ms": _rounded(need_ms),
-                "fits": need_ms <= lease.lease_ms,
+                "lease_ms": lease.base_ms, "needs_ms": _rounded(need_ms),
+                "fits": need_ms <= lease.base_ms,
                 "power_cut_ms": _fault_row(power_cut)["worst_ms"],
             }
         )  # fmt: skip

@@ -95,6 +95,11 @@ def settings_as_compared(settings: Values, written: Values) -> Values:
 
     `settings` has the values that differ from today's defaults. `written` has those of the text.
     """
+    lease = settings.get("lease", {})
+    if lease.get("lease_ms") == 100:  # That was the default.
+        del lease["lease_ms"]
+        if not lease:
+            del settings["lease"]
     lease_keys = _QUORUM_KEYS.get(settings.get("quorum", ""), ())
     if lease_keys:
         del settings["quorum"]

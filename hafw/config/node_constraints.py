@@ -49,7 +49,7 @@ def quorum_problems(cluster: ClusterSections) -> Iterator[Violation]:
             )
         )
     beat_ms = cluster.lease.heartbeat_ms
-    lease_ms = cluster.lease.lease_ms
+    lease_ms = cluster.lease.base_ms
     if beat_ms * 4 > lease_ms:
         yield (
             Violation(

@@ -40,7 +40,7 @@ def take_over_needs(cluster: ClusterSections) -> Iterator[str]:
     if is_all_quiet(cluster):
         yield "a segment that carries heartbeats and is not in quiet_segments"
     lease = cluster.lease
-    if lease.heartbeat_ms * 4 > lease.lease_ms:
+    if lease.heartbeat_ms * 4 > lease.base_ms:
         yield f"a lease of four heartbeats (lease_ms: {lease.heartbeat_ms * 4} or more)"
     if any(group.aws for group in cluster.groups.values()):
         yield "groups without aws"

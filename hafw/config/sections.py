@@ -62,6 +62,8 @@ RESTART_WAIT_MS = 2000
 """M: a voter votes for nobody for M(1+ε) after it starts. M grows by as much as the lease
 exceeds `LEASE_MS_MAX` (ADR 0005).
 """
+BASE_LEASE_MS = 100
+"""The lease of a cluster without `lease_ms` before it is tuned, and wherever it cannot be."""
 LEASE_MS_MAX = 1000
 """The longest lease that every voter grants, whatever its cluster.yaml and its release."""
 LONG_LEASE_MS_MAX = 60_000
@@ -418,18 +420,17 @@ class GroupConfig(Model):
 
 
 class LeaseConfig(Model):
-    """The timers and addresses of heartbeats and leases. The default is 20/100 ms, the fast
-    profile is 10/40 ms, and 5/20 ms is experimental.
-    """
+    """The timers and addresses of heartbeats and leases."""
 
     heartbeat_ms: int = Field(20, ge=1, le=300, description="The interval between heartbeats.")
-    lease_ms: int = Field(
-        100,
+    lease_ms: int | None = Field(
+        None,
         ge=5,
         le=LONG_LEASE_MS_MAX,
-        description="The duration of a lease. A failover takes about this long. A node that has "
-        "just started waits before it votes. The wait is `lease_ms` plus one second, and at least "
-        "two seconds.",
+        description="A fixed duration of the lease. A failover takes about this long. Without "
+        "this key, the lease starts at 100 ms and tunes itself, between 20 and 1,000 ms. A node "
+        "that has just started waits before it votes. The wait is `lease_ms` plus one second, and "
+        "at least two seconds.",
     )
     port: Port = Field(7410, description="The UDP port of heartbeats and lease messages.")
     multicast: IPv4Address = Field(
@@ -454,9 +455,14 @@ class LeaseConfig(Model):
     )
 
     @property
+    def base_ms(self) -> int:
+        """The lease that applies unless it is tuned, and by which a peer's silence is measured."""
+        return self.lease_ms or BASE_LEASE_MS
+
+    @property
     def longest_ms(self) -> int:
         """The longest lease that a node with these timers requests or grants."""
-        return max(self.lease_ms, LEASE_MS_MAX)
+        return max(self.base_ms, LEASE_MS_MAX)
 
     @property
     def restart_wait_ms(self) -> int:
@@ -466,12 +472,12 @@ class LeaseConfig(Model):
     @model_validator(mode="after")
     def _check_constraints(self) -> Self:
         """Check that a lease spans three heartbeats, and that the multicast address is valid."""
-        if self.heartbeat_ms * 3 > self.lease_ms:
+        if self.heartbeat_ms * 3 > self.base_ms:
             raise ConstraintError(
                 Violation(
                     "heartbeat_ms",
                     "heartbeat_ms * 3 must be <= lease_ms "
-                    f"({self.heartbeat_ms} * 3 > {self.lease_ms})",
+                    f"({self.heartbeat_ms} * 3 > {self.base_ms})",
                 )
             )
         if self.multicast not in LEASE_MULTICAST:

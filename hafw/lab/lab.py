@@ -459,7 +459,7 @@ class Lab:
             "source": state.source,
             "config": str(lab_directory() / "cluster.yaml"),
             "heartbeat_ms": self.config.lease.heartbeat_ms,
-            "lease_ms": self.config.lease.lease_ms,
+            "lease_ms": self.config.lease.base_ms,
             "labd": labd.running_labd(),
             "problems": problems,
             "hosts": {

@@ -200,7 +200,7 @@ def _cluster_facts(cluster: ClusterConfig) -> list[tuple[str, str]]:
         ("quorum", cluster.quorum),
         (
             "timers",
-            f"{cluster.lease.heartbeat_ms} ms heartbeat, {cluster.lease.lease_ms} ms lease",
+            f"{cluster.lease.heartbeat_ms} ms heartbeat, {cluster.lease.base_ms} ms lease",
         ),
     ]
     for name, group in cluster.groups.items():

@@ -116,7 +116,7 @@ class Relation(msgspec.Struct, frozen=True):
 def profile_of(lease: LeaseConfig) -> str:
     """Return the name of the profile that has these lease timers, or ``own``."""
     for name, profile in PROFILES.items():
-        if (profile.heartbeat_ms, profile.lease_ms) == (lease.heartbeat_ms, lease.lease_ms):
+        if (profile.heartbeat_ms, profile.base_ms) == (lease.heartbeat_ms, lease.base_ms):
             return name
     return "own"
 
@@ -202,27 +202,25 @@ def relations(config: ClusterConfig, measured: MeasuredDelays) -> list[Relation]
     beats = 4 if config.quorum == "two-node" else 3
     moving = measured.for_moves()
     found = [
-        Relation(
-            f"heartbeat_ms * {beats} <= lease_ms", lease.heartbeat_ms * beats, lease.lease_ms
-        ),
+        Relation(f"heartbeat_ms * {beats} <= lease_ms", lease.heartbeat_ms * beats, lease.base_ms),
         Relation(
             "heartbeat_ms + 2 round trips + loop delay <= lease_ms",
             needed_ms(lease, measured),
-            lease.lease_ms,
+            lease.base_ms,
         ),
         Relation(
             "worst planned move <= lease left to the old node (else packets may be lost)",
             sum(term.ms for term in _hand_over(config, moving)),
             _accept_left_ms(config, moving),
         ),
-        Relation("lease_ms <= longest lease of this release", lease.lease_ms, LONG_LEASE_MS_MAX),
+        Relation("lease_ms <= longest lease of this release", lease.base_ms, LONG_LEASE_MS_MAX),
         Relation(
             "longest lease <= restart wait of a voter", lease.longest_ms, lease.restart_wait_ms
         ),
     ]
     if measured.stall_ms:
         stalled_ms = lease.heartbeat_ms + measured.stall_ms
-        found.append(Relation("heartbeat_ms + stall <= lease_ms", stalled_ms, lease.lease_ms))
+        found.append(Relation("heartbeat_ms + stall <= lease_ms", stalled_ms, lease.base_ms))
     return found
 
 
@@ -253,7 +251,7 @@ def _accept_left_ms(config: ClusterConfig, measured: MeasuredDelays) -> float:
     That is the rest of its lease, which it stops renewing, but at most one second.
     """
     lease = config.lease
-    left_ms = lease.lease_ms * (1 - DRIFT) - lease.heartbeat_ms - measured.round_trip_ms
+    left_ms = lease.base_ms * (1 - DRIFT) - lease.heartbeat_ms - measured.round_trip_ms
     return min(left_ms, LEASE_MS_MAX * (1 - DRIFT))
 
 
@@ -304,11 +302,11 @@ def _receives_nothing(
     lease: LeaseConfig, claim: tuple[OutageTerm, ...], trip_ms: float, until: str
 ) -> Fault:
     """Return the outage if the ACTIVE node can send heartbeats but receives none."""
-    own_ms = lease.lease_ms * (1 - DRIFT)
+    own_ms = lease.base_ms * (1 - DRIFT)
     return Fault(
         "the ACTIVE node sends heartbeats but receives none",
         (
-            OutageTerm(own_ms, f"lease of {lease.lease_ms} ms - 1 % drift, as the holder counts"),
+            OutageTerm(own_ms, f"lease of {lease.base_ms} ms - 1 % drift, as the holder counts"),
             OutageTerm(
                 float(lease.heartbeat_ms),
                 "a heartbeat until it releases the lease that the voters still grant",
@@ -326,9 +324,9 @@ def _cold_start(config: ClusterConfig, claim: tuple[OutageTerm, ...], fastest_ms
     """Return the time from a start of the whole cluster until a node is ACTIVE."""
     lease = config.lease
     better = max(len(group.order) for group in config.groups.values()) - 1
-    step_ms = min(lease.lease_ms, LEASE_MS_MAX)
-    step = "lease" if step_ms == lease.lease_ms else "second"
-    patience_ms = max(UNSYNCED_LEASES * step_ms, lease.lease_ms)
+    step_ms = min(lease.base_ms, LEASE_MS_MAX)
+    step = "lease" if step_ms == lease.base_ms else "second"
+    patience_ms = max(UNSYNCED_LEASES * step_ms, lease.base_ms)
     return Fault(
         "start of the whole cluster",
         (
@@ -363,8 +361,8 @@ def _other_voter_lost(config: ClusterConfig, measured: MeasuredDelays, until: st
     note = "the ACTIVE node cannot renew its lease" if until else "nothing moves"
     lease = config.lease
     trip_ms = measured.round_trip_ms
-    begins_ms = lease.heartbeat_ms + max(lease.lease_ms / 2, trip_ms)
-    gap_ms = begins_ms + 2 * trip_ms + measured.loop_ms - lease.lease_ms * (1 - DRIFT)
+    begins_ms = lease.heartbeat_ms + max(lease.base_ms / 2, trip_ms)
+    gap_ms = begins_ms + 2 * trip_ms + measured.loop_ms - lease.base_ms * (1 - DRIFT)
     why = "a new claim outlasts the lease, if the remaining voter has restarted since the last one"
     terms = (OutageTerm(gap_ms, why),) if gap_ms > 0 else ()
     return Fault("a BACKUP or the witness lost", terms + _handed_off(config), 0.0, note, until)
@@ -378,7 +376,7 @@ def worst_cases(config: ClusterConfig, measured: MeasuredDelays, votes: Votes) -
     lease = config.lease
     trip = measured.round_trip_ms
     voters_hold = OutageTerm(
-        lease.lease_ms * (1 + DRIFT), f"lease of {lease.lease_ms} ms + 1 % drift, as voters count"
+        lease.base_ms * (1 + DRIFT), f"lease of {lease.base_ms} ms + 1 % drift, as voters count"
     )
     late = OutageTerm(
         trip, "the last renewal in flight, and the refusal of the voter that received it last"
@@ -388,14 +386,14 @@ def worst_cases(config: ClusterConfig, measured: MeasuredDelays, votes: Votes) -
     hand_over = _hand_over(config, moving)
     fastest_move = 2.5 * moving.round_trip_ms
     fastest = 2 * trip
-    loads_lengthen = config.quorum != "two-node" and lease.lease_ms <= LEASE_MS_MAX
+    loads_lengthen = config.quorum != "two-node" and lease.base_ms <= LEASE_MS_MAX
     accept_ms = max(0.0, _accept_left_ms(config, moving))
     return [
         Fault(
             "power cut or freeze of the ACTIVE node",
             (voters_hold, late, *claim),
-            lease.lease_ms * (1 + DRIFT) - lease.heartbeat_ms + fastest,
-            f"a frozen node's gate closes {lease.lease_ms * (1 - DRIFT):.0f} ms after its last "
+            lease.base_ms * (1 + DRIFT) - lease.heartbeat_ms + fastest,
+            f"a frozen node's gate closes {lease.base_ms * (1 - DRIFT):.0f} ms after its last "
             "renewal was sent, before another node can claim",
             until,
         ),
@@ -403,13 +401,13 @@ def worst_cases(config: ClusterConfig, measured: MeasuredDelays, votes: Votes) -
             "hafw-leased of the ACTIVE node dies or hangs",
             (
                 OutageTerm(
-                    2 * DRIFT * lease.lease_ms,
+                    2 * DRIFT * lease.base_ms,
                     "drift: from the gate's deadline until the lease expires at the voters",
                 ),
                 late,
                 *claim,
             ),
-            2 * DRIFT * lease.lease_ms + fastest,
+            2 * DRIFT * lease.base_ms + fastest,
             "the node forwards until its gate closes",
             until,
         ),

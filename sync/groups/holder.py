@@ -105,7 +105,7 @@ class Holder:
     ) -> None:
         self._refresh_s = config.sync.refresh_s
         self._hold_s = config.sync.hold_s
-        self._lease_s = config.lease.lease_ms / 1000
+        self._lease_s = config.lease.base_ms / 1000
         self._node_id = node_id
         self._own_addresses: set[bytes] = set()
         for port in config.nodes[config.node_name(node_id)].segments.values():

@@ -124,7 +124,7 @@ class _BalanceSteps:
         `outage_t` is the allowed outage in leases; with 0, no packet may be lost.
         """
         check_losses = self.watch.take_totals()
-        outage_ms = outage_t * self.lab.config.lease.lease_ms
+        outage_ms = outage_t * self.lab.config.lease.base_ms
         claims = check_losses.claims(outage_ms, self.conductor.fault_ns)
         if outage_ms:
             flows_kept, outage = claims

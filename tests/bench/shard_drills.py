@@ -156,7 +156,7 @@ class ShardDrill:
         yield self._routers_use(set(lab.gateways) - {node})
         heir = self._observer.holder().node
         yield f"{heir} has taken over from {node}", heir != node
-        limit_ms = allowed_ms("must", None, lab.config.lease.lease_ms, given=False)
+        limit_ms = allowed_ms("must", None, lab.config.lease.base_ms, given=False)
         totals = self._monitor.take_totals()
         yield totals.flows_kept()
         outage_ms = (max(totals.lost_ns, default=fault_ns) - fault_ns) / 1e6
@@ -200,7 +200,7 @@ class ShardDrill:
 
     def _start_checker(self, file: Path) -> GateChecker:
         """Start a checker of the gates of all gateways in a cluster file."""
-        sample_s = self._lab.config.lease.lease_ms / 1e3 / SAMPLES_PER_LEASE
+        sample_s = self._lab.config.lease.base_ms / 1e3 / SAMPLES_PER_LEASE
         checker = GateChecker(file, DRILL_GROUP, sample_s=sample_s)
         for pid in checker.pids:
             _make_realtime(pid)

@@ -21,6 +21,7 @@ from tests.simulation.lease_node import (
     MS,
     RESTART_WAIT_NS,
     SETTLE_NS,
+    TUNED_NS_MAX,
     UPSTREAM_NS,
 )
 from tests.simulation.lease_world import World
@@ -83,6 +84,8 @@ class ClusterFile:
     damping: bool = False
     lease_ns: int = LEASE_NS
     alone_after_s: int = MINUTE_S
+    tuned: bool = False
+    """Whether the file leaves out a `lease_ms` of `LEASE_NS`."""
 
     def name_of(self, node):
         return f"gw{node}" if node in self.gateways else f"wit{node}"
@@ -96,6 +99,8 @@ class ClusterFile:
             f"alone_after_s: {self.alone_after_s}",
             *configuration.lease_keys,
         ]
+        if self.tuned and self.lease_ns == LEASE_NS:
+            del lease_keys[1]
         lines = [
             "name: simulated",
             "policy: policy.yaml",
@@ -170,11 +175,13 @@ def lease_params(file, node):
     damping = params.damping
     if damping is not None:
         damping = replace(damping, quiet_ns=2 * LEASE_NS, quiet_ns_max=8 * LEASE_NS)
+    lease_ns_max = TUNED_NS_MAX if file.tuned else LEASE_NS_MAX
     return replace(
         params,
+        lease_ns=file.lease_ns,
         groups=tuple(replace(group, upstream_ns=UPSTREAM_NS) for group in params.groups),
-        restart_wait_ns=RESTART_WAIT_NS,
-        lease_ns_max=LEASE_NS_MAX,
+        restart_wait_ns=RESTART_WAIT_NS + lease_ns_max - LEASE_NS_MAX,
+        lease_ns_max=lease_ns_max,
         beacon_ns=BEACON_NS,
         rest_beacon_ns=0,
         settle_ns=SETTLE_NS,

@@ -17,6 +17,7 @@ from cluster.lease.group import GroupCore
 from cluster.lease.handover import HandOver, HandOverTarget
 from cluster.lease.proposer import ClaimPhase, Proposer
 from cluster.lease.steady import SteadyState
+from cluster.lease.tuning import LeaseLength
 from cluster.lease.view import NodeView
 from cluster.lease.voters import VoterChange
 from cluster.lease.wire import Beat, Codec, LeaseAccepted, LeaseRelease, Message, Promise
@@ -107,8 +108,15 @@ PULSE_FOCUS = {
     "pulse_lease_too_long": ("isolate_holder",),
     "pulse_without_majority": ("isolate_two",),
     "pulses_forgotten": ("isolate_holder", "pause"),
+    "pulse_length_unagreed": ("isolate_holder",),
 }
 """The focuses in which the nodes use pulses."""
+TUNED_FOCUS = {
+    "own_length_promised": ("isolate_holder",),
+    "pulse_length_unagreed": ("isolate_holder",),
+}
+"""The focuses in which the length of leases changes."""
+FOCUS.update(TUNED_FOCUS)
 FOCUS.update(PULSE_FOCUS)
 FOCUS.update(two_node_mistakes.FOCUS)
 UP_TO_TWO = (0, 1, 2)
@@ -377,6 +385,8 @@ MISTAKES: dict[str, str] = {
     "pulse_lease_too_long": "the holder uses the grant of a pulse for longer than it lasts",
     "pulse_without_majority": "one voter's pulse renews a lease",
     "pulses_forgotten": "a voter forgets what it has granted by pulses",
+    "own_length_promised": "a voter promises the fixed lease, and not the one that was requested",
+    "pulse_length_unagreed": "each node takes a pulse to mean the lease that it wants itself",
     "renewal_needs_a_disk": "a voter that cannot store its era renews no lease",
     "claim_needs_no_disk": "the era is waived for new leases too",
     "no_restart_wait": "a restarted voter votes at once",
@@ -429,6 +439,19 @@ MISTAKES: dict[str, str] = {
 
 def _assess_until_ordered(self, now_ns, assess=SteadyState._assess):
     return self._situation if self.renewer else assess(self, now_ns)
+
+
+def _promises_fixed_length(self, sender, ask, propose=Acceptor.propose, **arguments):
+    fixed = msgspec.structs.replace(ask, lease_ns=self._params.lease_ns)
+    return propose(self, sender, fixed, **arguments)
+
+
+def _keeps_own_wish(self, _wishes, agree=LeaseLength.agree):
+    agree(self, {self._params.node_id: self.tuner.wanted})
+
+
+def _terms_without_length(self, epochs, _lease_ns, terms=SteadyState._terms):
+    return terms(self, epochs, 0)
 
 
 def _order_with(**changes):
@@ -495,11 +518,15 @@ def planted(mistake, world=None):
         "pulse_lease_too_long": (SteadyState, "_order", _order_with(usable_ns=LEASE_NS + 10 * MS)),
         "pulse_without_majority": (SteadyState, "_order", _order_with(votes_needed=1)),
         "pulses_forgotten": (Acceptor, "extend", lambda *_: None),
+        "own_length_promised": (Acceptor, "propose", _promises_fixed_length),
+        "pulse_length_unagreed": (LeaseLength, "agree", _keeps_own_wish),
         **two_node_mistakes.PATCHES,
     }
     with ExitStack() as stack:
         if mistake in patches:
             stack.enter_context(patched(*patches[mistake]))
+        if mistake == "pulse_length_unagreed":  # The terms would keep the nodes from resting.
+            stack.enter_context(patched(SteadyState, "_terms", _terms_without_length))
         if mistake == "old_voters_accepted":
             stack.enter_context(patched(NodeView, "in_set", _in_any_set))
         if mistake == "given_to_anybody":  # The shortcut for equal faults would hide it.

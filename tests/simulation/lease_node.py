@@ -29,6 +29,8 @@ HEARTBEAT_NS = 25 * MS
 LEASE_NS = 80 * MS
 LEASE_NS_MAX = 100 * MS
 RESTART_WAIT_NS = 120 * MS
+TUNED_NS_MAX = 3 * LEASE_NS
+"""What replaces `LEASE_NS_MAX` if the lease is tuned. It exceeds each wait for a peer's silence."""
 BEACON_NS = 50 * MS
 UPSTREAM_NS = 3 * HEARTBEAT_NS
 SETTLE_NS = 4 * LEASE_NS

@@ -10,7 +10,8 @@ Print N situations in words, and on stderr who forwards at the end of each:
     python -m tests.simulation.lease_schedule --seed SEED --situations N [--configuration NAME]
 
 Without `--configuration`, the seed chooses one, and five of nine seeds get `take-over`, which has
-the most rules. `--focus` draws only the faults that expose one mistake.
+the most rules. `--focus` draws only the faults that expose one mistake. The length of leases
+changes in half of the schedules. With `--configuration` it changes only with `--tuned`.
 """
 
 from __future__ import annotations
@@ -47,6 +48,7 @@ from tests.simulation.lease_mistakes import (
     GROUPS_FOCUS,
     MISTAKES,
     PULSE_FOCUS,
+    TUNED_FOCUS,
     VOTER_FOCUS,
     WIRE_FOCUS,
     planted,
@@ -58,8 +60,10 @@ from tests.simulation.lease_node import (
     LEASE_NS_MAX,
     MS,
     RESTART_WAIT_NS,
+    TUNED_NS_MAX,
     ViolationError,
 )
+from tests.simulation.lease_world import DrawnWish
 from tests.simulation.runs import Simulation
 from tests.simulation.situations import print_situations
 
@@ -153,6 +157,11 @@ UNICAST_SHARE = 0.2
 PULSES_SHARE = 0.25
 REST_NS = 12 * HEARTBEAT_NS
 """The share of schedules with pulses, and their time to come to rest before a fault."""
+TUNED_SHARE = 0.5
+TUNED_PULSES_SHARE = 0.6
+"""The share of schedules in which the nodes want arbitrary leases, and of those with pulses."""
+WISH_GAP_NS = 3 * LEASE_NS
+"""The mean time after which some node wants another lease."""
 DAMPING = DampingParams(losses=2, quiet_ns=2 * LEASE_NS, quiet_ns_max=8 * LEASE_NS)
 """Damping for half of the schedules, short enough to take effect within one."""
 
@@ -167,8 +176,14 @@ def _configuration_of(seed, focus):
 class Schedule(Courses):
     """One seed's random faults, followed by a repaired majority that must find a holder."""
 
-    def __init__(self, seed, focus=None, configuration=None):
-        """Draw the cluster and its faults. With `focus`, use only the faults listed in `FOCUS`."""
+    def __init__(self, seed, focus=None, configuration=None, *, tuned=None):
+        """Draw the cluster and its faults. With `focus`, use only the faults listed in `FOCUS`.
+
+        `tuned` says whether the length of leases changes. Without it, the seed decides.
+        """
+        self.wish_rng = Random(f"wishes {seed}")
+        is_drawn = self.wish_rng.random() < TUNED_SHARE and not focus
+        self.tuned = (is_drawn or focus in TUNED_FOCUS) if tuned is None else tuned
         self.rng = rng = Random(seed)
         self.extra_rng = Random(f"configuration {seed}")
         self.configuration = configuration or _configuration_of(seed, focus)
@@ -186,8 +201,9 @@ class Schedule(Courses):
             self.kinds += [self._reconfigure, self._regroup]
         if Random(f"disks {seed}").random() < DISKS_SHARE:
             self.kinds.append(self._disks_break)
+        pulses_share = TUNED_PULSES_SHARE if self.tuned else PULSES_SHARE
         if focus in PULSE_FOCUS or (
-            not focus and Random(f"pulses {seed}").random() < PULSES_SHARE
+            not focus and Random(f"pulses {seed}").random() < pulses_share
         ):
             self.world.pulses = True
             self.kinds += [self._cut_links, self._isolate_two]
@@ -228,6 +244,7 @@ class Schedule(Courses):
             groups,
             unicast=not focus and Random(f"unicast {seed}").random() < UNICAST_SHARE,
             damping=rng.choice((False, True)),
+            tuned=self.tuned,
         )
         configure(world, self.file)
         losses = (0.0, 0.0, RARE_LOSS) if configuration is TWO_NODE else (0.0, 0.0, 0.01, 0.1)
@@ -245,6 +262,8 @@ class Schedule(Courses):
         until = at + self.faulty_ns
         while (at := at + 1 + int(self.rng.expovariate(1 / self.gap_ns))) < until:
             world.at(at, self.rng.choice(self.kinds))
+        if self.tuned:
+            self._draw_wishes(until)
         world.every(world.heartbeat_ns // 5, until, world.look)
         world.run(until)
         well = self._mend()
@@ -253,10 +272,29 @@ class Schedule(Courses):
             self._voting_settles()
         return world
 
+    def _draw_wishes(self, until):
+        """Let the nodes want arbitrary leases at arbitrary times, and short ones in the end."""
+        world, rng = self.world, self.wish_rng
+
+        def draw():
+            """Return a length. The longest wish counts, so most are below the fixed lease."""
+            return rng.randint(20, (LEASE_NS if rng.random() < 0.8 else TUNED_NS_MAX) // MS)
+
+        world.wishes = {node: DrawnWish(draw()) for node in world.nodes}
+        at = 0
+        while (at := at + int(rng.expovariate(1 / WISH_GAP_NS))) < until:
+            world.at(at, partial(world.wishes[rng.choice(world.everybody)].want, draw()))
+        for wish in world.wishes.values():
+            world.at(until, partial(wish.want, rng.randint(20, LEASE_NS // MS)))
+
+    def _longer_ns(self):
+        """Return by how much the longest lease and the restart wait exceed the usual ones."""
+        return TUNED_NS_MAX - LEASE_NS_MAX if self.tuned else 0
+
     def _boot(self):
         """Schedule the start of the nodes, and return when the faults may begin."""
         world, extra_rng = self.world, self.extra_rng
-        faults_at = RESTART_WAIT_NS + REST_NS * world.pulses
+        faults_at = RESTART_WAIT_NS + self._longer_ns() + REST_NS * world.pulses
         starts = {node: self.rng.randrange(20 * MS) for node in world.nodes}
         if self.configuration is TWO_NODE:
             faults_at += extra_rng.choice((0, 6 * LEASE_NS))
@@ -285,7 +323,7 @@ class Schedule(Courses):
 
     def _heal_bound_ns(self):
         has_pledges = self.configuration not in (STRICT, TWO_NODE)
-        return HEAL_BOUND_NS + (PLEDGE_WAITS_NS if has_pledges else 0)
+        return HEAL_BOUND_NS + 2 * self._longer_ns() + (PLEDGE_WAITS_NS if has_pledges else 0)
 
     def _run_a_lease(self, well):
         world = self.world
@@ -397,23 +435,26 @@ class Schedule(Courses):
 LEASE = Simulation("lease_schedule", Schedule, planted, MISTAKES, FOCUS, COURSES)
 
 
-def simulation_of(name):
+def simulation_of(name, *, tuned=False):
     """Return the simulation whose schedules all have this configuration."""
-    schedule = partial(Schedule, configuration=CONFIGURATIONS[name])
-    command = f"lease_schedule --configuration {name}"
+    schedule = partial(Schedule, configuration=CONFIGURATIONS[name], tuned=tuned)
+    command = f"lease_schedule --configuration {name}" + " --tuned" * tuned
     return dataclasses.replace(LEASE, module=command, schedule=schedule)
 
 
 def main():
     parser = LEASE.parser()
     parser.add_argument("--configuration", choices=list(CONFIGURATIONS))
+    parser.add_argument("--tuned", action="store_true")
     parser.add_argument("--situations", type=int, metavar="N")
     arguments = parser.parse_args()
     if arguments.situations:
         seeds = range(arguments.seed, arguments.seed + arguments.situations)
         print_situations(seeds, CONFIGURATIONS.get(arguments.configuration))
         return
-    simulation = simulation_of(arguments.configuration) if arguments.configuration else LEASE
+    simulation = LEASE
+    if arguments.configuration:
+        simulation = simulation_of(arguments.configuration, tuned=arguments.tuned)
     simulation.main(arguments)
 
 

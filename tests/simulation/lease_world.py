@@ -31,7 +31,8 @@ from cluster.lease.events import (
     VoterRecord,
 )
 from cluster.lease.fitness import FAMILIES
-from hafw.base.ipc.messages import MoveRequest, NewEpochRequest, Position, SyncBeacon
+from cluster.lease.wire import WantedLease
+from hafw.base.ipc.messages import LeaseLimit, MoveRequest, NewEpochRequest, Position, SyncBeacon
 from tests.simulation.lease_engine import KEY, Engine, record_text
 from tests.simulation.lease_node import (
     BEACON_NS,
@@ -51,6 +52,25 @@ from tests.simulation.lease_node import (
 )
 
 
+class DrawnWish:
+    """A replacement for a node's `LeaseTuner` that wants whatever the schedule says."""
+
+    def __init__(self, lease_ms):
+        self.want(lease_ms)
+
+    def want(self, lease_ms):
+        self.wanted = WantedLease(lease_ms, LeaseLimit.DELAY)
+
+    def observe(self, _delay_ns, _now_ns):
+        pass
+
+    def review(self, _round_trip_ns, _now_ns, *, rests):
+        pass
+
+    def take_record(self, _now_ns):
+        return None
+
+
 class World(Engine):
     """A cluster that a test starts, disturbs and runs. A failed check raises ViolationError."""
 
@@ -60,6 +80,8 @@ class World(Engine):
     """Whether each peer gets a heartbeat of its own."""
     pledges = None
     """The settings for pledged votes, for the nodes that start from now on."""
+    wishes = None
+    """A `DrawnWish` for each node, or None if the nodes choose their wishes themselves."""
     no_restart_wait = False
     loss_of_voters_unnoticed = False
 
@@ -105,6 +127,8 @@ class World(Engine):
         node.core = LeaseCore(
             params, era=era, era_durable=durable, rng=seed, now_ns=now_ns, record=record
         )
+        if self.wishes is not None and params.is_tuned:
+            node.core.view.length.tuner = self.wishes[node.id]
         if self.no_restart_wait:
             node.core.view.votes_from_ns = now_ns
         if self.pulses:

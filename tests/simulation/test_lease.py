@@ -1,5 +1,6 @@
 """The lease under faults: many schedules, and every checker shown to catch a planted mistake."""
 
+from itertools import chain
 from random import Random
 
 import pytest
@@ -65,7 +66,9 @@ def test_one_schedule(seed):
 @pytest.mark.parametrize("name", CONFIGURATIONS)
 def test_the_guarantee_holds_under_mixed_faults(name):
     takeovers = moved = overlaps = 0
-    for world in simulation_of(name).run_many(range(SCHEDULES[name])):
+    fixed = simulation_of(name).run_many(range(0, SCHEDULES[name], 2))
+    tuned = simulation_of(name, tuned=True).run_many(range(1, SCHEDULES[name], 2))
+    for world in chain(fixed, tuned):
         takeovers += len(world.takeovers)
         moved += sum(reply.moved for reply in world.replies)
         overlaps += getattr(world, "overlaps", 0)

@@ -18,6 +18,7 @@ refuses a message with an unknown field.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from enum import StrEnum
 from typing import Annotated, Literal
 
 import msgspec
@@ -498,6 +499,10 @@ class StatusRequest(Message, frozen=True):
     incidents: bool = True
 
 
+class LeaseLengthRequest(Message, frozen=True):
+    """A request that hafw-leased answers with `LeaseLengthStatus`. 0.11.0 does not answer."""
+
+
 class Placement(Message, frozen=True, tag="Standing"):
     """The part of the Raft state that ranks candidates, sent by hafwd to hafw-leased.
 
@@ -734,6 +739,41 @@ class LeasedStatus(Message, frozen=True, omit_defaults=True):
         return ""
 
 
+class LeaseLimit(StrEnum):
+    """The reason why the lease is not shorter (`cluster.lease.tuning`)."""
+
+    GIVEN = "given"
+    """cluster.yaml has a `lease_ms`."""
+    SILENCE = "silence"
+    """The gateways follow the two-node rules, which have fixed timers."""
+    PEER = "peer"
+    """A node does not tune the lease: it runs 0.11.0, or its cluster.yaml has a `lease_ms`."""
+    DELAY = "delay"
+    """A node's loop or a renewal was late."""
+    ROUND_TRIP = "round_trip"
+    """A voter is far from a gateway."""
+    SHORTENING = "shortening"
+    """Nothing forbids a shorter lease, and the next step is coming."""
+    NOT_AT_REST = "not_at_rest"
+    """Short leases need pulses, which need all nodes and links to be well (ADR 0002)."""
+    FLOOR = "floor"
+    """No shorter lease exists."""
+
+
+class LeaseLengthStatus(Message, frozen=True):
+    """The length of the cluster's leases as one node sees it, apart from heavy work.
+
+    `node_id` is the node that `limit` concerns, and `delay_ms` that node's delay or round trip.
+    """
+
+    lease_ms: int
+    renewal_ms: float
+    """The interval between renewals."""
+    limit: LeaseLimit
+    node_id: int
+    delay_ms: float
+
+
 class SyncGroupStatus(msgspec.Struct, frozen=True):
     """The replication status of one group, as hafw-syncd sees it.
 
@@ -944,6 +984,8 @@ LeasedMessage = (
     | PositionReply
     | NewEpochRequest
     | StatusRequest
+    | LeaseLengthRequest
+    | LeaseLengthStatus
     | MoveRequest
     | MoveReply
     | Placement

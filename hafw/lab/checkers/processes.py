@@ -123,7 +123,7 @@ class GateChecker(_Checker):
             msgspec.json.decode(deadlines, type=DeadlineRecord),
             msgspec.json.decode(devices, type=DeviceRecord),
             self._group,
-            self._cluster.lease.lease_ms * 1_000_000,
+            self._cluster.lease.base_ms * 1_000_000,
         )
 
 

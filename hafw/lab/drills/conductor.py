@@ -142,7 +142,7 @@ class Conductor:
             # Registered early, so that faults are undone after probes and checkers have stopped.
             self._stack.callback(self.faults.undo_all)
             self._stack.callback(self.machine.undo_all)
-            watched_ms = min(self.lab.config.lease.lease_ms, WATCHED_LEASE_MS_MAX)
+            watched_ms = min(self.lab.config.lease.base_ms, WATCHED_LEASE_MS_MAX)
             self._stalls = self._stack.enter_context(StallWatch(watched_ms))
             self.pauses = PauseWatch(watched_ms)
             self._stack.callback(self.pauses.close)
@@ -277,7 +277,7 @@ class Conductor:
         fault_ns = act(before.node)
         step = DrillStep(what, fault_ns, before, before, takeover, commanded=commanded)
         if before != NO_NODE:
-            lease_ms = self.lab.config.lease.lease_ms
+            lease_ms = self.lab.config.lease.base_ms
             step.within_ms = allowed_ms(takeover, within_t, lease_ms, given=commanded)
         self._steps.append(step)
         stays = takeover in ("stays", "never")
@@ -287,7 +287,7 @@ class Conductor:
             who = "no other node was ACTIVE" if takeover == "must" else "no new epoch began"
             step.problems.append(f"{who} within {bound_s:g} s")
         elif commanded:
-            lease_ns = self.lab.config.lease.lease_ms * 1_000_000
+            lease_ns = self.lab.config.lease.base_ms * 1_000_000
             self._moves.append(MoveWindow(fault_ns, now_ns() + lease_ns, lease_ns))
         self._note_holder(step)
         is_new_epoch = step.after.epoch > before.epoch
@@ -298,7 +298,7 @@ class Conductor:
 
     def bound_outage_by_first_step(self) -> None:
         """Allow the latest step the outage of the first step plus one lease."""
-        lease_ms = self.lab.config.lease.lease_ms
+        lease_ms = self.lab.config.lease.base_ms
         self._steps[-1].over_first_ms = allowed_ms("must", 1, lease_ms, given=False)
 
     def _has_failed_over(self, step: DrillStep) -> bool:
@@ -509,7 +509,7 @@ class Conductor:
             stolen_ms=self._stalls.longest_ms,
             paused_ms=self.pauses.take_ms(),
             heartbeat_ms=self.lab.config.lease.heartbeat_ms,
-            lease_ms=self.lab.config.lease.lease_ms,
+            lease_ms=self.lab.config.lease.base_ms,
         )
         problems = [problem, *self._problems] if problem else self._problems
         return evaluate_drill(result, problems, expiry_losses, self._delays)

@@ -83,11 +83,11 @@ def lab_for_drills(
 def _timers_restored(lab: Lab) -> Iterator[None]:
     """Restart the nodes with their earlier cluster.yaml, if the block has changed the lease."""
     text = lab.config_file.read_text()
-    lease_ms = lab.config.lease.lease_ms
+    lease_ms = lab.config.lease.base_ms
     try:
         yield
     finally:
-        if lab.exists() and lab.config.lease.lease_ms != lease_ms:
+        if lab.exists() and lab.config.lease.base_ms != lease_ms:
             restart_with(lab, text)
 
 
@@ -161,7 +161,7 @@ def run_drills(
     return DrillReport(
         started=started,
         heartbeat_ms=timers.heartbeat_ms,
-        lease_ms=timers.lease_ms,
+        lease_ms=timers.base_ms,
         without=list(state.without) if state else [],
         kernel=platform.release(),
         cpus=os.cpu_count() or 0,
@@ -216,7 +216,7 @@ def run_with_retry(
             return
         pause = describe_pause(result)
         lease_ms = outlasting_lease_ms(result.stalled_ms)
-        if may_lengthen and lease_ms > lab.config.lease.lease_ms:
+        if may_lengthen and lease_ms > lab.config.lease.base_ms:
             announce(f"{pause}, so the drill runs again with a lease of {lease_ms} ms.")
             say("restarting the nodes")
             try:

@@ -32,7 +32,7 @@ def outlasting_lease_ms(pause_ms: int) -> int:
 
 def lengthen_lease(lab: Lab, lease_ms: int) -> None:
     """Restart the lab's nodes with this lease, unless their lease is at least as long."""
-    if lease_ms > lab.config.lease.lease_ms:
+    if lease_ms > lab.config.lease.base_ms:
         text = lab.config_file.read_text()
         restart_with(lab, with_timers(text, lease_ms // HEARTBEATS_PER_LEASE, lease_ms))
 

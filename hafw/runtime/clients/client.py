@@ -33,6 +33,8 @@ from hafw.base.ipc.messages import (
     FlowRequest,
     HeavyWork,
     LeasedStatus,
+    LeaseLengthRequest,
+    LeaseLengthStatus,
     LoadedRevision,
     MoveReply,
     MoveRequest,
@@ -170,6 +172,10 @@ class LocalClient:
         """Return the status of hafw-leased."""
         return self._ask(self._leased_question(), timeout_s)
 
+    def ask_lease_length(self, timeout_s: float = ASK_S) -> LeaseLengthStatus | Unavailable:
+        """Return the length of the cluster's leases, and what limits it."""
+        return self._ask(self._length_question(), timeout_s)
+
     def ask_syncd(self, timeout_s: float = ASK_S) -> SyncdStatus | Unavailable:
         """Return the status of hafw-syncd."""
         return self._ask(self._syncd_question(), timeout_s)
@@ -267,6 +273,12 @@ class LocalClient:
         """Return the status of hafw-leased, in asyncio."""
         return await self._ask_async(self._leased_question(), timeout_s)
 
+    async def ask_lease_length_async(
+        self, timeout_s: float = ASK_S
+    ) -> LeaseLengthStatus | Unavailable:
+        """Return the length of the cluster's leases, and what limits it, in asyncio."""
+        return await self._ask_async(self._length_question(), timeout_s)
+
     async def ask_syncd_async(self, timeout_s: float = ASK_S) -> SyncdStatus | Unavailable:
         """Return the status of hafw-syncd, in asyncio."""
         return await self._ask_async(self._syncd_question(), timeout_s)
@@ -292,6 +304,12 @@ class LocalClient:
             decode_leased,
             LeasedStatus,
         )
+
+    def _length_question(self) -> _Question[LeaseLengthStatus]:
+        """Build the request for the length of leases."""
+        request = encode(LeaseLengthRequest())
+        path = self._paths.leased_socket
+        return _Question("hafw-leased", path, request, decode_leased, LeaseLengthStatus)
 
     def _syncd_question(self) -> _Question[SyncdStatus]:
         """Build a status request for hafw-syncd."""

@@ -109,7 +109,7 @@ def hypervisor_advice(examined: CheckedNode) -> list[str]:
     interfaces = group_interfaces(examined.config, examined.name)
     if any(not (interface.routed or interface.own_mac) for interface in interfaces):
         advice.append(f"for the virtual MAC, {hypervisor.setting}")
-    if examined.is_gateway and examined.config.lease.lease_ms < VIRTUAL_LEASE_MS:
+    if examined.is_gateway and examined.config.lease.base_ms < VIRTUAL_LEASE_MS:
         advice.append(
             f"recommended: `{lease_line(VIRTUAL_LEASE_MS)}` in cluster.yaml, so that a short "
             "pause of this machine causes no failover"

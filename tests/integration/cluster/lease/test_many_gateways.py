@@ -108,7 +108,7 @@ def lives_on(probes):
 
 def drained(cluster, node):
     """Drain a node, and return the window in which two nodes may both accept for one lease."""
-    lease_ns = cluster.lab.config.lease.lease_ms * 1_000_000
+    lease_ns = cluster.lab.config.lease.base_ms * 1_000_000
     start_ns = boottime_ns()
     well("node", "drain", node, "--yes")
     return MoveWindow(start_ns, boottime_ns() + lease_ns, lease_ns)

@@ -67,7 +67,7 @@ def test_a_pause_lengthens_the_default_lease_until_the_run_ends(monkeypatch, tmp
 
     def pause_in_short_lease(conductor, _variant):
         leases_ms.append(Site(conductor.lab).leased("wit").lease_ms)
-        if conductor.lab.config.lease.lease_ms > 100:
+        if conductor.lab.config.lease.base_ms > 100:
             return
         holder = conductor.observer.holder().node
         pids = [conductor.pauses.sampler.pid, conductor.lab.pids(holder)["leased"]]
@@ -96,7 +96,7 @@ def test_a_pause_lengthens_the_default_lease_until_the_run_ends(monkeypatch, tmp
         assert [result["lease_ms"] for result in report["drills"]] == leases_ms[1:]
         assert min(leases_ms[1:]) >= 1000
         assert Lab().up() is False, "the lab that stays can be used again"
-        assert Lab().config.lease.lease_ms == Site(Lab()).leased("wit").lease_ms == 100
+        assert Lab().config.lease.base_ms == Site(Lab()).leased("wit").lease_ms == 100
     finally:
         Lab().down()
 

@@ -258,10 +258,10 @@ class PausingMachine:
         monkeypatch.setattr(drills, "lengthen_lease", self._lengthen_lease)
 
     def _run_drill(self, *_):
-        return evaluate_drill(changed(next(self._results), lease_ms=self.config.lease.lease_ms))
+        return evaluate_drill(changed(next(self._results), lease_ms=self.config.lease.base_ms))
 
     def _lengthen_lease(self, _lab, lease_ms):
-        self.config.lease.lease_ms = lease_ms
+        self.config.lease.base_ms = lease_ms
 
     def attempts(self, *, may_lengthen):
         results = drills.run_with_retry(

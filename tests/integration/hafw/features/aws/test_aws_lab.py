@@ -272,7 +272,7 @@ class TestWithWitness:
             cut_ns = lose_zone(cloud, holder, backup)
             lost = load.lost_flows()
         outage_s = (max(load.lost_ns) - cut_ns) / 1e9
-        lease_s = cloud.lab.config.lease.lease_ms / 1000
+        lease_s = cloud.lab.config.lease.base_ms / 1000
         sys.stdout.write(
             f"\n{flows} NAT flows, {flows // 10} in IPv6, lease {lease_s:g} s, API {delay_s} s: "
             f"{len(lost)} lost, outage {outage_s:.2f} s\n"

@@ -161,14 +161,14 @@ def test_a_virtual_machine_gets_a_long_lease_and_the_spare_mac_needs_an_answer(
 
     result = CliRunner().invoke(command, input=typed, standalone_mode=False)
     config = read_cluster(cluster_text(result.return_value))
-    assert (config.lease.lease_ms, config.self_test.spare_mac) == (lease_ms, spare_mac)
+    assert (config.lease.base_ms, config.self_test.spare_mac) == (lease_ms, spare_mac)
     assert (HYPERVISOR.setting in result.output) == bool(hypervisor)
 
 
 @pytest.mark.parametrize("flag", [None, "take-over"])
 def test_take_over_needs_a_flag_and_states_its_price(flag, capsys):
     config = written(choose_quorum(planned(lease_ms=40), SetupFlags(quorum=flag)))
-    assert (config.quorum, config.lease.lease_ms) == (flag or "majority", 40)
+    assert (config.quorum, config.lease.base_ms) == (flag or "majority", 40)
     assert ("split brain" in capsys.readouterr().err) == bool(flag)
 
 
