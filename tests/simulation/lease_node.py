@@ -30,7 +30,7 @@ LEASE_NS = 80 * MS
 LEASE_NS_MAX = 100 * MS
 RESTART_WAIT_NS = 120 * MS
 TUNED_NS_MAX = 3 * LEASE_NS
-"""What replaces `LEASE_NS_MAX` if the lease is tuned. It exceeds each wait for a peer's silence."""
+"""The longest tuned lease, in place of `LEASE_NS_MAX`. It exceeds each wait for silence."""
 BEACON_NS = 50 * MS
 UPSTREAM_NS = 3 * HEARTBEAT_NS
 SETTLE_NS = 4 * LEASE_NS

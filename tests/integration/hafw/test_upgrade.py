@@ -7,7 +7,10 @@ import signal
 
 import pytest
 
+from cluster.lease.events import TuningRecord
+from cluster.leased.tuning_file import encode_tuning
 from cluster.leased.voters_file import read_voters
+from hafw.base.ipc.messages import LeaseLimit
 from hafw.base.paths import NodePaths
 from hafw.lab.drills.conductor import Conductor
 from hafw.lab.drills.steps import all_restarted
@@ -17,6 +20,7 @@ from hafw.runtime.clients.client import LocalClient
 from tests.support.commands import hafwctl
 from tests.support.earlier_release import READY_S, TODAY, previous_release_lab
 from tests.support.own_lab import FOLDER
+from tests.support.site import Site
 from tests.support.time_bounds import assert_drill_passed
 from tests.support.waiting import wait_for
 
@@ -117,6 +121,33 @@ def test_an_upgrade_keeps_traffic_and_history(lab_alone, tmp_path, has_revisions
         if has_revisions:
             lab.hafwctl("gw2", "config", "rollback")
             assert lab.hafwctl("gw1", "config", "show") == texts[1]
+
+
+@pytest.mark.gate("upgrade")
+def test_the_timers_stay_fixed_until_the_last_node_is_upgraded(lab_alone, tmp_path):
+    with previous_release_lab(tmp_path, FOLDER / "cluster.yaml") as lab:
+        site = Site(lab)
+        for node in lab.config.nodes:  # The upgraded nodes want the shortest lease at once.
+            lab.paths(node).lease_tuning.write_bytes(encode_tuning(TuningRecord(20)))
+
+        def lengths(nodes):
+            answers = [LocalClient(lab.paths(node)).ask_lease_length(2.0) for node in nodes]
+            return {(answer.lease_ms, answer.limit) for answer in answers}
+
+        with lossless_drill(lab) as conductor:
+            conductor.establish()
+            operator = Operator(conductor)
+            upgraded = []
+            for node in (site.backup(), site.active()):
+                operator.change_over(node, TODAY)
+                upgraded.append(node)
+                wait_for("a rest", lambda node=node: site.leased(node).counters.get("rests_begun"))
+                assert lengths(upgraded) == {(100, LeaseLimit.PEER)}
+                for name in lab.config.nodes:
+                    assert "leases_lost" not in site.leased(name).counters
+            operator.change_over("wit", TODAY)
+            wait_for("a short lease", lambda: max(lengths(lab.config.nodes))[0] < 100)
+            assert_drill_passed(conductor.finish("upgrade", ""))
 
 
 def stored_pledges(lab):

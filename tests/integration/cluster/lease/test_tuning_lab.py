@@ -1,0 +1,57 @@
+"""Test the tuned lease with real daemons, from a stored state in which it is already short."""
+
+import os
+import signal
+import time
+
+import pytest
+
+from cluster.lease.events import TuningRecord
+from cluster.leased.tuning_file import encode_tuning, read_tuning
+from hafw.base.ipc.messages import LeaseLimit
+from hafw.runtime.clients.client import LocalClient
+from tests.support.own_lab import own_lab
+from tests.support.site import Site
+from tests.support.waiting import wait_20s as wait_for
+
+pytestmark = [pytest.mark.integration, pytest.mark.alone, pytest.mark.timeout(120)]
+PAUSE_S = 0.2
+
+
+def length(lab, node):
+    return LocalClient(lab.paths(node)).ask_lease_length(2.0)
+
+
+def pause(lab, node):
+    pid = lab.pids(node)["leased"]
+    os.kill(pid, signal.SIGSTOP)
+    time.sleep(PAUSE_S)
+    os.kill(pid, signal.SIGCONT)
+
+
+def test_a_short_lease_is_remembered_and_only_the_first_pause_costs_it(lab_alone, tmp_path):
+    with own_lab(tmp_path, "") as lab:
+        site = Site(lab)
+        assert length(lab, "gw1").lease_ms >= 100
+        for node in lab.config.nodes:
+            lab.power_off(node)
+            lab.paths(node).lease_tuning.write_bytes(encode_tuning(TuningRecord(20)))
+        for node in lab.config.nodes:
+            lab.start(node)
+        lab.wait_ready(60)
+        wait_for("a short lease", lambda: length(lab, "gw1").lease_ms < 100)
+
+        first = site.active()
+        pause(lab, first)
+        wait_for("the loss is noticed", lambda: site.leased(first).counters.get("leases_lost"))
+        wait_for("a long lease", lambda: length(lab, site.backup()).lease_ms >= 500)
+        assert length(lab, first).limit == LeaseLimit.DELAY
+        file = lab.paths(first).lease_tuning
+        wait_for("it is stored", lambda: read_tuning(file).lease_ms >= 500)
+
+        second = site.active()
+        epoch = site.epoch(second)
+        pause(lab, second)
+        wait_for("the stall is noticed", lambda: site.leased(second).counters.get("stalls"))
+        assert site.active() == second
+        assert site.epoch(second) == epoch
