@@ -40,6 +40,8 @@ CAUGHT_AT = {
     "partner_votes_at_once": 41,
     "pulse_lease_too_long": 3,
     "pulse_without_majority": 6,
+    "own_length_promised": 3,
+    "pulse_length_unagreed": 21,
     "pulses_forgotten": 4,
     "relative_deadline": 3,
     "release_after_restart": 2,
