@@ -70,13 +70,14 @@ def gather_directly(
     raft = RaftClient(paths).status()
     daemons.append(daemon_facts(paths, "raftd", raft))
     alarms: list[Condition] = []
+    gates_ns = now_ns()  # A later time would make a lease that is being renewed look expired.
     gates = read_gates(config, node, paths, alarms)
     host = HostFacts()
     with suppress(HafwError), node_namespace(node, paths):
         host = HostReader(config, None, node).read()
     return NodeFacts(
         node=node,
-        now_ns=now_ns(),
+        now_ns=gates_ns,
         assembled_by="hafwctl",
         daemons=daemons,
         leased=None if isinstance(leased, Unavailable) else leased,

@@ -292,7 +292,7 @@ def record_timeline(
         before = _forwarded()
         was_open = False
         while not over.wait(EACH_S):
-            is_open = gate.read(group).announce_ns > time.clock_gettime_ns(time.CLOCK_BOOTTIME)
+            is_open = gate.left_s(group) > 0
             at_ms = ms_since(began_ns)
             count = _forwarded()
             passed = max(int(at_ms) - len(line.counts), 1)
