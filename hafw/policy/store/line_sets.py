@@ -87,7 +87,8 @@ def update_line_sets(lines: LineAddresses, cluster: ClusterConfig, node: str) ->
             present.add((element_key(element), is_end))
             present_address = data_value(element.get(uapi.NFTA_SET_ELEM_DATA, b""))
         if (present, present_address) != (set(wanted), address):
-            batch += nft_request(uapi.NFT_MSG_DELSETELEM, name_set(_TABLE, name))
+            if present:  # A deletion makes the transaction wait for an RCU grace period.
+                batch += nft_request(uapi.NFT_MSG_DELSETELEM, name_set(_TABLE, name))
             batch += _add(name, wanted, address)
     if batch:
         send_batch(batch)
