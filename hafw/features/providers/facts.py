@@ -45,6 +45,8 @@ class Fact(msgspec.Struct, frozen=True, omit_defaults=True):
     message: bytes = b""
     """The server's reply, which lets the successor's dhcpcd renew instead of starting afresh."""
     is_silent: bool = False
+    stalled: frozenset[Literal[4, 6]] = frozenset()
+    """The IP versions in which nothing comes back from behind the line's router."""
     length: Annotated[int, msgspec.Meta(ge=0, le=32)] = 32
     """The prefix length of the IPv4 lease's subnet."""
     mtu: Annotated[int, msgspec.Meta(ge=0, le=0xFFFF)] = 0

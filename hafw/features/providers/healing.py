@@ -141,6 +141,15 @@ class ForwardingCheck:
         is_clear = self._misses_known or len(self._silent) >= ADDRESSES_MIN
         self.has_failed = self.is_suspect and is_clear
 
+    def resume_failure(self, *, now: float) -> None:
+        """Go on from the failure that the line's last holder has seen, until anything answers."""
+        self.is_suspect = True
+        self.has_failed = True
+        self._misses_known = True
+        self._attempts = ATTEMPTS_MIN
+        self._first_at = now - SUSPECT_S
+        self._last_at = now
+
     def forget(self) -> None:
         """Forget the packets that have had no answer."""
         self.is_suspect = False

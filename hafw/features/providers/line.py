@@ -8,6 +8,7 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from ipaddress import IPv6Network, ip_address, ip_interface
 from pathlib import Path
+from typing import Literal
 
 from msgspec.structs import replace
 
@@ -52,6 +53,8 @@ DEPRECATE_S = 3.0
 """How long IPv6 may have no way out before the hosts are told. A new dial takes less."""
 NETWORKS_MAX = 8
 """The most networks that are advertised on a segment, retired ones included."""
+_ANY_LINK_LOCAL = "fe80::"
+"""What stands for the IPv6 router of a PPP session, whose address no route needs."""
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
@@ -100,8 +103,10 @@ class Line:
         """Why this gateway could not use the line, apart from its programs."""
         self._has_session = False
         self._has_carrier = False
-        self._watch = LineWatch(self.interface, self._mac, 4)
-        self._watch6 = LineWatch(self.interface, self._mac, 6)
+        is_ppp = bool(self.provider.pppoe)
+        self._watch = LineWatch(self.interface, self._mac, 4, is_ppp=is_ppp)
+        self._watch6 = LineWatch(self.interface, self._mac, 6, is_ppp=is_ppp)
+        self._watches: dict[Literal[4, 6], LineWatch] = {4: self._watch, 6: self._watch6}
         self._naks: wire.NakListener | None = None
         self._listened_at = 0.0
         self._refused_at = -math.inf
@@ -125,7 +130,10 @@ class Line:
             now = boot_time()
             health = self.facts.get("health")
             self.close()
-            self._watch.reset(is_silent=bool(health and health.is_silent))
+            if health and not self.provider.pppoe:
+                self._watch.reset(is_silent=health.is_silent)
+            for family in health.stalled if health and term else ():
+                self._watches[family].forwarding.resume_failure(now=now)
             self._down_since = now
             self._awaits_ipv6_until = now + PREFIX_S
             self._had_ipv6_at = now
@@ -168,10 +176,9 @@ class Line:
             has_failed = self._watch.is_silent or self._watch.forwarding.has_failed
             self._was_failing = has_failed or _is_renewal_overdue(lease, now)
         if self.term:
-            if not self.provider.pppoe:
-                self._observe(now)
+            self._observe(now)
             reason, is_silent = self._why_down(now)
-            self._record("health", value=reason, is_silent=is_silent)
+            self._record("health", value=reason, is_silent=is_silent, stalled=self._stalled())
             self._ask_again(now, is_down=bool(reason))
             has_route6 = any(route.to == "::/0" for route in self._default_routes())
             if self._has_other_ipv6 or (has_route6 and not self._refuses_ipv6(now)):
@@ -261,11 +268,7 @@ class Line:
             name_servers=tuple(map(ip_address, plan.name_servers)),
             why_down=health.value if health else "no gateway has used it yet",
             is_silent=bool(health and health.is_silent),
-            stalled=frozenset(
-                family
-                for family, watch in ((4, self._watch), (6, self._watch6))
-                if watch.forwarding.has_failed
-            ),
+            stalled=self._stalled(),
         )
 
     def conditions(self) -> list[Condition]:
@@ -299,6 +302,11 @@ class Line:
             self._naks.close()
             self._naks = None
 
+    def _stalled(self) -> frozenset[Literal[4, 6]]:
+        """Return the IP versions in which nothing comes back."""
+        watches = self._watches.items()
+        return frozenset(family for family, watch in watches if watch.forwarding.has_failed)
+
     def _default_routes(self) -> list[LineRoute]:
         """Return the default routes. Without one for IPv6, hosts get an error at once."""
         is_dead = self._watch6.is_silent or bool(self.term and not self._has_carrier)
@@ -311,11 +319,17 @@ class Line:
         return bool(self.term) and self._is_bypassed and not self._has_other_ipv6 and is_quiet
 
     def _record(
-        self, subject: Subject, *, value: str, router: str = "", is_silent: bool = False
+        self,
+        subject: Subject,
+        *,
+        value: str,
+        router: str = "",
+        is_silent: bool = False,
+        stalled: frozenset[Literal[4, 6]] = frozenset(),
     ) -> None:
         """Record what this gateway has observed itself, unless that is known already."""
         now = boot_time()
-        fact = Fact(self._origin, now, now, value, router, is_silent=is_silent)
+        fact = Fact(self._origin, now, now, value, router, is_silent=is_silent, stalled=stalled)
         known = self.facts.get(subject)
         if known is None or replace(known, origin=fact.origin, stamp=now, learnt_at=now) != fact:
             self.facts[subject] = fact
@@ -330,9 +344,14 @@ class Line:
     def _observe(self, now: float) -> None:
         """Watch the routers and the traffic. A router that returns may have lost its customers."""
         plan = self.plan
+        router4 = plan.router
+        router6 = plan.router6
+        if self._has_session and plan.address:
+            router4 = self.facts["ppp"].router
+            router6 = _ANY_LINK_LOCAL if plan.prefix else ""
         for watch, client, address, router in (
-            (self._watch, self.clients.dhcp, plan.address, plan.router),
-            (self._watch6, self.clients.dhcp6, plan.prefix, plan.router6),
+            (self._watch, self.clients.dhcp, plan.address, router4),
+            (self._watch6, self.clients.dhcp6, plan.prefix, router6),
         ):
             was_silent = watch.is_silent
             watch.update(address, router if self._has_carrier else "", now=now)

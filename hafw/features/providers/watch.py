@@ -12,13 +12,14 @@ UNANSWERED_MAX = 4
 
 
 class LineWatch:
-    """What the holder sees of one IP version on a line without PPP."""
+    """What the holder sees of one IP version on a line. With PPP, pppd asks the router."""
 
-    def __init__(self, interface: str, mac: str, family: int) -> None:
+    def __init__(self, interface: str, mac: str, family: int, *, is_ppp: bool) -> None:
         self.forwarding = ForwardingCheck()
         self._interface = interface
         self._mac = mac
         self._family = family
+        self._is_ppp = is_ppp
         self._ends = "", ""
         self._probe: wire.RouterProbe | wire.Router6Probe | None = None
         self._tap: wire.TrafficTap | None = None
@@ -53,9 +54,10 @@ class LineWatch:
             return
         self._ends = address, router
         try:
-            self._probe = self._probe or self._open_probe(address, router)
-            self._tap = self._tap or wire.TrafficTap(self._interface, router)
-            if self._probe.has_answered():
+            if not self._is_ppp:
+                self._probe = self._probe or self._open_probe(address, router)
+            self._tap = self._tap or wire.TrafficTap(self._interface, router, is_ppp=self._is_ppp)
+            if self._probe and self._probe.has_answered():
                 self._has_answered = True
                 self._unanswered = 0
             if now - self._asked_at >= ASK_S:
@@ -64,8 +66,9 @@ class LineWatch:
                 self.forwarding.on_sample(sample, now=now)
                 if sample.received and self._family == 6:
                     self._unanswered = 0  # Its silence would cost a route that works.
-                self._unanswered += 1
-                self._probe.ask()
+                if self._probe:
+                    self._unanswered += 1
+                    self._probe.ask()
         except OSError:
             self._close()  # The interface is down, or was created again.
 

@@ -29,6 +29,8 @@ _LOAD_BYTE = 0x30
 _IF_EQUAL = 0x15
 _IF_ANY_BIT = 0x45
 _RETURN = 0x06
+_PROTOCOL = 0xFFFFF000
+"""The offset at which a filter loads a packet's protocol (SKF_AD_OFF + SKF_AD_PROTOCOL)."""
 _ETHERTYPES = {4: 0x0800, 6: 0x86DD}
 _ETHERNET_BYTES = 14
 _HEADERS_BYTES = 96
@@ -222,9 +224,10 @@ class TrafficTap:
     takes outgoing ones only while nothing comes in, so a busy line pays only for the filter.
     """
 
-    def __init__(self, interface: str, router: str) -> None:
-        """Open the socket. Raises OSError."""
-        self._socket = tap.open_tap(_traffic_filter(ip_address(router)))
+    def __init__(self, interface: str, router: str, *, is_ppp: bool) -> None:
+        """Open the socket. A PPP interface shows its packets without a header. Raises OSError."""
+        self._padding = bytes(_ETHERNET_BYTES if is_ppp else 0)
+        self._socket = tap.open_tap(_traffic_filter(ip_address(router), is_ppp=is_ppp))
         try:
             if not tap.bind_tap(self._socket, interface, ()):
                 raise OSError
@@ -241,7 +244,7 @@ class TrafficTap:
             for _ in range(_REPLIES_MAX):
                 frame, (_, _, kind, *_) = self._socket.recvfrom(_HEADERS_BYTES)
                 is_sent = kind == socket.PACKET_OUTGOING
-                remote, is_part_of_exchange = remote_end(frame, is_sent=is_sent)
+                remote, is_part_of_exchange = remote_end(self._padding + frame, is_sent=is_sent)
                 if is_sent:
                     (requests if is_part_of_exchange else others).append(remote)
                 elif is_part_of_exchange:
@@ -283,20 +286,22 @@ def remote_end(frame: bytes, *, is_sent: bool) -> tuple[Remote, bool]:
     return remote, port in _ANSWERED_UDP_PORTS if is_sent else port != _DHCP_SERVER_PORT
 
 
-def _traffic_filter(router: frames.Address) -> bytes:
+def _traffic_filter(router: frames.Address, *, is_ppp: bool) -> bytes:
     """Return a filter for the headers of the unicast packets that go beyond a router."""
     lines: list[Line | str] = [
-        (_LOAD_HALF_WORD, "", "", 12),
+        (_LOAD_HALF_WORD, "", "", _PROTOCOL),
         (_IF_EQUAL, "", "drop", _ETHERTYPES[router.version]),
-        (_LOAD_BYTE, "", "", 0),
-        (_IF_ANY_BIT, "drop", "", 1),
     ]
+    start = 0
+    if not is_ppp:
+        start = _ETHERNET_BYTES
+        lines += [(_LOAD_BYTE, "", "", 0), (_IF_ANY_BIT, "drop", "", 1)]
     if router.version == 4:
         for offset in (12, 16):
-            lines.append((_LOAD_WORD, "", "", _ETHERNET_BYTES + offset))
+            lines.append((_LOAD_WORD, "", "", start + offset))
             lines.append((_IF_EQUAL, "drop", "", int(router)))
     else:
         for offset in (8, 24):
-            lines.append((_LOAD_HALF_WORD, "", "", _ETHERNET_BYTES + offset))
+            lines.append((_LOAD_HALF_WORD, "", "", start + offset))
             lines.append((_IF_EQUAL, "drop", "", 0xFE80))
     return assemble([*lines, (_RETURN, "", "", _HEADERS_BYTES)])

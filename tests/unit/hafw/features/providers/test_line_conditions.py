@@ -9,6 +9,8 @@ from hafw.base.paths import NodePaths
 from hafw.config.load import parse_new_cluster
 from hafw.features.providers import line as line_module
 from hafw.features.providers.facts import Fact
+from hafw.features.providers.healing import Remote, Sample
+from hafw.features.providers.lines import FactExchange
 from hafw.policy.loader.uplink_routes import LoadedUplink
 from tests.support.provider_lab import provider_cluster
 
@@ -87,3 +89,30 @@ def test_ipv6_is_refused_while_only_uplinks_without_it_work(problems_at, others,
     assert min(routes, key=lambda route: route.metric).device == ("" if is_refused else "hp-cable")
     assert any(route.router == "fe80::1" for route in routes)
     assert ("AdvPreferredLifetime 0;" in line.radvd_file()) == is_refused
+
+
+@pytest.mark.parametrize("event", ["restart", "move"])
+def test_a_line_that_does_not_forward_stays_failed_until_something_comes_back(problems_at, event):
+    server = Remote(bytes([198, 19, 0, 1]), 6, 443)
+    line = problems_at.line
+    line._watch.forwarding.on_sample(Sample(received=[server]), now=0)
+    for now in range(1, 10):
+        line._watch.forwarding.on_sample(Sample(requests=[server]), now=now)
+    line.directory.mkdir(parents=True)
+    assert problems_at(10, lease=lease(1000), **ipv6(1000)) == ["provider_not_forwarding"]
+
+    node = "gw1" if event == "restart" else "gw2"
+    successor = line_module.Line(CONFIG, NodePaths(node), "cable", lambda _name: None)
+    if event == "move":
+        FactExchange([successor], lambda: None).take(FactExchange([line], lambda: None).encode())
+
+    def problems_after(sample, now):
+        successor._watch.forwarding.on_sample(sample, now=now)
+        successor.update(None, (), ())
+        return [condition.code for condition in successor.conditions()[1:]]
+
+    successor.follow_role(2)
+    assert problems_after(Sample(), 10) == ["provider_not_forwarding"]
+    assert problems_after(Sample(requests=[server]), 11) == ["provider_not_forwarding"]
+    assert problems_after(Sample(received=[server]), 12) == []
+    assert not successor.facts["health"].stalled
