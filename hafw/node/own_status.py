@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import os
+import time
 
 from msgspec.structs import replace
 
 from hafw.base.conditions import Condition, Severity
-from hafw.base.ipc.messages import LeasedStatus, RaftStatus, SyncdStatus
+from hafw.base.ipc.messages import LeasedStatus, LeaseLengthStatus, RaftStatus, SyncdStatus
 from hafw.base.paths import NodePaths
 from hafw.base.process.instance import process_state
 from hafw.config.model import ClusterConfig
@@ -31,6 +32,9 @@ from hafw.status.gather import (
 )
 from hafw.status.reporter import ReportExchange
 from hafw.status.weights import WeightTracker
+
+LENGTH_S = 30.0
+"""For how long frequent callers get the same reason for a lease that has not changed."""
 
 
 class StatusCollector:
@@ -61,6 +65,9 @@ class StatusCollector:
         self._reporter = reporter
         self._drills = drills
         self._weights = weights
+        self._length: LeaseLengthStatus | None = None
+        self._length_until = 0.0
+        self._asked_lease_ms: float | None = None
 
     def alarms(self) -> list[Condition]:
         """Return the failures and warnings of all components, without the notes."""
@@ -99,26 +106,38 @@ class StatusCollector:
     async def recent_facts(self) -> NodeFacts:
         """Return facts from the latest poll, so that frequent callers do not load the daemons.
 
-        The daemons are asked again if the poll is old, or a gate has opened or closed since.
+        The daemons are asked again if the poll is old, a gate has opened or closed since, or the
+        length of the lease has changed.
         """
         if (answers := self._daemons.recent()) is not None:
             facts = self.facts_of(*answers)
             gates = facts.gates or {}
             groups = facts.leased.groups if facts.leased else []
             opened = {index for index, gate in gates.items() if gate.announce_ns > facts.now_ns}
-            if opened == {group.group for group in groups if group.active}:
-                return facts
+            active = {group.group for group in groups if group.active}
+            if opened == active and self._knows_length(facts.leased):
+                return replace(facts, lease_length=self._length)
         return await self._fresh_facts()
+
+    def _knows_length(self, leased: LeasedStatus | None) -> bool:
+        """Return True if the last answer about the length of leases still fits this status."""
+        if leased is None:
+            return True
+        return leased.lease_ms == self._asked_lease_ms and time.monotonic() < self._length_until
 
     async def _fresh_facts(self) -> NodeFacts:
         """Ask all main daemons at once, and return facts built from their answers."""
-        leased, syncd, raft, _ = await asyncio.gather(
-            self._daemons.client.ask_leased_async(),
-            self._daemons.ask_syncd(),
-            self._daemons.raft.status_async(),
-            self._reporter.receive(),
-        )
-        return self.facts_of(leased, syncd, raft)
+        with self._daemons.client.lease_length_asked() as take_length:
+            leased, syncd, raft, _ = await asyncio.gather(
+                self._daemons.client.ask_leased_async(),
+                self._daemons.ask_syncd(),
+                self._daemons.raft.status_async(),
+                self._reporter.receive(),
+            )
+            self._length = take_length()
+        self._length_until = time.monotonic() + LENGTH_S
+        self._asked_lease_ms = None if isinstance(leased, Unavailable) else leased.lease_ms
+        return replace(self.facts_of(leased, syncd, raft), lease_length=self._length)
 
     def facts_of(
         self,

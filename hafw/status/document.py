@@ -13,6 +13,7 @@ from hafw.base.conditions import status
 from hafw.base.errors import StateError
 from hafw.status.condition_rows import alarm_row, note_row
 from hafw.status.differences import different_releases
+from hafw.status.lease_length import length_in_force
 from hafw.status.model import COLUMNS, StatusDocument, StatusTables
 from hafw.status.online import find_verdict
 from hafw.status.promise import survives_any_loss
@@ -57,6 +58,7 @@ def merge(cluster: str, parts: Iterable[StatusTables], *, alone: bool = False) -
         "healthy": not problems,
         "verdict": verdict,
         "survives_any_loss": verdict["state"] != "outage" and survives_any_loss(tables, problems),
+        "lease_length": length_in_force(tables),
         "problems": problems,
         **tables,
     }

@@ -9,7 +9,13 @@ import msgspec
 
 from cluster.raft.state import State, decode_state
 from hafw.base.conditions import Condition
-from hafw.base.ipc.messages import LeasedStatus, PolicyFacts, RaftStatus, SyncdStatus
+from hafw.base.ipc.messages import (
+    LeasedStatus,
+    LeaseLengthStatus,
+    PolicyFacts,
+    RaftStatus,
+    SyncdStatus,
+)
 from hafw.config.attraction.observed import AttractionState
 from hafw.status.model import DaemonState, Serving
 from hafw.status.report import LinkEnds, NodeReport, TrafficReport
@@ -111,6 +117,7 @@ class NodeFacts(msgspec.Struct, frozen=True):
     conditions: list[Condition] = msgspec.field(default_factory=list)
     """The alarms and notes of hafwd. `alarms` and `notes` are for sentences without a code."""
     attraction: dict[str, AttractionState] = msgspec.field(default_factory=dict)
+    lease_length: LeaseLengthStatus | None = None
 
 
 def raft_state(raft: RaftStatus | None) -> State:

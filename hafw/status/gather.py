@@ -55,7 +55,9 @@ def gather_directly(
 ) -> NodeFacts:
     """Gather a node's facts without hafwd, from the other daemons, the kernel and files."""
     client = LocalClient(paths)
-    leased = client.ask_leased()
+    with client.lease_length_asked() as take_length:
+        leased = client.ask_leased()
+        lease_length = take_length()
     syncd = None
     daemons = [
         _hafwd_facts(paths, hafwd),
@@ -90,6 +92,7 @@ def gather_directly(
         drills=DrillStore(paths).told(),
         host=host,
         heard=_peer_reports(config, RaftClient(paths).reports(ReportsRequest())),
+        lease_length=lease_length,
     )
 
 

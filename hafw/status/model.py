@@ -197,6 +197,29 @@ class CounterRow(TypedDict):
 # ---- hafw-leased -------------------------------------------------------------------------------
 
 
+class LeaseLength(TypedDict):
+    """The length of the cluster's leases, and the reason why they are not shorter."""
+
+    lease_ms: int
+    """The lease in force, apart from policy loads. A failover takes about this long."""
+    is_tuned: bool
+    """True if the lease tunes itself, and false if it is fixed."""
+    is_settled: bool
+    """False while ``limit`` is ``shortening`` or ``not_at_rest``."""
+    limit: str
+    """Why the lease is not shorter. A tuned lease has ``floor``, ``shortening``, ``delay``,
+    ``round_trip``, or ``not_at_rest`` while something changes or is faulty. A fixed lease has
+    ``given`` for a ``lease_ms`` in cluster.yaml, ``silence`` under the two-node rules, or ``peer``
+    if another node does not tune it.
+    """
+    limited_by: str | None
+    """The node that is the cause of ``delay``, ``round_trip`` or ``peer``."""
+    delay_ms: float | None
+    """That node's delay or round trip."""
+    renewal_ms: float
+    """The interval between renewals."""
+
+
 class LeaseRow(TypedDict):
     """The state of a node's hafw-leased."""
 
@@ -230,12 +253,14 @@ class LeaseRow(TypedDict):
     loop_worst_age_s: float | None
     """The time since that largest delay."""
     lease_ms: float | None
-    """The duration that this node requests for a group's lease: normally ``lease.lease_ms``. While
-    a policy is being loaded the node requests at least 1,000 ms, except with ``quorum: two-node``.
+    """The duration that this node requests for a group's lease: normally the lease in force.
+    During a policy load the node requests at least 1,000 ms, except with ``quorum: two-node``.
     """
     heavy_left_s: float | None
     """How long the node will keep requesting the longer lease that it uses during a policy load.
     """
+    length: LeaseLength | None
+    """The lease in force, as this node sees it. ``null`` if the node runs 0.11.0."""
 
 
 class LoopRow(TypedDict):
@@ -957,6 +982,10 @@ class StatusDocument(StatusTables):
     survives_any_loss: NotRequired[bool | None]
     """True if the loss of any one node, link or segment would be survived. ``null`` if only the
     test of a port is missing.
+    """
+    lease_length: NotRequired[LeaseLength | None]
+    """The lease in force and what limits it, as an ACTIVE node sees it if one was queried.
+    ``null`` if no hafw-leased tells.
     """
     problems: list[ProblemRow]
     """The problems and warnings, both causes and consequences."""

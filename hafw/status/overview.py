@@ -29,6 +29,7 @@ from hafw.status.condition_rows import condition_of, headline, stall_note_rows
 from hafw.status.drill_text import drill_lines
 from hafw.status.flood import lag_warnings
 from hafw.status.layout import columns, paragraph
+from hafw.status.lease_length import length_sentence
 from hafw.status.model import ProblemRow, ReportRow, StatusDocument, SurvivalRow
 from hafw.status.online import verdict_sentence
 from hafw.status.promise import deciding_rows, survives_any_loss, unsynced_successors
@@ -72,6 +73,8 @@ def render_overview(
     if not document["nodes"]:
         lines += ["", *paragraph(_source_sentence(document), width)]
     notes_from = len(lines)
+    if length := document.get("lease_length"):
+        lines += paragraph(length_sentence(length), width)
     lines += _return_lines(document, width)
     for line in drill_lines(newest_reports(document), now):
         lines += paragraph(line, width)

@@ -32,6 +32,7 @@ from hafw.base.human import format_epoch
 from hafw.base.ipc.messages import (
     GroupLeaseStatus,
     LeasedStatus,
+    LeaseLengthStatus,
     LinkStatus,
     PeerStatus,
     PolicyFacts,
@@ -49,6 +50,7 @@ from hafw.status.differences import differences_of
 from hafw.status.document import empty_tables
 from hafw.status.evidence import gather_evidence
 from hafw.status.facts import NodeFacts, PeerReportFacts, raft_state
+from hafw.status.lease_length import describe_length
 from hafw.status.model import (
     BalanceRow,
     GateState,
@@ -216,7 +218,7 @@ def _node_tables(config: ClusterConfig, facts: NodeFacts) -> StatusTables:
     if facts.policy is not None:
         tables["policy"].append(_policy_row(facts.node, facts.policy))
     if facts.leased is not None:
-        add_leased(tables, config, facts.node, facts.leased, facts.raft)
+        add_leased(tables, config, facts.node, facts.leased, facts.raft, facts.lease_length)
     if facts.syncd is not None:
         add_syncd(tables, config, facts.node, facts.syncd)
     if facts.raft is not None:
@@ -302,6 +304,7 @@ def add_leased(
     node: str,
     leased: LeasedStatus,
     raft: RaftStatus | None,
+    length: LeaseLengthStatus | None,
 ) -> None:
     """Add the rows that come from the status of hafw-leased to the tables."""
     voters = leased.voters
@@ -322,6 +325,7 @@ def add_leased(
             "loop_worst_age_s": rounded(leased.loop_delay.worst_age_s),
             "lease_ms": leased.lease_ms,
             "heavy_left_s": rounded(leased.heavy_left_s),
+            "length": describe_length(config, length),
         }
     )
     tables["loop"] = [

@@ -15,7 +15,8 @@ import os
 import select
 import socket
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Generic, Literal, Self, TypeVar
 
@@ -176,6 +177,25 @@ class LocalClient:
         """Return the length of the cluster's leases, and what limits it."""
         return self._ask(self._length_question(), timeout_s)
 
+    @contextmanager
+    def lease_length_asked(self) -> Iterator[Callable[[], LeaseLengthStatus | None]]:
+        """Ask for the length of leases, and yield a function that takes the answer at once.
+
+        hafw-leased answers in order. Ask it for its status in the block: the length has then
+        arrived too, unless the daemon is of 0.11.0 and will never answer.
+        """
+        question = self._length_question()
+        with _RequestSocket(self._paths) as asking:
+            asking.send(question)
+
+            def take() -> LeaseLengthStatus | None:
+                try:
+                    return question.decode(asking.socket.recv(DATAGRAM_BYTES_MAX))
+                except BlockingIOError:
+                    return None
+
+            yield take
+
     def ask_syncd(self, timeout_s: float = ASK_S) -> SyncdStatus | Unavailable:
         """Return the status of hafw-syncd."""
         return self._ask(self._syncd_question(), timeout_s)
@@ -272,12 +292,6 @@ class LocalClient:
     async def ask_leased_async(self, timeout_s: float = ASK_S) -> LeasedStatus | Unavailable:
         """Return the status of hafw-leased, in asyncio."""
         return await self._ask_async(self._leased_question(), timeout_s)
-
-    async def ask_lease_length_async(
-        self, timeout_s: float = ASK_S
-    ) -> LeaseLengthStatus | Unavailable:
-        """Return the length of the cluster's leases, and what limits it, in asyncio."""
-        return await self._ask_async(self._length_question(), timeout_s)
 
     async def ask_syncd_async(self, timeout_s: float = ASK_S) -> SyncdStatus | Unavailable:
         """Return the status of hafw-syncd, in asyncio."""

@@ -104,7 +104,7 @@ def test_a_node_asked_alone_says_that_its_peer_is_drained():
 
 def test_every_row_has_exactly_the_declared_keys():
     result = document(healthy())
-    verdicts = {"healthy", "verdict", "survives_any_loss"}
+    verdicts = {"healthy", "verdict", "survives_any_loss", "lease_length"}
     assert set(result) == {"cluster", "problems", *verdicts, *COLUMNS}
     for table, columns in COLUMNS.items():
         if table in ("alarms", "balance", "damped", "notes"):
