@@ -149,7 +149,7 @@ _PREPARE = click.option(
     "--lease-ms",
     type=int,
     metavar="MS",
-    help="The length of the lease.  [default: 100, or 1000 on a virtual machine]",
+    help="A fixed length of the lease.  [default: the lease tunes itself]",
 )
 @click.option(
     "--spare-mac/--no-spare-mac",
@@ -272,8 +272,8 @@ def setup(
         plan = plan_from_flags(machine, given, Prompter(by_terminal=not yes))
         # Piped answers must meet the same questions on every machine.
         person = Prompter(by_terminal=not yes and sys.stdin.isatty())
-        plan = ask_about_surroundings(plan, given, machine.hypervisor, person)
         plan = choose_quorum(plan, given)
+        plan = ask_about_surroundings(plan, given, machine.hypervisor, person)
         if not plan.routed:
             plan = replace(plan, vrid=_choose_vrid(plan, given.vrid, force=force))
         files = _write(plan, yes=yes, force=force)

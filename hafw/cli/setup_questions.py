@@ -163,7 +163,7 @@ def plan_from_flags(
         flags.routed,
         inside,
         provider,
-        lease_ms=None if flags.lease_ms is None else _parse_lease_ms(str(flags.lease_ms)),
+        lease_ms=None if flags.lease_ms is None else _checked_lease_ms(flags.lease_ms),
         spare_mac=bool(flags.spare_mac),
         own_mac=_parse_own_mac(flags.own_mac, list(vips)),
         lines=lines,
@@ -174,27 +174,22 @@ def plan_from_flags(
 def ask_about_surroundings(
     plan: ClusterPlan, flags: SetupFlags, hypervisor: Hypervisor | None, answers: Prompter
 ) -> ClusterPlan:
-    """Name the hypervisor's settings, and ask for a lease and for agreement to the spare MAC.
+    """Name the hypervisor's settings, and ask for agreement to the spare MAC.
 
-    Without a terminal, each question gets the answer that Enter would give.
+    The plan has its quorum. Without a terminal, the answer is the one that Enter would give.
     """
     has_virtual_mac = not plan.routed and bool(plan.vips.keys() - plan.own_mac)
     if hypervisor:
         click.echo(f"This is a virtual machine on {hypervisor.name}.", err=True)
     if hypervisor and has_virtual_mac:
         click.echo(f"For the virtual MAC, {hypervisor.setting}.", err=True)
-    if hypervisor and flags.lease_ms is None:
+    if hypervisor and flags.lease_ms is None and (plan.is_two_node or plan.quorum == "take-over"):
         click.echo(
-            "A pause that outlasts the lease, as during a migration, causes a failover. A "
-            "failover takes about as long as the lease.",
+            f"The lease is fixed at {VIRTUAL_LEASE_MS} ms, because with this quorum a gateway "
+            "replaces a peer that pauses for longer. --lease-ms sets another.",
             err=True,
         )
-        lease_ms = VIRTUAL_LEASE_MS
-        if answers.by_terminal:
-            lease_ms = answers.ask("Lease in ms", str(lease_ms), _parse_lease_ms)
-        else:
-            click.echo(f"The lease is {lease_ms} ms; --lease-ms sets another.", err=True)
-        plan = replace(plan, lease_ms=lease_ms)
+        plan = replace(plan, lease_ms=VIRTUAL_LEASE_MS)
     if has_virtual_mac and flags.spare_mac is None and answers.by_terminal:
         click.echo(
             "The self-test can show before any failover that each gateway's ports pass the "
@@ -221,13 +216,11 @@ def choose_quorum(plan: ClusterPlan, flags: SetupFlags) -> ClusterPlan:
     return replace(plan, quorum=quorum)
 
 
-def _parse_lease_ms(text: str) -> int:
-    """Parse the length of a lease. Raises RefusedError."""
-    with suppress(ValueError):
-        lease_ms = int(text.strip().removesuffix("ms"))
-        if LEASE_MS_MIN <= lease_ms <= LONG_LEASE_MS_MAX:
-            return lease_ms
-    raise RefusedError(f"the lease must be from {LEASE_MS_MIN} to {LONG_LEASE_MS_MAX} ms")
+def _checked_lease_ms(lease_ms: int) -> int:
+    """Return the length of a lease if it is allowed. Raises RefusedError."""
+    if not LEASE_MS_MIN <= lease_ms <= LONG_LEASE_MS_MAX:
+        raise RefusedError(f"the lease must be from {LEASE_MS_MIN} to {LONG_LEASE_MS_MAX} ms")
+    return lease_ms
 
 
 def _parse_own_mac(given: Sequence[str], segments: Sequence[str]) -> tuple[str, ...]:

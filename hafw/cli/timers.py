@@ -1,4 +1,4 @@
-"""hafwctl timers: the timer profile, its constraints, and the worst-case outage that it gives."""
+"""hafwctl timers: the lease in force, and the worst-case outage that it gives."""
 
 from __future__ import annotations
 
@@ -17,9 +17,8 @@ from hafw.status.layout import paragraph
 
 if TYPE_CHECKING:
     from hafw.config.model import ClusterConfig
-    from hafw.config.sections import LeaseConfig
-    from hafw.status.model import LinkRow, PeerRow, StatusTables
-    from hafw.status.worst_case import Fault, MeasuredDelays, Votes
+    from hafw.status.model import LeaseLength, LinkRow, PeerRow, StatusTables
+    from hafw.status.worst_case import Fault
 
 
 Rows = list[dict[str, Any]]
@@ -47,10 +46,10 @@ def timers(
 ) -> None:
     """Show the worst-case outage after each kind of fault, and what it consists of.
 
-    The calculation uses the round-trip times and the delays of the lease loop that the nodes
-    currently measure. If you give a cluster.yaml as FILE, the command assumes a round-trip time
-    and contacts no daemon. The exit code is 1 if the timers are too short for each other, for
-    the network or for a stall that has recently cost a lease, and 0 otherwise.
+    The calculation uses the lease in force, and the round trips and delays that the nodes measure.
+    If you give a cluster.yaml as FILE, the command assumes a round-trip time and the lease at the
+    start, and contacts no daemon. The exit code is 1 if the lease is too short for the network,
+    or for a recent stall to which it cannot adapt, and 0 otherwise.
     """
     from hafw.config.load import load_installed_cluster
     from hafw.status.document import empty_tables
@@ -90,11 +89,13 @@ def timers(
 def timers_document(
     config: ClusterConfig, status: StatusTables, rtt_ms: float | None = None
 ) -> Document:
-    """Build the JSON document of `hafwctl timers`: profiles, relations and worst-case outages.
+    """Build the JSON document of `hafwctl timers`: the lease, relations and worst-case outages.
 
     `status` is the document of `hafwctl status`, or one without rows if nothing was measured.
     """
-    from cluster.lease.fitting import fitting_lease_ms
+    from cluster.lease.fitting import fitting_lease_ms, is_too_distant
+    from hafw.config.sections import LEASE_MS_MAX
+    from hafw.status.lease_length import length_in_force
     from hafw.status.verdict import newest_reports
     from hafw.status.worst_case import (
         ASSUMED_MS,
@@ -102,10 +103,10 @@ def timers_document(
         move_round_trip,
         needed_ms,
         needs_distant_voter,
-        profile_of,
         relations,
         round_trip_needed,
         votes_of,
+        with_lease,
         worst_cases,
         worst_round_trips,
     )
@@ -123,24 +124,40 @@ def timers_document(
     stall_ms = max((row["stall_ms"] for row in bearable if row["lost_lease"]), default=0)
     move_ms = None
     farthest = None
-    is_distant = _is_too_distant(config.lease, trip_ms)
+    length = length_in_force(status)
+    lease_ms = _lease_ms(config, length, trip_ms if source == "assumed" else None)
+    if length and length["lease_ms"] != lease_ms:
+        length = None
+    is_tuned = length["is_tuned"] if length else config.tunes_lease
+    could_be_tuned = config.lease.lease_ms is not None and config.quorum != "two-node"
+    config = with_lease(config, lease_ms)
+    lease = config.lease
+    is_distant = is_too_distant(trip_ms, heartbeat_ms=lease.heartbeat_ms, lease_ms=lease.base_ms)
     if source == "measured":
         move_ms = move_round_trip(config, votes, trips)
         farthest = _voter_at(trip_ms, trips, config)
         is_distant = needs_distant_voter(votes, reports)
     measured = MeasuredDelays(trip_ms, loop_ms, move_ms, is_distant, stall_ms)
-    need_ms = max(needed_ms(config.lease, measured), config.lease.heartbeat_ms + stall_ms)
-    fits = need_ms <= config.lease.base_ms
+    need_ms = max(needed_ms(lease, measured), lease.heartbeat_ms + stall_ms)
+    fits = need_ms <= (LEASE_MS_MAX if is_tuned else lease.base_ms)
+    fitting_ms = lease_ms if fits else fitting_lease_ms(need_ms) or None
+    advice = ""
+    if not fits and could_be_tuned and need_ms <= LEASE_MS_MAX:
+        advice = f"remove lease.lease_ms so that it tunes itself, or set it to {fitting_ms}"
+    elif not fits and fitting_ms:
+        advice = f"set lease.lease_ms to {fitting_ms}"
+    faults = worst_cases(config, measured, votes, length)
     return {
         "cluster": config.name,
-        "profile": profile_of(config.lease),
-        "heartbeat_ms": config.lease.heartbeat_ms,
-        "lease_ms": config.lease.base_ms,
+        "heartbeat_ms": lease.heartbeat_ms,
+        "lease_ms": lease_ms,
+        "is_tuned": is_tuned,
         "round_trip_ms": trip_ms,
         "round_trip_source": source,
         "farthest_voter": farthest,
         "loop_ms": loop_ms,
-        "fitting_lease_ms": config.lease.base_ms if fits else fitting_lease_ms(need_ms) or None,
+        "fitting_lease_ms": fitting_ms,
+        "advice": advice,
         "stalls": stalls,
         "relations": [
             {
@@ -149,19 +166,23 @@ def timers_document(
             }
             for relation in relations(config, measured)
         ],
-        "profiles": _profiles(config, measured, votes, bearable),
         "round_trips": _round_trips(status),
         "voters_from": votes.source,
         "voters": [{"voter": name, "votes": name in votes.voting} for name in votes.members],
-        "worst_cases": [_fault_row(fault) for fault in worst_cases(config, measured, votes)],
+        "worst_cases": [_fault_row(fault) for fault in faults],
     }  # fmt: skip
 
 
-def _is_too_distant(lease: LeaseConfig, trip_ms: float) -> bool:
-    """Return True if these timers cannot keep a lease over this round trip."""
-    from cluster.lease.fitting import is_too_distant
+def _lease_ms(config: ClusterConfig, length: LeaseLength | None, assumed_ms: float | None) -> int:
+    """Return the lease in force, or the one to which an assumed round trip would lengthen it."""
+    from cluster.lease.events import NS_PER_MS, LeaseParams
+    from cluster.lease.tuning import step_for
 
-    return is_too_distant(trip_ms, heartbeat_ms=lease.heartbeat_ms, lease_ms=lease.base_ms)
+    lease_ms = length["lease_ms"] if length else config.lease.base_ms
+    if assumed_ms is None or not config.tunes_lease:
+        return lease_ms
+    params = LeaseParams.from_config(config, next(iter(config.nodes)))
+    return max(lease_ms, step_for(params, round(assumed_ms * NS_PER_MS)))
 
 
 def _voter_at(
@@ -187,35 +208,6 @@ def _stalls(status: StatusTables) -> Rows:
                 "node": fields["peer"], "stall_ms": fields["stall_ms"],
                 "lost_lease": fields["lost"], "age_s": fields["age_s"],
                 "fitting_lease_ms": fields["fitting_ms"] or None,
-            }
-        )  # fmt: skip
-    return rows
-
-
-def _profiles(config: ClusterConfig, measured: MeasuredDelays, votes: Votes, stalls: Rows) -> Rows:
-    """Return a row for each timer profile: whether it fits, and its outage after a power cut."""
-    from msgspec.structs import replace
-
-    from hafw.status.worst_case import PROFILES, needed_ms, profile_of, worst_cases
-
-    own = profile_of(config.lease)
-    every = {**PROFILES, **({} if own in PROFILES else {own: config.lease})}
-    rows = []
-    gateways = [name for name, node in config.nodes.items() if node.role == "gateway"]
-    stall_ms = max((row["stall_ms"] for row in stalls if row["node"] in gateways), default=0)
-    for name, lease in every.items():
-        delays = measured
-        if name != own:
-            is_distant = _is_too_distant(lease, measured.round_trip_ms)
-            delays = replace(measured, is_too_distant=is_distant)
-        power_cut = worst_cases(config.model_copy(update={"lease": lease}), delays, votes)[0]
-        need_ms = max(needed_ms(lease, measured), lease.heartbeat_ms + stall_ms)
-        rows.append(
-            {
-                "profile": name, "in_force": name == own, "heartbeat_ms": lease.heartbeat_ms,
-                "lease_ms": lease.base_ms, "needs_ms": _rounded(need_ms),
-                "fits": need_ms <= lease.base_ms,
-                "power_cut_ms": _fault_row(power_cut)["worst_ms"],
             }
         )  # fmt: skip
     return rows
@@ -252,22 +244,22 @@ def _pretty(document: Document) -> str:
     source = document["round_trip_source"]
     if document["farthest_voter"]:
         source += f", to {document['farthest_voter']}"
+    kind = "self-tuning" if document["is_tuned"] else "fixed"
     parts = [
         _line(
             "",
-            f"cluster {document['cluster']}: profile {document['profile']}, heartbeat "
-            f"{document['heartbeat_ms']} ms, lease {document['lease_ms']} ms; round trip "
+            f"cluster {document['cluster']}: heartbeat {document['heartbeat_ms']} ms, "
+            f"{kind} lease {document['lease_ms']} ms; round trip "
             f"{_format_ms(document['round_trip_ms'])} ({source}), loop "
             f"delay {_format_ms(document['loop_ms'])}",
         )
         + _line("", f"voters ({document['voters_from']}): {_voters(document['voters'])}"),
         render(document["relations"], "pretty", title="relations"),
-        render(document["profiles"], "pretty", title="profiles"),
     ]
     if document["stalls"]:
         parts.append(render(document["stalls"], "pretty", title="worst stalls, last week"))
-    if (fitting_ms := document["fitting_lease_ms"]) not in (None, document["lease_ms"]):
-        parts.append(_line("", f"The lease is too short: set lease.lease_ms to {fitting_ms}."))
+    if document["advice"]:
+        parts.append(_line("", f"The lease is too short: {document['advice']}."))
     if document["round_trips"]:
         parts.append(render(document["round_trips"], "pretty", title="round trips, last minute"))
     lines = ["NOBODY FORWARDS FOR AT MOST\n"]

@@ -35,6 +35,11 @@ class ClusterConfig(ClusterSections):
         return self
 
     @property
+    def tunes_lease(self) -> bool:
+        """Whether this file lets the lease tune itself."""
+        return self.lease.lease_ms is None and self.quorum != "two-node"
+
+    @property
     def runs_self_test(self) -> bool:
         """Whether the self-test runs. By default it does, wherever it has something to test."""
         config = self.self_test

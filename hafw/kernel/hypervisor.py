@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 VIRTUAL_LEASE_MS = 1000
-"""A lease that outlasts ordinary pauses. qemu allows a live migration 300 ms by default."""
+"""The fixed lease for a quorum that acts on silence. A live migration of qemu may take 300 ms."""
 
 
 class Hypervisor(NamedTuple):

@@ -189,6 +189,7 @@ def _check_named_policy(file: Path, cluster_file: Path) -> CheckReport:
 def _cluster_facts(cluster: ClusterConfig) -> list[tuple[str, str]]:
     """Summarize a cluster's nodes, voters, timers, groups and devices as (label, value) pairs."""
     voters = cluster.voters
+    lease = "self-tuning" if cluster.tunes_lease else f"{cluster.lease.base_ms} ms"
     facts = [
         ("cluster", cluster.name),
         ("nodes", ", ".join(f"{n} ({c.role}, id {c.id})" for n, c in cluster.nodes.items())),
@@ -198,10 +199,7 @@ def _cluster_facts(cluster: ClusterConfig) -> list[tuple[str, str]]:
             "hafwctl cluster members)",
         ),
         ("quorum", cluster.quorum),
-        (
-            "timers",
-            f"{cluster.lease.heartbeat_ms} ms heartbeat, {cluster.lease.base_ms} ms lease",
-        ),
+        ("timers", f"{cluster.lease.heartbeat_ms} ms heartbeat, {lease} lease"),
     ]
     for name, group in cluster.groups.items():
         vips = "; ".join(

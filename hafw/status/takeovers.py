@@ -14,6 +14,7 @@ from hafw.base.conditions.leased import NODE_STALLED
 from hafw.base.human import epoch_node, format_ago_s
 from hafw.base.ipc.messages import GroupLeaseStatus, LeasedStatus, TakeoverStatus
 from hafw.config.model import ClusterConfig
+from hafw.config.sections import DRIFT, LEASE_MS_MAX
 
 
 def find_takeover(leased: LeasedStatus, group: int, epoch: int) -> TakeoverStatus | None:
@@ -67,29 +68,42 @@ def lost_reason(
     return f"{config.node_name(from_id)} has released or lost its lease"
 
 
+def lease_advice(config: ClusterConfig, stall_ms: int) -> tuple[int, str]:
+    """Return the fixed lease to set after a stall, or 0 if none is needed, and the advice."""
+    lease_ms = outlasting_lease_ms(stall_ms, heartbeat_ms=config.lease.heartbeat_ms)
+    is_within_tuning = stall_ms + config.lease.heartbeat_ms <= LEASE_MS_MAX * (1 - DRIFT)
+    if not lease_ms or (is_within_tuning and config.tunes_lease):
+        return 0, ""
+    if is_within_tuning and config.quorum != "two-node":
+        return lease_ms, "remove lease.lease_ms, and the lease adapts to such stalls"
+    return lease_ms, f"a lease_ms of {lease_ms} outlasts that"
+
+
 def stall_reason(config: ClusterConfig, takeover: TakeoverStatus) -> str:
-    """Name the stall that caused a takeover, and any sensible lease that outlasts it."""
-    lease_ms = outlasting_lease_ms(takeover.stall_ms, heartbeat_ms=config.lease.heartbeat_ms)
-    advice = f"; a lease_ms of {lease_ms} outlasts that" if lease_ms else ""
-    return f"{config.node_name(takeover.from_id)} stalled for {takeover.stall_ms} ms{advice}"
+    """Name the stall that caused a takeover, and what would let the lease outlast it."""
+    reason = f"{config.node_name(takeover.from_id)} stalled for {takeover.stall_ms} ms"
+    _, advice = lease_advice(config, takeover.stall_ms)
+    return f"{reason}; {advice}" if advice else reason
 
 
 def stall_notes(config: ClusterConfig, leased: LeasedStatus) -> list[Condition]:
     """Return a note for each node that has stalled recently."""
-    return [
-        NODE_STALLED(
-            peer=config.node_name(stall.node_id),
-            stall_ms=stall.length_ms,
-            lost=stall.lost,
-            age_s=round(stall.age_s),
-            text=format_ago_s(stall.age_s),
-            count=stall.count if stall.count > 1 else 0,
-            fitting_ms=outlasting_lease_ms(
-                stall.length_ms, heartbeat_ms=config.lease.heartbeat_ms
-            ),
+    notes = []
+    for stall in leased.stalls:
+        fitting_ms, advice = lease_advice(config, stall.length_ms)
+        notes.append(
+            NODE_STALLED(
+                peer=config.node_name(stall.node_id),
+                stall_ms=stall.length_ms,
+                lost=stall.lost,
+                age_s=round(stall.age_s),
+                text=format_ago_s(stall.age_s),
+                count=stall.count if stall.count > 1 else 0,
+                fitting_ms=fitting_ms,
+                what=advice,
+            )
         )
-        for stall in leased.stalls
-    ]
+    return notes
 
 
 def stall_corrections(

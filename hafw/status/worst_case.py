@@ -14,14 +14,9 @@ import msgspec
 from cluster.lease.candidacy import UNSYNCED_LEASES
 from cluster.lease.handover import POSITION_BEATS, SYNCD_SILENT_MS
 from hafw.config.model import ClusterConfig
-from hafw.config.sections import DRIFT, LEASE_MS_MAX, LONG_LEASE_MS_MAX, LeaseConfig
-from hafw.status.model import LeaseRow, PeerRow, ReportRow
+from hafw.config.sections import DRIFT, LEASE_MS_MAX, LeaseConfig
+from hafw.status.model import LeaseLength, LeaseRow, PeerRow, ReportRow
 
-PROFILES = {
-    "default": LeaseConfig(),
-    "fast": LeaseConfig(heartbeat_ms=10, lease_ms=40),
-    "experimental": LeaseConfig(heartbeat_ms=5, lease_ms=20),
-}
 ASSUMED_MS = 1.0
 """The round trip that is assumed if none was measured."""
 HAND_OFF_BEATS = 4
@@ -113,12 +108,10 @@ class Relation(msgspec.Struct, frozen=True):
         return self.left_ms <= self.right_ms
 
 
-def profile_of(lease: LeaseConfig) -> str:
-    """Return the name of the profile that has these lease timers, or ``own``."""
-    for name, profile in PROFILES.items():
-        if (profile.heartbeat_ms, profile.base_ms) == (lease.heartbeat_ms, lease.base_ms):
-            return name
-    return "own"
+def with_lease(config: ClusterConfig, lease_ms: int) -> ClusterConfig:
+    """Return the configuration with a tuned lease as its fixed one, if that is longer."""
+    lease = config.lease.model_copy(update={"lease_ms": max(lease_ms, config.lease.base_ms)})
+    return config.model_copy(update={"lease": lease})
 
 
 def votes_of(
@@ -197,12 +190,10 @@ def needed_ms(lease: LeaseConfig, measured: MeasuredDelays) -> float:
 
 
 def relations(config: ClusterConfig, measured: MeasuredDelays) -> list[Relation]:
-    """Return the inequalities that the lease timers must satisfy, with their values."""
+    """Return the inequalities between the timers and the measured delays, with their values."""
     lease = config.lease
-    beats = 4 if config.quorum == "two-node" else 3
     moving = measured.for_moves()
     found = [
-        Relation(f"heartbeat_ms * {beats} <= lease_ms", lease.heartbeat_ms * beats, lease.base_ms),
         Relation(
             "heartbeat_ms + 2 round trips + loop delay <= lease_ms",
             needed_ms(lease, measured),
@@ -212,10 +203,6 @@ def relations(config: ClusterConfig, measured: MeasuredDelays) -> list[Relation]
             "worst planned move <= lease left to the old node (else packets may be lost)",
             sum(term.ms for term in _hand_over(config, moving)),
             _accept_left_ms(config, moving),
-        ),
-        Relation("lease_ms <= longest lease of this release", lease.base_ms, LONG_LEASE_MS_MAX),
-        Relation(
-            "longest lease <= restart wait of a voter", lease.longest_ms, lease.restart_wait_ms
         ),
     ]
     if measured.stall_ms:
@@ -368,15 +355,29 @@ def _other_voter_lost(config: ClusterConfig, measured: MeasuredDelays, until: st
     return Fault("a BACKUP or the witness lost", terms + _handed_off(config), 0.0, note, until)
 
 
-def worst_cases(config: ClusterConfig, measured: MeasuredDelays, votes: Votes) -> list[Fault]:
-    """Return the worst-case outage for each kind of fault, the common faults first."""
+def worst_cases(
+    config: ClusterConfig,
+    measured: MeasuredDelays,
+    votes: Votes,
+    length: LeaseLength | None = None,
+) -> list[Fault]:
+    """Return the worst-case outage for each kind of fault, the common faults first.
+
+    A shorter lease in force, `length`, counts only for faults that stop the holder at once. A
+    holder that goes on running returns to the lease of `config` when it notices a fault.
+    """
     until = _needed_to_recover(config, votes)
     if not until and measured.is_too_distant and config.quorum != "two-node":
         until = "the lost node is back: the other votes come too late for this lease"
     lease = config.lease
     trip = measured.round_trip_ms
+    lease_ms = lease.base_ms
+    renewal_ms: float = lease.heartbeat_ms
+    if length and length["lease_ms"] < lease_ms:
+        lease_ms = length["lease_ms"]
+        renewal_ms = length["renewal_ms"]
     voters_hold = OutageTerm(
-        lease.base_ms * (1 + DRIFT), f"lease of {lease.base_ms} ms + 1 % drift, as voters count"
+        lease_ms * (1 + DRIFT), f"lease of {lease_ms} ms + 1 % drift, as voters count"
     )
     late = OutageTerm(
         trip, "the last renewal in flight, and the refusal of the voter that received it last"
@@ -392,8 +393,8 @@ def worst_cases(config: ClusterConfig, measured: MeasuredDelays, votes: Votes) -
         Fault(
             "power cut or freeze of the ACTIVE node",
             (voters_hold, late, *claim),
-            lease.base_ms * (1 + DRIFT) - lease.heartbeat_ms + fastest,
-            f"a frozen node's gate closes {lease.base_ms * (1 - DRIFT):.0f} ms after its last "
+            lease_ms * (1 + DRIFT) - renewal_ms + fastest,
+            f"a frozen node's gate closes {lease_ms * (1 - DRIFT):.0f} ms after its last "
             "renewal was sent, before another node can claim",
             until,
         ),
@@ -401,13 +402,13 @@ def worst_cases(config: ClusterConfig, measured: MeasuredDelays, votes: Votes) -
             "hafw-leased of the ACTIVE node dies or hangs",
             (
                 OutageTerm(
-                    2 * DRIFT * lease.base_ms,
+                    2 * DRIFT * lease_ms,
                     "drift: from the gate's deadline until the lease expires at the voters",
                 ),
                 late,
                 *claim,
             ),
-            2 * DRIFT * lease.base_ms + fastest,
+            2 * DRIFT * lease_ms + fastest,
             "the node forwards until its gate closes",
             until,
         ),

@@ -169,7 +169,6 @@ def test_a_stall_is_the_reason_of_its_failover(seed):
     site.wait(LEASE_NS)
     assert_all_know(site, site.holder, 180, lost=True)
     assert "stalled for" in site.reason()
-    assert "lease_ms of 300" in site.reason()
 
     site.move(site.backup, site.holder.id, 1)
     site.wait(3 * LEASE_NS)

@@ -41,8 +41,8 @@ def from_setup(*, by_terminal, hypervisor=None):
 
     @click.command()
     def command():
-        plan = ask_about_surroundings(planned(), SetupFlags(), hypervisor, Prompter(by_terminal))
-        return choose_quorum(plan, SetupFlags())
+        plan = choose_quorum(planned(), SetupFlags())
+        return ask_about_surroundings(plan, SetupFlags(), hypervisor, Prompter(by_terminal))
 
     result = CliRunner().invoke(command, input="\n" * 9, standalone_mode=False)
     return cluster_text(result.return_value)
@@ -68,7 +68,7 @@ def test_enter_and_yes_agree_on_a_virtual_machine_too():
     hypervisor = Hypervisor("KVM", "turn off the MAC filter")
     text = from_setup(by_terminal=True, hypervisor=hypervisor)
     assert text == from_setup(by_terminal=False, hypervisor=hypervisor)
-    check_defaults(read_cluster(text), {"lease"})
+    check_defaults(read_cluster(text))
 
 
 def test_the_importer_writes_the_defaults(tmp_path):

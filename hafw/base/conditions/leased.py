@@ -253,14 +253,15 @@ VOTER_TOO_DISTANT = Kind(
     WARNING,
     "a round trip to {peer} takes {round_trip_ms:.0f} ms, so its vote comes too late for a lease "
     "of {lease_ms} ms",
-    "[set lease.lease_ms to {fitting_ms} on all nodes, or ]use a faster path to {peer}",
+    "[remove lease.lease_ms if it is set, so that the lease tunes itself up to 1000 ms; or set it "
+    "to {fitting_ms}; or ]use a faster path to {peer}",
 )
 NODE_STALLED = Kind(
     "node_stalled",
     NOTE,
     "{peer} stalled for {stall_ms} ms[ and lost its lease{lost}], {text}[ (the worst of {count} "
-    "stalls)][; a lease_ms of {fitting_ms} outlasts that]",
-    extra=["age_s"],
+    "stalls)][; {what}]",
+    extra=["age_s", "fitting_ms"],
 )
 CLOCK_RATE = Kind(
     "clock_rate",

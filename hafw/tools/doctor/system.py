@@ -98,7 +98,7 @@ def kernel(examined: CheckedNode) -> CheckOutput:
 
 
 def hypervisor_advice(examined: CheckedNode) -> list[str]:
-    """Name the hypervisor, if there is one, and recommend its settings and a lease.
+    """Name the hypervisor, if there is one, and recommend its settings and any fixed lease.
 
     These are no findings: a guest cannot read the settings, and a short lease may be intended.
     """
@@ -109,10 +109,12 @@ def hypervisor_advice(examined: CheckedNode) -> list[str]:
     interfaces = group_interfaces(examined.config, examined.name)
     if any(not (interface.routed or interface.own_mac) for interface in interfaces):
         advice.append(f"for the virtual MAC, {hypervisor.setting}")
-    if examined.is_gateway and examined.config.lease.base_ms < VIRTUAL_LEASE_MS:
+    config = examined.config
+    acts_on_silence = config.quorum in ("two-node", "fallback", "take-over")
+    if examined.is_gateway and acts_on_silence and config.lease.base_ms < VIRTUAL_LEASE_MS:
         advice.append(
             f"recommended: `{lease_line(VIRTUAL_LEASE_MS)}` in cluster.yaml, so that a short "
-            "pause of this machine causes no failover"
+            f"pause of this machine causes no failover with quorum: {config.quorum}"
         )
     return advice
 

@@ -70,7 +70,7 @@ _PROCESS_SETTINGS = re.compile(
 )
 
 _KEEPALIVED = {
-    "advert_int": ("hafw has its own timers", "lease.heartbeat_ms and lease.lease_ms"),
+    "advert_int": ("hafw tunes its own timers", ""),
     "authentication": ("hafw signs with its own keys", "`hafwctl key init`"),
     "auth_type": ("hafw signs with its own keys", "`hafwctl key init`"),
     "auth_pass": ("hafw signs with its own keys", "`hafwctl key init`"),
@@ -121,7 +121,7 @@ _KEEPALIVED = {
     "strict_mode": _TO_VIPS,
     "version": _VRRP,
     "native_ipv6": _VRRP,
-    "down_timer_adverts": ("hafw has its own timers", "lease.heartbeat_ms and lease.lease_ms"),
+    "down_timer_adverts": ("hafw tunes its own timers", ""),
     "include": ("keepalived ignores an include after a condition", ""),
 }
 _KEEPALIVED_PREFIXES = (

@@ -18,6 +18,7 @@ from hafw.base.ipc.messages import (
 )
 from hafw.base.paths import NodePaths
 from hafw.cli.timers import timers_document
+from hafw.config.sections import LeaseConfig
 from hafw.features.membership.components import RaftRelay, unrecorded_takeovers
 from hafw.status.corrections_file import corrected_state
 from hafw.status.document import merge
@@ -71,18 +72,30 @@ def test_the_log_names_a_stall_once(first, expected):
     assert events[-1].facts["message"].endswith(REASON)
 
 
-@pytest.mark.parametrize(("stall_ms", "lost"), [(60, False), (721, True)])
-def test_a_stall_is_a_note_and_rules_out_shorter_leases(stall_ms, lost):
+@pytest.mark.parametrize(
+    ("lease_ms", "stall_ms", "lost", "fitting_ms", "advice"),
+    [
+        (100, 60, False, 100, ""),
+        (100, 721, True, 1000, "remove lease.lease_ms"),
+        (None, 721, True, 100, ""),
+        (None, 1500, True, 2000, "lease_ms of 2000"),
+    ],
+)
+def test_a_stall_is_a_note_with_advice_only_if_the_lease_does_not_adapt(
+    lease_ms, stall_ms, lost, fitting_ms, advice
+):
+    config = CONFIG.model_copy(update={"lease": LeaseConfig(lease_ms=lease_ms)})
     facts = healthy()["gw2"]
     stalled = replace(facts.leased, stalls=[StallStatus(1, stall_ms, 9000.0, lost, 1)])
-    status = merge("lab", [build_tables(CONFIG, replace(facts, leased=stalled))])
+    status = merge("lab", [build_tables(config, replace(facts, leased=stalled))])
     assert status["healthy"]
     text = render_overview(status, width=200, now=datetime.now(UTC))
     assert (f"gw1 stalled for {stall_ms} ms" in text) == lost
-    timers = timers_document(CONFIG, status)
-    assert [row["fits"] for row in timers["profiles"]] == [not lost, False, False]
-    assert all(row["holds"] for row in timers["relations"]) != lost
-    assert timers["fitting_lease_ms"] == (1000 if lost else 100)
+    assert advice in text
+    assert ("lease_ms" in text) == bool(advice)
+    timers = timers_document(config, status)
+    assert all(row["holds"] for row in timers["relations"]) != bool(advice)
+    assert timers["fitting_lease_ms"] == fitting_ms
 
 
 @pytest.mark.parametrize("asked", ["gw1", "wit"])

@@ -7,27 +7,30 @@ from typing import Any
 
 import pytest
 from click.testing import CliRunner
+from msgspec.structs import replace
 
+from hafw.base.ipc.messages import LeaseLengthStatus, LeaseLimit
 from hafw.cli.main import cli
 from hafw.cli.timers import timers_document
 from hafw.config.load import load_cluster
 from hafw.config.sections import LeaseConfig
+from hafw.status.rows import build_tables
 from hafw.status.worst_case import (
-    PROFILES,
     MeasuredDelays,
     needed_ms,
-    profile_of,
     relations,
     round_trip_needed,
     votes_of,
     worst_cases,
     worst_round_trips,
 )
+from tests.support.node_facts import healthy
 from tests.support.paths import ROOT
 
 LAB = ROOT / "hafw/lab/cluster.yaml"
 CONFIG = load_cluster(LAB)
 ALL = votes_of(CONFIG)
+FAST = LeaseConfig(heartbeat_ms=10, lease_ms=40)
 NOTHING: dict[str, Any] = {"peers": [], "links": [], "lease": []}
 
 
@@ -39,12 +42,12 @@ def peer(node, name, p99_ms, *, alive=True):
 
 
 def test_every_sum_is_the_sum_of_its_terms_and_not_below_its_best_case():
-    for name, lease in PROFILES.items():
+    for lease in (LeaseConfig(), FAST, LeaseConfig(heartbeat_ms=5, lease_ms=20)):
         config = CONFIG.model_copy(update={"lease": lease})
         for trip_ms in (0.0, 0.3, 40.0):
             for fault in worst_cases(config, MeasuredDelays(trip_ms, 0.5), ALL):
                 assert fault.worst_ms == sum(term.ms for term in fault.terms)
-                assert fault.least_ms <= fault.worst_ms, (name, fault.fault)
+                assert fault.least_ms <= fault.worst_ms, (lease, fault.fault)
 
 
 def test_a_power_cut_lasts_as_long_as_the_voters_hold_the_lease_and_the_claim_takes():
@@ -56,13 +59,13 @@ def test_a_power_cut_lasts_as_long_as_the_voters_hold_the_lease_and_the_claim_ta
     assert leased_dies.worst_ms == pytest.approx(2.0 + 3 * 2.0 + 0.5)
 
 
-def test_a_slow_witness_breaks_the_relation_of_a_fast_profile():
-    fast = CONFIG.model_copy(update={"lease": PROFILES["fast"]})
-    assert relations(fast, MeasuredDelays(14.0, 1.0))[1].holds
-    broken = relations(fast, MeasuredDelays(15.0, 1.0))[1]
+def test_a_slow_witness_breaks_the_relation_of_a_short_fixed_lease():
+    fast = CONFIG.model_copy(update={"lease": FAST})
+    assert relations(fast, MeasuredDelays(14.0, 1.0))[0].holds
+    broken = relations(fast, MeasuredDelays(15.0, 1.0))[0]
     assert broken.relation == "heartbeat_ms + 2 round trips + loop delay <= lease_ms"
     assert not broken.holds
-    assert broken.left_ms == needed_ms(PROFILES["fast"], MeasuredDelays(15.0, 1.0)) == 41.0
+    assert broken.left_ms == needed_ms(FAST, MeasuredDelays(15.0, 1.0)) == 41.0
 
 
 def test_planned_moves_lose_nothing_by_default_and_where_they_might_a_relation_says_so():
@@ -72,7 +75,7 @@ def test_planned_moves_lose_nothing_by_default_and_where_they_might_a_relation_s
     assert loses(CONFIG, 1.0) == []
     [move] = loses(CONFIG, 30.0)
     assert move.startswith("worst planned move <= ")
-    fast = CONFIG.model_copy(update={"lease": PROFILES["fast"]})
+    fast = CONFIG.model_copy(update={"lease": FAST})
     assert loses(fast, 1.0) == [move]
     sync = fast.sync.model_copy(update={"beacon_ms": 5})
     assert loses(fast.model_copy(update={"sync": sync}), 1.0) == []
@@ -81,10 +84,25 @@ def test_planned_moves_lose_nothing_by_default_and_where_they_might_a_relation_s
     assert (told.worst_ms, "below 78 ms" in told.note) == (62.5, True)
 
 
-def test_profiles_are_known_by_their_two_numbers():
-    assert profile_of(CONFIG.lease) == "default"
-    assert profile_of(LeaseConfig(heartbeat_ms=10, lease_ms=40, port=7999)) == "fast"
-    assert profile_of(LeaseConfig(heartbeat_ms=10, lease_ms=50)) == "own"
+@pytest.mark.parametrize(("lease_ms", "renewal_ms"), [(20, 5.0), (500, 20.0)])
+def test_the_outages_follow_the_lease_in_force(lease_ms, renewal_ms):
+    length = LeaseLengthStatus(lease_ms, renewal_ms, LeaseLimit.DELAY, node_id=1, delay_ms=1.0)
+    told = timers_document(
+        CONFIG, build_tables(CONFIG, replace(healthy()["gw1"], lease_length=length)), 0.0
+    )
+    power_cut, _, receives_nothing, *_ = told["worst_cases"]
+    assert told["lease_ms"] == lease_ms
+    assert power_cut["worst_ms"] == pytest.approx(1.01 * lease_ms + told["loop_ms"])
+    assert power_cut["least_ms"] == pytest.approx(1.01 * lease_ms - renewal_ms)
+    assert receives_nothing["worst_ms"] > max(lease_ms, 100)
+
+
+@pytest.mark.parametrize(
+    ("trip_ms", "lease_ms", "advice"), [(80.0, 200, ""), (900.0, 1000, "set lease.lease_ms to 3000")]
+)
+def test_an_assumed_round_trip_lengthens_a_tuned_lease_up_to_the_ceiling(trip_ms, lease_ms, advice):
+    told = timers_document(CONFIG, NOTHING, trip_ms)
+    assert (told["lease_ms"], told["advice"]) == (lease_ms, advice)
 
 
 def test_the_round_trip_needed_is_to_the_voter_that_is_left():
@@ -122,27 +140,23 @@ def test_measured_round_trips_and_loops_are_used_unless_one_is_given():
 def test_of_a_file_it_needs_no_daemon_and_no_root(tmp_path):
     shown = CliRunner().invoke(cli, ["timers", str(LAB)], catch_exceptions=False)
     assert shown.exit_code == 0
-    assert "profile default, heartbeat 20 ms, lease 100 ms; round trip 1.0 ms (assumed)" in (
-        shown.stdout
-    )
+    assert "self-tuning lease 100 ms; round trip 1.0 ms (assumed)" in shown.stdout
     assert "= 101 ms  lease of 100 ms + 1 % drift" in shown.stdout
     told = json.loads(CliRunner().invoke(cli, ["timers", str(LAB), "--json"]).stdout)
     assert set(told) == {
-        "cluster", "profile", "heartbeat_ms", "lease_ms", "round_trip_ms", "round_trip_source",
-        "loop_ms", "relations", "profiles", "round_trips", "voters_from", "voters", "worst_cases",
+        "cluster", "is_tuned", "heartbeat_ms", "lease_ms", "round_trip_ms", "round_trip_source",
+        "loop_ms", "relations", "advice", "round_trips", "voters_from", "voters", "worst_cases",
         "farthest_voter", "fitting_lease_ms", "stalls",
     }  # fmt: skip
-    assert [row["profile"] for row in told["profiles"] if row["in_force"]] == ["default"]
     own = tmp_path / "cluster.yaml"
     own.write_text(LAB.read_text() + "lease: {heartbeat_ms: 10, lease_ms: 50}\n")
-    refused = CliRunner().invoke(cli, ["timers", str(own), "--rtt-ms", "21", "--format", "tsv"])
+    refused = CliRunner().invoke(cli, ["timers", str(own), "--rtt-ms", "21"])
     assert refused.exit_code == 1, "10 + 2 * 21 is more than 50"
-    assert "profile=own\tin_force=yes" in refused.stdout
+    assert "remove lease.lease_ms" in refused.stdout
 
 
-def test_two_nodes_need_four_heartbeats_in_a_lease_and_are_told_what_they_do_not_get():
+def test_two_nodes_are_told_what_they_do_not_get():
     config = CONFIG.model_copy(update={"quorum": "two-node"})
-    assert relations(config, MeasuredDelays(1.0))[0].relation == "heartbeat_ms * 4 <= lease_ms"
     said = {fault.fault: fault.note for fault in worst_cases(config, MeasuredDelays(1.0), ALL)}
     assert said["all links and segments between two nodes without a witness cut"].startswith(
         "split brain: both"
@@ -208,7 +222,7 @@ def test_without_a_vote_to_spare_nothing_ends_a_loss():
     [("cluster.yaml", 0, 0), ("balanced-2.yaml", 80, 80), ("routed.yaml", 2000, 0)],
 )
 def test_packets_that_cross_a_link_pause_although_no_group_moves(file, link_ms, backup_ms):
-    config = load_cluster(LAB.with_name(file)).model_copy(update={"lease": PROFILES["default"]})
+    config = load_cluster(LAB.with_name(file)).model_copy(update={"lease": LeaseConfig()})
     cases = worst_cases(config, MeasuredDelays(1.0), votes_of(config))
     outages = {case.fault: case.worst_ms for case in cases}
     assert outages["one of several links, or a segment's heartbeats, cut"] == link_ms

@@ -143,12 +143,13 @@ def test_source_pruning_without_a_setting_is_named_but_no_finding():
 
 @on_a_made_machine
 def test_a_hypervisor_gets_advice_but_no_finding():
-    assert "lease_ms" not in str(look()["subjects"])
+    assert "VMware" not in str(look()["subjects"])
     shell("mkdir -p /sys/class/dmi/id; echo 'VMware, Inc.' >/sys/class/dmi/id/sys_vendor")
     document = look()
     assert document["healthy"]
-    for advice in ("VMware", "Forged transmits", "lease_ms: 1000"):
+    for advice in ("VMware", "Forged transmits"):
         assert advice in str(document["subjects"])
+    assert "lease_ms" not in str(document["subjects"])
 
 
 @on_a_made_machine

@@ -144,24 +144,25 @@ def test_a_metal_instance_of_ec2_is_hardware(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("hypervisor", "typed", "lease_ms", "spare_mac"),
+    ("hypervisor", "quorum", "typed", "lease_ms", "spare_mac"),
     [
-        (HYPERVISOR, "\n\n", 1000, False),
-        (HYPERVISOR, "1s\n2000 ms\ny\n", 2000, True),
-        (HYPERVISOR, "", 1000, False),
-        (None, "y\n", 100, True),
+        (HYPERVISOR, None, "\n", None, False),
+        (HYPERVISOR, "take-over", "y\n", 1000, True),
+        (HYPERVISOR, "take-over", "", 1000, False),
+        (None, "take-over", "y\n", None, True),
     ],
 )
-def test_a_virtual_machine_gets_a_long_lease_and_the_spare_mac_needs_an_answer(
-    hypervisor, typed, lease_ms, spare_mac
+def test_only_silence_fixes_the_lease_of_a_virtual_machine_and_the_spare_mac_needs_an_answer(
+    hypervisor, quorum, typed, lease_ms, spare_mac
 ):
     @click.command()
     def command():
-        return ask_about_surroundings(planned(), SetupFlags(), hypervisor, Prompter(bool(typed)))
+        plan = choose_quorum(planned(), SetupFlags(quorum=quorum))
+        return ask_about_surroundings(plan, SetupFlags(), hypervisor, Prompter(bool(typed)))
 
     result = CliRunner().invoke(command, input=typed, standalone_mode=False)
     config = read_cluster(cluster_text(result.return_value))
-    assert (config.lease.base_ms, config.self_test.spare_mac) == (lease_ms, spare_mac)
+    assert (config.lease.lease_ms, config.self_test.spare_mac) == (lease_ms, spare_mac)
     assert (HYPERVISOR.setting in result.output) == bool(hypervisor)
 
 
