@@ -76,10 +76,9 @@ def main() -> None:
     parser.add_argument("reports", nargs="+", type=Path)
     arguments = parser.parse_args()
     reports = [msgspec.json.decode(p.read_bytes(), type=DrillReport) for p in arguments.reports]
-    results: list[DrillResult] = []
-    for report in reports:
-        # A drill that got a longer lease after a pause says nothing about the run's own lease.
-        results += [result for result in report.drills if result.lease_ms <= report.lease_ms]
+    if any(report.is_tuned for report in reports):
+        parser.error("the table needs one lease for all drills: run them with --lease-ms")
+    results = [result for report in reports for result in report.drills]
     lines = table_lines(results)
     sys.stdout.write("\n".join(lines) + "\n")
 

@@ -79,7 +79,7 @@ def list_drills(fmt: str) -> None:
     help="UNSAFE: leave a protection out, to see the drill fail. Repeatable.",
 )
 @click.option("--heartbeat-ms", type=click.IntRange(1), help="Override lease.heartbeat_ms.")
-@click.option("--lease-ms", type=click.IntRange(1), help="Override lease.lease_ms.")
+@click.option("--lease-ms", type=click.IntRange(1), help="Fix the lease at this length.")
 @click.option("--keep-lab", is_flag=True, help="Leave the lab up afterwards.")
 @click.option(
     "--lab-config",
@@ -116,11 +116,11 @@ def run(
     group must move only when it should. The failed node must come back synced, and TCP tracking
     must stay strict. The output ends with one summary line for each variant.
 
-    If a pause of this machine leaves a drill without a verdict, the drill runs again with a lease
-    that outlasts the pause. Timers that you give are never changed.
+    Without --lease-ms the lease tunes itself, and each result names the lease that was in force.
+    If a pause of this machine leaves a drill without a verdict, the drill runs again.
     """
     from hafw.config.load import load_cluster
-    from hafw.lab.config_files import routed_config_file, sets_timers
+    from hafw.lab.config_files import routed_config_file
     from hafw.lab.drills.catalogue import NEEDS, needs_met, plan_drills, unmet_needs
     from hafw.lab.drills.report import (
         is_inconclusive,
@@ -161,10 +161,7 @@ def run(
             without=frozenset(without), keep=keep_lab, routing=Routing(routing),
         ),
     ):  # fmt: skip
-        report = run_drills(
-            lab, plan, say, show, timeline=bool(page_file), announce=announce,
-            may_lengthen=not sets_timers(lab.config_file.read_text()),
-        )  # fmt: skip
+        report = run_drills(lab, plan, say, show, timeline=bool(page_file), announce=announce)
         if not verbose:
             for result in filter(is_inconclusive, report.drills):
                 click.echo(render_drill(result))

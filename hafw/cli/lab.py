@@ -90,7 +90,7 @@ def lab() -> None:
 )
 @click.option("--shards", is_flag=True, help="With --routed: a group for each gateway.")
 @click.option("--heartbeat-ms", type=click.IntRange(1), help="Override lease.heartbeat_ms.")
-@click.option("--lease-ms", type=click.IntRange(1), help="Override lease.lease_ms.")
+@click.option("--lease-ms", type=click.IntRange(1), help="Fix the lease at this length.")
 @click.option(
     "--without",
     multiple=True,
@@ -311,9 +311,10 @@ def _pretty(found: dict[str, Any]) -> str:
     if found["in_containers"]:
         kind = "in containers"
     without = "".join(f", WITHOUT {feature}" for feature in found["without"])
+    lease = "self-tuning lease" if found["is_tuned"] else f"lease {found['lease_ms']} ms"
     head = (
         f"lab {'up' if found['up'] else 'BROKEN'}, {kind}{without}, heartbeat "
-        f"{found['heartbeat_ms']} ms, lease {found['lease_ms']} ms, from {found['source']}\n"
+        f"{found['heartbeat_ms']} ms, {lease}, from {found['source']}\n"
     )
     return f"{head}\n{render_tables(_tables(found), 'pretty')}"
 

@@ -247,20 +247,6 @@ def with_upstream(text: str, group: str, segment: str, address: str) -> str:
     return _text(yaml, document)
 
 
-def with_timers(text: str, heartbeat_ms: int, lease_ms: int) -> str:
-    """Return the cluster.yaml text with these timers."""
-    yaml = _yaml()
-    document = yaml.load(text)
-    document.setdefault("lease", {}).update(heartbeat_ms=heartbeat_ms, lease_ms=lease_ms)
-    return _text(yaml, document)
-
-
-def sets_timers(text: str) -> bool:
-    """Return True if the cluster.yaml text chooses the heartbeat or the lease."""
-    lease = _yaml().load(text).get("lease") or {}
-    return "heartbeat_ms" in lease or "lease_ms" in lease
-
-
 def _yaml() -> YAML:
     """Return a YAML parser that preserves comments and quotes."""
     yaml = YAML(typ="rt")

@@ -460,6 +460,7 @@ class Lab:
             "config": str(lab_directory() / "cluster.yaml"),
             "heartbeat_ms": self.config.lease.heartbeat_ms,
             "lease_ms": self.config.lease.base_ms,
+            "is_tuned": self.config.tunes_lease,
             "labd": labd.running_labd(),
             "problems": problems,
             "hosts": {

@@ -11,10 +11,12 @@ A deadline may have been stored at any time between two samples. Each change the
     ----|-----------------|------> time        proved   until min(D0, D1)
       before             seen                  possible until max(D0, D1)
 
-A deadline that simply expires is exact, because the kernel compares it for every frame. An overlap
-of proved periods is dual-ACTIVE. An overlap of possible periods is shown as within resolution. The
-gaps between samples, the gaps between interface checks, and merely possible overlaps each have a
-limit, beyond which there is no verdict.
+An open gate whose deadline was lowered may have been renewed first, and is possibly open until it
+was seen. A deadline that simply expires is exact: the kernel compares it for every frame.
+
+An overlap of proved periods is dual-ACTIVE. An overlap of possible periods is shown as within
+resolution. The gaps between samples, the gaps between interface checks, and merely possible
+overlaps each have a limit, beyond which there is no verdict.
 
 The frame checker, (b) in reports, counts frames that two gateways forwarded. If they did so at
 different times, there is one harmless cause: the frame waited in a softirq backlog of the second
@@ -27,6 +29,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Sequence
+from itertools import pairwise
 from typing import Literal
 
 import msgspec
@@ -126,6 +129,17 @@ def unproved_overlap_ns_max(lease_ns: int) -> int:
     return lease_ns // 4
 
 
+def shortest_renewal_ns(gateways: Sequence[Sequence[DeadlineChange]]) -> int | None:
+    """Return the shortest time for which a gate was opened or renewed, or None if none was."""
+    lengths_ns = [
+        new.announce_ns - new.before_ns
+        for changes in gateways
+        for old, new in pairwise(changes)
+        if new.announce_ns > max(old.announce_ns, new.seen_ns)
+    ]
+    return min(lengths_ns, default=None)
+
+
 class DualFrame(msgspec.Struct, frozen=True, array_like=True):
     """A sequence number that two gateways both forwarded, and the time between the two."""
 
@@ -172,7 +186,9 @@ def open_spans(
         if following:
             both = (deadline, _deadline(following, field))
             proved.append(Span(following.before_ns, min(following.seen_ns, *both)))
-            possible.append(Span(following.before_ns, min(following.seen_ns, max(both))))
+            was_closed = both[1] < deadline and following.before_ns < deadline
+            until_ns = following.seen_ns if was_closed else min(following.seen_ns, max(both))
+            possible.append(Span(following.before_ns, until_ns))
     return _merge(proved), _merge(possible)
 
 
@@ -207,11 +223,14 @@ def evaluate_gates(
     dark: bool = False,
     problem: str = "",
     lease_cpu_gap_ns: int = 0,
+    renewed_ns: int | None = None,
 ) -> GateVerdict:
     """Evaluate the gateways' deadline changes and unguarded spans for split brain.
 
     `look_gap_ns` is the longest gap between two interface checks. `dark` means that the drill had
-    a cold start.
+    a cold start. `lease_ns` is the shortest lease that a node can acquire, and limits the gaps
+    between samples. `renewed_ns` is the shortest to which a holder has renewed it, if that is
+    less, and limits the overlaps that are merely possible.
     """
     dual: list[Span] = []
     possible_ns = possible_ns_max = 0
@@ -249,7 +268,9 @@ def evaluate_gates(
         look_gap_max_ms=look_gap_ns / _MS,
         spans=merged[:SPANS_SHOWN_MAX],
         problem=problem
-        or _coverage_problem(gaps, look_gap_ns, possible_ns_max, lease_ns, gap_ns_max),
+        or _coverage_problem(
+            gaps, look_gap_ns, possible_ns_max, renewed_ns or lease_ns, gap_ns_max
+        ),
         stalled=not problem and (not gaps or gaps[-1] > gap_ns_max),
         lease_cpu_stalled=lease_cpu_gap_ns > gap_ns_max,
     )

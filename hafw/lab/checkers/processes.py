@@ -7,6 +7,7 @@ from pathlib import Path
 
 import msgspec
 
+from cluster.lease.tuning import STEPS_MS
 from hafw.config.load import load_cluster
 from hafw.lab.checkers.gate_record import SAMPLE_S, DeadlineRecord, DeviceRecord
 from hafw.lab.checkers.injection import FrameRecord
@@ -18,6 +19,7 @@ from hafw.lab.checkers.overlap import (
     MoveWindow,
     evaluate_frames,
     evaluate_gates,
+    shortest_renewal_ns,
     taken_over_ns,
 )
 from hafw.lab.probes.loop import TICK_NS
@@ -35,6 +37,8 @@ class GateRecord(msgspec.Struct, frozen=True):
     devices: DeviceRecord
     group: str
     lease_ns: int
+    """The lease of cluster.yaml. If the lease tunes itself, no node acquires a shorter one."""
+    is_tuned: bool = False
 
     def changes(self, node: str) -> list[DeadlineChange]:
         """Return the recorded changes of a node's gate deadlines for this group."""
@@ -53,14 +57,19 @@ class GateRecord(msgspec.Struct, frozen=True):
     def verdict(self, moves: Sequence[MoveWindow], *, dark: bool = False) -> GateVerdict:
         """Evaluate the record for split brain. `dark` means that the drill had a cold start."""
         nodes = sorted(self.deadlines.changes)
+        gateways = [self.changes(node) for node in nodes]
+        shortest_ns = self.lease_ns
+        if self.is_tuned and (seen_ns := shortest_renewal_ns(gateways)):
+            shortest_ns = max(seen_ns, STEPS_MS[0] * 1_000_000)
         return evaluate_gates(
-            [self.changes(node) for node in nodes],
+            gateways,
             [self.devices.unguarded[node][self.group] for node in nodes],
             end_ns=self.deadlines.end_ns,
             moves=moves,
             sample_gaps_ns=self.deadlines.gaps_ns,
             look_gap_ns=self.devices.gap_ns_max,
-            lease_ns=self.lease_ns,
+            lease_ns=max(self.lease_ns, shortest_ns),
+            renewed_ns=shortest_ns,
             dark=dark,
             problem="" if self.devices.looks else "the interfaces were not checked",
             lease_cpu_gap_ns=self.deadlines.lease_cpu_gap_ns,
@@ -124,6 +133,7 @@ class GateChecker(_Checker):
             msgspec.json.decode(devices, type=DeviceRecord),
             self._group,
             self._cluster.lease.base_ms * 1_000_000,
+            self._cluster.tunes_lease,
         )
 
 

@@ -81,7 +81,7 @@ STREAM_BOUND_S = 30.0
 POLL_S = 0.05
 
 HOLD_S = 1.0
-"""How long to observe a fault that must not move the group: ten default leases."""
+"""How long to observe a fault that must not move the group."""
 REPLICA_BOUND_S = 3.0
 PINGS = 3
 PING_S = 0.2
@@ -144,8 +144,9 @@ class Conductor:
             self._stack.callback(self.machine.undo_all)
             watched_ms = min(self.lab.config.lease.base_ms, WATCHED_LEASE_MS_MAX)
             self._stalls = self._stack.enter_context(StallWatch(watched_ms))
-            self.pauses = PauseWatch(watched_ms)
+            self.pauses = PauseWatch(0)  # `finish` knows which pauses were harmless.
             self._stack.callback(self.pauses.close)
+            self._first_lease_ms = self.observer.lease_ms(self.lab.gateways[0])
             config_file = self.lab.config_file
             self.gate_checker = GateChecker(config_file, DRILL_GROUP)
             self._stack.callback(self.gate_checker.close)
@@ -274,20 +275,25 @@ class Conductor:
         if self._first is None and self._tuples:
             self._take_baseline(before.node)
         self._progress(what)
+        base_ms = self.lab.config.lease.base_ms
+        lease_ms = self.observer.lease_ms(before.node)
         fault_ns = act(before.node)
-        step = DrillStep(what, fault_ns, before, before, takeover, commanded=commanded)
+        step = DrillStep(
+            what, fault_ns, before, before, takeover, commanded=commanded, lease_ms=lease_ms
+        )
         if before != NO_NODE:
-            lease_ms = self.lab.config.lease.base_ms
             step.within_ms = allowed_ms(takeover, within_t, lease_ms, given=commanded)
         self._steps.append(step)
         stays = takeover in ("stays", "never")
         if stays:
+            if hold_s and lease_ms > base_ms:  # A lease that is not renewed must get to expire.
+                hold_s += lease_ms / 1000
             time.sleep(max(hold_s - (now_ns() - fault_ns) / 1e9, 0.0))
         elif not wait_until(bound_s, lambda: self._has_failed_over(step)):
             who = "no other node was ACTIVE" if takeover == "must" else "no new epoch began"
             step.problems.append(f"{who} within {bound_s:g} s")
         elif commanded:
-            lease_ns = self.lab.config.lease.base_ms * 1_000_000
+            lease_ns = max(lease_ms, base_ms) * 1_000_000  # A move ends a shorter lease.
             self._moves.append(MoveWindow(fault_ns, now_ns() + lease_ns, lease_ns))
         self._note_holder(step)
         is_new_epoch = step.after.epoch > before.epoch
@@ -298,8 +304,8 @@ class Conductor:
 
     def bound_outage_by_first_step(self) -> None:
         """Allow the latest step the outage of the first step plus one lease."""
-        lease_ms = self.lab.config.lease.base_ms
-        self._steps[-1].over_first_ms = allowed_ms("must", 1, lease_ms, given=False)
+        step = self._steps[-1]
+        step.over_first_ms = allowed_ms("must", 1, step.lease_ms, given=False)
 
     def _has_failed_over(self, step: DrillStep) -> bool:
         """Return True once the failover or the new epoch that the step expects has happened."""
@@ -495,6 +501,11 @@ class Conductor:
             frames = self.frame_checker.verdict(
                 self._moves, faults_ns, dark_ns=cold_start_ns(steps)
             )
+        worst = max(steps, key=lambda step: step.outage_ms, default=None)
+        shortest_ms = min([self._first_lease_ms, *(step.lease_ms for step in steps)])
+        paused_ms = self.pauses.take_ms()
+        if paused_ms < min(shortest_ms, self.lab.config.lease.base_ms, WATCHED_LEASE_MS_MAX) / 2:
+            paused_ms = 0
         result = DrillResult(
             drill=drill,
             variant=variant,
@@ -507,9 +518,10 @@ class Conductor:
             agent_late_ms=last.late_ms,
             timeline=self._timeline(record, last) if self._with_timeline else UNSET,
             stolen_ms=self._stalls.longest_ms,
-            paused_ms=self.pauses.take_ms(),
+            paused_ms=paused_ms,
             heartbeat_ms=self.lab.config.lease.heartbeat_ms,
-            lease_ms=self.lab.config.lease.base_ms,
+            lease_ms=worst.lease_ms if worst else self._first_lease_ms,
+            shortest_lease_ms=shortest_ms,
         )
         problems = [problem, *self._problems] if problem else self._problems
         return evaluate_drill(result, problems, expiry_losses, self._delays)

@@ -142,6 +142,15 @@ class ClusterObserver:
         epoch = next((g.epoch for g in answer.groups if g.group == self._group.index), 0)
         return ActiveNode(node, epoch, Counter(answer.counters))
 
+    def lease_ms(self, node: str) -> int:
+        """Return the lease in force on a node, or that of cluster.yaml if the node cannot tell."""
+        config = self._lab.config
+        if config.tunes_lease and node in config.nodes:
+            answer = LocalClient(NodePaths(node)).ask_lease_length()
+            if not isinstance(answer, Unavailable):
+                return answer.lease_ms
+        return config.lease.base_ms
+
     def _leased(self, node: str) -> LeasedStatus | None:
         """Return the status of a node's hafw-leased, or None if it does not answer."""
         answer = LocalClient(NodePaths(node)).ask_leased()

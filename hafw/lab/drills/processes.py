@@ -11,7 +11,8 @@ from hafw.lab.probes.loop import now_ns
 from hafw.lab.timeouts import wait_until
 
 THAW_AFTER_S = 1.0
-BACK_AFTER_S = 0.5
+BACK_AFTER_S = 1.0
+"""An absence of a second is a fault. After a shorter one, a self-tuning lease would grow."""
 NOTICED_BOUND_S = 3.0
 LEADER_BOUND_S = 10.0
 """How long to wait for a new Raft leader, or for the nodes to notice that there is none."""

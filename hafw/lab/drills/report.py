@@ -16,7 +16,9 @@ from hafw.lab.checkers.overlap import FrameVerdict, GateVerdict, percentile
 from hafw.status.layout import table
 
 PROBE_HEAD = ("probe", "IP", "outage ms", "before", "after", "missing", "replica", "flow")
-STEP_HEAD = ("fault", "at s", "ACTIVE", "epoch", "takeover ms", "outage ms", "ready again s")
+STEP_HEAD = (
+    "fault", "at s", "ACTIVE", "epoch", "lease ms", "takeover ms", "outage ms", "ready again s",
+)  # fmt: skip
 SUMMARY_HEAD = (
     "drill", "runs", "verdict", "moves", "outage ms", "packets", "unanswered", "flows lost",
     "dual (a)", "dual (b)", "seconds",
@@ -69,6 +71,8 @@ class StepResult(msgspec.Struct, frozen=True):
     taken_within_ms: float | None = None
     only_lease_lost: bool = False
     """True if the only problem is that the ACTIVE node did not keep its lease."""
+    lease_ms: int = 0
+    """The lease in force just before the fault, or 0 in the report of an earlier release."""
 
 
 class StrictReading(msgspec.Struct, frozen=True):
@@ -104,7 +108,9 @@ class DrillResult(msgspec.Struct, frozen=True):
     """The longest pause of a CPU that the pause sampler saw, or 0 if it was harmless."""
     heartbeat_ms: int = 0
     lease_ms: int = 0
-    """The timers with which this drill ran, or 0 in the report of an earlier release."""
+    """The lease in force just before the step with the longest outage."""
+    shortest_lease_ms: int = 0
+    """The shortest lease in force at the start or before a step. A pause can end that lease."""
 
     @property
     def stalled_ms(self) -> int:
@@ -125,8 +131,8 @@ class DrillResult(msgspec.Struct, frozen=True):
 class DrillReport(msgspec.Struct, frozen=True):
     """The results of a whole `hafwctl drill run`.
 
-    `unjudged` counts inconclusive runs, which were repeated and are not in `drills`. The timers
-    are those with which the run began; each drill has its own.
+    `unjudged` counts inconclusive runs, which were repeated and are not in `drills`. If `is_tuned`,
+    `lease_ms` is the lease with which a new cluster starts; each drill has its own.
     """
 
     started: str
@@ -139,6 +145,7 @@ class DrillReport(msgspec.Struct, frozen=True):
     drills: list[DrillResult]
     passed: bool
     unjudged: int = 0
+    is_tuned: bool = False
     routing: str | msgspec.UnsetType = msgspec.UNSET
     """How the routers learnt their routes, present only for a routed lab."""
 
@@ -240,7 +247,7 @@ def is_inconclusive(result: DrillResult) -> bool:
     if not only_late or not result.stalled_ms:
         return False
     only_undecided = len(result.reasons) == 1 and bool(result.gate and result.gate.problem)
-    return only_undecided or result.stalled_ms >= result.lease_ms / 2
+    return only_undecided or result.stalled_ms >= result.shortest_lease_ms / 2
 
 
 def _is_undecided(result: DrillResult) -> bool:
@@ -346,10 +353,9 @@ def _verdict(results: Sequence[DrillResult]) -> str:
 
 
 def describe_timers(report: DrillReport) -> str:
-    """Name the timers with which a run began, and any longer lease that its drills have used."""
-    words = f"heartbeat {report.heartbeat_ms} ms, lease {report.lease_ms} ms"
-    longer = {result.lease_ms for result in report.drills if result.lease_ms > report.lease_ms}
-    return words + "".join(f", then {lease_ms} ms" for lease_ms in sorted(longer))
+    """Name the timers of a run."""
+    lease = "self-tuning lease" if report.is_tuned else f"lease {report.lease_ms} ms"
+    return f"heartbeat {report.heartbeat_ms} ms, {lease}"
 
 
 def _verdict_line(report: DrillReport) -> str:
@@ -420,6 +426,7 @@ def step_rows(steps: Sequence[StepResult]) -> list[tuple[str, ...]]:
             f"{step.at_s:.1f}",
             _arrow(step.holder_before, step.holder_after),
             _arrow(format_epoch(step.epoch_before), format_epoch(step.epoch_after)),
+            str(step.lease_ms or "-"),
             "-" if step.takeover_ms is None else f"{step.takeover_ms:.0f}",
             f"{step.outage_ms:.0f}",
             "-" if step.ready_s is None else f"{step.ready_s:.1f}",

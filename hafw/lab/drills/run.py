@@ -2,7 +2,7 @@
 
 The drills are defined in `hafw.lab.drills.catalogue`. One lab serves the whole run, while probes
 and checkers are restarted for each drill. A drill that a pause of the machine has left without a
-verdict is repeated, if allowed with a longer lease, which the later drills keep.
+verdict is repeated.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import shutil
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -33,7 +33,6 @@ from hafw.lab.drills.report import (
     is_inconclusive,
     title_of,
 )
-from hafw.lab.drills.timers import lengthen_lease, outlasting_lease_ms, restart_with
 from hafw.lab.files import STATIC_ROUTING, Routing, lab_directory
 from hafw.lab.lab import Lab
 from hafw.runtime.clients import api
@@ -41,6 +40,10 @@ from hafw.runtime.clients.client import ask_hafwd
 from hafw.status.drill_store import DrillEntry
 
 READY_BOUND_S = 30.0
+FIXED_REPEATS = 1
+TUNED_REPEATS = 4
+"""A lease that tunes itself grows with each longer pause, so more repeats are worth their time."""
+NO_VERDICT = "has no verdict and counts as failed. A longer --lease-ms outlasts such pauses"
 
 
 @contextmanager
@@ -57,7 +60,7 @@ def lab_for_drills(
     """Yield a ready lab, building one if necessary.
 
     An existing lab must have the same parameters and no faults, and is left up. A lab built here
-    is always removed afterwards, unless `keep` is set. A lab that stays gets its timers back.
+    is always removed afterwards, unless `keep` is set.
     """
     existed = lab.exists()
     say("building the lab" if not existed else "using the lab that is up")
@@ -70,25 +73,13 @@ def lab_for_drills(
             )
         say("waiting until the cluster is ready")
         lab.wait_ready(READY_BOUND_S)
-        with _drill_lock(), _timers_restored(lab) if keep or not built else nullcontext():
+        with _drill_lock():
             yield lab
     finally:
         if built and not keep:
             say("removing the lab")
             lab.down()
         lab.close()
-
-
-@contextmanager
-def _timers_restored(lab: Lab) -> Iterator[None]:
-    """Restart the nodes with their earlier cluster.yaml, if the block has changed the lease."""
-    text = lab.config_file.read_text()
-    lease_ms = lab.config.lease.base_ms
-    try:
-        yield
-    finally:
-        if lab.exists() and lab.config.lease.base_ms != lease_ms:
-            restart_with(lab, text)
 
 
 @contextmanager
@@ -125,14 +116,13 @@ def run_drills(
     drills: Mapping[str, Drill] = DRILLS_BY_NAME,
     *,
     timeline: bool = False,
-    may_lengthen: bool = False,
     announce: ProgressCallback | None = None,
 ) -> DrillReport:
     """Run the planned drills one after another in a ready lab, and return the report.
 
     `show` receives each result as it arrives, including inconclusive ones. `announce` receives a
-    line for each drill and each repeat. `may_lengthen` allows a longer lease after a pause. Raises
-    RefusedError if the lab consists of containers and a drill needs namespaces.
+    line for each drill and each repeat. Raises RefusedError if the lab consists of containers and
+    a drill needs namespaces.
     """
     refused = {drill for drill, _ in plan if not drills[drill].in_containers}
     if refused and lab.in_containers:
@@ -151,9 +141,8 @@ def run_drills(
             fault = next(row.fault for row in drills[drill].rows if row.variant == variant)
             announce(f"{number}/{len(plan)} {title_of(drill, variant)}: {fault}")
         for result in run_with_retry(
-            lab, drill, variant, _prefixed(say, prefix), drills, timeline,
-            may_lengthen=may_lengthen, announce=announce,
-        ):  # fmt: skip
+            lab, drill, variant, _prefixed(say, prefix), drills, timeline, announce=announce
+        ):
             show(result)
             count += 1
         results.append(result)
@@ -169,6 +158,7 @@ def run_drills(
         drills=results,
         passed=bool(results) and all(result.passed for result in results),
         unjudged=count - len(results),
+        is_tuned=lab.config.tunes_lease,
         routing=lab.routing.kind if lab.config.routed.segments else UNSET,
     )
 
@@ -199,37 +189,21 @@ def run_with_retry(
     drills: Mapping[str, Drill] = DRILLS_BY_NAME,
     timeline: bool = False,
     *,
-    may_lengthen: bool = False,
     announce: ProgressCallback | None = None,
 ) -> Iterator[DrillResult]:
     """Run a drill and yield its result, and repeat that while the result is inconclusive.
 
-    With `may_lengthen`, a repeat gets a lease that outlasts the pause, and the lab keeps it. Only
-    one repeat runs without a longer lease. `announce` is told why a drill is repeated.
+    `announce` is told why a drill is repeated.
     """
     announce = announce or say
-    was_repeated_unchanged = False
-    while True:
+    repeats = TUNED_REPEATS if lab.config.tunes_lease else FIXED_REPEATS
+    for repeats_left in range(repeats, -1, -1):
         result = run_drill(lab, drill, variant, say, drills, timeline)
         yield result
         if not is_inconclusive(result):
             return
-        pause = describe_pause(result)
-        lease_ms = outlasting_lease_ms(result.stalled_ms)
-        if may_lengthen and lease_ms > lab.config.lease.base_ms:
-            announce(f"{pause}, so the drill runs again with a lease of {lease_ms} ms.")
-            say("restarting the nodes")
-            try:
-                lengthen_lease(lab, lease_ms)
-            except HafwError as error:
-                yield failed_to_start(drill, variant, 0.0, str(error))
-                return
-        elif was_repeated_unchanged:
-            announce(f"{pause}, so the drill has no verdict with this lease and counts as failed.")
-            return
-        else:
-            was_repeated_unchanged = True
-            announce(f"{pause}, so the drill runs again with the same timers.")
+        outcome = "runs again" if repeats_left else NO_VERDICT
+        announce(f"{describe_pause(result)}, so the drill {outcome}.")
 
 
 def run_drill(

@@ -62,6 +62,8 @@ class DrillStep:
     notes: list[str] = field(default_factory=list)
     over_first_ms: float | None = None
     retaken: bool = False
+    lease_ms: int = 0
+    """The lease in force just before the fault."""
 
 
 def fault_windows(starts_ns: Sequence[int], end_ns: int) -> list[tuple[int, int]]:
@@ -138,6 +140,7 @@ def step_result(
         # a step in which no takeover is due.
         taken_within_ms=None if step.commanded or must_stay else step.within_ms,
         only_lease_lost=lease_lost and not step.problems,
+        lease_ms=step.lease_ms,
     )
 
 

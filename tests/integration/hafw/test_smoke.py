@@ -15,23 +15,23 @@ import pytest
 from hafw.base.process.privileges import Capability, user_of
 from hafw.lab.drills.report import render_drill
 from hafw.lab.drills.run import run_with_retry
-from hafw.lab.drills.timers import LEASE_STEP_MS, lengthen_lease
 from hafw.lab.files import lab_directory
 from tests.support.api_page import examples
 from tests.support.commands import HAFWCTL, hafwctl, well
-from tests.support.own_lab import TOLERANT_TIMERS, own_lab
+from tests.support.own_lab import own_lab
 from tests.support.site import Site
 from tests.support.time_bounds import excused
 from tests.support.waiting import wait_15s as wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.smoke]
+TIMERS = "lease: {heartbeat_ms: 100, lease_ms: 1000}"
 SERVERS = ("198.51.100.10", "2001:db8:2::10")
 
 
 @pytest.fixture(scope="module")
 def lab(lab_alone, tmp_path_factory):
-    """Yield a lab that no other module uses, because these tests lengthen its lease."""
-    with own_lab(tmp_path_factory.mktemp("lab"), f"lease: {TOLERANT_TIMERS}") as made:
+    """Yield a lab in which a pause of the machine neither moves the group nor drops a ping."""
+    with own_lab(tmp_path_factory.mktemp("lab"), TIMERS) as made:
         yield made
 
 
@@ -49,7 +49,7 @@ def test_a_program_reads_the_status(lab):
 
 
 def test_translated_connections_survive_a_power_cut(lab):
-    *paused, result = run_with_retry(lab, "power-cut", "heal", print, may_lengthen=True)
+    *paused, result = run_with_retry(lab, "power-cut", "heal", print)
     excused.extend(map(render_drill, paused))
     assert result.passed, result.reasons
     assert {probe.family for probe in result.probes if "tcp" in probe.name} == {4, 6}
@@ -58,9 +58,7 @@ def test_translated_connections_survive_a_power_cut(lab):
 
 
 def test_an_applied_policy_filters_on_both_gateways(lab, tmp_path):
-    lengthen_lease(lab, LEASE_STEP_MS)  # A pause must neither move the group nor drop a ping.
     cluster = Site(lab)
-    assert {cluster.leased(node).lease_ms >= LEASE_STEP_MS for node in lab.config.nodes} == {True}
 
     def answered():
         ping = ("ping", "-c", "1", "-W", "1")

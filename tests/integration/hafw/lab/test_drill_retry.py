@@ -15,9 +15,8 @@ from hafw.cli.main import cli
 from hafw.lab import steal_time
 from hafw.lab.drills.catalogue import DRILLS_BY_NAME
 from hafw.lab.drills.run import run_with_retry
-from hafw.lab.lab import Lab
 from tests.support.own_lab import own_lab
-from tests.support.site import GROUP, Site, boottime_ns
+from tests.support.site import GROUP, boottime_ns
 
 pytestmark = [pytest.mark.integration, pytest.mark.drills, pytest.mark.gate("lab")]
 STALL_MS = 700
@@ -61,15 +60,14 @@ def attempts(lab, monkeypatch, *, stolen, paused=False, split_brain=False):
 
 
 @pytest.mark.usefixtures("lab_alone")
-def test_a_pause_lengthens_the_default_lease_until_the_run_ends(monkeypatch, tmp_path):
+def test_a_drill_is_repeated_with_the_lease_that_a_pause_has_lengthened(monkeypatch, tmp_path):
     """This test comes first, because it builds a lab of its own."""
     leases_ms = []
 
-    def pause_in_short_lease(conductor, _variant):
-        leases_ms.append(Site(conductor.lab).leased("wit").lease_ms)
-        if conductor.lab.config.lease.base_ms > 100:
-            return
+    def pause_holder(conductor, _variant):
+        time.sleep(2.5)  # The tuning ignores the delays of a daemon that has just started.
         holder = conductor.observer.holder().node
+        leases_ms.append(conductor.observer.lease_ms(holder))
         pids = [conductor.pauses.sampler.pid, conductor.lab.pids(holder)["leased"]]
 
         def pause(_active):
@@ -84,21 +82,17 @@ def test_a_pause_lengthens_the_default_lease_until_the_run_ends(monkeypatch, tmp
         conductor.fault("a pause", pause, takeover="never")
         conductor.await_recovery()
 
-    drill = replace(DRILLS_BY_NAME["freeze"], script=pause_in_short_lease)
+    drill = replace(DRILLS_BY_NAME["freeze"], script=pause_holder)
     monkeypatch.setitem(DRILLS_BY_NAME, "freeze", drill)
     file = tmp_path / "drills.json"
-    words = ["drill", "run", "freeze", "--repeat", "2", "--keep-lab", "--json", str(file)]
-    try:
-        done = CliRunner().invoke(cli, words)
-        assert done.exit_code == 0, done.output
-        report = json.loads(file.read_text())
-        assert (report["lease_ms"], report["unjudged"]) == (100, 1)
-        assert [result["lease_ms"] for result in report["drills"]] == leases_ms[1:]
-        assert min(leases_ms[1:]) >= 1000
-        assert Lab().up() is False, "the lab that stays can be used again"
-        assert Lab().config.lease.base_ms == Site(Lab()).leased("wit").lease_ms == 100
-    finally:
-        Lab().down()
+    words = ["drill", "run", "freeze", "--json", str(file)]
+    done = CliRunner().invoke(cli, words)
+    assert done.exit_code == 0, done.output
+    report = json.loads(file.read_text())
+    [result] = report["drills"]
+    assert report["unjudged"] == len(leases_ms) - 1 > 0
+    assert result["lease_ms"] == leases_ms[-1] > 250
+    assert result["steps"][0]["within_ms"] == 2 * leases_ms[-1]
 
 
 def test_a_pause_with_steal_time_is_repeated(lab, monkeypatch):

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from hafw.lab.checkers.gate_record import DeadlineRecord, DeviceRecord
 from hafw.lab.checkers.overlap import (
     APART_PER_FAULT_MAX,
     DEVICE_CHECK_GAP_NS_MAX,
@@ -23,6 +24,7 @@ from hafw.lab.checkers.overlap import (
     percentile,
     taken_over_ns,
 )
+from hafw.lab.checkers.processes import GateRecord
 
 MS = 1_000_000
 END = 60
@@ -135,6 +137,37 @@ def judged_gates(
 def verdict(*gateways, unguarded=None, moves=None):
     found = judged_gates(*gateways, unguarded=unguarded, moves=moves)
     return found.dual_ms, found.possible_ms, found.allowed_ms
+
+
+def tuned_verdict(*gateways, gap_ms):
+    """Return the result for a lease that tunes itself, which is known only from the gates."""
+    nodes = {f"gw{number}": {"main": changes} for number, changes in enumerate(gateways)}
+    devices = DeviceRecord({node: {"main": []} for node in nodes}, {}, 10, 100 * MS)
+    deadlines = DeadlineRecord(nodes, 1000 * MS, [gap_ms * MS])
+    return GateRecord(deadlines, devices, "main", 100 * MS, is_tuned=True).verdict([])
+
+
+@pytest.mark.parametrize(("lease", "is_clean"), [(20, False), (100, True)])
+def test_a_gap_must_not_hide_an_overlap_of_half_a_short_lease(lease, is_clean):
+    end = 495 + lease
+    taken = DeadlineChange((end - 10) * MS, (end + 2) * MS, 2000 * MS, 2000 * MS)
+    new = [DeadlineChange(0, 0, 0, 0), taken]
+    found = tuned_verdict(renewed(0, 500, 5, lease), new, gap_ms=12)
+    assert (found.dual_ms, found.possible_max_ms, found.clean) == (0, 10, is_clean)
+
+
+@pytest.mark.parametrize(
+    ("lease", "gap_ms", "is_clean"),
+    [(20, 45, True), (20, 55, False), (500, 200, True), (500, 300, False)],
+)
+def test_a_gap_is_limited_by_the_lease_that_a_node_could_acquire(lease, gap_ms, is_clean):
+    assert tuned_verdict(renewed(0, 1000, 5, lease), [], gap_ms=gap_ms).clean == is_clean
+
+
+def test_a_gate_may_have_been_renewed_and_then_closed_within_a_gap():
+    old = [*renewed(0, 500, 5, 20), DeadlineChange(496 * MS, 540 * MS, 0, 0)]
+    _, possible = open_spans(old, 1000 * MS, "announce")
+    assert possible[-1].end_ns == 540 * MS
 
 
 def test_a_clean_takeover_has_no_overlap():

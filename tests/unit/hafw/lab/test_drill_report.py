@@ -6,9 +6,8 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from hafw.base.errors import RefusedError, StateError
+from hafw.base.errors import RefusedError
 from hafw.lab.checkers.overlap import NO_SAMPLE, Span, evaluate_frames
-from hafw.lab.config_files import default_config_file, sets_timers, with_timers
 from hafw.lab.drills import run as drills
 from hafw.lab.drills.catalogue import plan_drills, rows
 from hafw.lab.drills.page import drill_page
@@ -23,7 +22,6 @@ from hafw.lab.drills.report import (
     render_report,
     to_json,
 )
-from hafw.lab.lab import Lab
 from hafw.status.layout import table
 from tests.support.drill_results import FRAMES, GATE, GOOD, IDLE, PROBE, STEP, STREAM, STRICT
 
@@ -232,88 +230,31 @@ def test_a_stall_and_the_repeats_are_shown():
     assert "2 more had no verdict" in shown
 
 
-def test_a_run_without_a_verdict_is_made_again_once(monkeypatch):
-    blind = evaluate_drill(STALLED)
-    good = evaluate_drill(changed(GOOD, stolen_ms=80))
-    bad = evaluate_drill(changed(GOOD, strict=[]))
-    for made, wanted in (
-        ([good, bad], [good]),
-        ([bad, good], [bad]),
-        ([blind, good], [blind, good]),
-        ([blind, blind, good], [blind, blind]),
-    ):
-        coming = iter(made)
-        monkeypatch.setattr(drills, "run_drill", lambda *_, coming=coming: next(coming))
-        assert [*drills.run_with_retry(Lab(), "drain", "", lambda _text: None)] == wanted
-
-
-class PausingMachine:
-    """A stand-in for a lab in which each attempt has the next of the given results."""
-
-    def __init__(self, monkeypatch, *results):
-        self.config = SimpleNamespace(lease=SimpleNamespace(lease_ms=100))
-        self.told = []
-        self._results = iter(results)
-        monkeypatch.setattr(drills, "run_drill", self._run_drill)
-        monkeypatch.setattr(drills, "lengthen_lease", self._lengthen_lease)
-
-    def _run_drill(self, *_):
-        return evaluate_drill(changed(next(self._results), lease_ms=self.config.lease.base_ms))
-
-    def _lengthen_lease(self, _lab, lease_ms):
-        self.config.lease.base_ms = lease_ms
-
-    def attempts(self, *, may_lengthen):
-        results = drills.run_with_retry(
-            self, "kill", "", print, may_lengthen=may_lengthen, announce=self.told.append
-        )
-        return [(result.lease_ms, result.passed) for result in results]
-
-
 def paused(paused_ms, **changes):
     return changed(STALLED, paused_ms=paused_ms, **changes)
 
 
 @pytest.mark.parametrize(
-    ("results", "may_lengthen", "expected"),
+    ("results", "is_tuned", "expected"),
     [
-        ([paused(200), GOOD], True, [(100, False), (1000, True)]),
-        ([paused(200), paused(600), GOOD], True, [(100, False), (1000, False), (2000, True)]),
-        ([paused(9000)] * 9, True, [(100, False), (3000, False), (3000, False)]),
-        ([paused(200), GOOD], False, [(100, False), (100, True)]),
-        ([paused(200)] * 9, False, [(100, False), (100, False)]),
-        ([paused(200, probes=[changed(PROBE, lost="gone")]), GOOD], True, [(100, False)]),
-        ([paused(200, gate=changed(PAUSED, dual_ms=0.1)), GOOD], True, [(100, False)]),
+        ([changed(GOOD, stolen_ms=80), changed(GOOD, strict=[])], False, [True]),
+        ([changed(GOOD, strict=[]), GOOD], True, [False]),
+        ([paused(200), GOOD], False, [False, True]),
+        ([paused(200)] * 9, False, [False] * 2),
+        ([paused(200), paused(600), GOOD], True, [False, False, True]),
+        ([paused(9000)] * 9, True, [False] * 5),
+        ([paused(200, probes=[changed(PROBE, lost="gone")]), GOOD], True, [False]),
+        ([paused(200, gate=changed(PAUSED, dual_ms=0.1)), GOOD], True, [False]),
     ],
 )
-def test_the_lease_of_each_attempt(monkeypatch, results, may_lengthen, expected):
-    assert PausingMachine(monkeypatch, *results).attempts(may_lengthen=may_lengthen) == expected
-
-
-def test_a_repeat_is_explained_in_one_sentence(monkeypatch):
-    machine = PausingMachine(monkeypatch, paused(200), GOOD)
-    machine.attempts(may_lengthen=True)
-    assert machine.told == [
-        "This machine paused for 200 ms, which explains an unexpected move, so the drill runs "
-        "again with a lease of 1000 ms."
-    ]
-
-
-def test_a_cluster_that_does_not_start_with_the_longer_lease_fails_the_drill(monkeypatch):
-    def fail(_lab, _lease_ms):
-        raise StateError("not ready")
-
-    machine = PausingMachine(monkeypatch, paused(200), GOOD)
-    monkeypatch.setattr(drills, "lengthen_lease", fail)
-    assert [passed for _, passed in machine.attempts(may_lengthen=True)] == [False, False]
-
-
-def test_timers_in_the_labs_file_count_as_given():
-    text = default_config_file().read_text()
-    assert not sets_timers(text)
-    assert not sets_timers(text + "lease: {port: 7000}\n")
-    assert sets_timers(text + "lease: {heartbeat_ms: 20}\n")
-    assert sets_timers(with_timers(text, 20, 100))
+def test_only_a_run_without_a_verdict_is_repeated(monkeypatch, results, is_tuned, expected):
+    coming = iter(results)
+    monkeypatch.setattr(drills, "run_drill", lambda *_: evaluate_drill(next(coming)))
+    lab = SimpleNamespace(config=SimpleNamespace(tunes_lease=is_tuned))
+    told = []
+    attempts = drills.run_with_retry(lab, "kill", "", told.append)
+    assert [result.passed for result in attempts] == expected
+    assert sum(line.endswith("so the drill runs again.") for line in told) == len(expected) - 1
 
 
 def test_the_brief_result_and_the_page_name_each_lease():
@@ -323,14 +264,13 @@ def test_the_brief_result_and_the_page_name_each_lease():
         probes=[changed(PROBE, lost="gone")], frames=changed(FRAMES, dual_ms=12.0),
     )  # fmt: skip
     blind = changed(GOOD, drill="freeze", variant="", lease_ms=1000, gate=PAUSED)
-    whole = report(*map(evaluate_drill, (first, split, blind)))
+    whole = changed(report(*map(evaluate_drill, (first, split, blind))), is_tuned=True)
     assert render_brief(whole).splitlines() == [
         "fault                result  outage ms  lost connections  split brain  lease ms",
         "power-cut (restart)  passed         98  0 of 3            none              100",
         "kill                 FAILED         98  1 of 1            12 ms            1000",
         "freeze               FAILED         98  0 of 3            unknown          1000",
-        "3 drills, 2 of 3 FAILED, in 7 s (heartbeat 20 ms, lease 100 ms, then 1000 ms, "
-        "without sync)",
+        "3 drills, 2 of 3 FAILED, in 7 s (heartbeat 20 ms, self-tuning lease, without sync)",
     ]
     assert b"Heartbeat 100 ms, lease 1000 ms" in drill_page(whole)
 
@@ -339,13 +279,13 @@ def test_the_json_keys_are_a_contract():
     document = json.loads(to_json(report(evaluate_drill(GOOD))))
     assert set(document) == {
         "started", "heartbeat_ms", "lease_ms", "without", "kernel", "cpus", "seconds", "drills",
-        "passed", "unjudged",
+        "passed", "unjudged", "is_tuned",
     }  # fmt: skip
     (drill,) = document["drills"]
     assert set(drill) == {
         "drill", "variant", "seconds", "probes", "steps", "gate", "frames", "strict",
         "agent_late_ms", "passed", "reasons", "timing_reasons", "stolen_ms", "paused_ms",
-        "heartbeat_ms", "lease_ms",
+        "heartbeat_ms", "lease_ms", "shortest_lease_ms",
     }  # fmt: skip
     assert set(drill["probes"][0]) == {
         "name", "family", "outage_ms", "resolution_ms", "before", "after", "unit", "missing",
@@ -354,7 +294,7 @@ def test_the_json_keys_are_a_contract():
     assert set(drill["steps"][0]) == {
         "what", "at_s", "holder_before", "holder_after", "epoch_before", "epoch_after",
         "takeover_ms", "outage_ms", "ready_s", "problem", "note",
-        "within_ms", "taken_within_ms", "only_lease_lost",
+        "within_ms", "taken_within_ms", "only_lease_lost", "lease_ms",
     }  # fmt: skip
     assert set(drill["gate"]) == {
         "dual_ms", "possible_ms", "allowed_ms", "unguarded_ms", "samples", "sample_gap_p99_ms",
