@@ -155,7 +155,7 @@ $(BLOCKS): build/schedules/%: requirements/dev.txt $(wildcard cluster/lease/*.py
 	@mkdir -p $(@D) && touch $@
 schedules: $(BLOCKS) ## the long simulations; resumes
 
-# If the machine pauses, `drill run` repeats the drill with a longer lease. TIMERS='--heartbeat-ms 50 --lease-ms 250' fixes the timers.
+# If the machine pauses, `drill run` repeats the drill. TIMERS='--heartbeat-ms 50 --lease-ms 250' fixes the timers.
 DRILL = $(BIN)/hafwctl drill run $(TIMERS)
 drill: install-lab ## the main drills in a lab (drill-all: every one, 8 minutes)
 	$(DRILL) power-cut freeze kill there-and-back

@@ -14,7 +14,7 @@ from sync.conntrack.sockets import EventSocket, RequestSocket
 from tests.support.ct_gateways import gateways_of
 from tests.support.ct_namespaces import strict
 from tests.support.network import inside, spaces
-from tests.support.own_lab import TOLERANT_TIMERS
+from tests.support.own_lab import STARTING_TIMERS, TOLERANT_TIMERS
 from tests.support.policy_namespaces import policy_site
 from tests.support.site import Site
 from tests.support.syncd_fixture import syncd_world
@@ -35,8 +35,8 @@ def shared_lab(_lab_lock):
 
 @pytest.fixture(scope="module")
 def default_lab(lab_alone):
-    """Return a lab with the default timers, for tests in which these are the subject."""
-    return _ready_lab({})
+    """Return a lab whose lease is fixed at the 100 ms with which a default cluster starts."""
+    return _ready_lab(STARTING_TIMERS)
 
 
 def _ready_lab(timers):

@@ -44,7 +44,6 @@ table inet filter {
 """
 ANSWERS = {
     "Make these changes": "y",
-    "lease": "1000",
     "": "",
 }
 """The operator agrees to the changes, and otherwise accepts the proposals."""

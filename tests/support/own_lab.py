@@ -9,6 +9,8 @@ from hafw.lab.lab import Lab
 
 FOLDER = Path(hafw.lab.__file__).parent
 READY_S = 60.0
+STARTING_TIMERS = {"heartbeat_ms": 20, "lease_ms": 100}
+"""The timers with which a default cluster starts, for tests in which they must not change."""
 TOLERANT_TIMERS = {"heartbeat_ms": 50, "lease_ms": 250}
 """The timers for tests whose bounds are multiples of the lease.
 

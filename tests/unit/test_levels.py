@@ -156,7 +156,7 @@ def test_the_gate_runs_each_part_once_and_one_drill_with_the_default_lease(colle
             assert test.part in tiered, test.name
     drills = re.findall(r"(?:hafwctl drill|tests.bench) .*", commands)
     default = LeaseConfig()
-    timers = f"--heartbeat-ms {default.heartbeat_ms} --lease-ms {default.lease_ms} "
+    timers = f"--heartbeat-ms {default.heartbeat_ms} --lease-ms {default.base_ms} "
     assert sum(timers in drill for drill in drills) == 1
     assert all("--lease-ms" in drill for drill in drills), "a pause could lengthen the lease"
 

@@ -372,10 +372,9 @@ def set_up(machines):
     for gateway in (gw1, machines["gw2"]):
         gateway.run("! systemctl is-enabled nftables && ! grep ^net /etc/sysctl.d/90-router.conf")
         assert gateway.run("sysctl -n net.netfilter.nf_conntrack_max") == "262144\n"
-    # Setup has proposed a lease for a hypervisor. Only the timers are replaced.
-    gw1.run("! grep ^quorum /etc/hafw/cluster.yaml")
+    # Setup has written the defaults. An emulated machine needs slow timers.
+    gw1.run("! grep -e ^quorum -e ^lease /etc/hafw/cluster.yaml")
     for machine in machines.values():
-        machine.run("sed -i '/^lease: /d' /etc/hafw/cluster.yaml")
         machine.run("cat >> /etc/hafw/cluster.yaml", given=SLOW)
         machine.run("hafwctl config apply --local")
 

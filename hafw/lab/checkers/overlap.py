@@ -256,6 +256,7 @@ def evaluate_gates(
     merged = _merge(dual)
     gaps = sorted(sample_gaps_ns)
     gap_ns_max = COLD_START_GAP_NS_MAX if dark else sample_gap_ns_max(lease_ns)
+    renewed_ns = renewed_ns or lease_ns
     return GateVerdict(
         dual_ms=_length(merged) / _MS,
         possible_ms=possible_ns / _MS,
@@ -268,9 +269,7 @@ def evaluate_gates(
         look_gap_max_ms=look_gap_ns / _MS,
         spans=merged[:SPANS_SHOWN_MAX],
         problem=problem
-        or _coverage_problem(
-            gaps, look_gap_ns, possible_ns_max, renewed_ns or lease_ns, gap_ns_max
-        ),
+        or _coverage_problem(gaps, look_gap_ns, possible_ns_max, renewed_ns, gap_ns_max),
         stalled=not problem and (not gaps or gaps[-1] > gap_ns_max),
         lease_cpu_stalled=lease_cpu_gap_ns > gap_ns_max,
     )

@@ -131,8 +131,8 @@ class DrillResult(msgspec.Struct, frozen=True):
 class DrillReport(msgspec.Struct, frozen=True):
     """The results of a whole `hafwctl drill run`.
 
-    `unjudged` counts inconclusive runs, which were repeated and are not in `drills`. If `is_tuned`,
-    `lease_ms` is the lease with which a new cluster starts; each drill has its own.
+    `unjudged` counts inconclusive runs, which were repeated and are not in `drills`. With
+    `is_tuned`, `lease_ms` is the lease with which a new cluster starts; each drill has its own.
     """
 
     started: str

@@ -9,7 +9,7 @@ import pytest
 
 from hafw.lab.drills.faults import ClusterObserver
 from hafw.lab.timeouts import wait_until
-from tests.support.own_lab import own_lab
+from tests.support.own_lab import STARTING_TIMERS, own_lab
 from tests.support.time_bounds import assert_lease_kept
 
 pytestmark = [
@@ -22,7 +22,7 @@ LOOK_S = 3.0
 @pytest.fixture(scope="module")
 def lab(lab_alone, tmp_path_factory):
     check = f"    upstream: {{lan: {{address: {CLIENT}}}}}"
-    with own_lab(tmp_path_factory.mktemp("lab"), check) as lab:
+    with own_lab(tmp_path_factory.mktemp("lab"), f"{check}\nlease: {STARTING_TIMERS}") as lab:
         yield lab
 
 

@@ -6,6 +6,7 @@ These tests have their own module because `test_failures.py` uses the shared lab
 import pytest
 
 from hafw.lab.lab import Lab
+from tests.support.own_lab import STARTING_TIMERS
 from tests.support.time_bounds import drill_result
 
 pytestmark = [
@@ -21,7 +22,7 @@ pytestmark = [
 def lab_without_sync(lab_alone):
     lab = Lab()
     lab.down()
-    lab.up(without=frozenset({"sync"}))
+    lab.up(**STARTING_TIMERS, without=frozenset({"sync"}))
     lab.wait_ready(30)
     yield lab
     lab.down()
@@ -49,7 +50,7 @@ def test_without_sync_a_row_with_a_takeover_loses_flows(lab_without_sync, drill,
 def test_where_no_segment_may_carry_deltas_the_flows_of_a_cut_are_lost(lab_alone):
     lab = Lab()
     lab.down()
-    lab.up(without=frozenset({"segments"}))
+    lab.up(**STARTING_TIMERS, without=frozenset({"segments"}))
     try:
         lab.wait_ready(30)
         result = drill_result(lab, "sync-links-power", "")

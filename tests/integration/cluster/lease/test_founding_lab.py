@@ -9,6 +9,7 @@ import pytest
 from hafw.lab.lab import Lab
 from tests.support.commands import hafwctl, told
 from tests.support.local_revisions import store_locally
+from tests.support.own_lab import STARTING_TIMERS
 from tests.support.site import Site, in_force
 from tests.support.waiting import wait_15s as wait_for
 
@@ -37,7 +38,7 @@ def problems(node):
 
 def test_a_witness_that_did_not_come_is_left_out_and_added_later(lab_alone):
     lab = Lab()
-    lab.up()
+    lab.up(**STARTING_TIMERS)
     lab.wait_ready(30)
     cluster = Site(lab)
     whole = lab.config_file.read_text()

@@ -23,6 +23,7 @@ from hafw.lab.lab import Lab
 from hafw.lab.namespaces import call_in
 from hafw.lab.timeouts import IdleTimeout
 from hafw.runtime.clients.client import LocalClient, Unavailable
+from tests.support.own_lab import STARTING_TIMERS
 from tests.support.paths import SUPPORT
 from tests.support.site import GROUP, Site, big_policy, boottime_ns
 from tests.support.time_bounds import assert_in_time, assert_lease_kept, assert_still_holder
@@ -45,7 +46,7 @@ def cluster(lab_alone):
     lab = Lab()
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PYTHONPATH", str(STOPPER))
-        lab.up()
+        lab.up(**STARTING_TIMERS)
     try:
         lab.wait_ready(30)
         yield Site(lab)

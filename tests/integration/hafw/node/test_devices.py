@@ -35,6 +35,7 @@ CLUSTER = """
 devices:
   site: {device: vpn0, group: main}
   road: {device: wg1, device_on: {gw2: wg2}, group: main, vip_port: 51820}
+lease: {heartbeat_ms: 20, lease_ms: 100}
 """
 POLICY = """
 zones: {lan: [lan], wan: [wan], far: [site, road]}

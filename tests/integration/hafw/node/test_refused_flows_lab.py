@@ -21,7 +21,7 @@ from sync.conntrack.requests import build_create
 from sync.conntrack.sockets import RequestSocket
 from tests.bench.harness import conntrack_capacity
 from tests.integration.hafw.node.test_generations import Cluster
-from tests.support.own_lab import FOLDER, own_lab
+from tests.support.own_lab import FOLDER, STARTING_TIMERS, own_lab
 from tests.support.policy_namespaces import CLIENT, FAMILY, INNER, SERVER, VIP_WAN
 from tests.support.syncd_flows import flow
 from tests.support.waiting import wait_20s as wait_for
@@ -340,7 +340,7 @@ def test_ending_1000_of_500000_flows_disturbs_no_other_and_costs_no_lease(lab_al
     kinds = {0: ("192.0.2.66", 80), 1: ("192.0.2.67", 25)}
     with (
         conntrack_capacity(FLOWS + 10_000),
-        own_lab(tmp_path, "", policy()) as lab,
+        own_lab(tmp_path, f"lease: {STARTING_TIMERS}", policy()) as lab,
         ExitStack() as stack,
     ):
         site = RefusingSite(lab, tmp_path, stack)

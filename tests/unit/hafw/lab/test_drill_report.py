@@ -197,7 +197,7 @@ def test_a_stall_that_the_gate_checker_did_not_notice_explains_a_lost_lease():
 
 
 def test_a_stall_under_half_a_lease_explains_only_an_undecided_gate_checker():
-    short = changed(GOOD, lease_ms=1000, paused_ms=250)
+    short = changed(GOOD, shortest_lease_ms=1000, paused_ms=250)
     assert is_inconclusive(evaluate_drill(changed(short, gate=PAUSED)))
     assert not is_inconclusive(evaluate_drill(changed(short, steps=[MOVED])))
     assert not is_inconclusive(evaluate_drill(changed(short, gate=PAUSED, steps=[MOVED])))

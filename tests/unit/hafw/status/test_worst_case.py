@@ -101,9 +101,7 @@ def test_the_outages_follow_the_lease_in_force(lease_ms, renewal_ms):
     ("trip_ms", "lease_ms", "advice"),
     [(80.0, 200, ""), (900.0, 1000, "set lease.lease_ms to 3000")],
 )
-def test_an_assumed_round_trip_lengthens_a_tuned_lease_up_to_the_ceiling(
-    trip_ms, lease_ms, advice
-):
+def test_an_assumed_round_trip_lengthens_a_tuned_lease(trip_ms, lease_ms, advice):
     told = timers_document(CONFIG, NOTHING, trip_ms)
     assert (told["lease_ms"], told["advice"]) == (lease_ms, advice)
 
