@@ -30,7 +30,7 @@ CLUSTERS = {
 }
 COMMON = (
     "setup --yes --routed --name lab --vip 203.0.113.1 --vip 2001:db8:f::1 --inside 192.0.2.0/24 "
-    "--inside 2001:db8:1::/64"
+    "--inside 2001:db8:1::/64 --lease-ms 1000"
 )
 
 
