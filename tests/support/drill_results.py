@@ -23,7 +23,7 @@ IDLE = msgspec.structs.replace(PROBE, name="snat tcp-idle", outage_ms=None, repl
 STEP = StepResult(
     what="power cut of gw1", at_s=1.6, holder_before="gw1", holder_after="gw2",
     epoch_before=make_epoch(1, 1, 1), epoch_after=make_epoch(1, 2, 2), takeover_ms=97.2,
-    outage_ms=98.4, ready_s=4.5,
+    outage_ms=98.4, ready_s=4.5, lease_ms=100,
 )  # fmt: skip
 GATE = GateVerdict(
     dual_ms=0, possible_ms=0, allowed_ms=0, unguarded_ms=0, samples=6521,

@@ -113,9 +113,9 @@ def test_what_a_person_sees_of_a_drill():
         "  snat udp       v4         98    1219     5068       84  yes      alive",
         "  snat tcp-up    v6        <49  2.6 MB  10.9 MB        0  no       alive",
         "  snat tcp-idle  v4          -    1219     5068       84  ?        alive",
-        "  fault             at s  ACTIVE      epoch           takeover ms  outage ms"
+        "  fault             at s  ACTIVE      epoch           lease ms  takeover ms  outage ms"
         "  ready again s",
-        "  power cut of gw1   1.6  gw1 -> gw2  1.1.1 -> 1.2.2           97         98"
+        "  power cut of gw1   1.6  gw1 -> gw2  1.1.1 -> 1.2.2       100           97         98"
         "            4.5",
         "  dual-ACTIVE (a) gates' deadlines: 0 ms (+ 0 ms within resolution; 6521 samples, "
         "gap p99 1.28 ms, max 4.00 ms; devices at least every 101 ms)",
