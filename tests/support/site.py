@@ -96,7 +96,7 @@ class Site(Connections):
         except StateError:
             return False
         try:
-            return gate.read(GROUP).announce_ns > boottime_ns()
+            return gate.left_s(GROUP) > 0
         finally:
             gate.close()
 

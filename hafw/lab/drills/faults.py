@@ -122,7 +122,7 @@ class ClusterObserver:
         except HafwError:
             return False  # Without pins there is no gate that could be open.
         try:
-            return reader.read(self._group.index).announce_ns > now_ns()
+            return reader.left_s(self._group.index) > 0
         finally:
             reader.close()
 
