@@ -190,12 +190,15 @@ vagrant-drill: package-for-vm
 	  $$(apt-cache pkgnames libvirt-daemon-driver- | grep -E 'driver-(interface|network|qemu|storage)$$')
 	tests/world -m tests.vm.vagrant_drill
 
-# compilers and provider get private namespaces. Some of the others must raise nf_conntrack_max, which only the machine's own can.
+# Some get private namespaces. Some of the others must raise nf_conntrack_max, which only the machine's own can.
 BENCH_PYTHON := $(BIN)/python
-bench-compilers bench-provider bench-pppoe: BENCH_PYTHON := tests/world
+bench-compilers bench-leases bench-provider bench-pppoe: BENCH_PYTHON := tests/world
 bench-provider: $(VENV)/.programs
 bench-balance: build/suricata/.installed
 bench-pppoe: package-for-vm
+bench-peers: build/debian/sid-keepalived/usr/sbin/keepalived
+build/debian/sid-keepalived/usr/sbin/keepalived:
+	debian/inside sid-keepalived sh -ec 'debian/packages install keepalived; cp /etc/keepalived/*.config-opts /usr/sbin'
 bench-%: install ## the benchmark tests/bench/NAME.py (ARGS=--help)
 	$(BENCH_PYTHON) -m tests.bench $* $(ARGS)
 

@@ -223,8 +223,8 @@ class RebootableKeepalived(KeepalivedWithTunedConntrackd):
 }
 """
 
-    def __init__(self, lab: Lab, advert_ms: float, program: Path, folder: Path) -> None:
-        super().__init__(lab, advert_ms, program, folder)
+    def __init__(self, lab: Lab, spec: SystemSpec, folder: Path) -> None:
+        super().__init__(lab, spec, folder)
         self._keepalived: dict[str, subprocess.Popen[bytes]] = {}
 
     def prepare(self, node: str) -> str:

@@ -2,7 +2,9 @@
 
 A cut drops all frames of the ACTIVE node in the switch, whose forwarding table still points at the
 node. The cut ends as soon as another node forwards the flow, and the next cut waits until the
-cluster is healthy. Each cut falls at a random point of the heartbeat or advert interval.
+cluster is healthy. Each cut falls at a random point of the heartbeat or advert interval. A
+lease that tunes itself gets up to five minutes to settle before the first series. Each cut
+then waits until the cluster rests again, because only then is such a lease short.
 
 A *series* is one system under one load. The load *starved* adds two busy loops per CPU at normal
 priority. The structs are the JSON output, so their field names are a contract.
@@ -60,14 +62,13 @@ from tests.bench.systems import (
     FailoverCluster,
     SystemSpec,
     running_cluster,
+    wait_at_rest,
     wait_healthy,
     wait_takeover,
 )
 
 LOADS = ("idle", "starved")
-DEFAULT_SYSTEMS = (
-    "hafw-default", "hafw-fast", "keepalived-1s", "keepalived-100ms", "keepalived-10ms",
-)  # fmt: skip
+DEFAULT_SYSTEMS = ("hafw-default", "keepalived-1s", "keepalived-100ms", "keepalived-10ms")
 COMPARISONS = (
     (
         "hafw-office-own-mac",
@@ -117,13 +118,15 @@ class FaultResult(msgspec.Struct, frozen=True):
 
     `outage_ms` runs from the last reply before the takeover to the first after it. `return_ms` is
     the longest gap after the cut node is reconnected. `dual_ms` is how long two gateways answered
-    ARP for the VIP, or forwarded the same frames in a routed lab.
+    ARP for the VIP, or forwarded the same frames in a routed lab. `lease_ms` is hafw's lease
+    just before the cut.
     """
 
     node: str
     outage_ms: float
     return_ms: float
     dual_ms: float
+    lease_ms: float | None = None
 
 
 class SeriesResult(msgspec.Struct, frozen=True):
@@ -149,6 +152,8 @@ class SeriesResult(msgspec.Struct, frozen=True):
     seconds: float
     interrupted: bool
     problems: list[str]
+    extra_takeovers: int = 0
+    """The takeovers among the cuts that no cut explains."""
 
     @property
     def is_hafw(self) -> bool:
@@ -481,14 +486,15 @@ class CutSeries:
         """
         if self._spec.routing is not None:
             time.sleep(ROUTING_REST_S)
-        before = self._agents.snapshot()
+        lease_ms = None
+        if self._spec.is_hafw:
+            # The answer may come with a heartbeat, so the random pause must follow it.
+            lease_ms = wait_at_rest(self._lab, self._wait_one_holder())
         time.sleep(self._rng.uniform(0, self._spec.period_ms / 1000))
         node = self._wait_one_holder()
         fault_ns = self._lab.silence(node)
         wait_takeover(self._cluster, node, TAKEOVER_BOUND_S, POLL_S)
-        if self._spec.routing is not None:
-            before = self._agents.snapshot()  # The outage lasts until the routers have followed.
-        self._wait_alive(before)
+        self._wait_alive(self._agents.snapshot())
         heal_ns = self._lab.heal(node)
         wait_healthy(self._cluster)
         self._wait_alive(self._agents.snapshot())
@@ -503,6 +509,7 @@ class CutSeries:
             outage_ms=self._outage_ms(after, fault_ns, heal_ns),
             return_ms=self._outage_ms(after, heal_ns, after.taken_ns),
             dual_ms=answers.dual_ms,
+            lease_ms=lease_ms,
         )
 
     def _wait_one_holder(self) -> str:
@@ -572,11 +579,13 @@ class CutSeries:
 
     def result(self) -> SeriesResult:
         """Return the result of the series so far."""
+        leases_ms = sorted(fault.lease_ms for fault in self._faults if fault.lease_ms)
+        explained = len(self._faults) + (self._false_takeovers or 0)
         return SeriesResult(
             system=self._spec.name,
             load=self._load,
             timers=self._spec.timers_text,
-            floor_ms=self._spec.floor_ms,
+            floor_ms=percentile(leases_ms, 50) or self._spec.floor_ms,
             faults_wanted=self._plan.faults,
             faults=self._faults,
             flows_lost=list(self._lost.values()),
@@ -588,6 +597,7 @@ class CutSeries:
             seconds=time.monotonic() - self._began,
             interrupted=not self._ended,
             problems=list(dict.fromkeys(self._problems)),
+            extra_takeovers=max(self._findings.takeovers - explained, 0),
         )
 
 
@@ -595,11 +605,12 @@ class CutSeries:
 @click.option(
     "--systems",
     default="",
-    help="Comma-separated: hafw-default (20/100 ms), hafw-fast (10/40), hafw-experimental (5/20), "
-    "hafw-office (two ports, one public address), hafw-office-own-mac (that office with own_mac "
-    "behind MAC filters), hafw-bird and hafw-frr (between BGP routers), hafw-frr-bird (FRR "
-    "between routers with BIRD), keepalived-1s, keepalived-100ms, keepalived-10ms. [default: all "
-    "but experimental, the offices and BGP]",
+    help="Comma-separated: hafw-default (the lease tunes itself), hafw-fixed (20/100 ms, as in "
+    "all that follow), hafw-office (two ports, one public address), hafw-office-own-mac (that "
+    "office with own_mac behind MAC filters), hafw-bird and hafw-frr (between BGP routers), "
+    "hafw-frr-bird (FRR between routers with BIRD), keepalived-1s, keepalived-100ms, "
+    "keepalived-10ms, keepalived-short (waits for fewer adverts), keepalived-bfd. "
+    f"[default: {', '.join(DEFAULT_SYSTEMS)}]",
 )
 @option("--loads", str, "idle,starved", "Comma-separated: idle, starved.")
 @option("--faults", click.IntRange(1), 300, "Power cuts for each system under each load.")

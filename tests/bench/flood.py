@@ -60,6 +60,7 @@ from hafw.base.ipc.messages import SyncdStatus
 from hafw.cli.progress import JSON_OPTION
 from hafw.kernel import sysctl
 from hafw.lab.drills.faults import ClusterObserver
+from hafw.lab.lab import Lab
 from hafw.lab.namespaces import call_in, kill_all_in, namespace_of
 from hafw.lab.probes.plan import Addresses, ProbeSet, lab_addresses, plan_probes
 from hafw.runtime.clients.client import LocalClient
@@ -138,6 +139,24 @@ class FloodReport(msgspec.Struct):
     """What hafw-syncd reported on the ACTIVE node and the BACKUP at the height of each flood."""
 
 
+def discard_flood() -> None:
+    """Make the lab's client and server drop the packets of a flood."""
+    for host, port in (("client", "sport"), ("server", "dport")):
+        rules = (
+            "add table ip flood\n"
+            "add chain ip flood discard { type filter hook prerouting priority raw; }\n"
+            f"add rule ip flood discard th {port} {SERVER_PORTS} drop\n"
+        )
+        harness.load_nft(namespace_of(host), rules)
+
+
+def set_udp_timeout(lab: Lab, seconds: int) -> None:
+    """Set the lifetime of unanswered flows on both gateways."""
+    key = "net/netfilter/nf_conntrack_udp_timeout"
+    for node in lab.gateways:
+        call_in(namespace_of(node), partial(sysctl.write, key, str(seconds)))
+
+
 class FloodSite:
     """A running system whose hosts discard the flood. The roles are those at the start."""
 
@@ -149,19 +168,7 @@ class FloodSite:
         for reading in ClusterObserver(self.lab).strict("before the flood"):
             if reading.tcp_loose or reading.tcp_be_liberal:
                 raise StateError(f"TCP is not strict on {reading.node}")
-        for host, port in (("client", "sport"), ("server", "dport")):
-            rules = (
-                "add table ip flood\n"
-                "add chain ip flood discard { type filter hook prerouting priority raw; }\n"
-                f"add rule ip flood discard th {port} {SERVER_PORTS} drop\n"
-            )
-            harness.load_nft(namespace_of(host), rules)
-
-    def set_udp_timeout(self, seconds: int) -> None:
-        """Set the lifetime of unanswered flows on both gateways."""
-        key = "net/netfilter/nf_conntrack_udp_timeout"
-        for node in self.lab.gateways:
-            call_in(namespace_of(node), partial(sysctl.write, key, str(seconds)))
+        discard_flood()
 
     def expire_flows(self, seconds: float) -> None:
         """Keep removing the ACTIVE node's expired flows. The kernel may take a minute."""
@@ -293,7 +300,7 @@ class FloodBench:
                 return
         self._say("measuring the baselines")
         with self._site(CONTROL) as site:
-            site.set_udp_timeout(LASTING_TIMEOUT_S)
+            set_udp_timeout(site.lab, LASTING_TIMEOUT_S)
             for kind in () if plan.capacity else kinds:
                 capacity = _measure_capacity(site, kind)
                 self._rates[kind] = OVERLOAD * capacity
@@ -313,7 +320,7 @@ class FloodBench:
 
     def _power_cut(self, site: FloodSite, system: str, kind: str) -> None:
         """Open connections throughout a flood, cut the ACTIVE node off, and record the outcome."""
-        site.set_udp_timeout(CUT_TIMEOUT_S)
+        set_udp_timeout(site.lab, CUT_TIMEOUT_S)
         lab = site.lab
         place = lab_addresses(lab.config)[0]
         probes = ProbeSet(
@@ -347,7 +354,7 @@ class FloodBench:
 
     def _recovery(self, site: FloodSite, system: str) -> Figure:
         """Send flows that outlive their flood, and return the time until the tables are equal."""
-        site.set_udp_timeout(LASTING_TIMEOUT_S)
+        set_udp_timeout(site.lab, LASTING_TIMEOUT_S)
         rate = self._rates["unanswered"]
         with closing(FloodSender("unanswered", rate)) as flood:
             time.sleep(min(self._plan.flood_s, LASTING_FLOWS_MAX / rate))
@@ -360,7 +367,7 @@ class FloodBench:
 
     def _holder_cpu(self, site: FloodSite, system: str) -> Figure:
         """Return the holder's CPU time per unanswered flow, while as many flows end as begin."""
-        site.set_udp_timeout(CPU_TIMEOUT_S)
+        set_udp_timeout(site.lab, CPU_TIMEOUT_S)
         pid = site.replicator_pid(site.active)
         meter = UsageMeter(pid)
         time.sleep(IDLE_S)

@@ -6,7 +6,9 @@ its leftover flows. The structs are the JSON output, so their field names are a 
 
 - failure: The switch drops all frames of the master until the other gateway has taken over. The
   master then returns with its state intact, as after a switch failure.
-- outage: The longest gap in a 1 kHz UDP flow through SNAT.
+- outage: The longest gap in a 1 kHz UDP flow through SNAT. With hafw, a TCP connection must also
+  survive all timed cuts. The slow setups get a tenth of the cuts.
+- takeovers without a cut: A setup that has any is too fast for this machine.
 - split brain: How long both gateways answered ARP for the VIP, per failure.
 - NAT flows: Idle and busy TCP connections through SNAT and DNAT, 1.5 s old. A connection is lost
   if it is reset, receives wrong bytes, or gets no answer for 4 s. For busy connections, that
@@ -21,6 +23,7 @@ its leftover flows. The structs are the JSON output, so their field names are a 
 
 from __future__ import annotations
 
+import math
 import platform
 import random
 import re
@@ -59,8 +62,7 @@ from tests.bench.systems import (
     KeepalivedWithConntrackd,
     KeepalivedWithTunedConntrackd,
     SystemSpec,
-    find_keepalived,
-    library_path,
+    keepalived_command,
     require_conntrackd,
     running_cluster,
     wait_healthy,
@@ -69,11 +71,14 @@ from tests.bench.systems import (
 
 SETUPS: dict[str, tuple[SystemSpec, type[Keepalived]]] = {
     "hafw-default": (SYSTEMS["hafw-default"], Keepalived),
-    "hafw-best": (SYSTEMS["hafw-fast"], Keepalived),
     "peer-default": (SYSTEMS["keepalived-1s"], KeepalivedWithConntrackd),
     "peer-tuned": (SYSTEMS["keepalived-100ms"], KeepalivedWithTunedConntrackd),
-    "peer-best": (SYSTEMS["keepalived-10ms"], KeepalivedWithTunedConntrackd),
+    "peer-10ms": (SYSTEMS["keepalived-10ms"], KeepalivedWithTunedConntrackd),
+    "peer-short": (SYSTEMS["keepalived-short"], KeepalivedWithTunedConntrackd),
+    "peer-bfd": (SYSTEMS["keepalived-bfd"], KeepalivedWithTunedConntrackd),
 }
+SLOW_MS = 200
+"""A setup that waits longer than this before a takeover gets a tenth of the timed cuts."""
 EACH_KIND = 5
 """The number of sessions of each kind in one round."""
 RATE = 1000
@@ -89,19 +94,20 @@ def new_peers_report(names: Sequence[str]) -> PeersReport:
     """
     versions = [f"hafw {version('hafw')}"]
     if any(SETUPS[name][0].advert_ms for name in names):
-        for program in (find_keepalived(), require_conntrackd()):
+        commands = {"keepalived": keepalived_command(), "conntrackd": [str(require_conntrackd())]}
+        for program, command in commands.items():
             output = subprocess.run(
-                [program, "-v"], env={"LD_LIBRARY_PATH": library_path(program)}, text=True,
-                stdout=subprocess.PIPE, stderr=subprocess.STDOUT, check=False,
+                [*command, "-v"], text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
+                check=False,
             ).stdout  # fmt: skip
             if not (found := re.search(r" v(\d+(\.\d+)+)", output)):
                 raise StateError(f"{program} does not run: {output.strip()[-200:]}")
-            versions.append(f"{program.name} {found[1]}")
+            versions.append(f"{program} {found[1]}")
     return PeersReport(utc_timestamp(), platform.release(), cpu_count(), ", ".join(versions))
 
 
 def measure_setup(
-    name: str, say: Progress, *, rounds: int, cuts_s: float, cost_s: float
+    name: str, say: Progress, *, rounds: int, cuts: int, cost_s: float
 ) -> SetupResult:
     """Measure one setup in a new lab. A step that fails is recorded, and the next one still runs.
 
@@ -109,7 +115,7 @@ def measure_setup(
     """
     spec, pair = SETUPS[name]
     column = SetupResult(
-        name, "hafw" if spec.timers else "keepalived + conntrackd", spec.timers_text
+        name, "hafw" if spec.is_hafw else "keepalived + conntrackd", spec.timers_text
     )
 
     @contextmanager
@@ -123,15 +129,15 @@ def measure_setup(
         except (HafwError, OSError) as error:
             column.problems.append(f"{what}: {error}")
 
-    with step("building the lab"), running_cluster(spec, lambda _: None, pair) as cluster:
+    with step("building the lab"), running_cluster(spec, say, pair) as cluster:
         with step("at rest"):
             column.rest = _measure_usage(cluster, 0, cost_s)
         for number in range(1, rounds + 1):
             with step(f"NAT and FTP through a cut, round {number}"):
                 column.sessions += _sessions_through_cut(cluster, spec)
-        if cuts_s:
+        if cuts:
             with step("timing cuts"):
-                _time_cuts(cluster, spec, cuts_s, column)
+                _time_cuts(cluster, spec, cuts, column)
         with step("under load"):
             column.load = _measure_usage(cluster, RATE, cost_s)
         if isinstance(cluster, Keepalived):
@@ -139,15 +145,17 @@ def measure_setup(
     return column
 
 
-def _time_cuts(
-    cluster: FailoverCluster, spec: SystemSpec, seconds: float, column: SetupResult
-) -> None:
+def _time_cuts(cluster: FailoverCluster, spec: SystemSpec, cuts: int, column: SetupResult) -> None:
     """Cut off the ACTIVE node again and again, and record the outages and problems in `column`."""
-    with CutSeries(FailoverPlan(), spec, "idle", cluster, lambda _: None) as timed:
-        timed.run(seconds)
+    if spec.floor_ms > SLOW_MS:
+        cuts = math.ceil(cuts / 10)
+    with CutSeries(FailoverPlan(faults=cuts), spec, "idle", cluster, lambda _: None) as timed:
+        timed.run(math.inf)
         result = timed.result()
         column.faults = result.faults
-        column.problems += result.problems + result.flows_lost
+        column.flows_lost = result.flows_lost
+        column.extra_takeovers = result.extra_takeovers
+        column.problems += result.problems
         if result.own_dual_ms:
             column.problems.append(f"two gates were open for {result.own_dual_ms:g} ms")
 
@@ -311,6 +319,8 @@ class SetupResult(msgspec.Struct):
     system: str
     timers: str
     faults: list[FaultResult] = []
+    flows_lost: list[str] = []
+    extra_takeovers: int = 0
     sessions: list[SessionOutcome] = []
     rest: ResourceUsage | None = None
     load: ResourceUsage | None = None
@@ -318,11 +328,18 @@ class SetupResult(msgspec.Struct):
     restarts: int = 0
 
     @property
+    def outages(self) -> list[float]:
+        """The outages of the timed cuts in ms, in ascending order."""
+        return sorted(fault.outage_ms for fault in self.faults)
+
+    @property
     def failed(self) -> bool:
         """True if a step could not be measured, or if hafw lost a flow or had a split brain."""
         lost = any(outcome.takeover or outcome.back for outcome in self.sessions)
         dual = any(fault.dual_ms for fault in self.faults)
-        return bool(self.problems) or (self.system == "hafw" and (lost or dual))
+        return bool(self.problems) or (
+            self.system == "hafw" and (lost or dual or self.flows_lost != [])
+        )
 
 
 class PeersReport(msgspec.Struct):
@@ -352,6 +369,7 @@ def render_peers(report: PeersReport) -> str:
             if (why := outcome.takeover or outcome.back)
         )
         lines += [f"{column.name} lost {count} of {what}" for what, count in sorted(lost.items())]
+        lines += [f"{column.name}, {text}" for text in column.flows_lost]
     return "\n".join(lines) + "\n"
 
 
@@ -373,7 +391,7 @@ def _footnotes(report: PeersReport) -> list[str]:
         "returns without a restart.",
         "Costs are totals for all nodes. hafw has three nodes and encrypts over two links.",
         *(
-            f"At {column.timers} ms keepalived's VRRP process died "
+            f"In {column.name}, a process of keepalived died "
             f"and was restarted ({column.restarts}x)."
             for column in report.columns
             if column.restarts
@@ -388,22 +406,26 @@ def _footnotes(report: PeersReport) -> list[str]:
 
 def _table_rows(report: PeersReport) -> list[list[str]]:
     """Return the rows of the bench-peers table: a label, then one cell for each setup."""
-    columns = [_setup_cells(column) for column in report.columns]
+    own = next((column.outages for column in report.columns if column.system == "hafw"), [])
+    columns = [_setup_cells(column, own) for column in report.columns]
     names = dict.fromkeys(name for cells in columns for name in cells)
     return [[name, *(cells.get(name, "-") for cells in columns)] for name in names]
 
 
-def _setup_cells(column: SetupResult) -> dict[str, str]:
+def _setup_cells(column: SetupResult, hafw_outages: Sequence[float]) -> dict[str, str]:
     """Format the results of one setup, keyed by row label."""
+    faults = column.faults
+    leases_ms = [fault.lease_ms for fault in faults if fault.lease_ms]
     cells = {
-        "heartbeat/lease or advert, ms": column.timers,
-        "cuts timed": str(len(column.faults)),
-        "outage, ms: median (worst)": _median_and_max(
-            [fault.outage_ms for fault in column.faults]
-        ),
-        "split brain after return, ms": _median_and_max(
-            [fault.dual_ms for fault in column.faults]
-        ),
+        "timers, ms": column.timers,
+        "cuts timed": str(len(faults)),
+        "lease at the cuts, ms: median (worst)": _median_and_max(leases_ms),
+        "outage, ms: median (worst)": _median_and_max(column.outages),
+        "hafw's outage to this: median (worst)": _ratios(hafw_outages, column.outages),
+        "cuts with a split brain": str(sum(fault.dual_ms > 0 for fault in faults)),
+        "split brain after return, ms": _median_and_max([fault.dual_ms for fault in faults]),
+        "takeovers without a cut": str(column.extra_takeovers),
+        "flows lost in the timed cuts": str(len(column.flows_lost)),
     }
     for kind in ("NAT", "FTP"):
         own = [outcome.takeover for outcome in column.sessions if outcome.kind.startswith(kind)]
@@ -427,6 +449,13 @@ def _median_and_max(values: Sequence[float]) -> str:
     return f"{percentile(sorted(values), 50):.0f} ({max(values):.0f})" if values else "-"
 
 
+def _ratios(own: Sequence[float], other: Sequence[float]) -> str:
+    """Format the ratios of the medians and of the maxima of two sorted lists."""
+    if not own or not percentile(other, 50):
+        return "-"
+    return f"{percentile(own, 50) / percentile(other, 50):.2f} ({own[-1] / other[-1]:.2f})"
+
+
 def _count_lost(reasons: Sequence[str]) -> str:
     """Format "N of M", where N counts the non-empty reasons for a loss."""
     return f"{sum(map(bool, reasons))} of {len(reasons)}" if reasons else "-"
@@ -436,8 +465,7 @@ def _count_lost(reasons: Sequence[str]) -> str:
 @click.option(
     "--setups",
     default="",
-    help="Comma-separated: hafw-default, hafw-best, peer-default, peer-tuned, peer-best. "
-    "[default: all]",
+    help=f"Comma-separated: {', '.join(SETUPS)}. [default: all]",
 )
 @option(
     "--rounds",
@@ -445,7 +473,7 @@ def _count_lost(reasons: Sequence[str]) -> str:
     2,
     "Power cuts for each setup, each under 50 new NAT and FTP sessions.",
 )
-@option("--cuts-s", click.IntRange(0), 15, "Seconds of timed power cuts for each setup.")
+@option("--cuts", click.IntRange(0), 100, "Timed power cuts for each fast setup.")
 @option(
     "--cost-s",
     click.IntRange(1, 20),
@@ -455,14 +483,14 @@ def _count_lost(reasons: Sequence[str]) -> str:
 @MARKDOWN_OPTION
 @JSON_OPTION
 def main(
-    setups: str, rounds: int, cuts_s: int, cost_s: int, markdown: Path | None,
+    setups: str, rounds: int, cuts: int, cost_s: int, markdown: Path | None,
     json_file: Path | None,
 ) -> None:  # fmt: skip
     """Compare hafw with keepalived and conntrackd, with default and with tuned settings.
 
-    Measures outage, split brain, lost NAT and FTP flows, CPU, memory and traffic in under 5
+    Measures outage, split brain, lost NAT and FTP flows, CPU, memory and traffic in about 15
     minutes. Run nothing else meanwhile. Exits 1 only if hafw lost a flow or had two ACTIVE nodes,
-    or if a measurement failed. With --rounds 0 --cuts-s 0, it measures only the costs.
+    or if a measurement failed. With --rounds 0 --cuts 0, it measures only the costs.
     tests/bench/peers.py describes the method.
     """
     names = parse_names(setups or ",".join(SETUPS), tuple(SETUPS), "setup")
@@ -473,7 +501,7 @@ def main(
     try:
         with ended_by_sigterm(), progress() as say:
             for name in names:
-                result = measure_setup(name, say, rounds=rounds, cuts_s=cuts_s, cost_s=cost_s)
+                result = measure_setup(name, say, rounds=rounds, cuts=cuts, cost_s=cost_s)
                 report.columns.append(result)
                 save_report(json_file, report)
                 write_json(markdown, render_peers_markdown(report).encode())

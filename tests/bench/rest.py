@@ -7,6 +7,9 @@ All nodes share one machine, so a sender's time includes the work of the receive
 for the daemons and for the floor. Voters send their heartbeats in step with the ACTIVE gateway
 (`cluster/lease/heartbeat_timer.py`). The floor's loops are not synchronized, so they wake up more
 often.
+
+With `--beside CHECKOUT`, the baseline is another version of hafw. Its lab runs before and after
+that of this checkout, and the mean of both counts. The figures include every process on the nodes.
 """
 
 from __future__ import annotations
@@ -18,7 +21,9 @@ import sysconfig
 import time
 from collections import Counter
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
+from statistics import mean
 
 import click
 import msgspec
@@ -40,15 +45,17 @@ from tests.bench.harness import (
     load_average,
     ratio_figure,
     render_figures,
+    run_command,
     scratch_directory,
     wakeup_count,
 )
 from tests.bench.memory import node_memory_mib
 from tests.bench.options import option, run_benchmark
 from tests.bench.rest_floor import FloorResult
-from tests.bench.systems import SETTLE_S
+from tests.bench.systems import SETTLE_S, lease_length, require_no_lab, wait_settled
 
 LAB_SETTLE_S = 5.0
+LAB_UP_BOUND_S = 90.0
 FLOOR_TIMEOUT_S = 20.0
 AIM = "30: 3 % of a core"
 
@@ -67,7 +74,7 @@ class RestReport(msgspec.Struct):
 def run_rest_bench(seconds: float, segments: int, say: Progress) -> RestReport:
     """Measure the idle daemons in the default lab, and with more segments."""
     with lab_for_drills(Lab(), say) as lab:
-        say("waiting for the cluster to settle")
+        wait_settled(lab, say)
         time.sleep(LAB_SETTLE_S)
         say(f"counting the wake-ups of all threads for {seconds:g} s")
         rate = total_wakeups(lab, seconds)
@@ -77,9 +84,57 @@ def run_rest_bench(seconds: float, segments: int, say: Progress) -> RestReport:
         with scratch_directory() as directory:
             larger = lab_from_files(generated_lab_files(directory, 2, 1, segments))
             with lab_for_drills(larger, say):
+                wait_settled(larger, say)
                 time.sleep(LAB_SETTLE_S)
                 report.figures += measure_segments(report, larger, seconds, say)
     return report
+
+
+def compare_versions(checkout: Path, seconds: float, say: Progress) -> RestReport:
+    """Measure the idle nodes of the default lab, as a ratio to those of another built checkout."""
+    require_no_lab()
+    load = load_average()
+    before = _measure_checkout(checkout, seconds, say)
+    with lab_for_drills(Lab(), say) as lab:
+        wait_settled(lab, say)
+        own = _measure_nodes(lab, seconds, say)
+        lease = f"with a lease of {lease_length(lab, _active_node(lab)).lease_ms} ms"
+    after = _measure_checkout(checkout, seconds, say)
+    figures = []
+    for (name, unit), value in own.items():
+        others = before[name, unit], after[name, unit]
+        note = f"{lease}; the floor was {others[0]:.1f} before and {others[1]:.1f} after"
+        figures.append(ratio_figure(name, "all nodes", value, unit, mean(others), note=note))
+    python = f"Python {platform.python_version()}, beside {checkout},"
+    loads = (load, load_average())
+    return RestReport(platform.release(), cpu_count(), python, loads, seconds, figures)
+
+
+def _measure_checkout(
+    checkout: Path, seconds: float, say: Progress
+) -> dict[tuple[str, str], float]:
+    """Measure the nodes in the default lab of another checkout."""
+    # In this directory, the other Python would import this checkout's packages.
+    command = "env", f"--chdir={checkout}", "--unset=PYTHONPATH", ".venv/bin/hafwctl", "lab"
+    say(f"building the lab of {checkout}")
+    try:
+        run_command(*command, "up", "--wait", timeout_s=LAB_UP_BOUND_S)
+        return _measure_nodes(Lab(), seconds, say)
+    finally:
+        run_command(*command, "down")
+
+
+def _measure_nodes(lab: Lab, seconds: float, say: Progress) -> dict[tuple[str, str], float]:
+    """Return the CPU time and the memory of all nodes of a lab, by name and unit."""
+    time.sleep(LAB_SETTLE_S)
+    say(f"measuring all nodes for {seconds:g} s")
+    nodes = [lab.all_pids(node) for node in lab.config.nodes]
+    meter = UsageMeter(*(pid for pids in nodes for pid in pids))
+    time.sleep(seconds)
+    return {
+        ("CPU", "ms/s"): meter.per_second() / 1e6,
+        ("memory", "MiB"): sum(sum(node_memory_mib(pids)) for pids in nodes),
+    }
 
 
 def total_wakeups(lab: Lab, seconds: float) -> float:
@@ -239,12 +294,21 @@ def render_rest(report: RestReport) -> str:
     50,
     "Segments of a second lab in which hafw-leased is measured again; 2 to skip it.",
 )
+@click.option(
+    "--beside",
+    type=click.Path(exists=True, file_okay=False, resolve_path=True, path_type=Path),
+    metavar="CHECKOUT",
+    help="Only compare all nodes with those of another checkout, after `make install` there.",
+)
 @JSON_OPTION
-def main(seconds: float, segments: int, json_file: Path | None) -> None:
+def main(seconds: float, segments: int, beside: Path | None, json_file: Path | None) -> None:
     """Measure the CPU time of each idle daemon, and of a minimal heartbeat loop.
 
     A daemon's figures include its privileged helper process. The benchmark uses the lab, and
     powers the nodes off while it measures the minimal loop. Run nothing else meanwhile.
     tests/bench/rest.py explains the figures.
     """
-    run_benchmark(lambda say: run_rest_bench(seconds, segments, say), render_rest, json_file)
+    if beside:
+        run_benchmark(partial(compare_versions, beside, seconds), render_rest, json_file)
+    else:
+        run_benchmark(partial(run_rest_bench, seconds, segments), render_rest, json_file)

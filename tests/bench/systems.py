@@ -3,12 +3,8 @@
 A `FailoverCluster` is a whole failover system in the lab, for bench-failover and bench-peers. A
 `Replicator` is only a pair of replication daemons on a `SyncTestbed`, for bench-sync.
 
-In bench-failover, keepalived is version 2.2.7 from Debian 12, tuned for its best result. It uses
-VRRPv3, one sync group for LAN and WAN, `use_vmac`, the priorities 254 and 253, 5 gratuitous ARPs
-at once, and `nopreempt`. It runs at real-time priority 50 with locked memory. `vrrp_rlimit_rttime`
-is 1 s, because with the default of 10 ms the kernel kills keepalived on a busy machine. Only
-IPv4 is measured. keepalived's floor is three advertisement intervals plus the surviving node's
-skew time.
+keepalived is the one of Debian unstable if `make bench-peers` has fetched it, and otherwise this
+machine's. `Keepalived` describes how it is tuned. Only IPv4 is measured.
 
 In bench-sync, conntrackd is version 1.4.7 from Debian 12, tuned for its best result. It is
 measured in the modes FTFW (reliable) and NOTRACK. Both have `DisableExternalCache yes`, and
@@ -36,6 +32,7 @@ from pathlib import Path
 from typing import Protocol
 
 from hafw.base.errors import RefusedError, StateError
+from hafw.base.ipc.messages import LeaseLengthStatus, LeaseLimit
 from hafw.features.roles.announce import STANDBY_METRIC
 from hafw.lab import bgp
 from hafw.lab.checkers.overlap import open_spans
@@ -49,10 +46,12 @@ from hafw.lab.namespaces import call_in, namespace_of
 from hafw.lab.probes.loop import now_ns
 from hafw.lab.timeouts import run_with_idle_timeout, wait_until
 from hafw.lab.topology import Host, set_routes
+from hafw.runtime.clients.client import LocalClient, Unavailable
 from tests.bench.ctbench import flush_conntrack
 from tests.bench.harness import Progress, load_nft, nsenter, scratch_directory, wait_for
 from tests.bench.mac_filter import filter_macs
 from tests.bench.sync_testbed import SyncTestbed
+from tests.support.paths import ROOT
 
 CONNTRACKD_MODES = ("FTFW", "NOTRACK")
 CONNTRACKD_NICE = -10
@@ -103,8 +102,12 @@ NO_POSTPONING = "sync: {postpone: false}\n"
 """The line of cluster.yaml with which every flow of a burst is replicated at once."""
 STOP_S = 5.0
 HEALTHY_BOUND_S = 30.0
-PRIORITIES = (254, 253)
-"""The VRRP priorities of the two keepalived nodes."""
+FIRST_LEASE_MS = 100
+"""The lease with which a cluster starts if it tunes the lease itself."""
+TUNING_BOUND_S = 300.0
+TUNING_POLL_S = 2.0
+REST_BOUND_S = 15.0
+NEWEST_DEBIAN = ROOT / "build/debian/sid-keepalived"
 SETTLED_NS = 50_000_000
 KEEPALIVED_CONFIG = """
 global_defs {{
@@ -114,6 +117,7 @@ global_defs {{
   vrrp_rlimit_rttime 1000000
   vrrp_no_swap
   vrrp_garp_master_repeat 5
+  vrrp_down_timer_adverts {down_adverts}
 }}
 vrrp_sync_group main {{
   group {{
@@ -136,6 +140,25 @@ VRRP_INSTANCE = """vrrp_instance {segment} {{
   }}
 }}
 """
+BFD_CONFIG = """global_defs {{
+  bfd_rt_priority 51
+  bfd_rlimit_rttime 1000000
+  bfd_no_swap
+}}
+bfd_instance peer {{
+  source_ip {own}
+  neighbor_ip {peer}
+  min_rx {interval_ms:g}
+  min_tx {interval_ms:g}
+  multiplier 3
+  vrrp
+}}
+"""
+TRACK_BFD = """
+  sync_group_tracking_weight
+  track_bfd {{
+    peer weight {weight} reverse
+  }}"""
 SNAT_RULES = """table ip keepalived_nat {{
   chain out {{
     type nat hook postrouting priority srcnat
@@ -380,13 +403,18 @@ def require_conntrackd() -> Path:
 
 @dataclass(frozen=True, slots=True)
 class SystemSpec:
-    """A system to run in the lab: hafw with `timers` (heartbeat_ms, lease_ms), or keepalived with
-    `advert_ms`.
-    """
+    """A system to run in the lab: keepalived if it has `advert_ms`, and otherwise hafw."""
 
     name: str
     timers: tuple[int, int] | None = None
+    """hafw's heartbeat_ms and lease_ms. Without them, the lease tunes itself."""
     advert_ms: float | None = None
+    down_adverts: int = 3
+    """The advert intervals that a BACKUP waits besides its skew time. VRRP prescribes three."""
+    priority: int = 254
+    """The VRRP priority of gw1. That of gw2 is one less."""
+    bfd_ms: float | None = None
+    """The interval of BFD between the keepalived nodes, if they use it."""
     is_office: bool = False
     """Whether hafw runs in the lab of `OFFICE_FILE`."""
     own_mac: bool = False
@@ -397,34 +425,46 @@ class SystemSpec:
     """The routing daemons of the gateways and the routers, if hafw runs in the routed lab."""
 
     @property
+    def is_hafw(self) -> bool:
+        """True for hafw, and False for keepalived."""
+        return self.advert_ms is None
+
+    @property
+    def is_tuned(self) -> bool:
+        """True for hafw with a lease that tunes itself."""
+        return self.is_hafw and self.timers is None
+
+    @property
     def timers_text(self) -> str:
-        """The timers as text for a table: heartbeat/lease, or the advert interval."""
+        """The timers as text for a table: heartbeat/lease, or the adverts that a BACKUP awaits."""
         if self.timers is not None:
             return f"{self.timers[0]}/{self.timers[1]}"
-        return f"{self.advert_ms:g}"
+        if self.advert_ms is None:
+            return "tuned"
+        adverts = f"{self.down_adverts}x{self.advert_ms:g}"
+        return f"{adverts}, BFD 3x{self.bfd_ms:g}" if self.bfd_ms else adverts
 
     @property
     def period_ms(self) -> float:
-        """The heartbeat or advert interval."""
-        return float(self.timers[0]) if self.timers is not None else self.advert_ms or 0.0
+        """The heartbeat or advert interval. For a tuned lease, a time of many heartbeats."""
+        if self.timers is not None:
+            return self.timers[0]
+        return self.advert_ms or FIRST_LEASE_MS
 
     @property
     def floor_ms(self) -> float:
-        """The shortest time from the last heartbeat to a takeover: the lease, or three adverts
-        plus skew.
-        """
-        if self.timers is not None:
-            return float(self.timers[1])
-        skew = (256 - PRIORITIES[1]) / 256
-        return (self.advert_ms or 0.0) * (3 + skew)
+        """The time from the last heartbeat to a takeover: the first lease, or adverts and skew."""
+        if self.advert_ms is None:
+            return self.timers[1] if self.timers else FIRST_LEASE_MS
+        skew = (256 - (self.priority - 1)) / 256
+        return self.advert_ms * (self.down_adverts + skew)
 
 
 SYSTEMS = {
     spec.name: spec
     for spec in (
-        SystemSpec("hafw-default", timers=(20, 100)),
-        SystemSpec("hafw-fast", timers=(10, 40)),
-        SystemSpec("hafw-experimental", timers=(5, 20)),
+        SystemSpec("hafw-default"),
+        SystemSpec("hafw-fixed", timers=(20, 100)),
         SystemSpec("hafw-office", timers=(20, 100), is_office=True),
         SystemSpec("hafw-office-own-mac", timers=(20, 100), is_office=True, own_mac=True),
         SystemSpec("hafw-bird", timers=(20, 100), routing=Routing("bird")),
@@ -433,6 +473,8 @@ SYSTEMS = {
         SystemSpec("keepalived-1s", advert_ms=1000),
         SystemSpec("keepalived-100ms", advert_ms=100),
         SystemSpec("keepalived-10ms", advert_ms=10),
+        SystemSpec("keepalived-short", advert_ms=10, down_adverts=2),
+        SystemSpec("keepalived-bfd", advert_ms=10, down_adverts=1, priority=128, bfd_ms=3),
     )
 }
 
@@ -483,6 +525,37 @@ def wait_takeover(cluster: FailoverCluster, node: str, timeout_s: float, poll_s:
     """Wait until a gateway other than `node` holds the VIP. Raise StateError on timeout."""
     what = f"a takeover from {node}"
     wait_for(what, lambda: bool({*cluster.holders()} - {node}), timeout_s, poll_s=poll_s)
+
+
+def lease_length(lab: Lab, node: str) -> LeaseLengthStatus:
+    """Return the lease in force as a node sees it. Raise StateError if it does not answer."""
+    length = LocalClient(lab.paths(node)).ask_lease_length(READY_BOUND_S)
+    if isinstance(length, Unavailable):
+        raise StateError(f"{node}: {length.reason}")
+    return length
+
+
+def is_settled(length: LeaseLengthStatus) -> bool:
+    """Return True if a lease is not going to get shorter."""
+    return length.limit not in (LeaseLimit.SHORTENING, LeaseLimit.NOT_AT_REST)
+
+
+def wait_settled(lab: Lab, say: Progress) -> None:
+    """Wait until the lease has settled, but no longer than `TUNING_BOUND_S`."""
+    say("waiting for the lease to settle")
+    end = time.monotonic() + TUNING_BOUND_S
+    while not is_settled(lease_length(lab, lab.gateways[0])) and time.monotonic() < end:
+        time.sleep(TUNING_POLL_S)
+
+
+def wait_at_rest(lab: Lab, node: str) -> int:
+    """Return a holder's lease in ms once the cluster rests again, or after `REST_BOUND_S`."""
+    end = time.monotonic() + REST_BOUND_S
+    while True:
+        length = lease_length(lab, node)
+        if length.limit != LeaseLimit.NOT_AT_REST or time.monotonic() >= end:
+            return length.lease_ms
+        time.sleep(0.05)
 
 
 class HafwCluster:
@@ -545,10 +618,14 @@ class Keepalived:
 
     - One VRRPv3 instance per segment, in one sync group, so that all segments move together.
     - `use_vmac`, so that hosts need not learn a new MAC. Each advert updates the switch.
-    - Priorities 254 and 253, which give the shortest possible skew (RFC 9568, 6.1).
+    - By default the priorities 254 and 253, which give the shortest skew (RFC 9568, 6.1).
     - Five gratuitous ARPs at a takeover, and `nopreempt`.
     - Real-time priority 50 and locked memory. `vrrp_rlimit_rttime` is 1 s, because with the
       default of 10 ms the kernel kills keepalived on a busy machine.
+
+    BFD cannot make a node MASTER. It can only put a node into FAULT or change its priority, and
+    the BACKUP still waits for its adverts. So both nodes have the lowest priorities while BFD is
+    up, which adds almost an interval of skew time. They lose part of it when BFD goes down.
 
     keepalived does not replicate flows, so only the UDP flow is measured.
     """
@@ -558,10 +635,10 @@ class Keepalived:
     scripts = ""
     """The `vrrp_script` blocks of keepalived.conf."""
 
-    def __init__(self, lab: Lab, advert_ms: float, program: Path, folder: Path) -> None:
+    def __init__(self, lab: Lab, spec: SystemSpec, folder: Path) -> None:
         self.lab = lab
-        self._advert_s = advert_ms / 1000
-        self._program = program
+        self._spec = spec
+        self._command = keepalived_command()
         self._directory = folder
         self._daemons: list[subprocess.Popen[bytes]] = []
         self._since_ns = now_ns()
@@ -587,20 +664,36 @@ class Keepalived:
         """Configure one node and start its daemons. Return the process of keepalived."""
         call_in(namespace_of(node), _enable_routing)
         load_nft(namespace_of(node), self.rules)
-        priority = PRIORITIES[self.lab.gateways.index(node)]
-        config = keepalived_config(node, priority, self._advert_s, self.prepare(node))
+        priority = self._spec.priority - self.lab.gateways.index(node)
+        config = keepalived_config(node, priority, self._spec, self.prepare(node))
         file = self._directory / f"{node}.conf"
-        file.write_text(self.scripts + config)
-        pids = [f"--{kind}={self._directory}/{node}.{kind}" for kind in ("pid", "vrrp_pid")]
-        words = ["--dont-fork", "--log-console", "--log-detail", "--vrrp", *pids]
+        file.write_text(self.scripts + self._bfd_config(node) + config)
+        kinds = ["pid", "vrrp_pid", "bfd_pid"] if self._spec.bfd_ms else ["pid", "vrrp_pid"]
+        pids = [f"--{kind}={self._directory}/{node}.{kind}" for kind in kinds]
+        # Without a syslog daemon, each message would wait for the machine's console.
+        words = ["--dont-fork", "--log-console", "--no-syslog", "--vrrp", *pids]
         with self._log(node).open("ab") as log:
             daemon = self.lab.spawn(
-                node, [str(self._program), *words, f"--use-file={file}"],
+                node, [*self._command, *words, f"--use-file={file}"],
                 stdin=subprocess.DEVNULL, stdout=log, stderr=log,
-                env={**os.environ, "LD_LIBRARY_PATH": library_path(self._program)},
             )  # fmt: skip
         self._daemons.append(daemon)
         return daemon
+
+    def _bfd_config(self, node: str) -> str:
+        """Return the part of keepalived.conf for a BFD session over the first link, if any."""
+        if not self._spec.bfd_ms:
+            return ""
+        nodes = self.lab.config.nodes
+        addresses = {name: nodes[name].links["sync0"].address.ip for name in self.lab.gateways}
+        own = addresses.pop(node)
+        (peer,) = addresses.values()
+        return BFD_CONFIG.format(own=own, peer=peer, interval_ms=self._spec.bfd_ms)
+
+    def _is_bfd_up(self, node: str) -> bool:
+        """Return True if a node's VRRP process last logged that the BFD session is up."""
+        log = self._log(node).read_text()
+        return log.rpartition("Tracked BFD instance peer is ")[2].startswith("UP")
 
     def close(self) -> None:
         """Stop all daemons, and kill those that do not exit in time."""
@@ -634,6 +727,9 @@ class Keepalived:
             self._since_ns = now_ns()
         if len(found) != 1:
             return f"the VIP is on {' and '.join(found) or 'no node'}"
+        if self._spec.bfd_ms and not all(map(self._is_bfd_up, self.lab.gateways)):
+            self._since_ns = now_ns()
+            return "BFD is down"
         quiet = now_ns() - self._since_ns > SETTLED_NS
         return "" if quiet else f"{found[0]} has only just become MASTER"
 
@@ -674,9 +770,8 @@ def running_cluster(
         with _running_office(spec, say) as office, closing(HafwCluster(office)) as cluster:
             yield cluster
         return
+    heartbeat_ms, lease_ms = spec.timers or (None, None)
     if spec.routing is not None:
-        assert spec.timers is not None
-        heartbeat_ms, lease_ms = spec.timers
         lab = Lab(routed_config_file())
         with (
             lab_for_drills(
@@ -686,24 +781,23 @@ def running_cluster(
         ):
             yield routed_cluster
         return
-    if spec.timers is not None:
-        heartbeat_ms, lease_ms = spec.timers
+    if spec.is_hafw:
         with (
             lab_with_settings(spec.settings) as lab,
             lab_for_drills(lab, say, heartbeat_ms=heartbeat_ms, lease_ms=lease_ms),
             closing(HafwCluster(lab)) as cluster,
         ):
+            if spec.is_tuned:
+                wait_settled(lab, say)
             yield cluster
         return
-    assert spec.advert_ms is not None
-    program = find_keepalived()
     say("building the lab's network")
     lab = Lab()
     lab.up(bare=True)
     try:
         with (
             scratch_directory() as directory,
-            closing(keepalived(lab, spec.advert_ms, program, directory)) as pair,
+            closing(keepalived(lab, spec, directory)) as pair,
         ):
             pair.start()
             yield pair
@@ -749,13 +843,19 @@ def route_to_provider(lab: Lab) -> None:
         set_routes(Host(gateway, (), commands=commands))
 
 
-def keepalived_config(node: str, priority: int, advert_s: float, notify: str = "") -> str:
-    """Return the text of keepalived.conf for one node."""
+def keepalived_config(node: str, priority: int, spec: SystemSpec, notify: str = "") -> str:
+    """Return the text of keepalived.conf for one node, without its BFD session."""
+    assert spec.advert_ms is not None
+    advert_s = spec.advert_ms / 1000
     instances = "".join(
         VRRP_INSTANCE.format(segment=segment, priority=priority, advert_s=advert_s, vip=vip)
         for segment, vip in (("lan", LAN_VIP), ("wan", WAN_VIP))
     )
-    return KEEPALIVED_CONFIG.format(node=node, instances=instances, notify=notify)
+    if spec.bfd_ms:
+        notify += TRACK_BFD.format(weight=spec.priority - 2)
+    return KEEPALIVED_CONFIG.format(
+        node=node, instances=instances, notify=notify, down_adverts=spec.down_adverts
+    )
 
 
 def count_masters(log: str) -> int:
@@ -766,6 +866,16 @@ def count_masters(log: str) -> int:
 def find_keepalived() -> Path:
     """Return the path of the keepalived program. Raise StateError if it is missing."""
     return find_program("keepalived")
+
+
+def keepalived_command() -> list[str]:
+    """Return the command that runs the newest keepalived at hand, with its own libraries."""
+    program = NEWEST_DEBIAN / "usr/sbin/keepalived"
+    if program.exists():
+        loader = next(NEWEST_DEBIAN.glob("usr/lib/*-linux-gnu/ld-linux-*"))
+        return [str(loader), "--library-path", str(loader.parent), str(program)]
+    program = find_keepalived()
+    return ["env", f"LD_LIBRARY_PATH={library_path(program)}", str(program)]
 
 
 def library_path(program: Path) -> str:
@@ -810,8 +920,8 @@ class KeepalivedWithConntrackd(Keepalived):
     as_master = "-c -f -R -B"
     as_backup = "-t -n"
 
-    def __init__(self, lab: Lab, advert_ms: float, program: Path, folder: Path) -> None:
-        super().__init__(lab, advert_ms, program, folder)
+    def __init__(self, lab: Lab, spec: SystemSpec, folder: Path) -> None:
+        super().__init__(lab, spec, folder)
         self.conntrackd_pids: dict[str, int] = {}
 
     def prepare(self, node: str) -> str:
@@ -851,7 +961,7 @@ class KeepalivedWithConntrackd(Keepalived):
                 first=self.first, master=self.as_master, backup=self.as_backup, conntrackd=client
             )
         )
-        return f'notify "/bin/sh {script}" root'
+        return f'notify "{Path("/bin/sh").resolve()} {script}" root'
 
 
 class KeepalivedWithTunedConntrackd(KeepalivedWithConntrackd):

@@ -30,7 +30,7 @@ def test_flows_live_by_replication_and_are_lost_without(lab_alone, tmp_path, mon
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     done = CliRunner().invoke(
-        peers.main, "--rounds 1 --cuts-s 1 --cost-s 1 --json p.json --markdown p.md"
+        peers.main, "--rounds 1 --cuts 2 --cost-s 1 --json p.json --markdown p.md"
     )
     assert done.exit_code == 0, done.output
     table = (tmp_path / "p.md").read_text()

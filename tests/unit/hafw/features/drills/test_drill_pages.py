@@ -169,13 +169,13 @@ def test_the_table_of_peers_hides_nothing_and_a_loss_fails_hafw_alone():
         SessionOutcome("NAT: b", "", "no answer"),
         SessionOutcome("FTP: c"),
     ]
-    peer = SetupResult("peer-best", "keepalived", "10", sessions=fates)
-    broken = SetupResult("hafw-best", "hafw", "10/40", problems=["no lab"])
+    peer = SetupResult("peer-10ms", "keepalived", "10", sessions=fates)
+    broken = SetupResult("hafw-default", "hafw", "tuned", problems=["no lab"])
     assert [at.failed for at in (peer, replace(peer, system="hafw"), broken)] == [0, 1, 1]
     report = PeersReport("", "6.1", 2, "", [broken, peer])
     assert "| NAT flows lost at takeover | - | 1 of 2 |" in render_peers_markdown(report)
-    assert "NOT MEASURED, hafw-best: no lab" in render_peers_markdown(report)
-    assert "peer-best lost 1 of NAT: b, at the return: no answer" in render_peers(report)
+    assert "NOT MEASURED, hafw-default: no lab" in render_peers_markdown(report)
+    assert "peer-10ms lost 1 of NAT: b, at the return: no answer" in render_peers(report)
 
 
 def test_a_report_does_not_follow_a_link_that_appeared_after_the_scheduling(tmp_path, monkeypatch):

@@ -31,7 +31,7 @@ VIP = "192.0.2.254"
 
 def part(*outages, **changes):
     whole = SeriesResult(
-        system="hafw-fast", load="idle", timers="10/40", floor_ms=40, faults_wanted=5,
+        system="hafw-fixed", load="idle", timers="10/40", floor_ms=40, faults_wanted=5,
         faults=[FaultResult("gw1", outage, 0.0, 0.0) for outage in outages], flows_lost=[],
         own_dual_ms=0.0, own_possible_ms=0.0, agent_late_ms=1.0, quiet_s=0.0,
         false_takeovers=None, seconds=3.0, interrupted=False, problems=[],
@@ -51,7 +51,7 @@ def row(found):
 def test_a_part_is_shown_with_its_distribution():
     found = report(part(41, 35, 39, 43, 37))
     assert row(found) == [
-        "hafw-fast", "10/40", "idle", "40", "5/5", "35", "39", "43", "43", "43", "0", "0.0",
+        "hafw-fixed", "10/40", "idle", "40", "5/5", "35", "39", "43", "43", "43", "0", "0.0",
         "0.0", "0", "-",
     ]  # fmt: skip
     assert not found.parts[0].failed
@@ -75,7 +75,7 @@ def test_takeovers_without_a_fault_are_counted_by_the_hour():
     [
         ({"flows_lost": ["flow lost: snat udp: gone"]}, "flow lost: snat udp: gone"),
         ({"problems": ["stopped early: tired"]}, "stopped early: tired"),
-        ({"interrupted": True}, "hafw-fast, idle: interrupted"),
+        ({"interrupted": True}, "hafw-fixed, idle: interrupted"),
         ({"own_dual_ms": 3.0}, " 3.0 "),
     ],
 )
@@ -146,16 +146,17 @@ def test_frr_is_compared_with_bird():
 def test_floors():
     floors = {name: round(spec.floor_ms, 2) for name, spec in SYSTEMS.items()}
     assert floors == {
-        "hafw-default": 100, "hafw-fast": 40, "hafw-experimental": 20,
+        "hafw-default": 100, "hafw-fixed": 100,
         "hafw-office": 100, "hafw-office-own-mac": 100,
         "hafw-bird": 100, "hafw-frr": 100, "hafw-frr-bird": 100,
         # RFC 9568, 6.1: three adverts and (256 - priority) / 256 of one.
         "keepalived-1s": 3011.72, "keepalived-100ms": 301.17, "keepalived-10ms": 30.12,
+        "keepalived-short": 20.12, "keepalived-bfd": 15.04,
     }  # fmt: skip
 
 
 def test_keepalived_moves_both_segments_at_once():
-    text = keepalived_config("gw2", 253, 0.01)
+    text = keepalived_config("gw2", 253, SYSTEMS["keepalived-10ms"])
     assert "router_id gw2" in text
     assert text.count("vrrp_instance ") == text.count("priority 253") == 2
     assert text.count("advert_int 0.01\n") == 2
@@ -193,10 +194,10 @@ def run(*words):
 def test_what_is_complete_is_not_measured_again(tmp_path):
     file = tmp_path / "bench.json"
     file.write_bytes(to_json(report(part(41), part(42, load="starved"))))
-    words = ("--systems", "hafw-fast", "--json", str(file), "--resume")
+    words = ("--systems", "hafw-fixed", "--json", str(file), "--resume")
     code, text = run(*words)
     assert code == 0, text
-    assert "hafw-fast, starved:" in text
+    assert "hafw-fixed, starved:" in text
 
 
 def test_resuming_needs_a_report(tmp_path):
@@ -210,9 +211,9 @@ def test_slow_systems_come_last_and_get_what_the_others_leave():
     plan = FailoverPlan(minutes=45, quiet_s=60)
     parts = series_in_order(plan)
     assert [system for system, load in parts if load == "idle"] == [
-        "keepalived-10ms", "hafw-fast", "hafw-default", "keepalived-100ms", "keepalived-1s",
+        "keepalived-10ms", "hafw-default", "keepalived-100ms", "keepalived-1s",
     ]  # fmt: skip
-    assert share_s(plan, 45 * 60, parts) == (45 * 60 - 5 * 60 - 4 * 12) / 10
+    assert share_s(plan, 45 * 60, parts) == (45 * 60 - 4 * 60 - 3 * 12) / 8
     left_s = 45 * 60 - 8 * 60.0
     assert share_s(plan, left_s, parts[-2:]) == (left_s - 60) / 2
     assert share_s(plan, left_s - 60, parts[-1:]) == left_s - 60 - 60
