@@ -4,7 +4,8 @@ A cut drops all frames of the ACTIVE node in the switch, whose forwarding table 
 node. The cut ends as soon as another node forwards the flow, and the next cut waits until the
 cluster is healthy. Each cut falls at a random point of the heartbeat or advert interval. A
 lease that tunes itself gets up to five minutes to settle before the first series. Each cut
-then waits until the cluster rests again, because only then is such a lease short.
+then waits until the cluster rests again, because only then is such a lease short, and lasts for
+at least 1.2 s, because a shorter cut would lengthen the lease.
 
 A *series* is one system under one load. The load *starved* adds two busy loops per CPU at normal
 priority. The structs are the JSON output, so their field names are a contract.
@@ -47,6 +48,7 @@ from hafw.cli.progress import JSON_OPTION, check_writable, ended_by_sigterm, pro
 from hafw.config.cpus import usable_cpus
 from hafw.lab.checkers.overlap import percentile
 from hafw.lab.checkers.processes import FrameChecker
+from hafw.lab.probes.loop import now_ns
 from hafw.lab.probes.plan import ProbeSet, Snapshot, lab_addresses, plan_probes
 from hafw.lab.probes.record import lost_reason, outage_ns
 from hafw.lab.timeouts import wait_for_one, wait_until
@@ -57,6 +59,7 @@ from tests.bench.options import option, save_report
 from tests.bench.systems import (
     HEALTHY_BOUND_S,
     LAN_VIP,
+    LASTING_CUT_S,
     SYSTEMS,
     ClusterFindings,
     FailoverCluster,
@@ -495,6 +498,8 @@ class CutSeries:
         fault_ns = self._lab.silence(node)
         wait_takeover(self._cluster, node, TAKEOVER_BOUND_S, POLL_S)
         self._wait_alive(self._agents.snapshot())
+        if self._spec.is_tuned:
+            time.sleep(max(LASTING_CUT_S - (now_ns() - fault_ns) / 1e9, 0))
         heal_ns = self._lab.heal(node)
         wait_healthy(self._cluster)
         self._wait_alive(self._agents.snapshot())

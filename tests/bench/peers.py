@@ -56,6 +56,7 @@ from tests.bench.options import MARKDOWN_OPTION, option, save_report
 from tests.bench.peers_sessions import SESSION_TIMEOUT_S, Check, Sessions
 from tests.bench.systems import (
     HEALTHY_BOUND_S,
+    LASTING_CUT_S,
     SYSTEMS,
     FailoverCluster,
     Keepalived,
@@ -212,16 +213,14 @@ def _sessions_through_cut(cluster: FailoverCluster, spec: SystemSpec) -> list[Se
 
 
 def _cut_holder(cluster: FailoverCluster) -> None:
-    """Cut off the node that holds the VIP, and return half a second after another node has taken
-    over.
-    """
+    """Cut off the node that holds the VIP, and return a while after the takeover."""
     _settle(cluster)
     node = next(iter(cluster.holders()), None)
     if node is None:
         raise StateError("no node holds the VIP")
     cluster.lab.silence(node)
     wait_takeover(cluster, node, HEALTHY_BOUND_S, poll_s=0.02)
-    time.sleep(0.5)
+    time.sleep(LASTING_CUT_S)
 
 
 def _why_lost(check: Check, bound_s: float) -> str:
