@@ -573,6 +573,7 @@ class GroupCore:
         held = self.proposer.held
         if held is None or held.epoch != epoch:
             return []
+        self._view.counters["leases_yielded"] += 1
         self.lost_ns = now_ns
         effects = self._close_gate("lease_yielded", now_ns)
         return [*effects, *self.proposer.give_up(epoch)]

@@ -6,7 +6,6 @@ its namespaces. No gate checker runs, because that would compete with the lease 
 
 from __future__ import annotations
 
-import re
 import subprocess
 import sys
 from collections.abc import Sequence
@@ -14,21 +13,20 @@ from typing import Any
 
 import msgspec
 
-from hafw.base.errors import HafwError
+from hafw.base.errors import HafwError, StateError
 from hafw.base.ipc.messages import LeaseLengthStatus
 from hafw.lab.drills.faults import ClusterObserver
-from hafw.lab.files import lab_directory
 from hafw.lab.lab import Lab
 from hafw.lab.probes.loop import write_line
 from hafw.lab.probes.process import LineProcess
+from hafw.runtime.clients.client import LocalClient, Unavailable
 from tests.bench.flood import CUT_TIMEOUT_S, discard_flood, set_udp_timeout
 from tests.bench.flood_sender import FloodSender
 from tests.bench.systems import READY_BOUND_S, SYSTEMS, lease_length
 from tests.support.paths import ROOT
 
 ANSWER_BOUND_S = 60.0
-_LOSS = re.compile(r"^.*\blease_(?:lost|yielded)\b", re.MULTILINE)
-"""A line of the log. No counter has the leases that were yielded."""
+LOSS_COUNTERS = ("leases_lost", "leases_yielded")
 
 
 class LabSample(msgspec.Struct, frozen=True):
@@ -69,12 +67,19 @@ def _spawn_in_private(
     return subprocess.Popen([str(ROOT / "tests/world"), *argv[1:]], **options)
 
 
+def _leases_lost(lab: Lab, node: str) -> int:
+    """Return how many leases a node has lost. Raise StateError if it does not answer."""
+    status = LocalClient(lab.paths(node)).ask_leased(READY_BOUND_S)
+    if isinstance(status, Unavailable):
+        raise StateError(f"{node}: {status.reason}")
+    return sum(status.counters.get(name, 0) for name in LOSS_COUNTERS)
+
+
 def _sample(lab: Lab, flood: FloodSender | None) -> LabSample:
     """Read the current figures of this process's lab."""
-    logs = [(lab_directory() / f"{node}.hafwd.log").read_text() for node in lab.gateways]
     holders = ClusterObserver(lab).open_gateways() or lab.gateways
     return LabSample(
-        lost=sum(len(_LOSS.findall(log)) for log in logs),
+        lost=sum(_leases_lost(lab, node) for node in lab.gateways),
         length=lease_length(lab, holders[0]),
         flows=flood.sent() if flood else 0,
     )
