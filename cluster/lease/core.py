@@ -643,9 +643,8 @@ class LeaseCore:
             if now_ns - peer.heard_ns > CUT_OFF_NS:
                 peer.rejoined_ns = now_ns
         peer.heard_ns = now_ns
-        if view.length.missed_ns is not None:  # The network, or the voters, were away until now.
-            view.observe_delay(now_ns - view.length.missed_ns, now_ns, at_rest=True)
-            view.length.missed_ns = None
+        if view.length.missed_ns is not None:
+            view.on_contact_after_expiry(now_ns - view.length.missed_ns, now_ns)
         self._announce_after_rival(peer, now_ns)
         messages = envelope.messages
         if not self._same_voters(envelope):

@@ -330,7 +330,7 @@ class NodeView:
         )
 
     def outranked(self, group: int, epoch: int, now_ns: int) -> bool:
-        """Return True, and count it, if a peer is ACTIVE with a higher epoch.
+        """Return True if a peer is ACTIVE with a higher epoch.
 
         With a majority, that happens only if this node's clock has stopped. If an operator has
         told a gateway to run alone, `cluster.lease.pledges` decides instead of the epochs.
@@ -340,10 +340,7 @@ class NodeView:
             return False
         forced_ns = self.peers[node].forced_ns
         was_forced = forced_ns is not None and now_ns - forced_ns < 2 * self.params.longest_ns
-        if self.pair is None and was_forced:
-            return False
-        self.counters["leases_yielded"] += 1
-        return True
+        return self.pair is not None or not was_forced
 
     # ---- voting -------------------------------------------------------------------------------
 
@@ -539,6 +536,15 @@ class NodeView:
         if self.length.observe(delay_ns, now_ns, at_rest=at_rest):
             self.agree_on_length(now_ns)
             self.beat_soon = True
+
+    def on_contact_after_expiry(self, away_ns: int, now_ns: int) -> None:
+        """Count the network's absence as a delay, if the fixed lease would have outlasted it.
+
+        A longer absence is a fault. A loose cable must not make its own failovers slower.
+        """
+        self.length.missed_ns = None
+        if away_ns + self.params.heartbeat_ns < self.params.lease_ns:
+            self.observe_delay(away_ns, now_ns, at_rest=True)
 
     def review_length(self, now_ns: int, *, rests: bool) -> None:
         """Take the present round trips and wishes into account, once per heartbeat."""

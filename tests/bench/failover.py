@@ -5,7 +5,7 @@ node. The cut ends as soon as another node forwards the flow, and the next cut w
 cluster is healthy. Each cut falls at a random point of the heartbeat or advert interval. A
 lease that tunes itself gets up to five minutes to settle before the first series. Each cut
 then waits until the cluster rests again, because only then is such a lease short, and lasts for
-at least 1.2 s, because a shorter cut would lengthen the lease.
+half a second, because a very short cut would lengthen the lease.
 
 A *series* is one system under one load. The load *starved* adds two busy loops per CPU at normal
 priority. The structs are the JSON output, so their field names are a contract.

@@ -107,8 +107,8 @@ FIRST_LEASE_MS = 100
 TUNING_BOUND_S = 300.0
 TUNING_POLL_S = 2.0
 REST_BOUND_S = 15.0
-LASTING_CUT_S = 1.2
-"""A cut must outlast the longest lease. A tuned lease takes a shorter cut for a delay to bear."""
+LASTING_CUT_S = 0.5
+"""A tuned lease takes a cut of less than 100 ms for a delay to bear."""
 NEWEST_DEBIAN = ROOT / "build/debian/sid-keepalived"
 SETTLED_NS = 50_000_000
 KEEPALIVED_CONFIG = """

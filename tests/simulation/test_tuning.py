@@ -101,6 +101,16 @@ def test_a_network_that_drops_out_costs_one_lease():
         assert world.losses() == 1
 
 
+def test_a_cable_that_flaps_does_not_lengthen_the_lease():
+    world = settled()
+    world.network.cut = {(1, 2), (2, 1), (1, 9), (9, 1)}
+    world.wait(500 * MS)
+    world.network.cut = set()
+    world.wait(2 * S)
+    assert world.announces(world.nodes[2])
+    assert world.length() == (20, LeaseLimit.FLOOR)
+
+
 def test_a_near_miss_lengthens_the_lease():
     world = settled()
     world.pause(world.nodes[1], 12 * MS)
