@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from functools import partial
 
 from hafw.base.conditions.leased import ERA_FILE_UNWRITABLE
 from hafw.lab.drills.conductor import Conductor
@@ -12,6 +13,8 @@ from hafw.lab.probes.loop import now_ns
 STARVE_S = 4.0
 FULL_S = 1.5
 STEP_HOLD_S = 2.0
+CLOCK_READ_BOUND_S = 15.0
+"""An idle BACKUP may not read its wall clock for several seconds."""
 HOUR_S = 3600
 SMALL_DISK_BOUND_S = 20.0
 VOTE_BOUND_S = 6.0
@@ -96,11 +99,13 @@ def clock(conductor: Conductor, variant: str) -> None:
         takeover="never",
         hold_s=STEP_HOLD_S,
     )
+
+    def has_read(node: str) -> bool:
+        return machine.clock_reads(node) > before[node] and machine.clock_off_s(node) == step_s
+
     for node in gateways:
-        conductor.require(
-            f"{node} read its wall clock meanwhile, {step_s:+d} s off",
-            machine.clock_reads(node) > before[node] and machine.clock_off_s(node) == step_s,
-        )
+        what = f"{node} read its wall clock ({step_s:+d} s off)"
+        conductor.await_claim(what, CLOCK_READ_BOUND_S, partial(has_read, node))
         machine.step_clock(node, 0)
     conductor.await_recovery()
 
