@@ -31,7 +31,7 @@ CHECKS = {"dns": 30, "web": 100}
 """The weights of the checks that hafwd reports."""
 SETTLING_LOOKS, QUIET_LOOKS = 8, 7
 """Polls of hafwd. Each span is longer than the wait before a preemption."""
-SEEDS, SEEDS_LONG = 12, 2_000
+SEEDS, SEEDS_LONG = 13, 2_000
 
 
 @dataclass(frozen=True)
@@ -54,7 +54,13 @@ class Faults:
         return {(kind, name) for kind, name in found if weights[name]}
 
     def weight(self, weights):
-        return sum(weights[name] for name in {name for _, name in self.counted(weights)})
+        """Return the sum of the weights. A lost provider outweighs half of all segments."""
+        broken = {name for _, name in self.counted(weights)}
+        weight = sum(weights[name] for name in broken)
+        if "wan" in broken:
+            half = sum(weights[name] for name in NAMES) // 2
+            weight += max(0, half + 1 - weights["wan"])
+        return weight
 
 
 SPARE = Faults(dead=frozenset({"spare"}))
