@@ -24,7 +24,7 @@ from cluster.lease.events import (
 )
 from cluster.lease.settling import Settling
 from cluster.lease.wire import REASON_CHARS_MAX
-from hafw.base.conditions import Condition, fitness, leased
+from hafw.base.conditions import Condition, fitness, leased, self_test
 from hafw.base.conditions.model import UNCLASSIFIED, as_condition, sentences
 from hafw.base.ipc.messages import SEGMENT_WEIGHT, Fault
 
@@ -115,22 +115,28 @@ class FaultScale:
         return WeighedFault(name, why, weight, segment)
 
     def weigh_lost_providers(self, faults: list[WeighedFault]) -> list[WeighedFault]:
-        """Return the faults, made heavier than a lost address family if no provider is reached.
+        """Return the faults, made heavier than a lost address family if no host has a provider.
 
-        A gateway that lacks one of two families still forwards the other one to a provider.
+        That is so if all uplinks are broken, or the only other segment. A gateway that lacks one
+        of two families still forwards the other one to a provider. Several other segments keep
+        their weights, or the restart of a switch that all gateways share could move the group.
         """
-        uplinks = {name for name in self._group.upstream_segments if self._weights.get(name)}
-        broken = {fault.segment for fault in faults if fault.dead or fault.name == _UPSTREAM}
-        if len(self._group.families) < 2 or not uplinks or not uplinks <= broken:
+        if len(self._group.families) < 2:
             return faults
-        missing = self._family_weight() + 1 - sum(self._weights[name] for name in uplinks)
-        if missing <= 0:
-            return faults
-        raised = min(uplinks)
-        return [
-            replace(fault, weight=fault.weight + missing) if fault.segment == raised else fault
-            for fault in faults
-        ]
+        required = {name for name, weight in self._weights.items() if weight}
+        uplinks = required & self._group.upstream_segments
+        broken = {fault.segment for fault in faults if _breaks_segment(fault)}
+        inside = required - uplinks
+        for side in (uplinks, inside) if len(inside) == 1 else (uplinks,):
+            missing = self._family_weight() + 1 - sum(self._weights[name] for name in side)
+            if not side or not side <= broken or missing <= 0:
+                continue
+            raised = min(side)
+            faults = [
+                replace(fault, weight=fault.weight + missing) if fault.segment == raised else fault
+                for fault in faults
+            ]
+        return faults
 
     def subjects(self, fault: WeighedFault) -> set[str]:
         """Return the subjects whose change may explain a fault (`cluster.lease.settling`)."""
@@ -400,6 +406,11 @@ class FitnessTracker:
     def lacks_policy(self, group: int) -> bool:
         """Return True if this node has no policy, or an outdated one."""
         return group in self.outdated or self._summaries.get(group, _NO_FAULTS).lacks_policy
+
+
+def _breaks_segment(fault: WeighedFault) -> bool:
+    """Return True if a fault leaves nothing of its segment to forward to."""
+    return fault.dead or fault.name in (_UPSTREAM, self_test.PORT_DEAD.code)
 
 
 def _describe_soft(fault: WeighedFault) -> str:

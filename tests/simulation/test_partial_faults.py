@@ -17,6 +17,7 @@ from cluster.lease.burden import Burden, Comparison, Cost
 from cluster.lease.fitness import FaultScale
 from cluster.lease.handover import HandOver
 from cluster.lease.view import NodeView
+from hafw.base.conditions import self_test
 from hafw.base.conditions.model import UNCLASSIFIED
 from hafw.base.ipc.messages import Fault
 from hafw.features.membership import mover
@@ -54,12 +55,13 @@ class Faults:
         return {(kind, name) for kind, name in found if weights[name]}
 
     def weight(self, weights):
-        """Return the sum of the weights. A lost provider outweighs half of all segments."""
+        """Return the sum of the weights. The WAN, or the only LAN, outweighs half of all."""
         broken = {name for _, name in self.counted(weights)}
         weight = sum(weights[name] for name in broken)
-        if "wan" in broken:
-            half = sum(weights[name] for name in NAMES) // 2
-            weight += max(0, half + 1 - weights["wan"])
+        half = sum(weights[name] for name in NAMES) // 2
+        has_one_lan = not weights["spare"] and not weights["guest"]
+        for name in broken & ({"wan", "lan"} if has_one_lan else {"wan"}):
+            weight += max(0, half + 1 - weights[name])
         return weight
 
 
@@ -406,6 +408,34 @@ def test_with_a_shared_upstream_failure_only_a_further_fault_moves_the_group(rou
     world.nodes[2].synced = True
     world.run(4000 * MS)
     assert [node for _, node, _ in world.takeovers] == holders
+
+
+TWO_SEGMENTS = {"spare": 0, "guest": 0}
+LAN = Faults(dead=frozenset({"lan"}))
+WAN_UNANSWERED = Faults(unanswered=frozenset({"wan"}))
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "holder"),
+    [(WAN_UNANSWERED, LAN, 1), (LAN, WAN_UNANSWERED, 2), (WAN, LAN, 1)],
+)
+def test_losing_the_only_lan_is_no_lighter_than_losing_the_provider(first, second, holder):
+    site = Site(weights=TWO_SEGMENTS)
+    site.set(2, second)
+    site.wait(LEASE_NS)
+    site.set(1, first)
+    site.wait(4 * LEASE_NS)
+    assert site.holders() == [holder]
+
+
+def test_a_failing_upstream_check_does_not_move_the_group_to_a_dead_lan_port():
+    site = Site(weights=TWO_SEGMENTS)
+    why = self_test.PORT_DEAD(segment="lan")
+    site.world.report(site.world.nodes[2], [Fault(GROUP, why.code, why, segment="lan", soft=True)])
+    site.wait(LEASE_NS)
+    site.set(1, WAN_UNANSWERED)
+    site.wait(4 * LEASE_NS)
+    assert site.holders() == [1]
 
 
 def holders_beside_a_dead_uplink(segments):
