@@ -37,12 +37,27 @@ def own_needs(
     unwatched = set()
     if facts.assembled_by != "hafwd":
         unwatched = {Need.INTERNET, Need.NAMES}
-    elif config.providers and (Need.INTERNET, 4) in lost:
-        unwatched = {Need.INTERNET}  # A line that is down in IPv4 is not judged in IPv6.
+    elif config.providers and (Need.INTERNET, 4) in lost and not _has_only_ipv6(conditions):
+        unwatched = {Need.INTERNET}
     for row in needs:
         if row["state"] == "online" and row["need"] in unwatched:
             row["state"] = "unknown"
     return needs
+
+
+def _has_only_ipv6(conditions: list[Condition]) -> bool:
+    """Return True if a line's IPv6 router answers, and its IPv4 fails before the router.
+
+    A fault behind the provider's router may hit both families, and shows only in one with traffic.
+    """
+    silent = set()
+    with_ipv6 = set()
+    for condition in conditions:
+        if condition.kind is providers.PROVIDER_SILENT:
+            silent.add(condition.fields["provider"])
+        elif condition.kind is providers.PROVIDER_LINE and condition.fields["ipv6"]:
+            with_ipv6.add(condition.fields["provider"])
+    return bool(silent & with_ipv6)
 
 
 def _counts_for(groups: Collection[str], condition: Condition) -> bool:

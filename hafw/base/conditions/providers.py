@@ -8,10 +8,11 @@ PROVIDER_LINE = Kind(
     "provider_line",
     NOTE,
     "provider {provider} ({mode}) is {state}[, with {address}][, prefix {network}][: {reason}]",
-    extra=["mac"],
+    extra=["mac", "ipv6"],
     takes=Need.INTERNET,
     takes_family=4,
 )
+"""`ipv6` says that the line has a prefix, and that its IPv6 router answers this gateway."""
 PROVIDER_SILENT = Kind(
     "provider_silent",
     FAILURE,

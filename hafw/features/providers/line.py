@@ -283,6 +283,7 @@ class Line:
             network=self.plan.prefix,
             reason=why_down,
             mac=self._mac,
+            ipv6=bool(self.plan.prefix) and self._watch6.has_router_answered,
         )
         # Each gateway judges by its own networks, so a BACKUP may refuse what the holder uses.
         refusals = [self.plan.refusal] if self.plan.refusal else self.plan.ipv6_refusals

@@ -43,10 +43,10 @@ def office(*more_providers, **keys):
     return parse_cluster(file, json.dumps(cluster | keys))
 
 
-def line(why_down=""):
+def line(why_down="", *, ipv6=False):
     return providers.PROVIDER_LINE(
         provider="isp", mode="DHCP", state="down" if why_down else "up", address="", network="",
-        reason=why_down, mac=MAC,
+        reason=why_down, mac=MAC, ipv6=ipv6,
     )  # fmt: skip
 
 
@@ -90,6 +90,18 @@ def test_the_only_line_is_an_outage_and_ends_the_promise():
     assert document["verdict"]["summary"] == "hosts have no Internet"
     assert document["survives_any_loss"] is False
     assert [row["code"] for row in document["problems"]] == ["provider_silent"]
+
+
+@pytest.mark.parametrize(
+    ("problem", "summary"),
+    [
+        (SILENT, "hosts have no Internet over IPv4"),
+        (providers.PROVIDER_NOT_FORWARDING(provider="isp", ipv6=False), "hosts have no Internet"),
+    ],
+)
+def test_an_ipv6_router_that_answers_limits_only_the_outage_of_a_silent_line(problem, summary):
+    cluster = Cluster().alarm("gw1", "hafwd", line("down", ipv6=True), problem)
+    assert status(cluster, office())["verdict"]["summary"] == summary
 
 
 def test_a_line_that_is_down_without_a_problem_is_never_healthy():

@@ -132,6 +132,16 @@ def test_a_provider_that_answers_only_arp_is_asked_seldom_and_found_again(site):
     await_healing(site, active)
 
 
+def test_an_outage_of_only_the_ipv4_router_says_so(site):
+    active = begin(site)
+    site.provider.run("sysctl -qw net.ipv4.conf.wan0.arp_ignore=8")
+    try:
+        site.wait_problem(active, "provider_silent", NOTICE_S)
+        assert site.status(active)["verdict"]["summary"] == "hosts have no Internet over IPv4"
+    finally:
+        site.provider.run("sysctl -qw net.ipv4.conf.wan0.arp_ignore=0")
+
+
 def test_a_modem_that_has_restarted_is_asked_although_no_host_sends(site):
     active = begin(site)
     forget_customer(site)
