@@ -2,7 +2,8 @@
 
 dnsmasq keeps a socket for each query until the answer comes. Only after such a socket has stayed
 for a tick does a tap look at the packets, and the first answer closes the tap. dnsmasq's own
-statistics (`servers.bind`) count neither answers nor names.
+statistics (`servers.bind`) count neither answers nor names. SERVFAIL and REFUSED are no answers,
+but servers that always send them at once open no tap.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from hafw.features.services.upstream_check import (
     Silence,
     asked_name,
     is_exchanged_with,
+    is_failure,
 )
 from hafw.kernel.socket_filter import Line, assemble
 from hafw.kernel.tap import open_global_tap
@@ -136,9 +138,10 @@ class UpstreamWatch(Reconciler):
                 is_sent = kind == socket.PACKET_OUTGOING
                 if not is_exchanged_with(self._servers, packet, is_sent=is_sent):
                     continue
-                if not is_sent:
+                if is_sent:
+                    names.add(asked_name(packet))
+                elif not is_failure(packet):
                     return False
-                names.add(asked_name(packet))
         self._silence.on_unanswered(names, now=now)
         return not self._silence.is_outdated(now=now)
 

@@ -1,7 +1,9 @@
 """Test when dnsmasq's upstream servers count as silent."""
 
+import socket
 import struct
 from ipaddress import ip_address
+from typing import Any
 
 import pytest
 
@@ -15,8 +17,10 @@ from hafw.features.services.upstream_check import (
     is_exchanged_with,
     parse_server,
 )
+from hafw.features.services.upstream_watch import UpstreamWatch
 from hafw.status.causes import find_causes
 from hafw.status.condition_rows import problem_row
+from tests.unit.hafw.status.test_online import office
 
 
 def datagram(source, destination, name="example.org"):
@@ -72,6 +76,35 @@ def test_only_packets_of_the_servers_count(prefix):
     for length in range(40):
         assert not is_exchanged_with([server], query[:length], is_sent=True)
     assert asked_name(datagram(own, server, "eXample.ORG")) == b"\7example\3org"
+
+
+class Tap:
+    """A tap that has seen one query and its response."""
+
+    def __init__(self, server, name, rcode):
+        own = Server(ip_address("192.0.2.1"), 40000)
+        response = bytearray(datagram(server, own, name))
+        response[30:32] = 0x81, 0x80 | rcode
+        self._packets = [
+            (datagram(own, server, name), ("wan0", 0, socket.PACKET_OUTGOING)),
+            (bytes(response), ("wan0", 0, socket.PACKET_HOST)),
+        ]
+
+    def recvfrom(self, _size):
+        if not self._packets:
+            raise BlockingIOError
+        return self._packets.pop(0)
+
+
+@pytest.mark.parametrize(("rcode", "is_answer"), [(0, True), (3, True), (2, False), (5, False)])
+def test_servfail_and_refused_are_no_answers(rcode, is_answer):
+    server = Server(ip_address("192.0.2.2"))
+    watch = UpstreamWatch(office(), "dns", frozenset)
+    watch._servers = frozenset({server})
+    for now in range(11):
+        tap: Any = Tap(server, f"host{now}.example.org", rcode)
+        assert watch._is_still_silent(tap, now) is not is_answer
+    assert watch._silence.has_failed is not is_answer
 
 
 @pytest.mark.parametrize(
