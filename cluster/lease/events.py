@@ -310,7 +310,7 @@ class LeaseParams(msgspec.Struct, frozen=True):
             announce_interval_ns=int(config.lease.announce_interval_s * 1e9),
             unicast=all(is_unicast_link(config, node_name, link) for link in node.links),
             two_node=config.quorum == "two-node",
-            is_tuned=config.lease.lease_ms is None and config.quorum != "two-node",
+            is_tuned=config.tunes_lease,
             files_digest=files_digest(config),
             pledges=_pledge_params(config, node_name),
             damping=DampingParams(

@@ -18,7 +18,7 @@ from hafw.lab.drills.run import run_with_retry
 from hafw.lab.files import lab_directory
 from tests.support.api_page import examples
 from tests.support.commands import HAFWCTL, hafwctl, well
-from tests.support.own_lab import own_lab
+from tests.support.own_lab import TOLERANT_TIMERS, own_lab
 from tests.support.site import Site
 from tests.support.time_bounds import excused
 from tests.support.waiting import wait_15s as wait_for
@@ -35,6 +35,17 @@ def lab(lab_alone, tmp_path_factory):
         yield made
 
 
+def test_translated_connections_survive_a_power_cut(lab_alone, tmp_path):
+    """Run first, because the module's lab stays up once it exists."""
+    with own_lab(tmp_path, f"lease: {TOLERANT_TIMERS}") as lab:
+        *paused, result = run_with_retry(lab, "power-cut", "heal", print)
+    excused.extend(map(render_drill, paused))
+    assert result.passed, result.reasons
+    assert {probe.family for probe in result.probes if "tcp" in probe.name} == {4, 6}
+    assert all(reading.tcp_loose == 0 for reading in result.strict)
+    assert result.steps[0].holder_before != result.steps[0].holder_after
+
+
 def test_a_program_reads_the_status(lab):
     example = [sys.executable, "-c", examples()[1], lab.config_file]
 
@@ -46,15 +57,6 @@ def test_a_program_reads_the_status(lab):
         return set(re.findall(r"\w+", printed)) == (codes or {"healthy"})
 
     wait_for("the example prints the problems that hafwctl shows", agrees)
-
-
-def test_translated_connections_survive_a_power_cut(lab):
-    *paused, result = run_with_retry(lab, "power-cut", "heal", print)
-    excused.extend(map(render_drill, paused))
-    assert result.passed, result.reasons
-    assert {probe.family for probe in result.probes if "tcp" in probe.name} == {4, 6}
-    assert all(reading.tcp_loose == 0 for reading in result.strict)
-    assert result.steps[0].holder_before != result.steps[0].holder_after
 
 
 def test_an_applied_policy_filters_on_both_gateways(lab, tmp_path):
