@@ -151,7 +151,8 @@ class _Dispatcher:
             self._sets.pop(name, None)  # An nft file may add interfaces to the set.
         self._lookups = 0
         self._uses: Counter[str] = Counter()
-        self.chains: list[str] = []
+        self.chains: list[str] = self._maps.chains if self._maps else []
+        """The chains that hold only rules of the policy. The writer of maps adds its own."""
 
     def write(self, chain: str, rules: Sequence[PlacedRule]) -> None:
         """Add the rules that belong in one of the filter chains."""

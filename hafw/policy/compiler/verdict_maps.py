@@ -10,12 +10,15 @@ rules may two with the same verdict change places, so that either may count a pa
 
 An element carries its rule's counter and comment. That of a rule with a log or a limit jumps to
 the rule's own chain instead, which counts. A small map is written out as rules.
+
+Many rules that make no map, such as those with a named list or a port range, are spread over
+chains by the last bits of their destination host.
 """
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Hashable, Iterator, Sequence
+from collections.abc import Hashable, Iterator, Mapping, Sequence
 from functools import cache, partial
 from itertools import groupby, product
 from typing import Any, NamedTuple
@@ -28,11 +31,13 @@ from hafw.policy.compiler.expressions import (
     Expression,
     TableWriter,
     goto,
+    jump,
     ports_in,
     truncate_utf8,
 )
-from hafw.policy.compiler.gateway_view import GatewayView
+from hafw.policy.compiler.gateway_view import GatewayView, Placement
 from hafw.policy.compiler.matches import service_matches
+from hafw.policy.compiler.names import ZONE_CHAIN_PREFIX
 from hafw.policy.compiler.ordering import Item, regroup
 from hafw.policy.compiler.rule import (
     PlacedRule,
@@ -53,6 +58,12 @@ ENTRIES_MAX = 64
 """A rule with more entries is not merged."""
 MAPS_MAX = 1024
 """Maximum number of maps, because the kernel finds a set by linear search."""
+SPREAD_MIN = 16
+"""Fewer rules are not spread over chains."""
+SPREADS_MAX = 256
+"""Maximum number of lookups that lead to such chains, each of which needs a map too."""
+SPREAD_MASK = 0xF
+"""The bits of a destination host that choose its chain."""
 
 _KEYS = (
     PLAIN_KEYS
@@ -101,6 +112,9 @@ class MapWriter:
         self._ports = cache(partial(_service_ports, site))
         self._shape = cache(Shape)
         self._maps = 0
+        self._spreads = 0
+        self.chains: list[str] = []
+        """The chains over which rules were spread."""
         self._has_reject_chain = False
         self._effects: dict[int, Hashable] = {}
         rules = enabled(site.policy.rules)
@@ -120,7 +134,7 @@ class MapWriter:
         uses = Counter(shape for shapes in entries for shape in shapes)
         common = {shape for shape, count in uses.items() if count >= MAP_MIN}
         if not common:
-            self._writer.write(chain, rules)
+            self._write_spread(chain, [*map(_Part, rules)])
             return
         parts = []
         for rule, shapes in zip(rules, entries, strict=True):
@@ -134,7 +148,7 @@ class MapWriter:
         for group in regroup(self._item(part, part.shape in common) for part in parts):
             members = [parts[position] for position in group.positions]
             if group.kind is None:
-                self._write_plain(chain, members)
+                self._write_spread(chain, members)
             else:
                 self._write_maps(chain, members)
 
@@ -176,6 +190,45 @@ class MapWriter:
             (*footprint, [part.shape.family], protocols),
             self.effect(number),
         )
+
+    def _write_spread(self, chain: str, parts: Sequence[_Part]) -> None:
+        """Append parts as plain rules. Many for single hosts go into chains behind a lookup."""
+        if len(parts) < SPREAD_MIN:
+            self._write_plain(chain, parts)
+            return
+        hosts = [_destination_hosts(self._site.policy.rules[part.rule.number]) for part in parts]
+        items = (
+            self._item(part, is_common=False)._replace(kind=bool(found))
+            for part, found in zip(parts, hosts, strict=True)
+        )
+        for group in regroup(items):
+            if not group.kind or len(group.positions) < SPREAD_MIN or self._spreads >= SPREADS_MAX:
+                self._write_plain(chain, [parts[position] for position in group.positions])
+                continue
+            for family in (4, 6):
+                by_bits = defaultdict(list)
+                for position in group.positions:
+                    host = hosts[position].get(family)
+                    if host is not None and (part := _in_family(parts[position], family)):
+                        by_bits[host & SPREAD_MASK].append(part)
+                if by_bits:
+                    self._add_spread(chain, family, by_bits)
+
+    def _add_spread(self, chain: str, family: int, by_bits: Mapping[int, list[_Part]]) -> None:
+        """Add a chain for each value of a destination's last bits, and the lookup of the chain."""
+        name = f"{ZONE_CHAIN_PREFIX}hosts_{self._spreads}"
+        self._spreads += 1
+        elements = []
+        for bits, parts in sorted(by_bits.items()):
+            target = f"{name}_{bits}"
+            self._table.chain(target)
+            self.chains.append(target)
+            self._write_plain(target, parts)
+            elements.append([address_text(bits, family), jump(target)])
+        self._table.verdict_map(name, [f"ipv{family}_addr"], elements, counted=False)
+        address = {"payload": {"protocol": "ip" if family == 4 else "ip6", "field": "daddr"}}
+        key = {"&": [address, address_text(SPREAD_MASK, family)]}
+        self._table.rule(chain, {"vmap": {"key": key, "data": f"@{name}"}})
 
     def _write_plain(self, chain: str, parts: Sequence[_Part]) -> None:
         """Append parts to a chain as plain rules."""
@@ -254,6 +307,27 @@ def _is_simple(rule: Rule) -> bool:
     addresses = [*(rule.source or ()), *(rule.destination or ())]
     has_addresses = bool(addresses) and str not in map(type, addresses)
     return has_addresses and rule.action != "continue" and rule.model_fields_set <= _KEYS
+
+
+def _destination_hosts(rule: Rule) -> dict[int, int]:
+    """Return a rule's destination by IP version, or nothing unless it is one host in each."""
+    if rule.jump or rule.nft:
+        return {}  # The user's statements may rewrite a packet for later rules.
+    hosts: dict[int, int] = {}
+    for net in rule.destination or ():
+        if isinstance(net, str) or net.prefixlen < net.max_prefixlen or net.version in hosts:
+            return {}
+        hosts[net.version] = int(net.network_address)
+    return hosts
+
+
+def _in_family(part: _Part, family: int) -> _Part | None:
+    """Return a part limited to one IP version, or None if it is only for the other."""
+    number, placement = part.rule
+    if placement.family not in (None, family) or (part.shape and part.shape.family != family):
+        return None
+    limited = Placement(placement.chain, placement.matches, family)
+    return part._replace(rule=PlacedRule(number, limited))
 
 
 def _service_ports(

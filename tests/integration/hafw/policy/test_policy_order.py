@@ -251,6 +251,7 @@ def disagreements(router, directory, seed):
     batch = prepare(cluster_of(directory, wildcard=seed % 2), "gw1", file, merged=merged).batch
     assert b"zones_map_0" in batch
     assert (b"rules_map_0" in batch) == merged
+    assert b"zones_hosts_" in batch or not merged or verdict_maps.SPREAD_MIN > 2
     with entered(router.space):
         send_ruleset(batch)
     router.run("conntrack", "--flush")
@@ -276,6 +277,8 @@ def disagreements(router, directory, seed):
 def test_a_long_policy_decides_and_counts_as_rule_after_rule(router, tmp_path, monkeypatch, seed):
     if seed % 5 in (1, 2):
         monkeypatch.setattr(verdict_maps, "MAP_MIN", 2)
+    if seed % 3 != 2:
+        monkeypatch.setattr(verdict_maps, "SPREAD_MIN", 2)
     if seed % 5 == 1:
         monkeypatch.setattr(ordering, "BLOCK_ITEMS", 50)
         monkeypatch.setattr(ordering, "GROUPS_PASSED_MAX", 4)

@@ -63,6 +63,12 @@ def test_rules_for_any_zone_do_not_break_up_a_run_with_their_verdict():
     assert [len(found["elem"]) for found in added(rules, "map")] == [30, 30]
 
 
+def test_rules_that_make_no_map_are_spread_by_their_destination_host():
+    common = {"from": "lan", "to": "wan", "source": "list0", "action": "drop"}
+    rules = [common | {"destination": f"198.51.100.{n}"} for n in range(32)]
+    assert numbers_by_chain(rules) == {f"zones_hosts_0_{n}": [n, n + 16] for n in range(16)}
+
+
 def test_a_rule_in_several_chains_has_one_limit():
     shared = {"from": ["lan", "s2"], "to": "wan", "limit": "5/second", "action": "accept"}
     rules = [shared, *HOSTS]
