@@ -34,7 +34,7 @@ from hafw.features.providers import line_sets
 from hafw.features.providers.facts import Fact, Facts, Subject, merge, shifted
 from hafw.features.providers.kernel import LineInstaller, line_addresses, set_mtu
 from hafw.features.providers.line import Line, boot_time
-from hafw.features.providers.plan import Network, configured_networks
+from hafw.features.providers.plan import LineAddress, LineRoute, Network, configured_networks
 from hafw.features.providers.programs import missing_programs, remove_programs
 from hafw.features.providers.requirements import is_pppoe_installed
 from hafw.features.services.dhcp_file import watch_directory
@@ -42,7 +42,7 @@ from hafw.features.uplinks.line_state import LineState
 from hafw.kernel import sysctl
 from hafw.kernel.device_list import DeviceState, read_devices
 from hafw.kernel.links import LinkEditor
-from hafw.kernel.routes import read_routes
+from hafw.kernel.routes import KernelRoute, read_routes
 from hafw.policy.loader.uplink_routes import LoadedUplink
 from hafw.policy.store.line_sets import update_line_sets
 from hafw.runtime.component import (
@@ -183,7 +183,6 @@ class ProviderLines(Reconciler):
             line.update(devices.get(line.interface), site, self._routed)
         self._share()
         await self._set_mtus(devices)
-        await self._prepare_source_nat()
         await self._install(leased)
         self._announce()
         for line in self._lines:
@@ -275,14 +274,12 @@ class ProviderLines(Reconciler):
             return self._devices
         self._devices = {}
         try:
-            listed, routes = await asyncio.to_thread(lambda: (read_devices(), read_routes()))
+            devices, routes = await asyncio.to_thread(self._survey)
         except BaseException:
             self._devices = None
             raise
-        devices = {device.name: device for device in listed}
         if self._devices is not None:  # Otherwise they have changed again meanwhile.
             self._devices = devices
-        await asyncio.to_thread(self._set_new_ports_up, devices)
         self._site = configured_networks(self._config)
         # What the system has learnt from advertisements may be the delegated prefix itself.
         routed = [
@@ -293,6 +290,12 @@ class ProviderLines(Reconciler):
             condition for line in self._lines for condition in _stray_addresses(line, devices)
         ]
         return devices
+
+    def _survey(self) -> tuple[dict[str, DeviceState], list[KernelRoute]]:
+        """Read the interfaces and the routes, and set new ports up. Raises KernelError."""
+        devices = {device.name: device for device in read_devices()}
+        self._set_new_ports_up(devices)
+        return devices, read_routes()
 
     def _share(self) -> None:
         """Have the facts sent if they have changed."""
@@ -313,33 +316,36 @@ class ProviderLines(Reconciler):
                     await asyncio.to_thread(set_mtu, line.interface, mtu)
                     self._devices = None
 
-    async def _prepare_source_nat(self) -> None:
+    def _prepare_source_nat(self, states: Mapping[str, LineState]) -> None:
         """Tell the ruleset the address of a new PPPoE session, before the session gets routes.
 
         Earlier connections would be masqueraded, and the kernel deletes those with the session.
         """
-        states = {line.name: line.state() for line in self._lines}
         for line in self._lines:
             addresses = states[line.name].addresses
             known = self._states.get(line.name)
             if line.provider.pppoe and addresses and known and addresses != known.addresses:
                 lines = line_sets.line_addresses(states)
                 with suppress(KernelError):  # `LineSets` tries again, and reports the error.
-                    await asyncio.to_thread(
-                        update_line_sets, lines, self._config, self._paths.node
-                    )
+                    update_line_sets(lines, self._config, self._paths.node)
                 return
 
     async def _install(self, present: list[tuple[str, str]]) -> None:
         """Give the kernel the lines' addresses and routes. Raises KernelError."""
         wanted = {line: (line.addresses(), line.routes()) for line in self._lines}
-        errors = await asyncio.to_thread(
-            self._installer.install,
-            [address for addresses, _ in wanted.values() for address in addresses],
-            [route for _, routes in wanted.values() for route in routes],
-            present,
-            now=boot_time(),
-        )
+        states = {line.name: line.state() for line in self._lines}
+
+        def install() -> dict[LineAddress | LineRoute, str]:
+            """Do both in one thread, or all who watch the ruleset would run before the routes."""
+            self._prepare_source_nat(states)
+            return self._installer.install(
+                [address for addresses, _ in wanted.values() for address in addresses],
+                [route for _, routes in wanted.values() for route in routes],
+                present,
+                now=boot_time(),
+            )
+
+        errors = await asyncio.to_thread(install)
         for line, (addresses, routes) in wanted.items():
             refused = (errors[entry] for entry in (*addresses, *routes) if entry in errors)
             line.trouble = next(refused, "")

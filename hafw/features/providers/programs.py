@@ -25,8 +25,28 @@ PACKAGES = {"dhcpcd": "dhcpcd-base", "pppd": "ppp", "radvd": "radvd"}
 _INSTANCES = {"dhcpcd6": "dhcpcd"}
 """IPv6 has its own dhcpcd, so that asking again in one IP version sends nothing in the other."""
 START_S_MAX = 10.0
-_RUN = 'echo $$ >"$0.pid"; [ ! -p "$0.held" ] || read _ <"$0.held"; "$@"; echo $? >"$0.exit"'
-"""The script that runs a program, and records its process group and its exit code."""
+_RUN = """
+echo $$ >"$0.pid"
+pauses=
+if [ -p "$0.held" ]; then
+  read _ <"$0.held"
+  pauses="0 0.05 0.1 0.2 0.4"
+fi
+for pause in $pauses none; do
+  IFS=. read began _ </proc/uptime
+  "$@"
+  code=$?
+  IFS=. read ended _ </proc/uptime
+  [ $code = 8 ] && [ $((ended - began)) -le 1 ] && [ $pause != none ] || break
+  sleep $pause
+done
+echo $code >"$0.exit"
+"""
+"""The script that runs a program, and records its process group and its exit code.
+
+Only pppd is held. A provider may refuse its dial until the last session is cleared away. pppd then
+ends at once with the code 8, and the script dials again, which is faster than a new unit.
+"""
 _DETACH = 'exec setsid --fork "$@" </dev/null >"$0.log" 2>&1'
 _ISOLATE = (
     'mkdir -p /run/dhcpcd /var/lib/dhcpcd "$0"; mount -t tmpfs tmpfs /run/dhcpcd; '

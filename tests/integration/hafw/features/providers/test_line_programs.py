@@ -60,3 +60,16 @@ def test_a_session_outlasts_a_move_of_the_hook_but_no_other_change(kept, tmp_pat
     assert not is_restarting
     assert "/old" in kept.program.configuration()
     wait_for("another session", lambda: count_sessions("user b\nip-up-script /new\n") == 2)
+
+
+@pytest.mark.parametrize(
+    ("ending", "dials"),
+    [("exit 8", 6), ("exit 19", 1), ("sleep 2; exit 8", 1)],
+    ids=["session-refused", "login-refused", "unanswered"],
+)
+def test_a_takeover_repeats_only_a_dial_that_was_refused_a_session(kept, tmp_path, ending, dials):
+    (tmp_path / "stand-in").write_text(f"#!/bin/sh\necho >>{tmp_path}/dialled\n{ending}\n")
+    asyncio.run(kept.hold("first", "ppp-dsl"))
+    wait_for("the unit is released", kept.program.release)
+    assert wait_for("the unit ends", kept.program.take_exit_code) == int(ending.split()[-1])
+    assert (tmp_path / "dialled").read_text().count("\n") == dials
