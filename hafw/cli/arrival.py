@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 POLL_S = 0.5
 REVISION_S = 15.0
 """How long a busy node may take to report a revision that it is known to have taken."""
-REPORTS_POLL_S = 0.2
+REPORTS_POLL_S = 0.1
 
 force_option = click.option(
     "--force",
@@ -41,10 +41,11 @@ def lasting_problem(scope: Scope, find: Callable[[StatusDocument], str], wait_s:
     return problem
 
 
-def wait_for_reports(scope: Scope) -> None:
+def wait_for_reports(scope: Scope, *, with_warnings: bool = True) -> None:
     """Wait until the status is healthy, or has no problem that may date from before a revision.
 
     Call this once all nodes have taken the revision. It never fails, because the change is made.
+    Without `with_warnings`, a mere warning causes no wait once all nodes report the same policy.
     """
     from hafw.base.conditions import comparison, status
     from hafw.features.operations.status import collect
@@ -53,8 +54,12 @@ def wait_for_reports(scope: Scope) -> None:
     outdated = (comparison.POLICIES_DIFFER, comparison.CLUSTER_FILE_DIFFERS, status.POLICY_LOADING)
     begun = time.monotonic()
     with suppress(HafwError), WaitLine("waiting for the reports of all nodes"):
-        while codes := {row.get("code") for row in collect(scope)["problems"]}:
+        while problems := collect(scope)["problems"]:
+            codes = {row.get("code") for row in problems}
             is_outdated = any(kind.code in codes for kind in outdated)
+            has_failure = any(row["severity"] == "failure" for row in problems)
+            if not (is_outdated or has_failure or with_warnings):
+                return
             if time.monotonic() - begun >= (REVISION_S if is_outdated else REPORTS_S):
                 return
             time.sleep(REPORTS_POLL_S)

@@ -36,10 +36,8 @@ SILENT_S_MAX = 60.0
 """How long the local hafwd may stay away."""
 TAKEN_S_MAX = 300.0
 """Longer than hafwd waits for the nodes to take a revision, and then to undo it."""
-POLL_S = 0.2
-QUICK_POLL_S = 0.03
-QUICK_S = 2.0
-"""A small change is complete within this time, in which hafwctl asks more often."""
+POLL_S = 0.1
+"""The pause between two requests for the progress. hafwd delays its answer while nodes load."""
 REPORT_AFTER_S = 10.0
 
 
@@ -154,7 +152,8 @@ def wait_until_reported(scope: Scope, result: RevisionResult) -> None:
     """Wait until the status shows a revision, unless a trial or an absent node makes it warn."""
     taken = {name for name, node in result.nodes.items() if node.state == "taken"}
     if result.decided and not result.head.on_trial and taken.issuperset(result.members):
-        wait_for_reports(scope)
+        is_policy_only = result.head.last.changed_files() == ["policy"]
+        wait_for_reports(scope, with_warnings=not is_policy_only)
 
 
 def print_changes(changes: Iterable[Mapping[str, str]]) -> None:
@@ -275,4 +274,4 @@ def _poll_until_settled(
                 f"revision {decision.last.number} is agreed, but hafwd on {paths.node} does not "
                 "answer: see journalctl -u hafwd, and hafwctl status on another gateway"
             )
-        time.sleep(QUICK_POLL_S if now - begun < QUICK_S else POLL_S)
+        time.sleep(POLL_S)

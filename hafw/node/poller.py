@@ -29,6 +29,7 @@ from hafw.runtime.component import (
     LeasedPolled,
     NextPass,
     NodeEvent,
+    PolicyChecked,
     Publish,
     Reconciler,
     RestartAnnounced,
@@ -128,16 +129,20 @@ class DaemonPoller(Reconciler):
         self._problems: list[ProblemRow] = []
         self._report = NodeReport(node)
         self._built_from: object = None
+        self._polled_policy = policy.record
         self._send_at = self._rebuild_at = 0.0
 
     def on_event(self, event: NodeEvent) -> None:
-        """Note that a node is about to be absent for a rolling restart."""
+        """Report a new policy at once, and note the absence of a node that restarts."""
+        if isinstance(event, PolicyChecked) and self._policy.record is not self._polled_policy:
+            self.wake()
         if isinstance(event, RestartAnnounced):
             self._conditions.expect_absence(event.node, now=time.monotonic())
 
     async def reconcile(self) -> NextPass:
         """Poll the daemons, and send the node's report if it has changed or is due."""
         begun = time.monotonic()
+        self._polled_policy = self._policy.record
         answers = await self._poll()
         self._daemons.remember(answers, asked_at=begun)
         await self._reporter.read_host_if_due()

@@ -134,6 +134,11 @@ class RevisionFollower:
         return self._restart_for == self.head.rank
 
     @property
+    def is_settled(self) -> bool:
+        """True if the head is loaded, has failed to load, or waits for a restart."""
+        return bool(self.error) or self.awaits_restart or not self.behind
+
+    @property
     def trial_left_s(self) -> float | None:
         """The seconds until an unconfirmed policy is undone; None if none is on trial."""
         return (
@@ -229,12 +234,14 @@ class RevisionFollower:
             await self.note(trial_ends=ends)
 
     async def exchange(
-        self, names: Collection[str], *, restart_trial: bool = False
+        self, names: Collection[str], *, restart_trial: bool = False, awaits_load: bool = False
     ) -> dict[str, PolicyAnswer]:
         """Send this gateway's head to the named gateways, adopt a newer one, and return the
         answers.
         """
-        request = AnnounceDecision(self.head, restart_trial, self.ledger.overruled)
+        request = AnnounceDecision(
+            self.head, restart_trial, self.ledger.overruled, awaits_load=awaits_load
+        )
         answers = await self.machine.ask(names, request)
         for answer in answers.values():
             await self.learn(answer.head, answer.overruled)

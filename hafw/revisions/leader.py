@@ -54,6 +54,8 @@ from hafw.runtime.component import ON_TICK, NextPass, Reconciler
 from hafw.runtime.peers import GatewayPeers
 
 POLL_S = 0.2
+PROGRESS_S = 0.5
+"""How long a request for the progress waits for the end of a revision that this gateway leads."""
 RESTART_S = 180.0
 """The time that a trial gets for the restart of each node."""
 AWAY_S = 5.0
@@ -137,6 +139,7 @@ class RevisionLeader(Reconciler):
         self._told = ""
         self._tell_at = 0.0
         self._busy = asyncio.Lock()
+        self._has_watched = asyncio.Condition()
         cluster.before_separation = self._pass_on
 
     # ---- requests ------------------------------------------------------------------------------
@@ -433,6 +436,9 @@ class RevisionLeader(Reconciler):
 
     async def _progress(self, names: Sequence[str]) -> RevisionResult:
         """Return the newest decision, and how far these nodes are with it."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(PROGRESS_S), self._has_watched:
+                await self._has_watched.wait_for(lambda: not self._watches)
         leading = self._is_deciding
         head, nodes = await self._ask_nodes(names)
         rank, error = self._restart_error
@@ -528,6 +534,8 @@ class RevisionLeader(Reconciler):
             await self._gateway.note(leads=self._gateway.head.id, led_nodes=everyone)
         if self._watches:
             await self._watch()
+            async with self._has_watched:
+                self._has_watched.notify_all()
             return NextPass(poll_s=POLL_S)
         # A reboot loses the rolling restart, so the ledger keeps the revision until its end.
         if self._leads and self._roll and self._roll.state != "running":
@@ -558,7 +566,9 @@ class RevisionLeader(Reconciler):
             self._deadline = self._manager.now() + LOADED_S
         extends = self._manager.now() < gateway.ledger.extends_until  # Even if hafwd keeps dying.
         extends &= not gateway.head.last.restart_s
-        head, nodes = await self._ask_nodes(gateway.ledger.led_nodes, restart_trial=extends)
+        head, nodes = await self._ask_nodes(
+            gateway.ledger.led_nodes, restart_trial=extends, awaits_load=True
+        )
         if head != gateway.head or head.rank != self._watched:
             return
         is_late = self._manager.now() >= self._deadline
@@ -598,7 +608,7 @@ class RevisionLeader(Reconciler):
         await self._restarts.start(names, why=f"revision {head.in_force}", key=head.rank, new=new)
 
     async def _ask_nodes(
-        self, names: Sequence[str], *, restart_trial: bool = False
+        self, names: Sequence[str], *, restart_trial: bool = False, awaits_load: bool = False
     ) -> tuple[Decision, dict[str, NodeProgress]]:
         """Tell these nodes the newest decision; return it, and how far each node is with it."""
         manager = self._manager
@@ -607,7 +617,7 @@ class RevisionLeader(Reconciler):
         witnesses = [name for name in names if name in self._witnesses]
         gateways = [name for name in names if name not in witnesses]
         answers, *witness_answers = await asyncio.gather(
-            self._gateway.exchange(gateways, restart_trial=restart_trial),
+            self._gateway.exchange(gateways, restart_trial=restart_trial, awaits_load=awaits_load),
             *(self._update_witness(name, head) for name in witnesses),
         )
         for witness_answer in witness_answers:

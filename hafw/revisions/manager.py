@@ -64,6 +64,8 @@ from hafw.runtime.peers import GatewayPeers
 
 START_POLL_S = 0.02
 """How often a starting gateway checks whether it may go on: hafw-leased waits for that."""
+AWAIT_LOAD_S = 0.5
+"""How long an answer may wait for a load. The next request must come in time to extend a trial."""
 UNDO_SERVICES_S = 5.0
 """How long the undo of a cluster.yaml waits for the services to load their former files."""
 
@@ -141,6 +143,8 @@ class RevisionManager(Component):
         self.hold_back = HoldBack(is_starting=running_pid(peers.paths, "leased") is None)
         self._has_opened_ports = False
         self._following = ReconcileLoop(self._follow_head)
+        self._followed = asyncio.Condition()
+        """Notified after each attempt to load the head."""
         self._exchange = PeerExchange(peers, self.gateway, lists, withhold, self._maintain_store)
         self._is_config_taken = False
         self.flows = RefusedFlows(
@@ -389,6 +393,9 @@ class RevisionManager(Component):
         try:
             if isinstance(request, TryRevision):
                 return await self._try_revision(request)
+            if isinstance(request, AnnounceDecision) and request.awaits_load:
+                await self.gateway.learn(request.head, request.overruled)
+                await self._await_load()
             answer = await self.gateway.answer(request)
         except HafwError as error:
             return PolicyAnswer(str(error))
@@ -406,6 +413,12 @@ class RevisionManager(Component):
                 failing=self.services.failing(),
             )
         return msgspec.structs.replace(answer, flows=self.flows.progress(), lists=self.lists.hash)
+
+    async def _await_load(self) -> None:
+        """Wait until the head is loaded or cannot be loaded now, for at most `AWAIT_LOAD_S`."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(AWAIT_LOAD_S), self._followed:
+                await self._followed.wait_for(lambda: self.gateway.is_settled)
 
     # ---- from hafwd --------------------------------------------------------------------------
 
@@ -528,7 +541,10 @@ class RevisionManager(Component):
         """Load the revision that should be in force."""
         gateway = self.gateway
         if self._policy.decided:
+            was_behind = gateway.behind
             await gateway.follow()
+            if was_behind and not gateway.behind and self.started:
+                self._decide()
             error = gateway.error
             if error not in ("", self._error_logged):
                 self._log.error("generation_not_loaded", error=error)
@@ -543,8 +559,9 @@ class RevisionManager(Component):
                 await self.lists.refresh()
             if not gateway.behind:  # A write has failed, or a local policy has skipped the load.
                 await self._take_services()
-            is_settled = error or gateway.awaits_restart or not gateway.behind
-            if not self.started and self._exchange.has_asked and is_settled:
+            async with self._followed:
+                self._followed.notify_all()
+            if not self.started and self._exchange.has_asked and gateway.is_settled:
                 self.started = True
                 if self.services:
                     self.services.begin()

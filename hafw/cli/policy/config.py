@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -38,7 +38,9 @@ from hafw.cli.show.outcome import (
 from hafw.cli.show.render import format_option, render
 from hafw.cli.traffic.lockout import ssh_logins
 from hafw.policy.store.files import PolicyStore
-from hafw.policy.store.revisions import StoredRevision, previous_revision, read_revision
+
+if TYPE_CHECKING:
+    from hafw.policy.store.revisions import StoredRevision
 
 COMMENT_MAX = 200
 
@@ -193,6 +195,8 @@ def confirm_(
     The connections that the revision refuses then end. Run the command in a new ssh session, to
     prove that you can still log in.
     """
+    from hafw.policy.store.revisions import read_revision
+
     check_flow_options(flush=flush, keep=how["keep"])
     scope = find_scope(node, config_file)
     if _has_logins(scope) and warn_of_lockout(scope):
@@ -222,6 +226,7 @@ def rollback(
     )
     from hafw.cli.policy.revision_files import own_gateway, rollback_locks_out
     from hafw.policy.store.cluster_text import stored_head
+    from hafw.policy.store.revisions import previous_revision, read_revision
 
     check_flow_options(flush=how["flush"], keep=how["keep"], confirm_s=how["confirm_s"])
     scope = find_scope(node, config_file)

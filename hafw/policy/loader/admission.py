@@ -15,7 +15,6 @@ from hafw.base.errors import ConfigError, RefusedError
 from hafw.base.paths import NodePaths
 from hafw.config.document import Document
 from hafw.config.model import ClusterConfig
-from hafw.kernel.neighbours.hosts import Neighbours
 from hafw.kernel.nft.synproxy_probe import drops_ipv6
 from hafw.policy.compiler.entry_ids import entry_ids
 from hafw.policy.compiler.gateway_view import GatewayView
@@ -33,7 +32,6 @@ from hafw.policy.store.cluster_text import config_if_valid, read_record
 from hafw.policy.store.files import SOURCES, PolicyStore
 from hafw.policy.store.refreshes import RefreshRecord, StoredRefreshes
 from hafw.policy.store.revisions import running_policy
-from sync.conntrack.table import LocalConntrackTable
 
 
 def all_findings(policy: Policy, cluster: ClusterConfig) -> list[str | Gap]:
@@ -56,6 +54,9 @@ def _lack_ipv6(cluster: ClusterConfig, node: str, hosts: tuple[bytes, ...]) -> b
     """Return True if there are hosts, and all of them prove to have only IPv4 (ADR 0041)."""
     if not hosts:
         return False
+    from hafw.kernel.neighbours.hosts import Neighbours  # Few policies need these modules.
+    from sync.conntrack.table import LocalConntrackTable
+
     neighbours = Neighbours()
     with closing(LocalConntrackTable()) as table:
         neighbours.add(table.network())

@@ -319,6 +319,8 @@ class AnnounceDecision(_Request, frozen=True, tag="Tell"):
     """The apply is still waiting for gateways to load `head`, so its trial period starts again."""
     overruled: tuple[OverruledRevision, ...] = ()
     clock: ClockReading | None = None
+    awaits_load: bool = False
+    """The receiver may delay its answer briefly, until it has loaded `head` or failed to."""
 
 
 class TryPack(_Request, frozen=True, tag="Try"):
