@@ -48,7 +48,7 @@ from hafw.config.load import load_installed_cluster, read_cluster
 from hafw.config.model import ClusterConfig
 from hafw.config.sections import RESTART_WAIT_MS
 from hafw.runtime.clients import api
-from hafw.status.gather import node_namespace
+from hafw.runtime.clients.namespace import node_namespace
 from hafw.status.model import ReportRow
 from hafw.status.verdict import newest_reports
 from hafw.tools.setup.join_server import PORT, JoinServer

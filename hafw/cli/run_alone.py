@@ -22,7 +22,7 @@ from hafw.cli.voters import ask_leased
 from hafw.config.attraction import group_interfaces
 from hafw.config.model import ClusterConfig
 from hafw.runtime.clients.client import LocalClient, Unavailable
-from hafw.status.gather import node_namespace
+from hafw.runtime.clients.namespace import node_namespace
 from hafw.tools.setup.vrid import listen_for_vrids
 
 POLL_S = 0.1

@@ -318,7 +318,9 @@ class RevisionChange:
         until = machine.now() + LOADED_S
         while True:
             on_trial = decision.on_trial and gateway.head.rank == decision.rank
-            answers = await gateway.exchange(self._present, restart_trial=on_trial, awaits_load=True)
+            answers = await gateway.exchange(
+                self._present, restart_trial=on_trial, awaits_load=True
+            )
             if gateway.head.pack != decision.pack:
                 raise _overtaken(gateway.head)
             done = {name: answer.facts for name, answer in answers.items() if answer.followed}

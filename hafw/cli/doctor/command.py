@@ -21,9 +21,9 @@ from hafw.cli.status import collect
 from hafw.features.network.interfaces import system_interface_conditions
 from hafw.kernel import netns
 from hafw.kernel.device_list import read_devices
+from hafw.runtime.clients.namespace import node_namespace
 from hafw.status.causes import find_causes
 from hafw.status.condition_rows import problem_row
-from hafw.status.gather import node_namespace
 from hafw.status.model import ProblemRow
 from hafw.status.verdict import newest_reports
 from hafw.tools.doctor.findings import (

@@ -21,7 +21,7 @@ from hafw.cli.scope import Scope
 from hafw.cli.status import collect
 from hafw.kernel import netlink, rtnetlink, uapi
 from hafw.kernel.fast_flows import FastFlows
-from hafw.status.gather import node_namespace
+from hafw.runtime.clients.namespace import node_namespace
 from hafw.tools.setup.saved_leases import read_leases
 from sync.conntrack import attributes as nl
 from sync.conntrack.replies import messages

@@ -62,7 +62,7 @@ from hafw.revisions.switch import (
 )
 from hafw.runtime.clients.api import Ping
 from hafw.runtime.clients.client import LocalClient, Unavailable, ask_hafwd
-from hafw.status.gather import node_namespace
+from hafw.runtime.clients.namespace import node_namespace
 
 POLL_S = 0.1
 PING_S = 10.0

@@ -27,7 +27,7 @@ from hafw.cli.traffic.rows import format_flow_count, stream_rows, tsv_line
 from hafw.config.replicas import replicating_gateways
 from hafw.features.operations.flow_query import COLUMNS, PROTOCOLS, FlowEndpoint, FlowRow, flow_row
 from hafw.features.operations.gateways import GatewayTables, end_flows
-from hafw.status.gather import node_namespace
+from hafw.runtime.clients.namespace import node_namespace
 from sync.conntrack.attributes import PROTOS_WITH_PORTS
 from sync.conntrack.replies import CtEvent, EventKind
 from sync.conntrack.selection import ICMP, Filter, state_of

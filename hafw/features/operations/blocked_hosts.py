@@ -28,7 +28,7 @@ from hafw.policy.store.spans import (
     spans_of,
     within,
 )
-from hafw.status.gather import node_namespace
+from hafw.runtime.clients.namespace import node_namespace
 from sync.conntrack.table import LocalConntrackTable
 
 

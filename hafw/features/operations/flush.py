@@ -30,7 +30,7 @@ from hafw.policy.trace.changed import (
 from hafw.policy.trace.reach import looked_up_addresses
 from hafw.policy.trace.sandbox import live_elements
 from hafw.policy.trace.suspects import EVERYBODY, span_addresses, suspect_addresses
-from hafw.status.gather import node_namespace
+from hafw.runtime.clients.namespace import node_namespace
 from sync.conntrack.selection import Filter, address_pattern, entry_of, find, messages_matching
 
 PATTERN_RANGES_MAX = 64

@@ -25,8 +25,8 @@ from hafw.features.operations.flow_query import FlowQuery
 from hafw.features.operations.scope import Scope, Tell
 from hafw.features.operations.status import collect
 from hafw.kernel import netlink, rtnetlink, uapi
+from hafw.runtime.clients.namespace import node_namespace
 from hafw.status.flood import lag_warnings
-from hafw.status.gather import node_namespace
 from hafw.status.verdict import newest_reports
 from sync.conntrack import attributes as nl
 from sync.conntrack.replies import attributes

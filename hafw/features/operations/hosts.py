@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from hafw.base.paths import NodePaths
 from hafw.features.operations.gateways import GatewayTables
 from hafw.kernel.neighbours.hosts import Neighbours
-from hafw.status.gather import node_namespace
+from hafw.runtime.clients.namespace import node_namespace
 
 
 def known_neighbours(cluster: GatewayTables) -> Neighbours:

@@ -47,7 +47,7 @@ from hafw.policy.store.spans import (
     within,
 )
 from hafw.runtime.clients import api
-from hafw.status.gather import node_namespace
+from hafw.runtime.clients.namespace import node_namespace
 
 _EVERYTHING = list_of([ip_network("0.0.0.0/0"), ip_network("::/0")])
 """Removing these addresses from a list removes its MACs too."""

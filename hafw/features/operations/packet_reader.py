@@ -29,7 +29,7 @@ from hafw.kernel.nft.messages import (
 from hafw.policy.compiler.log_points import GROUP, LogPoint, parse_prefix
 from hafw.policy.compiler.names import POLICY_TABLE
 from hafw.policy.compiler.zones import ROUTED
-from hafw.status.gather import node_namespace
+from hafw.runtime.clients.namespace import node_namespace
 
 NAMES_S = 1.0
 """How long the names of interfaces are cached."""

@@ -47,7 +47,7 @@ from hafw.policy.trace.sandbox import (
     live_elements,
     named_macs,
 )
-from hafw.status.gather import node_namespace
+from hafw.runtime.clients.namespace import node_namespace
 from sync.conntrack.selection import ICMP
 
 DEFAULT_SOURCE_PORT = 49152

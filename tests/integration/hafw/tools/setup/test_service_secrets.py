@@ -18,7 +18,7 @@ import pytest
 
 from hafw.base.paths import NodePaths
 from hafw.lab.lab import Lab
-from hafw.status.gather import node_namespace
+from hafw.runtime.clients.namespace import node_namespace
 from tests.support.bare_machine import PROGRAM
 from tests.support.operated_site import FOLDER, LONG_S, BareMachines
 from tests.support.waiting import wait_for
