@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import sys
 from collections.abc import Callable
@@ -553,6 +552,8 @@ def _serve_files(files: NodeFiles, others: list[str], minutes: int) -> NodeFiles
 
     Return the files as they were adapted to the interfaces that the joining nodes reported.
     """
+    import asyncio
+
     from hafw.tools.setup.join_server import JoinServer
 
     say(

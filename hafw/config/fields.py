@@ -131,7 +131,7 @@ Network = Annotated[
 class Model(BaseModel):
     """The base of all configuration models: they are immutable and reject unknown keys."""
 
-    model_config = ConfigDict(extra="forbid", frozen=True, populate_by_name=True)
+    model_config = ConfigDict(extra="forbid", frozen=True, populate_by_name=True, defer_build=True)
 
 
 def raise_problems(problems: list[Violation]) -> None:

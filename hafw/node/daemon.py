@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, NoReturn
 from hafw.base.durable import make_private
 from hafw.base.errors import HafwError, KernelError, StateError
 from hafw.base.paths import NodePaths
-from hafw.base.process.optional_imports import hidden_modules
+from hafw.base.process.optional_imports import hidden_modules, skip_pydantic_plugins
 from hafw.base.process.quick_start import skip_final_collections
 from hafw.node.dependencies import HafwdDependencies, real_dependencies
 from hafw.node.forwarding_off import disable_unfiltered_forwarding, role_by_keys
@@ -50,6 +50,7 @@ def main(argv: list[str] | None = None) -> NoReturn:
     """Run hafwd as a console script, and exit with code 1 if it cannot start."""
     arguments = parse_arguments(argv)
     skip_final_collections()
+    skip_pydantic_plugins()
     gc.disable()  # The imports make no garbage. `_serve` enables it again.
     try:
         run_hafwd(arguments, real_dependencies())

@@ -28,7 +28,7 @@ from hafw.kernel.nft.tables import own_tables_exist
 from hafw.policy.loader.client import read_policy_record
 from hafw.policy.store.files import PolicyStore
 from hafw.runtime.clients.client import LocalClient, Unavailable
-from hafw.runtime.clients.namespace import node_namespace as node_namespace
+from hafw.runtime.clients.namespace import node_namespace
 from hafw.runtime.clients.raft import RaftClient
 from hafw.status.drill_store import DrillStore
 from hafw.status.facts import (

@@ -18,3 +18,14 @@ def hidden_modules(**stand_ins: ModuleType | None) -> Iterator[None]:
     finally:
         for name in hidden:
             del sys.modules[name]
+
+
+def skip_pydantic_plugins() -> None:
+    """Keep pydantic from searching the installed packages for plugins, in all of this process.
+
+    With PYDANTIC_DISABLE_PLUGINS it would still import importlib.metadata, and with it email and
+    zipfile.
+    """
+    loader = ModuleType("pydantic.plugin._loader")
+    vars(loader)["get_plugins"] = tuple
+    sys.modules.setdefault(loader.__name__, loader)

@@ -12,8 +12,6 @@ from hafw.base.ipc.messages import SyncdStatus
 from hafw.base.paths import NodePaths
 from hafw.config.model import ClusterConfig
 from hafw.kernel.fast_flows import FastCounts, FastFlows
-from hafw.policy.loader.dry_run import try_nft_syntax
-from hafw.policy.reader import read_policy
 from hafw.runtime.clients.client import LocalClient
 from sync.conntrack.requests import tcp_is_offloaded
 from sync.groups.table_pass import is_liberal
@@ -77,6 +75,9 @@ def predict(
     """
     if not config.uses_fast_path or entry is None:
         return None
+    from hafw.policy.loader.dry_run import try_nft_syntax  # Only a trace needs the compiler.
+    from hafw.policy.reader import read_policy
+
     obstacles = try_nft_syntax(*read_policy(candidate, config), config) if candidate else None
     blocker = obstacles.first if obstacles else ""
     if reason := why_never_fast(config, entry) or blocker or _why_off(node):

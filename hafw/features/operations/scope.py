@@ -93,9 +93,7 @@ def gateways_of(scope: Scope) -> list[str]:
     """
     require_root()
     if all(os.path.exists(NodePaths(name).sync_key) for name in scope.nodes):
-        return (
-            scope.local_nodes()
-        )  # Only gateways have that key, and cluster.yaml is slow to read.
+        return scope.local_nodes()  # Only gateways have that key, and cluster.yaml is slow.
     roles = scope.config().nodes
     names = [
         name for name in scope.local_nodes() if name not in roles or roles[name].role == "gateway"

@@ -17,10 +17,9 @@ from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, summar
 from itertools import groupby
 from typing import Annotated, Any, NamedTuple
 
-from pydantic import PlainSerializer, PlainValidator, WithJsonSchema
-
 from hafw.base.errors import ConstraintError, Violation
 from hafw.config.fields import NAME_PATTERN, parse_network
+from hafw.config.pydantic_shim import PlainSerializer, PlainValidator, WithJsonSchema
 from hafw.policy.schema.fields import as_flag, merge_ranges
 from hafw.policy.schema.list_sources import (
     KEEP_S,

@@ -7,21 +7,21 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from difflib import get_close_matches
 from ipaddress import IPv4Address, IPv6Address, ip_address
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
-from pydantic import (
+from hafw.config.fields import NAME_PATTERN
+from hafw.config.pydantic_shim import (
     BeforeValidator,
     Field,
-    GetCoreSchemaHandler,
-    GetJsonSchemaHandler,
     PlainSerializer,
     PlainValidator,
     WithJsonSchema,
 )
-from pydantic.json_schema import JsonSchemaValue
-from pydantic_core import CoreSchema, core_schema
 
-from hafw.config.fields import NAME_PATTERN
+if TYPE_CHECKING:
+    from pydantic import GetCoreSchemaHandler, GetJsonSchemaHandler
+    from pydantic.json_schema import JsonSchemaValue
+    from pydantic_core import CoreSchema
 
 _ALL = ("any", "all", "*")
 """Words that people write for "all ports", which get a hint in the error message."""
@@ -422,6 +422,8 @@ class OrTrue:
     model: type
 
     def __get_pydantic_core_schema__(self, _: Any, handler: GetCoreSchemaHandler) -> CoreSchema:
+        from pydantic_core import core_schema  # A load without validation does not need it.
+
         def read(value: Any, as_model: Any) -> Any:
             """Return a boolean as it is, and validate a mapping as the model."""
             value = as_flag(value)
