@@ -20,14 +20,13 @@ predicts an outage for the loss of that node.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from typing import Literal, assert_never
+from typing import TYPE_CHECKING, Literal, assert_never
 
 import msgspec
 from msgspec.structs import replace
 
 from cluster.raft.state import ClusterMember, SetMemberState, State
 from cluster.raft.state_machine import apply, find_member
-from hafw.config.model import ClusterConfig
 from hafw.node.restart.trial import Trial, begin_trial, observe
 from hafw.node.restart.upgrade import (
     Action,
@@ -44,6 +43,9 @@ from hafw.node.restart.upgrade import (
     way_back_by_hand,
 )
 from hafw.runtime.clients.api import Package
+
+if TYPE_CHECKING:
+    from hafw.config.model import ClusterConfig
 
 DRAINED_WHY = "rolling restart"
 """The reason that marks a drain as a restart's. Any other drain is an operator's, and stays."""
