@@ -161,6 +161,8 @@ def _serve(
     from hafw.node.run_directory import write_hafwd_record
     from hafw.runtime.log_output import LogOutput
 
+    if config.nodes[paths.node].role == "gateway":
+        import_module("hafw.node.gateway_features")  # Now, while the collector is off.
     gc.freeze()
     gc.enable()
     notifier = Notifier(os.environ)

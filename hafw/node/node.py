@@ -1,7 +1,7 @@
 """hafwd's list of components, and how they are started and stopped. Shell.
 
 `hafw.runtime.component` describes the pattern. Each feature adds its own components in its
-`add_to`, which `Node._add_components` calls.
+`add_to`, which `Node._add_components` or `hafw.node.gateway_features` calls.
 
 A node starts in this order, because each step makes the next one safe::
 
@@ -35,30 +35,21 @@ from hafw.base.process.instance import Instance
 from hafw.config.cpus import CpuPlan
 from hafw.config.load import read_cluster_text
 from hafw.config.model import ClusterConfig
-from hafw.features import capacity, classifier, pickup
-from hafw.features.accounting import components as accounting
-from hafw.features.aws import components as aws
-from hafw.features.checks import components as checks
+from hafw.features import capacity
 from hafw.features.drills import components as drills
 from hafw.features.drills.components import DrillScheduler
-from hafw.features.inspection import components as inspection
 from hafw.features.membership import components as membership
 from hafw.features.membership.key_rotation import KeyRotation
 from hafw.features.metrics import components as metrics
 from hafw.features.metrics.components import MetricsExporter
-from hafw.features.network import components as network
+from hafw.features.network.attraction import AttractionMonitor
 from hafw.features.network.devices import DeviceReconciler, DeviceSetup, Faults, devices_used
 from hafw.features.network.foreign_chains import ForeignChainMonitor
 from hafw.features.network.forwarding import ForwardingSwitch
 from hafw.features.network.scheduling import LeaseLoopScheduling
 from hafw.features.notifications import components as notifications
-from hafw.features.providers import components as providers
-from hafw.features.roles import components as roles
-from hafw.features.selftest import components as selftest
-from hafw.features.services import components as services
 from hafw.features.services.runner import ServiceRunner
-from hafw.features.tunnels import components as tunnels
-from hafw.features.uplinks import components as uplinks
+from hafw.features.tunnels.endpoints import EndpointTable
 from hafw.kernel.device_list import read_devices
 from hafw.kernel.nft.tables import OWN_TABLES
 from hafw.node.api_handler import ApiHandler
@@ -175,44 +166,36 @@ class Node:
         setup = self._device_setup(unsafe_gate=unsafe_gate)
         weights = WeightTracker(config, paths.weights, paths.peers_alike)
         node = self._add_runtime(setup, policy, unsafe_gate=unsafe_gate)
-        switch = self.switch
 
         dead_ends = partial(self._parts.dead_ends, config, name)
         chains = ForeignChainMonitor(config, name, node.faults.source("blocked"), dead_ends, log)
         node.add(chains)
-        lines = providers.add_to(node, self._services.applied)
-        monitor = checks.add_to(node, lines.states)
-        routing = uplinks.add_to(
-            node, switch.old, lines.states, lines.public_addresses, monitor.failing_uplinks
-        )
-        providers.add_transit(node, lines, routing)
         reporter = node.add(ReportExchange(config, self._config_file, name, node.daemons.raft))
         node.add(ServingMonitor(config, paths, policy, reporter, node.leased))
-        segments = network.add_to(node, reporter, switch.unsettled, lambda: policy.stays_slow)
         relay = membership.add_to(node)
         policy_checked = partial(node.publish, PolicyChecked())
         revisions = self._add_revisions(policy, policy_checked, chains, node.faults)
-        inspection.add_to(node)
-        takeover = tunnels.add_to(
-            node, self._services, lambda: revisions.gateway.head, routing.states, lines.states
+        endpoints = EndpointTable()
+        if self._is_gateway:
+            from hafw.node import gateway_features
+
+            endpoints = gateway_features.add_to(
+                node, self.switch, policy, revisions, self._services, reporter
+            )
+        faults = node.faults.source("attraction")
+        attraction = node.add(
+            AttractionMonitor(config, self.components.observations, reporter.peer_reports, faults)
         )
         self._add_start_order(node, setup, policy, revisions)
-        roles.add_to(node, switch.settled, segments.relay.is_blocked)
-        services.add_to(node, self._services, lines.states)
-        aws.add_to(node)
-        pickup.add_to(node)
-        accounting.add_to(node)
-        selftest.add_to(node, switch.settled)
-        classifier.add_to(node, policy.classifiers)
         scheduler = drills.add_to(node)
 
         self.status = StatusCollector(
             config, paths, self.components, node.children, node.daemons, revisions, reporter,
-            scheduler, weights, segments.attraction,
+            scheduler, weights, attraction,
         )  # fmt: skip
         poller = DaemonPoller(
             config, name, self.status, node.daemons, node.children, policy, revisions, relay,
-            reporter, scheduler, weights, takeover.memory, node.publish, log,
+            reporter, scheduler, weights, endpoints, node.publish, log,
         )  # fmt: skip
         node.add(poller)
         api = self._add_api(node, policy, revisions, reporter, scheduler)

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import NamedTuple
 
 from cluster.gate.own_mac import MacTranslation
 from cluster.leased.placement_file import read_placement
 from hafw.config.model import ClusterConfig
-from hafw.features.network.attraction import AttractionMonitor
 from hafw.features.network.bridge_netfilter import BridgeNetfilter
 from hafw.features.network.fast_path import FastPathPermission
 from hafw.features.network.forwarded_links import ForwardedLinkMonitor
@@ -25,19 +23,12 @@ from hafw.runtime.context import NodeContext
 from hafw.status.reporter import ReportExchange
 
 
-class Network(NamedTuple):
-    """The components that other parts of hafwd ask."""
-
-    relay: PacketRelay
-    attraction: AttractionMonitor
-
-
 def add_to(
     node: NodeContext,
     reporter: ReportExchange,
     unsettled: Callable[[], ClusterConfig | None],
     fast_path_obstacle: Callable[[], str],
-) -> Network:
+) -> PacketRelay:
     """Look after the segments and devices. `unsettled` returns what a switch is leaving."""
     config = node.config
     name = node.name
@@ -58,7 +49,4 @@ def add_to(
     node.add(SightingMonitor(config, name))
     node.add(ForwardedLinkMonitor(config, name, reporter.peer_reports))
     node.add(FastPathPermission(config, name, node.daemons.client, fast_path_obstacle))
-    attraction = AttractionMonitor(
-        config, node.components.observations, reporter.peer_reports, faults.source("attraction")
-    )
-    return Network(relay, node.add(attraction))
+    return relay
