@@ -12,6 +12,7 @@ import click
 
 from hafw.base.errors import ConfigError, ConfigProblem, HafwError
 from hafw.base.paths import NodePaths
+from hafw.cli.progress import WaitLine
 from hafw.cli.scope import DEFAULT_CONFIG, Scope, find_scope
 from hafw.cli.show.outcome import json_option, outcome, print_document
 from hafw.config.load import load_cluster
@@ -46,9 +47,10 @@ def check(file: Path | None, cluster: Path | None) -> None:
     file = file or _own_cluster_file()
     if file.is_dir():
         file /= DEFAULT_CONFIG.name
-    report = check_file(file, cluster)
-    if report.kind == "cluster" and not report.problems and file.is_file():
-        check_revision(file, report)
+    with WaitLine(f"checking {file}"):
+        report = check_file(file, cluster)
+        if report.kind == "cluster" and not report.problems and file.is_file():
+            check_revision(file, report)
     for line in report.lines:
         click.echo(f"hafwctl: error: {line}", err=True)
     for warning in (*report.warnings, *(report.also.warnings if report.also else ())):

@@ -181,7 +181,8 @@ def preview(scope: Scope, read_new: Callable[[], StoredRevision]) -> Rows | None
     if running_pid(paths, "hafwd") is None:
         return None
     try:
-        return _judge(scope, paths, new)
+        with WaitLine("finding the connections that would end"):
+            return _judge(scope, paths, new)
     except ConfigError:
         return None
     except HafwError as error:

@@ -12,6 +12,7 @@ from hafw.base.errors import ConfigError, HafwError
 from hafw.base.human import first_few
 from hafw.base.paths import NodePaths
 from hafw.cli.policy.common import Duration, local_gateway, warn
+from hafw.cli.progress import WaitLine
 from hafw.cli.scope import Scope
 from hafw.cli.show.outcome import confirm, outcome
 from hafw.kernel.logins import SSH_PORT
@@ -36,7 +37,8 @@ def warn_of_lockout(
 
     paths = local_gateway(scope)
     try:
-        logins = locked_out(scope, paths, file or paths.loaded_pack, cluster)
+        with WaitLine("testing whether ssh still gets in"):
+            logins = locked_out(scope, paths, file or paths.loaded_pack, cluster)
     except ConfigError:
         return False  # hafwd refuses an invalid file, and gives the reason.
     except HafwError as error:

@@ -9,6 +9,7 @@ from typing import Any
 
 import click
 
+from hafw.cli.progress import WaitLine
 from hafw.cli.scope import find_scope, require_root, scope_options
 from hafw.cli.show.render import format_option, render, terminal_width
 from hafw.cli.traffic.filters import comma_list
@@ -120,7 +121,10 @@ def trace(
     if host:
         packet = with_address_of(cluster, packet, host)
     header["flags"] = sum(1 << bit for bit, flag in enumerate(_FLAGS) if flag in flags)
-    row = trace_flow(cluster, packet, way=way, group=group, file=file, mac=mac or host, **header)
+    with WaitLine("loading the policy into a copy of the gateway"):
+        row = trace_flow(
+            cluster, packet, way=way, group=group, file=file, mac=mac or host, **header
+        )
     if fmt == "pretty":
         click.echo(_format_trace(row, every=every))
     else:

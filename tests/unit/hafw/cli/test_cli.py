@@ -64,6 +64,19 @@ def test_help_imports_nothing_heavy():
         assert f"  {name} " in result.stdout
 
 
+@pytest.mark.parametrize(
+    ("modules", "unwanted"),
+    [
+        ("hafw.cli.policy.config, hafw.node.restart.roll_file", "pydantic"),
+        ("hafw.cli.traffic.flows", "hafw.policy.compiler.compile"),
+        ("hafw.node.node", "hafw.features.providers.lines"),
+    ],
+)
+def test_slow_modules_are_imported_only_where_they_are_needed(modules, unwanted):
+    program = f"import sys, {modules}; sys.exit({unwanted!r} in sys.modules)"
+    subprocess.run([sys.executable, "-c", program], timeout=60, check=True)
+
+
 def test_no_summary_is_cut_off_on_a_narrow_terminal():
     groups = {name.rpartition(" ")[0] for name, _, _ in commands()}
     for group in groups:

@@ -294,3 +294,9 @@ def test_an_apply_outwaits_an_old_report_but_not_another_problem(monkeypatch):
     story = Story(monkeypatch, Cluster().alarm("gw2", "hafwd", capacity.MEMORY_LOW(count=1)))
     arrival.wait_for_reports(Mock())
     assert story.now < 2 * REPORTS_S
+
+
+def test_a_change_of_the_policy_does_not_wait_for_a_warning_to_end(monkeypatch):
+    story = Story(monkeypatch, Cluster().alarm("gw2", "hafwd", capacity.MEMORY_LOW(count=1)))
+    arrival.wait_for_reports(Mock(), with_warnings=False)
+    assert story.now == 0
