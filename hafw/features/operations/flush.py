@@ -7,13 +7,12 @@ from dataclasses import dataclass, field
 from functools import cached_property, partial
 from ipaddress import ip_address
 from itertools import chain
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from hafw.base import flow
 from hafw.base.flow import FlowEntry
 from hafw.base.paths import NodePaths
 from hafw.config.model import ClusterConfig
-from hafw.features.operations.gateways import AnyTable, GatewayTables, end_flows
 from hafw.policy.reader import load_policy
 from hafw.policy.schema.addresses import AddressList, union_of
 from hafw.policy.schema.model import Policy
@@ -32,6 +31,9 @@ from hafw.policy.trace.sandbox import live_elements
 from hafw.policy.trace.suspects import EVERYBODY, span_addresses, suspect_addresses
 from hafw.runtime.clients.namespace import node_namespace
 from sync.conntrack.selection import Filter, address_pattern, entry_of, find, messages_matching
+
+if TYPE_CHECKING:
+    from hafw.features.operations.gateways import AnyTable, GatewayTables
 
 PATTERN_RANGES_MAX = 64
 """With more ranges, parsing every entry of a dump is quicker than searching it for them."""
@@ -203,4 +205,6 @@ def preview_change(cluster: GatewayTables, change: Change) -> dict[FlowEntry, st
 
 def end_changed_flows(cluster: GatewayTables, change: Change) -> int:
     """End the flows of a change on all gateways, and return how many. Raises HafwError."""
+    from hafw.features.operations.gateways import end_flows  # The flush worker does not need it.
+
     return end_flows(cluster, lambda tables, node: _judge_gateway(tables, node, change).changed)
