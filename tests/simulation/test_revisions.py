@@ -40,7 +40,7 @@ def head(world):
 
 
 def test_the_progress_is_answered_as_soon_as_all_gateways_have_loaded(world):
-    world.gw1.edit(OLD, NEW_POLICY)
+    world.gw1.edit(OLD, f"{OLD_POLICY}\n# changed\n")
     world.config(world.gw1, "apply")
     progress = world.config(world.gw1, "progress", nodes=("gw1", "gw2"))
     assert [node.state for node in progress.nodes.values()] == ["taken", "taken"]
