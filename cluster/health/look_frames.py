@@ -19,7 +19,7 @@ from hafw.base.frames import (
     MAGIC,
 )
 from hafw.kernel.claims import Address
-from hafw.kernel.socket_filter import Line, assemble
+from hafw.kernel.socket_filter import Line, Op, assemble
 
 _IPV6 = 0x86DD
 _ICMPV6 = 58
@@ -35,13 +35,6 @@ _ND_TYPE = 54
 _ND_TARGET = 62
 _ND_MARK = 88
 
-_WORD = 0x20
-_HALF = 0x28
-_BYTE = 0x30
-_LENGTH = 0x80
-_AND = 0x54
-_IF_EQUAL = 0x15
-_IF_AT_LEAST = 0x35
 _PACKET_HOST = 0
 _PACKET_OUTGOING = 4
 _PACKET_TYPE, _VLAN_TAG, _VLAN_TAG_PRESENT = 0xFFFFF004, 0xFFFFF02C, 0xFFFFF030
@@ -63,16 +56,16 @@ def gateway_filter(vips: Sequence[Address], rank: int, group_mac: bytes) -> byte
             *_if_vip(vips, 4, ARP_SENDER, "claim", ""),
             *_if_request(vips, marked="rank", unmarked="drop"),
             "rank 4",
-            (_WORD, "", "", ARP_MARK + len(MAGIC)),
-            (_IF_AT_LEAST, "drop", "pass", rank),
+            (Op.LOAD_WORD, "", "", ARP_MARK + len(MAGIC)),
+            (Op.IF_AT_LEAST, "drop", "pass", rank),
             "rank 6",
-            (_WORD, "", "", _ND_MARK + len(MAGIC)),
-            (_IF_AT_LEAST, "drop", "pass", rank),
+            (Op.LOAD_WORD, "", "", _ND_MARK + len(MAGIC)),
+            (Op.IF_AT_LEAST, "drop", "pass", rank),
             "claim",
-            (_WORD, "", "", _SOURCE_MAC),
-            (_IF_EQUAL, "", "drop", int.from_bytes(group_mac[:4])),
-            (_HALF, "", "", _SOURCE_MAC + 4),
-            (_IF_EQUAL, "pass", "drop", int.from_bytes(group_mac[4:])),
+            (Op.LOAD_WORD, "", "", _SOURCE_MAC),
+            (Op.IF_EQUAL, "", "drop", int.from_bytes(group_mac[:4])),
+            (Op.LOAD_HALF, "", "", _SOURCE_MAC + 4),
+            (Op.IF_EQUAL, "pass", "drop", int.from_bytes(group_mac[4:])),
         ]
     )
 
@@ -87,7 +80,7 @@ def vip_filter(vips: Sequence[Address]) -> bytes:
             "arp",
             *_if_vip(vips, 4, ARP_SENDER, "pass", "drop"),
             "solicitation",
-            (_IF_EQUAL, "drop", "drop", 0),
+            (Op.IF_EQUAL, "drop", "drop", 0),
         ]
     )
 
@@ -101,23 +94,23 @@ def neighbour_filter(vips: Sequence[Address]) -> bytes:
         [
             *_by_message(),
             "arp",
-            (_HALF, "", "", ARP_OPERATION),
-            (_IF_EQUAL, "advertisement", "", ARP_REPLY),
+            (Op.LOAD_HALF, "", "", ARP_OPERATION),
+            (Op.IF_EQUAL, "advertisement", "", ARP_REPLY),
             *_if_request(vips, marked="gateway", unmarked="host"),
             "host",
-            (_HALF, "", "", _ETHERTYPE),
-            (_IF_EQUAL, "", "host 6", ETH_ARP),
-            (_WORD, "", "", ARP_SENDER),
-            (_IF_EQUAL, "drop", "pass", 0),
+            (Op.LOAD_HALF, "", "", _ETHERTYPE),
+            (Op.IF_EQUAL, "", "host 6", ETH_ARP),
+            (Op.LOAD_WORD, "", "", ARP_SENDER),
+            (Op.IF_EQUAL, "drop", "pass", 0),
             "host 6",
-            (_WORD, "", "", _IPV6_ADDRESSES),
-            (_IF_EQUAL, "drop", "pass", 0),
+            (Op.LOAD_WORD, "", "", _IPV6_ADDRESSES),
+            (Op.IF_EQUAL, "drop", "pass", 0),
             "gateway 4",
             "gateway 6",
-            (_IF_EQUAL, "drop", "drop", 0),
+            (Op.IF_EQUAL, "drop", "drop", 0),
             "advertisement",
-            (_WORD, "", "", _PACKET_TYPE),
-            (_IF_EQUAL, "pass", "drop", _PACKET_HOST),
+            (Op.LOAD_WORD, "", "", _PACKET_TYPE),
+            (Op.IF_EQUAL, "pass", "drop", _PACKET_HOST),
         ]
     )
 
@@ -128,22 +121,22 @@ def _by_message() -> list[Line | str]:
     They drop all other frames, those that this node sends, and those of a VLAN on top.
     """
     return [
-        (_WORD, "", "", _PACKET_TYPE),
-        (_IF_EQUAL, "drop", "", _PACKET_OUTGOING),
-        (_WORD, "", "", _VLAN_TAG_PRESENT),
-        (_IF_EQUAL, "untagged", "", 0),
-        (_WORD, "", "", _VLAN_TAG),
-        (_AND, "", "", 0xFFF),
-        (_IF_EQUAL, "", "drop", 0),  # VLAN 0 only carries a priority.
+        (Op.LOAD_WORD, "", "", _PACKET_TYPE),
+        (Op.IF_EQUAL, "drop", "", _PACKET_OUTGOING),
+        (Op.LOAD_WORD, "", "", _VLAN_TAG_PRESENT),
+        (Op.IF_EQUAL, "untagged", "", 0),
+        (Op.LOAD_WORD, "", "", _VLAN_TAG),
+        (Op.AND, "", "", 0xFFF),
+        (Op.IF_EQUAL, "", "drop", 0),  # VLAN 0 only carries a priority.
         "untagged",
-        (_HALF, "", "", _ETHERTYPE),
-        (_IF_EQUAL, "arp", "", ETH_ARP),
-        (_IF_EQUAL, "", "drop", _IPV6),
-        (_BYTE, "", "", _IPV6_PROTOCOL),
-        (_IF_EQUAL, "", "drop", _ICMPV6),
-        (_BYTE, "", "", _ND_TYPE),
-        (_IF_EQUAL, "solicitation", "", _SOLICITATION),
-        (_IF_EQUAL, "advertisement", "drop", _ADVERTISEMENT),
+        (Op.LOAD_HALF, "", "", _ETHERTYPE),
+        (Op.IF_EQUAL, "arp", "", ETH_ARP),
+        (Op.IF_EQUAL, "", "drop", _IPV6),
+        (Op.LOAD_BYTE, "", "", _IPV6_PROTOCOL),
+        (Op.IF_EQUAL, "", "drop", _ICMPV6),
+        (Op.LOAD_BYTE, "", "", _ND_TYPE),
+        (Op.IF_EQUAL, "solicitation", "", _SOLICITATION),
+        (Op.IF_EQUAL, "advertisement", "drop", _ADVERTISEMENT),
     ]
 
 
@@ -154,14 +147,14 @@ def _if_request(vips: Sequence[Address], *, marked: str, unmarked: str) -> list[
     """
     return [
         *_if_vip(vips, 4, ARP_TARGET, "", "drop"),
-        (_HALF, "", "", ARP_MARK),
-        (_IF_EQUAL, f"{marked} 4", unmarked, int.from_bytes(MAGIC)),
+        (Op.LOAD_HALF, "", "", ARP_MARK),
+        (Op.IF_EQUAL, f"{marked} 4", unmarked, int.from_bytes(MAGIC)),
         "solicitation",
         *_if_vip(vips, 6, _ND_TARGET, "", "drop"),
-        (_LENGTH, "", "", 0),
-        (_IF_AT_LEAST, "", unmarked, _ND_MARK + len(MAGIC)),
-        (_HALF, "", "", _ND_MARK),
-        (_IF_EQUAL, f"{marked} 6", unmarked, int.from_bytes(MAGIC)),
+        (Op.LOAD_LENGTH, "", "", 0),
+        (Op.IF_AT_LEAST, "", unmarked, _ND_MARK + len(MAGIC)),
+        (Op.LOAD_HALF, "", "", _ND_MARK),
+        (Op.IF_EQUAL, f"{marked} 6", unmarked, int.from_bytes(MAGIC)),
     ]
 
 
@@ -172,5 +165,8 @@ def _if_vip(vips: Sequence[Address], version: int, offset: int, yes: str, no: st
     for start in range(0, len(packed), 4):
         is_last = start + 4 == len(packed)
         word = int.from_bytes(packed[start : start + 4])
-        lines += [(_WORD, "", "", offset + start), (_IF_EQUAL, yes if is_last else "", no, word)]
-    return lines or [(_IF_EQUAL, no, no, 0)]
+        lines += [
+            (Op.LOAD_WORD, "", "", offset + start),
+            (Op.IF_EQUAL, yes if is_last else "", no, word),
+        ]
+    return lines or [(Op.IF_EQUAL, no, no, 0)]

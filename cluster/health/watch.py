@@ -45,7 +45,7 @@ from hafw.kernel import netlink, rtnetlink, uapi
 from hafw.kernel.nft.nat_anchor import create_nat_anchor
 from hafw.kernel.nft.tables import open_query_socket, open_transaction_socket, own_tables_exist
 from hafw.kernel.rtnetlink import InterfaceMessage
-from hafw.kernel.socket_filter import assemble
+from hafw.kernel.socket_filter import Op, assemble
 
 WINDOW_NS = 20_000_000
 CHECKS_PER_WINDOW_MAX = 5
@@ -60,17 +60,14 @@ _DUMPS = (
     (uapi.RTM_GETNETCONF, bytes([socket.AF_INET, 0, 0, 0])),
     (uapi.RTM_GETNETCONF, bytes([socket.AF_INET6, 0, 0, 0])),
 )
-_LOAD_BYTE = 0x30
-_IF_EQUAL = 0x15
-_IF_ABOVE = 0x25
 _ROUTE_FILTER = assemble(
     [
-        (_LOAD_BYTE, "", "", netlink.HEADER_BYTES + 1),  # rtm_dst_len, or a rule's dst_len
-        (_IF_ABOVE, "", "pass", 3),
-        (_LOAD_BYTE, "", "", netlink.HEADER_BYTES + 5),  # rtm_protocol
-        (_IF_EQUAL, "", "drop", uapi.RTPROT_KERNEL),
-        (_LOAD_BYTE, "", "", netlink.HEADER_BYTES + 7),  # rtm_type
-        (_IF_EQUAL, "pass", "drop", uapi.RTN_UNICAST),
+        (Op.LOAD_BYTE, "", "", netlink.HEADER_BYTES + 1),  # rtm_dst_len, or a rule's dst_len
+        (Op.IF_GREATER, "", "pass", 3),
+        (Op.LOAD_BYTE, "", "", netlink.HEADER_BYTES + 5),  # rtm_protocol
+        (Op.IF_EQUAL, "", "drop", uapi.RTPROT_KERNEL),
+        (Op.LOAD_BYTE, "", "", netlink.HEADER_BYTES + 7),  # rtm_type
+        (Op.IF_EQUAL, "pass", "drop", uapi.RTN_UNICAST),
     ]
 )
 """Passes prefixes up to /3, as 2000::/3 can serve as a default route, and connected routes."""

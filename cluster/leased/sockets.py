@@ -32,16 +32,13 @@ from cluster.lease.wire import DATAGRAM_BYTES_MAX, MAGIC
 from cluster.leased.heartbeat_paths import PathPlan, PathRotation
 from cluster.leased.meters import FirstCopy
 from hafw.kernel.device_list import index_of
-from hafw.kernel.socket_filter import assemble, attach_filter, peer_filter
+from hafw.kernel.socket_filter import Op, assemble, attach_filter, peer_filter
 
 _REBIND_NS = 200_000_000
 _DRAIN_MAX = 64
 """Datagrams read from one socket per wake-up, so that a flood cannot stall the loop."""
 _SO_BINDTODEVICE = 25
 _SO_DETACH_FILTER = 27
-_LOAD_WORD = 0x20
-_LOAD_HALF = 0x28
-_IF_EQUAL = 0x15
 _UDP_HEADER_BYTES = 8
 _IP_PKTINFO = 8
 _IP_FREEBIND = 15
@@ -64,10 +61,10 @@ def heartbeat_filter(cluster_id: int) -> bytes:
     """Return a socket filter that passes only datagrams with this cluster's heartbeat header."""
     return assemble(
         [
-            (_LOAD_HALF, "", "", _UDP_HEADER_BYTES),
-            (_IF_EQUAL, "", "drop", int.from_bytes(MAGIC)),
-            (_LOAD_WORD, "", "", _UDP_HEADER_BYTES + 4),
-            (_IF_EQUAL, "pass", "drop", cluster_id),
+            (Op.LOAD_HALF, "", "", _UDP_HEADER_BYTES),
+            (Op.IF_EQUAL, "", "drop", int.from_bytes(MAGIC)),
+            (Op.LOAD_WORD, "", "", _UDP_HEADER_BYTES + 4),
+            (Op.IF_EQUAL, "pass", "drop", cluster_id),
         ]
     )
 

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from hafw.base.frames import MAGIC, NO_ADDRESS, mac_octets, request_frame
 from hafw.config.attraction.model import eui64_link_local
-from hafw.kernel.socket_filter import Line, assemble
+from hafw.kernel.socket_filter import Line, Op, assemble
 
 Address = IPv4Address | IPv6Address
 
@@ -48,15 +48,6 @@ _ON_LINK_HOPS = 255
 _CARP_BYTES = 36
 _CARP_AUTH_WORDS = 7
 
-_LD_WORD = 0x20
-_LD_HALF = 0x28
-_LD_BYTE = 0x30
-_LD_BYTE_AT_X = 0x50
-_LDX_IP_HEADER = 0xB1
-_AND = 0x54
-_JEQ = 0x15
-_JGT = 0x25
-_JGE = 0x35
 _VLAN_TAG, _VLAN_TAG_PRESENT = 0xFFFFF000 + 44, 0xFFFFF000 + 48
 """SKF_AD_VLAN_TAG and SKF_AD_VLAN_TAG_PRESENT of linux/filter.h."""
 
@@ -166,60 +157,60 @@ def claim_filter(vrids: Iterable[int], addresses: Iterable[Address]) -> bytes:
     ipv6_body = _ETH_BYTES + _IPV6_BYTES
     return assemble(
         [
-            (_LD_HALF, "", "", 12),
-            (_JEQ, "ipv6", "", _ETH_IPV6),
-            (_JEQ, "neighbour", "", _ETH_ARP),
-            (_JEQ, "", "drop", _ETH_IPV4),
-            (_LD_BYTE, "", "", _ETH_BYTES + 9),
-            (_JEQ, "", "drop", _VRRP),
-            (_LDX_IP_HEADER, "", "", _ETH_BYTES),
-            (_LD_BYTE_AT_X, "", "", _ETH_BYTES + 1),
+            (Op.LOAD_HALF, "", "", 12),
+            (Op.IF_EQUAL, "ipv6", "", _ETH_IPV6),
+            (Op.IF_EQUAL, "neighbour", "", _ETH_ARP),
+            (Op.IF_EQUAL, "", "drop", _ETH_IPV4),
+            (Op.LOAD_BYTE, "", "", _ETH_BYTES + 9),
+            (Op.IF_EQUAL, "", "drop", _VRRP),
+            (Op.SET_X_TO_IP_HEADER, "", "", _ETH_BYTES),
+            (Op.LOAD_BYTE_AT_X, "", "", _ETH_BYTES + 1),
             *_jump("vrid"),
             "ipv6",
-            (_LD_BYTE, "", "", _ETH_BYTES + 6),
-            (_JEQ, "icmpv6", "", _ICMPV6),
-            (_JEQ, "", "drop", _VRRP),
-            (_LD_BYTE, "", "", ipv6_body + 1),
+            (Op.LOAD_BYTE, "", "", _ETH_BYTES + 6),
+            (Op.IF_EQUAL, "icmpv6", "", _ICMPV6),
+            (Op.IF_EQUAL, "", "drop", _VRRP),
+            (Op.LOAD_BYTE, "", "", ipv6_body + 1),
             "vrid",
             *_match(vrid_ranges, "vrid"),
             *_jump("drop"),
             "icmpv6",
-            (_LD_BYTE, "", "", ipv6_body),
-            (_JEQ, "neighbour", "", _SOLICITATION),
-            (_JEQ, "", "drop", _ADVERTISEMENT),
+            (Op.LOAD_BYTE, "", "", ipv6_body),
+            (Op.IF_EQUAL, "neighbour", "", _SOLICITATION),
+            (Op.IF_EQUAL, "", "drop", _ADVERTISEMENT),
             "neighbour",
-            (_LD_WORD, "", "", 6),
-            (_JEQ, "", "other mac", int.from_bytes(_VIRTUAL_PREFIX[:4])),
-            (_LD_HALF, "", "", 10),
+            (Op.LOAD_WORD, "", "", 6),
+            (Op.IF_EQUAL, "", "other mac", int.from_bytes(_VIRTUAL_PREFIX[:4])),
+            (Op.LOAD_HALF, "", "", 10),
             *_match([(0x100 + low, 0x100 + high) for low, high in vrid_ranges], "mac"),
             "other mac",
-            (_LD_HALF, "", "", 12),
-            (_JEQ, "arp", "", _ETH_ARP),
-            (_LD_BYTE, "", "", ipv6_body),
-            (_JEQ, "solicitation", "", _SOLICITATION),
-            (_LD_WORD, "", "", ipv6_body + 20),
+            (Op.LOAD_HALF, "", "", 12),
+            (Op.IF_EQUAL, "arp", "", _ETH_ARP),
+            (Op.LOAD_BYTE, "", "", ipv6_body),
+            (Op.IF_EQUAL, "solicitation", "", _SOLICITATION),
+            (Op.LOAD_WORD, "", "", ipv6_body + 20),
             *_jump("address"),
             "solicitation",
-            (_LD_WORD, "", "", _ETH_BYTES + 20),
+            (Op.LOAD_WORD, "", "", _ETH_BYTES + 20),
             *_jump("address"),
             "arp",
-            (_LD_WORD, "", "", _ETH_BYTES + 14),
+            (Op.LOAD_WORD, "", "", _ETH_BYTES + 14),
             "address",
             *_match(_ranges(int(address) & 0xFFFFFFFF for address in addresses), "address"),
             *_jump("drop"),
             "match",
-            (_LD_WORD, "", "", _VLAN_TAG_PRESENT),
-            (_JEQ, "pass", "", 0),
-            (_LD_WORD, "", "", _VLAN_TAG),
-            (_AND, "", "", 0xFFF),
-            (_JEQ, "pass", "drop", 0),  # VLAN 0 only carries a priority.
+            (Op.LOAD_WORD, "", "", _VLAN_TAG_PRESENT),
+            (Op.IF_EQUAL, "pass", "", 0),
+            (Op.LOAD_WORD, "", "", _VLAN_TAG),
+            (Op.AND, "", "", 0xFFF),
+            (Op.IF_EQUAL, "pass", "drop", 0),  # VLAN 0 only carries a priority.
         ]
     )
 
 
 def _jump(label: str) -> list[Line]:
     """Return an unconditional jump."""
-    return [(_JEQ, label, label, 0)]
+    return [(Op.IF_EQUAL, label, label, 0)]
 
 
 def _match(ranges: list[tuple[int, int]], name: str) -> list[Line | str]:
@@ -227,7 +218,7 @@ def _match(ranges: list[tuple[int, int]], name: str) -> list[Line | str]:
     lines: list[Line | str] = []
     for low, high in ranges:
         after = f"{name} above {high}"
-        lines += [(_JGT, after, "", high), (_JGE, "match", "", low), after]
+        lines += [(Op.IF_GREATER, after, "", high), (Op.IF_AT_LEAST, "match", "", low), after]
     return lines
 
 

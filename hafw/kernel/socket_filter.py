@@ -6,19 +6,40 @@ import ctypes
 import socket
 import struct
 from collections.abc import Collection
+from enum import IntEnum
 from ipaddress import ip_address
 
 _INSTRUCTION = struct.Struct("=HBBI")
-_LOAD_WORD = 0x20
-_LOAD_HALF = 0x28
-_IF_EQUAL = 0x15
-_JUMP = 0x05
-_RET = 0x06
 _NETWORK = 0xFFF00000
 """SKF_NET_OFF, the offset of the IP header. A UDP socket's filter starts at the UDP header."""
 _SOURCE_AT = {4: 12, 6: 8}
 _WHOLE = 0xFFFFFFFF
 _SO_ATTACH_FILTER = 26
+
+
+class Op(IntEnum):
+    """The opcodes. Loads, arithmetic and comparisons use the accumulator; X is the index."""
+
+    LOAD_CONSTANT = 0x00
+    LOAD_WORD = 0x20
+    LOAD_HALF = 0x28
+    LOAD_BYTE = 0x30
+    LOAD_WORD_AT_X = 0x40
+    LOAD_HALF_AT_X = 0x48
+    LOAD_BYTE_AT_X = 0x50
+    LOAD_LENGTH = 0x80
+    SET_X = 0x01
+    SET_X_TO_IP_HEADER = 0xB1
+    COPY_TO_X = 0x07
+    AND = 0x54
+    SHIFT_RIGHT = 0x74
+    JUMP = 0x05
+    IF_EQUAL = 0x15
+    IF_GREATER = 0x25
+    IF_AT_LEAST = 0x35
+    IF_ANY_BIT = 0x45
+    RETURN = 0x06
+
 
 Line = tuple[int, str, str, int]
 """An instruction: opcode, jump label if true, label if false ("" for the next), operand."""
@@ -38,7 +59,7 @@ def assemble(lines: list[Line | str]) -> bytes:
             program.append(line)
     places["pass"] = len(program)
     places["drop"] = len(program) + 1
-    program += [(_RET, "", "", _WHOLE), (_RET, "", "", 0)]
+    program += [(Op.RETURN, "", "", _WHOLE), (Op.RETURN, "", "", 0)]
     bytecode = bytearray()
     for index, (code, true, false, operand) in enumerate(program):
         yes, no = (places[label] - index - 1 if label else 0 for label in (true, false))
@@ -55,14 +76,14 @@ def peer_filter(addresses: Collection[str], then: bytes = b"") -> bytes:
     sources = [ip_address(address) for address in sorted(addresses)]
     assert len({source.version for source in sources}) <= 1, "a socket has one family"
     # The checks are built backwards, so that each knows the distance to `then`.
-    checks = [_INSTRUCTION.pack(_RET, 0, 0, 0)]
+    checks = [_INSTRUCTION.pack(Op.RETURN, 0, 0, 0)]
     for source in sources:
-        check = [_INSTRUCTION.pack(_JUMP, 0, 0, len(checks))]
+        check = [_INSTRUCTION.pack(Op.JUMP, 0, 0, len(checks))]
         for offset in range(0, len(source.packed), 4):
             place = _NETWORK + _SOURCE_AT[source.version] + offset
             word = int.from_bytes(source.packed[offset : offset + 4])
-            load = _INSTRUCTION.pack(_LOAD_WORD, 0, 0, place)
-            compare = _INSTRUCTION.pack(_IF_EQUAL, 0, len(check), word)
+            load = _INSTRUCTION.pack(Op.LOAD_WORD, 0, 0, place)
+            compare = _INSTRUCTION.pack(Op.IF_EQUAL, 0, len(check), word)
             check = [load, compare, *check]
         checks = check + checks
     return b"".join(checks) + (then or assemble([]))
@@ -74,13 +95,13 @@ def sender_filter(macs: Collection[bytes]) -> bytes:
     for mac in macs:
         other = f"not {mac.hex()}"
         lines += [
-            (_LOAD_WORD, "", "", 6),
-            (_IF_EQUAL, "", other, int.from_bytes(mac[:4])),
-            (_LOAD_HALF, "", "", 10),
-            (_IF_EQUAL, "pass", other, int.from_bytes(mac[4:])),
+            (Op.LOAD_WORD, "", "", 6),
+            (Op.IF_EQUAL, "", other, int.from_bytes(mac[:4])),
+            (Op.LOAD_HALF, "", "", 10),
+            (Op.IF_EQUAL, "pass", other, int.from_bytes(mac[4:])),
             other,
         ]
-    return assemble([*lines, (_RET, "", "", 0)])
+    return assemble([*lines, (Op.RETURN, "", "", 0)])
 
 
 def attach_filter(sock: socket.socket, program: bytes) -> None:

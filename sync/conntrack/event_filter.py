@@ -30,23 +30,13 @@ from hafw.base.flow import (
     IPS_EXPECTED,
     IPS_SEEN_REPLY,
 )
-from hafw.kernel.socket_filter import Line, assemble
+from hafw.kernel.socket_filter import Line, Op, assemble
 from sync.conntrack import attributes as nl
 
 SAMPLE_EVERY = 64
 """A flow belongs to the sample if its id, which is a keyed hash, is a multiple of this."""
 
 # linux/bpf_common.h and linux/filter.h
-_LD_WORD = 0x20
-_LD_HALF = 0x28
-_LD_WORD_X = 0x40
-_LD_BYTE_X = 0x50
-_LD_IMM = 0x00
-_LDX_IMM = 0x01
-_TAX = 0x07
-_RSH = 0x74
-_JEQ = 0x15
-_JSET = 0x45
 _NLATTR = 0xFFFFF000 + 12
 _NLATTR_NEST = 0xFFFFF000 + 16
 _TYPE_AT = 4
@@ -63,22 +53,22 @@ def event_filter(own_port: int, postponing: Collection[int] = ()) -> bytes:
         *_attribute(nl.CTA_TUPLE_ORIG),
         *_inner(nl.CTA_TUPLE_PROTO),
         *_inner(nl.CTA_PROTO_NUM),
-        (_TAX, "", "", 0),
-        (_LD_BYTE_X, "", "", 4),
+        (Op.COPY_TO_X, "", "", 0),
+        (Op.LOAD_BYTE_AT_X, "", "", 4),
     ]
     return assemble(
         [
-            (_LD_WORD, "", "", _PORT_AT),
-            (_JEQ, "drop", "", _swapped("=I", own_port)),
-            (_LD_HALF, "", "", _TYPE_AT),
-            (_JEQ, "flow", "", _swapped("=H", nl.CT_NEW)),
-            (_JEQ, "flow", "pass", _swapped("=H", nl.CT_DELETE)),
+            (Op.LOAD_WORD, "", "", _PORT_AT),
+            (Op.IF_EQUAL, "drop", "", _swapped("=I", own_port)),
+            (Op.LOAD_HALF, "", "", _TYPE_AT),
+            (Op.IF_EQUAL, "flow", "", _swapped("=H", nl.CT_NEW)),
+            (Op.IF_EQUAL, "flow", "pass", _swapped("=H", nl.CT_DELETE)),
             "flow",
             *_word(nl.CTA_STATUS),
-            (_JSET, "pass", "", IPS_ASSURED),
+            (Op.IF_ANY_BIT, "pass", "", IPS_ASSURED),
             *seen_proto,
-            (_JEQ, "drop", "", IPPROTO_TCP),
-            (_JEQ, "drop", "", IPPROTO_SCTP),
+            (Op.IF_EQUAL, "drop", "", IPPROTO_TCP),
+            (Op.IF_EQUAL, "drop", "", IPPROTO_SCTP),
             *(_drop_unanswered(postponing) if postponing else ()),
         ]
     )
@@ -88,16 +78,16 @@ def _drop_unanswered(groups: Collection[int]) -> list[Line | str]:
     """Return instructions that drop the NEW event of a flow that these groups postpone."""
     *others, last = sorted(groups)
     return [
-        (_LD_HALF, "", "", _FLAGS_AT),
-        (_JSET, "", "pass", _swapped("=H", nl.NLM_F_CREATE)),
+        (Op.LOAD_HALF, "", "", _FLAGS_AT),
+        (Op.IF_ANY_BIT, "", "pass", _swapped("=H", nl.NLM_F_CREATE)),
         *_word(nl.CTA_STATUS),
-        (_JSET, "pass", "", IPS_SEEN_REPLY | IPS_EXPECTED),
+        (Op.IF_ANY_BIT, "pass", "", IPS_SEEN_REPLY | IPS_EXPECTED),
         *_word(nl.CTA_ID),
-        (_JSET, "", "pass", SAMPLE_EVERY - 1),
+        (Op.IF_ANY_BIT, "", "pass", SAMPLE_EVERY - 1),
         *_word(nl.CTA_MARK),
-        (_RSH, "", "", GROUP_SHIFT),
-        *[(_JEQ, "drop", "", group) for group in others],
-        (_JEQ, "drop", "pass", last),
+        (Op.SHIFT_RIGHT, "", "", GROUP_SHIFT),
+        *[(Op.IF_EQUAL, "drop", "", group) for group in others],
+        (Op.IF_EQUAL, "drop", "pass", last),
     ]
 
 
@@ -108,19 +98,23 @@ def _swapped(host: str, value: int) -> int:
 
 def _word(kind: int) -> list[Line]:
     """Return instructions that load a 32-bit attribute into A. A message without it passes."""
-    return [*_attribute(kind), (_TAX, "", "", 0), (_LD_WORD_X, "", "", 4)]
+    return [*_attribute(kind), (Op.COPY_TO_X, "", "", 0), (Op.LOAD_WORD_AT_X, "", "", 4)]
 
 
 def _attribute(kind: int) -> list[Line]:
     """Return instructions that load an attribute's offset into A. A message without it passes."""
     return [
-        (_LD_IMM, "", "", nl.HEADER_BYTES),
-        (_LDX_IMM, "", "", kind),
-        (_LD_WORD, "", "", _NLATTR),
-        (_JEQ, "pass", "", 0),
+        (Op.LOAD_CONSTANT, "", "", nl.HEADER_BYTES),
+        (Op.SET_X, "", "", kind),
+        (Op.LOAD_WORD, "", "", _NLATTR),
+        (Op.IF_EQUAL, "pass", "", 0),
     ]
 
 
 def _inner(kind: int) -> list[Line]:
     """Return instructions that load into A the offset of an attribute inside the nest at A."""
-    return [(_LDX_IMM, "", "", kind), (_LD_WORD, "", "", _NLATTR_NEST), (_JEQ, "pass", "", 0)]
+    return [
+        (Op.SET_X, "", "", kind),
+        (Op.LOAD_WORD, "", "", _NLATTR_NEST),
+        (Op.IF_EQUAL, "pass", "", 0),
+    ]

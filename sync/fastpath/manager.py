@@ -41,7 +41,7 @@ from hafw.base.paths import NodePaths
 from hafw.config.attraction import cached_interfaces
 from hafw.config.model import ClusterConfig
 from hafw.kernel import netlink, rtnetlink, uapi
-from hafw.kernel.socket_filter import assemble
+from hafw.kernel.socket_filter import Op, assemble
 from sync.conntrack.applier import Applier
 from sync.conntrack.requests import (
     build_update,
@@ -88,8 +88,6 @@ _IPSEC_GROUPS = uapi.XFRMNLGRP_POLICY, uapi.XFRMNLGRP_EXPIRE
 _LINK_MESSAGES = {0, uapi.RTM_NEWLINK, uapi.RTM_DELLINK}
 """The type 0 stands for messages that were lost."""
 _NEIGHBOUR_QUEUE_BYTES = 4 << 20
-_LOAD_HALF = 0x28
-_JUMP_IF_EQUAL = 0x15
 _TYPE_AT = 4
 
 
@@ -392,7 +390,7 @@ class FastPath:
 def _end_of_transaction_filter() -> bytes:
     """Return a socket filter that passes only the last message of an nftables transaction."""
     wanted = int.from_bytes(struct.pack("=H", netlink.NFTABLES | uapi.NFT_MSG_NEWGEN), "big")
-    return assemble([(_LOAD_HALF, "", "", _TYPE_AT), (_JUMP_IF_EQUAL, "pass", "drop", wanted)])
+    return assemble([(Op.LOAD_HALF, "", "", _TYPE_AT), (Op.IF_EQUAL, "pass", "drop", wanted)])
 
 
 class NeighbourMacs:

@@ -16,7 +16,7 @@ from itertools import repeat
 from hafw.features.accounting.flows import ATTRIBUTES_AT, BY_SYNCD
 from hafw.kernel import netlink, uapi
 from hafw.kernel.netlink import CTNETLINK, HEADER_BYTES, NFGENMSG_BYTES, message, messages
-from hafw.kernel.socket_filter import Line, assemble, attach_filter
+from hafw.kernel.socket_filter import Line, Op, assemble, attach_filter
 
 QUEUE_BYTES = 128 << 20
 """The queue size for destroy events, enough for about 200,000, because the kernel's garbage
@@ -51,21 +51,18 @@ def _replica_filter() -> bytes:
 
     This keeps replicas from waking a BACKUP node. See `sync.conntrack.event_filter`.
     """
-    load = 0x20
-    load_x = 0x40
-    number = 0x00
-    number_x = 0x01
-    to_x = 0x07
-    equals = 0x15
-    find = (load, "", "", 0xFFFFF00C)
-    find_inside = (load, "", "", 0xFFFFF010)
-    lines: list[Line | str] = [(load, "", "", 12), (equals, "", "pass", int.from_bytes(BY_SYNCD))]
+    find = (Op.LOAD_WORD, "", "", 0xFFFFF00C)
+    find_inside = (Op.LOAD_WORD, "", "", 0xFFFFF010)
+    lines: list[Line | str] = [
+        (Op.LOAD_WORD, "", "", 12),
+        (Op.IF_EQUAL, "", "pass", int.from_bytes(BY_SYNCD)),
+    ]
     for counters, if_none in ((uapi.CTA_COUNTERS_ORIG, ""), (uapi.CTA_COUNTERS_REPLY, "drop")):
-        lines += [(number, "", "", ATTRIBUTES_AT), (number_x, "", "", counters), find]
-        lines += [(equals, "drop", "", 0), (number_x, "", "", uapi.CTA_COUNTERS_PACKETS)]
-        lines += [find_inside, (to_x, "", "", 0)]
-        lines += [(load_x, "", "", 4), (equals, "", "pass", 0)]
-        lines += [(load_x, "", "", 8), (equals, if_none, "pass", 0)]
+        lines += [(Op.LOAD_CONSTANT, "", "", ATTRIBUTES_AT), (Op.SET_X, "", "", counters), find]
+        lines += [(Op.IF_EQUAL, "drop", "", 0), (Op.SET_X, "", "", uapi.CTA_COUNTERS_PACKETS)]
+        lines += [find_inside, (Op.COPY_TO_X, "", "", 0)]
+        lines += [(Op.LOAD_WORD_AT_X, "", "", 4), (Op.IF_EQUAL, "", "pass", 0)]
+        lines += [(Op.LOAD_WORD_AT_X, "", "", 8), (Op.IF_EQUAL, if_none, "pass", 0)]
     return assemble(lines)
 
 

@@ -41,7 +41,7 @@ from hafw.kernel import netlink, sysctl, uapi
 from hafw.kernel.device_list import index_of, mac_of
 from hafw.kernel.neighbours.asking import GroupSender, find_routers, group_senders, read_neighbours
 from hafw.kernel.rtnetlink import neighbour_body, parse_neighbour
-from hafw.kernel.socket_filter import assemble, attach_filter
+from hafw.kernel.socket_filter import Op, assemble, attach_filter
 from hafw.runtime.component import Component
 
 ANSWER_S = 0.5
@@ -53,11 +53,11 @@ REPLIES_MAX = 256
 """The most replies that are read in one pass."""
 _QUEUE_BYTES = 1 << 20
 _MESSAGE_BYTES = 1024
-_LOAD_HALF = 0x28
-_IF_EQUAL = 0x15
-_REPLIES = assemble([(_LOAD_HALF, "", "", ARP_OPERATION), (_IF_EQUAL, "pass", "drop", ARP_REPLY)])
+_REPLIES = assemble(
+    [(Op.LOAD_HALF, "", "", ARP_OPERATION), (Op.IF_EQUAL, "pass", "drop", ARP_REPLY)]
+)
 _KERNEL_REQUESTS = assemble(
-    [(_LOAD_HALF, "", "", 4), (_IF_EQUAL, "pass", "drop", socket.htons(uapi.RTM_GETNEIGH))]
+    [(Op.LOAD_HALF, "", "", 4), (Op.IF_EQUAL, "pass", "drop", socket.htons(uapi.RTM_GETNEIGH))]
 )
 """A netlink filter on the type of a message, which drops the reports of changed neighbours."""
 

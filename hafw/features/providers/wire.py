@@ -16,19 +16,13 @@ from pathlib import Path
 from hafw.base import frames
 from hafw.features.providers.healing import Remote, Sample
 from hafw.kernel import tap
-from hafw.kernel.socket_filter import Line, assemble, attach_filter
+from hafw.kernel.socket_filter import Line, Op, assemble, attach_filter
 
 _ETH_PPPOE_DISCOVERY = 0x8863
 _VERSION_AND_TYPE = 0x11
 _PADT = 0xA7
 SESSIONS = Path("/proc/thread-self/net/pppoe")
 _REPLIES_MAX = 64
-_LOAD_WORD = 0x20
-_LOAD_HALF_WORD = 0x28
-_LOAD_BYTE = 0x30
-_IF_EQUAL = 0x15
-_IF_ANY_BIT = 0x45
-_RETURN = 0x06
 _PROTOCOL = 0xFFFFF000
 """The offset at which a filter loads a packet's protocol (SKF_AD_OFF + SKF_AD_PROTOCOL)."""
 _ETHERTYPES = {4: 0x0800, 6: 0x86DD}
@@ -111,10 +105,10 @@ def _replies_of(router: IPv4Address) -> bytes:
     """Return a filter for a router's ARP replies. A provider's network has many broadcasts."""
     return assemble(
         [
-            (_LOAD_HALF_WORD, "", "", frames.ARP_OPERATION),
-            (_IF_EQUAL, "", "drop", frames.ARP_REPLY),
-            (_LOAD_WORD, "", "", frames.ARP_SENDER),
-            (_IF_EQUAL, "pass", "drop", int(router)),
+            (Op.LOAD_HALF, "", "", frames.ARP_OPERATION),
+            (Op.IF_EQUAL, "", "drop", frames.ARP_REPLY),
+            (Op.LOAD_WORD, "", "", frames.ARP_SENDER),
+            (Op.IF_EQUAL, "pass", "drop", int(router)),
         ]
     )
 
@@ -124,7 +118,10 @@ def _open_discovery(interface: str) -> socket.socket:
     kind = socket.SOCK_RAW | socket.SOCK_NONBLOCK
     opened = socket.socket(socket.AF_INET6, kind, socket.IPPROTO_ICMPV6)
     try:
-        wanted = [(_LOAD_BYTE, "", "", 0), (_IF_EQUAL, "pass", "drop", _NEIGHBOUR_ADVERTISEMENT)]
+        wanted = [
+            (Op.LOAD_BYTE, "", "", 0),
+            (Op.IF_EQUAL, "pass", "drop", _NEIGHBOUR_ADVERTISEMENT),
+        ]
         attach_filter(opened, assemble([*wanted]))
         opened.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, interface.encode())
         for option in (socket.IPV6_UNICAST_HOPS, socket.IPV6_MULTICAST_HOPS):
@@ -182,10 +179,10 @@ class NakListener:
         """Open the socket. Raises OSError."""
         octets = frames.mac_octets(mac)
         for_line: list[Line | str] = [
-            (_LOAD_WORD, "", "", _UDP_BYTES + _DHCP_CHADDR),
-            (_IF_EQUAL, "", "drop", int.from_bytes(octets[:4])),
-            (_LOAD_HALF_WORD, "", "", _UDP_BYTES + _DHCP_CHADDR + 4),
-            (_IF_EQUAL, "pass", "drop", int.from_bytes(octets[4:])),
+            (Op.LOAD_WORD, "", "", _UDP_BYTES + _DHCP_CHADDR),
+            (Op.IF_EQUAL, "", "drop", int.from_bytes(octets[:4])),
+            (Op.LOAD_HALF, "", "", _UDP_BYTES + _DHCP_CHADDR + 4),
+            (Op.IF_EQUAL, "pass", "drop", int.from_bytes(octets[4:])),
         ]
         self._socket = socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
         try:
@@ -289,19 +286,19 @@ def remote_end(frame: bytes, *, is_sent: bool) -> tuple[Remote, bool]:
 def _traffic_filter(router: frames.Address, *, is_ppp: bool) -> bytes:
     """Return a filter for the headers of the unicast packets that go beyond a router."""
     lines: list[Line | str] = [
-        (_LOAD_HALF_WORD, "", "", _PROTOCOL),
-        (_IF_EQUAL, "", "drop", _ETHERTYPES[router.version]),
+        (Op.LOAD_HALF, "", "", _PROTOCOL),
+        (Op.IF_EQUAL, "", "drop", _ETHERTYPES[router.version]),
     ]
     start = 0
     if not is_ppp:
         start = _ETHERNET_BYTES
-        lines += [(_LOAD_BYTE, "", "", 0), (_IF_ANY_BIT, "drop", "", 1)]
+        lines += [(Op.LOAD_BYTE, "", "", 0), (Op.IF_ANY_BIT, "drop", "", 1)]
     if router.version == 4:
         for offset in (12, 16):
-            lines.append((_LOAD_WORD, "", "", start + offset))
-            lines.append((_IF_EQUAL, "drop", "", int(router)))
+            lines.append((Op.LOAD_WORD, "", "", start + offset))
+            lines.append((Op.IF_EQUAL, "drop", "", int(router)))
     else:
         for offset in (8, 24):
-            lines.append((_LOAD_HALF_WORD, "", "", start + offset))
-            lines.append((_IF_EQUAL, "drop", "", 0xFE80))
-    return assemble([*lines, (_RETURN, "", "", _HEADERS_BYTES)])
+            lines.append((Op.LOAD_HALF, "", "", start + offset))
+            lines.append((Op.IF_EQUAL, "drop", "", 0xFE80))
+    return assemble([*lines, (Op.RETURN, "", "", _HEADERS_BYTES)])

@@ -17,7 +17,7 @@ from hafw.features.selftest.sockets import READS_MAX
 from hafw.features.selftest.wire import parse_marker
 from hafw.kernel.claims import FRAME_BYTES, AddressClaim, parse_claim
 from hafw.kernel.device_list import index_of
-from hafw.kernel.socket_filter import assemble
+from hafw.kernel.socket_filter import Op, assemble
 from hafw.kernel.tap import accept_unicast, count_drops, open_global_tap
 
 _ETH_BYTES = 14
@@ -26,40 +26,34 @@ _ARP = 0x0806
 _IPV6 = 0x86DD
 _ARP_REPLY = 2
 _ADVERTISEMENT = 136
-_LOAD_HALF = 0x28
-_LOAD_BYTE = 0x30
-_LOAD_HALF_AT_X = 0x48
-_SET_X = 0x01
-_JUMP_IF_EQUAL = 0x15
-_JUMP_IF_GREATER = 0x25
 
 
 def _frame_filter(probe_port: int) -> bytes:
     """Return a socket filter for markers, ARP replies and neighbour advertisements."""
     return assemble(
         [
-            (_LOAD_HALF, "", "", 12),
-            (_JUMP_IF_EQUAL, "ipv4", "", _IPV4),
-            (_JUMP_IF_EQUAL, "ipv6", "", _IPV6),
-            (_JUMP_IF_EQUAL, "", "drop", _ARP),
-            (_LOAD_HALF, "", "", _ETH_BYTES + 6),
-            (_JUMP_IF_EQUAL, "pass", "drop", _ARP_REPLY),
+            (Op.LOAD_HALF, "", "", 12),
+            (Op.IF_EQUAL, "ipv4", "", _IPV4),
+            (Op.IF_EQUAL, "ipv6", "", _IPV6),
+            (Op.IF_EQUAL, "", "drop", _ARP),
+            (Op.LOAD_HALF, "", "", _ETH_BYTES + 6),
+            (Op.IF_EQUAL, "pass", "drop", _ARP_REPLY),
             "ipv4",
-            (_SET_X, "", "", _ETH_BYTES + 20),
-            (_LOAD_BYTE, "", "", _ETH_BYTES + 9),
-            (_JUMP_IF_EQUAL, "udp", "drop", socket.IPPROTO_UDP),
+            (Op.SET_X, "", "", _ETH_BYTES + 20),
+            (Op.LOAD_BYTE, "", "", _ETH_BYTES + 9),
+            (Op.IF_EQUAL, "udp", "drop", socket.IPPROTO_UDP),
             "ipv6",
-            (_SET_X, "", "", _ETH_BYTES + 40),
-            (_LOAD_BYTE, "", "", _ETH_BYTES + 6),
-            (_JUMP_IF_EQUAL, "udp", "", socket.IPPROTO_UDP),
-            (_JUMP_IF_EQUAL, "", "drop", socket.IPPROTO_ICMPV6),
-            (_LOAD_BYTE, "", "", _ETH_BYTES + 40),
-            (_JUMP_IF_EQUAL, "pass", "drop", _ADVERTISEMENT),
+            (Op.SET_X, "", "", _ETH_BYTES + 40),
+            (Op.LOAD_BYTE, "", "", _ETH_BYTES + 6),
+            (Op.IF_EQUAL, "udp", "", socket.IPPROTO_UDP),
+            (Op.IF_EQUAL, "", "drop", socket.IPPROTO_ICMPV6),
+            (Op.LOAD_BYTE, "", "", _ETH_BYTES + 40),
+            (Op.IF_EQUAL, "pass", "drop", _ADVERTISEMENT),
             "udp",
-            (_LOAD_HALF_AT_X, "", "", 2),
-            (_JUMP_IF_EQUAL, "", "drop", probe_port),
-            (_LOAD_HALF_AT_X, "", "", 0),
-            (_JUMP_IF_GREATER, "drop", "pass", max(Marker)),
+            (Op.LOAD_HALF_AT_X, "", "", 2),
+            (Op.IF_EQUAL, "", "drop", probe_port),
+            (Op.LOAD_HALF_AT_X, "", "", 0),
+            (Op.IF_GREATER, "drop", "pass", max(Marker)),
         ]
     )
 

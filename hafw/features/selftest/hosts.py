@@ -30,7 +30,7 @@ from hafw.kernel.neighbours.asking import (
     read_neighbours,
     segment_network,
 )
-from hafw.kernel.socket_filter import assemble, attach_filter
+from hafw.kernel.socket_filter import Op, assemble, attach_filter
 
 NEIGHBOURS_S = 2.0
 """How long the kernel's neighbours and routers are remembered."""
@@ -39,28 +39,24 @@ _IPV6 = 0x86DD
 _ADVERTISEMENT = 136
 _ANSWERER = {ETH_ARP: slice(14, 18), _IPV6: slice(48, 64)}
 """Where an answer has the address that was asked for."""
-_LOAD_WORD = 0x20
-_LOAD_HALF = 0x28
-_LOAD_BYTE = 0x30
-_JUMP_IF_EQUAL = 0x15
 _PROTOCOL, _PACKET_TYPE, _VLAN_TAG = 0xFFFFF000, 0xFFFFF004, 0xFFFFF030
 """SKF_AD_OFF plus SKF_AD_PROTOCOL, SKF_AD_PKTTYPE and SKF_AD_VLAN_TAG_PRESENT."""
 _ANSWERS = assemble(
     [
-        (_LOAD_WORD, "", "", _PACKET_TYPE),
-        (_JUMP_IF_EQUAL, "", "drop", socket.PACKET_HOST),
-        (_LOAD_WORD, "", "", _VLAN_TAG),
-        (_JUMP_IF_EQUAL, "", "drop", 0),
-        (_LOAD_WORD, "", "", _PROTOCOL),
-        (_JUMP_IF_EQUAL, "arp", "", ETH_ARP),
-        (_JUMP_IF_EQUAL, "", "drop", _IPV6),
-        (_LOAD_BYTE, "", "", 6),
-        (_JUMP_IF_EQUAL, "", "drop", socket.IPPROTO_ICMPV6),
-        (_LOAD_BYTE, "", "", 40),
-        (_JUMP_IF_EQUAL, "pass", "drop", _ADVERTISEMENT),
+        (Op.LOAD_WORD, "", "", _PACKET_TYPE),
+        (Op.IF_EQUAL, "", "drop", socket.PACKET_HOST),
+        (Op.LOAD_WORD, "", "", _VLAN_TAG),
+        (Op.IF_EQUAL, "", "drop", 0),
+        (Op.LOAD_WORD, "", "", _PROTOCOL),
+        (Op.IF_EQUAL, "arp", "", ETH_ARP),
+        (Op.IF_EQUAL, "", "drop", _IPV6),
+        (Op.LOAD_BYTE, "", "", 6),
+        (Op.IF_EQUAL, "", "drop", socket.IPPROTO_ICMPV6),
+        (Op.LOAD_BYTE, "", "", 40),
+        (Op.IF_EQUAL, "pass", "drop", _ADVERTISEMENT),
         "arp",
-        (_LOAD_HALF, "", "", 6),
-        (_JUMP_IF_EQUAL, "pass", "drop", ARP_REPLY),
+        (Op.LOAD_HALF, "", "", 6),
+        (Op.IF_EQUAL, "pass", "drop", ARP_REPLY),
     ]
 )
 """A filter for answers to the interface's own MAC, without those for a VLAN on top of it."""

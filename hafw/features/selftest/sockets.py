@@ -19,7 +19,7 @@ from hafw.features.selftest.core import PacketTapped, SendDatagram, SendProbe, T
 from hafw.features.selftest.wire import MESSAGE_BYTES_MAX, SMALL_BYTES, TICKET, TICKET_OFFSETS
 from hafw.kernel import uapi
 from hafw.kernel.device_list import index_of
-from hafw.kernel.socket_filter import Line, assemble, attach_filter
+from hafw.kernel.socket_filter import Line, Op, assemble, attach_filter
 from hafw.kernel.sysctl import has_ipv6
 from hafw.kernel.tap import count_drops
 
@@ -29,17 +29,15 @@ _ETH_P_ALL = 3
 _ETHERTYPES = {4: 0x0800, 6: 0x86DD}
 _UDP_HEADER_BYTES = 8
 _IP_PKTINFO = 8
-_LOAD_WORD = 0x20
-_JUMP_IF_EQUAL = 0x15
 
 
 def ticket_filter(tickets: Collection[int], *offsets: int) -> bytes:
     """Return a socket filter that passes packets with one of the tickets at one of the offsets."""
     lines: list[Line | str] = []
     for offset in offsets:
-        lines.append((_LOAD_WORD, "", "", offset))
-        lines += [(_JUMP_IF_EQUAL, "pass", "", ticket) for ticket in tickets]
-    return assemble([*lines, (_JUMP_IF_EQUAL, "drop", "drop", 0)])
+        lines.append((Op.LOAD_WORD, "", "", offset))
+        lines += [(Op.IF_EQUAL, "pass", "", ticket) for ticket in tickets]
+    return assemble([*lines, (Op.IF_EQUAL, "drop", "drop", 0)])
 
 
 def _queued(sock: socket.socket, size: int) -> Iterator[tuple[bytes, Any]]:

@@ -50,7 +50,7 @@ from hafw.features.services.probe_wire import (
     parse_dns_response,
 )
 from hafw.kernel.device_list import has_carrier, read_devices
-from hafw.kernel.socket_filter import assemble
+from hafw.kernel.socket_filter import Op, assemble
 from hafw.kernel.tap import open_global_tap
 
 FIRST_ANSWER_S = 3.0
@@ -66,14 +66,12 @@ _PACKETS_PER_READ = 256
 _IP_PKTINFO = 8
 _ETH_P_IP = 0x0800
 _XID_PREFIX = 0x6877
-_LOAD_HALF = 0x28
-_IF_EQUAL = 0x15
 _ANSWER_FILTER = assemble(
     [
-        (_LOAD_HALF, "", "", DHCP_AT - 8),
-        (_IF_EQUAL, "", "drop", DHCP_SERVER_PORT),
-        (_LOAD_HALF, "", "", DHCP_AT + 4),
-        (_IF_EQUAL, "pass", "drop", _XID_PREFIX),
+        (Op.LOAD_HALF, "", "", DHCP_AT - 8),
+        (Op.IF_EQUAL, "", "drop", DHCP_SERVER_PORT),
+        (Op.LOAD_HALF, "", "", DHCP_AT + 4),
+        (Op.IF_EQUAL, "pass", "drop", _XID_PREFIX),
     ]
 )
 """The filter for frames from a DHCP server's port that have one of our transaction IDs."""

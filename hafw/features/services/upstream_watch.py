@@ -27,7 +27,7 @@ from hafw.features.services.upstream_check import (
     is_exchanged_with,
     is_failure,
 )
-from hafw.kernel.socket_filter import Line, assemble
+from hafw.kernel.socket_filter import Line, Op, assemble
 from hafw.kernel.tap import open_global_tap
 from hafw.runtime.component import (
     ON_TICK,
@@ -43,10 +43,6 @@ SEARCH_S = 30.0
 """How often dnsmasq's processes are looked up, while those that were found still run."""
 _PACKETS_MAX = 512
 _PACKET_BYTES = 320
-_LOAD_WORD = 0x20
-_LOAD_HALF = 0x28
-_IF_EQUAL = 0x15
-_RETURN = 0x06
 
 
 class UpstreamWatch(Reconciler):
@@ -154,11 +150,11 @@ def _filter(servers: Collection[Server]) -> bytes:
         for address_at, port_at in ((layout.source, 0), (layout.destination, 2)):
             other = f"other {len(lines)}"
             lines += [
-                (_LOAD_WORD, "", "", address_at + len(address.packed) - 4),
-                (_IF_EQUAL, "", other, int.from_bytes(address.packed[-4:])),
-                (_LOAD_HALF, "", "", layout.udp + port_at),
-                (_IF_EQUAL, "", other, port),
-                (_RETURN, "", "", _PACKET_BYTES),
+                (Op.LOAD_WORD, "", "", address_at + len(address.packed) - 4),
+                (Op.IF_EQUAL, "", other, int.from_bytes(address.packed[-4:])),
+                (Op.LOAD_HALF, "", "", layout.udp + port_at),
+                (Op.IF_EQUAL, "", other, port),
+                (Op.RETURN, "", "", _PACKET_BYTES),
                 other,
             ]
-    return assemble([*lines, (_RETURN, "", "", 0)])
+    return assemble([*lines, (Op.RETURN, "", "", 0)])

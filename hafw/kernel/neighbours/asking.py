@@ -42,7 +42,7 @@ from hafw.config.attraction.model import eui64_link_local
 from hafw.config.model import ClusterConfig
 from hafw.kernel import netlink, rtnetlink, uapi
 from hafw.kernel.device_list import index_of
-from hafw.kernel.socket_filter import assemble
+from hafw.kernel.socket_filter import Op, assemble
 from hafw.kernel.tap import count_drops, open_tap
 
 QUIET_S = 2.5
@@ -52,17 +52,14 @@ RETRY_S = 10.0
 READS_MAX = 64
 """More frames than fit into a tap."""
 
-_LOAD_WORD = 0x20
-_LOAD_HALF = 0x28
-_IF_EQUAL = 0x15
 _PROBES_AND_REPLIES = assemble(
     [
-        (_LOAD_HALF, "", "", ARP_OPERATION),
-        (_IF_EQUAL, "pass", "", ARP_REPLY),
-        (_LOAD_WORD, "", "", ARP_SENDER),
-        (_IF_EQUAL, "", "drop", 0),
-        (_LOAD_HALF, "", "", ARP_MARK),
-        (_IF_EQUAL, "drop", "pass", int.from_bytes(MAGIC)),
+        (Op.LOAD_HALF, "", "", ARP_OPERATION),
+        (Op.IF_EQUAL, "pass", "", ARP_REPLY),
+        (Op.LOAD_WORD, "", "", ARP_SENDER),
+        (Op.IF_EQUAL, "", "drop", 0),
+        (Op.LOAD_HALF, "", "", ARP_MARK),
+        (Op.IF_EQUAL, "drop", "pass", int.from_bytes(MAGIC)),
     ]
 )
 """A filter for ARP replies, and for the ARP probes of others than gateways."""

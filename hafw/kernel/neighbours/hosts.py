@@ -28,7 +28,7 @@ from hafw.base.frames import (
 from hafw.config.model import ClusterConfig
 from hafw.kernel import netlink, rtnetlink, uapi
 from hafw.kernel.neighbours.asking import segment_network
-from hafw.kernel.socket_filter import assemble
+from hafw.kernel.socket_filter import Op, assemble
 from hafw.kernel.tap import open_tap
 
 ASKED_MAX = 1024
@@ -41,24 +41,23 @@ _ETH_ALL = 3
 _ADVERTISEMENT = 136
 _ICMPV6_TYPE, _ROUTER_FLAG, _TARGET, _TARGET_END = 54, 58, 62, 78
 """Offsets in the frame of a neighbour advertisement."""
-_LOAD_HALF, _LOAD_BYTE, _IF_EQUAL = 0x28, 0x30, 0x15
 _ANSWERS = assemble(
     [
-        (_LOAD_HALF, "", "", 12),
-        (_IF_EQUAL, "pass", "", ETH_ARP),
-        (_IF_EQUAL, "", "drop", 0x86DD),
-        (_LOAD_BYTE, "", "", 20),
-        (_IF_EQUAL, "", "drop", socket.IPPROTO_ICMPV6),
-        (_LOAD_BYTE, "", "", _ICMPV6_TYPE),
-        (_IF_EQUAL, "pass", "drop", _ADVERTISEMENT),
+        (Op.LOAD_HALF, "", "", 12),
+        (Op.IF_EQUAL, "pass", "", ETH_ARP),
+        (Op.IF_EQUAL, "", "drop", 0x86DD),
+        (Op.LOAD_BYTE, "", "", 20),
+        (Op.IF_EQUAL, "", "drop", socket.IPPROTO_ICMPV6),
+        (Op.LOAD_BYTE, "", "", _ICMPV6_TYPE),
+        (Op.IF_EQUAL, "pass", "drop", _ADVERTISEMENT),
     ]
 )
 _ICMPV6 = assemble(
     [
-        (_LOAD_HALF, "", "", 12),
-        (_IF_EQUAL, "", "drop", 0x86DD),
-        (_LOAD_BYTE, "", "", 20),
-        (_IF_EQUAL, "pass", "drop", socket.IPPROTO_ICMPV6),
+        (Op.LOAD_HALF, "", "", 12),
+        (Op.IF_EQUAL, "", "drop", 0x86DD),
+        (Op.LOAD_BYTE, "", "", 20),
+        (Op.IF_EQUAL, "pass", "drop", socket.IPPROTO_ICMPV6),
     ]
 )
 _SOURCE, _SOURCE_END = 22, 38

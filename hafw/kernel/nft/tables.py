@@ -12,7 +12,7 @@ from contextlib import nullcontext
 from hafw.base.errors import KernelError
 from hafw.kernel import netlink, uapi
 from hafw.kernel.netlink import attributes, dump_nftables, text
-from hafw.kernel.socket_filter import assemble
+from hafw.kernel.socket_filter import Op, assemble
 
 OWN_TABLES = ("hafw_policy", "hafw_state")
 """The inet tables of a policy. They are loaded in one transaction."""
@@ -32,11 +32,9 @@ FAMILIES = {
     uapi.NFPROTO_BRIDGE: "bridge",
     uapi.NFPROTO_IPV6: "ip6",
 }
-_LOAD_HALF = 0x28
-_IF_EQUAL = 0x15
 _NEWGEN = socket.htons(netlink.NFTABLES | uapi.NFT_MSG_NEWGEN)
 """The type of the datagram that ends a transaction. BPF loads numbers in network byte order."""
-_TRANSACTION_FILTER = assemble([(_LOAD_HALF, "", "", 4), (_IF_EQUAL, "pass", "drop", _NEWGEN)])
+_TRANSACTION_FILTER = assemble([(Op.LOAD_HALF, "", "", 4), (Op.IF_EQUAL, "pass", "drop", _NEWGEN)])
 
 
 def open_transaction_socket() -> socket.socket:

@@ -28,7 +28,7 @@ from pathlib import Path
 from hafw.base.checksum import checksum
 from hafw.config.daemon_main import load_cluster
 from hafw.config.model import ClusterConfig
-from hafw.kernel.socket_filter import assemble
+from hafw.kernel.socket_filter import Op, assemble
 from hafw.lab.checkers.injection import SequenceInjector
 from hafw.lab.namespaces import call_in
 from hafw.lab.probes.loop import Loop
@@ -45,23 +45,20 @@ _PAYLOAD = struct.Struct("!4sIIIQQ")
 _ETH_P_IP = 0x0800
 _ETH_P_IPV6 = 0x86DD
 
-_LDH = 0x28
-_LDB = 0x30
-_JEQ = 0x15
 _FILTER = assemble(
     [
-        (_LDH, "", "", 12),
-        (_JEQ, "", "not v4", _ETH_P_IP),
-        (_LDB, "", "", 14 + 9),
-        (_JEQ, "", "drop", socket.IPPROTO_UDP),
-        (_LDH, "", "", 14 + 20 + 2),
-        (_JEQ, "pass", "drop", MARKED_PORT),
+        (Op.LOAD_HALF, "", "", 12),
+        (Op.IF_EQUAL, "", "not v4", _ETH_P_IP),
+        (Op.LOAD_BYTE, "", "", 14 + 9),
+        (Op.IF_EQUAL, "", "drop", socket.IPPROTO_UDP),
+        (Op.LOAD_HALF, "", "", 14 + 20 + 2),
+        (Op.IF_EQUAL, "pass", "drop", MARKED_PORT),
         "not v4",
-        (_JEQ, "", "drop", _ETH_P_IPV6),
-        (_LDB, "", "", 14 + 6),
-        (_JEQ, "", "drop", socket.IPPROTO_UDP),
-        (_LDH, "", "", 14 + 40 + 2),
-        (_JEQ, "pass", "drop", MARKED_PORT),
+        (Op.IF_EQUAL, "", "drop", _ETH_P_IPV6),
+        (Op.LOAD_BYTE, "", "", 14 + 6),
+        (Op.IF_EQUAL, "", "drop", socket.IPPROTO_UDP),
+        (Op.LOAD_HALF, "", "", 14 + 40 + 2),
+        (Op.IF_EQUAL, "pass", "drop", MARKED_PORT),
     ]
 )
 
