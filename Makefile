@@ -111,30 +111,30 @@ docs: build/docs-venv/.installed ## the manual as a site, build/manual/index.htm
 # The tiers of CI, or of a PART of the gate (docs/internals/testing.md). A part need not have tests in each: pytest then exits with 5.
 PART := ci
 MAKE_ALL := env MAKEFLAGS= make --no-print-directory --keep-going
-LABS := $(addprefix --ignore=tests/,fuzz simulation unit platforms vm)
+LABS := $(addprefix tests/,ansible browser integration packaging)
 runs = -m "runs(part='$(PART)', tier='$(1)')"
+marked = $(call runs,$(1)) $$(grep -rlF --include='test_*.py' pytest.mark.$(1) $(LABS) | sort)
 workers = $(BIN)/pytest --tx '$(1)*popen//python=tests/world' --dist $(2) --no-loadscope-reorder
-TIER_quick = $(call workers,3,loadfile) $(call runs,quick)
-TIER_smoke = tests/world -m pytest $(call runs,smoke) $(LABS)
+TIER_quick = $(call workers,3,loadfile) $(call marked,quick) tests/simulation tests/unit
+TIER_smoke = tests/world -m pytest $(call marked,smoke)
 TIER_computing = tests/idle $(call workers,2,loadfile) $(call runs,system) --timeout 3600 tests/fuzz tests/simulation
-TIER_slow = $(call workers,2,loadfile) $(call runs,system) tests/unit
-TIER_online = tests/world --online -m pytest $(call runs,online) $(LABS)
+TIER_slow = tests/world -m pytest $(call runs,system) tests/unit
+TIER_online = tests/world --online -m pytest $(call marked,online)
 TIER_parallel = $(call workers,3,loadgroup) $(call runs,system) $(LABS)
-TIER_timed = $(call workers,2,loadgroup) $(call runs,timed) $(LABS)
-TIER_alone = tests/world --online -m pytest $(call runs,alone) $(LABS)
+TIER_timed = $(call workers,2,loadgroup) $(call marked,timed)
+TIER_alone = tests/world --online -m pytest $(call marked,alone)
 tier-%:
 	$(TIER_$*) --quiet --durations 10 $(if $(filter-out ci,$(PART)),|| [ $$? = 5 ])
-tiers-without-labs:
-	@$(MAKE_ALL) -j2 --output-sync tier-online tier-slow
-tiers-in-front:
-	+@$(MAKE_ALL) tiers-without-labs tier-parallel tier-timed
+previous-release:
+	$(BIN)/python -c 'from tests.support.earlier_release import built_tree; built_tree()'
+# The tier parallel often waits, so the others run beside it, one after the other.
 tiers-shared:
-	@$(MAKE_ALL) -j2 --output-sync tier-computing tiers-in-front
+	@$(MAKE_ALL) -j2 --output-sync tier-parallel tier-slow tier-online previous-release tier-computing
 
 test: install ## unit tests, simulations, quick kernel tests and one lab (5 minutes)
 	@$(MAKE_ALL) tier-quick tier-smoke
 test-system: install-ci ## the other tests that CI runs
-	@$(MAKE_ALL) tiers-shared tier-alone
+	@$(MAKE_ALL) tiers-shared tier-timed tier-alone
 planted-test: install ## require that a test of CI catches each planted mistake
 	$(BIN)/python -m tests.planted
 api-fuzz: install build/schemathesis-venv/.installed

@@ -18,6 +18,7 @@ pytest_plugins = [
     "tests.support.host_stalls",
     "tests.support.lab_lock",
     "tests.support.markers",
+    "tests.support.memory_files",
 ]
 settings.register_profile("hafw", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("hafw")

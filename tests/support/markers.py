@@ -12,6 +12,8 @@ CI = "ci"
 SOAK = "soak"
 QUICK_DIRECTORIES = ("tests/simulation/", "tests/unit/")
 """Here a test without a marker is in the tier `quick`, and elsewhere in the tier `system`."""
+WITHOUT_LABS = ("tests/fuzz/", *QUICK_DIRECTORIES)
+"""The directories that the gate and the tiers for labs do not collect."""
 
 
 def markers_of(item):

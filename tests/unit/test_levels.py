@@ -11,7 +11,7 @@ import pytest
 
 from hafw.config.sections import LeaseConfig
 from tests.planted import MISTAKES
-from tests.support.markers import CI, SOAK
+from tests.support.markers import CI, SOAK, WITHOUT_LABS
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.system
@@ -61,8 +61,6 @@ FEATURES = {
 """For each feature, a file of real tests, of which CI must run at least one."""
 MACHINES = ("tests/platforms/", "tests/vm/")
 """The directories that have targets of their own, because they need a release or a machine."""
-WITHOUT_LABS = ("tests/fuzz/", "tests/simulation/", "tests/unit/")
-"""The directories that the gate and the tiers for labs do not collect."""
 COLLECT = """
 import json, pathlib, sys, pytest
 
@@ -138,6 +136,18 @@ def test_ci_and_the_gate_run_the_tier_of_each_of_their_tests(collected):
             assert test.tier in tiers_that_collect(test), test.name
 
 
+def test_the_makefile_finds_the_file_of_each_test_in_a_lab(collected):
+    """To save time, the small tiers collect only the files that name their marker."""
+    directories = tuple(make("--eval=show: ; @echo $(LABS:=/)", "show").split())
+    for test in collected:
+        if test.part == SOAK or test.name.startswith(WITHOUT_LABS + MACHINES):
+            continue
+        assert test.name.startswith(directories), test.name
+        if test.tier != "system":
+            source = (ROOT / test.name.partition("::")[0]).read_text()
+            assert f"pytest.mark.{test.tier}" in source, test.name
+
+
 def test_a_test_that_needs_both_the_network_and_a_quiet_machine_runs_alone(collected):
     both = [test for test in collected if {"online", "timed"} <= set(test.markers)]
     assert [test.name for test in both if test.part != SOAK and test.tier != "alone"] == []
@@ -188,5 +198,5 @@ def test_in_order(seen, number):
 def test_tests_that_share_a_fixture_run_in_one_worker(tmp_path):
     (tmp_path / "test_sharing.py").write_text(SHARING)
     workers = ["--tx", "2*popen", "--dist", "loadgroup", "-p", "tests.support.markers"]
-    command = [sys.executable, "-m", "pytest", "-q", *workers]
+    command = [sys.executable, "-m", "pytest", "-q", f"--basetemp={tmp_path}/base", *workers]
     subprocess.run(command, cwd=tmp_path, env=os.environ | {"PYTHONPATH": str(ROOT)}, check=True)
