@@ -125,11 +125,9 @@ TIER_timed = $(call workers,2,loadgroup) $(call marked,timed)
 TIER_alone = tests/world --online -m pytest $(call marked,alone)
 tier-%:
 	$(TIER_$*) --quiet --durations 10 $(if $(filter-out ci,$(PART)),|| [ $$? = 5 ])
-previous-release:
-	$(BIN)/python -c 'from tests.support.earlier_release import built_tree; built_tree()'
 # The tier parallel often waits, so the others run beside it, one after the other.
 tiers-shared:
-	@$(MAKE_ALL) -j2 --output-sync tier-parallel tier-slow tier-online previous-release tier-computing
+	@$(MAKE_ALL) -j2 --output-sync tier-parallel tier-slow tier-online tier-computing
 
 test: install ## unit tests, simulations, quick kernel tests and one lab (5 minutes)
 	@$(MAKE_ALL) tier-quick tier-smoke

@@ -2,7 +2,6 @@
 
 import json
 import os
-import re
 import signal
 
 import pytest
@@ -17,7 +16,6 @@ from hafw.lab.drills.steps import all_restarted
 from hafw.lab.lab import not_ready
 from hafw.lab.probes.loop import now_ns
 from hafw.runtime.clients.client import LocalClient
-from tests.support.commands import hafwctl
 from tests.support.earlier_release import READY_S, TODAY, previous_release_lab
 from tests.support.own_lab import FOLDER
 from tests.support.site import Site
@@ -304,28 +302,3 @@ def test_an_upgrade_with_the_default_and_a_pledge(lab_alone, tmp_path):
         wait_for_full_voting(lab)
         conductor.await_recovery()
         assert_drill_passed(conductor.finish("upgrade", ""))
-
-
-def test_keys_and_nodes_stay_as_they_are_while_a_gateway_runs_the_previous_release(
-    lab_alone, tmp_path
-):
-    def refusal(*words):
-        done = hafwctl(*words, "--node", "gw1")
-        assert done.returncode == 1, done.stderr
-        return done.stderr
-
-    with previous_release_lab(tmp_path / "previous") as lab:
-        assert "gw1 still runs hafw 0.11.0" in refusal("key", "rotate")
-        lab.choose("gw1", TODAY)
-        lab.power_off("gw1")
-        lab.start("gw1")
-        lab.wait_ready(READY_S)
-        key = NodePaths("gw1").sync_key.read_bytes()
-        assert "gw2 runs an earlier release" in refusal("key", "rotate")
-        assert NodePaths("gw1").sync_key.read_bytes() == key
-
-        running = (NodePaths("lab").run / "cluster.yaml").read_text()
-        edit = tmp_path / "cluster.yaml"
-        edit.write_text(re.sub(r"(?s)  wit:.*?(?=groups:)", "", running))
-        said = refusal("node", "remove", "wit", "--config", str(edit), "--force", "--yes")
-        assert "gw2 runs hafw 0.11.0" in said

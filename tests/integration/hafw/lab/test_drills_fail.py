@@ -52,6 +52,7 @@ def nothing_left():
     )
 
 
+@pytest.mark.alone  # It waits for 10 s of idle CPU time, which takes minutes beside another lab.
 def test_without_sync_tcp_flows_are_lost(tmp_path):
     result, words = failed(tmp_path, "power-cut", "--variant", "heal", "--without", "sync")
     lost = {(probe["name"], probe["family"]) for probe in result["probes"] if probe["lost"]}

@@ -94,6 +94,7 @@ def test_three_bare_machines_become_a_tested_cluster(machines):
     gw2.says("nothing was changed; --force replaces what is there")
 
 
+@pytest.mark.gate("setup")
 def test_the_move_is_tried_if_the_other_gateway_is_active(machines):
     gw1, gw2, wit = machines
     setup = gw1.hafwctl("setup", *FLAGS)
