@@ -125,7 +125,6 @@ TIER_timed = $(call workers,2,loadgroup) $(call marked,timed)
 TIER_alone = tests/world --online -m pytest $(call marked,alone)
 tier-%:
 	$(TIER_$*) --quiet --durations 10 $(if $(filter-out ci,$(PART)),|| [ $$? = 5 ])
-# The tier parallel often waits, so the others run beside it, one after the other.
 tiers-shared:
 	@$(MAKE_ALL) -j2 --output-sync tier-parallel tier-slow tier-online tier-computing
 
