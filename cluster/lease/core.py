@@ -550,11 +550,11 @@ class LeaseCore:
             peer.files_changed_ns = now_ns
             view.on_files_changed(now_ns)
         known_pledge = peer.pledge
-        known_wish = peer.report.wanted
+        known_target = peer.report.wanted
         if not peer.take(beat, seq, now_ns):
             view.counters["beats_overtaken"] += 1
             return
-        if beat.report.wanted != known_wish:
+        if beat.report.wanted != known_target:
             view.agree_on_length(now_ns)
         view.flaps.on_heartbeat(peer, now_ns)
         view.want_era(beat.era)

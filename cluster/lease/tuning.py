@@ -173,7 +173,7 @@ class LeaseLength:
         self.heavy_until_ns = 0
         """Until when heavy work is expected to delay this node's loop."""
         self.node = params.node_id
-        """The node whose wish is `reason`."""
+        """The node that wants `reason`."""
         limit = LeaseLimit.SILENCE if params.two_node else LeaseLimit.GIVEN
         self.reason = WantedLease(params.lease_ns // NS_PER_MS, limit)
         self._observes_from_ns = now_ns + params.restart_wait_ns
@@ -196,20 +196,20 @@ class LeaseLength:
         self.tuner.observe(delay_ns, now_ns)
         return self.tuner.wanted.lease_ms > lease_ms
 
-    def agree(self, wishes: Mapping[int, WantedLease | None]) -> None:
-        """Use the longest of these nodes' wishes. None is the wish for fixed timers."""
+    def agree(self, targets: Mapping[int, WantedLease | None]) -> None:
+        """Use the longest of the leases that these nodes want. None stands for fixed timers."""
         params = self._params
         fixed = WantedLease(params.lease_ns // NS_PER_MS, LeaseLimit.PEER)
-        fixed_nodes = [node for node, wish in wishes.items() if wish is None]
+        fixed_nodes = [node for node, target in targets.items() if target is None]
         if fixed_nodes:
             self.node = min(fixed_nodes)
         else:
-            self.node = max(wishes, key=lambda node: _weight(wishes[node] or fixed))
-        self.reason = wishes[self.node] or fixed
+            self.node = max(targets, key=lambda node: _weight(targets[node] or fixed))
+        self.reason = targets[self.node] or fixed
         lease_ns = max(self.reason.lease_ms, STEPS_MS[0]) * NS_PER_MS
         self.tuned_ns = min(lease_ns, params.lease_ns_max)
 
 
-def _weight(wish: WantedLease) -> tuple[int, bool]:
-    """Return the key by which the longest wish is found. Of equal ones, a lasting one counts."""
-    return wish.lease_ms, wish.limit != LeaseLimit.SHORTENING
+def _weight(target: WantedLease) -> tuple[int, bool]:
+    """Return the key by which the longest target is found. Of equal ones, a lasting one counts."""
+    return target.lease_ms, target.limit != LeaseLimit.SHORTENING

@@ -187,7 +187,7 @@ ALL_PATHS_LEASES = 10
 """For how many leases all paths stay in use, even after contact returns: the fault may recur."""
 UNHEARD_NS = 3_000_000_000
 """The age that a peer's last heartbeat may reach in the steady state, where they are rare."""
-WISH_NS = 60_000_000_000
+WANTED_NS = 60_000_000_000
 """For how long the lease that a peer wants still counts after the peer has fallen silent."""
 BEACONS_STALE = 3
 """After this many missed beacons of hafw-syncd, this node counts as unsynced."""
@@ -547,7 +547,7 @@ class NodeView:
             self.observe_delay(away_ns, now_ns, at_rest=True)
 
     def review_length(self, now_ns: int, *, rests: bool) -> None:
-        """Take the present round trips and wishes into account, once per heartbeat."""
+        """Take the round trips and the wanted leases into account, once per heartbeat."""
         if self.length.tuner is None:
             return
         voters = self._voting_peers(now_ns) if self.params.gateway else []
@@ -556,23 +556,25 @@ class NodeView:
         self.agree_on_length(now_ns)
 
     def agree_on_length(self, now_ns: int) -> None:
-        """Choose the lease from the nodes' wishes.
+        """Choose the lease from those that the nodes want.
 
-        A stalled witness costs no lease while the gateways are a majority. Its wish then counts
-        only if it is for fixed timers.
+        A stalled witness costs no lease while the gateways are a majority. It then counts
+        only if its timers are fixed.
         """
         if self.length.tuner is None:
             return
         own = self.params.node_id
-        wishes: dict[int, WantedLease | None] = {own: self.length.tuner.wanted}
+        targets: dict[int, WantedLease | None] = {own: self.length.tuner.wanted}
         for node, peer in self.peers.items():
-            if peer.beat is not None and now_ns - peer.heard_ns < WISH_NS:
-                wishes[node] = peer.report.wanted
+            if peer.beat is not None and now_ns - peer.heard_ns < WANTED_NS:
+                targets[node] = peer.report.wanted
         gateways = {node for group in self.params.groups for node in group.order}
         voting = {own} | {peer.node_id for peer in self._voting_peers(now_ns)}
         if len(voting & gateways) >= self.majority:
-            wishes = {node: wish for node, wish in wishes.items() if node in gateways or not wish}
-        self.length.agree(wishes)
+            targets = {
+                node: target for node, target in targets.items() if node in gateways or not target
+            }
+        self.length.agree(targets)
 
     def lease_asked_ns(self, now_ns: int, *, opened: bool) -> int:
         """Return the lease duration to request: the maximum during heavy work, else the usual.

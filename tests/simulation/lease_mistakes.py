@@ -446,7 +446,7 @@ def _promises_fixed_length(self, sender, ask, propose=Acceptor.propose, **argume
     return propose(self, sender, fixed, **arguments)
 
 
-def _keeps_own_wish(self, _wishes, agree=LeaseLength.agree):
+def _keeps_own_target(self, _targets, agree=LeaseLength.agree):
     agree(self, {self._params.node_id: self.tuner.wanted})
 
 
@@ -519,7 +519,7 @@ def planted(mistake, world=None):
         "pulse_without_majority": (SteadyState, "_order", _order_with(votes_needed=1)),
         "pulses_forgotten": (Acceptor, "extend", lambda *_: None),
         "own_length_promised": (Acceptor, "propose", _promises_fixed_length),
-        "pulse_length_unagreed": (LeaseLength, "agree", _keeps_own_wish),
+        "pulse_length_unagreed": (LeaseLength, "agree", _keeps_own_target),
         **two_node_mistakes.PATCHES,
     }
     with ExitStack() as stack:

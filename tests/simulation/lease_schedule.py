@@ -63,7 +63,7 @@ from tests.simulation.lease_node import (
     TUNED_NS_MAX,
     ViolationError,
 )
-from tests.simulation.lease_world import DrawnWish
+from tests.simulation.lease_world import DrawnTarget
 from tests.simulation.runs import Simulation
 from tests.simulation.situations import print_situations
 
@@ -160,7 +160,7 @@ REST_NS = 12 * HEARTBEAT_NS
 TUNED_SHARE = 0.5
 TUNED_PULSES_SHARE = 0.6
 """The share of schedules in which the nodes want arbitrary leases, and of those with pulses."""
-WISH_GAP_NS = 3 * LEASE_NS
+TARGET_GAP_NS = 3 * LEASE_NS
 """The mean time after which some node wants another lease."""
 DAMPING = DampingParams(losses=2, quiet_ns=2 * LEASE_NS, quiet_ns_max=8 * LEASE_NS)
 """Damping for half of the schedules, short enough to take effect within one."""
@@ -181,8 +181,8 @@ class Schedule(Courses):
 
         `tuned` says whether the length of leases changes. Without it, the seed decides.
         """
-        self.wish_rng = Random(f"wishes {seed}")
-        is_drawn = self.wish_rng.random() < TUNED_SHARE and not focus
+        self.target_rng = Random(f"wishes {seed}")
+        is_drawn = self.target_rng.random() < TUNED_SHARE and not focus
         self.tuned = (is_drawn or focus in TUNED_FOCUS) if tuned is None else tuned
         self.rng = rng = Random(seed)
         self.extra_rng = Random(f"configuration {seed}")
@@ -263,7 +263,7 @@ class Schedule(Courses):
         while (at := at + 1 + int(self.rng.expovariate(1 / self.gap_ns))) < until:
             world.at(at, self.rng.choice(self.kinds))
         if self.tuned:
-            self._draw_wishes(until)
+            self._draw_targets(until)
         world.every(world.heartbeat_ns // 5, until, world.look)
         world.run(until)
         well = self._mend()
@@ -272,20 +272,20 @@ class Schedule(Courses):
             self._voting_settles()
         return world
 
-    def _draw_wishes(self, until):
+    def _draw_targets(self, until):
         """Let the nodes want arbitrary leases at arbitrary times, and short ones in the end."""
-        world, rng = self.world, self.wish_rng
+        world, rng = self.world, self.target_rng
 
         def draw():
-            """Return a length. The longest wish counts, so most are below the fixed lease."""
+            """Return a length. The longest target counts, so most are below the fixed lease."""
             return rng.randint(20, (LEASE_NS if rng.random() < 0.8 else TUNED_NS_MAX) // MS)
 
-        world.wishes = {node: DrawnWish(draw()) for node in world.nodes}
+        world.targets = {node: DrawnTarget(draw()) for node in world.nodes}
         at = 0
-        while (at := at + int(rng.expovariate(1 / WISH_GAP_NS))) < until:
-            world.at(at, partial(world.wishes[rng.choice(world.everybody)].want, draw()))
-        for wish in world.wishes.values():
-            world.at(until, partial(wish.want, rng.randint(20, LEASE_NS // MS)))
+        while (at := at + int(rng.expovariate(1 / TARGET_GAP_NS))) < until:
+            world.at(at, partial(world.targets[rng.choice(world.everybody)].want, draw()))
+        for target in world.targets.values():
+            world.at(until, partial(target.want, rng.randint(20, LEASE_NS // MS)))
 
     def _longer_ns(self):
         """Return by how much the longest lease and the restart wait exceed the usual ones."""

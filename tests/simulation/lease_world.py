@@ -52,7 +52,7 @@ from tests.simulation.lease_node import (
 )
 
 
-class DrawnWish:
+class DrawnTarget:
     """A replacement for a node's `LeaseTuner` that wants whatever the schedule says."""
 
     def __init__(self, lease_ms):
@@ -80,8 +80,8 @@ class World(Engine):
     """Whether each peer gets a heartbeat of its own."""
     pledges = None
     """The settings for pledged votes, for the nodes that start from now on."""
-    wishes = None
-    """A `DrawnWish` for each node, or None if the nodes choose their wishes themselves."""
+    targets = None
+    """A `DrawnTarget` for each node, or None if the nodes choose their targets themselves."""
     no_restart_wait = False
     loss_of_voters_unnoticed = False
 
@@ -127,8 +127,8 @@ class World(Engine):
         node.core = LeaseCore(
             params, era=era, era_durable=durable, rng=seed, now_ns=now_ns, record=record
         )
-        if self.wishes is not None and params.is_tuned:
-            node.core.view.length.tuner = self.wishes[node.id]
+        if self.targets is not None and params.is_tuned:
+            node.core.view.length.tuner = self.targets[node.id]
         if self.no_restart_wait:
             node.core.view.votes_from_ns = now_ns
         if self.pulses:

@@ -151,8 +151,8 @@ def test_the_start_heavy_work_and_busy_times_excuse_a_delay():
     assert length.observe(200 * MS, HOUR, at_rest=False)
 
 
-@pytest.mark.parametrize(("wish_ms", "used_ms"), [(0, 20), (300, 300), (60_000, 1000)])
-def test_a_peers_wish_stays_between_floor_and_ceiling(wish_ms, used_ms):
+@pytest.mark.parametrize(("target_ms", "used_ms"), [(0, 20), (300, 300), (60_000, 1000)])
+def test_a_peers_target_stays_between_floor_and_ceiling(target_ms, used_ms):
     length = LeaseLength(PARAMS, None, 0)
-    length.agree({2: WantedLease(wish_ms, "new")})
+    length.agree({2: WantedLease(target_ms, "new")})
     assert length.tuned_ns == used_ms * MS
