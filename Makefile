@@ -80,7 +80,7 @@ $(addprefix $(VENV)/.,$(PEERS:+=)): $(VENV)/.%: $(VENV)/.created
 	@touch $@
 
 # The programs that the manual shows. Only fetched: the tests install them in copies of this machine, which may lack systemd.
-PROGRAMS := bind9 bird2 busybox charon-systemd dhcpcd-base dnsmasq frr haproxy isc-dhcp-server kea-dhcp4-server libcharon-extra-plugins libstrongswan-standard-plugins openvpn radvd strongswan-swanctl tayga unbound
+PROGRAMS := bind9 bird2 busybox charon-systemd ddclient dhcpcd-base dnsmasq frr haproxy isc-dhcp-server kea-dhcp4-server libcharon-extra-plugins libstrongswan-standard-plugins openvpn radvd strongswan-swanctl tayga unbound
 $(VENV)/.programs: $(VENV)/.created Makefile
 	@debian/packages download $(VENV)/programs $(PROGRAMS:=+) $(if $(wildcard /lib/systemd/systemd),,systemd+)
 	@touch $@

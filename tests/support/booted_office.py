@@ -22,7 +22,8 @@ PROGRAMS = Path(sys.prefix) / "programs"
 PACKAGES = f"""
 printf '#!/bin/sh\\nexit 101\\n' >/usr/sbin/policy-rc.d; chmod +x /usr/sbin/policy-rc.d
 export DEBIAN_FRONTEND=noninteractive
-packages=$(ls {PROGRAMS}/*.deb | grep -E '/(busybox|dnsmasq|radvd|runit-helper|(lib)?systemd)')
+wanted='busybox|ddclient|dnsmasq|radvd|runit-helper|(lib)?perl|(lib)?systemd'
+packages=$(ls {PROGRAMS}/*.deb | grep -E "/($wanted)")
 dpkg --no-triggers --force-depends --install $packages >/dev/null
 [ -e /usr/bin/wireguard-go ] || ln -s wireguard /usr/bin/wireguard-go
 """
@@ -92,7 +93,8 @@ def write_file(host, path, text):
 def follow(host, page, heading, words=None):
     """Write the files and type the commands of one section of the manual, in its order.
 
-    `words` replaces placeholders. Returns the blocks that belong on another machine, by name.
+    `words` replaces placeholders. Returns the blocks that belong on another machine, by name, and
+    what the last commands have printed as `output`.
     """
     section = sections_of((ROOT / "docs" / page).read_text())[heading]
     for placeholder, word in (words or {}).items():
@@ -100,7 +102,7 @@ def follow(host, page, heading, words=None):
     others = {}
     for kind, name, text in code_blocks(section):
         if kind == "sh":
-            host.run(text)
+            others["output"] = host.run(text)
         elif kind == "yaml":
             yaml = YAML(typ="safe")
             yaml.representer.sort_base_mapping_type_on_output = False

@@ -32,14 +32,27 @@ def policy() -> None:
 @policy.command()
 @click.argument("revision", required=False, type=click.IntRange(0, 1 << 32))
 @click.option("--text", is_flag=True, help="Print the policy.yaml in force.")
+@click.option(
+    "--counters", is_flag=True, help="List the rules and NAT entries with this gateway's counters."
+)
 @scope_options
 @format_option
 def show(
-    revision: int | None, text: bool, node: str | None, config_file: Path | None, fmt: str
+    revision: int | None,
+    text: bool,
+    counters: bool,
+    node: str | None,
+    config_file: Path | None,
+    fmt: str,
 ) -> None:
     """Show whether the policy is in force on this gateway, or print the text of REVISION."""
+    if counters and (text or revision is not None):
+        raise click.UsageError("--counters takes neither --text nor a revision")
     require_root()
     scope = find_scope(node, config_file)
+    if counters:
+        print_rows(_counter_rows(local_gateway(scope)), fmt)
+        return
     if text or revision is not None:
         texts = unpack(_read_pack(local_gateway(scope), revision))
         if fmt == "json":
@@ -64,10 +77,33 @@ def _for_people(row: PolicyRow) -> dict[str, object]:
     return {_HEADINGS.get(key, key): value for key, value in with_revision_number(row).items()}
 
 
+def _counter_rows(paths: NodePaths) -> list[dict[str, object]]:
+    """Return a row for each entry of the loaded policy. Raises HafwError."""
+    from hafw.node.web.rule_tables import read_entries
+    from hafw.runtime.clients.namespace import node_namespace
+
+    with node_namespace(paths.node, paths):
+        entries = read_entries(_loaded_pack(paths), "rules", "nat", "marks", "notrack")
+    return [
+        {
+            "rule": entry["rule"],
+            "packets": entry["packets"],
+            "bytes": entry["bytes"],
+            "text": "; ".join(f"{key}: {value}" for key, value in entry["settings"].items()),
+        }
+        for entry in entries
+    ]
+
+
 def _read_pack(paths: NodePaths, revision: int | None) -> bytes:
     """Return the policy of a revision, or for None the loaded one. Raises HafwError."""
     if revision is not None:
         return read_revision(paths, revision).policy
+    return _loaded_pack(paths).read_bytes()
+
+
+def _loaded_pack(paths: NodePaths) -> Path:
+    """Return the file with the loaded policy. Raises StateError."""
     if not paths.loaded_pack.exists():
         raise StateError(f"no policy was loaded on {paths.node}: hafwctl policy show")
-    return paths.loaded_pack.read_bytes()
+    return paths.loaded_pack

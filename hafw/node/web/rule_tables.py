@@ -32,9 +32,7 @@ def read_table(node: str, pack: Path, request: ReadTable) -> TableRows:
     if request.table == "nft":
         rows = list(_nft_rows(pack))
     else:
-        sources = Sources(pack)
-        document = parse_installed(sources.policy, sources.text(sources.policy))
-        rows = list(_yaml_rows(document, request.table, _read_counters()))
+        rows = read_entries(pack, request.table)
     # The search sees only redacted rows, so that it cannot be used to guess a secret.
     matching = [row for row in rows if _matches(row, request.words)]
     shown = matching[request.offset : request.offset + request.limit]
@@ -43,6 +41,14 @@ def read_table(node: str, pack: Path, request: ReadTable) -> TableRows:
             if len(value) > VALUE_CHARS_MAX:
                 row["settings"][key] = f"{value[:VALUE_CHARS_MAX]}…"
     return {"node": node, "total": len(rows), "matching": len(matching), "rows": shown}
+
+
+def read_entries(pack: Path, *tables: str) -> list[TableRow]:
+    """Return the entries of some tables of policy.yaml, with their counters. Raises HafwError."""
+    sources = Sources(pack)
+    document = parse_installed(sources.policy, sources.text(sources.policy))
+    counters = _read_counters()
+    return [row for table in tables for row in _yaml_rows(document, table, counters)]
 
 
 def _matches(row: TableRow, words: tuple[str, ...]) -> bool:

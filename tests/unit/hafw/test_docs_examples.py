@@ -75,7 +75,7 @@ def test_each_step_of_adding_a_vlan_leaves_valid_files(tmp_path):
     assert check(tmp_path, CLUSTER, merged(POLICY, rules))[1].problems, "the order matters"
 
 
-@pytest.mark.parametrize("page", ["dhcp-dns.md", "vpn.md"])
+@pytest.mark.parametrize("page", ["dhcp-dns.md", "vpn.md", "ipsec.md"])
 def test_each_step_of_a_guide_to_services_leaves_valid_files(page, tmp_path):
     text = (FOLDER / page).read_text()
     assert not re.search(r"hv\d", text), "setup chooses the VRID"

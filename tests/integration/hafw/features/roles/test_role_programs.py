@@ -129,7 +129,7 @@ def set_up(site):
     packages = f"""
         printf '#!/bin/sh\\nexit 101\\n' >/usr/sbin/policy-rc.d; chmod +x /usr/sbin/policy-rc.d
         export DEBIAN_FRONTEND=noninteractive
-        packages=$(ls {PROGRAMS}/*.deb | grep -vE '/(bind9|dns-root|kea|unbound)[^/]*$')
+        packages=$(ls {PROGRAMS}/*.deb | grep -vE '/(bind9|ddclient|dns-root|kea|unbound)[^/]*$')
         dpkg --no-triggers --force-depends --install $packages >/dev/null
         [ -e /usr/bin/wireguard-go ] || ln -s wireguard /usr/bin/wireguard-go
     """

@@ -1,10 +1,11 @@
-"""Build an office with DHCP, DNS and a VPN from the manual, on bare hosts under systemd.
+"""Build an office with DHCP, DNS, a VPN and more from the manual, on bare hosts under systemd.
 
 The tests build on each other and must run in order. The client has the printer, and the server has
 the laptops of two remote workers, each in a network namespace.
 """
 
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -16,6 +17,7 @@ from tests.support.waiting import wait_for
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(600), pytest.mark.gate("setup")]
 DHCP_GUIDE = "operating/dhcp-dns.md"
 VPN_GUIDE = "operating/vpn.md"
+ROUTES_GUIDE = "operating/static-routes.md"
 DNSMASQ = "/etc/dnsmasq.d/office.conf"
 WG0 = "/etc/wireguard/wg0.conf"
 SETUP = (
@@ -38,6 +40,30 @@ ip -n {name} link set eth0 up
 umask 077; wg genkey | tee /root/{name}.key | wg pubkey >/root/{name}.public
 """
 DNSMASQ_RUN = "systemctl show -P InvocationID dnsmasq"
+INNER_NETWORK = """
+ip address add 10.0.7.5/32 dev lo
+ip address add 2001:db8:0:7::5/128 dev lo
+ip netns add pc
+ip link add eth0 link lan0 netns pc type macvlan mode bridge
+ip -n pc link set eth0 up
+ip -n pc address add 192.0.2.50/24 dev eth0
+ip -n pc address add 2001:db8:1::50/64 dev eth0 nodad
+ip -n pc route add default via 192.0.2.254
+ip -n pc route add default via 2001:db8:1::fe
+"""
+"""The client is the inner router and a host behind it, and `pc` is another host on the LAN."""
+OUTSIDE = {"10.0.7.5": "198.51.100.10", "2001:db8:0:7::5": "2001:db8:2::10"}
+"""The server's address for each address of the host behind the inner router."""
+DNS_SERVICE = r"""
+mkdir -p /www/cgi-bin
+echo 203.0.113.1 >/www/address
+install /dev/stdin /www/cgi-bin/update <<'EOF'
+#!/bin/sh
+echo "$QUERY_STRING" >/www/published
+printf 'Content-Type: text/plain\r\n\r\ngood\n'
+EOF
+setsid -f busybox httpd -f -p 198.51.100.10:8080 -h /www >/dev/null 2>&1
+"""
 
 
 @pytest.fixture(scope="module")
@@ -215,6 +241,65 @@ def test_the_backup_restores_dhcp_dns_and_the_vpn(office):
         active.wait("hafwctl status", 60)
         active.run(f"hafwctl group move main {backup.name} --yes --wait 30")
         backup.wait("systemctl is-active dnsmasq")
+
+
+def active_and_backup(office):
+    """Wait until the cluster is healthy, and return the ACTIVE gateway and the BACKUP."""
+    office.hosts["gw1"].wait("hafwctl status", 60)
+    status = json.loads(office.hosts["gw1"].tried("hafwctl status --json").stdout)
+    active = status["groups"][0]["holder"]
+    return office.hosts[active], office.hosts["gw2" if active == "gw1" else "gw1"]
+
+
+def switch_over(office):
+    active, backup = active_and_backup(office)
+    active.run(f"hafwctl group move main {backup.name} --yes --wait 30")
+
+
+def test_dynamic_dns_has_the_address_of_the_active_gateway(office):
+    server = office.hosts["server"]
+    server.run(DNS_SERVICE)
+    words = {
+        "ssl=yes": "ssl=no",
+        "checkip.example.net": "198.51.100.10:8080/address",
+        "update.example.net": "198.51.100.10:8080, script=/cgi-bin/update",
+    }
+    active, backup = active_and_backup(office)
+    follow(backup, "operating/dynamic-dns.md", "Set up ddclient", words)
+    server.wait("grep -w 'office.example.org&myip=203.0.113.1' /www/published")
+    assert active.run("stat -c %a /etc/ddclient.conf").strip() == "600"
+    assert backup.tried("systemctl is-active ddclient").returncode
+
+    # The first gateway has sent the last address before, and must send it again.
+    for address in ("203.0.113.2", "203.0.113.1"):
+        server.run(f"echo {address} >/www/address")
+        switch_over(office)
+        server.wait(f"grep -w myip={address} /www/published")
+
+
+def test_a_static_route_works_on_both_gateways_and_its_rule_is_counted(office):
+    client = office.hosts["client"]
+    client.run(INNER_NETWORK)
+    active, backup = active_and_backup(office)
+    assert client.tried("ping -c1 -W1 -I 10.0.7.5 198.51.100.10").returncode
+    follow(active, ROUTES_GUIDE, "Add the route")
+    active.wait("hafwctl status --json | grep routes_lacking")
+    follow(backup, ROUTES_GUIDE, "Add the route")
+    assert client.tried("ip netns exec pc ping -c1 -W1 10.0.7.5").returncode
+    follow(active, ROUTES_GUIDE, "Reach the network from the LAN")
+
+    def packets(gateway):
+        """Return the counters of the guide's rule and of its NAT entry."""
+        shown = follow(gateway, "operating/policy.md", "See which rules are hit")["output"]
+        return re.findall(r"(?m)^\S+ +(\d+) .*destination: inner", shown)
+
+    for gateway in (active, backup):
+        assert packets(gateway) == ["0", "0"]
+        for inner, outside in OUTSIDE.items():
+            client.run(f"ping -c1 -W5 -I {inner} {outside}")
+            client.run(f"ip netns exec pc ping -c1 -W5 {inner}")
+        assert packets(gateway) == ["2", "2"]
+        switch_over(office)
 
 
 def test_removed_services_run_on_no_gateway(office):

@@ -19,7 +19,8 @@ PROGRAMS = Path(sys.prefix) / "programs"
 PACKAGES = f"""
     printf '#!/bin/sh\\nexit 101\\n' >/usr/sbin/policy-rc.d; chmod +x /usr/sbin/policy-rc.d
     export DEBIAN_FRONTEND=noninteractive
-    packages=$(ls {PROGRAMS}/*.deb | grep -vE '/(bind9|dns-root|haproxy|kea|unbound)[^/]*$')
+    unused='bind9|ddclient|dns-root|haproxy|kea|unbound'
+    packages=$(ls {PROGRAMS}/*.deb | grep -vE "/($unused)[^/]*$")
     dpkg --force-unsafe-io --no-triggers --force-depends --install $packages >/dev/null
 """
 OUTAGE_S = 15
