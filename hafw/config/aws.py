@@ -19,7 +19,7 @@ _ENDPOINT = rf"(?:https://{_LABEL}(?:\.{_LABEL})*|http://127\.0\.0\.1)(?::([0-9]
 
 
 class AwsRoute(Model):
-    """Routes in one route table of the VPC that lead to the ACTIVE node."""
+    """Routes in one route table of the VPC that lead to the ACTIVE gateway."""
 
     table: str = Field(description="The route table's ID, such as `rtb-0123456789abcdef0`.")
     to: list[Network] = Field(
@@ -29,7 +29,7 @@ class AwsRoute(Model):
 
 
 class AwsConfig(Model):
-    """The routes and Elastic IPs that the ACTIVE node points at itself through the EC2 API."""
+    """The routes and Elastic IPs that the ACTIVE gateway points at itself through the EC2 API."""
 
     region: str = Field(description="The region, such as `eu-central-1`.")
     routes: list[AwsRoute] = Field(default=[], description="The routes, by route table.")

@@ -25,11 +25,12 @@ class FastPathConfig(Model):
         131_072,
         ge=1,
         le=4_194_304,
-        description="The maximum number of flows of each address family on the fast path. Further "
-        "flows use the kernel's normal forwarding.",
+        description="The maximum number of connections of each address family on the fast path. "
+        "Further connections use the kernel's normal forwarding.",
     )
     bypass_rules: bool = Field(
         False,
         description="Use the fast path even if nft files or other programs have rules or tc "
-        "objects that it affects. A bypassed rule then sees one packet of a flow in ten seconds.",
+        "objects that it affects. A bypassed rule then sees one packet of a connection in ten "
+        "seconds.",
     )

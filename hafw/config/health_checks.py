@@ -149,7 +149,7 @@ class CheckConfig(Model):
     uplink: Name | None = Field(
         None,
         description="With `tcp`, `http` or `ping`: send through this uplink of policy.yaml. "
-        "While the check fails, the uplink takes no new flows.",
+        "While the check fails, the uplink takes no new connections.",
     )
     interval_ms: int = Field(
         1000, ge=100, le=3_600_000, description="The time from one attempt's start to the next."

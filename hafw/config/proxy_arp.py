@@ -11,8 +11,8 @@ PROXIED_HOSTS_MAX = 256
 
 class ProxiedHost(Model):
     """A host that is on one segment but has an address from another, such as a DMZ server with a
-    WAN address. The ACTIVE node answers ARP or ND requests for the host with the virtual MAC. All
-    gateways route the address to the segment that the host is really on.
+    WAN address. The ACTIVE gateway answers ARP or ND requests for the host with the virtual MAC.
+    All gateways route the address to the segment that the host is really on.
     """
 
     address: Address = Field(description="The host's IPv4 or IPv6 address.")

@@ -13,7 +13,7 @@ ROUTES_MAX, COMMANDS_MAX = 256, 32
 
 
 class ActiveAddress(Model):
-    """An address that only the ACTIVE node has, and that others reach by a route. If neighbours
+    """An address that only the ACTIVE gateway has, and that others reach by a route. If neighbours
     resolve the address by ARP or ND, make it a VIP instead.
     """
 
@@ -24,8 +24,8 @@ class ActiveAddress(Model):
 
 
 class ActiveRoute(Model):
-    """A route that only the ACTIVE node has. Without `via` and `device` it is a blackhole route,
-    which a routing daemon can announce.
+    """A route that only the ACTIVE gateway has. Without `via` and `device` it is a blackhole
+    route, which a routing daemon can announce.
     """
 
     to: Network = Field(

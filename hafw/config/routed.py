@@ -43,7 +43,7 @@ class RoutedConfig(Model):
     )
     relay_port: Port = Field(
         7417,
-        description="The UDP port on which gateways pass packets to a group's ACTIVE node, in "
+        description="The UDP port on which gateways pass packets to a group's ACTIVE gateway, in "
         "VXLAN over the links.",
     )
     daemon: Literal["frr", "bird"] | None = Field(

@@ -34,7 +34,7 @@ class SelfTestConfig(Model):
     )
     failover: bool = Field(
         True,
-        description="Hand a group over if its ACTIVE node drops probes that a BACKUP forwards, "
+        description="Hand a group over if its ACTIVE gateway drops probes that a BACKUP forwards, "
         "if hosts answer only a BACKUP, or if its port refuses the virtual MAC. With `false`, no "
         "failure moves a group.",
     )

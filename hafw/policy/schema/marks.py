@@ -80,9 +80,9 @@ Shares = Annotated[
 
 
 class Mark(Conditions):
-    """An entry that gives a new flow a firewall mark or an uplink, which the flow keeps until it
-    ends. The first entry that matches the flow's first packet applies. The entry does not accept
-    the flow; a filter rule must do that.
+    """An entry that gives a new connection a firewall mark or an uplink, which the connection
+    keeps until it ends. The first entry that matches the connection's first packet applies. The
+    entry does not accept the connection; a filter rule must do that.
     """
 
     from_: Names = Field(default=["any"], alias="from", description="Zones the packet comes from.")
@@ -93,11 +93,11 @@ class Mark(Conditions):
     )
     uplink: Annotated[Shares | None, *ValueIfGiven] = Field(
         None,
-        description="The uplink for new flows. To spread the flows, give a list of uplinks, or "
-        "weights such as `{fibre: 3, cable: 1}`. An uplink with weight 0 is used only when the "
-        "others are down.",
+        description="The uplink for new connections. To spread the connections, give a list of "
+        "uplinks, or weights such as `{fibre: 3, cable: 1}`. An uplink with weight 0 is "
+        "used only when the others are down.",
     )
-    sticky: Flag = Field(False, description="All flows of a source take the same uplink.")
+    sticky: Flag = Field(False, description="All connections of a source take the same uplink.")
     comment: Comment | None = Field(None, description="Shown in `nft list`.")
 
 

@@ -467,8 +467,8 @@ def _segment_problems(policy: Policy, cluster: ClusterConfig) -> Iterator[Violat
 
 
 class Classifier(Model):
-    """A Python function that inspects the first packet of a flow, and accepts or drops the flow
-    ([classifiers](classifier.md)).
+    """A Python function that inspects the first packet of a connection, and accepts or drops the
+    connection ([classifiers](classifier.md)).
     """
 
     file: str = Field(min_length=1, description="The Python file, relative to policy.yaml.")
@@ -507,22 +507,22 @@ class Inspection(Model):
         1,
         ge=1,
         le=256,
-        description="How many consecutive queues share the packets. All flows of one protocol "
-        "between two hosts use the same queue.",
+        description="How many consecutive queues share the packets. All connections of one "
+        "protocol between two hosts use the same queue.",
     )
     fail: Annotated[Literal["drop", "accept"], AnyCase] = Field(
         "drop", description="The verdict for a packet while no program reads its queue."
     )
     balance: Flag = Field(
         True,
-        description="In a group with `balance`, the engines of all gateways share the flows. "
-        "With `false`, the director's engine inspects them all.",
+        description="In a group with `balance`, the engines of all gateways share the "
+        "connections. With `false`, the director's engine inspects them all.",
     )
 
 
 class Log(Model):
-    """Settings for logging the first packet of a flow. Write `log: true` to use the defaults of
-    all keys.
+    """Settings for logging the first packet of a connection. Write `log: true` to use the defaults
+    of all keys.
     """
 
     prefix: Comment | None = Field(
@@ -577,8 +577,9 @@ class Notrack(Conditions):
 
 
 class Rule(Conditions):
-    """A filter rule for the first packet of a flow. Rules are tried in file order, and the first
-    match decides. Later packets of an accepted flow, and related packets, pass automatically.
+    """A filter rule for the first packet of a connection. Rules are tried in file order, and the
+    first match decides. Later packets of an accepted connection, and related packets, pass
+    automatically.
     """
 
     from_: Names = Field(
@@ -601,10 +602,11 @@ class Rule(Conditions):
     )
     except_services: OnlyServices = optional_field("Services to exclude.")
     mark: Annotated[Annotated[int, Field(ge=1, le=65535)] | None, *ValueIfGiven] = optional_field(
-        "Match only flows with this mark."
+        "Match only connections with this mark."
     )
     limit: Annotated[RateLimit | None, *LimitIfGiven] = optional_field(
-        "Match new flows only up to this rate. Flows above the rate continue to the next rule."
+        "Match new connections only up to this rate. Connections above the rate continue to "
+        "the next rule."
     )
     action: Annotated[Literal["accept", "drop", "reject", "continue"], AnyCase] = Field(
         description="`reject` answers with a TCP reset or an ICMP error, but a packet to a VIP "
@@ -618,32 +620,32 @@ class Rule(Conditions):
         )
     )
     log: Annotated[Log | bool, OrTrue(Log)] = Field(
-        False, description="Log the first packet of each matching flow."
+        False, description="Log the first packet of each matching connection."
     )
     counter: Flag = Field(True, description="Count packets and bytes.")
     sync: SyncClass = Field(
         "always",
-        description="When accepted flows are replicated: `always`, `never`, or `delayed` until "
-        "they are older than `sync.delay_s` in cluster.yaml.",
+        description="When accepted connections are replicated: `always`, `never`, or `delayed` "
+        "until they are older than `sync.delay_s` in cluster.yaml.",
     )
     comment: Comment | None = Field(None, description="Shown in `nft list` and in error messages.")
     limit_per_source: Annotated[RateLimit | None, *LimitIfGiven] = Field(
         None,
-        description="With `action: accept`: the maximum rate of new flows per source address "
-        "(per /64 for IPv6). The excess is dropped.",
+        description="With `action: accept`: the maximum rate of new connections per source "
+        "address (per /64 for IPv6). The excess is dropped.",
         exclude_if=operator.not_,
     )
     owner: Annotated[Name | None, *ValueIfGiven] = Field(
         None,
-        description="In a balanced group, the gateway that forwards these flows. `director` keeps "
-        "them on the ACTIVE gateway. If you name a gateway, the flows are handed off to it at "
-        "once.",
+        description="In a balanced group, the gateway that forwards these connections. `director` "
+        "keeps them on the ACTIVE gateway. If you name a gateway, the connections are "
+        "handed off to it at once.",
         exclude_if=operator.not_,
     )
     handoff: Annotated[Handoff | None, *ValueIfGiven] = Field(
         None,
-        description="In a balanced group, when the director hands these flows off to another "
-        "gateway. `{after: 10}` means after 10 packets. This key overrides the group's "
+        description="In a balanced group, when the director hands these connections off to "
+        "another gateway. `{after: 10}` means after 10 packets. This key overrides the group's "
         "`handoff_packets`. Packet counts are rounded up to 1, 2, 5, 10, 20, 50 and so on, up to "
         "a billion.",
         exclude_if=operator.not_,
@@ -651,22 +653,23 @@ class Rule(Conditions):
     ask: Annotated[Name | None, *ValueIfGiven] = Field(
         None,
         description="With `action: accept`: the entry of `classifiers` that makes the final "
-        "decision about each flow.",
+        "decision about each connection.",
         exclude_if=operator.not_,
     )
     inspect: Flag = optional_field(
-        "With `action: accept`: send all packets of these flows to the "
+        "With `action: accept`: send all packets of these connections to the "
         "[inspection engine](../operating/inspection.md).",
         default=False,
     )
     connections_per_source: Annotated[
         Annotated[int, Field(ge=1, le=65535)] | None, *LimitIfGiven
     ] = optional_field(
-        "With `action: accept`: the maximum number of open flows per source address (per /64 "
-        "for IPv6). The excess is dropped. Changing the rule or moving the group resets the count."
+        "With `action: accept`: the maximum number of open connections per source address "
+        "(per /64 for IPv6). The excess is dropped. Changing the rule or moving the group "
+        "resets the count."
     )
     helper: Annotated[HelperName | None, *ValueIfGiven] = optional_field(
-        "With `action: accept`: the conntrack helper for these flows."
+        "With `action: accept`: the conntrack helper for these connections."
     )
     synproxy: Annotated[Synproxy | bool, OrTrue(Synproxy)] = optional_field(
         "With `action: accept`: the gateway completes the TCP handshake first, so that a SYN "
@@ -724,7 +727,7 @@ class Policy(Model):
         description="Filter rules, in order. Traffic that no rule accepts is dropped.",
     )
     log_refused: Annotated[Log | bool, OrTrue(Log)] = optional_field(
-        "Log the first packet of each flow that no rule accepts. This covers both forwarded "
+        "Log the first packet of each connection that no rule accepts. This covers both forwarded "
         "traffic and traffic to the gateway itself. The key takes the same values as a rule's "
         "`log`.",
         default=False,
@@ -744,10 +747,12 @@ class Policy(Model):
     )
     nat: Nat = Field(Nat(), description="Sources and destinations to translate.")
     uplinks: Uplinks = optional_field(
-        "Connections to the Internet. The entries of `marks` choose an uplink for each flow.", {}
+        "Connections to the Internet. The entries of `marks` choose an uplink for each "
+        "connection.",
+        {},
     )
     marks: list[Mark] = optional_field(
-        "Entries that set the mark and uplink of flows, in order.", []
+        "Entries that set the mark and uplink of connections, in order.", []
     )
     helpers: dict[HelperName, Ports] = Field(
         default={}, description="Conntrack helpers and the destination ports they are assigned to."
@@ -760,8 +765,8 @@ class Policy(Model):
     classifiers: dict[Name, Classifier] = Field(
         default={},
         max_length=16,
-        description="Python functions that decide about new flows. A rule names one with its "
-        "`ask` key.",
+        description="Python functions that decide about new connections. A rule names one with "
+        "its `ask` key.",
         exclude_if=operator.not_,
     )
     inspection: Inspection = Field(

@@ -169,16 +169,18 @@ class _ToServers(Model):
         None, description="Instead of services: the destination ports of `protocol`."
     )
     to: Annotated[list[Target], *OneOrMore] = Field(
-        description="Targets, as address or address:port. New flows are spread over the targets "
-        "of their address family. To reach a service on the gateway itself, give a VIP as the "
-        "target."
+        description="Targets, as address or address:port. New connections are spread over the "
+        "targets of their address family. To reach a service on the gateway itself, give a VIP as "
+        "the target."
     )
     weights: Annotated[list[Weight] | None, *ValueIfGiven] = optional_field(
-        "Weights for new flows, one per entry of `to`; equal if omitted."
+        "Weights for new connections, one per entry of `to`; equal if omitted."
     )
-    sticky: Flag = optional_field("All flows of a source go to the same target.", default=False)
+    sticky: Flag = optional_field(
+        "All connections of a source go to the same target.", default=False
+    )
     sync: SyncClass = Field(
-        "always", description="When these flows are replicated; see `sync` of a rule."
+        "always", description="When these connections are replicated; see `sync` of a rule."
     )
     comment: Comment | None = Field(None, description="Shown in `nft list`.")
     disabled: Flag = disabled_field()
@@ -242,16 +244,17 @@ class Dnat(_ToServers):
         "the next hop."
     )
     owner: Annotated[Name | None, *ValueIfGiven] = optional_field(
-        "The gateway that forwards these flows, like `owner` in a filter rule. If a filter rule "
-        "accepts the flow and has `owner`, `handoff` or `sync`, that rule's keys apply instead."
+        "The gateway that forwards these connections, like `owner` in a filter rule. If a "
+        "filter rule accepts the connection and has `owner`, `handoff` or `sync`, that rule's "
+        "keys apply instead."
     )
     handoff: Annotated[Handoff | None, *ValueIfGiven] = optional_field(
-        "When these flows are handed off, like `handoff` in a filter rule. A filter rule can "
-        "override it, as described for `owner`."
+        "When these connections are handed off, like `handoff` in a filter rule. A filter "
+        "rule can override it, as described for `owner`."
     )
     inspect: Flag = optional_field(
-        "Send these flows to the inspection engine, no matter which filter rule accepts them. "
-        "This key overrides the accepting rule's `owner`, `handoff` and `sync`.",
+        "Send these connections to the inspection engine, no matter which filter rule accepts "
+        "them. This key overrides the accepting rule's `owner`, `handoff` and `sync`.",
         default=False,
     )
 
@@ -267,8 +270,8 @@ class Redirect(_ToServers):
 
 
 class Netmap(Model):
-    """A 1:1 mapping between two networks, for flows in both directions. The mapping accepts no
-    traffic, so you also need a filter rule. Filter rules match the `inside` addresses.
+    """A 1:1 mapping between two networks, for connections in both directions. The mapping accepts
+    no traffic, so you also need a filter rule. Filter rules match the `inside` addresses.
     """
 
     on: Segments = Field(
