@@ -193,9 +193,9 @@ class UpstreamConfig(Model):
 
 
 class DeviceConfig(Model):
-    """An interface that carries flows but is on no segment, such as a tunnel, PPP or a management
-    port. hafw does not create the interface, and it need not exist at all times. You can list it
-    in a zone of policy.yaml, like a segment.
+    """An interface that carries connections but is on no segment, such as a tunnel, PPP or a
+    management port. hafw does not create the interface, and it need not exist at all times. You
+    can list it in a zone of policy.yaml, like a segment.
     """
 
     device: DeviceNames = Field(
@@ -207,9 +207,9 @@ class DeviceConfig(Model):
     )
     group: Name | None = Field(
         None,
-        description="The group whose ACTIVE node forwards on this interface. The interface's "
-        "flows survive when that group moves. Without a group, every node forwards on the "
-        "interface independently, and flows that start there are not replicated.",
+        description="The group whose ACTIVE gateway forwards on this interface. The interface's "
+        "connections survive when that group moves. Without a group, every node forwards on the "
+        "interface independently, and connections that start there are not replicated.",
     )
     vip_port: int | None = Field(
         None,
@@ -222,7 +222,7 @@ class DeviceConfig(Model):
 
     active_only: bool = Field(
         False,
-        description="The interface is up only on the group's ACTIVE node, for example with an "
+        description="The interface is up only on the group's ACTIVE gateway, for example with an "
         "address from DHCP. `masquerade` uses the interface's current IPv4 address.",
         exclude_if=operator.not_,
     )
@@ -233,8 +233,8 @@ class DeviceConfig(Model):
 
 
 class GroupConfig(Model):
-    """A virtual router, which has VIPs on its segments and one ACTIVE node. On shared Ethernet it
-    also has a VRID and a virtual MAC address.
+    """A virtual router, which has VIPs on its segments and one ACTIVE gateway. On shared Ethernet
+    it also has a VRID and a virtual MAC address.
     """
 
     index: int = Field(
@@ -277,29 +277,29 @@ class GroupConfig(Model):
     announce: Announcements = Field(
         default={},
         description="The prefixes that the routing daemon announces by BGP, by routed segment. "
-        "The ACTIVE node announces them with the best metric.",
+        "The ACTIVE gateway announces them with the best metric.",
         exclude_if=operator.not_,
     )
     health_port: Port | None = Field(
         None,
         description="A TCP port for a load balancer's health checks on routed segments. Only the "
-        "ACTIVE node answers on it.",
+        "ACTIVE gateway answers on it.",
         exclude_if=operator.not_,
     )
     aws: AwsConfig | None = Field(
         None,
-        description="Routes and Elastic IPs in AWS that follow the ACTIVE node.",
+        description="Routes and Elastic IPs in AWS that follow the ACTIVE gateway.",
         exclude_if=operator.not_,
     )
     own_next_hop: list[SegmentName] = Field(
         default=[],
-        description="Segments where a router may use the ACTIVE node's own address as its next "
+        description="Segments where a router may use the ACTIVE gateway's own address as its next "
         "hop, instead of a VIP. On shared Ethernet, a gateway otherwise forwards only frames that "
         "are sent to the virtual MAC.",
     )
     own_mac: list[SegmentName] = Field(
         default=[],
-        description="Segments on which the VIPs have the ACTIVE node's own MAC instead of the "
+        description="Segments on which the VIPs have the ACTIVE gateway's own MAC instead of the "
         "virtual MAC, for ports that pass no other. After a failover, the hosts there must accept "
         "gratuitous ARP and unsolicited neighbour advertisements.",
         exclude_if=operator.not_,
@@ -307,14 +307,14 @@ class GroupConfig(Model):
     send_from_virtual_mac: list[SegmentName] = Field(
         default=[],
         description="Segments that drop the group's packets unless they come from the virtual "
-        "MAC. The ACTIVE node sends from that MAC on all segments. On these, it also does so "
-        "towards the other gateways, and `balance` hands off no flows.",
+        "MAC. The ACTIVE gateway sends from that MAC on all segments. On these, it also does so "
+        "towards the other gateways, and `balance` hands off no connections.",
         exclude_if=operator.not_,
     )
     proxy_arp: list[ProxiedHost] = Field(
         default=[],
         max_length=PROXIED_HOSTS_MAX,
-        description="Hosts for which the ACTIVE node answers ARP or ND on another segment.",
+        description="Hosts for which the ACTIVE gateway answers ARP or ND on another segment.",
         exclude_if=operator.not_,
     )
     ignore_conflicts: list[SegmentName] = Field(
@@ -339,37 +339,38 @@ class GroupConfig(Model):
     )
     balance: Literal["off", "syn-owner"] = Field(
         "off",
-        description="With `syn-owner`, the ACTIVE node applies the policy to the first packet of "
-        "each flow. It then hands off flows to the other candidates, which forward them.",
+        description="With `syn-owner`, the ACTIVE gateway applies the policy to the first packet "
+        "of each connection. It then hands off connections to the other candidates, which forward "
+        "them.",
     )
     weights: dict[Name, Annotated[int, Field(ge=0, le=WEIGHT_MAX)]] = Field(
         default={},
-        description=f"With `balance`: each candidate's share of the flows. The default is "
+        description=f"With `balance`: each candidate's share of the connections. The default is "
         f"{WEIGHT}. `hafwctl group weights` changes the shares at run time.",
     )
     handoff_packets: int = Field(
         200,
         ge=1,
         le=1_000_000_000,
-        description="With `balance`: the number of packets after which a flow is handed off, "
-        "unless its rule in policy.yaml sets `handoff` or `owner`. Handing off a short flow costs "
-        "more CPU time than it saves.",
+        description="With `balance`: the number of packets after which a connection is handed "
+        "off, unless its rule in policy.yaml sets `handoff` or `owner`. Handing off a short "
+        "connection costs more CPU time than it saves.",
     )
     addresses: list[ActiveAddress] = Field(
         default=[],
         max_length=ROUTES_MAX,
-        description="Addresses other than VIPs that only the ACTIVE node has.",
+        description="Addresses other than VIPs that only the ACTIVE gateway has.",
         exclude_if=operator.not_,
     )
     routes: list[ActiveRoute] = Field(
         default=[],
         max_length=ROUTES_MAX,
-        description="Routes that only the ACTIVE node has.",
+        description="Routes that only the ACTIVE gateway has.",
         exclude_if=operator.not_,
     )
     systemd_target: bool = Field(
         False,
-        description="Run `hafw-active@NAME.target` on the ACTIVE node, and only there.",
+        description="Run `hafw-active@NAME.target` on the ACTIVE gateway, and only there.",
         exclude_if=operator.not_,
     )
     on_role: list[RoleCommand] = Field(
@@ -441,7 +442,7 @@ class LeaseConfig(Model):
         10.0,
         ge=0.1,
         le=60,
-        description="The interval at which the ACTIVE node announces all VIPs. In between, it "
+        description="The interval at which the ACTIVE gateway announces all VIPs. In between, it "
         "announces the virtual MAC every second, with one frame on each segment. A value above 10 "
         "turns these frames off.",
     )
@@ -517,23 +518,23 @@ class SyncConfig(Model):
         ge=5,
         le=1000,
         description="The interval between beacons. A beacon tells the peers the number of a "
-        "gateway's latest replication message, so that they notice a loss. While no flow changes, "
-        "the interval is twice as long, and at least 80 ms.",
+        "gateway's latest replication message, so that they notice a loss. While no connection "
+        "changes, the interval is twice as long, and at least 80 ms.",
     )
     gather_ms: int = Field(
         2,
         ge=0,
         le=10,
-        description="How long a busy gateway gathers changes of flows before it sends them "
+        description="How long a busy gateway gathers changes of connections before it sends them "
         "together. This saves CPU time, but a power cut loses the connections that were opened in "
-        "that time. With 0, or without the native codec, new flows are sent at once.",
+        "that time. With 0, or without the native codec, new connections are sent at once.",
         exclude_if=lambda gather_ms: gather_ms == 2,
     )
     postpone: bool = Field(
         True,
-        description="While new flows come faster than a peer can store them, replicate unanswered "
-        "flows later, and young ones too if necessary. Established connections then survive a "
-        "failover in a flood.",
+        description="While new connections come faster than a peer can store them, replicate "
+        "unanswered connections later, and young ones too if necessary. Established "
+        "connections then survive a failover in a flood.",
         exclude_if=lambda postpone: postpone,
     )
     ring_datagrams: int = Field(
@@ -547,24 +548,25 @@ class SyncConfig(Model):
         ge=60,
         le=86400,
         description="The minimum timeout of a replica. A replica is normally deleted earlier, "
-        "when its flow ends.",
+        "when its connection ends.",
     )
     refresh_s: int = Field(
         300,
         ge=10,
         le=43200,
-        description="The interval at which every replicated flow is sent again.",
+        description="The interval at which every replicated connection is sent again.",
     )
     delay_s: int = Field(
         5,
         ge=1,
         le=3600,
-        description="How old a flow must be before it is replicated, if its rule has `sync: "
+        description="How old a connection must be before it is replicated, if its rule has `sync: "
         "delayed`.",
     )
     enabled: bool = Field(
         True,
-        description="Replicate flows. Set it to `false` only for drills that are meant to fail.",
+        description="Replicate connections. Set it to `false` only for drills that are meant to "
+        "fail.",
     )
 
     @property
@@ -850,7 +852,7 @@ class ClusterSections(Model):
         ApiConfig(), description="The HTTP API and the web page.", exclude_if=ApiConfig().__eq__
     )
     accounting: AccountingConfig | None = Field(
-        None, description="Records of flows and logged packets.", exclude_if=operator.not_
+        None, description="Records of connections and logged packets.", exclude_if=operator.not_
     )
     self_test: SelfTestConfig = Field(
         SelfTestConfig(),
@@ -860,7 +862,7 @@ class ClusterSections(Model):
     )
     fast_path: FastPathConfig = Field(
         FastPathConfig(),
-        description="Forwarding of established flows in BPF.",
+        description="Forwarding of established connections in BPF.",
         exclude_if=FastPathConfig().__eq__,
     )
     quorum: Literal["strict", "majority", "fallback", "take-over", "two-node"] = Field(
