@@ -56,6 +56,7 @@ _READS_HANDSHAKE = re.compile(r"\b(synproxy|queue|osf|tcp\W+(field\W+)?(flags|op
 def add_pickup_rules(table: TableWriter, site: GatewayView) -> None:
     """Add the sets, chains and rules. Call it directly before `add_unknown_flow_rules`."""
     table.set(PICKUP_SET, "inet_proto", [], flags=["timeout"])
+    # nft 1.1 refuses a match on a TCP field that follows this one in a rule.
     is_open = in_set({"meta": {"key": "l4proto"}}, PICKUP_SET)
     _add_stray_chain(table)
     table.chain(_MIDSTREAM)
@@ -65,12 +66,12 @@ def add_pickup_rules(table: TableWriter, site: GatewayView) -> None:
     if not _reads_handshake(site.policy):
         to_service = payload("tcp", "dport", CLIENT_PORT_MIN, "<")
         # A client behind another NAT may have any port, but a port forward leads to a server.
-        table.rule(_MIDSTREAM, is_open, to_service, ct_status_has("dnat"), RETURN)
+        table.rule(_MIDSTREAM, to_service, is_open, ct_status_has("dnat"), RETURN)
         if inspected := _inspected_high_ports(site):
             # An inspected server must not pass for a client, whose rule may have no inspection.
             table.rule(_MIDSTREAM, ports_in("tcp", "sport", inspected), count("invalid"), DROP)
         from_client = payload("tcp", "sport", CLIENT_PORT_MIN, ">=")
-        table.rule(_MIDSTREAM, is_open, to_service, from_client, RETURN)
+        table.rule(_MIDSTREAM, to_service, from_client, is_open, RETURN)
     table.rule(_MIDSTREAM, jump(_STRAY))
     table.rule(_MIDSTREAM, count("invalid"), DROP)
 
