@@ -571,9 +571,9 @@ class NodeView:
         gateways = {node for group in self.params.groups for node in group.order}
         voting = {own} | {peer.node_id for peer in self._voting_peers(now_ns)}
         if len(voting & gateways) >= self.majority:
-            targets = {
-                node: target for node, target in targets.items() if node in gateways or not target
-            }
+            for node in targets.keys() - gateways:
+                if targets[node] is not None:
+                    del targets[node]
         self.length.agree(targets)
 
     def lease_asked_ns(self, now_ns: int, *, opened: bool) -> int:

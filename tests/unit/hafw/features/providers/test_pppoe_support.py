@@ -64,9 +64,12 @@ def test_the_ruleset_learns_a_sessions_address_before_the_session_gets_routes(
     monkeypatch.setattr(component, "_publish", lambda _event: None)
     monkeypatch.setattr(component, "_arm_watches", lambda: None)
     monkeypatch.setattr(component, "_read_devices", AsyncMock(return_value={}))
-    monkeypatch.setattr(
-        component, "_install", AsyncMock(side_effect=lambda _: steps.append("routes"))
-    )
+
+    def install(*_entries, now):
+        steps.append("routes")
+        return {}
+
+    monkeypatch.setattr(component._installer, "install", install)
     asyncio.run(component.reconcile())
 
     address = IPv4Interface("203.0.113.50/32")
