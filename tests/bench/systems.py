@@ -33,6 +33,7 @@ from typing import Protocol
 
 from hafw.base.errors import RefusedError, StateError
 from hafw.base.ipc.messages import LeaseLengthStatus, LeaseLimit
+from hafw.config.sections import BASE_LEASE_MS
 from hafw.features.roles.announce import STANDBY_METRIC
 from hafw.lab import bgp
 from hafw.lab.checkers.overlap import open_spans
@@ -556,6 +557,7 @@ def wait_at_rest(lab: Lab, node: str) -> int:
     while True:
         length = lease_length(lab, node)
         if length.limit != LeaseLimit.NOT_AT_REST or time.monotonic() >= end:
+            time.sleep(BASE_LEASE_MS / 1000)  # The last lease from before the rest still runs.
             return length.lease_ms
         time.sleep(0.05)
 
