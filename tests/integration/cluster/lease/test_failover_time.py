@@ -1,4 +1,4 @@
-"""Test that a failover takes about a tenth of a second, as the README says."""
+"""Test that a failover takes about as long as the lease of a new cluster, which is 100 ms."""
 
 import sys
 from statistics import median
