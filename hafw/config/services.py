@@ -36,8 +36,9 @@ class ServiceConfig(Model):
     unit: str | None = Field(
         None,
         max_length=128,
-        description="The systemd service that hafw starts and monitors. For `dnsmasq`, `radvd` "
-        "and `wg-quick@INTERFACE`, hafw also knows how to check and reload the files.",
+        description="The systemd service that hafw starts and monitors. For programs with a "
+        "preset, such as `dnsmasq` and `wg-quick@INTERFACE`, hafw also knows how to check and "
+        "reload the files.",
     )
     files: list[Annotated[str, Field(max_length=255)]] = Field(
         [],
