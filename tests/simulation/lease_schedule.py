@@ -181,7 +181,7 @@ class Schedule(Courses):
 
         `tuned` says whether the length of leases changes. Without it, the seed decides.
         """
-        self.target_rng = Random(f"wishes {seed}")
+        self.target_rng = Random(f"lengths {seed}")
         is_drawn = self.target_rng.random() < TUNED_SHARE and not focus
         self.tuned = (is_drawn or focus in TUNED_FOCUS) if tuned is None else tuned
         self.rng = rng = Random(seed)
