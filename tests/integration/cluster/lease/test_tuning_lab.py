@@ -8,7 +8,7 @@ import pytest
 
 from cluster.lease.events import TuningRecord
 from cluster.leased.tuning_file import encode_tuning, read_tuning
-from hafw.base.ipc.messages import LeaseLimit
+from hafw.base.ipc.messages import LeaseLengthStatus, LeaseLimit
 from hafw.runtime.clients.client import LocalClient
 from tests.support.own_lab import own_lab
 from tests.support.site import Site
@@ -27,6 +27,8 @@ def pause(lab, node):
     os.kill(pid, signal.SIGSTOP)
     time.sleep(PAUSE_S)
     os.kill(pid, signal.SIGCONT)
+    # Its socket is full of the messages that have arrived meanwhile.
+    wait_for("hafw-leased answers", lambda: isinstance(length(lab, node), LeaseLengthStatus))
 
 
 def test_a_short_lease_is_remembered_and_only_the_first_pause_costs_it(lab_alone, tmp_path):
