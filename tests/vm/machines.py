@@ -20,10 +20,7 @@ EMULATED_SECOND_S = 5
 SECOND_S = 1 if BY_HARDWARE else EMULATED_SECOND_S
 """An emulated machine's second lasts five. Else the daemons at rest take all of its CPU, and the
 times that no file sets (Raft's elections, the bounds of workers) are too short."""
-SLOW_CLOCK = {
-    "LD_PRELOAD": "/usr/$LIB/faketime/libfaketimeMT.so.1",
-    "FAKETIME": f"+0 x{1 / EMULATED_SECOND_S}",
-}
+FAKETIME_LIBRARY = "/usr/$LIB/faketime/libfaketimeMT.so.1"
 EMULATED_CPU = "qemu64,+ssse3,+sse4.1,+sse4.2,+popcnt"
 """One of AMD's. On Intel's, Linux changes page tables in each system call (against Meltdown), and
 qemu forgets all addresses each time."""
@@ -49,6 +46,7 @@ class Machine:
 
     disk = DISK
     is_emulated = not BY_HARDWARE
+    emulated_second_s = EMULATED_SECOND_S
 
     def __init__(self, folder, key, name, number, wires):
         self.name, self._folder, self._key = name, folder, key
@@ -93,8 +91,9 @@ class Machine:
         for tap, mac in zip(self._taps, self.macs, strict=True):
             argv += ["-netdev", f"tap,id={tap},ifname={tap},script=no,downscript=no"]
             argv += ["-device", f"virtio-net-pci,netdev={tap},mac={mac},id=device-{tap}"]
+        clock = {"LD_PRELOAD": FAKETIME_LIBRARY, "FAKETIME": f"+0 x{1 / self.emulated_second_s}"}
         self._process = subprocess.Popen(
-            argv, env=os.environ | SLOW_CLOCK if self.is_emulated else None
+            argv, env=os.environ | clock if self.is_emulated else None
         )
 
     def cut(self):
@@ -146,12 +145,13 @@ class Machine:
         wait_for(f"{self.name} has booted", self.answers, BOOT_S)
 
 
-def run_in_one(folder, files, script):
+def run_in_one(folder, files, script, emulated_second_s=EMULATED_SECOND_S):
     """Run a script in a new machine without wires, and return its exit status.
 
     The machine gets tests/support and `files`, which are arguments of tar.
     """
     machine = Machine(folder, make_key(folder), "lab", 9, [])
+    machine.emulated_second_s = emulated_second_s
     machine.start()
     try:
         machine.wait_up()

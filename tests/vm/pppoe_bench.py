@@ -39,6 +39,8 @@ PROBE_S = 0.01
 OUTAGE_S_MAX = 60
 REJOIN_S = 3
 """The time for a gateway to return and learn the session. Polling hafwctl would take longer."""
+HANG_UP_S = 0.5
+"""The time for the plain host's session to end."""
 ETH_P_ALL = 3
 RARP = 0x8035
 """The frame with which a new holder announces the line's MAC."""
@@ -134,7 +136,7 @@ def freeze(host, *, is_frozen):
 
 
 def power_cut(site):
-    time.sleep(REJOIN_S)
+    time.sleep(HANG_UP_S)
     find_active(site)
     port = f"{site.backup.name}-wan0"
     until_answered("client", port)
@@ -164,6 +166,7 @@ def measure(site):
         time.sleep(REJOIN_S)
         dials.append(shown("dial", ordinary_dial()))
         cuts.append(shown("power cut", power_cut(site)))
+    time.sleep(REJOIN_S)
     site.hosts["server"].run(IGNORE_PADT)
     control = power_cut(site)
     dial_s = statistics.median(dial["answer"] for dial in dials)
