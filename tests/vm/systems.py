@@ -80,7 +80,7 @@ ALL_MACHINES = {
     # Polling a booting machine leaves connections without a login, which sshd would punish.
     "/etc/ssh/sshd_config.d/lab.conf": "PerSourcePenalties no\n",
 }
-FIND_WEBD = "pgrep -f '[h]afw.web.server.daemon'"
+FIND_WEBD = "pgrep -f '[h]afw.node.web.server.daemon'"
 """hafw-webd ends with its hafwd, and so has no pid file."""
 ROOTS_POWER = 1 << 1 | 1 << 7 | 1 << 19 | 1 << 21
 """CAP_DAC_OVERRIDE, CAP_SETUID, CAP_SYS_PTRACE and CAP_SYS_ADMIN."""
