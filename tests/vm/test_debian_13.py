@@ -18,6 +18,7 @@ from functools import partial
 
 import pytest
 
+from hafw.kernel.sysctl import NO_PICKUP_FILE
 from tests.support.waiting import wait_for
 from tests.vm import administration
 from tests.vm.flows import surviving_flows
@@ -258,6 +259,8 @@ def longest_gaps_ms():
     ids=lambda event: event.__name__,
 )
 def test_flows_survive(machines, capsys, longest_gaps_ms, event):
+    # A connection that is picked up would survive without a replica. A reboot removes the file.
+    on_all(machines, Machine.run, f"touch {NO_PICKUP_FILE}")
     with living_flows(machines, capsys, event.__name__, longest_gaps_ms):
         event(machines)
     wait_healthy(machines)

@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 
 from hafw.kernel.netns import entered
+from hafw.lab.files import pickup
 from hafw.status.client import collect_status
 from hafw.status.verdict import find_problems
 from tests.support.commands import hafwctl, well
@@ -205,6 +206,7 @@ def tell(site):
 
 if __name__ == "__main__":
     with (
+        pickup(allowed=False),
         tempfile.TemporaryDirectory() as directory,
         own_lab(Path(directory), MORE, POLICY) as made,
         ExitStack() as connections,
