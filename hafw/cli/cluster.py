@@ -69,8 +69,8 @@ def history(
     """Show which node took over which group, when and why.
 
     The newest 200 entries are kept, and the oldest is listed first. Except for a planned move, the
-    reason is what the new holder observed at the time. The column `when` shows when the move was
-    recorded, by the new holder's clock. A move is normally recorded after one second. It is
+    reason is what the new ACTIVE gateway observed at the time. The column `when` shows when the
+    move was recorded, by that gateway's clock. A move is normally recorded after one second. It is
     recorded later if Raft has no leader, as when all nodes start.
     """
     require_root()

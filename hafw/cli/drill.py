@@ -55,8 +55,9 @@ def drill() -> None:
 def list_drills(fmt: str) -> None:
     """List every drill and variant with its fault and its required outcome.
 
-    "4 T" means that traffic may be interrupted for four leases, each counted as at least 100 ms.
-    "At once" means that the lease is released instead of expiring.
+    "4 T" means that traffic may be interrupted for four times T. T is the length of the cluster's
+    lease, but at least 100 ms. "At once" means that the group's lease is released instead of
+    expiring.
     """
     from hafw.lab.drills.catalogue import DRILLS_BY_NAME
 
@@ -79,7 +80,7 @@ def list_drills(fmt: str) -> None:
     help="UNSAFE: leave a protection out, to see the drill fail. Repeatable.",
 )
 @click.option("--heartbeat-ms", type=click.IntRange(1), help="Override lease.heartbeat_ms.")
-@click.option("--lease-ms", type=click.IntRange(1), help="Fix the lease at this length.")
+@click.option("--lease-ms", type=click.IntRange(1), help="Fix the cluster's lease at this length.")
 @click.option("--keep-lab", is_flag=True, help="Leave the lab up afterwards.")
 @click.option(
     "--lab-config",
@@ -111,13 +112,14 @@ def run(
 ) -> None:
     """Run the named drills, or `all` (about 8 minutes); see `hafwctl drill list`.
 
-    The exit code is 0 if all drills pass, and 1 otherwise. To pass, a drill must lose no flow that
-    was established at least 1 s before the fault. Two nodes must never be ACTIVE at once, and the
-    group must move only when it should. The failed node must come back synced, and TCP tracking
-    must stay strict. The output ends with one summary line for each variant.
+    The exit code is 0 if all drills pass, and 1 otherwise. To pass, a drill must lose no
+    connection that was established at least 1 s before the fault. Two gateways must never be
+    ACTIVE at once, and the group must move only when it should. The failed node must come back
+    synced, and TCP tracking must stay strict. The output ends with one summary line for each
+    variant.
 
-    Without --lease-ms the lease tunes itself, and each result names the lease that was in force.
-    If a pause of this machine leaves a drill without a verdict, the drill runs again.
+    Without --lease-ms the cluster's lease tunes itself, and each result shows the length that was
+    in force. If a pause of this machine leaves a drill without a verdict, the drill runs again.
     """
     from hafw.config.load import load_cluster
     from hafw.lab.config_files import routed_config_file

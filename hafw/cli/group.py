@@ -40,7 +40,7 @@ REPORT_S, POLL_S = 5.0, 0.25
 
 @click.group()
 def group() -> None:
-    """Manage groups. A group is a virtual gateway with one ACTIVE node."""
+    """Manage groups. A group is a virtual router with one ACTIVE gateway."""
 
 
 @group.command()
@@ -63,13 +63,13 @@ def move(
     name: str, target: str, yes: bool, wait_s: float, force: bool,
     node: str | None, config_file: Path | None,
 ) -> None:  # fmt: skip
-    """Move GROUP to NODE, with its established flows.
+    """Move GROUP to NODE, with its established connections.
 
-    The command shows what will move and how NODE differs from the current holder (routes, policy,
+    The command shows what will move and how NODE differs from the ACTIVE gateway (routes, policy,
     files, table sizes), and asks for confirmation. It refuses, and changes nothing, if NODE is not
-    synced, has worse faults than the holder, or could not attract the traffic. The first packets
-    of new flows wait a few milliseconds until NODE has taken over. With the self-test, the command
-    then waits until the probes have reached NODE, and fails if they cannot.
+    synced, has worse faults than the ACTIVE gateway, or could not attract the traffic. The first
+    packets of new connections wait a few milliseconds until NODE has taken over. With the
+    self-test, the command then waits until the probes have reached NODE, and fails if they cannot.
     """
     require_root()
     from hafw.cli.show.differences import print_differences
@@ -139,10 +139,10 @@ def force_active(
 ) -> None:
     """Make NODE ACTIVE for GROUP even if it is unsynced, not preferred, or being drained.
 
-    Run the command on NODE. It ignores the group's order, a drain, and whether NODE and the
-    current holder are synced. Flows without a replica on NODE are lost. The command never
-    overrides the majority vote, the unexpired lease of an unreachable node, or maintenance, so it
-    cannot cause a split brain.
+    Run the command on NODE. It ignores the group's order, a drain, and whether NODE and the ACTIVE
+    gateway are synced. Connections without a replica on NODE are lost. The command never overrides
+    the majority vote or maintenance, and never takes the group's lease from an unreachable gateway
+    before it expires. It therefore cannot cause a split brain.
     """
     require_root()
     from hafw.runtime.clients import api
@@ -229,11 +229,11 @@ def weights(
     name: str, pairs: tuple[str, ...], reset: bool,
     node: str | None, config_file: Path | None, fmt: str,
 ) -> None:  # fmt: skip
-    """Show or change how a balanced GROUP shares its flows: gw1=50 gw2=50.
+    """Show or change how a balanced GROUP shares its connections: gw1=50 gw2=50.
 
-    A weight is 0 to 1000. A candidate that is not named keeps its weight. Established flows are
-    also redistributed by the new weights. The weights are stored in Raft and survive restarts and
-    changes to cluster.yaml, until --reset.
+    A weight is 0 to 1000. A candidate that is not named keeps its weight. Established connections
+    are also redistributed by the new weights. The weights are stored in Raft and survive restarts
+    and changes to cluster.yaml, until --reset.
     """
     if reset and pairs:
         raise click.UsageError("give weights or --reset, not both")

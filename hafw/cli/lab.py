@@ -64,15 +64,15 @@ def lab() -> None:
     is_flag=False,
     flag_value=2,
     metavar="[GATEWAYS]",
-    help="Balance the group, so that each gateway forwards a share of the flows. The lab has two "
-    "gateways unless GATEWAYS is 3.",
+    help="Balance the group, so that each gateway forwards a share of the connections. The lab "
+    "has two gateways unless GATEWAYS is 3.",
 )
 @ROUTED_OPTION
 @ROUTING_OPTION
 @click.option(
     "--follow",
     type=click.Choice(["holder", "ecmp", "none"]),
-    help="Where static routes lead: to the ACTIVE node, to all live gateways, or nowhere until "
+    help="Where static routes lead: to the ACTIVE gateway, to all live gateways, or nowhere until "
     "you set them. [default: holder; ecmp with --shards]",
 )
 @click.option(
@@ -90,7 +90,7 @@ def lab() -> None:
 )
 @click.option("--shards", is_flag=True, help="With --routed: a group for each gateway.")
 @click.option("--heartbeat-ms", type=click.IntRange(1), help="Override lease.heartbeat_ms.")
-@click.option("--lease-ms", type=click.IntRange(1), help="Fix the lease at this length.")
+@click.option("--lease-ms", type=click.IntRange(1), help="Fix the cluster's lease at this length.")
 @click.option(
     "--without",
     multiple=True,

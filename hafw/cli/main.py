@@ -58,7 +58,10 @@ _TASKS: dict[str, dict[str, tuple[str, str]]] = {
     },
     "Watch the cluster": {
         "status": ("hafw.cli.status:status", "Show the cluster's health, problems and remedies."),
-        "top": ("hafw.cli.live.commands:top", "Show live rates and the busiest hosts and flows."),
+        "top": (
+            "hafw.cli.live.commands:top",
+            "Show live rates and the busiest hosts and connections.",
+        ),
         "watch": ("hafw.cli.live.commands:watch", "Follow events: moves, links and problems."),
         "metrics": (
             "hafw.cli.live.commands:metrics",
@@ -66,20 +69,20 @@ _TASKS: dict[str, dict[str, tuple[str, str]]] = {
         ),
         "notify": ("hafw.cli.notify:notify", "Test the receivers of notifications."),
         "timers": ("hafw.cli.timers:timers", "Show the worst-case outage after each fault."),
-        "sync": ("hafw.cli.sync:sync", "Show, verify or repeat the replication of flows."),
+        "sync": ("hafw.cli.sync:sync", "Show, verify or repeat the replication of connections."),
     },
     "Inspect traffic": {
         "trace": ("hafw.cli.traffic.trace:trace", "Show whether a packet would pass, and why."),
         "log": ("hafw.cli.live.log:log", "Follow refused and logged packets, with their rules."),
         "flows": (
             "hafw.cli.traffic.flows:flows",
-            "List flows and the gateway that forwards each.",
+            "List connections and the gateway that forwards each.",
         ),
         "explain": (
             "hafw.cli.traffic.flows:explain",
-            "Show one flow's owner, the reason, and its replicas.",
+            "Show one connection's owner, the reason, and its replicas.",
         ),
-        "conntrack": ("hafw.cli.traffic.conntrack:conntrack", "List, watch and end flows."),
+        "conntrack": ("hafw.cli.traffic.conntrack:conntrack", "List, watch and end connections."),
     },
     "Operate": {
         "group": ("hafw.cli.group:group", "Move a group, or set its order and failback."),

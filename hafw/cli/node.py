@@ -82,15 +82,16 @@ def drain(
     name: str | None, yes: bool, force: bool, why: str, wait_s: float,
     node: str | None, config_file: Path | None,
 ) -> None:  # fmt: skip
-    """Move all groups away from NODE, with their flows, and prefer all other gateways.
+    """Move all groups away from NODE, with their connections, and prefer all other gateways.
 
     NODE still votes and replicates, and takes a group only if no other synced node is available.
-    Flows that were handed off to it move away too. The state survives restarts, until `hafwctl
-    node online`.
+    Connections that were handed off to NODE move away too. The state survives restarts, until
+    `hafwctl node online`.
 
-    Exit code 0 means that NODE can be switched off: the new holders are reachable, and enough
-    votes remain. If that is not so after --wait, the exit code is 1 and the drain continues. The
-    command refuses, and changes nothing, if the other gateways are known to be worse than NODE.
+    Exit code 0 means that NODE can be switched off: the new ACTIVE gateways are reachable, and
+    enough votes remain. If that is not so after --wait, the exit code is 1 and the drain
+    continues. The command refuses, and changes nothing, if the other gateways are known to be
+    worse than NODE.
     """
     require_root()
     scope = find_scope(node, config_file)

@@ -148,7 +148,7 @@ _PREPARE = click.option(
     "--lease-ms",
     type=int,
     metavar="MS",
-    help="A fixed length of the lease.  [default: the lease tunes itself]",
+    help="A fixed length of the cluster's lease.  [default: the lease tunes itself]",
 )
 @click.option(
     "--spare-mac/--no-spare-mac",

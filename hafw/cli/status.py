@@ -47,7 +47,7 @@ Cells = dict[str, object]
     "-v",
     "--verbose",
     is_flag=True,
-    help="Show all tables: leases and gates, peers, replication, counters and notes.",
+    help="Show all tables: the groups' leases and gates, peers, replication, counters and notes.",
 )
 @click.option(
     "--watch",

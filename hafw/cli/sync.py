@@ -29,7 +29,7 @@ POLL_S = 0.3
 
 @click.group()
 def sync() -> None:
-    """Inspect the replication of flows between the gateways."""
+    """Inspect the replication of connections between the gateways."""
 
 
 @sync.command()
@@ -37,7 +37,7 @@ def sync() -> None:
 @format_option
 @click.pass_context
 def status(ctx: click.Context, node: str | None, config_file: Path | None, fmt: str) -> None:
-    """Show the flows, sync state, lag and repairs of each group on each gateway.
+    """Show the connections, sync state, lag and repairs of each group on each gateway.
 
     The exit code is 0 if every gateway is synced, and 1 otherwise. Gateways on other machines show
     only their role and sync state, and --node leaves them out. For other obstacles to a takeover,
@@ -69,16 +69,16 @@ def status(ctx: click.Context, node: str | None, config_file: Path | None, fmt: 
 @format_option
 @click.pass_context
 def verify(ctx: click.Context, node: str | None, config_file: Path | None, fmt: str) -> None:
-    """Check that this gateway has the same flows as the ACTIVE gateway.
+    """Check that this gateway has the same connections as the ACTIVE gateway.
 
     The command compares the kernel's connection table with the records of syncd, the replication
     daemon. It also compares checksums (digests) of those records with the ACTIVE gateway's.
 
     \b
-    missing     syncd knows a flow that the kernel does not have
+    missing     syncd knows a connection that the kernel does not have
     stale       the kernel has another connection with this tuple, or possibly outdated windows
-    left_over   the kernel has a flow that syncd does not know
-    differing   how many of the 256 digest buckets differ from the holder's at position seq
+    left_over   the kernel has a connection that syncd does not know
+    differing   how many of the 256 digest buckets differ from the ACTIVE gateway's at position seq
 
     The command changes nothing. Differences in the digests are repaired automatically within
     seconds. The exit code is 0 if everything is equal, and 1 if anything differs or could not be
@@ -118,7 +118,7 @@ def verify(ctx: click.Context, node: str | None, config_file: Path | None, fmt: 
 )
 @change_options
 def resync(target: str, yes: bool, config_file: Path | None) -> None:
-    """Make NODE fetch all flows of the groups that other nodes hold, and wait for it.
+    """Make NODE fetch all connections of the groups that are ACTIVE elsewhere, and wait for it.
 
     Replication repairs itself, so use this only if you doubt the result. NODE is unsynced until it
     has finished, so no group moves to NODE in that time if another synced gateway is up. Run the

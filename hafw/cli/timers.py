@@ -46,10 +46,10 @@ def timers(
 ) -> None:
     """Show the worst-case outage after each kind of fault, and what it consists of.
 
-    The calculation uses the lease in force, and the round trips and delays that the nodes measure.
-    If you give a cluster.yaml as FILE, the command assumes a round-trip time and the lease at the
-    start, and contacts no daemon. The exit code is 1 if the lease is too short for the network,
-    or for a recent stall to which it cannot adapt, and 0 otherwise.
+    The calculation uses the current length of the cluster's lease, and the round trips and delays
+    that the nodes measure. If you give a cluster.yaml as FILE, the command assumes a round-trip
+    time and the lease's initial length, and contacts no daemon. The exit code is 1 if the lease is
+    too short for the network, or for a recent stall to which it cannot adapt, and 0 otherwise.
     """
     from hafw.config.load import load_installed_cluster
     from hafw.status.document import empty_tables

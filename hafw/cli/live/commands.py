@@ -57,19 +57,19 @@ def _lower_priority(config: ClusterConfig) -> None:
 @_interval_option(1.0)
 @click.option(
     "--filter", "words", default="", metavar="WORDS",
-    help="Filter hosts and flows by address, network, port, protocol, state or gateway.",
+    help="Filter hosts and connections by address, network, port, protocol, state or gateway.",
 )  # fmt: skip
 @click.option(
-    "--full", is_flag=True, help="Without a terminal, read all flows however long it takes."
+    "--full", is_flag=True, help="Without a terminal, read all connections however long it takes."
 )
 @scope_options
 def top(
     interval_s: float, words: str, full: bool, node: str | None, config_file: Path | None
 ) -> None:
-    """Show a live view of roles, rates, and the busiest hosts and flows.
+    """Show a live view of roles, rates, and the busiest hosts and connections.
 
     The last line lists the keys; q quits. Without a terminal, one screen is printed. It shows a
-    sample of the flows if reading them all would take more than a few seconds.
+    sample of the connections if reading them all would take more than a few seconds.
     """
     from hafw.cli.live.poller import TopPoller
     from hafw.cli.live.screen import TopSettings, screen

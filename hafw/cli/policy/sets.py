@@ -57,9 +57,9 @@ def set_() -> None:
     """Change address lists at run time, on all gateways.
 
     NAME is a list in policy.yaml with `live: true`, or `blocked` (also blocked4 and blocked6).
-    Packets from a blocked address are dropped before all rules, even in established flows. An
-    ENTRY is an address, a network, a range or a MAC. Blocking the address of an inside host blocks
-    its MAC too, and so both IP versions. A list with a URL or host names is changed only by
+    Packets from a blocked address are dropped before all rules, even in established connections.
+    An ENTRY is an address, a network, a range or a MAC. Blocking the address of an inside host
+    blocks its MAC too, and so both IP versions. A list with a URL or host names is changed only by
     `refresh`.
     """
 

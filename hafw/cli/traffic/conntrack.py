@@ -87,10 +87,10 @@ def _find_all(cluster: GatewayTables, wanted: Filter) -> Iterator[tuple[str, Flo
 
 
 @conntrack.command("list")
-@click.option("--count", is_flag=True, help="Only count the flows.")
+@click.option("--count", is_flag=True, help="Only count the connections.")
 @_options
 def list_(count: bool, fmt: str, **given: Any) -> None:
-    """List each flow once, including flows that are not replicated.
+    """List each connection once, including connections that are not replicated.
 
     A filter with the protocol, both addresses and both ports matches in either direction.
     """
@@ -108,17 +108,17 @@ def list_(count: bool, fmt: str, **given: Any) -> None:
     "--all",
     "all_forwarded",
     is_flag=True,
-    help="End all forwarded flows, or those that match a filter. The gateways' own connections, "
-    "such as your ssh session, are kept. It is no error if nothing matches.",
+    help="End all forwarded connections, or those that match a filter. The gateways' own "
+    "connections, such as your ssh session, are kept. It is no error if nothing matches.",
 )
 @click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
 @_options
 @dry_run_option
 def delete(all_forwarded: bool, yes: bool, fmt: str, **given: Any) -> None:
-    """End the matching flows and their replicas. Exit 1 if none matches.
+    """End the matching connections and their replicas. Exit 1 if none matches.
 
-    The command shows how many flows match and asks for confirmation. TCP connections will hang.
-    Other flows may start again if the policy allows them.
+    The command shows how many connections match and asks for confirmation. TCP connections will
+    hang. Other connections may start again if the policy allows them.
     """
     if not all_forwarded and _build_filter(**given) == Filter() and given["group"] is None:
         raise click.UsageError("name a filter, such as -s ADDRESS, or --all")
@@ -175,7 +175,7 @@ def _confirm(cluster: GatewayTables, wanted: Filter) -> int:
 )
 @_options
 def events(kinds: tuple[str, ...], fmt: str, **given: Any) -> None:
-    """Print replicated flows as they start, change and end, until Ctrl-C.
+    """Print replicated connections as they start, change and end, until Ctrl-C.
 
     JSON output has one object per line.
     """

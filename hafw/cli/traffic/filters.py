@@ -100,7 +100,7 @@ _OPTIONS: tuple[tuple[str, Any, str, str], ...] = (
     ("--state", _STATES, "STATE", "TCP or SCTP state, such as ESTABLISHED."),
     ("-u --status", comma_list(*STATUS), "FLAGS", f"{', '.join(STATUS)}."),
     ("-w --zone", click.IntRange(0, 65535), "N", "Conntrack zone."),
-    ("--group", str, "GROUP", "Replicated flows of this group."),
+    ("--group", str, "GROUP", "Replicated connections of this group."),
     ("-n --src-nat", None, "", "The source is translated."),
     ("-g --dst-nat", None, "", "The destination is translated."),
     ("-j --any-nat", None, "", "The source or the destination is translated."),

@@ -49,8 +49,8 @@ SUMMARY = ("group", "owner", "flows", "percent", "handed_off")
 
 
 @click.command()
-@click.option("--group", metavar="GROUP", help="Only flows of this group.")
-@click.option("--owner", metavar="NODE", help="Only flows that this gateway forwards.")
+@click.option("--group", metavar="GROUP", help="Only connections of this group.")
+@click.option("--owner", metavar="NODE", help="Only connections that this gateway forwards.")
 @click.option(
     "--protocol",
     "--proto",
@@ -74,12 +74,12 @@ SUMMARY = ("group", "owner", "flows", "percent", "handed_off")
     metavar="PORT",
     help="A port at either end, before or after NAT. If repeated, all must match.",
 )
-@click.option("--summary", is_flag=True, help="Only count the flows, by group and owner.")
+@click.option("--summary", is_flag=True, help="Only count the connections, by group and owner.")
 @click.option(
     "--limit",
     type=click.IntRange(1, 10**9),
     metavar="N",
-    help=f"List at most this many flows.  [default: {SHOWN}; all in tsv and json]",
+    help=f"List at most this many connections.  [default: {SHOWN}; all in tsv and json]",
 )
 @scope_options
 @format_option
@@ -88,9 +88,9 @@ def flows(
     networks: tuple[IPv4Network | IPv6Network, ...], ports: tuple[int, ...], summary: bool,
     limit: int | None, node: str | None, config_file: Path | None, fmt: str,
 ) -> None:  # fmt: skip
-    """List the cluster's replicated flows, and the gateway that forwards each.
+    """List the cluster's replicated connections, and the gateway that forwards each.
 
-    Run the command on any synced gateway. For the details of one flow, use `hafwctl explain`.
+    Run the command on any synced gateway. `hafwctl explain` shows the details of one connection.
     """
     require_root()
     cluster = ClusterTables(find_scope(node, config_file))
@@ -140,12 +140,12 @@ def _summary(cluster: ClusterTables, counts: Counter[tuple[str, str]]) -> list[F
 @scope_options
 @format_option
 def explain(words: tuple[str, ...], node: str | None, config_file: Path | None, fmt: str) -> None:
-    """Show which gateway owns a flow, why, since when, and which gateways have replicas.
+    """Show which gateway owns a connection, why, since when, and which gateways have replicas.
 
     TUPLE looks like `tcp 192.0.2.7:40112 198.51.100.9:443`, with IPv6 as `[2001:db8::7]:443`. It
     can be in either direction, and before or after NAT. The protocol, the ports and one endpoint
     are optional. A quoted line from conntrack, `tcpdump -n` or an nftables log also works. The
-    exit code is 1 if there is no such flow.
+    exit code is 1 if there is no such connection.
     """
     try:
         wanted = parse_flow(" ".join(words))
