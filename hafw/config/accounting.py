@@ -29,7 +29,7 @@ Protocol = Annotated[
 
 
 class Collector(Model):
-    """An IPFIX collector that receives flow records over UDP."""
+    """An IPFIX collector that receives connection records over UDP."""
 
     address: Address = Field(description="The collector's IPv4 or IPv6 address, not a host name.")
     port: int = Field(4739, ge=1, le=65535, description="The collector's UDP port.")
@@ -41,7 +41,7 @@ class Collector(Model):
 
 
 class AccountingConfig(Model):
-    """Settings for recording forwarded flows and logged packets
+    """Settings for recording forwarded connections and logged packets
     ([guide](../operating/record-flows.md)).
     """
 
@@ -57,22 +57,22 @@ class AccountingConfig(Model):
         10,
         ge=2,
         le=1000,
-        description="How many flow files, and how many packet files, are kept. The oldest is "
-        "deleted.",
+        description="How many files of connections, and how many files of packets, are kept. The "
+        "oldest is deleted.",
     )
     ipfix: list[Collector] = Field(
-        [], max_length=4, description="IPFIX collectors. Each receives all flows."
+        [], max_length=4, description="IPFIX collectors. Each receives all connections."
     )
     flows: bool = Field(
-        True, description="Record flows. With `false`, only logged packets are recorded."
+        True, description="Record connections. With `false`, only logged packets are recorded."
     )
     networks: list[Network] = Field(
         [],
-        description="Record only flows with an address in these networks, before or after "
+        description="Record only connections with an address in these networks, before or after "
         "translation.",
     )
     except_networks: list[Network] = Field(
-        [], description="Do not record flows with an address in these networks."
+        [], description="Do not record connections with an address in these networks."
     )
     protocols: list[Protocol] = Field(
         [], description="Record only these protocols: numbers, or `tcp`, `udp`, …."
@@ -81,16 +81,16 @@ class AccountingConfig(Model):
         None,
         ge=1,
         le=86_400,
-        description="How often a record is written for a flow that is still open. Each record "
-        "resets the flow's counters in the kernel.",
+        description="How often a record is written for a connection that is still open. Each "
+        "record resets the connection's counters in the kernel.",
     )
     rule_mask: int | None = Field(
         None,
         ge=0,
         le=0xFFFF,
         description="The bits of the conntrack mark in which hafw may store which rule accepted a "
-        "flow. With 0, the rule is not stored. The default is the bits that the policy leaves "
-        "free.",
+        "connection. With 0, the rule is not stored. The default is the bits that the policy "
+        "leaves free.",
     )
     log_groups: list[Annotated[int, Field(ge=0, le=65535)]] = Field(
         [], max_length=16, description="The NFLOG groups whose packets are recorded."

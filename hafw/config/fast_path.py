@@ -9,8 +9,8 @@ from hafw.config.pydantic_shim import Field
 
 
 class FastPathConfig(Model):
-    """The fast path, which forwards the packets of established TCP and UDP flows in BPF, at about
-    half the CPU time of nftables.
+    """The fast path, which forwards the packets of established TCP and UDP connections in BPF, at
+    about half the CPU time of nftables.
     """
 
     enabled: bool | Literal["auto"] = Field(

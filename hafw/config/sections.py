@@ -421,19 +421,19 @@ class GroupConfig(Model):
 
 
 class LeaseConfig(Model):
-    """The timers and addresses of heartbeats and leases."""
+    """The timers and addresses for heartbeats and the cluster's lease."""
 
     heartbeat_ms: int = Field(20, ge=1, le=300, description="The interval between heartbeats.")
     lease_ms: int | None = Field(
         None,
         ge=5,
         le=LONG_LEASE_MS_MAX,
-        description="A fixed duration of the lease. A failover takes about this long. Without "
-        "this key, the lease starts at 100 ms and tunes itself, between 20 and 1,000 ms. A node "
-        "that has just started waits before it votes. The wait is `lease_ms` plus one second, and "
-        "at least two seconds.",
+        description="A fixed length of the cluster's lease. A failover takes about this long. "
+        "Without this key, the lease starts at 100 ms and tunes itself, between 20 and 1,000 ms. "
+        "A node that has just started waits before it votes. The wait is `lease_ms` plus one "
+        "second, and at least two seconds.",
     )
-    port: Port = Field(7410, description="The UDP port of heartbeats and lease messages.")
+    port: Port = Field(7410, description="The UDP port for heartbeats and the cluster's lease.")
     multicast: IPv4Address = Field(
         IPv4Address("224.0.0.141"),
         description="The multicast address of heartbeats, in 224.0.0.0/24.",
@@ -813,14 +813,16 @@ class ClusterSections(Model):
         "set up outside hafw.",
         exclude_if=operator.not_,
     )
-    lease: LeaseConfig = Field(LeaseConfig(), description="Heartbeats and leases.")
+    lease: LeaseConfig = Field(LeaseConfig(), description="Heartbeats and the cluster's lease.")
     sync: SyncConfig = Field(SyncConfig(), description="Replication of conntrack entries.")
     raft: RaftConfig = Field(
         RaftConfig(),
         description="The Raft protocol, with which the nodes store the members and settings.",
     )
     cpus: CpuConfig = Field(
-        CpuConfig(), description="Which CPU runs the lease loop, and which CPU loads the policy."
+        CpuConfig(),
+        description="The CPUs for loading the policy and for the lease loop, which renews the "
+        "cluster's lease.",
     )
     damping: DampingConfig = Field(
         DampingConfig(),
