@@ -95,11 +95,11 @@ class GroupRow(TypedDict):
     epoch_number: int | None
     """The epoch as one increasing integer."""
     assigned: str | None
-    """The node that should be ACTIVE according to Raft. Without failback, this is the node that
-    was ACTIVE last, as long as its state is ``online``. In all other cases it is the first
-    ``online`` node in the group's ``order``. If no candidate is ``online``, hafw chooses among the
-    ``draining`` ones in the same way. ``null`` if no node qualifies, or if hafw-raftd does not
-    answer.
+    """The gateway that should be ACTIVE according to Raft. Without failback, this is the gateway
+    that was ACTIVE last, as long as its state is ``online``. In all other cases it is the first
+    ``online`` gateway in the group's ``order``. If no candidate is ``online``, hafw chooses among
+    the ``draining`` ones in the same way. ``null`` if no gateway qualifies, or if hafw-raftd does
+    not answer.
     """
     lease_left_ms: float | None
     """The time until the group's lease expires, according to hafw-leased."""
@@ -154,9 +154,9 @@ class PolicyRow(TypedDict):
     node: str
     state: str
     """``in force``; ``loading``; ``kept`` (a newer policy was refused, and the old one stays);
-    ``failed`` (no policy is loaded, so the node neither forwards nor takes a lease); ``gone`` (the
-    policy's tables were removed); or ``recorded`` (hafwd is down, and the tables that it loaded
-    last are present).
+    ``failed`` (no policy is loaded, so the node neither forwards nor takes a group's lease);
+    ``gone`` (the policy's tables were removed); or ``recorded`` (hafwd is down, and the tables
+    that it loaded last are present).
     """
     hash: str | None
     """The policy's hash. Nodes with the same policy have the same hash."""
@@ -201,16 +201,18 @@ class LeaseLength(TypedDict):
     """The length of the cluster's leases, and the reason why they are not shorter."""
 
     lease_ms: int
-    """The lease in force, apart from policy loads. A failover takes about this long."""
+    """The length of the cluster's lease, except during a policy load. A failover takes about this
+    long.
+    """
     is_tuned: bool
-    """True if the lease tunes itself, and false if it is fixed."""
+    """True if the cluster's lease tunes itself, and false if it is fixed."""
     is_settled: bool
     """False while ``limit`` is ``shortening`` or ``not_at_rest``."""
     limit: str
-    """Why the lease is not shorter. A tuned lease has ``floor``, ``shortening``, ``delay``,
-    ``round_trip``, or ``not_at_rest`` while something changes or is faulty. A fixed lease has
-    ``given`` for a ``lease_ms`` in cluster.yaml, ``silence`` under the two-node rules, or ``peer``
-    if another node does not tune it.
+    """Why the cluster's lease is not shorter. A tuned lease has ``floor``, ``shortening``,
+    ``delay``, ``round_trip``, or ``not_at_rest`` while something changes or is faulty. A fixed
+    lease has ``given`` for a ``lease_ms`` in cluster.yaml, ``silence`` under the two-node rules,
+    or ``peer`` if another node does not tune it.
     """
     limited_by: str | None
     """The node that is the cause of ``delay``, ``round_trip`` or ``peer``."""
@@ -227,9 +229,9 @@ class LeaseRow(TypedDict):
     realtime: bool
     """True if hafw-leased runs with real-time priority."""
     may_vote: bool
-    """True if the node may vote for a new lease. A node may not vote during a waiting period after
-    hafw-leased starts, or, except with ``quorum: two-node``, while it cannot write its ``era`` to
-    disk.
+    """True if the node may vote for a group's new lease. A node may not vote during a waiting
+    period after hafw-leased starts, or, except with ``quorum: two-node``, while it cannot write
+    its ``era`` to disk.
     """
     votes_in_ms: float
     """The time until the node may vote."""
@@ -253,14 +255,15 @@ class LeaseRow(TypedDict):
     loop_worst_age_s: float | None
     """The time since that largest delay."""
     lease_ms: float | None
-    """The duration that this node requests for a group's lease: normally the lease in force.
+    """The duration that this node requests for a group's lease: normally the length in force.
     During a policy load the node requests at least 1,000 ms, except with ``quorum: two-node``.
     """
     heavy_left_s: float | None
-    """How long the node will keep requesting the longer lease that it uses during a policy load.
+    """How long the node will keep requesting longer leases for its groups, as it does during a
+    policy load.
     """
     length: LeaseLength | None
-    """The lease in force, as this node sees it. ``null`` if the node runs 0.11.0."""
+    """The length of the cluster's lease, as this node sees it. ``null`` if it runs 0.11.0."""
 
 
 class LoopRow(TypedDict):
@@ -282,7 +285,7 @@ class PeerRow(TypedDict):
     peer: str
     """The sender of the heartbeats."""
     alive: bool
-    """True if an authenticated heartbeat arrived within the last lease duration."""
+    """True if an authenticated heartbeat arrived within the length of the cluster's lease."""
     proven: bool
     """True if the peer has proved that its heartbeats are not replayed."""
     age_ms: float | None
@@ -322,9 +325,9 @@ class LinkRow(TypedDict):
     link: str
     """The path: a sync link or a segment."""
     alive: bool
-    """True if a heartbeat arrived on this path within the last lease duration. With more than two
-    segments, heartbeats use the segments in rotation, so a segment is allowed proportionally more
-    time.
+    """True if a heartbeat arrived on this path within the length of the cluster's lease. With
+    more than two segments, heartbeats use the segments in rotation, so a segment is allowed
+    proportionally more time.
     """
     age_ms: float | None
     """The time since the last heartbeat on this path."""
@@ -379,7 +382,7 @@ class SurvivalRow(TypedDict):
     survives: bool
     """True if the group would survive."""
     why: str
-    """Which node would be ACTIVE, or what is missing: a quorum, a synced successor or another
+    """Which gateway would be ACTIVE, or what is missing: a quorum, a synced successor or another
     path.
     """
     cause: NotRequired[str]
@@ -579,7 +582,7 @@ class EngineColumns(TypedDict):
     backlog: int
     """The packets that wait in its queues."""
     why_not: str
-    """Why it must not inspect any flow. Empty if it may."""
+    """Why the engine must not inspect any connection. Empty if it may."""
 
 
 class BalanceRow(TypedDict):
@@ -984,8 +987,8 @@ class StatusDocument(StatusTables):
     test of a port is missing.
     """
     lease_length: NotRequired[LeaseLength | None]
-    """The lease in force and what limits it, as an ACTIVE node sees it if one was queried.
-    ``null`` if no hafw-leased tells.
+    """The length of the cluster's lease and what limits it, as an ACTIVE gateway sees it if one
+    was queried. ``null`` if no hafw-leased reports it.
     """
     problems: list[ProblemRow]
     """The problems and warnings, both causes and consequences."""

@@ -213,7 +213,7 @@ ROUTES = (
         "read", model.Trace, lambda _, packet: contract.TracePacket(packet), contract.Packet,
     ),
     Route(
-        "GET", "/api/v1/flows", "flows", "Search the cluster's replicated flows.", "read",
+        "GET", "/api/v1/flows", "flows", "Search the cluster's replicated connections.", "read",
         model.Flows, lambda _, query: _validated("search", lambda: _find_flows(query)), FlowSearch,
     ),
     Route(
@@ -239,7 +239,7 @@ ROUTES = (
     ),
     Route(
         "POST", "/api/v1/groups/{name}/switchover", "switchover",
-        "Move a group and its flows to another gateway.", "write", model.Changed,
+        "Move a group and its connections to another gateway.", "write", model.Changed,
         contract.MoveGroup, body=contract.Switchover,
     ),
     Route(
