@@ -13,7 +13,7 @@ import msgspec
 
 from hafw.base.ipc.messages import ReceivedReport
 
-PAUSE_S = 1.0
+PAUSE_S = 0.1
 """The shortest interval between two reports to one peer."""
 REPEAT_S = 5.0
 """The interval at which an unchanged report is repeated."""
