@@ -7,6 +7,11 @@ ended flows.
 
 from __future__ import annotations
 
+from hafw.base.process.quick_start import spare_collections
+
+if __name__ == "__main__":
+    spare_collections()  # The imports below are most of the work.
+
 import sys
 import time
 from collections.abc import Iterator
@@ -19,7 +24,6 @@ import msgspec
 from hafw.base.errors import HafwError
 from hafw.base.flow import FlowEntry, mark_group
 from hafw.base.paths import NodePaths
-from hafw.base.process.quick_start import spare_collections
 from hafw.config.cpus import off_the_lease_cpu
 from hafw.config.load import load_installed_cluster
 from hafw.features.operations.flush import Change, FlowSource
@@ -85,5 +89,4 @@ def main(node: str, config: Path, only_search: bool) -> None:
 
 
 if __name__ == "__main__":
-    spare_collections()
     main()

@@ -8,6 +8,11 @@ hafwd or by hand::
 
 from __future__ import annotations
 
+from hafw.base.process.quick_start import spare_collections
+
+if __name__ == "__main__":
+    spare_collections()  # The imports below are most of the work.
+
 import argparse
 import json
 import sys
@@ -15,7 +20,6 @@ from pathlib import Path
 
 from hafw.base.errors import HafwError
 from hafw.base.paths import NodePaths
-from hafw.base.process.quick_start import spare_collections
 from hafw.config.daemon_main import load_cluster
 from hafw.features.network.interfaces import (
     PARTLY_PREPARED,
@@ -69,5 +73,4 @@ def _print_result(*, ok: bool, **fields: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    spare_collections()
     sys.exit(main())

@@ -18,6 +18,11 @@ restore flushed tables.
 
 from __future__ import annotations
 
+from hafw.base.process.quick_start import spare_collections
+
+if __name__ == "__main__":
+    spare_collections()  # The imports below are most of the work.
+
 import argparse
 import ctypes
 import os
@@ -32,7 +37,6 @@ import msgspec
 
 from hafw.base.errors import HafwError, KernelError, RefusedError, StateError
 from hafw.base.paths import NodePaths
-from hafw.base.process.quick_start import spare_collections
 from hafw.config.cpus import policy_cpu, usable_cpus
 from hafw.config.daemon_main import load_cluster
 from hafw.config.model import ClusterConfig
@@ -205,6 +209,5 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 if __name__ == "__main__":
-    spare_collections()
     _disable_fastbins()
     sys.exit(main())

@@ -6,6 +6,11 @@ tests, so they cannot stop a boot, a rollback or a gateway that catches up.
 
 from __future__ import annotations
 
+from hafw.base.process.quick_start import spare_collections
+
+if __name__ == "__main__":
+    spare_collections()  # The imports below are most of the work.
+
 import argparse
 import sys
 from pathlib import Path
@@ -13,7 +18,6 @@ from pathlib import Path
 import msgspec
 
 from hafw.base.errors import ConfigError, HafwError
-from hafw.base.process.quick_start import spare_collections
 from hafw.config.daemon_main import load_cluster
 from hafw.config.model import ClusterConfig
 from hafw.policy.loader.client import PolicyResult
@@ -51,5 +55,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    spare_collections()
     sys.exit(main())
