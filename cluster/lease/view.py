@@ -520,9 +520,19 @@ class NodeView:
     # ---- the length of leases -----------------------------------------------------------------
 
     @property
+    def has_fixed_lease(self) -> bool:
+        """True while the partner's fixed waits must outlast this node's leases.
+
+        That is so under the two-node rules, and while this node runs without the consent of a
+        partner: no voter then knows how long its gate stays open.
+        """
+        is_unseen = self.pledge.falls_back and self.ground in WITHOUT_CONSENT
+        return is_unseen or self.pair is not None
+
+    @property
     def lease_ns(self) -> int:
-        """The usual lease outside a rest. It is fixed while the two-node rules apply."""
-        if self.pair is not None:
+        """The usual lease outside a rest."""
+        if self.has_fixed_lease:
             return self.params.lease_ns
         return max(self.params.lease_ns, self.length.tuned_ns)
 
@@ -579,7 +589,6 @@ class NodeView:
     def lease_asked_ns(self, now_ns: int, *, opened: bool) -> int:
         """Return the lease duration to request: the maximum during heavy work, else the usual.
 
-        Two-node mode uses a fixed one, because the peer's silence is measured against it.
         A longer lease than every voter grants is shortened to what the running peers grant.
         """
         params = self.params
@@ -590,7 +599,7 @@ class NodeView:
                 if peer.beat is not None and now_ns - peer.heard_ns < params.lease_ns
             ]
             return max(params.lease_ns_max, min([params.lease_ns, *limits]))
-        if opened and now_ns < self.length.heavy_until_ns and self.pair is None:
+        if opened and now_ns < self.length.heavy_until_ns and not self.has_fixed_lease:
             return self.params.lease_ns_max
         return self.length.resting_ns or self.lease_ns
 

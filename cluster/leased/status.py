@@ -102,7 +102,7 @@ def length_status(view: NodeView) -> LeaseLengthStatus:
     lease_ns = length.resting_ns or view.lease_ns
     known = {limit.value: limit for limit in LeaseLimit}
     limit = known.get(length.reason.limit, LeaseLimit.DELAY)
-    if view.pair is not None and length.tuner is not None:
+    if view.has_fixed_lease and length.tuner is not None:
         limit = LeaseLimit.SILENCE
     elif length.tuned_ns < lease_ns:
         limit = LeaseLimit.NOT_AT_REST

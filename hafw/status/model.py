@@ -211,8 +211,8 @@ class LeaseLength(TypedDict):
     limit: str
     """Why the cluster's lease is not shorter. A tuned lease has ``floor``, ``shortening``,
     ``delay``, ``round_trip``, or ``not_at_rest`` while something changes or is faulty. A fixed
-    lease has ``given`` for a ``lease_ms`` in cluster.yaml, ``silence`` under the two-node rules,
-    or ``peer`` if another node does not tune it.
+    lease has ``given`` for a ``lease_ms`` in cluster.yaml, ``silence`` under the two-node rules
+    or after a takeover without a majority, or ``peer`` if another node does not tune it.
     """
     limited_by: str | None
     """The node that is the cause of ``delay``, ``round_trip`` or ``peer``."""

@@ -64,6 +64,11 @@ def test_one_schedule(seed):
     LEASE.run_seed(seed)
 
 
+@pytest.mark.parametrize("seed", [7751805839, 7751807292, 7751812769])
+def test_a_long_tuned_lease_does_not_prolong_a_takeover_without_a_majority(seed):
+    assert simulation_of("take-over", tuned=True).run_seed(seed).may_overlap
+
+
 @pytest.mark.system
 @pytest.mark.parametrize("name", CONFIGURATIONS)
 def test_the_guarantee_holds_under_mixed_faults(name):

@@ -64,6 +64,14 @@ def replaced_gateway(files="stale pledge"):
     return site
 
 
+def test_heavy_work_does_not_lengthen_the_lease_of_a_gateway_that_took_over_alone():
+    site = whole_site()
+    assert site.do(site.power_cut, GW1, WITNESS) == [GW2]
+    site.heavy(site.nodes[GW2], SETTLE_NS)
+    site.wait(LEASE_NS)
+    assert site.do(site.kill, GW2, wait_ns=LEASE_NS) == []
+
+
 def test_some_schedules():
     assert sum(world.rounds for world in WIRE.run_many(range(30)))
 

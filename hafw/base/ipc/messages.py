@@ -745,7 +745,7 @@ class LeaseLimit(StrEnum):
     GIVEN = "given"
     """cluster.yaml has a `lease_ms`."""
     SILENCE = "silence"
-    """The gateways follow the two-node rules, which have fixed timers."""
+    """The gateway acts on its partner's silence, for which the timers are fixed."""
     PEER = "peer"
     """A node does not tune the lease: it runs 0.11.0, or its cluster.yaml has a `lease_ms`."""
     DELAY = "delay"
