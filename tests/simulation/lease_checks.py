@@ -441,7 +441,12 @@ class Judged:
         ]
         if 2 * len({*calm} & {*lane.renewed_by}) <= len(lane.renewed_by):
             return  # That set has lost its majority, and the next one may have come too late.
-        if lane.holder in calm and self.in_all_sets(lane.holder) and self.are_majority(calm):
+        if lane.holder not in calm:
+            return
+        is_in_maintenance = lane.holder in self.nodes[lane.holder].core.view.standing.out
+        if is_in_maintenance and lane.lost_at < self.now:
+            return  # It must keep a lease, but must not win one back after another fault.
+        if self.in_all_sets(lane.holder) and self.are_majority(calm):
             raise ViolationError(f"node {lane.holder} lost its lease, and {calm} are well")
 
     def check_better(self):
