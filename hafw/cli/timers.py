@@ -49,7 +49,8 @@ def timers(
     The calculation uses the current length of the cluster's lease, and the round trips and delays
     that the nodes measure. If you give a cluster.yaml as FILE, the command assumes a round-trip
     time and the lease's initial length, and contacts no daemon. The exit code is 1 if the lease is
-    too short for the network, or for a recent stall to which it cannot adapt, and 0 otherwise.
+    too short for the network, for a planned move without loss, or for a recent stall to which it
+    cannot adapt. Otherwise it is 0.
     """
     from hafw.config.load import load_installed_cluster
     from hafw.status.document import empty_tables

@@ -430,8 +430,8 @@ class LeaseConfig(Model):
         le=LONG_LEASE_MS_MAX,
         description="A fixed length of the cluster's lease. A failover takes about this long. "
         "Without this key, the lease starts at 100 ms and tunes itself, between 20 and 1,000 ms. "
-        "A node that has just started waits before it votes. The wait is `lease_ms` plus one "
-        "second, and at least two seconds.",
+        "It must be at least three times `heartbeat_ms`. A node that has just started waits "
+        "before it votes. The wait is `lease_ms` plus one second, and at least two seconds.",
     )
     port: Port = Field(7410, description="The UDP port for heartbeats and the cluster's lease.")
     multicast: IPv4Address = Field(
