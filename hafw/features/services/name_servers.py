@@ -83,6 +83,11 @@ def _link_resolv_conf(target: Path) -> None:
     Path(RESOLV_CONF).symlink_to(target)
 
 
+def _is_down(line: LineState) -> bool:
+    """Return True if a line carries no IPv4 traffic."""
+    return bool(line.why_down) or 4 in line.stalled
+
+
 class NameServers(Reconciler):
     """The component that writes the lines' name servers, and judges those that the gateway has."""
 
@@ -144,7 +149,7 @@ class NameServers(Reconciler):
     def _write(self) -> None:
         """Write the servers of the best line. They stay while no line has any."""
         # A provider's name servers usually answer only its own customers.
-        by_preference = sorted(self._lines().values(), key=lambda line: bool(line.why_down))
+        by_preference = sorted(self._lines().values(), key=_is_down)
         servers = next((line.name_servers for line in by_preference if line.name_servers), ())
         text = "".join(f"nameserver {server}\n" for server in servers)
         if text and text != self._written:
@@ -153,10 +158,10 @@ class NameServers(Reconciler):
                 self._written = text
 
     async def _link(self, view: FileView) -> None:
-        """Point /etc/resolv.conf to the lines' servers, if it names none that could answer."""
+        """Point /etc/resolv.conf to the lines' servers, unless it names a server of its own."""
         if self._is_lines_file(RESOLV_CONF):
             return
-        if servers_in(view, RESOLV_CONF) - self._dnsmasq_addresses():
+        if servers_in(view, RESOLV_CONF) - self._dnsmasq_addresses() - self._servers_of_one_line():
             return
         if Path(RESOLV_CONF).is_symlink() and time.monotonic() < BOOT_S:
             self._view = None
@@ -199,6 +204,12 @@ class NameServers(Reconciler):
         if any(service.is_active_only for service in self._forwarders.values()):
             return self._vips | _LOOPBACK
         return set()
+
+    def _servers_of_one_line(self) -> set[Address]:
+        """Return the servers that would fail with one line, while another line still works."""
+        if len(self._providers) < 2:
+            return set()
+        return {server for line in self._lines().values() for server in line.name_servers}
 
     def _is_lines_file(self, path: str) -> bool:
         """Return True if a path leads to the file with the lines' servers."""

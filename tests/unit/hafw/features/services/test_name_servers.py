@@ -131,6 +131,23 @@ def test_the_operators_own_servers_stay(gateway):
     assert gateway.system.read_text() == OUTSIDE
 
 
+@pytest.mark.parametrize("failure", [{"why_down": "no carrier"}, {"stalled": frozenset({4})}])
+def test_the_first_providers_servers_give_way_when_its_line_fails(gateway, failure):
+    gateway.system.write_text("nameserver 198.19.0.53\n")
+    gateway.lines = {"isp": UP}
+    codes(gateway.start(DNSMASQ, DHCP))
+    assert not gateway.system.is_symlink()
+    second = {f"nodes.{node}.segments.modem": {"device": "wan1"} for node in ("gw1", "gw2")}
+    second["providers.lte"] = {"segment": "modem", "dhcp": True}
+    gateway.lines["lte"] = LineState("hp-lte", name_servers=(ip_address("198.19.1.53"),))
+    component = gateway.start(DNSMASQ, DHCP, second)
+    codes(component)
+    assert gateway.system.read_text() == "nameserver 198.19.0.53\n"
+    gateway.lines["isp"] = LineState("hp-isp", name_servers=UP.name_servers, **failure)
+    codes(component)
+    assert gateway.system.read_text() == "nameserver 198.19.1.53\n"
+
+
 def test_a_line_that_sends_no_servers_is_reported(gateway):
     gateway.lines = {"isp": LineState("hp-isp")}
     assert codes(gateway.start(DNSMASQ, DHCP)) == ["no_name_server"]
