@@ -109,7 +109,7 @@ def require_voters_up(scope: Scope, *, but: Collection[str]) -> None:
             if not (is_heard and name in reports and reports[name]["up"]):
                 return f"{name} is down: start it, or replace it with hafwctl node replace {name}"
             if other_release := _other_release(scope, reports, name):
-                return other_release
+                return f"{other_release}: install the same release on both"
         return ""
 
     if not _wait(lambda: not problem(), VOTE_S):
@@ -122,7 +122,7 @@ def _reports(scope: Scope) -> dict[str, ReportRow]:
 
 
 def _other_release(scope: Scope, reports: dict[str, ReportRow], name: str) -> str:
-    """Return a refusal if a node reports another release than the local gateway, or else ""."""
+    """Return both releases if a node reports another than the local gateway, or else ""."""
     (gateway,) = scope.nodes
     if name not in reports or gateway not in reports:
         return ""
@@ -130,9 +130,7 @@ def _other_release(scope: Scope, reports: dict[str, ReportRow], name: str) -> st
     ours = reports[gateway]["release"]
     if theirs == ours:
         return ""
-    return (
-        f"{name} runs hafw {theirs}, and {gateway} runs {ours}: install the same release on both"
-    )
+    return f"{name} runs hafw {theirs}, and {gateway} runs {ours}"
 
 
 def _voter_ids(scope: Scope) -> set[int]:
@@ -211,7 +209,10 @@ class Newcomer:
         self._hand_over_files(by_hand=by_hand, minutes=minutes)
         _wait(lambda: self.name in _reports(self._scope), VOTE_S)
         if other_release := _other_release(self._scope, _reports(self._scope), self.name):
-            raise RefusedError(f"{other_release}. Then run this command again")
+            raise RefusedError(
+                f"{other_release}. Install the release of {self._gateway} on {self.name}, restart "
+                "hafwd there, and run this command again. Upgrade the cluster afterwards"
+            )
         # The vote comes last, because a node that votes is taken to be complete.
         self._set_online()
         self._change_vote("yes")
