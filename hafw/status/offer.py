@@ -75,7 +75,8 @@ def _offer(config: ClusterConfig, facts: NodeFacts, notes: list[Condition]) -> O
     vips = {vip.version for group in groups for vips in group.vips.values() for vip in vips}
     ports = config.nodes[node].segments.values()
     families = vips or {address.version for port in ports for address in port.addresses}
-    if any(provider.delegate for provider in config.providers.values()):
+    with_ipv6 = _providers_with_ipv6(config, notes)
+    if with_ipv6:
         families = families | {6}
     name_services = [
         name
@@ -83,24 +84,40 @@ def _offer(config: ClusterConfig, facts: NodeFacts, notes: list[Condition]) -> O
         if service.preset.probing and service.preset.probing.dns_name
     ]
     checks_upstream = any(group.upstream for group in groups)
-    lines = _lines(config, node, families, notes)
+    lines = _lines(config, node, families, with_ipv6, notes)
     if lines and not config.providers:
         others = _default_segments(config, facts) - {line.segment for line in lines}
         lines += [Line(families, segment=segment) for segment in sorted(others)]
     return Offer(families, lines, checks_upstream, name_services, vips)
 
 
+def _providers_with_ipv6(config: ClusterConfig, notes: list[Condition]) -> set[str]:
+    """Return the providers from which the hosts expect IPv6.
+
+    Setup asks every provider for a prefix, and many have none to give.
+    """
+    if any(entry.warning == providers.PROVIDER_NO_PREFIX.code for entry in config.acknowledged):
+        return set()
+    never_had_one = {
+        note.fields["provider"]
+        for note in notes
+        if note.kind is providers.PROVIDER_LINE and not note.fields["had_prefix"]
+    }
+    asked = {name for name, provider in config.providers.items() if provider.delegate}
+    return asked - never_had_one
+
+
 def _lines(
-    config: ClusterConfig, node: str, families: Collection[int], notes: list[Condition]
+    config: ClusterConfig,
+    node: str,
+    families: Collection[int],
+    with_ipv6: Collection[str],
+    notes: list[Condition],
 ) -> list[Line]:
     """Return the providers, and the uplinks of the policy in force that are no tunnels."""
-    # Whoever acknowledges this warning does not expect IPv6 from the provider.
-    needs_prefix = providers.PROVIDER_NO_PREFIX.code not in {
-        entry.warning for entry in config.acknowledged
-    }
     by_interface = {
         routed_interface(name, provider): Line(
-            (4, 6) if provider.delegate and needs_prefix else (4,), name, provider.segment
+            (4, 6) if name in with_ipv6 else (4,), name, provider.segment
         )
         for name, provider in config.providers.items()
     }

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from hafw.base.conditions import Condition, comparison, fitness, hafwd, leased, status
 from hafw.base.conditions.fields import FIELD_TYPES, FieldType
-from hafw.base.conditions.model import KINDS, NOTE, UNCLASSIFIED
+from hafw.base.conditions.model import KINDS, NOTE, UNCLASSIFIED, Need
 from hafw.base.conditions.notifications import ACKNOWLEDGED
 from hafw.status.condition_rows import (
     CANNOT_FORWARD,
@@ -322,9 +322,12 @@ def _line_problems(tables: StatusTables) -> Iterator[_Found]:
     for row in tables["reports"]:
         if row["of"] != row["node"] or "ACTIVE" not in row["roles"].values():
             continue
-        for need in row.get("needs", ()):
+        needs = [need for need in row.get("needs", ()) if need["need"] == Need.INTERNET]
+        is_partial = any(need["state"] == "online" for need in needs)
+        for need in needs:
             if need["code"] in KINDS and KINDS[need["code"]].severity is NOTE:
-                yield _Found(row["of"], status.NO_INTERNET(reason=need["cause"]))
+                family = need["family"] if is_partial else 0
+                yield _Found(row["of"], status.NO_INTERNET(family=family, reason=need["cause"]))
                 break
 
 

@@ -49,7 +49,8 @@ _NAMES = {
     "vlan voters vrid",
     FieldType.MEASURE: "fitting_ms round_trip_ms stall_ms "
     "age_s count left_s limit needed_ms offset_s other_count percent",
-    FieldType.FLAG: "answers fast ipv6 isolated lost more newer several settled witness",
+    FieldType.FLAG: "answers fast had_prefix ipv6 isolated lost more newer several settled "
+    "witness",
     FieldType.TEXT: "command directory error file reason route text what",
 }
 FIELD_TYPES = {name: kind for kind, names in _NAMES.items() for name in names.split()}

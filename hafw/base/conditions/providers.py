@@ -8,11 +8,14 @@ PROVIDER_LINE = Kind(
     "provider_line",
     NOTE,
     "provider {provider} ({mode}) is {state}[, with {address}][, prefix {network}][: {reason}]",
-    extra=["mac", "ipv6"],
+    extra=["mac", "ipv6", "had_prefix"],
     takes=Need.INTERNET,
     takes_family=4,
 )
-"""`ipv6` says that the line has a prefix, and that its IPv6 router answers this gateway."""
+"""`ipv6` says that the line has a prefix, and that its IPv6 router answers this gateway.
+
+`had_prefix` says that the line has or has had one, so that hosts would miss IPv6.
+"""
 PROVIDER_SILENT = Kind(
     "provider_silent",
     FAILURE,

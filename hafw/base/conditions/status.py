@@ -61,10 +61,10 @@ BACKUP_GATE_OPEN = Kind(
 NO_INTERNET = Kind(
     "no_internet",
     FAILURE,
-    "hosts have no Internet: {reason}",
+    "hosts have no Internet[ over IPv{family}]: {reason}",
     "check the modem, its cables and the line",
 )
-"""No line is up, and no other problem or warning says so."""
+"""No line is up, and no other problem or warning says so. `family` is 0 unless the other works."""
 
 # ---- daemons -----------------------------------------------------------------------------------
 
@@ -178,7 +178,7 @@ CANNOT_VOTE = Kind(
     "cannot_vote",
     FAILURE,
     "[this node does not vote: set {voter_set} is {peers}|cannot vote]",
-    "`hafwctl cluster members`",
+    "`hafwctl cluster members`; if the machine is new, finish `hafwctl node replace {node}`",
 )
 
 # ---- replication -------------------------------------------------------------------------------

@@ -121,6 +121,7 @@ class Line:
         """When IPv6 had a way out last."""
         self._down_since = 0.0
         self._awaits_ipv6_until = 0.0
+        self._had_prefix = bool(self._memory.advertised)
         self._was_failing = False
         """True if the last IPv4 lease did not work, or if its renewal was overdue."""
 
@@ -189,6 +190,8 @@ class Line:
                 self._down_since = now
                 if not self._ipv6_problems():
                     self._awaits_ipv6_until = now
+        if self.plan.prefix:
+            self._had_prefix = True
         if self._knows_prefix():
             self._memory.prefix = self.plan.prefix
             self._memory.advertised = advertised_networks(
@@ -284,6 +287,7 @@ class Line:
             reason=why_down,
             mac=self._mac,
             ipv6=bool(self.plan.prefix) and self._watch6.has_router_answered,
+            had_prefix=self._had_prefix,
         )
         # Each gateway judges by its own networks, so a BACKUP may refuse what the holder uses.
         refusals = [self.plan.refusal] if self.plan.refusal else self.plan.ipv6_refusals

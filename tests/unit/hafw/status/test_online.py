@@ -43,10 +43,10 @@ def office(*more_providers, **keys):
     return parse_cluster(file, json.dumps(cluster | keys))
 
 
-def line(why_down="", *, ipv6=False):
+def line(why_down="", *, ipv6=False, had_prefix=True):
     return providers.PROVIDER_LINE(
         provider="isp", mode="DHCP", state="down" if why_down else "up", address="", network="",
-        reason=why_down, mac=MAC, ipv6=ipv6,
+        reason=why_down, mac=MAC, ipv6=ipv6, had_prefix=had_prefix,
     )  # fmt: skip
 
 
@@ -115,6 +115,22 @@ def test_a_second_line_keeps_only_its_own_family_online():
     document = status(Cluster().alarm("gw1", "hafwd", dead), office("lte"))
     assert lost(document) == [("internet", 6, "provider_refuses_login")]
     assert document["verdict"]["summary"] == "hosts have no Internet over IPv6"
+
+
+def test_a_provider_that_has_never_delegated_a_prefix_neither_gives_nor_takes_ipv6():
+    cluster = Cluster().alarm("gw1", "hafwd", line(had_prefix=False))
+    assert "Internet (IPv4)" in status(cluster, office())["verdict"]["summary"]
+    no_prefix = providers.PROVIDER_NO_PREFIX(provider="isp")
+    cluster = Cluster().alarm("gw1", "hafwd", line(had_prefix=False), no_prefix)
+    assert not lost(status(cluster, office()))
+    dead = line("no carrier", had_prefix=False), uplink(1, "hp-isp", "no carrier")
+    assert not lost(status(Cluster().alarm("gw1", "hafwd", *dead), office("lte")))
+
+
+def test_the_problem_of_a_dead_uplink_names_the_family_that_is_lost():
+    uplinks = uplink(1, "wan0", "check a fails"), uplink(2, "wan0", family=4)
+    (problem,) = status(Cluster().alarm("gw1", "hafwd", *uplinks))["problems"]
+    assert problem["problem"].startswith("hosts have no Internet over IPv6: uplink 1")
 
 
 def test_an_acknowledged_lack_of_ipv6_is_no_outage():

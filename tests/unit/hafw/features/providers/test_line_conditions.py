@@ -62,6 +62,17 @@ def test_an_expired_prefix_is_reported_at_once(problems_at):
     assert problems_at(101) == ["provider_no_prefix"]
 
 
+def test_a_line_remembers_that_it_has_had_a_prefix(problems_at):
+    def had_prefix():
+        return problems_at.line.conditions()[0].fields["had_prefix"]
+
+    problems_at(1, lease=lease(100_000))
+    assert not had_prefix()
+    problems_at(2, **ipv6(100))
+    assert problems_at(10_000) == ["provider_no_prefix"]
+    assert had_prefix()
+
+
 def test_an_expired_address_is_reported_at_once(problems_at):
     assert problems_at(1, lease=lease(100), **ipv6(1000)) == []
     assert problems_at(99) == ["provider_not_renewing"]
