@@ -260,7 +260,8 @@ class Flows:
         far_host, sources, destinations, far_port = at(case.arrives, family).split()
         with self.socket(far_host, family, socket.SOCK_STREAM, port=int(far_port)) as listener:
             listener.listen()
-            near = self.socket(host, family, socket.SOCK_STREAM, source)
+            # Two hosts share the far addresses. If they drew one port, the kernel would change it.
+            near = self.socket(host, family, socket.SOCK_STREAM, source, next(_PORTS))
             near.connect((destination, int(port)))
             far = self._stack.enter_context(listener.accept()[0])
         far.settimeout(WAIT_S)
