@@ -5,6 +5,7 @@ import signal
 
 import pytest
 
+from hafw.config.probe_paths import spare_mac
 from hafw.features.selftest.contract import DOUBTED_FILE
 from hafw.lab.drills.faults import ClusterObserver
 from hafw.status.attraction import attraction_states, drain_obstacle, foreign_macs
@@ -12,7 +13,7 @@ from hafw.status.client import collect_status
 from tests.bench.mac_filter import filter_macs, refused_frames
 from tests.support.commands import hafwctl, well
 from tests.support.network import on
-from tests.support.own_lab import FOLDER, own_lab
+from tests.support.own_lab import FOLDER, READY_S, own_lab
 from tests.support.probed_lab import MORE, ProbedLab, in_switch, planted
 from tests.support.waiting import wait_for
 
@@ -49,6 +50,13 @@ class SettledSite(ProbedLab):
 
     def wait_holder(self, node):
         self.wait_until(lambda: self.observer.open_gateways() == [node])
+
+    def boot_gateways(self):
+        for node in self.lab.gateways:
+            self.lab.power_off(node)
+        for node in self.lab.gateways:
+            self.lab.start(node)
+        self.lab.wait_ready(READY_S)
 
     def filter_sources(self, node, device):
         mac = on(node, f"ip -brief link show {device}").split()[2]
@@ -123,12 +131,17 @@ def test_a_new_holder_gives_the_group_back_only_for_its_own_port(tmp_path):
 
 def test_pruning_cards_and_an_empty_segment_stop_no_move_and_prove_nothing(tmp_path):
     chain = "add chain bridge cards out {type filter hook forward priority 0;}"
-    rule = f'add rule bridge cards out oifname "gw*" ether saddr {VIRTUAL_MAC} drop'
-    pruning = f"nft 'add table bridge cards; {chain}; {rule}'"
     with own_lab(tmp_path, f"    send_from_virtual_mac: [wan]\n{MORE}") as lab:
         site = SettledSite(lab)
-        on("client", "ping -c1 -w10 198.51.100.10")
+        # A real card gets no unasked probe with the spare MAC, so a veth's must prove nothing.
+        spares = [spare_mac(lab.config, name, "lan") for name in lab.gateways]
+        macs = ", ".join([VIRTUAL_MAC, *spares])
+        rule = f'add rule bridge cards out oifname "gw*" ether saddr {{ {macs} }} drop'
+        pruning = f"nft 'add table bridge cards; {chain}; {rule}'"
         with planted("sw", pruning, "nft delete table bridge cards"):
+            site.boot_gateways()  # They forget what they have proven.
+            site.wait_holder("gw1")
+            on("client", "ping -c1 -w10 198.51.100.10")
             with in_switch("iifname client-lan0 drop"):
                 site.wait_macs("gw1", lan="inconclusive", wan="proven")
                 well("group", "move", "main", "gw2", "--yes", "--wait", "20")
