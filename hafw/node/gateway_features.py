@@ -37,14 +37,14 @@ def add_to(
     routing = uplinks.add_to(
         node, switch.old, lines.states, lines.public_addresses, monitor.failing_uplinks
     )
-    providers.add_transit(node, lines, routing)
+    transit = providers.add_transit(node, lines, routing)
     relay = network.add_to(node, reporter, switch.unsettled, lambda: policy.stays_slow)
     inspection.add_to(node)
     takeover = tunnels.add_to(
         node, runner, lambda: revisions.gateway.head, routing.states, lines.states
     )
     roles.add_to(node, switch.settled, relay.is_blocked)
-    services.add_to(node, runner, lines.states)
+    services.add_to(node, runner, lines.states, transit.failed_lines)
     aws.add_to(node)
     pickup.add_to(node)
     accounting.add_to(node)

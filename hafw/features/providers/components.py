@@ -19,8 +19,8 @@ def add_to(node: NodeContext, applied: Callable[[str], bytes | None]) -> Provide
     return lines
 
 
-def add_transit(node: NodeContext, lines: ProviderLines, uplinks: UplinkRouting) -> None:
+def add_transit(node: NodeContext, lines: ProviderLines, uplinks: UplinkRouting) -> Transit:
     """Lead a BACKUP's own traffic through the ACTIVE gateway. The uplinks need the lines first."""
     lines.uplinks = uplinks.states
     faults = node.faults.source("ports")
-    node.add(Transit(node.peers, lines.states, uplinks.states, faults, node.log))
+    return node.add(Transit(node.peers, lines.states, uplinks.states, faults, node.log))

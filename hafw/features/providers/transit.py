@@ -129,6 +129,10 @@ class Transit(Component):
         elif isinstance(event, InterfacesChanged) and self._ports:
             self._interfaces.wake()
 
+    def failed_lines(self) -> set[str]:
+        """Return the providers whose line the ACTIVE gateway avoids, as when a check fails."""
+        return {name for name, port in self._ports.items() if not port.is_line_up}
+
     def conditions(self) -> list[Condition]:
         """Return a failure for each dead port."""
         return [port.condition for port in self._ports.values() if port.is_dead]

@@ -7,7 +7,7 @@ stops it from forwarding. A wrong answer is no fault, because all gateways have 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from functools import partial
 
 import structlog
@@ -106,11 +106,14 @@ def _condition(service: ManagedService, reason: str) -> Condition:
 
 
 def add_to(
-    node: NodeContext, runner: ServiceRunner, lines: Callable[[], Mapping[str, LineState]]
+    node: NodeContext,
+    runner: ServiceRunner,
+    lines: Callable[[], Mapping[str, LineState]],
+    failed_lines: Callable[[], Collection[str]],
 ) -> None:
     """Monitor the services and the name servers, and replicate the DHCP leases."""
     faults = node.faults.source("name_servers")
-    servers = NameServers(node.config, node.paths, lines, faults, node.log)
+    servers = NameServers(node.config, node.paths, lines, failed_lines, faults, node.log)
     node.add(servers)
     node.add(ServiceMonitor(node.config, runner, node.faults.source("units"), node.log))
     for name, service in node.config.services_of(node.name).items():

@@ -98,6 +98,7 @@ class NameServers(Reconciler):
         config: ClusterConfig,
         paths: NodePaths,
         lines: Callable[[], Mapping[str, LineState]],
+        failed_lines: Callable[[], Collection[str]],
         faults: FaultSource,
         log: structlog.stdlib.BoundLogger,
     ) -> None:
@@ -105,6 +106,7 @@ class NameServers(Reconciler):
         self._config = config
         self._paths = paths
         self._lines = lines
+        self._failed_lines = failed_lines
         self._faults = faults
         self._log = log
         self._providers = config.providers_of(paths.node)
@@ -149,7 +151,10 @@ class NameServers(Reconciler):
     def _write(self) -> None:
         """Write the servers of the best line. They stay while no line has any."""
         # A provider's name servers usually answer only its own customers.
-        by_preference = sorted(self._lines().values(), key=_is_down)
+        lines = self._lines()
+        failed = self._failed_lines()
+        working = [line for name, line in lines.items() if not (name in failed or _is_down(line))]
+        by_preference = [*working, *lines.values()]
         servers = next((line.name_servers for line in by_preference if line.name_servers), ())
         text = "".join(f"nameserver {server}\n" for server in servers)
         if text and text != self._written:

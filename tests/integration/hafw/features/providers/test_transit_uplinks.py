@@ -5,6 +5,7 @@ import socket
 
 import pytest
 
+from hafw.base.paths import NodePaths
 from hafw.lab.drills.faults import FaultInjector
 from tests.support.doctor import shell
 from tests.support.own_lab import own_lab
@@ -15,8 +16,16 @@ from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.gate("providers")]
 CABLE, FIBRE = "100.64.1.2", "100.64.2.2"
+CABLE_DNS, FIBRE_DNS = "100.64.1.53", "100.64.2.53"
 MORE = {
-    "providers": {"fibre": {"segment": "wan2", "address": f"{FIBRE}/24", "router": "100.64.2.1"}},
+    "providers": {
+        "fibre": {
+            "segment": "wan2",
+            "address": f"{FIBRE}/24",
+            "router": "100.64.2.1",
+            "name_servers": [FIBRE_DNS],
+        }
+    },
     "checks": {"far": {"ping": {"addresses": [FAR[4]]}, "uplink": "cable", "weight": 0}},
 }
 POLICY = """
@@ -41,6 +50,7 @@ END"""
 @pytest.fixture(scope="module")
 def lab(lab_alone, tmp_path_factory):
     cable = {"segment": "wan", "address": f"{CABLE}/24", "router": "100.64.1.1"}
+    cable["name_servers"] = [CABLE_DNS]
     cluster = provider_cluster(cable, MORE)
     for name in ("gw1", "gw2"):
         cluster["nodes"][name]["segments"]["wan2"] = {"device": "wan2"}
@@ -57,6 +67,11 @@ def wait_for_source(gateway, address):
     )
 
 
+def wait_for_name_server(address):
+    file = NodePaths("gw1").resolv_conf  # The gateways of a lab share it.
+    wait_for(f"{address} is asked", lambda: file.read_text() == f"nameserver {address}\n", 40)
+
+
 def test_the_backup_avoids_a_line_whose_check_fails(lab):
     _, backup = roles(lab)
     wait_for_source(backup, CABLE)
@@ -66,6 +81,19 @@ def test_the_backup_avoids_a_line_whose_check_fails(lab):
     finally:
         shell("nft delete table ip outage", "server")
     wait_for_source(backup, CABLE)
+
+
+def test_the_name_servers_of_a_line_give_way_while_only_its_check_fails(lab):
+    wait_for_name_server(CABLE_DNS)
+    # Packets keep coming back, so the line itself looks well.
+    with lab.spawn("server", ["ping", "-q", "-i0.2", "-w60", "-I", FAR[4], CABLE]) as pings:
+        shell(NO_TRANSIT, "server")
+        try:
+            wait_for_name_server(FIBRE_DNS)
+        finally:
+            shell("nft delete table ip outage", "server")
+            pings.terminate()
+    wait_for_name_server(CABLE_DNS)
 
 
 def test_without_a_prefix_ipv6_fails_at_once(lab):

@@ -54,7 +54,7 @@ def gateway(tmp_path, monkeypatch):
     def start(*edits):
         faults = FaultSource(made.faults.append)
         log = structlog.get_logger()
-        return NameServers(edited(*edits), NodePaths("gw1"), lambda: made.lines, faults, log)
+        return NameServers(edited(*edits), NodePaths("gw1"), lambda: made.lines, set, faults, log)
 
     monkeypatch.setattr(name_servers.ServiceCommands, "attempt", attempt)
     made.start = start
