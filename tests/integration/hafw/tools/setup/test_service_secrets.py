@@ -138,6 +138,7 @@ def test_a_secret_stays_with_root_on_the_gateways_and_in_the_backup(site):
     public["history"] = str(history).encode()
     file.write_text(f"draft {secret}\n")
     added.write_text(f"added {secret}\n")
+    added.chmod(0o600)
     assert secret not in site.ask("gw1", "config", "diff")["diff"]
     diff = site.ask("gw1", "config", "diff", "--private")["diff"]
     assert f"+draft {secret}" in diff
