@@ -112,7 +112,7 @@ def test_an_upgrade_keeps_traffic_and_history(lab_alone, tmp_path, has_revisions
         assert len(before) == (3 if has_revisions else 0)
         result = change_under_traffic(lab, ["today"])
         for gateway in lab.gateways:
-            assert history(lab, gateway) == before
+            assert history(lab, gateway) == [{"comment": "", **row} for row in before]
             for number, text in enumerate(texts):
                 assert lab.hafwctl(gateway, "config", "show", str(number)) == text
         assert_drill_passed(result)
