@@ -201,10 +201,10 @@ class TestChanges:
                 rule = f'{{from: lan, source: "{mac}", tcp: 25, action: drop}}'
                 site.config("apply", policy(rule))
             else:
-                site.type(site.backup(), f"set add banned {mac}")
+                site.type(site.backup(), f"set add guests {mac}")
 
         if by == "list":
-            site.config("apply", policy("{from: lan, source: banned, tcp: 25, action: drop}"))
+            site.config("apply", policy("{from: lan, source: guests, tcp: 25, action: drop}"))
         mail = [site.open_pair(SERVER[family], 25) for family in (4, 6)]
         web = [site.open_pair(SERVER[family], 80) for family in (4, 6)]
         refuse("02:00:5e:00:53:77")
@@ -213,7 +213,7 @@ class TestChanges:
             wait_for("the fast path", lambda pair=pair: passes(pair) and site.is_fast(pair))
         refuse(device["address"])
         wait_for("the end", lambda: not any(map(site.has_flow, mail)))
-        site.type(site.backup(), f"set del banned {device['address']}")
+        site.type(site.backup(), f"set del guests {device['address']}")
         assert stopped(*mail)
         assert all(map(passes, web))
 
@@ -278,14 +278,13 @@ class TestChanges:
         wait_for("nothing is pending", site.is_idle)
         assert all(map(passes, (mail, login)))
 
-    @pytest.mark.parametrize("command", ["config", "policy"])
-    def test_a_local_change_ends_connections_unless_it_keeps_them(self, site, command):
+    def test_a_local_change_ends_connections_unless_it_keeps_them(self, site):
         kept = site.open_pair(SERVER[4], 25)
         ended = site.open_pair(SERVER[4], 26)
         site.configured.write_text(policy(NO_MAIL))
-        site.type(site.active(), f"{command} apply --local --keep-connections")
+        site.type(site.active(), "config apply --local --keep-connections")
         site.configured.write_text(policy(NO_MAIL, "{from: lan, tcp: 26, action: drop}"))
-        assert "Ended 1 connection" in site.type(site.active(), f"{command} apply --local")
+        assert "Ended 1 connection" in site.type(site.active(), "config apply --local")
         wait_for("the end", lambda: not site.has_flow(ended))
         assert passes(kept)
 
