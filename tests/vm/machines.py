@@ -7,6 +7,7 @@ import base64
 import os
 import shlex
 import subprocess
+import time
 from pathlib import Path
 
 from tests.support.waiting import wait_for
@@ -54,6 +55,7 @@ class Machine:
         self._port = 2200 + number
         self._taps = [f"{name}-{place}" for place in range(len(wires))]
         self._process = None
+        self._made_at = time.monotonic()
         sh(
             "qemu-img",
             "create",
@@ -91,7 +93,10 @@ class Machine:
         for tap, mac in zip(self._taps, self.macs, strict=True):
             argv += ["-netdev", f"tap,id={tap},ifname={tap},script=no,downscript=no"]
             argv += ["-device", f"virtio-net-pci,netdev={tap},mac={mac},id=device-{tap}"]
-        clock = {"LD_PRELOAD": FAKETIME_LIBRARY, "FAKETIME": f"+0 x{1 / self.emulated_second_s}"}
+        speed = 1 / self.emulated_second_s
+        # After a power cut, the clock must agree with those of the machines that have run on.
+        behind_s = (time.monotonic() - self._made_at) * (1 - speed)
+        clock = {"LD_PRELOAD": FAKETIME_LIBRARY, "FAKETIME": f"-{behind_s:.0f} x{speed}"}
         self._process = subprocess.Popen(
             argv, env=os.environ | clock if self.is_emulated else None
         )
