@@ -296,7 +296,7 @@ def test_a_killed_hafwd_leaves_one_revision_and_costs_no_packet(tmp_path):
             old = new if outcomes[-1] else old
             nodes.wait_until(*old)
             wait_for("gw2's files", lambda o=old: nodes.texts("gw2") == o)
-        assert outcomes[2:] == [True] * 3
+        assert outcomes[1:] == [True] * 3
         assert cluster.undisturbed()[1] == before
         cluster.check_no_packet_was_lost()
 
