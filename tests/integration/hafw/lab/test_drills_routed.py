@@ -4,6 +4,7 @@ import json
 import os
 import socket
 import subprocess
+import sys
 
 import pytest
 
@@ -25,13 +26,14 @@ pytestmark = [
 ]
 LEASE = "lease: {heartbeat_ms: 100, lease_ms: 500}"
 TIMERS = "--heartbeat-ms 100 --lease-ms 500"
+SHARD_DRILLS = (sys.executable, "-m", "tests.bench", "shard-drills")
 
 
-def drill(tmp_path, words):
-    """Run `hafwctl drill`, require that it removes its lab, and return its report."""
+def drill(tmp_path, words, command=(HAFWCTL, "drill")):
+    """Run a drill, require that it removes its lab, and return its report."""
     file = tmp_path / "drill.json"
     done = subprocess.run(
-        [HAFWCTL, "drill", *words.split(), *TIMERS.split(), "--json", str(file)],
+        [*command, *words.split(), *TIMERS.split(), "--json", str(file)],
         capture_output=True, text=True, timeout=900, check=False,
         env={**os.environ, "TMPDIR": str(tmp_path)},
     )  # fmt: skip
@@ -108,14 +110,14 @@ def test_without_replication_tcp_flows_are_lost(tmp_path):
 
 
 def test_shards_keep_their_flows_through_all_steps(tmp_path):
-    steps = drill(tmp_path, "shards --gateways 3 --flows 1000")["steps"]
+    steps = drill(tmp_path, "--gateways 3 --flows 1000", SHARD_DRILLS)["steps"]
     failed = {step["step"]: step["failed"] for step in steps}
     assert failed == {"open": [], "rehash": [], "power-cut": [], "add-node": []}
 
 
 @pytest.mark.long
 def test_shards_without_replication_lose_flows_in_the_power_cut(tmp_path):
-    words = "shards power-cut --gateways 3 --flows 1000 --without sync"
-    opened, cut = drill(tmp_path, words)["steps"]
+    words = "power-cut --gateways 3 --flows 1000 --without sync"
+    opened, cut = drill(tmp_path, words, SHARD_DRILLS)["steps"]
     assert not opened["failed"]
     assert "no flow lost" in cut["failed"][0]
