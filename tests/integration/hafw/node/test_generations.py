@@ -96,19 +96,6 @@ class Cluster(Site):
         )
         self.whole()
 
-    @contextmanager
-    def with_a_spare_device(self):
-        """Run the gateways with a device `spare`, which is not in the file that a boot reads."""
-        config = self.lab.config_file
-        text = config.read_text()
-        config.write_text(text + "devices: {spare: {device: spare0}}\n")
-        try:
-            self.restart_hafwds()
-        finally:
-            config.write_text(text)
-        yield
-        self.restart_hafwds()
-
     def whole(self):
         self.lab.heal_all()
         for node in self.lab.config.nodes:
@@ -525,53 +512,42 @@ class TestWithAWitness:
         wait_for("no node warns", lambda: not warned())
 
     @pytest.mark.gate("generations")
-    def test_a_generation_that_no_longer_fits_the_cluster_gives_way_to_an_edit_only(self, cluster):
-        node, config = cluster.backup(), cluster.lab.config_file
+    def test_check_refuses_a_cluster_file_that_the_revision_does_not_fit(self, cluster):
         cluster.current_files()
-        with cluster.with_a_spare_device():
-            former = policy("former").replace("[lan]", "[lan]\n  more: [spare]")
-            cluster.configured.write_text(former)
-            cluster.type("gw1", f"config apply {cluster.configured}")
-            assert "which a boot loads, does not fit" in cluster.type(node, f"check {config}", 1)
-            cluster.lab.power_off(node)
-            cluster.lab.start(node)
-            wait_for(
-                "a failure", lambda: "cannot be loaded" in cluster.type(node, "policy show", None)
-            )
-
-            def has_failed():
-                """hafwd tries again now and then, and the state is `loading` meanwhile."""
-                [row] = cluster.type(node, "policy show --json", 1)
-                assert row["cluster_generation"] is None
-                return row["state"] == "failed"
-
-            wait_for("the state `failed`", has_failed)
-            assert cluster.has(node) == "", "no older policy, which may be more open"
-            cluster.configured.write_text(policy("mended"))
-            wait_for("hafw-leased", lambda: "leased" in cluster.lab.pids(node))
-            assert cluster.has(node) == "mended"
-            wait_for("it says so", lambda: "kept" in cluster.type(node, "policy show", None))
-            cluster.type(node, f"config apply {cluster.configured}")
-            assert cluster.all_have("mended")
+        cluster.type("gw1", f"config apply {cluster.file('on-lan')}")
+        renamed = cluster.folder / "renamed"
+        renamed.mkdir()
+        for file in (cluster.lab.config_file, cluster.configured):
+            (renamed / file.name).write_text(re.sub(r"\blan\b", "inner", file.read_text()))
+        said = cluster.type("gw1", f"check {renamed / 'cluster.yaml'}", 1)
+        assert "which a boot loads, does not fit" in said
 
     @pytest.mark.gate("generations")
-    def test_a_boot_does_not_fall_back_to_a_file_that_is_older_than_the_generation(self, cluster):
+    def test_a_boot_without_its_revision_loads_only_a_file_that_equals_it(self, cluster):
         node = cluster.backup()
         cluster.current_files()
-        with cluster.with_a_spare_device():
-            cluster.configured.write_text(policy("older"))  # An edited file follows no generation.
-            newer = cluster.file("with-spare")
-            newer.write_text(newer.read_text().replace("[lan]", "[lan]\n  more: [spare]"))
-            cluster.type("gw1", f"config apply {newer}")
-            cluster.lab.power_off(node)
-            cluster.lab.start(node)
-            wait_for(
-                "a failure", lambda: "cannot be loaded" in cluster.type(node, "policy show", None)
-            )
-            time.sleep(5)  # A load of the file would begin at once, and take about a second.
-            assert cluster.has(node) == ""
-            cluster.type(cluster.active(), f"config apply {cluster.file('fitting')}")
-            wait_for("a policy that fits", lambda: cluster.all_have("fitting"))
+        cluster.configured.write_text(policy("newer"))
+        cluster.type("gw1", f"config apply {cluster.configured}")
+        cluster.configured.write_text(policy("older"))
+        cluster.lab.power_off(node)
+        pack = cluster.ledger(node).head.pack
+        for gateway in cluster.gateways:  # Otherwise it would be fetched again.
+            store = PolicyStore(cluster.lab.paths(gateway))
+            while store.pack(pack):  # It can be both on the disk and in memory.
+                store.path(pack).unlink()
+        cluster.lab.start(node)
+
+        def shown():
+            return cluster.type(node, "policy show", None)
+
+        wait_for(shown, lambda: "cannot be loaded" in shown())
+        time.sleep(5)  # A load of the file would begin at once, and take about a second.
+        assert cluster.has(node) == "", "no older policy, which may be more open"
+        cluster.configured.write_text(policy("newer"))
+        wait_for("the file is loaded", lambda: cluster.has(node) == "newer", 40)
+        cluster.type(cluster.active(), f"config apply {cluster.configured}")  # Stores it again.
+        cluster.type(cluster.active(), f"config apply {cluster.file('fitting')}")
+        wait_for("a new revision", lambda: cluster.all_have("fitting"))
         cluster.current_files()
 
     @pytest.mark.gate("generations")
