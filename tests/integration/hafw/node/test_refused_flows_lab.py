@@ -325,8 +325,10 @@ def test_ending_1000_of_500000_flows_disturbs_no_other_and_costs_no_lease(lab_al
     def apply(what, rules, ended):
         site.configured.write_text(policy(*rules))
         begun = time.monotonic()
-        assert site.config("apply")["flows_ended"] == ended
+        reported = site.config("apply")["flows_ended"]
         seconds = time.monotonic() - begun
+        # A move during the apply can change the count, because both gateways then end flows.
+        assert reported == ended, f"{site.count(active, idle)} left; {site.status_text(active)}"
         sys.stdout.write(f"{what}: {ended} of {FLOWS} flows ended in {seconds:.1f} s\n")
 
     def apply_all():
