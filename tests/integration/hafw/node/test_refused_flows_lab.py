@@ -24,6 +24,7 @@ from tests.integration.hafw.node.test_generations import Cluster
 from tests.support.own_lab import FOLDER, STARTING_TIMERS, own_lab
 from tests.support.policy_namespaces import CLIENT, FAMILY, INNER, SERVER, VIP_WAN
 from tests.support.syncd_flows import flow
+from tests.support.time_bounds import assert_still_holder
 from tests.support.waiting import wait_20s as wait_for
 from tests.support.waiting import wait_for as wait_long
 
@@ -325,10 +326,8 @@ def test_ending_1000_of_500000_flows_disturbs_no_other_and_costs_no_lease(lab_al
     def apply(what, rules, ended):
         site.configured.write_text(policy(*rules))
         begun = time.monotonic()
-        reported = site.config("apply")["flows_ended"]
+        assert site.config("apply")["flows_ended"] == ended
         seconds = time.monotonic() - begun
-        # A move during the apply can change the count, because both gateways then end flows.
-        assert reported == ended, f"{site.count(active, idle)} left; {site.status_text(active)}"
         sys.stdout.write(f"{what}: {ended} of {FLOWS} flows ended in {seconds:.1f} s\n")
 
     def apply_all():
@@ -357,6 +356,7 @@ def test_ending_1000_of_500000_flows_disturbs_no_other_and_costs_no_lease(lab_al
                 assert not any(kernel.execute([build_create(entry) for entry in flows]))
             with entered(f"hafw-{site.backup()}"), RequestSocket() as kernel:
                 wait_for("replicas", partial(kernel.get, flows[-1].key))
+            assert_still_holder(site.holders(), active)  # A BACKUP deletes such flows as orphans.
         site.undisturbed(apply_all)
         assert site.count(active, idle) == FLOWS - 2000
         wait_long("the replicas follow", partial(has_replicas, FLOWS - 2000), 60)
