@@ -296,8 +296,10 @@ class TestChanges:
         site.configured.write_text(policy(NO_MAIL))
         site.type(backup, f"config apply --without {active}")
         assert passes(mail)
+        port = mail[0].getsockname()[1]  # Closed connections of earlier tests stay in TIME_WAIT.
+        assert site.count(backup, lambda e: e.key.orig.sport == port)
         site.lab.power_off(active)
-        wait_for("the end", lambda: not site.count(backup, lambda e: e.key.orig.dport == 25))
+        wait_for("the end", lambda: not site.count(backup, lambda e: e.key.orig.sport == port))
         assert passes(web, 10)
         assert stopped(mail)
         site.lab.start(active)
