@@ -109,6 +109,7 @@ def test_without_replication_tcp_flows_are_lost(tmp_path):
     assert {bool(probe["lost"]) for probe in result["probes"] if "tcp" in probe["name"]} == {True}
 
 
+@pytest.mark.alone
 def test_shards_keep_their_flows_through_all_steps(tmp_path):
     steps = drill(tmp_path, "--gateways 3 --flows 1000", SHARD_DRILLS)["steps"]
     failed = {step["step"]: step["failed"] for step in steps}
