@@ -3,12 +3,12 @@
 from dataclasses import replace
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from hafw.base.flow import TcpState, mark_group
 from sync.conntrack.replies import MalformedMessageError, parse_dump
-from sync.conntrack.requests import clear_liberal, recheck_windows, tcp_is_learnt
+from sync.conntrack.requests import clear_liberal, recheck_windows, tcp_is_learnt, tcp_lacks_scale
 from sync.flows.native_registry import NativeRegistry
 from sync.flows.registry import Flag
 from sync.groups.liberal import needs_recheck
@@ -22,6 +22,7 @@ from tests.support.sync_flows import HASHES, tcp, udp
 NEW, DONE = 0x100, 3
 GROUP = 1
 FLAGS = st.sampled_from((0x03, 0x0B, 0x23, 0x2B, 0x2B, 0x4B, 0x6B))
+WITHOUT_SCALE = replace(tcp(1), tcp=TcpState(3, 0x2A, 0x2A, 0, 0), mark=GROUP << 28)
 
 
 def written(entry):
@@ -58,6 +59,7 @@ def judged(maker, dump, wanted):
 @pytest.mark.system
 @settings(max_examples=200, deadline=None)
 @given(st.lists(st.tuples(flows(), st.booleans(), st.booleans()), max_size=8))
+@example([(WITHOUT_SCALE, True, True)])
 def test_it_asks_for_what_the_reference_asks_for(made):
     registry = NativeRegistry(FlowHash(bytes(range(1, 33))))
     unique = {entry.key: (entry, known, flagged) for entry, known, flagged in made}
@@ -74,13 +76,14 @@ def test_it_asks_for_what_the_reference_asks_for(made):
         for entry, _, _ in unique.values()
         if mark_group(entry.mark) == GROUP and entry.tcp is not None
     ]
-    learnt = [entry for entry in ours if is_liberal(entry) and tcp_is_learnt(entry)]
+    liberal = [entry for entry in ours if is_liberal(entry) and not tcp_lacks_scale(entry)]
+    learnt = [entry for entry in liberal if tcp_is_learnt(entry)]
     strict = [entry for entry in learnt if not needs_recheck(entry)]
     assert requests == [
         (clear_liberal if at in strict else recheck_windows)(at.key) for at in learnt
     ]
     assert count == len(strict)
-    left = [entry.key for entry in ours if is_liberal(entry) and entry not in strict]
+    left = [entry.key for entry in liberal if entry not in strict]
     assert [entry.key for entry in still] == [key for key in left if unique[key][1]]
     for key, (entry, known, flagged) in unique.items():
         seen = entry in ours
