@@ -12,7 +12,7 @@ import click
 
 from hafw.base.conditions import catalogue, model
 from hafw.base.conditions.fields import FIELD_TYPES, FieldType
-from hafw.base.conditions.model import KINDS, Kind, Subject
+from hafw.base.conditions.model import KINDS, Failover, Kind, Subject
 
 HEAD = """\
 # Conditions
@@ -40,8 +40,21 @@ A condition is about a node unless the column "severity" says "(group)" or "(clu
 column "follows from" lists other conditions that can cause it. When one of those is the cause,
 `hafwctl status` shows the cause first and the consequence below it. In the texts, capitals stand
 for fields, `[A]` is optional, and `[A or B]` is a choice.
+
+The column "failover" says what a condition means for the [promise](status.md) that a loss would be
+survived, and for planned moves. It is empty if a failover is unaffected.
+
+| failover | meaning |
+| --- | --- |
+| blocked | Traffic or a service would be lost on a gateway with the condition. |
+| doubtful | The successor may lack the traffic or its state. |
+| loses flows | The successor lacks some connections of a holder with the condition. |
+| loses hosts | Some hosts would not follow the group. |
+| needs backup | Traffic depends on the gateway, even while it is not ACTIVE. |
+| unpredictable | The group does not have exactly one gateway that forwards. |
+| counted | The effect depends on the details, such as the votes and paths that remain. |
 """
-_COLUMNS = "| code | severity | text | what to do | fields | follows from |"
+_COLUMNS = "| code | severity | failover | text | what to do | fields | follows from |"
 
 
 def page() -> str:
@@ -60,7 +73,7 @@ def page() -> str:
 
 def _section(title: str, kinds: list[Kind]) -> list[str]:
     """Return the lines of a heading and its table."""
-    return [f"## {title}", "", _COLUMNS, "|" + " --- |" * 6, *map(_row, kinds), ""]
+    return [f"## {title}", "", _COLUMNS, "|" + " --- |" * 7, *map(_row, kinds), ""]
 
 
 def _row(kind: Kind) -> str:
@@ -70,12 +83,19 @@ def _row(kind: Kind) -> str:
     cells = (
         f"`{kind.code}`",
         kind.severity.name.lower() + subject,
+        _effects(kind),
         _readable(kind.text),
         _readable(kind.remedy),
         ", ".join(kind.fields),
         ", ".join(f"`{code}`" for code in causes),
     )
     return f"| {' | '.join(cells)} |"
+
+
+def _effects(kind: Kind) -> str:
+    """Return a kind's effects on a failover in words."""
+    names = [str(effect.name) for effect in kind.failover & ~Failover.UNAFFECTED]
+    return ", ".join(names).lower().replace("_", " ")
 
 
 def _readable(template: str) -> str:

@@ -2,17 +2,10 @@
 
 from __future__ import annotations
 
-from hafw.base.conditions import comparison, leased, status
+from hafw.base.conditions.model import Failover
+from hafw.status.condition_rows import condition_of
 from hafw.status.model import ProblemRow, ReportRow, StatusTables, SurvivalRow
-from hafw.status.verdict import HOLDER_MISSING, newest_reports
-
-_UNPREDICTABLE = HOLDER_MISSING | {
-    comparison.SPLIT_BRAIN.code,
-    leased.DUPLICATE_NODE.code,
-    leased.LOCKED_OUT.code,
-    status.ACTIVE_GATE_CLOSED.code,
-}
-"""The prediction assumes that exactly one gateway forwards each group now."""
+from hafw.status.verdict import newest_reports
 
 
 def survives_any_loss(tables: StatusTables, problems: list[ProblemRow]) -> bool | None:
@@ -26,7 +19,7 @@ def survives_any_loss(tables: StatusTables, problems: list[ProblemRow]) -> bool 
     holders = {row["holder"] for row in tables["groups"]}
     if any(report["unfit"] and report["of"] in holders for report in newest_reports(tables)):
         return False
-    if any(row.get("code") in _UNPREDICTABLE for row in problems):
+    if any(Failover.UNPREDICTABLE in condition_of(row).kind.failover for row in problems):
         return False
     return None if any(row.get("unconfirmed") for row in rows) else True
 

@@ -7,10 +7,10 @@ from typing import cast
 
 from hafw.base.conditions import Condition
 from hafw.base.conditions.leased import VOTER_TOO_DISTANT
+from hafw.base.conditions.model import Failover
 from hafw.base.ipc.messages import LeasedStatus, SyncdStatus
 from hafw.config.model import ClusterConfig
 from hafw.status.condition_rows import condition_columns, condition_of, unfit_of_leased
-from hafw.status.evidence import EVIDENCE
 from hafw.status.facts import HostFacts, NodeFacts
 from hafw.status.model import GroupRow, NeedRow, OnlineState, ProblemRow, ReportRow, StatusTables
 from hafw.status.offer import own_needs
@@ -76,7 +76,11 @@ def own_report(
 
 def acknowledged_report(tables: StatusTables) -> list[Condition]:
     """Return the acknowledged warnings that count as evidence, for the node's report."""
-    warnings = [warning for warning in acknowledged_warnings(tables) if warning.kind in EVIDENCE]
+    warnings = [
+        warning
+        for warning in acknowledged_warnings(tables)
+        if warning.kind.failover != Failover.UNAFFECTED
+    ]
     return [_shortened(warning) for warning in warnings[:PROBLEMS_MAX]]
 
 

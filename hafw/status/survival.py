@@ -27,7 +27,7 @@ from hafw.base.conditions.leased import (
     TWO_VOTERS,
     VOTER_TOO_DISTANT,
 )
-from hafw.base.conditions.model import Kind, as_condition
+from hafw.base.conditions.model import Failover, as_condition
 from hafw.base.conditions.syncd import VIP_CONFLICT
 from hafw.base.ipc.messages import SEGMENT_WEIGHT, GroupLeaseStatus, LeasedStatus, PeerStatus
 from hafw.config.attraction.observed import FOLLOWED, STALE
@@ -36,15 +36,7 @@ from hafw.config.sections import GroupConfig
 from hafw.status.condition_rows import unfit_of_leased
 from hafw.status.connectivity import NO_LOSS, Connectivity, Loss
 from hafw.status.differences import Difference
-from hafw.status.evidence import (
-    DOUBTS,
-    NEEDED_AS_BACKUP,
-    ON_EITHER,
-    ON_HOLDER,
-    ON_SUCCESSOR,
-    Evidence,
-    concerns,
-)
+from hafw.status.evidence import Evidence, concerns
 from hafw.status.model import SurvivalRow
 from hafw.status.service_loss import service_loss
 
@@ -253,7 +245,7 @@ class _ClusterView:
             return verdict
         for name in group.order:
             is_hit = name in loss.nodes or self._network.lost_segments(name, loss)
-            if is_hit and (verdict := self._reported(group, NEEDED_AS_BACKUP, name)):
+            if is_hit and (verdict := self._reported(group, Failover.NEEDS_BACKUP, name)):
                 return verdict
         if not holder or holder in loss.nodes:
             return self._successor(group, holder, loss)
@@ -423,17 +415,17 @@ class _ClusterView:
         if lost := [difference for difference in found if difference.loses]:
             return SurvivalVerdict(False, lost[0].text, do=lost[0].do)
         if verdict := (
-            self._reported(group, ON_SUCCESSOR, name)
-            or self._reported(group, ON_EITHER, holder, name)
+            self._reported(group, Failover.BLOCKED, name)
+            or self._reported(group, Failover.LOSES_HOSTS, holder, name)
             or self._stale_hosts(group)
             or self._doubtful_segment(group, holder, name)
-            or self._reported(group, ON_HOLDER, holder)
+            or self._reported(group, Failover.LOSES_FLOWS, holder)
         ):
             return verdict
         group_name = self._group_names[group.index]
         if service := self._service_loss(group_name, name, holder):
             return SurvivalVerdict(False, service.cause, do=service.do)
-        if verdict := self._reported(group, DOUBTS, holder, name):
+        if verdict := self._reported(group, Failover.DOUBTFUL, holder, name):
             return verdict._replace(unconfirmed=True)
         if ports := self._evidence.doubtful_ports(name, group_name):
             cause = f"the port of {name} on {ports[0]} may still refuse the virtual MAC"
@@ -498,11 +490,11 @@ class _ClusterView:
         return None
 
     def _reported(
-        self, group: GroupConfig, kinds: Sequence[Kind], *nodes: str
+        self, group: GroupConfig, effect: Failover, *nodes: str
     ) -> SurvivalVerdict | None:
         """Return a verdict for the nodes' first such condition that concerns a group."""
         for node in nodes:
-            for condition in self._evidence.of(node, *kinds):
+            for condition in self._evidence.having(node, effect):
                 if concerns(self._config, self._group_names[group.index], condition):
                     return _caused_by(node, condition)
         return None

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from hafw.base.conditions.model import FAILURE, Follows, Kind, Need
+from hafw.base.conditions.model import FAILURE, Failover, Follows, Kind, Need
 
 
 def _reason(
@@ -32,6 +32,7 @@ def _reason(
         inline=inline,
         takes=takes,
         takes_family=takes_family,
+        failover=Failover.COUNTED,
     )
 
 

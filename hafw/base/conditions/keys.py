@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hafw.base.conditions.model import FAILURE, Follows, Kind
+from hafw.base.conditions.model import FAILURE, Failover, Follows, Kind
 
 _COPY = "--force --from COPY && systemctl restart hafwd` (COPY: the key directory of another node)"
 
@@ -13,6 +13,7 @@ OTHER_KEYS = Kind(
     "sends",
     "on {peer}: `hafwctl key init --node {peer}[ --witness{witness}] " + _COPY,
     extra=["daemon"],
+    failover=Failover.COUNTED,
 )
 KEYS_DIFFER = Kind(
     "keys_differ",
@@ -21,4 +22,5 @@ KEYS_DIFFER = Kind(
     "on the one that is not ACTIVE: `hafwctl key init --node NODE " + _COPY,
     extra=["daemon"],
     follows=[Follows("other_keys", peer="peer"), Follows("other_keys", peer="other")],
+    failover=Failover.COUNTED,
 )

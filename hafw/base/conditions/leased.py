@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hafw.base.conditions.model import FAILURE, NOTE, WARNING, Follows, Kind, Need
+from hafw.base.conditions.model import FAILURE, NOTE, WARNING, Failover, Follows, Kind, Need
 
 # ---- groups ------------------------------------------------------------------------------------
 
@@ -11,12 +11,14 @@ UPSTREAM_CHECK_FAILS = Kind(
     FAILURE,
     "group {group}: the upstream check of segment {segment} fails",
     takes=Need.INTERNET,
+    failover=Failover.COUNTED,
 )
 OPTIONAL_SEGMENT_FAULT = Kind(
     "optional_segment_fault",
     WARNING,
     "{reason}; no group moves, because {segment} is optional",
     "on {node}: `ip -br address`; check the interface, cable and switch port of {segment}",
+    failover=Failover.COUNTED,
 )
 DAMPED = Kind(
     "damped",
@@ -26,28 +28,33 @@ DAMPED = Kind(
     "once: hafwctl node undamp {peer}",
     "repair the cause first. Damping does not stop the moves of a check that flaps: raise its "
     "keys fall and rise in cluster.yaml, or count for an upstream check",
+    failover=Failover.UNAFFECTED,
 )
 DAMPED_BY_PEERS = Kind(
     "damped_by_peers",
     WARNING,
     "group {group}: {peer} is damped, as counted by {peers}",
     follows=[Follows("damped", group="group", peer="peer")],
+    failover=Failover.UNAFFECTED,
 )
 HELD_ALONE = Kind(
     "held_alone",
     FAILURE,
     "group {group}: held alone, {peer} does not answer: if it is still running, this is a split "
     "brain",
+    failover=Failover.COUNTED,
 )
 ACTIVE_WITHOUT_SYNCD = Kind(
     "active_without_syncd",
     FAILURE,
     "group {group}: this node is ACTIVE and its syncd has been silent for {age_s:.1f} s",
+    failover=Failover.COUNTED,
 )
 TAKEN_UNSYNCED = Kind(
     "taken_unsynced",
     WARNING,
     "group {group}: taken unsynced, because no synced candidate was reachable",
+    failover=Failover.UNAFFECTED,
 )
 
 # ---- peers -------------------------------------------------------------------------------------
@@ -56,12 +63,14 @@ DUPLICATE_NODE = Kind(
     "duplicate_node",
     FAILURE,
     "another machine runs as {peer}: stop one of the two at once, or there may be a split brain",
+    failover=Failover.UNPREDICTABLE,
 )
 LOCKED_OUT = Kind(
     "locked_out",
     FAILURE,
     "the heartbeats of {peer} are ignored, because another machine has started as {peer}",
     "switch the other machine off; if this lasts, on {peer}: `systemctl restart hafwd`",
+    failover=Failover.UNPREDICTABLE,
 )
 LOCKOUT_ENDING = Kind(
     "lockout_ending",
@@ -74,6 +83,7 @@ HEARTBEAT_VERSION_DIFFERS = Kind(
     "{peer} runs [a newer{newer}|an older] hafw, whose heartbeats this one cannot read (version "
     "{version}, here {own_version}): the two count as lost to each other until they have the same "
     "release",
+    failover=Failover.COUNTED,
 )
 ERA_IMPLAUSIBLE = Kind(
     "era_implausible",
@@ -81,6 +91,7 @@ ERA_IMPLAUSIBLE = Kind(
     "{peer} reports era {era}, but this node has era {own_era}: one of the two era files is "
     "damaged; on the node that differs from the others stop hafwd, write a number just above the "
     "others' era into the file, start hafwd",
+    failover=Failover.COUNTED,
 )
 
 # ---- voters ------------------------------------------------------------------------------------
@@ -89,6 +100,7 @@ FOUNDERS_DIFFER = Kind(
     "founders_differ",
     FAILURE,
     "a peer has a different voter set {voter_set}: its cluster.yaml names other founders",
+    failover=Failover.COUNTED,
 )
 VOTERS_UNKNOWN = Kind(
     "voters_unknown",
@@ -97,6 +109,7 @@ VOTERS_UNKNOWN = Kind(
     "or until all nodes of cluster.yaml are reachable and new[ (missing: {peers}). If a node "
     "cannot be started, remove it from cluster.yaml on all the others, run hafwctl config apply "
     "--local and restart hafwd there; add it again when it is available]",
+    failover=Failover.COUNTED,
 )
 VOTER_NOT_CONFIGURED = Kind(
     "voter_not_configured",
@@ -104,18 +117,21 @@ VOTER_NOT_CONFIGURED = Kind(
     "node {node_id} is in voter set {voter_set} and not in cluster.yaml: it is unreachable and "
     "counts as lost; remove it (hafwctl node remove node{node_id}), or put it back "
     "into the file",
+    failover=Failover.COUNTED,
 )
 VOTERS_FILE_LOST = Kind(
     "voters_file_lost",
     FAILURE,
     "this node has lost its voters file, or was reinstalled, and does not vote: leave it "
     "running, and run hafwctl node replace with its name on another gateway",
+    failover=Failover.COUNTED,
 )
 VOTER_SETS_CONFLICT = Kind(
     "voter_sets_conflict",
     FAILURE,
     "two different voter sets {next_voter_set} are stored: set {voter_set} stays in force until "
     "enough of its voters are reachable to choose one of the two",
+    failover=Failover.UNAFFECTED,
 )
 NOT_A_VOTER = Kind("not_a_voter", NOTE, "this node does not vote: set {voter_set} is {peers}")
 PEERS_NOT_VOTERS = Kind(
@@ -136,6 +152,7 @@ SOLE_VOTER = Kind(
     "a voter is absent, so {peer} may forward without a majority; if {peer} fails, another "
     "gateway can take over by itself only with quorum: take-over",
     "start or replace the absent node; full voting then returns by itself",
+    failover=Failover.COUNTED,
 )
 TWO_VOTERS = Kind(
     "two_voters",
@@ -149,6 +166,7 @@ RUNS_ALONE = Kind(
     "{peer} was told to run alone: if other nodes run where it cannot reach them, two gateways "
     "may forward (split brain)",
     "connect the other nodes before you start them; full voting then returns by itself",
+    failover=Failover.COUNTED,
 )
 TOOK_OVER_ALONE = Kind(
     "took_over_alone",
@@ -156,6 +174,7 @@ TOOK_OVER_ALONE = Kind(
     "{peer} has taken over without a majority, because no other gateway answered: if the network "
     "is split, each part may have an ACTIVE gateway",
     "start or replace the absent nodes; full voting then returns by itself",
+    failover=Failover.COUNTED,
 )
 VIP_ANSWERED = Kind(
     "vip_answered",
@@ -163,6 +182,7 @@ VIP_ANSWERED = Kind(
     "this gateway does not take group {group}, because {mac} claims its VIP on {segment}",
     "if that is another gateway, repair the keys or links between the two; if it is not, "
     "start the absent nodes, or on {node}: `hafwctl node run-alone`",
+    failover=Failover.COUNTED,
 )
 NO_NEIGHBOUR_ANSWERS = Kind(
     "no_neighbour_answers",
@@ -171,6 +191,7 @@ NO_NEIGHBOUR_ANSWERS = Kind(
     "from an ACTIVE gateway",
     "check its cables, switch ports and default router; if no other gateway forwards, on {node}: "
     "`hafwctl node run-alone`",
+    failover=Failover.COUNTED,
 )
 NO_ROUTER_TO_ASK = Kind(
     "no_router_to_ask",
@@ -185,6 +206,7 @@ RUN_ALONE_STILL_STORED = Kind(
     "gateway boots while it is cut off, two gateways forward (split brain)",
     "make /var/lib/hafw on {node} writable; if that takes a reboot, keep its links connected and "
     "the other nodes running",
+    failover=Failover.UNAFFECTED,
 )
 VOTE_PLEDGED = Kind(
     "vote_pledged",
@@ -192,6 +214,7 @@ VOTE_PLEDGED = Kind(
     "{observer} has pledged its vote to {peer}, which is unreachable and may be forwarding alone",
     "start {peer}; if it stays off and no gateway forwards, on a gateway: "
     "`hafwctl node run-alone`",
+    failover=Failover.COUNTED,
 )
 TWO_NODE_FALLBACK = Kind(
     "two_node_fallback",
@@ -199,6 +222,7 @@ TWO_NODE_FALLBACK = Kind(
     "{peers: and } lost their witness and use the two-node rules: if all paths between them are "
     "cut, both may forward (split brain)",
     "start or replace the absent nodes; full voting then returns by itself",
+    failover=Failover.COUNTED,
 )
 TAKE_OVER_UNAVAILABLE = Kind(
     "take_over_unavailable",
@@ -224,18 +248,26 @@ ERA_FILE_UNWRITABLE = Kind(
     FAILURE,
     "the era file cannot be written, so this node renews leases but cannot take over or elect: "
     "{error}",
+    failover=Failover.BLOCKED,
 )
 VOTERS_FILE_UNWRITABLE = Kind(
-    "voters_file_unwritable", FAILURE, "the voters file cannot be written: {error}"
+    "voters_file_unwritable",
+    FAILURE,
+    "the voters file cannot be written: {error}",
+    failover=Failover.UNAFFECTED,
 )
 STATE_FILES_RESTORED = Kind(
-    "state_files_restored", FAILURE, "{file} was removed and has been written again"
+    "state_files_restored",
+    FAILURE,
+    "{file} was removed and has been written again",
+    failover=Failover.UNAFFECTED,
 )
 STATE_FILES_LOST = Kind(
     "state_files_lost",
     FAILURE,
     "{file} was removed, and hafw-leased cannot write it again ({error}): do not restart it "
     "before it can; see: df {directory}",
+    failover=Failover.UNAFFECTED,
 )
 
 # ---- timing ------------------------------------------------------------------------------------
@@ -247,6 +279,7 @@ LEASE_TOO_SHORT = Kind(
     "round trips + loop delay need {needed_ms:.0f} ms",
     "`hafwctl timers`",
     follows=[Follows("voter_too_distant", node="node")],
+    failover=Failover.UNAFFECTED,
 )
 VOTER_TOO_DISTANT = Kind(
     "voter_too_distant",
@@ -255,6 +288,7 @@ VOTER_TOO_DISTANT = Kind(
     "of {lease_ms} ms",
     "[remove lease.lease_ms if it is set, so that the lease tunes itself up to 1000 ms; or set it "
     "to {fitting_ms}; or ]use a faster path to {peer}",
+    failover=Failover.COUNTED,
 )
 NODE_STALLED = Kind(
     "node_stalled",
@@ -268,27 +302,32 @@ CLOCK_RATE = Kind(
     WARNING,
     "the clock runs {percent:.1f}% too [fast{fast}|slow], leases allow {limit:.0f}%: limit the "
     "slew of the time daemon (chrony: maxslewrate 5000)",
+    failover=Failover.UNAFFECTED,
 )
 LOOP_NOT_PINNED = Kind(
     "loop_not_pinned",
     WARNING,
     "the lease loop cannot be bound to CPU {cpu} ({error}): policy loads may delay it",
+    failover=Failover.UNAFFECTED,
 )
 HEARTBEAT_PATH_FLOODED = Kind(
     "heartbeat_path_flooded",
     WARNING,
     "the heartbeat port is flooded over {link}, so heartbeats on that path may be late or lost",
     "look for a switch loop on {link}, or for a host that sends to `lease.port`",
+    failover=Failover.UNAFFECTED,
 )
 LOOP_MEMORY_UNLOCKED = Kind(
     "loop_memory_unlocked",
     WARNING,
     "the memory of the lease loop is not locked (mlockall: {error}): paging may delay it; it "
     "needs CAP_IPC_LOCK",
+    failover=Failover.UNAFFECTED,
 )
 LOOP_NOT_REALTIME = Kind(
     "loop_not_realtime",
     WARNING,
     "the lease loop is not real-time (SCHED_FIFO: {error}): other processes may delay it; it "
     "needs CAP_SYS_NICE",
+    failover=Failover.UNAFFECTED,
 )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hafw.base.conditions.model import WARNING, Kind
+from hafw.base.conditions.model import WARNING, Failover, Kind
 
 _REFRESH = (
     "`hafwctl set refresh {list}`, after checking the list's source, and the gateways' routes, "
@@ -14,12 +14,14 @@ LIST_REFRESH_FAILED = Kind(
     WARNING,
     "list {list} cannot be refreshed, and keeps its entries of {age_s} s ago: {error}",
     _REFRESH,
+    failover=Failover.UNAFFECTED,
 )
 LIST_STALE = Kind(
     "list_stale",
     WARNING,
     "list {list} is stale, because every refresh has failed for {age_s} s: {error}",
     _REFRESH,
+    failover=Failover.UNAFFECTED,
 )
 """The entries are older than three times `refresh_s`, and older than five minutes."""
 LIST_NOT_LOADED = Kind(
@@ -27,4 +29,5 @@ LIST_NOT_LOADED = Kind(
     WARNING,
     "list {list} lacks the entries of a source that has never been fetched: {error}",
     _REFRESH,
+    failover=Failover.UNAFFECTED,
 )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from enum import StrEnum
+from enum import Flag, StrEnum, auto
 from string import Formatter
 from typing import NamedTuple
 
@@ -52,6 +52,27 @@ class Need(StrEnum):
     ROUTER = "router"
     INTERNET = "internet"
     NAMES = "names"
+
+
+class Failover(Flag):
+    """What a condition means for a failover. Several effects can be combined with ``|``."""
+
+    UNAFFECTED = auto()
+    """A failover works as well as it would without the condition."""
+    COUNTED = auto()
+    """The lease or a rule of its own in `hafw.status` accounts for the fault, as for a vote."""
+    BLOCKED = auto()
+    """Traffic or a service would be lost after a gateway with the condition has taken over."""
+    DOUBTFUL = auto()
+    """With the condition on either gateway, the successor may lack the traffic or its state."""
+    LOSES_FLOWS = auto()
+    """The successor of a holder with the condition lacks some of its connections."""
+    LOSES_HOSTS = auto()
+    """Some hosts would not follow the group, whichever gateway has noticed that."""
+    NEEDS_BACKUP = auto()
+    """Traffic depends on a gateway with the condition, even while that is not ACTIVE."""
+    UNPREDICTABLE = auto()
+    """A group lacks the single forwarding gateway from which every prediction starts."""
 
 
 class Command(NamedTuple):
@@ -173,6 +194,9 @@ class Kind:
     `takes_as_backup` while any gateway has it (`hafw.status.online`). The loss is limited to the
     address family in `takes_family` or in the field ``family``, ``ipv6``, ``address`` or
     ``network``, and to the line in the field ``provider``, ``uplink`` or ``segment``.
+
+    Every failure and warning must state its effect on a `failover`. A note can have none, because
+    it is not sent to the other nodes.
     """
 
     def __init__(
@@ -189,7 +213,10 @@ class Kind:
         takes: Need | None = None,
         takes_family: int = 0,
         takes_as_backup: bool = False,
+        failover: Failover | None = None,
     ) -> None:
+        assert failover or severity is NOTE, f"{code} must state its effect on a failover"
+        assert not failover or severity is not NOTE, f"the note {code} cannot affect a failover"
         self.code = code
         self.severity = severity
         self.subject = subject
@@ -199,6 +226,7 @@ class Kind:
         self.takes = takes
         self.takes_family = takes_family
         self.takes_as_backup = takes_as_backup
+        self.failover = failover or Failover.UNAFFECTED
         self.follows = tuple(follows)
         in_remedy = [name for name in placeholders(remedy) if name != "node"]
         self.fields = tuple(dict.fromkeys((*placeholders(text), *in_remedy, *extra)))
@@ -265,7 +293,7 @@ def sentences(conditions: Iterable[Condition]) -> list[str]:
     return [str(condition) for condition in conditions]
 
 
-UNCLASSIFIED = Kind("unclassified", Severity.FAILURE, "{text}")
+UNCLASSIFIED = Kind("unclassified", Severity.FAILURE, "{text}", failover=Failover.UNAFFECTED)
 """A sentence from a daemon or a peer of another release, which sent no code that is known here."""
 
 

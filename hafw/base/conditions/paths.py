@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from hafw.base.conditions.model import FAILURE, WARNING, Follows, Kind, Need
+from hafw.base.conditions.model import FAILURE, WARNING, Failover, Follows, Kind, Need
 
 LINK_FORWARDED = Kind(
     "link_forwarded",
     WARNING,
     "link {link} of {peer} passes through {observer}, and would fail with that gateway",
     "route the packets between {peer} and {address} past the VIPs, in both directions",
+    failover=Failover.COUNTED,
 )
 SENT_TO_OWN_MAC = Kind(
     "sent_to_own_mac",
@@ -16,6 +17,7 @@ SENT_TO_OWN_MAC = Kind(
     "segment {segment}: the host {mac} sends to the gateway's own MAC, so its connections end "
     "when their group moves",
     "make the host route through the VIP on {segment}, and not through the gateway's own address",
+    failover=Failover.LOSES_HOSTS,
 )
 REPLIES_DROPPED = Kind(
     "replies_dropped",
@@ -24,6 +26,7 @@ REPLIES_DROPPED = Kind(
     "on the router or host {mac}, make the VIP on {segment} the next hop",
     takes=Need.ROUTER,
     takes_as_backup=True,
+    failover=Failover.UNAFFECTED,
 )
 MISROUTED = Kind(
     "connections_misrouted",
@@ -31,6 +34,7 @@ MISROUTED = Kind(
     "new connections are dropped, because the route to a segment's host uses another interface",
     "on {node}: `hafwctl log`; delete the route to the addresses that it shows as misrouted",
     follows=[Follows("route_competes", node="node")],
+    failover=Failover.UNAFFECTED,
 )
 PROVIDER_PORT_DEAD = Kind(
     "provider_port_dead",
@@ -38,4 +42,5 @@ PROVIDER_PORT_DEAD = Kind(
     "its port on the provider's segment {segment} does not reach another gateway",
     "check the cable, switch port and VLAN of {node} on {segment}; the gateways' ports must reach "
     "each other",
+    failover=Failover.BLOCKED,
 )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hafw.base.conditions.model import FAILURE, NOTE, WARNING, Kind, Need
+from hafw.base.conditions.model import FAILURE, NOTE, WARNING, Failover, Kind, Need
 
 PROVIDER_LINE = Kind(
     "provider_line",
@@ -24,6 +24,7 @@ PROVIDER_SILENT = Kind(
     "providers.{provider}.mac",
     takes=Need.INTERNET,
     takes_family=4,
+    failover=Failover.UNAFFECTED,
 )
 PROVIDER_NOT_FORWARDING = Kind(
     "provider_not_forwarding",
@@ -31,6 +32,7 @@ PROVIDER_NOT_FORWARDING = Kind(
     "provider {provider} does not forward [{ipv6}IPv6|IPv4]: nothing comes back",
     "check the modem, and ask the provider",
     takes=Need.INTERNET,
+    failover=Failover.UNAFFECTED,
 )
 PROVIDER_REFUSES_LOGIN = Kind(
     "provider_refuses_login",
@@ -38,6 +40,7 @@ PROVIDER_REFUSES_LOGIN = Kind(
     "provider {provider} refuses the user name or the password",
     "correct providers.{provider}.pppoe or its password file, and run `hafwctl config apply`",
     takes=Need.INTERNET,
+    failover=Failover.UNAFFECTED,
 )
 PROVIDER_CONFLICT = Kind(
     "provider_conflict",
@@ -45,6 +48,7 @@ PROVIDER_CONFLICT = Kind(
     "provider {provider} has assigned {address}, which is not used because the site has {network}",
     "give the modem or that network other addresses",
     takes=Need.INTERNET,
+    failover=Failover.BLOCKED,
 )
 PROVIDER_NO_ROUTER = Kind(
     "provider_no_router",
@@ -52,6 +56,7 @@ PROVIDER_NO_ROUTER = Kind(
     "provider {provider} names no [{ipv6}IPv6|IPv4] router",
     "ask the provider, or check the modem's settings",
     takes=Need.INTERNET,
+    failover=Failover.UNAFFECTED,
 )
 PROVIDER_NO_PREFIX = Kind(
     "provider_no_prefix",
@@ -60,24 +65,28 @@ PROVIDER_NO_PREFIX = Kind(
     "ask the provider, or remove providers.{provider}.delegate",
     takes=Need.INTERNET,
     takes_family=6,
+    failover=Failover.UNAFFECTED,
 )
 PROVIDER_PREFIX_TOO_SMALL = Kind(
     "provider_prefix_too_small",
     WARNING,
     "the prefix {network} of provider {provider} has no /64 with the number of segment {segment}",
     "lower the number in providers.{provider}.delegate, or set prefix_length there",
+    failover=Failover.UNAFFECTED,
 )
 PROVIDER_NOT_RENEWING = Kind(
     "provider_not_renewing",
     WARNING,
     "provider {provider} does not renew {address}, which ends in {left_s} s",
     "ask the provider about its DHCP server",
+    failover=Failover.UNAFFECTED,
 )
 PROVIDER_UNUSABLE = Kind(
     "provider_unusable",
     FAILURE,
     "this gateway cannot use provider {provider}: {reason}",
     extra=["group"],
+    failover=Failover.BLOCKED,
 )
 PROVIDER_PORT_CONFIGURED = Kind(
     "provider_port_configured",
@@ -86,10 +95,12 @@ PROVIDER_PORT_CONFIGURED = Kind(
     "customer",
     "on {node}: remove the address, or the DHCP client, from the system's configuration of "
     "{interface}",
+    failover=Failover.UNAFFECTED,
 )
 PROVIDER_LEASES_NOT_SHARED = Kind(
     "provider_leases_not_shared",
     FAILURE,
     "the providers' leases are not exchanged with {peer}, so a failover would wait for new ones",
     "check the sync links, and hafwd on {peer}",
+    failover=Failover.DOUBTFUL,
 )

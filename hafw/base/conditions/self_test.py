@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from hafw.base.conditions.model import FAILURE, NOTE, Follows, Kind, Need
+from hafw.base.conditions.model import FAILURE, NOTE, Failover, Follows, Kind, Need
 
 _PROBES = "self-test of {group}: [IPv{family} ]probes"
 
@@ -15,6 +15,7 @@ PORT_DEAD = Kind(
     "self-test: hosts on {segment} answer another gateway, but not this one",
     "check the cable, switch port and VLAN of {node} on {segment}",
     takes=Need.ROUTER,
+    failover=Failover.BLOCKED | Failover.DOUBTFUL,
 )
 MAC_REFUSED = Kind(
     "self_test_mac_refused",
@@ -25,6 +26,7 @@ MAC_REFUSED = Kind(
     "for {node} in the hypervisor's MAC filter or the switch's port security, or "
     "list {segment} under the group's own_mac[; a BACKUP is tested again by "
     "`hafwctl group move {group} {node} --force`]",
+    failover=Failover.BLOCKED | Failover.DOUBTFUL,
 )
 """`group` is empty if the spare MAC has shown the fault."""
 _BEHIND_MAC_FILTER = Follows("self_test_mac_refused", node="node", segment="segment")
@@ -34,6 +36,7 @@ UNRESOLVED = Kind(
     "self-test of {group}: {peer} gets no MAC address for the [IPv{family} ]VIP on {segment}",
     "allow the VIP on the port of {node}: look for ARP or ND inspection, an IP filter in the "
     "hypervisor, and MLD snooping without a querier",
+    failover=Failover.BLOCKED | Failover.DOUBTFUL,
 )
 SEGMENT_LOSES = Kind(
     "self_test_segment",
@@ -47,6 +50,7 @@ SEGMENT_LOSES = Kind(
         Follows("address_missing", node="node", segment="segment"),
         Follows("address_missing", node="peer", segment="segment"),
     ],
+    failover=Failover.BLOCKED | Failover.DOUBTFUL,
 )
 GROUP_MAC_LOSES = Kind(
     "self_test_group_mac",
@@ -56,6 +60,7 @@ GROUP_MAC_LOSES = Kind(
     "may refuse it",
     follows=[_BEHIND_MAC_FILTER],
     takes=Need.ROUTER,
+    failover=Failover.BLOCKED | Failover.DOUBTFUL,
 )
 FORWARDING_LOSES = Kind(
     "self_test_forwarding",
@@ -75,6 +80,7 @@ FORWARDING_LOSES = Kind(
         )
     ],
     takes=Need.ROUTER,
+    failover=Failover.BLOCKED | Failover.DOUBTFUL,
 )
 CONNTRACK_LOSES = Kind(
     "self_test_conntrack",
@@ -82,6 +88,7 @@ CONNTRACK_LOSES = Kind(
     _PROBES + " are not forwarded, and the conntrack table is full",
     "on {node}: `sysctl net.netfilter.nf_conntrack_max`, and raise it on every gateway",
     takes=Need.ROUTER,
+    failover=Failover.BLOCKED | Failover.DOUBTFUL,
 )
 DELIVERY_LOSES = Kind(
     "self_test_delivery",
@@ -89,12 +96,14 @@ DELIVERY_LOSES = Kind(
     _PROBES + " are forwarded to {segment}, but only this node's own packets reach {peer} there",
     "look for a source guard or an ACL on the switch of {segment}",
     follows=[_BEHIND_MAC_FILTER],
+    failover=Failover.BLOCKED | Failover.DOUBTFUL,
 )
 SIZE_LOSES = Kind(
     "self_test_size",
     FAILURE,
     _PROBES + " of {mtu} bytes from {peer} are lost on {segment}, and small ones pass",
     "give both gateways and the switch the same MTU on {segment}",
+    failover=Failover.BLOCKED | Failover.DOUBTFUL,
 )
 
 PASSES = Kind("self_test_passes", NOTE, "self-test: {count} of {limit} paths through it pass")
@@ -111,7 +120,12 @@ PROBED_CRASHED = Kind(
     FAILURE,
     "self-test: hafw-probed was down: {reason}",
     follows=[Follows("daemon_keeps_exiting", where={"daemon": "probed"}, node="node")],
+    failover=Failover.UNAFFECTED,
 )
 PROBED_HANGS = Kind(
-    "probed_hangs", FAILURE, "self-test: hafw-probed hangs", "on {node}: `kill -9 {pid}`"
+    "probed_hangs",
+    FAILURE,
+    "self-test: hafw-probed hangs",
+    "on {node}: `kill -9 {pid}`",
+    failover=Failover.UNAFFECTED,
 )

@@ -2,7 +2,16 @@
 
 from __future__ import annotations
 
-from hafw.base.conditions.model import FAILURE, NOTE, WARNING, Follows, Kind, Need, Subject
+from hafw.base.conditions.model import (
+    FAILURE,
+    NOTE,
+    WARNING,
+    Failover,
+    Follows,
+    Kind,
+    Need,
+    Subject,
+)
 
 _HAFWD_DOWN = Follows("hafwd_down", node="node")
 _BY_LEASED = {"daemon": "leased"}
@@ -24,6 +33,7 @@ NO_ACTIVE_NODE = Kind(
     "`hafwctl group force-active GROUP GATEWAY`]",
     subject=Subject.GROUP,
     takes=Need.ROUTER,
+    failover=Failover.UNPREDICTABLE,
 )
 NO_MAJORITY = Kind(
     "no_majority",
@@ -31,6 +41,7 @@ NO_MAJORITY = Kind(
     "not known who is ACTIVE: {peer} cannot reach a majority of the voters, and is not forwarding",
     f"[{_START_VOTERS}]",
     subject=Subject.GROUP,
+    failover=Failover.UNPREDICTABLE,
 )
 HOLDER_UNKNOWN = Kind(
     "holder_unknown",
@@ -38,12 +49,14 @@ HOLDER_UNKNOWN = Kind(
     "not known who is ACTIVE: hafw-leased on {peer} does not answer",
     "on another node: `hafwctl status`",
     subject=Subject.GROUP,
+    failover=Failover.UNPREDICTABLE,
 )
 GATES_UNKNOWN = Kind(
     "gates_unknown",
     FAILURE,
     "not known who is ACTIVE: the gates cannot be read, and hafw-leased does not answer",
     subject=Subject.GROUP,
+    failover=Failover.UNPREDICTABLE,
 )
 ACTIVE_GATE_CLOSED = Kind(
     "active_gate_closed",
@@ -51,18 +64,21 @@ ACTIVE_GATE_CLOSED = Kind(
     "hafw-leased on {peer} reports ACTIVE, but its gate is {text}",
     subject=Subject.GROUP,
     takes=Need.ROUTER,
+    failover=Failover.UNPREDICTABLE,
 )
 BACKUP_GATE_OPEN = Kind(
     "backup_gate_open",
     FAILURE,
     "the gate of {peer} is open, but its hafw-leased does not [{answers}report ACTIVE|answer]",
     subject=Subject.GROUP,
+    failover=Failover.UNAFFECTED,
 )
 NO_INTERNET = Kind(
     "no_internet",
     FAILURE,
     "hosts have no Internet[ over IPv{family}]: {reason}",
     "check the modem, its cables and the line",
+    failover=Failover.UNAFFECTED,
 )
 """No line is up, and no other problem or warning says so. `family` is 0 unless the other works."""
 
@@ -70,55 +86,89 @@ NO_INTERNET = Kind(
 
 RESTART_HAFWD = "on {node}: `systemctl restart hafwd`; for its log: journalctl -u hafwd"
 
-HAFWD_DOWN = Kind("hafwd_down", FAILURE, "hafwd is down[: {reason}]", RESTART_HAFWD)
-HAFWD_SILENT = Kind("hafwd_silent", FAILURE, "hafwd is silent[: {reason}]", RESTART_HAFWD)
+HAFWD_DOWN = Kind(
+    "hafwd_down", FAILURE, "hafwd is down[: {reason}]", RESTART_HAFWD, failover=Failover.COUNTED
+)
+HAFWD_SILENT = Kind(
+    "hafwd_silent",
+    FAILURE,
+    "hafwd is silent[: {reason}]",
+    RESTART_HAFWD,
+    failover=Failover.COUNTED,
+)
 DAEMON_DOWN = Kind(
     "daemon_down",
     FAILURE,
     "hafw-{daemon} is down[: {reason}]",
     follows=[_HAFWD_DOWN, Follows("policy_missing", only=_BY_LEASED, node="node")],
+    failover=Failover.COUNTED,
 )
-DAEMON_SILENT = Kind("daemon_silent", FAILURE, "hafw-{daemon} is silent[: {reason}]")
+DAEMON_SILENT = Kind(
+    "daemon_silent", FAILURE, "hafw-{daemon} is silent[: {reason}]", failover=Failover.COUNTED
+)
 DAEMON_STOPPED = Kind(
     "daemon_stopped",
     FAILURE,
     "{program} is silent: the process is stopped (SIGSTOP or a debugger)",
     "on {node}: `kill -CONT {pid}`",
     extra=["daemon"],
+    failover=Failover.COUNTED,
 )
 DAEMON_NOT_READY = Kind(
-    "daemon_not_ready", FAILURE, "{program} is {state}[: {reason}]", extra=["daemon"]
+    "daemon_not_ready",
+    FAILURE,
+    "{program} is {state}[: {reason}]",
+    extra=["daemon"],
+    failover=Failover.COUNTED,
 )
-NODE_UNKNOWN = Kind("node_unknown", FAILURE, "nothing is known about this node: {reason}")
+NODE_UNKNOWN = Kind(
+    "node_unknown",
+    FAILURE,
+    "nothing is known about this node: {reason}",
+    failover=Failover.COUNTED,
+)
 
 # ---- gates and virtual MAC interfaces ----------------------------------------------------------
 
 GATE_UNREADABLE = Kind(
-    "gate_unreadable", FAILURE, "the gate cannot be read: {error}", follows=[_HAFWD_DOWN]
+    "gate_unreadable",
+    FAILURE,
+    "the gate cannot be read: {error}",
+    follows=[_HAFWD_DOWN],
+    failover=Failover.UNAFFECTED,
 )
 GATE_ALWAYS_PASSES = Kind(
     "gate_always_passes",
     FAILURE,
     "UNSAFE: this gate always passes (a drill's variant): split brain is possible",
+    failover=Failover.UNAFFECTED,
 )
 DEVICE_MISSING = Kind(
     "device_missing",
     FAILURE,
     "virtual MAC interface {interface} is missing",
     follows=[_HAFWD_DOWN, Follows("vmac_missing", node="node", interface="interface")],
+    failover=Failover.COUNTED,
 )
 DEVICE_DOWN = Kind(
     "device_down",
     FAILURE,
     "virtual MAC interface {interface} is down",
     follows=[Follows("vmac_down", node="node", interface="interface")],
+    failover=Failover.COUNTED,
 )
 DEVICE_UP_UNGATED = Kind(
     "device_up_ungated",
     FAILURE,
     "virtual MAC interface {interface} is up WITHOUT the gate: it counts as open",
+    failover=Failover.COUNTED,
 )
-DEVICE_UNGATED = Kind("device_ungated", FAILURE, "virtual MAC interface {interface} has no gate")
+DEVICE_UNGATED = Kind(
+    "device_ungated",
+    FAILURE,
+    "virtual MAC interface {interface} has no gate",
+    failover=Failover.COUNTED,
+)
 
 SEGMENT_OPTIONAL = Kind(
     "segment_optional", NOTE, "segment {segment} is optional: its faults move no group"
@@ -140,6 +190,7 @@ PEER_UNREACHABLE = Kind(
         Follows("keys_differ", where=_BY_LEASED, peer="node", other="peer"),
         Follows("keys_differ", where=_BY_LEASED, peer="peer", other="node"),
     ],
+    failover=Failover.COUNTED,
 )
 LINK_UNREACHABLE = Kind(
     "link_unreachable",
@@ -159,6 +210,7 @@ LINK_UNREACHABLE = Kind(
             Follows("interface_missing", node=side, link="link"),
         )
     ],
+    failover=Failover.COUNTED,
 )
 OPTIONAL_LINK_UNREACHABLE = Kind(
     "optional_link_unreachable",
@@ -166,19 +218,22 @@ OPTIONAL_LINK_UNREACHABLE = Kind(
     "no heartbeat from {peer} on segment {segment}; no group moves, because {segment} is optional",
     "check the cables and switch ports of {segment} on {node} and {peer}",
     follows=[Follows("optional_segment_fault", node="peer", segment="segment")],
+    failover=Failover.COUNTED,
 )
 LINK_FLAPPING = Kind(
     "link_flapping",
     WARNING,
     "link[s{several}] {links: and } flapped {count} times in the last 5 minutes",
     "check cable, switch port and driver at both ends: `ip -s link; dmesg`",
+    failover=Failover.UNAFFECTED,
 )
-VOTE_PENDING = Kind("vote_pending", WARNING, "may not vote yet")
+VOTE_PENDING = Kind("vote_pending", WARNING, "may not vote yet", failover=Failover.COUNTED)
 CANNOT_VOTE = Kind(
     "cannot_vote",
     FAILURE,
     "[this node does not vote: set {voter_set} is {peers}|cannot vote]",
     "`hafwctl cluster members`; if the machine is new, finish `hafwctl node replace {node}`",
+    failover=Failover.COUNTED,
 )
 
 # ---- replication -------------------------------------------------------------------------------
@@ -188,15 +243,26 @@ NOT_SYNCED = Kind(
     FAILURE,
     "not synced for group {group}: [{reason}|no reason given]",
     follows=[Follows("other_keys", where=_BY_LEASED, peer="node")],
+    failover=Failover.COUNTED,
 )
-STALE_ENTRIES = Kind("stale_entries", WARNING, "{count} stale entries in group {group}")
+STALE_ENTRIES = Kind(
+    "stale_entries",
+    WARNING,
+    "{count} stale entries in group {group}",
+    failover=Failover.UNAFFECTED,
+)
 
 # ---- policy ------------------------------------------------------------------------------------
 
 _APPLY = "[fix the file, then: `hafwctl config apply {file}`]"
 
 POLICY_MISSING = Kind(
-    "policy_missing", FAILURE, "no policy is in force[: {error}]", _APPLY, follows=[_HAFWD_DOWN]
+    "policy_missing",
+    FAILURE,
+    "no policy is in force[: {error}]",
+    _APPLY,
+    follows=[_HAFWD_DOWN],
+    failover=Failover.COUNTED,
 )
 POLICY_KEPT = Kind(
     "policy_kept",
@@ -204,11 +270,18 @@ POLICY_KEPT = Kind(
     "the new policy failed, [revision {generation}|what was loaded from {file}] is kept"
     "[: {error}]",
     _APPLY,
+    failover=Failover.COUNTED,
 )
 POLICY_GONE = Kind(
     "policy_gone",
     FAILURE,
     "the policy's tables are gone from the kernel[: {error}]",
     follows=[_HAFWD_DOWN],
+    failover=Failover.COUNTED,
 )
-POLICY_LOADING = Kind("policy_loading", WARNING, "the policy is being loaded[: {error}]")
+POLICY_LOADING = Kind(
+    "policy_loading",
+    WARNING,
+    "the policy is being loaded[: {error}]",
+    failover=Failover.UNAFFECTED,
+)

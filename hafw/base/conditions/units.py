@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hafw.base.conditions.model import FAILURE, WARNING, Follows, Kind, Need
+from hafw.base.conditions.model import FAILURE, WARNING, Failover, Follows, Kind, Need
 
 SERVICE_FAILED = Kind(
     "service_failed",
@@ -12,6 +12,7 @@ SERVICE_FAILED = Kind(
     "|repair what services.{service} in cluster.yaml runs]",
     extra=["groups"],
     takes=Need.NAMES,
+    failover=Failover.BLOCKED,
 )
 """The service has failed on this gateway, or could not start if the gateway took over."""
 
@@ -20,6 +21,7 @@ ENDPOINT_UNRESOLVED = Kind(
     WARNING,
     "service {service} cannot dial the peer in {file}, because its name does not resolve",
     "correct the Endpoint, or try its name on {node} with `getent ahosts`; hafwd keeps trying",
+    failover=Failover.UNAFFECTED,
 )
 """The tunnel works for its other peers. Only the first such peer of a service is reported."""
 
@@ -30,6 +32,7 @@ NO_NAME_SERVER = Kind(
     "add a name server to that file on {node}, or a line server=ADDRESS to dnsmasq's file",
     extra=["groups"],
     takes=Need.NAMES,
+    failover=Failover.BLOCKED,
 )
 """dnsmasq has no upstream server on this gateway, or would have none after a takeover."""
 
@@ -48,6 +51,7 @@ NAME_SERVERS_SILENT = Kind(
         Follows("upstream_check_fails", node="node"),
     ],
     takes=Need.NAMES,
+    failover=Failover.UNAFFECTED,
 )
 """The ACTIVE gateway has asked for several names for ten seconds, and has had no answer."""
 
@@ -56,4 +60,5 @@ NAME_SERVERS_OUTDATED = Kind(
     FAILURE,
     "its name servers come from a provider's line that no longer has any, and a reboot loses them",
     "give the provider name_servers in cluster.yaml, or write your own /etc/resolv.conf on {node}",
+    failover=Failover.UNAFFECTED,
 )

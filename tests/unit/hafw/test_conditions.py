@@ -14,7 +14,17 @@ from docs.generate.conditions import page
 from hafw.base.conditions import Condition, catalogue, fitness, raftd, status
 from hafw.base.conditions.fields import FIELD_TYPES, LISTS, FieldType
 from hafw.base.conditions.leased import UPSTREAM_CHECK_FAILS
-from hafw.base.conditions.model import KINDS, UNCLASSIFIED, Kind, accept, received
+from hafw.base.conditions.model import (
+    FAILURE,
+    KINDS,
+    NOTE,
+    UNCLASSIFIED,
+    WARNING,
+    Failover,
+    Kind,
+    accept,
+    received,
+)
 from hafw.base.ipc.messages import decode_leased, encode
 from hafw.features.uplinks.routing import upstream_check_fails
 from hafw.status.document import merge
@@ -79,6 +89,15 @@ def test_every_call_of_a_kind_gives_exactly_its_fields():
                 assert given == set(kind.fields), f"{path}:{node.lineno}"
                 checked += 1
     assert checked > 100
+
+
+@pytest.mark.parametrize(
+    ("severity", "effect"), [(FAILURE, None), (WARNING, None), (NOTE, Failover.BLOCKED)]
+)
+def test_a_condition_cannot_miss_its_effect_on_a_failover(severity, effect):
+    with pytest.raises(AssertionError, match="failover"):
+        Kind("forgotten", severity, "text", failover=effect)
+    assert "forgotten" not in KINDS
 
 
 def test_causes_exist_and_form_no_cycle():

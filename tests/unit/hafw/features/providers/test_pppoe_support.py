@@ -8,11 +8,11 @@ from unittest.mock import AsyncMock
 import pytest
 import structlog
 
+from hafw.base.conditions.model import KINDS, Failover
 from hafw.base.paths import NodePaths
 from hafw.features.providers import lines, requirements
 from hafw.features.uplinks.line_state import LineState
 from hafw.runtime.faults import FaultSource
-from hafw.status.evidence import ON_SUCCESSOR
 from tests.support.checks import with_providers
 
 
@@ -41,7 +41,7 @@ def test_a_backup_needs_pppoe_loaded_or_installed(tmp_path, monkeypatch, files, 
     )
     component._report_faults()
     component._announce()
-    withdrawing = {kind.code for kind in ON_SUCCESSOR}
+    withdrawing = {code for code, kind in KINDS.items() if Failover.BLOCKED in kind.failover}
     found = [row.fields["provider"] for row in component.conditions() if row.code in withdrawing]
     assert found == ([] if is_usable else ["dsl"])
     assert len(faults) == len(found)
