@@ -75,14 +75,13 @@ from cluster.lease.events import (
 )
 from cluster.lease.group import BATCH_GAP_NS, GroupCore
 from cluster.lease.tuning import shortest_lease_ns
-from cluster.lease.wire import PULSE_MAGIC, VERSION, DatagramError, derive_key
+from cluster.lease.wire import PULSE_MAGIC, VERSION, Codec, DatagramError, derive_key
 from cluster.leased.disk_writer import DiskWriter
 from cluster.leased.heartbeat_paths import MulticastTracker
 from cluster.leased.input_budget import InputBudget
 from cluster.leased.longest_file import read_longest_ms
 from cluster.leased.mac_refresh import MacRefreshTimer
 from cluster.leased.meters import ClockRate, DelayMeter, FirstCopy, LinkMeter, SlewMeter
-from cluster.leased.old_heartbeats import CompatibleCodec
 from cluster.leased.placement_file import read_placement
 from cluster.leased.plan import LeasedPlan, PlanLoader
 from cluster.leased.pulses import REST_HEARTBEAT_NS, PulseWaiter, pulse_settings
@@ -217,9 +216,7 @@ def local_event(message: LeasedMessage, sender: str, now_ns: int) -> Event | Non
             return MoveRequested(sender, message)
         case Placement():
             return PlacementChanged(message)
-        case Blocked(reasons, faults):
-            if reasons and not faults:
-                return None  # A hafwd of 0.11.0 repeats its report.
+        case Blocked(faults=faults):
             accepted = [
                 replace(fault, condition=accept(fault.condition, text)) for fault, text in faults
             ]
@@ -255,7 +252,7 @@ class Leased:
         node = config.nodes[node_name]
         self._node_id = node.id
         self._key = derive_key(read_key(self._paths.lease_key), cluster_id=config.cluster_id)
-        self._codec = CompatibleCodec(self._key, cluster_id=config.cluster_id, node_id=node.id)
+        self._codec = Codec(self._key, cluster_id=config.cluster_id, node_id=node.id)
         self._executor = BlockingCallExecutor()
         self._loader = PlanLoader(config, node_name, self._executor)
         plan = self._loader.plan

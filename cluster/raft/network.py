@@ -28,7 +28,6 @@ from cluster.lease.wire import Envelope, SessionAck
 from cluster.raft.wire import (
     DATAGRAM_BYTES_MAX,
     REPORT,
-    SUPPORTS_PAUSES,
     Assembler,
     RaftCodec,
     RaftFragment,
@@ -249,7 +248,7 @@ class RaftTransport:
         """Send a keepalive for each of the peer's live sessions, including unproven ones."""
         heard = [heard for heard in self._sessions.heard() if heard.node == peer.id]
         for entry in heard or [SessionAck(peer.id, 0, False)]:
-            part = RaftFragment(entry.session, entry.mutual, 0, 0, 0, SUPPORTS_PAUSES)
+            part = RaftFragment(entry.session, entry.mutual, 0, 0, 0, b"")
             self._send_over(peer, self._sessions.next_seq(), part, None)
         peer.sent_at = now
 

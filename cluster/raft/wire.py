@@ -40,8 +40,6 @@ REGULAR, NO_OP = b"\x00", b"\x01"
 """The first byte of a command, by which pysyncobj tells its type."""
 REPORT = b"\xc1"
 """The first byte of a status report. No msgpack value, and so no Raft message, starts with it."""
-SUPPORTS_PAUSES = b"p"
-"""The data of a keepalive. A leader of 0.11.0 pauses only while all its peers send it."""
 
 U63 = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 

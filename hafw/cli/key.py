@@ -183,11 +183,7 @@ def rotate(without: tuple[str, ...], node: str | None, config_file: Path | None)
     require_root()
     scope = find_scope(node, config_file)
     paths = running_gateway(scope)
-    try:
-        ask_gateway(paths, RotateKey(without, dry_run=True), "hafwctl key show")
-    except RefusedError:
-        _require_own_release(paths)
-        raise
+    ask_gateway(paths, RotateKey(without, dry_run=True), "hafwctl key show")
     with changing():
         try:
             result = ask_gateway(paths, RotateKey(without), "hafwctl key show")
@@ -201,20 +197,6 @@ def rotate(without: tuple[str, ...], node: str | None, config_file: Path | None)
             "If a witness allowed upgrades, renew that: hafwctl cluster allow-upgrades", err=True
         )
     _warn_of_relay_secret(paths.node)
-
-
-def _require_own_release(paths: NodePaths) -> None:
-    """Raise RefusedError if the node's hafwd is of another release than this command."""
-    from hafw.base.version import running_version
-    from hafw.features.operations.scope import ask_gateway
-    from hafw.runtime.clients.api import Status
-
-    for report in ask_gateway(paths, Status(), "hafwctl status")["reports"]:
-        if report["of"] == paths.node and report["release"] != running_version():
-            raise RefusedError(
-                f"{paths.node} still runs hafw {report['release']}: finish the upgrade first; "
-                "nothing was changed"
-            )
 
 
 def _warn_of_relay_secret(node: str) -> None:

@@ -19,7 +19,6 @@ from hafw.base.errors import HafwError
 from hafw.base.process.quick_start import spare_collections
 
 EXIT_REFUSED = 1
-EXIT_USAGE = click.UsageError.exit_code
 EXIT_UNKNOWN = 3
 """The exit code of `status` and `doctor` when the health cannot be determined on this machine."""
 

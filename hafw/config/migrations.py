@@ -91,8 +91,9 @@ def _drop_start_from(values: Values) -> Iterator[Remark]:
 
 
 def settings_as_compared(settings: Values, written: Values) -> Values:
-    """Return a configuration's settings as 0.11.0 hashes them, for the nodes to compare.
+    """Return a configuration's settings in the form whose hash the nodes compare.
 
+    That form is part of the protocol, so it keeps the keys and defaults with which it began.
     `settings` has the values that differ from today's defaults. `written` has those of the text.
     """
     lease = settings.get("lease", {})

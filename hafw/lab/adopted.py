@@ -48,21 +48,6 @@ def is_adopted() -> bool:
     return run_root().is_symlink()
 
 
-class _ContainerPaths(NodePaths):
-    """The paths of a node in a container, as this machine reaches them."""
-
-    @property
-    def lib(self) -> Path:
-        """The directory of persistent state. It has no link, because the machine has its own."""
-        root = run_root().readlink().parent.parent
-        return root / "var/lib/hafw" / self.node
-
-
-def paths_of(node: str) -> NodePaths:
-    """Return the paths of an adopted node, including its persistent state."""
-    return _ContainerPaths(node)
-
-
 def adopt(source: Path) -> None:
     """Make the running containers this machine's lab.
 

@@ -30,14 +30,7 @@ TELL_S = 5.0
 SEND_S = 30.0
 REFRESH_S_MAX = 280.0
 """How long a gateway is given to fetch a list and to distribute it."""
-PROBED_TOPICS = ("quorum-values", "link-address", "service-files", "service-layout")
-"""A gateway of 0.11.0 refuses some revisions unless every node answers on these topics."""
 RequestHandler = Callable[[Any], Awaitable[PolicyAnswer]]
-
-
-async def _acknowledge(_request: bytes) -> bytes:
-    """Answer a request on one of the `PROBED_TOPICS`, which have no data."""
-    return b""
 
 
 class ClockExchange(Protocol):
@@ -62,8 +55,6 @@ class GatewayPeers:
         self.names = [name for name, node in config.nodes.items() if node.role == "gateway"]
         self.others = [name for name in self.names if name != paths.node]
         self.channel = PolicyChannel(config, paths, self._serve)
-        for topic in PROBED_TOPICS:
-            self.channel.serve(topic, _acknowledge)
         self.leased: LeasedStatus | None = None
         """The latest status of hafw-leased, which knows whose heartbeats arrive."""
         self.timekeeper: ClockExchange | None = None

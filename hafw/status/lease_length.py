@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 _REASONS: dict[str, str] = {
     LeaseLimit.GIVEN: "fixed by lease_ms in cluster.yaml",
     LeaseLimit.SILENCE: "fixed, because the other gateway's silence is enough to forward",
-    LeaseLimit.PEER: "fixed, because {limited_by} runs 0.11.0 or has a lease_ms",
+    LeaseLimit.PEER: "fixed, because {limited_by} has a lease_ms",
     LeaseLimit.DELAY: "{limited_by} was {delay_ms:.0f} ms late",
     LeaseLimit.ROUND_TRIP: "{limited_by} has a round trip of {delay_ms:.0f} ms to a voter",
     LeaseLimit.SHORTENING: "getting shorter",

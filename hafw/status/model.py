@@ -263,7 +263,7 @@ class LeaseRow(TypedDict):
     policy load.
     """
     length: LeaseLength | None
-    """The length of the cluster's lease, as this node sees it. ``null`` if it runs 0.11.0."""
+    """The length of the cluster's lease, as this node sees it. ``null`` if it is not known."""
 
 
 class LoopRow(TypedDict):

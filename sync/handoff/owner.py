@@ -94,7 +94,7 @@ class Owner:
             del self._ends[end.flow]
         self._last = HandoffAnswer(
             self.director, order.group, order.number, self._run, why_not, load, macs, refused,
-            ends, compares_paths=True, backlog=backlog,
+            ends, backlog=backlog,
         )  # fmt: skip
         return self._last
 

@@ -157,7 +157,7 @@ class HandoffAnswer(msgspec.Struct, frozen=True, array_like=True, tag=2):
     The order was carried out if it named this `run`. `why_not` is why the owner cannot take flows.
     `macs` has the MAC addresses of its links, sorted by link name. `backlog` is the number of
     packets that wait for its inspection engine, or None if it cannot inspect the director's flows.
-    `compares_paths` is always True, and only a director of 0.11.0 reads it.
+    Nothing reads `compares_paths`. It keeps `backlog` at its position in the array.
     """
 
     to: NodeId

@@ -197,7 +197,7 @@ class SyncGateway:
             sock.settimeout(timeout_s)
             try:
                 sock.bind(str(address))  # This fails if an interrupt has removed the directory.
-                sock.sendto(encode(StatusRequest(conditions=True)), str(self.paths.syncd_socket))
+                sock.sendto(encode(StatusRequest()), str(self.paths.syncd_socket))
                 message = decode_syncd(sock.recv(DATAGRAM_BYTES_MAX))
             except OSError:
                 return None

@@ -17,7 +17,7 @@ S = 1000 * MS
 class TunedWorld(World):
     pulses = True
     fixed = ()
-    """The nodes that do not tune the lease, like those of 0.11.0."""
+    """The nodes that do not tune the lease, like those with a `lease_ms`."""
 
     def _params_by_hand(self, node):
         return replace(

@@ -19,8 +19,8 @@ from hafw.lab.lab import Lab
 from tests.packaging.building import build_wheel
 from tests.support.own_lab import TOLERANT_TIMERS
 
-PREVIOUS = "c50caa9e"
-"""0.11.0, the only release beside which nodes must work. `tests/stored` has older formats."""
+PREVIOUS = "7afd4d7d"
+"""0.12.0, the only release beside which nodes must work. `tests/stored` has older formats."""
 ROOT = Path(__file__).resolve().parents[2]
 BUILD = ROOT / "build" / "releases"
 QUICK_CC = ROOT / "tests/quick-cc"

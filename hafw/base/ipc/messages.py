@@ -11,8 +11,7 @@ unprivileged, and could not send a datagram to a client's socket in a directory 
 root. Commands and the replicated state travel in the encoding of `cluster.raft.state_machine`.
 
 During an upgrade or a downgrade, the daemons of two consecutive releases talk to each other. A
-receiver ignores unknown fields, so a field that must not be ignored needs a new message. 0.11.0
-refuses a message with an unknown field.
+receiver ignores unknown fields, so a field that must not be ignored needs a new message.
 """
 
 from __future__ import annotations
@@ -490,17 +489,11 @@ class ConfigOffered(Message, frozen=True):
 
 
 class StatusRequest(Message, frozen=True):
-    """A request for a daemon's status, answered with `LeasedStatus` or `SyncdStatus`.
-
-    Only a daemon of 0.11.0 reads the fields. It leaves out what they do not ask for.
-    """
-
-    conditions: bool = True
-    incidents: bool = True
+    """A request for a daemon's status, answered with `LeasedStatus` or `SyncdStatus`."""
 
 
 class LeaseLengthRequest(Message, frozen=True):
-    """A request that hafw-leased answers with `LeaseLengthStatus`. 0.11.0 does not answer."""
+    """A request that hafw-leased answers with `LeaseLengthStatus`."""
 
 
 class Placement(Message, frozen=True, tag="Standing"):
@@ -572,16 +565,13 @@ class Fault(msgspec.Struct, frozen=True, omit_defaults=True):
     """The only IP version affected. Such faults in all of a group's versions stop the group."""
 
 
-class Blocked(Message, frozen=True, omit_defaults=True):
-    """hafwd's report to hafw-leased of all the faults that it has found, valid until the next.
+class Blocked(Message, frozen=True):
+    """hafwd's report to hafw-leased of all the faults that it has found, valid until the next."""
 
-    Only a hafw-leased of 0.11.0 reads `reasons`, the first fault of each group as a sentence. A
-    hafwd of 0.11.0 repeats each report with `reasons` alone, and that repetition means nothing.
-    """
-
-    reasons: dict[int, str]
     faults: list[tuple[Fault, str]] = []
     """Each fault with its sentence, which stands in for a condition of an unknown kind."""
+    reasons: dict[int, str] = {}
+    """Always empty. A hafw-leased of 0.12.0 refuses a report without this key."""
 
 
 class LoadedRevision(Message, frozen=True):
@@ -747,7 +737,7 @@ class LeaseLimit(StrEnum):
     SILENCE = "silence"
     """The gateway acts on its partner's silence, for which the timers are fixed."""
     PEER = "peer"
-    """A node does not tune the lease: it runs 0.11.0, or its cluster.yaml has a `lease_ms`."""
+    """A node does not tune the lease, because its cluster.yaml has a `lease_ms`."""
     DELAY = "delay"
     """A node's loop or a renewal was late."""
     ROUND_TRIP = "round_trip"

@@ -241,7 +241,7 @@ def _failures(status: StatusDocument) -> dict[str, str]:
 
     The nodes' files differ until the last one has restarted, and a new node starts only then.
     A kernel without BTF and the site's routers and name servers are no result of the restart
-    either, although 0.11.0 words these failures differently or does not see them.
+    either.
     """
     outsiders = {row["peer"] for row in status["peers"]}.difference(_voters(status))
     found = {}

@@ -44,8 +44,7 @@ class Upgrade(msgspec.Struct, frozen=True):
     outdated: dict[str, tuple[str, ...]] = {}
     """`Job.outdated` of each node that has any, and has not rebooted."""
     trial: Trial | None = None
-    """The trial that is under way or has failed. It is a part of the step ``drain``, because
-    0.11.0 could not read a roll with a step of its own."""
+    """The trial that is under way or has failed. It is a part of the step ``drain``."""
     is_proven: bool = False
     """True once a trial has passed."""
 

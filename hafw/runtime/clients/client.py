@@ -182,7 +182,7 @@ class LocalClient:
         """Ask for the length of leases, and yield a function that takes the answer at once.
 
         hafw-leased answers in order. Ask it for its status in the block: the length has then
-        arrived too, unless the daemon is of 0.11.0 and will never answer.
+        arrived too.
         """
         question = self._length_question()
         with _RequestSocket(self._paths) as asking:
@@ -233,8 +233,7 @@ class LocalClient:
     def tell_faults(self, faults: Sequence[Fault]) -> bool:
         """Tell hafw-leased all faults that hafwd has found; return False if that fails."""
         worded = [(fault, str(fault.condition)) for fault in faults]
-        texts = {fault.group: text for fault, text in reversed(worded)}
-        return self._tell(Blocked(texts, worded), self._paths.leased_socket)
+        return self._tell(Blocked(worded), self._paths.leased_socket)
 
     def tell_revision(self, sort_key: int) -> bool:
         """Tell hafw-leased which revision is loaded; return False if that fails."""

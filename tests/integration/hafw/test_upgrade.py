@@ -6,8 +6,6 @@ import signal
 
 import pytest
 
-from cluster.lease.events import TuningRecord
-from cluster.leased.tuning_file import encode_tuning
 from cluster.leased.voters_file import read_voters
 from hafw.base.ipc.messages import LeaseLimit
 from hafw.base.paths import NodePaths
@@ -112,7 +110,7 @@ def test_an_upgrade_keeps_traffic_and_history(lab_alone, tmp_path, has_revisions
         assert len(before) == (3 if has_revisions else 0)
         result = change_under_traffic(lab, ["today"])
         for gateway in lab.gateways:
-            assert history(lab, gateway) == [{"comment": "", **row} for row in before]
+            assert history(lab, gateway) == before
             for number, text in enumerate(texts):
                 assert lab.hafwctl(gateway, "config", "show", str(number)) == text
         assert_drill_passed(result)
@@ -122,29 +120,20 @@ def test_an_upgrade_keeps_traffic_and_history(lab_alone, tmp_path, has_revisions
 
 
 @pytest.mark.gate("upgrade")
-def test_the_timers_stay_fixed_until_the_last_node_is_upgraded(lab_alone, tmp_path):
+def test_no_lease_is_lost_while_nodes_with_a_tuned_lease_are_upgraded(lab_alone, tmp_path):
     with previous_release_lab(tmp_path, FOLDER / "cluster.yaml") as lab:
         site = Site(lab)
-        for node in lab.config.nodes:  # The upgraded nodes want the shortest lease at once.
-            lab.paths(node).lease_tuning.write_bytes(encode_tuning(TuningRecord(20)))
-
-        def lengths(nodes):
-            answers = [LocalClient(lab.paths(node)).ask_lease_length(2.0) for node in nodes]
-            return {(answer.lease_ms, answer.limit) for answer in answers}
-
         with lossless_drill(lab) as conductor:
             conductor.establish()
             operator = Operator(conductor)
-            upgraded = []
             for node in (site.backup(), site.active()):
                 operator.change_over(node, TODAY)
-                upgraded.append(node)
                 wait_for("a rest", lambda node=node: site.leased(node).counters.get("rests_begun"))
-                assert lengths(upgraded) == {(100, LeaseLimit.PEER)}
                 for name in lab.config.nodes:
                     assert "leases_lost" not in site.leased(name).counters
             operator.change_over("wit", TODAY)
-            wait_for("a short lease", lambda: max(lengths(lab.config.nodes))[0] < 100)
+            for node in lab.config.nodes:
+                assert LocalClient(lab.paths(node)).ask_lease_length(2.0).limit != LeaseLimit.PEER
             assert_drill_passed(conductor.finish("upgrade", ""))
 
 

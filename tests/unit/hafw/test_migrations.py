@@ -25,10 +25,9 @@ TEXTS = [
 ]
 DUMP_SETTINGS = """
 import json, pathlib, sys
-from hafw.config.load import parse_cluster
+from hafw.config.load import compared_settings, parse_cluster
 for text in json.load(sys.stdin):
-    config = parse_cluster(pathlib.Path("cluster.yaml"), text)
-    print(json.dumps(config.model_dump(mode="json", exclude_defaults=True), sort_keys=True))
+    print(compared_settings(parse_cluster(pathlib.Path("cluster.yaml"), text), text).decode())
 """
 
 

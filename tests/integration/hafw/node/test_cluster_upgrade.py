@@ -464,7 +464,7 @@ def test_the_previous_release_upgrades_itself_without_losing_a_connection(
         gw1 = cluster.hosts["gw1"]
         gw1.wait("hafwctl config apply", 90)
         site.wait_healthy()
-        assert cluster.versions() == dict.fromkeys(NODES, "0.11.0")
+        assert cluster.versions() == dict.fromkeys(NODES, "0.12.0")
         assert site.connect("idle", "client", "server", "198.51.100.10") == "198.51.100.254"
         with connections(versions=[4]):
             change_the_service(cluster, "second")
@@ -479,7 +479,7 @@ def test_the_previous_release_upgrades_itself_without_losing_a_connection(
             site.wait_healthy()
             site.speak(5)
             [version] = set(cluster.versions().values())
-            assert version != "0.11.0"
+            assert version != "0.12.0"
 
             for old, new in zip(history, revisions(gw1), strict=True):
                 assert old.items() <= new.items()
@@ -492,5 +492,5 @@ def test_the_previous_release_upgrades_itself_without_losing_a_connection(
             result = cluster.upgrade(backup, f"{copy_to(backup, previous)} --allow-downgrades")
             assert "error" not in result
             site.wait_healthy()
-            assert cluster.versions() == dict.fromkeys(NODES, "0.11.0")
+            assert cluster.versions() == dict.fromkeys(NODES, "0.12.0")
             site.speak(5)

@@ -91,19 +91,15 @@ def test_a_restarted_leased_is_told_again(leased):
     assert leased.conditions() == [DNS.condition]
 
 
-def test_a_report_is_sent_once_with_the_sentences_that_0_11_0_needs(leased):
+def test_a_report_has_the_key_that_the_previous_release_requires(leased):
     leased.client.tell_faults([DNS, WEB])
     [report] = leased.datagrams()
-    assert msgspec.msgpack.decode(report)["reasons"] == {1: "dns fails"}
-
-
-def test_the_repetition_of_a_hafwd_of_0_11_0_withdraws_no_fault():
-    assert local_event(Blocked({1: "dns fails"}), "", 0) is None
+    assert msgspec.msgpack.decode(report)["reasons"] == {}
 
 
 def test_a_fault_of_an_unknown_kind_keeps_its_sentence():
     later = Fault(1, "new", Condition("of_a_later_release"), weight=5)
-    event = local_event(decode_leased(encode(Blocked({}, faults=[(later, "it is new")]))), "", 0)
+    event = local_event(decode_leased(encode(Blocked(faults=[(later, "it is new")]))), "", 0)
     assert event == BlockedReported((Fault(1, "new", UNCLASSIFIED(text="it is new"), 5),))
 
 

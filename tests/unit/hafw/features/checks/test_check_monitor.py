@@ -110,7 +110,7 @@ def test_hafw_leased_ranks_by_a_failing_check_but_counts_the_node_as_fit():
 def test_the_most_faults_fit_into_one_report():
     checks = {f"c{n:031}": PING | {"weight": 1000} for n in range(CHECKS_MAX)}
     faults = Monitored(with_checks(checks, groups=groups(15))).faults
-    report = Blocked({}, faults=[(at, str(at.condition)) for at in faults])
+    report = Blocked(faults=[(at, str(at.condition)) for at in faults])
     assert len(encode(report)) < DATAGRAM_BYTES_MAX - 10_000, "other components need room too"
 
 

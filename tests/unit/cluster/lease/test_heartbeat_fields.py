@@ -1,9 +1,7 @@
-"""Test the named fields of a heartbeat, and the positional form with which 0.11.0 starts."""
+"""Test the named fields of a heartbeat."""
 
 import hmac
-import subprocess
 from contextlib import suppress
-from types import ModuleType
 
 import msgspec
 import pytest
@@ -17,7 +15,6 @@ from cluster.lease.wire import (
     ECHOES_MAX,
     HEADER,
     MAGIC,
-    NO_REPORT,
     TAG_BYTES,
     TERM_MAX,
     VERSION,
@@ -33,8 +30,6 @@ from cluster.lease.wire import (
     SessionAck,
     StallReport,
 )
-from cluster.leased.old_heartbeats import CompatibleCodec
-from tests.support.earlier_release import PREVIOUS, ROOT
 
 KEY = bytes(32)
 VOTERS = AdvertisedVoters(1, (1, 2, 9))
@@ -52,7 +47,7 @@ BURDENS = st.lists(COSTS, min_size=2, max_size=2).map(
 PLEDGES = st.builds(
     PledgeReport, TERMS, st.integers(0, 62), TERMS, **dict.fromkeys(FLAGS, st.booleans())
 )
-OLD_FIELDS = {
+FIELDS = {
     "multicast_from": st.sets(st.integers(2, 62)).map(sorted).map(tuple),
     "terms": U63,
     "longest_lease_ns": U63,
@@ -66,7 +61,7 @@ OLD_FIELDS = {
     "files_digest": U63,
     "burdens": st.dictionaries(GROUPS, st.tuples(BURDENS, st.booleans()), max_size=3),
 }
-REPORTS = st.fixed_dictionaries({}, optional=OLD_FIELDS).map(lambda fields: NodeReport(**fields))
+REPORTS = st.fixed_dictionaries({}, optional=FIELDS).map(lambda fields: NodeReport(**fields))
 ECHOES = st.lists(st.tuples(st.integers(2, 62), U63, U63), max_size=4)
 FULL = NodeReport(
     multicast_from=(2, 9),
@@ -83,8 +78,8 @@ FULL = NodeReport(
 )
 
 
-def codec(node, kind=CompatibleCodec):
-    return kind(KEY, cluster_id=7, node_id=node)
+def codec(node):
+    return Codec(KEY, cluster_id=7, node_id=node)
 
 
 def heartbeat(report=FULL, echoes=(), *, session=100, seq=1, heard=()):
@@ -104,21 +99,6 @@ def signed(*beat_fields, session=100, sender=1):
 
 def opened_beat(datagram):
     return codec(2).open(datagram)[1].messages[0]
-
-
-@pytest.fixture(scope="module")
-def previous():
-    """The writer of positional heartbeats in 0.11.0, as a module."""
-    git = ["git", "-C", ROOT, "-c", f"safe.directory={ROOT}"]
-    source = subprocess.check_output(
-        [*git, "show", f"{PREVIOUS}:cluster/leased/old_heartbeats.py"]
-    )
-    module = ModuleType("previous_heartbeats")
-    exec(source, vars(module))
-    return module
-
-
-# ---- the two forms ----------------------------------------------------------------------------
 
 
 @given(REPORTS, ECHOES)
@@ -150,13 +130,6 @@ def test_a_known_field_out_of_range_is_refused(report):
         opened_beat(signed([], VOTERS, None, report))
 
 
-@given(st.lists(st.tuples(st.integers(0, 2), U63, U63), max_size=12))
-def test_any_old_entries_give_a_valid_named_heartbeat(entries):
-    beat = opened_beat(signed(entries, VOTERS, None))
-    assert beat.echoes == [entry for entry in entries if entry[0] == 2]
-    assert opened_beat(codec(1, Codec).seal(heartbeat(beat.report))).report == beat.report
-
-
 NAMES = st.sampled_from([*NodeReport.__struct_fields__, *PledgeReport.__struct_fields__, "later"])
 ANYTHING = st.recursive(
     st.none() | st.booleans() | st.integers(-1, 70) | U63 | st.binary(max_size=3),
@@ -170,7 +143,7 @@ def test_any_named_fields_are_refused_or_give_a_valid_heartbeat(fields):
     report = NodeReport()
     with suppress(DatagramError):
         report = opened_beat(signed([], VOTERS, None, fields)).report
-    assert opened_beat(codec(1, Codec).seal(heartbeat(report))).report == report
+    assert opened_beat(codec(1).seal(heartbeat(report))).report == report
 
 
 @pytest.mark.parametrize(("peers", "burdened"), [(61, 0), (61, 15), (46, 15), (2, 15)])
@@ -190,24 +163,3 @@ def test_the_largest_heartbeats_fit_and_keep_round_trips_and_burdens(peers, burd
     beat = opened_beat(datagram)
     assert beat.echoes[-peers:] == latest
     assert (beat.report.burdens, beat.report.routes, beat.report.wait_ns) == (burdens, {4, 6}, 7)
-
-
-# ---- a node of 0.11.0 -------------------------------------------------------------------------
-
-
-@given(REPORTS, ECHOES)
-def test_every_field_of_a_positional_heartbeat_is_read(previous, report, echoes):
-    sent = heartbeat(report, echoes)
-    beat, renewal = sent.messages
-    datagram = codec(1).seal(replace(sent, messages=[previous.to_old_form(beat, 1), renewal]))
-    assert codec(2, Codec).open(datagram)[1].messages[0].report is NO_REPORT
-    assert codec(2).open(datagram) == (1, sent)
-
-
-@pytest.mark.parametrize("report", [FULL, NodeReport()])
-def test_the_previous_release_reads_our_first_heartbeat_and_answers_by_name(previous, report):
-    peer = codec(2, previous.CompatibleCodec)
-    sent = heartbeat(report)
-    assert peer.open(codec(1).seal(sent)) == (1, sent)
-    answer = heartbeat(seq=previous.FIRST_DATAGRAMS + 1, heard=[sent.session])
-    assert peer._all_read_names(answer)
