@@ -22,6 +22,7 @@ from cluster.health.look_frames import gateway_filter, neighbour_filter, vip_fil
 from cluster.lease.events import ForeignAnswer, LookResult, LookRound
 from hafw.base.errors import KernelError
 from hafw.base.frames import Address, mac_octets
+from hafw.base.process.logs import log_listener_error
 from hafw.config.attraction import group_interfaces
 from hafw.config.attraction.provider_line import line_interfaces, look_address
 from hafw.config.model import ClusterConfig
@@ -172,8 +173,10 @@ class LookSockets:
             if plan in unused and unused[plan].index == index_of(plan.network.device):
                 look.ports[plan] = unused.pop(plan)
             else:
-                with suppress(OSError):  # The next round tries again.
+                try:
                     look.ports[plan] = _Port(plan, self._rank)
+                except OSError as error:  # The next round tries again.
+                    log_listener_error("other holders", plan.network.device, error)
         self._close(unused.values())
         rank = self._rank if effect.competes else NO_RANK
         look.unsent = bool(effect.segments)

@@ -37,6 +37,7 @@ from hafw.base.process.logs import configure_logs
 from hafw.lab.clock import clock_environment
 from hafw.lab.files import hold_file, lab_directory, read_state
 from hafw.lab.namespaces import namespace_of, namespace_path
+from hafw.lab.unit import as_in_unit
 
 GATE_ALWAYS_PASS = "HAFW_UNSAFE_GATE_ALWAYS_PASS"
 """The variable that makes hafwd's gate pass everything, for drills that are meant to fail."""
@@ -99,8 +100,9 @@ class _Node:
         command = [str(hafwd_script()), "--node", self.name, "--config", str(self._config)]
         log_file = lab_directory() / f"{self.name}.hafwd.log"
         own = {"HAFW_NODE": self.name, "HAFW_SYSLOG": ""}  # A drill is not for the host's syslog.
-        if not self._here:
-            command = ["nsenter", f"--net={namespace_path(namespace_of(self.name))}", *command]
+        if not self._here:  # A container has fewer capabilities than the unit.
+            enter = ["nsenter", f"--net={namespace_path(namespace_of(self.name))}"]
+            command = [*enter, *as_in_unit(), *command]
         with contextlib.nullcontext() if self._here else log_file.open("ab") as log:
             self.process = subprocess.Popen(
                 command, stdin=subprocess.DEVNULL, stdout=log, stderr=log,

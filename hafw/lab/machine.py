@@ -11,7 +11,7 @@ from cluster.gate.deadlines import in_private_mount_namespace
 from hafw.base.errors import KernelError, RefusedError, StateError
 from hafw.kernel.features import missing_features
 
-TOOLS = {"ip": "iproute2", "nsenter": "util-linux", "nft": "nftables"}
+TOOLS = {"ip": "iproute2", "nsenter": "util-linux", "setpriv": "util-linux", "nft": "nftables"}
 CONNTRACK_MAX = Path("/proc/sys/net/netfilter/nf_conntrack_max")
 CONNTRACK_MAX_NEED = 262_144
 """The nf_conntrack_max that drills need, with headroom.

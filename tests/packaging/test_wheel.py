@@ -54,6 +54,7 @@ def test_the_wheel_holds_three_packages_and_their_data(wheel):
         "hafw/VERSION",
         "hafw/py.typed",
         "hafw/lab/cluster.yaml",
+        "hafw/lab/hafwd.service",
         "hafw/lab/policy.yaml",
         "hafw/lab/clock_step.c",
     ):

@@ -22,6 +22,7 @@ from hafw.lab.bgp import _TRACK
 from hafw.lab.namespaces import create_namespace, kill_all_in, namespace_path
 from hafw.lab.timeouts import run_with_idle_timeout
 from hafw.lab.topology import HOST_SYSCTLS, SWITCH_SYSCTLS, remove_namespaces
+from hafw.lab.unit import as_in_unit
 from tests.site import bgp
 from tests.site.delay import DelayLine
 from tests.site.features import (
@@ -351,8 +352,8 @@ class Machine:
         return process
 
     def start_hafwd(self):
-        hafwd = self.programs / "hafwd"
-        self._hafwd = self.spawn(hafwd, "--node", self.name, "--config", "/etc/hafw/cluster.yaml")
+        options = "--node", self.name, "--config", "/etc/hafw/cluster.yaml"
+        self._hafwd = self.spawn(*as_in_unit(), self.programs / "hafwd", *options, name="hafwd")
 
     def restart_hafwd(self, number=signal.SIGTERM):
         self.stop_hafwd(number)

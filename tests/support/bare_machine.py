@@ -7,6 +7,7 @@ import subprocess
 import sys
 
 from hafw.lab.namespaces import namespace_of
+from hafw.lab.unit import as_in_unit
 from tests.support.waiting import wait_for
 
 PROGRAM = [sys.executable, "-c", "from hafw.cli.main import main; main()"]
@@ -67,4 +68,4 @@ class Machine:
     def start_hafwd(self):
         """Start hafwd with the command that hafwctl prints for machines without systemd."""
         (command,) = self.says(r"^start hafwd here: (.+)$")
-        self.start(subprocess.DEVNULL, *shlex.split(command))
+        self.start(subprocess.DEVNULL, *as_in_unit(), *shlex.split(command))

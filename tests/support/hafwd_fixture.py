@@ -10,6 +10,7 @@ from pathlib import Path
 
 from hafw.base.paths import NodePaths
 from hafw.base.process.instance import running_pid
+from hafw.lab.unit import as_in_unit
 from hafw.runtime.clients import api
 from hafw.runtime.clients.client import Unavailable, ask_hafwd
 from tests.support.commands import hafwctl
@@ -39,7 +40,7 @@ class World:
         return NodePaths(self.node)
 
     def start(self, *more):
-        command = [sys.executable, str(STUB), "hafwd", "--node", self.node]
+        command = [*as_in_unit(), sys.executable, str(STUB), "hafwd", "--node", self.node]
         process = subprocess.Popen(
             [*command, "--config", str(self.config), *more],
             stdout=subprocess.DEVNULL,

@@ -10,6 +10,7 @@ from pathlib import Path
 import hafw.lab
 from hafw.base.paths import NodePaths
 from hafw.base.process.instance import running_pid
+from hafw.lab.unit import as_in_unit
 from tests.support.bare_machine import PROGRAM, Machine
 from tests.support.waiting import wait_for
 
@@ -56,7 +57,7 @@ class BareMachines:
         notify = [f"NOTIFY_SOCKET={self.folder}/notify"] if node == "gw1" else []
         with (self.folder / f"{node}.hafwd.log").open("ab") as log:
             return machine.start(
-                log, "env", *notify, str(Path(sys.executable).with_name("hafwd")),
+                log, *as_in_unit(), "env", *notify, str(Path(sys.executable).with_name("hafwd")),
                 "--node", node, "--config", str(machine.etc / "cluster.yaml"),
             )  # fmt: skip
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import logging
 import sys
 import time
@@ -39,6 +40,8 @@ SUBJECT_FIELDS = (
     "segment",
     "subject",
 )
+_NO_INTERFACE = (None, errno.ENODEV, errno.ENXIO, errno.ENETDOWN)
+"""The errors of an interface that is missing or down, which has a condition of its own."""
 
 
 @dataclass(slots=True)
@@ -120,3 +123,15 @@ def configure_logs(
     )
     log: structlog.stdlib.BoundLogger = structlog.get_logger(daemon=daemon, node=node)
     return log
+
+
+def log_listener_error(what: str, device: str, error: OSError) -> bool:
+    """Log why a daemon cannot open a socket that it will try again, and return True.
+
+    Return False and log nothing if the interface is only missing or down.
+    """
+    if error.errno in _NO_INTERFACE:
+        return False
+    log = structlog.get_logger()
+    log.warning("listener_failed", subject=what, device=device, reason=error.strerror)
+    return True

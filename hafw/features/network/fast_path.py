@@ -7,14 +7,16 @@ hafw-syncd does not do it itself.
 from __future__ import annotations
 
 import asyncio
+import errno
 import socket
 import time
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 
 from hafw.base.conditions import Condition, syncd
 from hafw.base.errors import KernelError
 from hafw.base.ipc.messages import FastPathPermit
+from hafw.base.process.logs import log_listener_error
 from hafw.config.model import ClusterConfig
 from hafw.features.network.fast_path_obstacles import check_machine
 from hafw.features.network.foreign_chains import CHECK_S, REST_S, RESTS
@@ -67,10 +69,14 @@ class FastPathPermission(Reconciler):
         loop = asyncio.get_running_loop()
         with ExitStack() as stack:
             for protocol, groups in _NOTIFICATIONS.items():
-                with suppress(OSError):  # The kernel may have no IPsec. The poll remains.
+                try:
                     sock = stack.enter_context(netlink.open_socket(protocol, groups, timeout_s=0))
-                    loop.add_reader(sock, self._on_notification, sock)
-                    stack.callback(loop.remove_reader, sock)
+                except OSError as error:  # The poll remains.
+                    if error.errno != errno.EPROTONOSUPPORT:  # The kernel may have no IPsec.
+                        log_listener_error("changes of tc and IPsec", "", error)
+                    continue
+                loop.add_reader(sock, self._on_notification, sock)
+                stack.callback(loop.remove_reader, sock)
             await super().run()
 
     def _on_notification(self, sock: socket.socket) -> None:

@@ -18,6 +18,7 @@ from hafw.base.crypto.keyring import read_keyring
 from hafw.base.errors import HafwError
 from hafw.base.ipc.messages import Fault, LeasedStatus
 from hafw.base.paths import NodePaths
+from hafw.base.process.logs import log_listener_error
 from hafw.config.attraction.routed import RELAY_DEVICE
 from hafw.config.model import ClusterConfig
 from hafw.config.sections import NodeConfig
@@ -336,7 +337,8 @@ class RelayProbes:
             kind = socket.SOCK_DGRAM | socket.SOCK_NONBLOCK
             self._receiver = self._receiver or socket.socket(socket.AF_PACKET, kind)
             self._receiver.bind((RELAY_DEVICE, _ETHERTYPE))  # The interface may be a new one.
-        except OSError:
+        except OSError as error:
+            log_listener_error("relay probes", RELAY_DEVICE, error)
             return  # A node that cannot listen must not blame its peers.
         vni, source_mac = relay_secret(secret)
         header = b"\x08\0\0\0" + (vni << 8).to_bytes(4)  # RFC 7348, section 5

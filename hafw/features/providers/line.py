@@ -12,8 +12,9 @@ from typing import Literal
 
 from msgspec.structs import replace
 
-from hafw.base.conditions import Condition, providers
+from hafw.base.conditions import Condition, hafwd, providers
 from hafw.base.paths import NodePaths
+from hafw.base.process.logs import log_listener_error
 from hafw.config.attraction.model import eui64_link_local
 from hafw.config.model import ClusterConfig
 from hafw.config.providers import PROVIDERS_MAX, line_interface
@@ -108,6 +109,8 @@ class Line:
         self._watch6 = LineWatch(self.interface, self._mac, 6, is_ppp=is_ppp)
         self._watches: dict[Literal[4, 6], LineWatch] = {4: self._watch, 6: self._watch6}
         self._naks: wire.NakListener | None = None
+        self._nak_error = ""
+        """Why the listener for NAKs cannot be opened, or ""."""
         self._listened_at = 0.0
         self._refused_at = -math.inf
         """A lease from before this time has been answered with a NAK."""
@@ -293,7 +296,10 @@ class Line:
         refusals = [self.plan.refusal] if self.plan.refusal else self.plan.ipv6_refusals
         if self.plan.refusal or not (self.term and self._has_carrier):
             return [note, *refusals]  # A lost carrier is the segment's fault.
-        return [note, *refusals, *self._provider_problems(state, boot_time())]
+        problems = self._provider_problems(state, boot_time())
+        if self._nak_error:
+            problems.append(hafwd.COMPONENT_FAILED(what="ProviderLines", error=self._nak_error))
+        return [note, *refusals, *problems]
 
     def close(self) -> None:
         """Close the sockets that watch the line."""
@@ -303,6 +309,7 @@ class Line:
 
     def _close_naks(self) -> None:
         """Close the socket that hears NAKs."""
+        self._nak_error = ""
         if self._naks:
             self._naks.close()
             self._naks = None
@@ -365,10 +372,14 @@ class Line:
         if not (self.provider.dhcp and self._has_carrier):
             self._close_naks()
             return
-        with suppress(OSError):
+        self._nak_error = ""
+        try:
             self._naks = self._naks or wire.NakListener(self.interface, self._mac)
-            if self._naks.has_heard():
-                self._refused_at = self._listened_at
+        except OSError as error:
+            if log_listener_error("DHCP NAKs", self.interface, error):
+                self._nak_error = f"cannot open UDP port 68 on {self.interface}: {error.strerror}"
+        if self._naks and self._naks.has_heard():
+            self._refused_at = self._listened_at
         self._listened_at = now
 
     def _ask_again(self, now: float, *, is_down: bool) -> None:

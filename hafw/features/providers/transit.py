@@ -28,6 +28,7 @@ from hafw.base.conditions import Condition, paths
 from hafw.base.errors import KernelError, PeerError, RefusedError
 from hafw.base.frames import mac_octets
 from hafw.base.ipc.messages import Fault
+from hafw.base.process.logs import log_listener_error
 from hafw.config.attraction.observed import Observation
 from hafw.config.providers import line_interface, routed_interface
 from hafw.config.transit import transit_interface, transit_peers, transit_providers
@@ -290,7 +291,8 @@ class TransitPort:
         self._macs[greeting.node] = greeting.mac
         try:
             self._listen()
-        except OSError:
+        except OSError as error:
+            log_listener_error("probes of the provider's port", self._interface, error)
             return None
         self._check.on_peer_probe_lost(self._report(), now=time.monotonic())
         return Welcome(mac_octets(own), self._report())

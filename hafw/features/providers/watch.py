@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from hafw.base.process.logs import log_listener_error
 from hafw.features.providers import wire
 from hafw.features.providers.healing import ForwardingCheck
 
@@ -57,6 +58,11 @@ class LineWatch:
             if not self._is_ppp:
                 self._probe = self._probe or self._open_probe(address, router)
             self._tap = self._tap or wire.TrafficTap(self._interface, router, is_ppp=self._is_ppp)
+        except OSError as error:
+            log_listener_error("the provider's router", self._interface, error)
+            self._close()
+            return
+        try:
             if self._probe and self._probe.has_answered():
                 self._has_answered = True
                 self._unanswered = 0

@@ -15,6 +15,7 @@ from ipaddress import ip_address
 
 from hafw.base.errors import KernelError
 from hafw.base.frames import ARP_REPLY, ETH_ARP
+from hafw.base.process.logs import log_listener_error
 from hafw.config.attraction import group_interfaces
 from hafw.config.model import ClusterConfig
 from hafw.config.probe_paths import Ip, probe_address
@@ -95,7 +96,8 @@ class SegmentHosts:
         device = self._ports[effect.segment].device
         try:
             sock = self._listen(effect.segment, device)
-        except OSError:
+        except OSError as error:
+            log_listener_error("answers of hosts", device, error)
             return False
         segment = effect.segment
         hosts = [

@@ -13,6 +13,7 @@ from collections.abc import Collection, Iterator
 from contextlib import ExitStack, suppress
 from typing import Any
 
+from hafw.base.process.logs import log_listener_error
 from hafw.config.model import ClusterConfig
 from hafw.config.probe_paths import HOP_LIMIT, message_detour
 from hafw.features.selftest.core import PacketTapped, SendDatagram, SendProbe, TicketReceived
@@ -124,8 +125,10 @@ class ProbeSockets:
             for receiver in self._by_interface.pop(index):
                 receiver.close()
         for index in indexes.keys() - self._by_interface.keys():
-            with suppress(OSError):
+            try:
                 self._by_interface[index] = self._open_receivers(index)
+            except OSError as error:
+                log_listener_error("self-test probes", indexes[index], error)
         return {indexes[index] for index in self._by_interface}
 
     def watch(self, expected: frozenset[int], tapped: frozenset[int]) -> None:

@@ -37,6 +37,7 @@ from hafw.base.frames import (
     mac_octets,
     request_frame,
 )
+from hafw.base.process.logs import log_listener_error
 from hafw.config.attraction import group_interfaces
 from hafw.config.attraction.model import eui64_link_local
 from hafw.config.model import ClusterConfig
@@ -345,7 +346,8 @@ class NeighbourAsker:
         """Return True if a probe cannot meet a neighbour that tests its address."""
         try:
             self._listen(now)
-        except OSError:  # The interface is gone, or has been down.
+        except OSError as error:
+            log_listener_error("address probes", self._network.device, error)
             self._schedule.on_frames_lost(now=now)
         # The turn is taken in any case, so that the schedule knows the neighbour.
         return self._schedule.take_turn(neighbour, now=now) or is_answering

@@ -21,6 +21,7 @@ from hafw.lab import labd
 from hafw.lab.files import hold_file, lab_directory
 from hafw.lab.lab import Lab
 from hafw.lab.namespaces import namespace_inode
+from hafw.lab.unit import as_in_unit
 from tests.support.own_lab import TOLERANT_TIMERS
 from tests.support.waiting import wait_20s as wait_for
 
@@ -198,6 +199,11 @@ def test_pids_are_those_of_the_node(lab):
         pids = lab.pids(node)
         assert set(pids) == expected
         assert set(pids.values()) <= set(lab.all_pids(node))
+
+
+def test_hafwd_has_the_capabilities_of_the_packaged_unit(lab):
+    expected = subprocess.check_output([*as_in_unit(), "grep", "CapBnd", "/proc/self/status"])
+    assert expected in Path(f"/proc/{lab.pids('gw1')['hafwd']}/status").read_bytes()
 
 
 def test_a_stale_pid_file_is_not_believed(lab):
