@@ -18,6 +18,7 @@ NO_ADDRESS = IPv4Address(0)
 MAGIC = b"hf"
 """The start of a *mark*, which has six bytes and tells a gateway's request from a host's."""
 ETH_ARP = 0x0806
+ETH_RARP = 0x8035
 ARP_REQUEST = 1
 ARP_REPLY = 2
 
@@ -29,6 +30,7 @@ ARP_MARK = 32
 ARP_TARGET = 38
 ARP_END = 42
 
+_RARP_REQUEST = 3
 _ETH_IPV4 = 0x0800
 _ETH_IPV6 = 0x86DD
 _ICMPV6 = 58
@@ -59,6 +61,24 @@ def arp_frame(
     header = struct.pack("!HHHBBH", ETH_ARP, 1, _ETH_IPV4, 6, 4, operation)
     addresses = struct.pack("!6s4s6s4s", mac, sender.packed, target_mac, target.packed)
     return b"\xff" * 6 + mac + header + addresses
+
+
+def is_arp(frame: bytes) -> bool:
+    """Return True for a frame that a switch's ARP inspection counts."""
+    return int.from_bytes(frame[12:14]) == ETH_ARP
+
+
+def as_rarp(frame: bytes) -> bytes:
+    """Give an ARP frame the Ethernet type of RARP, which switches flood and do not inspect."""
+    return frame[:12] + ETH_RARP.to_bytes(2) + frame[14:]
+
+
+def rarp_frame(mac: bytes) -> bytes:
+    """Build a RARP request (RFC 903), as hypervisors send it for a guest that has moved.
+
+    Switches learn the MAC's port from it, and hosts ignore it.
+    """
+    return as_rarp(arp_frame(_RARP_REQUEST, mac, NO_ADDRESS, NO_ADDRESS, mac))
 
 
 def solicited_node(address: IPv6Address) -> IPv6Address:
