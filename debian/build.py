@@ -246,6 +246,8 @@ def add_files(stage: Path, upstream: str, version: str) -> None:
     for unit in (*HERE.glob("*.service"), *HERE.glob("*.target")):
         write_text(stage / "usr/lib/systemd/system" / unit.name, unit.read_text())
     write_text(stage / "usr/lib/systemd/network/00-hafw.network", networkd_file())
+    networkd_settings = (HERE / "networkd.conf").read_text()
+    write_text(stage / "usr/lib/systemd/networkd.conf.d/hafw.conf", networkd_settings)
     write_text(stage / "usr/lib/NetworkManager/conf.d/hafw.conf", network_manager_file())
     write_text(stage / "etc/default/hafw", (HERE / "hafw.default").read_text())
     write_text(stage / NEEDRESTART_FILE, (HERE / "needrestart.conf").read_text())

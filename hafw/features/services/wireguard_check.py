@@ -171,7 +171,7 @@ class _HookChecker:
         if self._rule_added_at and not self._deletes_rules:
             raise ValueError(
                 f"{self._rule_added_at} adds an `ip rule` that would still exist at a restart of "
-                "the tunnel; delete it in PostDown"
+                "the tunnel, and make it fail; append `|| true`"
             )
 
     def _check_input(self, place: str, found: hooks.WgInput) -> None:

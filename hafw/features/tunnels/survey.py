@@ -37,13 +37,11 @@ from hafw.kernel.routes import (
 )
 from hafw.kernel.rtnetlink import lookup_route
 from hafw.kernel.rules import UPLINK_PROTOCOL
+from hafw.policy.compiler.names import PLAIN_KINDS, VPN_KINDS
 from sync.conntrack.selection import Filter, find
 from sync.conntrack.table import LocalConntrackTable
 
-_TUNNEL_KINDS = frozenset(
-    ("erspan", "geneve", "gre", "gretap", "ip6erspan", "ip6gre", "ip6gretap", "ip6tnl", "ipip",
-     "ovpn", "ovpn-dco", "sit", "tun", "vti", "vti6", "vxlan", "wireguard", "xfrm")
-)  # fmt: skip
+_TUNNEL_KINDS = frozenset((*VPN_KINDS, *PLAIN_KINDS))
 _CONNECTED = str(uapi.RTPROT_KERNEL)
 _STATIC = {*CONFIGURED_PROTOCOLS.values(), _CONNECTED, str(GROUP_PROTOCOL)}
 

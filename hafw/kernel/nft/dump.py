@@ -29,6 +29,8 @@ from hafw.kernel.nft.tables import all_tables
 INET = uapi.NFPROTO_INET
 MAC_HOOK_CHAIN = "while_macs_are_blocked"
 """The chain that comes and goes with the entries of a live list. `read_tables` leaves it out."""
+AFTER_TUNNELS_CHAIN = "after_tunnels"
+"""The chain that remains when the last tunnel is removed. `read_tables` leaves it out too."""
 # The attributes that create each kind of object.
 _CHAIN = (
     uapi.NFTA_CHAIN_TABLE, uapi.NFTA_CHAIN_NAME, uapi.NFTA_CHAIN_HOOK, uapi.NFTA_CHAIN_POLICY,
@@ -146,7 +148,7 @@ def read_tables(
         chains = [
             chain
             for chain in _dump(uapi.NFT_MSG_GETCHAIN, tables, family)
-            if text(chain[uapi.NFTA_CHAIN_NAME]) != MAC_HOOK_CHAIN
+            if text(chain[uapi.NFTA_CHAIN_NAME]) not in (MAC_HOOK_CHAIN, AFTER_TUNNELS_CHAIN)
         ]
         wanted = [nft_set for nft_set in sets if text(nft_set[uapi.NFTA_SET_NAME]) not in unlisted]
         wanted = [

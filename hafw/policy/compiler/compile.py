@@ -38,6 +38,7 @@ from hafw.policy.compiler.relay import add_relay_rules
 from hafw.policy.compiler.self_test import add_probe_nat_rules
 from hafw.policy.compiler.shared_inspection import add_shared_inspection
 from hafw.policy.compiler.transit import add_transit_rules
+from hafw.policy.compiler.tunnels import add_tunnel_rules
 from hafw.policy.compiler.vip_rules import add_vip_rules
 from hafw.policy.compiler.vrf import adapt_to_vrfs
 from hafw.policy.schema.model import Policy
@@ -64,6 +65,7 @@ def compile_policy(
     add_probe_nat_rules(table, site)
     add_nat_rules(table, site)
     add_mark_rules(table, site)
+    add_tunnel_rules(table, site)
     add_vip_rules(table, site)
     add_transit_rules(table, site)
     add_shared_inspection(table, site)

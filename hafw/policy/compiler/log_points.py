@@ -42,6 +42,7 @@ DROPS = {
     "untranslatable": "RFC 6296 cannot translate its address, whose subnet is ffff or whose "
     "interface identifier is all ones",
     "held_elsewhere": "no group that is ACTIVE here takes packets from its device",
+    "left_tunnel": "its connection began through a tunnel, and is routed to another interface",
     "handover": "its packet mark says that the group is being handed over",
 }
 """The explanation for each of hafw's built-in drops, by the name of its counter."""

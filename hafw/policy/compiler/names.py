@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from zlib import crc32
 
+from hafw.base.flow import USER_LABELS
+
 POLICY_TABLE = "hafw_policy"
 REPLACED_TABLES = ("hafw_policy",)
 KEPT_TABLES = ("hafw_state",)
@@ -44,6 +46,18 @@ PICKUP_SET = "pickup"
 """The set that has the element `tcp` while connections are picked up. hafwd adds it."""
 STRAYS_SET = "strays{}"
 """The sets, by IP version, with the addresses and ports of servers' packets without an entry."""
+VPN_KINDS = ("ovpn", "ovpn-dco", "tun", "vti", "vti6", "wireguard", "xfrm")
+"""The kinds of tunnels that encrypt."""
+PLAIN_KINDS = (
+    "erspan", "geneve", "gre", "gretap", "ip6erspan", "ip6gre", "ip6gretap", "ip6tnl", "ipip",
+    "sit", "vxlan",
+)  # fmt: skip
+"""The kinds of the other tunnels."""
+TUNNEL_LABEL = USER_LABELS
+"""The conntrack label of the flows that must stay in a tunnel."""
+TUNNEL_CHAIN = "tunnel_flows"
+TUNNEL_COMMENT = "its connection began through a tunnel"
+"""The chain that checks those flows, and the comment of its rules that drop."""
 DIALLED_PREFIX = "dialled_"
 """The name prefix of the sets with the peers that have dialled a VIP at a tunnel's port."""
 ZONE_CHAIN_PREFIX = "zones_"

@@ -27,6 +27,7 @@ from typing import Any
 from hafw.base.errors import ConfigError, ConfigProblem, Violation
 from hafw.base.flow import USER_LABELS, VRF_LOOP_MARK
 from hafw.config.model import ClusterConfig
+from hafw.policy.compiler import tunnels
 from hafw.policy.compiler.cluster_rules import FIRST_PACKETS
 from hafw.policy.compiler.expressions import (
     ACCEPT,
@@ -75,6 +76,8 @@ def adapt_to_vrfs(table: TableWriter, site: GatewayView) -> None:
     routed = table.reached_from("input", "forward")
     leaving = table.reached_from("postrouting")
     labels: dict[str, int] = {}
+    taken = tunnels.LABELS if tunnels.tunnels_of(site.cluster, site.name) else ()
+    free = [label for label in LABELS if label not in taken]
 
     def rewritten(chain: str, rule: Rule) -> Iterator[Rule]:
         """Yield the rules that replace one rule."""
@@ -83,7 +86,7 @@ def adapt_to_vrfs(table: TableWriter, site: GatewayView) -> None:
                 yield [meta("sdif", 0), *variant]
                 yield [meta("sdif", 0, "!="), *by_port]
             elif chain in leaving:
-                yield [_as_label(part, labels) for part in variant]
+                yield [_as_label(part, labels, free) for part in variant]
             else:
                 yield variant
 
@@ -152,16 +155,16 @@ def _with_sdifname(part: Any) -> Any:
     return part
 
 
-def _as_label(part: Expression, labels: dict[str, int]) -> Expression:
+def _as_label(part: Expression, labels: dict[str, int], free: list[int]) -> Expression:
     """Replace a match on the incoming interface with one on a label, noted in `labels`."""
     if part.get("match", {}).get("left") != _IIFNAME:
         return part
     if (match := json.dumps(part)) not in labels:
-        if len(labels) == len(LABELS):
+        if len(labels) == len(free):
             text = (
                 f"with vrf: true, source NAT, port forwards and the self-test can tell at most "
-                f"{len(LABELS)} zones and segments apart; put segments into self_test.skip"
+                f"{len(free)} zones and segments apart; put segments into self_test.skip"
             )
             raise ConfigError("policy", [ConfigProblem("nat", text)])
-        labels[match] = LABELS[len(labels)]
+        labels[match] = free[len(labels)]
     return ct("label", labels[match], "in")
