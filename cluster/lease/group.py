@@ -373,7 +373,8 @@ class GroupCore:
         view = self._view
         index = self.params.index
         self.proposer.mark_opened(claim)
-        self.role.won(claim.epoch, now_ns)
+        has_all_flows = claim.await_position is not None and view.applied(claim.await_position)
+        self.role.won(claim.epoch, now_ns, has_all_flows=has_all_flows)
         self.look.is_open = True
         self._expired_until_ns = 0
         self._takeover.settle()

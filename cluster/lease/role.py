@@ -66,10 +66,10 @@ class Role:
             self.epoch = epoch
             self.holder = 0
 
-    def won(self, epoch: int, now_ns: int) -> None:
+    def won(self, epoch: int, now_ns: int, *, has_all_flows: bool) -> None:
         """Begin or continue the tenure, just before this node reports its new `epoch`."""
         if self.tenure is None:
-            self.tenure = Tenure(epoch, epoch_node(self.epoch), now_ns, now_ns)
+            self.tenure = Tenure(epoch, epoch_node(self.epoch), now_ns, now_ns, has_all_flows)
         else:
             self.tenure = replace(self.tenure, latest_ns=now_ns)
 

@@ -185,6 +185,8 @@ class Tenure(msgspec.Struct, frozen=True):
     from_id: int
     first_ns: int
     latest_ns: int
+    has_all_flows: bool = False
+    """True if `from_id` has handed the group over, with every flow that it had published."""
 
 
 class TakeoverStatus(msgspec.Struct, frozen=True):

@@ -44,6 +44,8 @@ class PendingFlows(msgspec.Struct, frozen=True):
     """The addresses that have entered or left each live set."""
     was_unfiltered: bool = False
     """True if the tables were missing or damaged, so that any flow without a group may be in."""
+    may_admit: bool = False
+    """True if another policy was loaded while peers were shut out, which it may accept again."""
     groups: frozenset[int] = frozenset()
     """The indexes of the groups whose flows remain to be judged."""
     sessions: tuple[str, ...] = ()
@@ -73,7 +75,7 @@ def read_pending(paths: NodePaths) -> PendingFlows:
 
 def write_pending(paths: NodePaths, pending: PendingFlows) -> None:
     """Store the record, and remove the copies that it does not name. Raises StateError."""
-    _write(paths, _PENDING, msgspec.msgpack.encode(pending))
+    write_flows_file(paths, _PENDING, msgspec.msgpack.encode(pending))
     needed = {name for rules in (pending.current, *pending.earlier) for name in rules or ()}
     for file in flows_directory(paths).glob("?" * 64):
         if file.name not in needed:
@@ -86,7 +88,7 @@ def copy_rules(paths: NodePaths, cluster_file: Path) -> Rules:
     for file in (paths.loaded_pack, cluster_file):
         content = file.read_bytes()
         names.append(content_hash(content))
-        _write(paths, names[-1], content)
+        write_flows_file(paths, names[-1], content)
     return Rules(*names)
 
 
@@ -98,7 +100,7 @@ def store_options(
     They are no part of a request, because a local revision needs no running hafwd. Such a change
     may come much later, so its options hold only for the policy named `pack`.
     """
-    _write(paths, f"options-{kind}", msgspec.msgpack.encode((pack, options)))
+    write_flows_file(paths, f"options-{kind}", msgspec.msgpack.encode((pack, options)))
 
 
 def take_options(paths: NodePaths, kind: ChangeKind, pack: str = "") -> FlowOptions:
@@ -114,7 +116,7 @@ def take_options(paths: NodePaths, kind: ChangeKind, pack: str = "") -> FlowOpti
     return FlowOptions()
 
 
-def _write(paths: NodePaths, name: str, content: bytes) -> None:
+def write_flows_file(paths: NodePaths, name: str, content: bytes) -> None:
     """Write a file that only root can read. Raises StateError."""
     try:
         flows_directory(paths).mkdir(mode=0o700, parents=True, exist_ok=True)
