@@ -260,6 +260,8 @@ class LeaseParams(msgspec.Struct, frozen=True):
     """None if this node takes no part in pledges, as in two-node mode."""
     is_tuned: bool = False
     """True if the nodes choose the length of leases (`cluster.lease.tuning`)."""
+    move_window_ns: int = 0
+    """How long a move counts against further ones (`cluster.lease.move_budget`)."""
 
     @classmethod
     def from_config(cls, config: ClusterConfig, node_name: str) -> LeaseParams:

@@ -92,7 +92,7 @@ class FaultScale:
         elif fault.family:
             families = self._group.families
             stops_all = all(family in stopped for family in families)
-            weight = WHOLE_GROUP // max(1, len(families)) if stops_all else self._family_weight()
+            weight = WHOLE_GROUP // max(1, len(families)) if stops_all else self.half_weight()
         else:
             weight = fault.weight or self._group_weight(fault.condition)
         wait_ns = fault.settle_ms * NS_PER_MS
@@ -128,7 +128,7 @@ class FaultScale:
         broken = {fault.segment for fault in faults if _breaks_segment(fault)}
         inside = required - uplinks
         for side in (uplinks, inside) if len(inside) == 1 else (uplinks,):
-            missing = self._family_weight() + 1 - sum(self._weights[name] for name in side)
+            missing = self.half_weight() + 1 - sum(self._weights[name] for name in side)
             if not side or not side <= broken or missing <= 0:
                 continue
             raised = min(side)
@@ -156,11 +156,11 @@ class FaultScale:
         If it stops only one of two address families, it weighs half of all segments.
         """
         if "ipv6" in why.fields and len(self._group.families) > 1:
-            return self._family_weight()
+            return self.half_weight()
         return _POLICY_WEIGHTS.get(why.code, WHOLE_GROUP)
 
-    def _family_weight(self) -> int:
-        """Return the weight of a fault that stops one of two address families."""
+    def half_weight(self) -> int:
+        """Return half the weight of all segments, which is that of one of two address families."""
         return max(1, sum(self._weights.values()) // 2)
 
 
@@ -224,6 +224,11 @@ class FitnessTracker:
     def identities(self, group: int) -> set[str]:
         """Return the identities of the faults that count in the group."""
         return {fault.identity for fault in self.weighed.get(group, ())}
+
+    def is_mostly_broken(self, group: int) -> bool:
+        """Return True if this node's hard faults weigh at least half of the group's segments."""
+        burden = self.burdens.get(group)
+        return burden is not None and burden.hard.weight >= self._scales[group].half_weight()
 
     def is_excused(self, group: int) -> bool:
         """Return True if a change of cluster.yaml may explain all faults in the group."""

@@ -25,6 +25,10 @@ fault would interrupt traffic that never used the switch. Before such a move, th
 1. A carrier that it has just lost gets `LOSS_BEATS` heartbeats to fail on the peer too.
 2. If the peer has just recovered from a fault, the holder's broken segments get two seconds to
    recover too. Ports negotiate separately, and Linux may report a carrier up to a second late.
+
+A move for a fault is a *failover* if the fault is new and either hard or the first to move the
+group lately, or if half of the group's segments are broken. Any other one, as for a check that
+flaps or a peer that has recovered, waits for the budget (`cluster.lease.move_budget`).
 """
 
 from __future__ import annotations
@@ -48,6 +52,7 @@ from cluster.lease.events import (
     RequestPosition,
     SetGate,
 )
+from cluster.lease.move_budget import RecentMoves, wait_for_moves_s
 from cluster.lease.proposer import Claim, Proposer
 from cluster.lease.role import Role
 from cluster.lease.view import NodeView
@@ -201,6 +206,8 @@ class HandOver:
         self._peer_costs: dict[int, Cost] = {}
         self._recovered_ns: dict[int, int] = {}
         """The peers' recent recoveries, as this node has seen them as a holder with faults."""
+        self.recent = RecentMoves(view.params.move_window_ns)
+        self._seen_epoch = 0
 
     @property
     def gate_frozen(self) -> bool:
@@ -296,6 +303,8 @@ class HandOver:
 
     def tick(self, now_ns: int) -> list[Effect]:
         """Advance the move in progress, or start one if a local fault requires it."""
+        if self._group.role.epoch != self._seen_epoch:
+            self._count_move(now_ns)
         if self._drained_despite:
             self._drained_despite &= self._view.fitness.identities(self._group.params.index)
         move = self._move
@@ -312,6 +321,22 @@ class HandOver:
                 return self._wait_position(move, now_ns)
             case HandOverPhase.RELEASED:
                 return self._wait_target(move, now_ns)
+
+    def counted_s(self, now_ns: int) -> list[float]:
+        """Return for how much longer each recent move counts. No switch sees a routed group's."""
+        return self.recent.counted_s(now_ns) if self._group.params.look_segments else []
+
+    def _count_move(self, now_ns: int) -> None:
+        """Take note of a new epoch, which is a move if another node had the one before."""
+        before = epoch_node(self._seen_epoch)
+        self._seen_epoch = self._group.role.epoch
+        holder = epoch_node(self._seen_epoch)
+        if before in (0, holder):
+            return
+        self.recent.add(self._seen_epoch, now_ns)
+        costs = self._view.costs(self._group.params, now_ns)
+        if costs.get(before, 0) > costs.get(holder, 0):
+            self.recent.note_fault(now_ns)
 
     def repeat(self, now_ns: int) -> list[Message]:
         """Return the release to retransmit with this heartbeat, for one lease after releasing."""
@@ -490,6 +515,9 @@ class HandOver:
             lightest = Cost() if comparison is None else comparison.burdens[heirs[0]].total
             if not self._is_certain(settled, lightest):
                 return []
+        must_wait = wait_for_moves_s(self.counted_s(now_ns), for_fault=True)
+        if must_wait and not self._is_failover(settled, now_ns, outdone=outdone):
+            return []
         view.flaps.check_own(index, now_ns)  # The fault may be over before the next heartbeat.
         if not outdone:
             view.counters["moves_no_upstream"] += 1
@@ -498,6 +526,14 @@ class HandOver:
         cause = "no_carrier" if unfit == view.fitness.carrier(index) else "cannot_forward"
         view.counters[f"moves_{cause}"] += 1
         return self._start_fault_move(heirs[0], epoch, unfit, now_ns)
+
+    def _is_failover(self, faults: Sequence[WeighedFault], now_ns: int, *, outdone: bool) -> bool:
+        """Return True if a move away from these faults must not wait for the budget."""
+        new = [fault for fault in faults if self._is_new(fault)]
+        if new and not self.recent.has_moved_for_fault(now_ns):
+            return True
+        is_broken = self._view.fitness.is_mostly_broken(self._group.params.index)
+        return outdone and (is_broken or any(not fault.soft for fault in new))
 
     def _lighter_heirs(self, heirs: list[int], now_ns: int) -> list[int]:
         """Return those of the heirs that rank above this node by the cost of their faults."""
@@ -585,6 +621,7 @@ class HandOver:
         move = _Move(None, node, HandOverPhase.POSITION, until_ns, epoch=epoch)
         self._move = move
         self._worse_since_ns = None
+        self.recent.note_fault(now_ns)
         facts = (("group", index), ("target_id", node), ("why", fault))
         shut: list[Effect] = [
             *waiting,

@@ -17,6 +17,7 @@ An operator moves the group.      the named peer              `cluster.lease.han
 There is one exception to the order: a holder that has lost a segment since a peer was drained may
 hand over to that peer. The other rules only delay a move until the nodes' faults can be compared:
 a fault's `settle_ns`, a switch's ports (`cluster.lease.handover`) and `cluster.lease.settling`.
+A move that is neither a failover nor an operator's also waits for `cluster.lease.move_budget`.
 
 Preference plays no part when two holders meet after a split. The later revision decides that
 (`cluster.lease.precedence`), or else votes and epochs. The winner gets the loser's flows

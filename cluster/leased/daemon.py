@@ -74,6 +74,7 @@ from cluster.lease.events import (
     VoterChangeRequested,
 )
 from cluster.lease.group import BATCH_GAP_NS, GroupCore
+from cluster.lease.move_budget import WINDOW_S, WINDOW_VARIABLE
 from cluster.lease.tuning import shortest_lease_ns
 from cluster.lease.wire import PULSE_MAGIC, VERSION, Codec, DatagramError, derive_key
 from cluster.leased.disk_writer import DiskWriter
@@ -343,6 +344,7 @@ class Leased:
             LeaseParams.from_config(self._config, node_name),
             earlier_lease_ns=disk.longest_ms * NS_PER_MS,
             longest_is_stored=stored_ms >= self._config.lease.longest_ms,
+            move_window_ns=int(os.environ.get(WINDOW_VARIABLE, WINDOW_S)) * 1000 * NS_PER_MS,
         )
         return LeaseCore(
             params,

@@ -30,6 +30,7 @@ from pathlib import Path
 
 import msgspec
 
+from cluster.lease.move_budget import WINDOW_VARIABLE
 from hafw.base.errors import HafwError, StateError
 from hafw.base.paths import NodePaths
 from hafw.base.process.instance import running_pid
@@ -100,6 +101,8 @@ class _Node:
         command = [str(hafwd_script()), "--node", self.name, "--config", str(self._config)]
         log_file = lab_directory() / f"{self.name}.hafwd.log"
         own = {"HAFW_NODE": self.name, "HAFW_SYSLOG": ""}  # A drill is not for the host's syslog.
+        # The lab's switch follows any number of moves, and drills make many.
+        own[WINDOW_VARIABLE] = self._environment.get(WINDOW_VARIABLE, "0")
         if not self._here:  # A container has fewer capabilities than the unit.
             enter = ["nsenter", f"--net={namespace_path(namespace_of(self.name))}"]
             command = [*enter, *as_in_unit(), *command]

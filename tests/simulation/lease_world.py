@@ -82,6 +82,7 @@ class World(Engine):
     """The settings for pledged votes, for the nodes that start from now on."""
     targets = None
     """A `DrawnTarget` for each node, or None if the nodes choose their targets themselves."""
+    move_window_ns = 0
     no_restart_wait = False
     loss_of_voters_unnoticed = False
 
@@ -161,6 +162,7 @@ class World(Engine):
             two_node=self.two_node,
             damping=self.damping,
             pledges=self.pledges,
+            move_window_ns=self.move_window_ns,
         )
 
     def _store_longest_lease(self, node, process):

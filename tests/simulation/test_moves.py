@@ -35,6 +35,8 @@ DAMPING = DampingParams(losses=2, quiet_ns=10**15, quiet_ns_max=10**15)
 STATES: tuple[MemberState, ...] = ("online", "online", "online", "draining", "maintenance")
 SEEDS = 40
 SEEDS_LONG = 3_000
+DEAD_LAN_SEED = 58
+"""One gateway's only LAN is dead, and the other's upstream check fails."""
 
 
 @dataclass(slots=True)
@@ -184,7 +186,7 @@ def check_at_rest(seed):
 
 
 @pytest.mark.system
-@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.parametrize("seed", [*range(SEEDS), DEAD_LAN_SEED])
 def test_whatever_is_wanted_of_whatever_nodes_a_group_comes_to_rest(seed):
     check_at_rest(seed)
 

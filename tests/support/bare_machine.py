@@ -6,6 +6,7 @@ import shlex
 import subprocess
 import sys
 
+from cluster.lease.move_budget import WINDOW_VARIABLE
 from hafw.lab.namespaces import namespace_of
 from hafw.lab.unit import as_in_unit
 from tests.support.waiting import wait_for
@@ -35,6 +36,7 @@ class Machine:
             stdin=given, stdout=output, stderr=subprocess.STDOUT,
             env={
                 **environment,
+                WINDOW_VARIABLE: "0",
                 **self.variables,
                 "HAFW_ETC_ROOT": str(self.etc),
                 "PATH": f"{self.programs}:{environment['PATH']}",

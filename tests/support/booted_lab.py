@@ -17,6 +17,7 @@ from pathlib import Path
 
 from ruamel.yaml import YAML
 
+from cluster.lease.move_budget import WINDOW_VARIABLE
 from hafw.kernel.sysctl import NO_PICKUP_FILE
 from hafw.lab.lab import Lab
 from tests.support.own_lab import FOLDER
@@ -31,6 +32,10 @@ rm -rf /lib/systemd/system-generators /etc/hafw /var/lib/hafw /var/log/journal
 mkdir /etc/hafw
 systemctl add-wants sysinit.target systemd-journald.service
 """
+NO_MOVE_BUDGET = {
+    "/etc/systemd/system.conf.d/lab.conf": f"[Manager]\nDefaultEnvironment={WINDOW_VARIABLE}=0\n"
+}
+"""The file with which a machine's hafwd never waits between moves, as in the lab."""
 HAFW_OF_THIS_TREE = f"""
 rm -rf /usr/lib/hafw
 ln -s {sys.prefix} /usr/lib/hafw
@@ -111,6 +116,7 @@ class Host:
             file.write_text(text)
 
     def boot(self):
+        self.write(NO_MOVE_BUDGET)
         (self.disk / "pid").write_text("0")
         argv = [*self._booted, "/lib/systemd/systemd", "--unit=multi-user.target"]
         self._process = subprocess.Popen(argv, stdin=subprocess.DEVNULL)

@@ -6,6 +6,7 @@ from ipaddress import ip_interface
 
 from ruamel.yaml import YAML
 
+from cluster.lease.move_budget import WINDOW_VARIABLE
 from tests.support.waiting import wait_for
 from tests.vm.machines import BOOT_S, BUILD
 
@@ -79,6 +80,9 @@ ALL_MACHINES = {
     "/etc/dpkg/dpkg.cfg.d/lab": "force-unsafe-io\n",
     # Polling a booting machine leaves connections without a login, which sshd would punish.
     "/etc/ssh/sshd_config.d/lab.conf": "PerSourcePenalties no\n",
+    "/etc/systemd/system/hafwd.service.d/lab.conf": (
+        f"[Service]\nEnvironment={WINDOW_VARIABLE}=0\n"
+    ),
 }
 FIND_WEBD = "pgrep -f '[h]afw.node.web.server.daemon'"
 """hafw-webd ends with its hafwd, and so has no pid file."""
