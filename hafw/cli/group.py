@@ -67,16 +67,17 @@ def move(
 
     The command shows what will move and how NODE differs from the ACTIVE gateway (routes, policy,
     files, table sizes), and asks for confirmation. It refuses, and changes nothing, if NODE is not
-    synced, has worse faults than the ACTIVE gateway, or could not attract the traffic. The first
-    packets of new connections wait a few milliseconds until NODE has taken over. With the
-    self-test, the command then waits until the probes have reached NODE, and fails if they cannot.
+    synced, has worse faults than the ACTIVE gateway, lacks one of its routes or services, or could
+    not attract the traffic. The first packets of new connections wait a few milliseconds until
+    NODE has taken over. With the self-test, the command then waits until the probes have reached
+    NODE, and fails if they cannot.
     """
     require_root()
     from hafw.cli.show.differences import print_differences
     from hafw.cli.status import collect
     from hafw.runtime.clients import api
     from hafw.status.attraction import attraction_states
-    from hafw.status.departure import is_probed, move_refusal
+    from hafw.status.departure import is_probed, move_refusal, obstacles_of
 
     scope = find_scope(node, config_file)
     document = collect(scope)
@@ -88,7 +89,8 @@ def move(
     if holder == target:
         click.echo(f"group {name} is already ACTIVE on {target}; nothing to move", err=True)
         return
-    refusal = partial(move_refusal, group=name, target=target)
+    config = scope.config()
+    refusal = partial(move_refusal, config, group=name, target=target)
     if not force and refusal(document) and (problem := lasting_problem(scope, refusal, wait_s)):
         raise RefusedError(f"{problem}; nothing was changed. To accept an outage, add --force")
     # Ask the holder if it is on this machine. Any other leased forwards the request to the holder.
@@ -96,6 +98,8 @@ def move(
     request_move(scope, asked, api.Move(name, target, wait_s, dry_run=True))
     click.echo(_describe_move(document, name, holder, target, rows[0]), err=True)
     print_differences(document, holder, [target])
+    for obstacle in obstacles_of(config, document, name, target)[:1]:
+        click.echo(f"at risk: {obstacle.cause}", err=True)
     confirm("Move it?", yes=yes)
     with changing():
         request_move(scope, asked, api.Move(name, target, wait_s))
@@ -112,7 +116,7 @@ def _wait_for_arrival(
     """
     from hafw.status.departure import REACH_S, MoveWatch
 
-    watch = MoveWatch(name, target, routers=wait_s > 0)
+    watch = MoveWatch(scope.config(), name, target, routers=wait_s > 0)
 
     def awaited(document: StatusDocument) -> str:
         """Return what the move still waits for. Raises RefusedError if it has failed."""

@@ -350,14 +350,16 @@ def _wait_ready(
 ) -> None:
     """Wait until an online member could take over, or votes. Raises RefusedError on timeout."""
     from hafw.cli.status import collect
-    from hafw.status.departure import why_not_a_successor
+    from hafw.status.departure import standby_obstacles
     from hafw.status.online import verdict_sentence
+    from hafw.status.successor import first_refusal
 
     while True:
         missing = _why_not_ready(scope, member, state)
         if not missing:
             document = collect(scope)
-            missing = why_not_a_successor(document, member.name)
+            obstacles = standby_obstacles(scope.config(), document, member.name)
+            missing = first_refusal(obstacles, in_doubt=False)
         if not missing:
             break
         if time.monotonic() > deadline:
@@ -365,8 +367,11 @@ def _wait_ready(
                 f"{member.name} is online, but after {wait_s:g} s not ready: {missing}"
             )
         time.sleep(POLL_S)
-    able = "votes" if member.role == "witness" else "could take over"
-    click.echo(f"{member.name} is online and {able}", err=True)
+    if obstacles:
+        click.echo(f"{member.name} is online, but a takeover is at risk: {obstacles[0]}", err=True)
+    else:
+        able = "votes" if member.role == "witness" else "could take over"
+        click.echo(f"{member.name} is online and {able}", err=True)
     if document["verdict"]["state"] == "outage":
         click.echo(f"{verdict_sentence(document['verdict'])}; see hafwctl status", err=True)
 
@@ -506,7 +511,7 @@ def _force_away(scope: Scope, member: ClusterMember, state: State, held: list[st
     from hafw.cli.group import request_move
     from hafw.cli.status import collect
     from hafw.runtime.clients import api
-    from hafw.status.departure import forwarding_refusal, held_by
+    from hafw.status.departure import held_by, move_refusal
 
     if held:
         time.sleep(DRAIN_KNOWN_S)
@@ -517,7 +522,8 @@ def _force_away(scope: Scope, member: ClusterMember, state: State, held: list[st
         usable = {row["peer"] for row in document["peers"] if row["alive"]} | set(scope.nodes)
         usable &= {other.name for other in state.members if other.state == "online"}
         targets = [name for name in group.ranked if name in usable and name != member.name]
-        if targets and all(forwarding_refusal(document, group.name, name) for name in targets):
+        refusal = partial(move_refusal, scope.config(), document, group.name)
+        if targets and all(map(refusal, targets)):
             request_move(scope, ask_raft(scope)[0], api.Move(group.name, targets[0], SYNCED_S))
 
 

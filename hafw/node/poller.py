@@ -13,6 +13,7 @@ import time
 import structlog
 from msgspec.structs import replace
 
+from cluster.raft.state_machine import find_member
 from hafw.base.ipc.messages import LeasedStatus, RaftStatus, SyncdStatus
 from hafw.config.model import ClusterConfig
 from hafw.features.drills.components import DrillScheduler
@@ -34,6 +35,8 @@ from hafw.runtime.component import (
     Reconciler,
     RestartAnnounced,
 )
+from hafw.status.departure import automatic_move_refusals
+from hafw.status.facts import PeerReportFacts, raft_state
 from hafw.status.gather import read_traffic
 from hafw.status.log_events import ConditionLog, MoveLog
 from hafw.status.model import ProblemRow
@@ -201,7 +204,8 @@ class DaemonPoller(Reconciler):
             if not isinstance(leased, Unavailable):
                 if not self._send_at:  # A new hafwd has not read its peers' reports yet.
                     await self._reporter.receive()
-                self._relay.mover.obstacles = self._status.attraction.obstacles()
+                self._relay.unattractive = self._status.attraction.obstacles()
+                self._relay.mover.obstacles = self._move_refusals(leased, raft)
                 await self._relay.on_daemons_polled(leased, raft)
         elif not isinstance(leased, Unavailable):
             await self._relay.on_leased_polled(leased)
@@ -209,6 +213,23 @@ class DaemonPoller(Reconciler):
         if isinstance(syncd, SyncdStatus):
             children.record_answer("syncd")
         return DaemonAnswers(leased, syncd, raft)
+
+    def _move_refusals(self, leased: LeasedStatus, raft: RaftStatus) -> dict[tuple[str, str], str]:
+        """Return why hafwd must not move a group that may be due to leave, by group and target."""
+        state = raft_state(raft)
+        own = find_member(state, self._node)
+        is_leaving = own is not None and (own.state != "online" or own.votes == "no")
+        held = {group.group for group in leased.groups if group.active}
+        groups = [
+            group.name
+            for group in state.groups
+            if group.index in held
+            if is_leaving or (group.preempt and group.ranked[0] != self._node)
+        ]
+        if not groups:
+            return {}
+        heard = [PeerReportFacts(self._report, 0.0), *self._reporter.peer_reports()]
+        return automatic_move_refusals(self._config, heard, groups, is_failback=not is_leaving)
 
     async def _send(self, report: NodeReport, raft: RaftStatus | Unavailable) -> None:
         """Send this node's status to its peers, and take endpoints and weights from theirs."""

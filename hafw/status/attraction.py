@@ -8,7 +8,7 @@ from __future__ import annotations
 import msgspec
 
 from hafw.config.attraction import group_interfaces
-from hafw.config.attraction.observed import UNKNOWN, AttractionState, why_not_followed
+from hafw.config.attraction.observed import UNKNOWN, AttractionState
 from hafw.config.model import ClusterConfig
 from hafw.status.model import ReportRow, StatusTables
 from hafw.status.verdict import newest_reports
@@ -21,29 +21,6 @@ def attraction_states(tables: StatusTables, group: str) -> dict[str, AttractionS
         for name, row in _candidates(tables, group).items()
         if group in row.get("attraction", {})
     }
-
-
-def move_obstacle(tables: StatusTables, group: str, target: str) -> str:
-    """Return why the traffic would not follow a group from its holder to `target`, or ""."""
-    states = attraction_states(tables, group)
-    holder = states.get(holder_of(tables, group), UNKNOWN)
-    return why_not_followed(target, states.get(target, UNKNOWN), holder)
-
-
-def drain_obstacle(tables: StatusTables, node: str) -> str:
-    """Return why no other online gateway could get the traffic that `node` has, or ""."""
-    away = {row["peer"] for row in tables["peers"] if row["state"] not in ("online", None)}
-    away |= {row["node"] for row in tables["nodes"] if row["state"] not in ("online", None)}
-    for group in dict.fromkeys(row["group"] for row in tables["groups"]):
-        states = attraction_states(tables, group)
-        own = states.get(node, UNKNOWN)
-        if holder_of(tables, group) != node and not own.arrived:
-            continue
-        others = sorted(_candidates(tables, group).keys() - away - {node})
-        reasons = [why_not_followed(name, states.get(name, UNKNOWN), own) for name in others]
-        if reasons and all(reasons):
-            return f"group {group}: {'; '.join(reasons)}"
-    return ""
 
 
 def why_not_arrived(tables: StatusTables, group: str, target: str = "") -> str:

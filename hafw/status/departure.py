@@ -1,34 +1,26 @@
 """Tell from the status whether a group may leave a gateway, and whether it has left safely. Pure.
 
-A move is refused if its target is known to be worse than the holder. A drain promises more: that
-the gateway can be switched off. It is therefore also refused in doubt, and is complete only when
-the cluster would survive the gateway's loss. hafw-leased itself refuses a target that is unfit.
+`hafw.status.successor` judges each target. A drain promises more than a move: that the gateway can
+be switched off. It is therefore also refused in doubt, and is complete only when the cluster would
+survive the gateway's loss.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable, Sequence
 
 from hafw.base.conditions import Condition
-from hafw.base.conditions.hafwd import GROUP_DEVICE_UNUSABLE
-from hafw.base.conditions.leased import UPSTREAM_CHECK_FAILS
-from hafw.base.conditions.model import FAILURE
-from hafw.base.conditions.status import LINK_UNREACHABLE
 from hafw.config.attraction.observed import UNKNOWN
 from hafw.config.model import ClusterConfig
-from hafw.status.attraction import (
-    attraction_states,
-    drain_obstacle,
-    holder_of,
-    move_obstacle,
-    why_not_arrived,
-)
+from hafw.status.attraction import attraction_states, holder_of, why_not_arrived
 from hafw.status.condition_rows import condition_of
-from hafw.status.differences import differences_of
+from hafw.status.evidence import gather_evidence, is_segment_fault
+from hafw.status.facts import PeerReportFacts
 from hafw.status.model import StatusDocument, StatusTables
-from hafw.status.service_loss import service_loss
+from hafw.status.report_rows import report_row
 from hafw.status.shares import flows_left
-from hafw.status.verdict import REPORTS_S, find_problems, newest_reports
+from hafw.status.successor import Obstacle, find_obstacles, first_refusal
+from hafw.status.verdict import REPORT_MS_MAX, REPORTS_S, find_problems, newest_reports
 
 REACH_S = 20.0
 """How long a move waits for the self-test to reach the new holder. That usually takes 3 s."""
@@ -37,136 +29,98 @@ REACH_S = 20.0
 # ---- before ------------------------------------------------------------------------------------
 
 
-def move_refusal(tables: StatusTables, group: str, target: str) -> str:
+def obstacles_of(
+    config: ClusterConfig, tables: StatusTables, group: str, successor: str, holder: str = ""
+) -> list[Obstacle]:
+    """Return what would spoil a takeover by `successor`, from `holder` or the present holder."""
+    if group not in config.groups:  # This node has yet to restart with the group.
+        return []
+    reports = newest_reports(tables)
+    unknown = config.nodes.keys() - {row["of"] for row in reports}
+    evidence = gather_evidence(reports, unknown)
+    return find_obstacles(config, evidence, group, successor, holder or holder_of(tables, group))
+
+
+def move_refusal(config: ClusterConfig, tables: StatusTables, group: str, target: str) -> str:
     """Return why `target` is known to be a worse gateway for a group than its holder, or ""."""
-    holder = holder_of(tables, group)
-    return forwarding_refusal(tables, group, target) or _lost_service(
-        tables, group, holder, target
-    )
+    return first_refusal(obstacles_of(config, tables, group, target), in_doubt=False)
 
 
-def why_not_a_successor(tables: StatusTables, node: str) -> str:
-    """Return why hosts would get less from `node` than from the holders of its groups, or ""."""
+def standby_obstacles(config: ClusterConfig, tables: StatusTables, node: str) -> list[Obstacle]:
+    """Return what would spoil a node's takeover of any group that it does not hold."""
     report = next((row for row in newest_reports(tables) if row["of"] == node), None)
     if report is None:
-        return "it has sent no report yet"
-    for group in report["roles"]:
-        if holder_of(tables, group) != node and (refusal := move_refusal(tables, group, node)):
-            return refusal
-    return ""
-
-
-def forwarding_refusal(tables: StatusTables, group: str, target: str) -> str:
-    """Return why `target` is known to forward less of a group's traffic than its holder, or ""."""
-    if obstacle := move_obstacle(tables, group, target):
-        return obstacle
-    return _failing_upstream(tables, group, holder_of(tables, group), target)
+        return [Obstacle("it has sent no report yet")]
+    groups = [group for group in report["roles"] if holder_of(tables, group) != node]
+    return [found for group in groups for found in obstacles_of(config, tables, group, node)]
 
 
 def drain_refusal(config: ClusterConfig, tables: StatusTables, node: str) -> str:
     """Return why none of the reachable gateways could replace `node` in some group, or ""."""
-    if obstacle := drain_obstacle(tables, node):
-        return obstacle
-    for group in held_by(tables, node):
+    for group in dict.fromkeys(row["group"] for row in tables["groups"]):
+        has_traffic = attraction_states(tables, group).get(node, UNKNOWN).arrived
+        if holder_of(tables, group) != node and not has_traffic:
+            continue
         reasons = [
-            successor_problem(config, tables, group, node, successor)
-            for successor in _successors(tables, group, node)
+            _successor_problem(config, tables, group, node, successor)
+            for successor in _successors(config, tables, group, node)
         ]
         if reasons and all(reasons):
             return f"group {group}: {'; '.join(reasons)}"
     return ""
 
 
-def successor_problem(
+def automatic_move_refusals(
+    config: ClusterConfig,
+    heard: Sequence[PeerReportFacts],
+    groups: Iterable[str],
+    *,
+    is_failback: bool,
+) -> dict[tuple[str, str], str]:
+    """Return why hafwd must not move these groups away, by group and target.
+
+    The first report is the holder's own. A failback is never urgent, so it also waits in doubt.
+    """
+    own = heard[0].report
+    holder = own.node
+    rows = [
+        report_row(holder, peer.report, peer.age_ms)
+        for peer in heard
+        if peer.age_ms <= REPORT_MS_MAX
+    ]
+    evidence = gather_evidence(rows, config.nodes.keys() - {row["of"] for row in rows})
+    refusals = {}
+    for group in config.groups.keys() & set(groups):
+        for target in set(config.groups[group].order) - {holder}:
+            obstacles = find_obstacles(config, evidence, group, target, holder)
+            if not own.groups:
+                obstacles = [Obstacle(f"hafwd on {holder} is only starting")]
+            refusals[group, target] = first_refusal(obstacles, in_doubt=is_failback)
+    return refusals
+
+
+def _successor_problem(
     config: ClusterConfig, tables: StatusTables, group: str, node: str, successor: str
 ) -> str:
     """Return why `successor` may not forward and serve all that `node` does for a group, or ""."""
-    if holder_of(tables, group) != successor and (why := move_obstacle(tables, group, successor)):
-        return why
-    if why := _failing_upstream(tables, group, node, successor):
-        return why
-    if why := _lost_service(tables, group, node, successor):
-        return why
-    differences = differences_of(newest_reports(tables), successor, node)
-    if any(difference.what == "cluster.yaml" for difference in differences):
-        return ""  # Segments and routes may differ until a rolling restart is complete.
-    for difference in differences:
-        # A duplicate MAC address does no harm once one of its owners is off.
-        if difference.loses and difference.what != "MAC address":
-            return f"{difference.text} ({difference.do})"
-    unusable = _unusable_devices(tables, successor)
-    for name in sorted(unusable.keys() - _unusable_devices(tables, node).keys()):
-        if name in config.devices and config.devices[name].group == group:
-            return f"{successor} cannot use the device {name}: {unusable[name]}"
-    return _cut_segment(config, tables, group, node, successor)
-
-
-def _lost_service(tables: StatusTables, group: str, node: str, successor: str) -> str:
-    """Describe a service that a group would lose by moving from `node` to `successor`."""
-    loss = service_loss(newest_reports(tables), group, successor, node)
-    return f"{loss.cause} ({loss.do})" if loss else ""
-
-
-def _unusable_devices(tables: StatusTables, node: str) -> dict[str, str]:
-    """Return why a node cannot use a tunnel or another device of a group, by the device's name."""
-    return {
-        str(row["fields"]["device"]): str(row["fields"]["reason"])
-        for row in find_problems(tables)
-        if (row["scope"], row.get("code")) == (node, GROUP_DEVICE_UNUSABLE.code)
-    }
-
-
-def _failing_upstream(tables: StatusTables, group: str, node: str, successor: str) -> str:
-    """Return an upstream check that fails on `successor`, in a segment that works on `node`."""
-    broken = {fault.fields["segment"] for fault in segment_faults(tables, node)}
-    for fault in segment_faults(tables, successor):
-        segment = fault.fields["segment"]
-        is_upstream = fault.kind is UPSTREAM_CHECK_FAILS and fault.fields["group"] == group
-        if is_upstream and segment not in broken:
-            return f"the upstream check of segment {segment} fails on {successor}"
-    return ""
-
-
-def _cut_segment(
-    config: ClusterConfig, tables: StatusTables, group: str, node: str, successor: str
-) -> str:
-    """Describe a segment on which two gateways miss each other, unless `node` is at fault."""
-    settings = config.groups.get(group)
-    required = set(settings.segments) - set(settings.optional_segments) if settings else set()
-    required -= {str(fault.fields["segment"]) for fault in segment_faults(tables, node)}
-    for row in find_problems(tables):
-        if row.get("code") != LINK_UNREACHABLE.code:
-            continue
-        path = str(row["fields"]["link"])
-        segment = config.segment_links.get(path, path)
-        if segment not in required or {row["scope"], row["fields"]["peer"]} != {node, successor}:
-            continue
-        for fault in segment_faults(tables, successor):
-            if fault.fields["segment"] == segment:
-                return f"{successor}: {fault.text}"
-        return (
-            f"heartbeats between {node} and {successor} do not cross segment {segment}, so the "
-            f"port of {successor} there may be dead"
-        )
-    return ""
+    return first_refusal(obstacles_of(config, tables, group, successor, node), in_doubt=True)
 
 
 def segment_faults(tables: StatusTables, node: str) -> list[Condition]:
     """Return a node's failures on single segments, except those that a peer may have caused."""
     found = [condition_of(row) for row in find_problems(tables) if row["scope"] == node]
-    return [
-        fault
-        for fault in found
-        if fault.severity is FAILURE and "segment" in fault.fields and "peer" not in fault.fields
-    ]
+    return [*filter(is_segment_fault, found)]
 
 
-def _successors(tables: StatusTables, group: str, node: str) -> list[str]:
+def _successors(config: ClusterConfig, tables: StatusTables, group: str, node: str) -> list[str]:
     """Return the other candidates of a group that are reachable and online."""
     states = {row["peer"]: row["state"] for row in tables["peers"] if row["alive"]}
     states |= {row["node"]: row["state"] for row in tables["nodes"]}
     online = {name for name, state in states.items() if state in ("online", None)}
-    candidates = {row["of"] for row in newest_reports(tables) if group in row["roles"]}
+    reports = newest_reports(tables)
+    candidates = {row["of"] for row in reports if group in row["roles"]}
+    if group in config.groups:
+        candidates |= set(config.groups[group].order) - {row["of"] for row in reports}
     return sorted((candidates & online) - {node})
 
 
@@ -189,7 +143,10 @@ class MoveWatch:
     It waits for the self-test and, with `routers`, until routers or a cloud have followed.
     """
 
-    def __init__(self, group: str, target: str, *, routers: bool = False) -> None:
+    def __init__(
+        self, config: ClusterConfig, group: str, target: str, *, routers: bool = False
+    ) -> None:
+        self._config = config
         self._group = group
         self._target = target
         self._routers = routers
@@ -212,19 +169,19 @@ class MoveWatch:
         return why_not_arrived(tables, self._group, self._target)
 
     def _explain_departure(self, tables: StatusTables, holder: str, now: float) -> str:
-        """Wait for reports that blame the target. A failback or a check is no failed move."""
+        """Wait for reports that blame the target. A failback is no failed move."""
         target = self._target
         gone = f"group {self._group} has gone on to {holder}"
         unfit = {row["of"]: row["unfit"] for row in newest_reports(tables)}
         if self._left_at is None:
             self._left_at = now
-        if refusal := forwarding_refusal(tables, self._group, target):
+        if refusal := move_refusal(self._config, tables, self._group, target):
             self.failure = f"{gone}, because {refusal}"
         elif now - self._left_at < REPORTS_S:
             return gone
-        elif target not in _successors(tables, self._group, holder):
+        elif target not in _successors(self._config, tables, self._group, holder):
             self.failure = f"{gone}, because {target} is unreachable or out of service"
-        elif len(unfit[target]) > len(unfit.get(holder, ())):
+        elif len(unfit.get(target, ())) > len(unfit.get(holder, ())):
             self.failure = f"{gone}, because {target} cannot forward: {'; '.join(unfit[target])}"
         else:
             self.warning = f"{gone}; for the reason: hafwctl cluster history"
@@ -249,7 +206,7 @@ def why_still_needed(
         holder = holder_of(tables, group)
         if node in settings.order and (why := why_not_arrived(tables, group)):
             return why
-        if group in handed and (why := successor_problem(config, tables, group, node, holder)):
+        if group in handed and (why := _successor_problem(config, tables, group, node, holder)):
             return f"group {group}: {why}"
         losses = [
             row

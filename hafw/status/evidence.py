@@ -5,14 +5,15 @@ The catalogue states the effect of each condition (`hafw.base.conditions.model.F
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 import msgspec
 
 from hafw.base.conditions import Condition
-from hafw.base.conditions.model import Failover, Kind, accept
+from hafw.base.conditions.model import FAILURE, Failover, Kind, accept
 from hafw.config.attraction.observed import UNKNOWN
 from hafw.config.model import ClusterConfig
+from hafw.status.condition_rows import condition_of
 from hafw.status.model import ReportRow
 from hafw.status.report import NodeReport
 
@@ -28,7 +29,9 @@ class Evidence(msgspec.Struct, frozen=True):
     untested: Mapping[str, Sequence[str]] = {}
     """The segments on which nothing shows that a gateway's port passes a virtual MAC."""
     rows: Sequence[ReportRow] = ()
-    """The same reports as rows, for `hafw.status.service_loss`."""
+    """The same reports as rows, for `hafw.status.successor`."""
+    unknown: Collection[str] = ()
+    """The nodes without a current report."""
     hosts: Mapping[str, Mapping[str, str]] = {}
     """By segment in `own_mac` and by gateway, the result in `Observation.hosts`."""
 
@@ -40,33 +43,42 @@ class Evidence(msgspec.Struct, frozen=True):
         """Return a node's conditions that have this effect on a failover."""
         return [found for found in self.conditions.get(node, ()) if effect in found.kind.failover]
 
-    def doubtful_ports(self, node: str, group: str) -> list[str]:
-        """Return the segments on which a gateway's port may still refuse a group's virtual MAC."""
-        for row in self.rows:
-            if row["of"] == node and (state := row.get("attraction", {}).get(group)):
-                results = state.get("foreign_mac", {})
-                return [segment for segment in results if results[segment] == "doubtful"]
-        return []
+    def segment_faults(self, node: str) -> list[Condition]:
+        """Return a node's failures on single segments."""
+        return [*filter(is_segment_fault, self.conditions.get(node, ()))]
 
 
-def gather_evidence(
-    reports: Iterable[NodeReport], untested: Mapping[str, Sequence[str]], rows: Sequence[ReportRow]
-) -> Evidence:
-    """Collect the evidence from validated reports. An acknowledged warning still counts."""
+def is_segment_fault(condition: Condition) -> bool:
+    """Return True for a failure on a single segment, unless a peer may have caused it."""
+    fields = condition.fields
+    return condition.severity is FAILURE and bool(fields.get("segment")) and "peer" not in fields
+
+
+def gather_evidence(rows: Sequence[ReportRow], unknown: Collection[str]) -> Evidence:
+    """Collect the evidence from the current reports. An acknowledged warning still counts."""
     conditions = {}
-    underlay = {}
     incomplete = set()
+    for row in rows:
+        listed = [condition_of(problem) for problem in row["problem_texts"]]
+        hidden = [Condition(sent["code"], sent["fields"]) for sent in row.get("acknowledged", ())]
+        conditions[row["of"]] = listed + [accept(warning, "") for warning in hidden]
+        if row["problems"] > len(row["problem_texts"]):
+            incomplete.add(row["of"])
+    return Evidence(conditions, incomplete=frozenset(incomplete), rows=rows, unknown=unknown)
+
+
+def with_paths(
+    evidence: Evidence, reports: Iterable[NodeReport], untested: Mapping[str, Sequence[str]]
+) -> Evidence:
+    """Add what only the prediction of losses needs, and the reports' rows therefore lack."""
+    underlay = {}
     hosts: dict[str, dict[str, str]] = {}
     for report in reports:
-        listed = [accept(Condition(row.code, row.fields), row.problem) for row in report.problems]
-        conditions[report.node] = listed + report.acknowledged
         underlay[report.node] = report.underlay
-        if report.problem_count > len(report.problems):
-            incomplete.add(report.node)
         for group in report.groups:
             for segment, result in (group.attraction or UNKNOWN).hosts.items():
                 hosts.setdefault(segment, {})[report.node] = result
-    return Evidence(conditions, underlay, frozenset(incomplete), untested, rows, hosts)
+    return msgspec.structs.replace(evidence, underlay=underlay, untested=untested, hosts=hosts)
 
 
 def concerns(config: ClusterConfig, group: str, condition: Condition) -> bool:

@@ -46,9 +46,8 @@ from hafw.config.model import ClusterConfig
 from hafw.config.quorum import take_over_needs
 from hafw.status.attraction import attraction_states, foreign_macs
 from hafw.status.condition_rows import alarm_row, note_row
-from hafw.status.differences import differences_of
 from hafw.status.document import empty_tables
-from hafw.status.evidence import gather_evidence
+from hafw.status.evidence import gather_evidence, with_paths
 from hafw.status.facts import NodeFacts, PeerReportFacts, raft_state
 from hafw.status.lease_length import describe_length
 from hafw.status.model import (
@@ -89,21 +88,21 @@ def build_tables(config: ClusterConfig, facts: NodeFacts) -> StatusTables:
             peer.report.node: received(peer.report.unfit, peer.report.unfit_conditions)
             for peer in heard
         }
-        reports = newest_reports(tables)
+        hearing = _hearing(config, facts)
+        evidence = gather_evidence(newest_reports(tables), hearing.unknown)
         current = [peer.report for peer in heard if peer.age_ms <= REPORT_MS_MAX]
         tables["survival"] = survival_rows(
             config,
             facts.node,
             facts.leased,
             unfit,
-            lambda successor, holder: differences_of(reports, successor, holder),
-            _hearing(config, facts),
+            hearing,
             {
                 (group.index, gateway): why_not_followed(gateway, state)
                 for name, group in config.groups.items()
                 for gateway, state in attraction_states(tables, name).items()
             },
-            gather_evidence([own, *current], _untested_ports(config, facts, tables), reports),
+            with_paths(evidence, [own, *current], _untested_ports(config, facts, tables)),
         )
     return tables
 

@@ -2,7 +2,7 @@
 
 The local hafw-leased says which peers vote, and which could carry each group without losing flows.
 The reports add whom each node hears (`hafw.status.connectivity`), and what would spoil a takeover
-(`hafw.status.evidence`). The losses of all nodes are considered, whichever node is asked.
+(`hafw.status.successor`). The losses of all nodes are considered, whichever node is asked.
 
 A segment is lost at one gateway's port, with everything else that uses the port. A link is lost in
 that way too, or for all nodes at once. A loss is survived if no published flow is lost, and some
@@ -11,7 +11,7 @@ node that is no worse than the holder forwards the group afterwards (ADR 0021).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import cache, partial
 from typing import NamedTuple
 
@@ -23,7 +23,6 @@ from cluster.lease.two_node import would_hear_peer
 from hafw.base.conditions import Condition, fitness, hafwd
 from hafw.base.conditions.leased import (
     ERA_FILE_UNWRITABLE,
-    OPTIONAL_SEGMENT_FAULT,
     TWO_VOTERS,
     VOTER_TOO_DISTANT,
 )
@@ -35,10 +34,10 @@ from hafw.config.model import ClusterConfig
 from hafw.config.sections import GroupConfig
 from hafw.status.condition_rows import unfit_of_leased
 from hafw.status.connectivity import NO_LOSS, Connectivity, Loss
-from hafw.status.differences import Difference
+from hafw.status.differences import Difference, differences_of
 from hafw.status.evidence import Evidence, concerns
 from hafw.status.model import SurvivalRow
-from hafw.status.service_loss import service_loss
+from hafw.status.successor import Obstacle, caused_by, find_obstacles
 
 _ADD_LINK = "repair or add a link that uses another interface of each gateway"
 _UNDER_TRAFFIC = "while the hosts send traffic, and wait half a minute"
@@ -84,22 +83,20 @@ def survival_rows(
     node: str,
     leased: LeasedStatus,
     unfit: Mapping[str, Sequence[Condition | str]] | None = None,
-    differ: Callable[[str, str], Sequence[Difference]] = lambda _successor, _holder: (),
     hearing: Hearing | None = None,
     unable: Mapping[tuple[int, str], str] | None = None,
     evidence: Evidence | None = None,
 ) -> list[SurvivalRow]:
     """Return a row of the table ``survival`` for each group and each possible single loss.
 
-    `unfit` has the reasons why other nodes cannot forward. `differ` returns how a successor
-    differs from the holder. `unable` says why traffic would not follow, by group index and node.
+    `unfit` has the reasons why other nodes cannot forward. `unable` says why traffic would not
+    follow, by group index and node.
     """
     view = _ClusterView(
         config,
         node,
         leased,
         {**(unfit or {}), node: unfit_of_leased(leased)},
-        cache(differ),
         hearing or Hearing(),
         unable or {},
         evidence or Evidence(),
@@ -134,8 +131,14 @@ def _worst(verdicts: Iterable[SurvivalVerdict]) -> SurvivalVerdict:
 
 def _caused_by(node: str, condition: Condition) -> SurvivalVerdict:
     """Return the verdict for a loss that a node's condition would make harmful."""
-    do = condition.remedy(node) if condition.kind.has_safe_remedy else ""
-    return SurvivalVerdict(False, f"on {node}, {condition.text}", do=do)
+    return _spoilt_by(caused_by(node, condition))
+
+
+def _spoilt_by(obstacle: Obstacle) -> SurvivalVerdict:
+    """Return the verdict for a loss after which a takeover would meet this obstacle."""
+    return SurvivalVerdict(
+        False, obstacle.cause, unconfirmed=not obstacle.is_certain, do=obstacle.do
+    )
 
 
 def _list_subjects(differences: Iterable[Difference]) -> str:
@@ -167,17 +170,16 @@ class _ClusterView:
         node: str,
         leased: LeasedStatus,
         unfit: Mapping[str, Sequence[Condition | str]],
-        differ: Callable[[str, str], Sequence[Difference]],
         hearing: Hearing,
         unable: Mapping[tuple[int, str], str],
         evidence: Evidence,
     ) -> None:
         self._evidence = evidence
-        self._service_loss = cache(partial(service_loss, evidence.rows))
+        self._obstacles = cache(partial(find_obstacles, config, evidence))
         self._network = Connectivity(config, node, leased, evidence)
         self._group_names = {group.index: name for name, group in config.groups.items()}
         self._unable = unable
-        self._differ = differ
+        self._differ = cache(partial(differences_of, evidence.rows))
         self._hearing = hearing
         self._unfit = {name: [*map(as_condition, found)] for name, found in unfit.items() if found}
         self._compared = {
@@ -245,7 +247,7 @@ class _ClusterView:
             return verdict
         for name in group.order:
             is_hit = name in loss.nodes or self._network.lost_segments(name, loss)
-            if is_hit and (verdict := self._reported(group, Failover.NEEDS_BACKUP, name)):
+            if is_hit and (verdict := self._needed_as_backup(group, name)):
                 return verdict
         if not holder or holder in loss.nodes:
             return self._successor(group, holder, loss)
@@ -411,33 +413,11 @@ class _ClusterView:
         """Return whether the traffic would go on after the gateway `name` has got the lease."""
         if not self._config.sync.enabled:
             return SurvivalVerdict(False, "flows are not replicated", do="set sync.enabled: true")
-        found = self._differ(name, holder)
-        if lost := [difference for difference in found if difference.loses]:
-            return SurvivalVerdict(False, lost[0].text, do=lost[0].do)
-        if verdict := (
-            self._reported(group, Failover.BLOCKED, name)
-            or self._reported(group, Failover.LOSES_HOSTS, holder, name)
-            or self._stale_hosts(group)
-            or self._doubtful_segment(group, holder, name)
-            or self._reported(group, Failover.LOSES_FLOWS, holder)
-        ):
-            return verdict
-        group_name = self._group_names[group.index]
-        if service := self._service_loss(group_name, name, holder):
-            return SurvivalVerdict(False, service.cause, do=service.do)
-        if verdict := self._reported(group, Failover.DOUBTFUL, holder, name):
-            return verdict._replace(unconfirmed=True)
-        if ports := self._evidence.doubtful_ports(name, group_name):
-            cause = f"the port of {name} on {ports[0]} may still refuse the virtual MAC"
-            do = f"test the port with a switchover: hafwctl group move {group_name} {name}"
-            return SurvivalVerdict(False, cause, unconfirmed=True, do=do)
-        for node in (name, holder):
-            if node in self._hearing.unknown:
-                return SurvivalVerdict(False, f"no current report from {node}", unconfirmed=True)
-            if node in self._evidence.incomplete:
-                cause = f"{node} has more problems than its report lists"
-                return SurvivalVerdict(False, cause, unconfirmed=True)
-        what = _list_subjects(found)
+        obstacles = self._obstacles(self._group_names[group.index], name, holder)
+        verdicts = [*map(_spoilt_by, obstacles), *filter(None, [self._stale_hosts(group)])]
+        if verdicts:
+            return _worst(verdicts)
+        what = _list_subjects(self._differ(name, holder))
         but = f", which differs from the ACTIVE node in {what}" if what else ""
         assumes, test = self._assumptions(group, name)
         return SurvivalVerdict(
@@ -489,42 +469,21 @@ class _ClusterView:
                     return SurvivalVerdict(False, cause, do=do)
         return None
 
-    def _reported(
-        self, group: GroupConfig, effect: Failover, *nodes: str
-    ) -> SurvivalVerdict | None:
-        """Return a verdict for the nodes' first such condition that concerns a group."""
-        for node in nodes:
-            for condition in self._evidence.having(node, effect):
-                if concerns(self._config, self._group_names[group.index], condition):
-                    return _caused_by(node, condition)
-        return None
-
-    def _doubtful_segment(
-        self, group: GroupConfig, holder: str, name: str
-    ) -> SurvivalVerdict | None:
-        """Return a verdict if a segment that seems to work on the holder may not on `name`."""
-        faults = [*self._unfit.get(holder, []), *self._evidence.of(holder, OPTIONAL_SEGMENT_FAULT)]
-        working = set(group.segments) - {str(fault.fields.get("segment")) for fault in faults}
-        for fault in self._evidence.of(name, OPTIONAL_SEGMENT_FAULT):
-            if (segment := fault.fields["segment"]) in working:
-                cause = f"the optional segment {segment} does not work on {name}"
-                return SurvivalVerdict(False, cause, do=fault.remedy(name))
-        if silent := sorted(working & self._network.silent_segments(holder, name)):
-            cause = f"heartbeats do not cross {silent[0]} between {holder} and {name}"
-            do = (
-                f"check both ports on {silent[0]}. This causes no failover: if traffic does not "
-                "pass there either, switch over with hafwctl group move"
-            )
-            return SurvivalVerdict(False, cause, unconfirmed=True, do=do)
+    def _needed_as_backup(self, group: GroupConfig, name: str) -> SurvivalVerdict | None:
+        """Return a verdict if a group's traffic depends on a gateway in any role."""
+        for condition in self._evidence.having(name, Failover.NEEDS_BACKUP):
+            if concerns(self._config, self._group_names[group.index], condition):
+                return _caused_by(name, condition)
         return None
 
     def _no_successor(self, candidates: list[str], index: int, holder: str) -> SurvivalVerdict:
         """Return why none of the candidates is ready to take a group over."""
         for name in candidates:
             if self._is_available(name, index) and (why := self._why_worse(name, index, holder)):
-                service = self._service_loss(self._group_names[index], name, holder)
-                if service and name not in self._unfit:
-                    return SurvivalVerdict(False, service.cause, do=service.do)
+                obstacles = self._obstacles(self._group_names[index], name, holder)
+                for obstacle in obstacles if name not in self._unfit else ():
+                    if obstacle.is_own and obstacle.is_certain:
+                        return _spoilt_by(obstacle)
                 if why in (NO_UPSTREAM, fitness.POLICY_OUTDATED().text):
                     return SurvivalVerdict(False, f"{name} could take over, but {why}")
                 return SurvivalVerdict(False, f"no fit successor: {name} cannot forward ({why})")

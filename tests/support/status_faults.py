@@ -5,8 +5,10 @@ from msgspec.structs import replace
 from hafw.base.conditions import fitness, hafwd, keys, leased, raftd, services, status, syncd
 from hafw.base.conditions.model import sentences
 from hafw.base.ipc.messages import PolicyFacts
-from hafw.status.facts import DaemonFacts, DeviceFacts, HostFacts
-from tests.support.node_facts import OPEN, SHUT, healthy
+from hafw.status.document import merge
+from hafw.status.facts import DaemonFacts, DeviceFacts, HostFacts, PeerReportFacts
+from hafw.status.rows import build_tables
+from tests.support.node_facts import CONFIG, OPEN, SHUT, build_report, healthy
 
 LONG_ERROR = "policy.yaml, line 3: rules.0.from: there is no zone dmz; there are lan, wan and self"
 
@@ -75,6 +77,15 @@ class Cluster:
 
     def hosts(self, gw1, gw2):
         return self.set("gw1", host=HostFacts(**gw1)).set("gw2", host=HostFacts(**gw2))
+
+    def facts_on(self, asked):
+        """Return a node's facts, with the reports of all others."""
+        others = [facts for name, facts in self.nodes.items() if name != asked]
+        heard = [PeerReportFacts(build_report(CONFIG, facts), 5.0) for facts in others]
+        return replace(self.nodes[asked], heard=heard)
+
+    def status_on(self, asked):
+        return merge("lab", [build_tables(CONFIG, self.facts_on(asked))])
 
 
 def _other_keys():

@@ -174,6 +174,8 @@ class RaftRelay(Component):
         self._takeovers = self._stored_takeovers = read_takeovers(self._takeovers_file)
         self._corrected: object = None
         self.mover = MovePlanner(config, node)
+        self.unattractive: dict[tuple[str, str], str] = {}
+        """Why traffic would not reach a gateway, by group and gateway. The poller sets this."""
         self._damped: list[DampedStatus] | None = None
         self._unrecorded_dampings: list[RecordDamped] = []
         self._voters = VoterPlanner()
@@ -223,7 +225,7 @@ class RaftRelay(Component):
         held = [(group.group, group.epoch) for group in leased.groups if group.active]
         if held != self._noted:
             self._noted = held
-            obstacles = self.mover.obstacles
+            obstacles = self.unattractive
             self._takeovers = with_current_takeovers(
                 self._takeovers, self._config, leased, now_s=time.time(), obstacles=obstacles
             )

@@ -461,7 +461,7 @@ class WebOperations:
         rows = tables["groups"]
         if any(row["group"] == group and row["holder"] == switchover.to for row in rows):
             return {"changed": False, "dry_run": switchover.dry_run, "warnings": []}
-        if problem := departure.move_refusal(tables, group, switchover.to):
+        if problem := departure.move_refusal(self._config, tables, group, switchover.to):
             override = f"hafwctl group move {group} {switchover.to} --force"
             raise RefusedError(f"{problem}; nothing was changed. To accept an outage: {override}")
         move = api.Move(group, switchover.to, 0.0, dry_run=switchover.dry_run)
@@ -478,7 +478,7 @@ class WebOperations:
 
     async def _wait_until_reached(self, group: str, target: str) -> list[str]:
         """Wait until the self-test reaches a new holder; return warnings. Raises StateError."""
-        watch = departure.MoveWatch(group, target)
+        watch = departure.MoveWatch(self._config, group, target)
         problem = await self._lasting_problem(
             lambda status: watch.awaited(status, now=time.monotonic()), departure.REACH_S
         )

@@ -28,8 +28,9 @@ from hafw.features.membership.group_move import move_group
 from hafw.runtime.clients import api
 from hafw.runtime.clients.client import LocalClient, Unavailable
 from hafw.runtime.clients.raft import RaftClient
-from hafw.status.attraction import move_obstacle, why_not_arrived
+from hafw.status.attraction import why_not_arrived
 from hafw.status.client import collect_status
+from hafw.status.departure import move_refusal
 from hafw.status.document import merge
 from hafw.status.drill_store import DrillEntry
 from hafw.status.model import StatusDocument
@@ -81,7 +82,7 @@ class ThereAndBack:
         self._away = self._node
         if self._home == self._node:
             self._away = next(node for node in group.order if node != self._node)
-        if problem := move_obstacle(self._status(), name, self._away):
+        if problem := move_refusal(self._config, self._status(), name, self._away):
             raise RefusedError(problem)
         if problem := self._request_move(self._away, 0.0, dry_run=True) or self._check_and_verify(
             "before"
@@ -145,8 +146,10 @@ class ThereAndBack:
         return not self._note(problem or self._await_traffic(target))
 
     def _move_back(self) -> None:
-        """Return the group to its first holder, unless the traffic would no longer follow."""
-        if not self._note(move_obstacle(self._status(), self._entry.group, self._home)):
+        """Return the group to its first holder, unless that has become the worse gateway."""
+        if not self._note(
+            move_refusal(self._config, self._status(), self._entry.group, self._home)
+        ):
             self._move(self._home, HEALTHY_TIMEOUT_S)
 
     def _await_traffic(self, target: str) -> str:

@@ -74,7 +74,7 @@ class Cluster:
             (members, "node_namespace", lambda *_: nullcontext()),
             (members, "collect", lambda _: {"problems": self.problems, "reports": self.reports()}),
             (status_command, "collect", lambda _: {"verdict": {"state": "online"}}),
-            (departure, "why_not_a_successor", lambda *_: ""),
+            (departure, "standby_obstacles", lambda *_: []),
             (members, "read_roll", lambda _: None),
             (members, "JoinServer", Server),
             (members, "VOTE_S", 0.0),

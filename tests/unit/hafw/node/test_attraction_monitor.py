@@ -27,7 +27,8 @@ from hafw.node.web import contract
 from hafw.node.web.requests import WebOperations
 from hafw.runtime.component import LeasedPolled
 from hafw.runtime.faults import FaultSource
-from hafw.status.attraction import drain_obstacle, move_obstacle, why_not_arrived
+from hafw.status.attraction import why_not_arrived
+from hafw.status.departure import automatic_move_refusals, drain_refusal, move_refusal
 from hafw.status.document import merge
 from hafw.status.facts import PeerReportFacts
 from hafw.status.peer_report import accept_report
@@ -82,8 +83,8 @@ def polled_monitor(node, seen, heard=()):
 )
 def test_a_move_is_refused_only_if_it_loses_traffic(asked, holder, backup, is_refused, survives):
     status = status_on(asked, gw1=holder, gw2=backup)
-    assert bool(move_obstacle(status, "main", "gw2")) == is_refused
-    assert bool(drain_obstacle(status, "gw1")) == is_refused
+    assert bool(move_refusal(CONFIG, status, "main", "gw2")) == is_refused
+    assert bool(drain_refusal(CONFIG, status, "gw1")) == is_refused
     assert [row["survives"] for row in status["survival"] if row["losing"] == "gw1"] == [survives]
 
 
@@ -127,9 +128,10 @@ def test_a_blind_gateway_remembers_that_a_peer_has_attracted_the_traffic():
 
 @pytest.mark.parametrize(("backup", "targets"), [(READY, ["gw2"]), (CUT_OFF, [])])
 def test_a_drained_holder_keeps_a_group_that_traffic_would_not_follow(backup, targets):
-    monitor, _ = polled_monitor("gw1", Observation("main"), facts_on("gw1", gw2=backup).heard)
+    facts = facts_on("gw1", gw2=backup)
+    heard = [PeerReportFacts(build_report(CONFIG, facts), 0.0), *facts.heard]
     planner = MovePlanner(CONFIG, "gw1")
-    planner.obstacles = monitor.obstacles()
+    planner.obstacles = automatic_move_refusals(CONFIG, heard, ["main"], is_failback=False)
     state = agreed(FOUNDED, SetMemberState("gw1", "draining"))
     moves = planner.observe(leased("gw1", active=True), state, now=0.0)
     assert [move.target for move in moves] == targets
@@ -168,8 +170,8 @@ def test_the_http_api_refuses_a_switchover_and_a_drain():
 def test_a_new_hafwd_reads_the_reports_before_its_first_move():
     heard: list[PeerReportFacts] = []
     monitor, _ = polled_monitor("gw1", Observation("main"), heard)
-    poller = AsyncMock(_send_at=0.0, _publish=Mock(), _children=Mock())
+    poller = AsyncMock(_send_at=0.0, _publish=Mock(), _children=Mock(), _move_refusals=Mock())
     poller._status.attraction = monitor
     poller._reporter.receive.side_effect = lambda: heard.extend(facts_on("gw1", gw2=CUT_OFF).heard)
     asyncio.run(DaemonPoller._poll(poller))
-    assert "no API" in poller._relay.mover.obstacles["main", "gw2"]
+    assert "no API" in poller._relay.unattractive["main", "gw2"]

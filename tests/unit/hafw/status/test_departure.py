@@ -6,7 +6,6 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 from click.testing import CliRunner
-from msgspec.structs import replace
 
 from hafw.base.conditions import capacity, checks, fitness, hafwd, leased, units
 from hafw.base.errors import RefusedError, StateError
@@ -21,26 +20,13 @@ from hafw.node.web import requests as web_requests
 from hafw.runtime.clients.raft import RaftClient
 from hafw.status.attraction import holder_of
 from hafw.status.departure import drain_refusal, move_refusal
-from hafw.status.document import merge
-from hafw.status.facts import PeerReportFacts
-from hafw.status.rows import build_tables
 from hafw.status.verdict import REPORTS_S
-from tests.support.node_facts import CONFIG, OPEN, ROOT, SHUT, build_report, raft
+from tests.support.node_facts import CONFIG, OPEN, ROOT, SHUT, raft
 from tests.support.status_faults import Cluster
 
 UPSTREAM = leased.UPSTREAM_CHECK_FAILS(group="main", segment="wan")
 NO_CARRIER = fitness.NO_CARRIER(segment="lan", interface="lan0")
 ROUTES = {"routes": ("2001:db8:9::/48 via 2001:db8:1::9",)}
-
-
-def facts_on(asked, cluster):
-    others = [facts for name, facts in cluster.nodes.items() if name != asked]
-    heard = [PeerReportFacts(build_report(CONFIG, facts), 5.0) for facts in others]
-    return replace(cluster.nodes[asked], heard=heard)
-
-
-def status_on(asked, cluster):
-    return merge("lab", [build_tables(CONFIG, facts_on(asked, cluster))])
 
 
 def probed():
@@ -72,7 +58,7 @@ def moved(reach=""):
         (Cluster().cut("gw1", "gw2", "lan"), True, False),
         (Cluster().cut("gw1", "gw2", "lan").unfit("gw1", NO_CARRIER), True, True),
         (Cluster().cut("gw1", "gw2", "sync0"), True, True),
-        (Cluster().hosts(ROUTES, {"routes": ()}), True, False),
+        (Cluster().hosts(ROUTES, {"routes": ()}), False, False),
         (Cluster().hosts({"routes": ()}, ROUTES), True, True),
         (
             Cluster().alarm("gw2", "hafwd", checks.CHECK_FAILS(check="dns", reason="")),
@@ -83,11 +69,11 @@ def moved(reach=""):
 )
 def test_a_move_is_refused_on_evidence_and_a_drain_also_in_doubt(cluster, may_move, may_drain):
     for asked in cluster.nodes:
-        status = status_on(asked, cluster)
-        assert bool(move_refusal(status, "main", "gw2")) != may_move
+        status = cluster.status_on(asked)
+        assert bool(move_refusal(CONFIG, status, "main", "gw2")) != may_move
         assert bool(drain_refusal(CONFIG, status, "gw1")) != may_drain
         assert not drain_refusal(CONFIG, status, "gw2")
-    assert bool(node_state(CONFIG, "gw1", status_on("gw1", cluster)).keeps_traffic) != may_drain
+    assert bool(node_state(CONFIG, "gw1", cluster.status_on("gw1")).keeps_traffic) != may_drain
 
 
 DNS = units.SERVICE_FAILED(service="dns", groups=["main"], unit="dnsmasq.service", reason="")
@@ -139,15 +125,15 @@ def failing(condition):
 def test_the_promise_moves_and_drains_agree_about_services(cluster, code, is_safe):
     cluster.group("gw2", synced=True)
     for asked in cluster.nodes:
-        status = status_on(asked, cluster)
+        status = cluster.status_on(asked)
         assert {row["code"] for row in status["problems"]} == {code} - {None}
         assert status["survives_any_loss"] == is_safe
-        assert bool(move_refusal(status, "main", "gw2")) != is_safe
+        assert bool(move_refusal(CONFIG, status, "main", "gw2")) != is_safe
         assert bool(drain_refusal(CONFIG, status, "gw1")) != is_safe
 
 
 def test_a_service_that_has_failed_everywhere_does_not_prevent_maintenance():
-    status = status_on("gw1", failing(DNS).alarm("gw1", "hafwd", DNS))
+    status = failing(DNS).alarm("gw1", "hafwd", DNS).status_on("gw1")
     assert not status["survives_any_loss"]
     assert not drain_refusal(CONFIG, status, "gw1")
 
@@ -156,14 +142,14 @@ def test_a_drain_is_refused_if_only_the_successor_lacks_a_tunnel():
     config = CONFIG.model_copy(update={"devices": {"vpn": SimpleNamespace(group="main")}})
     missing = hafwd.GROUP_DEVICE_UNUSABLE(device="vpn", reason="wg0 is missing")
     cluster = Cluster().alarm("gw2", "hafwd", missing)
-    assert "wg0" in drain_refusal(config, status_on("gw1", cluster), "gw1")
+    assert "wg0" in drain_refusal(config, cluster.status_on("gw1"), "gw1")
     cluster.alarm("gw1", "hafwd", missing)
-    assert not drain_refusal(config, status_on("gw1", cluster), "gw1")
+    assert not drain_refusal(config, cluster.status_on("gw1"), "gw1")
 
 
 def test_a_restart_does_not_take_a_kernel_without_btf_for_its_own_failure():
     cluster = Cluster().alarm("gw1", "hafwd", hafwd.OWN_PACKETS_NOT_GATED(reason="no BTF"))
-    assert node_state(CONFIG, "gw1", status_on("gw1", cluster)).failures == {}
+    assert node_state(CONFIG, "gw1", cluster.status_on("gw1")).failures == {}
 
 
 class Story:
@@ -189,7 +175,7 @@ class Story:
         monkeypatch.setattr(web_requests, "move_group", AsyncMock(side_effect=self.move))
 
     def status(self, _scope=None):
-        return status_on("gw1", self.states[0])
+        return self.states[0].status_on("gw1")
 
     def sleep(self, seconds):
         self.now += 10 * seconds
@@ -217,7 +203,7 @@ class Story:
                     raise done.exception
             else:
                 status = AsyncMock()
-                status.full_facts.side_effect = lambda: facts_on("gw1", self.states[0])
+                status.full_facts.side_effect = lambda: self.states[0].facts_on("gw1")
                 web = web_requests.WebOperations(
                     CONFIG, NodePaths("gw1"), status, Mock(), Mock(), Mock()
                 )

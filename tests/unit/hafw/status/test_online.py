@@ -11,7 +11,7 @@ from hafw.base.conditions import fitness, hafwd, leased, paths, providers, units
 from hafw.base.ipc.messages import VoterSetStatus
 from hafw.config.load import parse_cluster
 from hafw.features.notifications.episodes import Episodes
-from hafw.status.departure import why_not_a_successor
+from hafw.status.departure import standby_obstacles
 from hafw.status.document import merge
 from hafw.status.facts import HostFacts, PeerReportFacts
 from hafw.status.online import outage_rows
@@ -268,9 +268,12 @@ def test_a_standby_with_an_old_policy_is_not_said_to_stop_traffic():
 
 
 def test_a_gateway_whose_name_server_would_fail_is_no_successor():
-    assert not why_not_a_successor(status(Cluster(), office()), "gw2")
+    assert not standby_obstacles(office(), status(Cluster(), office()), "gw2")
     cluster = Cluster().alarm("gw2", "hafwd", DNS_FAILED)
-    assert "service dns does not work" in why_not_a_successor(status(cluster, office()), "gw2")
+    assert (
+        "service dns does not work"
+        in standby_obstacles(office(), status(cluster, office()), "gw2")[0].cause
+    )
 
 
 def test_an_outage_is_the_first_notification():

@@ -6,11 +6,11 @@ from hafw.base.conditions.fitness import NO_CARRIER
 from hafw.base.conditions.leased import SOLE_VOTER, TWO_NODE_FALLBACK
 from hafw.base.conditions.status import LINK_UNREACHABLE
 from hafw.base.conditions.syncd import VIP_CONFLICT
-from hafw.base.ipc.messages import LinkStatus
-from hafw.status.differences import Difference
+from hafw.base.ipc.messages import LinkStatus, PolicyFacts
 from hafw.status.evidence import Evidence
 from hafw.status.survival import survival_rows
 from tests.support.node_facts import CONFIG, leased
+from tests.support.status_faults import Cluster
 
 PATHS = {"gw2": ("sync0", "sync1", "lan", "wan"), "gw1": ("sync0", "sync1", "lan", "wan"),
          "wit": ("sync0", "sync1")}  # fmt: skip
@@ -188,20 +188,20 @@ def test_a_successor_that_cannot_forward_is_none():
 
 
 def test_a_successor_that_differs_is_counted_by_what_it_costs():
-    def ask_with(*differences):
-        rows = survival_rows(CONFIG, "gw1", view("gw1"), {}, lambda *_: differences)
+    def ask_with(gw1, gw2):
+        cluster = Cluster().hosts({"routes": gw1}, {"routes": gw2})
+        cluster.set("gw2", policy=PolicyFacts("in force", "01d" * 16))
+        rows = cluster.status_on("gw1")["survival"]
         return {str(row["losing"]): (row["survives"], row["why"]) for row in rows}
 
-    policy = Difference("gw2", ("gw1",), "policy", "another", "")
-    more = Difference("gw2", ("gw1",), "routes", "gw2 has the route X, which gw1 lacks", "")
-    lacks = Difference("gw2", ("gw1",), "routes", "gw2 lacks the route X", "", loses=True)
-    told = ask_with(policy, more)
+    route = "10.0.7.0/24 via 192.0.2.10"
+    told = ask_with((), (route,))
     assert told["gw1"] == (
         True,
         "gw2 takes over, which differs from the ACTIVE node in policy and routes",
     )
-    told = ask_with(policy, lacks)
-    assert told["gw1"] == (False, "gw2 lacks the route X")
+    told = ask_with((route,), ())
+    assert told["gw1"] == (False, f"gw2 lacks the route {route}, which gw1 has")
     assert told["gw2"] == (True, "gw1 stays ACTIVE")
 
 

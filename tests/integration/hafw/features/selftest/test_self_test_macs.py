@@ -8,8 +8,9 @@ import pytest
 from hafw.config.probe_paths import spare_mac
 from hafw.features.selftest.contract import DOUBTED_FILE
 from hafw.lab.drills.faults import ClusterObserver
-from hafw.status.attraction import attraction_states, drain_obstacle, foreign_macs
+from hafw.status.attraction import attraction_states, foreign_macs
 from hafw.status.client import collect_status
+from hafw.status.departure import move_refusal
 from tests.bench.mac_filter import filter_macs, refused_frames
 from tests.support.commands import hafwctl, well
 from tests.support.network import on
@@ -83,13 +84,13 @@ def test_the_spare_mac_finds_a_backups_filters_before_a_failover(tmp_path):
         with site.filter_sources("gw2", "lan0"), site.filter_destinations("gw2", "wan0"):
             site.wait_macs("gw2", lan="refused", wan="refused")
             tables = site.tables()
-            assert drain_obstacle(tables, "gw1")
+            assert move_refusal(lab.config, tables, "main", "gw2")
             survives = {row["losing"]: row["survives"] for row in tables["survival"]}
             assert not survives["gw1"]
             assert REFUSED in site.problems("gw2")
         site.wait_macs("gw2", lan="doubtful", wan="doubtful")
         site.wait_until(lambda: "hafwctl group move main gw2" in remedies(site))
-        assert not drain_obstacle(site.tables(), "gw1")
+        assert not move_refusal(lab.config, site.tables(), "main", "gw2")
         assert site.holder() == "gw1"
         assert VIRTUAL_MAC in (lab.paths("gw2").lib / DOUBTED_FILE).read_text()
         well("group", "move", "main", "gw2", "--yes", "--wait", "20")

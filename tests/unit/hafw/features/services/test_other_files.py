@@ -13,13 +13,15 @@ from hafw.features.services.file_view import FileView
 from hafw.policy.store.decisions import PolicyAnswer
 from hafw.revisions.service_review import review_services
 from hafw.status.differences import find_differences
+from hafw.status.evidence import gather_evidence
 from hafw.status.peer_report import accept_report
 from hafw.status.report import NodeReport, encode_report
 from hafw.status.report_rows import report_row
-from hafw.status.service_loss import service_loss
 from hafw.status.serving import ServingReading, ServingTracker
+from hafw.status.successor import find_obstacles
 from tests.support.config_edits import edited
 from tests.support.dnsmasq_files import use_directory
+from tests.support.node_facts import CONFIG
 
 HOSTS = "127.0.0.1 localhost\n::1 ip6-localhost\n"
 MANY = {f"directory/{number}": "cache-size=1" for number in range(50)}
@@ -111,9 +113,13 @@ def test_the_gateways_own_names_in_the_hosts_file_may_differ(pair, gw1, gw2, dif
 
 def test_a_lasting_difference_withdraws_the_promise(pair):
     files = {"directory/a": "port=0"}
-    assert service_loss(pair.rows(files, {}), "main", "gw2", "gw1")
-    assert not service_loss(pair.rows(files, {}, times=(0, 5)), "main", "gw2", "gw1")
-    assert not service_loss(pair.rows(files, files), "main", "gw2", "gw1")
+    assert find_obstacles(CONFIG, gather_evidence(pair.rows(files, {}), ()), "main", "gw2", "gw1")
+    assert not find_obstacles(
+        CONFIG, gather_evidence(pair.rows(files, {}, times=(0, 5)), ()), "main", "gw2", "gw1"
+    )
+    assert not find_obstacles(
+        CONFIG, gather_evidence(pair.rows(files, files), ()), "main", "gw2", "gw1"
+    )
 
 
 def test_a_listed_or_exempted_file_is_not_compared(pair):
