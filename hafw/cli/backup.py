@@ -17,6 +17,7 @@ import click
 
 from hafw.base.errors import RefusedError, StateError
 from hafw.base.paths import NodePaths
+from hafw.cli.policy.precautions import accept_risks
 from hafw.cli.raft import ask_raft, propose
 from hafw.cli.restart import ask_own_hafwd
 from hafw.cli.scope import Scope, find_scope, require_root, running_gateway, scope_options
@@ -232,7 +233,9 @@ def _describe(saved: Backup) -> None:
     help="Only write the backup's configuration files into this empty directory.",
 )
 @click.option("--force", is_flag=True, help="Replace existing files.")
-@click.option("--yes", is_flag=True, help="Admit the backup's VPN peers without asking.")
+@click.option(
+    "--yes", is_flag=True, help="Agree to the backup's VPN peers, emptied lists and a lockout."
+)
 @handing_options
 @change_options
 def restore(
@@ -309,7 +312,8 @@ def _install(
     for warning in report.warnings:
         say(f"warning: {warning}")
     require_programs(files.cluster, node)
-    check_ssh(files.policy, machine, refuse=not force)
+    check_ssh(files.policy, machine, refuse=not (force or yes))
+    accept_risks(_risks(files), yes=yes, command="restore")
     for line in (f"this machine is {node}", *changes):
         say(line)
     if tokens and node == saved.node:
@@ -321,6 +325,21 @@ def _install(
         for path in install_backup(saved, files, digest):
             say(f"written: {path}")
     return files
+
+
+def _risks(files: NodeFiles) -> list[str]:
+    """Return a risk if the files lock out a login, or empty a list of this machine's policy."""
+    from hafw.config.load import read_cluster
+    from hafw.features.operations.lockout import lockout_here
+    from hafw.policy.sources import Sources
+    from hafw.policy.store.revisions import running_policy
+    from hafw.revisions.losses import emptied_lists
+
+    config = read_cluster(files.cluster)
+    paths = NodePaths(files.node)
+    texts = {config.policy: files.policy, **(files.named or {})}
+    pack = Sources(Path(config.policy), texts).packed()
+    return emptied_lists(running_policy(paths), pack) + lockout_here(paths, config, config, pack)
 
 
 def _confirm_peers(saved: Backup, *, yes: bool) -> None:

@@ -6,7 +6,6 @@ The revision goes on if hafwctl ends.
 
 from __future__ import annotations
 
-import sys
 import time
 from collections.abc import Callable, Iterable, Mapping
 from os import environ
@@ -19,6 +18,7 @@ import msgspec
 from hafw.base.errors import RefusedError, StateError
 from hafw.base.paths import NodePaths
 from hafw.cli.arrival import wait_for_reports
+from hafw.cli.policy.precautions import accept_risks, is_at_terminal
 from hafw.cli.progress import WaitLine
 from hafw.cli.restart import follow_roll, read_roll
 from hafw.cli.scope import Scope, require_root, running_gateway
@@ -69,11 +69,13 @@ def apply_revision(
 
 
 def change_revision(
-    scope: Scope, verb: Any, *, yes: bool, keep: bool = False, **how: Any
-) -> RevisionResult:
+    scope: Scope, verb: Any, *, yes: bool, accepts_risks: bool = False, keep: bool = False,
+    **how: Any,
+) -> RevisionResult:  # fmt: skip
     """Apply, confirm or roll back a revision, and report on it. Raises HafwError.
 
-    With `keep`, the connections that it refuses go on.
+    `yes` agrees to a restart, and `accepts_risks` to what `hafw.revisions.risks` finds. With
+    `keep`, the connections that the revision refuses go on.
     """
     require_root()
     paths = running_gateway(scope)
@@ -91,11 +93,15 @@ def change_revision(
         give_result(readmitted=list(result.readmitted))
     if result.restart:
         click.echo(f"To be restarted, one at a time: {', '.join(result.restart)}", err=True)
+    accept_risks(result.risks, yes=accepts_risks, command=f"config {verb}")
     if result.changed and not (result.decided or now.dry_run):
         # A script may overwrite edits, because each gateway keeps a copy.
-        is_at_terminal = sys.stdin and sys.stdin.isatty() and sys.stderr.isatty() and not now.json
-        confirm("Apply?", yes=not (result.restart or result.readmitted or is_at_terminal))
-        result = _request(paths, msgspec.structs.replace(request, may_restart=True), keep=keep)
+        must_ask = result.restart or result.readmitted or (result.replaced and is_at_terminal())
+        confirm("Apply?", yes=yes or not must_ask)
+        request = msgspec.structs.replace(request, may_restart=True, accepted=result.risks)
+        result = _request(paths, request, keep=keep)
+        if not result.decided and (unknown := sorted(set(result.risks) - set(request.accepted))):
+            raise RefusedError("\n".join(unknown) + " (nothing was changed; try again)")
     now.note(result.changed)
     give_result(
         revision=result.head.in_force, confirm_left_s=None, changes=result.changes,

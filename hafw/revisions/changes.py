@@ -6,7 +6,7 @@ gateway that leads a change may die at any step, and holds no lock that would ha
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from msgspec.structs import replace
@@ -79,41 +79,12 @@ class RevisionChange:
     flows: FlowOptions = DEFAULT_FLOW_OPTIONS
     node: str = ""
     """The gateway that leads the change."""
+    lost: set[str] = field(default_factory=set)
+    """The head's files that no gateway has. A new revision cannot go back to them."""
     _raft_step: int = 0
     """The step that is proposed. Concurrent changes propose the same, so that only one wins."""
     _base: Decision = field(default_factory=Decision)
     """The head that this change continues."""
-
-    async def apply(
-        self,
-        wanted: Revision,
-        own: Revision | None,
-        check_base: Callable[[Decision], Awaitable[None]] | None = None,
-        admit: Callable[[dict[str, CompileSummary]], Awaitable[None]] | None = None,
-    ) -> dict[str, CompileSummary]:
-        """Test a new revision on all gateways, agree on it, and wait until they have loaded it.
-
-        `own` is a policy that is in force on this gateway alone; it becomes the rollback target.
-        `check_base` is given the newest head that any gateway knows, and raises RefusedError to
-        keep that head. `admit` is given the results of the test, and may raise it too.
-        """
-        head = await self.begin()
-        if check_base:
-            await check_base(head)
-        tried = await self._ask_all(TryPack(wanted.pack))
-        if admit:
-            await admit(tried)
-        history = self.extend(head, replace(wanted, services=head.services), own, tried)
-        if self.dry_run:
-            self.planned = Decision(self._step, self.id, history)
-            return tried
-        decided = await self.decide(history)
-        may_undo = history != head.history and bool(history[-1].back)
-        loaded = await self._wait_until_loaded(decided, may_undo=may_undo)
-        return {
-            name: replace(tried[name], generation=facts.generation)
-            for name, facts in loaded.items()
-        }
 
     async def begin(self) -> Decision:
         """Find the gateways that take part, and return the head that a new revision follows."""
@@ -134,8 +105,12 @@ class RevisionChange:
     ) -> tuple[Revision, ...]:
         """Return the head's history with a tested revision, unless that is in force already."""
         back = own.pack if own else head.pack
+        if back in self.lost:
+            back = ""
         if wanted.confirm_s and not back:
             raise RefusedError(f"no policy is in force here to go back to {UNCHANGED}")
+        if wanted.confirm_s and head.services in self.lost:
+            raise RefusedError(f"no gateway has the services' files to go back to {UNCHANGED}")
         history = head.history if head.step else ()
         # Even the same files must replace a decision that only Raft knows of.
         is_lost = self._raft_step > head.step + 1
@@ -145,6 +120,8 @@ class RevisionChange:
             return history
         number = head.last.number + 1 if head.step else 0
         wanted = replace(wanted, services_back=wanted.services_back or head.services)
+        if wanted.services_back in self.lost:
+            wanted = replace(wanted, services_back=wanted.services)
         changes_more = wanted.cluster_back or wanted.services != head.services
         if own and back != head.pack and (back != wanted.pack or changes_more):
             own = replace(own, services=head.services, services_back=head.services)
@@ -177,7 +154,7 @@ class RevisionChange:
         self.flows = head.flows.joined(self.flows)
         if self.dry_run:
             return self._plan(replace(head, history=history))
-        return await self._wait_until_loaded(await self.decide(history), may_undo=False)
+        return await self.wait_until_loaded(await self.decide(history))
 
     async def undo(self, why: str, *, keep_flows: bool = False) -> dict[str, CompileSummary]:
         """End the trial now, and wait until the previous policy is loaded. This needs no
@@ -191,7 +168,7 @@ class RevisionChange:
         self._present = list(await self.gateway.exchange(self.names))
         if self.dry_run or undone.last.cluster_back:
             return self._plan(undone)
-        return await self._wait_until_loaded(undone, may_undo=False)
+        return await self.wait_until_loaded(undone)
 
     async def acknowledge(self, alias: int | None, author: str) -> bool:
         """End the warning about an overruled revision, and return False if it has ended before.
@@ -249,10 +226,6 @@ class RevisionChange:
         self._base = gateway.head
         return gateway.head
 
-    async def _ask_all(self, request: TryPack | OfferDecision) -> dict[str, CompileSummary]:
-        """Send a request as `ask_present` does, and return the facts of the answers."""
-        return {name: answer.facts for name, answer in (await self.ask_present(request)).items()}
-
     async def ask_present(
         self, request: TryPack | TryRevision | OfferDecision
     ) -> dict[str, PolicyAnswer]:
@@ -275,7 +248,7 @@ class RevisionChange:
         gateway = self.gateway
         machine = self.gateway.machine
         decision = replace(self._base.successor(self._step, self.id, history), flows=self.flows)
-        await self._ask_all(OfferDecision(decision))
+        await self.ask_present(OfferDecision(decision))
         if len(self._present) == 1 and decision.step > self._raft_step:
             await gateway.note(decided_alone=decision.id)
         if self._alone:
@@ -307,12 +280,8 @@ class RevisionChange:
             return head  # The same file, on several gateways at once.
         raise _overtaken(head)
 
-    async def _wait_until_loaded(
-        self, decision: Decision, *, may_undo: bool
-    ) -> dict[str, CompileSummary]:
-        """Wait until the gateways have loaded a decision; with `may_undo`, undo it if one
-        fails.
-        """
+    async def wait_until_loaded(self, decision: Decision) -> dict[str, CompileSummary]:
+        """Wait until the gateways have loaded a decision, such as the end of a trial."""
         gateway = self.gateway
         machine = self.gateway.machine
         until = machine.now() + LOADED_S
@@ -325,9 +294,6 @@ class RevisionChange:
                 raise _overtaken(gateway.head)
             done = {name: answer.facts for name, answer in answers.items() if answer.followed}
             errors = _errors(answers)
-            if errors and may_undo and gateway.head.rank == decision.rank:
-                await self.undo(errors[:300])
-                raise RefusedError(f"{errors} (the previous policy is in force again)")
             if len(done) == len(answers):
                 return done
             if errors or machine.now() >= until:

@@ -44,25 +44,20 @@ def check_base(
     cluster: ClusterFollower, paths: NodePaths, head: Decision, file: Path, *,
     edit: str, in_force: str, force: bool,
 ) -> list[str]:  # fmt: skip
-    """Raise RefusedError if an edit reverts a later change; return warnings if it only may."""
+    """Raise RefusedError if an edit reverts a later change; with `force`, only warn."""
     store = PolicyStore(paths)
     changes = [
         revision for revision in head.history if revision.cluster_back and not revision.undone
     ]
     newest = changes[-1] if changes else None
     what = f"revision {newest.number} by {newest.by}" if newest else "a newer revision"
-
-    def lacks_changes_since(base: str) -> bool:
-        """Return True if the edit lacks any change that leads from `base` to the text in force."""
-        return bool(base) and reverts({MAIN: base}, {MAIN: in_force}, {MAIN: edit})
-
     is_own = file == cluster.file.resolve()
     base = cluster.record.base if is_own else _base_of_copy(store, paths.node, head, file)
     if is_own and base == cluster.record.text and not cluster.lacks(head.cluster_id):
         base = in_force  # The node runs this edit, which it took after the agreed revision.
     if is_own and newest in _applied_from(file, paths.node, head):
         base = in_force  # The record lags behind if the file was edited again during a trial.
-    if lacks_changes_since(base):
+    if base and reverts({MAIN: base}, {MAIN: in_force}, {MAIN: edit}):
         if force:
             return [f"{file} reverts changes of {what}"]
         raise RefusedError(
@@ -71,10 +66,6 @@ def check_base(
             f"your edit, then: hafwctl config show --to {file.parent}. To apply it all the same: "
             "--force"
         )
-    # An old copy may have been saved over the file. That looks like any other edit.
-    elsewhere = newest and not newest.is_rollback and not newest.by.endswith(f"@{paths.node}")
-    if newest and elsewhere and lacks_changes_since(stored_text(store, newest.cluster_back)):
-        return [f"{file} modifies or reverts changes of {what}"]
     return []
 
 

@@ -9,27 +9,26 @@ only asks for the progress.
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 
 import msgspec
 import structlog
 from msgspec.structs import replace
 
 from hafw.base.errors import ConfigError, HafwError, RefusedError, StateError
-from hafw.config.changes import Effect, compare_configs, overall_effect
+from hafw.config.changes import ConfigChange, Effect, compare_configs, overall_effect
 from hafw.config.link_addresses import readdressed_node
 from hafw.config.load import (
     migration_warnings,
     parse_cluster,
-    parse_new_cluster,
-    read_cluster_text,
 )
 from hafw.config.model import ClusterConfig
 from hafw.config.on_role_file import write_access_problem
-from hafw.policy.store.decisions import ALIASES, Decision, PolicyAnswer, Revision, TryRevision
+from hafw.policy.store.decisions import ClusterState, Decision, PolicyAnswer, TryPack, TryRevision
 from hafw.revisions.changes import (
     GATHER_S,
     LOADED_S,
@@ -39,14 +38,15 @@ from hafw.revisions.changes import (
     join_errors,
 )
 from hafw.revisions.cluster_follower import ClusterFollower
-from hafw.revisions.edits import check_base, is_applied_again
+from hafw.revisions.drafts import Draft, DraftReader
 from hafw.revisions.exchange import ROUND_S
 from hafw.revisions.manager import RevisionManager
 from hafw.revisions.merge import OverruledMerge
-from hafw.revisions.operations import RevisionOperations, check_policy_base
+from hafw.revisions.operations import RevisionOperations
 from hafw.revisions.readdress import absence_warnings, why_not_spared
 from hafw.revisions.result import NodeProgress, RevisionResult
-from hafw.revisions.service_plan import ServicePlan, ServicePlanner, require_undoable
+from hafw.revisions.risks import RiskFinder
+from hafw.revisions.service_plan import ServicePlanner, require_undoable
 from hafw.revisions.service_review import review_services
 from hafw.revisions.witness import WitnessAnswer, WitnessClient
 from hafw.runtime.clients.api import ConfigRequest
@@ -92,15 +92,6 @@ class Restarts(Protocol):
         """Check and begin a rolling restart, once for each `key`. Raises HafwError."""
 
 
-class _Candidate(NamedTuple):
-    """The policy, cluster.yaml and service files that an operator wants as the next revision."""
-
-    revision: Revision
-    text: str
-    config: ClusterConfig
-    services: ServicePlan
-
-
 class RevisionLeader(Reconciler):
     """The component that leads the revisions that are typed on this gateway."""
 
@@ -127,6 +118,8 @@ class RevisionLeader(Reconciler):
         self._witnesses = [name for name in peers.config.nodes if name not in peers.names]
         self._client = WitnessClient(cluster, peers.channel)
         self._services = ServicePlanner(manager, peers)
+        self._drafts = DraftReader(manager, peers, operations, cluster, self._services)
+        self._risks = RiskFinder(manager, peers, operations.policy)
         self._merge = OverruledMerge(manager, peers, operations, self._services, log)
         self._last_sign = dict.fromkeys(peers.config.nodes, manager.now())
         self._watched = ""
@@ -174,214 +167,172 @@ class RevisionLeader(Reconciler):
         self._cluster.update_file()
         head = self._gateway.ledger.decision_with(number)
         if not (head.step or number):
-            return {"number": 0, "text": await self._text_of(head, None), "pack": ""}
+            return {"number": 0, "text": await self._drafts.text_of(head, None), "pack": ""}
         if number is None:
             await self._manager.fetch(head.pack)
-            text = await self._text_of(head, None)
+            text = await self._drafts.text_of(head, None)
             return {"number": head.in_force, "text": text, "pack": head.pack}
         pack = head.numbered(number).pack
         await self._manager.fetch(pack)
-        return {"number": number, "text": await self._text_of(head, number), "pack": pack}
+        return {"number": number, "text": await self._drafts.text_of(head, number), "pack": pack}
 
     async def _change(self, request: ConfigRequest) -> RevisionResult:
         """Apply, confirm or roll back a revision, up to the decision."""
         change = self._operations.begin(request)
         if not self._peers.channel.has_keys:
             raise RefusedError(f"sync.key or raft.key is missing {UNCHANGED}")
-        if request.is_policy:
-            return await self._operations.apply_policy(change, request)
-        if not self._operations.ends_trial(request):
-            return await self._revise(change, request)
+        if self._operations.ends_trial(request):
+            return await self._end_trial(change, request)
+        return await self._revise(change, request)
+
+    async def _end_trial(self, change: RevisionChange, request: ConfigRequest) -> RevisionResult:
+        """Confirm or undo the trial, unless that has a risk which the operator does not know."""
+        risks = await self._risks.of_trial_end(change, confirms=request.verb == "confirm")
+        if not (request.dry_run or set(risks).issubset(request.accepted)):
+            return RevisionResult(self._gateway.head, changed=True, risks=tuple(risks))
         warnings: list[str] = []
         done = await self._operations.end_trial(change, request, warnings)
         names = [*done, *(name for name in self._witnesses if name not in request.without)]
         return RevisionResult(
             change.planned or self._gateway.head, changed=True, decided=not request.dry_run,
             nodes=dict.fromkeys(names, NodeProgress("taking")), warnings=warnings,
+            risks=tuple(risks),
         )  # fmt: skip
 
     async def _revise(self, change: RevisionChange, request: ConfigRequest) -> RevisionResult:
-        """Have all nodes check a new revision, and then decide on it if that is wanted."""
-        manager = self._manager
-        warnings = list[str]()
+        """Have the nodes check a new revision, and then decide on it if that is wanted.
+
+        Every apply and every rollback goes this way.
+        """
         head = await change.begin()
-        agreed = await self._text_of(head, None)
-        in_force = await self._shared_edit(head, agreed) or agreed
-        if request.verb == "rollback":
-            wanted = await self._earlier(head, request.number, agreed)
-        else:
-            wanted = await self._edited(head, request, in_force, warnings)
-        if wanted.text == in_force != agreed and _is_live(in_force, agreed):
-            in_force = agreed  # The shared edit is itself the change.
-        old = await asyncio.to_thread(parse_cluster, Path("cluster.yaml"), in_force)
-        changes = compare_configs(old, wanted.config)
+        change.lost = await self._drafts.lost_files(head)
+        draft = await self._drafts.read(head, request, change.lost)
+        finding = asyncio.create_task(self._risks.of_draft(change, head, draft, request))
+        try:
+            plan = await self._plan(change, head, draft, request)
+            risks = await finding if plan.changed else []
+        except RefusedError as error:
+            raise RefusedError(_with_directory(str(error), request)) from None
+        finally:
+            finding.cancel()
+        plan = replace(plan, risks=tuple(risks))
+        needs_consent = plan.restart or plan.replaced or plan.readmitted
+        has_consent = request.may_restart or not needs_consent
+        has_consent &= set(risks).issubset(request.accepted)
+        if request.dry_run or not (plan.changed and has_consent):
+            return plan
+        is_new = plan.head.history != head.history  # Otherwise there is nothing to undo.
+        await self._gateway.note(
+            leads=change.id if is_new else "",
+            led_nodes=tuple(plan.nodes),
+            extends_until=self._manager.now() + LOADED_S,
+        )
+        return replace(plan, head=await change.decide(plan.head.history), decided=True)
+
+    async def _plan(
+        self, change: RevisionChange, head: Decision, draft: Draft, request: ConfigRequest
+    ) -> RevisionResult:
+        """Test a draft on all nodes that it concerns, and return the decision to be made."""
+        is_rollback = request.verb == "rollback"
+        store = self._manager.store
+        changes = await self._cluster_changes(head, draft, request)
+        cluster = store.stage(draft.text.encode()) if draft.replaces else ""
+        if not is_rollback:
+            await self._operations.run_tests(draft.revision.pack, cluster)
+        answers, states = await self._try_draft(change, draft, cluster, request)
+        warnings = list(draft.warnings)
+        edited = [each.path for each in draft.services.changes]
+        warnings += review_services(answers, edited, is_rollback=is_rollback)
+        way_back = await self._services.way_back(head, draft.services.bundle, answers)
+        new = replace(
+            draft.revision,
+            by=self._operations.author(request),
+            comment=request.comment,
+            confirm_s=request.confirm_s,
+            services=draft.services.bundle,
+            services_back=way_back.bundle,
+        )
+        if draft.replaces:
+            warnings += await asyncio.to_thread(migration_warnings, draft.text)
+            warnings += await self._check_new_address(draft.config, states)
+            differs = draft.replaces != draft.text or head.cluster in change.lost
+            if differs or any(state.differs for state in states.values()):
+                back = store.stage(draft.replaces.encode())
+                new = replace(new, cluster=cluster, cluster_back=back, cluster_id=change.id)
+        restart = [name for name, state in states.items() if state.restart]
+        if new.confirm_s:
+            new = replace(new, restart_s=RESTART_S * len(restart))
+        # A rollback may be the way out of a failure.
+        if restart and (new.confirm_s or not is_rollback):
+            await self._check_restart(restart, states, draft.config)
+        tried = {name: answer.facts for name, answer in answers.items()}
+        if not is_rollback:
+            await self._operations.admit(tried, dry_run=request.dry_run)
+        history = change.extend(head, new, draft.own, tried)
+        warnings += dict.fromkeys(text for facts in tried.values() for text in facts.warnings)
+        return RevisionResult(
+            Decision(head.step + 1, change.id, history),
+            changed=change.unchanged != set(tried),
+            changes=[each._asdict() for each in (*changes, *draft.services.changes)],
+            restart=restart,
+            nodes=dict.fromkeys(states, NodeProgress("taking")),
+            warnings=warnings + draft.services.warnings + way_back.warnings,
+            members=[] if draft.replaces else self._peers.names,
+            replaced=[file for answer in answers.values() for file in answer.replaced],
+            readmitted=draft.services.readmitted,
+        )
+
+    async def _cluster_changes(
+        self, head: Decision, draft: Draft, request: ConfigRequest
+    ) -> list[ConfigChange]:
+        """Return how a draft changes cluster.yaml. Raises RefusedError if it cannot do so now."""
+        if not draft.replaces:
+            return []
+        file = draft.revision.cluster_file
+        if file and (problem := write_access_problem(Path(file), draft.config)):
+            raise RefusedError(f"{problem} {UNCHANGED}")
+        old = await asyncio.to_thread(parse_cluster, Path("cluster.yaml"), draft.replaces)
+        changes = compare_configs(old, draft.config)
         if refused := [f"{c.text}: {c.reason}" for c in changes if c.effect is Effect.REFUSED]:
             raise RefusedError("\n".join(refused) + f" {UNCHANGED}")
         if request.confirm_s and self._cluster.lacks(head.cluster_id):
             raise RefusedError(f"{self._node} has not taken the last revision yet {UNCHANGED}")
         if request.verb != "rollback":
-            require_undoable(old, wanted.config, wanted.services)
-        warnings += await asyncio.to_thread(migration_warnings, wanted.text)
-        readdressed = readdressed_node(self._peers.config, wanted.config)
-        pack, back = (manager.store.stage(text.encode()) for text in (wanted.text, in_force))
-        if request.verb != "rollback":
-            await self._operations.run_tests(wanted.revision.pack, pack)
-        new = replace(
-            wanted.revision,
-            by=self._operations.author(request),
-            comment=request.comment,
-            confirm_s=request.confirm_s,
-            services=wanted.services.bundle,
-        )
+            require_undoable(old, draft.config, draft.services)
+        return list(changes)
+
+    async def _try_draft(
+        self, change: RevisionChange, draft: Draft, cluster: str, request: ConfigRequest
+    ) -> tuple[dict[str, PolicyAnswer], dict[str, ClusterState]]:
+        """Return the gateways' answers to a test, and what each node needs for the draft.
+
+        `cluster` names the stored cluster.yaml. A draft without one needs no witness.
+        """
+        pack = draft.revision.pack
+        if not cluster:
+            tested = await change.ask_present(TryPack(pack))
+            return tested, dict.fromkeys(tested, ClusterState())
+        test = TryRevision(pack, cluster, bool(request.confirm_s), draft.services.bundle)
         answers, witnesses = await asyncio.gather(
-            change.ask_present(TryRevision(new.pack, pack, bool(new.confirm_s), new.services)),
-            self._ask_witnesses(wanted, request),
-            return_exceptions=True,
+            change.ask_present(test), self._ask_witnesses(draft, request), return_exceptions=True
         )
         if isinstance(answers, BaseException):
             raise answers
         if isinstance(witnesses, BaseException):
             raise witnesses
-        edited = [each.path for each in wanted.services.changes]
-        warnings += review_services(answers, edited, is_rollback=request.verb == "rollback")
-        way_back = await self._services.way_back(head, new.services, answers)
-        new = replace(new, services_back=way_back.bundle)
         states = {name: answer.cluster for name, answer in answers.items()}
-        states |= {name: answer.cluster for name, answer in witnesses.items()}
-        if readdressed:
-            await self._require_spared(readdressed)
-            if readdressed not in states:
-                warnings += absence_warnings(self._peers.config, wanted.config, readdressed)
-        if in_force != wanted.text or any(state.differs for state in states.values()):
-            new = replace(new, cluster=pack, cluster_back=back, cluster_id=change.id)
-        restart = [name for name, state in states.items() if state.restart]
-        if new.confirm_s:
-            new = replace(new, restart_s=RESTART_S * len(restart))
-        # A rollback may be the way out of a failure.
-        if restart and (request.verb == "apply" or new.confirm_s):
-            await self._check_restart(restart, states, wanted.config)
-        tried = {name: answer.facts for name, answer in answers.items()}
-        if request.verb != "rollback":
-            await self._operations.admit(tried, dry_run=request.dry_run)
-        own = await self._policy_before(head, is_shared_edit=in_force != agreed)
-        history = change.extend(head, new, own, tried)
-        warnings += dict.fromkeys(text for facts in tried.values() for text in facts.warnings)
-        result = RevisionResult(
-            Decision(head.step + 1, change.id, history),
-            changed=change.unchanged != set(tried),
-            changes=[change._asdict() for change in (*changes, *wanted.services.changes)],
-            restart=restart,
-            nodes=dict.fromkeys(states, NodeProgress("taking")),
-            warnings=warnings + wanted.services.warnings + way_back.warnings,
-            replaced=[file for answer in answers.values() for file in answer.replaced],
-            readmitted=wanted.services.readmitted,
-        )
-        needs_consent = (
-            restart or result.replaced or result.readmitted
-        ) and not request.may_restart
-        if request.dry_run or not result.changed or needs_consent:
-            return result
-        is_new = history != head.history  # Otherwise there is nothing to undo.
-        await self._gateway.note(
-            leads=change.id if is_new else "",
-            led_nodes=tuple(states),
-            extends_until=manager.now() + LOADED_S,
-        )
-        decided = await change.decide(history)
-        return replace(result, head=decided, decided=True)
+        return answers, states | {name: answer.cluster for name, answer in witnesses.items()}
 
-    async def _edited(
-        self, head: Decision, request: ConfigRequest, in_force: str, warnings: list[str]
-    ) -> _Candidate:
-        """Read the operator's files, and refuse them if they are based on an older revision."""
-        manager = self._manager
-        file = Path(request.file)
-        try:
-            text = await asyncio.to_thread(read_cluster_text, file)
-            config = await asyncio.to_thread(parse_new_cluster, file, text)
-            if problem := write_access_problem(file, config):
-                raise RefusedError(problem)
-            policy = (file.parent / config.policy).resolve()
-            pack = await self._operations.pack(policy)
-        except (ConfigError, RefusedError, OSError, ValueError, RuntimeError) as error:
-            raise RefusedError(f"{error} {UNCHANGED}") from None
-        file = file.resolve()
-        force = request.force
-        if not force and file != self._cluster.file.resolve():
-            force = await asyncio.to_thread(
-                is_applied_again, self._peers.paths, head, file,
-                edit=text, pack=pack, in_force=in_force,
-            )  # fmt: skip
-        warnings += await asyncio.to_thread(
-            check_base, self._cluster, self._peers.paths, head, file,
-            edit=text, in_force=in_force, force=force,
-        )  # fmt: skip
-        # Without the pack, a policy that is unchanged since its base is not excused.
-        warnings += await check_policy_base(
-            manager, head, str(policy), "", refuse=not force, cluster_file=file
-        )
-        author = self._operations.author(request)
-        services = await self._services.from_disk(head, config, author, force=request.force)
-        return _Candidate(
-            Revision(0, pack, file=str(policy), cluster_file=str(file)), text, config, services
-        )
-
-    async def _earlier(self, head: Decision, number: int | None, unchanged: str) -> _Candidate:
-        """Return the revision with this number, or else what was in force before the last one.
-
-        `unchanged` is its cluster.yaml if no revision has changed that file since.
-        """
-        if number is not None:
-            head = self._gateway.ledger.decision_with(number)
-            pack = head.numbered(number).pack
-            bundle = head.numbered(number).services
-            cluster = head.cluster if number in ALIASES else head.cluster_during(number)
-        else:
-            last = [revision for revision in head.history if not revision.undone][-1:]
-            if not (last and last[0].back):
-                raise RefusedError("there is no earlier revision: hafwctl config history")
-            pack = last[0].back
-            bundle = last[0].services_back
-            cluster = last[0].cluster_back
-        text = await self._manager.cluster_text(cluster) if cluster else unchanged
-        await self._manager.fetch(pack)
-        former = head.revision_of(pack) or head.last
-        config = await asyncio.to_thread(parse_cluster, Path("cluster.yaml"), text)
-        services = await self._services.from_history(self._gateway.head, bundle, number)
-        revision = Revision(0, pack, file=former.file, is_rollback=True)
-        return _Candidate(revision, text, config, services)
-
-    async def _text_of(self, head: Decision, number: int | None) -> str:
-        """Return the cluster.yaml of a revision, or of the agreed one."""
-        name = "" if number is None else head.cluster_during(number)
-        if name := name or head.cluster:
-            return await self._manager.cluster_text(name)
-        return self._cluster.record.agreed or self._cluster.record.text
-
-    async def _shared_edit(self, head: Decision, agreed: str) -> str:
-        """Return a text that all gateways run and that a rollback must keep, or "" (ADR 0003)."""
-        cluster = self._cluster
-        running = cluster.record.text
-        own = self._manager.own
-        if running == agreed or cluster.lacks(head.cluster_id) or own is None:
-            return ""
-        if _is_live(running, agreed):
-            return ""
-        return running if await own.all_gateways_run_alike() else ""
-
-    async def _policy_before(self, head: Decision, *, is_shared_edit: bool) -> Revision | None:
-        """Return the policy to which a new revision goes back, if the history lacks it."""
-        own = await self._manager.local_revision()
-        if own is None or is_shared_edit:
-            return own
-        if head.step:
-            return None
-        if first := self._cluster.record.agreed_policy:
-            return replace(own, pack=self._manager.store.stage(first), hash="", rules=0)
-        return own
+    async def _check_new_address(self, new: ClusterConfig, present: Collection[str]) -> list[str]:
+        """Return the warnings about a node that changes its link address. Raises RefusedError."""
+        name = readdressed_node(self._peers.config, new)
+        if not name:
+            return []
+        await self._require_spared(name)
+        return [] if name in present else absence_warnings(self._peers.config, new, name)
 
     async def _ask_witnesses(
-        self, wanted: _Candidate, request: ConfigRequest
+        self, draft: Draft, request: ConfigRequest
     ) -> dict[str, WitnessAnswer]:
         """Have each witness that runs check its part. Raises RefusedError unless all succeed."""
         manager = self._manager
@@ -390,7 +341,7 @@ class RevisionLeader(Reconciler):
         for name in (name for name in self._witnesses if name not in request.without):
             while True:
                 on_trial = bool(request.confirm_s)
-                if answer := await self._client.check(name, wanted.text, on_trial=on_trial):
+                if answer := await self._client.check(name, draft.text, on_trial=on_trial):
                     answers[name] = answer
                 if answer or name not in manager.heard():
                     break
@@ -556,7 +507,7 @@ class RevisionLeader(Reconciler):
         with suppress(StateError, ConfigError):
             if await self._merge.is_due() and not (self._leads or self._busy.locked()):
                 async with self._busy, self._cluster.answering():
-                    await self._merge.advance(await self._text_of(self._gateway.head, None))
+                    await self._merge.advance(await self._drafts.text_of(self._gateway.head, None))
 
     async def _watch(self) -> None:
         """Ask the nodes once, and undo the revision, restart them or finish, if it is time."""
@@ -603,7 +554,7 @@ class RevisionLeader(Reconciler):
         roll = self._restarts.roll
         if roll and roll.key == head.rank:
             return
-        text = await self._text_of(head, None)
+        text = await self._drafts.text_of(head, None)
         new = await asyncio.to_thread(parse_cluster, Path("cluster.yaml"), text)
         await self._restarts.start(names, why=f"revision {head.in_force}", key=head.rank, new=new)
 
@@ -645,11 +596,12 @@ class RevisionLeader(Reconciler):
         return {}
 
 
-def _is_live(old_text: str, new_text: str) -> bool:
-    """Return True if running nodes can change from one cluster.yaml to the other."""
-    old = parse_cluster(Path("cluster.yaml"), old_text)
-    new = parse_cluster(Path("cluster.yaml"), new_text)
-    return overall_effect(compare_configs(old, new)) is Effect.LIVE
+def _with_directory(error: str, request: ConfigRequest) -> str:
+    """Return an error with the whole path of an applied policy, which its pack does not have."""
+    if not request.is_policy:
+        return error
+    packed_name = rf"(?<!\S){re.escape(Path(request.file).name)}(?=:)"
+    return re.sub(packed_name, lambda _: request.file, error)
 
 
 def _is_reversible(old_text: str, new_text: str) -> bool:

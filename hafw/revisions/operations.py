@@ -1,28 +1,24 @@
-"""The steps of a revision that involve only gateways. Shell.
+"""The steps that all changes of the revision share, on the gateway that leads them. Shell.
 
-hafwd does the work, so that it is completed even if hafwctl or its ssh session ends. A revision of
-the policy alone needs no witness, and replaces no hafwd. Each function raises HafwError to refuse.
+hafwd does the work, so that it is completed even if hafwctl or its ssh session ends. Each function
+raises HafwError to refuse.
 """
 
 from __future__ import annotations
 
 import asyncio
-import re
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import suppress
-from functools import partial
 from pathlib import Path
 from uuid import uuid4
 
-from hafw.base.errors import RefusedError, StateError
+from hafw.base.errors import RefusedError
 from hafw.kernel.clock import system_ms
 from hafw.policy.loader.load_record import read_loaded
-from hafw.policy.store.decisions import CompileSummary, Decision, Revision
+from hafw.policy.store.decisions import CompileSummary
 from hafw.policy.store.pending_flows import take_options
 from hafw.revisions.changes import UNCHANGED, RevisionChange
 from hafw.revisions.manager import RevisionManager
 from hafw.revisions.policy.manager import PolicyManager
-from hafw.revisions.result import NodeProgress, RevisionResult
 from hafw.runtime.clients.api import ConfigRequest
 from hafw.runtime.peers import GatewayPeers
 
@@ -43,7 +39,7 @@ class RevisionOperations:
         self._manager = manager
         self._gateway = manager.gateway
         self._peers = peers
-        self._policy = policy
+        self.policy = policy
         self._fetch_list = fetch_list
 
     def begin(self, request: ConfigRequest) -> RevisionChange:
@@ -92,15 +88,13 @@ class RevisionOperations:
 
     async def pack(self, file: Path) -> str:
         """Store a policy with all files that it names, and return the pack's name."""
-        return await self._policy.pack(file)
+        return await self.policy.pack(file)
 
     async def run_tests(self, pack: str, cluster: str | None = None) -> None:
         """Run the tests of a stored policy, with a stored cluster.yaml or the running one."""
         store = self._manager.store
         try:
-            await self._policy.run_tests(
-                store.path(pack), store.path(cluster) if cluster else None
-            )
+            await self.policy.run_tests(store.path(pack), store.path(cluster) if cluster else None)
         except RefusedError as error:
             raise RefusedError(f"{error} {UNCHANGED}") from None
 
@@ -115,67 +109,3 @@ class RevisionOperations:
                 await self._fetch_list(name, dry_run)
         except RefusedError as error:
             raise RefusedError(f"{error} {UNCHANGED}") from None
-
-    async def apply_policy(self, change: RevisionChange, request: ConfigRequest) -> RevisionResult:
-        """Make a revision that changes only the policy, and wait until the gateways have it."""
-        manager = self._manager
-        file = request.file
-        warnings: list[str] = []
-
-        async def check_base(newest: Decision) -> None:
-            """Refuse, or warn, if the file would revert changes of a newer revision."""
-            refuse = not request.force
-            warnings.extend(await check_policy_base(manager, newest, file, pack, refuse=refuse))
-
-        try:
-            pack = await self.pack(Path(file))
-        except RefusedError as error:
-            raise RefusedError(f"{error} {UNCHANGED}") from None
-        author = self.author(request)
-        wanted = Revision(
-            0, pack, file=file, by=author, confirm_s=request.confirm_s, comment=request.comment
-        )
-        admit = partial(self.admit, dry_run=request.dry_run)
-        try:
-            await self.run_tests(pack)
-            done = await change.apply(wanted, await manager.local_revision(), check_base, admit)
-        except RefusedError as error:
-            # Errors name a packed file without its directory.
-            inner = rf"(?<!\S){re.escape(Path(file).name)}(?=:)"
-            raise RefusedError(re.sub(inner, lambda _: file, str(error))) from None
-        warnings += dict.fromkeys(text for facts in done.values() for text in facts.warnings)
-        return RevisionResult(
-            change.planned or self._gateway.head,
-            changed=change.unchanged != set(done),
-            decided=not request.dry_run,
-            nodes=dict.fromkeys(done, NodeProgress("taken")),
-            warnings=warnings,
-            members=self._peers.names,
-        )
-
-
-async def check_policy_base(
-    manager: RevisionManager, head: Decision, file: str, pack: str, *,
-    refuse: bool, cluster_file: Path | None = None,
-) -> list[str]:  # fmt: skip
-    """Return a warning if a policy file would revert changes of a newer revision.
-
-    With `refuse`, raise RefusedError instead if the file is known to be based on an older one.
-    `cluster_file` is given if the policy is part of a revision, which may be outdated as a whole.
-    """
-    with suppress(StateError):
-        if head.step:
-            await manager.fetch(head.pack)
-    found = await asyncio.to_thread(manager.files.reverted, Path(file), head, pack)
-    if found is None:
-        return []
-    changes = f"changes of revision {found.revision.number} by {found.revision.by}"
-    if found.refuse and refuse:
-        given = cluster_file or Path(file)
-        raise RefusedError(
-            f"{file} is based on an older revision and would revert {changes} {UNCHANGED}. "
-            f"To compare: hafwctl config diff {given}. To get the current files, save your "
-            f"edit, then: hafwctl config show --to {given.parent}. To apply it all the "
-            "same: --force"
-        )
-    return [f"{file} reverts {changes}"]

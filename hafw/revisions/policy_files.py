@@ -155,11 +155,6 @@ class PolicyFiles:
             first = head.history[0]
             base = BaseRevision(0, first.pack if first.number == 0 else "")
         if base is None or base.pack == head.pack:
-            # An old copy may have been saved over the file. That looks like any other edit.
-            elsewhere = _origin(current)[0] != self._paths.node and not current.is_rollback
-            before = self._texts(current.back) if elsewhere else None
-            if before and in_force and reverts(before, in_force, edit):
-                return Reverted(current, refuse=False)
             return None
         before = self._texts(base.pack)
         if edit == in_force or (before and in_force and not reverts(before, in_force, edit)):

@@ -39,3 +39,5 @@ class RevisionResult(msgspec.Struct, frozen=True):
     replaced: list[ReplacedFile] = []
     readmitted: tuple[str, ...] = ()
     """The VPN peers that a rollback lets in again."""
+    risks: tuple[str, ...] = ()
+    """What the operator must agree to: a lockout, an emptied list or a colleague's lost lines."""

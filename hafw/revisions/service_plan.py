@@ -31,7 +31,6 @@ from hafw.features.services.returning_peers import returning_peers
 from hafw.policy.store.decisions import Decision, PolicyAnswer, Revision
 from hafw.revisions.changes import UNCHANGED
 from hafw.revisions.manager import RevisionManager
-from hafw.revisions.policy_files import reverts
 from hafw.runtime.peers import GatewayPeers
 
 
@@ -79,8 +78,7 @@ class ServicePlanner:
             if new.files[path] is None:
                 plan.warnings.append(f"{path} does not exist here, so no gateway will have it")
         plan.warnings.extend(left_out)
-        reverting = await self._reverted(head, old, new)
-        reverting |= await self._outdated(head, old, new, author, force=force)
+        reverting = await self._outdated(head, old, new, author, force=force)
         plan.warnings.extend(reverting.values())
         return plan
 
@@ -188,24 +186,6 @@ class ServicePlanner:
                     )
                 warnings[path] = f"{path} modifies or reverts {changes}"
             later = earlier
-        return warnings
-
-    async def _reverted(
-        self, head: Decision, old: ServiceBundle, new: ServiceBundle
-    ) -> dict[str, str]:
-        """Warn of each file that lacks any of the last change, if another gateway made that."""
-        changes = _lasting_changes(head)
-        if not changes or changes[-1].is_rollback or changes[-1].by.endswith(f"@{self._node}"):
-            return {}
-        newest = changes[-1]
-        base = await self._read_if_stored(newest.services_back)
-        versions = [contents_of(bundle.files) for bundle in (base, old, new)]
-        warnings = {}
-        for path in changed_paths(old.files, new.files):
-            texts = [{"": version.get(path, b"").decode("latin-1")} for version in versions]
-            if path in base.files and await asyncio.to_thread(reverts, *texts):
-                what = f"revision {newest.number} by {newest.by}"
-                warnings[path] = f"{path} modifies or reverts changes of {what}"
         return warnings
 
     async def read(self, name: str) -> ServiceBundle:

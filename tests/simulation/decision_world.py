@@ -11,7 +11,13 @@ import types
 from collections import Counter
 
 from hafw.base.errors import HafwError, RefusedError, StateError
-from hafw.policy.store.decisions import CompileSummary, PolicyAnswer, PolicyLedger, Revision
+from hafw.policy.store.decisions import (
+    CompileSummary,
+    PolicyAnswer,
+    PolicyLedger,
+    Revision,
+    TryPack,
+)
 from hafw.revisions.changes import RevisionChange
 from hafw.revisions.follower import RevisionFollower
 
@@ -207,13 +213,27 @@ class World:
         id_ = f"{self.rng.getrandbits(32):08x}"
         return RevisionChange(node.gateway, list(self.nodes), id_, 1e6 + self.now, self.two_node)
 
+    async def apply(self, node, wanted, own):
+        """Take the steps of `RevisionLeader`, which needs an event loop."""
+        change = self.change(node)
+        head = await change.begin()
+        answers = await change.ask_present(TryPack(wanted.pack))
+        tried = {name: answer.facts for name, answer in answers.items()}
+        decided = await change.decide(change.extend(head, wanted, own, tried))
+        try:
+            return await change.wait_until_loaded(decided)
+        except StateError:
+            if node.gateway.head.rank == decided.rank:
+                await change.undo("a gateway has failed")
+            raise
+
     async def operate(self, node, pack, trial, confirms):
         node.memory.add(pack)
         own = None if node.gateway.head.step else Revision(0, FIRST)
         if trial:
             self.unconfirmed.add(pack)
         try:
-            done = await self.change(node).apply(Revision(0, pack, confirm_s=trial), own)
+            done = await self.apply(node, Revision(0, pack, confirm_s=trial), own)
         except HafwError as error:
             self.seen["refused"] += 1
             if "nothing was changed" in str(error):

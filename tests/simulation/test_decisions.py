@@ -56,8 +56,8 @@ def takes_a_boot_for_a_restart(self, machine, ledger, *, booted, start=RevisionF
     start(self, machine, ledger, booted=False)
 
 
-async def does_not_wait(self, decision, *, may_undo):
-    return await self._ask_all(OfferDecision(decision))
+async def does_not_wait(self, decision):
+    return await self.ask_present(OfferDecision(decision))
 
 
 MISTAKES = {
@@ -83,7 +83,7 @@ MISTAKES = {
         takes_a_boot_for_a_restart,
         "trial",
     ),
-    "success is told early": (RevisionChange, "_wait_until_loaded", does_not_wait, "told"),
+    "success is told early": (RevisionChange, "wait_until_loaded", does_not_wait, "told"),
 }
 
 

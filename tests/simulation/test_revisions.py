@@ -75,6 +75,72 @@ def rolled(world):
     return {BEFORE, (SLOWER, "# other\n")}
 
 
+EDITED = (OLD, f"{OLD_POLICY}# An edit.\n")
+
+
+def policy_alone(world, **how):
+    world.gw1.edit(*EDITED)
+    world.apply_policy(world.gw1, **how)
+    world.run(2 * SETTLED_S)
+    return {BEFORE, EDITED}
+
+
+def unconfirmed_policy(world):
+    policy_alone(world, confirm_s=8.0)
+    return {BEFORE}
+
+
+def failing_policy(world):
+    world.gw2.cannot_load = EDITED[1]
+    policy_alone(world)
+    return {BEFORE}
+
+
+def failing_revision(world):
+    world.gw2.cannot_load = NEW_POLICY
+    live(world)
+    world.run(SETTLED_S)
+    return {BEFORE}
+
+
+def before_the_kill(world, action):
+    kill_at, world.kill_at = world.kill_at, None
+    action()
+    world.steps, world.kill_at = 0, kill_at
+
+
+def rollback(world):
+    before_the_kill(world, lambda: live(world))
+    world.config(world.gw1, "rollback")
+    world.run(SETTLED_S)
+    return {BEFORE, AFTER}
+
+
+def ended_trial(world):
+    before_the_kill(world, lambda: apply(world, world.gw1, *AFTER, confirm_s=25.0))
+    world.config(world.gw1, "rollback")
+    world.run(3 * SETTLED_S)
+    return {BEFORE}
+
+
+def replaced_local_policy(world):
+    def load_locally():
+        world.gw2.edit(policy="# Only here.\n")
+        store_locally(world.gw2.paths, world.gw2.file, is_live=True)
+        world.gw2.edit(*BEFORE)
+        world.gw2.replace(daemons=False)
+        world.run(5)
+        assert world.gw2.kernel[0] == "# Only here.\n"
+
+    before_the_kill(world, load_locally)
+    with suppress(RefusedError):
+        policy_alone(world)
+    world.run(5)
+    if head(world).last.file != str(world.gw1.policy_file):  # The kill came before the decision.
+        policy_alone(world)
+    return {EDITED}
+
+
 def witness_texts(text):
     """Return what a witness's file may be. It has begun with `OLD`, as a copy made by hand."""
     return {for_witness(text), text} if text == OLD else {for_witness(text)}
@@ -130,6 +196,33 @@ def test_a_kill_at_any_step_leaves_one_revision(tmp_path, monkeypatch, scenario,
     seen = kill_at_each_step(tmp_path, monkeypatch, scenario, power=power, first=first)
     assert min(seen[name] for name in ("gw1", "gw2", "wit", BEFORE)) > 0
     assert len(seen) == (4 if scenario is unconfirmed else 5)
+
+
+@pytest.mark.parametrize(
+    ("scenario", "power", "outcomes"),
+    [
+        (failing_policy, False, {BEFORE}),
+        long(failing_policy, True, {BEFORE}),
+        *(
+            long(scenario, power, outcomes)
+            for scenario, outcomes in (
+                (policy_alone, {BEFORE, EDITED}),
+                (unconfirmed_policy, {BEFORE}),
+                (failing_revision, {BEFORE}),
+                (rollback, {BEFORE, AFTER}),
+                (ended_trial, {BEFORE}),
+                (replaced_local_policy, {EDITED}),
+            )
+            for power in (False, True)
+        ),
+    ],
+    ids=lambda value: "" if isinstance(value, set) else None,
+)
+def test_a_kill_in_any_kind_of_change_leaves_one_revision(
+    tmp_path, monkeypatch, scenario, power, outcomes
+):
+    seen = kill_at_each_step(tmp_path, monkeypatch, scenario, power=power, first=False)
+    assert seen.keys() - {"wit"} == {"gw1", "gw2", *outcomes}
 
 
 def test_a_start_from_the_edited_file_is_caught(tmp_path, monkeypatch):
@@ -391,18 +484,6 @@ def test_another_gateway_ends_a_trial_as_a_whole(world, verb, wanted):
     assert world.config(world.gw2, verb)
     world.run(SETTLED_S)
     assert world.in_force() == files(world.gw2) == wanted
-
-
-def test_an_earlier_release_that_undoes_a_trial_loses_no_field(world):
-    apply(world, world.gw1, *AFTER, confirm_s=600.0)
-    undone = head(world).undo("not confirmed")
-    replace = revision_world.msgspec.structs.replace
-    bare = [replace(one, cluster="", cluster_id="", cluster_back="") for one in undone.history]
-    world._finish(
-        world.gw1, world.gw1.process.manager.gateway.learn(replace(undone, history=bare))
-    )
-    world.run(SETTLED_S)
-    assert world.in_force() == BEFORE
 
 
 # ---- beside a policy file and edits by hand ----------------------------------------------------

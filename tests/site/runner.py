@@ -439,6 +439,7 @@ class Site:
         if arguments[:2] in (("config", "apply"), ("config", "rollback")):
             # A gateway that is still heard may be forwarding, so only the operator may skip it.
             arguments += tuple(f"--without={name}" for name in self._deaf_gateways)
+            arguments += ("--yes",)  # A step may well undo what another gateway has applied.
         machine = self._machines[node]
         done = machine.run(machine.programs / "hafwctl", *arguments, check=False)
         if check and done.returncode:

@@ -121,6 +121,8 @@ class _Policy(PolicyManager):
         process = _process.get()
         node = process.node
         await asyncio.sleep(0.3)
+        if not file.exists():
+            return WorkerResult(b"", f"{file} cannot be read")
         sources = Sources(file)
         text = sources.text(sources.policy)
         given = [Path(one[9:]).read_text() for one in options if one.startswith("--config=")]
@@ -425,7 +427,8 @@ class World:
             (f"{store}.files.write_atomically {revision}.policy_files.write_atomically", write),
             (f"{node}.manager.write_atomically", write),
             (f"{revision}.cluster_follower.parse_cluster", parse),
-            (f"{revision}.leader.parse_cluster", parse),
+            (f"{revision}.leader.parse_cluster {revision}.drafts.parse_cluster", parse),
+            (f"{revision}.risks.ssh_logins", lambda _: []),
         ):  # fmt: skip
             for target in targets.split():
                 monkeypatch.setattr(target, value)
@@ -469,13 +472,23 @@ class World:
         self.loop.run_until_complete(asyncio.wait([task]))
         return None if task.cancelled() else task.result()
 
-    def config(self, node, verb, **how):
+    def config(self, node, verb, *, accepts_risks=True, **how):
+        """Send a request as `hafwctl config VERB --yes` does, but do not wait for the nodes."""
         how = {"file": str(node.file), "may_restart": True} | how
         result = self._finish(node, node.process.leader.handle(ConfigRequest(verb, **how)))
-        return result and msgspec.convert(result, RevisionResult)
+        result = result and msgspec.convert(result, RevisionResult)
+        if result and result.risks and accepts_risks and not how.get("dry_run"):
+            return self.config(node, verb, accepts_risks=False, accepted=result.risks, **how)
+        return result
 
     def apply_policy(self, node, **how):
-        return self.config(node, "apply", file=str(node.policy_file), is_policy=True, **how)
+        """Apply a policy file, and wait as hafwctl does."""
+        result = self.config(node, "apply", file=str(node.policy_file), is_policy=True, **how)
+        progress = result and result.decided
+        while progress:
+            progress = node.process and self.config(node, "progress")
+            progress = progress and progress.leading
+        return result
 
     def in_force(self):
         """Return the one cluster.yaml and policy that all nodes run, or fail."""

@@ -152,7 +152,7 @@ def a_revision_changes_the_secret_and_the_interface(site):
     change_secret = f"sed -i s/SHARED-SECRET/ANOTHER-SECRET/ {SWANCTL}"
     site.hosts["server"].run(f"{change_secret}; swanctl --load-creds")
     site.backup.run(f"{change_secret}; sed -i 's/mtu 1400/mtu 1380/' {INTERFACE_UNIT}")
-    site.backup.run("hafwctl config apply")
+    site.backup.run("hafwctl config apply --yes")
     site.active.run("ip link show xfrm0 | grep 'mtu 1380'")
     goes_on(site, "a revision")
 

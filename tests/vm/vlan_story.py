@@ -182,7 +182,7 @@ def one_apply_on_the_backup_adds_it(site, cluster):
     write(site.backup, POLICY_FILE, as_yaml(policy))
     write(site.backup, DNSMASQ_FILE, DNSMASQ + page[DNSMASQ_FILE])
     with undisturbed(site):
-        say(site.backup.run("hafwctl config apply"))
+        say(site.backup.run("hafwctl config apply --yes"))
         address = lease()
         assert address.startswith("10.0.2.1")
         connect(site, "the guest", "guest")

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from hafw.base.paths import NodePaths
 from hafw.cli.policy.common import local_gateway, warn
 from hafw.cli.policy.connections import (
     check_flow_options,
@@ -18,25 +17,19 @@ from hafw.cli.policy.connections import (
     keep_option,
     previewing,
 )
-from hafw.cli.policy.precautions import (
-    ask_after_warning,
-    trial_option,
-    warn_of_lockout,
-    warn_of_second_rollback,
-)
+from hafw.cli.policy.precautions import ask_about_second_rollback, trial_option
 from hafw.cli.revision import (
     acknowledge_revision,
     apply_revision,
     change_revision,
 )
-from hafw.cli.scope import Scope, find_scope, require_root, scope_options
+from hafw.cli.scope import find_scope, scope_options
 from hafw.cli.show.outcome import (
     change_options,
     json_option,
     only_reading,
 )
 from hafw.cli.show.render import format_option, render
-from hafw.cli.traffic.lockout import ssh_logins
 from hafw.policy.store.files import PolicyStore
 
 if TYPE_CHECKING:
@@ -54,7 +47,17 @@ _local = click.option(
     is_flag=True,
     help="Change only this node, until the next revision. Works without hafwd or a majority.",
 )
-_yes = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+_yes = click.option(
+    "--yes",
+    is_flag=True,
+    help="Agree to restarts, to a lockout, to emptied lists and to the loss of others' changes.",
+)
+_base = click.option(
+    "--base",
+    type=click.IntRange(0, 1 << 32),
+    metavar="REVISION",
+    help="Refuse the change unless this revision is in force.",
+)
 _without = click.option(
     "--without",
     multiple=True,
@@ -121,6 +124,7 @@ def diff(
 @config.command()
 @click.argument("path", required=False, type=click.Path(exists=True, path_type=Path))
 @_force
+@_base
 @_local
 @flow_options
 @_revision_options
@@ -138,17 +142,13 @@ def apply(
 
     Each node updates its own copies of the files, unless someone has edited those copies. The
     command refuses files that are based on an older revision and would undo newer changes. It
-    warns before it locks an ssh client out, and then asks at a terminal.
+    asks before it locks an ssh client out, empties a list or drops a colleague's lines. Without a
+    terminal, each of these needs --yes.
     """
     scope = find_scope(node, config_file)
     check_flow_options(flush=how["flush"], keep=how["keep"], confirm_s=how["confirm_s"])
     if local:
         _refuse_cluster_options(how)
-    if not how["confirm_s"] and _has_logins(scope):
-        from hafw.cli.policy.revision_files import files_lock_out
-
-        if files_lock_out(scope, path or scope.config_file):
-            ask_after_warning(yes=how["yes"])
     flush = how.pop("flush")
 
     def read_new() -> StoredRevision:
@@ -161,9 +161,10 @@ def apply(
         if local:
             from hafw.cli.policy.local_revision import apply_locally
 
-            apply_locally(scope, path, keep=how["keep"])
+            apply_locally(scope, path, keep=how["keep"], yes=how["yes"], force=how["force"])
         else:
-            finish_revision(scope, apply_revision(scope, path, **how), flush=flush)
+            result = apply_revision(scope, path, accepts_risks=how["yes"], **how)
+            finish_revision(scope, result, flush=flush)
 
 
 @config.command()
@@ -199,11 +200,10 @@ def confirm_(
 
     check_flow_options(flush=flush, keep=how["keep"])
     scope = find_scope(node, config_file)
-    if _has_logins(scope) and warn_of_lockout(scope):
-        ask_after_warning(yes=yes)
     keep = how["keep"]
     with previewing(scope, lambda: read_revision(local_gateway(scope)), confirm_s=None, keep=keep):
-        finish_revision(scope, change_revision(scope, "confirm", yes=True, **how), flush=flush)
+        result = change_revision(scope, "confirm", yes=True, accepts_risks=yes, **how)
+        finish_revision(scope, result, flush=flush)
 
 
 @config.command()
@@ -224,7 +224,7 @@ def rollback(
         roll_back_locally,
         why_rollback_is_local,
     )
-    from hafw.cli.policy.revision_files import own_gateway, rollback_locks_out
+    from hafw.cli.policy.revision_files import own_gateway
     from hafw.policy.store.cluster_text import stored_head
     from hafw.policy.store.revisions import previous_revision, read_revision
 
@@ -244,11 +244,8 @@ def rollback(
     target = revision
     if target is None and local and has_local_edit(paths):
         target = stored_head(paths).in_force
-    has_warned = target is None and warn_of_second_rollback(paths)
-    if not how["confirm_s"] and _has_logins(scope):
-        has_warned |= rollback_locks_out(scope, target)
-    if has_warned:
-        ask_after_warning(yes=how["yes"])
+    if target is None:
+        ask_about_second_rollback(paths, yes=how["yes"])
     flush = how.pop("flush")
 
     def read_new() -> StoredRevision:
@@ -257,9 +254,11 @@ def rollback(
 
     with previewing(scope, read_new, confirm_s=how["confirm_s"], keep=how["keep"]):
         if local:
-            roll_back_locally(paths, revision, keep=how["keep"])
+            roll_back_locally(paths, revision, keep=how["keep"], yes=how["yes"])
         else:
-            result = change_revision(scope, "rollback", number=revision, **how)
+            result = change_revision(
+                scope, "rollback", number=revision, accepts_risks=how["yes"], **how
+            )
             finish_revision(scope, result, flush=flush)
 
 
@@ -335,6 +334,8 @@ def show(
 
 def _has_cluster_options(how: dict[str, Any]) -> bool:
     """Return True if an option is given that only a change of the whole cluster can have."""
+    if how.get("base") is not None:
+        return True
     return any(value for name, value in how.items() if name not in ("yes", "force", "keep"))
 
 
@@ -342,13 +343,6 @@ def _refuse_cluster_options(how: dict[str, Any]) -> None:
     """Raise a usage error if --local comes with an option that needs the whole cluster."""
     if _has_cluster_options(how):
         raise click.UsageError(
-            "--comment, --confirm, --flush-changed and --without cannot be used with --local"
+            "--base, --comment, --confirm, --flush-changed and --without cannot be used with "
+            "--local"
         )
-
-
-def _has_logins(scope: Scope) -> bool:
-    """Return True if somebody is logged in to a local gateway by ssh."""
-    require_root()
-    return any(
-        paths.sync_key.exists() and ssh_logins(paths) for paths in map(NodePaths, scope.nodes)
-    )

@@ -21,6 +21,7 @@ from hafw.base.process.instance import claim_instance, running_pid
 from hafw.cli.check import policy_errors
 from hafw.cli.policy.common import warn
 from hafw.cli.policy.connections import wait_until_ended
+from hafw.cli.policy.precautions import accept_risks
 from hafw.cli.raft import ask_raft
 from hafw.cli.revision import is_policy_file, print_changes
 from hafw.cli.scope import Scope, require_root
@@ -31,6 +32,7 @@ from hafw.config.model import ClusterConfig
 from hafw.config.on_role_file import write_access_problem
 from hafw.config.running import recorded_config
 from hafw.features.network.interfaces import uses_ipv6
+from hafw.features.operations.lockout import lockout_here
 from hafw.features.operations.sessions import own_sessions, pass_options
 from hafw.kernel.device_list import read_devices
 from hafw.kernel.features import missing_features
@@ -54,6 +56,7 @@ from hafw.policy.store.revisions import (
     store_local_revision,
 )
 from hafw.revisions.changes import GATHER_S, LOADED_S, UNCHANGED
+from hafw.revisions.losses import emptied_lists, lost_lines, skipped_revisions
 from hafw.revisions.switch import (
     new_interface_problems,
     new_kernel_problems,
@@ -106,7 +109,7 @@ def has_local_edit(paths: NodePaths) -> bool:
     return all(own != (revision.text, revision.policy) for revision in known)
 
 
-def apply_locally(scope: Scope, path: Path | None, *, keep: bool = False) -> None:
+def apply_locally(scope: Scope, path: Path | None, *, keep: bool, yes: bool, force: bool) -> None:
     """Put a policy, or a cluster.yaml with its policy, into force on the scope's only node.
 
     Raises HafwError.
@@ -122,7 +125,9 @@ def apply_locally(scope: Scope, path: Path | None, *, keep: bool = False) -> Non
         text, policy = _with_own_cluster(paths, file)
     else:
         text, policy = _read_both(scope, paths, file)
-    _take(paths, StoredRevision(stored_head(paths).in_force, text, policy), keep=keep)
+    wanted = StoredRevision(stored_head(paths).in_force, text, policy)
+    risks = [] if force else _lost_lines(paths, wanted)
+    _take(paths, wanted, risks, keep=keep, yes=yes, verb="apply")
     command = f"hafwctl config apply {path}" if path else "hafwctl config apply"
     click.echo(f"To apply the files on all nodes: {command}", err=True)
 
@@ -167,17 +172,18 @@ def _require_passing_tests(file: Path, config: ClusterConfig) -> None:
             raise RefusedError(f"{refusal} {UNCHANGED}")
 
 
-def roll_back_locally(paths: NodePaths, number: int | None, *, keep: bool = False) -> None:
+def roll_back_locally(paths: NodePaths, number: int | None, *, keep: bool, yes: bool) -> None:
     """Return one gateway to an earlier revision. Raises HafwError."""
     is_down = running_pid(paths, "hafwd") is None
     if number is None and is_down and PolicyStore(paths).ledger().head.on_trial:
-        _end_trial(paths, keep=keep)
+        _end_trial(paths, keep=keep, yes=yes)
         return
     if number is not None or has_local_edit(paths):
         revision = read_revision(paths, number)
     else:
         revision = previous_revision(paths)
-    _take(paths, revision, keep=keep)
+    risks = skipped_revisions(stored_head(paths).history, revision.number, _user())
+    _take(paths, revision, risks, keep=keep, yes=yes, verb="rollback")
     if revision.number != stored_head(paths).in_force:
         click.echo(
             f"When the cluster is back, repeat: hafwctl config rollback {revision.number}",
@@ -185,17 +191,56 @@ def roll_back_locally(paths: NodePaths, number: int | None, *, keep: bool = Fals
         )
 
 
-def _end_trial(paths: NodePaths, *, keep: bool) -> None:
+def _end_trial(paths: NodePaths, *, keep: bool, yes: bool) -> None:
     """Undo the trial in the ledger of a stopped hafwd, which tells the others at its start."""
     store = PolicyStore(paths)
-    user = os.environ.get("SUDO_USER", "root")
+    if store.pack(store.ledger().head.last.back):
+        accept_risks(_risks(paths, _before_trial(paths)), yes=yes, command="config rollback")
     with changing(), claim_instance(paths, "hafwd"):
         ledger = store.ledger()
-        why = f"rolled back by {user}@{paths.node}"
+        why = f"rolled back by {_user()}@{paths.node}"
         head = ledger.head.undo(why, keep_flows=True, flows=FlowOptions(keep, own_sessions(paths)))
         store.write(LEDGER, encode_with_checksum(replace(ledger, head=head)))
     _give_plan(head.in_force, [], [paths.node])
     click.echo("The trial is undone when hafwd starts: systemctl restart hafwd", err=True)
+
+
+def _before_trial(paths: NodePaths) -> StoredRevision:
+    """Return the files that the undo of a trial brings back. Raises HafwError."""
+    return previous_revision(paths) if stored_head(paths).on_trial else read_revision(paths)
+
+
+def _user() -> str:
+    """Return the name of the operator."""
+    return os.environ.get("SUDO_USER", "root")
+
+
+def _lost_lines(paths: NodePaths, wanted: StoredRevision) -> list[str]:
+    """Return the risks for the colleagues' changes that a gateway's local files lack."""
+    if not wanted.policy:
+        return []
+    cluster = wanted.text.encode()
+    unstored = {content_hash(content): content for content in (cluster, wanted.policy)}
+    store = PolicyStore(paths)
+    return lost_lines(
+        lambda name: unstored.get(name) or store.pack(name),
+        stored_head(paths),
+        f"{_user()}@{paths.node}",
+        cluster=content_hash(cluster),
+        pack=content_hash(wanted.policy),
+        services="",
+    )
+
+
+def _risks(paths: NodePaths, wanted: StoredRevision) -> list[str]:
+    """Return the risks for the lists that a revision empties, and for a lockout."""
+    if not wanted.policy:
+        return []
+    record = read_record(paths)
+    new = parse_cluster(Path("cluster.yaml"), wanted.text)
+    running = (config_if_valid(record.text) if record else None) or new
+    risks = emptied_lists(running_policy(paths), wanted.policy)
+    return risks + lockout_here(paths, running, new, wanted.policy)
 
 
 def _give_plan(number: int, changes: list[dict[str, str]], restart: list[str]) -> None:
@@ -207,8 +252,13 @@ def _give_plan(number: int, changes: list[dict[str, str]], restart: list[str]) -
     )  # fmt: skip
 
 
-def _take(paths: NodePaths, wanted: StoredRevision, *, keep: bool) -> None:
-    """Test and store a local revision, and have a running hafwd take it. Raises HafwError."""
+def _take(
+    paths: NodePaths, wanted: StoredRevision, risks: list[str], *, keep: bool, yes: bool, verb: str
+) -> None:
+    """Test and store a local revision, and have a running hafwd take it. Raises HafwError.
+
+    `risks` are those that only the caller can find.
+    """
     if stored_head(paths).on_trial:
         raise RefusedError(f"a revision is on trial {UNCHANGED}; first: hafwctl config rollback")
     record = read_record(paths)
@@ -232,6 +282,8 @@ def _take(paths: NodePaths, wanted: StoredRevision, *, keep: bool) -> None:
         and (record.text, running_policy(paths)) == (wanted.text, wanted.policy)
         and not (record.next_id or waiting_revision(paths))
     )
+    if not is_same:
+        accept_risks(risks + _risks(paths, wanted), yes=yes, command=f"config {verb}")
     is_taken_now = is_live and has_hafwd and _answers(paths)
     restart = [] if is_taken_now else [paths.node]
     _give_plan(wanted.number, [change._asdict() for change in changes], restart)

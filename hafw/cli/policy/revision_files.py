@@ -24,9 +24,6 @@ from hafw.base.paths import NodePaths
 from hafw.base.process.instance import running_pid
 from hafw.cli.policy.common import local_gateway, warn
 from hafw.cli.policy.connections import finish_revision, preview, print_preview
-from hafw.cli.policy.precautions import (
-    warn_of_lockout,
-)
 from hafw.cli.revision import apply_revision, ask_about_config, is_policy_file, print_changes
 from hafw.cli.scope import Scope, require_root, running_gateway
 from hafw.cli.show.outcome import (
@@ -51,7 +48,6 @@ from hafw.policy.store.files import CLUSTER, PolicyStore
 from hafw.policy.store.revisions import (
     StoredRevision,
     bundle_name,
-    previous_revision,
     read_revision,
     running_revision,
 )
@@ -151,10 +147,8 @@ def edit_and_apply(scope: Scope, *, yes: bool, **how: Any) -> None:
             if not how["keep"]:
                 rows = preview(scope, lambda: edited_revision(scope, copy))
                 print_preview(rows, on_trial=bool(how["confirm_s"]))
-            if not how["confirm_s"]:
-                files_lock_out(scope, copy)
             confirm("Apply?", yes=yes)
-            result = apply_revision(scope, copy, yes=True, **how)
+            result = apply_revision(scope, copy, yes=True, accepts_risks=yes, **how)
             is_kept = not result.decided and result.changed
             finish_revision(scope, result, flush=False)
         else:
@@ -215,30 +209,6 @@ def _warn_of_leftovers(directory: Path, texts: dict[str, str]) -> None:
     for pattern in filter(is_pattern, texts):
         for name in sorted(set(glob(pattern, root_dir=directory)) - set(texts)):
             warn(f"{directory / name} is not part of the revision, but {pattern} includes it")
-
-
-def files_lock_out(scope: Scope, path: Path) -> bool:
-    """Warn and return True if an apply of a path would lock an ssh client out."""
-    if is_policy_file(scope, path):
-        return warn_of_lockout(scope, path)
-    file = path / scope.config_file.name if path.is_dir() else path
-    with suppress(ConfigError):  # The apply reports it.
-        cluster = parse_new_cluster(file, read_cluster_text(file))
-        return warn_of_lockout(scope, file.parent / cluster.policy, cluster)
-    return False
-
-
-def rollback_locks_out(scope: Scope, number: int | None) -> bool:
-    """Warn and return True if a revision, or the previous one, would lock an ssh client out."""
-    paths = own_gateway(scope)
-    try:
-        stored = previous_revision(paths) if number is None else read_revision(paths, number)
-        cluster = parse_cluster(Path("cluster.yaml"), stored.text)
-    except (ConfigError, RefusedError, StateError):  # The rollback reports it.
-        return False
-    with os.fdopen(os.memfd_create("policy"), "wb", buffering=0) as file:
-        file.write(stored.policy)
-        return warn_of_lockout(scope, Path(f"/proc/self/fd/{file.fileno()}"), cluster)
 
 
 def own_gateway(scope: Scope) -> NodePaths:

@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 
 from hafw.base.errors import StateError
 from hafw.base.paths import NodePaths
-from hafw.kernel.logins import Login, read_logins, ssh_clients, sshd_port
-from hafw.kernel.sshd import ssh_connection
+from hafw.kernel.logins import (
+    SSH_PORT,
+    Login,
+    read_listening_ports,
+    read_logins,
+    ssh_clients,
+    sshd_port,
+)
+from hafw.kernel.sshd import ssh_connection, sshd_ports
 from hafw.policy.store.decisions import FlowOptions
 from hafw.policy.store.pending_flows import ChangeKind, store_options, take_options
 from hafw.runtime.clients.namespace import node_namespace
@@ -31,6 +38,20 @@ def own_sessions(paths: NodePaths) -> tuple[str, ...]:
         return ()
     with node_namespace(paths.node, paths):
         return sessions_of(connection, read_logins(sshd_port(connection)))
+
+
+def ssh_logins(sessions: Collection[str]) -> list[Login]:
+    """Return the ssh logins in this thread's network namespace.
+
+    They are read from the kernel, so sudo does not hide them. The operator's own `sessions` count
+    even on a port on which no ssh server is recognized.
+    """
+    ports = {SSH_PORT, *sshd_ports("")}
+    return [
+        login
+        for login in read_logins(*sorted(ports | read_listening_ports("tcp")))
+        if login.port in ports or f"{login.client} {login.client_port}" in sessions
+    ]
 
 
 @contextmanager

@@ -23,11 +23,12 @@ from typing import Literal
 
 import msgspec
 
-import hafw.policy
+import hafw
 from hafw.base.durable import write_atomically
 from hafw.base.errors import ConfigError, KernelError, RefusedError, StateError
 from hafw.base.ipc.messages import PolicyFacts
 from hafw.base.paths import NodePaths
+from hafw.base.version import RELEASE
 from hafw.classifier.protocol import ClassifierSpec
 from hafw.config.model import ClusterConfig
 from hafw.config.plain_yaml import read_plain
@@ -64,11 +65,15 @@ LOAD_WAIT_S_MAX = 5.0
 
 @cache
 def _compiler_hash() -> bytes:
-    """Return a hash of the policy compiler's source, so that a new release reloads the policy."""
-    directory = Path(hafw.policy.__file__).parent
-    digest = hashlib.sha256()
-    for module in sorted(directory.rglob("*.py")):
-        digest.update(hashlib.sha256(module.read_bytes()).digest())
+    """Return a hash of all code that can shape a ruleset, so that a new release reloads it.
+
+    The compiler imports from all these packages. Tools and features are not below it.
+    """
+    package = Path(hafw.__file__).parent
+    digest = hashlib.sha256(RELEASE.encode())
+    for name in ("base", "classifier", "config", "kernel", "policy"):
+        for module in sorted((package / name).rglob("*.py")):
+            digest.update(hashlib.sha256(module.read_bytes()).digest())
     return digest.digest()
 
 

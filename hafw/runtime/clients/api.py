@@ -57,6 +57,10 @@ class ConfigRequest(_Request, frozen=True, omit_defaults=True):
     """Make all checks and return the result that the change would have, but decide nothing."""
     may_restart: bool = False
     """Decide even if nodes must restart or edits are overwritten. Otherwise that is a plan."""
+    accepted: tuple[str, ...] = ()
+    """The risks of an earlier plan to which the operator has agreed. Any other makes a plan."""
+    base: int | None = None
+    """The revision on which the change is based. It is refused if another one is in force."""
     nodes: tuple[str, ...] = ()
     """The nodes whose progress is wanted."""
     comment: str = ""

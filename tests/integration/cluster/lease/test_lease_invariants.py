@@ -180,7 +180,9 @@ def test_20000_rules_by_our_own_path_do_not_cost_the_lease(cluster, tmp_path):
     hafwctl = Path(sys.executable).parent / "hafwctl"
 
     def load():
-        code, output = cluster.execute(node, hafwctl, "config", "apply", file, timeout_s=120)
+        code, output = cluster.execute(
+            node, hafwctl, "config", "apply", file, "--yes", timeout_s=120
+        )
         assert code == 0, output
 
     try:

@@ -38,7 +38,9 @@ def test_a_large_policy_on_the_active_node_moves_nothing(cluster, tmp_path):
 
     def load():
         hafwctl = Path(sys.executable).parent / "hafwctl"
-        loaded.append(cluster.execute(node, hafwctl, "config", "apply", file, timeout_s=120))
+        loaded.append(
+            cluster.execute(node, hafwctl, "config", "apply", file, "--yes", timeout_s=120)
+        )
 
     loading = threading.Thread(target=load)
     loading.start()

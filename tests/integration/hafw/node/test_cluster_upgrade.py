@@ -436,7 +436,7 @@ def revisions(gateway):
 
 def change_the_service(cluster, text):
     gw1, gw2, _ = cluster.hosts.values()
-    gw1.run(f"echo {text} >/etc/sample.conf; hafwctl config apply")
+    gw1.run(f"echo {text} >/etc/sample.conf; hafwctl config apply --yes")
     assert gw2.run("cat /run/sample.loaded") == f"{text}\n"
 
 

@@ -52,6 +52,10 @@ class Cluster(Site):
         super().__init__(lab)
         self.folder, self.configured = folder, lab.config_file.with_name("policy.yaml")
 
+    def apply(self, node, words, code=0):
+        """Apply files that may well undo what was applied on another gateway before."""
+        return self.type(node, f"config apply {words} --yes", code)
+
     def current_files(self):
         """Drop the unapplied edits that an earlier test has left."""
         for node in self.gateways:
@@ -199,8 +203,8 @@ class TestWithAWitness:
         assert "+  - {from: any, source: banned" in cluster.type(
             "gw1", f"config diff {cluster.configured} --exit-code", 1
         )
-        assert "unless: hafwctl config confirm" in cluster.type(
-            "gw1", f"config apply {cluster.configured} --confirm 4s"
+        assert "unless: hafwctl config confirm" in cluster.apply(
+            "gw1", f"{cluster.configured} --confirm 4s"
         )
         assert cluster.all_have("slip")
         wait_for("the way back", lambda: cluster.all_have(before))
@@ -213,11 +217,11 @@ class TestWithAWitness:
         file.with_name("office.txt").write_text("198.18.0.0/24\n")
 
         def act():
-            result = cluster.type("gw2", f"config apply {file} --confirm 60s --json")
+            result = cluster.apply("gw2", f"{file} --confirm 60s --json")
             assert result["nodes"] == dict.fromkeys(cluster.gateways, "taken")
             assert cluster.all_have("new")
             assert "is on trial" in cluster.status_text("gw1")
-            assert "is on trial" in cluster.type("gw1", f"config apply {cluster.configured}", 1)
+            assert "is on trial" in cluster.apply("gw1", cluster.configured, 1)
             cluster.type("gw1", "config confirm")
             cluster.type("gw1", "config rollback")
             assert cluster.all_have(before)
@@ -235,11 +239,19 @@ class TestWithAWitness:
     def test_who_shuts_ssh_out_is_told_while_the_session_lasts(self, cluster, client, server):
         shut, lets_in = cluster.file("shut"), cluster.file("open", f"ssh_from: '{client}'\n")
         warning = f"no new ssh login from {client} reach gw1"
-        cluster.type("gw1", f"config apply {lets_in}")
+        cluster.apply("gw1", lets_in)
         with cluster.session(client, server, 22):
             assert "ssh" not in cluster.type("gw1", f"config apply --dry-run {lets_in}")
             assert warning in cluster.type("gw1", f"config apply --dry-run {shut}")
-            assert warning in cluster.type("gw1", f"config apply {shut}")
+            for words in (f"apply {shut}", f"apply {shut} --local", f"apply {shut} --force"):
+                assert warning in cluster.type("gw1", f"config {words}", 1)
+            assert cluster.all_have("open")
+            assert "ssh" not in cluster.type("gw1", f"config apply {shut} --confirm 2m")
+            assert warning in cluster.type("gw1", "config confirm", 1)
+            assert warning in cluster.type("gw1", "config confirm --yes")
+            assert "ssh" not in cluster.type("gw1", "config rollback")
+            assert warning in cluster.type("gw1", "config rollback", 1)
+            assert warning in cluster.type("gw1", f"config apply {shut} --yes")
             assert "ssh" not in cluster.type("gw1", "config rollback")
         assert "ssh" not in cluster.type("gw1", f"config apply {shut}"), "nobody is logged in"
 
@@ -247,7 +259,7 @@ class TestWithAWitness:
         hidden = cluster.file("hidden")
         dnat = "  dnat:\n    - {on: lan, protocol: tcp, ports: 2222, to: '192.0.2.254:22'}\n"
         hidden.write_text(hidden.read_text().replace("  dnat:\n", dnat))
-        cluster.type("gw1", f"config apply {hidden}")
+        cluster.apply("gw1", hidden)
         node = cluster.active()
         with cluster.session("192.0.2.10", "192.0.2.254", 2222, node):
             assert "ssh" not in cluster.type(node, f"config apply --dry-run {hidden}")
@@ -261,12 +273,12 @@ class TestWithAWitness:
         copy = cluster.folder / "working-copy/policy.yaml"
         cluster.type("gw2", f"config show --to {copy.parent}")
         rule = "  - {from: lan, source: 192.0.2.66, destination: 0.0.0.0/0, action: drop}\n"
-        row = cluster.type("gw1", f"config apply {cluster.file('newer', rules=rule)} --json")
+        row = cluster.apply("gw1", f"{cluster.file('newer', rules=rule)} --json")
         wait_for("the file follows", lambda: rule in cluster.configured.read_text())
         copy.write_text(copy.read_text() + "log_refused: true\n")
-        assert "based on an older revision" in cluster.type("gw2", f"config apply {copy}", 1)
+        assert "based on an older revision" in cluster.apply("gw2", copy, 1)
         assert cluster.all_have("newer")
-        assert "reverts changes" in cluster.type("gw2", f"config apply {copy} --force")
+        assert "reverts changes" in cluster.apply("gw2", f"{copy} --force")
         wait_for("the file follows", lambda: cluster.configured.read_text() == copy.read_text())
         shown = cluster.type("gw2", "policy show")
         assert re.search(rf"[0-9a-f]{{12}}\W+{row['revision'] + 1}\b", shown), shown
@@ -275,18 +287,18 @@ class TestWithAWitness:
     def test_flows_that_only_a_trial_let_in_end_with_it(self, cluster):
         active, server = cluster.active(), lab_addresses(cluster.lab.config)[0].server
         rule = "  - {from: lan, to: wan, services: ping, action: drop}\n"
-        cluster.type(active, f"config apply {cluster.file('no-ping', rules=rule)}")
+        cluster.apply(active, cluster.file("no-ping", rules=rule))
         wrong = cluster.file("wrong")
 
         def has_flow(protocol="icmp"):
             return server in cluster.execute(active, "conntrack", "-L", "-p", protocol)[1]
 
-        cluster.type(active, f"config apply {wrong} --confirm 1m")
+        cluster.apply(active, f"{wrong} --confirm 1m")
         assert cluster.pings(server)
         cluster.type(cluster.backup(), "config rollback")
         assert not has_flow()
 
-        cluster.type(active, f"config apply {wrong} --confirm 4s")
+        cluster.apply(active, f"{wrong} --confirm 4s")
         assert cluster.pings(server)
         cluster.execute("client", "bash", "-c", f"echo >/dev/udp/{server}/9")
         wait_for("the flow ends", lambda: not has_flow())
@@ -296,7 +308,7 @@ class TestWithAWitness:
     def test_what_one_kernel_refuses_is_in_force_nowhere(self, cluster):
         before = cluster.type("gw1", "policy show --json"), cluster.has("gw1")
         with cluster.refusing("gw2"):
-            said = cluster.type("gw1", f"config apply {cluster.file('refused')}", 1)
+            said = cluster.apply("gw1", cluster.file("refused"), 1)
         assert re.search(r"error: gw2: .*nothing was changed", said)
         assert cluster.type("gw1", "policy show --json") == before[0], "not even for a moment"
         assert cluster.all_have(before[1])
@@ -319,9 +331,7 @@ class TestWithAWitness:
         cluster.type(away, "set add banned 198.18.0.0/24 2001:db8:66::/48")
         cluster.lab.power_off(away)
         cluster.type(active, "set del banned 198.18.0.7")
-        assert f"{away} takes the revision" in cluster.type(
-            active, f"config apply {cluster.file('missed')}"
-        )
+        assert f"{away} takes the revision" in cluster.apply(active, cluster.file("missed"))
         cluster.lab.start(away)
         wait_for("hafw-leased", lambda: "leased" in cluster.lab.pids(away))
         assert cluster.has(away) == "missed"
@@ -333,9 +343,9 @@ class TestWithAWitness:
 
     def test_a_boot_opens_no_port_that_was_closed_meanwhile(self, cluster):
         active, away = cluster.active(), cluster.backup()
-        cluster.type(active, f"config apply {cluster.file('open', rules=OPEN)}")
+        cluster.apply(active, cluster.file("open", rules=OPEN))
         cluster.lab.power_off(away)
-        cluster.type(active, f"config apply {cluster.file('shut', rules=SHUT)}")
+        cluster.apply(active, cluster.file("shut", rules=SHUT))
         with ExitStack() as stack:
             addresses = cluster.lan_addresses(away)
             closed = [stack.enter_context(cluster.udp_flow(away, at, 5161)) for at in addresses]
@@ -355,7 +365,7 @@ class TestWithAWitness:
     @pytest.mark.gate("generations")
     def test_who_was_cut_off_ends_its_own_refused_flows_and_no_others(self, cluster):
         active, away = cluster.active(), cluster.backup()
-        cluster.type(active, f"config apply {cluster.file('open', rules=OPEN)}")
+        cluster.apply(active, cluster.file("open", rules=OPEN))
         with ExitStack() as stack:
 
             def established(host, address, port):
@@ -375,14 +385,14 @@ class TestWithAWitness:
                 return sum(is_answered() for is_answered in flows)
 
             shut = cluster.file("shut", rules=SHUT)
-            cluster.type(active, f"config apply {shut} --keep-connections")
+            cluster.apply(active, f"{shut} --keep-connections")
             assert count_answered(refused + kept) == 5
-            cluster.type(active, f"config apply {cluster.file('open', rules=OPEN)}")
+            cluster.apply(active, cluster.file("open", rules=OPEN))
             assert count_answered(refused + kept) == 5
 
             cluster.lab.silence(away)
             wait_for("the loss", lambda: cluster.execute(active, HAFWCTL, "status")[0] != 0)
-            cluster.type(active, f"config apply {cluster.file('shut', rules=SHUT)} --confirm 1h")
+            cluster.apply(active, f"{cluster.file('shut', rules=SHUT)} --confirm 1h")
             cluster.whole()
             wait_for("the revision", lambda: cluster.has(away) == "shut")
             assert count_answered(refused + kept) == 5
@@ -395,9 +405,9 @@ class TestWithAWitness:
     @pytest.mark.gate("generations")
     def test_who_booted_alone_ends_what_its_outdated_policy_let_in(self, cluster):
         active, away = cluster.active(), cluster.backup()
-        cluster.type(active, f"config apply {cluster.file('open', rules=OPEN)}")
+        cluster.apply(active, cluster.file("open", rules=OPEN))
         cluster.lab.power_off(away)
-        cluster.type(active, f"config apply {cluster.file('shut', rules=SHUT)}")
+        cluster.apply(active, cluster.file("shut", rules=SHUT))
         cluster.lab.power_off(active)
         assert cluster.execute("wit", "nft", f"add table ip no_raft {{ {DEAF} }}") == (0, "")
         cluster.lab.start(away)
@@ -416,23 +426,23 @@ class TestWithAWitness:
 
     def test_who_boots_alone_waits_if_the_witness_knows_a_later_revision(self, cluster):
         active, away = cluster.active(), cluster.backup()
-        cluster.type(active, f"config apply {cluster.file('open', rules=OPEN)}")
+        cluster.apply(active, cluster.file("open", rules=OPEN))
         cluster.lab.power_off(away)
-        cluster.type(active, f"config apply {cluster.file('shut', rules=SHUT)}")
+        cluster.apply(active, cluster.file("shut", rules=SHUT))
         cluster.lab.power_off(active)
         cluster.lab.start(away)
         wait_for("the reason", lambda: "has missed a revision" in cluster.status_text(away), 30)
         with cluster.udp_flow("server", SERVER, 5161) as forbidden:
             wait_for("no holder", lambda: not cluster.holders())
             assert not any(forbidden() for _ in range(6))
-            cluster.type(away, f"config apply {cluster.file('open', rules=OPEN)}")
+            cluster.apply(away, cluster.file("open", rules=OPEN))
             wait_for("an answer", forbidden, 30)
 
     @pytest.mark.gate("generations")
     def test_a_cold_start_takes_the_generation_not_the_file_and_needs_no_peer(self, cluster):
-        cluster.type("gw1", f"config apply {cluster.file('cold')}")
+        cluster.apply("gw1", cluster.file("cold"))
         cluster.type("gw1", "set add banned 198.19.0.1 --timeout 1h")
-        cluster.type("gw1", f"config apply {cluster.file('unconfirmed')} --confirm 1h")
+        cluster.apply("gw1", f"{cluster.file('unconfirmed')} --confirm 1h")
         for node in cluster.lab.config.nodes:
             cluster.lab.power_off(node)
         assert cluster.execute("wit", "nft", f"add table ip no_raft {{ {DEAF} }}") == (0, "")
@@ -440,9 +450,7 @@ class TestWithAWitness:
         for node in ("gw2", "wit"):
             cluster.lab.start(node)
         assert cluster.has(cluster.active()) == "cold"
-        assert "Raft has no leader (nothing" in cluster.type(
-            "gw2", f"config apply {cluster.configured}", 1
-        )
+        assert "Raft has no leader (nothing" in cluster.apply("gw2", cluster.configured, 1)
         cluster.execute("wit", "nft", "delete table ip no_raft")
         cluster.whole()
         assert cluster.all_have("cold")
@@ -451,7 +459,7 @@ class TestWithAWitness:
     @pytest.mark.gate("generations")
     def test_the_way_back_needs_nobody(self, cluster):
         before = cluster.has("gw2")
-        cluster.type("gw1", f"config apply {cluster.file('lonely')} --confirm 6s")
+        cluster.apply("gw1", f"{cluster.file('lonely')} --confirm 6s")
         for node in ("gw1", "wit"):
             cluster.lab.power_off(node)
         cluster.signal("gw2", "hafwd")
@@ -461,7 +469,7 @@ class TestWithAWitness:
     @pytest.mark.gate("generations")
     def test_a_reload_loads_no_file_and_a_local_policy_outlasts_hafwd(self, cluster):
         cluster.configured.write_text(policy("old"))
-        cluster.type("gw1", f"config apply {cluster.file('agreed')}")
+        cluster.apply("gw1", cluster.file("agreed"))
         [row] = cluster.type("gw2", "policy show --json")
         cluster.signal("gw2", "hafwd", signal.SIGHUP)
         wait_for(
@@ -474,7 +482,7 @@ class TestWithAWitness:
         assert cluster.has("gw2") == "agreed"
         assert "is not the policy in force" in str(cluster.type("gw2", "status --json", None))
         cluster.current_files()
-        cluster.type("gw1", f"config apply {cluster.file('local')} --local")
+        cluster.apply("gw1", f"{cluster.file('local')} --local")
         cluster.lab.power_off("gw2")
         cluster.signal("gw1", "hafwd")
         cluster.whole()
@@ -486,7 +494,7 @@ class TestWithAWitness:
     def test_who_cannot_load_it_takes_no_group_unless_it_is_the_last(self, cluster):
         active, other = cluster.active(), cluster.backup()
         with cluster.refusing(other):
-            cluster.type(active, f"config apply {cluster.file('forced')} --without {other}")
+            cluster.apply(active, f"{cluster.file('forced')} --without {other}")
             wait_for("unfit", lambda: "lacks the cluster's" in str(cluster.leased(other).unfit))
             wait_for("it says so", lambda: "kept" in cluster.type(other, "policy show", None))
             cluster.lab.power_off(active)
@@ -506,7 +514,7 @@ class TestWithAWitness:
         config.write_text(text + "devices: {spare: {device: spare0}}\n")
         try:
             wait_for("all nodes warn", lambda: warned() == set(cluster.lab.config.nodes))
-            assert "spare" in cluster.type("gw1", f"config apply {file} --force", 1)
+            assert "spare" in cluster.apply("gw1", f"{file} --force", 1)
         finally:
             config.write_text(text)
         wait_for("no node warns", lambda: not warned())
@@ -514,7 +522,7 @@ class TestWithAWitness:
     @pytest.mark.gate("generations")
     def test_check_refuses_a_cluster_file_that_the_revision_does_not_fit(self, cluster):
         cluster.current_files()
-        cluster.type("gw1", f"config apply {cluster.file('on-lan')}")
+        cluster.apply("gw1", cluster.file("on-lan"))
         renamed = cluster.folder / "renamed"
         renamed.mkdir()
         for file in (cluster.lab.config_file, cluster.configured):
@@ -527,7 +535,7 @@ class TestWithAWitness:
         node = cluster.backup()
         cluster.current_files()
         cluster.configured.write_text(policy("newer"))
-        cluster.type("gw1", f"config apply {cluster.configured}")
+        cluster.apply("gw1", cluster.configured)
         cluster.configured.write_text(policy("older"))
         cluster.lab.power_off(node)
         pack = cluster.ledger(node).head.pack
@@ -545,8 +553,8 @@ class TestWithAWitness:
         assert cluster.has(node) == "", "no older policy, which may be more open"
         cluster.configured.write_text(policy("newer"))
         wait_for("the file is loaded", lambda: cluster.has(node) == "newer", 40)
-        cluster.type(cluster.active(), f"config apply {cluster.configured}")  # Stores it again.
-        cluster.type(cluster.active(), f"config apply {cluster.file('fitting')}")
+        cluster.apply(cluster.active(), cluster.configured)  # Stores it again.
+        cluster.apply(cluster.active(), cluster.file("fitting"))
         wait_for("a new revision", lambda: cluster.all_have("fitting"))
         cluster.current_files()
 
@@ -559,7 +567,7 @@ class TestWithAWitness:
         )
         assert cluster.type(active, f"config apply {file} --dry-run --json")["changed"]
         assert cluster.pings(server)
-        cluster.type(active, f"config apply {file} --confirm 1m")
+        cluster.apply(active, f"{file} --confirm 1m")
         assert server in cluster.execute(active, "conntrack", "-L", "-p", "icmp")[1]
         cluster.type(cluster.backup(), "config confirm")
         assert server not in cluster.execute(active, "conntrack", "-L", "-p", "icmp")[1]
@@ -568,7 +576,9 @@ class TestWithAWitness:
     def test_two_operators_at_once(self, cluster):
         for names in (("same", "same"), ("one", "other")):
             files = dict(zip(cluster.gateways, map(cluster.file, names), strict=True))
-            both = [cluster.begin(node, f"config apply {file}") for node, file in files.items()]
+            both = [
+                cluster.begin(node, f"config apply {file} --yes") for node, file in files.items()
+            ]
             said = [process.communicate(timeout=60) for process in both]
             won = [name for name, one in zip(names, both, strict=True) if not one.returncode]
             assert len(won) == 2 or "has come in between" in str(said)
@@ -597,9 +607,9 @@ class TestWithAWitness:
         before, file, disks = cluster.has("gw1"), cluster.file("full"), MachineFaults(cluster.lab)
         disks.shrink_disk("gw2")
         disks.fill_disk("gw2")
-        assert "No space left" in cluster.type("gw1", f"config apply {file}", 1)
+        assert "No space left" in cluster.apply("gw1", file, 1)
         assert cluster.all_have(before)
-        cluster.type("gw1", f"config apply {file} --without gw2")
+        cluster.apply("gw1", f"{file} --without gw2")
         wait_for("it follows all the same", lambda: cluster.all_have("full"))
         assert "cannot be saved for the next boot" in str(cluster.type("gw2", "status --json", 1))
         disks.free_disks()
@@ -630,7 +640,7 @@ class TestKills:
             "agreed": lambda: cluster.ledger("gw1").head.step > before.head.step,
             "put": begun.exists,
         }
-        typed = cluster.begin("gw1", f"config apply {cluster.file(new)}")
+        typed = cluster.begin("gw1", f"config apply {cluster.file(new)} --yes")
         pids = {node: cluster.lab.pids(node) for node in cluster.lab.config.nodes}
         victims = {"hafwctl": [typed.pid], "raftd": [of["raftd"] for of in pids.values()]}
         victims |= {node: [of["hafwd"]] for node, of in pids.items()}
@@ -670,7 +680,7 @@ class TestLarge:
             for n, action in enumerate(["drop", "accept"] * 40_000)
         )
         file = cluster.file("large", rules=rules)
-        cluster.undisturbed(lambda: cluster.type(cluster.active(), f"config apply {file}"))
+        cluster.undisturbed(lambda: cluster.apply(cluster.active(), file))
         assert cluster.all_have("large")
         assert (cluster.type("gw1", "policy show --json")[0]["rules"] > 80_000) == bool(more)
 
@@ -681,12 +691,12 @@ def test_one_of_two_nodes_decides_alone_and_drift_may_be_left(lab_alone, tmp_pat
     with own_lab(tmp_path, "quorum: two-node\nrepair_policy: false", policy("first"), pair) as lab:
         cluster = Cluster(lab, tmp_path)
         lab.power_off("gw2")
-        cluster.type("gw1", f"config apply {cluster.file('alone')} --confirm 1m")
+        cluster.apply("gw1", f"{cluster.file('alone')} --confirm 1m")
         cluster.type("gw1", "config confirm")
         cluster.whole()
         assert cluster.all_have("alone")
         cluster.execute("gw2", "nft", "add rule inet hafw_policy input counter comment is-more")
         wait_for("an alarm", lambda: "drift" in cluster.status_text("gw2"))
         assert "more" in cluster.has("gw2")
-        cluster.type("gw2", f"config apply {cluster.file('alone')}")
+        cluster.apply("gw2", cluster.file("alone"))
         assert cluster.all_have("alone")

@@ -54,7 +54,7 @@ class RefusingSite(Cluster):
     def config(self, words, text=None):
         if text:
             self.configured.write_text(text)
-        return self.type(self.active(), f"config {words} --json")
+        return self.type(self.active(), f"config {words} --yes --json")
 
     def open_pair(self, address, port, host="server", *, client="client", via=None):
         family = FAMILY[ip_address(address).version]
@@ -236,7 +236,7 @@ class TestChanges:
         store = PolicyStore(site.lab.paths(site.active()))
         before = store.ledger()
         site.configured.write_text(policy(NO_MAIL))
-        with site.begin(site.active(), "config apply") as command:
+        with site.begin(site.active(), "config apply --yes") as command:
             wait_for("the decision", lambda: store.ledger().head != before.head)
             command.kill()
         wait_for("the end", lambda: not site.has_flow(mail))
@@ -283,9 +283,9 @@ class TestChanges:
         kept = site.open_pair(SERVER[4], 25)
         ended = site.open_pair(SERVER[4], 26)
         site.configured.write_text(policy(NO_MAIL))
-        site.type(site.active(), "config apply --local --keep-connections")
+        site.type(site.active(), "config apply --yes --local --keep-connections")
         site.configured.write_text(policy(NO_MAIL, "{from: lan, tcp: 26, action: drop}"))
-        assert "Ended 1 connection" in site.type(site.active(), "config apply --local")
+        assert "Ended 1 connection" in site.type(site.active(), "config apply --yes --local")
         wait_for("the end", lambda: not site.has_flow(ended))
         assert passes(kept)
 
@@ -294,7 +294,7 @@ class TestChanges:
         mail, web = site.open_pair(SERVER[4], 25), site.open_pair(SERVER[4], 80)
         site.signal(active, "hafwd", signal.SIGSTOP)
         site.configured.write_text(policy(NO_MAIL))
-        site.type(backup, f"config apply --without {active}")
+        site.type(backup, f"config apply --yes --without {active}")
         assert passes(mail)
         port = mail[0].getsockname()[1]  # Closed connections of earlier tests stay in TIME_WAIT.
         assert site.count(backup, lambda e: e.key.orig.sport == port)

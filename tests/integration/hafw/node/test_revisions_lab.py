@@ -189,11 +189,11 @@ def test_a_vip_is_added_on_one_gateway_and_rolled_back_on_the_other(tmp_path):
 def lock_ssh_out(lab):
     """Refuse two logins, which only their sockets reveal, as under sudo. Then end their flows."""
 
-    def config(*words):
+    def config(*words, code=0):
         argv = [HAFWCTL, "config", *words, "--json"]
         process = lab.spawn("gw1", argv, stdout=-1, stderr=-1, text=True)
         out, err = process.communicate(timeout=100)
-        assert process.returncode == 0, err
+        assert process.returncode == code, err
         return json.loads(out), err
 
     policy = lab.config_file.with_name("policy.yaml")
@@ -209,7 +209,8 @@ def lock_ssh_out(lab):
                 sockets.enter_context(socket.create_connection((address, 22), 20))
         assert "ssh" not in config("apply", "--dry-run")[1]
         policy.write_text(zones)
-        done, messages = config("apply")
+        assert "no new ssh" in config("apply", code=1)[0]["error"]
+        done, messages = config("apply", "--yes")
         first = messages.splitlines()[0]
         assert all(word in first for word in ("ssh", "192.0.2.10", "2001:db8:1::")), messages
         assert done["flows_ended"] >= 2
@@ -233,7 +234,7 @@ def test_a_vlan_is_one_edit_and_one_command_and_costs_no_packet(tmp_path):
 
         # A trial from the other gateway takes the VLAN away, and nobody confirms it.
         nodes.edit("gw2", PLAIN, POLICY)
-        assert nodes.type("gw2", "config", "apply", "--confirm", "15s")["confirm_left_s"]
+        assert nodes.type("gw2", "config", "apply", "--confirm", "15s", "--yes")["confirm_left_s"]
         assert nodes.runs(PLAIN, POLICY)
         nodes.wait_until(DMZ, DMZ_POLICY)
         cluster.pings(*DMZ_HOST)
@@ -309,7 +310,7 @@ def test_nodes_that_lose_their_power(tmp_path):
         cluster = nodes.cluster
         active, backup = cluster.active(), cluster.backup()
         nodes.edit(backup, DMZ, DMZ_POLICY)
-        nodes.type(backup, "config", "apply", "--confirm", "1h")
+        nodes.type(backup, "config", "apply", "--confirm", "1h", "--yes")
         nodes.power_off(backup)
         nodes.power_on(backup)
         nodes.wait_until(PLAIN, POLICY)

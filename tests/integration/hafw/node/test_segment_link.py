@@ -123,7 +123,7 @@ class Readdressing:
         run_in(namespace_of(node), "ip", "address", "del", f"{old}/24", "dev", "lan0")
 
     def apply(self, node, *options, code=0):
-        done = hafwctl("config", "apply", str(self.draft), *options, machine=node)
+        done = hafwctl("config", "apply", str(self.draft), "--yes", *options, machine=node)
         assert done.returncode == code, done.stdout + done.stderr
         return done.stdout + done.stderr
 

@@ -74,7 +74,7 @@ def world(tmp_path, monkeypatch):
             ("policy.revision_files.running_pid", running_pid),
             ("revision.read_roll", lambda paths: made.nodes[paths.node].roll),
             ("revision.follow_roll", lambda _: made.run(20)),
-            ("traffic.lockout.ssh_logins", lambda _: []),
+            ("policy.local_revision.lockout_here", lambda *_: []),
         ):  # fmt: skip
             monkeypatch.setattr(f"hafw.cli.{name}", value)
         monkeypatch.setattr("os.geteuid", lambda: 0)
@@ -181,7 +181,24 @@ def test_show_replaces_a_stale_edit(world):
     assert config(world.gw2, "show", "--to", world.gw2.file.parent)["changed"]
     assert not config(world.gw2, "show", "--to", world.gw2.file.parent)["changed"]
     world.gw2.edit(NEW.replace("A second", "Another"))
-    assert config(world.gw2, "apply")["revision"] == 2
+    assert config(world.gw2, "apply", "--yes")["revision"] == 2
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("where", [(), ("--local",)])
+@pytest.mark.parametrize("loss", ["a list", "a colleague's line"])
+def test_a_script_needs_yes_for_a_loss(world, where, loss):
+    before = f"{OLD_POLICY}addresses: {{banned: [203.0.113.7]}}\n"
+    author = world.gw1 if loss == "a list" else world.gw2
+    author.edit(policy=before)
+    config(author, "apply")
+    world.gw1.edit(policy=before.replace("203.0.113.7", "") if loss == "a list" else OLD_POLICY)
+    risks = config(world.gw1, "apply", *where, "--dry-run")["risks"]
+    refusal = config(world.gw1, "apply", *where, code=1)
+    assert (len(risks), refusal["risks"], refusal["changed"]) == (1, risks, False)
+    assert world.in_force()[1] == before
+    assert config(world.gw1, "apply", *where, "--yes")["changed"]
+    assert world.gw1.kernel[0] != before
 
 
 def editor(monkeypatch, tmp_path, program):

@@ -211,7 +211,7 @@ def test_the_other_gateways_bird_file_is_checked_and_loaded(site):
     assert refused.returncode
     assert "service ospf" in refused.stdout
     site.active.run(f"sed -i '$c protocol static spare {{ ipv4; }}' {variant}")
-    site.active.run("hafwctl config apply")
+    site.active.run("hafwctl config apply --yes")
     site.backup.wait("birdc show protocols | grep spare")
     assert "spare" not in site.active.run("birdc show protocols")
     the_neighbour_follows(site)
@@ -219,7 +219,7 @@ def test_the_other_gateways_bird_file_is_checked_and_loaded(site):
 
 def test_status_names_the_remedy_for_a_tunnel_that_the_backup_lacks(site):
     site.active.run("sed -i 's/active_only: true/active_only: false/' /etc/hafw/cluster.yaml")
-    site.active.run("hafwctl config apply")
+    site.active.run("hafwctl config apply --yes")
     site.active.wait("hafwctl status --json | grep routes_lacking")
     shown = " ".join(site.active.tried("hafwctl status").stdout.split())
     assert "active_only: true" in shown

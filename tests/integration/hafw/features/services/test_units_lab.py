@@ -156,11 +156,11 @@ def test_no_restart_of_radvd_withdraws_the_router(site):
         site.active.run("systemctl restart radvd")
         # The file of the former router names its card.
         site.active.run(f"sed -i 's/interface lan /interface lan0 /; s/1::.64/7::\\/64/' {RADVD}")
-        site.active.run("hafwctl config apply")
+        site.active.run("hafwctl config apply --yes")
         site.hosts["client"].wait("ip -n laptop -6 address | grep 2001:db8:7:")
 
     site.active.run(f"sed -i 's/interface lan0 /interface eth7 /' {RADVD}")
-    refusal = site.active.tried("hafwctl config apply")
+    refusal = site.active.tried("hafwctl config apply --yes")
     site.active.run(f"sed -i 's/interface eth7 /interface lan0 /' {RADVD}")
     assert refusal.returncode
     assert f"{RADVD}, line 2" in refusal.stdout
@@ -209,7 +209,7 @@ def test_a_reload_that_haproxy_ignores_is_rolled_back(site):
     started = active.run("systemctl show -P InvocationID haproxy")
 
     write_file(active, HAPROXY, haproxy_file("127.0.0.1:8001,192.0.2.77:8002"))
-    result = active.tried("hafwctl config apply")
+    result = active.tried("hafwctl config apply --yes")
     assert result.returncode, result.stdout
     assert "service proxy: haproxy" in result.stdout
 

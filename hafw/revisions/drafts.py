@@ -1,0 +1,246 @@
+"""Turn a request into the files of a new revision, on the gateway that leads it. Shell.
+
+This is the only step in which the kinds of apply differ. `RevisionLeader` does the same with every
+`Draft`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from hafw.base.errors import ConfigError, RefusedError, StateError
+from hafw.config.changes import Effect, compare_configs, overall_effect
+from hafw.config.load import parse_cluster, parse_new_cluster, read_cluster_text
+from hafw.config.model import ClusterConfig
+from hafw.features.services.bundle import ServiceBundle
+from hafw.features.services.disk import collect_bundle
+from hafw.policy.store.decisions import ALIASES, Decision, Revision, content_hash
+from hafw.policy.store.revisions import running_policy
+from hafw.revisions.changes import UNCHANGED
+from hafw.revisions.cluster_follower import ClusterFollower
+from hafw.revisions.edits import check_base, is_applied_again
+from hafw.revisions.manager import RevisionManager
+from hafw.revisions.operations import RevisionOperations
+from hafw.revisions.service_plan import ServicePlan, ServicePlanner
+from hafw.runtime.clients.api import ConfigRequest
+from hafw.runtime.peers import GatewayPeers
+
+
+class Draft(NamedTuple):
+    """The policy, cluster.yaml and service files that an operator wants as the next revision."""
+
+    revision: Revision
+    """The policy's pack, and where the files come from."""
+    text: str
+    config: ClusterConfig
+    services: ServicePlan
+    replaces: str
+    """The cluster.yaml in force, or "" if each node keeps the one that it has."""
+    own: Revision | None
+    """The policy to which the revision goes back, if the history lacks it."""
+    warnings: list[str]
+
+
+class DraftReader:
+    """The reader of operators' files and of earlier revisions. All methods raise HafwError."""
+
+    def __init__(
+        self,
+        manager: RevisionManager,
+        peers: GatewayPeers,
+        operations: RevisionOperations,
+        cluster: ClusterFollower,
+        services: ServicePlanner,
+    ) -> None:
+        self._manager = manager
+        self._peers = peers
+        self._operations = operations
+        self._cluster = cluster
+        self._services = services
+
+    async def read(self, head: Decision, request: ConfigRequest, lost: set[str]) -> Draft:
+        """Return what a request wants in place of the head, whose `lost` files nobody has."""
+        if request.base not in (None, head.in_force):
+            raise RefusedError(
+                f"the change is based on revision {request.base}, but revision {head.in_force} is "
+                f"in force {UNCHANGED}. To compare: hafwctl config diff {request.base} "
+                f"{head.in_force}"
+            )
+        if request.is_policy:
+            return await self._policy_alone(head, request, lost)
+        agreed = self._own_text if head.cluster in lost else await self.text_of(head, None)
+        in_force = await self._shared_edit(head, agreed) or agreed
+        if request.verb == "rollback":
+            draft = await self._earlier(head, request.number, agreed)
+        else:
+            draft = await self._edited(head, request, in_force)
+        if draft.text == in_force != agreed and _is_live(in_force, agreed):
+            in_force = agreed  # The shared edit is itself the change.
+        own = await self._policy_before(head, keeps_own=in_force != agreed or head.pack in lost)
+        return draft._replace(replaces=in_force, own=own)
+
+    async def text_of(self, head: Decision, number: int | None) -> str:
+        """Return the cluster.yaml of a revision, or of the agreed one."""
+        name = "" if number is None else head.cluster_during(number)
+        if name := name or head.cluster:
+            return await self._manager.cluster_text(name)
+        return self._own_text
+
+    @property
+    def _own_text(self) -> str:
+        """The agreed cluster.yaml, as far as this node has taken it."""
+        return self._cluster.record.agreed or self._cluster.record.text
+
+    async def lost_files(self, head: Decision) -> set[str]:
+        """Return the head's files that no gateway has, and that what runs here cannot replace."""
+        lost = set()
+        for name in filter(None, (head.pack, head.cluster, head.services)):
+            try:
+                await self._manager.fetch(name)
+            except StateError:
+                lost.add(name)
+        if not lost:
+            return lost
+        policy = await asyncio.to_thread(running_policy, self._peers.paths)
+        for content in (policy, self._own_text.encode()):
+            if content_hash(content) in lost:
+                lost.discard(await asyncio.to_thread(self._manager.store.stage, content))
+        if head.services in lost:
+            with suppress(StateError):
+                found = await asyncio.to_thread(
+                    collect_bundle, self._peers.config, ServiceBundle()
+                )
+                lost.discard(await self._services.stage(found))
+        return lost
+
+    async def _policy_alone(self, head: Decision, request: ConfigRequest, lost: set[str]) -> Draft:
+        """Read a policy file, and leave the rest of the revision as it is."""
+        if lost - {head.pack}:
+            raise RefusedError(
+                f"no gateway has the other files of revision {head.in_force} {UNCHANGED}. To "
+                "apply all files: hafwctl config apply"
+            )
+        try:
+            pack = await self._operations.pack(Path(request.file))
+        except RefusedError as error:
+            raise RefusedError(f"{error} {UNCHANGED}") from None
+        warnings = await self._check_policy_base(head, Path(request.file), pack, request.force)
+        return Draft(
+            Revision(0, pack, file=request.file),
+            self._cluster.record.text,
+            self._peers.config,
+            ServicePlan(head.services, [], []),
+            replaces="",
+            own=await self._manager.local_revision(),
+            warnings=warnings,
+        )
+
+    async def _edited(self, head: Decision, request: ConfigRequest, in_force: str) -> Draft:
+        """Read the operator's files, and refuse them if they are based on an older revision."""
+        file = Path(request.file)
+        try:
+            text = await asyncio.to_thread(read_cluster_text, file)
+            config = await asyncio.to_thread(parse_new_cluster, file, text)
+            policy = (file.parent / config.policy).resolve()
+            pack = await self._operations.pack(policy)
+        except (ConfigError, RefusedError, OSError, ValueError, RuntimeError) as error:
+            raise RefusedError(f"{error} {UNCHANGED}") from None
+        file = file.resolve()
+        force = request.force
+        if not force and file != self._cluster.file.resolve():
+            force = await asyncio.to_thread(
+                is_applied_again, self._peers.paths, head, file,
+                edit=text, pack=pack, in_force=in_force,
+            )  # fmt: skip
+        warnings = await asyncio.to_thread(
+            check_base, self._cluster, self._peers.paths, head, file,
+            edit=text, in_force=in_force, force=force,
+        )  # fmt: skip
+        # Without the pack, a policy that is unchanged since its base is not excused.
+        warnings += await self._check_policy_base(head, policy, "", force, cluster_file=file)
+        author = self._operations.author(request)
+        services = await self._services.from_disk(head, config, author, force=request.force)
+        revision = Revision(0, pack, file=str(policy), cluster_file=str(file))
+        return Draft(revision, text, config, services, in_force, None, warnings)
+
+    async def _check_policy_base(
+        self, head: Decision, file: Path, pack: str, force: bool, cluster_file: Path | None = None
+    ) -> list[str]:
+        """Refuse a policy file that is known to be based on an older revision, or warn of it.
+
+        `cluster_file` is given if the policy is part of a revision, which may be outdated as a
+        whole.
+        """
+        found = await asyncio.to_thread(self._manager.files.reverted, file, head, pack)
+        if found is None:
+            return []
+        changes = f"changes of revision {found.revision.number} by {found.revision.by}"
+        if found.refuse and not force:
+            given = cluster_file or file
+            raise RefusedError(
+                f"{file} is based on an older revision and would revert {changes} {UNCHANGED}. "
+                f"To compare: hafwctl config diff {given}. To get the current files, save your "
+                f"edit, then: hafwctl config show --to {given.parent}. To apply it all the "
+                "same: --force"
+            )
+        return [f"{file} reverts {changes}"]
+
+    async def _earlier(self, head: Decision, number: int | None, unchanged: str) -> Draft:
+        """Return the revision with this number, or else what was in force before the last one.
+
+        `unchanged` is its cluster.yaml if no revision has changed that file since.
+        """
+        gateway = self._manager.gateway
+        if number is not None:
+            head = gateway.ledger.decision_with(number)
+            pack = head.numbered(number).pack
+            bundle = head.numbered(number).services
+            cluster = head.cluster if number in ALIASES else head.cluster_during(number)
+        else:
+            last = [revision for revision in head.history if not revision.undone][-1:]
+            if not (last and last[0].back):
+                raise RefusedError("there is no earlier revision: hafwctl config history")
+            pack = last[0].back
+            bundle = last[0].services_back
+            cluster = last[0].cluster_back
+        text = await self._manager.cluster_text(cluster) if cluster else unchanged
+        await self._manager.fetch(pack)
+        former = head.revision_of(pack) or head.last
+        config = await asyncio.to_thread(parse_cluster, Path("cluster.yaml"), text)
+        services = await self._services.from_history(gateway.head, bundle, number)
+        revision = Revision(0, pack, file=former.file, is_rollback=True)
+        return Draft(revision, text, config, services, unchanged, None, [])
+
+    async def _shared_edit(self, head: Decision, agreed: str) -> str:
+        """Return a text that all gateways run and that a rollback must keep, or "" (ADR 0003)."""
+        cluster = self._cluster
+        running = cluster.record.text
+        own = self._manager.own
+        if running == agreed or cluster.lacks(head.cluster_id) or own is None:
+            return ""
+        if _is_live(running, agreed):
+            return ""
+        return running if await own.all_gateways_run_alike() else ""
+
+    async def _policy_before(self, head: Decision, *, keeps_own: bool) -> Revision | None:
+        """Return the policy to which a new revision goes back, if the history lacks it."""
+        own = await self._manager.local_revision()
+        if own is None or keeps_own:
+            return own
+        if head.step:
+            return None
+        if first := self._cluster.record.agreed_policy:
+            return replace(own, pack=self._manager.store.stage(first), hash="", rules=0)
+        return own
+
+
+def _is_live(old_text: str, new_text: str) -> bool:
+    """Return True if running nodes can change from one cluster.yaml to the other."""
+    old = parse_cluster(Path("cluster.yaml"), old_text)
+    new = parse_cluster(Path("cluster.yaml"), new_text)
+    return overall_effect(compare_configs(old, new)) is Effect.LIVE
