@@ -34,6 +34,7 @@ PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 HOME = "usr/lib/hafw"
 """The virtual environment's path, which the units and maintainer scripts rely on."""
 NEEDRESTART_FILE = "etc/needrestart/conf.d/hafw.conf"
+APPARMOR_FILE = "etc/apparmor.d/abstractions/nameservice.d/hafw"
 AWS_SERVICES = ("ec2", "signin", "sso", "sso-oidc", "sts")
 """The API descriptions that the package keeps of botocore's: EC2, and those for credentials."""
 SYSTEM_PACKAGES = Path("/usr/lib/python3/dist-packages")
@@ -251,6 +252,9 @@ def add_files(stage: Path, upstream: str, version: str) -> None:
     write_text(stage / "usr/lib/NetworkManager/conf.d/hafw.conf", network_manager_file())
     write_text(stage / "etc/default/hafw", (HERE / "hafw.default").read_text())
     write_text(stage / NEEDRESTART_FILE, (HERE / "needrestart.conf").read_text())
+    write_text(stage / APPARMOR_FILE, (HERE / "apparmor-nameservice").read_text())
+    timesyncd_settings = (HERE / "timesyncd.conf").read_text()
+    write_text(stage / "usr/lib/systemd/timesyncd.conf.d/hafw.conf", timesyncd_settings)
     (stage / "etc/hafw").mkdir()
     share = stage / "usr/share"
     write_text(share / "bash-completion/completions/hafwctl", completion.bash())
@@ -390,7 +394,8 @@ def write_control_files(stage: Path, version: str, python: tuple[int, int]) -> N
     for script in ("postinst", "prerm", "postrm"):
         shutil.copyfile(HERE / script, directory / script)
         (directory / script).chmod(0o755)
-    (directory / "conffiles").write_text(f"/etc/default/hafw\n/{NEEDRESTART_FILE}\n")
+    conffiles = ("etc/default/hafw", NEEDRESTART_FILE, APPARMOR_FILE)
+    (directory / "conffiles").write_text("".join(f"/{name}\n" for name in conffiles))
     text = CONTROL.format(
         version=version,
         architecture=run("dpkg", "--print-architecture"),

@@ -56,8 +56,10 @@ from hafw.base.human import epoch_counter, epoch_era, make_epoch
 from hafw.base.ipc.messages import Placement, Position, SyncBeacon
 from hafw.config.sections import VoterSet
 
-SLOWEST_PERCENT = 89
-"""The lowest rate of a slewed clock. adjtimex(2) allows 10 % by the tick and 0.1 % otherwise."""
+SLOWEST_PERCENT = 77
+"""The lowest rate of a slewed clock. adjtimex(2) allows 10 % by the tick, 0.1 % by the frequency
+and adjtime, and 12.5 % by the PLL: a quarter of 0.5 s (ntp_offset_chunk in kernel/time/ntp.c).
+"""
 
 
 class PeerView(msgspec.Struct):

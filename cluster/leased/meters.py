@@ -36,7 +36,7 @@ SPAN_NS = 10_000_000_000
 RATE_ERROR_MAX = DRIFT / 2
 _TUNING_MAX = 0.0005
 """The largest correction of an oscillator's frequency (MAXFREQ in the kernel)."""
-_SUSPEND_ERROR = 0.2
+_SUSPEND_ERROR = 0.25
 """A larger error is no slew: the machine was suspended, which only CLOCK_BOOTTIME counts."""
 
 

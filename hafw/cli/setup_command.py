@@ -73,7 +73,7 @@ _PREPARE = click.option(
     "--prepare/--no-prepare",
     default=None,
     help="Change the settings of this machine that conflict with hafw: IP forwarding at boot, "
-    "nftables.service, closed ports, a small connection table and chrony's slew rate.  "
+    "nftables.service, closed ports, a small connection table and the clock's slew rate.  "
     "[default: yes, after a question at a terminal]",
 )
 

@@ -14,7 +14,8 @@ from tests.simulation.lease_node import (
 )
 from tests.simulation.lease_world import World
 
-SLEW_PPM = 100_000
+SLEW_PPM = 226_000
+"""What the tick, the PLL, the frequency and adjtime can do together."""
 
 
 class SlewedWorld(World):

@@ -5,7 +5,8 @@
 The node's daemons are stopped first, including those that a dead hafwd left behind. Then
 forwarding is switched off, and only then are the rules removed, so that nothing passes unfiltered.
 The table hafw_removed keeps the gateway's ports closed. Where hafw has no rules, as on a witness,
-forwarding and the ports stay as they are. No files are deleted.
+forwarding and the ports stay as they are. The only file that changes is /etc/resolv.conf, if hafw
+has made it a link.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from hafw.base.errors import HafwError
+from hafw.base.errors import HafwError, StateError
 from hafw.base.paths import NodePaths
 from hafw.base.process.instance import running_pid
 from hafw.config.load import parse_cluster
@@ -29,6 +30,7 @@ from hafw.features.network.node_setup import teardown_node
 from hafw.features.providers.kernel import remove_lines
 from hafw.features.providers.programs import remove_programs
 from hafw.features.providers.transit_path import remove_transit
+from hafw.features.services.dnsmasq_file import RESOLV_CONF
 from hafw.features.tunnels.rules import guard_networks
 from hafw.features.uplinks.own_route import set_detours
 from hafw.kernel import sysctl
@@ -127,6 +129,25 @@ def _remove_lines(config: ClusterConfig, node: str) -> Iterator[str]:
         yield "removed the addresses and routes of providers"
 
 
+def restore_resolv_conf(paths: NodePaths) -> Iterator[str]:
+    """Replace a link to the lines' name servers, whose target is gone after a boot.
+
+    Without a former file, those servers stay. Raises StateError.
+    """
+    link = Path(RESOLV_CONF)
+    former = Path(f"{RESOLV_CONF}.before-hafw")
+    if not link.is_symlink() or link.readlink() != paths.resolv_conf:
+        return
+    try:
+        if not os.path.lexists(former):
+            former.write_bytes(link.read_bytes() if link.exists() else b"")
+            former.chmod(0o644)
+        former.replace(link)
+    except OSError as error:
+        raise StateError(f"cannot restore {link}: {error.strerror}") from None
+    yield f"restored {link}"
+
+
 def main(argv: list[str] | None = None) -> int:
     """Remove the node's daemons, rules, routes and devices; return 1 if something is left."""
     parser = argparse.ArgumentParser(prog="hafw.node.network.removal")
@@ -136,6 +157,7 @@ def main(argv: list[str] | None = None) -> int:
     steps: list[Callable[[], Iterator[str]]] = [
         lambda: stop_daemons(NodePaths(options.node)),
         lambda: remove_rules(NodePaths(options.node)),
+        lambda: restore_resolv_conf(NodePaths(options.node)),
         _remove_routing_rules,
         lambda: iter(remove_transit()),
         lambda: _remove_lines(installed_config(options.node, options.config), options.node),

@@ -59,9 +59,8 @@ PACKAGE_PREFIX = Path("/usr/lib/hafw")
 """The virtual environment of the Debian package."""
 _UNFINISHED = re.compile(r"^(?:half-\w+|unpacked|triggers-\w+) (\S+)$", re.MULTILINE)
 _SIMULATED_INSTALL = re.compile(r"^Inst (\S+) (?:\[\S+\] )?\((\S+) ", re.MULTILINE)
-_KEPT_BACK = re.compile(
-    r"^The following .* (?:kept back|deferred due to phasing):\n((?: .*\n)+)", re.MULTILINE
-)
+_KEPT_BACK = re.compile(r"^The following .* kept back:\n((?: .*\n)+)", re.MULTILINE)
+_WITH_PHASED = ("-o", "APT::Get::Always-Include-Phased-Updates=true")
 _LOCKED = re.compile(r"^E: Could not get lock |^dpkg: .* locked by another", re.MULTILINE)
 
 
@@ -191,7 +190,12 @@ class Installer:
         if repairs:
             return _Changes(given, repairs=tuple(repairs))
         simulated = self._apt(*self._request(), "--simulate")
-        kept_back = " ".join(_KEPT_BACK.findall(simulated)).split()
+        kept_back = _kept_back(simulated)
+        if kept_back:
+            # A phased update is not due yet. Some versions of apt list it as kept back, and all
+            # do so with a package that depends on it.
+            anyway = _kept_back(self._apt(*self._request(), "--simulate", *_WITH_PHASED))
+            kept_back = [name for name in kept_back if name in anyway]
         return _Changes(dict(_SIMULATED_INSTALL.findall(simulated)), tuple(kept_back))
 
     def _unfinished(self) -> list[str]:
@@ -265,6 +269,11 @@ class Installer:
         with suppress(OSError), self._log.open("ab") as log:
             log.write(f"# {' '.join(argv)}\n".encode() + result.stdout + result.stderr)
         return result
+
+
+def _kept_back(simulated: str) -> list[str]:
+    """Return the packages that apt's output lists as kept back."""
+    return " ".join(_KEPT_BACK.findall(simulated)).split()
 
 
 def _packaged_version() -> str:

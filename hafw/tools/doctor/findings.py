@@ -26,7 +26,7 @@ CHECKS = {
     "scaling": ("queues", "interrupts", "rps", "rfs", "xps"),
     "offloads": ("lro", "gro", "gso", "checksums", "source-pruning"),
     "links": ("interface", "mtu", "path-mtu", "snooping", "provider-port"),
-    "clock": ("clock-rate", "clocks-differ", "chrony", "clocksource"),
+    "clock": ("clock-rate", "clocks-differ", "chrony", "timesyncd", "clocksource"),
     "keys": ("key-mode", "key-file", "witness-key", "writable"),
     "rules": ("drops-all", "ports", "may-drop", "legacy", "service"),
     "aws": ("aws-api", "aws-permissions", "aws-routes", "source-check", "secondary-address"),

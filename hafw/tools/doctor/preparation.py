@@ -27,7 +27,7 @@ def node_checks(examined: CheckedNode) -> Checks:
     if examined.is_gateway and not is_guest():
         checks["the connection table"] = conntrack.default_limit
     if has_own_system:
-        checks["chrony"] = _chrony
+        checks["the time daemon"] = _slew
     return checks
 
 
@@ -86,8 +86,8 @@ def _boot_settings() -> CheckOutput:
         yield from findings
 
 
-def _chrony() -> CheckOutput:
-    """Yield the finding on chrony's slew rate, without the observations."""
-    for item in system.chrony():
+def _slew() -> CheckOutput:
+    """Yield the findings on a time daemon's slew rate, without the observations."""
+    for item in system.time_daemons():
         if isinstance(item, Finding):
             yield item

@@ -38,6 +38,10 @@ BACKLOG = 4096
 SLEW_PPM_MAX = round(DRIFT / 2 * 1e6)
 _CHRONY_PPM = 83_333.0
 """chrony's default for maxslewrate."""
+_POLL_S_DEFAULT = 32
+_POLL_S_MIN = 512
+"""The PollIntervalMinSec from which systemd-timesyncd stays below `SLEW_PPM_MAX`."""
+_SPAN_UNITS_S = {"": 1, "s": 1, "sec": 1, "m": 60, "min": 60, "h": 3600}
 _CLOCKSOURCE = "/sys/devices/system/clocksource/clocksource0"
 _POOR_CLOCKS = {"jiffies", "refined-jiffies", "acpi_pm", "hpet", "pit"}
 _UNFILTERED = "if hafwd is ever disabled, this node boots as an unfiltered router"
@@ -261,7 +265,7 @@ def _rows(name: str) -> list[list[str]]:
 
 
 def clock(_examined: CheckedNode) -> CheckOutput:
-    """Check that the clock source is precise, and that chrony cannot slew the clock too fast."""
+    """Check that the clock source is precise, and that no time daemon can slew too fast."""
     source = read(f"{_CLOCKSOURCE}/current_clocksource")
     yield f"source {source or 'unknown'}"
     others = read(f"{_CLOCKSOURCE}/available_clocksource").split()  # The best comes first.
@@ -275,10 +279,57 @@ def clock(_examined: CheckedNode) -> CheckOutput:
             "To make it persistent, remove clocksource= from the kernel's command line.",
             machine=True,
         )
-    yield from chrony()
+    yield from time_daemons()
 
 
-def chrony() -> CheckOutput:
+def time_daemons() -> CheckOutput:
+    """Check the slew of chrony and of systemd-timesyncd. Raises OSError without root."""
+    yield from _timesyncd()
+    yield from _chrony()
+
+
+def _timesyncd() -> CheckOutput:
+    """Check that a running systemd-timesyncd cannot slew the clock too fast.
+
+    It gives the kernel's PLL up to 0.4 s, with the time constant log2(poll interval) - 4. The
+    kernel shifts the offset right by 2 more than that constant in each second.
+    """
+    if not Path("/run/systemd/timesync").exists():
+        return
+    poll_s = _shortest_poll_s()
+    rate = 0.4 * 4 / 2 ** (max(poll_s, 16).bit_length() - 1)
+    yield f"systemd-timesyncd slews by {rate:.1%} at most"
+    if poll_s < _POLL_S_MIN:
+        directory = "/etc/systemd/timesyncd.conf.d"
+        setting = f"[Time]\\nPollIntervalMinSec={_POLL_S_MIN}\\n"
+        yield Finding(
+            "timesyncd",
+            f"systemd-timesyncd may slew the clock by {rate:.1%}; beyond {DRIFT:.0%} two nodes "
+            "may be ACTIVE",
+            [
+                f"mkdir -p {directory}",
+                f"printf '{setting}' >{directory}/zz-hafw.conf",
+                "systemctl restart systemd-timesyncd",
+            ],
+            severity=FAILURE,
+            machine=True,
+        )
+
+
+def _shortest_poll_s() -> int:
+    """Return timesyncd's PollIntervalMinSec. A time span with an unknown unit counts as short."""
+    roots = [Path(root, "systemd") for root in ("/usr/lib", "/usr/local/lib", "/run", "/etc")]
+    drop_ins = {file.name: file for root in roots for file in root.glob("timesyncd.conf.d/*.conf")}
+    files = [roots[-1] / "timesyncd.conf", *(drop_ins[name] for name in sorted(drop_ins))]
+    text = "\n".join(map(read, files))
+    spans = re.findall(r"(?m)^[ \t]*PollIntervalMinSec[ \t]*=(.*)", text)
+    if not spans:
+        return _POLL_S_DEFAULT
+    parts = re.findall(r"(\d+)(?:\.\d+)?\s*([a-z]*)", spans[-1])
+    return sum(int(number) * _SPAN_UNITS_S.get(unit, 0) for number, unit in parts)
+
+
+def _chrony() -> CheckOutput:
     """Check that a running chrony cannot slew the clock too fast. Raises OSError without root."""
     files = [Path("/etc/chrony/chrony.conf"), Path("/etc/chrony.conf")]
     file = next(filter(Path.exists, files), None)

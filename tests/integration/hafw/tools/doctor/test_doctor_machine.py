@@ -98,6 +98,9 @@ MISTAKES = {
     "no GRO": ("ethtool -K eth0 gro off", "gro", "fix"),
     "slow clock": (f"echo hpet >{CLOCK}/current_clocksource", "clocksource", "typed"),
     "chrony's default": ("rm /etc/chrony/conf.d/slew.conf", "chrony", "typed"),
+    "timesyncd polls often": ("mkdir -p /run/systemd/timesync /etc/systemd/timesyncd.conf.d; "
+                              "echo 'PollIntervalMinSec = 4min 16s' "
+                              ">/etc/systemd/timesyncd.conf.d/own.conf", "timesyncd", "typed"),
     "nftables.service": (f"ln -s /nowhere {WANTS}/nftables.service", "service", "typed"),
 }  # fmt: skip
 
