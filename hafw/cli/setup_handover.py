@@ -11,11 +11,11 @@ from hafw.base.errors import RefusedError
 from hafw.base.paths import NodePaths
 from hafw.base.process.instance import running_pid
 from hafw.base.process.runner import ProcessSpec, run_process
+from hafw.base.process.systemd import PATH
 from hafw.config.load import read_cluster
 from hafw.config.model import ClusterConfig
 from hafw.features.providers.requirements import missing_for_lines
 from hafw.features.providers.system_clients import PortUse, provider_port_uses
-from hafw.features.roles.commands import PATH
 from hafw.kernel.device_list import read_devices
 from hafw.kernel.logins import SSH_PORT, read_logins
 from hafw.kernel.routes import read_routes

@@ -16,7 +16,7 @@ from itertools import islice
 import structlog
 
 from hafw.base.conditions import Condition, hafwd
-from hafw.base.conditions.units import SERVICE_FAILED
+from hafw.base.conditions.units import SERVICE_EDIT_SET_ASIDE, SERVICE_FAILED
 from hafw.base.errors import RefusedError, StateError
 from hafw.base.ipc.messages import Fault
 from hafw.config.model import ClusterConfig
@@ -24,7 +24,7 @@ from hafw.features.services.bundle import ServiceBundle, contents_of, diff_lines
 from hafw.features.services.checking import check_services, own_reviews
 from hafw.features.services.disk import declared_paths, read_service_file, stored_bundle
 from hafw.features.services.file_view import FileView
-from hafw.features.services.installer import FileInstaller, InstallReport
+from hafw.features.services.installer import FileInstaller, InstallReport, writing_lock
 from hafw.policy.store.decisions import Decision, PolicyAnswer, ReplacedFile
 from hafw.policy.store.files import PolicyStore
 from hafw.runtime.component import ON_TICK, WHEN_WOKEN, NextPass, Reconciler
@@ -84,6 +84,8 @@ class ServiceFiles(Reconciler):
         self.loaded = asyncio.Event()
         """Set while no service is waiting to load its files."""
         self._edited: list[str] = []
+        self._drafts: dict[str, str] = {}
+        """The service of each copy of an edit that a start has set aside."""
         self._compared: object = None
 
     async def check(self, config: ClusterConfig, name: str) -> PolicyAnswer:
@@ -163,14 +165,14 @@ class ServiceFiles(Reconciler):
         """Write a stored bundle, log the result and have it loaded. Raises StateError."""
         is_new = name != self.installer.record.bundle
         bundle = await asyncio.to_thread(stored_bundle, self._store, name)
-        report = await asyncio.to_thread(
-            self.installer.install,
-            name,
-            bundle,
-            undone=undone,
-            is_rollback=is_rollback,
-            everything=everything,
-        )
+
+        def install() -> InstallReport:
+            with writing_lock(self._paths):
+                return self.installer.install(
+                    name, bundle, undone=undone, is_rollback=is_rollback, everything=everything
+                )
+
+        report = await asyncio.to_thread(install)
         for path in report.written:
             if copy := report.copies.get(path):
                 message = f"{path} was replaced or removed; the former file is kept as {copy}"
@@ -244,18 +246,28 @@ class ServiceFiles(Reconciler):
                 self._must_load = False
             self._load_errors = await self._load(contents, rewritten)
         async with self._writing:
-            state = self.installer.record, list(map(_stamp, self._watched))
+            polled = [*self._watched, *self._drafts]
+            polled += [str(self.installer.drafts_file(name)) for name in self._config.services]
+            state = self.installer.record, list(map(_stamp, polled))
             if state != self._compared:
                 watched = await asyncio.to_thread(self.installer.watched, self._config)
                 edited = await asyncio.to_thread(self.installer.edited, watched)
                 self._watched = watched
                 self._edited = edited
+                self._drafts = await asyncio.to_thread(self._read_drafts)
                 self._compared = state
         if not (self._must_load or self.loaded.is_set()):
             self._late = ()
             self._report_faults()
             self.loaded.set()
         return ON_TICK if self._watched else WHEN_WOKEN
+
+    def _read_drafts(self) -> dict[str, str]:
+        """Return the service of each copy of an edit that a start has set aside."""
+        drafts: dict[str, str] = {}
+        for service in self._config.services:
+            drafts |= dict.fromkeys(self.installer.drafts(service)[:NAMED_EDITS_MAX], service)
+        return drafts
 
     def _contents(self) -> dict[str, bytes]:
         """Return the revision's files, or those on the disk where the revision has none."""
@@ -303,6 +315,8 @@ class ServiceFiles(Reconciler):
     def conditions(self) -> list[Condition]:
         """Return the files that could not be written, and the edited files."""
         found = list(self._failures().values())
+        for copy, service in self._drafts.items():
+            found.append(SERVICE_EDIT_SET_ASIDE(service=service, file=copy))
         edited: dict[str, list[str]] = {}
         for path in sorted(self._edited):
             edited.setdefault(self._watched[path], []).append(path)

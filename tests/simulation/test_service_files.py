@@ -12,6 +12,8 @@ from msgspec.structs import replace
 
 from hafw.base.errors import HafwError, RefusedError
 from hafw.features.services import disk
+from hafw.features.services.drafts import set_aside
+from hafw.features.services.installer import writing_lock
 from hafw.policy.store.files import LEDGER, PolicyStore, encode_with_checksum
 from hafw.revisions import service_files
 from tests.support.revision_world import NEW, NEW_POLICY, OLD, OLD_POLICY, World, current_node
@@ -43,6 +45,9 @@ def own_trees(monkeypatch):
     def own(path):
         return str(on(current_node(), path))
 
+    def own_stamp(path):
+        return stamp(path if path.startswith(str(current_node().paths.lib)) else own(path))
+
     def replace_in_a_step(*arguments, **options):
         current_node().world.step()
         replace_file(*arguments, durable=False, **options)
@@ -59,7 +64,7 @@ def own_trees(monkeypatch):
     monkeypatch.setattr(disk, "os", SimpleNamespace(**vars(os) | {"path": os_path}))
     monkeypatch.setattr(disk, "_located", lambda path, **how: located(own(path), **how))
     monkeypatch.setattr(disk, "replace_file", replace_in_a_step)
-    monkeypatch.setattr(service_files, "_stamp", lambda path: stamp(own(path)))
+    monkeypatch.setattr(service_files, "_stamp", own_stamp)
     monkeypatch.setattr(service_files, "check_services", check)
     # The tests need not run as root.
     for module in ("cluster_follower", "leader"):
@@ -536,6 +541,64 @@ def varied(world):
 
 def reported_files(node):
     return [(found.code, found.fields["file"]) for found in node.process.services.conditions()]
+
+
+def start(world, node, service):
+    """Do what comes before a service's start, and let hafwd notice it."""
+    report = node.process.context.run(set_aside, node.paths, [service], wait_s=0)
+    world.run(2)
+    return report
+
+
+def tree(node, directory):
+    files = on(node, directory).iterdir()
+    return {file.name: (file.read_bytes(), file.stat().st_mode) for file in files}
+
+
+DRAFTS = {
+    "edit": lambda node: write(node, DNS, "draft"),
+    "deletion": lambda node: on(node, DNS).unlink(),
+    "mode": lambda node: on(node, DNS).chmod(0),
+    "new file": lambda node: write(node, EXTRA, "draft"),
+    "renamed file": lambda node: on(node, DNS).rename(on(node, EXTRA)),
+}
+
+
+@pytest.mark.parametrize("draft", DRAFTS)
+def test_a_service_starts_without_its_draft_and_leaves_those_of_others(listed, draft):
+    gw2 = listed.gw2
+    before = tree(gw2, "/dns")
+    write(gw2, VPN, "another draft")
+    DRAFTS[draft](gw2)
+    drafted = {content.decode() for content, _ in tree(gw2, "/dns").values()}
+    assert not start(listed, gw2, "dns").errors
+    assert tree(gw2, "/dns") == before
+    assert on(gw2, VPN).read_text() == "another draft"
+    assert drafted - {"printer\n"} <= copies(gw2)
+    assert ("service_edit_set_aside" in codes(gw2)) == (draft != "deletion")
+
+
+@pytest.mark.parametrize("remedy", ["delete", "apply"])
+def test_a_draft_that_was_set_aside_is_reported_until_it_is_dealt_with(varied, remedy):
+    write(varied.gw2, OSPF, "draft")
+    start(varied, varied.gw2, "ospf")
+    assert on(varied.gw2, OSPF).read_text() == "id gw2"
+    [(code, copy)] = reported_files(varied.gw2)
+    assert (code, Path(copy).read_text()) == ("service_edit_set_aside", "draft")
+    if remedy == "delete":
+        Path(copy).unlink()
+        varied.run(2)
+    else:
+        write(varied.gw2, f"{OSPF}.gw2", "draft")
+        change(varied, varied.gw2)
+    assert not codes(varied.gw2)
+
+
+def test_a_start_writes_nothing_while_a_revision_is_being_written(world):
+    write(world.gw2, DNS, "of the new revision")
+    with writing_lock(world.gw2.paths):
+        assert start(world, world.gw2, "dns").errors
+    assert on(world.gw2, DNS).read_text() == "of the new revision"
 
 
 def test_every_edited_file_of_a_service_is_named(varied):

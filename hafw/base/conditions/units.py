@@ -16,6 +16,15 @@ SERVICE_FAILED = Kind(
 )
 """The service has failed on this gateway, or could not start if the gateway took over."""
 
+SERVICE_EDIT_SET_ASIDE = Kind(
+    "service_edit_set_aside",
+    WARNING,
+    "service {service} started from the revision, and an edit that was not applied is now {file}",
+    "on {node}: copy that file back and run `hafwctl config apply`, or delete it",
+    failover=Failover.UNAFFECTED,
+)
+"""The warning also ends with the next revision that changes the service."""
+
 ENDPOINT_UNRESOLVED = Kind(
     "endpoint_unresolved",
     WARNING,

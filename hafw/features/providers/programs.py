@@ -18,8 +18,8 @@ from pathlib import Path
 from hafw.base.durable import replace_file
 from hafw.base.errors import StateError
 from hafw.base.process.runner import ProcessSpec, run_process_async
+from hafw.base.process.systemd import PATH, has_systemd
 from hafw.config.providers import ProviderConfig
-from hafw.features.roles.commands import PATH, has_systemd
 
 PACKAGES = {"dhcpcd": "dhcpcd-base", "pppd": "ppp", "radvd": "radvd"}
 _INSTANCES = {"dhcpcd6": "dhcpcd"}

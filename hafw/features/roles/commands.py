@@ -10,11 +10,11 @@ import subprocess
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from hafw.base.process.descendants import SessionGuard, kill_tree, session_members
 from hafw.base.process.runner import WORKER_OOM_SCORE, peek_exit_code, set_oom_score
+from hafw.base.process.systemd import PATH
 from hafw.config.roles import RoleCommand
 from hafw.features.roles.fence import Tether, adopt_orphans
 from hafw.features.roles.record import CommandFailure, RoleRecord
@@ -23,7 +23,6 @@ from hafw.features.roles.sequence import CommandSequence
 if TYPE_CHECKING:
     import structlog
 
-PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 OUTPUT_BYTES_MAX = 2048
 """How much of the end of a command's output is kept."""
 TARGET_AGAIN_S = 5.0
@@ -42,15 +41,6 @@ TARGET = [
 """The commands that start and stop a group's systemd target. Unlike an operator's commands they
 are repeated: on the ACTIVE node, and after a failure.
 """
-
-
-def has_systemd() -> bool:
-    """Return True if systemd runs this machine. A node of a lab does not own its host's units."""
-    if not Path("/run/systemd/system").is_dir():
-        return False
-    with suppress(OSError):
-        return Path("/proc/1/ns/net").samefile("/proc/self/ns/net")
-    return True
 
 
 class RunningCommand:

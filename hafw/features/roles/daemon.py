@@ -28,14 +28,16 @@ from hafw.base.ipc.local_socket import bind_local
 from hafw.base.paths import NodePaths
 from hafw.base.process.instance import Instance, claim_instance
 from hafw.base.process.logs import configure_logs
+from hafw.base.process.systemd import has_systemd
 from hafw.config.daemon_main import daemon_main
 from hafw.config.model import ClusterConfig
 from hafw.config.running import ConfigOffers
 from hafw.features.roles import routes
 from hafw.features.roles.announcer import Announcer, relay_marker
-from hafw.features.roles.commands import TARGET, CommandRunner, has_systemd
+from hafw.features.roles.commands import TARGET, CommandRunner
 from hafw.features.roles.fence import Watchdog
 from hafw.features.roles.record import DAEMON, read_record, record_file
+from hafw.features.services.drafts import set_aside
 
 if TYPE_CHECKING:
     import structlog
@@ -71,6 +73,10 @@ class Roled:
         self._lists: list[CommandRunner] = []
         self._configured: set[str] = set()
         """The paths of the lists in cluster.yaml. Any other list ends as on a BACKUP."""
+        self._scripts: list[str] = []
+        """The services whose files no unit of systemd protects against drafts."""
+        self._scripts_terms: set[tuple[str, int]] = set()
+        """The ACTIVE terms, with their groups, in which those files have been restored."""
         self._announcer = Announcer(config, paths)
         self._follow(config)
         # hafwd may have read another cluster.yaml since.
@@ -89,6 +95,8 @@ class Roled:
         # Even without a record, a BACKUP must not keep routes that an earlier process left.
         record.placed += [entry for entries in self._routes.values() for entry in entries.values()]
         self._update_routes(repairing=True)
+        services = config.services_of(node)
+        self._scripts = [name for name in services if not (services[name].unit and has_systemd())]
         with_units = {name for name in groups if config.active_units(name) and has_systemd()}
         lists = {
             f"groups.{name}.{key}": (name, commands)
@@ -198,9 +206,15 @@ class Roled:
         return (term, epoch) if term in (0, self._terms[name]) else (0, 0)
 
     def _settle(self) -> None:
-        """Bring the addresses and routes up to date with the roles, and save the record."""
+        """Prepare the addresses, routes and files for a command, and save the record."""
         self._update_routes(repairing=False)
         self._save()
+        terms = {(group, term) for group, term in self._terms.items() if term}
+        if self._scripts and terms - self._scripts_terms:
+            # This loop must not wait. A hafwd that has the lock is writing a revision's files.
+            for error in set_aside(self._paths, self._scripts, wait_s=0.0).errors.values():
+                self._log.error("service_file_not_written", error=error)
+        self._scripts_terms = terms
 
     def _update_routes(self, repairing: bool) -> None:
         """Add the ACTIVE groups' addresses and routes, and remove the others.

@@ -14,12 +14,14 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 
 from hafw.base.durable import replace_file
+from hafw.base.errors import StateError
 from hafw.base.paths import NodePaths
+from hafw.base.process.systemd import has_systemd
 from hafw.config.model import ClusterConfig
 from hafw.config.services import ServiceConfig
-from hafw.features.roles.commands import has_systemd
 from hafw.features.services import dnsmasq_file
 from hafw.features.services.commands import ServiceCommands, ServiceError
+from hafw.features.services.disk import list_directory
 from hafw.features.services.dnsmasq_rules import dnsmasq_objections
 from hafw.features.services.file_view import FileView, absolute, printable
 from hafw.features.services.other_files import files_read, other_files
@@ -72,19 +74,41 @@ async def check_services(
     return [problem for problem in problems if problem]
 
 
-async def check_files(
-    commands: ServiceCommands, service: ServiceConfig, root: str = "", view: FileView | None = None
+async def _check_staged(
+    commands: ServiceCommands, service: ServiceConfig, root: str, view: FileView
 ) -> None:
-    """Test a service's files below `root`, or the installed ones. Raises ServiceError."""
+    """Test a service's files below `root`. Raises ServiceError."""
     if service.check:
         listed = service.files + service.node_files
         first = root + listed[0] if listed else ""
         variables = {"HAFW_ROOT": root, "HAFW_FILE": first}
         await commands.run("the check", ["/bin/sh", "-c", service.check], variables=variables)
-    elif service.tunnel:
-        await asyncio.to_thread(_check_tunnel_file, root, service.tunnel_file)
-    elif service.preset.test_command:
-        await _run_own_test(commands, service, root, view or FileView())
+    else:
+        await _run_own_test(commands, service, root, view)
+
+
+async def check_next_start(
+    commands: ServiceCommands,
+    service: ServiceConfig,
+    paths: NodePaths,
+    contents: Mapping[str, bytes],
+) -> None:
+    """Test the revision's `contents`, which a start reads, and no draft. Raises ServiceError."""
+    try:
+        if service.tunnel and not service.check:
+            if service.tunnel_file not in contents:
+                raise ServiceError(f"{service.tunnel_file} is missing")
+            await asyncio.to_thread(check_start, service.tunnel_file, contents)
+            return
+        present = list(service.named_files)
+        for directory in service.directories:
+            present += (await asyncio.to_thread(list_directory, directory)).files
+        drafts = [path for path in present if path not in contents]
+        await _check_copies(commands, service, contents, drafts, directory_of(paths))
+    except (StateError, ValueError) as error:
+        raise ServiceError(str(error)) from None
+    except OSError as error:
+        raise ServiceError(f"its files cannot be copied for the check: {error.strerror}") from None
 
 
 def own_reviews(
@@ -142,7 +166,7 @@ async def _check_copies(
     with tempfile.TemporaryDirectory(dir=parent) as root:
         view = FileView(contents, deleted)
         await asyncio.to_thread(_stage, service, contents, view, root)
-        await check_files(commands, service, root, view)
+        await _check_staged(commands, service, root, view)
 
 
 def _stage(
@@ -210,8 +234,8 @@ async def _run_own_test(
     result = await commands.attempt([*service.preset.test_command, *arguments])
     if not result.error:
         return
-    if root:  # The copies are gone when somebody reads the output.
-        result = result._replace(stderr=result.stderr.replace(os.fsencode(root), b""))
+    # The copies are gone when somebody reads the output.
+    result = result._replace(stderr=result.stderr.replace(os.fsencode(root), b""))
     place = ""
     if found := _PLACE.search(result.error_output):
         path = found[2] or found[3]
@@ -235,16 +259,6 @@ def _file_arguments(service: ServiceConfig, root: str, view: FileView) -> list[s
             value = ",".join([root + option.path, *option.values[1:]])
             arguments.append(f"--{option.name}={value}")
     return arguments
-
-
-def _check_tunnel_file(root: str, path: str) -> None:
-    """Raise ServiceError unless wg-quick's file below `root` is valid."""
-    try:
-        check_start(path, {path: Path(root + path).read_bytes()})
-    except OSError as error:
-        raise ServiceError(f"{path}: {error.strerror}") from None
-    except ValueError as error:
-        raise ServiceError(str(error)) from None
 
 
 def _check_new_tunnel(

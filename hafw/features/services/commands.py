@@ -13,7 +13,7 @@ from hafw.base.durable import replace_file
 from hafw.base.errors import HafwError
 from hafw.base.paths import NodePaths
 from hafw.base.process.runner import ProcessResult, ProcessSpec, run_process_async
-from hafw.features.roles.commands import PATH
+from hafw.base.process.systemd import PATH
 from hafw.features.services.record import directory_of
 
 OUTPUT_BYTES_MAX = 16 << 20

@@ -23,7 +23,7 @@ import structlog  # noqa: TID251 - a shell
 from cluster.gate.deadlines import GateReader
 from hafw.base.conditions import Condition, dhcp
 from hafw.base.errors import HafwError, PeerError, RefusedError, StateError
-from hafw.features.roles.commands import has_systemd
+from hafw.base.process.systemd import has_systemd
 from hafw.features.services import dhcp_file
 from hafw.features.services.commands import ServiceCommands, ServiceError
 from hafw.features.services.dhcp_file import DhcpSettings, FileStamp

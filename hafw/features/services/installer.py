@@ -6,14 +6,17 @@ rewrites only the services that differ from the record. All methods block.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from contextlib import suppress
+import fcntl
+import time  # noqa: TID251 - a shell
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
+from hafw.base.durable import replace_file
 from hafw.base.errors import StateError
 from hafw.base.paths import NodePaths
 from hafw.config.model import ClusterConfig
@@ -36,6 +39,8 @@ from hafw.policy.store.files import SERVICE_FILES, PolicyStore, encode_with_chec
 
 _UNWRITTEN = "unwritten"
 """The digest of a file whose write has begun. After a kill, the next hafwd repeats the write."""
+LOCK_WAIT_S = 5.0
+_LOCK_STEP_S = 0.02
 
 
 class InstalledFiles(msgspec.Struct, frozen=True):
@@ -57,6 +62,26 @@ class InstallReport(NamedTuple):
     written: list[str]
     copies: dict[str, Path]
     errors: dict[str, str]
+
+
+@contextmanager
+def writing_lock(paths: NodePaths, wait_s: float = LOCK_WAIT_S) -> Iterator[None]:
+    """Keep other processes from writing the services' files. Raises StateError."""
+    deadline = time.monotonic() + wait_s
+    with ExitStack() as stack:
+        try:
+            paths.run.mkdir(parents=True, exist_ok=True)
+            lock = stack.enter_context((paths.run / "service-files.lock").open("ab"))
+        except OSError as error:
+            raise StateError(f"cannot lock the services' files: {error.strerror}") from None
+        while True:
+            with suppress(BlockingIOError):
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                break
+            if time.monotonic() >= deadline:
+                raise StateError("another process is writing the services' files")
+            time.sleep(_LOCK_STEP_S)
+        yield
 
 
 class FileInstaller:
@@ -146,6 +171,9 @@ class FileInstaller:
             for path, original in self.record.originals.items():
                 if not bundle.covers(path):
                     self._replace(path, original, self.record.files.get(path), report)
+        for service in self.record.services if everything else self.changed_services(bundle):
+            with suppress(OSError):
+                self.drafts_file(service).unlink()
         before = self.record
         swept = self._swept(bundle, everything=everything)
         due = self._due(bundle, everything=everything)
@@ -161,6 +189,36 @@ class FileInstaller:
                 digests[directory] = _UNWRITTEN
         self._save(replace(record, files=digests))
         return report
+
+    def restore(self, bundle: ServiceBundle, service: str, report: InstallReport) -> None:
+        """Undo the edits of one service of the installed bundle, and remember their copies."""
+        if service not in bundle.services:
+            return
+        alone = ServiceBundle({service: bundle.services[service]}, bundle.files)
+        alone = self._local(alone, everything=True, errors=report.errors)
+        copies = []
+        for path in alone.services[service].paths:
+            self._replace(path, alone.files[path], None, report)
+            # A file whose write was interrupted is outdated, and no edit.
+            if path in report.copies and self.record.files.get(path) != _UNWRITTEN:
+                copies.append(str(report.copies[path]))
+        if copies:
+            content = msgspec.json.encode(sorted({*self.drafts(service), *copies}))
+            with suppress(OSError):
+                self.drafts_file(service).parent.mkdir(mode=0o700, exist_ok=True)
+                replace_file(self.drafts_file(service), content, mode=0o600)
+
+    def drafts_file(self, service: str) -> Path:
+        """Return the file that lists the edits which a service's starts have set aside."""
+        return self._paths.lib / "drafts" / f"{service}.json"
+
+    def drafts(self, service: str) -> list[str]:
+        """Return the remaining copies of edits since the last revision that changed a service."""
+        try:
+            copies = msgspec.json.decode(self.drafts_file(service).read_bytes(), type=list[str])
+        except (OSError, ValueError):
+            return []
+        return [copy for copy in copies if Path(copy).exists()]
 
     def _swept(self, bundle: ServiceBundle, *, everything: bool) -> list[str]:
         """Return the directories from which surplus files must go now."""

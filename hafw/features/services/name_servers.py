@@ -21,9 +21,9 @@ from hafw.base.conditions import Condition, units
 from hafw.base.durable import replace_file
 from hafw.base.ipc.messages import Fault
 from hafw.base.paths import NodePaths
+from hafw.base.process.systemd import has_systemd
 from hafw.config.fields import Address
 from hafw.config.model import ClusterConfig
-from hafw.features.roles.commands import has_systemd
 from hafw.features.services.commands import ServiceCommands
 from hafw.features.services.dnsmasq_file import RESOLV_CONF, DnsmasqFiles
 from hafw.features.services.file_view import FileView, printable, real_path

@@ -11,16 +11,16 @@ import hashlib
 import time
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import closing, suppress
-from pathlib import Path
 
 from cluster.gate.deadlines import GateReader
 from hafw.base.errors import HafwError
 from hafw.base.paths import NodePaths
 from hafw.base.process.instance import running_pid
+from hafw.base.process.systemd import has_systemd
 from hafw.config.model import ClusterConfig
-from hafw.features.roles.commands import has_systemd
-from hafw.features.services.checking import check_files, require_manager
+from hafw.features.services.checking import check_next_start, require_manager
 from hafw.features.services.commands import ServiceCommands, ServiceError
+from hafw.features.services.drafts import set_aside
 from hafw.features.services.probe import ServiceProbe
 from hafw.features.services.radvd_file import translated_file
 from hafw.features.services.record import (
@@ -47,7 +47,7 @@ POLLS_TO_FAIL = 2
 RETRY_S = 10.0
 """The shortest time between two attempts to repair a service."""
 STANDBY_CHECK_S = 30.0
-"""How often a BACKUP tests the unchanged files of a service that it does not run."""
+"""How often a BACKUP tests the files of a service that it does not run."""
 HOLD_S = 300.0
 """How long a BACKUP remembers a failure that has left no failed unit. Without this memory, a
 service that fails on every gateway would move its group back and forth.
@@ -220,7 +220,6 @@ class ManagedService:
         self._failed_polls = 0
         self._retry_at = 0.0
         self._check_at = 0.0
-        self._checked_stamps: list[int] = []
 
     @property
     def failure(self) -> str:
@@ -353,6 +352,9 @@ class ManagedService:
         await self._wait_for_lease_unit()
         if not self._term():
             return
+        report = await asyncio.to_thread(set_aside, self._paths, [self.name])
+        if report.errors:
+            raise ServiceError("; ".join(report.errors.values()))
         self._former_workers = None
         needs_restart = bool(self._unit) and await self._needs_restart()
         if self._tunnel:
@@ -476,7 +478,7 @@ class ManagedService:
     async def _stand_by(self) -> None:
         """Keep the unit stopped, and raise ServiceError if a takeover could not start it."""
         record = self._record
-        record.load_error = ""  # The next start reads the installed files.
+        record.load_error = ""  # The next start reads the revision's files.
         record.runs = RunHistory()
         has_failed = False
         if self._unit:
@@ -492,17 +494,6 @@ class ManagedService:
         if record.active_failure and (has_failed or time.monotonic() < record.held_until):
             raise ServiceError(f"when this gateway was ACTIVE, {record.active_failure}")
         record.active_failure = ""
-        watched = self.config.directories + self.config.paths_in(self._contents or ())
-        stamps = [_change_time_ns(path) for path in watched]
-        if stamps != self._checked_stamps or time.monotonic() >= self._check_at:
-            await check_files(self._commands, self.config)
-            self._checked_stamps = stamps
+        if self._contents is not None and time.monotonic() >= self._check_at:
+            await check_next_start(self._commands, self.config, self._paths, self._contents)
             self._check_at = time.monotonic() + STANDBY_CHECK_S
-
-
-def _change_time_ns(path: str) -> int:
-    """Return when a file was last changed or replaced, or 0 if that cannot be read."""
-    try:
-        return Path(path).lstat().st_ctime_ns
-    except OSError:
-        return 0

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -31,6 +32,10 @@ TimeoutStopSec=2
 """
 """With BindsTo= instead of the condition, the start of an enabled unit would fail at each boot,
 and so would the upgrade of its package on a BACKUP.
+"""
+_SET_ASIDE = 'ExecCondition=-+"{python}" -I -m hafw.features.services.drafts {node} {name}\n'
+"""Unlike ExecStartPre=, a condition runs before the unit's own check of its files. With -I, a
+directory that the service's user can write is not searched for modules.
 """
 _FOLLOWER_MARK = b"\nPartOf=hafw-active@"
 
@@ -70,7 +75,7 @@ async def systemctl(commands: ServiceCommands, *arguments: str) -> None:
 def drop_ins(config: ClusterConfig, node: str, contents: Mapping[str, bytes]) -> dict[Path, bytes]:
     """Return the files that hafwd adds to a gateway's units, given the services' files. Pure."""
     files = {}
-    for service in config.services_of(node).values():
+    for name, service in config.services_of(node).items():
         if not service.unit:
             continue
         directory = UNIT_DIRECTORY / f"{service.unit_name}.d"
@@ -79,6 +84,8 @@ def drop_ins(config: ClusterConfig, node: str, contents: Mapping[str, bytes]) ->
             text += _FOLLOWER.format(group=config.service_groups(service)[0])
         else:
             text += "[Service]\n"
+        if service.files or service.node_files:
+            text += _SET_ASIDE.format(python=sys.executable, node=node, name=name)
         for setting in service.preset.service_settings:
             text += f"{setting}\n"
         if copy := translated_file(config, node, service, contents):

@@ -18,8 +18,8 @@ from pathlib import Path
 
 from hafw.base.durable import replace_file
 from hafw.base.paths import NodePaths
+from hafw.base.process.systemd import has_systemd
 from hafw.config.services import ServiceConfig
-from hafw.features.roles.commands import has_systemd
 from hafw.features.services.commands import ServiceCommands, ServiceError
 from hafw.features.services.record import ServiceRecord, directory_of, save_record
 from hafw.features.services.systemd import systemctl
@@ -110,12 +110,10 @@ class Tunnel:
         contents = contents or {}
         wanted = await self.setup_of(contents)
         if needs_restart or self._needs_restart(wanted):
-            # wg-quick reads the disk, which may have an edit that nobody has applied.
-            started = await self._installed(contents) or wanted
-            await self._stop(started)
+            await self._stop(wanted)
             await restart()
-            self._record.tunnel_digest = started.main.restart_digest
-            self._save(started.loaded(index_of(self._interface)))
+            self._record.tunnel_digest = wanted.main.restart_digest
+            self._save(wanted.loaded(index_of(self._interface)))
         async with self._lock:
             await self._change_peers(wanted)
         with suppress(ServiceError):

@@ -18,8 +18,8 @@ from hafw.base.durable import write_atomically
 from hafw.base.errors import RefusedError, StateError
 from hafw.base.paths import NodePaths
 from hafw.base.process.runner import ProcessResult, ProcessSpec, run_process_async
+from hafw.base.process.systemd import PATH
 from hafw.base.version import running_version
-from hafw.features.roles.commands import PATH
 from hafw.node.restart import consent
 from hafw.node.restart.installer import JOB_FILE, JOB_UNIT, ORDER_FILE, PACKAGE_PREFIX
 from hafw.node.restart.roll_file import boot_identity, boot_seconds

@@ -179,6 +179,28 @@ def test_a_bad_file_is_refused_and_a_failed_start_is_rolled_back(office):
         assert (active.run(DNSMASQ_RUN) != dnsmasq) == restarts
 
 
+def test_a_draft_has_no_effect_after_a_move_or_a_restart(office):
+    active, backup = roles(office)
+    drafts = {
+        DNSMASQ: "no-such-option\n",
+        WG0: f"[Peer]\nPublicKey = {'A' * 42}E=\nAllowedIPs = 10.66.0.99/32\n",
+    }
+    applied = {file: backup.run(f"cat {file}") for file in drafts}
+    peers = backup.run("wg show wg0 peers | sort")
+    for file, lines in drafts.items():
+        write_file(backup, file, applied[file] + lines)
+    backup.run("systemctl restart wg-quick@wg0")
+    assert backup.run("wg show wg0 peers | sort") == peers
+    active.wait(f"hafwctl group move main {backup.name} --yes", 30)
+    backup.wait("systemctl is-active dnsmasq", 30)
+    assert_dhcp_and_dns(office)
+    assert {file: backup.run(f"cat {file}") for file in drafts} == applied
+    backup.wait("test $(hafwctl status --json | grep -o service_edit_set_aside | wc -l) -ge 2", 30)
+    assert "no-such-option" in backup.run(f"cat /var/lib/hafw/*/replaced{DNSMASQ}.*")
+    backup.run("rm -r /var/lib/hafw/*/replaced/etc")
+    backup.wait("hafwctl status", 60)
+
+
 def test_a_service_that_cannot_restart_moves_the_group(office):
     active, backup = roles(office)
     active.run("mkdir /run/systemd/system/dnsmasq.service.d")

@@ -173,14 +173,18 @@ def test_a_backup_keeps_checking_the_installed_files(tmp_path, monkeypatch):
     assert poll(service, 2)
 
 
-def test_a_backup_checks_an_edited_file_at_once(tmp_path, monkeypatch):
+def test_a_backup_checks_the_revision_and_not_a_draft(tmp_path, monkeypatch):
     monkeypatch.setattr(ManagedService, "_term", lambda _: 0)
+    monkeypatch.setattr(runner, "STANDBY_CHECK_S", 0)
     file = tmp_path / "app.conf"
-    check = f"! grep -s mistake {file}"
-    service, _ = load(config_with(files=[str(file)], run_on="active", check=check, status="false"))
-    assert not poll(service, 2)
     file.write_text("mistake")
-    assert poll(service, 2)
+    check = '! grep mistake "$HAFW_FILE"'
+    config = config_with(files=[str(file)], run_on="active", check=check, status="false")
+    made = ServiceRunner(config, PATHS)
+    assert not asyncio.run(made.load({str(file): b"good"}))
+    assert not poll(made.services["app"], 2)
+    file.write_text("good")
+    assert asyncio.run(made.load({str(file): b"mistake"}))
 
 
 def test_drop_ins_are_written_once_and_removed(tmp_path, monkeypatch):
