@@ -46,12 +46,12 @@ from hafw.cli.voters import ask_leased, wait_for_change
 from hafw.config.changes import Effect, compare_configs
 from hafw.config.load import load_installed_cluster, read_cluster
 from hafw.config.model import ClusterConfig
-from hafw.config.sections import RESTART_WAIT_MS
+from hafw.config.sections import JOIN_PORT, RESTART_WAIT_MS
 from hafw.runtime.clients import api
 from hafw.runtime.clients.namespace import node_namespace
 from hafw.status.model import ReportRow
 from hafw.status.verdict import newest_reports
-from hafw.tools.setup.join_server import PORT, JoinServer
+from hafw.tools.setup.join_server import JoinServer
 from hafw.tools.setup.node_files import NodeFiles, with_policy_at
 
 POLL_S = 0.2
@@ -305,7 +305,8 @@ class Newcomer:
             else:
                 say(
                     "On the new machine run `hafwctl setup join`, and paste this line. If this "
-                    f"gateway may not connect to TCP port {PORT} there, use --by-hand instead."
+                    f"gateway may not connect to TCP port {JOIN_PORT} there, use --by-hand "
+                    "instead."
                 )
                 server = JoinServer(
                     files, [self.name], good_for_s=60.0 * minutes, say=say, invite=invite,

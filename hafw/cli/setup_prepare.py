@@ -15,11 +15,11 @@ from hafw.base.ipc.untrusted import one_line
 from hafw.base.paths import NodePaths
 from hafw.base.process.instance import running_pid
 from hafw.config.load import read_cluster
+from hafw.config.sections import JOIN_PORT
 from hafw.kernel.device_list import read_devices
 from hafw.tools.doctor.findings import CheckedNode, Finding
 from hafw.tools.doctor.preparation import Checks, find, node_checks, setup_port_checks
 from hafw.tools.doctor.runner import run_commands
-from hafw.tools.setup.join_server import PORT
 from hafw.tools.setup.node_files import CLUSTER, config_directory
 from hafw.tools.setup.plan import Address
 
@@ -48,7 +48,9 @@ class Preparation:
         if serves and examined.is_gateway and running_pid(NodePaths(node), "hafwd") is None:
             links = examined.node.links.values()
             devices = [link.device for link in links]
-            checks |= setup_port_checks(devices, PORT, {link.address.version for link in links})
+            checks |= setup_port_checks(
+                devices, JOIN_PORT, {link.address.version for link in links}
+            )
         self._offer(checks)
 
     def open_port(self, port: int, addresses: Sequence[Address]) -> None:

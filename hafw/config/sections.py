@@ -58,6 +58,8 @@ from hafw.config.self_test import SelfTestConfig
 from hafw.config.services import SERVICES_MAX, ServiceConfig
 from hafw.config.vlans import VLANS_MAX, VlanConfig
 
+JOIN_PORT = 7414
+"""The TCP port on the links at which a new node gets its files."""
 RESTART_WAIT_MS = 2000
 """M: a voter votes for nobody for M(1+ε) after it starts. M grows by as much as the lease
 exceeds `LEASE_MS_MAX` (ADR 0005).

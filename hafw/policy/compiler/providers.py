@@ -46,7 +46,7 @@ def accept_dhcp(table: TableWriter, site: GatewayView) -> None:
     for matches in _dhcp_replies(site):
         table.rule("input", *matches, ACCEPT, comment=_DHCP_COMMENT)
     for family, (client, server) in _DHCP_PORTS.items():
-        if _dhcp_interfaces(site, family):
+        if dhcp_interfaces(site, family):
             # `oifname` is the interface of the first lookup, which may be another line's.
             by_line = oifname(one_of(sorted(site.line_interfaces)))
             ports = payload("udp", "sport", client), payload("udp", "dport", server)
@@ -86,7 +86,7 @@ def _dhcp_replies(site: GatewayView) -> list[list[Expression]]:
     """Return the conditions for the replies of the providers' DHCP servers."""
     found = []
     for family, (client, server) in _DHCP_PORTS.items():
-        if interfaces := _dhcp_interfaces(site, family):
+        if interfaces := dhcp_interfaces(site, family):
             matches = [iifname(one_of(interfaces))]
             if family == 4:
                 matches += [family_is(4), payload("udp", "sport", server)]
@@ -97,7 +97,7 @@ def _dhcp_replies(site: GatewayView) -> list[list[Expression]]:
     return found
 
 
-def _dhcp_interfaces(site: GatewayView, family: int) -> list[str]:
+def dhcp_interfaces(site: GatewayView, family: int) -> list[str]:
     """Return the interfaces of the lines that use DHCP for an IP version."""
     found = []
     for name, provider in site.providers.items():

@@ -8,7 +8,6 @@ from dataclasses import replace
 from pathlib import Path
 
 from hafw.base.errors import ConfigError, ConfigProblem
-from hafw.base.flow import HOST_PROBE_MARK
 from hafw.kernel import uapi
 from hafw.kernel.netlink import attributes
 from hafw.kernel.netns import entered
@@ -21,7 +20,8 @@ from hafw.policy.compiler.names import POLICY_TABLE, TABLES
 from hafw.policy.compiler.rule import nft_text_conditions
 from hafw.policy.nft_files import guards
 from hafw.policy.nft_files.guards import name_of
-from hafw.policy.nft_files.variables import as_set, definitions
+from hafw.policy.nft_files.own_traffic import Direction, own_packets, untranslated_packets
+from hafw.policy.nft_files.variables import definitions
 from hafw.policy.schema.conditions import enabled
 from hafw.policy.schema.model import Policy
 from hafw.policy.schema.nft_text import Line, NftText
@@ -29,8 +29,11 @@ from hafw.policy.schema.nft_text import Line, NftText
 PROBLEMS_MAX = 10
 _INLINE = ""
 """The file name given to lines made from a rule's `nft` key. Their line number is the rule's."""
-_DIRECTIONS = {"netdev": ("in", "out"), "arp": ("in", "out", None)}
-_IP_DIRECTIONS = ("in", "in", None, "out", "out", "in")
+_DIRECTIONS: dict[str, tuple[Direction, ...]] = {
+    "netdev": ("in", "out"),
+    "arp": ("in", "out", "forward"),
+}
+_IP_DIRECTIONS: tuple[Direction, ...] = ("in", "in", "forward", "out", "out", "in")
 """The direction of the node's own packets at each netfilter hook, indexed by hook number."""
 
 RuleErrorFactory = Callable[[int, str, str], ConfigError]
@@ -157,35 +160,11 @@ def _check_and_exempt(
                 continue
             guards.check_chain(files, chain)
             word = FAMILIES[family]
-            way = _DIRECTIONS.get(word, _IP_DIRECTIONS)[parse_hook(fields)[0]]
-            if way and name_of(chain, uapi.NFTA_CHAIN_TYPE) != "nat":
-                insert = f"insert rule {word} {table} {name_of(chain, uapi.NFTA_CHAIN_NAME)}"
-                for own in _own_packets(site, word, way):
-                    yield f'{insert} {own} accept comment "hafw"'
-
-
-def _own_packets(site: GatewayView, family: str, way: str) -> Iterator[str]:
-    """Yield nft matches for hafw's own packets in one direction, so that no file can block the
-    lease.
-
-    The packets still pass `hafw.policy.compiler.cluster_traffic`.
-    """
-    cluster = site.cluster
-    ports = as_set([cluster.lease.port, cluster.sync.port, cluster.raft.port])
-    streams = as_set([cluster.sync.snapshot_port, cluster.raft.port])
-    for version, ip in ((4, "ip"), (6, "ip6")):
-        own = [a for peers in site.peers() for a in peers.own if a.version == version]
-        others = [a for peers in site.peers() for a in peers.others if a.version == version]
-        if not (own and others):
-            continue
-        senders, receivers = (others, own) if way == "in" else (own, others)
-        if version == 4 and family in ("arp", "netdev", "bridge"):
-            yield f"arp saddr ip {as_set(senders)} arp daddr ip {as_set(receivers)}"
-        if family in (ip, "inet", "netdev", "bridge"):
-            groups = [cluster.lease.multicast, cluster.sync.multicast] if version == 4 else []
-            ends = f"{ip} saddr {as_set(senders)} {ip} daddr {as_set([*receivers, *groups])}"
-            yield f"udp dport {ports} {ends}"
-            yield f"tcp dport {streams} {ends}"
-            yield f"tcp sport {streams} tcp flags & (syn | ack) != syn {ends}"
-    if way == "out":
-        yield f"meta mark {HOST_PROBE_MARK}"
+            if name_of(chain, uapi.NFTA_CHAIN_TYPE) == "nat":
+                matches = untranslated_packets(site)
+            else:
+                direction = _DIRECTIONS.get(word, _IP_DIRECTIONS)[parse_hook(fields)[0]]
+                matches = own_packets(site, word, direction)
+            insert = f"insert rule {word} {table} {name_of(chain, uapi.NFTA_CHAIN_NAME)}"
+            for match in matches:
+                yield f'{insert} {match} accept comment "hafw"'

@@ -28,6 +28,7 @@ from itertools import cycle
 from hafw.base.errors import HafwError, PeerError, RefusedError, StateError
 from hafw.base.ipc.untrusted import one_line
 from hafw.config.load import read_cluster
+from hafw.config.sections import JOIN_PORT
 from hafw.tools.setup.adapt import adapt_cluster, allow_ssh
 from hafw.tools.setup.node_files import (
     NodeFiles,
@@ -54,7 +55,6 @@ from hafw.tools.setup.wire import (
     encode,
 )
 
-PORT = 7414
 ANSWER_S = 15.0
 """The timeout for the TLS handshake and for each message of a joining node."""
 CHECK_S = 120.0
@@ -149,9 +149,9 @@ class JoinServer:
     async def _listen(self, addresses: Sequence[str], context: ssl.SSLContext) -> asyncio.Server:
         """Start listening on the setup port of these addresses. Raises StateError."""
         try:
-            return await asyncio.start_server(partial(self._serve, context), addresses, PORT)
+            return await asyncio.start_server(partial(self._serve, context), addresses, JOIN_PORT)
         except OSError as error:
-            where = f"{', '.join(addresses)}, port {PORT}"
+            where = f"{', '.join(addresses)}, port {JOIN_PORT}"
             raise StateError(f"cannot listen on {where}: {error.strerror or error}") from None
 
     async def _dial(self, context: ssl.SSLContext) -> None:
@@ -165,7 +165,7 @@ class JoinServer:
                     plain.setblocking(False)
                     plain.bind((str(own), 0))
                     async with asyncio.timeout(DIAL_S):
-                        await loop.sock_connect(plain, (str(other), PORT))
+                        await loop.sock_connect(plain, (str(other), JOIN_PORT))
                     # With a callback the streams take the server's side in TLS.
                     await loop.connect_accepted_socket(
                         lambda: asyncio.StreamReaderProtocol(
@@ -188,7 +188,7 @@ class JoinServer:
         addresses = tuple(other if listens else own for own, other in self._shared_links(joiner))
         return encode_token(
             SetupToken(
-                addresses, PORT, self._fingerprint, joiner.secret, self._good_until, listens
+                addresses, JOIN_PORT, self._fingerprint, joiner.secret, self._good_until, listens
             )
         )
 

@@ -89,7 +89,7 @@ def _etc(tmp_path, monkeypatch):
     for root in ("RUN", "LIB", "ETC"):
         monkeypatch.setenv(f"HAFW_{root}_ROOT", str(tmp_path / root.lower()))
     with socket.create_server(("127.99.0.1", 0)) as free:
-        monkeypatch.setattr(join_server, "PORT", free.getsockname()[1])
+        monkeypatch.setattr(join_server, "JOIN_PORT", free.getsockname()[1])
 
 
 class First:

@@ -234,7 +234,7 @@ def test_idle_connections_are_counted_before_tls_and_leave_room_for_a_node():
             return False
 
     with first("gw2") as one, ExitStack() as stack:
-        where = "127.99.0.1", join_server.PORT
+        where = "127.99.0.1", join_server.JOIN_PORT
 
         def idle(source):
             streams = (socket.create_connection(where, None, (source, 0)) for _ in range(20))
