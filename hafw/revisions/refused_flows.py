@@ -32,7 +32,7 @@ from hafw.policy.store.pending_flows import (
     write_pending,
 )
 from hafw.policy.store.refreshes import set_names
-from hafw.policy.store.spans import BEYOND, FOREVER, Lists, active_spans
+from hafw.policy.store.spans import BEYOND, FOREVER, REVOKED, Lists, Span, active_spans
 from hafw.revisions.follower import RevisionFollower
 from hafw.revisions.policy.live_lists import LiveLists
 from hafw.revisions.policy.manager import PolicyManager
@@ -55,16 +55,22 @@ _WORKER = "hafw.features.operations.flush_worker"
 
 
 def changed_spans(old: Lists, old_ms: int, new: Lists, new_ms: int) -> dict[str, set[AddressSpan]]:
-    """Return the spans of each set that are listed at only one of two times."""
+    """Return the spans of each set that are listed at only one of two times, or revoked."""
     old = as_kernel_sets(old)
     new = as_kernel_sets(new)
     found = {}
     for name in old.keys() | new.keys():
         before = {span[:2] for span in active_spans(old.get(name, []), old_ms)}
         after = {span[:2] for span in active_spans(new.get(name, []), new_ms)}
-        if before != after:
-            found[name] = before ^ after
+        revoked = _revoked(new.get(name, [])) - _revoked(old.get(name, []))
+        if changed := (before ^ after) | revoked:
+            found[name] = changed
     return found
+
+
+def _revoked(spans: list[Span]) -> set[AddressSpan]:
+    """Return the former addresses of host names that are gone."""
+    return {span[:2] for span in spans if span[2][1] == REVOKED}
 
 
 def _next_expiry_ms(lists: Lists, after_ms: int) -> int:

@@ -226,14 +226,14 @@ def _judge(scope: Scope, paths: NodePaths, new: StoredRevision) -> Rows:
 
     from hafw.cli.traffic.gateways import ClusterTables
     from hafw.cli.traffic.policy_flush import preview_rows
-    from hafw.features.operations.flush import Change, preview_change
+    from hafw.features.operations.flush import Change, preview_losses
 
     with ExitStack() as stack:
         *old, wanted = (stack.enter_context(_stored_version(one)) for one in (*earlier, new))
         change = Change(old, wanted, sessions=own_sessions(paths))
         if not change.suspects.count:
             return []
-        return preview_rows(preview_change(ClusterTables(scope), change))
+        return preview_rows(preview_losses(ClusterTables(scope), change))
 
 
 def print_preview(rows: Rows | None, *, on_trial: bool = False) -> None:

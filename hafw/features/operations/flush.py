@@ -2,22 +2,29 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from ipaddress import ip_address
-from itertools import chain
+from itertools import chain, product
 from typing import TYPE_CHECKING, NamedTuple
 
 from hafw.base import flow
 from hafw.base.flow import FlowEntry
 from hafw.base.paths import NodePaths
 from hafw.config.model import ClusterConfig
+from hafw.policy.compiler.gateway_view import GatewayView
+from hafw.policy.compiler.rule_names import RuleNumbers
+from hafw.policy.compiler.tunnels import has_lost_tunnel, tunnels_of
 from hafw.policy.reader import load_policy
 from hafw.policy.schema.addresses import AddressList, union_of
 from hafw.policy.schema.model import Policy
-from hafw.policy.store.kernel_sets import BLOCKED_COPIES, live_sets
+from hafw.policy.store.files import PolicyStore
+from hafw.policy.store.kernel_sets import BLOCKED_COPIES, live_sets, read_lists
 from hafw.policy.store.pending_flows import AddressSpan
+from hafw.policy.store.refreshes import set_names
+from hafw.policy.store.spans import FORMER
 from hafw.policy.trace.changed import (
     ChangedFlows,
     Control,
@@ -26,8 +33,10 @@ from hafw.policy.trace.changed import (
     changed_flows,
     neighbour_macs,
 )
+from hafw.policy.trace.marking_tables import marking_tables
 from hafw.policy.trace.reach import looked_up_addresses
-from hafw.policy.trace.sandbox import live_elements
+from hafw.policy.trace.sandbox import gateway_sandbox, live_elements
+from hafw.policy.trace.stranded import Removals
 from hafw.policy.trace.suspects import EVERYBODY, span_addresses, suspect_addresses
 from hafw.runtime.clients.namespace import node_namespace
 from sync.conntrack.selection import Filter, address_pattern, entry_of, find, messages_matching
@@ -37,6 +46,7 @@ if TYPE_CHECKING:
 
 PATTERN_RANGES_MAX = 64
 """With more ranges, parsing every entry of a dump is quicker than searching it for them."""
+_TUNNEL_REMOVED = "its tunnel is removed"
 
 
 class FlowSource(NamedTuple):
@@ -62,6 +72,11 @@ def _has_address(addresses: AddressList, entry: FlowEntry) -> bool:
     return any(ip_address(end) in addresses for end in ends)
 
 
+def _nft_code(policy: Policy) -> str:
+    """Return all parts of a policy that are written in nft syntax."""
+    return policy.nft_text.code + str([rule.nft for rule in policy.rules if rule.nft])
+
+
 @dataclass(frozen=True)
 class Change:
     """A step from `earlier` policies to a `new` one, and of `addresses` into or out of live sets.
@@ -84,6 +99,11 @@ class Change:
         return load_policy(self.new.file, self.new.cluster)
 
     @cached_property
+    def _earlier_policies(self) -> list[tuple[Policy, ClusterConfig]]:
+        """The earlier policies, each with its cluster.yaml."""
+        return [(load_policy(old.file, old.cluster), old.cluster) for old in self.earlier]
+
+    @cached_property
     def _listed(self) -> AddressList:
         """The addresses that have entered or left any live set."""
         return span_addresses(chain.from_iterable(self.addresses.values()))
@@ -93,12 +113,10 @@ class Change:
         """The addresses, of which each flow that the change ends has at least one."""
         if self.was_unfiltered:
             return EVERYBODY
-        found = [self._listed]
-        for old in self.earlier:
-            if old.cluster != self.new.cluster:
-                return EVERYBODY
-            found.append(suspect_addresses(load_policy(old.file, old.cluster), self._policy))
-        return union_of(found)
+        if any(old.cluster != self.new.cluster for old in self.earlier):
+            return EVERYBODY
+        found = [suspect_addresses(old, self._policy) for old, _ in self._earlier_policies]
+        return union_of([self._listed, *found])
 
     def suspect_flows(self, source: FlowSource) -> Iterator[FlowEntry]:
         """Yield the open flows that need a test."""
@@ -140,12 +158,96 @@ class Change:
         network = list(source.table.network())
         with node_namespace(local.node, local):
             lists = live_elements(lambda: self._looked_up(source, network))
-            gateway = GatewayCopy(cluster, source.node, network, lists, live_sets())
-        return changed_flows(
-            gateway, self._with_related(source), self.new, self._controls(),
+            tables = marking_tables()
+            gateway = GatewayCopy(cluster, source.node, network, lists, live_sets(), tables)
+        former = self._former_addresses(local)
+        controls = self._controls()
+        controls += [Control(old, *members) for old in self.earlier for members in former]
+        chances = [Control(self.new, *members) for members in former]
+        if mark_of := self._foreign_marks():
+            chances.append(Control(self.new, (), lambda entry: mark_of(entry) != 0, mark_of))
+        found = changed_flows(
+            gateway, self._with_related(source), self.new, controls,
             any_translation=self.any_translation, names_rules=names_rules,
-            was_unfiltered=self.was_unfiltered,
+            was_unfiltered=self.was_unfiltered, second_chances=chances,
         )  # fmt: skip
+        found.changed.update(dict.fromkeys(self._without_tunnel(source), _TUNNEL_REMOVED))
+        return found
+
+    def stranded(self, cluster: ClusterConfig, source: FlowSource) -> dict[FlowEntry, str]:
+        """Return the flows of one gateway that lose an address or a way, each with the reason.
+
+        The entries of TCP and SCTP are not deleted for that, because a rollback can save them.
+        """
+        if source.node not in self.new.cluster.nodes:
+            return {}
+        new = GatewayView(self._policy, self.new.cluster, source.node)
+        removals = [
+            Removals(GatewayView(policy, old, source.node), new)
+            for policy, old in self._earlier_policies
+            if source.node in old.nodes
+        ]
+        if not any(removals):
+            return {}
+        found = {}
+        flows = list(self.suspect_flows(source))
+        with gateway_sandbox(cluster, source.node, list(source.table.network())) as sandbox:
+            for entry, removed in product(flows, removals):
+                if reason := removed.reason(entry, sandbox.route_to):
+                    found[entry] = reason
+        return found
+
+    def _without_tunnel(self, source: FlowSource) -> Iterator[FlowEntry]:
+        """Yield the flows that are bound to a tunnel which the change removes."""
+        tunnels = tunnels_of(self.new.cluster, source.node)
+        kept = {tunnel.identity for tunnel in tunnels}
+        before = (
+            tunnel for old in self.earlier for tunnel in tunnels_of(old.cluster, source.node)
+        )
+        if any(tunnel.identity not in kept for tunnel in before):
+            for entry in self.suspect_flows(source):
+                if has_lost_tunnel(entry.labels, tunnels):
+                    yield entry
+
+    def _former_addresses(
+        self, local: NodePaths
+    ) -> list[tuple[set[str], Callable[[FlowEntry], bool]]]:
+        """Return the sets of each list of host names, and a test for the flows with an address
+        that has only aged out of it. Such a flow is judged as if the address might be listed.
+        """
+        policies = self._policy, *(policy for policy, _ in self._earlier_policies)
+        names = {
+            name
+            for policy in policies
+            for name, source in policy.list_sources.items()
+            if source.hosts
+        }
+        stored = read_lists(PolicyStore(local)) if names else {}
+        found: list[tuple[set[str], Callable[[FlowEntry], bool]]] = []
+        for name in sorted(names):
+            sets = set(set_names(name).values())
+            spans = chain.from_iterable(stored.get(set_name, ()) for set_name in sets)
+            former = span_addresses(span[:2] for span in spans if span[2][1] == FORMER)
+            if former.count:
+                found.append((sets, partial(_has_address, former)))
+        return found
+
+    def _foreign_marks(self) -> Callable[[FlowEntry], int] | None:
+        """Return a function that gives a flow's ct mark unless a policy may have set it.
+
+        Return None if the new policy reads no such mark, or if nft syntax may have set any.
+        """
+        versions = [(self._policy, self.new.cluster), *self._earlier_policies]
+        if any(re.search(r"\bct\s+mark\s+set\b", _nft_code(policy)) for policy, _ in versions):
+            return None
+        rules = self._policy.enabled_rules
+        if not (any(rule.mark for rule in rules) or "mark" in _nft_code(self._policy)):
+            return None
+        own = {item.mark for policy, _ in versions for item in policy.marks}
+        mask = flow.USER_MARK_MASK
+        for policy, cluster in versions:
+            mask &= RuleNumbers(policy, cluster).mark_mask
+        return lambda entry: 0 if entry.mark & mask in own else entry.mark & mask
 
     def _with_related(self, source: FlowSource) -> Iterator[FlowEntry]:
         """Yield the suspects, and all related flows, which may have quite other addresses."""
@@ -181,15 +283,19 @@ class Change:
         return controls
 
 
+def _source_of(cluster: GatewayTables, node: str) -> FlowSource:
+    """Return the flows for which a gateway's table is authoritative."""
+    is_own = partial(cluster.speaks_for, node)
+    ungrouped = not any(is_own(index << flow.GROUP_SHIFT) for index in cluster.groups)
+    return FlowSource(node, cluster.table(node), is_own, ungrouped)
+
+
 def _judge_gateway(
     cluster: GatewayTables, node: str, change: Change, *, names_rules: bool = False
 ) -> ChangedFlows:
-    """Judge the flows for which a gateway's table is authoritative."""
-    is_own = partial(cluster.speaks_for, node)
-    ungrouped = not any(is_own(index << flow.GROUP_SHIFT) for index in cluster.groups)
-    source = FlowSource(node, cluster.table(node), is_own, ungrouped)
+    """Judge the flows of one gateway."""
     local = NodePaths(cluster.local[0])
-    return change.judge(cluster.config, local, source, names_rules=names_rules)
+    return change.judge(cluster.config, local, _source_of(cluster, node), names_rules=names_rules)
 
 
 def preview_change(cluster: GatewayTables, change: Change) -> dict[FlowEntry, str]:
@@ -200,6 +306,17 @@ def preview_change(cluster: GatewayTables, change: Change) -> dict[FlowEntry, st
     found: dict[FlowEntry, str] = {}
     for node in cluster.reached:
         found |= _judge_gateway(cluster, node, change, names_rules=True).changed
+    return found
+
+
+def preview_losses(cluster: GatewayTables, change: Change) -> dict[FlowEntry, str]:
+    """Return the flows of `preview_change`, and those that the change breaks otherwise.
+
+    Raises HafwError.
+    """
+    found = preview_change(cluster, change)
+    for node in cluster.reached:
+        found |= change.stranded(cluster.config, _source_of(cluster, node))
     return found
 
 

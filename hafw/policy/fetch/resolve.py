@@ -62,11 +62,13 @@ def resolve(names: Sequence[str], lookup: Lookup) -> dict[str, HostAnswer]:
 
 
 def _answer(found: dict[Literal[4, 6], list[str] | None]) -> HostAnswer:
-    """Combine the lookups of a name. Without any address, both IP versions count as failed."""
+    """Combine the lookups of a name. Without any address, a doubt counts as a failure of both."""
     parsed = {ip_address(text) for texts in found.values() for text in texts or ()}
     # Filtering resolvers answer with 0.0.0.0 and ::, which are the sources of DHCP and DAD.
     addresses = sorted(address.packed for address in parsed if not address.is_unspecified)
     failed = tuple(version for version, texts in found.items() if texts is None)
+    if not (parsed or failed):
+        return HostAnswer(error="DNS has no address")
     if not addresses:
         return HostAnswer((), (4, 6), "DNS fails" if failed else "DNS has no address")
     error = f"DNS fails for IPv{failed[0]}" if failed else ""

@@ -21,7 +21,7 @@ from hafw.policy.compiler.segment_networks import segment_on_interface
 from hafw.policy.schema.addresses import AddressList, Entry, list_of, union_of
 from hafw.policy.schema.conditions import enabled
 from hafw.policy.schema.list_sources import ListSource
-from hafw.policy.schema.model import Policy, Rule
+from hafw.policy.schema.model import Policy, Rule, conditions
 
 Network = IPv4Network | IPv6Network
 UNSPECIFIED = (ip_network("0.0.0.0"), ip_network("::"))
@@ -116,10 +116,33 @@ def _is_private(network: Network) -> bool:
 def guarded_sources(policy: Policy, cluster: ClusterConfig) -> dict[str, ListSource]:
     """Return the sources of the refreshed lists, with the networks that each must leave out."""
     local = tuple(sorted({str(subnet.network) for subnet in _with_uplinks(policy, cluster)}))
-    return {
-        name: replace(source, local=local) if source.url and source.except_local else source
-        for name, source in policy.list_sources.items()
-    }
+    sources = {}
+    for name, source in policy.list_sources.items():
+        if source.hosts:
+            sources[name] = replace(source, only_refuses=_only_refuses(policy, name))
+        else:
+            sources[name] = replace(source, local=local) if source.except_local else source
+    return sources
+
+
+def _only_refuses(policy: Policy, name: str) -> bool:
+    """Return True if an address can only lose access by being in a list."""
+    nft_code = policy.nft_text.code + str([rule.nft for rule in policy.rules])
+    if f"@live_{name}_" in nft_code:
+        return False
+    for path, entries in conditions(policy):
+        if name not in entries:
+            continue
+        section, *steps = path.split(".")
+        is_exception = ".except_" in path
+        if section == "rules":
+            rule = policy.rules[int(steps[0])]
+            refusing_actions = ("accept",) if is_exception else ("drop", "reject")
+            if rule.jump or rule.action not in refusing_actions:
+                return False
+        elif not (section == "nat" and is_exception):
+            return False
+    return True
 
 
 def too_wide(addresses: AddressList) -> int | None:

@@ -41,6 +41,8 @@ class ListSource(msgspec.Struct, frozen=True, omit_defaults=True):
     except_local: bool = True
     local: tuple[str, ...] = ()
     """The networks of cluster.yaml and of the uplinks, which `except_local` leaves out."""
+    only_refuses: bool = False
+    """True if no entry can give access. A name that DNS denies then keeps its addresses."""
 
     def __repr__(self) -> str:
         return f"ListSource({self.shown})"

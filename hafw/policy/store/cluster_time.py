@@ -13,7 +13,7 @@ from typing import Annotated, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from hafw.policy.store.spans import DELETED, FOREVER, Lists, UpdateStamp
+from hafw.policy.store.spans import FOREVER, FORMER, Lists, UpdateStamp
 
 TOLERANCE_MS = 1000
 """Two readings that differ by at most this much count as equal."""
@@ -65,7 +65,7 @@ class Shift(NamedTuple):
         at_ms, until_ms = stamp
         if not self.first_ms <= at_ms <= self.last_ms:
             return stamp
-        if until_ms not in (DELETED, FOREVER):
+        if FORMER < until_ms < FOREVER:
             until_ms = max(1, until_ms + self.by_ms)
         return at_ms + max(0, self.by_ms), until_ms
 

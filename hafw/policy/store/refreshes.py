@@ -16,7 +16,7 @@ from msgspec import Meta
 
 from hafw.policy.schema.list_sources import HOSTS_MAX, ListSource
 from hafw.policy.store.cluster_time import Time
-from hafw.policy.store.spans import Lists, active_spans
+from hafw.policy.store.spans import FORMER, REVOKED, Lists, active_spans
 
 ENTRIES_MAX = 400_000
 FETCH_S_MAX = 120.0
@@ -50,7 +50,10 @@ class FetchTask(msgspec.Struct, frozen=True):
 
 
 class HostAnswer(msgspec.Struct, frozen=True):
-    """The addresses of a host name. Nothing is known about the IP versions in `failed`."""
+    """The addresses of a host name. Nothing is known about the IP versions in `failed`.
+
+    An answer with neither says that the name does not exist, or has no address.
+    """
 
     addresses: Annotated[tuple[Packed, ...], Meta(max_length=HOST_ADDRESSES_MAX)] = ()
     failed: tuple[Literal[4, 6], ...] = ()
@@ -58,6 +61,11 @@ class HostAnswer(msgspec.Struct, frozen=True):
 
     def __post_init__(self) -> None:
         _require_addresses(self.addresses)
+
+    @property
+    def is_gone(self) -> bool:
+        """True if DNS has answered that the name has no address."""
+        return not (self.addresses or self.failed)
 
 
 class FetchResult(msgspec.Struct, frozen=True):
@@ -77,8 +85,11 @@ class HostRecord(msgspec.Struct, frozen=True):
 
     resolved_ms: Time = 0
     addresses: tuple[tuple[Packed, Time], ...] = ()
+    former: Annotated[tuple[Packed, ...], Meta(max_length=HOST_ADDRESSES_MAX)] = ()
+    """The last addresses that have aged out, the newest first."""
 
     def __post_init__(self) -> None:
+        _require_addresses(self.former)
         _require_addresses(address for address, _ in self.addresses)
 
 
@@ -165,7 +176,8 @@ def updated_host(old: HostRecord, answer: HostAnswer, keep_s: int, now_ms: int) 
     """Return a host name's record after a lookup.
 
     An address that DNS no longer gives stays for `keep_s`, because clients have cached it. The
-    addresses of an IP version whose lookup has failed stay as they are.
+    addresses of an IP version whose lookup has failed stay as they are. A name that is gone ends
+    up with no address, not even a former one.
     """
     addresses = dict.fromkeys(answer.addresses, 0)
     unknown = [SIZES[family] for family in answer.failed]
@@ -175,13 +187,32 @@ def updated_host(old: HostRecord, answer: HostAnswer, keep_s: int, now_ms: int) 
         elif not is_older(since_ms := min(missing_ms or now_ms, now_ms), keep_s, now_ms):
             addresses.setdefault(address, since_ms)
     newest = sorted(addresses.items(), key=lambda item: (item[1] != 0, -item[1], item[0]))
-    resolved_ms = old.resolved_ms if answer.failed else now_ms
-    return HostRecord(resolved_ms, tuple(newest[:HOST_ADDRESSES_MAX]))
+    listed = dict(newest[:HOST_ADDRESSES_MAX])
+    known = [*(address for address, _ in old.addresses), *old.former]
+    former = [address for address in known if address not in listed] if listed else []
+    resolved_ms = old.resolved_ms if answer.failed or answer.is_gone else now_ms
+    return HostRecord(resolved_ms, tuple(listed.items()), tuple(former[:HOST_ADDRESSES_MAX]))
 
 
 def host_ranges(hosts: Mapping[str, HostRecord]) -> Ranges:
     """Return the addresses of all host names as ranges."""
-    addresses = sorted({address for host in hosts.values() for address, _ in host.addresses})
+    return _ranges(address for host in hosts.values() for address, _ in host.addresses)
+
+
+def unlisted_ranges(
+    old: Mapping[str, HostRecord], new: Mapping[str, HostRecord]
+) -> dict[int, Ranges]:
+    """Return the addresses that are `FORMER` after a refresh, and those that it has `REVOKED`."""
+    gone = (host for name, host in old.items() if not new.get(name, HostRecord()).addresses)
+    return {
+        FORMER: _ranges(address for host in new.values() for address in host.former),
+        REVOKED: _ranges(address for host in gone for address in host.former),
+    }
+
+
+def _ranges(packed: Iterable[bytes]) -> Ranges:
+    """Return single addresses as ranges."""
+    addresses = sorted(set(packed))
     return {
         family: [(int.from_bytes(address),) * 2 for address in addresses if len(address) == size]
         for family, size in SIZES.items()

@@ -25,6 +25,9 @@ Lists = dict[str, list[Span]]
 BEYOND = b"\xff" * 17
 """A value that sorts after the last address of either family."""
 DELETED = 0
+REVOKED, FORMER = 1, 2
+"""Ends that have long passed, and so delete too. A `FORMER` address has only aged out of a listed
+host name, and keeps its flows. It is `REVOKED` once the name is gone."""
 FOREVER = 1 << 62
 SPANS_MAX = 1_000_000
 """The most address ranges in all lists together, including remembered deletions."""

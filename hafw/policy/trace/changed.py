@@ -8,6 +8,9 @@ does not record its incoming interface, and after a wrong guess both policies re
 An entry does not record a MAC either. Tests of the source MAC are unpredictable at first. A flow
 that meets one is tested again with the MAC from the neighbour table, if that has it.
 
+A flow that would end gets a second chance if something else may have let it in: a ct mark from a
+program that the sandbox lacks, or an address that a listed host name no longer has.
+
 The sandbox drops each packet at the very end, so its conntrack table stays empty and attempts do
 not affect each other.
 """
@@ -63,6 +66,7 @@ from hafw.policy.trace.deterministic import (
     SampleRuleset,
     Tag,
 )
+from hafw.policy.trace.marking_tables import loadable
 from hafw.policy.trace.packets import HEADERS_BYTES_MAX, TTL, WITH_PORTS, build, ttl_of, tuple_of
 from hafw.policy.trace.sandbox import FIRST, SELF, SOME_MAC, Sandbox, ask, chain, gateway_sandbox
 
@@ -73,6 +77,9 @@ ROUNDS_MAX = 4
 TRIES_MAX = 256
 """Maximum number of attempts for one flow. If more remain, the result is unclear."""
 _OURS = b"hafw"
+_MARK_AT = HEADERS_BYTES_MAX + len(_OURS)
+"""The offset of the ct mark that a test packet asks for. The packet's number follows it."""
+_AFTER_CONNTRACK = -199
 _LINK_LOCAL = bytes.fromhex("fe80")
 _ROUTED = "routed"
 """The NFLOG prefix of a report on where a packet is routed."""
@@ -95,18 +102,21 @@ class PolicyVersion(NamedTuple):
 class Control(NamedTuple):
     """A policy that may have let in the flows for which `applies` is True.
 
-    The live sets in `changed_sets` had other members at that time.
+    The live sets in `changed_sets` had other members at that time. `mark_of` returns the ct mark
+    that another program gives a flow before the policy sees it.
     """
 
     policy: PolicyVersion
     changed_sets: Collection[str] = ()
     applies: Callable[[FlowEntry], bool] = lambda _: True
+    mark_of: Callable[[FlowEntry], int] | None = None
 
 
 class GatewayCopy(NamedTuple):
     """What a sandbox needs of a gateway: its rtnetlink dump and the elements of its live sets.
 
     Live sets that are not in `live_sets` may have any members. None stands for all sets.
+    `tables` is the result of `marking_tables`.
     """
 
     cluster: ClusterConfig
@@ -114,6 +124,7 @@ class GatewayCopy(NamedTuple):
     network: list[bytes]
     lists: list[bytes]
     live_sets: Collection[str] | None = None
+    tables: Sequence[bytes] = ()
 
 
 class ChangedFlows(NamedTuple):
@@ -137,7 +148,9 @@ class _FlowTest:
 
     `reaches_server` says that a packet left for the flow's present destination, and
     `aims_at_server` that DNAT chose it. `ends_here` says that the gateway itself got the packet of
-    a forwarded flow. `mac_tests` has the kinds of `Branch.mac` that the packets met. `was_sent`
+    a forwarded flow, and not because the flow's port forward leads there now.
+
+    `mac_tests` has the kinds of `Branch.mac` that the packets met. `was_sent`
     says that the sandbox has taken at least one of the packets. `reached` has the numbers of the
     branches that they met, and `shares_slots` says that two of those had the same slot.
     """
@@ -179,14 +192,15 @@ class _FlowTest:
 def changed_flows(
     gateway: GatewayCopy, flows: Iterable[FlowEntry], new: PolicyVersion,
     controls: Sequence[Control], *, any_translation: bool = True, names_rules: bool = False,
-    was_unfiltered: bool = False,
+    was_unfiltered: bool = False, second_chances: Sequence[Control] = (),
 ) -> ChangedFlows:  # fmt: skip
     """Return the flows that a control lets in, and that `new` refuses or sends to another server.
 
     Connections go on if only their translation differs. Without `any_translation`, no flow does,
     and none stays on a standby uplink. A flow expected by a helper follows its master. The reasons
     name rules only with `names_rules`, which is slow for long policies. With `was_unfiltered`, a
-    refused flow without a group needs no control. Raises HafwError.
+    refused flow without a group needs no control. A flow stays if it passes one of the
+    `second_chances`, which are variants of `new`. Raises HafwError.
     """
     related: dict[FlowKey, list[FlowEntry]] = {}
 
@@ -201,10 +215,18 @@ def changed_flows(
     tests = _test_flows(
         gateway, masters(), Control(new), any_uplink=any_translation, names_rules=names_rules
     )
-    misfits = [case for case in tests if not case.fits]
-    if any_translation:
-        misfits = [case for case in misfits if case.is_refused or case.is_redirected]
-    suspects = {case.entry: case for case in misfits if case.certain}
+
+    def must_end(case: _FlowTest) -> bool:
+        """Return True if the tested policy has no place for a flow as it is."""
+        return case.is_refused or case.is_redirected if any_translation else not case.fits
+
+    misfits = {case.entry: case for case in tests if must_end(case)}
+    for chance in second_chances:
+        entries = list(filter(chance.applies, misfits))
+        for case in _test_flows(gateway, entries, chance, any_uplink=any_translation):
+            if not (must_end(case) and case.certain):
+                del misfits[case.entry]
+    suspects = {entry: case for entry, case in misfits.items() if case.certain}
     changed: dict[FlowEntry, str] = {}
     for control in controls:
         entries = list(filter(control.applies, suspects))
@@ -312,7 +334,9 @@ def _test_once(
         batch = prepare(
             policy.cluster, gateway.node, policy.file, merged=not names_rules, logged=False
         ).batch
-        tester = _FlowTester(twin, rewritten(batch, knows_mac=is_empty_set), gateway.lists)
+        batch += b"".join(loadable(gateway.tables))
+        ruleset = rewritten(batch, knows_mac=is_empty_set)
+        tester = _FlowTester(twin, ruleset, gateway.lists, control.mark_of)
         for case in tester.test((entry, SOME_MAC) for entry in itertools.chain(first, remaining)):
             if case.mac_tests and (mac := _source_mac(routes, case, macs)):
                 with_mac.append((case.entry, mac))
@@ -321,7 +345,18 @@ def _test_once(
     if with_mac:
         with gateway_sandbox(gateway.cluster, gateway.node, gateway.network) as twin:
             ruleset = rewritten(batch, knows_mac=lambda _: True)
-            yield from _FlowTester(twin, ruleset, gateway.lists).test(iter(with_mac))
+            tester = _FlowTester(twin, ruleset, gateway.lists, control.mark_of)
+            yield from tester.test(iter(with_mac))
+
+
+def _marking_table() -> str:
+    """Return the nft text that gives the flow of a test packet the ct mark that it asks for."""
+    rules = "".join(
+        f"@nh,{8 * _MARK_AT + 15 - bit},1 1 ct mark set ct mark or {1 << bit};"
+        for bit in range(16)
+    )
+    chains = (chain(hook, _AFTER_CONNTRACK, rules) for hook in ("prerouting", "output"))
+    return f"\ntable inet twin_marks {{ {''.join(chains)} }}"
 
 
 def _set_name(elements: bytes) -> str:
@@ -348,8 +383,15 @@ def _source_mac(routes: socket.socket, case: _FlowTest, macs: dict[bytes, bytes]
 class _FlowTester:
     """A tester that replays the first packets of flows through a sandbox with one policy."""
 
-    def __init__(self, twin: Sandbox, diced: DeterministicRuleset, lists: list[bytes]) -> None:
+    def __init__(
+        self,
+        twin: Sandbox,
+        diced: DeterministicRuleset,
+        lists: list[bytes],
+        mark_of: Callable[[FlowEntry], int] | None = None,
+    ) -> None:
         self._twin = twin
+        self._mark_of = mark_of
         self._tags = diced.tags
         self._groups = {group.index: name for name, group in twin.cluster.groups.items()}
         self._log = twin.listener()
@@ -358,7 +400,7 @@ class _FlowTester:
             raise KernelError(code, "NFLOG", "a copy of the gateway", "it needs nfnetlink_log")
         report = f'ct status dnat log prefix "{_TRANSLATED}" group {LOG_GROUP}'
         table = f"table inet twin_{_TRANSLATED} {{ {chain('forward', FIRST, report)} }}"
-        twin.watch(f"log group {LOG_GROUP} drop", table)
+        twin.watch(f"log group {LOG_GROUP} drop", table + (_marking_table() if mark_of else ""))
         twin.load(diced.batch, lists)
 
     def test(self, flows: Iterator[tuple[FlowEntry, bytes]]) -> Iterator[_FlowTest]:
@@ -399,14 +441,15 @@ class _FlowTester:
             slots = bytearray(4 * SLOTS)
             for slot, face in faces.items():
                 struct.pack_into("=I", slots, 4 * slot, face)
-            tail = _OURS + number.to_bytes(4) + slots
+            mark = self._mark_of(case.entry) if self._mark_of else 0
+            tail = _OURS + mark.to_bytes(2) + number.to_bytes(2) + slots
             packet = build(orig, ttl=case.ttl, length=HEADERS_BYTES_MAX, tail=tail)
             case.was_sent |= self._send(way, orig, packet, case.mac)
         reports: list[tuple[list[Tag], list[Tuple]]] = [([], []) for _ in cases]
         for report in self._twin.drain(self._log):
             packet = report.get(uapi.NFULA_PAYLOAD, b"")
             if packet.startswith(_OURS, HEADERS_BYTES_MAX):
-                number = int.from_bytes(packet[SLOTS_AT - 4 : SLOTS_AT])
+                number = int.from_bytes(packet[SLOTS_AT - 2 : SLOTS_AT])
                 tags, left = reports[number]
                 prefix = report.get(uapi.NFULA_PREFIX, b"").rstrip(b"\0")
                 if prefix == _ROUTED.encode():
@@ -422,7 +465,9 @@ class _FlowTester:
                     cases[number].departures[left[-1]] = ttl_of(packet)
                     if uapi.NFULA_IFINDEX_OUTDEV not in report:
                         entry = cases[number].entry
-                        cases[number].ends_here |= entry.reply.src not in self._twin.own
+                        is_forwarded = entry.reply.src not in self._twin.own
+                        has_forward = _has_forward(entry, left[-1], tags)
+                        cases[number].ends_here |= is_forwarded and not has_forward
         for case, (tags, left) in zip(cases, reports, strict=True):
             _record_attempt(case, tags, left)
 
@@ -581,6 +626,15 @@ def _has_destination(entry: FlowEntry, packet: Tuple, tags: list[Tag]) -> bool:
     if packet.proto not in WITH_PORTS or packet.dport == reply.sport:
         return True
     return _within(reply.sport.to_bytes(2), target.ports)
+
+
+def _has_forward(entry: FlowEntry, packet: Tuple, tags: list[Tag]) -> bool:
+    """Return True if a port forward has translated both the flow and its test packet."""
+    orig = entry.key.orig
+    if entry.reply.src == orig.dst:
+        return False
+    is_changed = (packet.dst, packet.dport) != (orig.dst, orig.dport)
+    return is_changed or _nat_choice(tags, of_source=False) is not _NO_CHOICE
 
 
 def _nat_choice(tags: list[Tag], *, of_source: bool) -> NatRanges:

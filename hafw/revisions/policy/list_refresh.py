@@ -44,14 +44,18 @@ from hafw.policy.store.refreshes import (
     host_ranges,
     is_older,
     set_names,
+    unlisted_ranges,
     unpack_ranges,
     updated_host,
 )
 from hafw.policy.store.spans import (
     DELETED,
+    FORMER,
     REMEMBER_S,
     Lists,
+    Span,
     active_spans,
+    merged,
     spans_of,
     stamped_update,
     whole_content,
@@ -99,6 +103,11 @@ def _joined(errors: Mapping[str, str]) -> str:
     for name, error in errors.items():
         names[error].append(name)
     return "; ".join(f"{', '.join(who)}: {why}" for why, who in names.items())[:ERROR_CHARS_MAX]
+
+
+def _former(spans: list[Span]) -> list[tuple[bytes, bytes]]:
+    """Return the ends of the spans that have aged out of a host name."""
+    return [span[:2] for span in spans if span[2][1] == FORMER]
 
 
 class ListRefresher:
@@ -309,8 +318,11 @@ class ListRefresher:
         """
         is_forced = fetch != "if due"
         error = ""
+        unlisted: dict[int, Ranges] = {}
         if source.hosts:
+            before = self._records.get(name, RefreshRecord()).hosts
             record, error = await self._resolve(name, source, is_forced=is_forced)
+            unlisted = unlisted_ranges(before, record.hosts)
             ranges: Ranges | None = host_ranges(record.hosts)
         else:
             record, ranges = await self._download(name, source, is_forced=is_forced)
@@ -319,9 +331,10 @@ class ListRefresher:
         changed = False
         warnings = list[str]()
         if ranges is not None:
-            content, digest, changed = await asyncio.to_thread(self._content, name, ranges)
+            update = await asyncio.to_thread(self._content, name, ranges, unlisted)
+            content, digest, changed = update
             record = replace(record, digest=digest)
-            if changed and fetch != "dry run":
+            if content and fetch != "dry run":
                 warnings = await self._distribute(content)
                 entries = sum(map(len, ranges.values()))
                 self._log.info("list_refreshed", list=name, source=source.shown, entries=entries)
@@ -377,25 +390,30 @@ class ListRefresher:
         failed: dict[str, list[str]] = defaultdict(list)
         missing = HostAnswer((), (4, 6), result.error or client.INVALID)
         answers = {host: result.hosts.get(host, missing) for host in due}
+        has_news = False
         for host, answer in answers.items():
-            hosts[host] = updated_host(hosts[host], answer, source.keep_s, self._clock.now_ms())
-            if answer.failed:
+            known = hosts[host]
+            if not (answer.is_gone and source.only_refuses):
+                hosts[host] = updated_host(known, answer, source.keep_s, self._clock.now_ms())
+            has_news |= bool(answer.addresses) or (answer.is_gone and hosts[host] != known)
+            if answer.failed or answer.is_gone:
                 failed[answer.error].append(host)
         error = ", ".join(f"{why} ({first_few(names, 3)})" for why, names in failed.items())
         # A name that was removed from the policy loses its addresses even while DNS fails.
         has_other_names = old.source not in ("", source.key)
-        if (
-            error
-            and not has_other_names
-            and not any(answer.addresses for answer in answers.values())
-        ):
+        if error and not (has_other_names or has_news):
             raise RefusedError(error)
         at_ms = min(known.resolved_ms for known in hosts.values())
         return RefreshRecord(at_ms=at_ms, hosts=hosts), error
 
-    def _content(self, name: str, ranges: Ranges) -> tuple[bytes, str, bool]:
+    def _content(
+        self, name: str, ranges: Ranges, unlisted: Mapping[int, Ranges]
+    ) -> tuple[bytes, str, bool]:
         """Return the encoded change that replaces a list's entries, their digest, and whether
-        they differ from the present ones. Raises RefusedError if they are too many."""
+        they differ from the present ones. Raises RefusedError if they are too many.
+
+        The change is empty if it is not needed. `unlisted` is the result of `unlisted_ranges`.
+        """
         stored = self._live.spans
         now = self._clock.now_ms()
         names = set_names(name)
@@ -404,11 +422,18 @@ class ListRefresher:
         )
         stamp = max(now, max(stamps, default=0))
         content = {set_name: whole_content(ranges[f], f, stamp) for f, set_name in names.items()}
+        has_other_former = False
+        for family, set_name in names.items() if unlisted else ():
+            for end, addresses in unlisted.items():
+                spans = spans_of(addresses[family], family, (stamp, end))
+                content[set_name] = merged(content[set_name], spans)
+            has_other_former |= _former(content[set_name]) != _former(stored.get(set_name, []))
         digest = digest_of(content, name, now)
-        if digest == digest_of(stored, name, now):
+        differs = digest != digest_of(stored, name, now)
+        if not (differs or has_other_former):
             return b"", digest, False
         self._live.require_room(content)
-        return msgspec.msgpack.encode(content), digest, True
+        return msgspec.msgpack.encode(content), digest, differs
 
     async def _distribute(self, content: bytes) -> list[str]:
         """Have all gateways merge a change of the live lists, and return warnings."""

@@ -19,15 +19,19 @@ from hafw.policy.store.files import LISTS, SOURCES, PolicyStore
 from hafw.policy.store.list_names import span_texts
 from hafw.policy.store.refreshes import FetchResult, HostAnswer, HostRecord, Validators
 from hafw.policy.store.spans import (
+    FORMER,
+    REVOKED,
     active_spans,
     whole_content,
 )
 from hafw.revisions.policy import list_refresh, live_lists
 from hafw.revisions.policy.list_refresh import ListRefresher
+from hafw.revisions.refused_flows import changed_spans
 
 FEED = ListSource(600, "https://me:s3cret@feeds.test/s3cret")
 NAMES = ListSource(60, hosts=("a.test", "b.test"), keep_s=300)
 A, B, C, SIX = "198.18.0.1", "198.18.0.3", "198.18.0.5", "2001:db8::1"
+GONE = HostAnswer(error="DNS has no address")
 SETS = refreshes.set_names("x")
 
 
@@ -84,7 +88,10 @@ class Site:
             return FetchResult("no route")
         if task.source.hosts:
             known = {host: self.dns.get(host, ()) for host in task.source.hosts}
-            return FetchResult(hosts={host: answer(*found) for host, found in known.items()})
+            answers = {
+                host: GONE if found is None else answer(*found) for host, found in known.items()
+            }
+            return FetchResult(hosts=answers)
         if task.validators == (validators := Validators(str(hash((*self.feed,))))):
             return FetchResult(unmodified=True)
         ranges = {
@@ -111,8 +118,17 @@ class Site:
         """Return the entries on the gateways' disks, which must be the same on all."""
         first, *others = (kernel_sets.read_lists(node.store) for node in self.nodes.values())
         assert all(other == first for other in others)
+        listed = {f: active_spans(first.get(name, []), FORMER) for f, name in SETS.items()}
+        return [text for family, spans in listed.items() for text in span_texts(spans, family)]
+
+    def unlisted(self, end):
+        """Return the addresses that the second gateway has as FORMER or REVOKED."""
+        lists = kernel_sets.read_lists(self.nodes["gw2"].store)
         return [
-            t for f, s in SETS.items() for t in span_texts(active_spans(first.get(s, []), 1), f)
+            str(ip_address(start))
+            for name in SETS.values()
+            for start, _, (_, until) in lists.get(name, [])
+            if until == end
         ]
 
     def codes(self):
@@ -378,6 +394,60 @@ async def test_a_removed_name_loses_its_addresses_even_without_dns(site):
     assert site.entries() == [B]
 
 
+async def move_first_name(site, source=NAMES):
+    """Let a.test move from A and SIX to C, until its old addresses have aged out."""
+    site.use(source)
+    await site.tick()
+    site.dns["a.test"] = [C]
+    await site.tick(60)
+    await site.tick(300)
+    assert (site.entries(), site.unlisted(FORMER)) == ([B, C], [A, SIX])
+
+
+@scenario
+async def test_an_address_stays_former_when_another_gateway_refreshes(site):
+    await move_first_name(site)
+    site.order.reverse()
+    site.start("gw2")
+    site.dns["b.test"] = [B, SIX]
+    assert await site.tick(60) == ["gw2"]
+    assert (site.entries(), site.unlisted(FORMER)) == ([B, C, SIX], [A])
+
+
+@scenario
+async def test_a_removed_name_revokes_its_former_addresses(site):
+    await move_first_name(site)
+    before = site.nodes["gw1"].live.spans
+    site.use(ListSource(60, hosts=("b.test",)))
+    await site.tick(60)
+    assert (site.unlisted(FORMER), site.unlisted(REVOKED)) == ([], [A, SIX])
+    now = int(site.now_s * 1000)
+    changed = changed_spans(before, now, site.nodes["gw1"].live.spans, now)
+    starts = {str(ip_address(start)) for spans in changed.values() for start, _ in spans}
+    assert starts == {A, C, SIX}
+
+
+@scenario
+async def test_a_name_that_no_longer_exists_loses_everything_after_keep_s(site):
+    await move_first_name(site)
+    site.dns = {"a.test": None, "b.test": None}
+    await site.tick(60)
+    await site.tick(240)
+    assert (site.entries(), site.unlisted(FORMER)) == ([B, C], [A, SIX])
+    await site.tick(60)
+    assert (site.entries(), site.unlisted(FORMER)) == ([], [])
+    assert site.codes() == ["list_stale"]
+
+
+@scenario
+async def test_a_list_that_only_refuses_keeps_a_name_that_no_longer_exists(site):
+    await move_first_name(site, msgspec.structs.replace(NAMES, only_refuses=True))
+    site.dns["a.test"] = None
+    for _ in range(3):
+        await site.tick(300)
+    assert site.entries() == [B, C]
+
+
 @scenario
 async def test_a_damaged_record_and_no_dns_do_not_empty_the_list(site):
     site.use(NAMES)
@@ -392,7 +462,7 @@ async def test_a_damaged_record_and_no_dns_do_not_empty_the_list(site):
 def test_a_family_that_fails_does_not_age_and_a_name_has_a_limit():
     a, b, six = (ip_address(one).packed for one in (A, B, SIX))
     new = refreshes.updated_host(HostRecord(1, ((six, 0), (a, 0))), answer(B, failed=(6,)), 0, 99)
-    assert new == HostRecord(1, ((six, 0), (b, 0)))
+    assert new == HostRecord(1, ((six, 0), (b, 0)), former=(a,))
     full = tuple((n.to_bytes(4), n) for n in range(1, refreshes.HOST_ADDRESSES_MAX + 1))
     new = refreshes.updated_host(HostRecord(1, full), answer(A), 99, 999)
     assert {*full} ^ {*new.addresses} == {full[0], (a, 0)}

@@ -240,7 +240,7 @@ def test_each_family_of_a_name_succeeds_or_fails_by_itself(monkeypatch):
         "both": (["2001:db8::1", "198.18.0.1"], ()),
         "ipv4": (["198.18.0.1"], ()),
         "half": (["2001:db8::1"], (4,)),
-        "gone": ([], (4, 6)),
+        "gone": ([], ()),
         "filtered": ([], (4, 6)),
     }
 

@@ -178,3 +178,18 @@ def test_what_a_gateway_has_already_is_not_combined_again(monkeypatch):
     monkeypatch.delattr(spans, "_combined")
     added = spans.spans_of([(1, 1), (3, 3)], 4, (1, FOREVER))
     assert merged(added, list(added)) == added
+
+
+@pytest.mark.parametrize(
+    ("rules", "only_refuses"),
+    [
+        ("{destination: x, action: drop}", True),
+        ("{except_destination: x, action: accept}", True),
+        ("{destination: x, action: accept}", False),
+        ("{except_source: x, action: reject}", False),
+        ("{source: x, tcp: 22, action: drop}, {source: x, action: accept}", False),
+    ],
+)
+def test_a_list_of_names_knows_whether_it_can_give_access(rules, only_refuses):
+    sources = guarded_sources(policy("[a.example.org]", rules), CLUSTER)
+    assert sources["x"].only_refuses is only_refuses
