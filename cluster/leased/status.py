@@ -136,24 +136,29 @@ def _takeovers(core: LeaseCore, now_ns: int) -> Iterator[TakeoverStatus]:
             continue
         from_id = epoch_node(role.previous_epoch)
         stall = core.stalls.cause_of_loss(from_id, index, role.previous_since_ns)
+        released = 0 < role.previous_epoch == role.released_epoch
         yield TakeoverStatus(
             index,
             role.epoch,
             from_id,
-            released=0 < role.previous_epoch == role.released_epoch,
+            released=released,
             stall_ms=stall.length_ns // NS_PER_MS if stall else 0,
-            fault=_fault_of(core, from_id, index, now_ns),
+            fault=_fault_of(core, from_id, index, now_ns, released=released),
             tenure=role.tenure,
         )
 
 
-def _fault_of(core: LeaseCore, node: int, index: int, now_ns: int) -> str:
-    """Describe a node's main fault in a group, or return "". Being unsynced is no fault."""
+def _fault_of(core: LeaseCore, node: int, index: int, now_ns: int, *, released: bool) -> str:
+    """Describe a node's main fault in a group, or return "". Being unsynced is no fault.
+
+    A node that has `released` the group may have lost its last cable since. Its last heartbeat
+    then still names the cause.
+    """
     view = core.view
     if node == core.params.node_id:
         return view.fitness.why_not(index) or view.fitness.upstream(index)
-    is_alive = node in view.peers and view.alive(node, now_ns)
-    beat = view.peers[node].groups.get(index) if is_alive else None
+    is_known = node in view.peers and (released or view.alive(node, now_ns))
+    beat = view.peers[node].groups.get(index) if is_known else None
     if beat is None:
         return ""
     if not beat.carrier:

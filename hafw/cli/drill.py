@@ -310,6 +310,40 @@ def cancel(wanted: str, node: str | None, config_file: Path | None) -> None:
     raise RefusedError(f"no drill {wanted} is planned here; see: hafwctl drill schedule list")
 
 
+@schedule.command()
+@click.argument("wanted", metavar="ID")
+@scope_options
+@change_options
+def dismiss(wanted: str, node: str | None, config_file: Path | None) -> None:
+    """Stop reporting a failed drill as a problem. Run this on the node that ran it.
+
+    Use the command if the failure says nothing about a takeover, for example because the check
+    itself was wrong. Earlier failures of the same group on the same gateway are dismissed too.
+    """
+    require_root()
+    from hafw.status.drill_store import DrillStore
+
+    open_failures = {}
+    for name in find_scope(node, config_file).local_nodes():
+        diary = DrillStore(NodePaths(name))
+        for failed in diary.entries("ended"):
+            if (failed.id, failed.state) == (wanted, "failed"):
+                open_failures[name] = [
+                    entry
+                    for entry in diary.failures()
+                    if (entry.group, entry.away) == (failed.group, failed.away)
+                    if entry.at <= failed.at
+                ]
+    if not open_failures:
+        raise RefusedError(f"no drill {wanted} has failed here; see: hafwctl drill schedule list")
+    with changing(lambda: any(open_failures.values())):
+        for name, entries in open_failures.items():
+            DrillStore(NodePaths(name)).settle(entries)
+    for name in open_failures:
+        _notify_hafwd(name)
+    click.echo(f"drill {wanted} is dismissed", err=True)
+
+
 def _parse_check_command(text: str) -> tuple[str, ...]:
     """Split the --check command into arguments and make the program's path absolute.
 

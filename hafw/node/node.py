@@ -38,11 +38,13 @@ from hafw.config.model import ClusterConfig
 from hafw.features import capacity
 from hafw.features.drills import components as drills
 from hafw.features.drills.components import DrillScheduler
+from hafw.features.maintenance import MaintenanceMonitor
 from hafw.features.membership import components as membership
 from hafw.features.membership.key_rotation import KeyRotation
 from hafw.features.metrics import components as metrics
 from hafw.features.metrics.components import MetricsExporter
 from hafw.features.network.attraction import AttractionMonitor
+from hafw.features.network.cut_off import CutOffMonitor
 from hafw.features.network.devices import DeviceReconciler, DeviceSetup, Faults, devices_used
 from hafw.features.network.foreign_chains import ForeignChainMonitor
 from hafw.features.network.forwarding import ForwardingSwitch
@@ -172,6 +174,8 @@ class Node:
         node.add(chains)
         reporter = node.add(ReportExchange(config, self._config_file, name, node.daemons.raft))
         node.add(ServingMonitor(config, paths, policy, reporter, node.leased))
+        node.add(CutOffMonitor(config, name, lambda: reporter.host.underlay))
+        node.add(MaintenanceMonitor(node.daemons))
         relay = membership.add_to(node)
         policy_checked = partial(node.publish, PolicyChecked())
         revisions = self._add_revisions(policy, policy_checked, chains, node.faults)
@@ -187,7 +191,7 @@ class Node:
             AttractionMonitor(config, self.components.observations, reporter.peer_reports, faults)
         )
         self._add_start_order(node, setup, policy, revisions)
-        scheduler = drills.add_to(node)
+        scheduler = drills.add_to(node, reporter.peer_reports)
 
         self.status = StatusCollector(
             config, paths, self.components, node.children, node.daemons, revisions, reporter,

@@ -7,11 +7,16 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from hafw.base.conditions import comparison, keys, status, syncd
+from hafw.base.conditions import comparison, keys, paths, status, syncd
 from hafw.status.condition_rows import condition_of, problem_row
 from hafw.status.model import ProblemRow
 
-_WORST = (comparison.OUTAGE.code, comparison.SPLIT_BRAIN.code, status.NO_ACTIVE_NODE.code)
+_WORST = (
+    comparison.OUTAGE.code,
+    comparison.SPLIT_BRAIN.code,
+    status.NO_ACTIVE_NODE.code,
+    paths.CUT_OFF.code,
+)
 
 
 class CauseRow(ProblemRow):
@@ -23,8 +28,9 @@ class CauseRow(ProblemRow):
 def find_causes(problems: Sequence[ProblemRow]) -> list[CauseRow]:
     """Return the problems that follow from no other, each with a list ``consequences``.
 
-    The order is kept, except that an outage or a split brain comes first. If all sync links of a
-    node are cut, the peers that it does not hear come last, because a witness has no other path.
+    The order is kept, except that an outage, a split brain or a cut-off node comes first. If all
+    sync links of a node are cut, the peers that it does not hear come last, because a witness has
+    no other path.
     """
     direct = _direct_causes(problems)
     consequences: dict[int, list[ProblemRow]] = {}

@@ -9,6 +9,7 @@ drill starts twice. Files that this release cannot read are ignored.
 from __future__ import annotations
 
 import secrets
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
@@ -21,7 +22,7 @@ from hafw.base.errors import RefusedError, StateError
 from hafw.base.paths import NodePaths
 
 KEPT = 50
-"""The number of finished drills to keep. Older ones are deleted with their reports."""
+"""The number of finished drills to keep. Older ones and their reports are deleted once settled."""
 SUMMARY_CHARS_MAX = 160
 State = Literal["planned", "running", "passed", "failed", "refused", "missed"]
 Stage = Literal["planned", "running", "ended"]
@@ -34,7 +35,8 @@ class DrillEntry(msgspec.Struct, frozen=True):
     The drill starts between `at` and `late_s` later, or not at all; afterwards `at` is the actual
     start. `group` stays on the other gateway for `stay_s`. `check` is a command that tests whether
     traffic passes. `why` is the reason for a failure. `report` is the path of the HTML report,
-    requested or written.
+    requested or written. `home` and `away` are the gateways between which the group has moved. A
+    failure `is_settled` once a later drill has passed, or the operator has dismissed it.
     """
 
     at: Annotated[datetime, msgspec.Meta(tz=True)]
@@ -48,6 +50,32 @@ class DrillEntry(msgspec.Struct, frozen=True):
     report: str = ""
     id: str = msgspec.field(default_factory=lambda: secrets.token_hex(3))
     version: Literal[1] = 1
+    home: str = ""
+    away: str = ""
+    is_settled: bool = False
+
+    def summary(self) -> dict[str, str]:
+        """Return the drill as it appears in the node's report."""
+        return {
+            "at": self.at.isoformat(timespec="seconds"),
+            "what": _short(self.what),
+            "state": self.state,
+            "why": _short(self.why),
+            "report": _short(self.report),
+            "group": self.group,
+            "gateways": " ".join(filter(None, (self.home, self.away))),
+            "checked": "yes" if self.check else "no",
+        }
+
+    def is_refuted_by(self, drill: Mapping[str, str]) -> bool:
+        """Return True if the drill with this `summary` has later passed what this one failed."""
+        return (
+            drill["state"] == "passed"
+            and datetime.fromisoformat(drill["at"]) >= self.at.replace(microsecond=0)
+            and self.group in ("", drill.get("group"))
+            and self.away in ("", *drill.get("gateways", "").split())
+            and (not self.check or drill.get("checked") == "yes")
+        )
 
 
 class DrillStore:
@@ -72,16 +100,17 @@ class DrillStore:
     def told(self) -> list[dict[str, str]]:
         """Return summaries of the last finished drill and the next one, for `hafwctl status`."""
         coming = self.entries("running") or self.entries("planned")
-        return [
-            {
-                "at": entry.at.isoformat(timespec="seconds"),
-                "what": _short(entry.what),
-                "state": entry.state,
-                "why": _short(entry.why),
-                "report": _short(entry.report),
-            }
-            for entry in (*self.entries("ended")[-1:], *coming[:1])
-        ]
+        return [entry.summary() for entry in (*self.entries("ended")[-1:], *coming[:1])]
+
+    def failures(self) -> list[DrillEntry]:
+        """Return the failed drills that are not settled, earliest first."""
+        ended = self.entries("ended")
+        return [entry for entry in ended if entry.state == "failed" and not entry.is_settled]
+
+    def settle(self, failures: Iterable[DrillEntry]) -> None:
+        """Record that these failed drills no longer count."""
+        for entry in failures:
+            self._write(msgspec.structs.replace(entry, is_settled=True), "ended")
 
     def plan(self, entry: DrillEntry) -> None:
         """Store a drill as planned."""
@@ -109,6 +138,8 @@ class DrillStore:
         self._write(entry, "ended")
         self.file(entry, "running").unlink(missing_ok=True)
         for old in self.entries("ended")[:-KEPT]:
+            if old.state == "failed" and not old.is_settled:
+                continue
             for ending in ("html", "ended"):
                 self.file(old, ending).unlink(missing_ok=True)
 

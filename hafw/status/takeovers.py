@@ -48,15 +48,22 @@ def takeover_reason(
         return "the same gateway won a new lease"
     peer = next((peer for peer in leased.peers if peer.node_id == from_id), None)
     name = config.node_name(from_id)
+    if _released_for_fault(takeover, from_id):
+        return f"{name} released it"
     if peer is None or not peer.alive:
         return f"{name} is silent on every link and segment"
     if takeover and takeover.from_id == from_id:
         if takeover.released:
-            return f"{name} released it and is reachable"
+            return f"{name} released it, and has reported no fault"
         return f"{name} did not renew its lease in time"
     if takeover and not takeover.from_id and epoch_node(takeover.epoch) == leased.node_id:
         return f"the nodes have restarted since {name} held it"
     return lost_reason(config, from_id)
+
+
+def _released_for_fault(takeover: TakeoverStatus | None, from_id: int) -> bool:
+    """Return True if `from_id` has released a group, and its last heartbeat names a fault."""
+    return bool(takeover and takeover.from_id == from_id and takeover.released and takeover.fault)
 
 
 def lost_reason(
@@ -144,7 +151,7 @@ def with_fault(
     from_id: int,
     obstacle: str = "",
 ) -> str:
-    """Add the old holder's fault to the reason for a failover, if it is reachable and has one.
+    """Add the old holder's fault to the reason for a failover, if it has reported one.
 
     Heartbeats do not name a soft fault. `obstacle` does, if it keeps traffic from that node.
     """
@@ -152,9 +159,9 @@ def with_fault(
     costs = {
         (candidate.group, candidate.node_id): candidate.cost for candidate in leased.candidates
     }
-    if not costs.get((group.group, from_id)):
-        return why
     takeover = find_takeover(leased, group.group, group.epoch)
+    if not (costs.get((group.group, from_id)) or _released_for_fault(takeover, from_id)):
+        return why
     if takeover and takeover.from_id == from_id:
         fault = takeover.fault
         if obstacle and takeover.released and fault == NO_UPSTREAM:

@@ -12,7 +12,7 @@ from contextlib import suppress
 from ipaddress import ip_address
 from typing import NamedTuple
 
-from hafw.base.conditions import Condition, comparison, fitness, hafwd, leased, status
+from hafw.base.conditions import Condition, comparison, fitness, hafwd, leased, paths, status
 from hafw.base.conditions.fields import FIELD_TYPES, FieldType
 from hafw.base.conditions.model import KINDS, NOTE, UNCLASSIFIED, Need
 from hafw.base.conditions.notifications import ACKNOWLEDGED
@@ -254,15 +254,19 @@ def _agree(views: dict[str, str], *, without: set[str]) -> bool:
 
 def _no_holder(tables: StatusTables) -> Condition:
     """Return the condition of a group for which no node that was asked knows a holder."""
+    asked = {row["node"] for row in tables["nodes"]}
+    cut_off = {row["node"] for row in tables["alarms"] if row.get("code") == paths.CUT_OFF.code}
+    if len(asked) == 1 and asked == cut_off:
+        # The other nodes are probably well, and must not be touched.
+        return status.NO_MAJORITY(peer=cut_off.pop(), observer="", voters=0, peers=[])
     minorities = _minorities(tables)
-    filtering = _filtering_nodes(tables)
-    # If a node's own packet filter drops the heartbeats, the other voters need no attention.
+    filtering = _filtering_nodes(tables) | cut_off
+    # If a node's own filter or ports stop the heartbeats, the other voters need no attention.
     advised = next(
         (minority for minority in minorities if minority.node not in filtering),
         _Minority("", 0, []),
     )
     observer, voters, peers = advised
-    asked = {row["node"] for row in tables["nodes"]}
     if minorities and not asked.issuperset(minorities[0].unreachable):
         # The voters that were not asked may have a majority and a holder.
         peer = minorities[0].node
@@ -325,7 +329,8 @@ def _line_problems(tables: StatusTables) -> Iterator[_Found]:
         needs = [need for need in row.get("needs", ()) if need["need"] == Need.INTERNET]
         is_partial = any(need["state"] == "online" for need in needs)
         for need in needs:
-            if need["code"] in KINDS and KINDS[need["code"]].severity is NOTE:
+            is_noted = need["code"] in KINDS and KINDS[need["code"]].severity is NOTE
+            if need["state"] == "outage" and is_noted:
                 family = need["family"] if is_partial else 0
                 yield _Found(row["of"], status.NO_INTERNET(family=family, reason=need["cause"]))
                 break

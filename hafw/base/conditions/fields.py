@@ -39,7 +39,7 @@ _PATTERNS = {
 _NAMES = {
     FieldType.NAME: "check classifier counter daemon device digest group link links list mode "
     "node observer other other_digest peer peers program protocol role segment state stored_by "
-    "action eni groups leader provider receiver region service sysctl warning",
+    "action drill eni groups leader provider receiver region service sysctl warning",
     FieldType.INTERFACE: "interface interfaces other_interface",
     FieldType.UNIT: "unit",
     FieldType.ADDRESS: "address mac network router",

@@ -4,6 +4,14 @@ from __future__ import annotations
 
 from hafw.base.conditions.model import FAILURE, WARNING, Failover, Follows, Kind, Need
 
+CUT_OFF = Kind(
+    "cut_off",
+    FAILURE,
+    "cut off: it has no carrier on {interfaces}[ and {count} more], so it reaches no other node",
+    "check the cables and switch ports of {node}, and `ip -br link` there. Leave the other nodes "
+    "running, because they may be forwarding",
+    failover=Failover.COUNTED,
+)
 LINK_FORWARDED = Kind(
     "link_forwarded",
     WARNING,

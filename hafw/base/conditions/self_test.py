@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from hafw.base.conditions.model import FAILURE, NOTE, Failover, Follows, Kind, Need
+from hafw.base.conditions.model import FAILURE, NOTE, WARNING, Failover, Follows, Kind, Need
 
 _PROBES = "self-test of {group}: [IPv{family} ]probes"
 
@@ -108,6 +108,28 @@ SIZE_LOSES = Kind(
 
 PASSES = Kind("self_test_passes", NOTE, "self-test: {count} of {limit} paths through it pass")
 IDLE = Kind("self_test_idle", NOTE, "self-test: no other gateway sends probes through it")
+STALLED = Kind(
+    "self_test_stalled",
+    WARNING,
+    "the self-test does not run, although heartbeats arrive from {peers: and }, so a port that "
+    "dies with its carrier up would cause no failover",
+    "let UDP port {port} pass on the links between {node} and {peers: and }; on each of them, "
+    "`journalctl -u hafwd --grep probed`",
+    follows=[
+        Follows(code, node=side)
+        for code in (
+            "probed_crashed",
+            "probed_hangs",
+            "hafwd_down",
+            "segment_no_carrier",
+            "segment_no_interface",
+            "sync_links_cut",
+            "cluster_file_differs",
+        )
+        for side in ("node", "peers")
+    ],
+    failover=Failover.DOUBTFUL,
+)
 INCONCLUSIVE = Kind(
     "self_test_inconclusive",
     NOTE,

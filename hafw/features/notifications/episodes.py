@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from hafw.base.conditions.fields import FIELD_TYPES, FieldType
 from hafw.base.conditions.leased import UPSTREAM_CHECK_FAILS
 from hafw.base.conditions.model import FAILURE, UNCLASSIFIED
+from hafw.base.conditions.notifications import NO_SUCCESSOR
 from hafw.base.conditions.status import LINK_UNREACHABLE
 from hafw.features.notifications.message import Notice
 from hafw.status.causes import find_causes
@@ -23,6 +24,9 @@ RAISE_UPSTREAM_S = 5.0
 """The same for a failed upstream check. It has counted lost pings already, and has moved traffic,
 as a failover does.
 """
+RAISE_MAINTENANCE_S = 900.0
+"""The same for a group whose successor is in maintenance. Ordinary work is done by then."""
+_RAISE_S = {UPSTREAM_CHECK_FAILS.code: RAISE_UPSTREAM_S, NO_SUCCESSOR.code: RAISE_MAINTENANCE_S}
 CLEAR_S = 60.0
 """How long a condition must stay away. One that flaps is therefore reported once."""
 REMIND_S = 86_400.0
@@ -40,8 +44,12 @@ class ConditionEpisode(msgspec.Struct):
     @property
     def is_raised(self) -> bool:
         """True if the condition has lasted long enough to be reported."""
-        is_upstream = self.notice.code == UPSTREAM_CHECK_FAILS.code
-        return self.present_s > (RAISE_UPSTREAM_S if is_upstream else RAISE_S)
+        return self.present_s > self.raise_s
+
+    @property
+    def raise_s(self) -> float:
+        """How long the condition must be present to be reported."""
+        return _RAISE_S.get(self.notice.code, RAISE_S)
 
 
 class Episodes(msgspec.Struct):
@@ -74,7 +82,7 @@ class Episodes(msgspec.Struct):
             episode = self.current.setdefault(topic, ConditionEpisode(notice))
             was_raised = episode.is_raised
             episode.notice = notice
-            episode.present_s = min(episode.present_s, RAISE_S) + ASSESS_S
+            episode.present_s = min(episode.present_s, episode.raise_s) + ASSESS_S
             if episode.is_raised and not was_raised:
                 events.append(notice)
         for topic, episode in list(self.current.items()):

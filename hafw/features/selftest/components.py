@@ -18,7 +18,7 @@ from hafw.base.ipc.messages import Fault
 from hafw.base.paths import NodePaths
 from hafw.config.attraction.observed import Observation
 from hafw.config.model import ClusterConfig
-from hafw.config.probe_paths import reach_targets
+from hafw.config.probe_paths import probe_paths, reach_targets
 from hafw.features.selftest.contract import (
     DAEMON,
     REACH_FILE,
@@ -27,11 +27,12 @@ from hafw.features.selftest.contract import (
     probed_config_id,
     read_reach,
 )
+from hafw.features.selftest.stall import StallWatch
 from hafw.features.selftest.standing import GroupStanding, group_standing
 from hafw.features.selftest.verdict import CONDITIONS_MAX, RECOVERY_S
 from hafw.runtime.auxiliary import AuxiliaryDaemon, AuxiliaryDaemonSpec
 from hafw.runtime.children import Children
-from hafw.runtime.component import ON_TICK, WHEN_WOKEN, NextPass
+from hafw.runtime.component import ON_TICK, WHEN_WOKEN, LeasedPolled, NextPass, NodeEvent
 from hafw.runtime.context import NodeContext
 from hafw.runtime.faults import FaultReporter
 from hafw.runtime.supervisor import AuxiliaryTimers
@@ -75,6 +76,7 @@ class SelfTestDaemon(AuxiliaryDaemon):
         self._gate: GateReader | None = None
         self._term_starts: dict[str, tuple[int, float]] = {}
         """Each group's latest term here, and when it was first seen."""
+        self._stall = StallWatch({path.peer for path in probe_paths(config, paths.node)})
         self._read_reach()
         self._report_faults()
 
@@ -104,6 +106,13 @@ class SelfTestDaemon(AuxiliaryDaemon):
         self._read_reach()
         self._report_faults()
         return ON_TICK
+
+    def on_event(self, event: NodeEvent) -> None:
+        """Note on every tick whether the self-test runs, and which peers could take part."""
+        if isinstance(event, LeasedPolled) and self._wanted:
+            peers = event.status.peers if event.status else []
+            alive = {self._config.node_name(peer.node_id) for peer in peers if peer.alive}
+            self._stall.update(self._report, alive, now=time.monotonic())
 
     def close(self) -> None:
         """Unmap the gate."""
@@ -201,6 +210,8 @@ class SelfTestDaemon(AuxiliaryDaemon):
         found = [accept(condition, _UNKNOWN, FROM_PROBED) for condition in report.conditions]
         unproven = sorted({target.segment for target in self._reach.inconclusive})
         notes = [self_test.INCONCLUSIVE(segment=name) for name in unproven[:CONDITIONS_MAX]]
+        if peers := self._stall.peers:
+            found.append(self_test.STALLED(peers=peers, port=self._config.self_test.port))
         return self._reach_failures(found) + found + notes
 
     def _reach_failures(self, known: list[Condition]) -> list[Condition]:

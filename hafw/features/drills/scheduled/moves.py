@@ -16,6 +16,7 @@ from pathlib import Path
 
 from cluster.gate.deadlines import GateReader
 from cluster.raft.state import decode_state
+from hafw.base.conditions.notifications import DRILL_FAILED
 from hafw.base.errors import HafwError, RefusedError
 from hafw.base.human import first_few
 from hafw.base.paths import NodePaths
@@ -52,7 +53,8 @@ class ThereAndBack:
     """One run of a scheduled drill, which moves a group to another gateway and back.
 
     `problems` lists why it failed. `moves` has each move's description and its duration in ms.
-    `found` has a (when, what was checked, result) row for each check.
+    `found` has a (when, what was checked, result) row for each check. The group moves from `home`
+    to `away` and back.
     """
 
     def __init__(self, config: ClusterConfig, node: str, entry: DrillEntry) -> None:
@@ -60,7 +62,7 @@ class ThereAndBack:
         self._node = node
         self._entry = entry
         self._client = LocalClient(NodePaths(node))
-        self._home = self._away = ""
+        self.home = self.away = ""
         self._index = self._began_ns = 0
         self.problems: list[str] = []
         self.moves: list[tuple[str, float]] = []
@@ -78,13 +80,13 @@ class ThereAndBack:
         self._index = group.index
         if problems := self._health_problems(TRANSIENT_PROBLEM_S):
             raise RefusedError(f"the cluster is not healthy: {first_few(problems, 4)}")
-        self._home = self._holder()
-        self._away = self._node
-        if self._home == self._node:
-            self._away = next(node for node in group.order if node != self._node)
-        if problem := move_refusal(self._config, self._status(), name, self._away):
+        self.home = self._holder()
+        self.away = self._node
+        if self.home == self._node:
+            self.away = next(node for node in group.order if node != self._node)
+        if problem := move_refusal(self._config, self._status(), name, self.away):
             raise RefusedError(problem)
-        if problem := self._request_move(self._away, 0.0, dry_run=True) or self._check_and_verify(
+        if problem := self._request_move(self.away, 0.0, dry_run=True) or self._check_and_verify(
             "before"
         ):
             raise RefusedError(problem)
@@ -96,31 +98,31 @@ class ThereAndBack:
             self._config, self._node, self._index, self._began_ns
         ) as self.timeline:
             time.sleep(MARGIN_S)
-            if self._move(self._away, 0.0):
+            if self._move(self.away, 0.0):
                 self._stay()
-            if self._holder() != self._home:
+            if self._holder() != self.home:
                 self._move_back()
             time.sleep(MARGIN_S)
         self.problems += [
             f"afterwards: {text}" for text in self._health_problems(HEALTHY_TIMEOUT_S)
         ]
         self._note(self._check_and_verify("afterwards"))
-        if (holder := self._holder()) != self._home:
-            back = f"hafwctl group move {self._entry.group} {self._home}"
+        if (holder := self._holder()) != self.home:
+            back = f"hafwctl group move {self._entry.group} {self.home}"
             self._note(f"the group is left on {holder}; to bring it back: {back}")
 
     def _stay(self) -> None:
         """Leave the group on the other gateway for the planned time, unless the check fails."""
-        when = f"on {self._away}"
+        when = f"on {self.away}"
         end = time.monotonic() + self._stay_s()
         if self._note(self._check(when)):
             return
-        while self._holder() == self._away and (left_s := end - time.monotonic()) > 0:
+        while self._holder() == self.away and (left_s := end - time.monotonic()) > 0:
             time.sleep(min(left_s, 0.5))
-        if self._holder() == self._away:
+        if self._holder() == self.away:
             self._note(self._verify_flows(when))
         else:
-            self._note(f"the group did not stay on {self._away}; why: hafwctl status -v")
+            self._note(f"the group did not stay on {self.away}; why: hafwctl status -v")
 
     def _stay_s(self) -> float:
         """Return how long the group stays away, shortened so that preemption cannot move it
@@ -148,9 +150,9 @@ class ThereAndBack:
     def _move_back(self) -> None:
         """Return the group to its first holder, unless that has become the worse gateway."""
         if not self._note(
-            move_refusal(self._config, self._status(), self._entry.group, self._home)
+            move_refusal(self._config, self._status(), self._entry.group, self.home)
         ):
-            self._move(self._home, HEALTHY_TIMEOUT_S)
+            self._move(self.home, HEALTHY_TIMEOUT_S)
 
     def _await_traffic(self, target: str) -> str:
         """Wait until routers or the cloud have followed a move. Return the problem, or ""."""
@@ -248,7 +250,9 @@ def reasons_not_to_drill(document: StatusDocument) -> list[str]:
     """Return the reasons not to run a drill: status problems and signs of ongoing maintenance."""
     states = {row["peer"]: row["state"] for row in document["peers"]}
     states |= {row["node"]: row["state"] for row in document["nodes"]}
-    found = [f"{row['scope']}: {row['problem']}" for row in document["problems"]]
+    # Only a new drill can show that the cause of a failed one is gone.
+    problems = [row for row in document["problems"] if row.get("code") != DRILL_FAILED.code]
+    found = [f"{row['scope']}: {row['problem']}" for row in problems]
     found += [
         f"{node}: {state}"
         for node, state in states.items()

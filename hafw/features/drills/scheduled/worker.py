@@ -110,7 +110,7 @@ def _end(config: ClusterConfig, node: str, entry: DrillEntry, drill: ThereAndBac
         else:
             written = file
             break
-    diary.end(replace(entry, why="; ".join(why), report=written))
+    diary.end(replace(entry, why="; ".join(why), report=written, home=drill.home, away=drill.away))
     sys.stdout.write(f"{entry.id} {entry.state}\n")
 
 
