@@ -31,6 +31,7 @@ from cluster.raft.state import (
 )
 from cluster.raft.state_machine import dropped_voters_as_members, find_member
 from hafw.base.conditions.comparison import CLUSTER_FILE_DIFFERS
+from hafw.base.conditions.hafwd import RESTART_RUNNING, REVISION_NEEDS_RESTART
 from hafw.base.errors import RefusedError, StateError
 from hafw.base.ipc.messages import PeerStatus
 from hafw.base.paths import NodePaths
@@ -83,6 +84,7 @@ def apply_new_node(scope: Scope, name: str, *, yes: bool) -> ClusterConfig:
     if name not in (running := running_config(scope)).nodes:
         _apply_edit(scope, running, name, yes=yes)
     _require_same_file(scope)
+    finish_restart(scope)
     return running_config(scope)
 
 
@@ -140,14 +142,23 @@ def _voter_ids(scope: Scope) -> set[int]:
 
 
 def _require_same_file(scope: Scope) -> None:
-    """Raise RefusedError unless all nodes run the same cluster.yaml."""
+    """Wait until all nodes run the same cluster.yaml. Raises RefusedError.
+
+    After a boot, the gateway that leads the revision needs a moment to continue its restart.
+    """
 
     def files_agree() -> bool:
         """Return True if all nodes that report run the same cluster.yaml."""
-        codes = [row.get("code") for row in collect(scope)["problems"]]
-        return CLUSTER_FILE_DIFFERS.code not in codes
+        codes = {row.get("code") for row in collect(scope)["problems"]}
+        return codes.isdisjoint({CLUSTER_FILE_DIFFERS.code, REVISION_NEEDS_RESTART.code})
 
-    if not _wait(files_agree, VOTE_S):
+    def is_restarting() -> bool:
+        """Return True while any gateway leads a rolling restart, whose steps have time limits."""
+        return RESTART_RUNNING.code in {row.get("code") for row in collect(scope)["notes"]}
+
+    while not _wait(files_agree, VOTE_S):
+        if is_restarting():
+            continue
         raise RefusedError(
             "not all nodes run the same cluster.yaml: see hafwctl status, finish the restart with "
             "hafwctl cluster restart NODE..., and run this command again"

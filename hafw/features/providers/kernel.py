@@ -121,6 +121,9 @@ def _set_routes(routes: Collection[LineRoute]) -> dict[LineRoute, str]:
         key = route.to, route.metric, index_of(route.device), route.router, route.source
         if found.pop(key, None) or (route.device and not key[2]):
             continue
+        if route.peer:
+            body = _route_body(route.peer, 0, key[2], "", "", protocol=uapi.RTPROT_KERNEL)
+            try_request(uapi.NETLINK_ROUTE, uapi.RTM_DELROUTE, 0, body)
         code = try_request(uapi.NETLINK_ROUTE, uapi.RTM_NEWROUTE, _REPLACE, _route_body(*key))
         if code not in (0, errno.ENETDOWN, errno.ENODEV):
             errors[route] = f"the route to {route.to} cannot be added: {os.strerror(code)}"
@@ -129,13 +132,15 @@ def _set_routes(routes: Collection[LineRoute]) -> dict[LineRoute, str]:
     return errors
 
 
-def _route_body(to: str, metric: int, index: int, router: str, source: str) -> bytes:
+def _route_body(
+    to: str, metric: int, index: int, router: str, source: str, *, protocol: int = UPLINK_PROTOCOL
+) -> bytes:
     """Build the body of the request that adds or deletes a route."""
     destination = ip_network(to)
     body = route_header(
         FAMILIES[destination.version],
         destination.prefixlen,
-        protocol=UPLINK_PROTOCOL,
+        protocol=protocol,
         scope=uapi.RT_SCOPE_LINK if index and not router else uapi.RT_SCOPE_UNIVERSE,
         kind=uapi.RTN_UNICAST if index else uapi.RTN_UNREACHABLE,
         flags=uapi.RTNH_F_ONLINK if router and destination.version == 4 else 0,

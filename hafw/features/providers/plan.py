@@ -54,6 +54,8 @@ class LineRoute(NamedTuple):
     device: str = ""
     router: str = ""
     source: str = ""
+    peer: str = ""
+    """The far end of a PPP session. A host may have its address, so its route is removed."""
 
 
 @dataclass(slots=True)
@@ -141,8 +143,9 @@ class LinePlanner:
             self._add_ipv6_uplink(plan, facts, site, now)
         if self._provider.pppoe and has_session and not plan.refusal:
             destinations = ["0.0.0.0/0", "::/0"] if plan.prefix else ["0.0.0.0/0"]
+            peer = facts["ppp"].router if "ppp" in facts else ""
             plan.default_routes = [
-                LineRoute(to, self._metric, self._interface) for to in destinations
+                LineRoute(to, self._metric, self._interface, peer=peer) for to in destinations
             ]
         plan.name_servers = [
             server
@@ -166,7 +169,8 @@ class LinePlanner:
             # dhcpcd's renewals name no address unless the interface has it with the lease's mask.
             own = IPv4Interface((lease.value, lease.length))
             broadcast = str(own.network.broadcast_address)
-            for offered in filter(None, (lease.value, lease.router, broadcast)):
+            router = "" if provider.pppoe else lease.router
+            for offered in filter(None, (lease.value, router, broadcast)):
                 if network := _overlap(offered, site):
                     plan.refusal = self._conflict(offered, network)
                     return

@@ -156,6 +156,8 @@ class RestartManager(Reconciler):
         self._starting = asyncio.Lock()
         self._last_request_s = boot_seconds()
         self._is_abandoned = False
+        self._has_started_afresh = not self._restarted_for
+        """True if no roll has started this hafwd, or has had a turn for this node since."""
         self._progress: tuple[Condition, float] | None = None
         """The note about the roll that is under way, and when it expires without news."""
         self._last_upgrade = read_last_upgrade(paths)
@@ -189,7 +191,7 @@ class RestartManager(Reconciler):
             settled_at = boot_seconds() + SETTLE_S
             while True:
                 view = await self._view()
-                order = restart_order(set(nodes), view)
+                order = restart_order({*nodes, *self._left_drained(nodes, view)}, view)
                 now = boot_seconds()
                 roll = Roll(uuid4().hex, own, why, order, now + step_s, step_s, key)
                 if not (problem := start_problem(roll, view, new)):
@@ -200,6 +202,17 @@ class RestartManager(Reconciler):
             if not dry_run:
                 self._begin(roll, f"a rolling restart of {', '.join(order)} begins: {why}")
             return roll
+
+    def _left_drained(self, nodes: Collection[str], view: ClusterView) -> list[str]:
+        """Return the gateways that an interrupted restart has drained, if a new one needs them.
+
+        The gateways among `nodes` could not give their groups to them. What a failed upgrade has
+        drained is left to the operator.
+        """
+        is_needed = any(map(self._is_gateway, nodes))
+        if view.raft is None or not is_needed or self._last_upgrade.is_newest_roll:
+            return []
+        return [name for name in view.nodes if is_drained_by_roll(find_member(view.raft, name))]
 
     async def start_upgrade(self, request: UpgradeNodes) -> tuple[dict[str, str], dict[str, str]]:
         """Check and begin an upgrade, which then runs by itself. Raises HafwError.
@@ -361,7 +374,17 @@ class RestartManager(Reconciler):
         if agreed is None:
             return ON_TICK
         self._is_abandoned = is_drained_by_roll(find_member(agreed, self._paths.node))
+        if self._is_abandoned and await self._has_finished_its_turn():
+            await self._raft.propose_async(
+                SetMemberState(self._paths.node, "online", at_s=round(time()))
+            )
         return ON_TICK if self._is_abandoned else WHEN_WOKEN
+
+    async def _has_finished_its_turn(self) -> bool:
+        """Return True if a boot has interrupted this node's restart, and the node is ready now."""
+        if self.roll or not self._has_started_afresh or self._last_upgrade.is_newest_roll:
+            return False
+        return not (await self._describe()).not_ready
 
     @property
     def _leads(self) -> bool:
@@ -496,6 +519,8 @@ class RestartManager(Reconciler):
         """Return this node's state, and begin to restart if that is asked for and still safe."""
         await self._note_progress(request)
         self.wake()
+        if request.turn == self._paths.node:
+            self._has_started_afresh = False
         if request.turn in self._config.nodes:
             self._publish(RestartAnnounced(request.turn))
         if request.upgrade:

@@ -72,7 +72,11 @@ class Cluster:
                 lambda _: NodeFiles("gw1", self.text, "p", {}, {"a": "b"}),
             ),
             (members, "node_namespace", lambda *_: nullcontext()),
-            (members, "collect", lambda _: {"problems": self.problems, "reports": self.reports()}),
+            (
+                members,
+                "collect",
+                lambda _: {"problems": self.problems, "notes": [], "reports": self.reports()},
+            ),
             (status_command, "collect", lambda _: {"verdict": {"state": "online"}}),
             (departure, "standby_obstacles", lambda *_: []),
             (members, "read_roll", lambda _: None),
