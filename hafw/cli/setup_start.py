@@ -18,6 +18,7 @@ import click
 
 from hafw.base.conditions import self_test, status
 from hafw.base.conditions.model import FAILURE
+from hafw.base.conditions.notifications import DRILL_FAILED
 from hafw.base.durable import write_output
 from hafw.base.errors import HafwError, RefusedError, StateError
 from hafw.base.paths import NodePaths
@@ -151,7 +152,12 @@ def _problem(node: str) -> tuple[str, bool]:
             # The remedy is a revision, which needs all nodes.
             if not is_outdated and all(peer["alive"] for peer in document["peers"]):
                 raise RefusedError(f"{row['scope']}: {row['problem']}")
-    broken = [row for row in find_causes(worst_first(document)) if row["severity"] == FAILURE]
+    broken = [
+        row
+        for row in find_causes(worst_first(document))
+        # An earlier drill's result does not change by waiting.
+        if row["severity"] == FAILURE and row["code"] != DRILL_FAILED.code
+    ]
     return f"{broken[0]['scope']}: {broken[0]['problem']}" if broken else "", False
 
 

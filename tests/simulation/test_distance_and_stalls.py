@@ -244,6 +244,11 @@ def test_an_old_holders_missing_flows_are_not_its_fault():
     assert fault(upstream=False) == NO_UPSTREAM
     assert fault(carrier=False, reason="no carrier") == "no carrier"
 
+    site.power_cut(site.holder)
+    site.wait(3 * LEASE_NS)
+    beats = site.backup.core.view.peers[site.holder.id].groups
+    assert fault(carrier=False, reason="no carrier") == "no carrier", "its last word still counts"
+
 
 def test_a_blackout_is_no_release():
     site = Site(0)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from hafw.base.conditions.model import FAILURE, NOTE, WARNING, Failover, Follows, Kind, Need
 
+_CUT_OFF = Follows("cut_off", node="node")
+
 # ---- groups ------------------------------------------------------------------------------------
 
 UPSTREAM_CHECK_FAILS = Kind(
@@ -191,6 +193,7 @@ NO_NEIGHBOUR_ANSWERS = Kind(
     "from an ACTIVE gateway",
     "check its cables, switch ports and default router; if no other gateway forwards, on {node}: "
     "`hafwctl node run-alone`",
+    follows=[_CUT_OFF],
     failover=Failover.COUNTED,
 )
 NO_ROUTER_TO_ASK = Kind(
@@ -214,6 +217,7 @@ VOTE_PLEDGED = Kind(
     "{observer} has pledged its vote to {peer}, which is unreachable and may be forwarding alone",
     "start {peer}; if it stays off and no gateway forwards, on a gateway: "
     "`hafwctl node run-alone`",
+    follows=[_CUT_OFF],
     failover=Failover.COUNTED,
 )
 TWO_NODE_FALLBACK = Kind(

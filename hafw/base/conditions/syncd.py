@@ -125,7 +125,7 @@ SYNC_LINKS_CUT = Kind(
     "sync_links_cut",
     FAILURE,
     "all sync links to {peer} are cut: replication goes over segment {segment} ({interface})",
-    follows=_DROPPED_BY_FILTER,
+    follows=[*_DROPPED_BY_FILTER, Follows("cut_off", node="node")],
     failover=Failover.COUNTED,
 )
 SYNC_UNICAST_LOST = Kind(
