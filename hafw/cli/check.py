@@ -35,7 +35,8 @@ from hafw.revisions.validation import CheckReport, check_file
 def check(file: Path | None, cluster: Path | None) -> None:
     """Validate FILE: a cluster.yaml with the policy that it names, or a policy.yaml.
 
-    A directory stands for its cluster.yaml. The default is this machine's, or HAFW_CONFIG.
+    A directory is read as `config apply` would read it. The default is this machine's
+    cluster.yaml, or HAFW_CONFIG.
 
     The check loads nothing, contacts no daemon and does not need root. Each problem is reported
     with its line and a hint. `nft:` conditions are tested in a separate network namespace, if the
@@ -44,11 +45,12 @@ def check(file: Path | None, cluster: Path | None) -> None:
 
     Only root can run the policy's `tests`. A note says if they were not run.
     """
-    file = file or _own_cluster_file()
-    if file.is_dir():
+    own_file = _own_cluster_file()
+    file = file or own_file
+    if is_whole := file.is_dir():
         file /= DEFAULT_CONFIG.name
     with WaitLine(f"checking {file}"):
-        report = check_file(file, cluster)
+        report = check_file(file, cluster, own_file=own_file, is_whole=is_whole)
         if report.kind == "cluster" and not report.problems and file.is_file():
             check_revision(file, report)
     for line in report.lines:

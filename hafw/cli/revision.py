@@ -64,8 +64,9 @@ def apply_revision(
         policy = str(file.resolve())
         return change_revision(scope, "apply", yes=yes, file=policy, is_policy=True, **how)
     # The policy is relative to the name that hafwd uses, so a symbolic link is not resolved.
-    file = (file / scope.config_file.name if file.is_dir() else file).absolute()
-    return change_revision(scope, "apply", yes=yes, file=str(file), **how)
+    if file.resolve() == scope.config_file.parent.resolve():
+        file /= scope.config_file.name
+    return change_revision(scope, "apply", yes=yes, file=str(file.absolute()), **how)
 
 
 def change_revision(

@@ -174,7 +174,12 @@ def variant_path(path: str, node: str) -> str:
 def is_in_directories(path: str, directories: Iterable[str]) -> bool:
     """Return True if a file at this path would be carried with one of these directories."""
     directory, _, name = path.rpartition("/")
-    return bool(name) and f"{directory}/" in directories and not _IGNORED_NAME.fullmatch(name)
+    return bool(name) and f"{directory}/" in directories and not is_ignored_name(name)
+
+
+def is_ignored_name(name: str) -> bool:
+    """Return True for the name of a hidden file, or of a backup by an editor or by dpkg."""
+    return _IGNORED_NAME.fullmatch(name) is not None
 
 
 def path_problem(path: str) -> str:

@@ -13,12 +13,13 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from hafw.base.errors import ConfigError, RefusedError, StateError
+from hafw.base.errors import HafwError, RefusedError, StateError
 from hafw.config.changes import Effect, compare_configs, overall_effect
 from hafw.config.load import parse_cluster, parse_new_cluster, read_cluster_text
 from hafw.config.model import ClusterConfig
 from hafw.features.services.bundle import ServiceBundle
 from hafw.features.services.disk import collect_bundle
+from hafw.policy.sources import unpack
 from hafw.policy.store.decisions import ALIASES, Decision, Revision, content_hash
 from hafw.policy.store.revisions import running_policy
 from hafw.revisions.changes import UNCHANGED
@@ -27,6 +28,7 @@ from hafw.revisions.edits import check_base, is_applied_again
 from hafw.revisions.manager import RevisionManager
 from hafw.revisions.operations import RevisionOperations
 from hafw.revisions.service_plan import ServicePlan, ServicePlanner
+from hafw.revisions.site_directory import SiteDirectory
 from hafw.runtime.clients.api import ConfigRequest
 from hafw.runtime.peers import GatewayPeers
 
@@ -142,13 +144,15 @@ class DraftReader:
 
     async def _edited(self, head: Decision, request: ConfigRequest, in_force: str) -> Draft:
         """Read the operator's files, and refuse them if they are based on an older revision."""
-        file = Path(request.file)
+        given = Path(request.file)
+        file = given / self._cluster.file.name if given.is_dir() else given
         try:
             text = await asyncio.to_thread(read_cluster_text, file)
             config = await asyncio.to_thread(parse_new_cluster, file, text)
             policy = (file.parent / config.policy).resolve()
             pack = await self._operations.pack(policy)
-        except (ConfigError, RefusedError, OSError, ValueError, RuntimeError) as error:
+            site = await asyncio.to_thread(self._site, file, config, pack, is_whole=given != file)
+        except (HafwError, OSError, ValueError, RuntimeError) as error:
             raise RefusedError(f"{error} {UNCHANGED}") from None
         file = file.resolve()
         force = request.force
@@ -164,9 +168,17 @@ class DraftReader:
         # Without the pack, a policy that is unchanged since its base is not excused.
         warnings += await self._check_policy_base(head, policy, "", force, cluster_file=file)
         author = self._operations.author(request)
-        services = await self._services.from_disk(head, config, author, force=request.force)
+        services = await self._services.from_disk(head, site, author, force=request.force)
         revision = Revision(0, pack, file=str(policy), cluster_file=str(file))
         return Draft(revision, text, config, services, in_force, None, warnings)
+
+    def _site(
+        self, file: Path, config: ClusterConfig, pack: str, *, is_whole: bool
+    ) -> SiteDirectory:
+        """Return the directory of a cluster.yaml, unless it has files that would be ignored."""
+        site = SiteDirectory(file, config, unpack(self._manager.store.pack(pack) or b"").keys())
+        site.require_usable(self._cluster.file, is_whole=is_whole)
+        return site
 
     async def _check_policy_base(
         self, head: Decision, file: Path, pack: str, force: bool, cluster_file: Path | None = None

@@ -174,16 +174,11 @@ class RevisionFollower:
 
         The revisions that only the loser has are kept, together with those in `overruled`.
         """
-        await self._recover_services(head)
         loser, winner = sorted((head, self.head), key=lambda decision: decision.rank)
         kept = merge_overruled(
             winner, [*self.ledger.overruled, *overruled, *find_overruled(loser, winner)]
         )
         if head.rank > self.head.rank:
-            if (head.step, head.id) == (self.head.step, self.head.id):
-                # An earlier release that undoes a trial has dropped the fields of cluster.yaml.
-                last = head.last
-                head = self.head.undo(last.undone, keep_flows=last.keeps_flows, flows=head.flows)
             self.error = ""
             self._retry_at = 0.0
             self._retry_s = RETRY_S
@@ -195,15 +190,6 @@ class RevisionFollower:
             )
         elif kept != self.ledger.overruled:
             await self.note(overruled=kept)
-
-    async def _recover_services(self, other: Decision) -> None:
-        """Take another copy of the head, if an earlier release has dropped the services' files."""
-        last = self.head.last
-        if other.id != self.head.id or last.services or last.services_back:
-            return
-        if other.last.services or other.last.services_back:
-            flows = self.head.flows if last.undone else other.flows
-            await self.note(head=other.undo(last.undone, keep_flows=last.keeps_flows, flows=flows))
 
     async def learn_agreed(self, step: int, id_: str) -> None:
         """Adopt the stored offer that Raft has chosen, if this gateway has it."""

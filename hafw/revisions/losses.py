@@ -13,11 +13,12 @@ from functools import cache, partial
 
 from hafw.base.errors import ConfigError, HafwError
 from hafw.config.document import parse_installed
-from hafw.features.services.bundle import decode_bundle
+from hafw.features.services.bundle import ServiceBundle, decode_bundle
 from hafw.policy.schema.list_files import read_entries
 from hafw.policy.sources import is_pattern, unpack
 from hafw.policy.store.decisions import Decision, Revision
 from hafw.revisions.policy_files import MAIN, Texts, by_name, reverts
+from hafw.revisions.site_secrets import PLACEHOLDER, has_secret
 
 _LINE = re.compile(r"[^\r\n]+")
 _SETTING = re.compile(r"(?:^|[\r\n])[ \t\ufeff]*+[^\s#\0]")
@@ -56,6 +57,20 @@ def emptied_files(old: Mapping[str, bytes], new: Mapping[str, bytes]) -> list[st
         f"{path} is empty: {_ASK}"
         for path, content in new.items()
         if _has_settings(old.get(path, b"")) and not _has_settings(content)
+    ]
+
+
+def deleted_secrets(old: ServiceBundle, new: ServiceBundle) -> list[str]:
+    """Return a risk for each file with a secret that a site directory lacks.
+
+    It may only have been kept out of the repository.
+    """
+    deleted = [path for path, file in new.files.items() if file is None]
+    return [
+        f"this deletes {path}, which has a secret. To keep it, write {PLACEHOLDER.decode()} into "
+        f"services{path}"
+        for path in deleted
+        if (file := old.files.get(path)) and has_secret(file)
     ]
 
 

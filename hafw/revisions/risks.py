@@ -48,6 +48,7 @@ class RiskFinder:
         cluster = self._store.stage(draft.text.encode())
         services = draft.services.bundle
         risks = await asyncio.to_thread(self._emptied, head, pack, services)
+        risks += draft.services.risks
         if request.verb == "rollback":
             risks += skipped_revisions(head.history, request.number, request.user)
         elif not request.force:

@@ -21,7 +21,6 @@ from hafw.features.services.bundle import (
     file_digest,
 )
 from hafw.features.services.disk import (
-    collect_bundle,
     list_directory,
     read_service_file,
     stored_bundle,
@@ -30,7 +29,9 @@ from hafw.features.services.outdated import is_outdated_copy, replaces_one_line
 from hafw.features.services.returning_peers import returning_peers
 from hafw.policy.store.decisions import Decision, PolicyAnswer, Revision
 from hafw.revisions.changes import UNCHANGED
+from hafw.revisions.losses import deleted_secrets
 from hafw.revisions.manager import RevisionManager
+from hafw.revisions.site_directory import SiteDirectory
 from hafw.runtime.peers import GatewayPeers
 
 
@@ -42,6 +43,7 @@ class ServicePlan(NamedTuple):
     warnings: list[str]
     readmitted: tuple[str, ...] = ()
     """The VPN peers that a rollback lets in again."""
+    risks: tuple[str, ...] = ()
 
 
 class ServicePlanner:
@@ -53,13 +55,14 @@ class ServicePlanner:
         self._node = peers.paths.node
 
     async def from_disk(
-        self, head: Decision, config: ClusterConfig, author: str, *, force: bool
+        self, head: Decision, site: SiteDirectory, author: str, *, force: bool
     ) -> ServicePlan:
-        """Store this gateway's files as a bundle. Raises RefusedError."""
-        if not (config.services or head.services):
+        """Store a directory's files as a bundle, or else this gateway's. Raises HafwError."""
+        is_own = not await asyncio.to_thread(site.has_services)
+        if is_own and not (site.config.services or head.services):
             return ServicePlan("", [], [])
         files = self._manager.services
-        if files and not (force or files.installer.has(head.services)):
+        if is_own and files and not (force or files.installer.has(head.services)):
             raise RefusedError(
                 f"{self._node} has not written the services' files of revision {head.in_force} "
                 f"yet, so its own would revert that revision {UNCHANGED}. See hafwctl status, or "
@@ -67,9 +70,11 @@ class ServicePlanner:
             )
         old = await self._read_if_stored(head.services)
         try:
-            new = await asyncio.to_thread(collect_bundle, config, old)
-            left_out = await asyncio.to_thread(_left_out, old, new)
-            left_out += await asyncio.to_thread(self._misplaced_edits, old, new)
+            new = await asyncio.to_thread(site.read_bundle, old)
+            left_out = []
+            if is_own:
+                left_out += await asyncio.to_thread(_left_out, old, new)
+                left_out += await asyncio.to_thread(self._misplaced_edits, old, new)
             name = await self.stage(new)
         except StateError as error:
             raise RefusedError(f"{error} {UNCHANGED}") from None
@@ -80,7 +85,7 @@ class ServicePlanner:
         plan.warnings.extend(left_out)
         reverting = await self._outdated(head, old, new, author, force=force)
         plan.warnings.extend(reverting.values())
-        return plan
+        return plan if is_own else plan._replace(risks=tuple(deleted_secrets(old, new)))
 
     def _misplaced_edits(self, old: ServiceBundle, new: ServiceBundle) -> list[str]:
         """Warn of edits of installed `node_files`, which no apply reads. Raises StateError."""

@@ -9,7 +9,7 @@ conditions and the policy's tests involve the kernel, in separate namespaces
 from __future__ import annotations
 
 import os  # noqa: TID251 - a shell
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 from ipaddress import IPv4Network, IPv6Network
 from pathlib import Path
@@ -31,10 +31,11 @@ from hafw.policy.compiler.nat_coverage import coverage_gaps
 from hafw.policy.lint.warnings import policy_warnings, with_lines
 from hafw.policy.loader.dry_run import try_nft_syntax
 from hafw.policy.loader.time_zone import time_zone_warnings
-from hafw.policy.reader import policy_file, validate_policy
+from hafw.policy.reader import pack, policy_file, validate_policy
 from hafw.policy.schema.conditions import enabled
 from hafw.policy.schema.model import Policy
 from hafw.policy.schema.places import bare_segments
+from hafw.policy.sources import unpack
 
 Kind = Literal["cluster", "policy", "unknown"]
 
@@ -75,34 +76,48 @@ class CheckReport:
         return own + (self.also.lines if self.also else [])
 
 
-def check_file(file: Path, cluster_file: Path | None = None) -> CheckReport:
+def check_file(
+    file: Path, cluster_file: Path | None = None, *, own_file: Path | None = None,
+    is_whole: bool = False,
+) -> CheckReport:  # fmt: skip
     """Check a cluster.yaml or a policy.yaml, and report its problems instead of raising them.
 
     A policy is checked against `cluster_file`, which must then be valid. The default is the
-    cluster.yaml beside the policy, which may be missing.
+    cluster.yaml beside the policy, which may be missing. `own_file` and `is_whole` are for
+    `SiteDirectory.require_usable`.
     """
     report = check_without_tests(file, cluster_file)
     if report.kind == "cluster" and not report.problems:
-        _check_service_files(report, file)
+        _check_site(report, file, own_file, is_whole=is_whole)
     _run_tests(report.also or report)
     return report
 
 
-def _check_service_files(report: CheckReport, file: Path) -> None:
-    """Read the services' files as an apply would, and report why it would refuse them."""
+def _check_site(report: CheckReport, file: Path, own_file: Path | None, *, is_whole: bool) -> None:
+    """Read a cluster.yaml's directory as an apply would, and report why it would be refused."""
     document = read_document(file)
-    if not document.value.get("services"):
+    cluster = validate_cluster(document)
+    if not (cluster.services or is_whole):
         return
     from hafw.features.services.bundle import ServiceBundle  # These are slow to import.
-    from hafw.features.services.disk import collect_bundle
+    from hafw.revisions.site_directory import SiteDirectory
 
+    names: Collection[str] = ()
     try:
-        collect_bundle(validate_cluster(document), ServiceBundle())
+        names = unpack(pack(policy_file(file, cluster))).keys()
+    except ConfigError:
+        is_whole = False  # The policy's own report says why its files are not known.
+    site = SiteDirectory(file, cluster, names)
+    is_own = False
+    try:
+        site.require_usable(own_file, is_whole=is_whole)
+        is_own = not site.has_services()
+        site.read_bundle(ServiceBundle(), needs_secrets=False)
     except StateError as error:
-        if os.geteuid() == 0:
-            report.problems.append(locate(document, ("services",), str(error), None))
-        else:  # An apply runs as root, who may read more.
+        if is_own and os.geteuid() != 0:  # An apply runs as root, who may read more.
             report.warnings.append(f"an apply may refuse the services' files: {error}")
+        else:
+            report.problems.append(locate(document, ("services",), str(error), None))
 
 
 def _run_tests(report: CheckReport) -> None:

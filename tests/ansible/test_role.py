@@ -72,10 +72,10 @@ def test_the_role_builds_a_cluster_and_then_changes_only_what_differs(lab_alone,
     folder = shutil.copytree(ROOT / "examples/ansible", tmp_path / "ansible")
     shutil.copy(deb, folder / "hafw.deb")
     timers = "lease: {heartbeat_ms: 100, lease_ms: 1000}\n"
-    cluster = (folder / "cluster.yaml").read_text() + timers
-    (folder / "cluster.yaml").write_text(cluster)
+    cluster = (folder / "site/cluster.yaml").read_text() + timers
+    (folder / "site/cluster.yaml").write_text(cluster)
     policy = (FOLDER / "policy.yaml").read_text() + "addresses:\n  banned: {live: true}\n"
-    (folder / "policy.yaml").write_text(policy)
+    (folder / "site/policy.yaml").write_text(policy)
     (folder / "keys").mkdir()
     for name in ("lease", "raft", "sync"):
         (folder / f"keys/{name}.key").write_bytes(os.urandom(32))
@@ -100,13 +100,13 @@ def test_the_role_builds_a_cluster_and_then_changes_only_what_differs(lab_alone,
         [report] = json.loads(gw1.tried("hafwctl status --node gw2 --json").stdout)["reports"]
         assert (report["node"], report["of"]) == ("gw1", "gw2")
 
-        (folder / "policy.yaml").write_text(policy + "misspelt: 1\n")
+        (folder / "site/policy.yaml").write_text(policy + "misspelt: 1\n")
         assert play(folder, LISTS, code=2) == [0, 0, 0]
         assert gw2.run("cat /etc/hafw/policy.yaml").strip() == policy.strip()
 
         rule = "rules:\n  - {from: any, source: banned, action: drop, comment: by-ansible}\n"
-        (folder / "policy.yaml").write_text(policy.replace("rules:\n", rule))
-        (folder / "cluster.yaml").write_text(cluster.replace("2.254,", "2.254, 192.0.2.253,"))
+        (folder / "site/policy.yaml").write_text(policy.replace("rules:\n", rule))
+        (folder / "site/cluster.yaml").write_text(cluster.replace("2.254,", "2.254, 192.0.2.253,"))
         lists = LISTS | {"blocked": []}
         assert play(folder, lists, "--check", "--diff") == [2, 1, 0]
         assert re.search(r"(?m)^\+.*192\.0\.2\.253", (folder / "ansible.log").read_text())

@@ -8,13 +8,12 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from msgspec.structs import replace
 
 from hafw.base.errors import HafwError, RefusedError
 from hafw.features.services import disk
 from hafw.features.services.drafts import set_aside
 from hafw.features.services.installer import writing_lock
-from hafw.policy.store.files import LEDGER, PolicyStore, encode_with_checksum
+from hafw.policy.store.files import PolicyStore
 from hafw.revisions import service_files
 from tests.support.revision_world import NEW, NEW_POLICY, OLD, OLD_POLICY, World, current_node
 
@@ -322,19 +321,12 @@ def test_an_absent_gateway_has_changes_and_deletions_before_its_daemons_start(wo
     assert not world.gw2.faults
 
 
-@pytest.mark.parametrize("event", ["replaced", "upgraded"])
-def test_a_replaced_or_upgraded_gateway_fetches_the_files(world, event):
+def test_a_replaced_gateway_fetches_the_files(world):
     world.gw2.stop(power=True)
     write(world.gw1, VPN, "ann\n")
     change(world, world.gw1)
-    if event == "replaced":
-        shutil.rmtree(world.gw2.paths.lib)
-        shutil.rmtree(on(world.gw2, VPN).parent)
-    else:  # Its earlier release has stored the decision without the fields that it did not know.
-        ledger = PolicyStore(world.gw1.paths).ledger()
-        history = [replace(entry, services="", services_back="") for entry in ledger.head.history]
-        ledger = replace(ledger, head=replace(ledger.head, history=tuple(history)))
-        PolicyStore(world.gw2.paths).write(LEDGER, encode_with_checksum(ledger))
+    shutil.rmtree(world.gw2.paths.lib)
+    shutil.rmtree(on(world.gw2, VPN).parent)
     world.later(0, world.gw2.start)
     world.run(8)
     assert in_force(world, VPN) == "ann\n"

@@ -133,8 +133,9 @@ def apply(
 ) -> None:
     """Apply cluster.yaml and its policy on all nodes, or on none if a node refuses them.
 
-    PATH is a cluster.yaml or its directory, and defaults to this gateway's own. If PATH is a
-    policy file, only the policy changes, and edits of the other files are ignored.
+    PATH is a cluster.yaml or its directory, and defaults to this gateway's own. A directory
+    from `config show --to` also has the services' files, and must have no file that would be
+    ignored. If PATH is a policy file, only the policy changes.
 
     Every node tests the revision first. Most changes need no restart. If one does, the command
     asks for confirmation. It then restarts one node at a time and stops at the first failure.
@@ -315,13 +316,18 @@ def history(node: str | None, config_file: Path | None, fmt: str) -> None:
     "--to",
     "directory",
     type=click.Path(file_okay=False, path_type=Path),
-    help="Write cluster.yaml and the policy's files into this directory, replacing existing ones. "
-    "The gateway's own directory also discards edits of the services' files.",
+    help="Write the whole revision into this directory, replacing existing files. Secrets are "
+    "left out. The gateway's own directory discards edits of the services' files instead.",
 )
+@click.option("--private", is_flag=True, help="With --to, also write the secrets, into secrets/.")
 @scope_options
 @change_options
 def show(
-    revision: int | None, directory: Path | None, node: str | None, config_file: Path | None
+    revision: int | None,
+    directory: Path | None,
+    private: bool,
+    node: str | None,
+    config_file: Path | None,
 ) -> None:
     """Print the cluster.yaml in force, or that of REVISION."""
     if not directory:
@@ -329,7 +335,7 @@ def show(
     scope = find_scope(node, config_file)
     from hafw.cli.policy.revision_files import show_revision
 
-    show_revision(scope, revision, directory)
+    show_revision(scope, revision, directory, private=private)
 
 
 def _has_cluster_options(how: dict[str, Any]) -> bool:

@@ -16,6 +16,7 @@ import click
 from msgspec.structs import replace
 
 from hafw.base.errors import RefusedError, StateError
+from hafw.base.human import first_few
 from hafw.base.paths import NodePaths
 from hafw.base.process.instance import claim_instance, running_pid
 from hafw.cli.check import policy_errors
@@ -34,11 +35,13 @@ from hafw.config.running import recorded_config
 from hafw.features.network.interfaces import uses_ipv6
 from hafw.features.operations.lockout import lockout_here
 from hafw.features.operations.sessions import own_sessions, pass_options
+from hafw.features.services.bundle import changed_paths
+from hafw.features.services.disk import stored_bundle
 from hafw.kernel.device_list import read_devices
 from hafw.kernel.features import missing_features
 from hafw.policy.loader.admission import admit_file
 from hafw.policy.reader import pack
-from hafw.policy.sources import may_have_tests
+from hafw.policy.sources import may_have_tests, unpack
 from hafw.policy.store.cluster_text import (
     config_if_valid,
     read_record,
@@ -49,6 +52,7 @@ from hafw.policy.store.decisions import FlowOptions, content_hash
 from hafw.policy.store.files import LEDGER, PolicyStore, encode_with_checksum
 from hafw.policy.store.revisions import (
     StoredRevision,
+    bundle_name,
     previous_revision,
     read_revision,
     running_policy,
@@ -57,6 +61,7 @@ from hafw.policy.store.revisions import (
 )
 from hafw.revisions.changes import GATHER_S, LOADED_S, UNCHANGED
 from hafw.revisions.losses import emptied_lists, lost_lines, skipped_revisions
+from hafw.revisions.site_directory import SiteDirectory
 from hafw.revisions.switch import (
     new_interface_problems,
     new_kernel_problems,
@@ -125,11 +130,27 @@ def apply_locally(scope: Scope, path: Path | None, *, keep: bool, yes: bool, for
         text, policy = _with_own_cluster(paths, file)
     else:
         text, policy = _read_both(scope, paths, file)
+        if policy:
+            site = SiteDirectory(file, parse_cluster(file, text), unpack(policy).keys())
+            site.require_usable(scope.config_file, is_whole=path is not None and path.is_dir())
+            _require_same_services(paths, site)
     wanted = StoredRevision(stored_head(paths).in_force, text, policy)
     risks = [] if force else _lost_lines(paths, wanted)
     _take(paths, wanted, risks, keep=keep, yes=yes, verb="apply")
     command = f"hafwctl config apply {path}" if path else "hafwctl config apply"
     click.echo(f"To apply the files on all nodes: {command}", err=True)
+
+
+def _require_same_services(paths: NodePaths, site: SiteDirectory) -> None:
+    """Raise HafwError if a directory changes a service's file, which a local apply cannot do."""
+    if not site.has_services():
+        return
+    in_force = stored_bundle(PolicyStore(paths), bundle_name(paths))
+    if changed := changed_paths(in_force.files, site.read_bundle(in_force).files):
+        raise RefusedError(
+            f"--local changes no service's file, but {site.root} changes "
+            f"{first_few(list(changed))} {UNCHANGED}"
+        )
 
 
 def _with_own_cluster(paths: NodePaths, policy_file: Path) -> tuple[str, bytes]:

@@ -10,6 +10,7 @@ import shlex
 import shutil
 import subprocess
 import tempfile
+from collections.abc import Mapping
 from contextlib import suppress
 from difflib import unified_diff
 from glob import glob
@@ -38,7 +39,7 @@ from hafw.config.load import parse_cluster, parse_new_cluster, read_cluster_text
 from hafw.config.model import ClusterConfig
 from hafw.config.on_role_file import has_commands
 from hafw.features.services.bundle import ServiceBundle, diff_lines, file_changes
-from hafw.features.services.disk import collect_bundle, stored_bundle
+from hafw.features.services.disk import stored_bundle
 from hafw.features.services.installer import FileInstaller
 from hafw.policy.reader import pack
 from hafw.policy.sources import is_pattern, unpack
@@ -52,7 +53,8 @@ from hafw.policy.store.revisions import (
     running_revision,
 )
 from hafw.revisions.edits import base_note
-from hafw.revisions.policy_files import PolicyFiles, by_name, write_file
+from hafw.revisions.policy_files import MAIN, PolicyFiles, by_name, write_file
+from hafw.revisions.site_directory import SiteDirectory
 from hafw.runtime.clients.api import ConfigRequest
 
 NOTIFY_S = 5.0
@@ -66,6 +68,10 @@ class RevisionFiles(NamedTuple):
     config: ClusterConfig
     policy: dict[str, str]
     services: ServiceBundle = ServiceBundle()
+
+    def site(self, cluster_file: Path) -> SiteDirectory:
+        """Return the directory in which the files are, or are to be."""
+        return SiteDirectory(cluster_file, self.config, self.policy.keys() - {MAIN})
 
     def by_path(self) -> dict[str, str]:
         """Return the policy's texts by their paths, relative to cluster.yaml."""
@@ -81,7 +87,10 @@ def print_diff(scope: Scope, sides: tuple[str, ...], *, exit_code: bool, private
     """Print the differences between two paths or revisions."""
     both = (None, *(sides or [str(scope.config_file)]))[-2:]
     old, new = (_read_side(scope, side) for side in both)
-    if not (_is_path(both[0]) and _is_path(both[1])):  # Two paths share the services' files.
+    if _is_path(both[0]) and _is_path(both[1]):
+        old = _with_site_files(scope, old, Path(str(both[0])))
+        new = _with_site_files(scope, new, Path(str(both[1])))
+    else:
         old = _with_services(scope, old, both[0])
         new = _with_services(scope, new, both[1])
     new_name = sides[-1] if sides else scope.config_file.parent
@@ -167,7 +176,7 @@ def edited_revision(scope: Scope, path: Path) -> StoredRevision:
     """Return the revision that an apply of a path would make. Raises HafwError."""
     if is_policy_file(scope, path):
         return running_revision(own_gateway(scope))._replace(policy=pack(path))
-    file = path / scope.config_file.name if path.is_dir() else path
+    file = _cluster_file(scope, path)
     text = read_cluster_text(file)
     return StoredRevision(0, text, pack(file.parent / parse_new_cluster(file, text).policy))
 
@@ -179,7 +188,9 @@ def _stored_side(scope: Scope, side: str) -> StoredRevision:
     return edited_revision(scope, Path(side))
 
 
-def show_revision(scope: Scope, revision: int | None, directory: Path | None) -> None:
+def show_revision(
+    scope: Scope, revision: int | None, directory: Path | None, *, private: bool
+) -> None:
     """Print a revision's cluster.yaml, or write all its files into a directory."""
     paths = own_gateway(scope)
     files, number = _read_revision(paths, revision)
@@ -188,18 +199,28 @@ def show_revision(scope: Scope, revision: int | None, directory: Path | None) ->
         give_result(*files.cluster.splitlines(), cluster=files.cluster, policy=files.by_path())
         return
     targets = _targets(scope, directory, files)
-    edited = []
-    if revision is None and directory.resolve() == scope.config_file.parent.resolve():
-        edited = _edited_service_files(paths, files.config)
-    give_result(files=[*map(str, targets), *edited])
-    with changing(lambda: bool(edited) or _any_differs(targets)):
+    site = files.site(directory / scope.config_file.name)
+    is_own = site.root == scope.config_file.parent.resolve()
+    edited = _edited_service_files(paths, files.config) if is_own and revision is None else []
+    bundle = ServiceBundle() if is_own else _stored_services(paths, revision)
+    exported = {} if is_own else site.exported(bundle, private=private)
+    written = [*map(str, targets), *edited]
+    written += [str(file) for file, content in exported.items() if content is not None]
+    give_result(files=written)
+    with changing(lambda: bool(edited) or _any_differs(targets) or _any_differs(exported)):
         # Fetching an older revision counts as a deliberate edit of the one in force.
         base = (files, number) if revision is None else _read_revision(paths, None)
         _write(scope, directory, targets, *base)
+        site.write(exported)
         if edited:
             _discard_service_edits(paths, edited)
-    give_result(*targets, *edited)
+    give_result(*written)
     _warn_of_leftovers((directory / files.config.policy).parent, files.policy)
+    if exported:
+        for file in site.leftovers(bundle):
+            warn(f"{file} is not part of the revision, but an apply of the directory reads it")
+    if not is_own and any(receiver.webhook for receiver in files.config.notify.values()):
+        warn(f"{site.cluster_file} has the URL of a webhook, which may be a secret")
     with suppress(RefusedError, StateError):  # A running hafwd notes that its file is current.
         ask_about_config(paths, ConfigRequest("show"), NOTIFY_S)
 
@@ -230,7 +251,7 @@ def _read_side(scope: Scope, side: str | None) -> RevisionFiles:
     if is_policy_file(scope, path):
         policy = by_name(unpack(pack(path)))
         return _read_revision(own_gateway(scope), None)[0]._replace(policy=policy)
-    return _read_files(path / scope.config_file.name if path.is_dir() else path)
+    return _read_files(_cluster_file(scope, path))
 
 
 def _edited_service_files(paths: NodePaths, config: ClusterConfig) -> list[str]:
@@ -254,6 +275,11 @@ def _discard_service_edits(paths: NodePaths, edited: list[str]) -> None:
     ask_about_config(paths, ConfigRequest("discard"))
 
 
+def _stored_services(paths: NodePaths, number: int | None) -> ServiceBundle:
+    """Return the services' files of a revision, by default of the agreed one."""
+    return stored_bundle(PolicyStore(paths), bundle_name(paths, number))
+
+
 def _is_path(side: str | None) -> bool:
     """Return True if one side of a comparison is a path, and no revision."""
     return side is not None and not side.isdecimal()
@@ -263,10 +289,23 @@ def _with_services(scope: Scope, files: RevisionFiles, side: str | None) -> Revi
     """Add the services' files of a revision, or for a path those that an apply would read."""
     paths = own_gateway(scope)
     number = int(side) if side and side.isdecimal() else None
-    bundle = stored_bundle(PolicyStore(paths), bundle_name(paths, number))
+    bundle = _stored_services(paths, number)
     if _is_path(side) and not is_policy_file(scope, Path(str(side))):
-        bundle = collect_bundle(files.config, bundle)
+        bundle = files.site(_cluster_file(scope, Path(str(side)))).read_bundle(bundle)
     return files._replace(services=bundle)
+
+
+def _with_site_files(scope: Scope, files: RevisionFiles, path: Path) -> RevisionFiles:
+    """Add the services' files that a site directory has itself. This needs no gateway."""
+    site = files.site(_cluster_file(scope, path))
+    if is_policy_file(scope, path) or not site.has_services():
+        return files
+    return files._replace(services=site.read_bundle(ServiceBundle(), needs_secrets=False))
+
+
+def _cluster_file(scope: Scope, path: Path) -> Path:
+    """Return the cluster.yaml for which a file or a directory stands."""
+    return path / scope.config_file.name if path.is_dir() else path
 
 
 def _read_files(file: Path) -> RevisionFiles:
@@ -338,9 +377,13 @@ def _targets(scope: Scope, directory: Path, files: RevisionFiles) -> dict[Path, 
     return targets | {cluster_file: files.cluster}
 
 
-def _any_differs(targets: dict[Path, str]) -> bool:
-    """Return True if any of these files is missing, or has another text."""
-    return any(not f.is_file() or f.read_bytes() != text.encode() for f, text in targets.items())
+def _any_differs(targets: Mapping[Path, str | bytes | None]) -> bool:
+    """Return True if any of these files has another content. None stands for no file."""
+    for file, content in targets.items():
+        wanted = content.encode() if isinstance(content, str) else content
+        if wanted != (file.read_bytes() if file.is_file() else None):
+            return True
+    return False
 
 
 def _write(

@@ -190,4 +190,9 @@ def _why_not_shown(content: bytes) -> str:
         return "it is not text"
     if content.count(b"\n") > DIFF_LINES_MAX:
         return f"it has more than {DIFF_LINES_MAX:,} lines"
-    return "it holds a key" if _KEY_FILE.search(content) else ""
+    return "it holds a key" if holds_key(content) else ""
+
+
+def holds_key(content: bytes) -> bool:
+    """Return True if a file has a key in PEM format, or is nothing but a WireGuard key."""
+    return _KEY_FILE.search(content) is not None

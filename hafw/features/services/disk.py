@@ -110,13 +110,14 @@ def stored_bundle(store: PolicyStore, name: str) -> ServiceBundle:
     return decode_bundle(store.pack(name)) if name else ServiceBundle()
 
 
-def collect_bundle(config: ClusterConfig, in_force: ServiceBundle) -> ServiceBundle:
-    """Return the bundle that an apply on this machine would make. Raises StateError."""
+def collect_bundle(
+    config: ClusterConfig, in_force: ServiceBundle, given: FileMap | None = None
+) -> ServiceBundle:
+    """Return the bundle of the `given` files, or else of this machine's. Raises StateError."""
     files: dict[str, ServiceFile | None] = {}
     size = 0
-    owners = declared_paths(config, files_in_directories(config))
-    for path in owners:
-        file = read_service_file(path)
+    for path in declared_paths(config, files_in_directories(config) if given is None else given):
+        file = read_service_file(path) if given is None else given[path]
         size += len(file.content) if file else 0
         if size > BYTES_MAX:
             raise StateError(f"{path} does not fit: {_LIMIT}")

@@ -30,6 +30,7 @@ from hafw.policy.sources import is_pattern
 from hafw.policy.store.files import CLOCK, LISTS, PolicyStore, encode_with_checksum
 from hafw.policy.store.kernel_sets import StoredLists
 from hafw.policy.store.spans import active_spans
+from hafw.revisions.site_directory import SERVICES
 from hafw.tools.setup.adapt import adapt_cluster
 from hafw.tools.setup.backup_file import Backup, restored_lists
 from hafw.tools.setup.node_files import (
@@ -224,7 +225,7 @@ def unpacked_files(backup: Backup, directory: Path) -> dict[Path, str]:
             outside = Path(ELSEWHERE, *path.parts[1:])
             named[directory / (path.relative_to(home) if install_path(name) else outside)] = text
     for name, content in contents_of(backup.services).items():
-        named[directory / ELSEWHERE / name.lstrip("/")] = content.decode(errors="surrogateescape")
+        named[directory / SERVICES / name.lstrip("/")] = content.decode(errors="surrogateescape")
     _require_free(directory, named)
     return {directory / CLUSTER: backup.cluster, directory / POLICY: backup.policy, **named}
 

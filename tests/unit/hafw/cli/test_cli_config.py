@@ -142,6 +142,35 @@ def test_a_diff_shows_a_service_file_that_only_one_side_has(world, tmp_path, mon
 
 
 @pytest.mark.system
+def test_a_checkout_removes_a_vpn_user_and_keeps_the_keys(world, tmp_path, monkeypatch):
+    for module in ("cluster_follower", "leader"):
+        monkeypatch.setattr(f"hafw.revisions.{module}.write_access_problem", lambda *_: "")
+    stays = "[Interface]\nPrivateKey = s3cret\n[Peer]\nPublicKey = BOB\n"
+    leaves = "[Peer]\nPublicKey = ANNA\nPresharedKey = s3cret2\n"
+    (file := tmp_path / "wg0.conf").write_text(stays + leaves)
+    world.gw1.edit(f"{OLD}services: {{vpn: {{files: [{file}]}}}}\n")
+    config(world.gw1, "apply")
+    site = tmp_path / "site"
+    assert config(world.gw1, "show", "--to", site)["changed"]
+    assert not config(world.gw1, "show", "--to", site)["changed"]
+    assert not config(world.gw1, "apply", site)["changed"]
+    assert not any(b"s3cret" in path.read_bytes() for path in site.rglob("*") if path.is_file())
+
+    copy = site / "services" / file.relative_to("/")
+    copy.write_text(copy.read_text().rpartition("[Peer]")[0])
+    assert "ANNA" in (diff := config(world.gw1, "diff", site)["diff"])
+    assert "s3cret" not in diff
+    assert str(file) in config(world.gw1, "apply", site, "--local", code=1)["error"]
+    (site / "wg0.conf").write_text(stays)
+    assert "wg0.conf" in config(world.gw1, "apply", site, code=1)["error"]
+    assert CliRunner().invoke(cli, ["check", str(site)]).exit_code == 1
+    (site / "wg0.conf").unlink()
+    assert CliRunner().invoke(cli, ["check", str(site)]).exit_code == 0
+    assert config(world.gw1, "apply", site)["changed"]
+    assert file.read_text() == stays
+
+
+@pytest.mark.system
 def test_hafwctl_works_with_the_revision_on_trial(world):
     world.gw1.edit(*AFTER)
     assert 55 < config(world.gw1, "apply", "--confirm", "60s")["confirm_left_s"] <= 60

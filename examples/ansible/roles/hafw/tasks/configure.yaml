@@ -10,21 +10,20 @@
       register: hafw_draft
       changed_when: false
 
-    - name: Fill the temporary directory
-      ansible.builtin.import_tasks: files.yaml
-      vars:
-        hafw_directory: "{{ hafw_draft.path }}"
+    - name: Copy the site directory
+      ansible.builtin.copy:
+        src: "{{ hafw_site }}/"
+        dest: "{{ hafw_draft.path }}/"
+        mode: "0600"
+        directory_mode: "0700"
+      changed_when: false
 
-    - name: Check the policy and cluster.yaml
-      ansible.builtin.command:
-        argv: [/usr/sbin/hafwctl, check, "{{ hafw_policy | regex_replace('^/etc/hafw/', '') }}", --cluster, cluster.yaml]
-        chdir: "{{ hafw_draft.path }}"
+    - name: Check the site directory
+      ansible.builtin.command: /usr/sbin/hafwctl check {{ hafw_draft.path }}
       changed_when: false
 
 - name: Install the files that a node needs to start
   ansible.builtin.import_tasks: files.yaml
-  vars:
-    hafw_directory: /etc/hafw
   when: hafw_active.rc != 0
 
 - name: Start hafwd
@@ -60,14 +59,19 @@
     msg: This change restarts the nodes, one at a time. To allow that, add -e hafw_allow_restart=true
   when: hafw_asks and (hafw_plan.stdout | from_json).restart | length > 0 and not hafw_allow_restart | bool
 
+- name: Refuse a risk that is not allowed
+  ansible.builtin.fail:
+    msg: "{{ (hafw_plan.stdout | from_json).risks | join('; ') }}. To allow that, add -e hafw_allow_risks=true"
+  when: hafw_asks and (hafw_plan.stdout | from_json).risks | length > 0 and not hafw_allow_risks | bool
+
 - name: Install the files on the running gateways
   ansible.builtin.import_tasks: files.yaml
-  vars:
-    hafw_directory: /etc/hafw
   when: hafw_is_gateway and hafw_active.rc == 0
 
 - name: Apply the revision
-  ansible.builtin.command: /usr/sbin/hafwctl config apply --force --json {{ '--yes' if hafw_allow_restart | bool else '' }}
+  ansible.builtin.command: >-
+    /usr/sbin/hafwctl config apply {{ hafw_draft.path }} --force --json
+    {{ '--yes' if hafw_allow_restart | bool or hafw_allow_risks | bool else '' }}
   when: hafw_leads and not ansible_check_mode
   register: hafw_apply
   changed_when: hafw_apply.rc == 0 and (hafw_apply.stdout | from_json).changed

@@ -1,9 +1,17 @@
 - name: Look up the node in cluster.yaml
   ansible.builtin.set_fact:
     hafw_is_gateway: "{{ hafw_cluster.nodes[hafw_node].role | default('gateway') == 'gateway' }}"
-    hafw_policy: "{{ hafw_cluster.policy | default('policy.yaml') }}"
   vars:
     hafw_cluster: "{{ lookup('ansible.builtin.file', hafw_cluster_file) | from_yaml }}"
+
+- name: List the policy's files and directories
+  ansible.builtin.find:
+    paths: "{{ hafw_site }}"
+    file_type: any
+    excludes: [cluster.yaml, services, secrets, README*, LICENSE*, "*.md", "*~"]
+  delegate_to: localhost
+  become: false
+  register: hafw_policy_files
 
 - name: Copy the package
   ansible.builtin.copy:

@@ -224,7 +224,7 @@ def test_a_worker_stays_revoked_on_a_gateway_that_was_off(office):
     office.power_off(backup)
     sections = active.run(f"cat {WG0}").split("[Peer]")
     write_file(active, WG0, "[Peer]".join(text for text in sections if former not in text))
-    active.run("hafwctl config apply")
+    active.run("hafwctl config apply --yes")
     declined = active.tried("echo n | hafwctl config rollback")
     assert declined.returncode
     assert former in declined.stdout
@@ -327,7 +327,7 @@ def test_a_static_route_works_on_both_gateways_and_its_rule_is_counted(office):
 def test_removed_services_run_on_no_gateway(office):
     active, backup = roles(office)
     active.run("sed -i '/^services:/,/^[a-z]/{/^services:/d;/^ /d}' /etc/hafw/cluster.yaml")
-    active.run("hafwctl config apply")
+    active.run("hafwctl config apply --yes")
     for host in (active, backup):
         host.wait("! ip link show wg0")
         assert host.tried("systemctl is-active dnsmasq || systemctl is-enabled dnsmasq").returncode

@@ -408,7 +408,7 @@ def test_only_listed_service_files_are_unpacked_privately_and_unchanged(site, se
     directory = site.folder / "unpacked"
     before = site.files()
     assert site.run("restore", site.file, "--unpack", directory) == 0, site.err
-    copy = directory / "elsewhere" / service_file.relative_to("/")
+    copy = directory / "services" / service_file.relative_to("/")
     written = dict(site.files().items() - before.items())
     assert written.pop(copy) == SECRET
     assert set(written) == {directory / name for name in ("cluster.yaml", "policy.yaml", *NAMED)}
