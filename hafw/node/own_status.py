@@ -171,6 +171,7 @@ class StatusCollector:
             gates=read_gates(self._config, self._node, self._paths, alarms),
             policy=policy,
             conditions=[*self._components.conditions(), *alarms],
+            evidence=self._components.evidence(),
             counters=self._components.counters(),
             drills=self._drills.summary,
             host=replace(self._reporter.host, serving=self._reporter.serving),

@@ -22,6 +22,7 @@ import structlog
 from hafw.base.conditions import Condition, hafwd
 from hafw.base.errors import KernelError, StateError
 from hafw.base.ipc.messages import LeasedStatus
+from hafw.base.needs import NeedEvidence
 from hafw.config.attraction.observed import Observation
 
 TICK_S = 1.0
@@ -157,6 +158,10 @@ class Component:
 
     def observations(self) -> list[Observation]:
         """Return whether this gateway could attract each group's traffic, and whether it has."""
+        return []
+
+    def evidence(self) -> list[NeedEvidence]:
+        """Return what the component has seen of the things that hosts need, for the verdict."""
         return []
 
     def close(self) -> None:
@@ -308,6 +313,12 @@ class Components:
         """Return what all components know about the groups' traffic."""
         found: list[Observation] = []
         self._for_each(lambda component: found.extend(component.observations()))
+        return found
+
+    def evidence(self) -> list[NeedEvidence]:
+        """Return what all components have seen of the things that hosts need."""
+        found: list[NeedEvidence] = []
+        self._for_each(lambda component: found.extend(component.evidence()))
         return found
 
     def _for_each(self, call: Callable[[Component], None]) -> None:

@@ -16,6 +16,7 @@ from hafw.base.ipc.messages import (
     RaftStatus,
     SyncdStatus,
 )
+from hafw.base.needs import NeedEvidence
 from hafw.config.attraction.observed import AttractionState
 from hafw.status.model import DaemonState, Serving
 from hafw.status.report import LinkEnds, NodeReport, TrafficReport
@@ -118,6 +119,7 @@ class NodeFacts(msgspec.Struct, frozen=True):
     """The alarms and notes of hafwd. `alarms` and `notes` are for sentences without a code."""
     attraction: dict[str, AttractionState] = msgspec.field(default_factory=dict)
     lease_length: LeaseLengthStatus | None = None
+    evidence: list[NeedEvidence] = msgspec.field(default_factory=list)
 
 
 def raft_state(raft: RaftStatus | None) -> State:

@@ -1,4 +1,4 @@
-"""Tell from cluster.yaml and a gateway's conditions what hosts get from that gateway. Pure."""
+"""Tell from cluster.yaml and what a gateway has seen what hosts get from that gateway. Pure."""
 
 from __future__ import annotations
 
@@ -6,8 +6,9 @@ from collections.abc import Collection
 from contextlib import suppress
 from ipaddress import ip_address
 
-from hafw.base.conditions import Condition, hafwd, providers
+from hafw.base.conditions import Condition, hafwd, neighbours, providers
 from hafw.base.conditions.model import Need, Severity
+from hafw.base.needs import NeedEvidence
 from hafw.config.model import ClusterConfig
 from hafw.config.providers import routed_interface
 from hafw.status.condition_rows import condition_of_alarm
@@ -26,6 +27,7 @@ def own_needs(
     notes = [condition for condition in facts.conditions if condition.severity is Severity.NOTE]
     held = tables["nodes"][0]["active_for"] or list(config.groups)
     offer = _offer(config, facts, notes)
+    offer = offer._replace(evidence=_evidence(config, facts, held, offer))
     idle_segments = set(config.optional_segments) - {line.segment for line in offer.lines}
     conditions = [
         condition
@@ -34,15 +36,50 @@ def own_needs(
     ]
     needs = judge_gateway(node, offer, conditions)
     lost = {(row["need"], row["family"]) for row in needs if row["state"] == "outage"}
-    unwatched = set()
-    if facts.assembled_by != "hafwd":
-        unwatched = {Need.INTERNET, Need.NAMES}
-    elif config.providers and (Need.INTERNET, 4) in lost and not _has_only_ipv6(conditions):
-        unwatched = {Need.INTERNET}
-    for row in needs:
-        if row["state"] == "online" and row["need"] in unwatched:
-            row["state"] = "unknown"
+    if config.providers and (Need.INTERNET, 4) in lost and not _has_only_ipv6(conditions):
+        for row in needs:
+            if (row["need"], row["state"]) == (Need.INTERNET, "online"):
+                row["state"] = "unknown"
     return needs
+
+
+def _evidence(
+    config: ClusterConfig, facts: NodeFacts, held: Collection[str], offer: Offer
+) -> list[NeedEvidence]:
+    """Return what a gateway has seen of the needs of these groups' hosts."""
+    found = [
+        seen
+        for seen in facts.evidence
+        if seen.need is not Need.ROUTER and not (seen.groups and set(seen.groups).isdisjoint(held))
+    ]
+    if facts.assembled_by != "hafwd":
+        unwatched = neighbours.NOT_SEEN(what=f"hafwd on {facts.node}")
+        if offer.name_services:
+            found.append(NeedEvidence(Need.NAMES, unwatched))
+        if offer.checks_upstream:
+            found.append(NeedEvidence(Need.INTERNET, unwatched))
+    required: set[str] = set()
+    for name in held:
+        group = config.groups[name]
+        required.update(set(group.segments) - set(group.optional_segments))
+    outside = {seen.segment for seen in found} | {line.segment for line in offer.lines}
+    for segment in sorted(required - outside or required):
+        found += _segment_evidence(segment, facts)
+    return found
+
+
+def _segment_evidence(segment: str, facts: NodeFacts) -> list[NeedEvidence]:
+    """Return what a segment's hosts show of it, or without known hosts the other gateways."""
+    of_hosts = [
+        seen for seen in facts.evidence if (seen.need, seen.segment) == (Need.ROUTER, segment)
+    ]
+    peers = facts.leased.peers if facts.leased else []
+    links = [link for peer in peers if peer.alive for link in peer.links if link.name == segment]
+    if of_hosts or not links:
+        return of_hosts
+    is_heard = any(link.alive for link in links)
+    doubt = None if is_heard else neighbours.NOT_SEEN(what=f"segment {segment}")
+    return [NeedEvidence(Need.ROUTER, doubt, segment=segment)]
 
 
 def _has_only_ipv6(conditions: list[Condition]) -> bool:
@@ -88,7 +125,7 @@ def _offer(config: ClusterConfig, facts: NodeFacts, notes: list[Condition]) -> O
     if lines and not config.providers:
         others = _default_segments(config, facts) - {line.segment for line in lines}
         lines += [Line(families, segment=segment) for segment in sorted(others)]
-    return Offer(families, lines, checks_upstream, name_services, vips)
+    return Offer(families, lines, checks_upstream, name_services)
 
 
 def _providers_with_ipv6(config: ClusterConfig, notes: list[Condition]) -> set[str]:

@@ -1,9 +1,9 @@
 """The verdict: whether hosts have their router, Internet and name service (ADR 0021). Pure.
 
-The catalogue says what a condition takes away from the hosts (`Kind.takes`). Each gateway judges
-by its own conditions what hosts get from it (`judge_gateway`), and puts that into its report. The
-verdict combines the reports of the ACTIVE gateways with what is known about the groups
-(`find_verdict`), so it is the same on every node.
+A need is online only if something has been seen to work (`NeedEvidence`), and no condition takes
+it away (`Kind.takes`). Without either it is unknown. Each gateway judges what hosts get from it
+(`judge_gateway`), and puts that into its report. The verdict combines the reports of the ACTIVE
+gateways with what is known about the groups (`find_verdict`), so it is the same on every node.
 """
 
 from __future__ import annotations
@@ -11,17 +11,23 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
-from hafw.base.conditions import Condition, comparison, providers, status
-from hafw.base.conditions.model import Need, Subject
+from hafw.base.conditions import Condition, comparison, neighbours, providers, status
+from hafw.base.conditions.model import NOTE, Need, Subject
+from hafw.base.needs import NeedEvidence
 from hafw.status.condition_rows import condition_of, headline, problem_row
-from hafw.status.model import NeedRow, OnlineState, ProblemRow, ReportRow, StatusTables, Verdict
+from hafw.status.model import NeedRow, OnlineState, ProblemRow, StatusTables, Verdict
 from hafw.status.verdict import HOLDER_MISSING, newest_reports
 
 _IN_DOUBT = HOLDER_MISSING - {status.NO_ACTIVE_NODE.code} | {comparison.SPLIT_BRAIN.code}
 """The conditions of a group with which it is not known whether hosts have their router."""
 _ALARMS = {status.NO_MAJORITY.code: "NO MAJORITY", comparison.SPLIT_BRAIN.code: "SPLIT BRAIN"}
+_WITHOUT_FAULT = (neighbours.NOT_SEEN.code, neighbours.HOSTS_SILENT.code)
 _WORST_FIRST: tuple[OnlineState, ...] = ("outage", "unknown", "online")
 _WORDS = {Need.ROUTER: "router", Need.INTERNET: "Internet", Need.NAMES: "DNS"}
+_NOBODY_HEARD = neighbours.NOT_SEEN(what="a host or another gateway")
+_NO_LINE_HEARD = neighbours.NOT_SEEN(what="the router of any line")
+_Judgement = tuple[OnlineState, Condition | None]
+"""The state of a need, and the cause unless it is online."""
 
 
 class Line(NamedTuple):
@@ -34,13 +40,13 @@ class Line(NamedTuple):
 
 
 class Offer(NamedTuple):
-    """What a gateway is configured to give the hosts, as far as hafw can see it."""
+    """What a gateway is configured to give the hosts, and what it has seen of that."""
 
     families: Collection[int]
     lines: Sequence[Line] = ()
     checks_upstream: bool = False
     name_services: Collection[str] = ()
-    name_families: Collection[int] = ()
+    evidence: Sequence[NeedEvidence] = ()
 
 
 # ---- one gateway -------------------------------------------------------------------------------
@@ -52,16 +58,83 @@ def judge_gateway(node: str, offer: Offer, conditions: Iterable[Condition]) -> l
     A condition about one line takes the Internet away only if no other line is left. Of several
     causes, the first one is named.
     """
-    losses = [condition for condition in conditions if _takes(condition, offer)]
+    # The evidence says which line a silent router belongs to, and its condition does not.
+    of_lines = [seen.doubt for seen in offer.evidence if seen.need is Need.INTERNET]
+    losses = [found for found in conditions if _takes(found, offer) and found not in of_lines]
     rows = []
     for need in Need:
         for family in sorted(offer.families):
             in_family = [loss for loss in losses if _family(loss) in (0, family)]
-            if cause := _cause(need, family, offer, in_family):
-                rows.append(_lost(need, family, node, cause))
-            elif _is_offered(need, family, offer):
-                rows.append(_row(need, family, "online", node))
+            if judgement := _judge(need, family, offer, in_family):
+                state, cause = judgement
+                rows.append(_row(need, family, state, node, cause))
     return rows
+
+
+def _judge(need: Need, family: int, offer: Offer, losses: list[Condition]) -> _Judgement | None:
+    """Return the state of a need in one family, or None if the gateway does not provide it."""
+    for loss in losses:
+        if loss.kind.takes is need and not _is_of_one_line(loss, offer):
+            return "outage", loss
+    evidence = [
+        seen for seen in offer.evidence if seen.need is need and seen.family in (0, family)
+    ]
+    if need is Need.INTERNET:
+        return _judge_internet(family, offer, losses, evidence)
+    if doubts := [seen.doubt for seen in evidence if seen.doubt]:
+        return "unknown", doubts[0]
+    if evidence:
+        return "online", None
+    return ("unknown", _NOBODY_HEARD) if need is Need.ROUTER else None
+
+
+def _judge_internet(
+    family: int, offer: Offer, losses: list[Condition], evidence: list[NeedEvidence]
+) -> _Judgement | None:
+    """Return whether a line works in one family. `evidence` is that of the lines and routers."""
+    doubts = [seen.doubt for seen in evidence if seen.doubt]
+    silent = [doubt for doubt in doubts if doubt.kind.takes]
+    lines = [line for line in offer.lines if family in line.families]
+    if not lines:
+        # A default router that answers says nothing about the Internet behind it.
+        if doubts:
+            state: OnlineState = "outage" if len(silent) == len(evidence) else "unknown"
+            return state, (silent or doubts)[0]
+        return ("online", None) if offer.checks_upstream and not offer.lines else None
+    causes = []
+    working = []
+    for line in lines:
+        if found := _line_losses(line, losses, evidence):
+            causes += found
+        else:
+            working.append(line)
+    if not working:
+        return "outage", next(cause for cause in (*losses, *silent) if cause in causes)
+    if silent:
+        return "unknown", silent[0]  # Nothing leads the flows past that router.
+    left = [seen for line in working for seen in evidence if _is_about(seen, line)]
+    if any(seen.doubt is None for seen in left):
+        return "online", None
+    return "unknown", left[0].doubt if left else _NO_LINE_HEARD
+
+
+def _line_losses(
+    line: Line, losses: list[Condition], evidence: list[NeedEvidence]
+) -> list[Condition]:
+    """Return the conditions that show a line to be dead."""
+    doubts = [seen.doubt for seen in evidence if seen.doubt and _is_about(seen, line)]
+    found = [loss for loss in losses if _concerns(loss, line)]
+    if any(doubt.kind is providers.PROVIDER_UNANSWERED for doubt in doubts):
+        # The notes say that hafw avoids the line, which it does on a suspicion.
+        found = [loss for loss in found if loss.severity is not NOTE]
+    return found + [doubt for doubt in doubts if doubt.kind.takes]
+
+
+def _is_about(evidence: NeedEvidence, line: Line) -> bool:
+    """Return True if evidence is about a line."""
+    if evidence.provider or line.provider:
+        return evidence.provider == line.provider
+    return (evidence.segment, evidence.uplink) == (line.segment, line.uplink)
 
 
 def _takes(condition: Condition, offer: Offer) -> Need | None:
@@ -87,19 +160,6 @@ def _family(condition: Condition) -> int:
     return family if isinstance(family, int) else 0
 
 
-def _cause(need: Need, family: int, offer: Offer, losses: list[Condition]) -> Condition | None:
-    """Return the first of the losses in one family that leaves a need unmet."""
-    for loss in losses:
-        if loss.kind.takes is need and not _is_of_one_line(loss, offer):
-            return loss
-    lines = [line for line in offer.lines if family in line.families]
-    if need is not Need.INTERNET or not lines:
-        return None
-    if all(any(_concerns(loss, line) for loss in losses) for line in lines):
-        return next(loss for loss in losses if any(_concerns(loss, line) for line in lines))
-    return None
-
-
 def _is_of_one_line(condition: Condition, offer: Offer) -> bool:
     """Return True if another line could make up for a condition."""
     fields = condition.fields
@@ -118,31 +178,20 @@ def _concerns(condition: Condition, line: Line) -> bool:
     return False
 
 
-def _is_offered(need: Need, family: int, offer: Offer) -> bool:
-    """Return True if hafw would notice that hosts lack a need in this family."""
-    if need is Need.NAMES:
-        return bool(offer.name_services) and family in offer.name_families
-    if need is Need.INTERNET and offer.lines:
-        return any(family in line.families for line in offer.lines)
-    return need is Need.ROUTER or offer.checks_upstream
-
-
-def _row(need: Need, family: int, state: OnlineState, node: str) -> NeedRow:
-    """Return the row of a need, without a cause."""
+def _row(
+    need: Need, family: int, state: OnlineState, scope: str, cause: Condition | None
+) -> NeedRow:
+    """Return the row of a need. `cause` says why it is not online."""
+    segment = cause.fields.get("segment") if cause and need is Need.ROUTER else ""
     return {
-        "need": need.value, "family": family, "state": state, "scope": node, "part": "",
-        "code": "", "cause": "",
-    }  # fmt: skip
-
-
-def _lost(need: Need, family: int, scope: str, cause: Condition) -> NeedRow:
-    """Return the row of a need that a condition takes away."""
-    row = _row(need, family, "outage", scope)
-    row["code"] = cause.code
-    row["cause"] = headline(cause)
-    if need is Need.ROUTER and cause.fields.get("segment"):
-        row["part"] = f"segment {cause.fields['segment']}"
-    return row
+        "need": need.value,
+        "family": family,
+        "state": state,
+        "scope": scope,
+        "part": f"segment {segment}" if segment else "",
+        "code": cause.code if cause else "",
+        "cause": headline(cause) if cause else "",
+    }
 
 
 # ---- the cluster -------------------------------------------------------------------------------
@@ -155,12 +204,10 @@ def find_verdict(tables: StatusTables, problems: list[ProblemRow]) -> Verdict:
     for row in sorted(found, key=lambda row: _WORST_FIRST.index(row["state"])):
         worst.setdefault((row["need"], row["family"]), row)
     needs = [worst[need, family] for need in Need for family in (4, 6) if (need, family) in worst]
-    routers = {row["state"] for row in needs if row["need"] == Need.ROUTER}
     if any(row["state"] == "outage" for row in needs):
         return {"state": "outage", "summary": _outage_summary(needs), "needs": needs}
-    if routers != {"online"}:
-        summary = "it is not known whether hosts have their router"
-        return {"state": "unknown", "summary": summary, "needs": needs}
+    if not needs or any(row["state"] == "unknown" for row in needs):
+        return {"state": "unknown", "summary": _unknown_summary(needs), "needs": needs}
     return {"state": "online", "summary": _online_summary(needs), "needs": needs}
 
 
@@ -178,9 +225,8 @@ def _needs_by_problems(tables: StatusTables, problems: list[ProblemRow]) -> Iter
         for family in _vip_families(tables):
             if _family(condition) not in (0, family):
                 continue
-            row = _lost(kind.takes or Need.ROUTER, family, scope, condition)
-            if is_in_doubt:
-                row["state"] = "unknown"
+            state: OnlineState = "unknown" if is_in_doubt else "outage"
+            row = _row(kind.takes or Need.ROUTER, family, state, scope, condition)
             lacking = {other["scope"] for other in problems if other.get("code") == kind.code}
             if is_of_group and not groups <= lacking:
                 row["part"] = f"group {scope}"
@@ -192,10 +238,10 @@ def _needs_by_holders(tables: StatusTables) -> Iterator[NeedRow]:
     reports = {row["of"]: row for row in newest_reports(tables)}
     has_one_group = len({row["group"] for row in tables["groups"]}) <= 1
     for node in _holders(tables):
-        for row in (
-            _needs_of(reports[node], tables) if node in reports else _unreported(node, tables)
-        ):
-            if row["need"] == Need.ROUTER and row["state"] == "outage" and not has_one_group:
+        needs = reports[node]["needs"] if node in reports else []
+        for row in needs or _unreported(node, tables):
+            is_lost = (row["need"], row["state"]) == (Need.ROUTER, "outage")
+            if is_lost and not has_one_group and row["code"] != neighbours.SEGMENT_DEAD.code:
                 # Unfitness is not reported by group, so the gateway may still forward its own.
                 yield {**row, "state": "unknown"}
             else:
@@ -210,18 +256,10 @@ def _holders(tables: StatusTables) -> list[str]:
     return sorted(row["of"] for row in newest_reports(tables) if "ACTIVE" in row["roles"].values())
 
 
-def _needs_of(report: ReportRow, tables: StatusTables) -> list[NeedRow]:
-    """Return what hosts get from a gateway while it is ACTIVE, also if it runs 0.11.0."""
-    if needs := report.get("needs"):
-        return needs
-    node = report["of"]
-    conditions = [condition_of(row) for row in report["problem_texts"] if row["scope"] == node]
-    return judge_gateway(node, Offer(_vip_families(tables)), conditions)
-
-
 def _unreported(node: str, tables: StatusTables) -> list[NeedRow]:
-    """Return what is known of a holder without a report: its lease shows that it is a router."""
-    return [_row(Need.ROUTER, family, "online", node) for family in _vip_families(tables)]
+    """Return the needs of a holder without a report. Its lease does not show what hosts get."""
+    cause = neighbours.NOT_SEEN(what=f"hafwd on {node}")
+    return [_row(Need.ROUTER, family, "unknown", node, cause) for family in _vip_families(tables)]
 
 
 def _vip_families(tables: StatusTables) -> list[int]:
@@ -244,6 +282,33 @@ def _online_summary(needs: list[NeedRow]) -> str:
     return f"hosts have their {', and '.join(parts)}"
 
 
+def _unknown_summary(needs: list[NeedRow]) -> str:
+    """Return a sentence such as ``it is not known whether hosts have their DNS (CAUSE)``.
+
+    The cause is named if it is a note, because no problem then explains the verdict.
+    """
+    unknown = [row for row in needs if row["state"] == "unknown"]
+    names = {row["need"] for row in unknown} or {Need.ROUTER}
+    if Need.ROUTER in names:
+        names = {Need.ROUTER}  # Everything else depends on it.
+    words = _join([word for need, word in _WORDS.items() if need in names])
+    is_partial = len(unknown) == 1 and len({row["family"] for row in needs}) > 1
+    over = f" over IPv{unknown[0]['family']}" if is_partial else ""
+    why = f" ({unknown[0]['cause']})" if unknown and lacks_evidence(unknown[0]) else ""
+    return f"it is not known whether hosts have their {words}{over}{why}"
+
+
+def lacks_evidence(row: NeedRow) -> bool:
+    """Return True if a need is unknown although hafw knows of no fault, as at night."""
+    return row["state"] == "unknown" and row["code"] in _WITHOUT_FAULT
+
+
+def is_quiet_or_online(verdict: Verdict) -> bool:
+    """Return True if nothing suggests that hosts lack anything."""
+    needs = verdict["needs"]
+    return bool(needs) and all(row["state"] == "online" or lacks_evidence(row) for row in needs)
+
+
 def _outage_summary(needs: list[NeedRow]) -> str:
     """Return a sentence such as ``hosts have no Internet over IPv6``."""
     lacks = []
@@ -252,7 +317,11 @@ def _outage_summary(needs: list[NeedRow]) -> str:
         if not lost:
             continue
         place = f" for {lost[0]['part']}" if lost[0]["part"] else ""
+        # A default router that answers has no row, and a silent one proves only its own family.
+        is_one_router = len(lost) == 1 and lost[0]["code"] == neighbours.DEFAULT_ROUTER_SILENT.code
+        is_dual_stack = len({row["family"] for row in needs}) > 1
         is_partial = any(row["state"] == "online" for row in needs if row["need"] == need)
+        is_partial |= is_one_router and is_dual_stack
         over = f" over {_family_names(needs, need, 'outage')}" if is_partial else ""
         lacks.append(f"no {word}{place}{over}")
     return f"hosts have {_join(lacks)}"

@@ -31,7 +31,7 @@ from hafw.status.flood import lag_warnings
 from hafw.status.layout import columns, paragraph
 from hafw.status.lease_length import length_sentence
 from hafw.status.model import ProblemRow, ReportRow, StatusDocument, SurvivalRow
-from hafw.status.online import verdict_sentence
+from hafw.status.online import is_quiet_or_online, verdict_sentence
 from hafw.status.promise import deciding_rows, survives_any_loss, unsynced_successors
 from hafw.status.shares import engine_lines, flows_left, newest_shares, share_lines
 from hafw.status.verdict import SAID_ABOVE, newest_reports
@@ -138,7 +138,7 @@ def summary(document: StatusDocument) -> str:
         words.append(f"{warnings} warning{'s' if warnings > 1 else ''}")
     verdict = document["verdict"]
     counts = ", ".join(words)
-    if verdict["state"] == "online":
+    if is_quiet_or_online(verdict):
         parts = [counts or "healthy", verdict_sentence(verdict)]
     else:
         parts = [verdict_sentence(verdict), counts]
@@ -411,8 +411,8 @@ def _source_sentence(document: StatusDocument) -> str:
 
 
 def promise_sentences(document: StatusDocument) -> list[str]:
-    """Return the promise about failovers and its advice, but only while hosts are online."""
-    if document["verdict"]["state"] != "online" or not document["nodes"]:
+    """Return the promise about failovers and its advice, unless hosts may be offline."""
+    if not is_quiet_or_online(document["verdict"]) or not document["nodes"]:
         return []
     return [survival_sentence(document), *survival_advice(document)]
 

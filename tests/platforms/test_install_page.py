@@ -78,7 +78,7 @@ def boot_unprepared(site, system):
         host.wait("systemctl is-active nftables && systemctl is-active chrony", 60)
         host.wait("grep -x 1 /proc/sys/net/ipv4/ip_forward")
     for gateway in (site.active, site.backup):
-        gateway.run("ip route add default via 198.51.100.20")
+        gateway.run("ip route add default via 198.51.100.10")
     return nodes
 
 

@@ -16,6 +16,7 @@ from cluster.raft.state import (
     encode,
 )
 from cluster.raft.state_machine import apply
+from hafw.base.conditions.model import Need
 from hafw.base.human import make_epoch
 from hafw.base.ipc.messages import (
     DurationStats,
@@ -32,6 +33,7 @@ from hafw.base.ipc.messages import (
     SyncPeerStatus,
     VoterSetStatus,
 )
+from hafw.base.needs import NeedEvidence
 from hafw.config.load import load_cluster
 from hafw.config.model import ClusterConfig
 from hafw.status.document import merge
@@ -129,6 +131,7 @@ def facts(node, *, active=False):
         devices=[DeviceFacts("main", "lan", "hv1-lan", True, True, True)] if gateway else [],
         policy=PolicyFacts("in force", "c0ffee" * 8, 2, 31, "p.yaml", "now") if gateway else None,
         counters={"api_answered": 1} if gateway else {},
+        evidence=[NeedEvidence(Need.ROUTER, segment="lan")] if gateway else [],
     )
 
 

@@ -34,6 +34,14 @@ PROVIDER_NOT_FORWARDING = Kind(
     takes=Need.INTERNET,
     failover=Failover.UNAFFECTED,
 )
+PROVIDER_UNANSWERED = Kind(
+    "provider_unanswered",
+    FAILURE,
+    "nothing comes back through provider {provider} from the only [{ipv6}IPv6|IPv4] address in "
+    "use: either that server or the line is down",
+    "try another server from a host; if none answers, check the modem, and ask the provider",
+    failover=Failover.UNAFFECTED,
+)
 PROVIDER_REFUSES_LOGIN = Kind(
     "provider_refuses_login",
     FAILURE,

@@ -200,6 +200,11 @@ LINK_UNREACHABLE = Kind(
         rule
         for side in ("node", "peer")
         for rule in (
+            Follows("port_misplaced", peer=side, segment="link"),
+            Follows("port_misplaced", peer=side, other="link"),
+            Follows("ports_crossed", node=side, segment="link"),
+            Follows("ports_crossed", node=side, other="link"),
+            Follows("segment_dead", node=side, segment="link"),
             Follows("segment_no_carrier", node=side, segment="link"),
             Follows("segment_no_interface", node=side, segment="link"),
             Follows("self_test_port", node=side, segment="link"),

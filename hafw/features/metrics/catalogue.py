@@ -42,6 +42,7 @@ own role release
   node_info one: Always 1.
 needs need family
   hosts_online online: 1 if hosts have this `need` (router, internet or names), 0 in an outage.
+  hosts_unknown unknown: 1 if hafw has seen this `need` neither work nor fail.
 problems severity
   problems count: What `hafwctl status --node` finds: `failure`, or `look` for a warning.
 conditions code severity
@@ -144,7 +145,7 @@ METRICS = tuple(_declared())
 """All metrics. The reference adds these remarks to their help texts:
 
 hafw_node_info: The labels give the node's role and version.
-hafw_hosts_online: A need that the node cannot judge has no series.
+hafw_hosts_online: A need whose state is unknown has no series.
 hafw_synced: It is 0 while the ACTIVE gateway warns that this node lags in a flood. Postponed
     connections do not count; ``hafw_conditions`` of the ACTIVE gateway shows them.
 hafw_sync_delay_p99_seconds: It is known only in a lab, where the gateways share a clock.
@@ -200,9 +201,13 @@ def metric_tables(tables: StatusTables) -> MetricTables:
             for row in tables["sync"]
         ],
         "needs": [
-            {"need": row["need"], "family": str(row["family"]), "online": row["state"] == "online"}
+            {
+                "need": row["need"],
+                "family": str(row["family"]),
+                "online": None if row["state"] == "unknown" else row["state"] == "online",
+                "unknown": row["state"] == "unknown",
+            }
             for row in find_verdict(tables, find_problems(tables))["needs"]
-            if row["state"] != "unknown"
         ],
         "own": [self_test | own],
         "self_test": [

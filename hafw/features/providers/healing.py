@@ -115,6 +115,16 @@ class ForwardingCheck:
         """True if the last samples have had only packets without an answer."""
         return self._attempts > 1
 
+    @property
+    def is_ambiguous(self) -> bool:
+        """True unless several addresses are silent, so that one dead server would explain it."""
+        return len(self._silent) < 2
+
+    @property
+    def is_doubtful(self) -> bool:
+        """True if packets have long had no answer, or have none and nothing has ever come back."""
+        return self.is_suspect or (self.is_waiting and self.heard_at == -math.inf)
+
     def on_sample(self, sample: Sample, *, now: float) -> None:
         """Take note of a sample."""
         for remote in sample.received:

@@ -12,7 +12,9 @@ from typing import Literal
 
 from msgspec.structs import replace
 
-from hafw.base.conditions import Condition, hafwd, providers
+from hafw.base.conditions import Condition, hafwd, neighbours, providers
+from hafw.base.conditions.model import Need
+from hafw.base.needs import NeedEvidence
 from hafw.base.paths import NodePaths
 from hafw.base.process.logs import log_listener_error
 from hafw.config.attraction.model import eui64_link_local
@@ -301,6 +303,30 @@ class Line:
             problems.append(hafwd.COMPONENT_FAILED(what="ProviderLines", error=self._nak_error))
         return [note, *refusals, *problems]
 
+    def evidence(self) -> list[NeedEvidence]:
+        """Return whether the line has been seen to work, for each IP version."""
+        found = []
+        for family, watch in self._watches.items():
+            doubt = None
+            if self._is_only_unanswered(family):
+                doubt = self._stall(family)
+            elif not watch.is_seen_to_work:
+                doubt = neighbours.NOT_SEEN(what=f"provider {self.name}")
+            found.append(NeedEvidence(Need.INTERNET, doubt, family, provider=self.name))
+        return found
+
+    def _is_only_unanswered(self, family: Literal[4, 6]) -> bool:
+        """Return True if the router answers, and one dead server would explain the silence."""
+        watch = self._watches[family]
+        forwarding = watch.forwarding
+        return forwarding.has_failed and forwarding.is_ambiguous and not watch.is_silent
+
+    def _stall(self, family: Literal[4, 6]) -> Condition:
+        """Return the condition of an IP version in which nothing comes back."""
+        if self._is_only_unanswered(family):
+            return providers.PROVIDER_UNANSWERED(provider=self.name, ipv6=family == 6)
+        return providers.PROVIDER_NOT_FORWARDING(provider=self.name, ipv6=family == 6)
+
     def close(self) -> None:
         """Close the sockets that watch the line."""
         self._watch.reset()
@@ -449,12 +475,12 @@ class Line:
             return [providers.PROVIDER_REFUSES_LOGIN(provider=name)]
         found = []
         if self._watch6.is_silent or self._watch6.forwarding.has_failed:
-            found.append(providers.PROVIDER_NOT_FORWARDING(provider=name, ipv6=True))
+            found.append(self._stall(6))
         if state.is_silent:
             silent = providers.PROVIDER_SILENT(provider=name, reason=state.why_down, mac=self._mac)
             return [silent, *found]
         if self._watch.forwarding.has_failed:
-            return [providers.PROVIDER_NOT_FORWARDING(provider=name, ipv6=False), *found]
+            return [self._stall(4), *found]
         if now >= self._awaits_ipv6_until:
             found += self._ipv6_problems()
         for subject in ("lease", "prefix"):

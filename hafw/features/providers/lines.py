@@ -30,6 +30,7 @@ from hafw.base.errors import HafwError, KernelError, PeerError, RefusedError
 from hafw.base.frames import mac_octets
 from hafw.base.ipc.local_socket import bind_local
 from hafw.base.ipc.messages import SEGMENT_WEIGHT, Fault
+from hafw.base.needs import NeedEvidence
 from hafw.features.providers import line_sets
 from hafw.features.providers.facts import Fact, Facts, Subject, merge, shifted
 from hafw.features.providers.kernel import LineInstaller, line_addresses, set_mtu
@@ -143,6 +144,10 @@ class ProviderLines(Reconciler):
                 found.append(_unusable(line, reason))
         late = sorted(sender.peer for sender in self._senders if sender.is_late)
         return found + [providers.PROVIDER_LEASES_NOT_SHARED(peer=peer) for peer in late]
+
+    def evidence(self) -> list[NeedEvidence]:
+        """Return which lines have been seen to work."""
+        return [seen for line in self._lines for seen in line.evidence()]
 
     def close(self) -> None:
         """Stop the programs, unless the gateway stays ACTIVE without this hafwd."""

@@ -27,6 +27,7 @@ class LineWatch:
         self._asked_at = 0.0
         self._unanswered = 0
         self._has_answered = False
+        self._has_traffic = False
 
     @property
     def is_silent(self) -> bool:
@@ -38,6 +39,12 @@ class LineWatch:
         """True if the router is known, and has answered since the sockets were opened."""
         return self._has_answered and not self.is_silent
 
+    @property
+    def is_seen_to_work(self) -> bool:
+        """True if the router answers, to hafwd or to pppd, and no traffic speaks against that."""
+        has_router = bool(self._ends[1]) if self._is_ppp else self.has_router_answered
+        return (has_router or self._has_traffic) and not self.forwarding.is_doubtful
+
     def reset(self, *, is_silent: bool = False) -> None:
         """Close the sockets, and begin again with the given view of the router."""
         self._close()
@@ -45,6 +52,7 @@ class LineWatch:
         self._asked_at = 0.0
         self._unanswered = UNANSWERED_MAX + 1 if is_silent else 0
         self._has_answered = False
+        self._has_traffic = False
         self.forwarding.forget()
 
     def update(self, address: str, router: str, *, now: float) -> None:
@@ -70,6 +78,7 @@ class LineWatch:
                 self._asked_at = now
                 sample = self._tap.sample()
                 self.forwarding.on_sample(sample, now=now)
+                self._has_traffic |= bool(sample.received)
                 if sample.received and self._family == 6:
                     self._unanswered = 0  # Its silence would cost a route that works.
                 if self._probe:

@@ -12,8 +12,10 @@ from functools import partial
 
 import structlog
 
-from hafw.base.conditions import Condition, units
+from hafw.base.conditions import Condition, neighbours, units
+from hafw.base.conditions.model import Need
 from hafw.base.ipc.messages import Fault
+from hafw.base.needs import NeedEvidence
 from hafw.config.model import ClusterConfig
 from hafw.features.services.dhcp_leases import DhcpReplication
 from hafw.features.services.name_servers import SETTLE_MS, NameServers
@@ -59,6 +61,24 @@ class ServiceMonitor(Component):
                 found.append(_condition(service, service.problem))
             elif places := service.unresolved:
                 found.append(units.ENDPOINT_UNRESOLVED(service=service.name, file=places[0]))
+        return found
+
+    def evidence(self) -> list[NeedEvidence]:
+        """Return the name servers that have answered, and those that have not been asked yet."""
+        found = []
+        for service in self._services:
+            probing = service.config.preset.probing
+            if not (probing and probing.dns_name):
+                continue
+            families = service.probe.name_families
+            groups = tuple(service.groups)
+            if families is None:
+                doubt = neighbours.NOT_SEEN(what=f"service {service.name}")
+                found.append(NeedEvidence(Need.NAMES, doubt, groups=groups))
+            else:
+                found += [
+                    NeedEvidence(Need.NAMES, None, family, groups=groups) for family in families
+                ]
         return found
 
     async def _watch(self, service: ManagedService) -> None:

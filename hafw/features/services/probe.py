@@ -96,6 +96,14 @@ class ServiceProbe:
         """What is wrong with the service's answers, or "". Another gateway would say the same."""
         return self._judge.wrong_answer
 
+    @property
+    def name_families(self) -> set[int] | None:
+        """The IP versions in which hosts get DNS answers; None until the service has been asked.
+
+        A service's own `status` command speaks for both.
+        """
+        return self._judge.name_families if self._probing else {4, 6}
+
     def reset(self) -> None:
         """Forget the answers, because the service has other files or does not run here."""
         self._judge.reset()

@@ -120,6 +120,13 @@ class AnswerJudge:
         """Where hosts have got no answer for a while, or ""."""
         return self.silent_for(SILENT_ROUNDS_TO_FAIL)
 
+    @property
+    def name_families(self) -> set[int] | None:
+        """The IP versions in which the service has answered DNS; None until it is asked."""
+        if self._questions and not self._surveys:
+            return None
+        return {question.server.version for question in self._served if question.protocol == "DNS"}
+
     def silent_for(self, rounds: int) -> str:
         """Return where hosts have got no answer in this many rounds, or ""."""
         for question, silent_rounds in self._silent_rounds.items():

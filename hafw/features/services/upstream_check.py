@@ -31,8 +31,8 @@ LAYOUTS = {4: Layout(9, 12, 16, 20), 6: Layout(6, 8, 24, 40)}
 _UDP = 17
 _QUESTION_AT = 8 + 12
 """Where the name begins, after the headers of UDP and DNS."""
-_RCODE_AT = 8 + 3
-_FAILURES = (2, 5)
+RCODE_AT = 8 + 3
+FAILURES = (2, 5)
 """The response codes SERVFAIL and REFUSED (RFC 1035, section 4.1.1)."""
 
 
@@ -68,7 +68,7 @@ def is_exchanged_with(servers: Collection[Server], packet: bytes, *, is_sent: bo
 
 def is_failure(packet: bytes) -> bool:
     """Return True if the response in an IP packet only says that the server has no answer."""
-    return packet[LAYOUTS[packet[0] >> 4].udp + _RCODE_AT] & 0xF in _FAILURES
+    return packet[LAYOUTS[packet[0] >> 4].udp + RCODE_AT] & 0xF in FAILURES
 
 
 def asked_name(packet: bytes) -> bytes:

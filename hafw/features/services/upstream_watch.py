@@ -1,9 +1,9 @@
 """Notice that no upstream server answers dnsmasq, without sending anything. Shell.
 
-dnsmasq keeps a socket for each query until the answer comes. Only after such a socket has stayed
-for a tick does a tap look at the packets, and the first answer closes the tap. dnsmasq's own
-statistics (`servers.bind`) count neither answers nor names. SERVFAIL and REFUSED are no answers,
-but servers that always send them at once open no tap.
+At rest, a tap receives only the servers' SERVFAIL and REFUSED, which are no answers. It looks at
+all queries and responses after one of those, or after a query has waited for a tick: dnsmasq
+keeps a socket for each query until the answer comes. The first answer ends that. dnsmasq's own
+statistics (`servers.bind`) count neither answers nor names.
 """
 
 from __future__ import annotations
@@ -20,15 +20,17 @@ from hafw.base.conditions import Condition, units
 from hafw.config.model import ClusterConfig
 from hafw.features.services.dhcp_file import processes_named
 from hafw.features.services.upstream_check import (
+    FAILURES,
     LAYOUTS,
+    RCODE_AT,
     Server,
     Silence,
     asked_name,
     is_exchanged_with,
     is_failure,
 )
-from hafw.kernel.socket_filter import Line, Op, assemble
-from hafw.kernel.tap import open_global_tap
+from hafw.kernel.socket_filter import Line, Op, assemble, attach_filter
+from hafw.kernel.tap import open_global_tap, take_outgoing
 from hafw.runtime.component import (
     ON_TICK,
     WHEN_WOKEN,
@@ -68,6 +70,7 @@ class UpstreamWatch(Reconciler):
         self._files: set[str] = set()
         self._new_files: set[str] = set()
         self._tap: socket.socket | None = None
+        self._is_suspicious = False
         self._silence = Silence(now=0.0)
 
     def on_event(self, event: NodeEvent) -> None:
@@ -84,28 +87,51 @@ class UpstreamWatch(Reconciler):
 
     def conditions(self) -> list[Condition]:
         """Return the failure while it lasts."""
-        if self._tap and self._silence.has_failed:
+        if self._is_suspicious and self._silence.has_failed:
             return [units.NAME_SERVERS_SILENT(service=self._name, groups=self._groups)]
         return []
 
     async def reconcile(self) -> NextPass:
-        """Read the tap, or open it if a query waits."""
+        """Read the tap, and let it see everything while queries fail or wait."""
         now = time.monotonic()
         servers = self._find_servers() if self._is_active else frozenset()
-        if self._tap and (servers != self._servers or not self._is_still_silent(self._tap, now)):
+        if self._tap and servers != self._servers:
             await asyncio.to_thread(self.close)  # Closing waits for an RCU grace period.
         self._servers = servers
-        if servers and not self._tap and self._has_waiting_query(now):
+        if servers and not self._tap:
+            program = _filter(servers, only_failures=True)
+            self._tap = open_global_tap(program, kind=socket.SOCK_DGRAM)
+        if self._tap and self._is_suspicious:
+            if not self._is_still_silent(self._tap, now):
+                self._set_suspicious(self._tap, is_suspicious=False)
+        elif self._tap and (self._has_seen_failure(self._tap) or self._has_waiting_query(now)):
             self._silence = Silence(now=now)
-            self._tap = open_global_tap(_filter(servers), outgoing=True, kind=socket.SOCK_DGRAM)
+            self._set_suspicious(self._tap, is_suspicious=True)
         return ON_TICK if self._is_active else WHEN_WOKEN
 
     def close(self) -> None:
         """Close the tap."""
         tap = self._tap
         self._tap = None
+        self._is_suspicious = False
         if tap:
             tap.close()
+
+    def _set_suspicious(self, tap: socket.socket, *, is_suspicious: bool) -> None:
+        """Let the tap receive all queries and responses, or only failures. Raises OSError."""
+        attach_filter(tap, _filter(self._servers, only_failures=not is_suspicious))
+        take_outgoing(tap, is_wanted=is_suspicious)
+        self._is_suspicious = is_suspicious
+
+    def _has_seen_failure(self, tap: socket.socket) -> bool:
+        """Empty the tap, and return True if a server has sent SERVFAIL or REFUSED."""
+        has_failed = False
+        with suppress(BlockingIOError):
+            for _ in range(_PACKETS_MAX):
+                packet = tap.recv(_PACKET_BYTES)
+                if is_exchanged_with(self._servers, packet, is_sent=False):
+                    has_failed |= is_failure(packet)
+        return has_failed
 
     def _has_waiting_query(self, now: float) -> bool:
         """Return True if dnsmasq still has a socket that was new at the last call."""
@@ -142,19 +168,24 @@ class UpstreamWatch(Reconciler):
         return not self._silence.is_outdated(now=now)
 
 
-def _filter(servers: Collection[Server]) -> bytes:
+def _filter(servers: Collection[Server], *, only_failures: bool) -> bytes:
     """Return a filter for the packets with a server's port and the last word of its address."""
     lines: list[Line | str] = []
     for address, port in servers:
         layout = LAYOUTS[address.version]
-        for address_at, port_at in ((layout.source, 0), (layout.destination, 2)):
+        ends = [(layout.source, 0)] + ([] if only_failures else [(layout.destination, 2)])
+        for address_at, port_at in ends:
             other = f"other {len(lines)}"
+            wanted = f"wanted {len(lines)}"
             lines += [
                 (Op.LOAD_WORD, "", "", address_at + len(address.packed) - 4),
                 (Op.IF_EQUAL, "", other, int.from_bytes(address.packed[-4:])),
                 (Op.LOAD_HALF, "", "", layout.udp + port_at),
                 (Op.IF_EQUAL, "", other, port),
-                (Op.RETURN, "", "", _PACKET_BYTES),
-                other,
             ]
+            if only_failures:
+                lines += [(Op.LOAD_BYTE, "", "", layout.udp + RCODE_AT), (Op.AND, "", "", 0xF)]
+                lines += [(Op.IF_EQUAL, wanted, "", rcode) for rcode in FAILURES]
+                lines.append((Op.RETURN, "", "", 0))
+            lines += [wanted, (Op.RETURN, "", "", _PACKET_BYTES), other]
     return assemble([*lines, (Op.RETURN, "", "", 0)])

@@ -30,6 +30,7 @@ from hafw.status.document import merge
 from hafw.status.facts import NodeFacts
 from hafw.status.flood import lag_warnings
 from hafw.status.model import StatusDocument
+from hafw.status.online import lacks_evidence
 from hafw.status.rows import build_tables
 from hafw.status.shares import flows_left
 from hafw.status.verdict import newest_reports
@@ -116,7 +117,7 @@ def _outages(status: StatusDocument) -> dict[str, str]:
     verdict = status["verdict"]
     found = {}
     for row in verdict["needs"]:
-        if row["state"] == "online":
+        if row["state"] == "online" or lacks_evidence(row):
             continue
         # While a provider is down, the holder's IPv6 prefix can look usable until the next move.
         is_line_down = (row["need"], row["family"]) == (Need.INTERNET, 4)

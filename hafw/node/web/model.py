@@ -6,7 +6,7 @@ Keys are a contract, and are only ever added. The docstrings appear in the OpenA
 from typing import TypedDict
 
 from hafw.node.web.contract import ErrorCode
-from hafw.status.model import MoveRow
+from hafw.status.model import MoveRow, OnlineState
 
 
 class Error(TypedDict):
@@ -93,6 +93,8 @@ class Overview(TypedDict):
     node: str
     healthy: bool
     verdict: str
+    hosts: OnlineState
+    """The `state` of the verdict."""
     problems: list[Cause]
     warnings: list[Cause]
     nodes: list[NodeCells]

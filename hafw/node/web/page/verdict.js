@@ -20,11 +20,16 @@ function showBanner(tone, headline, ...lines) {
   show(byId("verdict"), html("h1", {}, headline), lines.map((line) => html("p", {}, line)));
 }
 
+/** Choose the banner's tone. It is good only if the hosts have been seen to be online. */
+function toneOf({ healthy, hosts, problems, warnings }) {
+  if (hosts === "outage") return "failure";
+  if (healthy) return hosts === "online" ? "good" : "unknown";
+  return warnings.length > 0 && problems.length === 0 ? "warning" : "failure";
+}
+
 export function showVerdict(overview) {
-  const { cluster, node, verdict, problems, warnings } = overview;
-  const onlyWarnings = warnings.length > 0 && problems.length === 0;
-  const tone = overview.healthy ? "good" : onlyWarnings ? "warning" : "failure";
-  showBanner(tone, verdict, holders(overview));
+  const { cluster, node, verdict } = overview;
+  showBanner(toneOf(overview), verdict, holders(overview));
   show(byId("place"), `cluster ${cluster}, seen from ${node}`);
   show(byId("updated"), `Updated ${clock(Date.now())}`);
   document.title = `${verdict} · ${cluster} · hafw`;

@@ -24,6 +24,7 @@ def build_overview(document: StatusDocument, topology: Topology, now: datetime) 
         "node": document["nodes"][0]["node"],
         "healthy": document["healthy"],
         "verdict": summary(document),
+        "hosts": document["verdict"]["state"],
         "problems": _causes(document, failures=True),
         "warnings": _causes(document, failures=False),
         "nodes": [_cells(*row) for row in node_rows(document, now)],

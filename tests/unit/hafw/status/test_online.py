@@ -7,8 +7,10 @@ import pytest
 from msgspec.structs import replace
 from ruamel.yaml import YAML
 
-from hafw.base.conditions import fitness, hafwd, leased, paths, providers, units
+from hafw.base.conditions import fitness, hafwd, leased, neighbours, paths, providers, units
+from hafw.base.conditions.model import Need
 from hafw.base.ipc.messages import VoterSetStatus
+from hafw.base.needs import NeedEvidence
 from hafw.config.load import parse_cluster
 from hafw.features.notifications.episodes import Episodes
 from hafw.status.departure import standby_obstacles
@@ -55,14 +57,26 @@ def uplink(number, interface, why_down="", family=0):
     return hafwd.UPLINK_DOWN(**fields, reason=why_down) if why_down else hafwd.UPLINK_UP(**fields)
 
 
+def with_evidence(facts):
+    """Add that each line, uplink and name server has answered, unless the test says otherwise."""
+    seen = [NeedEvidence(Need.INTERNET, provider=name) for name in ("isp", "lte1")]
+    seen += [NeedEvidence(Need.INTERNET, segment="wan", uplink=number) for number in (1, 2)]
+    has_line = any(note.kind is providers.PROVIDER_LINE for note in facts.conditions)
+    seen += [NeedEvidence(Need.NAMES)] if has_line else []
+    if any(given.need is not Need.ROUTER for given in facts.evidence):
+        return facts
+    return replace(facts, evidence=facts.evidence + seen)
+
+
 def status_on(node, cluster, config, edit_report=lambda report: report, only=IDS):
     """Return the status of one node, which knows the others by their reports."""
     heard = []
     for name, facts in cluster.nodes.items():
         if name != node and name in only:
-            packed = encode_report(edit_report(build_report(config, facts)))
+            packed = encode_report(edit_report(build_report(config, with_evidence(facts))))
             heard.append(PeerReportFacts(accept_report(config, IDS[name], packed), 5.0))
-    return merge("lab", [build_tables(config, replace(cluster.nodes[node], heard=heard))])
+    own = replace(with_evidence(cluster.nodes[node]), heard=heard)
+    return merge("lab", [build_tables(config, own)])
 
 
 def status(cluster, config=CONFIG):
@@ -227,10 +241,81 @@ def test_no_active_node_is_an_outage_and_a_minority_does_not_know():
     assert status_on("gw2", cut_off, CONFIG)["verdict"]["state"] == "unknown"
 
 
-def test_a_holder_whose_report_has_no_needs_is_judged_by_its_problems():
-    cluster = Cluster().unfit("gw1", fitness.FORWARDING_OFF(ipv6=True))
-    document = status_on("gw2", cluster, CONFIG, lambda report: replace(report, needs=[]))
-    assert lost(document) == [("router", 6, "forwarding_off")]
+def test_a_holder_without_a_report_is_not_called_online():
+    assert status_on("gw2", Cluster(), CONFIG, only=["wit"])["verdict"]["state"] == "unknown"
+
+
+LAN = NeedEvidence(Need.ROUTER, segment="lan")
+NOT_SEEN = neighbours.NOT_SEEN(what="it")
+ROUTER_SILENT = neighbours.DEFAULT_ROUTER_SILENT(router="198.51.100.100", segment="wan")
+
+
+def seeing(*evidence):
+    """Return a cluster whose holder has this evidence, and reports the doubts as hafwd does."""
+    doubts = [seen.doubt for seen in evidence if seen.doubt not in (None, NOT_SEEN)]
+    return Cluster().set("gw1", evidence=list(evidence)).alarm("gw1", "hafwd", *doubts)
+
+
+@pytest.mark.parametrize(
+    ("evidence", "config"),
+    [
+        ([LAN._replace(doubt=neighbours.HOSTS_SILENT(segment="lan"))], CONFIG),
+        ([LAN, NeedEvidence(Need.INTERNET, NOT_SEEN, 4, "wan")], CONFIG),
+        ([LAN, NeedEvidence(Need.INTERNET, NOT_SEEN, provider="isp")], office()),
+        ([LAN, NeedEvidence(Need.NAMES)], office()),
+        ([LAN, NeedEvidence(Need.INTERNET, provider="isp"), NeedEvidence(Need.NAMES, NOT_SEEN)],
+         office()),
+    ],
+)  # fmt: skip
+def test_what_has_not_been_seen_is_unknown_and_raises_no_alarm(evidence, config):
+    document = status(seeing(*evidence), config)
+    assert (document["verdict"]["state"], document["healthy"]) == ("unknown", True)
+    assert not outage_rows("lab", document["verdict"])
+    first, promise, *_ = shown(document)
+    assert first.startswith("cluster lab: healthy; it is not known whether hosts have their ")
+    assert "surviv" in promise
+
+
+def test_without_known_hosts_the_other_gateway_shows_that_a_segment_works():
+    assert status(seeing())["verdict"]["state"] == "online"
+    peers = seeing().nodes["gw1"].leased.peers
+    cut = [
+        replace(peer, links=[replace(link, alive=link.name != "lan") for link in peer.links])
+        for peer in peers
+    ]
+    for unheard in (cut, [replace(peer, alive=False) for peer in peers]):
+        cluster = seeing().answer("gw1", "leased", peers=unheard)
+        assert status_on("gw1", cluster, CONFIG)["verdict"]["state"] == "unknown"
+
+
+@pytest.mark.parametrize(
+    ("doubts", "state"),
+    [([None], "online"), ([ROUTER_SILENT], "outage"), ([ROUTER_SILENT, None], "unknown")],
+)
+def test_a_default_router_can_only_take_the_internet_away(doubts, state):
+    routers = [NeedEvidence(Need.INTERNET, doubt, 4, "wan") for doubt in doubts]
+    verdict = status(seeing(LAN, *routers))["verdict"]
+    assert verdict["state"] == state
+    assert ("Internet over IPv4" in verdict["summary"]) is (state != "online")
+
+
+@pytest.mark.parametrize(("other_is_down", "state"), [("", "unknown"), ("no carrier", "outage")])
+def test_an_uplink_that_is_up_with_a_silent_router_is_not_online(other_is_down, state):
+    cluster = seeing(
+        LAN,
+        NeedEvidence(Need.INTERNET, ROUTER_SILENT, 4, "wan", uplink=1),
+        NeedEvidence(Need.INTERNET, None, 4, "wan", uplink=2),
+    )
+    uplinks = uplink(1, "wan0", family=4), uplink(2, "wan0", other_is_down, family=4)
+    assert status(cluster.alarm("gw1", "hafwd", *uplinks))["verdict"]["state"] == state
+
+
+def test_the_silence_of_the_only_server_in_use_is_no_outage_of_the_line():
+    doubt = providers.PROVIDER_UNANSWERED(provider="isp", ipv6=False)
+    cluster = seeing(LAN, NeedEvidence(Need.INTERNET, doubt, 4, provider="isp"))
+    document = status(cluster.alarm("gw1", "hafwd", line("nothing comes back")), office())
+    assert document["verdict"]["state"] == "unknown"
+    assert [row["code"] for row in document["problems"]] == ["provider_unanswered"]
 
 
 def test_needs_of_a_later_release_are_ignored():

@@ -119,7 +119,7 @@ def test_a_provider_that_answers_only_arp_is_asked_seldom_and_found_again(site):
     began = time.monotonic()
     wait_for(
         "the outage is reported",
-        lambda: not is_online(site) and "provider_not_forwarding" in failures(site, active),
+        lambda: not is_online(site) and "provider_unanswered" in failures(site, active),
         NOTICE_S,
     )
     log.info("the outage is reported after %.1f s", time.monotonic() - began)
@@ -128,7 +128,10 @@ def test_a_provider_that_answers_only_arp_is_asked_seldom_and_found_again(site):
     count = requests(site) - before
     log.info("%d requests in %d s", count, SILENCE_S)
     assert 0 < count <= REQUESTS_PER_MINUTE_MAX * SILENCE_S / 60 + 1
-    assert "provider_not_forwarding" in failures(site, active)
+    assert "provider_unanswered" in failures(site, active)
+    assert site.status(active)["verdict"]["state"] == "unknown"  # The host has tried one server.
+    site.tried("client", "ping -c3 -W0.5 203.0.113.99")
+    site.wait_problem(active, "provider_not_forwarding", NOTICE_S)
     await_healing(site, active)
 
 

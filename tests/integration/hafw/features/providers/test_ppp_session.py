@@ -86,7 +86,7 @@ def test_a_session_that_stops_forwarding_is_a_failure(provider, line, monkeypatc
                     answer(provider)
                 now += 1
                 line.update(device, [], [])
-        return "provider_not_forwarding" in [row.code for row in line.conditions()]
+        return "provider_unanswered" in [row.code for row in line.conditions()]
 
     assert not is_failed_after(12, is_answered=True)
     assert not is_failed_after(5, is_answered=False)

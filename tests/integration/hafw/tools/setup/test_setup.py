@@ -30,7 +30,7 @@ def machines(lab_alone, tmp_path):
     lab.up(bare=True)
     made = [Machine(name, tmp_path) for name in ("gw1", "gw2", "wit")]
     for gateway in made[:2]:
-        route = ["route", "add", "default", "via", "198.51.100.20"]
+        route = ["route", "add", "default", "via", "198.51.100.10"]
         subprocess.run(["ip", "-n", namespace_of(gateway.name), *route], check=True)
     yield made
     for process in [process for machine in made for process in machine.processes]:

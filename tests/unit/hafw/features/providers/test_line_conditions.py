@@ -110,7 +110,11 @@ def test_a_line_that_does_not_forward_stays_failed_until_something_comes_back(pr
     for now in range(1, 10):
         line._watch.forwarding.on_sample(Sample(requests=[server]), now=now)
     line.directory.mkdir(parents=True)
-    assert problems_at(10, lease=lease(1000), **ipv6(1000)) == ["provider_not_forwarding"]
+    assert problems_at(10, lease=lease(1000), **ipv6(1000)) == ["provider_unanswered"]
+    assert line.evidence()[0].doubt.code == "provider_unanswered"
+    servers = [server, server._replace(address=bytes([198, 19, 0, 2]))]
+    line._watch.forwarding.on_sample(Sample(requests=servers), now=10)
+    assert problems_at(10) == ["provider_not_forwarding"]
 
     node = "gw1" if event == "restart" else "gw2"
     successor = line_module.Line(CONFIG, NodePaths(node), "cable", lambda _name: None)
@@ -123,7 +127,7 @@ def test_a_line_that_does_not_forward_stays_failed_until_something_comes_back(pr
         return [condition.code for condition in successor.conditions()[1:]]
 
     successor.follow_role(2)
-    assert problems_after(Sample(), 10) == ["provider_not_forwarding"]
-    assert problems_after(Sample(requests=[server]), 11) == ["provider_not_forwarding"]
+    assert problems_after(Sample(), 10) == ["provider_unanswered"]
+    assert problems_after(Sample(requests=servers), 11) == ["provider_not_forwarding"]
     assert problems_after(Sample(received=[server]), 12) == []
     assert not successor.facts["health"].stalled
