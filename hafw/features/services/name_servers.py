@@ -157,10 +157,14 @@ class NameServers(Reconciler):
         by_preference = [*working, *lines.values()]
         servers = next((line.name_servers for line in by_preference if line.name_servers), ())
         text = "".join(f"nameserver {server}\n" for server in servers)
-        if text and text != self._written:
+        text = text or self._written
+        # Another program, such as the system's dhcpcd, may have written through the link.
+        if text and text.encode() != FileView().read(str(self._paths.resolv_conf)):
             with suppress(OSError):  # The next pass tries again, and a lack is reported.
                 write_resolv_conf(self._paths.resolv_conf, text)
                 self._written = text
+        else:
+            self._written = text
 
     async def _link(self, view: FileView) -> None:
         """Point /etc/resolv.conf to the lines' servers, unless it names a server of its own."""
