@@ -27,6 +27,7 @@ if settings().derandomize:  # CI=true
     # depend on which tests the worker has run before.
     patch("hypothesis.internal.conjecture.providers.is_local_module_file", lambda _: False).start()
 os.environ["HAFW_SYSLOG"] = ""  # The daemons under test do not write to the machine's syslog.
+os.environ["HAFW_MOVE_WINDOW_S"] = "0"  # Nor do they wait between moves.
 ROOT = Path(__file__).resolve().parents[1]
 sys.dont_write_bytecode = False
 """Without bytecode files, each process would rewrite the assertions of all test files again."""

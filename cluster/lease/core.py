@@ -238,6 +238,9 @@ class LeaseCore:
                         group.handover.on_drain()
                 self.view.standing = standing
                 self.view.flaps.apply_resets(standing.cleared)
+                for index, epoch, age_ms in standing.moves:
+                    if index in self.groups:
+                        self.groups[index].handover.recent.add(epoch, now_ns - age_ms * NS_PER_MS)
             case HeavyWorkUntil(until_ns):
                 self.view.length.heavy_until_ns = until_ns
                 self.view.beat_soon = True  # Renew now, with the new lease duration.

@@ -40,7 +40,7 @@ from typing import Protocol
 import msgspec
 
 from cluster.lease.acceptor import Acceptor
-from cluster.lease.burden import Cost, WeighedFault, cost_of
+from cluster.lease.burden import NO_BURDEN, Cost, WeighedFault, cost_of
 from cluster.lease.candidacy import ConditionTimer, ranked_successors
 from cluster.lease.events import (
     NS_PER_MS,
@@ -334,8 +334,9 @@ class HandOver:
         if before in (0, holder):
             return
         self.recent.add(self._seen_epoch, now_ns)
-        costs = self._view.costs(self._group.params, now_ns)
-        if costs.get(before, 0) > costs.get(holder, 0):
+        comparison = self._view.comparison(self._group.params.index, now_ns)
+        burdens = comparison.burdens if comparison else {}
+        if burdens.get(holder, NO_BURDEN).total.is_lighter(burdens.get(before, NO_BURDEN).total):
             self.recent.note_fault(now_ns)
 
     def repeat(self, now_ns: int) -> list[Message]:

@@ -236,6 +236,7 @@ def _group_status(
         renewals=group.renewals,
         synced=synced and core.view.able(),
         reason=reason,
+        moves_counted_s=group.handover.counted_s(now_ns),
     )
 
 

@@ -192,6 +192,7 @@ class World(Engine):
                 weights=self.weights,
                 heartbeat_segments=frozenset(name for name, _ in segments),
                 upstream_segments=frozenset({UPLINK}),
+                look_segments=("lan",) if self.move_window_ns else (),
             )
             for at in self.lanes.values()
         )

@@ -14,13 +14,15 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
+from cluster.lease.move_budget import WINDOW_VARIABLE
 from hafw.lab.machine import CONNTRACK_MAX, require_machine
 from hafw.lab.timeouts import IdleTimeout, wait_until
-from tests.site import bgp, checker, excuses, promise
+from tests.site import bgp, checker, excuses, moves, promise
 from tests.site.checker import BOUNDS_S, BrokenRuleError, Finding
 from tests.site.features import (
     PASSWORD,
     PASSWORD_FILE,
+    SERVICE,
     changed_by,
     cluster_text,
     features_in,
@@ -58,6 +60,8 @@ STALE_ALARM_S = 4.0
 WRITE_BACK_S = 5
 STRAY_S = 0.4
 UNROUTED_S = 1
+FLAP_S = 6
+"""How long a failing check may take to move the group, before that counts as held back."""
 TRIAL_S = 2
 REVISION_TRIAL_S = 8
 DRAFT_CODES = frozenset({"cluster_file_edited", "cluster_file_invalid"})
@@ -94,7 +98,7 @@ def run(plan, logs, say=lambda _text: None):
         programs = PROGRAMS
         if plan.steps[:1] == (("upgrade",),):
             programs = earlier_release.install(folder / "release")
-        site = Site(Network(state, folder, programs), stack, say)
+        site = Site(Network(state, folder, programs), stack, say, moves.window_s(plan))
         began = time.monotonic()
         try:
             site.start(state)
@@ -131,7 +135,7 @@ def _draft_texts(features, edit, saved):
 class Site:
     """The running site, and the procedures of the manual that the steps use."""
 
-    def __init__(self, network, stack, say):
+    def __init__(self, network, stack, say, window_s=moves.WINDOW_S):
         self.network = network
         self.surroundings = Surroundings(self)
         self.services = Services(self)
@@ -141,6 +145,9 @@ class Site:
         self._deaf_gateways = []
         self._has_booted = self._is_hung_up = False
         self.expected_codes = frozenset()
+        self._move_log = moves.MoveLog(window_s)
+        for machine in self._machines.values():
+            machine.environment[WINDOW_VARIABLE] = str(window_s)
 
     def start(self, state):
         self._stack.callback(self.network.close)
@@ -151,7 +158,12 @@ class Site:
         self._stack.callback(self._cleartext.close)
         wire = Wire(state)
         self._stack.callback(wire.close)
-        self.traffic = Traffic(gateways, state, wire.poll)
+
+        def poll():
+            self._move_log.sample(self.traffic.holders(), time.monotonic())
+            return wire.poll()
+
+        self.traffic = Traffic(gateways, state, poll)
         self._stack.callback(self.traffic.close)
         self.traffic.begin_step(state.usable, kept=())
         self.traffic.start()
@@ -201,6 +213,7 @@ class Site:
 
     def take_step(self, step, before, during, after):
         name, *arguments = step
+        earlier_moves = len(self._move_log.moves)
         with self.checked_change(
             (before, during, after),
             KINDS[name].outage_s(before, self.active, *arguments),
@@ -210,6 +223,9 @@ class Site:
             is_refused=excuses.is_refused(step),
         ):
             KINDS[name].carry_out(self, before, *arguments)
+        chosen = moves.chosen_moves(step, before, self._move_log.moves[earlier_moves:])
+        if findings := self._move_log.check(chosen):
+            raise BrokenRuleError(*findings)
 
     @contextmanager
     def checked_change(
@@ -266,6 +282,7 @@ class Site:
 
     def settle(self, state, permitted, since, extra_s=0):
         """Wait until no rule is broken. Raises BrokenRuleError if one stays broken."""
+        extra_s += self._move_log.pause_s(time.monotonic())
         timeouts = {rule: IdleTimeout(s + extra_s) for rule, s in BOUNDS_S.items() if s}
         progress_at = time.monotonic() + PROGRESS_S
         while True:
@@ -458,6 +475,19 @@ class Site:
         self._machines[node].signal_daemon(daemon, signal.SIGSTOP)
         time.sleep(FREEZE_S)
         self._machines[node].signal_daemon(daemon, signal.SIGCONT)
+
+    def flap(self, state):
+        """Let the holder's check fail until the group has left it, for as long as it does."""
+        for _ in range(moves.FREEZING_MOVES + 1):
+            holder = self.traffic.holders()["main"]
+            self.follow(state.with_fault("fail", holder, SERVICE))
+            has_left = wait_until(FLAP_S, partial(self._has_left, holder), most_s=2 * FLAP_S)
+            self.follow(state)
+            if not has_left:
+                return
+
+    def _has_left(self, holder):
+        return self.traffic.holders().get("main", holder) != holder
 
     def crowd(self, gateway):
         """Fill a connection table with entries. Its limit cannot be lowered for one namespace."""

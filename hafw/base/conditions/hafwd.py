@@ -547,6 +547,12 @@ RESTART_ABANDONED = Kind(
     "`hafwctl cluster restart`, or to end only the drain: hafwctl node online {node}",
     failover=Failover.UNAFFECTED,
 )
+MOVES_PAUSED = Kind(
+    "moves_paused",
+    NOTE,
+    "group {group} has moved {count} times in three minutes, and EVPN switches freeze a MAC at "
+    "five; only a failover or a command is sure to move it in the next {left_s:.0f} s",
+)
 RESTART_RUNNING = Kind(
     "restart_running", NOTE, "{leader} leads a rolling restart, which has reached {peer}"
 )

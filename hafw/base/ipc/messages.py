@@ -114,6 +114,8 @@ class GroupLeaseStatus(msgspec.Struct, frozen=True):
     renewals: int
     synced: bool = False
     reason: str = ""
+    moves_counted_s: list[float] = []
+    """For how much longer each recent move counts (`cluster.lease.move_budget`)."""
 
 
 class VoterSetStatus(msgspec.Struct, frozen=True):
@@ -511,6 +513,8 @@ class Placement(Message, frozen=True, tag="Standing"):
     last: list[int]
     out: list[int]
     cleared: dict[int, int] = {}
+    moves: list[tuple[int, int, int]] = []
+    """The group, epoch and age in milliseconds of each recent move. The stored copy has none."""
 
 
 class FastPathPermit(Message, frozen=True, omit_defaults=True):

@@ -19,6 +19,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 
 import structlog
+from msgspec.structs import replace
 
 from cluster.leased.placement_file import placement_of, write_placement
 from cluster.membership.voters import VoterPlanner
@@ -44,7 +45,7 @@ from hafw.base.ipc.messages import (
 )
 from hafw.base.paths import NodePaths
 from hafw.config.model import ClusterConfig
-from hafw.features.membership.mover import MovePlanner, PlannedMove
+from hafw.features.membership.mover import MovePlanner, PlannedMove, budget_wait_s, recent_moves
 from hafw.features.membership.seen_takeovers import (
     SeenTakeover,
     missing_record,
@@ -135,6 +136,18 @@ def newly_damped(
     ]
 
 
+def paused_moves(config: ClusterConfig, leased: LeasedStatus) -> list[Condition]:
+    """Return a note for each group held here that has used up its budget of moves."""
+    names = {group.index: name for name, group in config.groups.items()}
+    return [
+        hafwd.MOVES_PAUSED(
+            group=names[group.group], count=len(group.moves_counted_s), left_s=wait_s
+        )
+        for group in leased.groups
+        if group.active and group.group in names and (wait_s := budget_wait_s(leased, group.group))
+    ]
+
+
 def _is_recorded(state: State, damped: DampedNode, within_s: float) -> bool:
     """Return True if the history has this damping, as reported by any node."""
     return any(
@@ -179,10 +192,12 @@ class RaftRelay(Component):
         self._damped: list[DampedStatus] | None = None
         self._unrecorded_dampings: list[RecordDamped] = []
         self._voters = VoterPlanner()
+        self._paused: list[Condition] = []
         self.moved = self.refused = 0
 
     async def on_daemons_polled(self, leased: LeasedStatus, raft: RaftStatus) -> None:
         """Record takeovers in Raft, send hafw-leased the agreed state, and start due changes."""
+        self._paused = paused_moves(self._config, leased)
         await self._record_takeovers(leased, raft)
         await self._record_stalls(leased, raft)
         if self._unrecorded_dampings or leased.damped != self._damped:
@@ -192,7 +207,8 @@ class RaftRelay(Component):
             return  # A cluster that has never had a leader agrees on nothing.
         if self._sent != (raft.state, leased.session) or not self._file.exists():
             standing = placement_of(state)
-            delivered = self._client.tell_standing(standing)
+            moves = recent_moves(state, now_s=time.time())
+            delivered = self._client.tell_standing(replace(standing, moves=moves))
             await asyncio.to_thread(self._save_placement, standing)
             self._sent = (
                 (raft.state, leased.session) if delivered and not self._file_error else None
@@ -214,7 +230,7 @@ class RaftRelay(Component):
         ]
         if self._file_error:
             found.append(hafwd.PLACEMENT_NOT_SAVED(error=self._file_error))
-        return found + self._voters.conditions(time.monotonic())
+        return found + self._paused + self._voters.conditions(time.monotonic())
 
     def counters(self) -> dict[str, int]:
         """Return how many automatic moves were made, and how many refused."""

@@ -18,6 +18,9 @@ else changes, a group therefore moves at most once per node:
 
 If the group comes back all the same, or the target does not take it, the next attempt waits twice
 as long each time, for up to `RETURNED_S`.
+
+Only the first move after a change of the member's state is an operator's, or that of a restart
+which has asked the budget already. All others wait for it (`cluster.lease.move_budget`).
 """
 
 from __future__ import annotations
@@ -26,6 +29,7 @@ from collections.abc import Iterable
 
 import msgspec
 
+from cluster.lease.move_budget import WINDOW_S, wait_for_moves_s
 from cluster.lease.preference import Preference
 from cluster.raft.state import ClusterMember, GroupSettings, State
 from cluster.raft.state_machine import find_group, find_member
@@ -61,6 +65,24 @@ def move_target_problem(leased: LeasedStatus, group: int, member: ClusterMember)
     if not peer.synced.get(group, False):
         return f"{member.name} is not synced ({peer.reasons.get(group) or 'it gives no reason'})"
     return ""
+
+
+def budget_wait_s(leased: LeasedStatus, group: int, moves: int = 1) -> float:
+    """Return how long hafw must wait before it chooses to move a group this often, or 0."""
+    counted = (status.moves_counted_s for status in leased.groups if status.group == group)
+    return wait_for_moves_s(next(counted, []), moves)
+
+
+def recent_moves(state: State, *, now_s: float) -> list[tuple[int, int, int]]:
+    """Return `Placement.moves`. A record from a clock that is far ahead has no usable age."""
+    indexes = {group.name: group.index for group in state.groups}
+    return [
+        (indexes[move.group], move.epoch, max(0, int((now_s - move.at_s) * 1000)))
+        for move in state.history
+        if move.group in indexes
+        and move.from_id not in (0, move.to_id)
+        and abs(now_s - move.at_s) < WINDOW_S
+    ]
 
 
 def _faults(leased: LeasedStatus, group: int, member: ClusterMember) -> tuple[int, bool]:
@@ -156,7 +178,10 @@ class MovePlanner:
                 continue
             self._note_return(name, now)
             move = self._due_move(group, own, self._candidates(leased, state, group, now), now)
-            if move is not None and now >= self._pause.get(name, (0.0, 0.0))[0]:
+            if move is None or now < self._pause.get(name, (0.0, 0.0))[0]:
+                continue
+            is_ordered = name in self._evacuating and (own.state != "online" or own.votes == "no")
+            if is_ordered or not budget_wait_s(leased, group.index):
                 moves.append(move)
         self._forget(held, now)
         return moves

@@ -11,6 +11,7 @@ stays in ``drain`` for a trial (`hafw.node.restart.trial`). If that fails, the t
 `advance` compares the `Roll` with what the nodes say about themselves, and repeats its effect
 until that shows. All effects are idempotent, so the leading hafwd may end at any point, as it does
 when its own turn comes. A step that takes too long stops the whole restart.
+Only ``check`` may wait longer, for the budget of moves (`cluster.lease.move_budget`).
 
 Invariant: a node is asked to restart only while it holds no group, the other voters are a majority
 without it, and all other nodes of the restart are ready. An upgrade also requires that no gateway
@@ -96,6 +97,9 @@ class NodeState(msgspec.Struct, frozen=True, omit_defaults=True):
     not in `processes`. The keys are equal on all nodes."""
     processes: dict[str, int] = {}
     """The process id of hafwd, and of each main daemon that runs."""
+    budget_waits_s: tuple[float, float] = (0.0, 0.0)
+    """How long the groups that it holds must wait for one move, and for two
+    (`cluster.lease.move_budget`)."""
 
 
 class ClusterView(msgspec.Struct, frozen=True):
@@ -253,6 +257,9 @@ def advance(roll: Roll, view: ClusterView, *, now: float) -> tuple[Roll, Effect 
         if roll.upgrade and roll.trial and not roll.upgrade.is_resuming:
             return _advance_trial(roll, view, now)
         waiting, effect = _waits_for(roll, view)
+        if not waiting and (pause := _waits_for_budget(roll, view)):
+            deadline = max(roll.deadline, now + roll.step_s / 2)
+            return replace(roll, waiting=pause, deadline=deadline), None
         if waiting:
             is_first = roll.step in ("prepare", "check") and not roll.done
             if now >= roll.deadline or (is_first and _other_leader(roll, view)):
@@ -404,6 +411,18 @@ def _waits_for(roll: Roll, view: ClusterView) -> tuple[str, Effect | None]:
             return "" if view.raft else "there is no Raft leader", None
         case _:
             assert_never(roll.step)
+
+
+def _waits_for_budget(roll: Roll, view: ClusterView) -> str:
+    """Return why the next node's groups must not move yet, or "". No time limit runs meanwhile."""
+    if roll.step != "check" or (roll.upgrade and roll.upgrade.is_resuming):
+        return ""
+    name = roll.pending[0]
+    for_one_s, for_two_s = view.nodes[name].budget_waits_s
+    # A trial that fails moves the traffic back.
+    if not (for_two_s if _gateways_to_try(roll, view) else for_one_s):
+        return ""
+    return f"the traffic on {name} has moved often, and stays there for up to three minutes"
 
 
 def _waits_for_drain(roll: Roll, view: ClusterView) -> tuple[str, Effect | None]:

@@ -15,6 +15,7 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 from cluster.gate.deadlines import GateReader
+from cluster.lease.move_budget import wait_for_moves_s
 from cluster.raft.state import decode_state
 from hafw.base.conditions.notifications import DRILL_FAILED
 from hafw.base.errors import HafwError, RefusedError
@@ -78,6 +79,9 @@ class ThereAndBack:
         require_candidate(self._config, self._node, name)
         group = self._config.groups[name]
         self._index = group.index
+        time.sleep(self._budget_wait_s(2))
+        if self._budget_wait_s(2):
+            raise RefusedError(f"group {name} keeps moving; why: hafwctl status -v")
         if problems := self._health_problems(TRANSIENT_PROBLEM_S):
             raise RefusedError(f"the cluster is not healthy: {first_few(problems, 4)}")
         self.home = self._holder()
@@ -149,6 +153,7 @@ class ThereAndBack:
 
     def _move_back(self) -> None:
         """Return the group to its first holder, unless that has become the worse gateway."""
+        time.sleep(self._budget_wait_s(1, for_fault=True))  # Others may have moved it meanwhile.
         if not self._note(
             move_refusal(self._config, self._status(), self._entry.group, self.home)
         ):
@@ -205,6 +210,14 @@ class ThereAndBack:
         self.found.append((when, f"{self._node} as {role}", audit.error or words))
         wrong = audit.error or audit.missing or audit.differing
         return f"flows of {self._node} {when}: {audit.error or words}" if wrong else ""
+
+    def _budget_wait_s(self, moves: int, *, for_fault: bool = False) -> float:
+        """Return how long the drill must wait before it moves the group this often, or 0."""
+        leased = self._client.ask_leased(2.0)
+        for group in [] if isinstance(leased, Unavailable) else leased.groups:
+            if group.group == self._index:
+                return wait_for_moves_s(group.moves_counted_s, moves, for_fault=for_fault)
+        return 0.0
 
     def _holder(self) -> str:
         """Return the name of the node that holds the group, or "no node"."""

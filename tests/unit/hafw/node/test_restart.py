@@ -196,6 +196,18 @@ def test_it_stops_at_a_node_that_does_not_recover_and_goes_on_after_the_repair(c
     assert set(cluster.states().values()) == {"online"}
 
 
+def test_it_waits_for_the_budget_of_moves_beyond_the_time_of_a_step(cluster):
+    def free_the_budget():
+        if cluster.now < 100:
+            assert cluster.states()["gw1"] == "online"
+        elif cluster.now == 100:
+            cluster.faults["gw1"] = {}
+
+    cluster.faults["gw1"] = {"budget_waits_s": (100.0, 120.0)}
+    cluster.start()
+    assert cluster.finish(each_tick=free_the_budget).state == "done"
+
+
 def test_a_failure_from_before_does_not_stop_it(cluster):
     cluster.faults["gw2"] = cluster.faults_after_restart["gw2"] = {"failures": {"old": "broken"}}
     cluster.start()

@@ -163,6 +163,17 @@ def test_a_check_says_why_it_failed_and_cannot_hang(monkeypatch):
     assert "did not end" in moves.run_check(["sleep", "600"])
 
 
+def test_a_drill_waits_for_two_moves_and_is_refused_if_the_group_keeps_moving(monkeypatch):
+    group = Mock(group=CONFIG.groups["main"].index, moves_counted_s=[150.0, 40.0])
+    client = Mock(ask_leased=lambda _timeout_s: Mock(groups=[group]))
+    monkeypatch.setattr(moves, "LocalClient", lambda _paths: client)
+    monkeypatch.setattr(moves, "time", clock := Mock())
+    drill = moves.ThereAndBack(CONFIG, "gw1", Mock(group="main"))
+    with pytest.raises(RefusedError, match="keeps moving"):
+        drill.prepare()
+    clock.sleep.assert_called_once_with(40.0)
+
+
 def test_the_table_of_peers_hides_nothing_and_a_loss_fails_hafw_alone():
     fates = [
         SessionOutcome("NAT: a", "reset"),
