@@ -10,6 +10,17 @@ import errno as _errno
 from dataclasses import dataclass
 
 
+def visible(text: str) -> str:
+    """Return a text in which control characters are escaped, except newlines and tabs.
+
+    A message may quote a file or an argument, which must not reach a terminal as a command.
+    """
+    return "".join(
+        character if character.isprintable() or character in "\n\t" else ascii(character)[1:-1]
+        for character in text
+    )
+
+
 class HafwError(Exception):
     """The base of every error that is reported to a person without a traceback."""
 
@@ -81,7 +92,7 @@ class ConfigError(HafwError):
             text += f" (got {problem.value})"
         if problem.hint:
             text += f"; {problem.hint}"
-        return text
+        return visible(text)
 
 
 class PeerError(HafwError):

@@ -15,7 +15,7 @@ from typing import Any, NoReturn
 
 import click
 
-from hafw.base.errors import HafwError
+from hafw.base.errors import HafwError, visible
 from hafw.base.process.quick_start import spare_collections
 
 EXIT_REFUSED = 1
@@ -211,7 +211,7 @@ def main(argv: list[str] | None = None) -> NoReturn:
         error.show()
         sys.exit(error.exit_code)
     except HafwError as error:
-        for line in str(error).splitlines() or [""]:
+        for line in visible(str(error)).splitlines() or [""]:
             click.echo(f"hafwctl: error: {line}", err=True)
         sys.exit(EXIT_REFUSED)
     except OSError as error:  # Not a bug in the code, so a traceback would not help.

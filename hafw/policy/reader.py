@@ -77,12 +77,13 @@ def _read_list(sources: Sources, file: str, declared: AddressList) -> AddressLis
     if read.problems:
         problems = [ConfigProblem("", why, line, entry) for line, entry, why in read.problems]
         raise ConfigError(shown, problems)
-    warnings = [
-        f"{shown}:{line}: only the first address is read of `{entry}`, which {why}"
+    doubts = [
+        (entry, f"{shown}:{line}: only a part is read of `{entry}`, which {why}")
         for line, entry, why in read.doubts[:DOUBTS_SHOWN_MAX]
     ]
+    warnings = []
     if len(read.doubts) > DOUBTS_SHOWN_MAX:
-        warnings.append(f"{shown} has more such lines")
+        doubts.append((str(len(read.doubts)), f"{shown} has more such lines"))
     if not read.addresses.count:
         warnings.append(f"{shown} has no entries: did a download fail?")
     both = union_of([read.addresses, declared]) if declared.count else read.addresses
@@ -93,6 +94,7 @@ def _read_list(sources: Sources, file: str, declared: AddressList) -> AddressLis
         macs=both.macs,
         file=shown,
         warnings=tuple(warnings),
+        doubts=tuple(doubts),
     )
 
 

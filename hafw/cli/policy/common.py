@@ -7,6 +7,7 @@ from typing import Any
 
 import click
 
+from hafw.base.errors import visible
 from hafw.features.operations.scope import ask_gateway as ask_gateway
 from hafw.features.operations.scope import gateways_of as gateways_of
 from hafw.features.operations.scope import local_gateway as local_gateway
@@ -43,4 +44,4 @@ def _seconds(text: str) -> int:
 
 def warn(text: str) -> None:
     """Print a warning to stderr."""
-    click.echo(f"hafwctl: warning: {text}", err=True)
+    click.echo(f"hafwctl: warning: {visible(text)}", err=True)

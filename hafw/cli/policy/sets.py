@@ -29,8 +29,8 @@ from hafw.features.operations.lists import (
     plan_list_change,
     sets_of_list,
 )
-from hafw.policy.schema.addresses import MAC, AddressList, union_of
-from hafw.policy.schema.list_files import read_entries, read_list
+from hafw.policy.schema.addresses import MAC, union_of
+from hafw.policy.schema.list_files import ListFile, read_entries, read_list
 from hafw.policy.store.blocked_hosts import BLOCKED
 from hafw.policy.store.clock import ClusterClock
 from hafw.policy.store.files import PolicyStore
@@ -128,7 +128,10 @@ def replace(timeout: int | None, node: str | None, config_file: Path | None, **w
 @_entry_arguments
 @change_options
 def delete(node: str | None, config_file: Path | None, **what: Any) -> None:
-    """Remove entries, or parts of a listed network. To remove all, name 0.0.0.0/0 ::/0."""
+    """Remove entries, or parts of a listed network. To remove all, name 0.0.0.0/0 ::/0.
+
+    Removing a listed network spares the entries inside it that were added separately.
+    """
     _change(find_scope(node, config_file), DELETED, **what)
 
 
@@ -191,7 +194,7 @@ def list_(
             rows.append({"list": list_name, "entries": count, "in_use": is_in_use(sets, in_use)})
         rows = _with_sources(rows, sources, fmt)
     else:
-        asked = _read(entries, None)
+        asked = _read(entries, None).addresses
         for family, set_name in sets_of_list(name, known).items():
             spans = lists.get(set_name, [])
             if entries:
@@ -249,7 +252,8 @@ def _change(
         raise click.UsageError(
             "name an address, a network, a range or a MAC, or a file with --from"
         )
-    given = _read(entries, file)
+    read = _read(entries, file)
+    given = read.addresses
     if not given.count and replaces and not yes:
         raise RefusedError(
             f"there are no entries, so {name} would be emptied: did a download fail? If that is "
@@ -267,6 +271,7 @@ def _change(
         force=yes,
         warn=warn,
         note=lambda text: click.echo(text, err=True),
+        entries=read.entries,
     )
     count = plan.count
     give_result(list=name, entries=count)
@@ -281,10 +286,9 @@ def _change(
     )
 
 
-def _read(entries: Sequence[str], file: str | None) -> AddressList:
+def _read(entries: Sequence[str], file: str | None) -> ListFile:
     """Parse the entries from the command line and the file. Raises RefusedError for a bad one."""
     typed = read_entries(re.split(r"[,\r\n]", "\n".join(entries)))
-    addresses = typed.addresses
     problems = [f"{entry}: {why}" for _, entry, why in typed.problems + typed.doubts]
     if file is not None:
         if file == "-":
@@ -293,9 +297,11 @@ def _read(entries: Sequence[str], file: str | None) -> AddressList:
         else:
             text = read_text(Path(file), bytes_max=FILE_BYTES_MAX)
         read = read_list(text)
-        addresses = union_of([addresses, read.addresses])
+        typed.addresses = union_of([typed.addresses, read.addresses])
+        for family, ranges in read.entries.items():
+            typed.entries[family] += ranges
         bad = sorted(read.problems + read.doubts)
         problems += [f"{file}:{line}: {entry}: {why}" for line, entry, why in bad]
     if problems:
         raise RefusedError("\n".join(problems) + " (nothing was changed)")
-    return addresses
+    return typed

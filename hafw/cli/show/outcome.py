@@ -17,7 +17,7 @@ from typing import Any
 
 import click
 
-from hafw.base.errors import RefusedError
+from hafw.base.errors import RefusedError, visible
 from hafw.base.errors import UnknownOutcomeError as UnknownOutcomeError
 
 Callback = Callable[..., Any]
@@ -177,6 +177,6 @@ def print_failure(message: str, exit_code: int) -> None:
 
 def print_error(message: str, exit_code: int) -> None:
     """Print an error for people to stderr and, if JSON is wanted, for programs to stdout."""
-    for line in message.splitlines() or [""]:
+    for line in visible(message).splitlines() or [""]:
         click.echo(f"hafwctl: error: {line}", err=True)
     print_failure(message, exit_code)

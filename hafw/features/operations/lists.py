@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -15,6 +16,7 @@ import msgspec
 from hafw.base.errors import KernelError, RefusedError, UnknownOutcomeError
 from hafw.base.human import first_few
 from hafw.base.paths import NodePaths
+from hafw.config.model import ClusterConfig
 from hafw.features.operations.blocked_hosts import host_changes, hosts_to_block, with_hosts_lifted
 from hafw.features.operations.scope import Scope, Tell, ask_gateway, gateways_of, local_gateway
 from hafw.features.operations.sessions import passing_options
@@ -30,21 +32,25 @@ from hafw.policy.lint.own_networks import (
     routed_networks,
     too_wide,
 )
-from hafw.policy.schema.addresses import MAC, AddressList, list_of, mac_text
+from hafw.policy.schema.addresses import MAC, AddressList, Range, list_of, mac_text
+from hafw.policy.schema.fields import merge_ranges
 from hafw.policy.store.blocked_hosts import BLOCKED
 from hafw.policy.store.clock import ClusterClock
 from hafw.policy.store.files import PolicyStore
 from hafw.policy.store.kernel_sets import never_blocked, read_lists
 from hafw.policy.store.list_names import Sets, sets_by_list, span_texts
+from hafw.policy.store.nested_entries import inner_entries, is_everything, keeping_inner
 from hafw.policy.store.spans import (
     DELETED,
     FOREVER,
     Lists,
+    Span,
     active_spans,
     range_of,
     replacement,
     spans_of,
     within,
+    without,
 )
 from hafw.runtime.clients import api
 from hafw.runtime.clients.namespace import node_namespace
@@ -118,11 +124,13 @@ def plan_list_change(
     warn: Tell,
     note: Tell = lambda _: None,
     client: str = "",
+    entries: Mapping[int, Sequence[Range]] | None = None,
 ) -> ListPlan:
     """Check the addition, replacement or removal of entries. Raises HafwError.
 
     `lifetime` is the result of `lifetime_ms`, or `DELETED`. With `force`, the entries of `blocked`
-    may cut off the site, its ssh clients and the `client` of the HTTP API.
+    may cut off the site, its ssh clients and the `client` of the HTTP API. `entries` has the
+    ranges of `given` as they were written, where these overlap or touch.
     """
     paths = local_gateway(scope)
     before = read_lists(PolicyStore(paths)) if lifetime == DELETED else {}
@@ -145,6 +153,7 @@ def plan_list_change(
     now = ClusterClock(PolicyStore(paths)).now_ms()
     until = lifetime if lifetime in (DELETED, FOREVER) else now + lifetime
     wanted: Lists = {}
+    given_families = [family for family in sets if given.of(family)]
     for family in (family for family in sets if given.of(family) or replaces):
         spans = wanted[sets[family]] = spans_of(given.of(family), family, (now, until))
         if until != DELETED and (
@@ -153,6 +162,18 @@ def plan_list_change(
             warn(f"the nodes' own addresses are not blocked: {first_few(span_texts(own, family))}")
     if until == DELETED and MAC in sets and not _EVERYTHING.without(given).count:
         wanted[sets[MAC]] = spans_of([(0, (1 << MAC) - 1)], MAC, (now, DELETED))
+    if until == DELETED:
+        written = entries or {family: given.of(family) for family in given_families}
+        fixed = _fixed_entries(paths, scope.config(), name, is_block_list=is_block_list)
+        for family in given_families:
+            stored = before.get(sets[family], [])
+            _check_fixed_entries(fixed, stored, written[family], family, now, warn)
+            if family != MAC:
+                wanted[sets[family]] = _removals(stored, written[family], family, now, warn, note)
+    elif not replaces:
+        present = read_lists(PolicyStore(paths)) if _has_networks(given) else {}
+        for set_name in (sets[family] for family in given_families if family != MAC):
+            wanted[set_name] = keeping_inner(present.get(set_name, []), wanted[set_name], now)
     if replaces:
         wanted = _replacement_changes(read_lists(PolicyStore(paths)), wanted, until, now, warn)
     if is_block_list and until != DELETED:
@@ -172,9 +193,80 @@ def plan_list_change(
         count = 0
         warn(
             f"nothing was removed: these addresses are not among the entries added to {name}. "
-            "This command does not remove entries that come from policy.yaml or nft"
+            "This command does not remove entries that were added with nft"
         )
     return ListPlan(paths, name, count, wanted, now)
+
+
+def _has_networks(addresses: AddressList) -> bool:
+    """Return True if any entry has several IP addresses."""
+    return any(first != last for first, last in (*addresses.ipv4, *addresses.ipv6))
+
+
+def _removals(
+    stored: list[Span], named: Sequence[Range], family: int, now: int, warn: Tell, note: Tell
+) -> list[Span]:
+    """Return the change that removes the named entries, and tell what becomes of those inside."""
+    ranges: list[Range] = []
+    unlisted = []
+    for ends in named:
+        [span] = spans_of([ends], family, (now, DELETED))
+        inner = inner_entries(stored, span, now)
+        if inner is None:
+            unlisted += active_spans(within(stored, [span]), now)
+        ranges += map(range_of, without([span], inner or []))
+    removals = spans_of(merge_ranges(ranges), family, (now, DELETED))
+    whole = spans_of(merge_ranges(list(named)), family, (now, DELETED))
+    inside = active_spans(within(stored, whole), now)
+    if staying := [span for span in inside if not within(removals, [span])]:
+        texts = first_few(span_texts(staying, family))
+        warn(f"these entries were added separately, and stay until you name them: {texts}")
+    if unlisted:
+        note(f"this removes all entries within: {first_few(span_texts(unlisted, family))}")
+    return removals
+
+
+def _fixed_entries(
+    paths: NodePaths, cluster: ClusterConfig, name: str, *, is_block_list: bool
+) -> AddressList:
+    """Return the entries that the policy in force gives a list. Raises ConfigError."""
+    from hafw.policy.compiler.declared_block_list import declared_blocked  # Slow to import.
+    from hafw.policy.loader.admission import policy_in_force
+
+    if (in_force := policy_in_force(paths, cluster)) is None:
+        return AddressList()
+    policy, cluster = in_force
+    if is_block_list:
+        return declared_blocked(policy, cluster)
+    return policy.addresses.get(name, AddressList())
+
+
+def _check_fixed_entries(
+    fixed: AddressList, stored: list[Span], named: Sequence[Range], family: int, now: int,
+    warn: Tell,
+) -> None:  # fmt: skip
+    """Raise RefusedError if a named entry would stay in effect, because policy.yaml has it.
+
+    Fixed entries inside a network that was added or is emptied only get a warning.
+    """
+    fixed_spans = spans_of(merge_ranges(list(fixed.of(family))), family, (now, FOREVER))
+    refused = []
+    staying = []
+    for ends in named if fixed_spans else ():
+        [span] = spans_of([ends], family, (now, FOREVER))
+        if found := within(fixed_spans, [span]):
+            is_added = is_everything(span) or bool(active_spans(within(stored, [span]), now))
+            if is_added and found != [span]:
+                staying += found
+            else:
+                refused += found
+    if refused:
+        raise RefusedError(
+            f"policy.yaml lists {first_few(span_texts(refused, family))}: remove that there, and "
+            "run hafwctl config apply (nothing was changed)"
+        )
+    if staying:
+        warn(f"these entries of policy.yaml stay: {first_few(span_texts(staying, family))}")
 
 
 def _spared_addresses(scope: Scope, client: str) -> list[OwnNetwork]:

@@ -51,16 +51,18 @@ def _change_list(
 
     warnings: list[str] = []
     removes = change.action == "remove"
+    read = read_entries(change.entries)
     plan = plan_list_change(
         scope,
         name,
-        read_entries(change.entries).addresses,
+        read.addresses,
         DELETED if removes else lifetime_ms(change.timeout_s),
         replaces=change.action == "replace",
         except_local=change.except_local and not removes,
         force=False,
         warn=warnings.append,
         client=client,
+        entries=read.entries,
     )
     changed = plan.differs()
     if not change.dry_run:

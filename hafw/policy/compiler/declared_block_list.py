@@ -36,14 +36,19 @@ DECLARED_BLOCKED = "declared_blocked"
 _FROM_BLOCKED_MAC = "from_blocked_mac"
 
 
+def declared_blocked(policy: Policy, cluster: ClusterConfig) -> AddressList:
+    """Return the addresses that the policy adds to the built-in list."""
+    declared = [found for _, found in _declared_lists(policy)]
+    if not declared:
+        return AddressList()
+    kept = [found.without(_entries_over_segments(found, cluster)) for found in declared]
+    return union_of(kept).without(unblockable_addresses(cluster))
+
+
 def add_declared_block_rules(table: TableWriter, site: GatewayView) -> None:
     """Put the rules that drop packets from the listed addresses before all others."""
     _add_mac_chains(table)
-    declared = [found for _, found in _declared_lists(site.policy)]
-    if not declared:
-        return
-    kept = [found.without(_entries_over_segments(found, site.cluster)) for found in declared]
-    blocked = union_of(kept).without(unblockable_addresses(site.cluster))
+    blocked = declared_blocked(site.policy, site.cluster)
     for family, protocol in ((4, "ip"), (6, "ip6")):
         if ranges := blocked.of(family):
             name = f"{DECLARED_BLOCKED}{family}"

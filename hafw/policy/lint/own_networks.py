@@ -18,6 +18,7 @@ from hafw.config.model import ClusterConfig
 from hafw.kernel.routes import KernelRoute
 from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.segment_networks import segment_on_interface
+from hafw.policy.lint.gap import Gap
 from hafw.policy.schema.addresses import AddressList, Entry, list_of, union_of
 from hafw.policy.schema.conditions import enabled
 from hafw.policy.schema.list_sources import ListSource
@@ -188,7 +189,7 @@ def cut_off(
     return found
 
 
-def list_warnings(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
+def list_warnings(policy: Policy, cluster: ClusterConfig) -> Iterator[str | Gap]:
     """Yield warnings about doubtful lines in list files, and rules whose block list covers a
     segment.
 
@@ -199,6 +200,9 @@ def list_warnings(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
         return
     for listed in files.values():
         yield from listed.warnings
+        yield from (
+            Gap((listed.file.rpartition("/")[2], line), text) for line, text in listed.doubts
+        )
     own = _with_uplinks(policy, cluster)
     local = list_of(subnet.network for subnet in own)
     feeds = {n: f for n, f in files.items() if cut_off(own, f) and f.without(local).count}

@@ -70,6 +70,7 @@ def lint(policy: Policy, cluster: ClusterConfig) -> list[str | Gap]:
     """Run all lint checks on a valid policy, and return its warnings and gaps."""
     found = chain[str | Gap](
         list_warnings(policy, cluster),
+        _control_characters(policy),
         block_list_warnings(policy, cluster),
         blocked_fetches(policy),
         blocked_port_forwards(policy, cluster),
@@ -88,6 +89,21 @@ def lint(policy: Policy, cluster: ClusterConfig) -> list[str | Gap]:
         reserved_log_groups(policy, cluster),
     )
     return list(found)
+
+
+def _control_characters(policy: Policy) -> Iterator[Gap]:
+    """Yield a gap for each comment or log prefix with a control character or a line separator.
+
+    The schema accepts these characters, because a stored policy may have them.
+    """
+    for section, items in policy.sections:
+        for number, item in enumerate(items):
+            prefix = getattr(getattr(item, "log", None), "prefix", None)
+            for key, text in (("comment", getattr(item, "comment", None)), ("log.prefix", prefix)):
+                if text and (found := re.search("[\x7f-\x9f\u2028\u2029]", text)):
+                    code = f"U+{ord(found[0]):04X}"
+                    problem = f"{section}.{number}.{key}: remove the control character {code}"
+                    yield Gap((text,), problem)
 
 
 def _sampled_gaps(policy: Policy, cluster: ClusterConfig) -> Iterator[Gap]:

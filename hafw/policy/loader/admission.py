@@ -42,7 +42,7 @@ def all_findings(policy: Policy, cluster: ClusterConfig) -> list[str | Gap]:
 def new_gaps(paths: NodePaths, cluster: ClusterConfig, gaps: Mapping[str, Gap]) -> tuple[str, ...]:
     """Return the texts of those gaps that the policy in force lacks, and that a host can use."""
     known: Mapping[str, Gap] = {}
-    if gaps and (in_force := _in_force(paths, cluster)):
+    if gaps and (in_force := policy_in_force(paths, cluster)):
         policy, running = in_force
         known = gaps_by_id(all_findings(policy, running), entry_ids(policy))
     new = (gap for key, gap in gaps.items() if key not in known)
@@ -73,7 +73,7 @@ def new_lists(
         record = records.get(name, RefreshRecord())
         if record.source != source.key or not record.at_ms:
             unfetched[name] = source
-    if unfetched and (in_force := _in_force(paths, cluster)):
+    if unfetched and (in_force := policy_in_force(paths, cluster)):
         for name in refreshed_list_uses(in_force[0]):
             unfetched.pop(name, None)
     return unfetched
@@ -118,7 +118,9 @@ def used_lists(policy: Policy, cluster: ClusterConfig) -> dict[str, ListSource]:
     return {name: sources[name] for name in refreshed_list_uses(policy)}
 
 
-def _in_force(paths: NodePaths, cluster: ClusterConfig) -> tuple[Policy, ClusterConfig] | None:
+def policy_in_force(
+    paths: NodePaths, cluster: ClusterConfig
+) -> tuple[Policy, ClusterConfig] | None:
     """Return the policy that a gateway runs or has stored, and the configuration that it fits."""
     record = read_record(paths)
     running = (config_if_valid(record.text) if record else None) or cluster

@@ -75,7 +75,9 @@ class AddressList:
     file: str = field(default="", compare=False)
     """The list file that it was read from, if any."""
     warnings: tuple[str, ...] = field(default=(), compare=False)
-    """Warnings about doubtful lines in that file."""
+    """Warnings about that file."""
+    doubts: tuple[tuple[str, str], ...] = field(default=(), compare=False)
+    """The lines of that file that may mean more than was read, each with a message."""
     source: ListSource | None = None
     """The URL or the host names from which hafwd refreshes the list."""
     delegated: DelegatedHost | None = None

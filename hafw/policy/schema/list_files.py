@@ -2,7 +2,8 @@
 
 This serves the list files of policy.yaml and `hafwctl set --from`. A line has one address,
 network, range or MAC in its first column; further columns and comments are ignored. No address is
-lost silently: a line is reported if its rest may be a second address, a mask or a prefix length.
+lost silently: a line is reported if its rest may be a second address, a MAC, a mask or a prefix
+length.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from hafw.policy.schema.addresses import (
 SHOWN_LENGTH_MAX = 80
 """Maximum number of characters of a bad line that a message quotes."""
 
+_BITS = {4: 32, 6: 128}
 _PLAIN = re.compile(r"[0-9a-fA-F.:/]+")
 _FIRST_COLUMN = re.compile(
     r"""["']?([^\s,;|"'-]++(?:\s*+-\s*+(?=[0-9a-fA-F]*+[.:])[^\s,;|"']++|-[^\s,;|"']*+)?)["']?"""
@@ -35,6 +37,18 @@ _FIRST_COLUMN = re.compile(
 _ADDRESS = r"\d{1,3}(?:\.\d{1,3}){3}(?!\.?[a-zA-Z])|[0-9a-fA-F:]{0,39}::|(?:[0-9a-fA-F]{1,4}:){7}"
 _SECOND_ADDRESS = re.compile(rf"""(?<![\w.])(?:{_ADDRESS})|^[\s,|"']*+[/\u2013-]\s*+\d+\b(?!-)""")
 _AFTER_SEMICOLON = re.compile(rf""";[\s,|"']*+(?:{_ADDRESS}|/\d)""")
+_MAC = (
+    r"(?i:[0-9a-f]{1,2}(?::[0-9a-f]{1,2}){5}|[0-9a-f]{1,2}(?:-[0-9a-f]{1,2}){5}"
+    r"|[0-9a-f]{4}(?:[.-][0-9a-f]{4}){2}|[0-9a-f]{6}-[0-9a-f]{6})(?![\w:-]|\.\w)"
+)
+_LATER_MAC = re.compile(rf"(?<![\w.:-]){_MAC}")
+_MAC_AFTER_SEMICOLON = re.compile(rf""";[\s,|"']*+{_MAC}""")
+_SEPARATOR = re.compile(r"[\t,;|]")
+_NUMBER_COLUMN = re.compile(r"""[\s,;|"']++(\d{1,3})(?![^\s,;|"'])""")
+_LENGTH_HEADING = re.compile(
+    r"(?i)(?:(?:sub)?net[ _-]?)?(?:cidr|mask|bits|len(?:gth)?|prefix|pfx|subnet)"
+    r"(?:[ _-]?(?:len(?:gth)?|bits))?"
+)
 _HEADER = re.compile(
     r"""(?i)sep=.$|["']?(?:(?:src|source|dst)[ _]?)?"""
     r"""(?:ip(?:v[46])?(?:[ _-]?ad+ress?e?)?|address|cidr|net(?:work|block)?|prefix"""
@@ -66,8 +80,10 @@ class ListFile:
     problems: list[BadLine] = field(default_factory=list)
     """Lines that cannot be read."""
     doubts: list[BadLine] = field(default_factory=list)
-    """Lines with another address after a semicolon, of which only the first address was read.
-    A semicolon also begins a comment, so a stored policy may have such lines and must load."""
+    """Lines that may mean more than was read. They are refused like the others, except in the
+    policy in force: earlier releases have accepted them, and a stored policy must load."""
+    entries: dict[int, list[Range]] = field(default_factory=dict)
+    """The entries of each family as they were written, before those that overlap are joined."""
 
 
 class _JsonLine(msgspec.Struct):
@@ -91,30 +107,105 @@ def read_entries(lines: Iterable[str], *, may_have_header: bool = False) -> List
     lines.
     """
     ranges: dict[int, list[Range]] = {4: [], 6: [], MAC: []}
-    read = ListFile()
+    read = ListFile(entries=ranges)
+    columns = _LaterColumns()
     for number, line in enumerate(lines, 1):
         is_plain = _PLAIN.fullmatch(line)
         content = line if is_plain else _without_comment(line)
         if not content:
+            columns.note_skipped(number, line)
             continue
         if may_have_header and not any(ranges.values()) and _is_header(content):
+            columns.note_header(number, content)
             continue
         try:
             entry = content if is_plain else _entry_of(content)
-            if entry is not None:
-                family, ends = parse_member(entry)
-                ranges[family].append(ends)
+            if entry is None:
+                continue
+            family, ends = parse_member(entry)
         except ValueError as error:
             read.problems.append(BadLine(number, _shown(content), str(error)))
             if len(read.problems) == PROBLEMS_MAX:
                 break
         else:
-            is_doubtful = not is_plain and content[0] != "{" and _AFTER_SEMICOLON.search(content)
-            if is_doubtful and len(read.doubts) < PROBLEMS_MAX:
-                why = f"has another address, a mask or a length after `;`; {_ONE_A_LINE}"
-                read.doubts.append(BadLine(number, _shown(content), why))
+            ranges[family].append(ends)
+            if not is_plain and content[0] != "{":
+                columns.note_entry(number, content, family, ends)
     read.addresses = from_ranges(ranges)
+    read.doubts = columns.doubts()
     return read
+
+
+class _LaterColumns:
+    """The search for entries and prefix lengths in the parts of a list's lines that are not read.
+
+    A number after an address is usually a count. It is taken for a length if its heading says so,
+    or if there is no heading and every such address is a network of that length.
+    """
+
+    def __init__(self) -> None:
+        self._doubts: list[BadLine] = []
+        self._headings: list[str] = []
+        self._has_semicolons = False
+        self._lengths: list[BadLine] = []
+        self._has_counts = False
+
+    def doubts(self) -> list[BadLine]:
+        """Return the first lines that may mean more than was read."""
+        lengths = [] if self._has_counts else self._lengths
+        return sorted([*self._doubts, *lengths])[:PROBLEMS_MAX]
+
+    def note_header(self, number: int, line: str) -> None:
+        """Note a row of headings."""
+        self._has_semicolons = ";" in line
+        if not line.lower().startswith("sep="):
+            self._headings = _cells(line)
+        if _LATER_MAC.search(line):
+            _add_doubt(self._doubts, number, line, "has a MAC in a later column")
+
+    def note_skipped(self, number: int, line: str) -> None:
+        """Note a line that looks like a comment. It may be a row whose first cell is empty."""
+        if self._has_semicolons and _has_entry_after_semicolon(line.partition("#")[0]):
+            _add_doubt(self._doubts, number, line, "has an entry, but not in its first column")
+
+    def note_entry(self, number: int, line: str, family: int, ends: Range) -> None:
+        """Note a line whose first column is an entry."""
+        first = _FIRST_COLUMN.match(line)
+        rest = line[first.end() :] if first else ""
+        is_address = family != MAC and ends[0] == ends[1]
+        if _has_entry_after_semicolon(rest):
+            why = "has another address, a MAC, a mask or a length after `;`"
+            _add_doubt(self._doubts, number, line, why)
+        elif _LATER_MAC.search(rest.partition(";")[0]):
+            _add_doubt(self._doubts, number, line, "has a MAC in a later column")
+        elif is_address and self._headings:
+            for heading, cell in zip(self._headings[1:], _cells(line)[1:], strict=False):
+                is_length = _LENGTH_HEADING.fullmatch(heading) and cell.isdecimal()
+                if is_length and cell != str(_BITS[family]):
+                    _add_doubt(self._doubts, number, line, "has its length in a later column")
+        elif is_address and not self._has_counts and (column := _NUMBER_COLUMN.match(rest)):
+            host_bits = _BITS[family] - int(column[1])
+            if host_bits < 0 or ends[0] % (1 << host_bits):
+                self._has_counts = True
+            elif host_bits:
+                _add_doubt(self._lengths, number, line, "seems to have a length in a later column")
+
+
+def _add_doubt(doubts: list[BadLine], number: int, line: str, why: str) -> None:
+    """Append a line to a list that is not yet full."""
+    if len(doubts) < PROBLEMS_MAX:
+        doubts.append(BadLine(number, _shown(line), f"{why}; {_ONE_A_LINE}"))
+
+
+def _has_entry_after_semicolon(text: str) -> bool:
+    """Return True if what follows a semicolon is no comment in prose, but a column."""
+    return bool(_AFTER_SEMICOLON.search(text) or _MAC_AFTER_SEMICOLON.search(text))
+
+
+def _cells(line: str) -> list[str]:
+    """Split a row into its cells, without their quotes."""
+    cells = _SEPARATOR.split(line) if _SEPARATOR.search(line) else line.split()
+    return [cell.strip("\"' ") for cell in cells]
 
 
 def _without_comment(line: str) -> str:

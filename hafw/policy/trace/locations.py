@@ -60,7 +60,7 @@ class RuleLocations:
         self._counts: dict[Chain, int] = {}
         self._listed: dict[tuple[str, str, int], tuple[Chain, int, RuleLocation]] = {}
         chain = ("", "", "")
-        for line in listing.splitlines():
+        for line in listing.split("\n"):  # A comment may have other line separators.
             if found := _LISTED.fullmatch(line):
                 position = self._counts.get(chain, 0)
                 comment = found[3] or ""

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from ipaddress import ip_address
 
-from hafw.base.flow import UPLINK_ID_MAX, UPLINK_SHIFT, FlowEntry
+from hafw.base.flow import PROBE_ZONE, UPLINK_ID_MAX, UPLINK_SHIFT, FlowEntry
 from hafw.config.gated_devices import name_matches
 from hafw.config.model import ClusterConfig
 from hafw.policy.compiler.gateway_view import GatewayView, Ip, Net
@@ -39,6 +39,8 @@ class Removals:
 
     def reason(self, entry: FlowEntry, route_to: RouteLookup) -> str:
         """Return why a flow cannot go on, or ""."""
+        if entry.key.zone == PROBE_ZONE:
+            return ""  # The self-test makes new flows.
         hosts = entry.key.orig.src, entry.reply.src
         for address in map(ip_address, (*hosts, entry.key.orig.dst, entry.reply.dst)):
             if address in self._addresses:

@@ -6,10 +6,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from hafw.base.errors import ConfigError
 from hafw.config.load import load_cluster
 from hafw.kernel.routes import KernelRoute
 from hafw.policy.lint.own_networks import cut_off, own_networks, routed_networks
-from hafw.policy.lint.warnings import policy_warnings
+from hafw.policy.lint.warnings import gaps_by_id, lint, policy_warnings
 from hafw.policy.reader import load_policy
 from hafw.policy.schema.addresses import AddressList, from_ranges, list_of
 from hafw.policy.schema.list_files import read_list
@@ -45,7 +46,10 @@ SMALL_LISTS = st.lists(st.tuples(st.integers(0, 40), st.integers(0, 6)), max_siz
         ("; Spamhaus DROP\n198.18.0.0/20 ; SBL256894\n", "198.18.0.0/20"),
         ('{"cidr":"2001:db8::/32","sblid":"#1"}\n{"type":"metadata","size":1}', "2001:db8::/32"),
         ("198.18.0.1 - 198.18.0.6 office", "198.18.0.1-198.18.0.6"),
-        ("198.18.0.1 - scanner\n198.18.0.3 | 02:00:00:00:00:01", "198.18.0.1 198.18.0.3"),
+        ("198.18.0.1 - scanner\n198.18.0.3 | pc", "198.18.0.1 198.18.0.3"),
+        ("198.18.0.0,24\n198.18.0.3,24", "198.18.0.0 198.18.0.3"),
+        ("ip;reports;prefix\n198.18.0.0;24;32", "198.18.0.0"),
+        ("198.18.0.1,2024-01-01,10:11:12,123e4567-e89b-12d3-a456-426614174000", "198.18.0.1"),
         ("198.18.0.1 ; replaces 198.18.0.3\n; 198.18.0.5", "198.18.0.1"),
         ("198.18.0.1 # once\x85198.18.0.3\u2028198.18.0.5\f198.18.0.7", "198.18.0.1"),
         ("\xef\xbb\xbf198.18.0.1\xa0\r\ufeff198.18.0.3\n\x1a", "198.18.0.1 198.18.0.3"),
@@ -77,6 +81,34 @@ def test_a_line_that_may_mean_more_than_its_first_column_is_refused(line):
     assert [bad.number for bad in read_list(f"ip\n{line}\n").problems] == [2]
 
 
+@pytest.mark.parametrize(
+    "text",
+    [
+        "network;prefix\n198.18.0.0;24",
+        "address,name,Prefix length\n198.18.0.7,office,24",
+        'sep=;\n"net";"CIDR"\n"2001:db8::";"48"',
+        "ipv4;ipv6\n;2001:db8::1",
+        "host,02:00:5e:10:00:09",
+        "198.18.1.1\t32\n198.18.0.64\t26",
+        "2001:db8::,48,office",
+    ],
+)
+def test_a_length_or_an_entry_in_a_later_column_is_a_doubt(text):
+    assert [bad.number for bad in read_list(text).doubts] == [text.count("\n") + 1]
+
+
+@QUICK
+@given(
+    ADDRESSES | st.just("02:00:5e:10:00:09"),
+    st.sampled_from([" ", "\t", ",", ";", " | ", ",pc,", ";pc;", '","', ", "]),
+    st.sampled_from(["02:00:5e:10:00:0a", "02-00-5E-10-00-0A", "0200.5e10.000a", "2:0:5e:10:0:a"]),
+    st.sampled_from(["", ",x", " # note", '"']),
+)
+def test_a_mac_is_never_dropped_in_silence(first, separator, mac, end):
+    read = read_list(f"{first}{separator}{mac}{end}")
+    assert read.problems or read.doubts
+
+
 @pytest.mark.parametrize("filler", ["x", "1.", ":", " ", "; ", "-", "[", "\x1b"])
 def test_a_long_bad_line_is_not_repeated_whole(filler):
     (bad,) = read_list(f"x{filler * 200_000}x").problems
@@ -102,6 +134,7 @@ def test_a_second_address_is_never_dropped_in_silence(first, second, separators)
     st.lists(st.tuples(ADDRESSES, st.sampled_from(["{}", '"{}",x', "{}\t3", " {} ; é", "{};1"])))
 )
 def test_every_first_column_is_read(rows):
+    rows.append((ip_address("198.18.0.1"), "{} 9"))  # This number cannot be a prefix length.
     read = read_list("\r\n".join(form.format(address) for address, form in rows))
     assert read.addresses == list_of(ip_network(address) for address, _ in rows)
     assert not read.problems + read.doubts
@@ -178,8 +211,8 @@ def loaded(directory, content, rule="from: wan, source: feed"):
     ("content", "rule", "words"),
     [
         (b"", "source: feed", "feed has no entries"),
-        (b"198.18.0.0;198.18.0.9", "source: feed", "feed:1: only the first address"),
-        (b"2001:db8:9::;/48", "source: feed", "feed:1: only the first address"),
+        (b"198.18.0.0;198.18.0.9", "source: feed", "feed:1: only a part is read"),
+        (b"2001:db8:9::;/48", "source: feed", "feed:1: only a part is read"),
         (b"10.0.0.0/8\n192.0.2.0/24", "source: feed", "covers segment lan (192.0.2.0/24)"),
         (b"2001:db8::/32", "to: lan, destination: feed", "in except_destination"),
         (b"10.0.0.0/8\n192.0.2.0/24", "from: wan, source: feed", None),
@@ -190,6 +223,31 @@ def loaded(directory, content, rule="from: wan, source: feed"):
 def test_warnings_of_a_list_file(tmp_path, content, rule, words):
     warnings = policy_warnings(loaded(tmp_path, content, rule), LAB)
     assert [words in warning for warning in warnings] == ([True] if words else [])
+
+
+def test_an_apply_refuses_a_doubtful_line_that_a_stored_policy_may_keep(tmp_path):
+    def gaps(content):
+        return gaps_by_id(lint(loaded(tmp_path, content), LAB), {}).keys()
+
+    known = gaps(b"198.18.0.1,02:00:5e:10:00:0a")
+    assert len(known) == 1
+    assert gaps(b"198.18.0.9\n198.18.0.1,02:00:5e:10:00:0a") == known
+    assert len(gaps(b"198.18.0.1,02:00:5e:10:00:0a\n198.18.0.2;198.18.0.3") - known) == 1
+
+
+@pytest.mark.parametrize("escape", [r"\x7f", r"\x85", r"\x9b", r"\u2028"])
+@pytest.mark.parametrize("key", ['comment: "a{}b"', 'log: {{prefix: "a{}b"}}'])
+def test_an_apply_refuses_a_control_character_in_a_text(tmp_path, key, escape):
+    policy = loaded(tmp_path, b"198.18.0.1", f"from: wan, source: feed, {key.format(escape)}")
+    [gap] = gaps_by_id(lint(policy, LAB), {}).values()
+    assert gap.text.isprintable()
+
+
+@pytest.mark.parametrize("rule", [r'source: "\e[2J"', r'"\e]0;x\a": 1', r'tcp: "\x9b1m"'])
+def test_an_error_quotes_no_control_character(tmp_path, rule):
+    with pytest.raises(ConfigError) as raised:
+        loaded(tmp_path, b"198.18.0.1", rule)
+    assert str(raised.value).replace("\n", "").isprintable()
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "cp1252"])
