@@ -8,11 +8,13 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from cluster.lease.move_budget import wait_for_moves_s
 from hafw.base.conditions import comparison, hafwd, paths, raftd, units
 from hafw.base.conditions.fitness import NO_INTERFACE
 from hafw.base.conditions.model import FAILURE, Need
 from hafw.base.conditions.status import PEER_UNREACHABLE
 from hafw.base.errors import ConfigError
+from hafw.base.ipc.messages import LeasedStatus
 from hafw.base.paths import NodePaths
 from hafw.config.changes import Effect, compare_configs
 from hafw.config.load import parse_cluster
@@ -67,8 +69,11 @@ class StateReader:
         """Return the node's present state."""
         config = self._config
         cannot_start = await asyncio.to_thread(self._why_cannot_start)
-        status = merge(config.name, [build_tables(config, await self._facts())], alone=True)
-        return replace(node_state(config, self._node, status), cannot_start=cannot_start)
+        facts = await self._facts()
+        status = merge(config.name, [build_tables(config, facts)], alone=True)
+        state = node_state(config, self._node, status)
+        waits_s = _budget_wait_s(facts.leased, 1), _budget_wait_s(facts.leased, 2)
+        return replace(state, cannot_start=cannot_start, budget_waits_s=waits_s)
 
     def _why_cannot_start(self) -> str:
         """Return why this node must not start with its file, or "". No value is quoted."""
@@ -110,6 +115,12 @@ def node_state(config: ClusterConfig, node: str, status: StatusDocument) -> Node
         outages=_outages(status),
         processes={row["daemon"]: row["pid"] for row in status["daemons"] if row["pid"]},
     )
+
+
+def _budget_wait_s(leased: LeasedStatus | None, moves: int) -> float:
+    """Return how long hafw must wait before it moves each group of this node that often."""
+    held = [group for group in leased.groups if group.active] if leased else []
+    return max((wait_for_moves_s(group.moves_counted_s, moves) for group in held), default=0.0)
 
 
 def _outages(status: StatusDocument) -> dict[str, str]:
