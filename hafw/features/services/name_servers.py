@@ -10,7 +10,7 @@ import asyncio
 import os
 import re
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from ipaddress import ip_address
 from pathlib import Path
@@ -19,6 +19,7 @@ import structlog
 
 from hafw.base.conditions import Condition, units
 from hafw.base.durable import replace_file
+from hafw.base.errors import StateError
 from hafw.base.ipc.messages import Fault
 from hafw.base.paths import NodePaths
 from hafw.base.process.systemd import has_systemd
@@ -81,6 +82,25 @@ def _link_resolv_conf(target: Path) -> None:
     with suppress(FileNotFoundError):
         Path(RESOLV_CONF).replace(f"{RESOLV_CONF}.before-hafw")
     Path(RESOLV_CONF).symlink_to(target)
+
+
+def restore_resolv_conf(paths: NodePaths) -> Iterator[str]:
+    """Replace a link to the lines' name servers, whose target is gone after a boot.
+
+    Without a former file, those servers stay. Raises StateError.
+    """
+    link = Path(RESOLV_CONF)
+    former = Path(f"{RESOLV_CONF}.before-hafw")
+    if not link.is_symlink() or link.readlink() != paths.resolv_conf:
+        return
+    try:
+        if not os.path.lexists(former):
+            servers = link.read_bytes() if link.exists() else b""
+            replace_file(former, servers, mode=0o644)
+        former.replace(link)
+    except OSError as error:
+        raise StateError(f"cannot restore {link}: {error.strerror}") from None
+    yield f"restored {link}"
 
 
 def _is_down(line: LineState) -> bool:

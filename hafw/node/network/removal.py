@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from hafw.base.errors import HafwError, StateError
+from hafw.base.errors import HafwError
 from hafw.base.paths import NodePaths
 from hafw.base.process.instance import running_pid
 from hafw.config.load import parse_cluster
@@ -30,7 +30,7 @@ from hafw.features.network.node_setup import teardown_node
 from hafw.features.providers.kernel import remove_lines
 from hafw.features.providers.programs import remove_programs
 from hafw.features.providers.transit_path import remove_transit
-from hafw.features.services.dnsmasq_file import RESOLV_CONF
+from hafw.features.services.name_servers import restore_resolv_conf
 from hafw.features.tunnels.rules import guard_networks
 from hafw.features.uplinks.own_route import set_detours
 from hafw.kernel import sysctl
@@ -127,25 +127,6 @@ def _remove_lines(config: ClusterConfig, node: str) -> Iterator[str]:
     if directories and node in config.nodes:
         remove_lines(config.nodes[node].id)
         yield "removed the addresses and routes of providers"
-
-
-def restore_resolv_conf(paths: NodePaths) -> Iterator[str]:
-    """Replace a link to the lines' name servers, whose target is gone after a boot.
-
-    Without a former file, those servers stay. Raises StateError.
-    """
-    link = Path(RESOLV_CONF)
-    former = Path(f"{RESOLV_CONF}.before-hafw")
-    if not link.is_symlink() or link.readlink() != paths.resolv_conf:
-        return
-    try:
-        if not os.path.lexists(former):
-            former.write_bytes(link.read_bytes() if link.exists() else b"")
-            former.chmod(0o644)
-        former.replace(link)
-    except OSError as error:
-        raise StateError(f"cannot restore {link}: {error.strerror}") from None
-    yield f"restored {link}"
 
 
 def main(argv: list[str] | None = None) -> int:

@@ -3,7 +3,7 @@
 import pytest
 
 from hafw.base.paths import NodePaths
-from hafw.node.network import removal
+from hafw.features.services import name_servers
 
 LINES = "nameserver 198.51.100.53\n"
 
@@ -13,14 +13,14 @@ def system(tmp_path, monkeypatch):
     """Return the system's file, which is a link to the lines' servers."""
     monkeypatch.setenv("HAFW_RUN_ROOT", str(tmp_path / "hafw"))
     file = tmp_path / "resolv.conf"
-    monkeypatch.setattr(removal, "RESOLV_CONF", str(file))
+    monkeypatch.setattr(name_servers, "RESOLV_CONF", str(file))
     NodePaths("gw1").resolv_conf.write_text(LINES)
     file.symlink_to(NodePaths("gw1").resolv_conf)
     return file
 
 
 def remove_and_boot():
-    said = list(removal.restore_resolv_conf(NodePaths("gw1")))
+    said = list(name_servers.restore_resolv_conf(NodePaths("gw1")))
     NodePaths("gw1").resolv_conf.unlink(missing_ok=True)
     return said
 
