@@ -31,12 +31,14 @@ from hafw.cli.scope import Scope, find_scope
 from hafw.cli.status import collect
 from hafw.policy.store.cluster_text import config_if_valid, read_record, stored_head
 from hafw.status.causes import find_causes
+from hafw.status.model import Verdict
 from hafw.status.online import verdict_sentence
 from hafw.status.overview import worst_first
 from hafw.tools.setup.node_files import CLUSTER, config_directory
 
 T = TypeVar("T")
 
+EVIDENCE_S = 5.0
 POLL_S = 1.0
 REPORT_AFTER_S = 2.0
 """A problem is printed only once it has lasted this long."""
@@ -124,7 +126,17 @@ def wait_until_healthy(node: str, within_s: float, say: Callable[[str], None]) -
             printed = problem
         time.sleep(POLL_S)
     say("all nodes are healthy")
-    say(verdict_sentence(collect(find_scope(node, config_directory() / CLUSTER))["verdict"]))
+    say(verdict_sentence(_first_verdict(node)))
+
+
+def _first_verdict(node: str) -> Verdict:
+    """Return the verdict, after giving routers and services a moment for their first answers."""
+    until = time.monotonic() + EVIDENCE_S
+    while True:
+        verdict = collect(find_scope(node, config_directory() / CLUSTER))["verdict"]
+        if verdict["state"] != "unknown" or time.monotonic() >= until:
+            return verdict
+        time.sleep(POLL_S)
 
 
 def _problem(node: str) -> tuple[str, bool]:

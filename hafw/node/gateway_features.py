@@ -8,7 +8,6 @@ from hafw.features.aws import components as aws
 from hafw.features.checks import components as checks
 from hafw.features.inspection import components as inspection
 from hafw.features.network import components as network
-from hafw.features.network.neighbour_watch import NeighbourWatch
 from hafw.features.providers import components as providers
 from hafw.features.roles import components as roles
 from hafw.features.selftest import components as selftest
@@ -40,7 +39,7 @@ def add_to(
     )
     transit = providers.add_transit(node, lines, routing)
     relay = network.add_to(node, reporter, switch.unsettled, lambda: policy.stays_slow)
-    node.add(NeighbourWatch(node.config, node.name, lines.states, routing.states))
+    network.add_watches(node, lines.states, routing.states)
     inspection.add_to(node)
     takeover = tunnels.add_to(
         node, runner, lambda: revisions.gateway.head, routing.states, lines.states

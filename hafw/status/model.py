@@ -712,8 +712,8 @@ class Verdict(TypedDict):
     """Whether hosts are online. `hafw.status.online` finds it."""
 
     state: OnlineState
-    """``outage`` if hosts lack anything. ``unknown`` if this node cannot tell whether they have a
-    router, as without a majority. Otherwise ``online``.
+    """``outage`` if hosts lack anything. ``unknown`` if a need has been seen neither to work nor
+    to fail, as while no host answers or without a majority. Otherwise ``online``.
     """
     summary: str
     """The verdict in one sentence. Do not parse it."""

@@ -36,6 +36,16 @@ REPLIES_DROPPED = Kind(
     takes_as_backup=True,
     failover=Failover.UNAFFECTED,
 )
+REPLIES_MISDIRECTED = Kind(
+    "replies_misdirected",
+    FAILURE,
+    "segment {segment}: IPv{family} replies for connections through {peer} arrive at the VIP of "
+    "group {group}, where they are dropped",
+    "on the routers of {segment}, route each network to the VIP of the group that its hosts use",
+    takes=Need.ROUTER,
+    takes_as_backup=True,
+    failover=Failover.UNAFFECTED,
+)
 MISROUTED = Kind(
     "connections_misrouted",
     WARNING,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 from cluster.gate.own_mac import MacTranslation
 from cluster.leased.placement_file import read_placement
@@ -12,13 +12,17 @@ from hafw.features.network.fast_path import FastPathPermission
 from hafw.features.network.forwarded_links import ForwardedLinkMonitor
 from hafw.features.network.group_devices import GroupDevices
 from hafw.features.network.inside_routes import InsideRouteMonitor
+from hafw.features.network.neighbour_watch import NeighbourWatch
 from hafw.features.network.packet_relay import PacketRelay
 from hafw.features.network.relayed_traffic import RelayedTraffic, StaleHosts
 from hafw.features.network.routing_rules import RoutingRuleMonitor
 from hafw.features.network.segment_options import SegmentOptions
 from hafw.features.network.sightings import SightingMonitor
+from hafw.features.network.stray_replies import StrayReplyMonitor
 from hafw.features.network.strict_routers import ArpResolver
 from hafw.features.network.vlans import VlanMonitor
+from hafw.features.uplinks.line_state import LineState
+from hafw.policy.loader.uplink_routes import LoadedUplink
 from hafw.runtime.context import NodeContext
 from hafw.status.reporter import ReportExchange
 
@@ -50,3 +54,13 @@ def add_to(
     node.add(ForwardedLinkMonitor(config, name, reporter.peer_reports))
     node.add(FastPathPermission(config, name, node.daemons.client, fast_path_obstacle))
     return relay
+
+
+def add_watches(
+    node: NodeContext,
+    lines: Callable[[], Mapping[str, LineState]],
+    uplinks: Callable[[], Mapping[LoadedUplink, str]],
+) -> None:
+    """Watch whether hosts and routers answer, and whether their replies take the right way."""
+    node.add(NeighbourWatch(node.config, node.name, lines, uplinks))
+    node.add(StrayReplyMonitor(node.peers))

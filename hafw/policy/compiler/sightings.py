@@ -1,8 +1,8 @@
 """The rules of table hafw_policy that record packets whose path a failover would break. Pure.
 
 They change no verdict. Each puts a packet's addresses into a set for a few seconds, where hafwd
-finds them (`hafw.features.network.sightings` and `hafw.features.network.forwarded_links`). The
-fast path hides neither kind: it takes only frames for a virtual MAC, and only flows that have had
+finds them (`sightings`, `stray_replies` and `forwarded_links` in `hafw.features.network`). The
+fast path hides none of them: it takes only frames for a virtual MAC, and only flows that have had
 replies.
 """
 
@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from hafw.base.flow import GROUP_MASK
 from hafw.config.balance import dispatch_tag
+from hafw.config.model import ClusterConfig
 from hafw.policy.compiler.cluster_rules import DISPATCH_TAG_BITS, LOST_REPLY, TO_OWN_MAC
 from hafw.policy.compiler.expressions import (
     RETURN,
@@ -17,6 +18,7 @@ from hafw.policy.compiler.expressions import (
     TableWriter,
     ct_mark_is,
     ct_state,
+    iifname,
     jump,
     meta,
     payload,
@@ -36,6 +38,9 @@ ELEMENTS_MAX = 256
 _VXLAN_PORTS = (4789, 8472)
 """The port of RFC 7348, and the default of Linux."""
 _TUNNELS = "record_tunnels"
+_STRAY_REPLY = "stray_reply"
+STRAY_REPLIES_SET = "stray_replies{}"
+"""The sets, by IP version, with the interface and the ends of each SYN-ACK without an entry."""
 
 
 def record_own_mac_senders(table: TableWriter, site: GatewayView) -> None:
@@ -62,6 +67,31 @@ def record_own_mac_senders(table: TableWriter, site: GatewayView) -> None:
     record = _record(LOST_REPLIES_SET, *sender, {"meta": {"key": "nfproto"}})
     table.rule(LOST_REPLY, tcp_flags(("syn", "ack"), ("syn", "ack")), record)
     table.rule(LOST_REPLY, meta("l4proto", "tcp", "!="), record)
+    if may_get_stray_replies(site.cluster, site.name):
+        _record_stray_replies(table)
+
+
+def may_get_stray_replies(cluster: ClusterConfig, node: str) -> bool:
+    """Return True if a gateway has a group whose replies another group's gateway may need.
+
+    Shards pass such packets on.
+    """
+    is_member = any(node in group.order for group in cluster.groups.values())
+    return is_member and len(cluster.groups) > 1 and not cluster.shards
+
+
+def _record_stray_replies(table: TableWriter) -> None:
+    """Record each SYN-ACK that reaches a group's interface, although no SYN has passed here."""
+    table.chain(_STRAY_REPLY)
+    table.rule("forward", ct_state("invalid"), iifname("@virtual"), jump(_STRAY_REPLY))
+    ports = _field("tcp", "sport"), _field("tcp", "dport")
+    for family, protocol in ((4, "ip"), (6, "ip6")):
+        name = STRAY_REPLIES_SET.format(family)
+        key_types = ["ifname", *2 * [f"ipv{family}_addr"], *2 * ["inet_service"]]
+        table.set(name, key_types, [], flags=["timeout"], size=ELEMENTS_MAX)
+        addresses = _field(protocol, "saddr"), _field(protocol, "daddr")
+        record = _record(name, {"meta": {"key": "iifname"}}, *addresses, *ports)
+        table.rule(_STRAY_REPLY, tcp_flags(("syn", "ack"), ("syn", "ack")), record)
 
 
 def record_tunnel_ends(table: TableWriter) -> None:
