@@ -54,7 +54,8 @@ class RefusingSite(Cluster):
     def config(self, words, text=None):
         if text:
             self.configured.write_text(text)
-        return self.type(self.active(), f"config {words} --yes --json")
+        options = "--json" if words == "diff" else "--yes --json"
+        return self.type(self.active(), f"config {words} {options}")
 
     def open_pair(self, address, port, host="server", *, client="client", via=None):
         family = FAMILY[ip_address(address).version]
