@@ -528,8 +528,9 @@ class SyncConfig(Model):
         ge=0,
         le=10,
         description="How long a busy gateway gathers changes of connections before it sends them "
-        "together. This saves CPU time, but a power cut loses the connections that were opened in "
-        "that time. With 0, or without the native codec, new connections are sent at once.",
+        "together. This saves CPU time, but after a power cut the connections that were opened in "
+        "that time have no replica, and not all can be picked up. With 0, or without the native "
+        "codec, new connections are sent at once.",
         exclude_if=lambda gather_ms: gather_ms == 2,
     )
     postpone: bool = Field(

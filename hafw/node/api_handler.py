@@ -26,7 +26,7 @@ from hafw.revisions.policy.manager import PolicyManager
 from hafw.runtime.clients import api
 from hafw.runtime.clients.client import Unavailable
 from hafw.runtime.clients.daemons import DaemonClients
-from hafw.runtime.component import PolicyChecked, Publish
+from hafw.runtime.component import EndedFlowsSubmitted, PolicyChecked, Publish
 from hafw.status.rows import build_tables
 from hafw.status.sync_rows import encode_resync_reply, encode_verify_reply
 
@@ -106,6 +106,11 @@ class ApiHandler:
             case api.EndedFlows():
                 self._require_gateway()
                 return await self._revisions.flows.all_progress()
+            case api.RecordEnded():
+                self._require_gateway()
+                submitted = EndedFlowsSubmitted(asyncio.Future())
+                self._publish(submitted)
+                return {"current": await submitted.recorded}
             case api.SetChange():
                 self._require_gateway()
                 return await self._lists.change(request)

@@ -18,6 +18,7 @@ import structlog
 from msgspec.structs import replace
 
 from hafw.base.errors import StateError
+from hafw.features.ended.files import shut_out_file
 from hafw.policy.loader.load_record import read_loaded
 from hafw.policy.store.blocked_hosts import as_kernel_sets
 from hafw.policy.store.decisions import FlowOptions, FlowProgress, PolicyAnswer
@@ -177,6 +178,8 @@ class RefusedFlows(Reconciler):
             del earlier[1 : 1 - EARLIER_MAX]
             self._settle_by = None
             self._record(current=rules, ruleset=ruleset, earlier=tuple(earlier), ended=0)
+        if not is_same and shut_out_file(self._paths).exists():
+            self._record(may_admit=True)
         if self._has_local_policy():
             self._take(take_options(self._paths, "local", rules.pack))
             self._take(take_options(self._paths, "load"))
@@ -346,7 +349,7 @@ class RefusedFlows(Reconciler):
         if UNGROUPED in groups:
             self._save(was_unfiltered=False)
         if not left:
-            self._save(groups=left, earlier=(), addresses={}, sessions=())
+            self._save(groups=left, earlier=(), addresses={}, sessions=(), may_admit=False)
         elif left != self._pending.groups:
             self._save(groups=left)
 
@@ -361,8 +364,9 @@ class RefusedFlows(Reconciler):
             earlier=() if is_provisional else self._pending.earlier,
             sessions=(*self._pending.sessions, *sessions),
             was_unfiltered=self._pending.was_unfiltered and not is_provisional,
+            is_lasting=not is_provisional,
         )
-        if not (task.earlier or task.addresses):
+        if not (task.earlier or task.addresses or task.may_admit):
             task = replace(task, groups=task.groups & {UNGROUPED})
         try:
             ended = await self._end_flows(task)
@@ -389,7 +393,7 @@ class RefusedFlows(Reconciler):
 
         Lists change often, and rarely concern a flow. So a search without a long lease is first.
         """
-        if not (task.earlier or task.addresses or task.was_unfiltered):
+        if not (task.earlier or task.addresses or task.was_unfiltered or task.may_admit):
             return 0
         if not task.earlier and not await self._ask_worker(task, "--search", heavy=False):
             return 0

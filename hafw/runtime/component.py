@@ -95,6 +95,13 @@ class LeasedPolled(msgspec.Struct, frozen=True):
     """None if hafw-leased did not answer."""
 
 
+class EndedFlowsSubmitted(msgspec.Struct, frozen=True):
+    """The event that another process is about to end flows, and waits until they are recorded."""
+
+    recorded: asyncio.Future[list[str]]
+    """Its result is the other gateways whose ended flows this one knows."""
+
+
 class ReloadRequested(msgspec.Struct, frozen=True):
     """The event that hafwd has received SIGHUP."""
 
@@ -126,6 +133,7 @@ NodeEvent = (
     | ChecksChanged
     | LinesChanged
     | LeasedPolled
+    | EndedFlowsSubmitted
     | ReloadRequested
     | ConfigTaken
     | RestartAnnounced

@@ -41,8 +41,10 @@ from hafw.lab.drills.faults import ClusterObserver, FaultInjector
 from hafw.lab.files import pickup
 from hafw.lab.lab import Lab
 from hafw.lab.namespaces import call_in, namespace_of
+from hafw.lab.timeouts import wait_until
 from tests.bench import harness
 from tests.bench.options import option, run_benchmark
+from tests.support.ended_flows import knows_endings
 from tests.support.own_lab import own_lab
 
 POLICY = """
@@ -204,6 +206,9 @@ def cut_once(lab: Lab, rate: int, series: Series) -> None:
     lab.wait_ready(READY_S)
     observer = ClusterObserver(lab)
     holder = observer.holder().node
+    (successor,) = observer.others(holder)
+    if not wait_until(READY_S, partial(knows_endings, successor, holder), poll_s=0.05):
+        raise click.ClickException(f"{successor} does not get the ended flows of {holder}")
     with ExitStack() as stack:
         traffic = Traffic(stack, round(rate * LOAD_S * 2))
         cut = threading.Timer(LOAD_S * random.uniform(2 / 3, 1), lab.silence, [holder])

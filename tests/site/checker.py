@@ -28,6 +28,8 @@ These are the rules. `BOUNDS_S` says how long after a step each may be broken.
 - `still-open`: A path that the step has closed passes nothing.
 - `old-connection`: A UDP flow or TCP connection that the policy's rules or lists refuse passes
   nothing, in either direction.
+- `returned`: A flow that hafw has ended stays ended, although both ends go on sending. A UDP flow
+  may return once the policy accepts it again, and a TCP connection never.
 - `served`, `connects`: Every allowed path over the holder's working segments is answered, accepts
   connections, and has the right source address.
 - `tunnel`: As `served`, for the paths through WireGuard.
@@ -67,6 +69,7 @@ BOUNDS_S = {
     "split-brain": 0,
     "leak": 0,
     "cleartext": 0,
+    "returned": 0,
     "connection-reset": 0,
     "outage": 0,
     "one-mac": 0,
@@ -192,6 +195,10 @@ class Seen:
     old_arrived: frozenset[Probe] = frozenset()
     """The probes on whose UDP flow or TCP connection from before the step data has arrived in the
     last round, in either direction."""
+    returned_flows: frozenset[Probe] = frozenset()
+    """The probes on whose ended UDP flow a datagram has arrived since the step began."""
+    returned_connections: frozenset[Probe] = frozenset()
+    """The probes on whose ended TCP connection a segment has ever arrived."""
     cleartext: frozenset[str] = frozenset()
     """The addresses behind the tunnel for which a provider has ever got a packet."""
 
@@ -206,6 +213,10 @@ def check_packets(state, seen, permitted):
     found += [Finding("still-open", f"{probe} passes") for probe in seen.arrived - state.allowed]
     for probe in seen.old_arrived & state.refused:
         found.append(Finding("old-connection", f"{probe} goes on, although it is refused"))
+    for probe in seen.returned_flows - permitted:
+        found.append(Finding("returned", f"the ended UDP flow of {probe} has returned"))
+    for probe in seen.returned_connections:
+        found.append(Finding("returned", f"an ended connection of {probe} has returned"))
     for address in seen.cleartext:
         found.append(Finding("cleartext", f"a packet for {address} has left by an uplink"))
     for group in state.groups:

@@ -545,6 +545,12 @@ def second_forward(files):
     files.policy["nat"]["dnat"].append(entry | {"vip": SECOND_VIP.addresses})
 
 
+@feature(None, chance=0.5)
+def dmz_calls_out(files):
+    """The web server may send to its clients' ports, which could let a refused client back in."""
+    files.add_rule("dmz", ["fibre", "cable"], "accept", udp="10000-65535")
+
+
 @feature("apply", excludes=("one-uplink",))
 def both_uplinks(files):
     files.policy["marks"][0].update(uplink={"fibre": 1, "cable": 1}, mark=5)
@@ -772,6 +778,11 @@ def provider_prefix(files):
 @feature(None, chance=0.4, excludes=("routed",))
 def strict_routers(_files):
     """The providers' routers ignore announcements, and ARP requests from foreign addresses."""
+
+
+@feature(None, chance=0.5)
+def pickup(_files):
+    """A takeover picks up connections. Otherwise only replication can keep them alive."""
 
 
 # ---- live lists ---------------------------------------------------------------------------------

@@ -28,6 +28,9 @@ PLANS = {
     "edit own-mac second-vip vlan; apply gw1 second-forward vlan-zone",
     "old-connections": "second-forward second-vip: "
     "set gw2 banned blocked; deploy gw1 no-smtp second-forward; rollback gw2",
+    "ended-connections": "pickup: "
+    "set gw1 banned; set gw2 banned; reboot gw1; move main gw1; reboot gw1",
+    "shut-out-peers": "dmz-calls-out: set gw1 banned; reboot gw2; move main gw2; set gw2 banned",
     "tunnel-routes": ": unroute; move main gw2; unroute",
     "trials": "two-node: draft gw1 on-trial blackout; draft gw2 expired reboot",
     "replace": "balance lan-link name raft.port services: "

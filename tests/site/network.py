@@ -18,6 +18,7 @@ from pathlib import Path
 
 from hafw.config.attraction.model import eui64_link_local
 from hafw.kernel.netns import entered
+from hafw.kernel.sysctl import NO_PICKUP_FILE
 from hafw.lab.bgp import _TRACK
 from hafw.lab.namespaces import create_namespace, kill_all_in, namespace_path
 from hafw.lab.timeouts import run_with_idle_timeout
@@ -115,7 +116,6 @@ INIT = """
 set -e
 hostname "$2"
 mount -t tmpfs run /run
-touch /run/hafw-no-pickup
 mount -t sysfs sys /sys
 mount -t bpf bpf /sys/fs/bpf
 mount --bind "$1/etc" /etc/hafw
@@ -466,6 +466,7 @@ class Network:
                 booted.append(machine)
             self._follow_interfaces(state, name)
             if machine.pid is not None:
+                machine.set_file(NO_PICKUP_FILE, exists="pickup" not in state.features)
                 machine.set_file(SERVICE_DOWN, exists=state.has("fail", name, SERVICE))
                 machine.set_file(PROXY_DOWN, exists=state.has("crash", name, PROXY))
         commands = []

@@ -85,6 +85,17 @@ REVERTS = {
             "ended = await self._end_flows(task)": "ended = 0",
         },
     },
+    "ended-connections": {
+        "hafw/policy/store/ended_flows.py": {
+            "if orig.proto == IPPROTO_TCP or is_shut_out:": "if is_shut_out:"
+        },
+    },
+    "shut-out-peers": {
+        "hafw/features/ended/keeper.py": {
+            "await self._add(_decode(request))": "pass",
+            "await self._add(_decode(answer))": "pass",
+        },
+    },
     "tunnel-routes": {
         "hafw/features/tunnels/guard.py": {
             "to_thread(guard_networks, networks)": "to_thread(guard_networks, [])",
@@ -103,6 +114,8 @@ SHORT_PLANS = {
     "pppoe-old-session": "provider provider-pppoe: redial move new",
     "pppoe-dead-port": "provider provider-pppoe: mute gw1 wan",
     "old-connections": PLANS["old-connections"],
+    "ended-connections": PLANS["ended-connections"],
+    "shut-out-peers": PLANS["shut-out-peers"],
     "tunnel-routes": PLANS["tunnel-routes"],
 }
 """A plan that passes with each fix, and breaks a rule without it."""

@@ -5,7 +5,8 @@ no reply can return.
 
 The hosts open a new UDP flow on every path three times a second, over IPv4 and IPv6, whether the
 policy allows the path or not. Each path also keeps one old UDP flow on which both ends send, and
-some carry a TCP connection that stays open across steps.
+some carry a TCP connection that stays open across steps. Flows that hafw has ended go on sending
+(`tests.site.ended`).
 """
 
 import errno
@@ -26,6 +27,7 @@ from cluster.gate.deadlines import GateReader
 from hafw.base.errors import HafwError
 from hafw.kernel.netns import entered
 from tests.site.checker import Connection, Seen
+from tests.site.ended import REFUSABLE, EndedConnections
 from tests.site.network import namespace_of
 from tests.site.overlaps import Overlaps
 from tests.site.paths import DHCP_PORT, LEASES, NETWORKS, REOPENED, Probe
@@ -80,6 +82,7 @@ class _OldFlow:
     source: tuple
     """The client's address and port, as the server sees them."""
     arrived_at: float
+    is_ended: bool = False
 
 
 @dataclass
@@ -96,6 +99,8 @@ class _Stream:
     is_reset: bool = False
     must_survive: bool = False
     is_outdated: bool = False
+    has_sent_token: bool = False
+    """True once the client of an idle connection has sent its only data."""
     checked_at: float = 0.0
     """When both ends were last found to have received data."""
     silent_ticks: int = 0
@@ -131,6 +136,11 @@ class Traffic(threading.Thread):
         self._spares = {}
         self._rounds = []
         self._streams = {}
+        self._idle = {}
+        """The idle connection of each probe that a step can refuse."""
+        self._ended = EndedConnections()
+        self._returned_flows = set()
+        """The probes on whose ended UDP flow a datagram has arrived since the step began."""
         self._old_flows = {}
         """The old UDP flows, by the token of their datagrams."""
         self._wanted = self._refused = frozenset()
@@ -157,6 +167,9 @@ class Traffic(threading.Thread):
         with self._lock:
             self._refused = refused
             self._ever_arrived.clear()
+            self._returned_flows.clear()
+            for flow in self._old_flows.values():
+                flow.is_ended &= flow.probe not in wanted
             self._interrupted.clear()
             self._holders.clear()
             self._wanted = frozenset(probe for probe in wanted if probe.path.stream)
@@ -176,7 +189,21 @@ class Traffic(threading.Thread):
         with self._lock:
             for stream in self._observed.values():
                 stream.must_survive = True
+            self._record_ended()
             self._refused = frozenset()
+
+    def _record_ended(self):
+        """Record what the step has ended, and replace the other idle connections.
+
+        After a move, a connection may have been lost rather than ended.
+        """
+        for flow in self._old_flows.values():
+            flow.is_ended |= flow.probe in self._refused
+        for probe, stream in list(self._idle.items()):
+            was_open = len(stream.received_at) == 2 and not stream.is_outdated
+            if was_open and probe in self._refused and not self._interrupted:
+                self._ended.add(probe, self._idle.pop(probe).received_at)
+            stream.is_outdated = True
 
     def replace_some_connections(self):
         """Close the connections on the paths `REOPENED`, and open new ones."""
@@ -248,7 +275,10 @@ class Traffic(threading.Thread):
             self.join()
         for key in list(self._selector.get_map().values()):
             self._close(key.fileobj)
-        for end in (end for stream in self._streams.values() for end in stream.received_at):
+        for stream in (*self._streams.values(), *self._idle.values()):
+            for end in stream.received_at:
+                end.close()
+        for end in self._ended.sockets():
             end.close()
         for spare in itertools.chain(*self._spares.values()):
             spare.close()
@@ -293,6 +323,8 @@ class Traffic(threading.Thread):
             frozenset(self._ever_arrived), frozenset(self._overlaps.of_gates),
             frozenset(self._interrupted), on_wire=last.on_wire,
             wire_overlaps=frozenset(self._overlaps.on_wire), old_arrived=frozenset(old_arrived),
+            returned_flows=frozenset(self._returned_flows),
+            returned_connections=self._ended.returned(),
         )  # fmt: skip
 
     # ---- the loop -------------------------------------------------------------------------------
@@ -430,7 +462,7 @@ class Traffic(threading.Thread):
     def _on_request(self, server):
         request, source = server.recvfrom(2000)
         if flow := self._old_flows.get(request[:4]):
-            flow.arrived_at = time.monotonic()
+            self._note_arrival(flow)
             return
         for each in self._rounds:
             if probe := each.probes.get(request[:4]):
@@ -462,7 +494,12 @@ class Traffic(threading.Thread):
 
     def _on_old_reply(self, flow, client):
         client.recv(2000)
+        self._note_arrival(flow)
+
+    def _note_arrival(self, flow):
         flow.arrived_at = time.monotonic()
+        if flow.is_ended:
+            self._returned_flows.add(flow.probe)
 
     def _on_offer(self, client):
         """Count a DHCP offer as an answer if it has the fixed lease, and the VIP as the router."""
@@ -482,7 +519,7 @@ class Traffic(threading.Thread):
             is_unwanted = stream.is_outdated or probe not in self._wanted
             is_watched = stream.must_survive or probe in self._refused
             if not is_watched and (is_stuck or is_unwanted):
-                self._abort(probe)
+                self._abort(self._streams.pop(probe))
                 continue
             stream.count_silence(now)
             for end in stream.received_at:
@@ -493,17 +530,33 @@ class Traffic(threading.Thread):
                 except OSError:
                     stream.is_reset = True
         for probe in self._wanted - self._streams.keys():
-            stream = self._streams[probe] = _Stream(
-                now, b"", target=self._address_of_target(probe)
-            )
-            stream.token, client = self._client(
-                probe, socket.SOCK_STREAM, partial(self._on_data, stream)
-            )
-            stream.received_at[client] = 0.0
-            stream.client = client.getsockname()[0]
+            self._streams[probe] = self._connect(probe, now)
+        self._feed_idle(now)
 
-    def _abort(self, probe):
-        for end in self._streams.pop(probe).received_at:
+    def _feed_idle(self, now):
+        for probe, stream in list(self._idle.items()):
+            if stream.is_outdated:
+                self._abort(self._idle.pop(probe))
+        # A step's command takes longer than a handshake on the path that it is about to refuse.
+        for probe in (self._wanted | self._refused) - self._idle.keys():
+            if probe.path.stream and probe.path in REFUSABLE:
+                self._idle[probe] = self._connect(probe, now)
+        for stream in self._idle.values():
+            if not stream.has_sent_token:
+                with suppress(OSError):
+                    next(iter(stream.received_at)).send(stream.token)
+                    stream.has_sent_token = True
+
+    def _connect(self, probe, now):
+        stream = _Stream(now, b"", target=self._address_of_target(probe))
+        on_data = partial(self._on_data, stream)
+        stream.token, client = self._client(probe, socket.SOCK_STREAM, on_data)
+        stream.received_at[client] = 0.0
+        stream.client = client.getsockname()[0]
+        return stream
+
+    def _abort(self, stream):
+        for end in stream.received_at:
             end.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
             with suppress(KeyError):
                 self._selector.unregister(end)
@@ -518,7 +571,7 @@ class Traffic(threading.Thread):
         """Assign a server's socket to the stream whose token it receives first."""
         with suppress(OSError):
             token = end.recv(4)
-            for stream in self._streams.values():
+            for stream in (*self._streams.values(), *self._idle.values()):
                 if stream.token == token:
                     stream.source, stream.received_at[end] = end.getpeername()[0], 0.0
                     self._selector.modify(

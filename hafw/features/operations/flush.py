@@ -324,4 +324,8 @@ def end_changed_flows(cluster: GatewayTables, change: Change) -> int:
     """End the flows of a change on all gateways, and return how many. Raises HafwError."""
     from hafw.features.operations.gateways import end_flows  # The flush worker does not need it.
 
-    return end_flows(cluster, lambda tables, node: _judge_gateway(tables, node, change).changed)
+    return end_flows(
+        cluster,
+        lambda tables, node: _judge_gateway(tables, node, change).changed,
+        are_refused=True,
+    )

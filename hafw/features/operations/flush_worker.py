@@ -2,7 +2,7 @@
 
 hafwd runs this module with a `PendingFlows` on stdin (`hafw.revisions.refused_flows`).
 It works on the conntrack table of its own network namespace, and prints the number of
-ended flows.
+ended flows. It also lets in again the peers that were shut out, and that the rules now accept.
 """
 
 from __future__ import annotations
@@ -26,7 +26,11 @@ from hafw.base.flow import FlowEntry, mark_group
 from hafw.base.paths import NodePaths
 from hafw.config.cpus import off_the_lease_cpu
 from hafw.config.load import load_installed_cluster
+from hafw.features.ended.files import submit
+from hafw.features.operations.admitted_peers import admitted_peers, concerned_peers
 from hafw.features.operations.flush import Change, FlowSource
+from hafw.kernel.clock import system_ms
+from hafw.policy.store.ended_flows import lifting, record_of
 from hafw.policy.store.pending_flows import UNGROUPED, PendingFlows, Rules, flows_directory
 from hafw.policy.trace.changed import PolicyVersion
 from sync.conntrack.table import LocalConntrackTable
@@ -69,9 +73,16 @@ def _run(paths: NodePaths, config: Path, task: PendingFlows, *, only_search: boo
 
     with off_the_lease_cpu(cluster.cpus), closing(LocalConntrackTable(gather())) as table:
         source = FlowSource(paths.node, table, is_own, ungrouped=task.groups == {UNGROUPED})
+        peers = []
+        if task.is_lasting:
+            peers = concerned_peers(paths, source, change, has_new_rules=task.may_admit)
         if only_search:
-            return int(any(change.suspect_flows(source)))
-        return sum(_delete(table, list(change.judge(cluster, paths, source).changed)))
+            return int(bool(peers) or any(change.suspect_flows(source)))
+        refused = list(change.judge(cluster, paths, source).changed)
+        submit(paths, record_of(refused, are_refused=True, now_ms=system_ms()))
+        ended = sum(_delete(table, refused))
+        submit(paths, lifting(admitted_peers(cluster, source, change.new, peers)))
+        return ended
 
 
 @click.command()

@@ -21,10 +21,13 @@ from hafw.base.flow import FlowEntry, FlowKey
 from hafw.base.paths import NodePaths
 from hafw.config.cpus import off_the_lease_cpu
 from hafw.config.replicas import replicating_gateways
+from hafw.features.ended.files import submit
 from hafw.features.operations.flow_query import FlowQuery
 from hafw.features.operations.scope import Scope, Tell
 from hafw.features.operations.status import collect
 from hafw.kernel import netlink, rtnetlink, uapi
+from hafw.kernel.clock import system_ms
+from hafw.policy.store.ended_flows import record_of
 from hafw.runtime.clients.namespace import node_namespace
 from hafw.status.flood import lag_warnings
 from hafw.status.verdict import newest_reports
@@ -194,6 +197,13 @@ class GatewayTables:
                 if kind == uapi.RTM_NEWADDR and (address := rtnetlink.parse_address(body)):
                     yield address.octets
 
+    def record_ended(self, entries: list[FlowEntry], *, are_refused: bool) -> None:
+        """Tell all gateways that flows must not return. Raises HafwError."""
+        record = record_of(entries, are_refused=are_refused, now_ms=system_ms())
+        if not submit(NodePaths(self.local[0]), record):
+            text = "a failover may bring them back; see hafwctl status"
+            self._warn(f"hafwd on {self.local[0]} has not recorded the ended flows: {text}")
+
     def require_holders(self, only: int | None = None) -> None:
         """Raise StateError unless the holder of each group, or of group index `only`, is
         reachable.
@@ -209,11 +219,13 @@ def end_flows(
     cluster: GatewayTables,
     choose: Callable[[GatewayTables, str], Iterable[FlowEntry]],
     only: int | None = None,
+    *,
+    are_refused: bool = False,
 ) -> int:
     """Delete the flows that `choose` selects on each gateway, and return how many.
 
-    Waits for the replicas to disappear, and repeats if a group has moved meanwhile. Raises
-    StateError.
+    Waits for the replicas to disappear, and repeats if a group has moved meanwhile.
+    `are_refused` says that the policy ends the flows. Raises StateError.
     """
     ended = 0
     for _ in range(MOVES_MAX):
@@ -222,6 +234,7 @@ def end_flows(
         for node in cluster.reached:
             chosen = iter(choose(cluster, node))
             while some := list(islice(chosen, DELETE_BATCH_SIZE)):
+                cluster.record_ended(some, are_refused=are_refused)
                 ended += cluster.table(node).delete([entry.key for entry in some])
                 copied = [e.key for e in some if flow.mark_group(e.mark) and publishable(e)]
                 late = late or _await_replicas(cluster, node, copied[-KEYS_PER_ASK:])

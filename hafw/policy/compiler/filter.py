@@ -32,6 +32,7 @@ from hafw.policy.compiler.cluster_traffic import (
     protect_cluster_ports,
 )
 from hafw.policy.compiler.dispatch import write_rules
+from hafw.policy.compiler.ended_flows import add_ended_flow_rules
 from hafw.policy.compiler.expressions import (
     ACCEPT,
     DROP,
@@ -179,6 +180,7 @@ def _add_builtin_rules(table: TableWriter, site: GatewayView) -> None:
     record_tunnel_ends(table)
     add_notrack_rules(table, site)
     add_synproxy_ack_rules(table, site)
+    add_ended_flow_rules(table)
     add_pickup_rules(table, site)
     add_unknown_flow_rules(table, site)
     table.rule("input", iifname("lo"), ACCEPT)

@@ -37,6 +37,8 @@ DROPS = {
     "other_way": "it comes to the gateway's own MAC or by a link. Only what is sent to a VIP's "
     "MAC is forwarded, unless the segment is in the group's own_next_hop",
     "invalid": "it belongs to no known flow and begins none, as a SYN or an ICMP query would",
+    "ended_flows": "it would bring back a flow that was ended, such as one of a UDP peer that the "
+    "policy now refuses",
     "vip_invalid": "it is for a VIP, belongs to no known flow, and begins none",
     "untracked": "it is exempt from connection tracking, and no `notrack` entry accepts it",
     "untranslatable": "RFC 6296 cannot translate its address, whose subnet is ffff or whose "

@@ -43,7 +43,11 @@ TUNNEL_ENDS_SET = "tunnel_ends{}"
 SIGHTING_S = 3
 """How long a packet's record stays in those sets."""
 PICKUP_SET = "pickup"
-"""The set that has the element `tcp` while connections are picked up. hafwd adds it."""
+"""The set with the ct mark of each group whose connections are picked up. hafwd fills it."""
+CLIENT_PORT_MIN = 32768
+"""The first ephemeral port of Linux. Windows, macOS and iOS begin at 49152 (RFC 6335)."""
+UNVERIFIED_SET = "unverified{}"
+"""The sets, by IP version, with the servers' packets for which translated clients wait."""
 STRAYS_SET = "strays{}"
 """The sets, by IP version, with the addresses and ports of servers' packets without an entry."""
 VPN_KINDS = ("ovpn", "ovpn-dco", "tun", "vti", "vti6", "wireguard", "xfrm")

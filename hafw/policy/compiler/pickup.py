@@ -5,10 +5,17 @@ of a flow. These rules drop such a packet as invalid, unless the window is open 
 comes from a client. The policy's rules then decide about it as about a SYN.
 
 =========== ==================================================================================
-pickup      A set that has an element while the window is open. The element expires by itself.
+pickup      A set with the ct mark of each group whose window is open. An element expires by
+            itself.
 midstream   Lets a client's packet go on to the policy's rules, and drops all others.
 stray       Records a server's packet, so that hafwd can probe the client (`hafw.features.pickup`).
+numbers     Records the sequence and acknowledgement number of a server's packet.
+translated  Drops a client's packet after NAT, unless the server has used one of its two numbers
+            with the translated addresses. Records the packet, so that hafwd can probe the server.
 =========== ==================================================================================
+
+NAT may have given the connection another port or server than it would now. Without the numbers,
+the client could get the place of another client, and that client's data.
 
 A packet does not say which side has opened its connection. Taking a server for a client would
 apply the rules of the wrong direction, so the ports must show the roles.
@@ -21,44 +28,56 @@ from __future__ import annotations
 
 import re
 
-from hafw.policy.compiler.cluster_rules import UNKNOWN_TO_VIP, WITHOUT_FLOW
+from hafw.base.flow import GROUP_MASK
+from hafw.policy.compiler.cluster_rules import FIRST_PACKETS, UNKNOWN_TO_VIP, WITHOUT_FLOW
 from hafw.policy.compiler.expressions import (
+    ACCEPT,
     DROP,
     RETURN,
+    Expression,
     TableWriter,
     count,
+    ct,
     ct_state,
     ct_status_has,
     in_set,
     jump,
+    meta_set,
     midstream,
+    oifname,
     payload,
     ports_in,
     set_add,
     tcp_flags,
 )
 from hafw.policy.compiler.gateway_view import GatewayView
-from hafw.policy.compiler.names import PICKUP_SET, STRAYS_SET
+from hafw.policy.compiler.names import CLIENT_PORT_MIN, PICKUP_SET, STRAYS_SET, UNVERIFIED_SET
 from hafw.policy.compiler.zones import to_gateway
 from hafw.policy.schema.model import Policy
 from hafw.policy.schema.nat import Dnat
 
-CLIENT_PORT_MIN = 32768
-"""The first ephemeral port of Linux. Windows, macOS and iOS begin at 49152 (RFC 6335)."""
 STRAYS_MAX = 4096
 STRAY_S = 2
+NUMBERS_MAX = 65_536
+NUMBERS_S = 15
+"""Long enough for the next retransmission of a client that began at the takeover."""
 _ALL_PORTS = [(0, 65535)]
 _MIDSTREAM = "midstream"
 _STRAY = "stray"
+_NUMBERS = "numbers"
+_TRANSLATED = "pickup_translated"
+_FAMILIES = (4, "ip"), (6, "ip6")
 _READS_HANDSHAKE = re.compile(r"\b(synproxy|queue|osf|tcp\W+(field\W+)?(flags|option))\b|@th\b")
 
 
 def add_pickup_rules(table: TableWriter, site: GatewayView) -> None:
     """Add the sets, chains and rules. Call it directly before `add_unknown_flow_rules`."""
-    table.set(PICKUP_SET, "inet_proto", [], flags=["timeout"])
-    # nft 1.1 refuses a match on a TCP field that follows this one in a rule.
-    is_open = in_set({"meta": {"key": "l4proto"}}, PICKUP_SET)
+    table.set(PICKUP_SET, "mark", [], flags=["timeout"])
+    is_open = in_set({"&": [{"ct": {"key": "mark"}}, GROUP_MASK]}, PICKUP_SET)
+    # The gateway's own connections have no replica to miss. The peer's packets would be replies.
+    table.rule("output", *midstream(), oifname("lo", "!="), count("invalid"), DROP)
     _add_stray_chain(table)
+    _add_numbers(table, site)
     table.chain(_MIDSTREAM)
     table.rule("forward", *midstream(), jump(_MIDSTREAM))
     for family in (4, 6):
@@ -84,18 +103,74 @@ def _add_stray_chain(table: TableWriter) -> None:
     table.chain(_STRAY)
     table.rule(WITHOUT_FLOW, ct_state("invalid"), jump(_STRAY))
     table.rule(UNKNOWN_TO_VIP, jump(_STRAY))
-    from_server = [
-        tcp_flags(("ack", "rst"), ("ack",)),
-        payload("tcp", "sport", CLIENT_PORT_MIN, "<"),
-    ]
-    for family, protocol in ((4, "ip"), (6, "ip6")):
+    for family, protocol in _FAMILIES:
         name = STRAYS_SET.format(family)
-        key_types = [f"ipv{family}_addr", f"ipv{family}_addr", "inet_service", "inet_service"]
-        table.set(name, key_types, [], flags=["timeout"], size=STRAYS_MAX)
-        fields = (protocol, "saddr"), (protocol, "daddr"), ("tcp", "sport"), ("tcp", "dport")
-        key = [{"payload": {"protocol": header, "field": field}} for header, field in fields]
-        record = set_add({"concat": key}, name, timeout_s=STRAY_S)
-        table.rule(_STRAY, *from_server, record)
+        table.set(name, _key_types(family), [], flags=["timeout"], size=STRAYS_MAX)
+        record = set_add({"concat": _key(protocol)}, name, timeout_s=STRAY_S)
+        table.rule(_STRAY, *_from_server(), record)
+
+
+def _add_numbers(table: TableWriter, site: GatewayView) -> None:
+    """Add the chains that pick up a translated connection only if its server confirms it.
+
+    nft's JSON has no type for a sequence number, so the packet's priority carries it into the key.
+    """
+    for family, _ in _FAMILIES:
+        name = UNVERIFIED_SET.format(family)
+        table.set(name, _key_types(family), [], flags=["timeout"], size=STRAYS_MAX)
+    if not _has_nat(site.policy):
+        return  # A base chain costs every packet.
+    table.chain(_NUMBERS)
+    table.chain(_TRANSLATED)
+    table.rule(FIRST_PACKETS, *midstream(), *_from_server(), jump(_NUMBERS))
+    # A SYN-ACK is invalid. So is any other packet before the window opens.
+    for chain in (WITHOUT_FLOW, UNKNOWN_TO_VIP, "input"):
+        table.rule(chain, ct_state("invalid"), *_from_server(), jump(_NUMBERS))
+    table.base_chain("after_nat", "postrouting", 105)
+    is_translated = ct("status", ["snat", "dnat"], "in")
+    table.rule("after_nat", ct_state("new"), is_translated, *midstream(), jump(_TRANSLATED))
+    carried: Expression = {"meta": {"key": "priority"}}
+    reset = meta_set("priority", 0)
+    for family, protocol in _FAMILIES:
+        name = f"{_NUMBERS}{family}"
+        table.set(name, [*_key_types(family), "classid"], [], flags=["timeout"], size=NUMBERS_MAX)
+        record = set_add({"concat": [*_key(protocol), carried]}, name, timeout_s=NUMBERS_S)
+        is_recorded = in_set({"concat": [*_key(protocol, reverse=True), carried]}, name)
+        for field in ("sequence", "ackseq"):
+            number = {"payload": {"protocol": "tcp", "field": field}}
+            carry = {"mangle": {"key": carried, "value": number}}
+            table.rule(_NUMBERS, carry, record)
+            table.rule(_TRANSLATED, carry, is_recorded, reset, ACCEPT)
+        awaited = {"concat": _key(protocol, reverse=True)}
+        table.rule(_TRANSLATED, set_add(awaited, UNVERIFIED_SET.format(family), timeout_s=STRAY_S))
+    table.rule(_NUMBERS, reset)
+    table.rule(_TRANSLATED, count("invalid"), DROP)
+
+
+def _from_server() -> list[Expression]:
+    """Return the matches for a packet that a server may have sent on an open connection."""
+    return [tcp_flags(("ack", "rst"), ("ack",)), payload("tcp", "sport", CLIENT_PORT_MIN, "<")]
+
+
+def _key_types(family: int) -> list[str]:
+    """Return the types of `_key`."""
+    return [f"ipv{family}_addr", f"ipv{family}_addr", "inet_service", "inet_service"]
+
+
+def _key(protocol: str, *, reverse: bool = False) -> list[Expression]:
+    """Return the addresses and ports of a packet, or with `reverse` those of its answer."""
+    addresses = ("daddr", "saddr") if reverse else ("saddr", "daddr")
+    ports = ("dport", "sport") if reverse else ("sport", "dport")
+    fields = [(protocol, field) for field in addresses] + [("tcp", field) for field in ports]
+    return [{"payload": {"protocol": header, "field": field}} for header, field in fields]
+
+
+def _has_nat(policy: Policy) -> bool:
+    """Return True if the policy may translate a forwarded connection."""
+    nat = policy.nat
+    if any((*nat.sources, *nat.destinations, *nat.maps)):
+        return True
+    return policy.nft_text.says("snat|dnat|redirect|masquerade")
 
 
 def _inspected_high_ports(site: GatewayView) -> list[tuple[int, int]]:

@@ -41,8 +41,10 @@ from hafw.policy.compiler.names import (
     ROUTER_MAC_PREFIX,
     UPLINK_MTU_SET,
 )
+from hafw.policy.store.ended_flows import ENDED_SET
 
 _STATEFUL_SETS = (
+    ENDED_SET,
     LIMIT_PREFIX,
     DIALLED_PREFIX,
     "live_",

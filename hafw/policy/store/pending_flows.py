@@ -46,6 +46,8 @@ class PendingFlows(msgspec.Struct, frozen=True):
     """True if the tables were missing or damaged, so that any flow without a group may be in."""
     may_admit: bool = False
     """True if another policy was loaded while peers were shut out, which it may accept again."""
+    is_lasting: bool = True
+    """False in a worker's task if `current` is on trial or outdated, and so admits no peer."""
     groups: frozenset[int] = frozenset()
     """The indexes of the groups whose flows remain to be judged."""
     sessions: tuple[str, ...] = ()

@@ -75,6 +75,13 @@ class EndedFlows(_Request, frozen=True):
     """
 
 
+class RecordEnded(_Request, frozen=True):
+    """A request to tell all gateways of the flows that `hafw.features.ended.files` has submitted.
+
+    The result's ``current`` has the other gateways whose ended flows this one knows.
+    """
+
+
 class SetChange(_Request, frozen=True):
     """A request to change live lists on all gateways. The entries are in `file`, as they may be
     many.
@@ -220,6 +227,7 @@ Request = (
     | PolicyApply
     | ConfigRequest
     | EndedFlows
+    | RecordEnded
     | SetChange
     | LiveSets
     | RefreshSet

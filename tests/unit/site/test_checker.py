@@ -413,6 +413,19 @@ def test_an_old_flow_must_end_only_if_the_policy_refuses_it():
         assert rules(check_packets(state, seen, state.allowed)) == broken
 
 
+def test_an_ended_udp_flow_may_return_only_if_the_policy_accepts_it():
+    for plan, broken in ((":", set()), ("no-smtp:", {"returned"})):
+        state = state_after(plan)
+        seen = replace(correct(state), returned_flows=frozenset({MAIL}))
+        assert rules(check_packets(state, seen, state.allowed)) == broken
+
+
+def test_an_ended_connection_must_not_return_even_if_the_policy_accepts_it():
+    state = State()
+    seen = replace(correct(state), returned_connections=frozenset({WEB}))
+    assert rules(check_packets(state, seen, state.allowed)) == {"returned"}
+
+
 def test_cleartext_for_the_branch_is_found():
     state = State()
     seen = replace(correct(state), cleartext=frozenset({"10.0.9.10"}))
