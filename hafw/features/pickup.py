@@ -127,8 +127,15 @@ class Takeovers:
         """The takeovers of the last `WINDOW_S`, of the groups that this node still holds."""
         self._first_epochs: dict[int, int] = {}
 
-    def on_status(self, status: LeasedStatus, *, now: float) -> None:
-        """Update `current` from a status of hafw-leased."""
+    def on_status(self, status: LeasedStatus | None, *, now: float) -> None:
+        """Update `current` from a status of hafw-leased, or by the time alone without one."""
+        self.current = {
+            group: takeover
+            for group, takeover in self.current.items()
+            if now < takeover.at + WINDOW_S
+        }
+        if status is None:
+            return
         current = {}
         for report in status.takeovers:
             if (tenure := report.tenure) is None:
@@ -172,10 +179,7 @@ class Pickup(Reconciler):
         """Look for a takeover, and for a foreign change of the sysctl."""
         if not isinstance(event, LeasedPolled):
             return
-        if event.status is None:
-            self._takeovers.current.clear()
-        else:
-            self._takeovers.on_status(event.status, now=time.monotonic())
+        self._takeovers.on_status(event.status, now=time.monotonic())
         if self._takeovers.current or sysctl.differences([sysctl.STRICT_TCP]):
             self.wake()
 

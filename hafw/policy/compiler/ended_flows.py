@@ -41,5 +41,6 @@ def add_ended_flow_rules(table: TableWriter) -> None:
         table.rule(_ENDED, in_set({"concat": key}, name), count(_ENDED), DROP)
     table.rule(FIRST_PACKETS, *midstream(), jump(_ENDED))
     is_reversible = meta("l4proto", one_of(list(REVERSIBLE)))
-    table.rule(FIRST_PACKETS, is_reversible, jump(_ENDED))
+    # A flow that a helper expects is not `new`.
+    table.rule(FIRST_PACKETS, ct_state("new"), is_reversible, jump(_ENDED))
     table.rule("output", ct_state("new"), ct_not_confirmed(), is_reversible, jump(_ENDED))

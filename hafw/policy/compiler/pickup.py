@@ -66,6 +66,7 @@ _MIDSTREAM = "midstream"
 _STRAY = "stray"
 _NUMBERS = "numbers"
 _TRANSLATED = "pickup_translated"
+_HASHES = 2**31 - 1
 _FAMILIES = (4, "ip"), (6, "ip6")
 _READS_HANDSHAKE = re.compile(r"\b(synproxy|queue|osf|tcp\W+(field\W+)?(flags|option))\b|@th\b")
 
@@ -114,6 +115,7 @@ def _add_numbers(table: TableWriter, site: GatewayView) -> None:
     """Add the chains that pick up a translated connection only if its server confirms it.
 
     nft's JSON has no type for a sequence number, so the packet's priority carries it into the key.
+    nft 1.1 assigns a hash to the priority, but not the number itself.
     """
     for family, _ in _FAMILIES:
         name = UNVERIFIED_SET.format(family)
@@ -138,7 +140,8 @@ def _add_numbers(table: TableWriter, site: GatewayView) -> None:
         is_recorded = in_set({"concat": [*_key(protocol, reverse=True), carried]}, name)
         for field in ("sequence", "ackseq"):
             number = {"payload": {"protocol": "tcp", "field": field}}
-            carry = {"mangle": {"key": carried, "value": number}}
+            hashed = {"jhash": {"mod": _HASHES, "seed": 1, "expr": number}}
+            carry = {"mangle": {"key": carried, "value": hashed}}
             table.rule(_NUMBERS, carry, record)
             table.rule(_TRANSLATED, carry, is_recorded, reset, ACCEPT)
         awaited = {"concat": _key(protocol, reverse=True)}

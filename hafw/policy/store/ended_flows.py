@@ -25,6 +25,7 @@ from hafw.base.flow import (
     IPPROTO_TCP,
     IPPROTO_UDP,
     IPPROTO_UDPLITE,
+    PROBE_ZONE,
     FlowEntry,
     FlowKey,
     Tuple,
@@ -143,6 +144,8 @@ def record_of(entries: Iterable[FlowEntry], *, are_refused: bool, now_ms: int) -
     """
     flows = []
     for entry in entries:
+        if entry.key.zone == PROBE_ZONE:
+            continue
         orig = entry.key.orig
         is_shut_out = are_refused and orig.proto in REVERSIBLE and orig.dport not in _DHCP_PORTS
         if orig.proto == IPPROTO_TCP or is_shut_out:

@@ -123,3 +123,12 @@ def test_a_window_ends_after_its_time_or_with_the_tenure(now, is_active):
     assert takeovers.current
     takeovers.on_status(status(is_active=is_active), now=now)
     assert not takeovers.current
+
+
+def test_a_missed_poll_neither_ends_a_window_nor_prolongs_it():
+    takeovers = Takeovers()
+    takeovers.on_status(status(), now=100.5)
+    takeovers.on_status(None, now=101.5)
+    assert takeovers.current
+    takeovers.on_status(None, now=100 + WINDOW_S)
+    assert not takeovers.current
