@@ -126,7 +126,9 @@ def change_revision(
     if taken.confirm_left_s is not None:
         words += f" It is undone in {taken.confirm_left_s:.0f} s, unless: hafwctl config confirm"
     click.echo(words, err=True)
-    return msgspec.structs.replace(taken, changed=True, decided=True, members=members)
+    return msgspec.structs.replace(
+        taken, changed=True, decided=True, members=members, would_end=result.would_end
+    )
 
 
 def acknowledge_revision(scope: Scope, number: int) -> None:

@@ -165,6 +165,7 @@ class Node:
         paths = self._paths
         log = self._log
         policy = self._policy_manager()
+        self.components.add(policy.warm_worker)
         setup = self._device_setup(unsafe_gate=unsafe_gate)
         weights = WeightTracker(config, paths.weights, paths.peers_alike)
         node = self._add_runtime(setup, policy, unsafe_gate=unsafe_gate)

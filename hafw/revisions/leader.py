@@ -190,13 +190,14 @@ class RevisionLeader(Reconciler):
         risks = await self._risks.of_trial_end(change, confirms=request.verb == "confirm")
         if not (request.dry_run or set(risks).issubset(request.accepted)):
             return RevisionResult(self._gateway.head, changed=True, risks=tuple(risks))
-        warnings: list[str] = []
+        preview = await self._risks.preview(change, request, None)
+        warnings = list(preview.warnings)
         done = await self._operations.end_trial(change, request, warnings)
         names = [*done, *(name for name in self._witnesses if name not in request.without)]
         return RevisionResult(
             change.planned or self._gateway.head, changed=True, decided=not request.dry_run,
             nodes=dict.fromkeys(names, NodeProgress("taking")), warnings=warnings,
-            risks=tuple(risks),
+            risks=tuple(risks), would_end=preview.rows,
         )  # fmt: skip
 
     async def _revise(self, change: RevisionChange, request: ConfigRequest) -> RevisionResult:
@@ -215,7 +216,13 @@ class RevisionLeader(Reconciler):
             raise RefusedError(_with_directory(str(error), request)) from None
         finally:
             finding.cancel()
-        plan = replace(plan, risks=tuple(risks))
+        preview = await self._risks.preview(change, request, draft)
+        plan = replace(
+            plan,
+            risks=tuple(risks),
+            would_end=preview.rows,
+            warnings=plan.warnings + preview.warnings,
+        )
         needs_consent = plan.restart or plan.replaced or plan.readmitted
         has_consent = request.may_restart or not needs_consent
         has_consent &= set(risks).issubset(request.accepted)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Any, Literal
 
 import msgspec
 
@@ -41,3 +41,5 @@ class RevisionResult(msgspec.Struct, frozen=True):
     """The VPN peers that a rollback lets in again."""
     risks: tuple[str, ...] = ()
     """What the operator must agree to: a lockout, an emptied list or a colleague's lost lines."""
+    would_end: list[dict[str, Any]] | None = None
+    """For a dry run or a trial, the connections that the revision ends, if they are known."""

@@ -1,6 +1,7 @@
-"""Find the risks of a change, to which the operator must agree before it is decided. Shell.
+"""Find the risks of a change, and the connections that it would end. Shell.
 
-hafwd does this itself, so that no client can leave it out.
+The operator must agree to each risk before the change is decided. hafwd looks for them itself, so
+that no client can leave that out.
 """
 
 from __future__ import annotations
@@ -13,11 +14,12 @@ from contextlib import suppress
 import msgspec
 
 from hafw.base.errors import StateError
+from hafw.features.operations.preview import Preview, PreviewTask
 from hafw.features.operations.sessions import ssh_logins
 from hafw.features.services.bundle import contents_of
 from hafw.features.services.disk import stored_bundle
 from hafw.policy.store.decisions import Decision
-from hafw.policy.store.revisions import running_policy
+from hafw.policy.store.revisions import running_policy, running_revision
 from hafw.revisions.changes import RevisionChange
 from hafw.revisions.drafts import Draft
 from hafw.revisions.losses import emptied_files, emptied_lists, lost_lines, skipped_revisions
@@ -25,12 +27,14 @@ from hafw.revisions.manager import RevisionManager
 from hafw.revisions.policy.manager import PolicyManager
 from hafw.runtime.clients.api import ConfigRequest
 from hafw.runtime.peers import GatewayPeers
+from hafw.runtime.worker import WorkerResult
 
 _LOCKOUT_WORKER = "hafw.features.operations.lockout_worker"
+_PREVIEW_WORKER = "hafw.features.operations.preview_worker"
 
 
 class RiskFinder:
-    """The tests for a lockout, for emptied lists and for the loss of a colleague's lines."""
+    """The tests for a lockout, emptied lists and a colleague's lost lines, and the preview."""
 
     def __init__(
         self, manager: RevisionManager, peers: GatewayPeers, policy: PolicyManager
@@ -69,6 +73,49 @@ class RiskFinder:
         risks = await asyncio.to_thread(self._emptied, head, wanted.pack, wanted.services)
         return risks + await self._lockout(wanted.pack, wanted.cluster, change.flows.sessions)
 
+    async def preview(
+        self, change: RevisionChange, request: ConfigRequest, draft: Draft | None
+    ) -> Preview:
+        """Count the connections that a draft would end for good, or else the end of the trial.
+
+        Only a dry run and a trial get the count. Raises StateError.
+        """
+        if not (request.dry_run or request.confirm_s):
+            return Preview(None)
+        head = self._manager.gateway.head
+        store = self._store
+        running = await asyncio.to_thread(self._running_files)
+        earlier = [running]
+        new = running
+        if draft:
+            new = draft.revision.pack, store.stage(draft.text.encode())
+        elif head.on_trial:
+            earlier.append((head.last.back, head.last.cluster_back or running[1]))
+            new = earlier[-1] if request.verb == "rollback" else running
+        earlier = [old for old in earlier if old[0] and old != new]
+        is_kept = change.flows.keep or (request.verb == "confirm" and head.flows.keep)
+        if is_kept or not earlier:
+            return Preview([])
+        *old, wanted = (
+            (str(store.path(pack)), str(store.path(cluster))) for pack, cluster in (*earlier, new)
+        )
+        task = msgspec.json.encode(PreviewTask(old, wanted, change.flows.sessions))
+        result = await self._run(_PREVIEW_WORKER, task=task)
+        if result.error:
+            return Preview.unknown(result.error)
+        return msgspec.json.decode(result.stdout, type=Preview)
+
+    def _running_files(self) -> tuple[str, str]:
+        """Store the policy and the cluster.yaml that run here, and return their names."""
+        running = running_revision(self._paths)
+        pack = self._store.stage(running.policy) if running.policy else ""
+        return pack, self._store.stage(running.text.encode())
+
+    async def _run(self, module: str, *arguments: str, task: bytes) -> WorkerResult:
+        """Run a module in the warm worker."""
+        self._policy.warm_worker.expect_work()
+        return await self._policy.run_module(module, *arguments, task=task, heavy=True)
+
     def _emptied(self, head: Decision, pack: str, services: str) -> list[str]:
         """Return the risks for the lists and the services' files that become empty."""
         store = self._store
@@ -88,10 +135,9 @@ class RiskFinder:
         if not logins:
             return []
         cluster_file = self._store.path(cluster) if cluster else self._policy.running_file
-        result = await self._policy.run_module(
-            _LOCKOUT_WORKER, str(self._store.path(pack)), str(cluster_file),
-            task=json.dumps(logins, default=str).encode(), heavy=True,
-        )  # fmt: skip
+        files = str(self._store.path(pack)), str(cluster_file)
+        task = json.dumps(logins, default=str).encode()
+        result = await self._run(_LOCKOUT_WORKER, *files, task=task)
         if result.error:
             return [f"it is not known whether ssh still gets in: {result.error}"]
         return msgspec.json.decode(result.stdout, type=list[str])

@@ -16,7 +16,7 @@ import sys
 import time
 from collections import defaultdict
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from http.client import HTTPSConnection
 from pathlib import Path
 from statistics import median
@@ -30,6 +30,7 @@ from hafw.cli.progress import JSON_OPTION
 from hafw.kernel.netns import entered
 from hafw.lab.config_files import generate_cluster_yaml
 from hafw.lab.lab import Lab
+from hafw.lab.namespaces import read_cmdline
 from hafw.node.web.server.app import PAGE
 from hafw.policy.loader.client import read_ruleset
 from tests.bench.harness import (
@@ -221,11 +222,14 @@ class Site:
         return [pid for node in self._lab.config.nodes for pid in self._lab.all_pids(node)]
 
     def _cpu_s(self) -> float:
-        """Return the CPU time of the commands, and of each hafwd with its finished workers."""
+        """Return the CPU time of the commands, and of each hafwd with its workers."""
+        pids = [self._lab.pids(node)["hafwd"] for node in self._lab.config.nodes]
+        pids += [pid for pid in self._pids() if "hafw.runtime.fork_server" in read_cmdline(pid)]
         ticks = 0
-        for node in self._lab.config.nodes:
-            stat = Path(f"/proc/{self._lab.pids(node)['hafwd']}/stat").read_text()
-            ticks += sum(map(int, stat.rpartition(")")[2].split()[11:15]))  # utime to cstime
+        for pid in pids:
+            with suppress(OSError):  # A fork has just ended, and its parent has its time.
+                stat = Path(f"/proc/{pid}/stat").read_text()
+                ticks += sum(map(int, stat.rpartition(")")[2].split()[11:15]))  # utime to cstime
         commands = resource.getrusage(resource.RUSAGE_CHILDREN)
         return ticks / os.sysconf("SC_CLK_TCK") + commands.ru_utime + commands.ru_stime
 

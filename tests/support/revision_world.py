@@ -12,7 +12,6 @@ import shutil
 from functools import cache
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import AsyncMock
 
 import msgspec
 
@@ -409,7 +408,10 @@ class World:
         for name in ("boot_ms", "system_ms"):
             monkeypatch.setattr(f"hafw.kernel.clock.{name}", lambda: int(1e3 * self.clock.now))
         clock = SimpleNamespace(CLOCK_BOOTTIME=0, clock_gettime=uptime_s)
-        flush = AsyncMock(return_value=WorkerResult(b"0", ""))
+
+        async def run_module(_policy, module, *_, **__):
+            return WorkerResult(b'{"rows": []}' if "preview" in module else b"0", "")
+
         for targets, value in (
             ("asyncio.to_thread", in_this_thread),
             ("hafw.runtime.component.until_tick_s", lambda: 1 - self.clock.now % 1),
@@ -418,7 +420,7 @@ class World:
             (f"{node}.manager.LocalClient {revision}.manager.RaftClient", lambda _: None),
             (f"{node}.manager._compiler_hash", bytes),
             (f"{node}.manager.referenced_files", lambda _: []),
-            (f"{node}.manager.PolicyManager.run_module", flush),
+            (f"{node}.manager.PolicyManager.run_module", run_module),
             (f"{store}.cluster_text.time", clock),
             (f"{store}.cluster_text.running_pid", running_pid),
             (f"{revision}.cluster_follower.running_pid", running_pid),

@@ -184,7 +184,7 @@ class _Child:
             stdout, stderr = map(bytes, self._outputs.values())
             error = ""
             if self._code:
-                error = _reason(stderr) or f"{spec.name} ended with {self._code}"
+                error = failure_reason(stderr) or f"{spec.name} ended with {self._code}"
             return ProcessResult(self._code, stdout, stderr, error)
         if not self.left_s:
             error = f"{spec.name} did not end within {spec.timeout_s:g} s and was killed"
@@ -254,7 +254,7 @@ def _not_started(spec: ProcessSpec, error: OSError) -> ProcessResult:
     return ProcessResult(error=reason, start_error=error)
 
 
-def _reason(stderr: bytes) -> str:
+def failure_reason(stderr: bytes) -> str:
     """Return the messages of all ``NAME: error: …`` lines in stderr, or else its last line."""
     lines = [line for line in stderr.decode(errors="replace").splitlines() if line.strip()]
     errors = [line.split(": error: ", 1)[1] for line in lines if ": error: " in line[:60]]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -16,6 +17,7 @@ from hafw.cli.policy.connections import (
     flow_options,
     keep_option,
     previewing,
+    print_preview,
 )
 from hafw.cli.policy.precautions import ask_about_second_rollback, trial_option
 from hafw.cli.revision import (
@@ -23,17 +25,19 @@ from hafw.cli.revision import (
     apply_revision,
     change_revision,
 )
-from hafw.cli.scope import find_scope, scope_options
+from hafw.cli.scope import Scope, find_scope, scope_options
 from hafw.cli.show.outcome import (
     change_options,
     json_option,
     only_reading,
+    outcome,
 )
 from hafw.cli.show.render import format_option, render
 from hafw.policy.store.files import PolicyStore
 
 if TYPE_CHECKING:
     from hafw.policy.store.revisions import StoredRevision
+    from hafw.revisions.result import RevisionResult
 
 COMMENT_MAX = 200
 
@@ -152,20 +156,16 @@ def apply(
         _refuse_cluster_options(how)
     flush = how.pop("flush")
 
-    def read_new() -> StoredRevision:
-        """Read the files for the preview."""
-        from hafw.cli.policy.revision_files import edited_revision
+    if not local:
+        result = apply_revision(scope, path, accepts_risks=how["yes"], **how)
+        _finish(scope, result, flush=flush, confirm_s=how["confirm_s"])
+        return
+    from hafw.cli.policy.local_revision import apply_locally
+    from hafw.cli.policy.revision_files import edited_revision
 
-        return edited_revision(scope, path or scope.config_file)
-
-    with previewing(scope, read_new, confirm_s=how["confirm_s"], keep=how["keep"]):
-        if local:
-            from hafw.cli.policy.local_revision import apply_locally
-
-            apply_locally(scope, path, keep=how["keep"], yes=how["yes"], force=how["force"])
-        else:
-            result = apply_revision(scope, path, accepts_risks=how["yes"], **how)
-            finish_revision(scope, result, flush=flush)
+    read_new = partial(edited_revision, scope, path or scope.config_file)
+    with previewing(scope, read_new, confirm_s=None, keep=how["keep"]):
+        apply_locally(scope, path, keep=how["keep"], yes=how["yes"], force=how["force"])
 
 
 @config.command()
@@ -197,14 +197,10 @@ def confirm_(
     The connections that the revision refuses then end. Run the command in a new ssh session, to
     prove that you can still log in.
     """
-    from hafw.policy.store.revisions import read_revision
-
     check_flow_options(flush=flush, keep=how["keep"])
     scope = find_scope(node, config_file)
-    keep = how["keep"]
-    with previewing(scope, lambda: read_revision(local_gateway(scope)), confirm_s=None, keep=keep):
-        result = change_revision(scope, "confirm", yes=True, accepts_risks=yes, **how)
-        finish_revision(scope, result, flush=flush)
+    result = change_revision(scope, "confirm", yes=True, accepts_risks=yes, **how)
+    _finish(scope, result, flush=flush)
 
 
 @config.command()
@@ -248,19 +244,19 @@ def rollback(
     if target is None:
         ask_about_second_rollback(paths, yes=how["yes"])
     flush = how.pop("flush")
+    if not local:
+        result = change_revision(
+            scope, "rollback", number=revision, accepts_risks=how["yes"], **how
+        )
+        _finish(scope, result, flush=flush, confirm_s=how["confirm_s"])
+        return
 
     def read_new() -> StoredRevision:
         """Read the revision for the preview."""
         return previous_revision(paths) if target is None else read_revision(paths, target)
 
-    with previewing(scope, read_new, confirm_s=how["confirm_s"], keep=how["keep"]):
-        if local:
-            roll_back_locally(paths, revision, keep=how["keep"], yes=how["yes"])
-        else:
-            result = change_revision(
-                scope, "rollback", number=revision, accepts_risks=how["yes"], **how
-            )
-            finish_revision(scope, result, flush=flush)
+    with previewing(scope, read_new, confirm_s=None, keep=how["keep"]):
+        roll_back_locally(paths, revision, keep=how["keep"], yes=how["yes"])
 
 
 @config.command()
@@ -336,6 +332,15 @@ def show(
     from hafw.cli.policy.revision_files import show_revision
 
     show_revision(scope, revision, directory, private=private)
+
+
+def _finish(
+    scope: Scope, result: RevisionResult, *, flush: bool, confirm_s: int | None = None
+) -> None:
+    """Wait for the end of a change. For a dry run or a trial, print hafwd's preview."""
+    finish_revision(scope, result, flush=flush)
+    if confirm_s or outcome().dry_run:
+        print_preview(result.would_end, on_trial=bool(confirm_s))
 
 
 def _has_cluster_options(how: dict[str, Any]) -> bool:

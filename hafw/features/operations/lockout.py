@@ -32,7 +32,7 @@ def lockout_here(
 ) -> list[str]:
     """Return `lockout_risks` for a command that changes a gateway without its hafwd."""
     sessions = own_sessions(paths)
-    with node_namespace(paths.node, paths), open(os.memfd_create("policy"), "wb", 0) as file:
+    with node_namespace(paths.node, paths), os.fdopen(os.memfd_create("policy"), "wb", 0) as file:
         file.write(policy)
         version = PolicyVersion(Path(f"/proc/self/fd/{file.fileno()}"), new)
         return lockout_risks(paths.node, running, version, ssh_logins(sessions))

@@ -52,6 +52,7 @@ from hafw.policy.store.files import PolicyStore
 from hafw.policy.store.kernel_sets import fill_messages
 from hafw.revisions.policy.long_lease import HeavyWorkTracker
 from hafw.runtime.clients.client import LocalClient
+from hafw.runtime.warm_worker import WarmWorker
 from hafw.runtime.worker import WorkerResult, run_worker
 
 HEAVY_BYTES = 1 << 18
@@ -61,6 +62,15 @@ VERIFY_S_MAX = 60.0
 MODULE_S_MAX = 600.0
 LOAD_WAIT_S_MAX = 5.0
 """How long an operator's load waits for a running load, before it is refused."""
+WARM_MODULES = (
+    "hafw.policy.loader.worker",
+    "hafw.policy.loader.install",
+    "hafw.policy.testing.worker",
+    "hafw.features.operations.flush_worker",
+    "hafw.features.operations.lockout_worker",
+    "hafw.features.operations.preview_worker",
+)
+"""What the warm worker imports. To run another module warm, add it here and use `run_module`."""
 
 
 @cache
@@ -109,6 +119,8 @@ class PolicyManager:
         running_file: Path | None = None,
         is_edited: Callable[[], bool] = lambda: False,
     ) -> None:
+        self.warm_worker = WarmWorker(WARM_MODULES, cpus)
+        """It runs the workers from an operator's change on, and not those of a boot."""
         self._paths = paths
         self.configured = configured
         self.config_file = config_file
@@ -298,6 +310,7 @@ class PolicyManager:
 
         `cluster` is a cluster.yaml to use instead of the running one. Raises RefusedError.
         """
+        self.warm_worker.expect_work()
         async with self._prepare_lock:
             source = hash_of_files(file, cluster or self.running_file, seed=_compiler_hash())
             other = [f"--config={cluster}"] if cluster else []
@@ -312,6 +325,7 @@ class PolicyManager:
         """Store a policy with all files that it names; return the pack's name. Raises
         RefusedError.
         """
+        self.warm_worker.expect_work()
         if content := await asyncio.to_thread(pack_rule_edit, file, self._paths.loaded_pack):
             with suppress(StateError):  # The worker reports it.
                 return await asyncio.to_thread(PolicyStore(self._paths).stage, content)
@@ -326,7 +340,7 @@ class PolicyManager:
             return
         command = tests_command(cluster or self.running_file, file)
         async with self.heavy_work.piece():
-            result = await run_worker(command, timeout_s=LOAD_S_MAX, cpus=self._cpus)
+            result = await self._run_command(command, LOAD_S_MAX)
         self._require_ok(result, with_hint=cluster is None)
 
     async def run_module(
@@ -335,12 +349,8 @@ class PolicyManager:
         """Run a Python module with `task` on stdin; with `heavy`, under a long lease."""
         node = ["--node", self._paths.node, "--config", str(self.running_file)]
         async with self.heavy_work.piece() if heavy else nullcontext():
-            return await run_worker(
-                [sys.executable, "-m", module, *node, *arguments],
-                timeout_s=MODULE_S_MAX,
-                cpus=self._cpus,
-                task=task,
-            )
+            command = [sys.executable, "-m", module, *node, *arguments]
+            return await self._run_command(command, MODULE_S_MAX, task=task)
 
     def _require_ok(self, result: WorkerResult, *, with_hint: bool) -> PolicyResult:
         """Return the worker's report, or count a failure and raise RefusedError if it failed."""
@@ -516,12 +526,19 @@ class PolicyManager:
     ) -> WorkerResult:
         """Run the policy worker on a file with these options, and keep leases long meanwhile."""
         async with self.heavy_work.piece():
-            return await run_worker(
-                [*self._command, "--policy", str(file), *options],
-                timeout_s=LOAD_S_MAX,
-                cpus=self._cpus,
-                cluster=cluster,
-            )
+            command = [*self._command, "--policy", str(file), *options]
+            return await self._run_command(command, LOAD_S_MAX, cluster=cluster)
+
+    async def _run_command(
+        self, command: list[str], timeout_s: float, *,
+        cluster: ClusterConfig | None = None, task: bytes = b"",
+    ) -> WorkerResult:  # fmt: skip
+        """Run a worker warm if that is possible. A new process gets `cluster`, to start faster."""
+        if self.warm_worker.takes(command):
+            return await self.warm_worker.run_job(command, timeout_s=timeout_s, task=task)
+        return await run_worker(
+            command, timeout_s=timeout_s, cpus=self._cpus, cluster=cluster, task=task
+        )
 
     def _save_record(self, loaded: PolicyRecord) -> PolicyRecord:
         """Count a load, and store its record with the next local revision number and the

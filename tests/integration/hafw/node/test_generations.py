@@ -653,7 +653,7 @@ class TestKills:
         allowed = {old, new}
         if typed.returncode == 0 or victim == "hafwctl":
             allowed = {new}
-        elif "nothing was changed" in said or "previous policy is in force" in said:
+        elif "nothing was changed" in said or "is in force again" in said:
             allowed = {old}
         time.sleep(1)  # hafwd polls Raft once a second.
         wait_for(f"{allowed}: {said}", lambda: any(map(cluster.all_have, allowed)))
@@ -662,10 +662,12 @@ class TestKills:
         assert_lease_kept(cluster.epoch(active) == epoch)
 
     def workers(self, cluster):
+        """Return the forks of gw2's warm worker."""
         found = []
         for pid in cluster.lab.all_pids("gw2"):
             with suppress(OSError):
-                found += [pid] * (b"--staged" in Path(f"/proc/{pid}/cmdline").read_bytes())
+                is_warm = b"fork_server" in Path(f"/proc/{pid}/cmdline").read_bytes()
+                found += [pid] * (is_warm and os.getsid(pid) != pid)
         return found
 
 
