@@ -6,15 +6,16 @@ difference in its status and before a planned move.
 
 from __future__ import annotations
 
+import sys
 import time
 from dataclasses import dataclass
+from pathlib import Path
 
 from hafw.base.conditions import comparison
 from hafw.base.errors import StateError
+from hafw.base.process.runner import ProcessSpec, run_process
 from hafw.lab.drills.conductor import Conductor
 from hafw.lab.drills.faults import wan_routers
-from hafw.runtime.clients import api
-from hafw.runtime.clients.client import Unavailable, ask_hafwd
 from hafw.status.client import collect_status
 from hafw.status.differences import differences_of
 from hafw.status.document import merge
@@ -114,16 +115,17 @@ def _status(conductor: Conductor, node: str) -> StatusDocument:
 
 
 def _load(conductor: Conductor, node: str, *, other: bool) -> int:
-    """Load the lab's policy on a node, or a reworded copy if `other`. Return the start time."""
+    """Apply a reworded policy on one node if `other`, or else undo that. Return the start time."""
     before_ns = now_ns()
-    file = conductor.lab.config_file.with_name("policy.yaml")
+    words = ["rollback"]
     if other:
-        text = file.read_text().replace("the LAN goes anywhere}", "the LAN may go anywhere}")
-        file = file.with_name("other-policy.yaml")
+        policy = conductor.lab.config_file.with_name("policy.yaml")
+        text = policy.read_text().replace("the LAN goes anywhere}", "the LAN may go anywhere}")
+        file = policy.with_name("other-policy.yaml")
         file.write_text(text)
-    answer = ask_hafwd(conductor.lab.paths(node), api.PolicyApply(str(file)), POLICY_S)
-    if isinstance(answer, Unavailable):
-        raise StateError(answer.reason)
-    if not answer.ok:
-        raise StateError(answer.error)
+        words = ["apply", str(file)]
+    hafwctl = str(Path(sys.executable).with_name("hafwctl"))
+    command = [hafwctl, "config", *words, "--local", "--yes", "--node", node]
+    if error := run_process(ProcessSpec(command, POLICY_S)).error:
+        raise StateError(error)
     return before_ns

@@ -109,14 +109,6 @@ def meet(own: ClockReading, other: ClockReading) -> Correction:
     return Correction(_taken(met, other), None if has_drifted else _shift(own, behind_ms))
 
 
-def meet_earlier_release(own: ClockReading) -> Correction:
-    """Keep up with the system clock, which a gateway of 0.11.0 uses in place of cluster time."""
-    met = replace(own, is_new=False, has_met=True)
-    if own.system_ms - own.now_ms > TOLERANCE_MS:
-        met = replace(met, now_ms=own.system_ms, lead_ms=0)
-    return Correction(met)
-
-
 def synchronize(own: ClockReading) -> Correction:
     """Count the gap by a system clock that is synchronized, or else note that clock's lead."""
     lead_ms = own.system_ms - own.now_ms

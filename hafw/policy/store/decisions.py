@@ -59,7 +59,7 @@ class Revision(msgspec.Struct, frozen=True):
     confirm_s: float = 0.0
     undone: str = ""
     keeps_flows: bool = False
-    """True if an operator ended the trial. Gateways of 0.11.0 then keep the trial's flows."""
+    """True if an operator ended the trial, and no timer or failure."""
     is_rollback: bool = False
     """True if this repeats an earlier revision, without reading `file` again."""
     cluster: PackName = ""
@@ -77,7 +77,7 @@ class Revision(msgspec.Struct, frozen=True):
     services_back: PackName = ""
     """The bundle with the services' files, and the one before it. They are equal if inherited."""
     comment: str = ""
-    """The operator's words. A gateway of 0.11.0 drops them from the history that it passes on."""
+    """The operator's words."""
 
     @property
     def packs(self) -> list[str]:
@@ -472,4 +472,3 @@ class PolicyAnswer(msgspec.Struct, frozen=True, omit_defaults=True):
     horizon_ms: Time = 0
     """The horizon of the live lists in `content`."""
     flows: FlowProgress | None = None
-    """None from a gateway of 0.11.0."""

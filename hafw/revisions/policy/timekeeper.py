@@ -12,7 +12,6 @@ from hafw.policy.store.cluster_time import (
     ClockReading,
     Correction,
     meet,
-    meet_earlier_release,
     synchronize,
 )
 from hafw.revisions.policy.live_lists import LiveLists
@@ -57,11 +56,9 @@ class Timekeeper:
         await self._gateway.note_meeting()
 
     async def on_answer(self, name: str, other: ClockReading | None, waited_ms: int) -> None:
-        """Compare clocks with a gateway that has answered. One of 0.11.0 sends no reading."""
+        """Compare clocks with a gateway that has answered."""
         self._ahead_ms.pop(name, None)
         if other is None:
-            await self._correct(meet_earlier_release)
-            await self._gateway.note_meeting()
             return
         ahead_ms = other.system_ms - kernel.system_ms()
         self._ahead_ms[name] = ahead_ms if ahead_ms > 0 else min(0, ahead_ms + waited_ms)

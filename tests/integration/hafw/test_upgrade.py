@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import signal
 
 import pytest
@@ -117,6 +118,35 @@ def test_an_upgrade_keeps_traffic_and_history(lab_alone, tmp_path, has_revisions
         if has_revisions:
             lab.hafwctl("gw2", "config", "rollback")
             assert lab.hafwctl("gw1", "config", "show") == texts[1]
+
+
+@pytest.mark.gate("upgrade")
+@pytest.mark.parametrize("state", ["local policy", "trial"])
+def test_an_upgrade_keeps_a_local_policy_and_a_running_trial(lab_alone, tmp_path, state):
+    def with_comment(name):
+        file = tmp_path / f"{name}.yaml"
+        file.write_text(policy.replace("the LAN goes anywhere", f"is-{name}"))
+        return str(file)
+
+    def in_kernels():
+        nft = ("nft", "-t", "list", "table", "inet", "hafw_policy")
+        listings = (Site(lab).execute(node, *nft)[1] for node in ("gw1", "gw2"))
+        return [re.search(r"is-(\w+)", listing)[1] for listing in listings]
+
+    with previous_release_lab(tmp_path / "lab") as lab:
+        policy = lab.config_file.with_name("policy.yaml").read_text()
+        lab.hafwctl("gw1", "config", "apply", with_comment("agreed"))
+        how = ["--confirm", "1h"] if state == "trial" else ["--local", "--node", "gw2"]
+        lab.hafwctl("gw2", "config", "apply", with_comment("new"), *how)
+        before = in_kernels()
+        assert before == ["new" if state == "trial" else "agreed", "new"]
+        result = change_under_traffic(lab, ["today"])
+        assert in_kernels() == before
+        lab.hafwctl("gw2", "config", "rollback")
+        assert in_kernels() == ["agreed", "agreed"]
+        lab.hafwctl("gw1", "config", "apply", with_comment("next"))
+        assert in_kernels() == ["next", "next"]
+        assert_drill_passed(result)
 
 
 @pytest.mark.gate("upgrade")

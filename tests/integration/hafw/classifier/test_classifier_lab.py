@@ -3,19 +3,22 @@
 hafwd starts the daemon, reports its state, leaves it running, kills it if it hangs, and stops it.
 """
 
+import json
 import os
 import signal
 import socket
+import subprocess
 
 import pytest
 
 from hafw.base.process.instance import running_pid
 from hafw.classifier.protocol import ClassdReport
 from hafw.kernel.netns import entered
-from hafw.lab.files import lab_directory
 from hafw.runtime.clients import api
 from hafw.runtime.clients.client import Unavailable, ask_hafwd
+from tests.support.commands import HAFWCTL
 from tests.support.network import run
+from tests.support.own_lab import FOLDER
 from tests.support.policy_namespaces import FAMILY, SERVER
 from tests.support.waiting import wait_15s as wait_for
 
@@ -34,10 +37,8 @@ def classify(packet):
 
 
 def apply(lab, file):
-    for node in lab.gateways:
-        reply = ask_hafwd(lab.paths(node), api.PolicyApply(file=str(file)), 60)
-        assert reply.ok, reply.error
-    return reply.result
+    command = [HAFWCTL, "config", "apply", file, "--yes", "--force", "--json"]
+    return json.loads(subprocess.check_output(command, timeout=120))
 
 
 def status(lab, node, table):
@@ -101,7 +102,7 @@ def test_the_life_of_a_classifier(default_lab, tmp_path):
         assert "hafw-classd was down" in str(status(lab, "gw1", "alarms"))
         judges(lab, b"30", 32)
     finally:
-        apply(lab, lab_directory() / "policy.yaml")
+        apply(lab, FOLDER / "policy.yaml")
     wait_for("classd is stopped", lambda: not any(pids("classd")))
     wait_for("no alarm", lambda: "class" not in str(status(lab, "gw1", "alarms")))
 
@@ -119,5 +120,5 @@ def test_a_new_classifier_is_ready_when_its_policy_is_loaded(default_lab, tmp_pa
             apply(lab, policy)
             assert ClassdReport.read(paths).counters.get(f"classifier_{name}_starts") == 1
     finally:
-        apply(lab, lab_directory() / "policy.yaml")
+        apply(lab, FOLDER / "policy.yaml")
     wait_for("classd is stopped", lambda: not running_pid(paths, "classd"))

@@ -5,7 +5,6 @@ import time
 
 import pytest
 
-from hafw.runtime.clients import api
 from tests.support.hafwd_fixture import hafwd_world
 from tests.support.waiting import wait_15s as wait_for
 
@@ -47,31 +46,6 @@ def test_a_policy_that_fails_leaves_the_old_one_in_force(world):
     (world.stubs / "policy.error").unlink()
     process.send_signal(signal.SIGHUP)
     wait_for("the new one is in force", lambda: world.status()["policy"][0]["generation"] == 2)
-    assert world.status()["policy"][0]["state"] == "in force"
-
-
-def test_a_file_applied_by_hand_stays_over_a_restart_of_hafwd(world):
-    first = world.start()
-    world.pids()
-    other = world.folder / "other.yaml"
-    other.write_text("other\n")
-    reply = world.ask(api.PolicyApply(str(other)))
-    assert reply.result["hash"] == "hash of other.yaml"
-    first.kill()
-    first.wait(timeout=90)
-    world.start()
-    world.pids()
-    wait_for("the new hafwd verifies", lambda: "--verify" in (world.stubs / "runs").read_text())
-    assert world.status()["policy"][0]["file"] == str(other)
-    assert sorted(world.runs()) == ["policy", "policy", "policy", "setup"]
-
-
-def test_a_refused_apply_changes_nothing_and_is_over(world):
-    world.start()
-    world.pids()
-    (world.stubs / "policy.error").write_text("line 3: no such zone")
-    reply = world.ask(api.PolicyApply(str(world.policy_file)))
-    assert (reply.ok, reply.error) == (False, "policy not loaded: line 3: no such zone")
     assert world.status()["policy"][0]["state"] == "in force"
 
 

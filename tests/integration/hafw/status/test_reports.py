@@ -4,6 +4,7 @@ Each hafwd receives the reports of the others, so every node can tell that their
 """
 
 import os
+import signal
 import subprocess
 import sys
 
@@ -11,6 +12,8 @@ import pytest
 
 from hafw.base.ipc.messages import ReportsReply, ReportsRequest
 from hafw.base.paths import NodePaths
+from hafw.policy.sources import Sources
+from hafw.policy.store.revisions import store_local_revision
 from hafw.runtime.clients import api
 from hafw.runtime.clients.client import Unavailable, ask_hafwd
 from hafw.status.document import merge
@@ -53,6 +56,16 @@ class Host:
             return {}
         assert reply.ok, reply.error
         return reply.result
+
+    def apply_locally(self, monkeypatch, policy):
+        sources = Sources(policy)
+        sources.text(sources.policy)
+        with monkeypatch.context() as patched:
+            for name, value in self.member.environment.items():
+                patched.setenv(name, value)
+            text = self.member.config.read_text()
+            store_local_revision(NodePaths(self.member.node), text, sources.packed(), is_live=True)
+        self.process.send_signal(signal.SIGUSR2)
 
     def close(self):
         """Stop hafwd, which also stops its children."""
@@ -101,7 +114,7 @@ def test_different_policies_are_seen_without_a_common_folder(world, monkeypatch)
         for name in hosts:
             wait_for(f"{name} knows both policies", lambda n=name: policies(n) == same, 60)  # type: ignore[misc]
             assert problems(name) == []
-        hosts["gw2"].ask(monkeypatch, api.PolicyApply(str(other)))
+        hosts["gw2"].apply_locally(monkeypatch, other)
         for name in hosts:
             wait_for(f"{name} says that they differ", lambda n=name: bool(problems(n)))  # type: ignore[misc]
     finally:

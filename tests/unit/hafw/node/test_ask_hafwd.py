@@ -8,7 +8,7 @@ import zmq
 from hafw.base.paths import NodePaths
 from hafw.base.process.instance import claim_instance
 from hafw.runtime.clients import client
-from hafw.runtime.clients.api import Ping, PolicyApply, Reply, Request, decode_request, encode
+from hafw.runtime.clients.api import Ping, Reply, Request, SetChange, decode_request, encode
 from hafw.runtime.clients.client import Unavailable, ask_hafwd
 
 
@@ -22,7 +22,7 @@ def paths(tmp_path, monkeypatch):
 
 def test_a_hafwd_that_is_silent_is_not_waited_for_as_long_as_the_work_may_take(paths, monkeypatch):
     monkeypatch.setattr(client, "ALIVE_S", 0.1)
-    answer = ask_hafwd(paths, PolicyApply("/p.yaml"), 30)
+    answer = ask_hafwd(paths, SetChange("/lists"), 30)
     assert answer == Unavailable("silent", "hafwd did not answer in 0.1 s")
 
 
@@ -40,8 +40,8 @@ def test_one_that_answers_is_asked_for_the_work(paths):
 
     thread = threading.Thread(target=answer)
     thread.start()
-    assert ask_hafwd(paths, PolicyApply("/p.yaml"), 30) == Reply(ok=True, result={"number": 1})
+    assert ask_hafwd(paths, SetChange("/lists"), 30) == Reply(ok=True, result={"number": 1})
     thread.join()
-    assert asked == [Ping(), PolicyApply("/p.yaml")]
+    assert asked == [Ping(), SetChange("/lists")]
     router.close()
     context.term()

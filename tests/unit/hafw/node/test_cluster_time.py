@@ -7,7 +7,6 @@ from ipaddress import ip_address
 from shutil import copytree, rmtree
 from types import SimpleNamespace
 
-import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -18,13 +17,12 @@ from hafw.policy.store.decisions import (
     AnnounceDecision,
     CompileSummary,
     OfferDecision,
-    PolicyAnswer,
     Revision,
     ShareLists,
     TryPack,
 )
-from hafw.policy.store.files import LEDGER, LISTS, PolicyStore, encode_with_checksum
-from hafw.policy.store.spans import DELETED, FOREVER, Lists, active_spans, merged, spans_of
+from hafw.policy.store.files import LEDGER, PolicyStore, encode_with_checksum
+from hafw.policy.store.spans import DELETED, FOREVER, active_spans, spans_of
 from hafw.revisions.changes import RevisionChange
 from hafw.revisions.exchange import PeerExchange
 from hafw.revisions.follower import RevisionFollower
@@ -328,43 +326,3 @@ async def test_an_old_entry_that_only_the_absent_gateway_has_is_kept(site):
     site.is_split = False
     await site.wait()
     assert site.listed() == {A: None}
-
-
-@scenario
-async def test_a_gateway_of_0_11_0_and_its_stored_lists(site):
-    """That release sends no clock, times entries by the system clock, and forgets by itself."""
-    gw1, gw2 = site.gateways.values()
-    old = {SET: span(A, (START, START + 10 * HOUR))}
-
-    def stored():
-        return encode_with_checksum({"lists": old, "version": 1})
-
-    async def serve(encoded):
-        request = msgspec.msgpack.decode(encoded)
-        if request["type"] == "ShareLists":
-            sent = msgspec.msgpack.decode(request["lists"], type=Lists)
-            spans = merged(old[SET], sent.get(SET, []))
-            old[SET] = [span for span in spans if max(span[2]) > site.now_ms - 30 * DAY]
-        answer = PolicyAnswer(lists=stored()[:16].decode(), content=msgspec.msgpack.encode(old))
-        return msgspec.msgpack.encode(answer)
-
-    async def wait(duration_ms):
-        site.now_ms += duration_ms
-        await gw1.loop.reconcile()
-
-    gw2.serve, gw2.is_on = serve, True
-    PolicyStore(NodePaths("gw1")).write(LISTS, stored())
-    gw1.boot()
-    assert gw1.lists.hash == stored()[:16].decode()
-    await wait(0)
-    site.now_ms += 5 * HOUR
-    gw1.boot()
-    await wait(0)
-    await gw1.change(B, FOREVER)
-    assert gw1.listed() == {A: 300, B: None}
-    assert old[SET][1][2] == (site.now_ms, FOREVER)
-    await wait(30 * DAY + 6 * HOUR)
-    await gw1.change(B, FOREVER)
-    await wait(MINUTE)
-    assert len(old[SET]) == 1
-    assert gw1.lists.hash == stored()[:16].decode()

@@ -414,7 +414,7 @@ def test_a_bad_certificate_or_a_taken_port_spares_the_metrics_and_is_noticed_whe
         *(
             len(content).to_bytes(4) + content
             for request in (
-                {"type": "PolicyApply", "file": "/tmp/policy.yaml"},
+                {"type": "ConfigRequest", "verb": "apply", "file": "/tmp/policy.yaml"},
                 {"type": "ReadList", "name": "../gw1"},
                 {"type": "Health", "file": "/etc/hafw/gw1/sync.key"},
             )
