@@ -129,6 +129,8 @@ RULES: dict[str, Rule] = {
     "providers.*.vendor_class": _LIVE,
     "providers.*.duid": _LIVE,
     "providers.*.group": _LIVE,
+    "routes": _LIVE,
+    "shaping": _LIVE,
     "checks": _LIVE,
     "services": _LIVE,
     "quiet_segments": _LIVE,

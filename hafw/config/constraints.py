@@ -23,6 +23,7 @@ from hafw.config.group_constraints import (
     vip_problems,
 )
 from hafw.config.listeners import api_problems, metrics_problems
+from hafw.config.network_constraints import shaping_problems, static_route_problems
 from hafw.config.node_constraints import (
     acknowledgement_problems,
     address_problems,
@@ -72,6 +73,8 @@ def cluster_problems(cluster: ClusterSections) -> list[Violation]:
         *upstream_problems(cluster),
         *segment_weight_problems(cluster),
         *role_problems(cluster),
+        *static_route_problems(cluster),
+        *shaping_problems(cluster),
         *check_problems(cluster),
         *service_problems(cluster),
         *acknowledgement_problems(cluster),

@@ -16,14 +16,14 @@ from hafw.config.node_constraints import node_devices, node_interfaces
 from hafw.config.quorum import is_all_quiet
 from hafw.config.roles import (
     ActiveAddress,
-    ActiveRoute,
+    Route,
 )
 from hafw.config.sections import VIRTUAL_LINK_LOCALS, ClusterSections, NodeConfig, device_of
 from hafw.config.services import is_in_directories, variant_path
 
 
 def role_problems(cluster: ClusterSections) -> Iterator[Violation]:
-    """Yield the groups' addresses and routes that conflict with the cluster or each other."""
+    """Yield the routes and the groups' addresses that conflict with the cluster or each other."""
     nodes = cluster.nodes.values()
     groups = cluster.groups.values()
     links = {link.address.network: name for node in nodes for name, link in node.links.items()}
@@ -57,7 +57,7 @@ def role_problems(cluster: ClusterSections) -> Iterator[Violation]:
                     f"{path}.to", f"it would hide the hosts of segment {segments[network]}"
                 )
         for near, name in links.items():
-            wider = isinstance(entry, ActiveRoute) and network.prefixlen < near.prefixlen
+            wider = isinstance(entry, Route) and network.prefixlen < near.prefixlen
             if near.overlaps(network) and not wider:
                 yield Violation(path, f"{network} would hide the nodes on link {name}")
         if seen.setdefault(key, path) != path:
@@ -77,8 +77,10 @@ def role_problems(cluster: ClusterSections) -> Iterator[Violation]:
 
 def _addresses_and_routes(
     cluster: ClusterSections,
-) -> Iterator[tuple[str, ActiveAddress | ActiveRoute]]:
-    """Yield (dotted path, item) for every entry of the groups' `addresses` and `routes`."""
+) -> Iterator[tuple[str, ActiveAddress | Route]]:
+    """Yield (dotted path, item) for every route, and every entry of the groups' `addresses`."""
+    for place, static_route in enumerate(cluster.routes):
+        yield f"routes.{place}", static_route
     for name, group in cluster.groups.items():
         for place, address in enumerate(group.addresses):
             yield f"groups.{name}.addresses.{place}", address

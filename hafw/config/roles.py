@@ -1,4 +1,4 @@
-"""The schema of a group's addresses, routes and commands that follow its ACTIVE node."""
+"""The schema of routes, and of the addresses and commands that follow a group's ACTIVE node."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from hafw.config.fields import Address, Device, Interface, Model, Network, raise
 from hafw.config.pydantic_shim import Field, model_validator
 
 ROUTES_MAX, COMMANDS_MAX = 256, 32
-"""The limits per group."""
+"""The limits per group. The static routes have the first of them too."""
 
 
 class ActiveAddress(Model):
@@ -23,10 +23,8 @@ class ActiveAddress(Model):
     )
 
 
-class ActiveRoute(Model):
-    """A route that only the ACTIVE gateway has. Without `via` and `device` it is a blackhole
-    route, which a routing daemon can announce.
-    """
+class Route(Model):
+    """The keys of a route. Without `via` and `device` it is a blackhole route."""
 
     to: Network = Field(
         description="The destination. `0.0.0.0/0` and `::/0` are the default routes."
@@ -71,6 +69,16 @@ class ActiveRoute(Model):
             problems.append(Violation("via", "a link-local router needs its `device`"))
         raise_problems(problems)
         return self
+
+
+class ActiveRoute(Route):
+    """A route that only the ACTIVE gateway has. Without `via` and `device` it is a blackhole
+    route, which a routing daemon can announce.
+    """
+
+
+class StaticRoute(Route):
+    """A route that all gateways have. Without `via` and `device` it is a blackhole route."""
 
 
 class RoleCommand(Model):

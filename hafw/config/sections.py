@@ -47,6 +47,7 @@ from hafw.config.roles import (
     ActiveAddress,
     ActiveRoute,
     RoleCommand,
+    StaticRoute,
 )
 from hafw.config.routed import (
     NETWORKS_MAX,
@@ -56,6 +57,7 @@ from hafw.config.routed import (
 )
 from hafw.config.self_test import SelfTestConfig
 from hafw.config.services import SERVICES_MAX, ServiceConfig
+from hafw.config.shaping import SHAPED_MAX, ShapingConfig
 from hafw.config.vlans import VLANS_MAX, VlanConfig
 
 JOIN_PORT = 7414
@@ -780,6 +782,18 @@ class ClusterSections(Model):
         max_length=PROVIDERS_MAX,
         description="Lines to the Internet with DHCP, PPPoE or one fixed address, by name. The "
         "first one that works has the default route.",
+        exclude_if=operator.not_,
+    )
+    routes: list[StaticRoute] = Field(
+        default=[],
+        max_length=ROUTES_MAX,
+        description="Static routes, which all gateways have.",
+        exclude_if=operator.not_,
+    )
+    shaping: dict[SegmentName, ShapingConfig] = Field(
+        default={},
+        max_length=SHAPED_MAX,
+        description="The rates of lines, by the name of their segment, provider or device.",
         exclude_if=operator.not_,
     )
     checks: dict[Name, CheckConfig] = Field(

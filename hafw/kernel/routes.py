@@ -27,7 +27,10 @@ from hafw.kernel.rules import FAMILIES, UPLINK_PROTOCOL
 
 _RTPROT_ZSTATIC = 196
 """The protocol of FRR's static routes."""
+STATIC_PROTOCOL = 142
+"""The protocol of the `routes` in cluster.yaml."""
 CONFIGURED_PROTOCOLS = {
+    STATIC_PROTOCOL: "hafw",
     uapi.RTPROT_BOOT: "boot",
     uapi.RTPROT_STATIC: "static",
     uapi.RTPROT_RA: "ra",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hafw.features import classifier, pickup
+from hafw.features import classifier, pickup, static_routes
 from hafw.features.accounting import components as accounting
 from hafw.features.aws import components as aws
 from hafw.features.checks import components as checks
@@ -40,6 +40,7 @@ def add_to(
     transit = providers.add_transit(node, lines, routing)
     relay = network.add_to(node, reporter, switch.unsettled, lambda: policy.stays_slow)
     network.add_watches(node, lines.states, routing.states)
+    static_routes.add_to(node)
     inspection.add_to(node)
     takeover = tunnels.add_to(
         node, runner, lambda: revisions.gateway.head, routing.states, lines.states

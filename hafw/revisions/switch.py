@@ -63,6 +63,7 @@ from hafw.config.running import (
 from hafw.config.vlan_entries import vlan_interfaces
 from hafw.features.network.devices import DeviceSetup
 from hafw.features.network.interfaces import require_free_names, system_interface_conditions
+from hafw.features.network.shaping import new_shaping_problems
 from hafw.features.network.vlans import new_vlan_problems
 from hafw.features.providers.programs import missing_programs
 from hafw.kernel.device_list import DeviceState
@@ -325,6 +326,7 @@ class ConfigSwitch(Component):
         yield from new_kernel_problems(old, new, node)
         yield from new_interface_problems(old, new, node, services.read_devices())
         yield from new_route_problems(old, new, node)
+        yield from new_shaping_problems(old, new, node)
         yield from new_program_problems(old, new, node)
         for user in sorted(_users(new, node) - _users(old, node)):
             try:

@@ -37,8 +37,8 @@ class Difference(msgspec.Struct, frozen=True):
     node: str
     others: tuple[str, ...]
     what: str
-    """``policy``, ``cluster.yaml``, ``routes``, ``sizes``, ``MTU``, ``WireGuard``, ``ports``,
-    ``files``, ``time zone``, or the ``MAC address``, which should differ."""
+    """``policy``, ``cluster.yaml``, ``routes``, ``sizes``, ``MTU``, ``shaping``, ``WireGuard``,
+    ``ports``, ``files``, ``time zone``, or the ``MAC address``, which should differ."""
     text: str
     do: str
     loses: bool = False
@@ -68,6 +68,8 @@ def find_differences(reports: Iterable[ReportRow]) -> list[Difference]:
               _sizes_condition),
         *_find_outliers([r for r in gateways if r.get("mtus")], _mtus_key, _same_mtus, "MTU",
               _mtus_condition),
+        *_find_outliers([r for r in gateways if r.get("shapers") is not None], _shapers_key,
+              _never, "shaping", _shapers_condition),
         *_same_macs(rows),
         *_tunnel_differences(gateways),
         *_port_differences(gateways),
@@ -307,6 +309,28 @@ def _sizes_condition(row: ReportRow, usual: ReportRow) -> Condition:
         count=len(names[NAMES_MAX:]),
         sysctl=names[0],
         size=usual["sizes"][names[0]],
+    )
+
+
+# ---- shaping ------------------------------------------------------------------------------------
+
+
+def _shapers_key(row: ReportRow) -> object:
+    """Return the value by which the nodes' queueing disciplines are compared."""
+    return tuple(sorted((row["shapers"] or {}).items()))
+
+
+def _shapers_condition(row: ReportRow, usual: ReportRow) -> Condition:
+    """Return the condition for the first segment on which a node is shaped differently."""
+    own = row["shapers"] or {}
+    wanted = usual["shapers"] or {}
+    segment = min(name for name, _ in own.items() ^ wanted.items())
+    return comparison.SHAPERS_DIFFER(
+        peer=row["of"],
+        other=usual["of"],
+        segment=segment,
+        what=own.get(segment, "no shaper"),
+        text=wanted.get(segment, "no shaper"),
     )
 
 

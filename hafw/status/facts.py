@@ -74,6 +74,8 @@ class HostFacts(msgspec.Struct, frozen=True):
     sizes: dict[str, int] = msgspec.field(default_factory=dict)
     macs: dict[str, str] = msgspec.field(default_factory=dict)
     mtus: dict[str, int] = msgspec.field(default_factory=dict)
+    shapers: dict[str, str] | None = None
+    """The qdiscs that were set up by hand, by segment. None if that is unknown."""
     witness_hash: str = ""
     """`cluster_hash` without `on_role`; empty if the file has no such commands."""
     underlay: dict[str, str] = msgspec.field(default_factory=dict)

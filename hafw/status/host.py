@@ -34,6 +34,7 @@ from hafw.kernel.netlink import (
 from hafw.kernel.routes import MAIN_TABLE, KernelRoute, read_routes
 from hafw.kernel.rtnetlink import IFINFOMSG, link_header, lookup_route, unassigned_address
 from hafw.kernel.rules import RoutingRule, read_rules
+from hafw.kernel.traffic_control import TrafficControl
 from hafw.policy.store.cluster_text import read_record
 from hafw.status.facts import HostFacts
 from hafw.status.report import TUNNELS_MAX, LinkEnds
@@ -117,6 +118,7 @@ class HostReader:
         return HostFacts(
             self._release, cluster_hash, self._cluster_file, words, defaults, sizes, macs,
             mtus, witness_hash=witness_hash, underlay=underlay, tunnels=tunnels,
+            shapers=_read_shapers(node),
         )  # fmt: skip
 
     def _tables_of_segments(self) -> set[int]:
@@ -133,7 +135,8 @@ class HostReader:
         The connected routes of the node's own addresses are left out, even if added by hand. So
         are the routes through `active_only` devices, and those that a booting gateway has learnt
         from the cluster's own advertisements. Over routed segments and links, each gateway has its
-        own routers, so only the destinations are compared.
+        own routers, so only the destinations are compared. A route of cluster.yaml that the system
+        has too counts once.
         """
         config = self._config
         node = self._node
@@ -148,6 +151,9 @@ class HostReader:
         delegated = set()
         for provider in config.providers_of(node).values():
             delegated |= {index_of(device_of(config, node, name)) for name in provider.delegate}
+        by_hand = {
+            (route.table, route.to, route.via) for route in routes if route.set_by != "hafw"
+        }
         compared = [
             route
             for route in routes
@@ -155,6 +161,7 @@ class HostReader:
             and not (route.ifindex and route.ifindex in following)
             and not (route.set_by == "ra" and route.ifindex in delegated)
             and not (route.on_link and (route.to, route.via) in own)
+            and not (route.set_by == "hafw" and (route.table, route.to, route.via) in by_hand)
         ]
         return (
             *(
@@ -171,6 +178,22 @@ class HostReader:
                 if is_compared(config, rule.to or rule.source or _ALL[rule.family])
             ),
         )
+
+
+def _read_shapers(node: NodeConfig) -> dict[str, str] | None:
+    """Describe the qdiscs that were set up by hand on each segment. None if that fails."""
+    if not node.segments:
+        return None
+    try:
+        control = TrafficControl()
+        found = {
+            name: control.foreign_shapers(index)
+            for name, port in node.segments.items()
+            if (index := index_of(port.device))
+        }
+    except KernelError:
+        return None
+    return {name: description for name, description in found.items() if description}
 
 
 def _routed_ports(config: ClusterConfig, node: str) -> dict[str, list[IPv4Network | IPv6Network]]:

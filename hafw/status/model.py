@@ -869,6 +869,8 @@ class ReportRow(TypedDict):
     """The MAC addresses of its segment and link interfaces. They must differ between nodes."""
     mtus: NotRequired[dict[str, int]]
     """The MTU of its interface on each segment and link. They should match on all gateways."""
+    shapers: NotRequired[dict[str, str] | None]
+    """The queueing disciplines that were set up by hand, by segment. ``null`` if unknown."""
     serving: NotRequired[Serving]
     """What gateways compare of their services: the listening ports, hashes of the WireGuard
     tunnels and the time zone.

@@ -105,6 +105,8 @@ def accept_report(config: ClusterConfig, sender_id: int, packed: bytes) -> NodeR
             if _NAME.fullmatch(name) and _MAC.fullmatch(mac)
         },
         mtus={name: mtu for name, mtu in report.mtus.items() if _NAME.fullmatch(name) and mtu > 0},
+        shapers=report.shapers
+        and {name: text for name, text in report.shapers.items() if _NAME.fullmatch(name)},
         problems=[_problem(report.node, problem) for problem in report.problems],
         unfit_conditions=received(report.unfit, report.unfit_conditions, UNFIT),
         acknowledged=[accept(warning, "", FROM_PEER) for warning in report.acknowledged],

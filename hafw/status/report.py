@@ -187,6 +187,8 @@ class NodeReport(_Part, frozen=True):
     traffic: TrafficReport | None = None
     mtus: dict[str, int] = {}
     """The MTU of its interface on each segment."""
+    shapers: dict[str, str] | None = None
+    """The qdiscs that were set up by hand, by segment. None if the node does not tell."""
     witness_hash: str = ""
     """`cluster_hash` without `on_role`, which a witness is not given; empty if there is none."""
     unfit_conditions: list[Condition] = []

@@ -78,6 +78,7 @@ def _roles(n):
     return {
         "groups.main.on_role": [command(f"added{n}"), command("always")],
         "groups.main.routes": [{"to": "10.9.0.0/16"}, {"to": f"2001:db8:9{n}::/48"}],
+        "routes": [{"to": f"10.7.{n}.0/24", "via": "192.0.2.10"}],
         "groups.main.addresses": [{"address": f"10.8.0.{n}/32"}],
         "groups.main.systemd_target": n == 1,
     }
@@ -122,6 +123,7 @@ def _role_details(n):
         "groups.main.proxy_arp": [{"address": f"{net}.61", "segment": here, "answer_on": there}],
         "groups.main.addresses": [{"address": "10.8.0.1/32", "device": here}],
         "groups.main.routes": [route | {"metric": n, "table": 100 + n}],
+        "routes": [route | {"metric": n, "table": 110 + n}],
         "groups.main.on_role": [
             command("always"),
             {"run": "true", "when": when, "timeout_s": 20 * n, "user": user},

@@ -135,6 +135,14 @@ MTUS_DIFFER = Kind(
     "network configuration",
     failover=Failover.UNAFFECTED,
 )
+SHAPERS_DIFFER = Kind(
+    "shapers_differ",
+    WARNING,
+    "on {segment}, {peer} has {what}, but {other} has {text}",
+    "compare `tc qdisc` on both; to keep them equal, give the rates in cluster.yaml (shaping)",
+    failover=Failover.BLOCKED,
+)
+"""Somebody has set up a queueing discipline by hand, and not alike on all gateways."""
 WIREGUARD_DIFFERS = Kind(
     "wireguard_differs",
     WARNING,

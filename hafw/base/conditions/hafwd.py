@@ -382,7 +382,7 @@ REVISION_NEEDS_RESTART = Kind(
     "revision_needs_restart",
     WARNING,
     "the node has stored a revision that it takes when its daemons restart",
-    "if no restart is under way: `hafwctl cluster restart`, or `hafwctl config rollback`",
+    "if no restart is under way: `hafwctl cluster restart {node}`, or `hafwctl config rollback`",
     failover=Failover.UNAFFECTED,
 )
 REVISION_NOT_IN_FORCE = Kind(

@@ -62,3 +62,18 @@ PROVIDER_PORT_DEAD = Kind(
     "each other",
     failover=Failover.BLOCKED,
 )
+STATIC_ROUTE_REFUSED = Kind(
+    "static_route_refused",
+    FAILURE,
+    "{route} cannot be added: {error}",
+    "on {node}: `ip address`; the router must be in a network of an interface that is up",
+    failover=Failover.BLOCKED,
+)
+SHAPING_FAILED = Kind(
+    "shaping_failed",
+    FAILURE,
+    "[the line {segment} is not shaped|an earlier shaper stays]: {error}",
+    "on {node}: `modprobe -a sch_cake ifb cls_u32 act_mirred`, and `tc qdisc`",
+    failover=Failover.UNAFFECTED,
+)
+"""The line works without its shaper, so this keeps no group from moving."""

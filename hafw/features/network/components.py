@@ -17,6 +17,7 @@ from hafw.features.network.packet_relay import PacketRelay
 from hafw.features.network.relayed_traffic import RelayedTraffic, StaleHosts
 from hafw.features.network.routing_rules import RoutingRuleMonitor
 from hafw.features.network.segment_options import SegmentOptions
+from hafw.features.network.shaping import Shaping
 from hafw.features.network.sightings import SightingMonitor
 from hafw.features.network.stray_replies import StrayReplyMonitor
 from hafw.features.network.strict_routers import ArpResolver
@@ -40,6 +41,7 @@ def add_to(
     faults = node.faults
     node.add(GroupDevices(config, name, paths, node.log, unsettled))
     node.add(VlanMonitor(config, node.leased))
+    node.add(Shaping(config, name))
     node.add(SegmentOptions(config, paths, node.log))
     relay = PacketRelay(config, paths, faults.source("relay"), node.log, reporter.relay_peers)
     node.add(relay)

@@ -18,7 +18,7 @@ from hafw.config.model import ClusterConfig
 from hafw.config.routed import ANNOUNCE_TABLE
 from hafw.features.roles.announce import AnnouncementPlanner
 from hafw.features.roles.frr import FrrNetworks
-from hafw.features.roles.routes import PROTOCOL, GroupRoute, set_in_kernel
+from hafw.features.roles.routes import PROTOCOL, ConfiguredRoute, set_in_kernel
 from hafw.kernel.routes import routes_of_protocol
 
 
@@ -104,7 +104,7 @@ def place_routes(metrics: dict[str, int]) -> list[str]:
         (False, present - metrics.items()),
     ):
         for prefix, metric in sorted(changes):
-            route = GroupRoute(prefix, "", "", "", metric, ANNOUNCE_TABLE)
+            route = ConfiguredRoute(prefix, "", "", "", metric, ANNOUNCE_TABLE)
             if code := set_in_kernel(route, there=is_wanted):
                 verb = "added" if is_wanted else "removed"
                 errors.append(f"{route} cannot be {verb}: {os.strerror(code)}")

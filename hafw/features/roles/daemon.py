@@ -69,7 +69,7 @@ class Roled:
         self._saved = b""
         self._offers = ConfigOffers(paths, DAEMON)
         self._terms: dict[str, int] = {}
-        self._routes: dict[str, dict[str, routes.GroupAddress | routes.GroupRoute]] = {}
+        self._routes: dict[str, dict[str, routes.GroupAddress | routes.ConfiguredRoute]] = {}
         self._lists: list[CommandRunner] = []
         self._configured: set[str] = set()
         """The paths of the lists in cluster.yaml. Any other list ends as on a BACKUP."""

@@ -13,7 +13,7 @@ from typing import Literal
 import msgspec
 
 from hafw.base.paths import NodePaths
-from hafw.features.roles.routes import GroupAddress, GroupRoute
+from hafw.features.roles.routes import ConfiguredRoute, GroupAddress
 from hafw.features.roles.sequence import CommandSequence
 
 DAEMON = "roled"
@@ -38,7 +38,7 @@ class RoleRecord(msgspec.Struct):
 
     version: Literal[1] = 1
     indexes: dict[str, int] = {}
-    placed: list[GroupAddress | GroupRoute] = []
+    placed: list[GroupAddress | ConfiguredRoute] = []
     refused: list[str] = []
     sequences: dict[str, CommandSequence] = {}
     failures: dict[str, CommandFailure] = {}

@@ -8,6 +8,7 @@ from ipaddress import ip_address, ip_network
 import msgspec
 
 from hafw.config.model import ClusterConfig
+from hafw.config.roles import Route
 from hafw.config.sections import device_of
 from hafw.kernel import uapi
 from hafw.kernel.device_list import index_of
@@ -38,8 +39,8 @@ class GroupAddress(msgspec.Struct, frozen=True, tag="Address"):
         return uapi.RTM_NEWADDR, address_body(ifindex, self.address)
 
 
-class GroupRoute(msgspec.Struct, frozen=True, tag="Route"):
-    """A route that only the ACTIVE node has. An empty string is a field that is not set."""
+class ConfiguredRoute(msgspec.Struct, frozen=True, tag="Route"):
+    """A route of cluster.yaml on one node. An empty string is a field that is not set."""
 
     to: str
     via: str
@@ -47,6 +48,7 @@ class GroupRoute(msgspec.Struct, frozen=True, tag="Route"):
     source: str
     metric: int
     table: int
+    protocol: int = PROTOCOL
 
     def __str__(self) -> str:
         parts = {"to": self.to, "via": self.via, "on": self.device, "from": self.source}
@@ -58,7 +60,7 @@ class GroupRoute(msgspec.Struct, frozen=True, tag="Route"):
         body = route_header(
             FAMILIES[destination.version],
             destination.prefixlen,
-            protocol=PROTOCOL,
+            protocol=self.protocol,
             scope=uapi.RT_SCOPE_LINK if self.device and not self.via else uapi.RT_SCOPE_UNIVERSE,
             kind=uapi.RTN_UNICAST if self.via or self.device else uapi.RTN_BLACKHOLE,
         )
@@ -75,28 +77,36 @@ class GroupRoute(msgspec.Struct, frozen=True, tag="Route"):
 
 def group_routes(
     config: ClusterConfig, node: str, name: str
-) -> dict[str, GroupAddress | GroupRoute]:
+) -> dict[str, GroupAddress | ConfiguredRoute]:
     """Return a group's addresses and routes on a node, by configuration path, in the order to
     add.
     """
     group = config.groups[name]
-    found: dict[str, GroupAddress | GroupRoute] = {}
+    found: dict[str, GroupAddress | ConfiguredRoute] = {}
     for place, entry in enumerate(group.addresses):
         device = device_of(config, node, entry.device)
         found[f"groups.{name}.addresses.{place}"] = GroupAddress(str(entry.address), device)
     for place, route in enumerate(group.routes):
-        found[f"groups.{name}.routes.{place}"] = GroupRoute(
-            str(route.to),
-            str(route.via or ""),
-            device_of(config, node, route.device or ""),
-            str(route.source or ""),
-            _METRICS[route.to.version] if route.metric is None else route.metric,
-            route.table,
-        )
+        found[f"groups.{name}.routes.{place}"] = configured_route(config, node, route, PROTOCOL)
     return found
 
 
-def set_in_kernel(one: GroupAddress | GroupRoute, *, there: bool) -> int:
+def configured_route(
+    config: ClusterConfig, node: str, route: Route, protocol: int
+) -> ConfiguredRoute:
+    """Return a route of cluster.yaml with a node's interface and the default metric."""
+    return ConfiguredRoute(
+        str(route.to),
+        str(route.via or ""),
+        device_of(config, node, route.device or ""),
+        str(route.source or ""),
+        _METRICS[route.to.version] if route.metric is None else route.metric,
+        route.table,
+        protocol,
+    )
+
+
+def set_in_kernel(one: GroupAddress | ConfiguredRoute, *, there: bool) -> int:
     """Add an address or route, or remove it if `there` is False; return 0 or the errno.
 
     If the kernel is in that state already, the result is 0 and no netlink event is caused.

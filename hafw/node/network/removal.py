@@ -27,10 +27,12 @@ from hafw.config.load import parse_cluster
 from hafw.config.model import ClusterConfig
 from hafw.features.network.bridge_netfilter import restore_sysctls
 from hafw.features.network.node_setup import teardown_node
+from hafw.features.network.shaping import set_shapers
 from hafw.features.providers.kernel import remove_lines
 from hafw.features.providers.programs import remove_programs
 from hafw.features.providers.transit_path import remove_transit
 from hafw.features.services.name_servers import restore_resolv_conf
+from hafw.features.static_routes import set_static_routes
 from hafw.features.tunnels.rules import guard_networks
 from hafw.features.uplinks.own_route import set_detours
 from hafw.kernel import sysctl
@@ -111,9 +113,11 @@ def installed_config(node: str, file: Path) -> ClusterConfig:
 
 
 def _remove_routing_rules() -> Iterator[str]:
-    """Remove the ip rules and routes of tunnels and uplinks, and say so if there were any."""
+    """Remove hafw's ip rules, routes and shapers, and name those of tunnels and uplinks."""
     if guard_networks([]):
         yield "removed the rules for tunnels' networks"
+    set_static_routes([])
+    set_shapers([])
     had_detours = set_detours({})
     if update_uplink_routes([]).changed or had_detours:
         yield "removed the routes of uplinks"

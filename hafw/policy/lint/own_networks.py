@@ -74,12 +74,12 @@ def own_networks(cluster: ClusterConfig) -> list[OwnNetwork]:
         networks += [OwnNetwork(network, f"segment {name}", name) for network in routed.networks]
     for group in cluster.groups.values():
         routers += [own_host(u.address, "upstream check", s) for s, u in group.upstream.items()]
-        routers += [own_host(route.via, "next hop") for route in group.routes if route.via]
-        networks += [
-            OwnNetwork(route.to, "routed network")
-            for route in group.routes
-            if (route.via or route.device) and _is_private(route.to)
-        ]
+    of_groups = [route for group in cluster.groups.values() for route in group.routes]
+    for route in (*cluster.routes, *of_groups):
+        if route.via:
+            routers.append(own_host(route.via, "next hop"))
+        if (route.via or route.device) and _is_private(route.to):
+            networks.append(OwnNetwork(route.to, "routed network"))
     for name, check in cluster.checks.items():
         # A public target, such as a resolver, may be on a list on purpose.
         private = (

@@ -426,7 +426,7 @@ def _providers_without_uplink(policy: Policy, cluster: ClusterConfig) -> Iterato
     """Yield a warning for each provider that is no uplink, if the site has another way out."""
     places = {uplink.segment for uplink in policy.uplinks.values()}
     routes = [route for group in cluster.groups.values() for route in group.routes]
-    has_own_route = any(route.is_default for route in routes)
+    has_own_route = any(route.is_default for route in (*cluster.routes, *routes))
     if len(places | cluster.providers.keys()) < 2 and not has_own_route:
         return
     for name in cluster.providers:

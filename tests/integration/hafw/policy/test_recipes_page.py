@@ -1,8 +1,6 @@
 """Test the recipes of docs/operating/recipes.md with packets through a real kernel."""
 
-import json
 import re
-import subprocess
 import time
 
 import pytest
@@ -23,7 +21,7 @@ from tests.support.tap_routers import Packet, gateway, load
 pytestmark = [pytest.mark.integration, pytest.mark.quick]
 CLUSTER = load_cluster(LAB / "cluster.yaml")
 PAGE = (ROOT / "docs/operating/recipes.md").read_text()
-SHAPING, COUNTRY, HOURS = re.findall(r"(?ms)^```\w+\n(.*?)^```", PAGE)
+COUNTRY, HOURS = re.findall(r"(?ms)^```\w+\n(.*?)^```", PAGE)
 REST_OF_POLICY = """\
   - {to: [any, self], action: accept}
 zones: {lan: lan, wan: wan}
@@ -64,25 +62,6 @@ def _utc():
 
 def outgoing(family, source_port, host=10):
     return Packet("lan", f"{LAN[family]}{host}", f"{WAN[family]}10", 17, 443, source_port)
-
-
-def test_forwarded_packets_pass_the_queues_of_the_shaping_recipe(router, apply):
-    """On a kernel without cake, tc still checks the options, and tbf takes the place of cake."""
-    apply("rules:\n")
-    for line in SHAPING.replace("eth0", "wan0").replace("eth1", "lan0").splitlines():
-        with entered(router.space):
-            done = subprocess.run(line.split(), capture_output=True, text=True, check=False)
-        if done.returncode:
-            assert "qdisc kind is unknown" in done.stderr
-            fallback = re.sub(r"cake bandwidth (\w+).*", r"tbf rate \1 burst 64k limit 64k", line)
-            router.run(*fallback.split())
-    for family in (4, 6):
-        for port in range(2000, 2050):
-            router.send(outgoing(family, port))
-            router.send(outgoing(family, port)._replace(place="wan").back())
-    for device in ("wan0", "lan0"):
-        (queue,) = json.loads(router.run("tc", "-s", "-j", "qdisc", "show", "dev", device))
-        assert queue["packets"] + queue["qlen"] >= 100
 
 
 @pytest.mark.parametrize(

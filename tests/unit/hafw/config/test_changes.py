@@ -196,8 +196,8 @@ def test_the_series_of_the_lab_change_every_key_three_times_in_a_row():
     runs.append(({REFUSED}, [configs_of([edit]) for edit in REFUSED_EDITS]))
     runs += [({LIVE}, pairwise(LIVE_ROUTED)), ({RESTART}, pairwise(RESTART_ROUTED))]
     runs.append(({LIVE}, pairwise(LIVE_PROVIDERS)))
-    # AWS needs a mock, and PPPoE and VLANs need a virtual machine.
-    elsewhere = {"aws", "pppoe", "vlans"}
+    # AWS needs a mock, and PPPoE, VLANs and cake need a virtual machine.
+    elsewhere = {"aws", "pppoe", "vlans", "shaping"}
     leaves = {leaf for leaf in leaves_of(ClusterConfig) if elsewhere.isdisjoint(leaf)}
     entries = {tuple(key.split(".")) for key in RULES if key.endswith("*")}
     missing = leaves | entries

@@ -433,6 +433,34 @@ def test_a_draft_does_not_keep_a_gateway_with_a_revision_from_restarting(
     assert not state_of(1, 2, 9, text=LAB.replace("name: lab", "name: other")).cannot_start
 
 
+def reboot_in_turn_of(cluster, leader, node):
+    """Let the leader lose its power, and with it the roll, while a node is drained."""
+    cluster.start(leader)
+    while cluster.states()[node] == "online":
+        asyncio.run(cluster.tick())
+    (NodePaths(leader).run / FILE_NAME).unlink()
+    cluster.environments[leader] = {}
+    cluster.start_hafwd(leader)
+
+
+@pytest.mark.parametrize("leader", ["gw1", "gw2"])
+@pytest.mark.parametrize("drained", ["gw1", "gw2"])
+def test_the_next_restart_takes_up_a_gateway_that_was_left_drained(cluster, leader, drained):
+    reboot_in_turn_of(cluster, leader, drained)
+    cluster.start(leader, set(ALL) - {drained})
+    assert cluster.finish(leader).state == "done"
+    assert set(cluster.states().values()) == {"online"}
+
+
+@pytest.mark.parametrize(("not_ready", "state"), [("", "online"), ("no flows", "draining")])
+def test_a_gateway_that_has_booted_in_its_turn_goes_online_when_ready(cluster, not_ready, state):
+    reboot_in_turn_of(cluster, "gw1", "gw1")
+    cluster.faults["gw1"] = {"not_ready": not_ready}
+    for _ in range(70):
+        asyncio.run(cluster.tick())
+    assert cluster.states()["gw1"] == state
+
+
 def test_a_drain_is_reported_once_its_leader_has_rebooted(cluster):
     def reporting_after(ticks):
         for _ in range(ticks):

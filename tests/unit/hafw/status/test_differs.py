@@ -36,6 +36,13 @@ def found(*rows):
     return [(one.node, one.text, one.do) for one in find_differences(rows)]
 
 
+def test_a_shaper_that_only_one_gateway_has_is_named_unless_the_other_does_not_tell():
+    usual = row("gw1", active=True, shapers={"wan": "tbf at 8 Mbit/s"})
+    [(node, text, _)] = found(usual, row("gw2", shapers={}))
+    assert (node, text) == ("gw2", "on wan, gw2 has no shaper, but gw1 has tbf at 8 Mbit/s")
+    assert found(usual, row("gw2")) == []
+
+
 def test_equal_nodes_do_not_differ():
     assert found(row("gw1", active=True), row("gw2"), row("wit", policy=None, sizes={})) == []
 

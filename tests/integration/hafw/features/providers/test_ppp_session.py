@@ -7,11 +7,13 @@ import socket
 import struct
 import subprocess
 from contextlib import closing
+from ipaddress import ip_network
 
 import pytest
 
 from hafw.base.paths import NodePaths
 from hafw.features.providers import line as line_module
+from hafw.features.providers.kernel import LineInstaller
 from hafw.features.providers.program_files import HOOK
 from hafw.kernel.device_list import read_devices
 from hafw.kernel.netns import empty_namespace, entered
@@ -70,6 +72,26 @@ def answer(provider):
 def test_the_hook_reports_what_pppd_was_assigned(line):
     reported = line.facts["ppp"]
     assert (reported.value, reported.router, *reported.name_servers) == tuple(ASSIGNED.values())
+
+
+def test_a_peer_with_the_address_of_a_host_takes_none_of_its_traffic(line):
+    shell("""
+        ip link add lan0 up type veth peer name host
+        ip link set host up
+        ip address add 192.0.2.1/24 dev lan0
+        ip address flush dev ppp-dsl
+        ip address add 100.64.0.2 peer 192.0.2.10 dev ppp-dsl
+    """)
+    assigned = ASSIGNED | {"IPREMOTE": "192.0.2.10", "HAFW_REPORTS": line.directory}
+    subprocess.run([HOOK], env=assigned, check=True)
+    line.learn()
+    assert "dev ppp-dsl" in shell("ip route get 192.0.2.10")
+    device = next(device for device in read_devices() if device.name == "ppp-dsl")
+    line.update(device, [ip_network("192.0.2.0/24")], [])
+    assert line.plan.refusal is None
+    assert not LineInstaller().install([], line.plan.default_routes, [], now=0.0)
+    assert "dev lan0" in shell("ip route get 192.0.2.10")
+    assert "dev ppp-dsl" in shell("ip route get 198.19.0.1")
 
 
 def test_a_session_that_stops_forwarding_is_a_failure(provider, line, monkeypatch):

@@ -305,8 +305,7 @@ def test_a_static_route_works_on_both_gateways_and_its_rule_is_counted(office):
     active, backup = active_and_backup(office)
     assert client.tried("ping -c1 -W1 -I 10.0.7.5 198.51.100.10").returncode
     follow(active, ROUTES_GUIDE, "Add the route")
-    active.wait("hafwctl status --json | grep routes_lacking")
-    follow(backup, ROUTES_GUIDE, "Add the route")
+    assert "via 192.0.2.10" in backup.run("ip route get 10.0.7.5")
     assert client.tried("ip netns exec pc ping -c1 -W1 10.0.7.5").returncode
     follow(active, ROUTES_GUIDE, "Reach the network from the LAN")
 
