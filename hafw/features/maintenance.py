@@ -11,7 +11,7 @@ import time  # noqa: TID251 - a shell
 from cluster.raft.state import State
 from cluster.raft.state_machine import find_member
 from hafw.base.conditions import Condition
-from hafw.base.conditions.notifications import NO_SUCCESSOR
+from hafw.base.conditions.takeover import NO_SUCCESSOR
 from hafw.base.ipc.messages import LeasedStatus, RaftStatus
 from hafw.runtime.clients.daemons import DaemonClients
 from hafw.runtime.component import Component, LeasedPolled, NodeEvent

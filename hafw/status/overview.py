@@ -139,7 +139,8 @@ def summary(document: StatusDocument) -> str:
     verdict = document["verdict"]
     counts = ", ".join(words)
     if is_quiet_or_online(verdict):
-        parts = [counts or "healthy", verdict_sentence(verdict)]
+        health = "no problems, but at risk" if is_at_risk(document) else "healthy"
+        parts = [counts or health, verdict_sentence(verdict)]
     else:
         parts = [verdict_sentence(verdict), counts]
     busy = {row["holder"] for row in document["groups"]}
@@ -415,6 +416,11 @@ def promise_sentences(document: StatusDocument) -> list[str]:
     if not is_quiet_or_online(document["verdict"]) or not document["nodes"]:
         return []
     return [survival_sentence(document), *survival_advice(document)]
+
+
+def is_at_risk(document: StatusDocument) -> bool:
+    """Return True if `survival_sentence` names a loss that would not or may not be survived."""
+    return _worst_risk(document) is not None
 
 
 def survival_sentence(document: StatusDocument) -> str:

@@ -25,6 +25,7 @@ from hafw.base.conditions import (
     services,
     status,
     syncd,
+    takeover,
     units,
 )
 from hafw.base.conditions.model import KINDS, NOTE, WARNING, Kind
@@ -49,6 +50,7 @@ MODULES = {
     raftd: "hafw-raftd",
     keys: "Keys",
     self_test: "The self-test",
+    takeover: "Drills and maintenance",
     aws: "AWS",
     services: "Accounting and classifiers",
 }

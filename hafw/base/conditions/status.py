@@ -39,7 +39,11 @@ NO_MAJORITY = Kind(
     "no_majority",
     FAILURE,
     "not known who is ACTIVE: {peer} cannot reach a majority of the voters, and is not forwarding",
-    f"[{_START_VOTERS}]",
+    "[{observer} may only be cut off: if another gateway forwards, leave that running, and check "
+    "the links and the packet filter of {observer}. Otherwise regain a majority of the {voters} "
+    "voters: start {peers: and }. If that is impossible, make sure that the other gateways are "
+    "switched off, and on the last one: `hafwctl node run-alone`]",
+    follows=[Follows("cut_off", node="peer")],
     subject=Subject.GROUP,
     failover=Failover.UNPREDICTABLE,
 )
@@ -182,6 +186,8 @@ PEER_UNREACHABLE = Kind(
     "{peer} is unreachable: no heartbeat on any link",
     "check the power and the cables of {peer}; if it runs, there: `journalctl -u hafwd`",
     follows=[
+        Follows("cut_off", node="node"),
+        Follows("cut_off", node="peer"),
         Follows("policy_missing", node="peer"),
         Follows("chain_drops_heartbeats", node="node"),
         Follows("iptables_drops_heartbeats", node="node"),
@@ -247,7 +253,10 @@ NOT_SYNCED = Kind(
     "not_synced",
     FAILURE,
     "not synced for group {group}: [{reason}|no reason given]",
-    follows=[Follows("other_keys", where=_BY_LEASED, peer="node")],
+    follows=[
+        Follows("other_keys", where=_BY_LEASED, peer="node"),
+        Follows("cut_off", node="node"),
+    ],
     failover=Failover.COUNTED,
 )
 STALE_ENTRIES = Kind(

@@ -14,7 +14,7 @@ from hafw.cli.live.flow_stats import FlowStats, Talker
 from hafw.cli.traffic.rows import endpoints
 from hafw.status.flood import lag_warnings
 from hafw.status.model import StatusDocument, TrafficColumns
-from hafw.status.overview import first_line, root_causes, worst_first
+from hafw.status.overview import first_line, is_at_risk, root_causes, worst_first
 from hafw.status.verdict import newest_reports
 from hafw.status.watch_events import describe_move, holders, member_states, printable
 
@@ -102,7 +102,9 @@ def screen(seen: TopData, view: TopSettings, width: int, height: int) -> list[Li
     document = seen.document
     room = max(0, height - 2)
     verdict = f"not known: {seen.error}" if seen.error else first_line(document)
-    style = "bold green" if document["healthy"] and not seen.error else "bold red"
+    style = "bold red"
+    if document["healthy"] and not seen.error:
+        style = "bold yellow" if is_at_risk(document) else "bold green"
     head = f"{_fitted(verdict, width - 9)} {'PAUSED' if view.paused else seen.clock:>8}", style
     body: list[Line] = []
     if view.page in "ac" and not seen.error:

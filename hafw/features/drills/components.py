@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from hafw.base.conditions import Condition
-from hafw.base.conditions.notifications import DRILL_FAILED
+from hafw.base.conditions.takeover import DRILL_FAILED
 from hafw.base.errors import RefusedError, StateError
 from hafw.base.paths import NodePaths
 from hafw.runtime.component import (

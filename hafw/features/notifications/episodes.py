@@ -11,8 +11,8 @@ from msgspec.structs import replace
 from hafw.base.conditions.fields import FIELD_TYPES, FieldType
 from hafw.base.conditions.leased import UPSTREAM_CHECK_FAILS
 from hafw.base.conditions.model import FAILURE, UNCLASSIFIED
-from hafw.base.conditions.notifications import NO_SUCCESSOR
 from hafw.base.conditions.status import LINK_UNREACHABLE
+from hafw.base.conditions.takeover import NO_SUCCESSOR
 from hafw.features.notifications.message import Notice
 from hafw.status.causes import find_causes
 from hafw.status.condition_rows import condition_of, headline

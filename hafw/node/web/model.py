@@ -95,6 +95,8 @@ class Overview(TypedDict):
     verdict: str
     hosts: OnlineState
     """The `state` of the verdict."""
+    at_risk: bool
+    """Whether some single loss would not or may not be survived, as `survival` explains."""
     problems: list[Cause]
     warnings: list[Cause]
     nodes: list[NodeCells]

@@ -17,7 +17,7 @@ from pathlib import Path
 from cluster.gate.deadlines import GateReader
 from cluster.lease.move_budget import wait_for_moves_s
 from cluster.raft.state import decode_state
-from hafw.base.conditions.notifications import DRILL_FAILED
+from hafw.base.conditions.takeover import DRILL_FAILED
 from hafw.base.errors import HafwError, RefusedError
 from hafw.base.human import first_few
 from hafw.base.paths import NodePaths

@@ -20,9 +20,10 @@ function showBanner(tone, headline, ...lines) {
   show(byId("verdict"), html("h1", {}, headline), lines.map((line) => html("p", {}, line)));
 }
 
-/** Choose the banner's tone. It is good only if the hosts have been seen to be online. */
-function toneOf({ healthy, hosts, problems, warnings }) {
+/** Choose the banner's tone. It is good only if the hosts have been seen to be online, and nothing is at risk. */
+function toneOf({ healthy, hosts, at_risk, problems, warnings }) {
   if (hosts === "outage") return "failure";
+  if (healthy && at_risk) return "warning";
   if (healthy) return hosts === "online" ? "good" : "unknown";
   return warnings.length > 0 && problems.length === 0 ? "warning" : "failure";
 }

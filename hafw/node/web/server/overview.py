@@ -7,6 +7,7 @@ from datetime import datetime
 from hafw.node.web.model import Cause, NodeCells, Overview, Topology
 from hafw.status.model import StatusDocument
 from hafw.status.overview import (
+    is_at_risk,
     node_rows,
     promise_sentences,
     root_causes,
@@ -25,6 +26,7 @@ def build_overview(document: StatusDocument, topology: Topology, now: datetime) 
         "healthy": document["healthy"],
         "verdict": summary(document),
         "hosts": document["verdict"]["state"],
+        "at_risk": is_at_risk(document),
         "problems": _causes(document, failures=True),
         "warnings": _causes(document, failures=False),
         "nodes": [_cells(*row) for row in node_rows(document, now)],

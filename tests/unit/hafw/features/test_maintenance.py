@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.raft.state import ClusterMember
-from hafw.base.conditions.notifications import NO_SUCCESSOR
+from hafw.base.conditions.takeover import NO_SUCCESSOR
 from hafw.features.maintenance import GRACE_S, missing_successors
 from hafw.features.notifications.episodes import ASSESS_S, RAISE_MAINTENANCE_S, Episodes
 from hafw.status.condition_rows import problem_row

@@ -3,6 +3,7 @@
 import asyncio
 import random
 from contextlib import suppress
+from datetime import UTC, datetime
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -19,7 +20,9 @@ from hafw.node.poller import DaemonPoller
 from hafw.node.restart.state import node_state
 from hafw.node.web import contract
 from hafw.node.web.requests import WebOperations
+from hafw.node.web.server.overview import build_overview
 from hafw.status.departure import drain_refusal, move_refusal
+from hafw.status.overview import summary
 from hafw.status.report import NodeReport
 from tests.support.node_facts import CONFIG, FOUNDED, agreed, build_report
 from tests.support.status_faults import Cluster
@@ -204,3 +207,14 @@ def test_a_new_hafwd_moves_no_group_before_it_has_built_its_own_report():
     facts = ready().facts_on("gw1")
     assert hafwd_moves(facts, DRAINED)
     assert not hafwd_moves(facts, DRAINED, NodeReport("gw1"))
+
+
+def test_the_first_line_never_says_healthy_above_a_risk():
+    """Heartbeats show a BACKUP's fault seconds before its report names the problem."""
+    cluster = ready()
+    assert summary(cluster.status_on("gw1")).startswith("healthy")
+    peers = [replace(peer, synced={1: False}) for peer in cluster.nodes["gw1"].leased.peers]
+    status = cluster.answer("gw1", "leased", peers=peers).status_on("gw1")
+    overview = build_overview(status, {"nodes": [], "groups": []}, datetime.now(UTC))
+    assert (overview["healthy"], overview["at_risk"]) == (True, True)
+    assert "healthy" not in overview["verdict"]
