@@ -9,7 +9,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from cluster.lease.move_budget import wait_for_moves_s
-from hafw.base.conditions import comparison, hafwd, paths, raftd, units
+from hafw.base.conditions import comparison, hafwd, paths, raftd, takeover, units
 from hafw.base.conditions.fitness import NO_INTERFACE
 from hafw.base.conditions.model import FAILURE, Need
 from hafw.base.conditions.status import PEER_UNREACHABLE
@@ -43,6 +43,7 @@ _NOT_BY_RESTART = (
     raftd.CONFIG_DIFFERS,
     hafwd.OWN_PACKETS_NOT_GATED,
     paths.REPLIES_DROPPED,
+    takeover.DRILL_FAILED,
     units.NO_NAME_SERVER,
     units.NAME_SERVERS_SILENT,
     units.NAME_SERVERS_OUTDATED,
@@ -252,8 +253,8 @@ def _failures(status: StatusDocument) -> dict[str, str]:
     """Return the node's failures, except those that a change of cluster.yaml brings with it.
 
     The nodes' files differ until the last one has restarted, and a new node starts only then.
-    A kernel without BTF and the site's routers and name servers are no result of the restart
-    either.
+    A kernel without BTF, an earlier drill, and the site's routers and name servers are no result
+    of the restart either.
     """
     outsiders = {row["peer"] for row in status["peers"]}.difference(_voters(status))
     found = {}
