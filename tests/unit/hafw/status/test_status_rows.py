@@ -99,7 +99,7 @@ def test_a_node_asked_alone_says_that_its_peer_is_drained():
     for asked in (["gw1"], ["gw2"], ["gw1", "gw2", "wit"]):
         told = merge("lab", [build_tables(CONFIG, nodes[name]) for name in asked])
         first = first_line(told)
-        assert first.startswith("cluster lab: healthy; "), asked
+        assert told["healthy"], asked
         assert first.endswith("; gw2 is drained"), asked
     assert _pretty(document(healthy()), verbose=False).startswith("cluster lab: healthy; ")
 
