@@ -18,7 +18,7 @@ import click
 
 from hafw.base.conditions import self_test, status
 from hafw.base.conditions.model import FAILURE
-from hafw.base.conditions.notifications import DRILL_FAILED
+from hafw.base.conditions.takeover import DRILL_FAILED
 from hafw.base.durable import write_output
 from hafw.base.errors import HafwError, RefusedError, StateError
 from hafw.base.paths import NodePaths
