@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-from pathlib import Path
 from typing import Any, TypeVar, assert_never
 
 from hafw.base.errors import RefusedError
@@ -22,11 +21,10 @@ from hafw.revisions.cluster_follower import ClusterFollower
 from hafw.revisions.leader import RevisionLeader
 from hafw.revisions.manager import RevisionManager
 from hafw.revisions.policy.list_sharing import ListSharing
-from hafw.revisions.policy.manager import PolicyManager
 from hafw.runtime.clients import api
 from hafw.runtime.clients.client import Unavailable
 from hafw.runtime.clients.daemons import DaemonClients
-from hafw.runtime.component import EndedFlowsSubmitted, PolicyChecked, Publish
+from hafw.runtime.component import EndedFlowsSubmitted, Publish
 from hafw.status.rows import build_tables
 from hafw.status.sync_rows import encode_resync_reply, encode_verify_reply
 
@@ -50,12 +48,10 @@ class ApiHandler:
         cluster: ClusterFollower,
         leader: RevisionLeader,
         notifications: NotificationSender,
-        policy: PolicyManager,
         lists: ListSharing,
         keys: KeyRotation,
     ) -> None:
         self._keys = keys
-        self._policy = policy
         self._lists = lists
         self._notifications = notifications
         self._restarts = restarts
@@ -97,9 +93,6 @@ class ApiHandler:
                 return await self._keys.rotate(without, dry_run=dry_run)
             case api.Metrics():
                 return {"page": await self._metrics.page()}
-            case api.PolicyApply(file):
-                self._require_gateway()
-                return await self._apply_locally(file)
             case api.ConfigRequest():
                 self._require_gateway()
                 return await self._leader.handle(request)
@@ -134,23 +127,6 @@ class ApiHandler:
                 return encode_resync_reply(config, _require_answer(await client.resync_async()))
             case _:
                 assert_never(request)
-
-    async def _apply_locally(self, file: str) -> dict[str, Any]:
-        """Load a policy file on this gateway only, and describe the result."""
-        policy = self._policy
-        record = await policy.load(Path(file), by_hand=True)
-        await self._revisions.record_local_load()
-        policy.decided = True
-        self._publish(PolicyChecked())
-        return {
-            "node": self._node,
-            "hash": record.hash,
-            "generation": record.generation,
-            "rules": record.rules,
-            "file": record.file,
-            "seconds": record.seconds,
-            "warnings": list(record.warnings),
-        }
 
     def _require_syncd(self) -> None:
         """Raise RefusedError if this node does not run hafw-syncd."""

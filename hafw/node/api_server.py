@@ -23,7 +23,8 @@ from hafw.runtime.component import (
     Component,
 )
 
-MESSAGE_BYTES_MAX = 65536
+MESSAGE_BYTES_MAX = 128 << 20
+"""A request may carry the texts of a revision."""
 REQUESTS_MAX = 16
 UNBIND_S = 0.1
 LINGER_MS = 500

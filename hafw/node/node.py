@@ -283,7 +283,7 @@ class Node:
         sender = notifications.add_to(node, self.status.recent_facts, reporter)
         self.api_handler = ApiHandler(
             node.config, node.name, self.status, node.daemons, revisions, scheduler, exporter,
-            node.publish, restarts, self._cluster, leader, sender, policy, self._lists,
+            node.publish, restarts, self._cluster, leader, sender, self._lists,
             KeyRotation(node.peers),
         )  # fmt: skip
         return node.add(ApiServer(node.paths, self.api_handler.handle))

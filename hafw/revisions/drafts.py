@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -21,14 +22,14 @@ from hafw.features.services.bundle import ServiceBundle
 from hafw.features.services.disk import collect_bundle
 from hafw.policy.sources import unpack
 from hafw.policy.store.decisions import ALIASES, Decision, Revision, content_hash
-from hafw.policy.store.revisions import running_policy
+from hafw.policy.store.revisions import read_revision, running_policy
 from hafw.revisions.changes import UNCHANGED
 from hafw.revisions.cluster_follower import ClusterFollower
 from hafw.revisions.edits import check_base, is_applied_again
 from hafw.revisions.manager import RevisionManager
 from hafw.revisions.operations import RevisionOperations
 from hafw.revisions.service_plan import ServicePlan, ServicePlanner
-from hafw.revisions.site_directory import SiteDirectory
+from hafw.revisions.site_directory import SiteDirectory, write_edited_site
 from hafw.runtime.clients.api import ConfigRequest
 from hafw.runtime.peers import GatewayPeers
 
@@ -79,6 +80,8 @@ class DraftReader:
         in_force = await self._shared_edit(head, agreed) or agreed
         if request.verb == "rollback":
             draft = await self._earlier(head, request.number, agreed)
+        elif request.texts:
+            draft = await self._from_texts(head, request, agreed)
         else:
             draft = await self._edited(head, request, in_force)
         if draft.text == in_force != agreed and _is_live(in_force, agreed):
@@ -144,7 +147,38 @@ class DraftReader:
 
     async def _edited(self, head: Decision, request: ConfigRequest, in_force: str) -> Draft:
         """Read the operator's files, and refuse them if they are based on an older revision."""
-        given = Path(request.file)
+        draft = await self._read_files(head, request, Path(request.file))
+        file = Path(draft.revision.cluster_file)
+        force = request.force
+        if not force and file != self._cluster.file.resolve():
+            force = await asyncio.to_thread(
+                is_applied_again, self._peers.paths, head, file,
+                edit=draft.text, pack=draft.revision.pack, in_force=in_force,
+            )  # fmt: skip
+        warnings = await asyncio.to_thread(
+            check_base, self._cluster, self._peers.paths, head, file,
+            edit=draft.text, in_force=in_force, force=force,
+        )  # fmt: skip
+        # Without the pack, a policy that is unchanged since its base is not excused.
+        policy = Path(draft.revision.file)
+        warnings += await self._check_policy_base(head, policy, "", force, cluster_file=file)
+        return draft._replace(warnings=warnings)
+
+    async def _from_texts(self, head: Decision, request: ConfigRequest, agreed: str) -> Draft:
+        """Read the agreed revision's site directory, with the request's texts in it."""
+        if request.base is None:
+            raise RefusedError(f"a request with texts must name its base revision {UNCHANGED}")
+        bundle = await self._services.read(head.services)
+        with TemporaryDirectory(prefix="texts-", dir=self._peers.paths.run) as name:
+            cluster_file = Path(name, self._cluster.file.name)
+            policy = (await asyncio.to_thread(read_revision, self._peers.paths)).policy
+            await asyncio.to_thread(
+                write_edited_site, cluster_file, agreed, policy, bundle, request.texts
+            )
+            return await self._read_files(head, request, cluster_file)
+
+    async def _read_files(self, head: Decision, request: ConfigRequest, given: Path) -> Draft:
+        """Read a cluster.yaml or its directory, with the files of its policy and its services."""
         file = given / self._cluster.file.name if given.is_dir() else given
         try:
             text = await asyncio.to_thread(read_cluster_text, file)
@@ -154,23 +188,10 @@ class DraftReader:
             site = await asyncio.to_thread(self._site, file, config, pack, is_whole=given != file)
         except (HafwError, OSError, ValueError, RuntimeError) as error:
             raise RefusedError(f"{error} {UNCHANGED}") from None
-        file = file.resolve()
-        force = request.force
-        if not force and file != self._cluster.file.resolve():
-            force = await asyncio.to_thread(
-                is_applied_again, self._peers.paths, head, file,
-                edit=text, pack=pack, in_force=in_force,
-            )  # fmt: skip
-        warnings = await asyncio.to_thread(
-            check_base, self._cluster, self._peers.paths, head, file,
-            edit=text, in_force=in_force, force=force,
-        )  # fmt: skip
-        # Without the pack, a policy that is unchanged since its base is not excused.
-        warnings += await self._check_policy_base(head, policy, "", force, cluster_file=file)
         author = self._operations.author(request)
         services = await self._services.from_disk(head, site, author, force=request.force)
-        revision = Revision(0, pack, file=str(policy), cluster_file=str(file))
-        return Draft(revision, text, config, services, in_force, None, warnings)
+        revision = Revision(0, pack, file=str(policy), cluster_file=str(file.resolve()))
+        return Draft(revision, text, config, services, text, None, [])
 
     def _site(
         self, file: Path, config: ClusterConfig, pack: str, *, is_whole: bool

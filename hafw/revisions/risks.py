@@ -55,7 +55,7 @@ class RiskFinder:
         risks += draft.services.risks
         if request.verb == "rollback":
             risks += skipped_revisions(head.history, request.number, request.user)
-        elif not request.force:
+        elif not (request.force or request.texts):  # Texts are an edit of the head itself.
             risks += await asyncio.to_thread(
                 lost_lines, self._store.pack, head, f"{request.user}@{self._paths.node}",
                 cluster=cluster if draft.replaces else "", pack=pack, services=services,

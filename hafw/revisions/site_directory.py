@@ -11,7 +11,7 @@ The functions raise StateError, and no message quotes a file's content.
 
 from __future__ import annotations
 
-import os  # noqa: TID251 - a shell
+import os
 import re
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from hafw.base.errors import StateError
 from hafw.base.human import first_few
+from hafw.config.load import parse_cluster
 from hafw.config.model import ClusterConfig
 from hafw.config.providers import password_service
 from hafw.config.services import is_ignored_name
@@ -33,7 +34,7 @@ from hafw.features.services.disk import (
     read_service_file,
     write_service_file,
 )
-from hafw.policy.sources import is_pattern
+from hafw.policy.sources import is_pattern, unpack
 from hafw.revisions.site_secrets import (
     PLACEHOLDER,
     MissingSecretError,
@@ -292,6 +293,30 @@ class SiteDirectory(NamedTuple):
             owner, group = (int(name) if name.isdecimal() else name for name in found.group(1, 2))
             permissions[found[4]] = FileAccess(owner, group, int(found[3], 8))
         return permissions
+
+
+def write_edited_site(
+    cluster_file: Path, text: str, policy: bytes, bundle: ServiceBundle, edits: Mapping[str, str]
+) -> None:
+    """Write a revision into an empty directory, with `edits` by their paths in it.
+
+    Raises StateError or ConfigError.
+    """
+    config = parse_cluster(cluster_file, text)
+    (_, main), *named = unpack(policy).items()
+    site = SiteDirectory(cluster_file, config, [name for name, _ in named])
+    texts = {cluster_file.name: text, config.policy: main}
+    for name, content in named:
+        if not is_pattern(name):
+            texts[str(Path(config.policy).parent / name)] = content
+    targets = site.exported(bundle, private=False)
+    for name, content in {**texts, **edits}.items():
+        file = Path(os.path.normpath(site.root / name))
+        if name.isprintable() and site.root in file.parents:
+            targets[file] = content.encode()
+        elif name in edits:
+            raise StateError(f"{name!a} is not a path inside the site directory")
+    site.write(targets)
 
 
 def _exists(file: Path) -> bool:

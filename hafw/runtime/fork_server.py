@@ -16,12 +16,12 @@ if __name__ == "__main__":
 
 import gc
 import json
-import os  # noqa: TID251 - a shell
+import os
 import runpy
 import select
-import socket  # noqa: TID251 - a shell
+import socket
 import sys
-import time  # noqa: TID251 - a shell
+import time
 import traceback
 from contextlib import suppress
 from importlib import import_module

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os  # noqa: TID251 - a shell
-import socket  # noqa: TID251 - a shell
-import subprocess  # noqa: TID251 - a shell
+import os
+import socket
+import subprocess
 import sys
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress

@@ -4,7 +4,7 @@ from contextlib import closing
 
 import pytest
 
-from hafw.base.errors import RefusedError
+from hafw.base.errors import HafwError, RefusedError
 from hafw.policy.store.files import OWN_POLICY
 from hafw.revisions.risks import RiskFinder
 from tests.support.revision_world import NEW, OLD, OLD_POLICY, World
@@ -96,6 +96,21 @@ def test_a_request_with_an_outdated_base_is_refused(world, how):
     with pytest.raises(RefusedError, match="config diff 0 1"):
         apply(world, world.gw1, policy=BANS, base=0, force=True, **how)
     assert apply(world, world.gw1, base=1, **how).decided
+
+
+def test_a_request_carries_only_the_texts_that_it_changes(world):
+    world.gw2.file.with_name("bans.txt").write_text("203.0.113.7\n")
+    apply(world, world.gw2, policy=f"{OLD_POLICY}addresses: {{banned: {{file: bans.txt}}}}\n")
+    for texts, base in (({"bans.txt": ""}, None), ({"bans.txt": ""}, 0), ({"../bans.txt": ""}, 1)):
+        with pytest.raises(HafwError):
+            apply(world, world.gw1, texts=texts, base=base)
+    assert risks(world, world.gw1, texts={"bans.txt": ""}, base=1)
+    assert not risks(world, world.gw1, texts={"bans.txt": "203.0.113.8\n"}, base=1)
+    assert not risks(world, world.gw1, texts={"cluster.yaml": NEW}, base=2)
+    for node in (world.gw1, world.gw2):
+        assert node.file.with_name("bans.txt").read_text() == "203.0.113.8\n"
+        assert node.file.read_text() == world.in_force()[0] == NEW
+    assert not list(world.gw1.paths.run.glob("texts-*"))
 
 
 @pytest.mark.parametrize("has_booted", [False, True])

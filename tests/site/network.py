@@ -915,12 +915,13 @@ class Network:
             machine.run("nft", _TRACK)
             machine.spawn(*bgp.command("bird", "-d", "-c", file, "-s", BIRD_SOCKET), name="bird")
         machine.spawn(*WIREGUARD, "wg0", name="wireguard-go")
-        configuration = (EXAMPLE / "wg0.conf").read_text()
-        configuration = configuration.replace("GATEWAY-PRIVATE-KEY", self._keys["gateway"][0])
+        configuration = (EXAMPLE / "services/etc/wireguard/wg0.conf").read_text()
+        configuration = configuration.replace("(secret)", self._keys["gateway"][0])
         configuration = configuration.replace("BRANCH-PUBLIC-KEY", self._keys["branch"][1])
         _configure_tunnel(machine.enter, "wg0", configuration, prefixes("branch"))
         machine.spawn(
-            "dnsmasq", f"--conf-file={EXAMPLE / 'dnsmasq.conf'}", "--keep-in-foreground",
+            "dnsmasq", f"--conf-file={EXAMPLE}/services/etc/dnsmasq.d/site.conf",
+            "--keep-in-foreground",
             "--no-resolv", "--leasefile-ro", "--pid-file=", "--log-facility=-", "--quiet-dhcp",
             f"--interface=hv{OTHER_VRID}-lan",
         )  # fmt: skip

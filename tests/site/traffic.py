@@ -54,7 +54,7 @@ PADDING = bytes(1200)
 FAMILY = {4: socket.AF_INET, 6: socket.AF_INET6}
 IP_FREEBIND = 15
 PRINTER_MAC, PRINTER_ADDRESS = bytes.fromhex("020000000120"), "192.0.2.20"
-"""The fixed lease in examples/site/dnsmasq.conf."""
+"""The fixed lease that the reference site gives in its site.conf."""
 
 
 @dataclass

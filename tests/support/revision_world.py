@@ -20,6 +20,7 @@ from hafw.base.paths import NodePaths
 from hafw.config.link_addresses import separated_pairs
 from hafw.config.load import parse_cluster
 from hafw.policy.loader.client import PolicyResult
+from hafw.policy.schema.addresses import referenced_files
 from hafw.policy.sources import Sources
 from hafw.policy.store.clock import ClusterClock
 from hafw.policy.store.cluster_text import starting_text
@@ -127,6 +128,8 @@ class _Policy(PolicyManager):
         given = [Path(one[9:]).read_text() for one in options if one.startswith("--config=")]
         result = PolicyResult(ok=True, hash=content_hash(text.encode()))
         if "--pack" in options:
+            for name in referenced_files(text.encode()):
+                sources.text(name)
             result = PolicyResult(ok=True, hash=PolicyStore(node.paths).stage(sources.packed()))
         elif text.partition("needs ")[2].strip() not in (*given, process.text)[0]:
             result = PolicyResult(ok=False, error="it does not fit cluster.yaml")

@@ -25,7 +25,7 @@ from hafw.base.paths import NodePaths
 from hafw.base.process.instance import running_pid
 from hafw.cli.policy.common import local_gateway, warn
 from hafw.cli.policy.connections import finish_revision, preview, print_preview
-from hafw.cli.revision import apply_revision, ask_about_config, is_policy_file, print_changes
+from hafw.cli.revision import ask_about_config, change_revision, is_policy_file, print_changes
 from hafw.cli.scope import Scope, require_root, running_gateway
 from hafw.cli.show.outcome import (
     changing,
@@ -148,8 +148,7 @@ def edit_and_apply(scope: Scope, *, yes: bool, **how: Any) -> None:
         finally:
             is_kept = _any_differs(targets)  # An editor may fail after it has saved.
         is_kept = True
-        old = _with_services(scope, old, None)
-        new = _with_services(scope, _read_files(copy), str(copy))
+        new = _read_files(copy)
         if text := _differences(old, new, "(in force)", "(edited)"):
             click.echo(text, err=True)
             print_changes(c._asdict() for c in compare_configs(old.config, new.config) if not yes)
@@ -157,7 +156,12 @@ def edit_and_apply(scope: Scope, *, yes: bool, **how: Any) -> None:
                 rows = preview(scope, lambda: edited_revision(scope, copy))
                 print_preview(rows, on_trial=bool(how["confirm_s"]))
             confirm("Apply?", yes=yes)
-            result = apply_revision(scope, copy, yes=True, accepts_risks=yes, **how)
+            known = old.by_path()
+            texts = {name: text for name, text in new.by_path().items() if known.get(name) != text}
+            texts[copy.name] = new.cluster
+            result = change_revision(
+                scope, "apply", yes=True, accepts_risks=yes, texts=texts, base=number, **how
+            )
             is_kept = not result.decided and result.changed
             finish_revision(scope, result, flush=False)
         else:

@@ -7,7 +7,7 @@ daemon, and happens in the calling thread's network namespace.
 
 from __future__ import annotations
 
-import os  # noqa: TID251 - a shell
+import os
 from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path

@@ -29,12 +29,6 @@ class Metrics(_Request, frozen=True):
     """A request for the metrics. The result's ``page`` is the text of the Prometheus endpoint."""
 
 
-class PolicyApply(_Request, frozen=True):
-    """A request of the lab's drills to load a policy file on this gateway only, until its boot."""
-
-    file: str
-
-
 class ConfigRequest(_Request, frozen=True, omit_defaults=True):
     """A request about a revision, for all nodes but `without`.
 
@@ -61,6 +55,8 @@ class ConfigRequest(_Request, frozen=True, omit_defaults=True):
     """The risks of an earlier plan to which the operator has agreed. Any other makes a plan."""
     base: int | None = None
     """The revision on which the change is based. It is refused if another one is in force."""
+    texts: dict[str, str] = {}
+    """In place of `file`: what to change in `base`, by the paths in its site directory."""
     nodes: tuple[str, ...] = ()
     """The nodes whose progress is wanted."""
     comment: str = ""
@@ -70,8 +66,7 @@ class ConfigRequest(_Request, frozen=True, omit_defaults=True):
 class EndedFlows(_Request, frozen=True):
     """A request for how far the gateways are with ending the flows that a change refuses.
 
-    The result has a `hafw.policy.store.decisions.FlowProgress` for each gateway that answers,
-    or None for one of release 0.11.0.
+    The result has a `hafw.policy.store.decisions.FlowProgress` for each gateway that answers.
     """
 
 
@@ -224,7 +219,6 @@ Request = (
     | UpgradeNodes
     | Status
     | Metrics
-    | PolicyApply
     | ConfigRequest
     | EndedFlows
     | RecordEnded

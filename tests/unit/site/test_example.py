@@ -19,7 +19,7 @@ def check(file):
 
 @pytest.mark.system
 def test_the_reference_site_passes_check_without_a_warning():
-    done = check(EXAMPLE / "cluster.yaml")
+    done = check(EXAMPLE)
     assert (done.returncode, done.stderr) == (0, "")
 
 
@@ -37,7 +37,8 @@ def test_a_drawn_site_is_valid(tmp_path, seed, required):
 
 
 def test_dnsmasq_accepts_its_file():
-    subprocess.run(["dnsmasq", "--test", f"--conf-file={EXAMPLE / 'dnsmasq.conf'}"], check=True)
+    file = EXAMPLE / "services/etc/dnsmasq.d/site.conf"
+    subprocess.run(["dnsmasq", "--test", f"--conf-file={file}"], check=True)
 
 
 @pytest.mark.system

@@ -23,8 +23,8 @@ FILES = [item for item in ITEMS if isinstance(item, File)]
 EXAMPLES = {
     CLUSTER: "cluster.yaml",
     POLICY: "policy.yaml",
-    "/etc/dnsmasq.d/site.conf": "dnsmasq.conf",
-    "/etc/wireguard/wg0.conf": "wg0.conf",
+    "/etc/dnsmasq.d/site.conf": "services/etc/dnsmasq.d/site.conf",
+    "/etc/wireguard/wg0.conf": "services/etc/wireguard/wg0.conf",
 }
 
 
@@ -36,9 +36,13 @@ def meaning(path, text):
 
 
 def test_the_last_files_are_those_of_the_reference_site():
-    assert {*EXAMPLES.values(), "README.md"} == {file.name for file in EXAMPLE.iterdir()}
+    names = {str(file.relative_to(EXAMPLE)) for file in EXAMPLE.rglob("*") if file.is_file()}
+    assert {*EXAMPLES.values(), "README.md", "services/permissions.txt"} == names
     assert {file.path: meaning(file.path, file.text) for file in FILES} == {
-        path: meaning(path, (EXAMPLE / name).read_text()) for path, name in EXAMPLES.items()
+        path: meaning(
+            path, (EXAMPLE / name).read_text().replace("(secret)", "GATEWAY-PRIVATE-KEY")
+        )
+        for path, name in EXAMPLES.items()
     }
 
 
