@@ -10,6 +10,7 @@ These are the rules. `BOUNDS_S` says how long after a step each may be broken.
   lost.
 - `outage`: A path that works before and after a step is not interrupted for longer than the step
   allows (`tests.site.outages`).
+- `move-budget`: No move that hafw chooses is a group's fifth in the window (`tests.site.moves`).
 - `promise`: Traffic continues as `status` or a drain has promised. Nothing is promised while the
   only other gateway has an outdated service file.
 - `command`: Every `hafwctl` command succeeds, but a move to a worse gateway fails, and `check`
@@ -72,6 +73,7 @@ BOUNDS_S = {
     "returned": 0,
     "connection-reset": 0,
     "outage": 0,
+    "move-budget": 0,
     "one-mac": 0,
     "lease": 10,
     "prefix": 10,

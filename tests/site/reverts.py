@@ -69,6 +69,9 @@ REVERTS = {
             "_wait_until_spare(scope, member.name, held, wait_s)": "pass",
         },
     },
+    "move-budget": {
+        "cluster/lease/move_budget.py": {"if excess > 0 else 0.0": "if False else 0.0"},
+    },
     "stale-pledge": {
         "cluster/lease/events.py": {"_look_segments(config, group_name),": "(),"},
     },
@@ -116,6 +119,7 @@ SHORT_PLANS = {
     "old-connections": PLANS["old-connections"],
     "ended-connections": PLANS["ended-connections"],
     "shut-out-peers": PLANS["shut-out-peers"],
+    "move-budget": PLANS["move-budget"],
     "tunnel-routes": PLANS["tunnel-routes"],
 }
 """A plan that passes with each fix, and breaks a rule without it."""

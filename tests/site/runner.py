@@ -224,8 +224,24 @@ class Site:
         ):
             KINDS[name].carry_out(self, before, *arguments)
         chosen = moves.chosen_moves(step, before, self._move_log.moves[earlier_moves:])
+        chosen += self._observe_failback(after)
         if findings := self._move_log.check(chosen):
             raise BrokenRuleError(*findings)
+
+    def _observe_failback(self, state):
+        """Let hafw make a failback that is due, which would disturb the next step. Return it."""
+        main = state.groups.get("main", {})
+        if (
+            state.faults
+            or "preempt_after_s" not in main
+            or self.active["main"] == main["order"][0]
+        ):
+            return []
+        earlier_moves = len(self._move_log.moves)
+        bound_s = BOUNDS_S["holder"] + self._move_log.window_s
+        wait_until(bound_s, partial(self._has_left, self.active["main"]), most_s=2 * bound_s)
+        self.settle(state, state.allowed, time.monotonic())
+        return [] if state.routed_segments else self._move_log.moves[earlier_moves:]
 
     @contextmanager
     def checked_change(

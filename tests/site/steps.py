@@ -296,6 +296,19 @@ class Fail(_Lasting):
         return [(gateway, SERVICE) for gateway in state.gateways if "checks" in state.features]
 
 
+class Flap(Kind):
+    """Make the holder's check fail again and again, wherever the group goes."""
+
+    weight = 2
+    needs = "checks"
+
+    def choices(self, state):
+        return [()] if "checks" in state.features and not state.faults else []
+
+    def perform(self, site, state):
+        site.flap(state)
+
+
 class Crash(_Lasting):
     """Make a gateway's declared service fail."""
 
