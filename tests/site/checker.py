@@ -120,7 +120,7 @@ SIGNS = {
     "expire": {"provider_silent"},
 }
 """The codes with which `status` names each kind of fault."""
-HEADLINES = {"no_active_node", "no_majority"}
+HEADLINES = {"no_active_node", "no_majority", "cut_off"}
 """These state the outage itself, and stand above its cause."""
 LINGERING = {"link_flapping", "lease_too_short"}
 """Warnings about earlier faults or about the test machine, which stay for minutes."""
@@ -453,6 +453,8 @@ def _lingering(state):
         codes.add("repaired")
     if "stray" in state.past:
         codes.add(STRAY_HOSTS)
+    if any(fault.kind == "maintenance" for fault in state.faults):
+        codes.add("no_successor")
     return codes
 
 
