@@ -129,15 +129,12 @@ class _Takeover:
         for condition in self._conditions(self._successor):
             is_shared = _subject(condition) in shared
             obstacle = caused_by(self._successor, condition)
+            is_own = not (is_shared or self._fails_on_holder(condition))
             if Failover.BLOCKED in condition.kind.failover:
-                may_be_new = self._is_restarting and condition.fields.keys() & {
-                    "segment",
-                    "device",
-                }
-                yield obstacle._replace(is_own=not (is_shared or may_be_new))
+                names_part = not condition.fields.keys().isdisjoint({"segment", "device"})
+                yield obstacle._replace(is_own=is_own and not (self._is_restarting and names_part))
             elif condition.kind in _RANKING and not is_shared:
-                is_broken = condition.fields.get("segment") in self._broken_segments(self._holder)
-                yield obstacle._replace(is_own=not is_broken)
+                yield obstacle._replace(is_own=is_own)
 
     def hosts_and_flows(self) -> Iterator[Obstacle]:
         """Yield what would be lost with any successor."""
@@ -183,7 +180,7 @@ class _Takeover:
         for node, condition, blamed in doubts:
             if node in (holder, successor) or blamed == successor:
                 is_own = blamed == successor and _subject(condition) not in shared
-                is_own = is_own and not self._is_restarting
+                is_own = is_own and not (self._is_restarting or self._fails_on_holder(condition))
                 yield caused_by(node, condition)._replace(is_certain=False, is_own=is_own)
         for segment, result in self._attraction(successor).foreign_mac.items():
             if result == "doubtful":
@@ -231,6 +228,10 @@ class _Takeover:
         if condition.kind is comparison.TIME_ZONES_DIFFER:
             return bool(self._rows[self._successor].get("serving", {}).get("uses_local_time"))
         return Failover.BLOCKED in condition.kind.failover and counts_for(self._group, condition)
+
+    def _fails_on_holder(self, condition: Condition) -> bool:
+        """Return True if a condition is about a segment that does not work on the holder."""
+        return condition.fields.get("segment") in self._broken_segments(self._holder)
 
     def _broken_segments(self, node: str) -> set[str]:
         """Return the segments on which a gateway has a fault of its own."""

@@ -10,7 +10,16 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.raft.state import SetGroup, SetMemberState, encode
-from hafw.base.conditions import catalogue, checks, comparison, dhcp, hafwd, leased, paths
+from hafw.base.conditions import (
+    catalogue,
+    checks,
+    comparison,
+    dhcp,
+    hafwd,
+    leased,
+    paths,
+    self_test,
+)
 from hafw.base.conditions.model import KINDS, Failover
 from hafw.base.errors import RefusedError
 from hafw.cli import node as node_commands
@@ -218,3 +227,10 @@ def test_the_first_line_never_says_healthy_above_a_risk():
     overview = build_overview(status, {"nodes": [], "groups": []}, datetime.now(UTC))
     assert (overview["healthy"], overview["at_risk"]) == (True, True)
     assert "healthy" not in overview["verdict"]
+
+
+def test_a_holders_dead_port_is_not_held_against_the_successor(answers):
+    """The successor's probes fail too, because they pass through the holder's port."""
+    cluster = having(self_test.SEGMENT_LOSES)(ready(), "gw2")
+    having(self_test.PORT_DEAD)(cluster, "gw1")
+    assert answers(cluster) == (False, True, True)
