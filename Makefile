@@ -84,6 +84,10 @@ PROGRAMS := bind9 bird2 busybox charon-systemd ddclient dhcpcd-base dnsmasq frr 
 $(VENV)/.programs: $(VENV)/.created Makefile
 	@debian/packages download $(VENV)/programs $(PROGRAMS:=+) $(if $(wildcard /lib/systemd/systemd),,systemd+)
 	@touch $@
+# Only unpacked, because installing it would start its daemons.
+$(VENV)/.openvswitch: $(VENV)/.created
+	@debian/packages unpack $(VENV)/openvswitch-switch openvswitch-switch+ openvswitch-common
+	@touch $@
 build/suricata/.installed: tests/suricata
 	debian/packages install debootstrap
 	tests/suricata
@@ -207,6 +211,7 @@ $(GATE_TESTS): gate-%: install-system
 site-plan/%: install $(VENV)/.programs
 	$(SITE) --name $* --shrink 0
 gate-providers: build/dhcpcd/dhcpcd
+gate-lab: $(VENV)/.openvswitch
 gate-api:
 	$(MAKE) api-fuzz EXAMPLES=10 SEED=1
 # The seeds lie above those of the soak. They depend on the version alone, so that a repeat runs the schedule that failed.

@@ -6,8 +6,10 @@
 
 #define MAGIC        0x6866 // "hf", the start of a gateway's mark.
 #define SOLICITATION 135
+#define RARP         0x8035
 
 // The requests of hafw/base/frames.py. An answer has the same layout as its request.
+#define ETH_TYPE    12
 #define ARP_MARK    32
 #define ARP_TARGET  38
 #define ARP_BYTES   42
@@ -51,8 +53,11 @@ static __always_inline int answer(struct __sk_buff *skb, const __u8 *request, __
 
 	if (!frame || sender[0] & 1 || bpf_skb_store_bytes(skb, 0, frame, length, 0))
 		return VERDICT_NEXT;
-	// On a provider's line both gateways send from one MAC, so the answer stays a broadcast.
-	if (is_same_mac(sender, &frame[ETH_ALEN]) || !bpf_skb_store_bytes(skb, 0, sender, ETH_ALEN, 0))
+	// On a provider's line both gateways send from one MAC, so the answer stays an ARP broadcast.
+	// Elsewhere it has the request's Ethernet type, so that a copy as RARP causes no ARP.
+	if (is_same_mac(sender, &frame[ETH_ALEN]) ||
+	    !(bpf_skb_store_bytes(skb, 0, sender, ETH_ALEN, 0) ||
+	      bpf_skb_store_bytes(skb, ETH_TYPE, &request[ETH_TYPE], 2, 0)))
 		bpf_clone_redirect(skb, skb->ifindex, 0);
 	return bpf_skb_store_bytes(skb, 0, request, length, 0) ? VERDICT_DROP : VERDICT_NEXT;
 }
@@ -87,7 +92,7 @@ int hafw_answer_look(struct __sk_buff *skb)
 	// Requests are broadcast or multicast.
 	if (skb->pkt_type == PACKET_HOST)
 		return VERDICT_NEXT;
-	if (skb->protocol == bpf_htons(ETH_P_ARP))
+	if (skb->protocol == bpf_htons(ETH_P_ARP) || skb->protocol == bpf_htons(RARP))
 		return answer_arp(skb);
 	if (skb->protocol == bpf_htons(ETH_P_IPV6))
 		return answer_solicitation(skb);

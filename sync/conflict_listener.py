@@ -26,6 +26,7 @@ from hafw.kernel.claims import (
 )
 from hafw.kernel.conflicts import ConflictDetector, Probe
 from hafw.kernel.device_list import index_of, mac_of
+from hafw.kernel.neighbours.budget import TakeFrames, unlimited
 from hafw.kernel.rtnetlink import lookup_route
 from hafw.kernel.socket_filter import attach_filter
 from hafw.kernel.tap import bind_tap, open_tap
@@ -44,8 +45,11 @@ def is_local(address: Address) -> bool:
 class ConflictListener:
     """A tap on each segment with VIPs, and the detector that judges what the taps receive."""
 
-    def __init__(self, config: ClusterConfig, node_name: str) -> None:
-        self._detector = ConflictDetector(config, node_name, is_local, mac_of)
+    def __init__(
+        self, config: ClusterConfig, node_name: str, take: TakeFrames = unlimited
+    ) -> None:
+        self._take = take
+        self._detector = ConflictDetector(config, node_name, is_local, mac_of, self._take)
         self._filters = self._detector.filters()
         self._taps: dict[str, socket.socket] = {}
         self._devices: dict[int, str] = {}
@@ -60,7 +64,7 @@ class ConflictListener:
 
         Closing a tap takes tens of milliseconds, so taps are kept, or closed in a thread.
         """
-        self._detector = ConflictDetector(config, node_name, is_local, mac_of)
+        self._detector = ConflictDetector(config, node_name, is_local, mac_of, self._take)
         before = self._filters
         self._filters = self._detector.filters()
         for device, tap in list(self._taps.items()):

@@ -58,6 +58,7 @@ from hafw.base.ipc.messages import (
 )
 from hafw.base.paths import NodePaths
 from hafw.config.model import ClusterConfig
+from hafw.kernel.neighbours.budget import ArpBudget
 from sync.assembly import SyncdParts
 from sync.conflict_listener import ConflictListener
 from sync.conntrack.sockets import Overrun
@@ -118,6 +119,7 @@ class Syncd:
         self._log = log
         self._node_id = config.nodes[node_name].id
         self._names = {group.index: name for name, group in config.groups.items()}
+        arp_budget = ArpBudget(node_name)  # This needs root, which the parts give up.
         parts = SyncdParts(config, node_name, ring, paths, before_threads)
         self._parts = parts
         self._bus = parts.bus
@@ -140,7 +142,7 @@ class Syncd:
         self._merger = parts.merger
         self._reception = parts.reception
         self._server = parts.server
-        self._conflicts = ConflictListener(config, node_name)
+        self._conflicts = ConflictListener(config, node_name, arp_budget.take)
         self._postponer = Postponer(config, self._node_id, parts, log)
         self._reporter = SyncStatusBuilder(config, self._node_id, parts)
         self._stopping = self._reloading = self._has_offer = False

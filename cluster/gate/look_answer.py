@@ -2,7 +2,8 @@
 
 The answer is a marked request for the VIP with the best rank (ADR 0073). It says nothing about the
 VIP's MAC, and every release that looks stands back for it. A provider must see only one MAC, so on
-its line both the request and the answer are broadcasts from the line's MAC.
+its line both the request and the answer are broadcasts from the line's MAC. The answer there is an
+ARP reply, for which an Open vSwitch bond too returns the MAC to the holder.
 
 The program is attached without a link, so it lives as long as the group's interface and outlives
 every daemon. Its name contains a hash of its answers. All functions work in the caller's network
@@ -18,6 +19,8 @@ from typing import NamedTuple
 
 from cluster.gate.own_packets import address_key
 from hafw.base.errors import KernelError
+from hafw.base.frames import as_reply
+from hafw.base.version import RELEASE
 from hafw.config.attraction.model import GroupInterface
 from hafw.config.attraction.provider_line import look_address
 from hafw.kernel import bpf
@@ -40,7 +43,8 @@ class LookAnswer(NamedTuple):
     @property
     def name(self) -> str:
         """The program's name in the kernel."""
-        digest = hashlib.sha256(str(sorted(self._frames().items())).encode()).hexdigest()
+        parts = RELEASE, sorted(self._frames().items())
+        digest = hashlib.sha256(str(parts).encode()).hexdigest()
         return _PREFIX + digest[:7]
 
     def load(self) -> int:
@@ -72,7 +76,7 @@ class LookAnswer(NamedTuple):
         """Return the entries of the program's map."""
         if self.interface.provider:
             address = look_address(self.interface)
-            frame = marked_probe(self.interface.mac, address, HOLDER_RANK)
+            frame = as_reply(marked_probe(self.interface.mac, address, HOLDER_RANK))
             return {address_key(address): frame.ljust(_ANSWER_BYTES, b"\0")}
         frames = {}
         for vip in self.interface.vips:

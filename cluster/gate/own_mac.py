@@ -33,6 +33,7 @@ from hafw.config.model import ClusterConfig
 from hafw.kernel import bpf
 from hafw.kernel.bpf_loader import load_compiled
 from hafw.kernel.device_list import DeviceState, is_up
+from hafw.kernel.neighbours.budget import ArpBudget, Share
 
 _PIN = "own-mac-relays"
 _PREFIX = "hafw_om_"
@@ -173,7 +174,11 @@ class MacTranslation:
                 bpf.tcx_add(fd, device.ifindex, hook, device.name, first=True)
 
     def _announce(self, device: DeviceState) -> None:
-        """Tell the hosts at once which MAC the VIPs have now. A closed gate drops the frames."""
+        """Tell the hosts at once which MAC the VIPs have now. A closed gate drops the frames.
+
+        The announcements of hafw-leased bring the ARP frames that do not fit into the budget.
+        """
+        budget = ArpBudget(self._paths.node)
         node = self._config.nodes[self._paths.node]
         for interface in self._interfaces:
             if interface.parent != device.name or not is_up(interface.name):
@@ -181,7 +186,8 @@ class MacTranslation:
             frames = attraction_method(self._config, interface.group).announcements(node)
             with suppress(OSError), socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as sender:
                 for frame in frames.get(interface.name, ()):
-                    sender.sendto(frame, socket.MSG_DONTWAIT, (interface.name, 0))
+                    if budget.admits(frame, Share.ROUTINE):
+                        sender.sendto(frame, socket.MSG_DONTWAIT, (interface.name, 0))
 
 
 def remove_mac_translation(devices: list[DeviceState]) -> None:

@@ -3,6 +3,7 @@
 A gateway's request for a VIP has a six-byte *mark*: `MAGIC` and a rank, of which the lowest is the
 best. The mark is in ARP's unused target MAC, or in a nonce option (RFC 3971, section 5.3.2).
 A holder answers such a request with one of the best rank (`cluster.gate.look_answer`).
+Each ARP request has a *copy* with the Ethernet type of RARP, which only gateways understand.
 """
 
 from __future__ import annotations
@@ -16,9 +17,10 @@ from hafw.base.frames import (
     ARP_SENDER,
     ARP_TARGET,
     ETH_ARP,
+    ETH_RARP,
     MAGIC,
 )
-from hafw.kernel.claims import Address
+from hafw.kernel.claims import NO_RANK, Address
 from hafw.kernel.socket_filter import Line, Op, assemble
 
 _IPV6 = 0x86DD
@@ -49,11 +51,12 @@ def gateway_filter(vips: Sequence[Address], rank: int, group_mac: bytes) -> byte
     """
     return assemble(
         [
-            *_by_message(),
+            *_by_message(rarp="request"),
             "advertisement",
             *_if_vip(vips, 6, _ND_TARGET, "claim", "drop"),
             "arp",
             *_if_vip(vips, 4, ARP_SENDER, "claim", ""),
+            "request",
             *_if_request(vips, marked="rank", unmarked="drop"),
             "rank 4",
             (Op.LOAD_WORD, "", "", ARP_MARK + len(MAGIC)),
@@ -66,6 +69,24 @@ def gateway_filter(vips: Sequence[Address], rank: int, group_mac: bytes) -> byte
             (Op.IF_EQUAL, "", "drop", int.from_bytes(group_mac[:4])),
             (Op.LOAD_HALF, "", "", _SOURCE_MAC + 4),
             (Op.IF_EQUAL, "pass", "drop", int.from_bytes(group_mac[4:])),
+        ]
+    )
+
+
+def worse_rank_filter(vips: Sequence[Address], rank: int) -> bytes:
+    """Assemble a filter for the ARP requests and copies that compete with a worse rank."""
+    return assemble(
+        [
+            *_by_message(rarp="arp"),
+            "arp",
+            *_if_request(vips, marked="rank", unmarked="drop"),
+            "rank 4",
+            (Op.LOAD_WORD, "", "", ARP_MARK + len(MAGIC)),
+            (Op.IF_EQUAL, "drop", "", NO_RANK),
+            (Op.IF_GREATER, "pass", "drop", rank),
+            "rank 6",
+            "advertisement",
+            (Op.IF_EQUAL, "drop", "drop", 0),
         ]
     )
 
@@ -115,10 +136,11 @@ def neighbour_filter(vips: Sequence[Address]) -> bytes:
     )
 
 
-def _by_message() -> list[Line | str]:
+def _by_message(rarp: str = "drop") -> list[Line | str]:
     """Return instructions that jump to ``arp``, ``solicitation`` or ``advertisement``.
 
-    They drop all other frames, those that this node sends, and those of a VLAN on top.
+    RARP goes to the label `rarp`. They drop all other frames, those that this node sends, and
+    those of a VLAN on top.
     """
     return [
         (Op.LOAD_WORD, "", "", _PACKET_TYPE),
@@ -131,6 +153,7 @@ def _by_message() -> list[Line | str]:
         "untagged",
         (Op.LOAD_HALF, "", "", _ETHERTYPE),
         (Op.IF_EQUAL, "arp", "", ETH_ARP),
+        (Op.IF_EQUAL, rarp, "", ETH_RARP),
         (Op.IF_EQUAL, "", "drop", _IPV6),
         (Op.LOAD_BYTE, "", "", _IPV6_PROTOCOL),
         (Op.IF_EQUAL, "", "drop", _ICMPV6),

@@ -2,6 +2,9 @@
 
 The packet sockets are on the segments' own interfaces, in front of the gate and the ruleset. They
 exist only during a look, and never wake the lease loop: it reads them at the end of each round.
+
+Every round sends the neighbour solicitations and the RARP copies on all segments. The ARP requests
+take turns within the gateway's budget, and a *pass* ends when each segment has had one.
 """
 
 from __future__ import annotations
@@ -9,6 +12,7 @@ from __future__ import annotations
 import random
 import socket
 import time
+from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack, suppress
@@ -18,10 +22,26 @@ import msgspec
 from msgspec.structs import replace
 
 from cluster.blocking_calls import BlockingCallExecutor
-from cluster.health.look_frames import gateway_filter, neighbour_filter, vip_filter
+from cluster.health.look_frames import (
+    gateway_filter,
+    neighbour_filter,
+    vip_filter,
+    worse_rank_filter,
+)
 from cluster.lease.events import ForeignAnswer, LookResult, LookRound
+from cluster.lease.look import CLEAR_ROUNDS
 from hafw.base.errors import KernelError
-from hafw.base.frames import Address, mac_octets
+from hafw.base.frames import (
+    ARP_END,
+    ARP_MARK,
+    ARP_SENDER,
+    ARP_TARGET,
+    ETH_RARP,
+    Address,
+    as_rarp,
+    is_arp,
+    mac_octets,
+)
 from hafw.base.process.logs import log_listener_error
 from hafw.config.attraction import group_interfaces
 from hafw.config.attraction.provider_line import line_interfaces, look_address
@@ -42,6 +62,7 @@ from hafw.kernel.neighbours.asking import (
     read_neighbours,
     segment_network,
 )
+from hafw.kernel.neighbours.budget import ArpBudget, Share
 from hafw.kernel.socket_filter import attach_filter
 
 READS_MAX = 32
@@ -49,6 +70,11 @@ READS_MAX = 32
 TABLE_ENTRIES_MAX = 256
 """How much of the neighbour table is read."""
 HOSTS_PER_ROUND = 2
+ARP_PER_ROUND = 3
+"""The most ARP requests for VIPs in a round. A holder sends two ARP frames for each."""
+NEIGHBOUR_ARP_PER_ROUND = 2
+RANKS_MAX = 16
+"""How many ranks of other looks are remembered on a segment."""
 HOLDER_ROUNDS = 3
 HOLDER_ROUND_S = 0.1
 """How often `find_holder` asks, and how long it waits each time."""
@@ -110,18 +136,45 @@ class _Port:
         if mac is None:
             raise OSError(f"{plan.network.device} does not exist")
         self.mac = plan.group_mac.hex(":") if plan.is_line else mac
+        self.has_ipv4 = any(vip.version == 4 for vip in self.vips)
+        self._copied_ranks: deque[bytes] = deque(maxlen=RANKS_MAX)
         with ExitStack() as opened:
             self.gateways = self._listen(opened, gateway_filter(self.vips, rank, plan.group_mac))
+            self.worse_ranks = self._listen(opened, worse_rank_filter(self.vips, rank))
             self.claims = self._listen(opened, vip_filter(self.vips))
             self.neighbours = self._listen(opened, neighbour_filter(self.vips))
             self.asker = NeighbourAsker(plan.network)
             opened.callback(self.asker.close)
             self.close = opened.pop_all().close
 
-    def ask(self, rank: int) -> bool:
-        """Ask for each VIP, and return False if the kernel refuses all requests."""
-        sent = [self.send(marked_probe(self.mac, vip, rank)) for vip in self.vips]
+    def ask_without_arp(self, rank: int) -> bool:
+        """Ask gateways for each VIP, and return False if the kernel refuses all requests."""
+        requests = (marked_probe(self.mac, vip, rank) for vip in self.vips)
+        sent = [self.send(as_rarp(frame) if is_arp(frame) else frame) for frame in requests]
         return any(sent)
+
+    def ask_by_arp(self, rank: int) -> None:
+        """Ask all machines for the IPv4 VIP."""
+        for vip in self.vips:
+            if vip.version == 4:
+                self.send(marked_probe(self.mac, vip, rank))
+
+    def deaf_rival(self) -> str:
+        """Return the MAC of a gateway with a worse rank that may miss this look, or "".
+
+        No copy comes before its ARP requests, because it is older or the network drops RARP. It
+        would not stand back for this gateway's copies, so this gateway stands back.
+        """
+        mac = ""
+        for frame in _drain(self.worse_ranks):
+            rank = frame[ARP_MARK:ARP_TARGET]
+            if rank in self._copied_ranks:
+                continue
+            if is_arp(frame):
+                mac = frame[6:12].hex(":")
+            else:
+                self._copied_ranks.append(rank)
+        return mac
 
     def send(self, frame: bytes) -> bool:
         """Send a request, and return False if the kernel refuses it."""
@@ -146,6 +199,11 @@ class _Look(msgspec.Struct):
 
     ports: dict[LookPlan, _Port] = {}
     ends_ns: int | None = None
+    rounds: int = 0
+    unasked: list[LookPlan] = []
+    """The places that still lack an ARP request in this pass."""
+    has_heard_copy: bool = False
+    """True if the last round has found a gateway without ARP."""
     unsent: bool = False
     has_router: bool = True
     """Whether a default router is on these segments. That is assumed until it is known."""
@@ -155,7 +213,8 @@ class _Look(msgspec.Struct):
 class LookSockets:
     """The running looks of one node."""
 
-    def __init__(self, node_id: int, executor: BlockingCallExecutor) -> None:
+    def __init__(self, node_id: int, executor: BlockingCallExecutor, budget: ArpBudget) -> None:
+        self._budget = budget
         # The random part tells a machine from its clone.
         self._rank = node_id << 24 | random.SystemRandom().getrandbits(24)
         self._executor = executor
@@ -178,17 +237,34 @@ class LookSockets:
                 except OSError as error:  # The next round tries again.
                     log_listener_error("other holders", plan.network.device, error)
         self._close(unused.values())
+        look.rounds += 1
         rank = self._rank if effect.competes else NO_RANK
         look.unsent = bool(effect.segments)
         with_vips = [port for port in look.ports.values() if not port.plan.is_line]
+        lines = [port for port in look.ports.values() if port.plan.is_line and effect.asks_lines]
         for port in with_vips:
-            if port.ask(rank):
+            if port.ask_without_arp(rank):
                 look.unsent = False
-        for port in look.ports.values():
-            if port.plan.is_line and effect.asks_lines:
-                port.ask(rank)
+        for port in lines:
+            port.ask_without_arp(rank)
+        share = Share.TAKEOVER if look.rounds <= CLEAR_ROUNDS else Share.URGENT
+        self._continue_pass(look, with_vips + lines, rank, share)
         if effect.asks_neighbours and with_vips and look.asking is None:
-            look.asking = self._executor.submit(_ask_neighbours, with_vips)
+            look.asking = self._executor.submit(_ask_neighbours, with_vips, self._budget, share)
+
+    def _continue_pass(self, look: _Look, ports: list[_Port], rank: int, share: Share) -> None:
+        """Send the next ARP requests of a pass, or begin a new pass on these ports."""
+        plans = [port.plan for port in ports if port.has_ipv4]
+        look.unasked = [plan for plan in look.unasked if plan in plans] or plans
+        if look.has_heard_copy:
+            return
+        # A look that is held back leaves a part of the budget to its requests to neighbours.
+        count = ARP_PER_ROUND - 1 if rank == NO_RANK else ARP_PER_ROUND
+        for plan in look.unasked[:count]:
+            if not self._budget.take(share):
+                return
+            look.ports[plan].ask_by_arp(rank)
+            look.unasked.remove(plan)
 
     def deadline(self, first_ns: int) -> int:
         """Return when the next round ends, or `first_ns` if that is earlier."""
@@ -216,7 +292,7 @@ class LookSockets:
             self._executor.submit(port.close)
 
 
-def find_holder(plans: Iterable[LookPlan]) -> LookPlan | None:
+def find_holder(plans: Iterable[LookPlan], budget: ArpBudget) -> LookPlan | None:
     """Ask for the VIPs without competing, and return a place where a holder answers, if any.
 
     This blocks, and is meant for a command. Only the kernel's filter parses what arrives. Raises
@@ -229,13 +305,19 @@ def find_holder(plans: Iterable[LookPlan]) -> LookPlan | None:
                 ports.append(_Port(plan, HOLDER_RANK + 1))
                 opened.callback(ports[-1].close)
         for number in range(HOLDER_ROUNDS):
-            for port in ports:
-                if number or not port.plan.is_line:  # A line is asked only if nothing answers.
-                    port.ask(NO_RANK)
-            time.sleep(HOLDER_ROUND_S)
-            for port in ports:
-                if _drain(port.gateways):
-                    return port.plan
+            # A line is asked only if nothing answers.
+            asked = [port for port in ports if number or not port.plan.is_line]
+            for port in asked:
+                port.ask_without_arp(NO_RANK)
+            for first in range(0, len(asked), ARP_PER_ROUND):
+                for port in asked[first : first + ARP_PER_ROUND]:
+                    if port.has_ipv4:
+                        budget.wait(Share.URGENT)
+                        port.ask_by_arp(NO_RANK)
+                time.sleep(HOLDER_ROUND_S)
+                for port in ports:
+                    if _drain(port.gateways):
+                        return port.plan
     return None
 
 
@@ -245,8 +327,13 @@ def _read_result(group: int, look: _Look) -> LookResult:
         look.has_router = look.asking.result()
         look.asking = None
     result = LookResult(group, expects_neighbour=look.has_router, unsent=look.unsent)
+    result = replace(result, ends_pass=not look.unasked)
+    look.has_heard_copy = False
     for port in look.ports.values():
+        if (mac := port.deaf_rival()) and not (result.vip or result.rival):
+            result = replace(result, segment=port.plan.segment, rival=True, mac=mac)
         for frame in _drain(port.gateways):
+            look.has_heard_copy |= int.from_bytes(frame[12:14]) == ETH_RARP
             claim = parse_claim(frame)
             if claim is not None and claim.address in port.vips:
                 vip = str(claim.address)
@@ -293,7 +380,7 @@ def _drain(sock: socket.socket) -> list[bytes]:
     return frames
 
 
-def _ask_neighbours(ports: Sequence[_Port]) -> bool:
+def _ask_neighbours(ports: Sequence[_Port], budget: ArpBudget, share: Share) -> bool:
     """Ask the routers and some hosts, and return True if there is a default router.
 
     This runs beside the lease loop. After a boot, only the routers and cluster.yaml are known.
@@ -303,6 +390,7 @@ def _ask_neighbours(ports: Sequence[_Port]) -> bool:
         table = read_neighbours(TABLE_ENTRIES_MAX)
     all_routers = find_routers([port.plan.network for port in ports])
     has_router = False
+    chosen: list[tuple[_Port, list[Address], list[Address]]] = []
     for port in ports:
         found = all_routers[port.plan.network]
         has_router = has_router or any(router not in port.vips for router in found.default)
@@ -313,6 +401,34 @@ def _ask_neighbours(ports: Sequence[_Port]) -> bool:
             if is_resolved and not is_of_cluster:
                 known.append(host)
         hosts = random.sample(known, min(len(known), HOSTS_PER_ROUND))
-        for frame in port.asker.requests(port.mac, routers, hosts, now=time.monotonic()):
+        chosen.append((port, routers, hosts))
+    for port, frame in _neighbour_requests(chosen):
+        is_probe = not any(frame[ARP_SENDER:ARP_MARK])
+        if budget.admits(frame, Share.TAKEOVER if is_probe else share):
             port.send(frame)
     return has_router
+
+
+def _neighbour_requests(
+    chosen: Iterable[tuple[_Port, list[Address], list[Address]]],
+) -> list[tuple[_Port, bytes]]:
+    """Return a round's requests to these routers and hosts, of which only a few are ARP.
+
+    Those are drawn at random, so that silent neighbours cannot keep the others from being asked.
+    An ARP probe always has its place, because the next one may be allowed only after 10 s.
+    """
+    certain = []
+    to_routers = []
+    to_hosts = []
+    for port, routers, hosts in chosen:
+        for frame in port.asker.requests(port.mac, routers, hosts, now=time.monotonic()):
+            if not is_arp(frame) or not any(frame[ARP_SENDER:ARP_MARK]):
+                certain.append((port, frame))
+            elif ip_address(frame[ARP_TARGET:ARP_END]) in routers:
+                to_routers.append((port, frame))
+            else:
+                to_hosts.append((port, frame))
+    random.shuffle(to_routers)
+    others = to_routers[1:] + to_hosts
+    random.shuffle(others)
+    return certain + (to_routers[:1] + others)[:NEIGHBOUR_ARP_PER_ROUND]

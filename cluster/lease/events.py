@@ -553,6 +553,7 @@ class LookResult(msgspec.Struct, frozen=True):
     - `neighbour`: True if a host has answered this node, or has asked for a VIP.
     - `expects_neighbour`: False if this node knows of no router that should have answered.
     - `unsent`: True if no request could be sent, so that the silence means nothing.
+    - `ends_pass`: False if the budget for ARP has left segments for the next round.
     """
 
     group: int
@@ -564,6 +565,7 @@ class LookResult(msgspec.Struct, frozen=True):
     expects_neighbour: bool = True
     unsent: bool = False
     foreign: tuple[ForeignAnswer, ...] = ()
+    ends_pass: bool = True
 
 
 Event = (

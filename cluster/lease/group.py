@@ -95,14 +95,14 @@ class AnnounceTimer:
 
     def __init__(self, interval_ns: int) -> None:
         self._interval_ns = interval_ns
-        self._from_ns = 0
+        self.started_ns = 0
         self._step = 0
         self.at_ns: int | None = None
 
     def start(self, now_ns: int) -> None:
         """Start the burst, unless the timer runs: the same holder's new epoch needs none."""
         if self.at_ns is None:
-            self._from_ns = now_ns
+            self.started_ns = now_ns
             self._step = 0
             self.at_ns = now_ns
 
@@ -126,7 +126,7 @@ class AnnounceTimer:
 
     def _step_ns(self) -> int:
         """Return the time of the burst's current step."""
-        return self._from_ns + ANNOUNCE_MS[self._step] * NS_PER_MS
+        return self.started_ns + ANNOUNCE_MS[self._step] * NS_PER_MS
 
 
 Vote = LeasePrepare | Propose | Promise | LeaseAccepted | LeaseNack | LeaseRelease

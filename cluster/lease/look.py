@@ -2,6 +2,8 @@
 
 A *look* is a series of rounds. In each, the shell asks for the group's VIPs by ARP and neighbour
 discovery. The look is *clear* after `CLEAR_ROUNDS` consecutive short rounds without an obstacle.
+Each round asks gateways on all segments. The ARP requests, which hosts and earlier releases answer
+too, may be spread over several rounds, and a look also needs `CLEAR_ROUNDS` such *passes*.
 Anybody can forge the answers, so they never close a gate. A gate needs a clear look to open:
 
 1. If the gateway acts on a permission from before its start, or from before its ports were dead.
@@ -63,10 +65,12 @@ class Rounds:
         self.started_ns = now_ns
         self.has_neighbour = False
         self.obstacle: LookResult | None = None
-        """The result of the last round, if that has failed."""
+        """The result of the last failed round, until a whole pass has found nothing."""
         self.is_running = False
         self._round_ns = round_ns
         self._clear = 0
+        self._passes = 0
+        self._is_pass_clear = True
         self._needed = CLEAR_ROUNDS
         self._failed = 0
         self._sent_ns = now_ns
@@ -79,7 +83,8 @@ class Rounds:
 
     def is_clear(self, now_ns: int) -> bool:
         """Return True if no other gateway has the VIPs, or is about to take them."""
-        return self._clear >= self._needed and now_ns < self._fresh_until_ns
+        is_complete = self._clear >= self._needed and self._passes >= CLEAR_ROUNDS
+        return is_complete and now_ns < self._fresh_until_ns
 
     def begin(
         self, group: int, segments: tuple[str, ...], now_ns: int, *, needs_neighbour: bool
@@ -111,8 +116,15 @@ class Rounds:
             self._failed += 1
             self._needed = ROUNDS_AFTER_RIVAL if result.rival and not result.vip else CLEAR_ROUNDS
             self._clear = 0
-        else:
-            self.obstacle = None
+            self._passes = 0
+            self._is_pass_clear = result.ends_pass
+            return
+        if result.ends_pass:
+            if self._is_pass_clear:
+                self.obstacle = None
+                self._passes += 1
+            self._is_pass_clear = True
+        if self.obstacle is None:
             self._clear = self._clear + 1 if now_ns < self._fresh_until_ns else 0
 
 

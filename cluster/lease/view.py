@@ -1012,6 +1012,7 @@ class NodeView:
             files_digest=params.files_digest if params.gateway else 0,
             burdens=burdens,
             marks_answers=params.gateway,
+            spares_arp=params.gateway,
             wanted=None if self.length.tuner is None else self.length.tuner.wanted,
         )
 

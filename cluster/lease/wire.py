@@ -188,6 +188,8 @@ class NodeReport(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """Its `lease.lease_ms` if it may take over alone, which sets how soon it would, or else 0."""
     wanted: WantedLease | None = None
     """The lease that it wants, or None if its timers are fixed."""
+    spares_arp: bool = False
+    """True if it broadcasts no gratuitous ARP at rest (`cluster.leased.arp_schedule`)."""
 
 
 NO_REPORT = NodeReport()

@@ -73,18 +73,18 @@ from cluster.lease.events import (
     UnreadableDatagram,
     VoterChangeRequested,
 )
-from cluster.lease.group import BATCH_GAP_NS, GroupCore
+from cluster.lease.group import GroupCore
 from cluster.lease.move_budget import WINDOW_S, WINDOW_VARIABLE
 from cluster.lease.tuning import shortest_lease_ns
 from cluster.lease.wire import PULSE_MAGIC, VERSION, Codec, DatagramError, derive_key
+from cluster.leased.announcements import Announcements
 from cluster.leased.disk_writer import DiskWriter
 from cluster.leased.heartbeat_paths import MulticastTracker
 from cluster.leased.input_budget import InputBudget
 from cluster.leased.longest_file import read_longest_ms
-from cluster.leased.mac_refresh import MacRefreshTimer
 from cluster.leased.meters import ClockRate, DelayMeter, FirstCopy, LinkMeter, SlewMeter
 from cluster.leased.placement_file import read_placement
-from cluster.leased.plan import LeasedPlan, PlanLoader
+from cluster.leased.plan import PlanLoader
 from cluster.leased.pulses import REST_HEARTBEAT_NS, PulseWaiter, pulse_settings
 from cluster.leased.realtime import (
     GcSchedule,
@@ -97,9 +97,7 @@ from cluster.leased.realtime import (
     set_helper_priority,
 )
 from cluster.leased.role_publisher import RolePublisher
-from cluster.leased.router_updates import RouterUpdates
 from cluster.leased.sockets import (
-    AnnouncementSender,
     Copy,
     DuplicateCache,
     LinkSockets,
@@ -154,6 +152,7 @@ from hafw.config.key_mismatch import key_conditions
 from hafw.config.model import ClusterConfig
 from hafw.config.sections import VoterSet
 from hafw.kernel.device_list import is_up
+from hafw.kernel.neighbours.budget import ArpBudget
 
 if TYPE_CHECKING:
     import structlog
@@ -268,16 +267,17 @@ class Leased:
                 self._paths, self._gate, plan.devices, self._executor, self._wake
             )
             self._machine = HealthMonitor(plan.needs, self._executor)
-        self._announcers = {
-            index: AnnouncementSender(frames) for index, frames in plan.frames.items()
-        }
         self._has_syncd = node.role == "gateway"
         self._wake_in, self._wake_out = socket.socketpair()
         self._wake_in.setblocking(False)
         self._wake_out.setblocking(False)
         self._disk = DiskWriter(self._paths, self._wake_out, config, config.lease.longest_ms)
         self._core = self._make_core(node_name)
-        self._mac_refresh = MacRefreshTimer(self._core.params.announce_interval_ns)
+        arp_budget = ArpBudget(node_name if self._gate is not None else "")
+        self._announcements = Announcements(
+            self._core.groups, self._core.view, arp_budget, self._executor
+        )
+        self._announcements.use(plan, now_boottime_ns())
         counters = self._core.view.counters
         self._links = LinkSockets(
             plan.paths,
@@ -285,10 +285,10 @@ class Leased:
             port=config.lease.port,
             counters=counters,
             errands=self._executor,
+            budget=arp_budget,
         )
         self._upstream = UpstreamSockets(plan.checks, now_boottime_ns())
-        self._looks = LookSockets(node.id, self._executor)
-        self._routers = RouterUpdates(self._executor)
+        self._looks = LookSockets(node.id, self._executor, arp_budget)
         self._seen: _Health | None = None
         self._local = LocalSocket(
             self._paths.leased_socket, decode_leased, counters, self._paths.syncd_socket
@@ -368,8 +368,8 @@ class Leased:
             expected_ns,
         )
 
-    def _take_plan(self, old: LeasedPlan) -> None:
-        """Change every part from the plan `old` to the loader's, and tell the core last."""
+    def _take_plan(self) -> None:
+        """Change every part to the loader's new plan, and tell the core last."""
         plan = self._loader.plan
         begun_ns = now_boottime_ns()
         self._group_names |= {group.index: group.name for group in plan.groups}
@@ -377,15 +377,7 @@ class Leased:
         self._links.check(begun_ns)
         self._measure_paths(begun_ns + self._core.params.settle_ns)
         self._upstream.replace(plan.checks, begun_ns)
-        announcers = self._announcers
-        self._announcers = {}
-        for index, frames in plan.frames.items():
-            is_same = frames == old.frames.get(index)
-            self._announcers[index] = (
-                announcers.pop(index) if is_same else AnnouncementSender(frames)
-            )
-        for announcer in announcers.values():
-            self._executor.submit(announcer.close)  # Each socket waits for an RCU grace period.
+        self._announcements.use(plan, begun_ns)
         faults = OwnFaults()
         if self._machine is not None and self._gate_watch is not None:
             self._roles.follow(plan.followed)
@@ -452,9 +444,7 @@ class Leased:
         self._links.close()
         self._upstream.close()
         self._looks.close()
-        self._routers.close()
-        for announcer in self._announcers.values():
-            announcer.close()
+        self._announcements.close()
         if self._gate is not None:
             self._gate.close()
         self._wake_in.close()
@@ -476,11 +466,8 @@ class Leased:
         polls_local = self._local_waits and local not in self._flooded
         if not polls_local or awaits_syncd(self._core.groups.values()):
             readers.append(local)
-        wait_ns = max(0, self._looks.deadline(self._mac_refresh.deadline(deadline_ns)) - now_ns)
-        if announcing := [
-            announcer for announcer in self._announcers.values() if announcer.pending
-        ]:
-            wait_ns = min(wait_ns, BATCH_GAP_NS)
+        wake_ns = self._announcements.deadline(self._looks.deadline(deadline_ns), now_ns)
+        wait_ns = max(0, wake_ns - now_ns)
         if self._core.steady.renewer is None:
             readers, wait_ns = self._budget.limit_wait(readers, wait_ns, now_ns)
             ready = self._budget.admit(select.select(readers, [], [], wait_ns / 1e9)[0])
@@ -516,12 +503,9 @@ class Leased:
             self._housekeeping_at_ns = now_ns + HOUSEKEEPING_NS
             collector.collect_if_due(now_ns)
             self._clock_rate.observe(*read_clocks())
-        if self._mac_refresh.due(now_ns):
-            announcing += self._refresh_macs(now_ns)
-        for announcer in announcing[:1]:  # One batch per iteration, for any number of groups.
-            announcer.send_batch()
-        if (old := self._loader.poll()) is not None:
-            self._take_plan(old)
+        self._announcements.tick(now_ns)
+        if self._loader.poll() is not None:
+            self._take_plan()
         return "" if self._gate_watch is None else self._gate_watch.poll(now_ns)
 
     def _correct_slew(self) -> None:
@@ -529,20 +513,6 @@ class Leased:
         now_ns = now_boottime_ns()
         if gain_ns := self._slew.gain_ns(read_skew_ns(), now_ns):
             self._execute(self._core.notice_slew(gain_ns, now_ns=now_ns))
-
-    def _refresh_macs(self, now_ns: int) -> list[AnnouncementSender]:
-        """Queue a refresh for each held group, and return the senders that have frames."""
-        senders = []
-        for index, group in self._core.groups.items():
-            announcer = self._announcers.get(index)
-            if announcer is None or group.proposer.held is None:
-                continue
-            announcer.refresh()
-            if announcer.pending:
-                senders.append(announcer)
-        if senders:
-            self._mac_refresh.start(now_ns)
-        return senders
 
     def _charge_input(
         self, ready: list[int], counts: dict[int, int], rejected: set[str], work_ns: int
@@ -768,10 +738,7 @@ class Leased:
                         self._gate.store(group, announce_ns=announce_ns, accept_ns=accept_ns)
                         self._roles.wake(group)
                 case Announce(group):
-                    self._announcers[group].announce()
-                    is_burst = self._core.groups[group].announces.is_in_burst
-                    self._routers.send(group, self._loader.plan.senders, is_burst=is_burst)
-                    self._mac_refresh.start(now_boottime_ns())
+                    self._announcements.announce(group, now_boottime_ns())
                 case LookRound():
                     self._looks.begin(effect, self._loader.plan.looks, now_boottime_ns())
                 case PersistEra(era):
@@ -786,6 +753,9 @@ class Leased:
                         self._local.send(encode(message), self._syncd)
                         self._send_fitness(message.group)
                         self._roles.store(message)
+                        self._announcements.on_holder(
+                            message.group, message.holder_id, now_boottime_ns()
+                        )
                 case RequestPosition(group, epoch):
                     question = encode(PositionRequest(group=group, epoch=epoch))
                     self._local.send(question, self._syncd)

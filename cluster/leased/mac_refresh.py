@@ -1,7 +1,7 @@
 """Decide when a holder sends from its virtual MACs between two announcements. Pure.
 
 A switch can learn a wrong port for a virtual MAC without any failover: after a guest has migrated,
-or from the last frame of a paused holder that has resumed. One frame on each segment corrects
+or from the last frame of a paused holder that has resumed. One RARP frame on each segment corrects
 that. A full announcement has several frames for each VIP, which is too much for every second.
 """
 

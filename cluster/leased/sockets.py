@@ -1,10 +1,11 @@
-"""The sockets of the lease loop: UDP for heartbeats, packet sockets for announcements. Shell.
+"""The UDP sockets of the lease loop, for heartbeats. Shell.
 
 Each link and segment has its own UDP socket, bound to its device, so that the routing table cannot
 move a heartbeat to another path. A datagram for all nodes is sent by multicast (switches always
 flood 224.0.0.0/24). Some networks drop multicast, so it is also sent by unicast to each peer that
 has not confirmed the multicast (ADR 0002). A datagram for one peer is sent by unicast.
-`cluster.leased.heartbeat_paths` chooses the paths.
+`cluster.leased.heartbeat_paths` chooses the paths, and `cluster.leased.unicast_copies` limits the
+ARP that unicast causes on segments.
 
 Routed links and IPv6 links carry only unicast. Their sockets are also bound to the link's address,
 because the interface may have other addresses and other links. The same applies to a link on a
@@ -17,21 +18,22 @@ recreated. The socket of a recreated device is bound again within `_REBIND_NS`.
 from __future__ import annotations
 
 import ctypes
-import errno
 import ipaddress
 import socket
 import struct
+import time
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable
 from concurrent.futures import Future
 from functools import cache
 
 from cluster.blocking_calls import BlockingCallExecutor
-from cluster.lease.group import AnnounceQueue
 from cluster.lease.wire import DATAGRAM_BYTES_MAX, MAGIC
 from cluster.leased.heartbeat_paths import PathPlan, PathRotation
 from cluster.leased.meters import FirstCopy
+from cluster.leased.unicast_copies import UnicastCopies
 from hafw.kernel.device_list import index_of
+from hafw.kernel.neighbours.budget import ArpBudget
 from hafw.kernel.socket_filter import Op, assemble, attach_filter, peer_filter
 
 _REBIND_NS = 200_000_000
@@ -88,8 +90,14 @@ class _PathSocket:
     """The UDP socket of one heartbeat path, reopened when its device is recreated."""
 
     def __init__(
-        self, plan: PathPlan, multicast: str, port: int, errands: BlockingCallExecutor
+        self,
+        plan: PathPlan,
+        multicast: str,
+        port: int,
+        errands: BlockingCallExecutor,
+        copies: UnicastCopies,
     ) -> None:
+        self._copies = copies
         self._executor = errands
         self._joined: Future[bool] | None = None
         self._multicast = multicast
@@ -173,9 +181,16 @@ class _PathSocket:
         """Send to node `to`. If that is 0, send to the group and the peers that need a copy."""
         if self.socket is None:
             return
+        group = self._multicast, self._port
         for target in self.targets(to, multicast_only):
+            flags: int | None = 0
+            if not self.plan.link and target != group:
+                flags = self._copies.flags((self.plan.device, target[0]), time.monotonic_ns())
             try:
-                self.socket.sendto(datagram, target)
+                if flags is not None:
+                    self.socket.sendto(datagram, flags, target)
+                elif to:  # The other nodes ignore what is not addressed to them.
+                    self.socket.sendto(datagram, group)
             except OSError:
                 counters["send_errors"] += 1
 
@@ -246,10 +261,12 @@ class LinkSockets:
         port: int,
         counters: Counter[str],
         errands: BlockingCallExecutor | None = None,
+        budget: ArpBudget | None = None,
     ) -> None:
         self._counters = counters
         self._address = (multicast, port)
         self._executor = errands or BlockingCallExecutor()
+        self._copies = UnicastCopies(budget or ArpBudget(), self._executor)
         self._paths: list[_PathSocket] = []
         self.use(plans)
 
@@ -257,9 +274,10 @@ class LinkSockets:
         """Use these paths from the next `check` on. A device that stays keeps its socket."""
         old = {(path.plan.device, path.plan.unicast_from): path for path in self._paths}
         self._paths = []
+        self._copies.use(plans)
         for plan in plans:
             kept = old.pop((plan.device, plan.unicast_from), None)
-            path = kept or _PathSocket(plan, *self._address, self._executor)
+            path = kept or _PathSocket(plan, *self._address, self._executor, self._copies)
             path.use(plan)
             self._paths.append(path)
         for path in old.values():
@@ -397,72 +415,3 @@ class DuplicateCache:
         self._order.append(datagram)
         if len(self._order) > RECENT_MAX:
             self._known.pop(self._order.popleft(), None)
-
-
-class AnnouncementSender:
-    """A sender of one group's announcements, in batches. `frames` has them by interface.
-
-    Sending a frame takes about 10 us. The gate drops the frames after the announce deadline, so a
-    late announcement from a node that has lost its lease does no harm.
-    """
-
-    def __init__(self, frames: dict[str, list[bytes]]) -> None:
-        self._queue = AnnounceQueue(frames)
-        self._refresh = AnnounceQueue({ifname: frames[ifname][:1] for ifname in frames})
-        self._sockets: dict[str, socket.socket] = {}
-        self._bound: set[str] = set()
-        self.refused = 0
-        """The number of frames that the kernel refused, because of a closed gate or a missing
-        device.
-        """
-
-    @property
-    def pending(self) -> bool:
-        """Whether some frames of the current announcement or refresh have not been sent yet."""
-        return self._queue.pending or self._refresh.pending
-
-    def refresh(self) -> None:
-        """Queue one frame for each interface, from which switches learn the virtual MAC's port."""
-        self._refresh.start()
-
-    def announce(self) -> int:
-        """Start an announcement of all frames, and send its first batch unless one is in progress.
-
-        Return the number of frames that were sent. This never blocks and never raises.
-        """
-        begun = self._queue.pending
-        self._queue.start()
-        return 0 if begun else self.send_batch()
-
-    def send_batch(self) -> int:
-        """Send the next batch of frames, and return how many of them the kernel accepted."""
-        sent = 0
-        for ifname, frame in self._queue.take() or self._refresh.take():
-            try:
-                self._socket(ifname).send(frame)
-                sent += 1
-            except OSError as error:
-                self.refused += 1
-                if error.errno not in (errno.ENOBUFS, errno.EAGAIN, errno.ENETDOWN):
-                    # The device was recreated, so bind again. Closing the socket would wait for an
-                    # RCU grace period.
-                    self._bound.discard(ifname)
-        return sent
-
-    def close(self) -> None:
-        """Close the packet sockets."""
-        self._bound.clear()
-        while self._sockets:
-            self._sockets.popitem()[1].close()
-
-    def _socket(self, ifname: str) -> socket.socket:
-        """Return the packet socket for a device, after creating and binding it if necessary."""
-        if ifname not in self._bound:
-            if not index_of(ifname):
-                raise OSError(errno.ENODEV, ifname)
-            if ifname not in self._sockets:
-                kind = socket.SOCK_RAW | socket.SOCK_NONBLOCK
-                self._sockets[ifname] = socket.socket(socket.AF_PACKET, kind, 0)
-            self._sockets[ifname].bind((ifname, 0))  # With protocol 0 it never receives.
-            self._bound.add(ifname)
-        return self._sockets[ifname]

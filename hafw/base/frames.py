@@ -73,12 +73,34 @@ def as_rarp(frame: bytes) -> bytes:
     return frame[:12] + ETH_RARP.to_bytes(2) + frame[14:]
 
 
+def as_reply(frame: bytes) -> bytes:
+    """Change the operation of an ARP frame to a reply."""
+    return frame[:ARP_OPERATION] + ARP_REPLY.to_bytes(2) + frame[ARP_SENDER_MAC:]
+
+
 def rarp_frame(mac: bytes) -> bytes:
     """Build a RARP request (RFC 903), as hypervisors send it for a guest that has moved.
 
     Switches learn the MAC's port from it, and hosts ignore it.
     """
     return as_rarp(arp_frame(_RARP_REQUEST, mac, NO_ADDRESS, NO_ADDRESS, mac))
+
+
+def nameless_announcements(mac: bytes) -> list[bytes]:
+    """Build a gratuitous ARP request and reply for 0.0.0.0, from which no host learns anything.
+
+    Some switches follow a MAC only for gratuitous ARP, also where it has no IPv4 address.
+    """
+    request = request_frame(mac, NO_ADDRESS, NO_ADDRESS)
+    return [request, as_reply(request)]
+
+
+def unused_address(number: int) -> IPv4Address:
+    """Return an address in the reserved network 240.0.0.0/8, for a gratuitous ARP that is new.
+
+    Open vSwitch caches its decision to drop a frame, and so goes on dropping equal ones.
+    """
+    return IPv4Address(240 << 24 | number & 0xFFFFFF)
 
 
 def solicited_node(address: IPv6Address) -> IPv6Address:

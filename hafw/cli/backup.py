@@ -141,12 +141,12 @@ def _collect(paths: NodePaths, *, keys: bool) -> Backup:
     from cluster.raft.state import decode_state
     from hafw.base.version import running_version
     from hafw.config.load import read_cluster
+    from hafw.features.services.current_leases import read_leases
     from hafw.policy.store.clock import ClusterClock
     from hafw.policy.store.files import PolicyStore
     from hafw.policy.store.kernel_sets import read_lists
     from hafw.runtime.clients.raft import LEADER_S
     from hafw.tools.setup.backup_file import VERSION, ApiFile, Backup, saved_groups, saved_lists
-    from hafw.tools.setup.saved_leases import read_leases
 
     files = files_in_force(paths)
     store = PolicyStore(paths)

@@ -21,6 +21,7 @@ from hafw.cli.show.outcome import changing, confirm
 from hafw.cli.voters import ask_leased
 from hafw.config.attraction import group_interfaces
 from hafw.config.model import ClusterConfig
+from hafw.kernel.neighbours.budget import ArpBudget
 from hafw.runtime.clients.client import LocalClient, Unavailable
 from hafw.runtime.clients.namespace import node_namespace
 from hafw.tools.setup.vrid import listen_for_vrids
@@ -94,7 +95,7 @@ def _listen(config: ClusterConfig, name: str, seconds: float) -> None:
     try:
         with node_namespace(name, NodePaths(name)):
             vrids = listen_for_vrids(devices, seconds, vips)
-            answered = find_holder(plan_looks(config, name))
+            answered = find_holder(plan_looks(config, name), ArpBudget(name))
     except OSError as error:
         raise StateError(
             f"cannot listen on the segments: {error.strerror}; --listen 0 skips this check"

@@ -446,9 +446,9 @@ class LeaseConfig(Model):
         10.0,
         ge=0.1,
         le=60,
-        description="The interval at which the ACTIVE gateway announces all VIPs. In between, it "
-        "announces the virtual MAC every second, with one frame on each segment. A value above 10 "
-        "turns these frames off.",
+        description="The interval at which the ACTIVE gateway announces all VIPs, but at most "
+        "two IPv4 VIPs a second. In between, it announces the virtual MAC every second, with one "
+        "RARP frame on each segment. A value above 10 turns these frames off.",
     )
     alone_after_s: int = Field(
         60,

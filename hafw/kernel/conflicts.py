@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from hafw.base.conditions import Condition, syncd
 from hafw.base.conditions.model import Kind
+from hafw.base.frames import unused_address
 from hafw.config.attraction import group_interfaces, node_methods
 from hafw.config.attraction.model import GroupInterface
 from hafw.config.model import ClusterConfig
@@ -27,6 +28,7 @@ from hafw.kernel.claims import (
     probe_frame,
     vrid_of,
 )
+from hafw.kernel.neighbours.budget import Share, TakeFrames, unlimited
 
 SETTLE_S = 1.5
 """How long after a takeover the frames are ignored, which may be the previous holder's."""
@@ -39,6 +41,8 @@ PROBE_S, CONFIRM_S = 30.0, 3.0
 """How often each VIP is probed, and how often while another host is known to have it."""
 PROBES_MAX = 16
 """The most probes that one `tick` returns."""
+ARP_PROBES_MAX = 2
+"""The most ARP probes among them for VIPs in conflict, and the most for the others."""
 CONDITIONS_MAX = 8
 
 
@@ -77,7 +81,9 @@ class ConflictDetector:
         node_name: str,
         is_local: Callable[[Address], bool],
         mac_of: Callable[[str], str | None] = lambda _: None,
+        take: TakeFrames = unlimited,
     ) -> None:
+        self._take = take
         self._is_local = is_local
         self._mac_of = mac_of
         interfaces = group_interfaces(config, node_name)
@@ -102,6 +108,7 @@ class ConflictDetector:
         """The indexes of the groups for which claims count now."""
         self._conflicts: dict[_Key, _Conflict] = {}
         self._to_probe: deque[tuple[GroupInterface, Address]] = deque()
+        self._to_confirm: deque[tuple[GroupInterface, Address]] = deque()
         self._probe_at = self._confirm_at = 0.0
 
     def filters(self) -> dict[str, bytes]:
@@ -126,6 +133,7 @@ class ConflictDetector:
             self.judged = judged
             self._probe_at = now
             self._to_probe.clear()
+            self._to_confirm.clear()
         self._conflicts = {
             key: conflict
             for key, conflict in self._conflicts.items()
@@ -170,18 +178,26 @@ class ConflictDetector:
             self._to_probe.extend(
                 (interface, vip) for interface in probed for vip in interface.vips
             )
-        due: list[tuple[GroupInterface, Address]] = []
         if now >= self._confirm_at:
             self._confirm_at = now + CONFIRM_S
             taken = [(self._interfaces[name], vip) for _, name, vip in self._conflicts if vip]
-            due = [
+            confirmed = [
                 (interface, vip)
                 for interface, vip in taken
                 if interface.segment not in self._quiet
             ]
-            del due[PROBES_MAX // 2 :]
-        while self._to_probe and len(due) < PROBES_MAX:
-            due.append(self._to_probe.popleft())
+            self._to_confirm.extend(
+                probe for probe in confirmed[: PROBES_MAX // 2] if probe not in self._to_confirm
+            )
+        due: list[tuple[GroupInterface, Address]] = []
+        for queue in (self._to_confirm, self._to_probe):
+            arp_probes = 0
+            while queue and len(due) < PROBES_MAX:
+                if queue[0][1].version == 4:
+                    if arp_probes >= ARP_PROBES_MAX or not self._take(Share.INQUIRY, 1):
+                        break
+                    arp_probes += 1
+                due.append(queue.popleft())
         return due
 
     def on_claim(self, parent: str, claim: Claim, *, overheard: bool, now: float) -> None:
@@ -216,6 +232,7 @@ class ConflictDetector:
         """Record a host that has the virtual MAC, unless its advertisements say so already."""
         if not (
             claim.address in self._own_addresses
+            or claim.address == unused_address(int(claim.address))
             or _Key(syncd.VRID_CONFLICT, interface.name) in self._conflicts
             or self._is_local(claim.address)
         ):

@@ -17,12 +17,13 @@ from pathlib import Path
 import pytest
 
 from cluster.gate.deadlines import GateReader, GateWriter
-from cluster.leased.sockets import AnnouncementSender
+from cluster.leased.announcements import AnnouncementSender
 from hafw.base.paths import NodePaths
 from hafw.config.attraction import attraction_method
 from hafw.config.load import load_cluster
 from hafw.features.network.node_setup import prepare_node, teardown_node
 from hafw.kernel.netns import entered
+from tests.support.arp_budgets import endless_budget
 from tests.support.network import Port, add_addresses, bridge, cable, ip, namespaces, nsenter
 
 VRID = 7
@@ -183,7 +184,13 @@ class GateNet:
             self.inside(node),
             closing(self.announcer(node)) as by,
         ):
-            return by.announce()
+            return announce_all(by)
+
+
+def announce_all(announcer):
+    """Send one announcement with all its ARP frames, and return the number of frames sent."""
+    announcer.arp.begin(0, 0)
+    return announcer.announce() + announcer.send_arp(endless_budget(), 0)
 
 
 class Renewal:

@@ -137,6 +137,14 @@ INCONCLUSIVE = Kind(
     "hears it; either this port refuses it, or the others' cards use source pruning",
     "connect a host to {segment}, or run `hafwctl doctor` on the other gateways",
 )
+SWITCH_WAITED = Kind(
+    "self_test_switch_waited",
+    NOTE,
+    "self-test of {group}: a switch on {segment} kept the virtual MAC at the previous port for "
+    "{count} s after the takeover",
+    "an Open vSwitch bond in the mode balance-slb does that after a recent move: wait 10 s "
+    "between moves, or use another bond mode",
+)
 PROBED_CRASHED = Kind(
     "probed_crashed",
     FAILURE,

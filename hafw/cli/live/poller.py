@@ -19,10 +19,10 @@ from hafw.cli.live.hosts import KnownHost, known_hosts
 from hafw.cli.live.screen import TopData
 from hafw.cli.scope import Scope
 from hafw.cli.status import collect
+from hafw.features.services.current_leases import read_leases
 from hafw.kernel import netlink, rtnetlink, uapi
 from hafw.kernel.fast_flows import FastFlows
 from hafw.runtime.clients.namespace import node_namespace
-from hafw.tools.setup.saved_leases import read_leases
 from sync.conntrack import attributes as nl
 from sync.conntrack.replies import messages
 from sync.conntrack.table import DumpFilter, LocalConntrackTable

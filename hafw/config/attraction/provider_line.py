@@ -7,18 +7,15 @@ interface, it also sends the forwarded packets, so the provider sees no other MA
 from __future__ import annotations
 
 import re
-import struct
 from ipaddress import IPv4Address
 
-from hafw.base.frames import arp_frame, mac_octets
+from hafw.base.frames import mac_octets, nameless_announcements, rarp_frame
 from hafw.config.attraction.model import GroupInterface, eui64_link_local
 from hafw.config.attraction.virtual_mac import report_frames
 from hafw.config.model import ClusterConfig
 from hafw.config.providers import LINE_PREFIX, line_interface
 
 _KIND = "macvlan"
-_ETH_RARP = 0x8035
-_RARP_REQUEST = 3
 
 
 def line_interfaces(cluster: ClusterConfig, node_name: str) -> list[GroupInterface]:
@@ -61,11 +58,9 @@ def line_announcements(interface: GroupInterface) -> list[bytes]:
     """Build the frames that tell switches which port has a line's MAC.
 
     The provider's router has nothing to learn, and hafw-leased does not know the leased address.
-    So the first frame is a RARP request (RFC 903), as hypervisors send for a guest that has moved.
     """
     mac = mac_octets(interface.mac)
-    request = arp_frame(_RARP_REQUEST, mac, IPv4Address(0), IPv4Address(0), mac)
-    frames = [request[:12] + struct.pack("!H", _ETH_RARP) + request[14:]]
+    frames = [rarp_frame(mac), *nameless_announcements(mac)]
     if interface.has_link_local:
         link_local = eui64_link_local(interface.mac)
         frames += report_frames(interface.mac, link_local, [link_local])

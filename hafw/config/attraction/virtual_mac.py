@@ -6,9 +6,9 @@ by the parent interface, where `cluster.gate.source_mac` replaces the node's own
 On the segments in `own_mac`, the virtual MAC exists only inside the gateway, and
 `cluster.gate.own_mac` translates it to the card's own.
 
-The holder announces itself with gratuitous ARP, unsolicited neighbour advertisements and multicast
-listener (MLD) reports. They tell switches which port has the virtual MAC, and hosts which MAC each
-VIP has.
+The holder announces itself with RARP, gratuitous ARP, unsolicited neighbour advertisements and
+multicast listener (MLD) reports. They tell switches which port has the virtual MAC, and hosts
+which MAC each VIP has.
 
 The MLD reports are needed because neighbour solicitations go to a solicited-node group, and a
 snooping switch forwards them only to the group's members. The kernel reports its membership when
@@ -25,7 +25,15 @@ from collections.abc import Iterable, Sequence
 from ipaddress import IPv4Address, IPv6Address
 
 from hafw.base.checksum import checksum
-from hafw.base.frames import ARP_REPLY, arp_frame, mac_octets, request_frame, solicited_node
+from hafw.base.frames import (
+    ARP_REPLY,
+    arp_frame,
+    mac_octets,
+    nameless_announcements,
+    rarp_frame,
+    request_frame,
+    solicited_node,
+)
 from hafw.config.attraction.model import GroupInterface, Ingress, eui64_link_local
 from hafw.config.sections import GroupConfig, NodeConfig
 
@@ -113,7 +121,7 @@ class VirtualMac:
         return [eui64_link_local(self._group.virtual_mac)]
 
     def announcements(self, node: NodeConfig) -> dict[str, list[bytes]]:
-        """Return the gratuitous ARP, neighbour advertisements and MLD reports of each macvlan.
+        """Return the `announcement_frames` of each macvlan.
 
         The hosts in `proxy_arp` are announced like VIPs.
         """
@@ -121,15 +129,24 @@ class VirtualMac:
         proxied = self._group.proxied_on
         return {
             interface.name: announcement_frames(
-                interface.mac, [*interface.vips, *proxied(interface.segment)]
+                interface.mac,
+                [*interface.vips, *proxied(interface.segment)],
+                moves=not interface.own_mac,
             )
             for interface in interfaces
         }
 
 
-def announcement_frames(mac: str, vips: Sequence[IPv4Address | IPv6Address]) -> list[bytes]:
-    """Build all frames that announce VIPs at a MAC: ARP, neighbour advertisements, MLD reports."""
-    frames: list[bytes] = []
+def announcement_frames(
+    mac: str, vips: Sequence[IPv4Address | IPv6Address], *, moves: bool = True
+) -> list[bytes]:
+    """Build all frames that announce VIPs at a MAC.
+
+    If the MAC `moves` between ports, the first frame is enough for most switches.
+    """
+    frames = [rarp_frame(mac_octets(mac))] if moves else []
+    if moves and not any(vip.version == 4 for vip in vips):
+        frames += nameless_announcements(mac_octets(mac))
     for vip in vips:
         match vip:
             case IPv4Address():

@@ -12,7 +12,7 @@ from hafw.base.paths import NodePaths
 from hafw.config.fields import Address
 from hafw.config.model import ClusterConfig
 from hafw.features.operations.scope import Scope, Tell, local_gateway
-from hafw.kernel.neighbours.hosts import ASKED_MAX, Neighbours
+from hafw.kernel.neighbours.hosts import ASKED_MAX, UNKNOWN_MAX, Neighbours
 from hafw.policy.lint.own_networks import OwnNetwork
 from hafw.policy.schema.addresses import MAC, AddressList, list_of, mac_text
 from hafw.policy.schema.macs import inside_segments
@@ -30,6 +30,9 @@ from hafw.policy.store.spans import (
 )
 from hafw.runtime.clients.namespace import node_namespace
 from sync.conntrack.table import LocalConntrackTable
+
+ENTRY_ADDRESSES_MAX = 1024
+"""A larger entry is about a network, not about its hosts."""
 
 
 def hosts_to_block(
@@ -52,8 +55,18 @@ def hosts_to_block(
     if not (addresses or given.macs):
         return {}
     kept = [own for own in (spared() if spared else ()) if own.network.num_addresses == 1]
-    neighbours = _ask(scope, neighbours, [*addresses, *(o.network[0].packed for o in kept)], warn)
-    hosts = _hosts(config, neighbours, addresses, warn)
+    neighbours = _known_neighbours(scope, neighbours, warn)
+    leases = _leases(config, paths.node, warn)
+    with node_namespace(paths.node, paths):
+        spared_addresses = [own.network[0].packed for own in kept]
+        unasked = neighbours.confirm(config, paths.node, addresses, leases, spared_addresses)
+    if unasked:
+        warn(
+            f"{first_few([str(ip_address(address)) for address in unasked])}: other addresses of "
+            f"such hosts are not blocked, because one command asks only {ASKED_MAX} known hosts "
+            f"or {UNKNOWN_MAX} unknown ones for their MACs. Add their MACs, or fewer at a time"
+        )
+    hosts = _hosts(config, neighbours, sorted(set(addresses).difference(unasked)), warn)
     named = [mac for first, last in given.macs for mac in range(first, last + 1)]
     for mac in (*named, *hosts.values()):
         packed = mac.to_bytes(6)
@@ -77,7 +90,11 @@ def _on_link(neighbours: Neighbours, given: AddressList) -> Iterator[bytes]:
     for network in set().union(*neighbours.networks.values()):
         [(low, high)] = list_of([network]).of(network.version)
         for first, last in given.of(network.version):
-            if low <= first and last <= high and last - first < min(high - low, ASKED_MAX):
+            if (
+                low <= first
+                and last <= high
+                and last - first < min(high - low, ENTRY_ADDRESSES_MAX)
+            ):
                 size = network.max_prefixlen // 8
                 yield from (number.to_bytes(size) for number in range(first, last + 1))
 
@@ -90,8 +107,8 @@ def _inside_segments(paths: NodePaths, config: ClusterConfig) -> list[str]:
     return inside_segments(load_policy(loaded_policy(paths)), config)
 
 
-def _ask(scope: Scope, local: Neighbours, addresses: list[bytes], warn: Tell) -> Neighbours:
-    """Return what all gateways know, after asking for some addresses and for the next hops."""
+def _known_neighbours(scope: Scope, local: Neighbours, warn: Tell) -> Neighbours:
+    """Return what all gateways know, or else `local`."""
     from hafw.features.operations.gateways import GatewayTables
     from hafw.features.operations.hosts import known_neighbours
 
@@ -102,11 +119,18 @@ def _ask(scope: Scope, local: Neighbours, addresses: list[bytes], warn: Tell) ->
             neighbours = known_neighbours(tables)
     except HafwError as error:  # A block must not depend on the other gateways.
         warn(f"only this gateway's neighbours are known: {error}")
-    paths = local_gateway(scope)
-    with node_namespace(paths.node, paths):
-        neighbours.ask(scope.config(), paths.node, [*neighbours.next_hops, *addresses])
-        neighbours.sweep(scope.config(), paths.node, addresses)
     return neighbours
+
+
+def _leases(config: ClusterConfig, node: str, warn: Tell) -> dict[bytes, bytes]:
+    """Return the MAC of each address with a current DHCP lease, as far as that can be read."""
+    from hafw.features.services.current_leases import leased_macs
+
+    try:
+        return leased_macs(config, node)
+    except (HafwError, OSError) as error:
+        warn(f"the DHCP leases are not known: {error}")
+        return {}
 
 
 def _hosts(

@@ -40,6 +40,7 @@ from hafw.features.providers.reports import REPORT_BYTES_MAX, REPORTS, parse_rep
 from hafw.features.providers.watch import LineWatch
 from hafw.features.uplinks.line_state import LineState
 from hafw.kernel.device_list import DeviceState, has_carrier
+from hafw.kernel.neighbours.budget import ArpBudget
 from hafw.policy.loader.uplink_routes import LoadedUplink
 
 CONNECT_S = 10.0
@@ -107,7 +108,9 @@ class Line:
         self._has_session = False
         self._has_carrier = False
         is_ppp = bool(self.provider.pppoe)
-        self._watch = LineWatch(self.interface, self._mac, 4, is_ppp=is_ppp)
+        self._watch = LineWatch(
+            self.interface, self._mac, 4, is_ppp=is_ppp, take=ArpBudget(paths.node).take
+        )
         self._watch6 = LineWatch(self.interface, self._mac, 6, is_ppp=is_ppp)
         self._watches: dict[Literal[4, 6], LineWatch] = {4: self._watch, 6: self._watch6}
         self._naks: wire.NakListener | None = None

@@ -5,6 +5,7 @@ from __future__ import annotations
 from hafw.base.process.logs import log_listener_error
 from hafw.features.providers import wire
 from hafw.features.providers.healing import ForwardingCheck
+from hafw.kernel.neighbours.budget import Share, TakeFrames, unlimited
 
 ASK_S = 0.9
 """The shortest time between two requests to the router, so that every tick sends one."""
@@ -15,7 +16,10 @@ UNANSWERED_MAX = 4
 class LineWatch:
     """What the holder sees of one IP version on a line. With PPP, pppd asks the router."""
 
-    def __init__(self, interface: str, mac: str, family: int, *, is_ppp: bool) -> None:
+    def __init__(
+        self, interface: str, mac: str, family: int, *, is_ppp: bool, take: TakeFrames = unlimited
+    ) -> None:
+        self._take = take
         self.forwarding = ForwardingCheck()
         self._interface = interface
         self._mac = mac
@@ -81,7 +85,7 @@ class LineWatch:
                 self._has_traffic |= bool(sample.received)
                 if sample.received and self._family == 6:
                     self._unanswered = 0  # Its silence would cost a route that works.
-                if self._probe:
+                if self._probe and (self._family == 6 or self._take(Share.URGENT, 1)):
                     self._unanswered += 1
                     self._probe.ask()
         except OSError:

@@ -59,6 +59,8 @@ class ReachReport(msgspec.Struct, frozen=True):
     alarms: list[tuple[ReachTarget, Condition]] = []
     inconclusive: frozenset[ReachTarget] = frozenset()
     """The virtual MACs that no peer heard and no host answered when they were last tested."""
+    awaited: frozenset[ReachTarget] = frozenset()
+    """The virtual MACs that a switch seems to keep at another port, and may still release."""
 
 
 def read_reach(paths: NodePaths) -> ReachReport:

@@ -65,6 +65,7 @@ from hafw.features.selftest.wire import (
     Sent,
     probe_packet,
 )
+from hafw.kernel.neighbours.budget import TakeFrames, unlimited
 
 INTERVAL_S = 1.0
 """The time between two steps of a group's rotation, and between rounds on a failed path."""
@@ -234,9 +235,10 @@ class SelfTest:
         draw_ticket: Callable[[], int],
         draw_hosts: Callable[[str], Sequence[Ip]] = lambda _: (),
         may_prune: Callable[[str, str], bool] = lambda _peer, _segment: False,
+        take: TakeFrames = unlimited,
     ) -> None:
         self._may_prune = may_prune
-        self._port_test = PortTest(cluster, node, draw_ticket, draw_hosts)
+        self._port_test = PortTest(cluster, node, draw_ticket, draw_hosts, take)
         self._cluster = cluster
         self._node = node
         self._draw_ticket = draw_ticket

@@ -68,6 +68,7 @@ from hafw.features.selftest.sockets import ProbeSockets
 from hafw.features.selftest.wire import TICKET, EncryptingCodec, MessageCodec, ReachMessage, Sent
 from hafw.kernel.counters import conntrack_size
 from hafw.kernel.device_list import has_carrier, mac_of, mtu_of, read_link
+from hafw.kernel.neighbours.budget import ArpBudget
 
 TICK_S = 1.0
 CONNTRACK_FULL_SHARE = 0.95
@@ -103,12 +104,20 @@ class Probed:
         self._log = configure_logs(DAEMON, node)
         key = read_key(paths.lease_key)
         self._codec = _make_codec(cluster, node, key)
-        self._hosts = SegmentHosts(cluster, node)
+        budget = ArpBudget(node)
+        self._hosts = SegmentHosts(cluster, node, budget)
         self._sockets = ProbeSockets(cluster, node)
         self._reach_report = read_reach(paths)
-        self._reach = ReachTest(cluster, node, _draw_ticket, self._hosts.draw, self._reach_report)
+        self._reach = ReachTest(
+            cluster, node, _draw_ticket, self._hosts.draw, self._reach_report, budget.take
+        )
         self._core = SelfTest(
-            cluster, node, _draw_ticket, self._hosts.draw, self._reach.may_prune_probes
+            cluster,
+            node,
+            _draw_ticket,
+            self._hosts.draw,
+            self._reach.may_prune_probes,
+            budget.take,
         )
         self._frames = FrameSockets(cluster.self_test.probe_port)
         self._report = ProbedReport(os.getpid(), probed_config_id(cluster))
@@ -308,7 +317,7 @@ class Probed:
         core = self._core
         report = self._report
         now = time.monotonic()
-        report.conditions = core.conditions(now=now)
+        report.conditions = core.conditions(now=now) + self._reach.notes()
         report.unfit = core.unfit()
         report.at = now
         report.dead_segments = core.dead_segments()

@@ -14,7 +14,7 @@ from contextlib import ExitStack, suppress
 from ipaddress import ip_address
 
 from hafw.base.errors import KernelError
-from hafw.base.frames import ARP_REPLY, ETH_ARP
+from hafw.base.frames import ARP_REPLY, ETH_ARP, is_arp
 from hafw.base.process.logs import log_listener_error
 from hafw.config.attraction import group_interfaces
 from hafw.config.model import ClusterConfig
@@ -31,6 +31,7 @@ from hafw.kernel.neighbours.asking import (
     read_neighbours,
     segment_network,
 )
+from hafw.kernel.neighbours.budget import ArpBudget, Share
 from hafw.kernel.socket_filter import Op, assemble, attach_filter
 
 NEIGHBOURS_S = 2.0
@@ -66,7 +67,8 @@ _ANSWERS = assemble(
 class SegmentHosts:
     """The neighbours on a gateway's segments, and the sockets that ask them."""
 
-    def __init__(self, cluster: ClusterConfig, node: str) -> None:
+    def __init__(self, cluster: ClusterConfig, node: str, budget: ArpBudget) -> None:
+        self._budget = budget
         self._cluster = cluster
         self._node = node
         self._ports = cluster.nodes[node].segments
@@ -111,7 +113,11 @@ class SegmentHosts:
             return False
         asker = self._askers[segment]
         now = time.monotonic()
-        for frame in asker.requests(mac, routers, hosts, answering=effect.answering, now=now):
+        frames = asker.requests(mac, routers, hosts, answering=effect.answering, now=now)
+        # The core has counted one request for each host. A router may get a probe as well.
+        probes = sum(map(is_arp, frames)) - sum(host.version == 4 for host in hosts)
+        self._budget.take(Share.TAKEOVER, max(0, probes))
+        for frame in frames:
             ethertype = int.from_bytes(frame[12:14])
             with suppress(OSError):  # An interface that cannot send gets no answer.
                 sock.sendto(frame[14:], (device, ethertype, 0, 0, frame[:6]))

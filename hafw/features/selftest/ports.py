@@ -3,11 +3,15 @@
 Two gateways cannot tell that by themselves, so both ask the segment's hosts for their MAC
 addresses (ADR 0033). A node calls its own port *dead* if, `DEAD_ROUNDS` times in a row, nobody has
 answered it while one of the same hosts has answered a peer. Silence alone is no evidence.
+
+The rounds wait for the gateway's budget of ARP. They therefore ask few IPv4 hosts, and run on few
+segments at a time, so that a dead trunk is found as quickly as a dead port.
 """
 
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from ipaddress import ip_address
@@ -15,6 +19,7 @@ from ipaddress import ip_address
 from hafw.config.model import ClusterConfig
 from hafw.config.probe_paths import FAMILIES, Ip, probe_address
 from hafw.features.selftest.wire import HOSTS_MAX, AskHosts, HostsHeard
+from hafw.kernel.neighbours.budget import Share, TakeFrames, unlimited
 
 DEAD_ROUNDS = 6
 ALIVE_ROUNDS = 3
@@ -25,6 +30,10 @@ FAST_ROUNDS_MAX = 20
 """After this many rounds, they are fast only while the verdict is about to change."""
 LISTEN_S = 2.5
 """How long a node listens on a segment after it has asked hosts there."""
+SEGMENTS_AT_ONCE = 2
+TURN_ROUNDS = 5
+"""After this many rounds, a segment makes way for the next, unless its verdict is changing."""
+ARP_RETRY_S = 0.1
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,13 +74,17 @@ class _Inquiry:
     answering: tuple[Ip, ...] = ()
     """The hosts that a peer has reported during the current round."""
 
-    def judge(self) -> None:
-        """Count the round that has just ended."""
+    def next_streak(self) -> int:
+        """Return `streak` as it will be if the current round ends now."""
         if self.is_dead:
             contradicts = self.is_answered
         else:
             contradicts = self.is_peer_answered and not self.is_answered
-        self.streak = self.streak + 1 if contradicts else 0
+        return self.streak + 1 if contradicts else 0
+
+    def judge(self) -> None:
+        """Count the round that has just ended."""
+        self.streak = self.next_streak()
         if self.streak >= (ALIVE_ROUNDS if self.is_dead else DEAD_ROUNDS):
             self.is_dead = not self.is_dead
             self.streak = 0
@@ -89,7 +102,9 @@ class PortTest:
         node: str,
         draw_ticket: Callable[[], int],
         draw_hosts: Callable[[str], Sequence[Ip]],
+        take: TakeFrames = unlimited,
     ) -> None:
+        self._take = take
         self._cluster = cluster
         self._draw_ticket = draw_ticket
         self._draw_hosts = draw_hosts
@@ -123,7 +138,7 @@ class PortTest:
 
     def deadline(self) -> float:
         """Return when `tick` must be called next."""
-        return min((inquiry.due_at for inquiry in self._inquiries.values()), default=math.inf)
+        return min((self._inquiries[name].due_at for name in self._running()), default=math.inf)
 
     def tick(
         self, doubted: Collection[str], usable: Collection[str], *, now: float
@@ -131,13 +146,12 @@ class PortTest:
         """Run the rounds that are due. Probes fail on `doubted`, and `usable` have a carrier."""
         for segment in doubted:
             self._inquiries.setdefault(segment, _Inquiry(now))
-        effects = []
         for segment, inquiry in list(self._inquiries.items()):
             if segment not in usable or not (segment in doubted or inquiry.is_dead):
                 del self._inquiries[segment]
-            elif now >= inquiry.due_at:
-                inquiry.judge()
-                effects.append(self._begin_round(segment, inquiry, now))
+        effects = []
+        while due := [name for name in self._running() if now >= self._inquiries[name].due_at]:
+            effects += self._next_round(due[0], now)
         return effects
 
     def on_answer(self, answer: HostAnswered, *, now: float) -> None:
@@ -171,32 +185,75 @@ class PortTest:
             for host, answered_at in self._answers[segment].items()
             if now - LISTEN_S <= served_at < answered_at
         )
-        hosts = dict.fromkeys((*_unpack(request.hosts), *self._choose_hosts(segment, [])))
+        wanted = _unpack(request.hosts)
+        wanted.sort(key=lambda host: host not in self._answers[segment])
+        own_choice = self._choose_hosts(segment, [], request.ticket, 0 if heard else 1)
+        hosts = [
+            host
+            for host in dict.fromkeys((*_few_by_arp(wanted, 0, 2), *own_choice))
+            if host.version == 6 or self._take(Share.URGENT, 1)
+        ]
         return [SolicitHosts(segment, tuple(hosts), (peer,), HostsHeard(request.ticket, heard))]
 
-    def _begin_round(self, segment: str, inquiry: _Inquiry, now: float) -> SolicitHosts:
-        """Ask some hosts and the other gateways, and have the peers ask the same hosts."""
-        is_fast = inquiry.streak or inquiry.rounds < FAST_ROUNDS_MAX
-        inquiry.due_at = now + (FAST_ROUND_S if is_fast else SLOW_ROUND_S)
-        inquiry.ticket = self._draw_ticket()
-        inquiry.asked = self._choose_hosts(segment, inquiry.reported)
+    def _running(self) -> list[str]:
+        """Return the segments whose turn it is. Those whose verdict is changing come first."""
+        by_turn = sorted(self._inquiries, key=lambda name: not self._inquiries[name].streak)
+        return by_turn[:SEGMENTS_AT_ONCE]
+
+    def _next_round(self, segment: str, now: float) -> list[SolicitHosts]:
+        """End a round, and ask hosts and gateways again. The peers ask the same hosts."""
+        inquiry = self._inquiries[segment]
+        ticket = self._draw_ticket()
+        asked = self._choose_hosts(
+            segment, inquiry.reported, ticket, 1 if inquiry.answering else 2
+        )
         peers = self._peers[segment]
+        # One answer in a streak clears a port, so gateways need not be asked by ARP every time.
+        families = FAMILIES if inquiry.is_dead or inquiry.rounds % 2 == 0 else (6,)
         gateways = [
             address
             for peer in peers
-            for family in FAMILIES
+            for family in families
             if (address := probe_address(self._cluster, peer, segment, family))
         ]
-        request = AskHosts(inquiry.ticket, segment, tuple(host.packed for host in inquiry.asked))
+        requests = sum(host.version == 4 for host in (*asked, *gateways))
+        share = Share.URGENT if inquiry.next_streak() else Share.INQUIRY
+        if not self._take(share, min(requests, Share.INQUIRY)):
+            inquiry.due_at = now + ARP_RETRY_S
+            return []
+        is_unclear = inquiry.rounds < FAST_ROUNDS_MAX and not inquiry.is_answered
+        inquiry.judge()
+        inquiry.due_at = now + (FAST_ROUND_S if inquiry.streak or is_unclear else SLOW_ROUND_S)
+        inquiry.ticket = ticket
+        inquiry.asked = asked
+        if inquiry.rounds % TURN_ROUNDS == 0:
+            self._inquiries[segment] = self._inquiries.pop(segment)
+        request = AskHosts(ticket, segment, tuple(host.packed for host in asked))
         answering = inquiry.answering
         inquiry.answering = ()
-        return SolicitHosts(segment, (*inquiry.asked, *gateways), peers, request, answering)
+        return [SolicitHosts(segment, (*asked, *gateways), peers, request, answering)]
 
-    def _choose_hosts(self, segment: str, reported: list[Ip]) -> tuple[Ip, ...]:
-        """Return two hosts that have answered this node, two of `reported`, and new ones."""
+    def _choose_hosts(
+        self, segment: str, reported: list[Ip], ticket: int, by_arp: int
+    ) -> tuple[Ip, ...]:
+        """Return hosts of `reported`, hosts that have answered this node, and new ones."""
         answered = list(self._answers[segment])
-        hosts = dict.fromkeys((*answered[-2:], *reported[-2:], *self._draw_hosts(segment)))
-        return tuple(host for host in hosts if host not in self._cluster_addresses)[:HOSTS_MAX]
+        known = dict.fromkeys((*reported[-2:], *answered[-2:], *self._draw_hosts(segment)))
+        hosts = [host for host in known if host not in self._cluster_addresses]
+        keeps_first = bool(reported) or by_arp > 1
+        return tuple(_few_by_arp(hosts, ticket, by_arp, keeps_first=keeps_first))[:HOSTS_MAX]
+
+
+def _few_by_arp(hosts: list[Ip], ticket: int, count: int, *, keeps_first: bool = True) -> list[Ip]:
+    """Return `count` of the IPv4 hosts, and then all IPv6 hosts.
+
+    The random `ticket` chooses the IPv4 hosts after the first, so that each has its chance.
+    """
+    ipv4 = [host for host in hosts if host.version == 4]
+    fixed = int(keeps_first)
+    others = deque(ipv4[fixed:])
+    others.rotate(-ticket)
+    return [*ipv4[:fixed], *others][:count] + [host for host in hosts if host.version == 6]
 
 
 def _unpack(hosts: Iterable[bytes]) -> list[Ip]:

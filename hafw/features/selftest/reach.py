@@ -18,6 +18,13 @@ if it loses what no host can divert: a broadcast, or a frame to a secret address
 The peer has the virtual MAC too, and a card with *source pruning* drops frames from its own
 addresses. If only those frames are missing, hosts must decide, and without one nothing is proven.
 
+A switch may keep a virtual MAC at its previous port until a gratuitous ARP arrives, and ignore
+those for `SWITCH_WAIT_S` (`cluster.leased.arp_schedule`). If the frames are lost in that way, the
+holder announces the MAC again, and outwaits the switch before it blames its port.
+
+ARP is subject to the gateway's budget. A round waits for it briefly, and then relies on its
+markers if they can decide.
+
 A spare MAC can trip a switch's port security, so it needs `self_test.spare_mac`. A veth leads to a
 software switch, and is probed without that key too. Such an *unasked* probe can only prove a port.
 """
@@ -26,7 +33,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from ipaddress import ip_address
@@ -34,6 +41,7 @@ from itertools import islice, zip_longest
 from typing import assert_never
 
 from hafw.base.conditions import Condition, self_test
+from hafw.base.frames import unused_address
 from hafw.config.model import ClusterConfig
 from hafw.config.probe_paths import Ip, Marker, ReachTarget, probe_address, reach_targets
 from hafw.features.selftest.contract import ReachReport
@@ -48,7 +56,7 @@ from hafw.features.selftest.core import (
     Port,
     TermsRead,
 )
-from hafw.features.selftest.verdict import ALARM_ROUNDS
+from hafw.features.selftest.verdict import ALARM_ROUNDS, CONDITIONS_MAX
 from hafw.features.selftest.wire import (
     HOSTS_MAX,
     SMALL_BYTES,
@@ -59,6 +67,7 @@ from hafw.features.selftest.wire import (
     ReachSent,
     probe_packet,
 )
+from hafw.kernel.neighbours.budget import Share, TakeFrames, unlimited
 
 SWEEP_S, SWEEP_SEGMENTS = 5.0, 4
 """How often targets that have passed are tested again, and on how many segments at a time."""
@@ -68,6 +77,13 @@ FAST_FAILURES_MAX = 3 * ALARM_ROUNDS
 """The failures after which a diagnosis slows down, even if they have been of different kinds."""
 ASKED_HOSTS_MAX = 3
 """The most hosts that one round asks."""
+HOST_ROUNDS_MIN = 2
+"""After this many failed rounds with hosts, a round may reuse what the hosts have shown."""
+ARP_WAIT_S, ARP_RETRY_S = 1.5, 0.1
+"""How long a round waits for the budget, and how often it tries."""
+SWITCH_WAIT_S = 6.0
+SWITCH_DELAY_S = 0.5
+"""How long a switch may take to act on an announcement."""
 BROADCAST = "ff:ff:ff:ff:ff:ff"
 
 
@@ -163,6 +179,21 @@ class _TargetRecord:
     alarm: Condition | None = None
     next_decoy: str = ""
     """It is drawn one round ahead, because a card takes some time to accept a new address."""
+    has_lost_markers: bool = False
+    """True if the latest round has failed for a reason that shows without ARP."""
+    host_rounds: int = 0
+    has_control_answered: bool = False
+    waiting_since: float | None = None
+    """Since when the next round has waited for the budget."""
+    held_since: float | None = None
+    """Since when the frames have been lost as if a switch kept the MAC at another port."""
+    announced_at: float = -math.inf
+    unlocked_at: float = math.inf
+    """When the MAC was first announced after the switch's wait."""
+
+    def awaits_switch(self, now: float) -> bool:
+        """Return True while a switch's wait explains the failures."""
+        return self.held_since is not None and now < self.unlocked_at + SWITCH_DELAY_S
 
 
 @dataclass(slots=True)
@@ -181,6 +212,8 @@ class _OwnRound:
     """True if a host has answered the virtual MAC."""
     has_control_answered: bool = False
     """True if a host has answered the card's own MAC."""
+    lacks_hosts: bool = False
+    """True if the budget has allowed no request to a host, although the verdict needs one."""
 
 
 @dataclass(slots=True)
@@ -207,7 +240,9 @@ class ReachTest:
         draw_ticket: Callable[[], int],
         draw_hosts: Callable[[str], Sequence[Ip]],
         earlier: ReachReport,
+        take: TakeFrames = unlimited,
     ) -> None:
+        self._take = take
         self._cluster = cluster
         self._node = node
         self._draw_ticket = draw_ticket
@@ -233,6 +268,8 @@ class ReachTest:
         """The MAC of each peer on each segment, which gives away its further addresses."""
         self._hearing_peers: dict[ReachTarget, str] = {}
         """The peer that has received a frame from each virtual MAC in the latest round."""
+        self._followed_late: dict[ReachTarget, int] = {}
+        """The seconds for which a switch has kept each virtual MAC away in this term."""
         self._ports: Mapping[str, Port] = {}
         self._terms: dict[str, int] = {}
         self._due: dict[ReachTarget, float] = {}
@@ -332,7 +369,19 @@ class ReachTest:
             terms=self._terms,
             suspected=frozenset(suspected),
             alarms=alarms,
+            awaited=frozenset(
+                target
+                for target, record in self._records.items()
+                if record.awaits_switch(record.judged_at)
+            ),
         )
+
+    def notes(self) -> list[Condition]:
+        """Return a note for each segment on which a switch has delayed the latest takeover."""
+        return [
+            self_test.SWITCH_WAITED(group=target.group, segment=target.segment, count=waited_s)
+            for target, waited_s in islice(self._followed_late.items(), CONDITIONS_MAX)
+        ]
 
     # ---- as the tested node --------------------------------------------------------------------
 
@@ -361,6 +410,7 @@ class ReachTest:
         for target in self._plans:
             if terms.get(target.group) != self._terms.get(target.group):
                 changed.add(target)
+                self._followed_late.pop(target, None)
                 self._records[target] = _TargetRecord()
         for ticket, round_ in list(self._rounds.items()):
             if round_.target in changed:
@@ -402,19 +452,62 @@ class ReachTest:
         peer = self._peers[target][0]
         families = plan.families[peer]
         record = self._records[target]
+        vips = self._vips_to_resolve(target, families, now)
+        if vips is None:
+            self._due[target] = now + ARP_RETRY_S
+            return []
         invite = ReachInvite(
             ticket=self._draw_ticket(),
             segment=target.segment,
             family=4 if 4 in families else 6,
             own_mac=port.mac,
             mac=target.mac or port.mac,
-            vips=tuple(vip.packed for vip in plan.vips.values() if vip.version in families),
+            vips=tuple(vip.packed for vip in vips),
             decoy=record.next_decoy or None,
         )
         if record.failures:
             record.next_decoy = self._draw_decoy()
         self._rounds[invite.ticket] = _OwnRound(target, peer, invite, now + ROUND_S_MAX)
-        return [SendReachMessage(peer, invite)]
+        return [*self._announce(target, invite.ticket, now), SendReachMessage(peer, invite)]
+
+    def _vips_to_resolve(
+        self, target: ReachTarget, families: Collection[int], now: float
+    ) -> list[Ip] | None:
+        """Return the VIPs that the peer is to ask for, or None if the round must wait.
+
+        This node's ARP replies count against its own budget.
+        """
+        vips = [vip for vip in self._plans[target].vips.values() if vip.version in families]
+        without_arp: list[Ip] = [vip for vip in vips if vip.version == 6]
+        record = self._records[target]
+        replies = (len(vips) - len(without_arp)) * (2 if record.next_decoy else 1)
+        markers_decide = bool(target.mac) and record.has_lost_markers
+        share = Share.INQUIRY if self._is_reached(target) else Share.URGENT
+        if self._take(Share.ROUTINE if markers_decide else share, replies):
+            record.waiting_since = None
+            return vips
+        if record.waiting_since is None:
+            record.waiting_since = now
+        has_waited = now >= record.waiting_since + ARP_WAIT_S
+        if markers_decide or (target.mac and has_waited and not record.failures):
+            record.waiting_since = None
+            return without_arp
+        return None
+
+    def _announce(self, target: ReachTarget, ticket: int, now: float) -> list[ResolveAddress]:
+        """Return a gratuitous ARP, once a second while a switch may hold the MAC elsewhere."""
+        record = self._records[target]
+        if record.held_since is None or now < record.announced_at + INTERVAL_S:
+            return []
+        if not self._take(Share.URGENT, 1):
+            return []
+        record.announced_at = now
+        if now >= record.held_since + SWITCH_WAIT_S:
+            record.unlocked_at = min(record.unlocked_at, now)
+        address = unused_address(ticket)
+        return [
+            ResolveAddress(ticket, self._plans[target].interface, target.mac, address, address)
+        ]
 
     def _draw_decoy(self) -> str:
         """Return an unpredictable, locally administered MAC address."""
@@ -480,7 +573,7 @@ class ReachTest:
         for pair in zip_longest(self._known_hosts(segment), of_peer):
             candidates += pair
         hosts = [host for host in candidates if host and host.version in plan.vips]
-        round_.hosts = list(dict.fromkeys(hosts))[:ASKED_HOSTS_MAX]
+        round_.hosts = self._affordable(round_, list(dict.fromkeys(hosts))[:ASKED_HOSTS_MAX])
         invite = round_.invite
         device = self._device(segment)
         requests = []
@@ -492,6 +585,22 @@ class ReachTest:
             requests.append(ResolveAddress(invite.ticket, plan.interface, target.mac, vip, host))
             controls.append(ResolveAddress(invite.ticket, device, invite.own_mac, own, host))
         return requests + controls
+
+    def _affordable(self, round_: _OwnRound, hosts: list[Ip]) -> list[Ip]:
+        """Return the hosts for whose two requests the budget has room."""
+        record = self._records[round_.target]
+        is_settled = record.host_rounds >= HOST_ROUNDS_MIN
+        share = Share.INQUIRY if is_settled else Share.URGENT
+        if record.has_control_answered:
+            hosts = hosts[:1]  # That host is known to answer.
+        asked = [host for host in hosts if host.version == 6 or self._take(share, 2)]
+        if asked:
+            record.host_rounds += 1
+        elif hosts and is_settled:
+            round_.has_control_answered = record.has_control_answered
+        else:
+            round_.lacks_hosts = bool(hosts)
+        return asked
 
     def _on_marker(self, tapped: MarkerTapped) -> None:
         """Note a marker in the round that waits for it. A switch may reflect this node's own."""
@@ -535,10 +644,16 @@ class ReachTest:
             if failure is None:
                 self._reached[target] = 0
             return
+        record = self._records[target]
         if failure is None:
+            if record.held_since is not None and not (record.alarm or self._is_reached(target)):
+                self._followed_late[target] = math.ceil(now - record.held_since)
             self._record_pass(target)
             return
-        record = self._records[target]
+        if round_.lacks_hosts:
+            self._due[target] = now + ARP_RETRY_S
+            return
+        _note_losses(record, round_, outcome, failure, now)
         record.streak = record.streak + 1 if failure is record.latest else 1
         record.latest = failure
         record.failures += 1
@@ -546,7 +661,7 @@ class ReachTest:
         record.next_decoy = record.next_decoy or self._draw_decoy()
         if failure in (_Failure.CUT, _Failure.UNHEARD):
             self._peers[target].rotate(-1)
-        is_certain = record.streak >= ALARM_ROUNDS
+        is_certain = record.streak >= ALARM_ROUNDS and not record.awaits_switch(now)
         if is_certain and target.group:
             record.alarm = _alarm(failure, round_, outcome)
         if is_certain and failure is _Failure.REFUSED and target not in self._refused:
@@ -627,7 +742,7 @@ class ReachTest:
     # ---- as the peer ---------------------------------------------------------------------------
 
     def _serve(self, peer: str, invite: ReachInvite, now: float) -> list[ReachEffect]:
-        """Send what a peer asks for. Without a working interface or an address, stay silent."""
+        """Send what a peer asks for. Without an interface, an address or budget, stay silent."""
         ticket = invite.ticket
         port = self._ports.get(invite.segment)
         is_full = sum(served.is_open for served in self._served.values()) >= SERVED_MAX
@@ -646,6 +761,9 @@ class ReachTest:
         if invite.decoy:
             expected_macs |= {ends[vip.version][1]: invite.own_mac for vip in vips}
             markers |= {Marker.TO_DECOY: invite.decoy, Marker.TO_OWN: invite.own_mac}
+        requests = sum(address.version == 4 for address in expected_macs)
+        if not self._take(Share.URGENT, requests):
+            return []
         device = self._device(invite.segment)
         effects: list[ReachEffect] = []
         for address in expected_macs:
@@ -656,7 +774,7 @@ class ReachTest:
             effects.append(SendMarker(ticket, device, port.mac, to_mac, packet))
         self._served[ticket] = _PeerRound(peer, device, port.mac, expected_macs, now + ROUND_S_MAX)
         self._peer_macs[peer, invite.segment] = invite.own_mac
-        hosts = self._known_hosts(invite.segment) if invite.decoy and vips else []
+        hosts = self._known_hosts(invite.segment) if invite.decoy else []
         sent = ReachSent(ticket, port.mac, tuple(host.packed for host in hosts[:HOSTS_MAX]))
         return [*effects, SendReachMessage(peer, sent)]
 
@@ -692,6 +810,26 @@ def _has_sent(round_: _OwnRound, outcome: ReachOutcome) -> bool:
     # A switch may answer for a VIP, so an answer alone does not show that the port sends.
     has_answered = any(vip in outcome.resolved for vip in round_.invite.vips)
     return has_answered and Marker.TO_FOREIGN in round_.markers
+
+
+def _note_losses(
+    record: _TargetRecord, round_: _OwnRound, outcome: ReachOutcome, failure: _Failure, now: float
+) -> None:
+    """Note which frames a failed round has lost."""
+    sends = _has_sent(round_, outcome)
+    receives = Marker.TO_FOREIGN in round_.markers
+    if sends and receives:
+        record.has_lost_markers = False
+    else:
+        # Only a diagnosis, or a round without VIPs, sends a marker from the tested MAC.
+        record.has_lost_markers = bool(round_.invite.decoy) or not receives
+    record.has_control_answered = round_.has_control_answered
+    # The port accepts a foreign MAC, and yet this one passes in neither direction.
+    is_held = failure is _Failure.REFUSED and Marker.TO_DECOY in round_.markers
+    if not (round_.target.group and is_held and not sends and not receives):
+        record.held_since = None
+    elif record.held_since is None:
+        record.held_since = now
 
 
 def _alarm(failure: _Failure, round_: _OwnRound, outcome: ReachOutcome) -> Condition | None:

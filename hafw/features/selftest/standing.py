@@ -96,6 +96,8 @@ def group_standing(
     elif missing and is_awaited:
         reach = "pending"
         astray = f"the self-test has not reached it on {missing[0]} yet"
+        if held := [target.segment for target in own if is_current and target in report.awaited]:
+            astray = f"a switch on {held[0]} may still keep the virtual MAC at the previous port"
     else:
         reach = "untested" if missing or not own else "confirmed"
     return GroupStanding(reach, astray, foreign_mac, refusals, alarms, faults)

@@ -386,11 +386,12 @@ class NeighbourAsker:
 # ---- asking as the holder -----------------------------------------------------------------------
 
 
-def update_routers(sock: socket.socket, senders: Collection[GroupSender]) -> None:
-    """Tell the routers which MAC the VIPs have, through a packet socket. This may block."""
+def router_updates(senders: Collection[GroupSender]) -> list[tuple[str, bytes]]:
+    """Return the frames that tell routers the VIPs' MAC, each after its interface. May block."""
     routers = find_routers({sender.network for sender in senders})
-    for sender in senders:
-        for router in routers[sender.network].all:
-            with suppress(OSError):  # The gate is closed, or the interface is down.
-                for frame in sender.updates(router):
-                    sock.sendto(frame, (sender.interface, int.from_bytes(frame[12:14])))
+    return [
+        (sender.interface, frame)
+        for sender in senders
+        for router in routers[sender.network].all
+        for frame in sender.updates(router)
+    ]

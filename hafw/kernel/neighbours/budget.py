@@ -80,6 +80,11 @@ class ArpBudget:
         """Return True if a frame may be sent now. Only ARP is counted."""
         return not is_arp(frame) or self.take(share)
 
+    def wait(self, share: Share) -> None:
+        """Sleep until one frame may be sent, and count it. This is for commands."""
+        while not self.take(share):
+            time.sleep(self.delay_ns(share) / 1e9)
+
     def delay_ns(self, share: Share) -> int:
         """Return how long it is until one more frame fits, unless another sender is faster."""
         now_ns = self._clock()

@@ -1,7 +1,8 @@
 """Find the MAC that an address has, and tell a host's MAC from a router's (ADR 0041). Shell.
 
 The gateways' neighbour tables know the hosts to which they have forwarded lately. A host that is
-missing there, or whose entry may be outdated, is asked.
+missing there, or whose entry may be outdated, is asked, within the gateway's budget of ARP. A
+network is never scanned.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from __future__ import annotations
 import select
 import socket
 import time
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from ipaddress import IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
@@ -28,15 +29,17 @@ from hafw.base.frames import (
 from hafw.config.model import ClusterConfig
 from hafw.kernel import netlink, rtnetlink, uapi
 from hafw.kernel.neighbours.asking import segment_network
+from hafw.kernel.neighbours.budget import ArpBudget, Share
 from hafw.kernel.socket_filter import Op, assemble
 from hafw.kernel.tap import open_tap
 
-ASKED_MAX = 1024
-"""No more addresses are asked for at one time."""
+ASKED_MAX = 32
+"""No more addresses are asked for on a segment at one time."""
+UNKNOWN_MAX = 8
+"""If more addresses are in no table, asking for them would be a scan."""
 ROUNDS, ROUND_S = 3, 0.2
 """How often a silent address is asked for, and how long each round waits."""
-_REQUESTS_AT_ONCE = 16
-"""The answers to this many requests fit into a tap."""
+_POLL_S = 0.005
 _ETH_ALL = 3
 _ADVERTISEMENT = 136
 _ICMPV6_TYPE, _ROUTER_FLAG, _TARGET, _TARGET_END = 54, 58, 62, 78
@@ -152,13 +155,40 @@ class Neighbours:
                 answered |= self._ask_on(tap, config, node, segment, set(listed[:ASKED_MAX]))
         return answered
 
-    def sweep(self, config: ClusterConfig, node: str, addresses: Iterable[bytes]) -> None:
-        """Ask for all IPv4 addresses in the networks of these, so that `why_router` knows them."""
-        hosts = [ip_address(address) for address in addresses]
-        for network in set().union(*self.networks.values()):
-            is_small = network.version == 4 and network.num_addresses <= ASKED_MAX
-            if is_small and any(host in network for host in hosts):
-                self.ask(config, node, [host.packed for host in network.hosts()])
+    def confirm(
+        self,
+        config: ClusterConfig,
+        node: str,
+        addresses: Collection[bytes],
+        leases: Mapping[bytes, bytes],
+        kept: Collection[bytes] = (),
+    ) -> list[bytes]:
+        """Find the present MACs of some addresses, and the other IPv4 addresses of these MACs.
+
+        The tables and `leases`, which has MACs by address, say whom to ask. A silent address loses
+        its entry, and only its lease counts. Next hops, gateways and `kept` keep their entries,
+        which only prevent a block. Return the addresses that were too many to be asked.
+        """
+        protected = {*self.next_hops, *kept}
+        known = [address for address in addresses if address in self.macs or address in leases]
+        unknown = [address for address in addresses if address not in known]
+        asked = (known + unknown if len(unknown) <= UNKNOWN_MAX else known)[:ASKED_MAX]
+        earlier = [*self.macs.items(), *leases.items()]
+        answered = self.ask(config, node, dict.fromkeys([*asked, *protected]))
+        found = {address: leases[address] for address in addresses if address in leases}
+        found |= {address: self.macs[address] for address in answered if address in addresses}
+        others = {
+            address
+            for address, mac in earlier
+            if len(address) == 4 and mac in found.values() and address not in asked
+        }
+        answered |= self.ask(config, node, sorted(others - protected))
+        for segment in config.nodes[node].segments:
+            protected |= segment_network(config, node, segment).gateways
+        for address in {*addresses, *others} - answered - protected:
+            self.macs.pop(address, None)
+        self.macs = found | self.macs
+        return [address for address in addresses if address not in asked and address not in found]
 
     def lack_ipv6(self, config: ClusterConfig, node: str, addresses: Collection[bytes]) -> bool:
         """Return True if all these hosts are on, and none shows more than a link-local address.
@@ -187,13 +217,18 @@ class Neighbours:
         own_mac = tap.getsockname()[4]
         silent = set(wanted) - network.gateways
         asked = set(silent)
+        budget = ArpBudget(node)
         for _ in range(ROUNDS):
-            for count, address in enumerate(sorted(silent), 1):
+            for address in sorted(silent):
                 host = ip_address(address)
-                if sender := network.own_sender(host, own_mac.hex(":")):
-                    tap.send(request_frame(own_mac, sender, host))
-                if count % _REQUESTS_AT_ONCE == 0:
-                    self._read_answers(tap, silent, 0.002)
+                sender = network.own_sender(host, own_mac.hex(":"))
+                if sender and address in silent:
+                    request = request_frame(own_mac, sender, host)
+                    while not budget.admits(request, Share.INQUIRY):
+                        time.sleep(_POLL_S)
+                        self._read_answers(tap, silent, _POLL_S)  # Others' ARP would fill the tap.
+                    tap.send(request)
+                    self._read_answers(tap, silent, _POLL_S)
             self._read_answers(tap, silent, ROUND_S)
         return asked - silent
 

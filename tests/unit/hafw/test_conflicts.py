@@ -9,6 +9,7 @@ import hafw.lab
 from hafw.base.conditions.catalogue import FROM_SYNCD
 from hafw.base.conditions.model import accept
 from hafw.base.errors import ConfigError
+from hafw.base.frames import is_arp
 from hafw.config.attraction import node_methods
 from hafw.config.load import load_cluster
 from hafw.kernel import conflicts
@@ -140,8 +141,8 @@ def test_probes_and_conditions_are_bounded_with_many_vips(tmp_path):
         claim = AddressClaim(ip_address(vip), f"02:00:00:00:01:{number:02x}")
         gateway.detector.on_claim("lan0", claim, overheard=False, now=gateway.now)
     assert len(gateway.codes) == conflicts.CONDITIONS_MAX
-    ticks = [gateway.wait(1) for _ in range(12)]
-    assert max(map(len, ticks)) == conflicts.PROBES_MAX
+    ticks = [gateway.wait(1) for _ in range(55)]
+    assert max(sum(is_arp(frame) for _, frame in tick) for tick in ticks) == 4
     assert len({probe for tick in (gateway.first_probes, *ticks) for probe in tick}) == 103
 
 

@@ -28,6 +28,7 @@ from tests.support.gate_env import (
     VIP6,
     Renewal,
     Sniffer,
+    announce_all,
     built_net,
     dropped,
     now_ns,
@@ -95,9 +96,7 @@ def test_a_shut_gate_lets_no_local_sender_out(gate):
             assert refused.value.errno == errno.ENOBUFS
     with gate.inside("gw1"):
         announcer = gate.announcer("gw1")
-        assert announcer.announce() == 0
-        # Per segment: two ARP, the VIP's NA, the link-local's NA, three reports of two groups.
-        assert announcer.refused == 14
+        assert announce_all(announcer) == 0
         announcer.close()
         for family, group in ((socket.AF_INET, "224.0.0.1"), (socket.AF_INET6, "ff02::1")):
             with socket.socket(family, socket.SOCK_DGRAM) as udp:

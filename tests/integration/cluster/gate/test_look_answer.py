@@ -15,7 +15,7 @@ from cluster.gate.program import TCX_NEXT
 from cluster.health.look_sockets import LookSockets, find_holder, plan_looks
 from cluster.lease.events import LookRound
 from hafw.base.errors import RefusedError
-from hafw.base.frames import mac_octets
+from hafw.base.frames import is_arp, mac_octets
 from hafw.cli import run_alone
 from hafw.config.attraction import group_interfaces
 from hafw.config.load import parse_cluster
@@ -24,6 +24,8 @@ from hafw.features.network.segment_options import SegmentOptions
 from hafw.kernel import bpf
 from hafw.kernel.claims import HOLDER_RANK, NO_RANK, marked_probe, probe_frame
 from hafw.kernel.device_list import mac_of
+from hafw.kernel.neighbours.budget import Share
+from tests.support.arp_budgets import endless_budget, simulated_budget
 from tests.support.gate_env import (
     CONFIG_TEXT,
     GROUP,
@@ -72,7 +74,7 @@ def lan_plan(net, vip):
     return replace(plan, vips=(vip.packed,))
 
 
-def wait_for_rival(net, vip):
+def wait_for_rival(net, vip, budget=None):
     """Look from gw1, which has the better rank, and return the MAC of the gateway that answers."""
 
     def look():
@@ -81,7 +83,7 @@ def wait_for_rival(net, vip):
         result = next(sockets.finished(1))
         return result.rival and result.mac
 
-    with closing(LookSockets(1, BlockingCallExecutor())) as sockets:
+    with closing(LookSockets(1, BlockingCallExecutor(), budget or endless_budget())) as sockets:
         return wait_for("the holder answers", look, 10)
 
 
@@ -94,9 +96,17 @@ def test_a_look_finds_the_holder_exactly_while_its_gate_is_open(net):
         for vip in VIPS:
             assert wait_for_rival(net, vip) == card(net, "gw2")
     with net.inside("gw1"):
-        assert find_holder(plans) is None
+        assert find_holder(plans, endless_budget()) is None
         with Renewal(net.paths("gw2"), announce=False):  # It is handing the group over.
-            assert find_holder(plans) is None
+            assert find_holder(plans, endless_budget()) is None
+
+
+def test_a_look_without_budget_finds_the_holder_and_causes_no_arp(net):
+    budget = simulated_budget(lambda: 0)
+    assert budget.take(Share.TAKEOVER, Share.TAKEOVER)
+    with Renewal(net.paths("gw2"), ahead_ms=1900), closing(Sniffer(net, "sw", "gw2")) as wire:
+        assert wait_for_rival(net, VIPS[0], budget) == card(net, "gw2")
+        assert not any(map(is_arp, wire.frames()))
 
 
 def test_only_the_asker_gets_an_answer_and_the_stack_answers_too(net):
@@ -177,7 +187,7 @@ def test_a_look_finds_the_holder_on_a_line_and_shows_the_provider_one_mac(wires)
 
     with (
         wires.prepared("gw1", "gw2"),
-        closing(LookSockets(1, BlockingCallExecutor())) as sockets,
+        closing(LookSockets(1, BlockingCallExecutor(), endless_budget())) as sockets,
         closing(Sniffer(wires, "sw", "client")) as provider,
     ):
         assert not look(asks_lines=True).rival
@@ -185,7 +195,7 @@ def test_a_look_finds_the_holder_on_a_line_and_shows_the_provider_one_mac(wires)
             assert not look(asks_lines=False).rival
             wait_for("the holder answers", lambda: look(asks_lines=True).segment == "lan", 10)
             with wires.inside("gw1"):
-                assert find_holder(plans).is_line
+                assert find_holder(plans, endless_budget()).is_line
         requests = [frame for frame in provider.frames() if frame[12:14] == b"\x08\x06"]
         assert {frame[6:12] for frame in requests} == {mac_octets(LINE_MAC)}
         assert len(requests) < 100, "the answers answer each other"

@@ -19,6 +19,7 @@ from tests.support.gate_env import (
     VIP6,
     Renewal,
     Sniffer,
+    announce_all,
     built_net,
     dropped,
 )
@@ -90,7 +91,7 @@ def test_announcements_move_the_switch_to_the_new_gateway(both):
         assert both.port_of(MAC) == "gw1"
     assert both.port_of(MAC) == "gw1", "silence alone moves nothing"
     with Renewal(both.paths("gw2")):
-        assert both.announce("gw2") == 14
+        assert both.announce("gw2") == 16
         wait_for("the switch learns", lambda: both.port_of(MAC) == "gw2", 1.0)
         assert both.ping(VIP4)
 
@@ -121,12 +122,12 @@ def test_announcements_correct_a_host_s_neighbour_entry(both, address):
 def test_an_announcer_outlives_its_device(both):
     with both.inside("gw1"), Renewal(both.paths("gw1")):
         announcer = both.announcer("gw1")
-        assert announcer.announce() == 14
+        assert announce_all(announcer) == 16
         both.ip("gw1", f"link del {DEVICE}")
-        assert announcer.announce() == 7
+        assert announce_all(announcer) == 8
         prepare_node(both.config, "gw1")
-        assert announcer.announce() + announcer.announce() >= 21
-        assert announcer.announce() == 14
+        assert announce_all(announcer) + announce_all(announcer) >= 24
+        assert announce_all(announcer) == 16
         announcer.close()
 
 

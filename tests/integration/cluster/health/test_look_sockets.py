@@ -9,11 +9,13 @@ from msgspec.structs import replace
 from cluster.blocking_calls import BlockingCallExecutor
 from cluster.health.look_sockets import LookPlan, LookSockets
 from cluster.lease.events import ForeignAnswer, LookResult, LookRound
-from hafw.kernel.claims import probe_frame
+from hafw.kernel.claims import marked_probe, probe_frame
 from hafw.kernel.neighbours.asking import SegmentNetwork
+from hafw.kernel.neighbours.budget import Share
 from hafw.kernel.netns import entered
 from tests.integration.cluster.health.test_upstream import FAR, FAR4, FAR6, NODE
 from tests.integration.cluster.health.test_upstream import segment as segment
+from tests.support.arp_budgets import endless_budget, simulated_budget
 from tests.support.network import run
 from tests.support.waiting import wait_for
 
@@ -31,11 +33,11 @@ pytestmark = [
 class Gateway:
     """A look that goes on until it is closed."""
 
-    def __init__(self, namespace, device, node_id, vip):
+    def __init__(self, namespace, device, node_id, vip, budget=None):
         self.namespace = namespace
         network = SegmentNetwork(device, ("192.0.2.1/24", "2001:db8:1::1/64"))
         self.plan = LookPlan(1, "lan", network, (ip_address(vip).packed,), GROUP_MAC)
-        self.sockets = LookSockets(node_id, BlockingCallExecutor())
+        self.sockets = LookSockets(node_id, BlockingCallExecutor(), budget or endless_budget())
         self.close = self.sockets.close
 
     def look(self, *, competes=True):
@@ -114,3 +116,31 @@ def test_only_a_better_rank_is_a_rival_and_only_a_host_is_a_neighbour(host):
             port.send(request)
         wait_for("the host's request is seen", lambda: first.look().neighbour, 10)
         wait_for("the requests are forgotten", lambda: first.look() == NOTHING, 10)
+
+
+def spent_budget():
+    budget = simulated_budget(lambda: 0)
+    assert budget.take(Share.TAKEOVER, Share.TAKEOVER)
+    return budget
+
+
+def test_without_budget_a_rival_still_stands_back_and_no_pass_ends(host):
+    with (
+        closing(Gateway(NODE, "lan0", 1, VIPS[host], spent_budget())) as first,
+        closing(Gateway(FAR, "far0", 2, VIPS[host])) as second,
+    ):
+        wait_for("the rival is seen", lambda: not first.look().rival and second.look().rival, 10)
+        assert first.look().ends_pass == (host == FAR6)
+
+
+def test_a_worse_rank_without_copies_is_a_rival(host):
+    """A gateway of 0.12.0 would not hear this one in the rounds without ARP."""
+    with (
+        closing(Gateway(NODE, "lan0", 1, VIPS[FAR4], spent_budget())) as first,
+        closing(Gateway(FAR, "far0", 2, VIPS[host])) as second,
+    ):
+        second.look()
+        assert not first.look().rival
+        [port] = second.sockets._looks[1].ports.values()
+        port.send(marked_probe(port.mac, ip_address(VIPS[FAR4]), 3 << 24))
+        wait_for("the rival is seen", lambda: first.look().rival, 10)

@@ -9,10 +9,12 @@ from ipaddress import IPv4Address, ip_address
 import pytest
 
 from cluster.blocking_calls import BlockingCallExecutor
+from cluster.leased.announcements import AnnouncementSender
 from cluster.leased.heartbeat_paths import PathPlan
-from cluster.leased.sockets import AnnouncementSender, LinkSockets
+from cluster.leased.sockets import LinkSockets
 from hafw.config.attraction.virtual_mac import announcement_frames, arp_frames
 from hafw.kernel.netns import empty_namespace, entered
+from tests.support.gate_env import announce_all
 from tests.support.network import HERE, batch
 
 pytestmark = [pytest.mark.integration, pytest.mark.quick]
@@ -48,12 +50,12 @@ def test_a_path_leaves_and_joins_its_group_beside_the_loop():
 def test_announcements_keep_their_socket():
     frames = arp_frames("00:00:5e:00:01:01", IPv4Address("192.0.2.254"))
     with closing(AnnouncementSender({"a0": frames})) as announcer:
-        assert announcer.announce() == 2
+        assert announce_all(announcer) == 2
         first = announcer._sockets["a0"]
         batch(HERE, "link del a0\n")
-        assert announcer.announce() == 0
+        assert announce_all(announcer) == 0
         batch(HERE, MAKE)
-        assert announcer.announce() == 2
+        assert announce_all(announcer) == 2
         assert announcer._sockets["a0"] is first
 
 

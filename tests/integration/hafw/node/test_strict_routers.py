@@ -36,6 +36,7 @@ from hafw.kernel.neighbours.asking import (
     segment_network,
 )
 from hafw.kernel.netns import entered
+from tests.support.arp_budgets import endless_budget
 from tests.support.network import Port, batch, cable, namespaces, run, sysctl
 from tests.support.policy_namespaces import LAB
 from tests.support.waiting import wait_5s
@@ -156,16 +157,23 @@ def test_a_new_holder_updates_a_router_that_ignores_announcements():
     for address in addresses:
         old = (address, "dev", "eth0", "lladdr", "02:00:00:00:00:02", "nud", "stale")
         run("ip", "-n", ROUTER, "neigh", "replace", *old)
-    senders = group_senders(_config(), "gw1")
+
+    def send(group, *, is_burst):
+        updates.ask(group, is_burst=is_burst)
+        for _, frames, _ in updates.finished():
+            for interface, frame in frames:
+                with _packet_socket(GATEWAY, interface) as sender:
+                    sender.send(frame)
 
     def has_learnt():
-        updates.send(1, senders, is_burst=True)
+        send(1, is_burst=True)
         return run("ip", "-n", ROUTER, "neigh").count(VIRTUAL_MAC) == len(addresses)
 
     with entered(GATEWAY), closing(RouterUpdates(BlockingCallExecutor())) as updates:
+        updates.senders = group_senders(_config(), "gw1")
         with _packet_socket(ROUTER, "eth0") as wire:
-            updates.send(1, senders, is_burst=False)
-            updates.send(2, senders, is_burst=True)
+            send(1, is_burst=False)
+            send(2, is_burst=True)
             assert _senders_seen(wire) == []
         wait_5s("the router has the new MAC", has_learnt)
 
@@ -225,7 +233,10 @@ def test_a_look_listens_before_it_probes_and_then_finds_the_router(monkeypatch):
     run("ip", "-n", GATEWAY, "-6", "route", "del", "default")
     run("ip", "-n", ROUTER, "-6", "address", "flush", "dev", "eth0")
     monkeypatch.setattr(asking, "QUIET_S", 0.5)
-    with entered(GATEWAY), closing(LookSockets(1, BlockingCallExecutor())) as look:
+    with (
+        entered(GATEWAY),
+        closing(LookSockets(1, BlockingCallExecutor(), endless_budget())) as look,
+    ):
         with _packet_socket(ROUTER, "eth0") as wire:
             assert not finds_neighbour()
             assert wait_5s("a request arrives", lambda: _senders_seen(wire)) == ["10.255.0.1"]
@@ -236,7 +247,7 @@ def test_a_look_listens_before_it_probes_and_then_finds_the_router(monkeypatch):
 @pytest.mark.parametrize("answering", [(), (ROUTER4,)], ids=["after listening", "after a peer"])
 def test_the_self_test_gets_an_answer_from_the_router(monkeypatch, answering):
     monkeypatch.setattr(asking, "QUIET_S", 60 if answering else 0.2)
-    hosts = SegmentHosts(_config(), "gw1")
+    hosts = SegmentHosts(_config(), "gw1", endless_budget())
 
     def is_answered():
         assert hosts.solicit(SolicitHosts("wan", (ROUTER4,), (), HostsHeard(1, ()), answering))

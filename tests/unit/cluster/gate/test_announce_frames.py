@@ -5,6 +5,7 @@ from ipaddress import IPv4Address, IPv6Address
 from hypothesis import given
 from hypothesis import strategies as st
 
+from hafw.base.frames import nameless_announcements, rarp_frame
 from hafw.config.attraction import node_methods
 from hafw.config.attraction.model import eui64_link_local
 from hafw.config.attraction.virtual_mac import (
@@ -106,9 +107,10 @@ def test_a_port_announces_each_vip_and_listens_for_the_link_local_address_too():
     reports = report_frames(MAC, local, [six, local])
     assert len(reports) == 3, "one of both groups, and one of each for older switches"
     frames = announcement_frames(MAC, (four, six))
-    told = [*arp_frames(MAC, four), na_frame(MAC, six), na_frame(MAC, local)]
+    told = [rarp_frame(RAW), *arp_frames(MAC, four), na_frame(MAC, six), na_frame(MAC, local)]
     assert sorted(frames) == sorted([*told, *reports])
-    assert announcement_frames(MAC, (four,)) == arp_frames(MAC, four)
+    assert announcement_frames(MAC, (four,)) == [rarp_frame(RAW), *arp_frames(MAC, four)]
+    assert announcement_frames(MAC, (six,))[1:3] == nameless_announcements(RAW)
 
 
 def test_ports_of_a_group_only_for_its_candidates():

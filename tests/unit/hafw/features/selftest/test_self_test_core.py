@@ -29,6 +29,7 @@ from hafw.features.selftest.core import (
 )
 from hafw.features.selftest.ports import HostAnswered, SolicitHosts
 from hafw.features.selftest.wire import TICKET_OFFSETS, Invite
+from tests.support.arp_budgets import simulated_budget
 from tests.support.own_lab import FOLDER
 
 
@@ -56,6 +57,7 @@ class Site:
                 lambda: self.rng.randrange(1, 1 << 31),
                 partial(self._known_hosts, name),
                 lambda peer, segment: (peer, segment) in self.pruned,
+                simulated_budget(lambda: self.now).take,
             )
             for name in self.names
         }

@@ -25,6 +25,7 @@ from hafw.features.selftest.reach import (
 )
 from hafw.features.selftest.standing import group_standing
 from hafw.features.selftest.wire import ReachInvite, ReachQuery, parse_marker
+from tests.support.arp_budgets import simulated_budget
 from tests.support.own_lab import FOLDER
 
 VIRTUAL_MAC = "00:00:5e:00:01:01"
@@ -57,6 +58,8 @@ class Switch:
         self.term = 1
         self.faults: set[tuple[object, ...]] = set(faults)
         self.neighbours = {name: [HOST] for name in self.names}
+        self.locked_until: float | None = None
+        """From when an announcement moves the virtual MAC, if the LAN has it at its old port."""
         self.sources = set()
         self.ever = set()
         self.frozen_until = dict.fromkeys(self.names, 0.0)
@@ -75,6 +78,7 @@ class Switch:
             lambda: self.rng.randrange(1, 1 << 31),
             lambda _: self.neighbours[name],
             msgspec.json.decode(msgspec.json.encode(earlier), type=ReachReport),
+            simulated_budget(lambda: self.now).take,
         )
         ports = dict.fromkeys(("lan", "wan"), Port(own_mac(name), 1500, self.is_veth))
         self.queues[name].append(HostRead(ports))
@@ -138,6 +142,9 @@ class Switch:
     def _resolve(self, name, request):
         address = request.address
         device = "lan0" if "lan" in request.interface else "wan0"
+        is_announcement = device == "lan0" and request.source == address
+        if is_announcement and self.locked_until is not None and self.now >= self.locked_until:
+            self.locked_until = None
         is_vip = address.packed[-1] == 254
         owner = self.holder if is_vip else f"gw{address.packed[-1] % 100}"
         is_virtual = is_vip and device[:-1] not in self.cluster.groups["main"].own_mac
@@ -152,6 +159,9 @@ class Switch:
 
     def _passes(self, device, sender, receiver, from_mac, to_mac):
         self.sources.add((device, from_mac))
+        is_virtual = device == "lan0" and VIRTUAL_MAC in (from_mac, to_mac)
+        if is_virtual and self.locked_until is not None:
+            return False
         drops: set[tuple[object, ...]] = {("cut", sender), ("cut", receiver), ("stolen", to_mac)}
         drops |= {("denied", sender, from_mac), ("pruned", receiver, from_mac)}
         drops.add(("intercepted", from_mac, to_mac))
@@ -191,6 +201,31 @@ def test_each_term_is_confirmed_again_and_no_spare_mac_appears_unasked():
     assert switch.standing("gw2")[:3] == ("", "", {})
     assert {mac for _, mac in switch.sources} == {VIRTUAL_MAC, own_mac("gw1"), own_mac("gw2")}
     assert not any(core.needs_tap() for core in switch.cores.values())
+
+
+@pytest.mark.parametrize("lock_s", [0, 2, 5])
+def test_a_switch_that_keeps_the_mac_at_its_old_port_is_outwaited_and_named(lock_s):
+    switch = Switch()
+    switch.move("gw2")
+    switch.locked_until = switch.now + lock_s
+    switch.run(1.5)
+    assert not lock_s or "switch" in switch.standing("gw2").astray
+    switch.run(10)
+    assert (switch.holder, switch.standing("gw2").reach, switch.ever) == (
+        "gw2",
+        "confirmed",
+        set(),
+    )
+    [note] = switch.cores["gw2"].notes()
+    assert (note.code, note.fields["segment"]) == ("self_test_switch_waited", "lan")
+
+
+def test_a_switch_that_never_follows_makes_the_holder_give_back():
+    switch = Switch()
+    switch.move("gw2")
+    switch.locked_until = switch.now + 100
+    switch.run(11)
+    assert (switch.holder, switch.codes("gw2")) == ("gw1", REFUSED)
 
 
 def test_a_source_filter_on_all_ports_is_named_until_its_repair():
