@@ -79,7 +79,7 @@ def render_overview(
     for line in drill_lines(newest_reports(document), now):
         lines += paragraph(line, width)
     for row in document["notes"]:
-        if row.get("code") in (syncd.SLOW_CODEC.code, aws.POINTS_HERE.code, aws.POINTS_AWAY.code):
+        if row.get("code") in (aws.POINTS_HERE.code, aws.POINTS_AWAY.code):
             lines += paragraph(f"{row['node']}: {row['note']}", width)
     for row in stall_note_rows(document["notes"]):
         if row["fields"]["lost"]:

@@ -76,8 +76,6 @@ class PolicyReport(_Part, frozen=True):
     hash: str = ""
     source: str = ""
     generation: int = 0
-    shares: bool = False
-    """True if the node's release supports cluster-wide revisions."""
 
 
 class RouteReport(_Part, frozen=True):

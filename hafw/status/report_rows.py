@@ -150,9 +150,7 @@ def _policy(facts: NodeFacts) -> PolicyReport | None:
     policy = facts.policy
     if policy is None:
         return None
-    return PolicyReport(
-        policy.state, policy.hash or "", policy.source, policy.generation or 0, shares=True
-    )
+    return PolicyReport(policy.state, policy.hash or "", policy.source, policy.generation or 0)
 
 
 def _routes(host: HostFacts) -> RouteReport | None:

@@ -26,7 +26,7 @@ from hafw.base.conditions.leased import (
 from hafw.base.conditions.model import as_condition, received
 from hafw.base.conditions.notifications import ACKNOWLEDGED
 from hafw.base.conditions.status import PEER_UNREACHABLE, SEGMENT_OPTIONAL
-from hafw.base.conditions.syncd import KEY_ROTATION_UNDER_WAY, KEY_ROTATIONS_CONFLICT, SLOW_CODEC
+from hafw.base.conditions.syncd import KEY_ROTATION_UNDER_WAY, KEY_ROTATIONS_CONFLICT
 from hafw.base.crypto.keyring import show_fingerprint, show_keys
 from hafw.base.human import format_epoch
 from hafw.base.ipc.messages import (
@@ -441,8 +441,6 @@ def add_syncd(tables: StatusTables, config: ClusterConfig, node: str, syncd: Syn
     notes = rotation_progress(syncd) + [
         condition for condition in reported if condition.severity is Severity.NOTE
     ]
-    if syncd.codec.startswith("reference"):
-        notes.append(SLOW_CODEC(text=syncd.codec))
     tables["notes"] += [note_row(node, "syncd", note) for note in notes]
     alarms = [condition for condition in reported if condition.severity is not Severity.NOTE]
     alarms += rotation_conflicts(node, syncd)

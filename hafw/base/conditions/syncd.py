@@ -78,9 +78,6 @@ EVENT_FILTER_FAILED = Kind(
     "{error}: hafw-syncd also reads the events of its own replicas, which costs CPU",
     failover=Failover.UNAFFECTED,
 )
-SLOW_CODEC = Kind(
-    "slow_codec", NOTE, "replication costs several times the CPU: its codec is the {text}"
-)
 
 # ---- the fast path -----------------------------------------------------------------------------
 

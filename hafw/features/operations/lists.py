@@ -70,15 +70,11 @@ class ListDelivery:
     errors: dict[str, str]
     """The error of each gateway that has answered, or "" if it has made the change."""
     away: list[str]
-    without_macs: list[str]
-    """The gateways whose release does not compare the MACs of this change."""
 
     def check(self, warn: Tell) -> None:
         """Warn of absent gateways, and raise UnknownOutcomeError if a gateway has failed."""
         for node in self.away:
             warn(f"{node} does not answer: it catches up when it is back")
-        for node in self.without_macs:
-            warn(f"{node} runs 0.11.0: it keeps the MACs, but uses them only after its upgrade")
         if errors := [f"{node}: {error}" for node, error in self.errors.items() if error]:
             raise UnknownOutcomeError("\n".join(errors))
 
@@ -104,7 +100,7 @@ class ListPlan:
             file.flush()
             request = api.SetChange(file.name)
             result = ask_gateway(self.paths, request, f"hafwctl set list {self.name}")
-        return ListDelivery(result["errors"], result["away"], result.get("without_macs", []))
+        return ListDelivery(result["errors"], result["away"])
 
 
 def lifetime_ms(timeout_s: float | None) -> int:

@@ -180,7 +180,7 @@ class Line:
             self.facts, site, routed, has_session=self._has_session, now=now
         )
         if self._has_session and self.plan.refusal:
-            self.clients.pppd.pause()  # The session has a route to the address of its peer.
+            self.clients.pppd.pause()  # The session has an address of the site.
         if lease := current(self.facts, "lease", now=now):
             has_failed = self._watch.is_silent or self._watch.forwarding.has_failed
             self._was_failing = has_failed or _is_renewal_overdue(lease, now)

@@ -252,8 +252,6 @@ class ManagedService:
             digest += hashlib.sha256(copy).hexdigest()  # It also depends on cluster.yaml.
         if digest == record.digest and not any(map(self.config.covers, rewritten)):
             self._contents = contents
-            if self._tunnel and not record.load_error:
-                await self._tunnel.adopt(contents)
             return record.load_error
         async with self._lock:
             self._contents = contents

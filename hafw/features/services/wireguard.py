@@ -68,20 +68,6 @@ class Tunnel:
         """Return why the interface is not up, or ""."""
         return "" if index_of(self._interface) else f"there is no interface {self._interface}"
 
-    async def adopt(self, contents: Mapping[str, bytes]) -> None:
-        """Note the files that an earlier hafwd has loaded, if it has not done so itself."""
-        if self._record.loaded_tunnel or self.why_down():
-            return
-        with suppress(ServiceError):
-            setup = await self.setup_of(contents)
-            loaded = setup.loaded(index_of(self._interface))
-            # 0.10.0 has undone what hooks had loaded, and has ignored changes of other files.
-            for peer in loaded.peers.values():
-                peer.digest = ""
-            if setup.files_digest:
-                loaded.start_digest = ""
-            self._save(loaded)
-
     async def poll(self, contents: Mapping[str, bytes] | None) -> None:
         """Note what others may have loaded, and set the endpoints whose names now resolve."""
         if contents is None:

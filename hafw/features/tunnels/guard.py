@@ -161,7 +161,7 @@ class TunnelGuard(Reconciler):
         return msgspec.msgpack.encode(self._report)
 
     async def _follow(self, name: str) -> None:
-        """Ask another gateway for its networks regularly. A release of 0.11.0 has none to tell."""
+        """Ask another gateway for its networks regularly."""
         while True:
             report = TunnelReport()
             is_heard = name in self._peers.heard()

@@ -4,8 +4,8 @@ They join the built-in list of that name (`hafw.policy.compiler.compile`), but b
 policy, so they are in table hafw_policy. An entry that covers a whole segment is left out: a list
 of bogons would otherwise cut off the LAN.
 
-The MACs of the built-in list are compared in hafw_policy too, because 0.11.0 cannot load a policy
-while table hafw_state has anything new.
+The MACs of the built-in list are compared in hafw_policy too, so that table hafw_state, which
+outlasts a change of the release, stays as it is.
 """
 
 from __future__ import annotations

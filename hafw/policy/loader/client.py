@@ -57,8 +57,7 @@ class PolicyResult(msgspec.Struct, frozen=True):
 class RulesetRecord(msgspec.Struct, frozen=True):
     """The record of the ruleset that the worker loaded last, stored in ``RUN/ruleset.json``.
 
-    `kernel` is a hash of the tables as read back from the kernel, and `hashed` names the method.
-    The method "" is libnftables' listing, which depends on the library's version.
+    `kernel` is a hash of the tables as read back from the kernel.
     """
 
     file: str
@@ -67,11 +66,6 @@ class RulesetRecord(msgspec.Struct, frozen=True):
     kernel: str
     rules: int
     loaded_at: str
-    hashed: str = ""
-
-
-HASH_METHOD = "netlink 2"
-"""A hafwd of 0.11.0 trusts `kernel` only with this method."""
 
 
 class PolicyRecord(msgspec.Struct, frozen=True):

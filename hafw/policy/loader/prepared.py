@@ -31,7 +31,6 @@ from hafw.kernel.nft.tables import file_tables
 from hafw.policy.compiler.names import POLICY_TABLE
 from hafw.policy.lint.gap import Gap
 from hafw.policy.loader.client import (
-    HASH_METHOD,
     PolicyResult,
     RulesetRecord,
     write_batch,
@@ -234,7 +233,6 @@ def _save_ruleset(paths: NodePaths, result: PolicyResult, kernel: str, batch: by
         kernel=kernel,
         rules=result.rules,
         loaded_at=datetime.now(UTC).isoformat(timespec="seconds"),
-        hashed=HASH_METHOD,
     )
     with suppress(StateError):  # Even if /run is full, the ruleset is in force.
         write_ruleset(paths, ruleset)

@@ -5,8 +5,8 @@ Each such host has a stored list of its own, which has no kernel set. The list i
 MAC, and holds the addresses that stand for it. Whatever lifts the block of the address therefore
 lifts that of the MAC.
 
-The MACs that an operator adds are stored as the low bits of IPv6 addresses. A gateway of 0.11.0
-thus merges, lists and backs up both kinds like any list that its policy does not use.
+The MACs that an operator adds are stored as the low bits of IPv6 addresses. Both kinds are thus
+merged and backed up like any other list.
 """
 
 from __future__ import annotations
@@ -92,7 +92,7 @@ def _listed_macs(spans: list[Span]) -> dict[int, int]:
     ends: dict[int, int] = {}
     for span in active_spans(spans, DELETED):
         first, last = range_of(span)
-        if last - first < SPANS_MAX and last + 1 < 1 << MAC:  # 0.11.0 takes any IPv6 range here.
+        if last - first < SPANS_MAX and last + 1 < 1 << MAC:  # A stored range may be any.
             ends |= dict.fromkeys(range(first, last + 1), span[2][1])
     return ends
 

@@ -12,14 +12,13 @@ import structlog
 
 from hafw.base.conditions import Condition, hafwd
 from hafw.base.errors import RefusedError
-from hafw.policy.store.blocked_hosts import is_about_macs
 from hafw.policy.store.decisions import (
     PolicyAnswer,
     RefreshList,
     ShareLists,
 )
 from hafw.policy.store.files import PolicyStore
-from hafw.policy.store.spans import DELETED, Lists, active_spans
+from hafw.policy.store.spans import Lists
 from hafw.revisions.policy.list_refresh import ListRefresher
 from hafw.revisions.policy.live_lists import LiveLists
 from hafw.revisions.policy.manager import PolicyManager
@@ -111,15 +110,8 @@ async def send_list_change(
     except (OSError, ValueError) as error:
         raise RefusedError(f"cannot read the entries: {error}") from None
     clock = lists.clock.read()
-    adds_macs = any(active_spans(wanted[name], DELETED) for name in filter(is_about_macs, wanted))
     answers = await peers.ask(peers.names, ShareLists(await lists.stamped(wanted), clock=clock))
     return {
         "errors": {name: answer.error for name, answer in answers.items()},
         "away": [name for name in peers.names if name not in answers],
-        # 0.11.0 sends no clock, and stores MACs without comparing them.
-        "without_macs": [
-            name
-            for name, answer in answers.items()
-            if adds_macs and name != peers.paths.node and answer.clock is None
-        ],
     }

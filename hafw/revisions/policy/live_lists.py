@@ -139,7 +139,7 @@ class LiveLists:
     async def forget(self, *, is_urgent: bool) -> None:
         """Forget old removals. Call this only while every gateway is known to have these lists.
 
-        It is urgent if a gateway's lists keep differing, because 0.11.0 forgets by itself.
+        It is urgent if a gateway's lists keep differing.
         """
         horizon_ms = self.clock.now_ms() - REMEMBER_S * 1000
         if self._first_end_ms >= horizon_ms - (0 if is_urgent else FORGET_MS) or self.is_changing:

@@ -77,13 +77,6 @@ def findings_from_status(
     if releases := different_releases(newest_reports(status)):
         advice = "On each node; upgrade the older ones."
         yield status["cluster"], Finding("differs", releases.text, ["hafwctl --version"], advice)
-    for note in status["notes"]:
-        if note.get("code") == syncd.SLOW_CODEC.code:
-            commands = ["apt-get install gcc libc6-dev python3-dev"]
-            yield (
-                note["node"],
-                Finding("codec", note["note"], commands, "Then install hafw again."),
-            )
 
 
 def _finding(row: ProblemRow) -> tuple[str, Finding]:

@@ -6,6 +6,7 @@ from ipaddress import ip_address
 import pytest
 
 from cluster.leased.era_file import read_era
+from cluster.leased.tuning_file import read_tuning
 from cluster.leased.voters_file import read_voters
 from cluster.raft.journal import Journal, read_dump
 from cluster.raft.log import REGULAR
@@ -17,18 +18,22 @@ from hafw.config.load import parse_cluster
 from hafw.config.sections import VoterSet
 from hafw.features.providers.memory import LineMemory
 from hafw.features.services.disk import stored_bundle
+from hafw.features.tunnels.rules import read_stored
 from hafw.node.restart.roll_file import read_last_upgrade, read_roll_file
-from hafw.node.web.tokens import read_tokens
+from hafw.node.web.tokens import read_revocations, read_tokens
+from hafw.policy.loader.stored_access import _read_access
 from hafw.policy.reader import load_policy
+from hafw.policy.store.blocked_hosts import blocked_macs
+from hafw.policy.store.clock import StoredClock
 from hafw.policy.store.cluster_text import starting_text
-from hafw.policy.store.files import PolicyStore
+from hafw.policy.store.files import CLOCK, PolicyStore
 from hafw.policy.store.kernel_sets import read_lists
 from hafw.policy.store.revisions import read_revision
 from hafw.tools.setup.backup_file import decode_backup, restored_lists
 from tests.support.paths import ROOT
 
 STORED = ROOT / "tests/stored"
-COMMITS = ("17b8730", "52ede1a", "406c472b", "0ea2237b", "c0cf4af1", "b2c44758")
+COMMITS = ("17b8730", "52ede1a", "406c472b", "0ea2237b", "c0cf4af1", "b2c44758", "d3cd9bcf")
 BANNED = ip_address("198.18.0.7").packed
 
 
@@ -134,7 +139,7 @@ def test_the_older_quorum_keys(paths, commit):
     assert starting_config(paths, commit).quorum == "take-over"
 
 
-@since("b2c44758")
+@pytest.mark.parametrize("commit", ["b2c44758"])
 def test_the_upgrade_the_provider_and_the_vlan(paths, commit):
     roll = read_roll_file(paths)
     assert (roll.done, roll.pending) == (("gw2",), ("gw1", "wit"))
@@ -144,3 +149,21 @@ def test_the_upgrade_the_provider_and_the_vlan(paths, commit):
     assert memory.prefix == "2001:db8:aa::/48"
     assert list(memory.advertised["lan"]) == ["2001:db8:aa:1::/64"]
     assert starting_config(paths, commit).vlans["guest"].id == 30
+
+
+@since("d3cd9bcf")
+def test_the_tuning_the_revocations_and_the_tunnels(paths):
+    assert read_tuning(paths.lease_tuning).lease_ms == 60
+    assert list(read_revocations(paths).values()) == [1]
+    assert [(found.to, found.tunnel) for found in read_stored(paths).networks] == [
+        ("10.66.0.0/24", "wg0")
+    ]
+
+
+@since("d3cd9bcf")
+def test_the_comments_the_blocked_mac_and_the_access_without_a_policy(paths):
+    store = PolicyStore(paths)
+    assert store.ledger().head.history[1].comment == "a list of bans"
+    assert list(blocked_macs(read_lists(store))) == [0x0200_0000_0130]
+    assert store.read(CLOCK, StoredClock)
+    assert _read_access(paths).ssh.sources == (("192.0.2.0", "192.0.2.255"),)

@@ -80,14 +80,6 @@ def test_no_survival_is_promised_while_every_backup_reports_that_it_is_not_synce
     assert ("until gw2 is synced" in shown(result)) != has_spare
 
 
-def test_a_slow_codec_is_named_on_the_screen():
-    slow = facts("gw1", active=True)
-    slow = replace(slow, syncd=structs.replace(slow.syncd, codec="reference (not built)"))
-    screen = " ".join(shown(merge("lab", [build_tables(CONFIG, slow)])).split())
-    said = "gw1: replication costs several times the CPU: its codec is the reference (not built)"
-    assert said in screen
-
-
 def test_what_another_node_says_of_itself_counts_unless_one_was_named():
     wrong = ProblemReport(
         "gw2", "cannot forward: net.ipv4.ip_forward is 0", "failure",

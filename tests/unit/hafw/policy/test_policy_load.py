@@ -81,7 +81,7 @@ def test_the_record_of_a_load(tmp_path, monkeypatch):
     paths.run.mkdir(parents=True)
     file = paths.run / "ruleset.json"
     file.write_text('{"file":"p","hash":"a","ruleset":"b","kernel":"c","rules":1,"loaded_at":"t"}')
-    assert read_ruleset(paths) == RulesetRecord("p", "a", "b", "c", 1, "t", hashed="")
+    assert read_ruleset(paths) == RulesetRecord("p", "a", "b", "c", 1, "t")
     file.write_text("{")
     assert read_ruleset(paths) is None
 

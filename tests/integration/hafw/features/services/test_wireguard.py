@@ -156,19 +156,16 @@ def test_what_a_script_has_loaded_stays_until_the_script_changes(gateway, tmp_pa
     assert peers().keys() == {FIRST}
 
 
-@pytest.mark.parametrize("is_adopted", [True, False], ids=["same-revision", "missed-revision"])
-def test_an_upgrade_keeps_the_tunnel_and_the_next_revocation_works(gateway, is_adopted):
+def test_a_revocation_works_if_it_is_unknown_what_the_tunnel_has_loaded(gateway):
     kept = INTERFACE + peer(FIRST, "10.8.0.2", "Endpoint = 192.0.2.2:7")
     gateway.apply(kept + peer(SECOND, "10.7.0.0/24"))
     shell(f"wg set {NAME} peer {FIRST} endpoint 192.0.2.99:7")
     gateway.start_hafwd(ServiceRecord(tunnel_digest=gateway.record.tunnel_digest))
-    if is_adopted:
-        asyncio.run(gateway.tunnel.adopt(gateway.contents))
     gateway.write(kept)
     asyncio.run(gateway.tunnel.load(gateway.contents, gateway.start, needs_restart=False))
     assert peers().keys() == {FIRST}
     assert "10.7.0.0" not in shell("ip route")
-    assert peers()[FIRST].endpoint == ("192.0.2.99:7" if is_adopted else "192.0.2.2:7")
+    assert peers()[FIRST].endpoint == "192.0.2.2:7"
     assert gateway.starts == 1
 
 
