@@ -57,9 +57,11 @@ def hosts_to_block(
     kept = [own for own in (spared() if spared else ()) if own.network.num_addresses == 1]
     neighbours = _known_neighbours(scope, neighbours, warn)
     leases = _leases(config, paths.node, warn)
+    named = [mac for first, last in given.macs for mac in range(first, last + 1)]
     with node_namespace(paths.node, paths):
+        macs = {mac.to_bytes(6) for mac in named}
         spared_addresses = [own.network[0].packed for own in kept]
-        unasked = neighbours.confirm(config, paths.node, addresses, leases, spared_addresses)
+        unasked = neighbours.confirm(config, paths.node, addresses, leases, spared_addresses, macs)
     if unasked:
         warn(
             f"{first_few([str(ip_address(address)) for address in unasked])}: other addresses of "
@@ -67,7 +69,6 @@ def hosts_to_block(
             f"or {UNKNOWN_MAX} unknown ones for their MACs. Add their MACs, or fewer at a time"
         )
     hosts = _hosts(config, neighbours, sorted(set(addresses).difference(unasked)), warn)
-    named = [mac for first, last in given.macs for mac in range(first, last + 1)]
     for mac in (*named, *hosts.values()):
         packed = mac.to_bytes(6)
         if why := neighbours.why_node(config, packed):

@@ -162,8 +162,9 @@ class Neighbours:
         addresses: Collection[bytes],
         leases: Mapping[bytes, bytes],
         kept: Collection[bytes] = (),
+        macs: Collection[bytes] = (),
     ) -> list[bytes]:
-        """Find the present MACs of some addresses, and the other IPv4 addresses of these MACs.
+        """Find the present MACs of some addresses, and the IPv4 addresses of those and `macs`.
 
         The tables and `leases`, which has MACs by address, say whom to ask. A silent address loses
         its entry, and only its lease counts. Next hops, gateways and `kept` keep their entries,
@@ -177,10 +178,11 @@ class Neighbours:
         answered = self.ask(config, node, dict.fromkeys([*asked, *protected]))
         found = {address: leases[address] for address in addresses if address in leases}
         found |= {address: self.macs[address] for address in answered if address in addresses}
+        wanted_macs = {*found.values(), *macs}
         others = {
             address
             for address, mac in earlier
-            if len(address) == 4 and mac in found.values() and address not in asked
+            if len(address) == 4 and mac in wanted_macs and address not in asked
         }
         answered |= self.ask(config, node, sorted(others - protected))
         for segment in config.nodes[node].segments:

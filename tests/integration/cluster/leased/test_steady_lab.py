@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from hafw.config.attraction.virtual_mac import arp_frames
+from hafw.base.frames import ETH_RARP, mac_octets, rarp_frame
 from hafw.kernel.netns import entered
 from hafw.lab.namespaces import namespace_of
 from tests.bench.harness import wakeup_count
@@ -20,7 +20,6 @@ from tests.support.waiting import wait_for
 pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.timeout(600)]
 RENEWALS = 20
 PATIENCE_S = 60
-ETH_P_ARP = 0x0806
 
 
 @pytest.fixture(scope="module")
@@ -69,19 +68,18 @@ def test_a_resting_holder_sends_from_the_virtual_mac_between_its_announcements(l
     cluster = Site(lab)
     wait_for("the rest", lambda: rests(cluster, cluster.active()), PATIENCE_S)
     group = lab.config.groups["main"]
-    request, reply = arp_frames(group.virtual_mac, group.vips["lan"][0])
+    refresh = rarp_frame(mac_octets(group.virtual_mac))
     with entered(namespace_of("client")):
-        tap = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(ETH_P_ARP))
+        tap = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(ETH_RARP))
     tap.settimeout(PATIENCE_S)
     frames = []
 
     def is_refreshed():
-        """A full announcement has a reply for each request, and a refresh has none."""
         frames.append(tap.recv(100))
-        return frames.count(request) - frames.count(reply) >= 3
+        return frames.count(refresh) >= 8
 
-    with tap:
-        wait_for("three refreshes", is_refreshed, 10)
+    with tap:  # Only the burst after a takeover, which is over, has so many announcements.
+        wait_for("eight refreshes", is_refreshed, 15)
 
 
 @pytest.mark.parametrize("cut", [["sync0"], ["sync0", "sync1"], ["wan"]], ids="-".join)

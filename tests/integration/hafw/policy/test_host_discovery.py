@@ -55,6 +55,14 @@ def test_another_address_of_a_mac_counts_only_if_it_answers(site, source, answer
         assert bool(neighbours.why_router(mac)) == answers
 
 
+def test_a_stale_address_does_not_make_a_named_mac_a_router(site):
+    with asking(site) as (neighbours, config):
+        _, mac = stale_entry(neighbours, config, "192.0.2.79")
+        assert neighbours.why_router(mac)
+        neighbours.confirm(config, "gw1", [], {}, macs=[mac])
+        assert not neighbours.why_router(mac)
+
+
 def test_a_silent_address_has_a_mac_only_by_its_lease(site):
     with asking(site) as (neighbours, config):
         silent, mac = stale_entry(neighbours, config, "192.0.2.78")
