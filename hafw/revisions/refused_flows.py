@@ -9,6 +9,7 @@ holder has finished, because it may have to take over before that.
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
@@ -22,6 +23,7 @@ from hafw.features.ended.files import shut_out_file
 from hafw.policy.loader.load_record import read_loaded
 from hafw.policy.store.blocked_hosts import as_kernel_sets
 from hafw.policy.store.decisions import FlowOptions, FlowProgress, PolicyAnswer
+from hafw.policy.store.files import PolicyStore
 from hafw.policy.store.pending_flows import (
     UNGROUPED,
     AddressSpan,
@@ -85,6 +87,13 @@ def _all_addresses(example: bytes) -> list[AddressSpan]:
     return [(bytes(len(example)), BEYOND)]
 
 
+def _with_earlier(known: tuple[Rules, ...], added: Rules, current: Rules) -> tuple[Rules, ...]:
+    """Return the replaced rules with one more, each once and within the limit."""
+    earlier = [rules for rules in dict.fromkeys((*known, added)) if rules != current]
+    del earlier[1 : 1 - EARLIER_MAX]
+    return tuple(earlier)
+
+
 class RefusedFlows(Reconciler):
     """The loops that record changes, and run the flush worker for them.
 
@@ -128,6 +137,9 @@ class RefusedFlows(Reconciler):
         policy.on_load = self._record_load
         policy.on_repair = self._record_repair
         policy.on_list_change = self._on_list_change
+        if self._pending.current is None:  # After a boot, no flow is older than the ledger.
+            known = frozenset(revision.original.alias for revision in gateway.ledger.overruled)
+            self._pending = replace(self._pending, overruled=known)
         if policy.in_force and policy.record:
             self._record_load(is_new=False)
         if self._pending.lists_ms and self._pending.lists != lists.hash:
@@ -171,18 +183,37 @@ class RefusedFlows(Reconciler):
         if self._work and not is_same:
             self._work.cancel()  # It would end flows that this policy accepts.
         if before is None or is_same or self._refuses_nothing(before, rules):
-            self._save(current=rules, ruleset=ruleset, ended=0)
+            self._save(current=rules, ruleset=ruleset, ended_by_group={})
         else:
-            earlier = [other for other in (*pending.earlier, before) if other != rules]
-            earlier = list(dict.fromkeys(earlier))
-            del earlier[1 : 1 - EARLIER_MAX]
+            earlier = _with_earlier(pending.earlier, before, rules)
             self._settle_by = None
-            self._record(current=rules, ruleset=ruleset, earlier=tuple(earlier), ended=0)
+            self._record(current=rules, ruleset=ruleset, earlier=earlier, ended_by_group={})
         if not is_same and shut_out_file(self._paths).exists():
             self._record(may_admit=True)
         if self._has_local_policy():
             self._take(take_options(self._paths, "local", rules.pack))
             self._take(take_options(self._paths, "load"))
+
+    async def _record_overruled(self) -> NextPass:
+        """Record each newly overruled revision as earlier rules.
+
+        This gateway may never have loaded it, but gets the flows of the one that has. A revision
+        that may be merged is left until then, and so is one whose files have not arrived.
+        """
+        store = PolicyStore(self._paths)
+        for revision in self._gateway.ledger.overruled:
+            original = revision.original
+            pending = self._pending
+            if original.alias in pending.overruled or revision.awaits_merge or not pending.current:
+                continue
+            cluster = (
+                store.path(original.cluster) if original.cluster else self._policy.running_file
+            )
+            with suppress(OSError, StateError):
+                rules = copy_rules(self._paths, cluster, store.path(original.pack))
+                earlier = _with_earlier(pending.earlier, rules, pending.current)
+                self._record(earlier=earlier, overruled=pending.overruled | {original.alias})
+        return ON_TICK
 
     def _refuses_nothing(self, before: Rules, loaded: Rules) -> bool:
         """Return True if no flow awaits a judgement, and the load has only allowed more."""
@@ -236,9 +267,10 @@ class RefusedFlows(Reconciler):
     # ---- ending flows ------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Run both loops until cancelled."""
+        """Run all loops until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._watching.run())
+            group.create_task(ReconcileLoop(self._record_overruled).run())
             await super().run()
 
     def _held(self) -> dict[int, int]:
@@ -268,9 +300,14 @@ class RefusedFlows(Reconciler):
         is_current = self._lists.spans is self._seen_lists
         judged = self._held().keys() - pending.groups if is_current and not self.error else ()
         is_counted = pending.rank == self._gateway.head.rank or self._has_local_policy()
-        ended = pending.ended if is_counted else 0
+        ended = pending.ended_by_group if is_counted else {}
         return FlowProgress(
-            bool(self._due_groups()), tuple(judged), ended, self.error, pending.sessions
+            bool(self._due_groups()),
+            tuple(judged),
+            sum(ended.values()),
+            self.error,
+            pending.sessions,
+            {index: count for index, count in ended.items() if index != UNGROUPED},
         )
 
     async def _ask_gateways(self) -> dict[str, PolicyAnswer]:
@@ -293,7 +330,7 @@ class RefusedFlows(Reconciler):
         is_agreed = not (self._is_provisional or self._has_local_policy())
         if is_agreed and head.rank != self._pending.rank:
             self._take(head.flows)
-            self._save(rank=head.rank, ended=0)
+            self._save(rank=head.rank, ended_by_group={})
         if self._is_provisional and not self._due_groups():
             return ON_TICK
         before = self._version()
@@ -376,10 +413,11 @@ class RefusedFlows(Reconciler):
                 return NextPass(rest_s=RETRY_S, poll_s=0.0)
         else:
             self.error = ""
-            if ended:
-                message = f"ended {ended} flows that the policy refuses"
-                self._log.info("refused_flows_ended", message=message, flows=ended)
-                self._save(ended=self._pending.ended + ended)
+            if count := sum(ended.values()):
+                message = f"ended {count} flows that the policy refuses"
+                self._log.info("refused_flows_ended", message=message, flows=count)
+                total = Counter(self._pending.ended_by_group) + Counter(ended)
+                self._save(ended_by_group=dict(total))
         if changes == self._changes:
             done = {index for index in due if self._held().get(index) == held[index]}
             if is_provisional:
@@ -388,21 +426,24 @@ class RefusedFlows(Reconciler):
                 self._finish(done)
         return NextPass(poll_s=POLL_S)
 
-    async def _end_flows(self, task: PendingFlows) -> int:
-        """End the flows that a task refuses, and return how many. Raises StateError.
+    async def _end_flows(self, task: PendingFlows) -> dict[int, int]:
+        """End the flows that a task refuses, and count them by group. Raises StateError.
 
         Lists change often, and rarely concern a flow. So a search without a long lease is first.
         """
         if not (task.earlier or task.addresses or task.was_unfiltered or task.may_admit):
-            return 0
-        if not task.earlier and not await self._ask_worker(task, "--search", heavy=False):
-            return 0
-        return await self._ask_worker(task, heavy=True)
+            return {}
+        if not task.earlier:
+            found = await self._ask_worker(task, "--search", heavy=False)
+            if not (found and int(found)):
+                return {}
+        printed = await self._ask_worker(task, "--by-group", heavy=True)
+        return msgspec.json.decode(printed, type=dict[int, int]) if printed else {}
 
-    async def _ask_worker(self, task: PendingFlows, *options: str, heavy: bool) -> int:
-        """Return the number that the worker prints, or 0 if a load stops it. Raises StateError."""
+    async def _ask_worker(self, task: PendingFlows, *options: str, heavy: bool) -> bytes:
+        """Return what the worker prints, or nothing if a load stops it. Raises StateError."""
         if task.current != self._pending.current:
-            return 0
+            return b""
         encoded = msgspec.msgpack.encode(task)
         work = asyncio.create_task(
             self._policy.run_module(_WORKER, *options, task=encoded, heavy=heavy)
@@ -414,10 +455,10 @@ class RefusedFlows(Reconciler):
             work.cancel()
             self._work = None
         if work.cancelled():
-            return 0
+            return b""
         if work.result().error:
             raise StateError(work.result().error)
-        return int(work.result().stdout)
+        return work.result().stdout
 
     def _fail(self, error: str) -> None:
         """Record and log that flows could not be ended."""

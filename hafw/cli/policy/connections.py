@@ -25,7 +25,7 @@ from hafw.cli.scope import Scope
 from hafw.cli.show.outcome import DryRunEnded, attempting, give_result, outcome
 from hafw.cli.show.render import render
 from hafw.features.operations.sessions import own_sessions
-from hafw.policy.store.decisions import Decision, FlowProgress
+from hafw.policy.store.decisions import Decision, FlowProgress, count_ended
 from hafw.policy.store.files import PolicyStore
 from hafw.revisions.result import RevisionResult
 from hafw.runtime.clients.api import EndedFlows
@@ -104,7 +104,7 @@ def wait_until_ended(paths: NodePaths, nodes: Collection[str]) -> int:
             warn(f"{name} could not end the connections that the policy refuses: {error}")
         elif name in busy:
             warn(f"{name} is still looking for connections that the policy refuses")
-    if ended := sum(report.ended for report in reports.values()):
+    if ended := count_ended(reports.values()):
         noun = "connection" if ended == 1 else "connections"
         click.echo(f"Ended {ended:,} {noun} that the policy refuses or redirects.", err=True)
     return ended

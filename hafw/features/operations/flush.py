@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property, partial
-from ipaddress import ip_address
+from ipaddress import ip_address, ip_network
 from itertools import chain, product
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -18,13 +18,19 @@ from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.rule_names import RuleNumbers
 from hafw.policy.compiler.tunnels import has_lost_tunnel, tunnels_of
 from hafw.policy.reader import load_policy
-from hafw.policy.schema.addresses import AddressList, union_of
+from hafw.policy.schema.addresses import AddressList, list_of, union_of
 from hafw.policy.schema.model import Policy
-from hafw.policy.store.files import PolicyStore
-from hafw.policy.store.kernel_sets import BLOCKED_COPIES, live_sets, read_lists
+from hafw.policy.store.files import SOURCES, PolicyStore
+from hafw.policy.store.kernel_sets import BLOCKED_COPIES, live_sets, read_lists, refill
 from hafw.policy.store.pending_flows import AddressSpan
-from hafw.policy.store.refreshes import set_names
-from hafw.policy.store.spans import FORMER
+from hafw.policy.store.refreshes import (
+    HostRecord,
+    RefreshRecord,
+    StoredRefreshes,
+    host_ranges,
+    set_names,
+)
+from hafw.policy.store.spans import FOREVER, FORMER, spans_of
 from hafw.policy.trace.changed import (
     ChangedFlows,
     Control,
@@ -70,6 +76,12 @@ def _has_address(addresses: AddressList, entry: FlowEntry) -> bool:
     """Return True if a flow has one of these addresses, before or after NAT."""
     ends = {entry.key.orig.src, entry.key.orig.dst, entry.reply.src, entry.reply.dst}
     return any(ip_address(end) in addresses for end in ends)
+
+
+def _addresses_of(hosts: Iterable[HostRecord]) -> AddressList:
+    """Return the present and the former addresses of some host names."""
+    found = (chain(dict(host.addresses), host.former) for host in hosts)
+    return list_of(map(ip_network, chain.from_iterable(found)))
 
 
 def _nft_code(policy: Policy) -> str:
@@ -155,11 +167,7 @@ class Change:
         """
         if not self.suspects.count:
             return ChangedFlows({}, 0)
-        network = list(source.table.network())
-        with node_namespace(local.node, local):
-            lists = live_elements(lambda: self._looked_up(source, network))
-            tables = marking_tables()
-            gateway = GatewayCopy(cluster, source.node, network, lists, live_sets(), tables)
+        gateway = self._copy_of(cluster, local, source)
         former = self._former_addresses(local)
         controls = self._controls()
         controls += [Control(old, *members) for old in self.earlier for members in former]
@@ -196,6 +204,47 @@ class Change:
                 if reason := removed.reason(entry, sandbox.route_to):
                     found[entry] = reason
         return found
+
+    def of_removed_names(
+        self, cluster: ClusterConfig, local: NodePaths, source: FlowSource
+    ) -> dict[FlowEntry, str]:
+        """Return the flows that will end once the lists have lost the removed host names.
+
+        hafwd needs no such test, because it sees the lists change.
+        """
+        records = (PolicyStore(local).read(SOURCES, StoredRefreshes) or StoredRefreshes()).records
+        refills = []
+        controls = []
+        chances = []
+        for name, listed in self._policy.list_sources.items():
+            hosts = records.get(name, RefreshRecord()).hosts
+            kept = {host: record for host, record in hosts.items() if host in listed.hosts}
+            if not listed.hosts or len(kept) == len(hosts):
+                continue
+            sets = set_names(name)
+            for family, ranges in host_ranges(kept).items():
+                refills.append(refill(sets[family], spans_of(ranges, family, (0, FOREVER)), 0))
+            was_listed = partial(_has_address, _addresses_of(hosts.values()))
+            controls += [Control(old, sets.values(), was_listed) for old in self.earlier]
+            stays = partial(_has_address, _addresses_of(kept.values()))
+            chances.append(Control(self.new, sets.values(), stays))
+        if not controls:
+            return {}
+        gateway = self._copy_of(cluster, local, source)
+        gateway = gateway._replace(lists=[*gateway.lists, *refills])
+        flows = self._with_related(source)
+        return changed_flows(
+            gateway, flows, self.new, controls, names_rules=True, second_chances=chances
+        ).changed
+
+    def _copy_of(
+        self, cluster: ClusterConfig, local: NodePaths, source: FlowSource
+    ) -> GatewayCopy:
+        """Return a gateway's network, with the lists and the marking tables of `local`."""
+        network = list(source.table.network())
+        with node_namespace(local.node, local):
+            lists = live_elements(lambda: self._looked_up(source, network))
+            return GatewayCopy(cluster, source.node, network, lists, live_sets(), marking_tables())
 
     def _without_tunnel(self, source: FlowSource) -> Iterator[FlowEntry]:
         """Yield the flows that are bound to a tunnel which the change removes."""
@@ -316,7 +365,9 @@ def preview_losses(cluster: GatewayTables, change: Change) -> dict[FlowEntry, st
     """
     found = preview_change(cluster, change)
     for node in cluster.reached:
-        found |= change.stranded(cluster.config, _source_of(cluster, node))
+        source = _source_of(cluster, node)
+        found |= change.of_removed_names(cluster.config, NodePaths(cluster.local[0]), source)
+        found |= change.stranded(cluster.config, source)
     return found
 
 

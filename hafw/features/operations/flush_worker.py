@@ -55,8 +55,10 @@ def _delete(table: LocalConntrackTable, flows: list[FlowEntry]) -> Iterator[int]
         yield table.delete([entry.key for entry in flows[start : start + BATCH_FLOWS]])
 
 
-def _run(paths: NodePaths, config: Path, task: PendingFlows, *, only_search: bool) -> int:
-    """Carry out a task, and return the number to print. Raises HafwError."""
+def _run(
+    paths: NodePaths, config: Path, task: PendingFlows, *, only_search: bool
+) -> dict[int, int]:
+    """Carry out a task, and return the numbers to print, by group. Raises HafwError."""
     assert task.current, "hafwd has loaded a policy"
     cluster = load_installed_cluster(config)
     change = Change(
@@ -77,10 +79,13 @@ def _run(paths: NodePaths, config: Path, task: PendingFlows, *, only_search: boo
         if task.is_lasting:
             peers = concerned_peers(paths, source, change, has_new_rules=task.may_admit)
         if only_search:
-            return int(bool(peers) or any(change.suspect_flows(source)))
+            return {UNGROUPED: int(bool(peers) or any(change.suspect_flows(source)))}
         refused = list(change.judge(cluster, paths, source).changed)
         submit(paths, record_of(refused, are_refused=True, now_ms=system_ms()))
-        ended = sum(_delete(table, refused))
+        ended = {}
+        for index in task.groups:
+            flows = [entry for entry in refused if mark_group(entry.mark) == index]
+            ended[index] = sum(_delete(table, flows))
         submit(paths, lifting(admitted_peers(cluster, source, change.new, peers)))
         return ended
 
@@ -89,11 +94,13 @@ def _run(paths: NodePaths, config: Path, task: PendingFlows, *, only_search: boo
 @click.option("--node", required=True)
 @click.option("--config", required=True, type=Path)
 @click.option("--search", "only_search", is_flag=True, help="Print 1 if any flow needs a test.")
-def main(node: str, config: Path, only_search: bool) -> None:
+@click.option("--by-group", is_flag=True, help="Print a JSON object with the count of each group.")
+def main(node: str, config: Path, only_search: bool, by_group: bool) -> None:
     """End the flows that the task on stdin refuses, and print how many."""
     task = msgspec.msgpack.decode(sys.stdin.buffer.read(), type=PendingFlows)
     try:
-        click.echo(_run(NodePaths(node), config, task, only_search=only_search))
+        counts = _run(NodePaths(node), config, task, only_search=only_search)
+        click.echo(msgspec.json.encode(counts if by_group else sum(counts.values())))
     except HafwError as error:
         click.echo(f"hafw: error: {error}", err=True)
         raise SystemExit(1) from None

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import re
+from collections.abc import Collection
 from typing import Annotated, Literal
 
 import msgspec
@@ -445,6 +446,20 @@ class FlowProgress(msgspec.Struct, frozen=True):
     error: str = ""
     sessions: tuple[str, ...] = ()
     """The ssh sessions that it spares, as in `FlowOptions`. Another gateway may forward them."""
+    ended_by_group: dict[int, int] = {}
+    """How many of the ended flows were replicated, by the index of their group."""
+
+
+def count_ended(reports: Collection[FlowProgress]) -> int:
+    """Return how many connections the gateways have ended together.
+
+    After a failover, the new holder ends again those whose deletion was not replicated. So only
+    the highest count of each group is taken.
+    """
+    own = sum(report.ended - sum(report.ended_by_group.values()) for report in reports)
+    groups = {index for report in reports for index in report.ended_by_group}
+    counts = (max(report.ended_by_group.get(index, 0) for report in reports) for index in groups)
+    return own + sum(counts)
 
 
 class PolicyAnswer(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -57,8 +57,10 @@ class PendingFlows(msgspec.Struct, frozen=True):
     lists: str = ""
     lists_ms: int = 0
     """The hash of the live lists when they were last compared, and the time of that."""
-    ended: int = 0
-    """How many flows were ended since the last load."""
+    ended_by_group: dict[int, int] = {}
+    """How many flows were ended since the last load, by the index of their group."""
+    overruled: frozenset[int] = frozenset()
+    """The aliases of the overruled revisions that have been recorded as earlier rules."""
 
 
 def flows_directory(paths: NodePaths) -> Path:
@@ -84,11 +86,10 @@ def write_pending(paths: NodePaths, pending: PendingFlows) -> None:
             file.unlink(missing_ok=True)
 
 
-def copy_rules(paths: NodePaths, cluster_file: Path) -> Rules:
-    """Copy the loaded policy and a cluster.yaml. Raises OSError or StateError."""
+def copy_rules(paths: NodePaths, cluster_file: Path, pack: Path | None = None) -> Rules:
+    """Copy a cluster.yaml, and a pack or else the loaded policy. Raises OSError or StateError."""
     names = []
-    for file in (paths.loaded_pack, cluster_file):
-        content = file.read_bytes()
+    for content in [file.read_bytes() for file in (pack or paths.loaded_pack, cluster_file)]:
         names.append(content_hash(content))
         write_flows_file(paths, names[-1], content)
     return Rules(*names)

@@ -22,6 +22,9 @@ class Removals:
     """What one gateway has before a change, and lacks after it."""
 
     def __init__(self, old: GatewayView, new: GatewayView) -> None:
+        self._local = {link.address.ip for link in old.node.links.values()}
+        for port in old.node.segments.values():
+            self._local.update(address.ip for address in port.addresses)
         self._addresses = _own_addresses(old) - _own_addresses(new)
         self._kept_networks = set(_routed_networks(new))
         self._networks = set(_routed_networks(old)) - self._kept_networks
@@ -39,8 +42,8 @@ class Removals:
 
     def reason(self, entry: FlowEntry, route_to: RouteLookup) -> str:
         """Return why a flow cannot go on, or ""."""
-        if entry.key.zone == PROBE_ZONE:
-            return ""  # The self-test makes new flows.
+        if entry.key.zone == PROBE_ZONE or ip_address(entry.key.orig.dst).is_multicast:
+            return ""  # Neither the self-test nor multicast has connections.
         hosts = entry.key.orig.src, entry.reply.src
         for address in map(ip_address, (*hosts, entry.key.orig.dst, entry.reply.dst)):
             if address in self._addresses:
@@ -49,9 +52,12 @@ class Removals:
                 if address in network and not any(address in kept for kept in self._kept_networks):
                     return f"the route for {network} is removed"
         interfaces = list(filter(None, map(route_to, hosts)))
+        is_forwarded = self._local.isdisjoint(map(ip_address, hosts))
         for pattern, version, reason in self._interfaces:
-            is_of_version = version in (None, ip_address(hosts[0]).version)
-            if is_of_version and any(name_matches(pattern, name) for name in interfaces):
+            needs_vip = is_forwarded and version == ip_address(hosts[0]).version
+            if (version is None or needs_vip) and any(
+                name_matches(pattern, name) for name in interfaces
+            ):
                 return reason
         if uplink := self._uplinks.get(entry.mark >> UPLINK_SHIFT & UPLINK_ID_MAX):
             name, interface = uplink
@@ -76,8 +82,9 @@ def _routed_networks(site: GatewayView) -> Iterator[Net]:
 
 
 def _lost_interfaces(old: GatewayView, new: GatewayView) -> Iterator[tuple[str, int | None, str]]:
-    """Yield each interface that ceases to forward, with the IP version or None, and the reason.
+    """Yield each interface that ceases to forward, with an IP version and the reason.
 
+    The version is that of the VIPs which it loses, or None if the interface itself is removed.
     A segment or device that only gets another name keeps its flows.
     """
     kept = {new.egress_device(place): place for place in (*new.segments, *new.cluster.devices)}

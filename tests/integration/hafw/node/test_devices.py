@@ -212,6 +212,17 @@ def ask_for_data(stack, family):
     return made
 
 
+@contextmanager
+def routed_beside_the_tunnel(node):
+    """Let a gateway route the remote host over the WAN, where that host would take the packets."""
+    routes = [f"{FAR_HOST[4]} via 198.51.100.30", f"{FAR_HOST[6]} via 2001:db8:2::30"]
+    batch(f"hafw-{node}", *(f"route add {route}" for route in routes))
+    try:
+        yield
+    finally:
+        batch(f"hafw-{node}", *(f"route del {route}" for route in routes))
+
+
 def test_flows_by_a_tunnel_go_on_after_a_move_and_a_power_cut(lab):
     running = Site(lab)
     with ExitStack() as stack:
@@ -233,7 +244,12 @@ def test_flows_by_a_tunnel_go_on_after_a_move_and_a_power_cut(lab):
             for family in (4, 6):
                 begin, end = (FAR, FAR_HOST[family]), (CLIENT, LAN_HOST[family])
                 expected = stream("FTP data", family, begin, end, (end[1], 20_000), 20_000)
-                assert stack.enter_context(expected).speaks()
+                streams.append(stack.enter_context(expected))
+                assert streams[-1].speaks()
+            assert all(one.speaks() for one in streams * 20)  # Enough for the fast path.
+            with routed_beside_the_tunnel(first):
+                assert [one.name for one in streams if one.speaks(0.2)] == []
+            assert all(spoken(streams).values()), f"back in the tunnel: {spoken(streams)}"
         finally:
             running.heal()
 

@@ -21,6 +21,7 @@ from sync.conntrack.requests import build_create
 from sync.conntrack.sockets import RequestSocket
 from tests.bench.harness import conntrack_capacity
 from tests.integration.hafw.node.test_generations import Cluster
+from tests.support.commands import hafwctl
 from tests.support.own_lab import FOLDER, STARTING_TIMERS, own_lab
 from tests.support.policy_namespaces import CLIENT, FAMILY, INNER, SERVER, VIP_WAN
 from tests.support.syncd_flows import flow
@@ -304,6 +305,28 @@ class TestChanges:
         assert passes(web, 10)
         assert stopped(mail)
         site.lab.start(active)
+
+
+def test_what_only_an_overruled_revision_has_let_in_ends(lab_alone, tmp_path):
+    """The gateway that has let the connection in yields, and the other never had its policy."""
+    with own_lab(tmp_path, SLOW, policy(NO_MAIL)) as lab, ExitStack() as stack:
+        site = RefusingSite(lab, tmp_path, stack)
+        active, backup = site.active(), site.backup()
+        lab.silence(active, devices=["lan0", "wan0"])
+        lab.silence(backup, devices=["sync0", "sync1"])
+        command = "node", "run-alone", "--yes", "--listen", "0"
+        wait_long("run-alone", lambda: hafwctl(*command, machine=backup).returncode == 0, 30)
+        site.configured.write_text(policy())
+        site.type(backup, f"config apply --yes --force --without {active} --without wit")
+        mail, web = site.open_pair(SERVER[4], 25), site.open_pair(SERVER[4], 80)
+        site.configured.write_text(policy(NO_MAIL, "{from: lan, udp: 9, action: drop}"))
+        site.type(active, f"config apply --yes --force --without {backup}")
+        assert passes(mail)
+
+        lab.heal_all()
+        wait_long("the end", lambda: not site.has_flow(mail), 60)
+        assert site.active() == active
+        assert passes(web, 10)
 
 
 def idle_flow(number, host, port):

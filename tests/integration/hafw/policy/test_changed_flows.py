@@ -10,9 +10,9 @@ from hafw.config.load import load_cluster
 from hafw.features.operations import flush
 from hafw.features.operations.flush import Change, FlowSource
 from hafw.kernel.netns import entered
-from hafw.policy.store.files import LISTS, PolicyStore, encode_with_checksum
+from hafw.policy.store.files import LISTS, SOURCES, PolicyStore, encode_with_checksum
 from hafw.policy.store.kernel_sets import StoredLists
-from hafw.policy.store.refreshes import set_names
+from hafw.policy.store.refreshes import HostRecord, RefreshRecord, StoredRefreshes, set_names
 from hafw.policy.store.spans import FORMER, REVOKED, spans_of
 from hafw.policy.trace.changed import PolicyVersion
 from sync.conntrack.table import LocalConntrackTable
@@ -162,10 +162,46 @@ def test_an_address_that_has_aged_out_is_judged_as_if_it_were_listed(gateway, fa
     assert gateway.ended(policy([1001, 1002]), addresses=store(REVOKED)) == {1001, 1002}
 
 
+@FAMILIES
+@pytest.mark.parametrize("is_former", [False, True])
+def test_the_preview_has_the_flows_of_a_removed_host_name(gateway, family, is_former):
+    def policy(*names):
+        listed = f"addresses: {{broker: [{', '.join(f'{name}.example.org' for name in names)}]}}\n"
+        return listed + rules(
+            "destination: broker, tcp: 1001, action: accept", "tcp: 1002, action: accept"
+        )
+
+    def previewed(*names):
+        change = Change([gateway.old], gateway.version("new", policy(*names), CLUSTER))
+        with entered(gateway.site.gateway), closing(LocalConntrackTable()) as table:
+            source = FlowSource("gw1", table, lambda _: True)
+            found = change.of_removed_names(gateway.old.cluster, NodePaths("gw1"), source)
+        return {entry.key.orig.dport for entry in found}
+
+    gateway.load(OPEN)
+    gateway.connect(family, 1001, 1002)
+    gateway.site.nft("flush ruleset")
+    NodePaths("gw1").loaded_pack.unlink()
+    gateway.load(policy("a", "b"))
+    server = ip_address(SERVER[family]).packed
+    if not is_former:
+        gateway.site.nft(
+            f"add element inet hafw_policy live_broker_{family} {{ {SERVER[family]} }}"
+        )
+    host = HostRecord(1, former=(server,)) if is_former else HostRecord(1, ((server, 0),))
+    record = RefreshRecord(hosts={"a.example.org": host, "b.example.org": HostRecord()})
+    stored = encode_with_checksum(StoredRefreshes({"broker": record}))
+    PolicyStore(NodePaths("gw1")).write(SOURCES, stored)
+    assert previewed("a") == set()
+    assert previewed("b") == {1001}
+
+
 def test_a_replaced_vip_strands_the_flows_of_its_ip_version(gateway):
     gateway.load(OPEN)
     gateway.connect(4, 1004)
     gateway.connect(6, 1006)
+    gateway.site.listen(gateway.site.server, 4, 1022)
+    gateway.site.connect(gateway.site.gateway, 4, SERVER[4], 1022)  # It needs no VIP.
     for vip in ("198.51.100.254", "192.0.2.254"):
         cluster = CLUSTER.replace(vip, vip[:-1] + "3")
         assert gateway.losses(OPEN, cluster) == [{}, {1004: f"address {vip} is removed"}]
