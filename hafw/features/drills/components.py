@@ -88,11 +88,11 @@ class DrillScheduler(Reconciler):
         return [drill for report in reports if report.role == "gateway" for drill in report.drills]
 
     def _refuted(self, drills: list[dict[str, str]]) -> list[DrillEntry]:
-        """Return the failures that one of these drills has put right."""
+        """Return the failures whose test one of these drills has passed."""
         return [entry for entry in self._failures if any(map(entry.is_refuted_by, drills))]
 
     def _read_log(self) -> None:
-        """Read the drill log, and settle the failures that later drills have put right."""
+        """Read the drill log, and settle the failures whose test has passed since."""
         self.summary = self._diary.told()
         self._failures = self._diary.failures()
         if self._failures:

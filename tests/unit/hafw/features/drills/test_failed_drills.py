@@ -78,7 +78,7 @@ def test_a_failure_lasts_until_the_same_test_passes(store, where, other, lasts):
     assert bool(started().conditions()) == lasts
 
 
-def test_the_witness_cannot_put_a_failure_right(store):
+def test_the_witness_cannot_end_a_failure(store):
     store.end(entry("failed", 0))
     report = NodeReport("wit", "witness", drills=[entry("passed", 1).summary()])
     assert started([PeerReportFacts(report, 5.0)]).conditions()
