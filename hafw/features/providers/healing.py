@@ -106,6 +106,8 @@ class ForwardingCheck:
         """When each end has answered, the latest last."""
         self._silent: set[bytes] = set()
         self._misses_known = False
+        self._has_been_suspect = False
+        """True from a suspicion until something comes back, however long nothing is sent."""
         self._attempts = 0
         self._first_at = 0.0
         self._last_at = -math.inf
@@ -123,12 +125,13 @@ class ForwardingCheck:
     @property
     def is_doubtful(self) -> bool:
         """True if packets have long had no answer, or have none and nothing has ever come back."""
-        return self.is_suspect or (self.is_waiting and self.heard_at == -math.inf)
+        return self._has_been_suspect or (self.is_waiting and self.heard_at == -math.inf)
 
     def on_sample(self, sample: Sample, *, now: float) -> None:
         """Take note of a sample."""
         for remote in sample.received:
             self.heard_at = now
+            self._has_been_suspect = False
             self._answering.pop(remote, None)
             self._answering[remote] = now
             if len(self._answering) > REMEMBERED_MAX:
@@ -148,12 +151,14 @@ class ForwardingCheck:
         if len(self._silent) < ADDRESSES_MIN:
             self._silent.update(remote.address for remote in attempts)
         self.is_suspect = self._attempts >= ATTEMPTS_MIN and now - self._first_at >= SUSPECT_S
+        self._has_been_suspect |= self.is_suspect
         is_clear = self._misses_known or len(self._silent) >= ADDRESSES_MIN
         self.has_failed = self.is_suspect and is_clear
 
     def resume_failure(self, *, now: float) -> None:
         """Go on from the failure that the line's last holder has seen, until anything answers."""
         self.is_suspect = True
+        self._has_been_suspect = True
         self.has_failed = True
         self._misses_known = True
         self._attempts = ATTEMPTS_MIN

@@ -7,6 +7,7 @@ import json
 import logging
 import subprocess
 import time
+from ipaddress import ip_address
 
 import pytest
 
@@ -130,7 +131,7 @@ def test_a_provider_that_answers_only_arp_is_asked_seldom_and_found_again(site):
     assert 0 < count <= REQUESTS_PER_MINUTE_MAX * SILENCE_S / 60 + 1
     assert "provider_unanswered" in failures(site, active)
     assert site.status(active)["verdict"]["state"] == "unknown"  # The host has tried one server.
-    site.tried("client", "ping -c3 -W0.5 203.0.113.99")
+    site.tried("client", f"ping -c3 -W0.5 {ip_address(FAR[4]) + 1}")
     site.wait_problem(active, "provider_not_forwarding", NOTICE_S)
     await_healing(site, active)
 

@@ -119,3 +119,11 @@ def test_a_nak_is_found_behind_other_options():
     assert is_nak(bytes(240) + bytes([54, 4, 53, 1, 5, 0, 0, 53, 1, 6, 255]))
     assert not is_nak(bytes(240) + bytes([54, 4, 53, 1, 6, 0, 53, 1, 5, 255]))
     assert not is_nak(bytes(240) + bytes([54, 200]))
+
+
+def test_a_line_stays_in_doubt_after_the_hosts_have_given_up():
+    check = judged([WEB], Sample(requests=[WEB]))
+    check.on_sample(Sample(), now=1000)
+    assert (check.is_suspect, check.is_doubtful) == (False, True)
+    check.on_sample(Sample(received=[WEB]), now=1001)
+    assert not check.is_doubtful
