@@ -39,7 +39,11 @@ def add_to(
     )
     transit = providers.add_transit(node, lines, routing)
     relay = network.add_to(node, reporter, switch.unsettled, lambda: policy.stays_slow)
-    network.add_watches(node, lines.states, routing.states)
+    network.add_watches(
+        node,
+        lambda: [name for name, line in lines.states().items() if line.is_silent],
+        routing.states,
+    )
     static_routes.add_to(node)
     inspection.add_to(node)
     takeover = tunnels.add_to(

@@ -10,6 +10,9 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
+from hafw.base.conditions import neighbours
+from hafw.base.conditions.model import Need
+from hafw.base.needs import NeedEvidence
 from hafw.node.web.contract import (
     ApiError,
     CompareRevisions,
@@ -240,6 +243,12 @@ def test_the_verdict_is_withdrawn_at_once_after_the_computer_has_slept(page):
         == "unknown"
     )
     page.wait("#banner[data-tone=good]")
+
+
+def test_the_banner_is_not_good_while_no_host_answers(page, backend):
+    silent = NeedEvidence(Need.ROUTER, neighbours.HOSTS_SILENT(segment="lan"), segment="lan")
+    backend.show(Cluster().set("gw1", evidence=[silent]).nodes)
+    page.wait("#banner[data-tone=unknown] h1", "no host on segment lan answers")
 
 
 def test_one_failing_panel_leaves_the_verdict(page, backend):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 
 from cluster.gate.own_mac import MacTranslation
 from cluster.leased.placement_file import read_placement
@@ -22,7 +22,6 @@ from hafw.features.network.sightings import SightingMonitor
 from hafw.features.network.stray_replies import StrayReplyMonitor
 from hafw.features.network.strict_routers import ArpResolver
 from hafw.features.network.vlans import VlanMonitor
-from hafw.features.uplinks.line_state import LineState
 from hafw.policy.loader.uplink_routes import LoadedUplink
 from hafw.runtime.context import NodeContext
 from hafw.status.reporter import ReportExchange
@@ -60,9 +59,9 @@ def add_to(
 
 def add_watches(
     node: NodeContext,
-    lines: Callable[[], Mapping[str, LineState]],
+    silent_providers: Callable[[], Collection[str]],
     uplinks: Callable[[], Mapping[LoadedUplink, str]],
 ) -> None:
     """Watch whether hosts and routers answer, and whether their replies take the right way."""
-    node.add(NeighbourWatch(node.config, node.name, lines, uplinks))
+    node.add(NeighbourWatch(node.config, node.name, silent_providers, uplinks))
     node.add(StrayReplyMonitor(node.peers))

@@ -10,7 +10,7 @@ import random  # noqa: TID251 - a shell
 import socket  # noqa: TID251 - a shell
 import struct
 import time  # noqa: TID251 - a shell
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import ExitStack, suppress
 from ipaddress import IPv4Address, IPv6Address, ip_address
 
@@ -28,7 +28,6 @@ from hafw.features.network.neighbour_check import (
     NeighbourCheck,
     Request,
 )
-from hafw.features.uplinks.line_state import LineState
 from hafw.kernel import netlink, rtnetlink, uapi
 from hafw.kernel.device_list import has_carrier, index_of, mac_of
 from hafw.kernel.neighbours.asking import group_senders, read_neighbours, segment_network
@@ -120,11 +119,11 @@ class NeighbourWatch(Component):
         self,
         config: ClusterConfig,
         node: str,
-        lines: Callable[[], Mapping[str, LineState]],
+        silent_providers: Callable[[], Collection[str]],
         uplinks: Callable[[], Mapping[LoadedUplink, str]],
     ) -> None:
         self._config = config
-        self._lines = lines
+        self._silent_providers = silent_providers
         self._uplinks = uplinks
         self._check = NeighbourCheck(config, node)
         self._budget = ArpBudget(node)
@@ -186,9 +185,7 @@ class NeighbourWatch(Component):
         held = [group for group in self._groups if group.index in self._active]
         self._check.held = {segment for group in held for segment in group.segments}
         providers = self._config.providers
-        self._check.dead_lines = [
-            providers[name].segment for name, line in self._lines().items() if line.is_silent
-        ]
+        self._check.dead_lines = [providers[name].segment for name in self._silent_providers()]
         links = [link for peer in status.peers if peer.alive for link in peer.links]
         cut = {link.name for link in links} - {link.name for link in links if link.alive}
         self._check.on_cut(cut & self._networks.keys(), now=now)

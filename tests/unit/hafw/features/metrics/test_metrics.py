@@ -9,8 +9,10 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from hafw.base.conditions import fitness
+from hafw.base.conditions import fitness, neighbours
+from hafw.base.conditions.model import Need
 from hafw.base.errors import ConfigError
+from hafw.base.needs import NeedEvidence
 from hafw.config.listeners import listen_addresses
 from hafw.config.load import load_cluster
 from hafw.features.metrics.alerts import ALERTS, rule_file
@@ -64,6 +66,11 @@ def test_the_verdict_has_a_series_for_each_need_and_family():
     found = figures(cluster.nodes["gw1"])
     assert found["hosts_online{need=router,family=4}"] == "1"
     assert found["hosts_online{need=router,family=6}"] == "0"
+    assert found["hosts_unknown{need=router,family=4}"] == "0"
+    silent = NeedEvidence(Need.ROUTER, neighbours.HOSTS_SILENT(segment="lan"), segment="lan")
+    found = figures(Cluster().set("gw1", evidence=[silent]).nodes["gw1"])
+    assert found["hosts_unknown{need=router,family=4}"] == "1"
+    assert "hosts_online{need=router,family=4}" not in found
 
 
 def test_relay_metrics_exist_only_on_a_gateway_with_a_relay():
