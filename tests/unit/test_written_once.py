@@ -55,6 +55,7 @@ MAY_WRITE_IN_PLACE = {
     "hafw/node/web/audit.py": "a log",
     "cluster/gate/deadlines.py": "a lock",
     "hafw/features/network/node_setup.py": "a lock",
+    "hafw/features/services/installer.py": "a lock",
     "hafw/base/process/instance.py": "locks",
     "hafw/features/drills/scheduled/worker.py": "a lock",
     "hafw/features/accounting/daemon.py": "/proc",
