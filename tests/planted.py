@@ -136,11 +136,11 @@ MISTAKES = (
     ),
     Mistake(
         "policy tests",
-        "tests-miss-hosts-behind-a-map",
-        "hafw/policy/testing/samples.py",
-        "ends += self._behind_maps(test, ends)",
+        "model-ignores-a-port-forward",
+        "hafw/policy/model/interpreter.py",
+        "state.translated |= where & ~unchanged",
         "pass",
-        VERDICTS,
+        "tests/integration/hafw/policy/test_model_agrees.py",
     ),
     Mistake(
         "policy tests",

@@ -221,6 +221,7 @@ class RevisionLeader(Reconciler):
             plan,
             risks=tuple(risks),
             would_end=preview.rows,
+            meaning=preview.meaning,
             warnings=plan.warnings + preview.warnings,
         )
         needs_consent = plan.restart or plan.replaced or plan.readmitted
@@ -244,10 +245,10 @@ class RevisionLeader(Reconciler):
         store = self._manager.store
         changes = await self._cluster_changes(head, draft, request)
         cluster = store.stage(draft.text.encode()) if draft.replaces else ""
-        if not is_rollback:
-            await self._operations.run_tests(draft.revision.pack, cluster)
-        answers, states = await self._try_draft(change, draft, cluster, request)
         warnings = list(draft.warnings)
+        if not is_rollback:
+            warnings += await self._operations.run_tests(draft.revision.pack, cluster)
+        answers, states = await self._try_draft(change, draft, cluster, request)
         edited = [each.path for each in draft.services.changes]
         warnings += review_services(answers, edited, is_rollback=is_rollback)
         way_back = await self._services.way_back(head, draft.services.bundle, answers)

@@ -90,11 +90,13 @@ class RevisionOperations:
         """Store a policy with all files that it names, and return the pack's name."""
         return await self.policy.pack(file)
 
-    async def run_tests(self, pack: str, cluster: str | None = None) -> None:
+    async def run_tests(self, pack: str, cluster: str | None = None) -> tuple[str, ...]:
         """Run the tests of a stored policy, with a stored cluster.yaml or the running one."""
         store = self._manager.store
         try:
-            await self.policy.run_tests(store.path(pack), store.path(cluster) if cluster else None)
+            return await self.policy.run_tests(
+                store.path(pack), store.path(cluster) if cluster else None
+            )
         except RefusedError as error:
             raise RefusedError(f"{error} {UNCHANGED}") from None
 

@@ -43,3 +43,5 @@ class RevisionResult(msgspec.Struct, frozen=True):
     """What the operator must agree to: a lockout, an emptied list or a colleague's lost lines."""
     would_end: list[dict[str, Any]] | None = None
     """For a dry run or a trial, the connections that the revision ends, if they are known."""
+    meaning: list[dict[str, Any]] | None = None
+    """For a dry run, what the policy newly accepts and refuses, if that is known."""

@@ -99,7 +99,8 @@ class RiskFinder:
         *old, wanted = (
             (str(store.path(pack)), str(store.path(cluster))) for pack, cluster in (*earlier, new)
         )
-        task = msgspec.json.encode(PreviewTask(old, wanted, change.flows.sessions))
+        explains = request.dry_run and draft is not None and old[0][0] != wanted[0]
+        task = msgspec.json.encode(PreviewTask(old, wanted, change.flows.sessions, explains))
         result = await self._run(_PREVIEW_WORKER, task=task)
         if result.error:
             return Preview.unknown(result.error)

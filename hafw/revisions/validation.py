@@ -132,13 +132,14 @@ def _run_tests(report: CheckReport) -> None:
         report.notes.append("the tests were NOT run: they need a valid cluster.yaml")
         return
     try:
-        samples = run_tests(document, policy, cluster)
+        passed = run_tests(document, policy, cluster)
     except FailedTestsError as error:
         report.problems += error.problems
     except HafwError as error:
-        report.notes.append(f"the tests were NOT run: run this as root on a gateway ({error})")
+        report.notes.append(f"some tests were NOT run: {error}")
     else:
-        report.facts.append(("tests", f"{len(policy.tests)} passed, with {samples} samples"))
+        report.facts.append(("tests", passed.summary))
+        report.notes += passed.notes
 
 
 def check_without_tests(file: Path, cluster_file: Path | None = None) -> CheckReport:

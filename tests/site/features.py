@@ -118,8 +118,11 @@ class Files:
         return {name: node for name, node in self.cluster["nodes"].items() if "segments" in node}
 
     def add_rule(self, origin, to, action, **keys):
-        """Put a rule before all others."""
-        self.policy["rules"].insert(0, {"from": origin, "to": to, "action": action, **keys})
+        """Put a rule before all others. One that lets the Internet in must follow the bans."""
+        rules = self.policy["rules"]
+        ban = next(number for number, rule in enumerate(rules) if rule.get("source") == "banned")
+        place = ban + 1 if (origin, action) == (LINE_NAME, "accept") else 0
+        rules.insert(place, {"from": origin, "to": to, "action": action, **keys})
 
     def service(self, port):
         """Declare a service for a UDP port, and return its name."""

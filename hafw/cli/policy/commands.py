@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import click
+import msgspec
 
 from hafw.base.errors import RefusedError, StateError
 from hafw.base.paths import NodePaths
@@ -13,6 +14,7 @@ from hafw.cli.policy.import_firewall import import_
 from hafw.cli.scope import find_scope, require_root, scope_options
 from hafw.cli.show.outcome import print_document
 from hafw.cli.show.render import format_option, print_rows
+from hafw.config.load import parse_cluster
 from hafw.policy.sources import unpack
 from hafw.policy.store.revisions import read_revision
 from hafw.status.model import PolicyRow
@@ -35,12 +37,19 @@ def policy() -> None:
 @click.option(
     "--counters", is_flag=True, help="List the rules and NAT entries with this gateway's counters."
 )
+@click.option(
+    "--to",
+    "target",
+    metavar="ZONE|ADDRESS",
+    help="List what can reach this zone or host.",
+)
 @scope_options
 @format_option
 def show(
     revision: int | None,
     text: bool,
     counters: bool,
+    target: str | None,
     node: str | None,
     config_file: Path | None,
     fmt: str,
@@ -48,8 +57,13 @@ def show(
     """Show whether the policy is in force on this gateway, or print the text of REVISION."""
     if counters and (text or revision is not None):
         raise click.UsageError("--counters takes neither --text nor a revision")
+    if target is not None and (text or counters):
+        raise click.UsageError("--to takes neither --text nor --counters")
     require_root()
     scope = find_scope(node, config_file)
+    if target is not None:
+        print_rows(_passage_rows(local_gateway(scope), revision, target), fmt)
+        return
     if counters:
         print_rows(_counter_rows(local_gateway(scope)), fmt)
         return
@@ -93,6 +107,18 @@ def _counter_rows(paths: NodePaths) -> list[dict[str, object]]:
         }
         for entry in entries
     ]
+
+
+def _passage_rows(paths: NodePaths, revision: int | None, target: str) -> list[dict[str, object]]:
+    """Return a row for each way to a zone or to some addresses. Raises HafwError."""
+    from hafw.policy.loader.admission import packed_policy  # These are slow to import.
+    from hafw.policy.model.meaning import passages_to
+
+    stored = read_revision(paths, revision)
+    cluster = parse_cluster(Path("cluster.yaml"), stored.text)
+    passages = passages_to(packed_policy(stored.policy, cluster), cluster, target)
+    rows: list[dict[str, object]] = msgspec.to_builtins(passages)
+    return [{key: row[key] for key in row if key != "verdict"} for row in rows]
 
 
 def _read_pack(paths: NodePaths, revision: int | None) -> bytes:

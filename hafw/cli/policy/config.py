@@ -114,8 +114,9 @@ def diff(
 ) -> None:
     """Show what an apply would change, and which changes need a restart.
 
-    OLD and NEW are paths or revision numbers. OLD defaults to the revision in force, and the
-    command then also lists the live connections that would end.
+    OLD and NEW are paths or revision numbers. The command also says which connections the policy
+    newly accepts and refuses. OLD defaults to the revision in force, and the command then also
+    lists the live connections that would end.
     """
     if len(sides) > 2:
         raise click.UsageError("at most two: OLD and NEW")
@@ -339,6 +340,10 @@ def _finish(
 ) -> None:
     """Wait for the end of a change. For a dry run or a trial, print hafwd's preview."""
     finish_revision(scope, result, flush=flush)
+    if result.meaning is not None:
+        from hafw.cli.policy.meaning import print_meaning
+
+        print_meaning(result.meaning)
     if confirm_s or outcome().dry_run:
         print_preview(result.would_end, on_trial=bool(confirm_s))
 

@@ -25,6 +25,7 @@ from hafw.base.paths import NodePaths
 from hafw.base.process.instance import running_pid
 from hafw.cli.policy.common import local_gateway, warn
 from hafw.cli.policy.connections import finish_revision, preview, print_preview
+from hafw.cli.policy.meaning import compare_meaning, print_meaning
 from hafw.cli.revision import ask_about_config, change_revision, is_policy_file, print_changes
 from hafw.cli.scope import Scope, require_root, running_gateway
 from hafw.cli.show.outcome import (
@@ -101,6 +102,8 @@ def print_diff(scope: Scope, sides: tuple[str, ...], *, exit_code: bool, private
     give_result(*text.splitlines(), *([""] if changes else []))
     print_changes(changes)
     give_result(differs=bool(text), changes=changes, diff=text)
+    if old.policy != new.policy:
+        print_meaning(compare_meaning((old.policy, old.config), (new.policy, new.config)))
     if text and both[0] is None:
         print_preview(preview(scope, lambda: _stored_side(scope, str(both[1]))))
     if not text:

@@ -21,6 +21,8 @@ class PreviewTask(msgspec.Struct, frozen=True):
     earlier: list[Files]
     new: Files
     sessions: tuple[str, ...]
+    explains: bool = False
+    """True if the preview is also to say what the step means (`hafw.policy.model.meaning`)."""
 
 
 class Preview(msgspec.Struct, frozen=True):
@@ -28,6 +30,7 @@ class Preview(msgspec.Struct, frozen=True):
 
     rows: list[dict[str, Any]] | None
     warnings: list[str] = []
+    meaning: list[dict[str, Any]] | None = None
 
     @classmethod
     def unknown(cls, error: str) -> Preview:

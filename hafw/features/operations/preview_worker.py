@@ -14,10 +14,14 @@ import msgspec
 
 from hafw.base.errors import ConfigError, HafwError
 from hafw.config.load import load_installed_cluster
+from hafw.config.model import ClusterConfig
 from hafw.features.operations.flush import Change, preview_losses
 from hafw.features.operations.gateways import GatewayTables
 from hafw.features.operations.preview import Preview, PreviewTask, preview_rows
 from hafw.features.operations.scope import Scope
+from hafw.policy.model.meaning import meaning_rows
+from hafw.policy.reader import load_policy
+from hafw.policy.schema.model import Policy
 from hafw.policy.trace.changed import PolicyVersion
 
 
@@ -36,6 +40,24 @@ def _preview(scope: Scope, task: PreviewTask) -> Preview:
         return Preview(preview_rows(preview_losses(tables, change)), warnings)
 
 
+def _with_meaning(preview: Preview, task: PreviewTask) -> Preview:
+    """Add to a preview what the new policy accepts and refuses, unlike the running one."""
+    try:
+        rows = meaning_rows(_read(*task.earlier[0]), _read(*task.new))
+    except ConfigError:
+        return preview
+    except HafwError as error:
+        warning = f"it is not known what the change accepts and refuses: {error}"
+        return msgspec.structs.replace(preview, warnings=[*preview.warnings, warning])
+    return msgspec.structs.replace(preview, meaning=rows)
+
+
+def _read(policy: str, cluster: str) -> tuple[Policy, ClusterConfig]:
+    """Read a stored policy and its cluster.yaml. Raises ConfigError."""
+    config = load_installed_cluster(Path(cluster))
+    return load_policy(Path(policy), config), config
+
+
 @click.command()
 @click.option("--node", required=True)
 @click.option("--config", required=True, type=Path)
@@ -48,6 +70,8 @@ def main(node: str, config: Path) -> None:
         preview = Preview(None)  # The test of the revision reports it.
     except HafwError as error:
         preview = Preview.unknown(str(error))
+    if task.explains:
+        preview = _with_meaning(preview, task)
     click.echo(msgspec.json.encode(preview))
 
 

@@ -19,7 +19,6 @@ from hafw.policy.compiler.hint_checks import hint_warnings
 from hafw.policy.compiler.log_points import GROUP as LOG_POINT_GROUP
 from hafw.policy.compiler.nat_coverage import reply_path_warnings
 from hafw.policy.compiler.segment_networks import segment_networks
-from hafw.policy.lint.blocked_forwards import blocked_port_forwards
 from hafw.policy.lint.bypassed_hosts import bypassed_hosts
 from hafw.policy.lint.gap import Gap
 from hafw.policy.lint.handoff import handoff_warnings
@@ -28,7 +27,13 @@ from hafw.policy.lint.nft_files import file_warnings
 from hafw.policy.lint.open_forwards import diverted_services, missed_port_forwards
 from hafw.policy.lint.own_networks import list_warnings
 from hafw.policy.lint.partial_refusals import missed_families, missed_interfaces
-from hafw.policy.lint.samples import UNDECLARED, RuleSampler, SamplePacket, StepsExhaustedError
+from hafw.policy.lint.samples import (
+    UNDECLARED,
+    RuleSampler,
+    SamplePacket,
+    StepsExhaustedError,
+    refuses,
+)
 from hafw.policy.lint.shadowed import shadowed_rules
 from hafw.policy.lint.unmatchable import AddressIndex, unmatchable_conditions
 from hafw.policy.schema.addresses import Entry
@@ -66,14 +71,16 @@ def gaps_by_id(findings: Iterable[str | Gap], entry_ids: Mapping[str, str]) -> d
     return gaps
 
 
-def lint(policy: Policy, cluster: ClusterConfig) -> list[str | Gap]:
-    """Run all lint checks on a valid policy, and return its warnings and gaps."""
+def lint(policy: Policy, cluster: ClusterConfig, *, asks_model: bool = True) -> list[str | Gap]:
+    """Run all lint checks on a valid policy, and return its warnings and gaps.
+
+    Without `asks_model`, only the quick checks run, which is enough for a policy in force.
+    """
     found = chain[str | Gap](
         list_warnings(policy, cluster),
         _control_characters(policy),
-        block_list_warnings(policy, cluster),
+        (Gap((text,), text) for text in block_list_warnings(policy, cluster)),
         blocked_fetches(policy),
-        blocked_port_forwards(policy, cluster),
         forwards_at_mapped_vips(policy, cluster),
         forwards_at_several_vips(policy, cluster),
         untranslatable_segments(policy, cluster),
@@ -88,7 +95,13 @@ def lint(policy: Policy, cluster: ClusterConfig) -> list[str | Gap]:
         uplink_warnings(policy, cluster),
         reserved_log_groups(policy, cluster),
     )
-    return list(found)
+    findings = list(found)
+    rules = policy.enabled_rules
+    if not (asks_model and any(refuses(rule) or rule.except_destination for rule in rules)):
+        return findings
+    from hafw.policy.lint.questions import model_findings  # No daemon may import the model.
+
+    return [*findings, *model_findings(policy, cluster, findings)]
 
 
 def _control_characters(policy: Policy) -> Iterator[Gap]:

@@ -34,9 +34,11 @@ from hafw.policy.store.refreshes import RefreshRecord, StoredRefreshes
 from hafw.policy.store.revisions import running_policy
 
 
-def all_findings(policy: Policy, cluster: ClusterConfig) -> list[str | Gap]:
+def all_findings(
+    policy: Policy, cluster: ClusterConfig, *, asks_model: bool = True
+) -> list[str | Gap]:
     """Return a policy's warnings and gaps, including those that depend on this kernel."""
-    return [*synproxy_gaps(policy, cluster), *lint(policy, cluster)]
+    return [*synproxy_gaps(policy, cluster), *lint(policy, cluster, asks_model=asks_model)]
 
 
 def new_gaps(paths: NodePaths, cluster: ClusterConfig, gaps: Mapping[str, Gap]) -> tuple[str, ...]:

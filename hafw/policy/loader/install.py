@@ -94,11 +94,13 @@ def prepare(
     merged: bool = True,
     logged: bool = True,
     is_installed: bool = False,
+    asks_model: bool = False,
 ) -> PreparedPolicy:
     """Read, compile and dry-run a policy without changing the node's ruleset. Raises HafwError.
 
     With `logged`, the ruleset gets the log points for `hafwctl log`, if the kernel takes them.
     With `is_installed`, the file may have input that is ignored, as a pack always may.
+    With `asks_model`, its gaps and warnings include those that only the model shows.
     """
     sources = Sources(file)
     sources.is_installed |= is_installed
@@ -106,14 +108,25 @@ def prepare(
     try:
         if logged:
             with suppress(NftError):  # A kernel without NFLOG must still get its firewall.
-                return _prepare(cluster, node, file, sources, merged=merged, logged=True)
-        return _prepare(cluster, node, file, sources, merged=merged, logged=False)
+                return _prepare(
+                    cluster, node, file, sources, merged=merged, logged=True, asks_model=asks_model
+                )
+        return _prepare(
+            cluster, node, file, sources, merged=merged, logged=False, asks_model=asks_model
+        )
     finally:
         gc.enable()
 
 
 def _prepare(
-    cluster: ClusterConfig, node: str, file: Path, sources: Sources, *, merged: bool, logged: bool
+    cluster: ClusterConfig,
+    node: str,
+    file: Path,
+    sources: Sources,
+    *,
+    merged: bool,
+    logged: bool,
+    asks_model: bool,
 ) -> PreparedPolicy:
     """Do the work of `prepare`: read, compile and dry-run a policy, and build its transaction."""
     source, policy = read_policy(file, cluster, sources)
@@ -131,7 +144,7 @@ def _prepare(
     if has_nft_syntax := uses_nft_syntax(policy):
         send_ruleset(batch, commit=False)
     obstacles = file_obstacles(cluster, node, document, wanted) if policy.nft else FileObstacles()
-    findings = all_findings(policy, cluster)
+    findings = all_findings(policy, cluster, asks_model=asks_model)
     warnings = [*warning_texts(findings), *obstacles.warnings(cluster)]
     warnings += time_zone_warnings(policy, node)
     result = PolicyResult(
@@ -184,7 +197,7 @@ def check_policy(
     With `staged`, also test it against the node's own ruleset, start its new classifiers once, and
     save the prepared policy in that file.
     """
-    prepared = prepare(cluster, paths.node, file)
+    prepared = prepare(cluster, paths.node, file, asks_model=True)
     if staged is None:
         return prepared.result
     if prepared.document:  # Otherwise `prepare` has done this.
@@ -257,7 +270,9 @@ def load_staged(
     """
     if (prepared := take_staged(staged)) is None:
         is_installed = not is_new and not _is_edited(paths, file)
-        prepared = prepare(cluster, paths.node, file, is_installed=is_installed)
+        prepared = prepare(
+            cluster, paths.node, file, is_installed=is_installed, asks_model=not is_installed
+        )
         # The cluster has decided on a generation: no classifier may block the end of a trial.
         if not _is_generation(file):
             check_classifiers(paths, prepared)

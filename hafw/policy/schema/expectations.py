@@ -14,8 +14,8 @@ TESTS_MAX = 200
 
 
 class PolicyTest(Model):
-    """A statement that the policy accepts or refuses some traffic. hafw checks it with sample
-    packets ([how-to](../operating/policy-tests.md)). A narrower test is an exception to a wider
+    """A statement that the policy accepts or refuses some traffic. hafw proves it for every
+    packet ([how-to](../operating/policy-tests.md)). A narrower test is an exception to a wider
     one.
     """
 

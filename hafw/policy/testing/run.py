@@ -1,21 +1,22 @@
-"""Send the samples of a policy's tests through a sandbox, and explain each failure. Shell.
+"""Run a policy's tests, and explain each failure. Shell.
 
-All samples go through one sandbox for each kind of gateway. If a sample must be accepted and is
-forwarded to another gateway, it goes through a sandbox of that gateway too. Only if a test fails,
-one more sandbox traces one of its packets to find the rule.
+A test that the model proves (`hafw.policy.testing.proof`) needs no packets. For any other, the
+model's example and the test's samples go through one sandbox for each kind of gateway, and the
+kernel decides. If a sample must be accepted and is forwarded to another gateway, it goes through a
+sandbox of that gateway too. Only if a test fails, one more sandbox traces one of its packets.
 """
 
 from __future__ import annotations
 
-import errno
 import socket  # noqa: TID251 - a shell
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import NamedTuple
 
-from hafw.base.errors import ConfigError, ConfigProblem, KernelError
-from hafw.base.flow import IPPROTO_ICMP, IPPROTO_ICMPV6, Tuple
+from hafw.base.errors import ConfigError, ConfigProblem, HafwError
+from hafw.base.flow import Tuple
+from hafw.base.human import first_few
 from hafw.config.document import Document, locate
 from hafw.config.model import ClusterConfig
 from hafw.kernel.nft.batch import make_batch
@@ -25,9 +26,7 @@ from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.names import FORMER_TABLES, KEPT_TABLES, REPLACED_TABLES
 from hafw.policy.loader.dry_run import DryRun
 from hafw.policy.loader.large_sets import restore_large_sets, strip_large_sets
-from hafw.policy.schema.addresses import mac_text
 from hafw.policy.schema.expectations import PolicyTest
-from hafw.policy.schema.fields import IP_PROTOCOLS
 from hafw.policy.schema.model import Policy
 from hafw.policy.testing.network import (
     described_sandbox,
@@ -35,12 +34,13 @@ from hafw.policy.testing.network import (
     route_remote_addresses,
     ways_in,
 )
+from hafw.policy.testing.proof import Proof, prove_tests
 from hafw.policy.testing.ranges import FAMILIES, address_of, common, contains
-from hafw.policy.testing.samples import Alternatives, Sample, Sampler, sender_macs
-from hafw.policy.testing.traffic import GATEWAYS, SiteTraffic
+from hafw.policy.testing.samples import Alternatives, Sample, Sampler, endpoint, sender_macs
+from hafw.policy.testing.traffic import GATEWAYS, SiteTraffic, distinct_gateways
 from hafw.policy.trace.changed import Arrival, PacketTester
 from hafw.policy.trace.follow import PacketTrace, PacketTracer
-from hafw.policy.trace.packets import WITH_PORTS, build
+from hafw.policy.trace.packets import build
 from hafw.policy.trace.sandbox import SOME_MAC
 
 SAMPLES_MAX = 250_000
@@ -63,19 +63,59 @@ class _Outcome(NamedTuple):
     hint: str | None = None
 
 
-def run_tests(document: Document, policy: Policy, cluster: ClusterConfig) -> int:
-    """Run a policy's tests, and return the number of samples.
+class PassedTests(NamedTuple):
+    """How many tests are proven, how many packets the others took, and a note for each of them."""
 
-    Raises `FailedTestsError` if a test fails, and another HafwError if the tests cannot be run.
+    proven: int = 0
+    samples: int = 0
+    notes: tuple[str, ...] = ()
+
+    @property
+    def summary(self) -> str:
+        """The result in a few words."""
+        sampled = f", {len(self.notes)} passed with {self.samples} samples" if self.notes else ""
+        return f"{self.proven} proven{sampled}"
+
+
+def run_tests(document: Document, policy: Policy, cluster: ClusterConfig) -> PassedTests:
+    """Prove a policy's tests, or else try them with packets.
+
+    Raises `FailedTestsError` if a test fails, and `UntriedTestsError` if some need a sandbox that
+    cannot be built.
     """
     if not policy.tests:
-        return 0
+        return PassedTests()
+    proofs = prove_tests(policy, cluster)
+    run = _TestRun(document, policy, cluster)
+    planned = run.plan(proofs)
+    if not planned:
+        return PassedTests(len(proofs))
     try:
-        return _TestRun(document, policy, cluster).run()
-    except OSError as error:
-        raise KernelError(
-            error.errno or errno.EIO, "sending packets", "a copy of the gateway"
+        samples = run.run(planned)
+    except FailedTestsError:
+        raise
+    except (HafwError, OSError) as error:
+        if problems := run.disproven(proofs):
+            raise FailedTestsError(document.file, problems) from None
+        reasons = (f"tests.{number} {proofs[number].reason}" for number in planned)
+        raise UntriedTestsError(
+            f"{first_few(list(reasons))}; packets need root: {error}"
         ) from None
+    notes = []
+    for number in planned:
+        proof = proofs[number]
+        if proof.is_broken:
+            notes.append(
+                f"tests.{number} passed with packets, although hafw's model says that "
+                f"{proof.reason}; please report this bug"
+            )
+        else:
+            notes.append(f"tests.{number} {proof.reason}, so it was only tried with samples")
+    return PassedTests(len(proofs) - len(planned), samples, tuple(notes))
+
+
+class UntriedTestsError(HafwError):
+    """Tests that are neither proven nor broken, on a machine that cannot send them packets."""
 
 
 class FailedTestsError(ConfigError):
@@ -97,22 +137,21 @@ class _TestRun:
         code = policy.nft_text.code + str([rule.nft for rule in policy.rules if rule.nft])
         self._other_devices = [name for _, name in socket.if_nameindex() if name in code]
 
-    def run(self) -> int:
-        """Do the work of `run_tests`."""
-        planned = self._plan()
+    def run(self, planned: dict[int, list[Alternatives]]) -> int:
+        """Send the samples of some tests, and return their number. Raises FailedTestsError."""
         samples: dict[Sample, None] = {}
-        for cases in planned:
+        for cases in planned.values():
             for alternatives in cases:
                 samples.update(dict.fromkeys(alternatives))
         wanted: list[Alternatives] = []
-        for test, cases in zip(self._policy.tests, planned, strict=True):
-            wanted += cases if test.expect == "accepted" else []
-        for gateway in self._distinct_gateways():
+        for number, cases in planned.items():
+            wanted += cases if self._policy.tests[number].expect == "accepted" else []
+        for gateway in distinct_gateways(self._policy, self._cluster):
             self._send(gateway, samples, set().union(*wanted))
         self._follow_to_other_gateways(wanted)
         problems = {}
         failures = {}
-        for number, cases in enumerate(planned):
+        for number, cases in planned.items():
             test = self._policy.tests[number]
             results = list(filter(None, map(self._outcomes_of, cases)))
             find = self._wrongly_accepted if test.expect == "refused" else self._wrongly_refused
@@ -133,17 +172,27 @@ class _TestRun:
             message = f"{comment}: {message}"
         return locate(self._document, ("tests", number), message, hint)
 
-    def _plan(self) -> list[list[Alternatives]]:
-        """Return the samples of each test. Raises FailedTestsError for none or too many."""
-        macs = sender_macs(self._policy)[1:]
+    def disproven(self, proofs: list[Proof]) -> list[ConfigProblem]:
+        """Return a problem for each test that the model has found to be broken."""
+        return [
+            self._problem(number, f"expected {self._policy.tests[number].expect}, but {p.reason}")
+            for number, p in enumerate(proofs)
+            if p.is_broken
+        ]
+
+    def plan(self, proofs: list[Proof]) -> dict[int, list[Alternatives]]:
+        """Return the samples of each unproven test. Raises FailedTestsError."""
+        macs = [kind[-1] for kind in sender_macs(self._policy)]
         sites = [self._site, *(SiteTraffic(self._policy, self._cluster, mac) for mac in macs)]
         samplers = list(map(Sampler, sites))
-        planned = []
+        planned = {}
         problems = []
         count = 0
         for number, test in enumerate(self._policy.tests):
-            cases: dict[Alternatives, None] = {}
-            for alternatives in chain.from_iterable(each.samples(number) for each in samplers):
+            proof = proofs[number]
+            cases = dict.fromkeys([proof.example] if proof.example else [])
+            needed = () if proof.is_proven else samplers
+            for alternatives in chain.from_iterable(each.samples(number) for each in needed):
                 count += 0 if alternatives in cases else len(alternatives)
                 cases[alternatives] = None
                 if count > SAMPLES_MAX:
@@ -155,28 +204,17 @@ class _TestRun:
             if empty := [entry for entry in named if not self._site.addresses([entry])]:
                 hint = "tests do not see live entries, so name addresses instead"
                 problems.append(self._problem(number, f"{empty[0]} has no samples", hint))
-            elif not cases:
+            elif not (cases or proof.is_proven):
                 hint = (
                     "its addresses must be of hosts in its zones and of one family, and narrower "
                     "tests must leave some traffic"
                 )
                 problems.append(self._problem(number, "has no samples", hint))
-            planned.append(list(cases))
+            if not proof.is_proven:
+                planned[number] = list(cases)
         if problems:
             raise FailedTestsError(self._document.file, problems)
         return planned
-
-    def _distinct_gateways(self) -> Iterator[GatewayView]:
-        """Yield the preferred gateway of each combination of segments and groups."""
-        seen = set()
-        preferred = [name for group in self._cluster.groups.values() for name in group.order]
-        for name in (*preferred, *self._cluster.nodes):
-            node = self._cluster.nodes[name]
-            groups = [key for key, group in self._cluster.groups.items() if name in group.order]
-            kind = frozenset(node.segments), frozenset(groups)
-            if node.role == "gateway" and kind not in seen:
-                seen.add(kind)
-                yield GatewayView(self._policy, self._cluster, name)
 
     def _ruleset(self, node: str, *, merged: bool) -> bytes:
         """Return the transaction that loads the policy. The thread must be in the sandbox."""
@@ -216,7 +254,7 @@ class _TestRun:
                 for sample in batch:
                     packet = sample.packet
                     for way in ways_in(sandbox, gateway, sample, packet):
-                        arrival = Arrival(way, packet)
+                        arrival = Arrival(way, packet, sample.ttl)
                         unsent.append(_Outcome(sample, gateway.name, arrival))
                 outcomes = list(_tested(tester, unsent))
                 for outcome in outcomes:
@@ -402,7 +440,7 @@ class _TestRun:
                 elif test.expect == "accepted":
                     fate = self._translation(sample, trace) + fate
                     hint = outcome.hint or self._hint(test, sample, trace)
-                packet = _describe(sample, self._places(test, sample, trace))
+                packet = sample.describe(self._places(test, sample, trace))
                 message = f"expected {test.expect}, but {packet} {fate}"
                 problems[number] = self._problem(number, message, hint)
         return problems
@@ -423,7 +461,7 @@ class _TestRun:
         if (packet.dst, packet.dport) == (sample.packet.dst, sample.packet.dport):
             return ""
         destination = int.from_bytes(packet.dst)
-        target = _endpoint(packet.proto, destination, packet.dport)
+        target = endpoint(packet.proto, destination, packet.dport)
         for place, hosts in self._site.hosts.items():
             if contains(hosts, destination):
                 return f"is translated to {target} ({sample.from_place} to {place}) and "
@@ -457,23 +495,3 @@ def _tested(tester: PacketTester, unsent: list[_Outcome]) -> Iterator[_Outcome]:
 def _frame_mac(mac: int) -> bytes:
     """Return the source MAC of the frames for `Sample.mac`."""
     return mac.to_bytes(6) if mac else SOME_MAC
-
-
-def _endpoint(protocol: int, value: int, port: int) -> str:
-    """Return an address, with the port if the protocol has ports."""
-    address = address_of(value)
-    host = f"[{address}]" if address.version == 6 else address
-    return f"{host}:{port}" if protocol in WITH_PORTS else str(address)
-
-
-def _describe(sample: Sample, places: str) -> str:
-    """Return the protocol, addresses and ports of a sample, followed by `places`."""
-    protocol, port = divmod(sample.service, 65536)
-    names = {number: name for name, number in IP_PROTOCOLS.items()}
-    names |= {IPPROTO_ICMP: f"icmp type {port}", IPPROTO_ICMPV6: f"icmpv6 type {port}"}
-    source = _endpoint(protocol, sample.source, sample.source_port)
-    if sample.mac:
-        source += f" at {mac_text(sample.mac)}"
-    destination = _endpoint(protocol, sample.destination, port)
-    name = names.get(protocol, f"protocol {protocol}")
-    return f"{name} {source} to {destination} ({places})"

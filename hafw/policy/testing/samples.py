@@ -14,9 +14,10 @@ from itertools import pairwise, product
 from typing import NamedTuple
 
 from hafw.base.flow import AF_INET, AF_INET6, IPPROTO_ICMP, IPPROTO_ICMPV6, Tuple
-from hafw.policy.schema.addresses import BLOCK_LIST_NAMES
+from hafw.policy.schema.addresses import BLOCK_LIST_NAMES, mac_text
 from hafw.policy.schema.conditions import TRANSPORTS
 from hafw.policy.schema.expectations import PolicyTest
+from hafw.policy.schema.fields import IP_PROTOCOLS
 from hafw.policy.schema.model import Policy, conditions
 from hafw.policy.testing.ranges import (
     EVERYTHING,
@@ -31,7 +32,7 @@ from hafw.policy.testing.ranges import (
     without,
 )
 from hafw.policy.testing.traffic import GATEWAYS, SiteTraffic, Traffic, of_networks
-from hafw.policy.trace.packets import WITH_PORTS
+from hafw.policy.trace.packets import TTL, WITH_PORTS
 
 ENTRIES_AT_ONCE = 64
 """So many entries are combined with each other, so that the work grows linearly with a policy."""
@@ -66,6 +67,7 @@ class Sample(NamedTuple):
     source_port: int
     mac: int = 0
     """The sender's MAC, or 0 for one that the policy does not name."""
+    ttl: int = TTL
 
     @property
     def packet(self) -> Tuple:
@@ -80,6 +82,27 @@ class Sample(NamedTuple):
             return Tuple(family, protocol, source, destination, 1, (port & 0xFF) << 8)
         return Tuple(family, protocol, source, destination, 0, 0)
 
+    def describe(self, places: str = "") -> str:
+        """Return the protocol, addresses and ports in words, followed by the places."""
+        protocol, port = divmod(self.service, 65536)
+        names = {number: name for name, number in IP_PROTOCOLS.items()}
+        names |= {IPPROTO_ICMP: f"icmp type {port}", IPPROTO_ICMPV6: f"icmpv6 type {port}"}
+        source = endpoint(protocol, self.source, self.source_port)
+        if self.mac:
+            source += f" at {mac_text(self.mac)}"
+        destination = endpoint(protocol, self.destination, port)
+        name = names.get(protocol, f"protocol {protocol}")
+        ttl = f" with TTL {self.ttl}" if self.ttl != TTL else ""
+        places = places or f"{self.from_place} to {self.to_place.strip('()')}"
+        return f"{name} {source} to {destination}{ttl} ({places})"
+
+
+def endpoint(protocol: int, value: int, port: int) -> str:
+    """Return an address, with the port if the protocol has ports."""
+    address = address_of(value)
+    host = f"[{address}]" if address.version == 6 else address
+    return f"{host}:{port}" if protocol in WITH_PORTS else str(address)
+
 
 Alternatives = tuple[Sample, ...]
 """Samples that differ only in the gateway's address, or in the way to a remote address. The
@@ -87,15 +110,15 @@ traffic is accepted if one of them passes.
 """
 
 
-class _End(NamedTuple):
+class End(NamedTuple):
     """Some senders or receivers: their addresses, and the places at one of which they are."""
 
     places: tuple[str, ...]
     addresses: Ranges
 
 
-def sender_macs(policy: Policy) -> list[int]:
-    """Return 0, and one of each kind of MAC that the conditions of a policy tell apart."""
+def sender_macs(policy: Policy) -> list[list[int]]:
+    """Return the MACs that a policy names, grouped by the conditions that tell them apart."""
     named = [entries for _, entries in conditions(policy)]
     named += [[name] for name in BLOCK_LIST_NAMES]
     for test in policy.tests:
@@ -104,7 +127,10 @@ def sender_macs(policy: Policy) -> list[int]:
     for number, entries in enumerate(named):
         for mac in policy.macs_in(entries):
             kinds.setdefault(mac, []).append(number)
-    return [0, *sorted({tuple(numbers): mac for mac, numbers in kinds.items()}.values())]
+    groups: dict[tuple[int, ...], list[int]] = {}
+    for mac, numbers in kinds.items():
+        groups.setdefault(tuple(numbers), []).append(mac)
+    return sorted(groups.values())
 
 
 class Sampler:
@@ -113,8 +139,9 @@ class Sampler:
     def __init__(self, site: SiteTraffic) -> None:
         self._site = site
         self._tests = [(test, self._traffic_of(test)) for test in site.policy.tests]
-        self._families = {place: site.families(place) for place in site.networks}
-        self._families[GATEWAYS] = EVERYTHING
+        self.families = {place: site.families(place) for place in site.networks}
+        """All addresses of the families that each place has."""
+        self.families[GATEWAYS] = EVERYTHING
         protocols = [of_ports(name) for name in TRANSPORTS]
         for entry in site.mentioned:
             is_open = contains(entry.services, EVERYTHING[0][1])
@@ -158,13 +185,18 @@ class Sampler:
             return False
         return _is_within(traffic, its_traffic) and not _is_within(its_traffic, traffic)
 
-    def samples(self, number: int) -> Iterator[Alternatives]:
-        """Yield the samples of a test, except those that a narrower test is about."""
+    def exceptions(self, number: int) -> list[tuple[PolicyTest, Traffic]]:
+        """Return the narrower tests that expect the opposite of a test."""
+        expect = self._tests[number][0].expect
+        return [
+            (other, traffic)
+            for other_number, (other, traffic) in enumerate(self._tests)
+            if other.expect != expect and self._is_narrower(other_number, than=number)
+        ]
+
+    def ends(self, number: int) -> list[tuple[End, End]]:
+        """Return the pairs of senders and receivers that a test is about."""
         test, traffic = self._tests[number]
-        exceptions = []
-        for other_number, (other, its_traffic) in enumerate(self._tests):
-            if other.expect != test.expect and self._is_narrower(other_number, than=number):
-                exceptions.append(its_traffic)
         pairs = list(product(self._senders(test, traffic), self._receivers(test, traffic)))
         # The hosts of one place do not need a gateway to reach each other.
         apart = []
@@ -172,21 +204,40 @@ class Sampler:
             is_routed = test.destination and common(receivers.addresses, self._site.remote)
             if is_routed or senders.places != receivers.places:
                 apart.append((senders, receivers))
-        for (senders, receivers), family in product(apart or pairs, FAMILIES):
+        return apart or pairs
+
+    def samples(self, number: int) -> Iterator[Alternatives]:
+        """Yield the samples of a test, except those that a narrower test is about."""
+        exceptions = [traffic for _, traffic in self.exceptions(number)]
+        for (senders, receivers), family in product(self.ends(number), FAMILIES):
             for samples in self._between(number, senders, receivers, family, exceptions):
                 kept = tuple(sample for sample in samples if self._counts(sample, exceptions))
                 if kept:
                     yield kept
 
+    def alternatives(
+        self, number: int, sample: Sample, senders: End, receivers: End
+    ) -> Alternatives:
+        """Return a packet of an `accepted` test on each way between two ends."""
+        destinations = [sample.destination]
+        if receivers.places == (GATEWAYS,) and not self._tests[number][0].destination:
+            family = FAMILIES[address_of(sample.source).version]
+            domain = Traffic(destinations=common(receivers.addresses, family))
+            destinations = self._gateway_addresses(domain, senders)
+        exceptions = [traffic for _, traffic in self.exceptions(number)]
+        ways = product(destinations, senders.places, receivers.places)
+        found = (sample._replace(destination=d, from_place=a, to_place=b) for d, a, b in ways)
+        return tuple(other for other in found if self._counts(other, exceptions))
+
     def _counts(self, sample: Sample, exceptions: list[Traffic]) -> bool:
         """Return True if both places have the sample's family, and no exception covers it."""
         return (
-            contains(self._families[sample.from_place], sample.source)
-            and contains(self._families[sample.to_place], sample.source)
+            contains(self.families[sample.from_place], sample.source)
+            and contains(self.families[sample.to_place], sample.source)
             and not any(_covers(exception, sample) for exception in exceptions)
         )
 
-    def _senders(self, test: PolicyTest, traffic: Traffic) -> list[_End]:
+    def _senders(self, test: PolicyTest, traffic: Traffic) -> list[End]:
         """Return the senders of a test. A refusal must hold for remote sources from any place."""
         site = self._site
         if site.mac:
@@ -200,14 +251,14 @@ class Sampler:
             everywhere = frozenset(site.networks)
             return self._ends(traffic.from_places, traffic.sources, named, everywhere)
         if named and not traffic.from_places:
-            ends = [_End((place,), common(hosts, named)) for place, hosts in site.hosts.items()]
+            ends = [End((place,), common(hosts, named)) for place, hosts in site.hosts.items()]
             remote = common(site.remote, named)
             families = FAMILIES.values()
-            ends += [_End(site.entrances(family), common(remote, family)) for family in families]
+            ends += [End(site.entrances(family), common(remote, family)) for family in families]
         else:
             ends = self._ends(traffic.from_places, traffic.sources, named, site.outside)
         blocked = self._unnamed_blocked(test)
-        ends = [_End(end.places, without(end.addresses, blocked)) for end in ends]
+        ends = [End(end.places, without(end.addresses, blocked)) for end in ends]
         return [end for end in ends if end.places and end.addresses]
 
     def _unnamed_blocked(self, test: PolicyTest) -> Ranges:
@@ -219,7 +270,7 @@ class Sampler:
             named += [(span,) for span in spans if common((span,), blocked) == (span,)]
         return without(blocked, union(named))
 
-    def _receivers(self, test: PolicyTest, traffic: Traffic) -> list[_End]:
+    def _receivers(self, test: PolicyTest, traffic: Traffic) -> list[End]:
         """Return the receivers of a test."""
         site = self._site
         wanted = traffic.destinations
@@ -229,29 +280,29 @@ class Sampler:
             for zone in map(frozenset, site.policy.zones.values()):
                 behind = common(self._behind(zone), wanted)
                 for place in sorted(zone & (traffic.to_places or zone) - site.outside):
-                    ends.append(_End((place,), behind))
+                    ends.append(End((place,), behind))
         if test.destination:
             ends += self._behind_maps(test, ends)
         if not test.to or GATEWAYS in traffic.to_places:
-            ends.append(_End((GATEWAYS,), common(of_values(site.gateways), wanted)))
+            ends.append(End((GATEWAYS,), common(of_values(site.gateways), wanted)))
         return [end for end in ends if end.addresses]
 
-    def _behind_maps(self, test: PolicyTest, ends: list[_End]) -> list[_End]:
+    def _behind_maps(self, test: PolicyTest, ends: list[End]) -> list[End]:
         """Return the parts of some receivers that a 1:1 NAT leads to each place.
 
         A mapped prefix is often wider than the segments, so its middle may belong to none.
         """
         site = self._site
-        inner = [_End((), hosts) for hosts in site.hosts.values()]
+        inner = [End((), hosts) for hosts in site.hosts.values()]
         if test.expect == "refused":
-            inner.append(_End((), of_values(site.gateways)))
+            inner.append(End((), of_values(site.gateways)))
             for zone in map(frozenset, () if test.to else site.policy.zones.values()):
-                inner += [_End((place,), self._behind(zone)) for place in sorted(zone)]
+                inner += [End((place,), self._behind(zone)) for place in sorted(zone)]
         parts = []
         for (_, netmap), (places, addresses) in product(site.policy.nat.maps, inner):
             inside = common(addresses, of_networks([netmap.inside]))
             outside = union(tuple(netmap.outside_ranges(*span)) for span in inside)
-            parts += [_End(places or end.places, common(end.addresses, outside)) for end in ends]
+            parts += [End(places or end.places, common(end.addresses, outside)) for end in ends]
         return list(dict.fromkeys(parts))
 
     def _behind(self, zone: frozenset[str]) -> Ranges:
@@ -263,7 +314,7 @@ class Sampler:
 
     def _ends(
         self, places: frozenset[str], wanted: Ranges, named: Ranges, outside: frozenset[str]
-    ) -> list[_End]:
+    ) -> list[End]:
         """Return the hosts among `wanted` at some places, or at all if there are none.
 
         Addresses in `named` are taken to be at the places, even if cluster.yaml does not say so.
@@ -274,20 +325,20 @@ class Sampler:
         if named and not places:
             tunnels = site.cluster.devices.keys() - site.cluster.providers.keys()
             has_uplink = bool(outside - tunnels)
-            ends.append(_End(tuple(sorted(outside if has_uplink else site.networks)), remote))
+            ends.append(End(tuple(sorted(outside if has_uplink else site.networks)), remote))
             remote = named = ()
         chosen = sorted(places - {GATEWAYS} if places else site.networks)
         if named:
             local = union(site.networks[place] for place in chosen)
             named = common(named, _apart_from(wanted, local))
         for place in chosen:
-            ends.append(_End((place,), common(site.hosts[place], wanted)))
+            ends.append(End((place,), common(site.hosts[place], wanted)))
             is_outside = place in outside or not site.hosts[place]
-            ends.append(_End((place,), union([named, remote if is_outside else ()])))
+            ends.append(End((place,), union([named, remote if is_outside else ()])))
         return [end for end in ends if end.addresses]
 
     def _between(
-        self, number: int, senders: _End, receivers: _End, family: int, exceptions: list[Traffic]
+        self, number: int, senders: End, receivers: End, family: int, exceptions: list[Traffic]
     ) -> Iterator[list[Sample]]:
         """Yield a test's samples of one family between two ends."""
         test, traffic = self._tests[number]
@@ -305,8 +356,8 @@ class Sampler:
         may_translate = is_local or bool(test.destination)
         entries = list(_own_entries(traffic))
         for entry in self._site.mentioned:
-            leads_there = may_translate or _applies(entry.to_places, receivers.places)
-            if leads_there and _applies(entry.from_places, senders.places):
+            leads_there = may_translate or applies(entry.to_places, receivers.places)
+            if leads_there and applies(entry.from_places, senders.places):
                 entries.append(entry)
         ways = list(product(senders.places, receivers.places))
         gateways = self._gateway_addresses(domain, senders) if is_local else []
@@ -327,7 +378,7 @@ class Sampler:
                     for destination, (way_in, way_out) in product(targets[index][1], ways)
                 ]
 
-    def _gateway_addresses(self, domain: Traffic, senders: _End) -> list[int]:
+    def _gateway_addresses(self, domain: Traffic, senders: End) -> list[int]:
         """Return the gateways' addresses in a domain, the VIPs next to the senders first."""
         ranks = {}
         for address, (owner, segment) in self._site.gateways.items():
@@ -407,7 +458,7 @@ def _own_entries(test: Traffic) -> Iterator[Traffic]:
         yield Traffic(services=services)
 
 
-def _applies(named: frozenset[str], places: Sequence[str]) -> bool:
+def applies(named: frozenset[str], places: Sequence[str]) -> bool:
     """Return True if an entry names one of the places, or names none."""
     return not named or not named.isdisjoint(places)
 
@@ -418,8 +469,8 @@ def _covers(test: Traffic, sample: Sample) -> bool:
         contains(test.services, sample.service)
         and contains(test.sources, sample.source)
         and contains(test.destinations, sample.destination)
-        and _applies(test.from_places, [sample.from_place])
-        and _applies(test.to_places, [sample.to_place])
+        and applies(test.from_places, [sample.from_place])
+        and applies(test.to_places, [sample.to_place])
     )
 
 

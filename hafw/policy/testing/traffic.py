@@ -1,6 +1,6 @@
 """The traffic that each rule and test is about, and where the hosts of a site are. Pure.
 
-This only guides the choice of samples. The kernel decides what happens to them.
+This says what an entry names. The model and the kernel say what happens to those packets.
 """
 
 from __future__ import annotations
@@ -11,10 +11,12 @@ from typing import NamedTuple
 
 from hafw.config.model import ClusterConfig
 from hafw.policy.compiler.expressions import Net
+from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.segment_networks import segment_networks
 from hafw.policy.schema.addresses import BLOCK_LIST_NAMES, AddressList, Entry, list_of
 from hafw.policy.schema.conditions import TRANSPORTS, Conditions, enabled
 from hafw.policy.schema.expectations import PolicyTest
+from hafw.policy.schema.fields import ANY_TYPE
 from hafw.policy.schema.macs import ethernet_segments
 from hafw.policy.schema.model import Policy
 from hafw.policy.schema.nat import Dnat, Netmap, Redirect
@@ -74,6 +76,19 @@ def _listed(addresses: AddressList, lines: LineAddresses) -> Ranges:
     return of_list(addresses)
 
 
+def distinct_gateways(policy: Policy, cluster: ClusterConfig) -> Iterator[GatewayView]:
+    """Yield the preferred gateway of each combination of segments and groups."""
+    seen = set()
+    preferred = [name for group in cluster.groups.values() for name in group.order]
+    for name in (*preferred, *cluster.nodes):
+        node = cluster.nodes[name]
+        groups = [key for key, group in cluster.groups.items() if name in group.order]
+        kind = frozenset(node.segments), frozenset(groups)
+        if node.role == "gateway" and kind not in seen:
+            seen.add(kind)
+            yield GatewayView(policy, cluster, name)
+
+
 class Traffic(NamedTuple):
     """The packets that an entry of the policy is about. No places means that it names none."""
 
@@ -122,7 +137,8 @@ class SiteTraffic:
                 self.gateways |= dict.fromkeys(map(int, vips), (name, segment))
         self.networks |= dict.fromkeys(cluster.devices, ())
         reserved += self._add_lines(lines)
-        self.usable = without(_UNICAST, of_values([*reserved, *self.gateways]))
+        self.reserved = of_values([*reserved, *self.gateways])
+        self.usable = without(_UNICAST, self.reserved)
         self.hosts = {place: common(own, self.usable) for place, own in self.networks.items()}
         self.ethernet = frozenset(ethernet_segments(cluster)).intersection(self.hosts)
         prefix = of_networks([lines.prefix] if lines.prefix else [])
@@ -233,6 +249,23 @@ class SiteTraffic:
         if name not in self._services:
             self._services[name] = of_service(self.policy.service(name))
         return self._services[name]
+
+    def every_service(self, item: Conditions | PolicyTest) -> Ranges:
+        """Return the services of an entry exactly: `any` ICMP type is more than a ping here."""
+
+        def named(names: Iterable[str] | None) -> Ranges:
+            """Return the set of some named services."""
+            parts = []
+            for name in names or ():
+                service = self.policy.service(name)
+                parts.append(self._service(name))
+                for protocol, types in ((1, service.icmp), (58, service.icmpv6)):
+                    parts += [of_ports(protocol)] if ANY_TYPE in types else []
+            return union(parts)
+
+        ports = [of_ports(key, getattr(item, key)) for key in TRANSPORTS if getattr(item, key)]
+        wanted = union([named(item.services), *ports]) or EVERYTHING
+        return without(wanted, named(getattr(item, "except_services", None)))
 
     def traffic_of(self, item: Conditions | PolicyTest) -> Traffic:
         """Return the traffic that a test, or an entry with a rule's conditions, is about."""

@@ -26,15 +26,21 @@ from hafw.policy.reader import read_policy
 from hafw.policy.testing.run import run_tests
 
 
+def try_tests(file: Path, cluster: ClusterConfig) -> PolicyResult:
+    """Return why a policy must not be applied, or else a warning for each unproven test."""
+    try:
+        passed = run_tests(*read_policy(file, cluster), cluster)
+    except ConfigError as error:
+        return PolicyResult(ok=False, error=str(error))
+    except HafwError as error:
+        hint = "to apply it untested, remove `tests`"
+        return PolicyResult(ok=False, error=f"the policy's tests cannot be run: {error}; {hint}")
+    return PolicyResult(ok=True, warnings=passed.notes)
+
+
 def why_tests_refuse(file: Path, cluster: ClusterConfig) -> str:
     """Return why a policy must not be applied, or "" if it passes its tests."""
-    try:
-        run_tests(*read_policy(file, cluster), cluster)
-    except ConfigError as error:
-        return str(error)
-    except HafwError as error:
-        return f"the policy's tests cannot be run: {error}; to apply it untested, remove `tests`"
-    return ""
+    return try_tests(file, cluster).error
 
 
 def main() -> int:
@@ -46,10 +52,9 @@ def main() -> int:
     try:
         cluster = load_cluster(given.config)
         pin_to_policy_cpu(cluster.cpus)
-        refusal = why_tests_refuse(given.policy, cluster)
+        result = try_tests(given.policy, cluster)
     except HafwError as error:
-        refusal = str(error)
-    result = PolicyResult(ok=not refusal, error=refusal)
+        result = PolicyResult(ok=False, error=str(error))
     sys.stdout.write(msgspec.json.encode(result).decode() + "\n")
     return 0 if result.ok else 1
 

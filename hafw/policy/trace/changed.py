@@ -532,7 +532,7 @@ class PacketTester(_FlowTester):
     def _test_of(self, arrival: Arrival) -> _FlowTest:
         """Start the test of a packet."""
         entry = FlowEntry(FlowKey(0, arrival.packet), inverse(arrival.packet), 0)
-        return _FlowTest(entry, [(arrival.way, {})], ttl=arrival.ttl)
+        return _FlowTest(entry, [(arrival.way, {})], ttl=arrival.ttl, mac=self._twin.other_mac)
 
     def _set_apart(self, numbers: set[int]) -> None:
         """Load the ruleset again, with slots of their own for these branches."""

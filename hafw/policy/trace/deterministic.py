@@ -442,7 +442,11 @@ class SampleRuleset(DeterministicRuleset):
 
     The rate of a log and hafw's notes on SCTP decide nothing, and would only use up slots. The
     sandbox has no VRF, so a packet must not take the shortcuts for its second pass through one.
+    The packet's source MAC is chosen, so it is no branch either.
     """
+
+    def __init__(self, batch: bytes, *, apart: Sequence[int] = ()) -> None:
+        super().__init__(batch, knows_mac=lambda _: True, apart=apart)
 
     def _rule(self, body: bytes) -> bytes:
         """Rewrite one rule message, but make no branch of the expressions named above."""

@@ -65,6 +65,7 @@ LOAD_WAIT_S_MAX = 5.0
 WARM_MODULES = (
     "hafw.policy.loader.worker",
     "hafw.policy.loader.install",
+    "hafw.policy.lint.questions",
     "hafw.policy.testing.worker",
     "hafw.features.operations.flush_worker",
     "hafw.features.operations.lockout_worker",
@@ -331,17 +332,18 @@ class PolicyManager:
                 return await asyncio.to_thread(PolicyStore(self._paths).stage, content)
         return self._require_ok(await self._run_worker(file, "--pack"), with_hint=False).hash
 
-    async def run_tests(self, file: Path, cluster: Path | None = None) -> None:
+    async def run_tests(self, file: Path, cluster: Path | None = None) -> tuple[str, ...]:
         """Run the `tests` of a policy that an operator applies. Raises RefusedError if they fail.
 
-        `cluster` is a cluster.yaml to use instead of the running one.
+        `cluster` is a cluster.yaml to use instead of the running one. Returns a warning for each
+        test that could not be proven.
         """
         if not await asyncio.to_thread(may_have_tests, file):
-            return
+            return ()
         command = tests_command(cluster or self.running_file, file)
         async with self.heavy_work.piece():
             result = await self._run_command(command, LOAD_S_MAX)
-        self._require_ok(result, with_hint=cluster is None)
+        return self._require_ok(result, with_hint=cluster is None).warnings
 
     async def run_module(
         self, module: str, *arguments: str, task: bytes, heavy: bool

@@ -44,7 +44,9 @@ def changes_once(words):
 def test_policies(lab, tmp_path):
     first, second, bad = (tmp_path / f"{name}.yaml" for name in ("first", "second", "bad"))
     first.write_text(POLICY)
-    second.write_text(POLICY.replace("rules:\n", "rules:\n  - {from: wan, action: drop}\n"))
+    second.write_text(
+        POLICY.replace("rules:\n", "rules:\n  - {from: wan, udp: 9, action: drop}\n")
+    )
     bad.write_text(POLICY.replace("rules:\n", "rules:\n  - {from: nowhere, action: drop}\n"))
     changes_once(f"config apply {first}")
     assert changed(f"config apply {bad}", 1) is False

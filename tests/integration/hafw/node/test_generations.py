@@ -42,7 +42,9 @@ SERVER = "198.51.100.10"
 
 
 def policy(name, rules=""):
-    first = f"rules:\n  - {{from: any, source: banned, action: drop, comment: is-{name}}}\n"
+    first = (
+        f"rules:\n  - {{from: any, to: any, source: banned, action: drop, comment: is-{name}}}\n"
+    )
     text = (FOLDER / "policy.yaml").read_text().replace("rules:\n", first + rules)
     return text + "addresses:\n  banned: {live: true}\n"
 
@@ -200,7 +202,7 @@ class TestWithAWitness:
     def test_a_trial_ends_with_what_was_in_force_though_its_file_was_edited(self, cluster):
         before = cluster.has("gw1")
         cluster.configured.write_text(policy("slip"))
-        assert "+  - {from: any, source: banned" in cluster.type(
+        assert "+  - {from: any, to: any, source: banned" in cluster.type(
             "gw1", f"config diff {cluster.configured} --exit-code", 1
         )
         assert "unless: hafwctl config confirm" in cluster.apply(

@@ -294,7 +294,7 @@ log_refused: true
 clamp_mss: true
 addresses: {banned: [203.0.113.99, 203.0.113.100-203.0.113.120, "2001:db8:77::/48"]}
 rules:
-- {from: wan, source: banned, action: drop, log: true}
+- {from: wan, to: any, source: banned, action: drop, log: true}
 - {from: lan, to: wan, services: dns, action: accept, sync: delayed}
 - {from: lan, to: wan, services: telnet, action: reject, comment: a word}
 - from: lan

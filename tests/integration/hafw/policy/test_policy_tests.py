@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from hafw.policy.model import interpreter, space
 from hafw.policy.reader import load_policy
 from hafw.policy.testing import run
 from hafw.revisions.validation import check_file
@@ -24,6 +25,7 @@ addresses:
 GUESTS = "from: guest, to: lan, expect: refused"
 STRANGERS = "from: wan, to: self, tcp: 2222, expect: refused"
 OFFICE = "source: office, to: self, tcp: 2222, expect: accepted"
+LIMITED = "from: guest, to: lan, limit: 1/hour, action: accept"
 FORWARD = "on: wan, ports: 2222, to: 192.0.2.10:22"
 
 
@@ -189,16 +191,66 @@ def test_a_test_that_checks_nothing_is_an_error(check, test, error):
 
 def test_too_many_samples_are_refused(check, monkeypatch):
     monkeypatch.setattr(run, "SAMPLES_MAX", 3)
-    assert "more than 3 samples" in check([GUESTS])
+    assert check([GUESTS]) == ""
+    assert "more than 3 samples" in check([GUESTS], [LIMITED])
 
 
-def test_check_says_when_it_cannot_run_the_tests(check, tmp_path):
-    assert check([OFFICE])
+def without_namespaces(policy):
     hafwctl = Path(sys.executable).with_name("hafwctl")
-    command = [hafwctl, "check", tmp_path / "policy.yaml", "--cluster", CLUSTER]
-    output = subprocess.check_output(["setpriv", "--bounding-set=-sys_admin", *command], text=True)
-    assert "the tests were NOT run" in output
-    assert "the tests were NOT run" in check_file(tmp_path / "policy.yaml").notes[-1]
+    command = ["setpriv", "--bounding-set=-sys_admin", hafwctl, "check", policy]
+    done = subprocess.run([*command, "--cluster", CLUSTER], capture_output=True, text=True)
+    return done.returncode, " ".join((done.stdout + done.stderr).split())
+
+
+def test_check_needs_no_root_for_a_proof_and_says_what_it_cannot_run(check, tmp_path):
+    policy = tmp_path / "policy.yaml"
+    assert check([GUESTS, OFFICE])
+    code, output = without_namespaces(policy)
+    assert code
+    assert "tests.1: expected accepted, but tcp 203.0.113.7:49152" in output
+    assert check([GUESTS], [LIMITED])
+    code, output = without_namespaces(policy)
+    assert not code
+    assert "NOT run: tests.0 cannot be proven, because of rules.0" in output
+    assert "the tests were NOT run" in check_file(policy).notes[-1]
+
+
+@pytest.mark.parametrize(
+    ("rules", "shown"),
+    [
+        (["nft: 'tcp dport 4711', action: accept"], ":4711 "),
+        (["nft: 'ip ttl 200', action: accept"], "with TTL 200"),
+        (["nft: 'ether saddr 02:00:5e:10:00:0b', action: accept"], "at 02:00:5e:10:00:0b"),
+        (
+            [f"tcp: {port}, action: drop" for port in range(4600, 4800) if port != 4711]
+            + ["tcp: 4600-4799, action: accept"],
+            ":4711 ",
+        ),
+    ],
+    ids=["port", "ttl", "mac", "between-rules"],
+)
+def test_a_hole_that_no_sample_would_hit_is_found(check, rules, shown):
+    assert shown in check([GUESTS], rules)
+
+
+def test_a_test_that_cannot_be_proven_says_so(check, tmp_path):
+    assert check([GUESTS], ["from: guest, to: lan, source: banned, action: accept"]) == ""
+    report = check_file(tmp_path / "policy.yaml", CLUSTER)
+    assert dict(report.facts)["tests"].startswith("0 proven, 1 passed with")
+    assert any("tests.0 cannot be proven, because of rules.0" in note for note in report.notes)
+
+
+def test_a_policy_beyond_the_budget_is_tried_with_samples(check, tmp_path, monkeypatch):
+    monkeypatch.setattr(space, "NODES_MAX", 2000)
+    assert "accepted by rules.0" in check([GUESTS], ["tcp: 22, action: accept"])
+    assert check([GUESTS]) == ""
+    assert "too large" in str(check_file(tmp_path / "policy.yaml", CLUSTER).notes)
+
+
+def test_a_false_example_of_the_model_refuses_nothing(check, tmp_path, monkeypatch):
+    monkeypatch.setattr(interpreter.Run, "_hook", lambda self, hook, packets: packets)
+    assert check([GUESTS]) == ""
+    assert "report this bug" in str(check_file(tmp_path / "policy.yaml", CLUSTER).notes)
 
 
 def test_a_restore_ignores_failing_tests(check, tmp_path):
@@ -215,7 +267,7 @@ def test_a_policy_without_tests_keeps_the_form_that_is_hashed():
 def test_the_examples_pass_their_tests(example):
     report = check_file(ROOT / "examples" / example / "policy.yaml")
     assert report.lines == []
-    assert "tests" in dict(report.facts), report.notes
+    assert dict(report.facts)["tests"].endswith(" proven"), report.notes
 
 
 def test_a_tunnel_does_not_stand_in_for_the_uplink(check):

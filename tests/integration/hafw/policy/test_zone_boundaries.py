@@ -9,6 +9,7 @@ import pytest
 from hafw.kernel import netlink, uapi
 from hafw.kernel.netns import entered
 from hafw.policy.loader.uplink_routes import loaded_uplinks, update_uplink_routes
+from tests.support import policy_packets
 from tests.support.network import inside, ip
 from tests.support.policy_namespaces import (
     CLIENT,
@@ -280,7 +281,7 @@ def test_a_route_does_not_bypass_a_refusal(site, family, behind_router):
     target = DISTANT[family] if behind_router else INNER[family]
     route = f"{target} via {CLIENT[family]}" if behind_router else target
     forward = f'nat: {{dnat: [{{on: wan, protocol: udp, ports: 5018, to: "{target}"}}]}}'
-    load(site, "rules: [{from: wan, to: lan, action: drop}]\n" + forward)
+    load(site, "rules: [{from: wan, to: lan, udp: 5018, action: drop}]\n" + forward)
     with on_lan(site, DISTANT[family]), second_port(site, route):
         service = site.socket(site.client, family, socket.SOCK_DGRAM, port=5018)
         send_from_wan(site, family, VIP_WAN[family], 5018)
@@ -336,12 +337,14 @@ def test_the_lan_reaches_a_server_at_its_mapped_address(site, family):
 
 def test_a_declared_list_named_blocked_blocks_hosts_but_no_segment(site, family):
     entries = f'["{SERVER[family]}", 192.0.0.0/16, "2001:db8:1::/48"]'
-    load(site, f"addresses: {{blocked: {entries}}}\nrules: [{{action: accept}}]")
+    # An apply refuses such a list, but a stored policy may have one.
+    policy_packets.load(site, f"addresses: {{blocked: {entries}}}\nrules: [{{action: accept}}]")
     inside = site.socket(site.client, family, socket.SOCK_DGRAM, port=5024)
     send_from_wan(site, family, CLIENT[family], 5024)
     assert silent(inside)
     assert site.counter("blocked") >= 1
     service = site.socket(site.gateway, family, socket.SOCK_DGRAM, port=5024)
-    load(site, f"addresses: {{blocked: {entries}}}\nrules: [{{to: self, action: accept}}]")
+    rules = "rules: [{to: self, action: accept}]"
+    policy_packets.load(site, f"addresses: {{blocked: {entries}}}\n{rules}")
     inside.sendto(b"in", (OWN_LAN[family], 5024))
     assert service.recv(2) == b"in"

@@ -88,6 +88,16 @@ def config(node, *words, code=0, given=None):
     return json.loads(done.stdout)
 
 
+def test_diff_says_what_a_change_of_the_policy_means(world, tmp_path):
+    for name, rules in (("old", ""), ("new", "{from: wan, to: lan, tcp: 445, action: accept}")):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "cluster.yaml").write_text(OLD)
+        policy = f"zones: {{lan: [lan], wan: [wan]}}\nrules: [{rules}]\n"
+        (tmp_path / name / "policy.yaml").write_text(policy)
+    [row] = config(world.gw1, "diff", tmp_path / "old", tmp_path / "new")["meaning"]
+    assert (row["from"], row["services"], row["verdict"]) == ("wan", "tcp 445", "accepted")
+
+
 @pytest.mark.system
 def test_diff_apply_history_and_rollback(world):
     gw1, gw2 = world.gw1, world.gw2

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from hafw.base.errors import ConfigError
 from hafw.config.document import parse_document
 from hafw.config.load import load_cluster
-from hafw.policy.lint.blocked_forwards import blocked_port_forwards
+from hafw.policy.lint.warnings import policy_warnings
 from hafw.policy.reader import load_policy, policy_file, validate_policy
 from hafw.policy.schema.fields import _parse_target, merge_ranges
 from hafw.policy.schema.model import Nat, Policy
@@ -427,4 +427,4 @@ def test_the_examples_of_the_operating_page_are_right(example, tmp_path):
     text = example if "zones:" in example else HEAD + example
     policy = validate_policy(parse_document(str(tmp_path / "policy.yaml"), text), CLUSTER)
     assert policy.rules or policy.nat != Nat()
-    assert not blocked_port_forwards(policy, CLUSTER)
+    assert " translates to " not in str(policy_warnings(policy, CLUSTER))

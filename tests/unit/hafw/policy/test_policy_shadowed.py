@@ -4,7 +4,6 @@ import pytest
 
 from hafw.config.document import parse_document
 from hafw.config.load import load_cluster
-from hafw.policy.lint.blocked_forwards import blocked_port_forwards
 from hafw.policy.lint.warnings import policy_warnings
 from hafw.policy.reader import validate_policy
 from hafw.revisions.validation import check_file
@@ -13,6 +12,10 @@ from tests.support.paths import ROOT
 LAB = load_cluster(ROOT / "hafw/lab/cluster.yaml")
 HEAD = "zones: {lan: [lan], wan: [wan]}\n"
 DNAT = "{on: wan, ports: 443, to: ['192.0.2.20:8443', '[2001:db8:1::20]:8443']}"
+
+
+def blocked_port_forwards(policy, cluster):
+    return [text for text in policy_warnings(policy, cluster) if " translates to " in text]
 
 
 def told(rules, dnat=DNAT):

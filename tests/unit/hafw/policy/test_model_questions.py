@@ -1,0 +1,171 @@
+"""Test the checks that ask the model, with chosen policies and with random mistakes."""
+
+import random
+import subprocess
+import sys
+
+import pytest
+
+from hafw.config.document import parse_document
+from hafw.policy.lint.gap import Gap
+from hafw.policy.lint.warnings import lint
+from hafw.policy.model import gateway, ruleset
+from hafw.policy.reader import validate_policy
+from hafw.policy.testing.proof import prove_tests
+from tests.support.policy_mistakes import with_hole, with_useless_refusal
+from tests.support.random_policies import CLUSTERS, Policies
+
+pytestmark = pytest.mark.system
+SITE = CLUSTERS["site"]
+HEAD = """\
+zones: {lan: [lan], guest: [guest], dmz: [dmz], wan: [wan, wan2], vpn: [branch]}
+addresses: {banned: {live: true}}
+"""
+PC = "source: '02:00:5e:10:00:09'"
+OUT = "from: lan, to: wan, action: accept"
+PING = "to: self, services: ping, action: accept"
+FORWARD = "nat: {dnat: [{from: wan, tcp: 443, to: 10.0.3.10}]}"
+SSH = "ssh_from: [192.0.2.0/24]"
+QUICK = 10
+SEEDS = [*range(QUICK), *(pytest.param(n, marks=pytest.mark.long) for n in range(QUICK, 1000))]
+
+
+def read(rules, more=""):
+    text = f"{HEAD}rules: [{', '.join(f'{{{rule}}}' for rule in rules)}]\n{more}"
+    return validate_policy(parse_document("policy.yaml", text), SITE)
+
+
+def gaps(rules, more=""):
+    return [found for found in lint(read(rules, more), SITE) if isinstance(found, Gap)]
+
+
+@pytest.mark.parametrize(
+    ("rules", "more", "advice"),
+    [
+        ([OUT, PING, f"from: lan, to: [any, self], {PC}, action: drop"], "", "before rules.0"),
+        ([OUT, f"{PC}, action: reject"], "", "move rules.1 before rules.0"),
+        ([OUT, f"to: [any, self], {PC}, action: drop", PING], "", "move rules.1 before"),
+        ([f"{OUT}, tcp: 443", f"from: lan, {PC}, action: drop"], "", "move rules.1 before"),
+        ([f"{OUT}, tcp: 443", f"to: [any, self], {PC}, action: drop", PING], "", "move rules.1"),
+        ([OUT, "from: lan, source: banned, action: drop"], "", "move rules.1 before"),
+        ([OUT, "tcp: 25, action: drop"], "", "move rules.1 before"),
+        ([f"{OUT}, tcp: 443", "destination: 203.0.113.9, action: drop"], "", "move rules.1"),
+        ([f"{OUT}, tcp: 80", f"{OUT}, tcp: 81", "from: lan, to: wan, tcp: 80-81, action: drop"],
+         "", "move rules.2"),
+        (["from: guest, action: accept", "from: guest, to: [lan, self], action: drop"], "",
+         "(guest to lan)"),
+        ([f"from: lan, to: [any, self], {PC}, action: drop", OUT], SSH, "`except_services: ssh`"),
+        (["source: 203.0.113.9, action: drop", "from: wan, to: self, tcp: 443, action: accept"],
+         "", "`to: [any, self]`"),
+        ([OUT, "from: wan, action: drop"], FORWARD, "drops what nat.dnat.0 translates"),
+        (["from: guest, destination: 10.0.3.10, action: drop", "from: guest, action: accept"], "",
+         "protects 10.0.3.10 only in IPv4"),
+        (["from: guest, except_destination: '2001:db8:1::9', action: accept"], "",
+         "protects 2001:db8:1::9 only in IPv6"),
+    ],
+)  # fmt: skip
+def test_a_refusal_without_its_effect_is_a_gap(rules, more, advice):
+    [gap] = gaps(rules, more)
+    assert advice in gap.text
+
+
+@pytest.mark.parametrize(
+    ("rules", "more"),
+    [
+        ([OUT, PING, "to: [any, self], action: drop, log: true"], SSH),
+        ([OUT, PING, "from: lan, action: reject"], SSH),
+        ([PING, "from: wan, to: self, action: drop"], "ssh_from: [203.0.113.7]"),
+        ([f"{OUT}, source: 192.0.2.25, tcp: 25", "from: lan, tcp: 25, action: drop", OUT], ""),
+        ([f"{OUT}, tcp: 443", f"from: lan, to: wan, {PC}, action: drop", OUT], ""),
+        (["from: lan, to: self, services: [dns, dhcp], action: accept",
+          f"from: lan, to: [any, self], {PC}, action: drop", OUT], ""),
+        ([f"{OUT}, tcp: 22, limit: 3/minute", "from: lan, to: wan, tcp: 22, action: drop"], ""),
+        (["from: lan, action: accept", "to: dmz, tcp: 22, action: drop",
+          "from: guest, action: accept"], ""),
+        (["from: lan, to: self, action: accept", "to: self, tcp: 22, action: reject"], ""),
+        ([OUT, "source: 203.0.113.66, to: [any, self], action: drop"], FORWARD),
+        ([OUT, "source: [10.0.0.0/8, 192.0.2.0/24, 'fc00::/7', '2001:db8::/47'], action: drop"],
+         ""),
+        ([f"from: lan, to: [any, self], {PC}, action: drop", OUT], "ssh_from: [192.0.2.10]"),
+        ([f"to: [any, self], {PC}, except_services: ssh, action: drop", OUT], SSH),
+        (["from: lan, to: [any, self], source: banned, action: drop", OUT], SSH),
+        ([f"from: lan, {PC}, action: drop", OUT, PING,
+          "from: lan, to: self, services: [dns, dhcp], action: accept"], SSH),
+        (["source: 203.0.113.9, to: any, action: drop", "to: self, tcp: 443, action: accept"], ""),
+        (["from: wan, to: dmz, tcp: 443, action: accept", "from: wan, action: drop"], FORWARD),
+        (["from: guest, destination: [10.0.3.10, '2001:db8:0:3::10'], action: drop",
+          "from: guest, action: accept"], ""),
+        (["from: guest, destination: 10.0.3.10, action: drop",
+          "from: guest, destination: '2001:db8:0:3::10', action: drop",
+          "from: guest, action: accept"], ""),
+        (["from: guest, source: 0.0.0.0/0, destination: 10.0.3.10, action: drop",
+          "from: guest, action: accept"], ""),
+    ],
+)  # fmt: skip
+def test_ordinary_exceptions_are_no_gap(rules, more):
+    assert gaps(rules, more) == []
+
+
+def test_a_segment_in_the_block_list_is_a_gap():
+    text = "zones: {lan: [lan]}\naddresses: {blocked: [192.0.2.0/24]}"
+    [gap] = lint(validate_policy(parse_document("policy.yaml", text), SITE), SITE)
+    assert isinstance(gap, Gap)
+
+
+def test_an_accept_rule_that_several_refusals_shadow_gets_a_warning():
+    rules = ["tcp: 80, action: drop", "tcp: 81, action: drop", f"{OUT}, tcp: 80-81"]
+    [warning] = lint(read(rules), SITE)
+    assert warning.startswith("rules.2 does nothing")
+
+
+def test_a_policy_beyond_the_budget_gets_the_quick_checks_and_says_so(monkeypatch):
+    monkeypatch.setattr(gateway, "RULES_MAX", 1)
+    gap, warning = lint(read([OUT, "from: lan, to: wan, action: drop"]), SITE)
+    assert isinstance(gap, Gap)
+    assert "more than 1 rules" in warning
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        {"a statement of the future": None},
+        {"mangle": {"key": {"payload": {"base": "nh", "offset": 128, "len": 32}}, "value": 1}},
+        {"dnat": {"family": "ip", "addr": {"range": ["192.0.2.8", "192.0.2.9"]}}},
+    ],
+)
+def test_what_the_model_does_not_know_is_neither_proven_nor_broken(statement, monkeypatch):
+    policy = read([], "tests: [{from: guest, to: lan, expect: refused}]")
+    assert prove_tests(policy, SITE)[0].is_proven
+    compile_policy = ruleset.compile_policy
+
+    def with_statement(*arguments, **keys):
+        chain = {"family": "inet", "table": "hafw_policy", "chain": "forward"}
+        rule = {"add": {"rule": chain | {"expr": [statement], "comment": "rules.7"}}}
+        return {"nftables": [*compile_policy(*arguments, **keys)["nftables"], rule]}
+
+    monkeypatch.setattr(ruleset, "compile_policy", with_statement)
+    [proof] = prove_tests(policy, SITE)
+    assert (proof.is_proven, proof.is_broken) == (False, False)
+    assert proof.reason.endswith("because of rules.7")
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_random_hole_is_found(seed, tmp_path):
+    policies = Policies(random.Random(seed), SITE, tmp_path)
+    sound, holed = with_hole(policies)
+    assert prove_tests(policies.read(sound)[1], SITE)[0].is_proven, sound
+    assert prove_tests(policies.read(holed)[1], SITE)[0].is_broken, holed
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_random_useless_refusal_is_found(seed, tmp_path):
+    policies = Policies(random.Random(seed), SITE, tmp_path)
+    policy, path = with_useless_refusal(policies)
+    found = lint(policies.read(policy)[1], SITE)
+    assert (path,) in [gap.paths for gap in found if isinstance(gap, Gap)], policy
+
+
+def test_neither_hafwd_nor_a_load_imports_the_library():
+    modules = "hafw.node.daemon, hafw.node.gateway_features, hafw.policy.loader.install, hafw.api"
+    code = f"import sys, {modules}; sys.exit('oxidd' in sys.modules)"
+    assert subprocess.run([sys.executable, "-c", code]).returncode == 0
