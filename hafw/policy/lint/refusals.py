@@ -80,7 +80,7 @@ class Refusals:
         senders = self._all_of(tuple(named.plausible("source", rule)))
         if "any" in rule.from_ and rule.source:
             inside = self._space.union(named.at("source", place) for place in named.inside)
-            fixed = named.addressed("source", self._model.traffic.addresses(rule.source))
+            fixed = named.fixed("source", rule.source)
             if self._policy.macs_in(rule.source):
                 senders &= inside | fixed
             elif set(named.live_lists(rule.source)) & self._policy.list_sources.keys():

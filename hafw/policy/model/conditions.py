@@ -20,7 +20,7 @@ from hafw.policy.compiler.compile import TABLE as STATE_TABLE
 from hafw.policy.compiler.expressions import Expression
 from hafw.policy.compiler.names import POLICY_TABLE
 from hafw.policy.model.ruleset import Name, Ruleset
-from hafw.policy.model.space import Bits, Doubt, Packets, Space
+from hafw.policy.model.space import RANGES_MAX, Bits, Doubt, Packets, Space
 from hafw.policy.model.state import (
     CT_STATES,
     CT_STATUSES,
@@ -30,10 +30,10 @@ from hafw.policy.model.state import (
     Value,
 )
 from hafw.policy.schema.fields import ICMP_TYPES, ICMPV6_TYPES, merge_ranges
-from hafw.policy.testing.ranges import Ranges
+from hafw.policy.testing.ranges import FAMILIES, Ranges, common
 
-ELEMENTS_MAX = 20_000
-"""Whether a longer set has an address is unknown. Its diagram would take seconds to build."""
+UNEXPECTED = NotUnderstoodError, LookupError, TypeError, ValueError
+"""What JSON of an unexpected shape raises. It comes from users, and from any version of nft."""
 
 _CHANGES_OFTEN = re.compile(rb"mark|label")
 _TCP_FLAGS = ("fin", "syn", "rst", "psh", "ack", "urg")
@@ -117,6 +117,7 @@ class Conditions:
         self._ruleset = ruleset
         self._state = state
         self._uses: Counter[bytes] = Counter()
+        self._unknowns_made = 0
         self._ranges: dict[tuple[Name, str, int], Ranges] = {}
         self._matches: dict[tuple[tuple[str, str], bool, bytes], Packets] = {}
         self.table = ("inet", POLICY_TABLE)
@@ -131,6 +132,7 @@ class Conditions:
         """Return a new unknown condition. Its n-th use is the same in all rulesets of a space."""
         text = msgspec.json.encode(what)
         self._uses[text] += 1
+        self._unknowns_made += 1
         return self._space.unknown((text, self._uses[text]), doubt, self.origin)
 
     def match(self, match: Expression) -> Packets:
@@ -138,17 +140,18 @@ class Conditions:
         key = self.table, not self.origin, msgspec.json.encode(match)
         if (found := self._matches.get(key)) is not None:
             return found
+        uses = self._unknowns_made
         try:
             values = self._values(match["left"])
             present, unknown = self._extent(values)
             met = self._space.none
             if (present & ~unknown).satisfiable():
                 met = self._compare(values, match["op"], match["right"]) & present
-        except NotUnderstoodError:
+        except UNEXPECTED:
             return self.unknown(match)
         if unknown.satisfiable():
             return (unknown & present).ite(self.unknown(match), met)
-        if not _CHANGES_OFTEN.search(key[2]):
+        if uses == self._unknowns_made and not _CHANGES_OFTEN.search(key[2]):
             self._matches[key] = met
         return met
 
@@ -258,10 +261,12 @@ class Conditions:
         elements = self._elements(reference)
         if name[1] == STATE_TABLE:  # The built-in list `blocked` only ever refuses.
             return self._space.none
-        if self._is_filled_later(name) or len(elements) > ELEMENTS_MAX:
+        if self._is_filled_later(name):
             if name[1] == POLICY_TABLE and name[2].startswith("live_") and len(values) == 1:
                 return self._tested(values[0], lambda bits: self.listed(name[2], bits))
             return self.unknown(name, Doubt.OTHER if elements else Doubt.EVENT)
+        if len(elements) > RANGES_MAX and (len(values) > 1 or values[0].kind != "address"):
+            raise NotUnderstoodError
         if len(values) > 1 or values[0].kind == "name":
             return self._members(values, elements)
 
@@ -270,7 +275,12 @@ class Conditions:
             key = name, values[0].kind, len(bits)
             if key not in self._ranges:
                 self._ranges[key] = _ranges_of(elements, *key[1:])
-            return self._space.within(bits, self._ranges[key])
+            ranges = self._ranges[key]
+            if len(ranges) <= RANGES_MAX:
+                return self._space.within(bits, ranges)
+            near = common(self._state.network.near, FAMILIES[4 if len(bits) == 32 else 6])
+            is_listed = self._space.within(bits, common(ranges, near))
+            return self._space.within(bits, near).ite(is_listed, self.unknown(name))
 
         return self._tested(values[0], in_set)
 

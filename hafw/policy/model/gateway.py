@@ -21,7 +21,8 @@ from hafw.policy.trace.packets import TTL
 from hafw.policy.trace.sandbox import SOME_MAC
 
 RULES_MAX = 10_000
-"""A longer policy gets no model, so that it does not wait for the end of the budget."""
+ADDRESSES_MAX = 100_000
+"""A larger policy gets no model, so that it does not wait for the end of the budget."""
 _DOCUMENTATION = of_networks(map(ip_network, ("203.0.113.0/24", "2001:db8:7::/64")))
 
 
@@ -140,6 +141,8 @@ def gateway_models(
     """Return a model of each kind of gateway. Raises OverBudgetError, within `within_budget`."""
     if len(policy.rules) > RULES_MAX:
         raise OverBudgetError(f"it has more than {RULES_MAX:,} rules")
+    if sum(listed.count for listed in policy.addresses.values()) > ADDRESSES_MAX:
+        raise OverBudgetError(f"its lists have more than {ADDRESSES_MAX:,} entries")
     space = space or Space()
     traffic = SiteTraffic(policy, cluster)
     return [GatewayModel(space, site, traffic) for site in distinct_gateways(policy, cluster)]

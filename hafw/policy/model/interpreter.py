@@ -13,7 +13,7 @@ from typing import Any
 
 from hafw.policy.compiler.expressions import Expression
 from hafw.policy.compiler.names import POLICY_TABLE, TABLES
-from hafw.policy.model.conditions import Conditions, number_of, range_of
+from hafw.policy.model.conditions import UNEXPECTED, Conditions, number_of, range_of
 from hafw.policy.model.network import Network
 from hafw.policy.model.ruleset import Chain, Rule, Ruleset
 from hafw.policy.model.space import Doubt, Packets, Space
@@ -65,6 +65,8 @@ class Run:
         self._decides = False
 
         packets = self._hook("prerouting", self._link_hook("ingress", network.first_packets))
+        self.admitted = packets
+        """The packets that get as far as routing."""
         self.local = self.state.addressed("destination", network.local)
         self.routed = self.state.routed()
         delivered = self._hook("input", packets & self.local)
@@ -129,7 +131,7 @@ class Run:
 
     def _target(self, chain: Chain, call: Expression) -> Chain:
         """Return the chain to which a `jump` or `goto` leads. An anonymous one is unknown."""
-        name = *chain.name[:2], call["target"]
+        name = *chain.name[:2], call.get("target", "")
         return self._ruleset.chains.get(name) or Chain(name, {}, [Rule([{"unknown": None}], "")])
 
     def _base_chain(self, chain: Chain, packets: Packets) -> Packets:
@@ -187,7 +189,7 @@ class Run:
                     self._mangle(body["key"], body["value"], packets, met)
                     continue
                 gone, back = self._act(chain, kind, body, reached, returned)
-            except NotUnderstoodError:
+            except UNEXPECTED:
                 gone, back = self._do_anything(statement, reached)
             packets = packets & ~(met & gone) | back
             met &= ~gone

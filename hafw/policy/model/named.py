@@ -11,7 +11,7 @@ from functools import cache, partial
 from typing import Literal
 
 from hafw.policy.model.gateway import GatewayModel
-from hafw.policy.model.space import Packets
+from hafw.policy.model.space import RANGES_MAX, Doubt, Packets
 from hafw.policy.schema.addresses import BLOCK_LIST_NAMES, Entry
 from hafw.policy.schema.conditions import TRANSPORTS
 from hafw.policy.schema.macs import inside_segments
@@ -81,7 +81,7 @@ class Named:
         space = self._space
         if not entries:
             return space.none
-        found = self.addressed(side, self._traffic.addresses(entries))
+        found = self.fixed(side, entries)
         if side == "source" and (macs := self._traffic.policy.macs_in(entries)):
             on_ethernet = space.union(self.at(side, place) for place in self._traffic.ethernet)
             found |= on_ethernet & space.within(space.bits["mac"], of_values(macs))
@@ -94,6 +94,20 @@ class Named:
                     members = self._state.registers[f"{side}{family}"].matching(is_member)
                 found |= space.family[family] & members
         return found
+
+    def fixed(self, side: Side, entries: Sequence[Entry]) -> Packets:
+        """Return the packets with one of a condition's fixed addresses.
+
+        The remote addresses of a very long list count like those of a live list.
+        """
+        addresses = self._traffic.addresses(entries)
+        if len(addresses) <= RANGES_MAX:
+            return self.addressed(side, addresses)
+        near = self._model.network.near
+        is_member = self._space.unknown((side, *entries), Doubt.LIST, "")
+        return self.addressed(side, near).ite(
+            self.addressed(side, common(addresses, near)), is_member
+        )
 
     def live_lists(self, entries: Sequence[Entry] | None) -> list[str]:
         """Return the live lists among the entries of a condition."""

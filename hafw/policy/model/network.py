@@ -51,6 +51,8 @@ class Network:
         self.routes: dict[str, Ranges] = {}
         """The addresses that are routed to each segment."""
         self._add_routes()
+        self.near = union([*traffic.networks.values(), of_values(traffic.gateways)])
+        """The site's own addresses. Of a very long list, the model knows only these."""
         self.unreachable = without(
             of_networks([self.lines.prefix] if self.lines.prefix else []),
             union(self.routes.values()),

@@ -80,7 +80,7 @@ class Ruleset:
                 entry = _ENTRY.match(body.get("comment", ""))
                 origin = body.get("origin") or (entry[0] if entry else "")
                 chain = self.chains[body["family"], body["table"], body["chain"]]
-                chain.rules.append(Rule(body["expr"], origin))
+                chain.rules.append(Rule(list(map(_statement, body["expr"])), origin))
                 for statement in body["expr"]:
                     match statement:
                         case {"set": {"set": str(target)}} | {"map": {"map": str(target)}}:
@@ -104,9 +104,15 @@ class Ruleset:
             self.chains[name] = Chain(name, base, [Rule([{UNREAD: None}], lines[0].file)])
 
     def base_chains(self, hook: str) -> list[Chain]:
-        """Return the base chains of a hook, by their priorities."""
-        chains = [chain for chain in self.chains.values() if chain.definition.get("hook") == hook]
+        """Return the base chains of a hook, in order. Of two equals, the later one is first."""
+        every = reversed(self.chains.values())
+        chains = [chain for chain in every if chain.definition.get("hook") == hook]
         return sorted(chains, key=lambda chain: chain.definition["prio"])
+
+
+def _statement(listed: Any) -> Expression:
+    """Return a statement as an object with one key. nft lists some as text."""
+    return listed if isinstance(listed, dict) and len(listed) == 1 else {UNREAD: listed}
 
 
 def _line_elements(name: str, site: GatewayView, lines: LineAddresses) -> list[Any]:

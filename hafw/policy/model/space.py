@@ -24,6 +24,8 @@ NODES_MAX = 1 << 22
 """The budget of memory. So many nodes take about 150 MB."""
 CPU_S_MAX = 10.0
 """The budget of time for all questions to one space."""
+RANGES_MAX = 20_000
+"""The diagram of a longer list would take seconds to build."""
 _CACHE_ENTRIES = 1 << 16
 
 FIELDS = {
@@ -111,7 +113,10 @@ class Space:
 
     def within(self, bits: Bits, ranges: Ranges) -> Packets:
         """Return the packets for which a number is in one of some sorted, disjoint ranges."""
+        if len(ranges) > RANGES_MAX:
+            raise OverBudgetError(f"it is about more than {RANGES_MAX:,} ranges of addresses")
         if (found := self._sets.get((bits, ranges))) is None:
+            self.check_time()
             found = self._sets[bits, ranges] = self._split(bits, 0, ranges)
         return found
 

@@ -128,7 +128,7 @@ class PacketState:
     """The headers, marks and conntrack state of all packets at the present hook."""
 
     def __init__(self, network: Network) -> None:
-        self._network = network
+        self.network = network
         self._space = space = network.space
         self.registers = {
             name: Register(space, "address", space.bits[name])
@@ -199,7 +199,7 @@ class PacketState:
 
     def routed(self) -> dict[str, Packets]:
         """Return the packets whose present destination is routed to each place."""
-        network = self._network
+        network = self.network
         remote = ~self.addressed("destination", union(network.routes.values()))
         return {
             place: self.addressed("destination", network.routes.get(place, ()))
@@ -223,7 +223,7 @@ class PacketState:
 
     def _route(self) -> Value:
         """Return the interface to which each packet is routed."""
-        devices = self._network.devices
+        devices = self.network.devices
         return self._names({where: devices[place] for place, where in self.routed().items()})
 
     # -- expressions
@@ -288,7 +288,7 @@ class PacketState:
             case "th", _:
                 return self._known_for(value, self._with_ports)
             case "ether", "saddr":
-                network = self._network
+                network = self.network
                 on_ethernet = space.union(map(network.entering, network.traffic.ethernet))
                 has_none = space.unknown("no MAC", Doubt.EVENT, "")  # A device may be a tunnel.
                 return self._bits("mac", space.bits["mac"]).restricted(on_ethernet | ~has_none)
@@ -367,7 +367,7 @@ class PacketState:
 
     def _fib(self, result: str, flags: list[str]) -> Value:
         """Return the result of a route lookup, as far as cluster.yaml decides it."""
-        network = self._network
+        network = self.network
         match result, sorted(flags):
             case "type", ["saddr" | "daddr" as name]:
                 side = "source" if name == "saddr" else "destination"

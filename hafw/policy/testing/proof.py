@@ -7,7 +7,7 @@ here it is about every address, protocol and port of them.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from functools import cache
+from functools import cache, cached_property
 from itertools import chain, product
 from typing import NamedTuple
 
@@ -212,6 +212,11 @@ class _Prover:
         ways = space.variables(*free)
         passing = space.surely(packets & model.passed)
         hopeless = packets & ~space.possibly(space.unlisted(packets & model.passed)).exists(ways)
+        test = self._site.policy.tests[number]
+        if not (test.source or test.destination or is_to_any_gateway) and hopeless.satisfiable():
+            hopeless &= ~self._refused_by_hafw  # Only samples tell whether that is a usual packet.
+            if not hopeless.satisfiable():
+                return Proof(reason="cannot be proven, because of a rule of hafw")
         if is_broken := hopeless.satisfiable():
             sample, packet = model.example(hopeless)
             rule = next((origin for origin, _ in model.refused.among(packet)), "")
@@ -231,9 +236,9 @@ class _Prover:
         return Proof(is_broken=is_broken, example=example, reason=reason)
 
     def _not_meant(self, test: PolicyTest, receivers: End) -> Packets:
-        """Return the packets that NAT makes look like those of an `accepted` test.
+        """Return the packets that only look like those of an `accepted` test.
 
-        The site's mapped and forwarded addresses are not remote ones, and a mapped network's hosts
+        The site's own addresses are not remote ones, and a mapped network's hosts
         do not include the gateways.
         """
         space = self._space
@@ -243,7 +248,7 @@ class _Prover:
         found = space.none
         if not test.source:
             inside = of_networks(netmap.inside for _, netmap in nat.maps)
-            found |= space.addresses("source", common(inside, site.remote))
+            found |= space.addresses("source", common(inside, site.remote)) | self._forged
         if receivers.places == (GATEWAYS,):
             return found
         mapped = space.addresses("destination", of_networks(m.outside for _, m in nat.maps))
@@ -254,6 +259,21 @@ class _Prover:
         to_no_host = space.possibly(mapped & state.addressed("destination", site.reserved))
         is_network = any(first < last for first, last in site.addresses(test.destination))
         return found | to_no_host if is_network else found
+
+    @cached_property
+    def _forged(self) -> Packets:
+        """The packets from remote addresses that hafw never takes, such as those of its links."""
+        space = self._space
+        model = self._model
+        taken = space.possibly(model.run.admitted).exists(
+            space.variables(*(space.bits.keys() - {"entry", "ipv6", "source4", "source6"}))
+        )
+        return ~taken & space.addresses("source", self._site.remote) & self._refused_by_hafw
+
+    @cached_property
+    def _refused_by_hafw(self) -> Packets:
+        """The packets that a built-in rule surely refuses on their way through the gateway."""
+        return self._space.surely(self._model.refused.of(BUILT_IN))
 
     def _forwarded_in_other_family(self, packets: Packets) -> Packets:
         """Return the packets to ports that are forwarded, but only in the other IP version."""

@@ -1,5 +1,6 @@
 """Test the checks that ask the model, with chosen policies and with random mistakes."""
 
+import json
 import random
 import subprocess
 import sys
@@ -10,6 +11,7 @@ from hafw.config.document import parse_document
 from hafw.policy.lint.gap import Gap
 from hafw.policy.lint.warnings import lint
 from hafw.policy.model import gateway, ruleset
+from hafw.policy.model.space import RANGES_MAX
 from hafw.policy.reader import validate_policy
 from hafw.policy.testing.proof import prove_tests
 from tests.support.policy_mistakes import with_hole, with_useless_refusal
@@ -125,10 +127,27 @@ def test_a_policy_beyond_the_budget_gets_the_quick_checks_and_says_so(monkeypatc
     assert "more than 1 rules" in warning
 
 
+def test_a_very_long_list_hides_no_mistake_and_proves_nothing_false():
+    listed = [f"20.{n // 128}.{n % 128 * 2}.0/24" for n in range(RANGES_MAX + 1)]
+    rules = [
+        {"source": "long", "to": "any", "action": "drop"},
+        {"from": ["lan", "wan"], "action": "accept"},
+        {"source": "02:00:5e:10:00:09", "action": "drop"},
+    ]
+    written = {"zones": {"lan": ["lan"], "wan": ["wan"]}, "addresses": {"long": listed}}
+    tests = [{"from": "wan", "to": "lan", "expect": "accepted"}]
+    text = json.dumps(written | {"rules": rules, "tests": tests})
+    policy = validate_policy(parse_document("policy.yaml", text), SITE)
+    assert [gap.paths for gap in lint(policy, SITE)] == [("rules.2",)]
+    assert prove_tests(policy, SITE)[0].reason.endswith("because of rules.0")
+
+
 @pytest.mark.parametrize(
     "statement",
     [
         {"a statement of the future": None},
+        "a statement that nft lists as text",
+        {"vmap": {"of": "another shape"}},
         {"mangle": {"key": {"payload": {"base": "nh", "offset": 128, "len": 32}}, "value": 1}},
         {"dnat": {"family": "ip", "addr": {"range": ["192.0.2.8", "192.0.2.9"]}}},
     ],
