@@ -80,7 +80,7 @@ class GatewayModel:
         """What makes an example look like ordinary traffic, the most important first."""
         space = self.space
         traffic = self.traffic
-        wishes = [
+        preferences = [
             space.field("ttl", TTL),
             space.field("mac", int.from_bytes(SOME_MAC)),
             space.field("source_port", SOURCE_PORT),
@@ -92,12 +92,14 @@ class GatewayModel:
         ]
         vips = of_values(map(int, self.site.group_of_vip))
         for side in ("source", "destination"):
-            wishes.append(~space.addresses(side, traffic.remote))
-            wishes.append(space.addresses(side, _DOCUMENTATION))
+            preferences.append(~space.addresses(side, traffic.remote))
+            preferences.append(space.addresses(side, _DOCUMENTATION))
             low_bytes = (space.bits[f"{side}{family}"][-8:] for family in (6, 4))
-            wishes.append(space.family[6].ite(*(space.within(b, ((10, 10),)) for b in low_bytes)))
-        wishes.insert(4, space.addresses("destination", vips) & self.run.state.translated)
-        return wishes
+            preferences.append(
+                space.family[6].ite(*(space.within(b, ((10, 10),)) for b in low_bytes))
+            )
+        preferences.insert(4, space.addresses("destination", vips) & self.run.state.translated)
+        return preferences
 
     def example(self, packets: Packets) -> tuple[Sample, Packets]:
         """Return an ordinary packet of a set, as a sample and as a set of its own."""

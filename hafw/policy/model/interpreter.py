@@ -326,7 +326,7 @@ class Run:
         """Return the value that a statement writes to a register. Raises NotUnderstoodError."""
         width = len(register.original)
         if not isinstance(new, dict):
-            return self.state.number(number_of(new, register.kind, width), width)
+            return self.state.constant(number_of(new, register.kind, width), width)
         value = self.conditions.value(new)
         if any(len(bits) != width for _, bits in value.numbers()):
             raise NotUnderstoodError

@@ -221,10 +221,10 @@ class Space:
 
     # -- examples
 
-    def example(self, packets: Packets, wishes: Iterable[Packets] = ()) -> dict[str, int]:
-        """Return the fields of one packet of a set, which meets the first wishes that it can."""
-        for wish in wishes:
-            if (narrowed := packets & wish).satisfiable():
+    def example(self, packets: Packets, preferences: Iterable[Packets] = ()) -> dict[str, int]:
+        """Return the fields of one packet of a set, within the first preferences if it can."""
+        for preferred in preferences:
+            if (narrowed := packets & preferred).satisfiable():
                 packets = narrowed
         cube = packets.pick_cube()
         assert cube is not None, "an empty set has no example"

@@ -151,9 +151,9 @@ class PacketState:
         self.knows_interfaces = True
         gated = {name.replace("*", "0") for name in network.site.marked_devices}
         on_gated = [where for where, name in self._incoming.cases if name in gated]
-        self.registers["mark"].assign(space.union(on_gated), self.number(GATE_OPEN_MARK, 32))
+        self.registers["mark"].assign(space.union(on_gated), self.constant(GATE_OPEN_MARK, 32))
 
-    def number(self, value: int, width: int, kind: str = "number") -> Value:
+    def constant(self, value: int, width: int, kind: str = "number") -> Value:
         """Return a number that is the same for all packets."""
         return self._bits(kind, self._space.constant(value, width))
 
@@ -237,7 +237,7 @@ class PacketState:
             case {"payload": {"protocol": str(protocol), "field": str(name)}}:
                 return self._header(protocol, name)
             case {"meta": {"key": "sdif"}} if is_own:
-                return self.number(0, 32)
+                return self.constant(0, 32)
             case {"meta": {"key": "iifkind" | "oifkind"}} if is_own:
                 return self._names({self._space.all: ""})
             case {"rt": {"key": "nexthop", "family": str(protocol)}} if is_own:
@@ -297,7 +297,7 @@ class PacketState:
             case "icmp" | "icmpv6", "type":
                 value = self._bits(protocol, space.bits["port"][8:])
             case "tcp", "flags":
-                value = self.number(SYN, 8, "tcp flags")
+                value = self.constant(SYN, 8, "tcp flags")
         present = self.having(protocol)
         return self.unknown() if present is None else value.restricted(present)
 

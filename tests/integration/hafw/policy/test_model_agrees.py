@@ -55,10 +55,10 @@ def boundary_packets(rng, model):
             inside = space.possibly(space.unlisted(part)) & domain & space.family[family]
             if not inside.satisfiable():
                 continue
-            wishes = [model.network.entering(rng.choice(model.network.places))]
-            wishes += [space.field("protocol", rng.choice([1, 6, 6, 17, 17, 47, 58, 132]))]
-            wishes += [space.field("mac", int.from_bytes(SOME_MAC)), space.field("ttl", 64)]
-            fields = space.example(inside, wishes + model.ordinary[2:4])
+            preferences = [model.network.entering(rng.choice(model.network.places))]
+            preferences += [space.field("protocol", rng.choice([1, 6, 6, 17, 17, 47, 58, 132]))]
+            preferences += [space.field("mac", int.from_bytes(SOME_MAC)), space.field("ttl", 64)]
+            fields = space.example(inside, preferences + model.ordinary[2:4])
             yield fields
             names = f"source{family}", f"destination{family}", "port", "source_port", "protocol"
             for name in (*names, "entry", "exit", "ttl", "mac"):
