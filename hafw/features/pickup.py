@@ -38,7 +38,7 @@ from hafw.base.flow import (
 )
 from hafw.base.ipc.messages import LeasedStatus
 from hafw.config.model import ClusterConfig
-from hafw.features.ended.keeper import EndedFlowKeeper
+from hafw.features.ended.sharing import EndedFlowSharing
 from hafw.kernel import sysctl, uapi
 from hafw.kernel.clock import system_ms
 from hafw.kernel.netlink import attribute
@@ -160,7 +160,7 @@ class Pickup(Reconciler):
     gateway_only = True
 
     def __init__(
-        self, config: ClusterConfig, ended: EndedFlowKeeper, log: structlog.stdlib.BoundLogger
+        self, config: ClusterConfig, ended: EndedFlowSharing, log: structlog.stdlib.BoundLogger
     ) -> None:
         super().__init__()
         self._config = config
@@ -190,6 +190,9 @@ class Pickup(Reconciler):
             self._open = set()
             self._services = None
             sysctl.apply([sysctl.STRICT_TCP])
+            if self._ended.bars_connections:
+                self._ended.bars_connections = False
+                self._ended.wake()
             return WHEN_WOKEN
         if wanted != self._open:
             await self._open_for(wanted)
@@ -223,6 +226,7 @@ class Pickup(Reconciler):
 
     async def _open_for(self, takeovers: set[Takeover]) -> None:
         """Open the window for exactly these takeovers. Raises KernelError."""
+        self._ended.bars_connections = True
         await self._ended.fill_sets()
         now = time.monotonic()
         seconds = {takeover.group: takeover.at + WINDOW_S - now for takeover in takeovers}
@@ -301,5 +305,5 @@ def _read_packets(sets: str) -> set[Tuple]:
 
 def add_to(node: NodeContext) -> None:
     """Keep the record of ended flows, and pick up other connections after each takeover."""
-    ended = node.add(EndedFlowKeeper(node.peers))
+    ended = node.add(EndedFlowSharing(node.peers))
     node.add(Pickup(node.config, ended, node.log))

@@ -94,7 +94,7 @@ REVERTS = {
         },
     },
     "shut-out-peers": {
-        "hafw/features/ended/keeper.py": {
+        "hafw/features/ended/sharing.py": {
             "await self._add(_decode(request))": "pass",
             "await self._add(_decode(answer))": "pass",
         },

@@ -46,7 +46,7 @@ SAVE_REST_S = 0.5
 ELEMENTS_PER_MESSAGE = 1000
 
 
-class EndedFlowKeeper(Reconciler):
+class EndedFlowSharing(Reconciler):
     """The component that owns the record. Its own loop keeps the ruleset's sets filled."""
 
     gateway_only = True
@@ -59,6 +59,8 @@ class EndedFlowKeeper(Reconciler):
         self.barred = frozenset(self.record.barred_keys())
         """The keys of the packets that must not begin a flow."""
         self.contacts = {name: Contact() for name in peers.others}
+        self.bars_connections = False
+        """True during the pickup. Otherwise TCP is strict, and the sets need no connections."""
         self._saved = self.record
         self._written: frozenset[bytes] | None = None
         """What this process has last written into the sets."""
@@ -117,6 +119,8 @@ class EndedFlowKeeper(Reconciler):
         """Make the ruleset's sets hold the record, if a policy is loaded. Raises KernelError."""
         async with self._changing:
             barred = self.barred
+            if not self.bars_connections:
+                barred = frozenset(key for key in barred if key[0] != IPPROTO_TCP)
             written = self._written
             if written and not await asyncio.to_thread(_is_in_sets, next(iter(written))):
                 written = None
