@@ -290,6 +290,8 @@ class ClusterFollower:
             await self.before_separation(id_, text)
         if changes:
             await self._wait_for_answers()
+        if self.record.is_writing:
+            self.update_file()  # The next text must find the file and its base alike.
         before = self.record
         record = replace(before, next_id="", next_text="")
         if id_ == before.id + UNDONE and before.base == before.text and not before.written:
@@ -351,10 +353,11 @@ class ClusterFollower:
             return
         found = text_or_nothing(self.file)
         if found == record.text != record.base:
-            self._save(replace(record, base=found, written=False))
+            self._save(replace(record, base=found, written=record.is_writing, is_writing=False))
         elif found == record.base != record.text and not (
             record.agreed or self._belongs_to_gateway()
         ):
+            self._save(replace(record, is_writing=True))
             try:
                 write_file(self.file, record.text, self.file)
             except (OSError, StateError, RuntimeError) as error:  # RuntimeError: a symlink loop.
@@ -362,7 +365,7 @@ class ClusterFollower:
                     self._log.warning("cluster_file_not_updated", error=str(error))
                 self._write_error = str(error)
             else:
-                self._save(replace(record, base=record.text, written=True))
+                self._save(replace(record, base=record.text, written=True, is_writing=False))
 
     def _belongs_to_gateway(self) -> bool:
         """Return True if this is a witness that shares its file with a gateway, as in a lab."""

@@ -358,7 +358,7 @@ class RevisionManager(Component):
             await self._take_cluster(self._cluster)
         loaded = await self._policy.ensure(self.store.path(pack))
         if loaded:
-            self._log.info("generation_loaded", number=self.facts().cluster_generation)
+            self._log.info("revision_loaded", number=self.facts().cluster_generation)
         if pack == self.gateway.head.pack:
             await self._take_services()
             await self._update_files()
@@ -547,7 +547,7 @@ class RevisionManager(Component):
                 self._decide()
             error = gateway.error
             if error not in ("", self._error_logged):
-                self._log.error("generation_not_loaded", error=error)
+                self._log.error("revision_not_loaded", error=error)
             self._error_logged = error
             if error and not self._policy.in_force:
                 await self._fall_back()

@@ -111,7 +111,8 @@ def before_the_kill(world, action):
 
 def rollback(world):
     before_the_kill(world, lambda: live(world))
-    world.config(world.gw1, "rollback")
+    with suppress(RefusedError):
+        world.config(world.gw1, "rollback")
     world.run(SETTLED_S)
     return {BEFORE, AFTER}
 
@@ -126,7 +127,7 @@ def ended_trial(world):
 def replaced_local_policy(world):
     def load_locally():
         world.gw2.edit(policy="# Only here.\n")
-        store_locally(world.gw2.paths, world.gw2.file, is_live=True)
+        store_locally(world.gw2.paths, world.gw2.file, world.gw2.policy_file)
         world.gw2.edit(*BEFORE)
         world.gw2.replace(daemons=False)
         world.run(5)

@@ -47,6 +47,8 @@ class ClusterRecord(msgspec.Struct, frozen=True):
     """The pack of revision 0, while a local revision has replaced it."""
     loads_copy: bool = False
     """True if a local revision's policy replaces whichever file hafwd has loaded before."""
+    is_writing: bool = False
+    """True while hafw writes `text` to the file. After a kill, that is no operator's edit."""
 
 
 class LocalRevision(msgspec.Struct, frozen=True):
