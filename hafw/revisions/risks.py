@@ -60,7 +60,8 @@ class RiskFinder:
                 lost_lines, self._store.pack, head, f"{request.user}@{self._paths.node}",
                 cluster=cluster if draft.replaces else "", pack=pack, services=services,
             )  # fmt: skip
-        if not request.confirm_s:  # The end of a trial lets everybody in again.
+        keeps_rules = (pack, cluster) == await asyncio.to_thread(self._running_files)
+        if not (keeps_rules or request.confirm_s):  # The end of a trial lets everybody in again.
             risks += await self._lockout(pack, cluster, change.flows.sessions)
         return risks
 

@@ -7,6 +7,7 @@ import pytest
 from hafw.base.errors import HafwError, RefusedError
 from hafw.policy.store.files import OWN_POLICY
 from hafw.revisions.risks import RiskFinder
+from tests.support.local_revisions import store_locally
 from tests.support.revision_world import NEW, OLD, OLD_POLICY, World
 
 BANS = f"{OLD_POLICY}addresses: {{banned: [203.0.113.7]}}\n"
@@ -88,6 +89,11 @@ def test_a_lockout_needs_consent_unless_it_is_on_trial(world, monkeypatch):
         assert not world.config(world.gw1, verb, accepts_risks=False).decided
     assert world.config(world.gw1, "confirm").decided
     assert not world.config(world.gw1, "rollback", accepts_risks=False).decided
+    world.gw2.edit(policy=OLD_POLICY)
+    store_locally(world.gw2.paths, world.gw2.file, world.gw2.policy_file)
+    world.gw2.replace(daemons=False)
+    world.run(6)
+    assert not risks(world, world.gw1), "these rules are in force on gw1 already"
 
 
 @pytest.mark.parametrize("how", KINDS.values(), ids=KINDS)
