@@ -126,12 +126,12 @@ def ended_trial(world):
 
 def replaced_local_policy(world):
     def load_locally():
-        world.gw2.edit(policy="# Only here.\n")
+        world.gw2.edit(policy=f"{OLD_POLICY}# Only here.\n")
         store_locally(world.gw2.paths, world.gw2.file, world.gw2.policy_file)
         world.gw2.edit(*BEFORE)
         world.gw2.replace(daemons=False)
         world.run(5)
-        assert world.gw2.kernel[0] == "# Only here.\n"
+        assert world.gw2.kernel[0] == f"{OLD_POLICY}# Only here.\n"
 
     before_the_kill(world, load_locally)
     with suppress(RefusedError):
