@@ -168,7 +168,7 @@ class _Words:
         if (usual := packets & space.field("ttl", TTL)).satisfiable():
             packets = usual
         way = self.hosts & self._zone("source", sender) & self._zone("destination", receiver)
-        way = space.possibly(way) & ~(self._model.run.state.translated & ~packets)
+        way = space.possibly(way) & (packets | ~space.possibly(self._model.run.state.translated))
         sources, destinations = (self._hosts(side, packets, way) for side in SIDES)
         services = self._services(packets)
         return Passage(sender, receiver, services, sources, destinations, verdict, rule, certain)
@@ -182,7 +182,7 @@ class _Words:
             name = f"{side}{family}"
             others = space.variables(*(space.bits.keys() - {name}))
             some = packets & space.family[family]
-            missing = (space.possibly(way) & space.family[family]).exists(others)
+            missing = (way & space.family[family]).exists(others)
             if (missing & ~some.exists(others)).satisfiable():
                 is_whole = False
                 spans = list(islice(space.values(some, name), _SHOWN_MAX + 1))

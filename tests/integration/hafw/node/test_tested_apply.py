@@ -33,6 +33,13 @@ def test_failing_tests_stop_an_apply_but_no_boot_list_change_or_rollback(lab_alo
             output = hafwctl(command, 1)
             assert "tests.0: expected refused" in output
             assert "nat.dnat.0" in output
+        by_list = "rules:\n  - {from: wan, to: lan, source: banned, tcp: 445, action: accept}\n"
+        unproven = POLICY.replace("rules:\n", by_list)
+        policy.write_text(unproven + "tests: [{from: wan, to: lan, expect: refused}]\n")
+        output = hafwctl("config apply --dry-run")
+        assert "tests.0 cannot be proven, because of rules.0" in output
+        assert "wan to lan, tcp 445, may now be accepted (rules.0)" in output
+        assert "nat.dnat.0" in hafwctl("policy show --to 192.0.2.20")
         policy.write_text(PASSING)
         hafwctl("config apply --yes")
         assert hafwctl("policy show --text") == PASSING

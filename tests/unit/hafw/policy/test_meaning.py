@@ -47,6 +47,12 @@ def test_a_change_is_said_in_the_policy_s_names(old, new, text):
     assert said(read(*old), read(*new)) == [text]
 
 
+def test_a_port_forward_does_not_make_a_whole_zone_look_like_a_part():
+    more = FORWARD % "192.0.2.20"
+    [text] = said(read(more=more), read(SMB, more=more))
+    assert text.startswith("wan to lan, tcp 445,")
+
+
 def test_a_reordering_without_effect_changes_nothing():
     limited = f"{SMB}, limit: 1/second"
     assert said(read(MAIL, OUT, limited), read(limited, MAIL, OUT)) == []
