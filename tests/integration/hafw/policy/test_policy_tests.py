@@ -219,7 +219,7 @@ def test_check_needs_no_root_for_a_proof_and_says_what_it_cannot_run(check, tmp_
     ("rules", "shown"),
     [
         (["nft: 'tcp dport 4711', action: accept"], ":4711 "),
-        (["nft: 'ip ttl 200', action: accept"], "with TTL 200"),
+        (["nft: 'ip ttl 200', action: accept"], "with TTL 201"),  # Routing decreases it.
         (["nft: 'ether saddr 02:00:5e:10:00:0b', action: accept"], "at 02:00:5e:10:00:0b"),
         (
             [f"tcp: {port}, action: drop" for port in range(4600, 4800) if port != 4711]
