@@ -219,6 +219,9 @@ class _PathSocket:
                 return
             by_multicast = bool(control) and control[0][2][_DESTINATION_AT:] == self._group
             into.append((datagram, name, by_multicast))
+            if not self.plan.link:
+                now_ns = time.monotonic_ns()
+                self._copies.on_received(self.plan.device, now_ns, by_multicast=by_multicast)
 
     def set_filter(self, program: bytes, counters: Counter[str]) -> None:
         """Attach a socket filter, or detach it if `program` is empty. The peer filter stays."""

@@ -35,8 +35,8 @@ class Trunks(Site):
         super().__init__(lab)
         self.meter = meter
 
-    def check(self, situation):
-        for node in self.gateways:
+    def check(self, situation, *nodes):
+        for node in nodes or self.gateways:
             busiest = busiest_second(self.meter.frames(node))
             print(f"{situation}: {node} has sent up to {len(busiest)} ARP frames in a second")  # noqa: T201
             assert len(busiest) <= PEAK_MAX, f"{situation}, {node}:\n{describe(busiest)}"
@@ -55,6 +55,10 @@ class Trunks(Site):
             }
 
         wait_for(lambda: f"{node} has not announced {missing()}", lambda: not missing(), 40)
+
+    def cut_power(self, node):
+        self.lab.silence(node)
+        self.lab.power_off(node)
 
     def learnt_ports(self):
         entries = json.loads(on("sw", "bridge -j fdb show"))
@@ -98,9 +102,11 @@ def test_a_move_a_command_a_power_cut_and_a_start(tmp_path):
         site.check("a move")
         well("set", "add", "blocked", "192.0.2.10", "192.0.2.64/27")
         site.check("a block")
-        site.lab.power_off(second)
+        site.cut_power(second)
         site.wait_announced(first)
-        site.check("a power cut")
+        site.check("a power cut", first)
+        site.meter.forget(second)
+        site.lab.heal_all()  # Its kernel answers before its daemons run, as at a boot.
         site.lab.start(second)
         site.lab.wait_ready(READY_S)
         site.wait_healthy()
@@ -113,6 +119,6 @@ def test_a_takeover_without_a_majority_and_with_the_cards_macs(tmp_path):
         second = site.backup()
         on(second, "ip neighbour replace 192.0.2.10 lladdr 02:00:00:00:00:10 nud stale dev lan0")
         site.lab.power_off("wit")
-        site.lab.power_off(first)
+        site.cut_power(first)
         site.wait_announced(second)
-        site.check("a look")
+        site.check("a look", second)

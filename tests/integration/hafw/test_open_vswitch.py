@@ -33,7 +33,7 @@ VIRTUAL_MAC = "00:00:5e:00:01:01"
 LINE_MAC = "02:00:00:00:77:01"
 SETTINGS = "lease: {heartbeat_ms: 100, lease_ms: 1000}\ndamping: {losses: 0}\n"
 LINE = f"""providers:
-  isp: {{segment: lan, mac: "{LINE_MAC}", address: 198.18.3.254/24, router: 198.18.3.100}}
+  cable: {{segment: isp, mac: "{LINE_MAC}", address: 198.18.3.254/24, router: 198.18.3.100}}
 """
 LOCK_S = LOCK_NS / 1e9
 QUIET_S = 3 * LOCK_S
@@ -46,6 +46,7 @@ class Hypervisor(Site):
     def __init__(self, lab, folder):
         super().__init__(lab)
         self._folder = folder
+        self._own_port = self.bridge = ""
 
     def ovs(self, script):
         programs = ":".join(
@@ -58,10 +59,13 @@ class Hypervisor(Site):
         )
 
     @contextmanager
-    def running(self):
-        for host in ("gw1", "gw2", "client"):  # The switch in user space completes no checksums.
-            on(host, "ethtool -K lan0 tx off")
-        bridge = json.loads(on("sw", "ip -j link show client-lan0"))[0]["master"]
+    def running(self, device, guests):
+        """Move the guests' ports on one segment to the hypervisor."""
+        ports = [f"{guest}-{device}" for guest in guests]
+        for host in (*guests, "gw2"):  # The switch in user space completes no checksums.
+            on(host, f"ethtool -K {device} tx off")
+        self.bridge = json.loads(on("sw", f"ip -j link show gw2-{device}"))[0]["master"]
+        self._own_port = ports[0]
         daemon = "--pidfile --detach --log-file -vconsole:off >/dev/null 2>&1"
         try:
             self.ovs(f"""
@@ -71,12 +75,14 @@ class Hypervisor(Site):
                 ovs-vswitchd {daemon}
                 for n in 1 2; do
                     ip link add up$n up type veth peer name uplink$n
-                    ip link set uplink$n master {bridge}
+                    ip link set uplink$n master {self.bridge}
                 done
                 ovs-vsctl -t 20 add-br host -- set bridge host datapath_type=netdev \
-                    -- add-bond host bond up1 up2 bond_mode=balance-slb \
-                    -- add-port host gw1-lan0 -- add-port host client-lan0
-                for port in gw1-lan0 client-lan0; do ip link set $port nomaster; done
+                    -- add-bond host bond up1 up2 bond_mode=balance-slb
+                for port in {" ".join(ports)}; do
+                    ovs-vsctl -t 20 add-port host $port
+                    ip link set $port nomaster
+                done
                 for n in 1 2; do ip link set uplink$n up; done
             """)
             yield self
@@ -85,7 +91,7 @@ class Hypervisor(Site):
 
     def holder_for_guests(self, mac):
         """Return the gateway to which the hypervisor sends the frames for a MAC."""
-        own_port = self.ovs("ovs-vsctl get interface gw1-lan0 ofport").strip()
+        own_port = self.ovs(f"ovs-vsctl get interface {self._own_port} ofport").strip()
         entry = re.search(rf"(\S+) +\d+ +{mac}", self.ovs("ovs-appctl fdb/show host"))
         return entry and ("gw1" if entry[1] == own_port else "gw2")
 
@@ -98,12 +104,12 @@ class Hypervisor(Site):
 
 
 @contextmanager
-def hypervisor(folder, cluster, policy=None):
+def hypervisor(folder, cluster, policy=None, device="lan0", guests=("gw1", "client")):
     with own_lab(folder, SETTINGS, policy, cluster) as lab:
         site = Hypervisor(lab, folder)
         if site.active() != "gw1":
             site.move("gw1")
-        with site.running():
+        with site.running(device, guests):
             yield site
 
 
@@ -148,7 +154,10 @@ def keep_locked(sender):
 
 
 def test_the_mac_of_a_line_moves(tmp_path):
-    cluster = re.sub(r"\n +lan: \[.*", "", (FOLDER / "cluster.yaml").read_text())
-    with hypervisor(tmp_path, cluster + LINE, "zones: {lan: [lan], wan: [wan]}") as site:
-        on("client", "ip address add 198.18.3.100/24 dev lan0")
+    port = r"\n      isp: {device: isp0, addresses: [10.255.0.\2/24]}"
+    cluster = (FOLDER / "cluster.yaml").read_text()
+    cluster = re.sub(r"(id: ([12])\n +segments:)", rf"\1{port}", cluster)
+    policy = "zones: {lan: [lan], wan: [wan, isp]}"
+    with hypervisor(tmp_path, cluster + LINE, policy, "isp0", ["gw1"]) as site:
+        on("sw", f"ip address add 198.18.3.100/24 dev {site.bridge}")
         there_and_back(site, LINE_MAC)

@@ -12,13 +12,15 @@ from tests.support.arp_budgets import simulated_budget
 
 
 class Gateway:
-    def __init__(self, monkeypatch, segments):
+    def __init__(self, monkeypatch, segments, turns=20):
         self.now = 100.0
         self.resolved = set()
-        monkeypatch.setattr(unicast_copies, "read_resolved", lambda _: frozenset(self.resolved))
+        monkeypatch.setattr(unicast_copies, "confirm_resolved", lambda _: frozenset(self.resolved))
         self.entries = [(f"v{number}", f"10.0.{number}.2") for number in range(segments)]
         self.copies = UnicastCopies(simulated_budget(lambda: self.now), BlockingCallExecutor())
-        self.copies.use([PathPlan(device, device, {2: peer}) for device, peer in self.entries])
+        self.copies.use(
+            [PathPlan(device, device, {2: peer}, turns=turns) for device, peer in self.entries]
+        )
 
     def beat(self):
         """Return the flags of each entry to which a heartbeat is sent."""
@@ -30,6 +32,18 @@ class Gateway:
 def test_a_few_segments_are_left_to_the_kernel(monkeypatch):
     gateway = Gateway(monkeypatch, FEW)
     assert gateway.beat() == dict.fromkeys(gateway.entries, 0)
+
+
+@pytest.mark.parametrize(("turns", "copies"), [(20, FEW), (1, 40)], ids=["majority", "two-node"])
+def test_multicast_replaces_most_unicast_until_it_stops(monkeypatch, turns, copies):
+    gateway = Gateway(monkeypatch, 40, turns)
+    gateway.resolved.update(gateway.entries)
+    for device, _ in gateway.entries:
+        gateway.copies.on_received(device, int(gateway.now * 1e9), by_multicast=True)
+    gateway.now += 60
+    assert len(gateway.beat()) == copies
+    gateway.copies.on_received("v0", int(gateway.now * 1e9), by_multicast=False)
+    assert len(gateway.beat()) == 40
 
 
 @pytest.mark.parametrize("answers", [False, True])
