@@ -18,6 +18,9 @@ These are the rules. `BOUNDS_S` says how long after a step each may be broken.
 - `one-mac`: All frames that a provider gets from the gateways have the same source MAC. Flooded
   copies of frames between the gateways are exempt in a step that changes a gateway's port, and
   while the holder's port is dead. A card's own MAC is never exempt.
+- `arp-limit`: No gateway sends more than the 15 ARP frames in a second at which a switch disables
+  a port: neither on one segment, nor on all together apart from a router's ordinary ARP with its
+  hosts. Answers to the observer are exempt, and so is the release from which `upgrade` starts.
 - `lease`: No flow uses an address or a prefix that has been replaced or has expired, although the
   provider would still route it.
 - `prefix`: The hosts prefer their address in the present prefix, and none in an earlier one.
@@ -65,6 +68,7 @@ from tests.site import excuses
 from tests.site.features import BGP_SEGMENT, LINE_NAME, PROXY, PROXY_MODE, proxy_text
 from tests.site.model import ALL_LINKS, DISK, ORDERS, PROVIDER
 from tests.site.paths import DELEGATED, LINE, LINKS, UPLINK, UPLINKS, Probe, delegated_host
+from tests.support import arp_meter
 
 BOUNDS_S = {
     "split-brain": 0,
@@ -75,6 +79,7 @@ BOUNDS_S = {
     "outage": 0,
     "move-budget": 0,
     "one-mac": 0,
+    "arp-limit": 0,
     "lease": 10,
     "prefix": 10,
     "session": 10,
@@ -203,6 +208,8 @@ class Seen:
     """The probes on whose ended TCP connection a segment has ever arrived."""
     cleartext: frozenset[str] = frozenset()
     """The addresses behind the tunnel for which a provider has ever got a packet."""
+    busiest_arp: Mapping[str, list[tuple[float, bytes]]] = field(default_factory=dict)
+    """The times and the ARP frames of each gateway's busiest second so far."""
 
 
 def check_packets(state, seen, permitted):
@@ -221,6 +228,10 @@ def check_packets(state, seen, permitted):
         found.append(Finding("returned", f"an ended connection of {probe} has returned"))
     for address in seen.cleartext:
         found.append(Finding("cleartext", f"a packet for {address} has left by an uplink"))
+    for node, frames in seen.busiest_arp.items():
+        if len(frames) > arp_meter.LIMIT:
+            text = f"{node} has sent {len(frames)} ARP frames in a second"
+            found.append(Finding("arp-limit", f"{text}:\n{arp_meter.describe(frames)}"))
     for group in state.groups:
         holder, expected = seen.active.get(group), state.holders(group)
         if holder not in (expected or [None]):
@@ -413,7 +424,9 @@ def _probes_all_ports(state):
     if state.features & {"pruning-cards", "optional-segments"}:
         return False
     has_only_veths = not {"bridge", "vlan"} & set(state.features)
-    return "self-test" in state.features and ("spare-mac" in state.features or has_only_veths)
+    return "no-self-test" not in state.features and (
+        "spare-mac" in state.features or has_only_veths
+    )
 
 
 def _check_promise_is_made(state, statuses):

@@ -7,6 +7,7 @@ These features need more explanation than their entries give:
 
 - `own-mac`: The LAN and the DMZ use `own_mac`.
 - `mac-filters`: The gateways' ports pass only the card's own MAC, and all segments use `own_mac`.
+- `no-self-test`: The self-test, which is on by default, is off.
 - `spare-mac`: The self-test may use a spare MAC.
 - `provider-dhcp`: The address comes from a DHCP server that serves only one MAC, and is renewed
   every 4 s.
@@ -181,8 +182,6 @@ def key(changed_by, name, value, **keys):
 def files_of(features):
     """Return the reference site's files with these features."""
     files = Files(copy.deepcopy(_CLUSTER | TEST_SETTINGS), copy.deepcopy(_POLICY))
-    # The self-test is a feature here, so that sites without it are tested.
-    files.cluster["self_test"] = {"enabled": False}
     files.cluster.pop("services", None)  # The example's services need systemd.
     forward = files.policy["nat"]["dnat"][0]  # A plan may begin with 0.11.0, which needs `on`.
     del forward["from"], forward["services"]
@@ -405,14 +404,14 @@ def optional_segments(files):
     files.main["optional_segments"] = [at for at in ("guest", "wan2") if at in files.main["vips"]]
 
 
-@feature("edit", chance=0.6)
-def self_test(files):
-    files.cluster["self_test"] = {"enabled": True}
+@feature("edit", chance=0.15)
+def no_self_test(files):
+    files.cluster["self_test"] = {"enabled": False}
 
 
-@feature("edit", chance=0.6, needs=("self-test",))
+@feature("edit", chance=0.4, excludes=("no-self-test",))
 def spare_mac(files):
-    files.cluster["self_test"]["spare_mac"] = True
+    files.cluster["self_test"] = {"spare_mac": True}
 
 
 _WITHOUT_OWN_MAC = ("balance", "own-next-hop")

@@ -10,20 +10,20 @@ import sys
 PLANS = {
     # These seeds once failed. Each keeps its features, and the steps that matter.
     "seed-69": "classifier groups.main.preempt_after_s lease.lease_ms optional-segments "
-    "quiet-uplinks quorum-strict redirect routes self-test three-gateways: "
+    "quiet-uplinks quorum-strict redirect routes three-gateways: "
     "swallow; crowd gw2; lossy gw1 links; draft gw1 unapplied reboot",
     "seed-77": "accounting.folder classifier fast_path.enabled inspect metrics.port no-upstream "
-    "notrack optional-segments reverse-order routes second-vip self-test send-from-virtual-mac "
+    "notrack optional-segments reverse-order routes second-vip send-from-virtual-mac "
     "ssh_from sync.port two-node: "
     "strike 18 kill gw2 hafwd during restart gw1; stop gw1; draft gw2 half-typed blackout",
     "seed-76": "bgp fast_path.enabled guest-printing inspect no-smtp "
-    "notrack ports-in-rules routed routed-links routed-uplinks self-test shards snat "
+    "notrack ports-in-rules routed routed-links routed-uplinks shards snat "
     "two-node upstream-by-ipv6: move main gw2; strike 2 reboot gw2 during move main gw1",
     "seed-70": "address-file balance both-uplinks bridge checks fast_path.enabled "
     "lease.alone_after_s ports-in-rules routes two-groups vlan weights: "
     "drain gw1; dead lan; mute gw1 wan; undo dead lan",
     # Operations.
-    "upgrade": "balance classifier routes self-test: upgrade; reboot gw1",
+    "upgrade": "balance classifier routes: upgrade; reboot gw1",
     "edit": "groups.main.addresses sync.transport: "
     "edit own-mac second-vip vlan; apply gw1 second-forward vlan-zone",
     "old-connections": "second-forward second-vip: "
@@ -46,7 +46,7 @@ PLANS = {
     # Providers.
     "provider-renumbered": "provider provider-dhcp provider-prefix strict-routers: "
     "renumber address; renumber prefix; reboot gw1; renumber prefix",
-    "provider-halted": "provider provider-dhcp provider-prefix self-test: "
+    "provider-halted": "provider provider-dhcp provider-prefix: "
     "halt internet dhcp; lose gw1; move main gw1; undo halt internet dhcp; blackout",
     "provider-forgets": "provider provider-dhcp provider-prefix: "
     "trouble forgets alone; trouble renumbers beside",
@@ -59,7 +59,9 @@ PLANS = {
     "mirror; maintenance gw2; reboot gw1",
     "peer-returns": "lease.multicast: stop gw2; stop wit; cut gw1 guest; undo off gw2",
     "synproxy-removed": "clamp_mss synproxy: apply gw1 synproxy; reboot gw2; move main gw2",
-    "deaf-backup": "groups.main.segment_weights sync.multicast: deaf gw2; cut gw1 guest",
+    "deaf-backup": "groups.main.segment_weights no-self-test sync.multicast: "
+    "deaf gw2; cut gw1 guest",
+    "arp-limit": "second-vip vlan: move main gw2; mute gw2 lan",
     "drained-takes-over": "damping.losses groups.main.vrid: drain gw2; mute gw1 wan",
     "bad-links": "metrics.listen sync.ring_datagrams: deaf gw2 sync0; undo deaf gw2 sync0; "
     "lossy gw1 links; deploy gw2 no-smtp",
@@ -67,7 +69,7 @@ PLANS = {
     "apply gw1 classifier; rollback gw2; trial gw2 netmap; detour",
     "full-disk": "acknowledged may_differ.ports may_differ.routes may_differ.tunnels: "
     "fill gw2 disk; fill wit disk; off gw1",
-    "missing-interface": "devices.mgmt link-local-vip pruning-cards self-test spare-mac: "
+    "missing-interface": "devices.mgmt link-local-vip pruning-cards spare-mac: "
     "filter backups; compete backups; remove gw1 dmz; retire gw2",
     # Other faults.
     "last-gateway": "lease.alone_after_s lease.announce_interval_s: "

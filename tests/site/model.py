@@ -296,7 +296,7 @@ class State:
 
     def probed_segments(self, group):
         """Return the segments of a group that the self-test covers."""
-        if "self-test" not in self.features:
+        if "no-self-test" in self.features:
             return set()
         return set(self.groups[group]["vips"]).difference(
             self.silent_segments,

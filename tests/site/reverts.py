@@ -105,10 +105,15 @@ REVERTS = {
             "guard_stored_networks(peers.paths)": "pass",
         },
     },
+    "arp-limit": {
+        "hafw/kernel/neighbours/budget.py": {
+            "if count and len(self._times) - len(free) + count > share:": "if False:"
+        },
+    },
 }
 """The source files of each fix, and the replacements that undo it."""
 SHORT_PLANS = {
-    "mac-filters": "self-test: filter all",
+    "mac-filters": ": filter all",
     "distant-witness": ": delay 60",
     "dependent-witness": "remote-witness: detour",
     "reply-to-sender": ": mirror",
@@ -116,6 +121,7 @@ SHORT_PLANS = {
     "stale-pledge": "lease.alone_after_s: split stale-pledge together",
     "pppoe-old-session": "provider provider-pppoe: redial move new",
     "pppoe-dead-port": "provider provider-pppoe: mute gw1 wan",
+    "arp-limit": PLANS["arp-limit"],
     "old-connections": PLANS["old-connections"],
     "ended-connections": PLANS["ended-connections"],
     "shut-out-peers": PLANS["shut-out-peers"],

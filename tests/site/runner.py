@@ -44,7 +44,7 @@ from tests.site.surroundings import Surroundings
 from tests.site.traffic import Traffic
 from tests.site.troubles import Trouble
 from tests.site.way_out import own_source
-from tests.site.wire import CleartextTap, Wire
+from tests.site.wire import ArpInspection, CleartextTap, Wire
 from tests.support import earlier_release
 from tests.support.paths import ROOT
 from tests.support.waiting import wait_for
@@ -141,7 +141,7 @@ class Site:
         self.services = Services(self)
         self._stack, self._say = stack, say
         self._machines = network.machines
-        self.traffic = self._seen = self._routers = self._cleartext = None
+        self.traffic = self._seen = self._routers = self._cleartext = self._inspection = None
         self._deaf_gateways = []
         self._has_booted = self._is_hung_up = False
         self.expected_codes = frozenset()
@@ -156,6 +156,8 @@ class Site:
         gateways = [self._machines[name] for name in state.gateways]
         self._cleartext = CleartextTap()
         self._stack.callback(self._cleartext.close)
+        self._inspection = ArpInspection(gateways)
+        self._stack.callback(self._inspection.close)
         wire = Wire(state)
         self._stack.callback(wire.close)
 
@@ -335,6 +337,7 @@ class Site:
             dialled=network.dialled(),
             is_hung_up=self._is_hung_up,
             cleartext=self._cleartext.destinations(),
+            busiest_arp=self._inspection.busiest() if self._inspection else {},
         )
 
     def _check_status(self, state, seen, check=checker.check_status):

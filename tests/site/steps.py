@@ -219,7 +219,7 @@ class Dead(_Lasting):
 class Mute(_Lasting):
     """Drop all frames on a port that keeps its carrier: a gateway's, or a provider's router's.
 
-    With the feature `self-test`, the group must leave that gateway if the hosts answer a peer.
+    With the self-test, the group must leave that gateway if the hosts answer a peer.
     """
 
     def faults(self, state):
@@ -609,7 +609,9 @@ class Swallow(Kind):
     weight = 2
 
     def choices(self, state):
-        is_tested = "self-test" in state.features and not (state.faults or state.routed_segments)
+        is_tested = "no-self-test" not in state.features and not (
+            state.faults or state.routed_segments
+        )
         # A gateway recovers more slowly each time.
         return [()] if is_tested and "swallow" not in state.past else []
 
@@ -734,7 +736,7 @@ class Filter(_Surrounding):
     weight = 6
 
     def variants(self, state):
-        if "self-test" not in state.features or not _has_a_virtual_mac(state):
+        if "no-self-test" in state.features or not _has_a_virtual_mac(state):
             return []
         if "spare-mac" in state.features:
             return _each(("active", "backups", "all"))

@@ -1,4 +1,5 @@
-"""Watch the wire: which gateways answer for the VIPs, and what reaches the providers.
+"""Watch the wire: which gateways answer for the VIPs, how much ARP they send, and what
+reaches the providers.
 
 The requests for the VIPs must not help the product. They are ARP probes without a sender's address
 (RFC 5227), so no gateway learns a neighbour. The switches drop the answers before they
@@ -9,13 +10,15 @@ The observer asks every 80 ms, on the LAN and on the first uplink.
 
 import socket
 import struct
+from collections import defaultdict
 from contextlib import suppress
 from ipaddress import ip_address
 
 from hafw.kernel.netns import entered
 from hafw.kernel.socket_filter import assemble, attach_filter
-from tests.site.network import OBSERVER_MAC, SWITCH, namespace_of
-from tests.site.paths import BRANCH, LEASES, VIP, Place
+from tests.site.network import OBSERVER_MAC, PROGRAMS, SWITCH, namespace_of
+from tests.site.paths import BRANCH, LEASES, LINKS, VIP, Place
+from tests.support.arp_meter import ArpMeter, busiest_second
 
 SEGMENTS = ("lan", "wan")
 _OBSERVER = bytes.fromhex(OBSERVER_MAC.replace(":", ""))
@@ -74,6 +77,46 @@ class Wire:
     def close(self):
         for each in (self._tap, *self._askers.values()):
             each.close()
+
+
+class ArpInspection:
+    """The switch's count of ARP, as if all segments of a gateway were on one trunk."""
+
+    def __init__(self, gateways):
+        self._gateways = gateways
+        self._meter = ArpMeter(
+            namespace_of(SWITCH),
+            lambda network, frame: network not in LINKS and not frame.startswith(_OBSERVER),
+        )
+        self._had_earlier_release = self._has_earlier_release()
+        self.close = self._meter.close
+
+    def busiest(self):
+        """Return the frames of each gateway's busiest second."""
+        names = [machine.name for machine in self._gateways]
+        if self._had_earlier_release:  # Its requests cause the other gateways' answers too.
+            for name in names:
+                self._meter.forget(name)
+            self._had_earlier_release = self._has_earlier_release()
+        return {name: _busiest(self._meter.frames(name)) for name in names}
+
+    def _has_earlier_release(self):
+        return any(machine.programs != PROGRAMS for machine in self._gateways)
+
+
+def _busiest(frames):
+    """Return the busiest second of one network's frames, or of the trunk's without the hosts'."""
+    by_network = defaultdict(list)
+    for time, frame in frames:
+        by_network[frame[38:41]].append((time, frame))
+    own = [(time, frame) for time, frame in frames if not _may_be_ordinary(frame)]
+    return max(map(busiest_second, (own, *by_network.values())), key=len)
+
+
+def _may_be_ordinary(frame):
+    """Return True for ARP that any router exchanges with hosts, whose numbers are 10 to 100."""
+    is_request_from_vip = frame[21] == 1 and frame[31] > 100
+    return 10 <= frame[41] <= 100 and not is_request_from_vip
 
 
 class CleartextTap:

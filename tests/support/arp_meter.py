@@ -30,7 +30,8 @@ def describe(frames):
     """Return one line for each pair of a time and an ARP frame."""
     return "\n".join(
         f"{time % 100:.3f} {'request' if frame[21] == 1 else 'reply'} from "
-        f"{socket.inet_ntoa(frame[28:32])} for {socket.inet_ntoa(frame[38:42])}"
+        f"{socket.inet_ntoa(frame[28:32])} for {socket.inet_ntoa(frame[38:42])} "
+        f"to {frame[:6].hex(':')}"
         for time, frame in frames
     )
 

@@ -9,7 +9,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.system, pytest.mark.early]
 PLANS = {
     "faults": "balance inspect routes nft-file: dead guest; cut gw1 wan; reboot gw2",
     "changes": "bridge netmap synproxy: configure gw2 vlan vlan-zone; apply gw1 no-smtp; off gw1",
-    "found": "own-next-hop self-test: flush gw1; swallow",
+    "found": "own-next-hop: flush gw1; swallow",
     "routed": "ecmp routed routed-links routed-uplinks shards: move main gw2; off gw2",
     # Twice no node may hold the group, and then gw1 returns without flows.
     "vacant": "two-node: dead guest; move main gw1; off gw1; undo off gw1; off gw1; "

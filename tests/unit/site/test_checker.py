@@ -25,6 +25,7 @@ from tests.site.outages import FAILOVER_S, PLANNED_S, check_outages
 from tests.site.paths import DMZ, GUEST, INTERNET, LAN, Path, Probe
 from tests.site.plan import parse, states_of
 from tests.site.steps import KINDS
+from tests.support.arp_meter import busiest_second
 
 WEB = Probe(Path(LAN, INTERNET, 443, stream=True), 4)
 WEB6 = WEB._replace(family=6)
@@ -81,10 +82,10 @@ def status(*problems, **tables):
         (": dead guest; cut gw1 wan", ["gw2"]),
         (": cut gw1 lan; cut gw2 dmz", ["gw1", "gw2"]),
         (": mute gw1 wan", ["gw2"]),
-        ("self-test: mute gw1 lan", ["gw2"]),
-        ("self-test: dead guest; mute gw2 lan", ["gw1"]),
-        ("self-test: mute gw1 lan; mute gw2 lan", ["gw1", "gw2"]),
-        ("self-test: mute gw1 lan; off gw2", ["gw1"]),
+        (": mute gw1 lan", ["gw2"]),
+        (": dead guest; mute gw2 lan", ["gw1"]),
+        (": mute gw1 lan; mute gw2 lan", ["gw1", "gw2"]),
+        (": mute gw1 lan; off gw2", ["gw1"]),
         (": off gw2; cut gw1 lan", ["gw1"]),
         ("quorum-strict: off gw2; off wit", []),
         (": isolate gw2; cut wit sync0", ["gw1"]),
@@ -449,3 +450,11 @@ def test_the_verdict_must_agree_with_the_traffic(lost_families, verdict, is_wron
     statuses = status(verdict={"state": verdict}, healthy=verdict == "online", survival=[])
     findings = check_status(state, replace(seen, answered=answered), statuses)
     assert ("verdict" in rules(findings)) == is_wrong
+
+
+@pytest.mark.parametrize(("gap_s", "broken"), [(1 / 14.5, set()), (1 / 15.5, {"arp-limit"})])
+def test_more_arp_than_a_switch_allows_breaks_a_rule(gap_s, broken):
+    state = State()
+    frames = [(0.5 + number * gap_s, bytes(42)) for number in range(16)]
+    seen = replace(correct(state), busiest_arp={"gw1": busiest_second(frames)})
+    assert rules(check_packets(state, seen, state.allowed)) == broken
