@@ -29,7 +29,7 @@ ALLOWED = (
     # Formats that do not depend on the wording: templates, lines, a file's name.
     "kind.remedy.removeprefix('on {node}: ')",
     "answer.error.split('\\n')",
-    "re.sub(inner, lambda _: file, str(error))",
+    "re.sub(packed_name, lambda _: request.file, error)",
     # Errors of libnftables and of the module ipaddress.
     "problem.message.endswith(_LOCAL_ERRORS)",
     "_POSITION.sub('', error)",
