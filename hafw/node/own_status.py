@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from hafw.base.conditions import Condition, Severity
 from hafw.base.ipc.messages import LeasedStatus, LeaseLengthStatus, RaftStatus, SyncdStatus
+from hafw.base.needs import NeedEvidence
 from hafw.base.paths import NodePaths
 from hafw.base.process.instance import process_state
 from hafw.config.model import ClusterConfig
@@ -76,6 +77,10 @@ class StatusCollector:
             for condition in self._components.conditions()
             if condition.severity is not Severity.NOTE
         ]
+
+    def evidence(self) -> list[NeedEvidence]:
+        """Return what the components have seen of the things that hosts need."""
+        return self._components.evidence()
 
     def summary(self) -> str:
         """Return the node's role and its number of alarms, in one line for `systemctl status`."""
@@ -171,7 +176,7 @@ class StatusCollector:
             gates=read_gates(self._config, self._node, self._paths, alarms),
             policy=policy,
             conditions=[*self._components.conditions(), *alarms],
-            evidence=self._components.evidence(),
+            evidence=self.evidence(),
             counters=self._components.counters(),
             drills=self._drills.summary,
             host=replace(self._reporter.host, serving=self._reporter.serving),

@@ -184,6 +184,7 @@ class DaemonPoller(Reconciler):
         return (
             self._status.alarms(), self._reporter.host, [*self._drills.summary],
             self._revisions.gateway.error, self._status.attraction.states(),
+            self._status.evidence(),
             policy.record, policy.loading, policy.in_force, policy.failures, policy.failed_file,
         )  # fmt: skip
 

@@ -76,6 +76,8 @@ def test_hosts_that_are_cut_off_or_switched_off_are_unknown_without_an_alarm(qui
         found = await_verdict(quiet_site, "unknown")
         assert {row["code"] for row in found["needs"]} == {"hosts_silent"}
         assert quiet_site.status("wit")["healthy"]
+    quiet_site.wait("client", "ip neighbour flush all; ping -c1 -W1 198.51.100.10")
+    wait_for("the witness is told at once", lambda: verdict(quiet_site)["state"] == "online", 10)
 
 
 @pytest.mark.parametrize("family", [4, 6])
