@@ -236,7 +236,7 @@ class PacketState:
         match expression:
             case {"payload": {"protocol": str(protocol), "field": str(name)}}:
                 return self._header(protocol, name)
-            case {"meta": {"key": "sdif"}} if is_own:
+            case {"meta": {"key": "sdif"}} if self.network.site.cluster.vrf:  # See compiler.vrf.
                 return self.constant(0, 32)
             case {"meta": {"key": "iifkind" | "oifkind"}} if is_own:
                 return self._names({self._space.all: ""})

@@ -289,7 +289,7 @@ class DeterministicRuleset:
             elif _reads_clock(expression) and (tests := _direct_tests(rest)):
                 rewritten.append(self._clock_branch(expression, tests, table))
             elif self._is_limit(expression, table) or (
-                _is_unknown(expression) and self._remove_test(rest, table)
+                self._is_unknown(expression) and self._remove_test(rest, table)
             ):
                 rewritten.append(self._branch(uapi.NFT_REG_1, {0, 1}) + _IS_NOT_ZERO)
                 self._drop_anonymous_set(expression, table)
@@ -307,6 +307,10 @@ class DeterministicRuleset:
             else:
                 rewritten.append(_accept_if_queue(expression))
         return _with_expressions(body, fields, rewritten)
+
+    def _is_unknown(self, expression: Expression) -> bool:
+        """Return True if the test packet cannot have the value that an expression loads."""
+        return _is_unknown(expression)
 
     def _mac_test(self, load: Expression, rest: list[Expression], table: bytes) -> bytes:
         """Return the load of the source MAC, or a branch in place of it and of its test."""
@@ -447,6 +451,14 @@ class SampleRuleset(DeterministicRuleset):
 
     def __init__(self, batch: bytes, *, apart: Sequence[int] = ()) -> None:
         super().__init__(batch, knows_mac=lambda _: True, apart=apart)
+
+    def _is_unknown(self, expression: Expression) -> bool:
+        """Leave out the EtherType, by which nft tests the IP version after a MAC."""
+        if expression.name == "payload":
+            place = uapi.NFTA_PAYLOAD_BASE, uapi.NFTA_PAYLOAD_OFFSET
+            if tuple(map(expression.number, place)) == (uapi.NFT_PAYLOAD_LL_HEADER, 12):
+                return False
+        return _is_unknown(expression)
 
     def _rule(self, body: bytes) -> bytes:
         """Rewrite one rule message, but make no branch of the expressions named above."""
