@@ -38,7 +38,7 @@ ELEMENTS_MAX = 256
 _VXLAN_PORTS = (4789, 8472)
 """The port of RFC 7348, and the default of Linux."""
 _TUNNELS = "record_tunnels"
-_STRAY_REPLY = "stray_reply"
+_STRAY_REPLY = "record_stray_reply"
 STRAY_REPLIES_SET = "stray_replies{}"
 """The sets, by IP version, with the interface and the ends of each SYN-ACK without an entry."""
 

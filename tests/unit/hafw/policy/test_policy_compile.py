@@ -105,6 +105,13 @@ def test_everything_golden():
     golden("policy_everything.jsonl", document(policy, TWO_GROUPS))
 
 
+def test_no_two_features_share_the_name_of_a_chain():
+    policy = validate_policy(parse_document("p", EVERYTHING), TWO_GROUPS)
+    added = [command.get("add", {}) for command in document(policy, TWO_GROUPS)["nftables"]]
+    chains = [(each["chain"]["table"], each["chain"]["name"]) for each in added if "chain" in each]
+    assert len(set(chains)) == len(chains)
+
+
 def test_only_our_tables_are_ever_named():
     policy = validate_policy(parse_document("p", EVERYTHING), TWO_GROUPS)
     for command in document(policy, TWO_GROUPS)["nftables"]:
