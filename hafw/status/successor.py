@@ -160,8 +160,8 @@ class _Takeover:
         for silent in sorted(working & self._silent_segments()):
             cause = f"heartbeats do not cross {silent} between {holder} and {successor}"
             do = (
-                f"check both ports on {silent}. This causes no failover: if traffic does not "
-                "pass there either, switch over with hafwctl group move"
+                f"check both ports on {silent}. This causes no failover: if the fault is at "
+                f"{holder}, switch over with hafwctl group move"
             )
             obstacle = Obstacle(cause, do)
             for fault in self._evidence.segment_faults(successor):

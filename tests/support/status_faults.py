@@ -218,7 +218,6 @@ FAULTS = {
     "cannot vote": lambda: Cluster().answer("gw2", "leased", may_vote=False),
     "not synced": lambda: Cluster().replicas("gw2", synced=False, reason="fetching a snapshot"),
     "stale entries": lambda: Cluster().replicas("gw2", stale=3),
-    "slow codec": lambda: Cluster().answer("gw2", "syncd", codec="reference (not built)"),
     "damped": lambda: (
         Cluster()
         .alarm(

@@ -184,6 +184,10 @@ def preview(scope: Scope, read_new: Callable[[], StoredRevision]) -> Rows | None
         with WaitLine("finding the connections that would end"):
             return _judge(scope, paths, new)
     except ConfigError:
+        warn(
+            "it is not known which connections would end, because the policy is invalid or does "
+            "not fit cluster.yaml; hafwctl check says why"
+        )
         return None
     except HafwError as error:
         warn(f"it is not known which connections would end: {error}")

@@ -368,7 +368,13 @@ def preview_losses(cluster: GatewayTables, change: Change) -> dict[FlowEntry, st
         source = _source_of(cluster, node)
         found |= change.of_removed_names(cluster.config, NodePaths(cluster.local[0]), source)
         found |= change.stranded(cluster.config, source)
-    return found
+    return once_per_flow(found)
+
+
+def once_per_flow(found: dict[FlowEntry, str]) -> dict[FlowEntry, str]:
+    """Keep the last reason of each flow. Its entries differ between gateways and between dumps."""
+    last = {entry.key: entry for entry in found}
+    return {entry: found[entry] for entry in last.values()}
 
 
 def end_changed_flows(cluster: GatewayTables, change: Change) -> int:

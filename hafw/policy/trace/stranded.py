@@ -75,7 +75,8 @@ def _own_addresses(site: GatewayView) -> set[Ip]:
 
 
 def _routed_networks(site: GatewayView) -> Iterator[Net]:
-    """Yield the networks that the groups attract or have routes to, except default routes."""
+    """Yield the networks that the groups attract, or that have a route other than the default."""
+    yield from (route.to for route in site.cluster.routes if route.to.prefixlen)
     for group in site.cluster.groups.values():
         yield from group.networks
         yield from (route.to for route in group.routes if route.to.prefixlen)

@@ -1,10 +1,12 @@
 """Test which entries of a real conntrack table a change ends or breaks, without daemons."""
 
 from contextlib import closing, nullcontext
+from dataclasses import replace
 from ipaddress import ip_address
 
 import pytest
 
+from hafw.base.flow import AF_INET, SENTINELS, FlowEntry
 from hafw.base.paths import NodePaths
 from hafw.config.load import load_cluster
 from hafw.features.operations import flush
@@ -208,6 +210,26 @@ def test_a_replaced_vip_strands_the_flows_of_its_ip_version(gateway):
     cluster = CLUSTER.replace("2001:db8:2::fe", "2001:db8:2::fd")
     assert gateway.losses(OPEN, cluster)[1] == {1006: "address 2001:db8:2::fe is removed"}
     assert gateway.losses(OPEN, CLUSTER + "repair_policy: false\n") == [{}, {}]
+
+
+def test_a_removed_static_route_strands_its_flows(gateway):
+    site = gateway.site
+    ip(site.server, "address add 10.0.7.5/32 dev lo")
+    ip(site.gateway, f"route add 10.0.7.0/24 via {SERVER[4]}")
+    cluster = CLUSTER + f"routes: [{{to: 10.0.7.0/24, via: {SERVER[4]}}}]\n"
+    gateway.load(OPEN, cluster)
+    gateway.connect(4, 1001)
+    site.listen(site.server, 4, 1002)
+    site.connect(site.client, 4, "10.0.7.5", 1002)
+    assert gateway.losses(OPEN, CLUSTER) == [{}, {1002: "the route for 10.0.7.0/24 is removed"}]
+
+
+def test_a_flow_with_two_entries_and_two_reasons_is_previewed_once():
+    key = SENTINELS[AF_INET]
+    entry = FlowEntry(key, key.orig, status=0, timeout_s=2)
+    replica = replace(entry, timeout_s=1)
+    found = {entry: "no rule accepts it", replica: "its address is removed"}
+    assert flush.once_per_flow(found) == {replica: "its address is removed"}
 
 
 def test_a_removed_device_or_uplink_strands_its_flows(gateway):
