@@ -10,6 +10,8 @@ import random
 import types
 from collections import Counter
 
+from msgspec.structs import replace
+
 from hafw.base.errors import HafwError, RefusedError, StateError
 from hafw.policy.store.decisions import (
     CompileSummary,
@@ -213,17 +215,21 @@ class World:
         id_ = f"{self.rng.getrandbits(32):08x}"
         return RevisionChange(node.gateway, list(self.nodes), id_, 1e6 + self.now, self.two_node)
 
-    async def apply(self, node, wanted, own):
+    @staticmethod
+    async def apply(change, wanted, own):
         """Take the steps of `RevisionLeader`, which needs an event loop."""
-        change = self.change(node)
         head = await change.begin()
         answers = await change.ask_present(TryPack(wanted.pack))
         tried = {name: answer.facts for name, answer in answers.items()}
-        decided = await change.decide(change.extend(head, wanted, own, tried))
+        history = change.extend(head, wanted, own, tried)
+        if change.dry_run:
+            change.planned = replace(head, history=history)
+            return tried
+        decided = await change.decide(history)
         try:
             return await change.wait_until_loaded(decided)
         except StateError:
-            if node.gateway.head.rank == decided.rank:
+            if change.gateway.head.rank == decided.rank:
                 await change.undo("a gateway has failed")
             raise
 
@@ -233,7 +239,7 @@ class World:
         if trial:
             self.unconfirmed.add(pack)
         try:
-            done = await self.apply(node, Revision(0, pack, confirm_s=trial), own)
+            done = await self.apply(self.change(node), Revision(0, pack, confirm_s=trial), own)
         except HafwError as error:
             self.seen["refused"] += 1
             if "nothing was changed" in str(error):

@@ -6,13 +6,13 @@ from hafw.policy.store.decisions import Revision
 from tests.simulation.decision_world import World
 
 STEPS = [
-    (lambda change: change.apply(Revision(0, "a"), None), True),
-    (lambda change: change.apply(Revision(0, "a"), None), False),
-    (lambda change: change.apply(Revision(0, "b", confirm_s=600), None), True),
+    (lambda change: World.apply(change, Revision(0, "a"), None), True),
+    (lambda change: World.apply(change, Revision(0, "a"), None), False),
+    (lambda change: World.apply(change, Revision(0, "b", confirm_s=600), None), True),
     (lambda change: change.undo("rolled back"), True),
-    (lambda change: change.apply(Revision(0, "b", confirm_s=600), None), True),
+    (lambda change: World.apply(change, Revision(0, "b", confirm_s=600), None), True),
     (lambda change: change.confirm(), True),
-    (lambda change: change.apply(Revision(0, "b"), None), False),
+    (lambda change: World.apply(change, Revision(0, "b"), None), False),
 ]
 
 

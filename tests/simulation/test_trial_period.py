@@ -26,7 +26,7 @@ def apply_with_a_slow_gateway(world, slow):
 
     async def apply():
         wanted = Revision(0, "new", confirm_s=TRIAL_S)
-        await world.change(node).apply(wanted, Revision(0, FIRST))
+        await world.apply(world.change(node), wanted, Revision(0, FIRST))
         returned.append(world.now)
 
     world.nodes[slow].load = load_slowly

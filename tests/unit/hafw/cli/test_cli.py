@@ -399,7 +399,7 @@ def test_the_drills_are_listed_with_what_must_come_of_them():
 
 
 def test_a_lack_of_memory_is_an_error_without_a_traceback(monkeypatch, capsys):
-    monkeypatch.setattr("hafw.cli.check.check_file", lambda *_: bytes(1 << 60))
+    monkeypatch.setattr("hafw.cli.check.check_file", lambda *_, **__: bytes(1 << 60))
     with pytest.raises(SystemExit, match="1"):
         main(["check", "policy.yaml", "--json"])
     printed = capsys.readouterr()

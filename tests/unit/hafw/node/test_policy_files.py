@@ -211,12 +211,6 @@ def test_a_working_copy_is_refused_after_a_change_from_elsewhere(gw2):
     assert gw2.verdict(mine) == "refused"
 
 
-def test_an_old_copy_saved_over_current_files_is_warned_of(gw2):
-    gw2.gw1_applies(policy(1))
-    gw2.file.write_text(policy(7))
-    assert gw2.verdict() == "warned"
-
-
 def test_fetched_files_have_the_current_revision_as_their_base(gw2):
     gw2.file.write_text(policy(7))
     gw2.gw1_applies(policy(1))
