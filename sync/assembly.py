@@ -25,6 +25,7 @@ from hafw.config.cpus import lease_cpu, off_the_lease_cpu, usable_cpus
 from hafw.config.model import ClusterConfig
 from hafw.config.replicas import omitted_groups, replicated_groups
 from hafw.config.running import ConfigOffers
+from hafw.kernel.neighbours.budget import TakeFrames, unlimited
 from hafw.kernel.nft.synproxy_anchor import keep_synproxy_hook
 from sync import codecs as native
 from sync.conntrack.applier import Applier
@@ -114,6 +115,7 @@ class SyncdParts:
         ring: Keyring,
         paths: NodePaths,
         before_threads: Callable[[], None] = lambda: None,
+        take_arp: TakeFrames = unlimited,
     ) -> None:
         node = config.nodes[node_name]
         self._key_file = paths.sync_key
@@ -174,7 +176,7 @@ class SyncdParts:
         self._open_reader(random, balanced)
         self.reader.gather_s = config.sync.gather_ms / 1e3
         self.prober = PathProber(
-            config, self.reach, self.transport, self.outbox, self.reader, self.server
+            config, self.reach, self.transport, self.outbox, self.reader, self.server, take_arp
         )
         self.verifier = Verifier(
             node.id, self.registry, self.roles.states, self.follower.reconciler.watches,

@@ -120,7 +120,7 @@ class Syncd:
         self._node_id = config.nodes[node_name].id
         self._names = {group.index: name for name, group in config.groups.items()}
         arp_budget = ArpBudget(node_name)  # This needs root, which the parts give up.
-        parts = SyncdParts(config, node_name, ring, paths, before_threads)
+        parts = SyncdParts(config, node_name, ring, paths, before_threads, arp_budget.take)
         self._parts = parts
         self._bus = parts.bus
         self._events = parts.events

@@ -10,11 +10,13 @@ from itertools import groupby
 
 from hafw.base.conditions import Condition, syncd
 from hafw.config.model import ClusterConfig
+from hafw.kernel.neighbours.budget import TakeFrames, unlimited
 from sync.event_reader import EventReader
 from sync.peers.detour import is_segment, segment_of
 from sync.peers.link_state import BRIEF, HEADERS_BYTES, SIZES, ProbeOver
 from sync.peers.outbox import Outbox
 from sync.peers.reachability import PeerReachability
+from sync.peers.segment_turns import SegmentTurns
 from sync.peers.transport import Transport
 from sync.snapshots.server import SnapshotServer
 from sync.wire.control import PathProbe, padded
@@ -35,10 +37,12 @@ class PathProber:
         outbox: Outbox,
         reader: EventReader,
         server: SnapshotServer,
+        take_arp: TakeFrames = unlimited,
     ) -> None:
         self._config = config
         self._paths = reach.paths
         self._detour = reach.detour
+        self._turns = SegmentTurns(reach.paths, take_arp)
         self._transport = transport
         self._outbox = outbox
         self._reader = reader
@@ -48,8 +52,11 @@ class PathProber:
 
     def work(self, *, now: float) -> None:
         """Send the probes that are due, and apply new results. Called before each beacon."""
+        probes = self._paths.due(now=now)
+        if probes:
+            self._transport.pace_segments(*self._turns.choose(self._transport.segments, now=now))
         self.detour(now=now)
-        self._send(self._paths.due(now=now), now)
+        self._send(probes, now)
         if self._paths.probed:
             self.apply_results()
 

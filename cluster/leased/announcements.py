@@ -165,7 +165,7 @@ class Announcements:
             locked_ns = lock.on_burst(sender.arp.length_ns, now_ns)
             if not (is_takeover and self._is_orderly(index)):
                 locked_ns = now_ns + LOCK_NS
-            sender.arp.begin(locked_ns, now_ns, is_recent=is_recent)
+            sender.arp.begin(locked_ns, now_ns, is_recent=is_recent, is_takeover=is_takeover)
         self._routers.ask(index, is_burst=timer.is_in_burst)
         self._refresh.start(now_ns)
         self._send_arp(now_ns)

@@ -100,10 +100,21 @@ class ArpSchedule:
         self._rest_at_ns = 0
         self._routers_at_ns = 0
 
-    def begin(self, locked_until_ns: int, now_ns: int, *, is_recent: bool = False) -> None:
-        """Start a burst. `is_recent` is True if a lock is known, and not just possible."""
+    def begin(
+        self,
+        locked_until_ns: int,
+        now_ns: int,
+        *,
+        is_recent: bool = False,
+        is_takeover: bool = True,
+    ) -> None:
+        """Start a burst. `is_recent` is True if a lock is known, and not just possible.
+
+        A holder also announces when a peer returns. The kernel's replies to that peer then need
+        the room that a takeover may use.
+        """
         is_idle = not self._first_queue and self._replies_ns is None and self._repeat_ns is None
-        self._takeover_frames = TAKEOVER_FRAMES if is_idle else 0
+        self._takeover_frames = TAKEOVER_FRAMES if is_idle and is_takeover else 0
         _add(self._first_queue, self._firsts)
         _add(self._urgent_queue, self._requests)
         _add(self._routine_queue, self._replies)

@@ -17,7 +17,8 @@ beacons, retransmissions and snapshots. Each node decides this by itself, for ea
   does not receive over links (`deaf`), and they use a segment too. The list depends only on what
   arrives over links, so two nodes cannot keep each other in a detour.
 * The segment is the first of `sync.segments` over which probes arrive in both directions. Probes
-  are always sent twice a second. The segment is kept as long as it works.
+  are sent twice a second, but many silent segments take turns (`sync.peers.segment_turns`). The
+  segment is kept as long as it works.
 * A dead peer is silent too, so a segment is used only if it has delivered a probe since the links
   fell silent. Both ends send extra probes after half of the silence (`doubted`), so that this
   proof exists in time. A peer without it gets only challenges and other urgent messages.

@@ -241,6 +241,16 @@ class PeerPaths:
 
     # -- results
 
+    def is_silent(self, peer_id: int, link: str, *, now: float) -> bool:
+        """Return True for a probed path on which nothing has arrived for `OBSERVE_S`."""
+        way = self._ways.get((peer_id, link))
+        return way is not None and (way.first_at is None or now - way.heard_at > OBSERVE_S)
+
+    def is_forgotten(self, peer_id: int, link: str) -> bool:
+        """Return True if a peer has reported other paths, but not this one, for `FORGET_S`."""
+        way = self._ways.get((peer_id, link))
+        return way is not None and way.unreported_s >= FORGET_S
+
     @property
     def datagram_bytes(self) -> int:
         """The largest datagram size that all working paths carry."""

@@ -36,6 +36,7 @@ from hafw.config.segments import segment_paths
 from hafw.kernel.socket_filter import attach_filter, peer_filter
 from sync.peers.detour import is_segment, segment_name
 from sync.peers.link_state import ArrivalPath
+from sync.peers.segment_turns import PeerSegments
 
 DATAGRAM_BYTES_MAX = 2048
 RCVBUF_BYTES = 16 << 20
@@ -102,6 +103,8 @@ class Transport:
         ]  # fmt: skip
         self._away: dict[int, str] = {}
         self._by_unicast: frozenset[tuple[int, str]] = frozenset()
+        self._idle: PeerSegments = frozenset()
+        self._confirmed: PeerSegments = frozenset()
         self._listeners = frozenset(self._peers)
         self._ways: dict[socket.socket, ArrivalPath] = {}
         self._next_reopen = 0.0
@@ -176,11 +179,16 @@ class Transport:
         """Set the peers that no link reaches, each with the segment to use instead.
 
         Datagrams for such a peer also go over that segment. `unicast_everywhere` uses all
-        segments.
+        segments that are not idle.
         """
         if away != self._away:
             self._away = dict(away)
             self._update_destinations()
+
+    def pace_segments(self, idle: PeerSegments, confirmed: PeerSegments) -> None:
+        """Set the segments that get no probes for now, and those whose probes confirm the MAC."""
+        self._idle = idle
+        self._confirmed = confirmed
 
     def addresses_to(self, peer_id: int) -> list[tuple[str, str, str]]:
         """Return the name, local address and peer address of each path to a peer.
@@ -365,10 +373,13 @@ class Transport:
                 self._send(link, datagram, addresses[link.name])
 
     def send_over(self, peer_id: int, link_name: str, datagram: bytes) -> None:
-        """Send a datagram to one peer by unicast, over the named link or segment."""
+        """Send a datagram to one peer by unicast, over the named path unless that is idle."""
+        if (peer_id, link_name) in self._idle:
+            return
+        flags = socket.MSG_CONFIRM if (peer_id, link_name) in self._confirmed else 0
         for link in self._links:
             if link.name == link_name:
-                self._send(link, datagram, self._peers[peer_id][link_name])
+                self._send(link, datagram, self._peers[peer_id][link_name], flags)
 
     def unicast(self, peer_id: int, datagram: bytes, *, attempt: int) -> None:
         """Send a datagram to one peer over one link, which `attempt` selects in rotation.
@@ -390,20 +401,21 @@ class Transport:
         """Send a datagram to one peer over every link, for the few messages that all else waits
         for.
 
-        If no link reaches the peer, the datagram also goes over every segment, because a segment
-        counts as working only after it has carried an answer.
+        If no link reaches the peer, the datagram also goes over every segment that is not idle,
+        because a segment counts as working only after it has carried an answer.
         """
         for link in self._links:
             address = self._peers[peer_id].get(link.name)
-            if address is not None and (not link.segment or peer_id in self._away):
+            stands_in = peer_id in self._away and (peer_id, link.name) not in self._idle
+            if address is not None and (not link.segment or stands_in):
                 self._send(link, datagram, address)
 
-    def _send(self, link: _Link, datagram: bytes, address: str) -> None:
+    def _send(self, link: _Link, datagram: bytes, address: str, flags: int = 0) -> None:
         """Send a datagram over a link if the link is open. Errors are counted, not raised."""
         if link.own is None:
             return
         try:
-            link.own.sendto(datagram, (address, self._port))
+            link.own.sendto(datagram, flags, (address, self._port))
         except OSError as error:
             # A full buffer or a link without carrier is ordinary loss, and is repaired as such.
             self._count_error(f"send_{link.name.replace(' ', '_')}", error)

@@ -107,3 +107,10 @@ def test_a_takeover_after_a_quiet_tenure_is_over_at_once():
     schedule.begin(lock.on_burst(schedule.length_ns, 20 * S), 20 * S)
     sent = hold(schedule, 20 * S, 60 * S)
     assert max(at for at, _, frame in sent if is_broadcast(frame)) < 21 * S
+
+
+def test_only_a_takeover_gets_the_largest_share():
+    for is_takeover, share in ((True, Share.TAKEOVER), (False, Share.URGENT)):
+        schedule = ArpSchedule(frames_of(2), ())
+        schedule.begin(0, 0, is_takeover=is_takeover)
+        assert schedule.due_share(0) is share

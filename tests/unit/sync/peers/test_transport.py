@@ -22,7 +22,7 @@ class Wire:
     def __init__(self, name, went):
         self.name, self.went = name, went
 
-    def sendto(self, datagram, address):
+    def sendto(self, datagram, _flags, address):
         assert address[1] == CONFIG.sync.port
         self.went.append(self.name)
         return len(datagram)
