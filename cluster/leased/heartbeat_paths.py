@@ -40,6 +40,8 @@ class PathPlan(msgspec.Struct, frozen=True):
     """This node's address on a link without multicast (`is_unicast_link`)."""
     on_segment: bool = False
     """True for a link on a segment, where any host can send to this node."""
+    prevents_split_brain: bool = False
+    """True for a segment if the quorum lets a gateway act on its peer's silence."""
 
 
 def plan_paths(config: ClusterConfig, node_name: str) -> list[PathPlan]:
@@ -68,6 +70,7 @@ def plan_paths(config: ClusterConfig, node_name: str) -> list[PathPlan]:
     }
     # Two-node mode acts on the peer's silence, which must not be caused by one failed path.
     turns = 1 if config.quorum == "two-node" else -(-len(addressed) // SEGMENTS_PER_ROUND)
+    acts_on_silence = config.quorum == "two-node" or config.falls_back
     for name, port in addressed.items():
         on_segment = {
             node.id: node.segments[name].ipv4 for node in others if name in node.segments
@@ -75,7 +78,9 @@ def plan_paths(config: ClusterConfig, node_name: str) -> list[PathPlan]:
         peers = {
             node: str(address.ip) for node, address in on_segment.items() if address is not None
         }
-        plans.append(PathPlan(name, port.device, peers, turns=turns))
+        plans.append(
+            PathPlan(name, port.device, peers, turns=turns, prevents_split_brain=acts_on_silence)
+        )
     return plans
 
 

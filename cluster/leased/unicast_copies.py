@@ -7,7 +7,7 @@ missing entries are resolved a few at a time. Until then, multicast stands in fo
 
 A peer whose hafw-leased does not run yet answers unicast with an ICMP error, for which it sends
 ARP on that segment. Of the segments that carry multicast, only a few therefore get unicast.
-Two-node mode keeps it on all of them, because only heartbeats prevent a split brain there.
+The quorums in which heartbeats prevent a split brain keep it on all of them.
 """
 
 from __future__ import annotations
@@ -69,8 +69,8 @@ class UnicastCopies:
         self._turns = deque(
             (plan.device, address) for plan in segments for address in plan.peers.values()
         )
-        is_two_node = all(plan.turns == 1 for plan in segments)
-        self._always = frozenset(self._turns if is_two_node else islice(self._turns, FEW))
+        needs_all = any(plan.prevents_split_brain for plan in segments)
+        self._always = frozenset(self._turns if needs_all else islice(self._turns, FEW))
 
     def on_received(self, device: str, now_ns: int, *, by_multicast: bool) -> None:
         """Note a datagram that has arrived on a segment."""

@@ -6,20 +6,22 @@ import pytest
 
 from cluster.blocking_calls import BlockingCallExecutor
 from cluster.leased import unicast_copies
-from cluster.leased.heartbeat_paths import PathPlan
+from cluster.leased.heartbeat_paths import PathPlan, plan_paths
 from cluster.leased.unicast_copies import FEW, RESOLVING_MAX, UnicastCopies
 from tests.support.arp_budgets import simulated_budget
+from tests.support.config_edits import edited
 
 
 class Gateway:
-    def __init__(self, monkeypatch, segments, turns=20):
+    def __init__(self, monkeypatch, segments, *, is_vital=False):
         self.now = 100.0
         self.resolved = set()
         monkeypatch.setattr(unicast_copies, "confirm_resolved", lambda _: frozenset(self.resolved))
         self.entries = [(f"v{number}", f"10.0.{number}.2") for number in range(segments)]
         self.copies = UnicastCopies(simulated_budget(lambda: self.now), BlockingCallExecutor())
         self.copies.use(
-            [PathPlan(device, device, {2: peer}, turns=turns) for device, peer in self.entries]
+            PathPlan(device, device, {2: peer}, turns=20, prevents_split_brain=is_vital)
+            for device, peer in self.entries
         )
 
     def beat(self):
@@ -34,9 +36,9 @@ def test_a_few_segments_are_left_to_the_kernel(monkeypatch):
     assert gateway.beat() == dict.fromkeys(gateway.entries, 0)
 
 
-@pytest.mark.parametrize(("turns", "copies"), [(20, FEW), (1, 40)], ids=["majority", "two-node"])
-def test_multicast_replaces_most_unicast_until_it_stops(monkeypatch, turns, copies):
-    gateway = Gateway(monkeypatch, 40, turns)
+@pytest.mark.parametrize(("is_vital", "copies"), [(False, FEW), (True, 40)])
+def test_multicast_replaces_most_unicast_until_it_stops(monkeypatch, is_vital, copies):
+    gateway = Gateway(monkeypatch, 40, is_vital=is_vital)
     gateway.resolved.update(gateway.entries)
     for device, _ in gateway.entries:
         gateway.copies.on_received(device, int(gateway.now * 1e9), by_multicast=True)
@@ -44,6 +46,13 @@ def test_multicast_replaces_most_unicast_until_it_stops(monkeypatch, turns, copi
     assert len(gateway.beat()) == copies
     gateway.copies.on_received("v0", int(gateway.now * 1e9), by_multicast=False)
     assert len(gateway.beat()) == 40
+
+
+@pytest.mark.parametrize("quorum", ["strict", "majority", "fallback", "take-over"])
+def test_a_quorum_that_acts_on_silence_keeps_unicast_on_all_segments(quorum):
+    plans = plan_paths(edited({"quorum": quorum}), "gw1")
+    vital = {plan.prevents_split_brain for plan in plans if not plan.link}
+    assert vital == {quorum in ("fallback", "take-over")}
 
 
 @pytest.mark.parametrize("answers", [False, True])
