@@ -234,6 +234,9 @@ def furnish(hosts, gateways, client_device):
         far = [f"address add far.{n} dev lo" for n in (1, 2, 3, 4, *MANY)]
         ip_both(hosts[name], *far, f"route add default via {vip}")
     for gateway in gateways:
+        # hafwd has been asking for the router before it was plugged in. A packet that queues
+        # behind the last of those solicitations would be refused.
+        run("ip", "-n", gateway, "-6", "neighbour", "flush", "nud", "incomplete")
         ip_both(gateway, "route add default via wan.10", "route add far.4 via wan.10")
         run("ip", "-n", gateway, "route", "add", "fd01:203:405::/48", "via", at("lan.10", 6))
 

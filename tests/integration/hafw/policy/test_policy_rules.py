@@ -240,13 +240,6 @@ def test_a_long_chain_keeps_its_order_in_pieces(site):
     assert arrived(site, [1, 2, 3]) == [3]
 
 
-def test_nobody_is_told_to_take_out_the_rule_that_keeps_a_port_for_some(site):
-    last = "- {from: wan, action: drop}\nnat: {dnat: [{on: wan, ports: 22, to: 192.0.2.20}]}"
-    some = "- {source: 198.51.100.10, services: ssh, action: accept}\n"
-    assert load(site, f"rules:\n{last}").warnings
-    assert not load(site, f"rules:\n{some}{last}").warnings
-
-
 def test_a_long_list_that_goes_round_libnftables_is_what_that_would_make(site, monkeypatch):
     hosts = [f"{net}{n >> 8}.{n & 255}" for net in ("10.0.", "::10.0.") for n in range(2500)]
     hosts += ["0.0.0.0", "192.0.2.12", "2001:db8:1::12"]

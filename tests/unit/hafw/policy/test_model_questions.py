@@ -86,6 +86,7 @@ def test_a_refusal_without_its_effect_is_a_gap(rules, more, advice):
           "from: guest, action: accept"], ""),
         (["from: lan, to: self, action: accept", "to: self, tcp: 22, action: reject"], ""),
         ([OUT, "source: 203.0.113.66, to: [any, self], action: drop"], FORWARD),
+        (["source: 203.0.113.7, tcp: 443, action: accept", "from: wan, action: drop"], FORWARD),
         ([OUT, "source: [10.0.0.0/8, 192.0.2.0/24, 'fc00::/7', '2001:db8::/47'], action: drop"],
          ""),
         ([f"from: lan, to: [any, self], {PC}, action: drop", OUT], "ssh_from: [192.0.2.10]"),
