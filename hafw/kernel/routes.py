@@ -27,7 +27,7 @@ from hafw.kernel.rules import FAMILIES, UPLINK_PROTOCOL
 
 _RTPROT_ZSTATIC = 196
 """The protocol of FRR's static routes."""
-STATIC_PROTOCOL = 142
+STATIC_PROTOCOL = 143
 """The protocol of the `routes` in cluster.yaml."""
 CONFIGURED_PROTOCOLS = {
     STATIC_PROTOCOL: "hafw",

@@ -70,7 +70,7 @@ def test_any_change_of_routes_gives_what_a_fresh_gateway_would_have():
         before, after = (routes(rng.sample(ROUTES, rng.randrange(11))) for _ in range(2))
         assert not set_static_routes(after)
         fresh = sorted(shell(SHOW_ROUTES).splitlines())
-        assert sum("proto 142" in line for line in fresh) == len(after)
+        assert sum("proto 143" in line for line in fresh) == len(after)
         for wanted in ([], before, after, after):
             assert not set_static_routes(wanted)
         assert sorted(shell(SHOW_ROUTES).splitlines()) == fresh
