@@ -75,7 +75,7 @@ class ArpSchedule:
         arp = [[(port, frame) for frame in of if is_arp(frame)] for port, of in frames.items()]
         every = [frame for turn in zip_longest(*arp) for frame in turn if frame]
         requests = [frame for frame in every if frame[1][ARP_OPERATION + 1] != ARP_REPLY]
-        self._firsts = [of[0] for of in arp if of]
+        self._firsts = [frames[0] for frames in arp if frames]
         self._requests = requests[len(self._firsts) :]
         replies = [frame for frame in every if frame[1][ARP_OPERATION + 1] == ARP_REPLY]
         self._replies = [frame for frame in replies if frame[0] in own_mac]

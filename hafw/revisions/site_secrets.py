@@ -85,7 +85,7 @@ def with_secrets(content: bytes, sources: Sequence[bytes]) -> bytes:
         if key[2] != PLACEHOLDER:
             continue
         toggled = place._replace(is_comment=not place.is_comment)
-        found = [keys[at] for keys in known for at in (place, toggled) if at in keys]
+        found = [keys[form] for keys in known for form in (place, toggled) if form in keys]
         if found:
             content = content[: key.start(2)] + found[0] + content[key.end(2) :]
         elif not place.is_comment:

@@ -88,7 +88,7 @@ class ArpBudget:
     def delay_ns(self, share: Share) -> int:
         """Return how long it is until one more frame fits, unless another sender is faster."""
         now_ns = self._clock()
-        recent = sorted(at for at in self._times if _is_recent(at, now_ns))
+        recent = sorted(sent_ns for sent_ns in self._times if _is_recent(sent_ns, now_ns))
         return recent[-share] + WINDOW_NS - now_ns if len(recent) >= share else 0
 
 

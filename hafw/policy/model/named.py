@@ -169,7 +169,8 @@ class Named:
         elif "any" not in (zones := rule.from_ if side == "source" else rule.to):
             listed = traffic.addresses(getattr(rule, side) or ())
             is_remote = listed and not without(listed, traffic.remote)
-            behind |= {at for at in traffic.places(zones) if is_remote or at in traffic.outside}
+            places = traffic.places(zones)
+            behind |= {place for place in places if is_remote or place in traffic.outside}
         found = [self.hosts(side, place) for place in self.places]
         return found + [self.remote_hosts(side, place) for place in self.places if place in behind]
 

@@ -109,7 +109,8 @@ class Space:
 
     def constant(self, value: int, width: int) -> Bits:
         """Return the bits of a number that is the same for all packets."""
-        return tuple(self.all if value >> at & 1 else self.none for at in reversed(range(width)))
+        shifts = reversed(range(width))
+        return tuple(self.all if value >> shift & 1 else self.none for shift in shifts)
 
     def within(self, bits: Bits, ranges: Ranges) -> Packets:
         """Return the packets for which a number is in one of some sorted, disjoint ranges."""
