@@ -191,9 +191,9 @@ def ask_about_surroundings(
         plan = replace(plan, lease_ms=VIRTUAL_LEASE_MS)
     if has_virtual_mac and flags.spare_mac is None and answers.by_terminal:
         click.echo(
-            "The self-test can show before any failover that each gateway's ports pass the "
-            "virtual MAC. It then keeps sending from a spare MAC address, so a switch with port "
-            "security may shut those ports down.",
+            "The self-test can keep sending from a spare MAC address, to notice a MAC filter "
+            "that is added later. A switch with port security may then shut the gateways' ports "
+            "down. If you are not sure that yours has none, press Enter.",
             err=True,
         )
         plan = replace(plan, spare_mac=click.confirm("Probe with a spare MAC?", err=True))

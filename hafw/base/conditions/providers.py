@@ -66,6 +66,12 @@ PROVIDER_NO_ROUTER = Kind(
     takes=Need.INTERNET,
     failover=Failover.UNAFFECTED,
 )
+PROVIDER_IPV4_ONLY = Kind(
+    "provider_ipv4_only",
+    NOTE,
+    "provider {provider} has offered no IPv6 prefix, so the hosts use only IPv4",
+)
+"""Setup asks every provider for a prefix, and many have none to give."""
 PROVIDER_NO_PREFIX = Kind(
     "provider_no_prefix",
     WARNING,

@@ -501,6 +501,8 @@ class Line:
         """Return what the provider has not sent yet for IPv6."""
         plan = self.plan
         if self.provider.delegate and not (plan.prefix or plan.ipv6_refusals):
+            if not self._had_prefix:
+                return [providers.PROVIDER_IPV4_ONLY(provider=self.name)]
             return [providers.PROVIDER_NO_PREFIX(provider=self.name)]
         if plan.prefix and all(route.to != "::/0" for route in plan.default_routes):
             return [providers.PROVIDER_NO_ROUTER(provider=self.name, ipv6=True)]

@@ -14,7 +14,10 @@ _QUORUM_LINES = {
     "strict": "quorum: strict                  # no gateway forwards without a majority",
     "take-over": "quorum: take-over               # split brain if the network is split in two",
 }
-_SPARE_MAC_LINE = "self_test: {spare_mac: true}    # tests a BACKUP's ports for MAC filters"
+_SPARE_MAC_LINES = (
+    "self_test:",
+    "  spare_mac: true               # tests a BACKUP's ports for MAC filters",
+)
 
 
 def cluster_text(plan: ClusterPlan) -> str:
@@ -22,7 +25,7 @@ def cluster_text(plan: ClusterPlan) -> str:
     lines = [
         "# The same file on every node. All keys: /usr/share/doc/hafw/reference/cluster.md",
         f"name: {plan.name}",
-        *([_SPARE_MAC_LINE] if plan.spare_mac else ()),
+        *(_SPARE_MAC_LINES if plan.spare_mac else ()),
         *([lease_line(plan.lease_ms)] if plan.lease_ms else ()),
         *([_QUORUM_LINES[plan.quorum]] if plan.quorum in _QUORUM_LINES else ()),
         "nodes:",
@@ -151,10 +154,10 @@ def policy_text(plan: ClusterPlan) -> str:
     members = {name: name for name in segments}
     if plan.outside and plan.lines:
         members[plan.outside] = ", ".join(plan.lines)
-    zones = ", ".join(f"{name}: [{places}]" for name, places in members.items())
     lines = [
         "# The same file on every gateway. What no rule accepts is dropped.",
-        f"zones: {{{zones}}}",
+        "zones:",
+        *(f"  {name}: [{places}]" for name, places in members.items()),
         "# From here the gateways answer ssh. Do not lock yourself out.",
         ssh_line(plan.ssh_from),
     ]

@@ -53,7 +53,13 @@ def test_a_line_that_has_just_come_up_may_wait_for_its_prefix(problems_at):
     assert problems_at(1) == []
     assert problems_at(2, lease=lease(1000)) == []
     assert problems_at(25) == []
-    assert problems_at(35) == ["provider_no_prefix"]
+    assert problems_at(35) == ["provider_ipv4_only"]
+
+
+def test_a_line_that_never_had_a_prefix_leaves_no_warning(problems_at):
+    problems_at(1, lease=lease(100_000))
+    problems_at(10_000)
+    assert {condition.kind.severity for condition in problems_at.line.conditions()} == {"note"}
 
 
 def test_an_expired_prefix_is_reported_at_once(problems_at):

@@ -1,10 +1,12 @@
 """Test what `hafwctl setup` asks and writes for a gateway behind a provider's modem."""
 
+import re
 from dataclasses import replace
 from ipaddress import ip_address
 
 import click
 import pytest
+from ruamel.yaml import YAML
 
 from hafw.base.errors import RefusedError
 from hafw.cli import setup_command, setup_handover
@@ -82,6 +84,13 @@ def test_a_script_that_gives_a_vip_in_the_leased_network_gets_what_it_always_got
 def test_enter_accepts_every_proposal():
     plan, _ = at_terminal([""] * 12, LEASED, node="gw1")
     assert written(plan).providers["isp"].mac == CARD
+
+
+def test_a_line_can_be_added_below_each_section():
+    plan = replace(line_plan(), spare_mac=True)
+    policy = policy_text(plan).replace("\n# From here", "\n  guest: []\n# From here")
+    assert list(YAML().load(policy)["zones"]) == ["lan", "wan", "guest"]
+    assert not re.findall(r"(?m)^\w+: \{", cluster_text(plan) + policy)
 
 
 def test_a_wrong_answer_is_asked_again():
