@@ -17,7 +17,7 @@ import click
 
 from hafw.base.errors import RefusedError, StateError
 from hafw.base.paths import NodePaths
-from hafw.cli.policy.precautions import accept_risks
+from hafw.cli.config.precautions import accept_risks
 from hafw.cli.raft import ask_raft, propose
 from hafw.cli.restart import ask_own_hafwd
 from hafw.cli.scope import Scope, find_scope, require_root, running_gateway, scope_options
@@ -115,8 +115,8 @@ def _require_replaceable(file: Path) -> None:
 def files_in_force(paths: NodePaths) -> NodeFiles:
     """Return the cluster.yaml, policy and keys with which a gateway runs. Raises HafwError."""
     from hafw.base.crypto.keyring import KEY_NAMES, read_key_file
+    from hafw.ledger.files import PolicyStore
     from hafw.policy.sources import unpack
-    from hafw.policy.store.files import PolicyStore
     from hafw.runtime.clients import api
     from hafw.tools.setup.node_files import NodeFiles
 
@@ -142,9 +142,9 @@ def _collect(paths: NodePaths, *, keys: bool) -> Backup:
     from hafw.base.version import running_version
     from hafw.config.load import read_cluster
     from hafw.features.services.current_leases import read_leases
-    from hafw.policy.store.clock import ClusterClock
-    from hafw.policy.store.files import PolicyStore
-    from hafw.policy.store.kernel_sets import read_lists
+    from hafw.ledger.files import PolicyStore
+    from hafw.policy.sets.clock import ClusterClock
+    from hafw.policy.sets.kernel_sets import read_lists
     from hafw.runtime.clients.raft import LEADER_S
     from hafw.tools.setup.backup_file import VERSION, ApiFile, Backup, saved_groups, saved_lists
 
@@ -181,8 +181,8 @@ def _service_files(paths: NodePaths, cluster: str) -> dict[str, ServiceFile | No
         read_service_file,
         stored_bundle,
     )
-    from hafw.policy.store.files import PolicyStore
-    from hafw.policy.store.revisions import bundle_name
+    from hafw.ledger.files import PolicyStore
+    from hafw.ledger.revisions import bundle_name
 
     config = read_cluster(cluster)
     in_force = stored_bundle(PolicyStore(paths), bundle_name(paths))
@@ -331,8 +331,8 @@ def _risks(files: NodeFiles) -> list[str]:
     """Return a risk if the files lock out a login, or empty a list of this machine's policy."""
     from hafw.config.load import read_cluster
     from hafw.features.operations.lockout import lockout_here
+    from hafw.ledger.revisions import running_policy
     from hafw.policy.sources import Sources
-    from hafw.policy.store.revisions import running_policy
     from hafw.revisions.losses import emptied_lists
 
     config = read_cluster(files.cluster)

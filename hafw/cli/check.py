@@ -17,10 +17,10 @@ from hafw.cli.scope import DEFAULT_CONFIG, Scope, find_scope
 from hafw.cli.show.outcome import json_option, outcome, print_document
 from hafw.config.load import load_cluster
 from hafw.config.model import ClusterConfig
+from hafw.ledger.files import PolicyStore
 from hafw.policy.compiler.compile import compile_policy
 from hafw.policy.loader.dry_run import check_nft_syntax
 from hafw.policy.reader import read_policy
-from hafw.policy.store.files import PolicyStore
 from hafw.revisions.validation import CheckReport, check_file
 
 

@@ -46,7 +46,7 @@ _TASKS: dict[str, dict[str, tuple[str, str]]] = {
             "Validate a cluster.yaml or a policy without loading it.",
         ),
         "config": (
-            "hafw.cli.policy.config:config",
+            "hafw.cli.config.commands:config",
             "Change cluster.yaml and the policy on all nodes.",
         ),
         "policy": (

@@ -36,9 +36,9 @@ from hafw.base.errors import RefusedError, StateError
 from hafw.base.ipc.messages import PeerStatus
 from hafw.base.paths import NodePaths
 from hafw.cli.backup import files_in_force
+from hafw.cli.config.revision import apply_revision
 from hafw.cli.raft import ask_raft, propose
 from hafw.cli.restart import ask_own_hafwd, follow_roll, read_roll
-from hafw.cli.revision import apply_revision
 from hafw.cli.scope import Scope
 from hafw.cli.setup_command import invite, print_pack_commands, say
 from hafw.cli.show.outcome import DryRunEnded, changing, outcome

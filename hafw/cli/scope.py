@@ -70,7 +70,7 @@ def find_scope(node: str | None, config_file: Path | None) -> Scope:
         return Scope([*(state.nodes if state else scope.config().nodes)], scope.config_file)
     found = sorted(path.parent.name for path in run_root.glob("*/hafwd.lock"))
     if not found:  # hafwd has not started since the boot.
-        from hafw.policy.store.revisions import stored_nodes
+        from hafw.ledger.revisions import stored_nodes
 
         found = stored_nodes()
     if len(found) == 1:
@@ -107,7 +107,7 @@ def _config_of(node: str, lab_file: Path) -> Path:
     named = hafwd_record(NodePaths(node)).get("config")
     if isinstance(named, str):
         return Path(named)
-    from hafw.policy.store.cluster_text import read_record
+    from hafw.ledger.cluster_text import read_record
 
     if (record := read_record(NodePaths(node))) and record.file:
         return Path(record.file)

@@ -699,14 +699,14 @@ def pack(name: str) -> None:
 
 def stored_files() -> NodeFiles | None:
     """Return what this gateway runs, if it has a stored revision. Raises HafwError."""
-    from hafw.policy.sources import unpack
-    from hafw.policy.store.cluster_text import (
+    from hafw.ledger.cluster_text import (
         config_if_valid,
         read_record,
         stored_head,
         waiting_revision,
     )
-    from hafw.policy.store.revisions import running_policy, stored_nodes
+    from hafw.ledger.revisions import running_policy, stored_nodes
+    from hafw.policy.sources import unpack
     from hafw.tools.setup import node_files
 
     names = [key.parent.name for key in node_files.config_directory().glob("*/sync.key")]

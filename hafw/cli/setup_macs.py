@@ -11,7 +11,7 @@ import click
 from hafw.base.conditions import self_test
 from hafw.base.durable import write_output
 from hafw.base.errors import HafwError, RefusedError
-from hafw.cli.revision import apply_revision
+from hafw.cli.config.revision import apply_revision
 from hafw.cli.scope import find_scope
 from hafw.cli.setup_start import POLL_S, retry_refusals
 from hafw.cli.status import collect

@@ -24,12 +24,12 @@ from hafw.base.errors import HafwError, RefusedError, StateError
 from hafw.base.paths import NodePaths
 from hafw.base.process.instance import running_pid
 from hafw.base.process.runner import ProcessSpec, run_process
+from hafw.cli.config.revision import apply_revision, wait_until_reported
 from hafw.cli.group import find_holder, move
 from hafw.cli.raft import ask_raft
-from hafw.cli.revision import apply_revision, wait_until_reported
 from hafw.cli.scope import Scope, find_scope
 from hafw.cli.status import collect
-from hafw.policy.store.cluster_text import config_if_valid, read_record, stored_head
+from hafw.ledger.cluster_text import config_if_valid, read_record, stored_head
 from hafw.status.causes import find_causes
 from hafw.status.model import Verdict
 from hafw.status.online import verdict_sentence

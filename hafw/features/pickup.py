@@ -57,7 +57,7 @@ from hafw.policy.compiler.names import (
     STRAYS_SET,
     UNVERIFIED_SET,
 )
-from hafw.policy.store.ended_flows import key_of
+from hafw.policy.sets.ended_flows import key_of
 from hafw.runtime.component import WHEN_WOKEN, LeasedPolled, NextPass, NodeEvent, Reconciler
 from hafw.runtime.context import NodeContext
 from sync.conntrack.sockets import RequestSocket

@@ -2,6 +2,6 @@
 
 `node` lists the components. They are built on `runtime`, and reach the other daemons through
 `local`. The package `hafw.features.network` maintains devices, routes and forwarding,
-`hafw.revisions.policy` the policy, and `hafw.features.membership` the keys, voters and automatic
+`hafw.features.ruleset` the policy, and `hafw.features.membership` the keys, voters and automatic
 moves.
 """

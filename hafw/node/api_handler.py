@@ -10,17 +10,17 @@ from hafw.base.errors import RefusedError
 from hafw.base.ipc.messages import ResyncReply, VerifyReply
 from hafw.config.model import ClusterConfig
 from hafw.features.drills.components import DrillScheduler
+from hafw.features.lists.list_sharing import ListSharing
 from hafw.features.membership.group_move import move_group
 from hafw.features.membership.key_rotation import KeyRotation
 from hafw.features.metrics.components import MetricsExporter
 from hafw.features.notifications.components import NotificationSender
 from hafw.node.own_status import StatusCollector
 from hafw.node.restart.manager import RestartManager
-from hafw.policy.store.kernel_sets import live_sets
+from hafw.policy.sets.kernel_sets import live_sets
 from hafw.revisions.cluster_follower import ClusterFollower
 from hafw.revisions.leader import RevisionLeader
 from hafw.revisions.manager import RevisionManager
-from hafw.revisions.policy.list_sharing import ListSharing
 from hafw.runtime.clients import api
 from hafw.runtime.clients.client import Unavailable
 from hafw.runtime.clients.daemons import DaemonClients

@@ -65,11 +65,11 @@ def is_witness(paths: NodePaths, config_file: Path) -> bool:
 
 def recover_access(paths: NodePaths) -> None:
     """Store the access of a policy that no hafwd of this release has loaded. Raises HafwError."""
+    from hafw.ledger.cluster_text import waiting_revision
+    from hafw.ledger.revisions import running_policy
     from hafw.policy.loader.host_needs import host_needs
     from hafw.policy.reader import read_policy
     from hafw.policy.sources import Sources, unpack
-    from hafw.policy.store.cluster_text import waiting_revision
-    from hafw.policy.store.revisions import running_policy
 
     local = waiting_revision(paths)
     if pack := local.policy if local else running_policy(paths):

@@ -120,7 +120,7 @@ def _require_trusted(
 ) -> None:
     """Raise StateError if somebody other than root could choose the `on_role` commands."""
     from hafw.config.on_role_file import write_access_problem
-    from hafw.policy.store.cluster_text import read_record
+    from hafw.ledger.cluster_text import read_record
 
     record = read_record(paths)
     if record and text in (record.text, record.next_text):
@@ -135,7 +135,7 @@ def _load(config_file: Path, paths: NodePaths) -> tuple[ClusterConfig, str]:
     The loader is imported late, so that forwarding is switched off first.
     """
     from hafw.config.load import parse_cluster
-    from hafw.policy.store.cluster_text import config_if_valid, starting_text
+    from hafw.ledger.cluster_text import config_if_valid, starting_text
 
     text = starting_text(paths, config_file)
     return config_if_valid(text) or parse_cluster(config_file, text), text

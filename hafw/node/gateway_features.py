@@ -10,6 +10,7 @@ from hafw.features.inspection import components as inspection
 from hafw.features.network import components as network
 from hafw.features.providers import components as providers
 from hafw.features.roles import components as roles
+from hafw.features.ruleset.manager import PolicyManager
 from hafw.features.selftest import components as selftest
 from hafw.features.services import components as services
 from hafw.features.services.runner import ServiceRunner
@@ -17,7 +18,6 @@ from hafw.features.tunnels import components as tunnels
 from hafw.features.tunnels.endpoints import EndpointTable
 from hafw.features.uplinks import components as uplinks
 from hafw.revisions.manager import RevisionManager
-from hafw.revisions.policy.manager import PolicyManager
 from hafw.revisions.switch import ConfigSwitch
 from hafw.runtime.context import NodeContext
 from hafw.status.reporter import ReportExchange

@@ -38,6 +38,8 @@ from hafw.config.model import ClusterConfig
 from hafw.features import capacity
 from hafw.features.drills import components as drills
 from hafw.features.drills.components import DrillScheduler
+from hafw.features.lists.list_sharing import ListSharing
+from hafw.features.lists.live_lists import LiveLists
 from hafw.features.maintenance import MaintenanceMonitor
 from hafw.features.membership import components as membership
 from hafw.features.membership.key_rotation import KeyRotation
@@ -50,10 +52,13 @@ from hafw.features.network.foreign_chains import ForeignChainMonitor
 from hafw.features.network.forwarding import ForwardingSwitch
 from hafw.features.network.scheduling import LeaseLoopScheduling
 from hafw.features.notifications import components as notifications
+from hafw.features.ruleset.manager import PolicyManager
+from hafw.features.ruleset.reconciler import PolicyReconciler
 from hafw.features.services.runner import ServiceRunner
 from hafw.features.tunnels.endpoints import EndpointTable
 from hafw.kernel.device_list import read_devices
 from hafw.kernel.nft.tables import OWN_TABLES
+from hafw.ledger.files import PolicyStore
 from hafw.node.api_handler import ApiHandler
 from hafw.node.api_server import ApiServer
 from hafw.node.dependencies import HafwdDependencies
@@ -71,16 +76,11 @@ from hafw.node.web.component import WebDaemon
 from hafw.node.web.requests import WebGuard, WebOperations
 from hafw.node.web.revocations import RevocationSharing
 from hafw.node.web.workers import WebWorkers
-from hafw.policy.store.files import PolicyStore
 from hafw.revisions.cluster_file import ClusterFile
 from hafw.revisions.cluster_follower import ClusterFollower
 from hafw.revisions.leader import RevisionLeader
 from hafw.revisions.manager import RevisionManager
 from hafw.revisions.operations import RevisionOperations
-from hafw.revisions.policy.list_sharing import ListSharing
-from hafw.revisions.policy.live_lists import LiveLists
-from hafw.revisions.policy.manager import PolicyManager
-from hafw.revisions.policy.reconciler import PolicyReconciler
 from hafw.revisions.service_files import ServiceFiles
 from hafw.revisions.switch import LEASED_S_MAX, ConfigSwitch, SwitchServices
 from hafw.revisions.undo_restart import UndoRestart

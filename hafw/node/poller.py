@@ -18,10 +18,10 @@ from hafw.base.ipc.messages import LeasedStatus, RaftStatus, SyncdStatus
 from hafw.config.model import ClusterConfig
 from hafw.features.drills.components import DrillScheduler
 from hafw.features.membership.components import RaftRelay
+from hafw.features.ruleset.manager import PolicyManager
 from hafw.features.tunnels.endpoints import EndpointTable, from_holder
 from hafw.node.own_status import StatusCollector
 from hafw.revisions.manager import RevisionManager
-from hafw.revisions.policy.manager import PolicyManager
 from hafw.runtime.children import Children
 from hafw.runtime.clients.client import Unavailable
 from hafw.runtime.clients.daemons import DaemonAnswers, DaemonClients

@@ -12,8 +12,8 @@ import structlog
 from hafw.config.model import ClusterConfig
 from hafw.features.network.devices import DeviceSetup
 from hafw.features.network.forwarding import ForwardingSwitch
+from hafw.features.ruleset.manager import PolicyManager
 from hafw.revisions.manager import RevisionManager
-from hafw.revisions.policy.manager import PolicyManager
 from hafw.runtime.children import Children
 from hafw.runtime.component import (
     Component,

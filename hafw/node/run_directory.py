@@ -20,8 +20,8 @@ from hafw.base.errors import StateError
 from hafw.base.paths import NodePaths
 from hafw.base.process.instance import Instance, running_pid
 from hafw.config.model import ClusterConfig
+from hafw.features.ruleset.reconciler import PolicyReconciler
 from hafw.node.api_server import ApiServer
-from hafw.revisions.policy.reconciler import PolicyReconciler
 from hafw.runtime.children import Children
 from hafw.runtime.component import (
     ON_TICK,

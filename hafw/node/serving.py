@@ -18,13 +18,13 @@ from hafw.base.paths import NodePaths
 from hafw.base.process.runner import ProcessSpec, run_process
 from hafw.config.gated_devices import name_matches
 from hafw.config.model import ClusterConfig
+from hafw.features.ruleset.manager import PolicyManager
 from hafw.features.services.file_view import FileView
 from hafw.features.services.other_files import FileDigests, other_files
 from hafw.features.tunnels.takeover import COMMAND_S_MAX, wireguard_interfaces
 from hafw.kernel import sysctl
 from hafw.kernel.logins import read_listening_ports
 from hafw.policy.loader.load_record import HostNeeds, read_loaded
-from hafw.revisions.policy.manager import PolicyManager
 from hafw.runtime.component import ON_TICK, NextPass, Reconciler
 from hafw.status.reporter import ReportExchange
 from hafw.status.serving import READ_S, ServingReading, ServingTracker

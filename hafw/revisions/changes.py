@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from msgspec.structs import replace
 
 from hafw.base.errors import RefusedError, StateError
-from hafw.policy.store.decisions import (
+from hafw.ledger.decisions import (
     DEFAULT_FLOW_OPTIONS,
     CompileSummary,
     Decision,

@@ -1,6 +1,6 @@
 """Bring one node, gateway or witness, to the cluster.yaml of a revision (ADR 0003). Shell.
 
-The one step that counts is writing the record of `hafw.policy.store.cluster_text`, because every
+The one step that counts is writing the record of `hafw.ledger.cluster_text`, because every
 later hafwd starts from it. The running hafwd then replaces itself, and the new one updates the
 file. A text that cannot be taken live is only recorded as the next one.
 """
@@ -27,7 +27,7 @@ from hafw.config.link_addresses import readdressed_node
 from hafw.config.load import compared_settings, parse_cluster
 from hafw.config.model import ClusterConfig
 from hafw.config.on_role_file import has_commands, without_commands, write_access_problem
-from hafw.policy.store.cluster_text import (
+from hafw.ledger.cluster_text import (
     ClusterRecord,
     LocalRevision,
     config_if_valid,
@@ -38,8 +38,8 @@ from hafw.policy.store.cluster_text import (
     text_or_nothing,
     waiting_revision,
 )
-from hafw.policy.store.decisions import UNDONE, ClusterState, content_hash
-from hafw.policy.store.files import (
+from hafw.ledger.decisions import UNDONE, ClusterState, content_hash
+from hafw.ledger.files import (
     CLUSTER,
     LEDGER,
     LOCAL,
@@ -47,7 +47,7 @@ from hafw.policy.store.files import (
     PolicyStore,
     encode_with_checksum,
 )
-from hafw.policy.store.revisions import running_policy
+from hafw.ledger.revisions import running_policy
 from hafw.revisions.follower import RestartNeededError
 from hafw.revisions.policy_files import write_file
 

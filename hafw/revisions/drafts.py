@@ -20,9 +20,9 @@ from hafw.config.load import parse_cluster, parse_new_cluster, read_cluster_text
 from hafw.config.model import ClusterConfig
 from hafw.features.services.bundle import ServiceBundle
 from hafw.features.services.disk import collect_bundle
+from hafw.ledger.decisions import ALIASES, Decision, Revision, content_hash
+from hafw.ledger.revisions import read_revision, running_policy
 from hafw.policy.sources import unpack
-from hafw.policy.store.decisions import ALIASES, Decision, Revision, content_hash
-from hafw.policy.store.revisions import read_revision, running_policy
 from hafw.revisions.changes import UNCHANGED
 from hafw.revisions.cluster_follower import ClusterFollower
 from hafw.revisions.edits import check_base, is_applied_again

@@ -12,9 +12,9 @@ from pathlib import Path
 
 from hafw.base.errors import RefusedError
 from hafw.base.paths import NodePaths
-from hafw.policy.store.cluster_text import stored_text
-from hafw.policy.store.decisions import Decision, Revision
-from hafw.policy.store.files import PolicyStore
+from hafw.ledger.cluster_text import stored_text
+from hafw.ledger.decisions import Decision, Revision
+from hafw.ledger.files import PolicyStore
 from hafw.revisions.changes import UNCHANGED
 from hafw.revisions.cluster_follower import ClusterFollower
 from hafw.revisions.policy_files import MAIN, reverts

@@ -10,14 +10,14 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from hafw.base.conditions import Condition, fitness, hafwd
-from hafw.policy.store.decisions import (
+from hafw.features.lists.live_lists import LiveLists
+from hafw.features.lists.timekeeper import Timekeeper
+from hafw.ledger.decisions import (
     ClusterState,
     PolicyAnswer,
     ShareLists,
 )
 from hafw.revisions.follower import RevisionFollower
-from hafw.revisions.policy.live_lists import LiveLists
-from hafw.revisions.policy.timekeeper import Timekeeper
 from hafw.runtime.component import (
     ON_TICK,
     WHEN_WOKEN,

@@ -24,7 +24,7 @@ from typing import Protocol
 from msgspec.structs import replace
 
 from hafw.base.errors import HafwError, StateError
-from hafw.policy.store.decisions import (
+from hafw.ledger.decisions import (
     AnnounceDecision,
     CompileSummary,
     Decision,
@@ -35,7 +35,7 @@ from hafw.policy.store.decisions import (
     Request,
     TryPack,
 )
-from hafw.policy.store.overruled import find_overruled, merge_overruled
+from hafw.ledger.overruled import find_overruled, merge_overruled
 
 OFFERS_MAX = 8
 """How many of the newest offers are kept. If Raft names one that nobody has, nothing changes."""

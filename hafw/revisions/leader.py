@@ -28,7 +28,7 @@ from hafw.config.load import (
 )
 from hafw.config.model import ClusterConfig
 from hafw.config.on_role_file import write_access_problem
-from hafw.policy.store.decisions import ClusterState, Decision, PolicyAnswer, TryPack, TryRevision
+from hafw.ledger.decisions import ClusterState, Decision, PolicyAnswer, TryPack, TryRevision
 from hafw.revisions.changes import (
     GATHER_S,
     LOADED_S,

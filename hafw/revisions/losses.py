@@ -14,9 +14,9 @@ from functools import cache, partial
 from hafw.base.errors import ConfigError, HafwError
 from hafw.config.document import parse_installed
 from hafw.features.services.bundle import ServiceBundle, decode_bundle
+from hafw.ledger.decisions import Decision, Revision
 from hafw.policy.schema.list_files import read_entries
 from hafw.policy.sources import is_pattern, unpack
-from hafw.policy.store.decisions import Decision, Revision
 from hafw.revisions.policy_files import MAIN, Texts, by_name, reverts
 from hafw.revisions.site_secrets import PLACEHOLDER, has_secret
 

@@ -24,8 +24,10 @@ from hafw.base.ipc.messages import LeasedStatus, PolicyFacts, RaftStatus
 from hafw.base.process.instance import running_pid
 from hafw.config.changes import compare_configs
 from hafw.config.load import parse_cluster
+from hafw.features.lists.live_lists import LiveLists
+from hafw.features.ruleset.manager import PolicyManager, hash_of_files
 from hafw.kernel.nft.start_guard import open_ports
-from hafw.policy.store.decisions import (
+from hafw.ledger.decisions import (
     AnnounceDecision,
     CompileSummary,
     Decision,
@@ -39,14 +41,12 @@ from hafw.policy.store.decisions import (
     content_hash,
     rank_number,
 )
-from hafw.policy.store.files import LEDGER, PolicyStore, encode_with_checksum
+from hafw.ledger.files import LEDGER, PolicyStore, encode_with_checksum
 from hafw.revisions.cluster_follower import ClusterFollower
 from hafw.revisions.exchange import ROUND_S, PeerExchange
 from hafw.revisions.follower import RevisionFollower
 from hafw.revisions.hold_back import HoldBack
 from hafw.revisions.own_revision import OwnRevision
-from hafw.revisions.policy.live_lists import LiveLists
-from hafw.revisions.policy.manager import PolicyManager, hash_of_files
 from hafw.revisions.policy_files import PolicyFiles
 from hafw.revisions.refused_flows import RefusedFlows
 from hafw.revisions.service_files import ServiceFiles

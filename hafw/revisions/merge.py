@@ -21,7 +21,7 @@ from hafw.config.model import ClusterConfig
 from hafw.features.services.bundle import ServiceBundle, ServiceFile, changed_paths, file_digest
 from hafw.features.services.disk import bundled_service, declared_paths
 from hafw.kernel.clock import system_ms
-from hafw.policy.store.decisions import (
+from hafw.ledger.decisions import (
     MERGE_AUTHOR,
     Decision,
     OverruledRevision,
@@ -29,7 +29,7 @@ from hafw.policy.store.decisions import (
     TryPack,
     TryRevision,
 )
-from hafw.policy.store.overruled import Edit, merge_edits
+from hafw.ledger.overruled import Edit, merge_edits
 from hafw.revisions.changes import LOADED_S, CannotDecideError, RevisionChange
 from hafw.revisions.manager import RevisionManager
 from hafw.revisions.operations import RevisionOperations

@@ -12,13 +12,13 @@ from pathlib import Path
 from uuid import uuid4
 
 from hafw.base.errors import RefusedError
+from hafw.features.ruleset.manager import PolicyManager
 from hafw.kernel.clock import system_ms
+from hafw.ledger.decisions import CompileSummary
+from hafw.ledger.pending_flows import take_options
 from hafw.policy.loader.load_record import read_loaded
-from hafw.policy.store.decisions import CompileSummary
-from hafw.policy.store.pending_flows import take_options
 from hafw.revisions.changes import UNCHANGED, RevisionChange
 from hafw.revisions.manager import RevisionManager
-from hafw.revisions.policy.manager import PolicyManager
 from hafw.runtime.clients.api import ConfigRequest
 from hafw.runtime.peers import GatewayPeers
 

@@ -13,11 +13,11 @@ import structlog
 
 from hafw.base.conditions import Condition, hafwd
 from hafw.base.errors import HafwError, RefusedError, StateError
+from hafw.features.ruleset.manager import PolicyManager
+from hafw.ledger.files import OWN_POLICY, PolicyStore
 from hafw.policy.sources import unpack
-from hafw.policy.store.files import OWN_POLICY, PolicyStore
 from hafw.revisions.cluster_follower import ClusterFollower
 from hafw.revisions.follower import RevisionFollower
-from hafw.revisions.policy.manager import PolicyManager
 from hafw.revisions.policy_files import equals_pack
 from hafw.runtime.component import TICK_S
 from hafw.runtime.peers import GatewayPeers

@@ -23,9 +23,9 @@ import msgspec
 from hafw.base.durable import fsync_directory, make_private, write_atomically
 from hafw.base.errors import HafwError, StateError
 from hafw.base.paths import NodePaths
+from hafw.ledger.decisions import Decision, Revision, content_hash
+from hafw.ledger.files import BASES, PolicyStore, encode_with_checksum
 from hafw.policy.sources import Sources, is_pattern, unpack
-from hafw.policy.store.decisions import Decision, Revision, content_hash
-from hafw.policy.store.files import BASES, PolicyStore, encode_with_checksum
 
 MAIN = ""
 """The key of the policy file itself among its texts: copies of it have different names."""

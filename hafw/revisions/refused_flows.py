@@ -20,11 +20,11 @@ from msgspec.structs import replace
 
 from hafw.base.errors import StateError
 from hafw.features.ended.files import shut_out_file
-from hafw.policy.loader.load_record import read_loaded
-from hafw.policy.store.blocked_hosts import as_kernel_sets
-from hafw.policy.store.decisions import FlowOptions, FlowProgress, PolicyAnswer
-from hafw.policy.store.files import PolicyStore
-from hafw.policy.store.pending_flows import (
+from hafw.features.lists.live_lists import LiveLists
+from hafw.features.ruleset.manager import PolicyManager
+from hafw.ledger.decisions import FlowOptions, FlowProgress, PolicyAnswer
+from hafw.ledger.files import PolicyStore
+from hafw.ledger.pending_flows import (
     UNGROUPED,
     AddressSpan,
     PendingFlows,
@@ -34,11 +34,11 @@ from hafw.policy.store.pending_flows import (
     take_options,
     write_pending,
 )
-from hafw.policy.store.refreshes import set_names
-from hafw.policy.store.spans import BEYOND, FOREVER, REVOKED, Lists, Span, active_spans
+from hafw.lists.refreshes import set_names
+from hafw.lists.spans import BEYOND, FOREVER, REVOKED, Lists, Span, active_spans
+from hafw.policy.loader.load_record import read_loaded
+from hafw.policy.sets.blocked_hosts import as_kernel_sets
 from hafw.revisions.follower import RevisionFollower
-from hafw.revisions.policy.live_lists import LiveLists
-from hafw.revisions.policy.manager import PolicyManager
 from hafw.runtime.component import ON_TICK, WHEN_WOKEN, NextPass, ReconcileLoop, Reconciler
 from hafw.runtime.peers import GatewayPeers
 from hafw.runtime.worker import WorkerResult

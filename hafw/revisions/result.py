@@ -6,7 +6,7 @@ from typing import Any, Literal
 
 import msgspec
 
-from hafw.policy.store.decisions import Decision, ReplacedFile
+from hafw.ledger.decisions import Decision, ReplacedFile
 
 
 class NodeProgress(msgspec.Struct, frozen=True):

@@ -16,15 +16,15 @@ import msgspec
 from hafw.base.errors import StateError
 from hafw.features.operations.preview import Preview, PreviewTask
 from hafw.features.operations.sessions import ssh_logins
+from hafw.features.ruleset.manager import PolicyManager
 from hafw.features.services.bundle import contents_of
 from hafw.features.services.disk import stored_bundle
-from hafw.policy.store.decisions import Decision
-from hafw.policy.store.revisions import running_policy, running_revision
+from hafw.ledger.decisions import Decision
+from hafw.ledger.revisions import running_policy, running_revision
 from hafw.revisions.changes import RevisionChange
 from hafw.revisions.drafts import Draft
 from hafw.revisions.losses import emptied_files, emptied_lists, lost_lines, skipped_revisions
 from hafw.revisions.manager import RevisionManager
-from hafw.revisions.policy.manager import PolicyManager
 from hafw.runtime.clients.api import ConfigRequest
 from hafw.runtime.peers import GatewayPeers
 from hafw.runtime.worker import WorkerResult

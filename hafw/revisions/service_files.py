@@ -25,8 +25,8 @@ from hafw.features.services.checking import check_services, own_reviews
 from hafw.features.services.disk import declared_paths, read_service_file, stored_bundle
 from hafw.features.services.file_view import FileView
 from hafw.features.services.installer import FileInstaller, InstallReport, writing_lock
-from hafw.policy.store.decisions import Decision, PolicyAnswer, ReplacedFile
-from hafw.policy.store.files import PolicyStore
+from hafw.ledger.decisions import Decision, PolicyAnswer, ReplacedFile
+from hafw.ledger.files import PolicyStore
 from hafw.runtime.component import ON_TICK, WHEN_WOKEN, NextPass, Reconciler
 from hafw.runtime.faults import FaultSource
 from hafw.runtime.peers import GatewayPeers

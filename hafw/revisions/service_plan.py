@@ -27,7 +27,7 @@ from hafw.features.services.disk import (
 )
 from hafw.features.services.outdated import is_outdated_copy, replaces_one_line
 from hafw.features.services.returning_peers import returning_peers
-from hafw.policy.store.decisions import Decision, PolicyAnswer, Revision
+from hafw.ledger.decisions import Decision, PolicyAnswer, Revision
 from hafw.revisions.changes import UNCHANGED
 from hafw.revisions.losses import deleted_secrets
 from hafw.revisions.manager import RevisionManager

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from itertools import pairwise
 
 from hafw.base.errors import RefusedError
-from hafw.policy.store.decisions import PolicyAnswer, ServiceReview
+from hafw.ledger.decisions import PolicyAnswer, ServiceReview
 from hafw.revisions.changes import UNCHANGED
 from hafw.status.differences import differing_files
 

@@ -66,10 +66,10 @@ from hafw.features.network.interfaces import require_free_names, system_interfac
 from hafw.features.network.shaping import new_shaping_problems
 from hafw.features.network.vlans import new_vlan_problems
 from hafw.features.providers.programs import missing_programs
+from hafw.features.ruleset.manager import PolicyManager
 from hafw.kernel.device_list import DeviceState
 from hafw.kernel.features import missing_for_vlans
-from hafw.policy.store.cluster_text import starting_text, waiting_revision
-from hafw.revisions.policy.manager import PolicyManager
+from hafw.ledger.cluster_text import starting_text, waiting_revision
 from hafw.runtime.children import Children
 from hafw.runtime.clients.configure import Configured
 from hafw.runtime.component import TICK_S, Component, ConfigTaken, DevicesChecked, Publish

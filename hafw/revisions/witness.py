@@ -15,7 +15,7 @@ import msgspec
 from hafw.base.conditions import Condition, hafwd
 from hafw.base.errors import HafwError, PeerError
 from hafw.base.ipc.untrusted import sanitized
-from hafw.policy.store.decisions import ClusterState, Decision
+from hafw.ledger.decisions import ClusterState, Decision
 from hafw.revisions.cluster_follower import ClusterFollower
 from hafw.revisions.follower import RestartNeededError
 from hafw.runtime.channel import PolicyChannel

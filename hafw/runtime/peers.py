@@ -13,9 +13,7 @@ from hafw.base.ipc.untrusted import one_line
 from hafw.base.paths import NodePaths
 from hafw.config.model import ClusterConfig
 from hafw.kernel.clock import boot_ms
-from hafw.policy.loader.client import LOAD_S_MAX
-from hafw.policy.store.cluster_time import ClockReading
-from hafw.policy.store.decisions import (
+from hafw.ledger.decisions import (
     AnnounceDecision,
     PolicyAnswer,
     RefreshList,
@@ -24,6 +22,8 @@ from hafw.policy.store.decisions import (
     TryPack,
     TryRevision,
 )
+from hafw.lists.cluster_time import ClockReading
+from hafw.policy.loader.client import LOAD_S_MAX
 from hafw.runtime.channel import PolicyChannel
 
 TELL_S = 5.0

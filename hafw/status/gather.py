@@ -25,8 +25,8 @@ from hafw.config.model import ClusterConfig
 from hafw.kernel.counters import conntrack_size, device_counts
 from hafw.kernel.device_list import is_up
 from hafw.kernel.nft.tables import own_tables_exist
+from hafw.ledger.files import PolicyStore
 from hafw.policy.loader.client import read_policy_record
-from hafw.policy.store.files import PolicyStore
 from hafw.runtime.clients.client import LocalClient, Unavailable
 from hafw.runtime.clients.namespace import node_namespace
 from hafw.runtime.clients.raft import RaftClient

@@ -35,7 +35,7 @@ from hafw.kernel.routes import MAIN_TABLE, KernelRoute, read_routes
 from hafw.kernel.rtnetlink import IFINFOMSG, link_header, lookup_route, unassigned_address
 from hafw.kernel.rules import RoutingRule, read_rules
 from hafw.kernel.traffic_control import TrafficControl
-from hafw.policy.store.cluster_text import read_record
+from hafw.ledger.cluster_text import read_record
 from hafw.status.facts import HostFacts
 from hafw.status.report import TUNNELS_MAX, LinkEnds
 

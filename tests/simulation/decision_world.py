@@ -13,7 +13,7 @@ from collections import Counter
 from msgspec.structs import replace
 
 from hafw.base.errors import HafwError, RefusedError, StateError
-from hafw.policy.store.decisions import (
+from hafw.ledger.decisions import (
     CompileSummary,
     PolicyAnswer,
     PolicyLedger,

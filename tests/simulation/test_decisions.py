@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
-from hafw.policy.store.decisions import AnnounceDecision, Decision, OfferDecision
+from hafw.ledger.decisions import AnnounceDecision, Decision, OfferDecision
 from hafw.revisions import changes, follower
 from hafw.revisions.changes import RevisionChange
 from hafw.revisions.follower import RevisionFollower

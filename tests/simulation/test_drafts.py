@@ -4,9 +4,9 @@ from contextlib import closing
 
 import pytest
 
+from hafw.ledger.cluster_text import current_text
+from hafw.ledger.revisions import read_revision, running_policy, store_local_revision
 from hafw.node.network.removal import installed_config
-from hafw.policy.store.cluster_text import current_text
-from hafw.policy.store.revisions import read_revision, running_policy, store_local_revision
 from tests.support.revision_world import NEW, NEW_POLICY, OLD, OLD_POLICY, World
 
 SETTLED_S = 12

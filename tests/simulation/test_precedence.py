@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from cluster.lease.events import RevisionReported
 from cluster.lease.precedence import Precedence
 from cluster.lease.view import NodeView
-from hafw.policy.store.decisions import Decision, rank_number
+from hafw.ledger.decisions import Decision, rank_number
 from tests.simulation import lease_world
 from tests.simulation.lease_node import GROUP, LEASE_NS, MS
 from tests.simulation.pair_world import PAIR

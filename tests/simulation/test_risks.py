@@ -5,7 +5,7 @@ from contextlib import closing
 import pytest
 
 from hafw.base.errors import HafwError, RefusedError
-from hafw.policy.store.files import OWN_POLICY
+from hafw.ledger.files import OWN_POLICY
 from hafw.revisions.risks import RiskFinder
 from tests.support.local_revisions import store_locally
 from tests.support.revision_world import NEW, OLD, OLD_POLICY, World

@@ -13,7 +13,7 @@ from hafw.base.errors import HafwError, RefusedError
 from hafw.features.services import disk
 from hafw.features.services.drafts import set_aside
 from hafw.features.services.installer import writing_lock
-from hafw.policy.store.files import PolicyStore
+from hafw.ledger.files import PolicyStore
 from hafw.revisions import service_files
 from tests.support.revision_world import NEW, NEW_POLICY, OLD, OLD_POLICY, World, current_node
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from hafw.policy.store.decisions import Revision
+from hafw.ledger.decisions import Revision
 from tests.simulation.decision_world import FIRST, TRIAL_S, World, pause
 
 SLOW_LOAD_S = 2 * TRIAL_S

@@ -89,7 +89,7 @@ REVERTS = {
         },
     },
     "ended-connections": {
-        "hafw/policy/store/ended_flows.py": {
+        "hafw/policy/sets/ended_flows.py": {
             "if orig.proto == IPPROTO_TCP or is_shut_out:": "if is_shut_out:"
         },
     },

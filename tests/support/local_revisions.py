@@ -1,7 +1,7 @@
 """Give one node another configuration, as `hafwctl config apply --local` does after its checks."""
 
+from hafw.ledger.revisions import running_policy, store_local_revision
 from hafw.policy.reader import pack
-from hafw.policy.store.revisions import running_policy, store_local_revision
 
 
 def store_locally(paths, cluster_file, policy_file=None, *, is_live=True):

@@ -15,7 +15,7 @@ from hafw.config.load import load_cluster
 from hafw.features.providers.line_sets import line_addresses
 from hafw.features.uplinks.line_state import LineState
 from hafw.kernel.netns import entered
-from hafw.policy.store.line_sets import save_lines, update_line_sets
+from hafw.policy.sets.line_sets import save_lines, update_line_sets
 from tests.support.network import ip, spaces, wait_up
 from tests.support.policy_namespaces import policy_site
 

@@ -19,18 +19,18 @@ from hafw.base.errors import HafwError, RefusedError
 from hafw.base.paths import NodePaths
 from hafw.config.link_addresses import separated_pairs
 from hafw.config.load import parse_cluster
+from hafw.features.ruleset.manager import PolicyManager
+from hafw.ledger.cluster_text import starting_text
+from hafw.ledger.decisions import content_hash
+from hafw.ledger.files import PolicyStore
 from hafw.policy.loader.client import PolicyResult
 from hafw.policy.schema.addresses import referenced_files
+from hafw.policy.sets.clock import ClusterClock
 from hafw.policy.sources import Sources
-from hafw.policy.store.clock import ClusterClock
-from hafw.policy.store.cluster_text import starting_text
-from hafw.policy.store.decisions import content_hash
-from hafw.policy.store.files import PolicyStore
 from hafw.revisions.cluster_follower import ClusterFollower
 from hafw.revisions.leader import RevisionLeader
 from hafw.revisions.manager import RevisionManager
 from hafw.revisions.operations import RevisionOperations
-from hafw.revisions.policy.manager import PolicyManager
 from hafw.revisions.result import RevisionResult
 from hafw.revisions.service_files import ServiceFiles
 from hafw.revisions.undo_restart import UndoRestart
@@ -405,9 +405,9 @@ class World:
             process = _process.get(None)  # hafwctl runs outside of any hafwd.
             return (process.node if process else self.gw1).uptime_s()
 
-        node = "hafw.revisions.policy"
+        node = "hafw.features.ruleset"
         revision = "hafw.revisions"
-        store = "hafw.policy.store"
+        store = "hafw.ledger"
         for name in ("boot_ms", "system_ms"):
             monkeypatch.setattr(f"hafw.kernel.clock.{name}", lambda: int(1e3 * self.clock.now))
         clock = SimpleNamespace(CLOCK_BOOTTIME=0, clock_gettime=uptime_s)

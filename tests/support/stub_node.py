@@ -71,7 +71,7 @@ def main():
 
 
 def hafwd(arguments):
-    from hafw.policy.store.pending_flows import Rules
+    from hafw.ledger.pending_flows import Rules
     from hafw.revisions import refused_flows
 
     def program(role):

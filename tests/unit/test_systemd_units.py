@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from hafw.base.paths import NodePaths
-from hafw.policy.store.files import CLUSTER
+from hafw.ledger.files import CLUSTER
 
 DEBIAN = Path(__file__).resolve().parents[2] / "debian"
 SYSTEM = [

@@ -22,7 +22,7 @@ MAY_START_A_PROCESS = {
     "hafw/node/web/component.py": "hafw-webd",
     "hafw/runtime/warm_worker.py": "the process whose forks are the policy's workers",
     "hafw/classifier/startup.py": "the permanent workers for classifiers",
-    "hafw/cli/policy/revision_files.py": "the operator's editor, on the terminal",
+    "hafw/cli/config/revision_files.py": "the operator's editor, on the terminal",
     "hafw/base/version.py": "setup.py runs this file without the package",
 }
 COMMITS_A_FILE = r"os\.(replace|link|fsync|fdatasync)|shutil\.move|.*\.rename|Path\.replace"

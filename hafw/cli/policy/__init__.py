@@ -1,1 +1,1 @@
-"""The commands `hafwctl config`, `hafwctl policy` and `hafwctl set`."""
+"""The commands `hafwctl policy` and `hafwctl set`."""

@@ -15,8 +15,8 @@ from hafw.cli.scope import find_scope, require_root, scope_options
 from hafw.cli.show.outcome import print_document
 from hafw.cli.show.render import format_option, print_rows
 from hafw.config.load import parse_cluster
+from hafw.ledger.revisions import read_revision
 from hafw.policy.sources import unpack
-from hafw.policy.store.revisions import read_revision
 from hafw.status.model import PolicyRow
 
 _HEADINGS = {"generation": "revision", "rules": "kernel_rules"}

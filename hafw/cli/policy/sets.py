@@ -29,23 +29,23 @@ from hafw.features.operations.lists import (
     plan_list_change,
     sets_of_list,
 )
-from hafw.policy.schema.addresses import MAC, union_of
-from hafw.policy.schema.list_files import ListFile, read_entries, read_list
-from hafw.policy.store.blocked_hosts import BLOCKED
-from hafw.policy.store.clock import ClusterClock
-from hafw.policy.store.files import PolicyStore
-from hafw.policy.store.kernel_sets import read_lists
-from hafw.policy.store.list_names import (
-    entries_with_timeouts,
-    is_in_use,
-    macs_of_entries,
-    sets_by_list,
-)
-from hafw.policy.store.spans import (
+from hafw.ledger.files import PolicyStore
+from hafw.lists.spans import (
     DELETED,
     active_spans,
     spans_of,
     within,
+)
+from hafw.policy.schema.addresses import MAC, union_of
+from hafw.policy.schema.list_files import ListFile, read_entries, read_list
+from hafw.policy.sets.blocked_hosts import BLOCKED
+from hafw.policy.sets.clock import ClusterClock
+from hafw.policy.sets.kernel_sets import read_lists
+from hafw.policy.sets.list_names import (
+    entries_with_timeouts,
+    is_in_use,
+    macs_of_entries,
+    sets_by_list,
 )
 from hafw.runtime.clients import api
 

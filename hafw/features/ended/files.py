@@ -18,8 +18,8 @@ import msgspec
 from hafw.base.durable import write_atomically
 from hafw.base.errors import StateError
 from hafw.base.paths import NodePaths
-from hafw.policy.store.ended_flows import EndedRecord
-from hafw.policy.store.pending_flows import flows_directory, write_flows_file
+from hafw.ledger.pending_flows import flows_directory, write_flows_file
+from hafw.policy.sets.ended_flows import EndedRecord
 from hafw.runtime.clients.api import RecordEnded, Reply
 from hafw.runtime.clients.client import ask_hafwd
 

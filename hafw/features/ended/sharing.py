@@ -22,7 +22,7 @@ from hafw.kernel.netlink import attribute, open_socket
 from hafw.kernel.nft.batch import send_batch
 from hafw.kernel.nft.messages import name_set, nft_request, pack_element, set_contains
 from hafw.policy.compiler.names import POLICY_TABLE
-from hafw.policy.store.ended_flows import ENDED_SET, EndedRecord, packet_of, set_of
+from hafw.policy.sets.ended_flows import ENDED_SET, EndedRecord, packet_of, set_of
 from hafw.runtime.component import (
     ON_TICK,
     WHEN_WOKEN,

@@ -10,8 +10,8 @@ from hafw.config.model import ClusterConfig
 from hafw.features.ended.files import read_record, shut_out_file
 from hafw.features.operations.flush import Change, FlowSource
 from hafw.policy.reader import load_policy
-from hafw.policy.store.ended_flows import EndedFlow
-from hafw.policy.store.kernel_sets import live_sets
+from hafw.policy.sets.ended_flows import EndedFlow
+from hafw.policy.sets.kernel_sets import live_sets
 from hafw.policy.trace.changed import GatewayCopy, PolicyVersion, neighbour_macs, refused_flows
 from hafw.policy.trace.marking_tables import marking_tables
 from hafw.policy.trace.reach import looked_up_addresses

@@ -13,12 +13,7 @@ from hafw.config.fields import Address
 from hafw.config.model import ClusterConfig
 from hafw.features.operations.scope import Scope, Tell, local_gateway
 from hafw.kernel.neighbours.hosts import ASKED_MAX, UNKNOWN_MAX, Neighbours
-from hafw.policy.lint.own_networks import OwnNetwork
-from hafw.policy.schema.addresses import MAC, AddressList, list_of, mac_text
-from hafw.policy.schema.macs import inside_segments
-from hafw.policy.store.blocked_hosts import BLOCKED, blocked_hosts, host_list, host_lists
-from hafw.policy.store.list_names import span_texts
-from hafw.policy.store.spans import (
+from hafw.lists.spans import (
     DELETED,
     Lists,
     Span,
@@ -28,6 +23,11 @@ from hafw.policy.store.spans import (
     spans_of,
     within,
 )
+from hafw.policy.lint.own_networks import OwnNetwork
+from hafw.policy.schema.addresses import MAC, AddressList, list_of, mac_text
+from hafw.policy.schema.macs import inside_segments
+from hafw.policy.sets.blocked_hosts import BLOCKED, blocked_hosts, host_list, host_lists
+from hafw.policy.sets.list_names import span_texts
 from hafw.runtime.clients.namespace import node_namespace
 from sync.conntrack.table import LocalConntrackTable
 

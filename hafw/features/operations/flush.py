@@ -14,23 +14,23 @@ from hafw.base import flow
 from hafw.base.flow import FlowEntry
 from hafw.base.paths import NodePaths
 from hafw.config.model import ClusterConfig
-from hafw.policy.compiler.gateway_view import GatewayView
-from hafw.policy.compiler.rule_names import RuleNumbers
-from hafw.policy.compiler.tunnels import has_lost_tunnel, tunnels_of
-from hafw.policy.reader import load_policy
-from hafw.policy.schema.addresses import AddressList, list_of, union_of
-from hafw.policy.schema.model import Policy
-from hafw.policy.store.files import SOURCES, PolicyStore
-from hafw.policy.store.kernel_sets import BLOCKED_COPIES, live_sets, read_lists, refill
-from hafw.policy.store.pending_flows import AddressSpan
-from hafw.policy.store.refreshes import (
+from hafw.ledger.files import SOURCES, PolicyStore
+from hafw.ledger.pending_flows import AddressSpan
+from hafw.lists.refreshes import (
     HostRecord,
     RefreshRecord,
     StoredRefreshes,
     host_ranges,
     set_names,
 )
-from hafw.policy.store.spans import FOREVER, FORMER, spans_of
+from hafw.lists.spans import FOREVER, FORMER, spans_of
+from hafw.policy.compiler.gateway_view import GatewayView
+from hafw.policy.compiler.rule_names import RuleNumbers
+from hafw.policy.compiler.tunnels import has_lost_tunnel, tunnels_of
+from hafw.policy.reader import load_policy
+from hafw.policy.schema.addresses import AddressList, list_of, union_of
+from hafw.policy.schema.model import Policy
+from hafw.policy.sets.kernel_sets import BLOCKED_COPIES, live_sets, read_lists, refill
 from hafw.policy.trace.changed import (
     ChangedFlows,
     Control,

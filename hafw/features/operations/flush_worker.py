@@ -30,8 +30,8 @@ from hafw.features.ended.files import submit
 from hafw.features.operations.admitted_peers import admitted_peers, concerned_peers
 from hafw.features.operations.flush import Change, FlowSource
 from hafw.kernel.clock import system_ms
-from hafw.policy.store.ended_flows import lifting, record_of
-from hafw.policy.store.pending_flows import UNGROUPED, PendingFlows, Rules, flows_directory
+from hafw.ledger.pending_flows import UNGROUPED, PendingFlows, Rules, flows_directory
+from hafw.policy.sets.ended_flows import lifting, record_of
 from hafw.policy.trace.changed import PolicyVersion
 from sync.conntrack.table import LocalConntrackTable
 from sync.native.loader import gather

@@ -27,7 +27,7 @@ from hafw.features.operations.scope import Scope, Tell
 from hafw.features.operations.status import collect
 from hafw.kernel import netlink, rtnetlink, uapi
 from hafw.kernel.clock import system_ms
-from hafw.policy.store.ended_flows import record_of
+from hafw.policy.sets.ended_flows import record_of
 from hafw.runtime.clients.namespace import node_namespace
 from hafw.status.flood import lag_warnings
 from hafw.status.verdict import newest_reports

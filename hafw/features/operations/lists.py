@@ -23,24 +23,9 @@ from hafw.features.operations.sessions import passing_options
 from hafw.kernel.logins import SSH_PORT, read_logins, ssh_clients
 from hafw.kernel.routes import read_local_routes
 from hafw.kernel.sshd import ssh_connection, sshd_ports
-from hafw.policy.lint.own_networks import (
-    UNSPECIFIED,
-    OwnNetwork,
-    cut_off,
-    own_host,
-    own_networks,
-    routed_networks,
-    too_wide,
-)
-from hafw.policy.schema.addresses import MAC, AddressList, Range, list_of, mac_text
-from hafw.policy.schema.fields import merge_ranges
-from hafw.policy.store.blocked_hosts import BLOCKED
-from hafw.policy.store.clock import ClusterClock
-from hafw.policy.store.files import PolicyStore
-from hafw.policy.store.kernel_sets import never_blocked, read_lists
-from hafw.policy.store.list_names import Sets, sets_by_list, span_texts
-from hafw.policy.store.nested_entries import inner_entries, is_everything, keeping_inner
-from hafw.policy.store.spans import (
+from hafw.ledger.files import PolicyStore
+from hafw.lists.nested_entries import inner_entries, is_everything, keeping_inner
+from hafw.lists.spans import (
     DELETED,
     FOREVER,
     Lists,
@@ -52,6 +37,21 @@ from hafw.policy.store.spans import (
     within,
     without,
 )
+from hafw.policy.lint.own_networks import (
+    UNSPECIFIED,
+    OwnNetwork,
+    cut_off,
+    own_host,
+    own_networks,
+    routed_networks,
+    too_wide,
+)
+from hafw.policy.schema.addresses import MAC, AddressList, Range, list_of, mac_text
+from hafw.policy.schema.fields import merge_ranges
+from hafw.policy.sets.blocked_hosts import BLOCKED
+from hafw.policy.sets.clock import ClusterClock
+from hafw.policy.sets.kernel_sets import never_blocked, read_lists
+from hafw.policy.sets.list_names import Sets, sets_by_list, span_texts
 from hafw.runtime.clients import api
 from hafw.runtime.clients.namespace import node_namespace
 

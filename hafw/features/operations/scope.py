@@ -42,7 +42,7 @@ class Scope:
         paths = NodePaths(self.nodes[0]) if self.nodes else None
         if paths is None or not os.path.exists(paths.revisions):
             return load_installed_cluster(self.config_file)
-        from hafw.policy.store.cluster_text import current_text
+        from hafw.ledger.cluster_text import current_text
 
         return parse_cluster(self.config_file, current_text(paths, self.config_file))
 

@@ -16,8 +16,8 @@ from hafw.kernel.logins import (
     sshd_port,
 )
 from hafw.kernel.sshd import ssh_connection, sshd_ports
-from hafw.policy.store.decisions import FlowOptions
-from hafw.policy.store.pending_flows import ChangeKind, store_options, take_options
+from hafw.ledger.decisions import FlowOptions
+from hafw.ledger.pending_flows import ChangeKind, store_options, take_options
 from hafw.runtime.clients.namespace import node_namespace
 
 

@@ -32,8 +32,8 @@ from hafw.policy.compiler.names import POLICY_TABLE, TABLES
 from hafw.policy.loader.client import read_ruleset
 from hafw.policy.reader import load_policy
 from hafw.policy.schema.places import bare_segments
-from hafw.policy.store.line_addresses import LineAddresses
-from hafw.policy.store.line_sets import saved_lines
+from hafw.policy.sets.line_addresses import LineAddresses
+from hafw.policy.sets.line_sets import saved_lines
 from hafw.policy.testing.network import described_sandbox, gateway_at, route_remote_addresses
 from hafw.policy.trace.follow import PacketTrace, trace_packet
 from hafw.policy.trace.packets import WITH_PORTS, build

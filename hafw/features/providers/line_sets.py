@@ -14,8 +14,8 @@ from hafw.base.errors import KernelError
 from hafw.base.paths import NodePaths
 from hafw.config.model import ClusterConfig
 from hafw.features.uplinks.line_state import LineState
-from hafw.policy.store.line_addresses import LineAddresses
-from hafw.policy.store.line_sets import save_lines, update_line_sets
+from hafw.policy.sets.line_addresses import LineAddresses
+from hafw.policy.sets.line_sets import save_lines, update_line_sets
 from hafw.runtime.component import (
     WHEN_WOKEN,
     LinesChanged,
@@ -45,7 +45,7 @@ def line_addresses(states: Mapping[str, LineState]) -> LineAddresses:
 
 
 class LineSets(Reconciler):
-    """The component that fills the sets of `hafw.policy.store.line_addresses`.
+    """The component that fills the sets of `hafw.policy.sets.line_addresses`.
 
     `states` returns the state of each line, or nothing until these are known.
     """

@@ -45,7 +45,7 @@ from hafw.kernel.device_list import DeviceState, read_devices
 from hafw.kernel.links import LinkEditor
 from hafw.kernel.routes import KernelRoute, read_routes
 from hafw.policy.loader.uplink_routes import LoadedUplink
-from hafw.policy.store.line_sets import update_line_sets
+from hafw.policy.sets.line_sets import update_line_sets
 from hafw.runtime.component import (
     ON_TICK,
     WHEN_WOKEN,

@@ -23,7 +23,7 @@ from typing import NamedTuple
 from hafw.base.conditions import Condition, providers
 from hafw.config.model import ClusterConfig
 from hafw.features.providers.facts import Facts, current
-from hafw.policy.store.line_addresses import gateway_address
+from hafw.policy.sets.line_addresses import gateway_address
 
 Network = IPv4Network | IPv6Network
 

@@ -19,7 +19,7 @@ from hafw.base.errors import StateError
 from hafw.base.ipc.untrusted import file_line
 from hafw.config.changes import ConfigChange, Effect
 from hafw.config.services import is_in_directories, variant_path
-from hafw.policy.store.decisions import content_hash
+from hafw.ledger.decisions import content_hash
 
 BYTES_MAX = 8 << 20
 """The size limit of all services' files together."""

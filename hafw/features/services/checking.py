@@ -33,7 +33,7 @@ from hafw.features.services.wireguard_check import (
     check_tunnel,
     revokes_in_flawed_tunnel,
 )
-from hafw.policy.store.decisions import ServiceReview
+from hafw.ledger.decisions import ServiceReview
 
 _PLACE = re.compile(r"(?m)at line (\d+) of (/.*)$|^(/[^:\n]*):(\d+):? ")
 """How dnsmasq, radvd and unbound name the line that they refuse."""

@@ -33,8 +33,8 @@ from hafw.features.services.bundle import (
     decode_bundle,
     file_digest,
 )
-from hafw.policy.store.decisions import content_hash
-from hafw.policy.store.files import PolicyStore
+from hafw.ledger.decisions import content_hash
+from hafw.ledger.files import PolicyStore
 
 DIRECTORY_FILES_MAX = 500
 """The most entries of a listed directory. hafwd looks at each of them once a second."""

@@ -18,7 +18,7 @@ from hafw.features.services.installer import (
     InstallReport,
     writing_lock,
 )
-from hafw.policy.store.files import PolicyStore
+from hafw.ledger.files import PolicyStore
 
 
 def set_aside(

@@ -35,7 +35,7 @@ from hafw.features.services.disk import (
     read_service_file,
     write_service_file,
 )
-from hafw.policy.store.files import SERVICE_FILES, PolicyStore, encode_with_checksum
+from hafw.ledger.files import SERVICE_FILES, PolicyStore, encode_with_checksum
 
 _UNWRITTEN = "unwritten"
 """The digest of a file whose write has begun. After a kill, the next hafwd repeats the write."""

@@ -8,8 +8,8 @@ from hafw.features.services.runner import ServiceRunner
 from hafw.features.tunnels.guard import TunnelGuard
 from hafw.features.tunnels.takeover import TunnelTakeover
 from hafw.features.uplinks.line_state import LineState
+from hafw.ledger.decisions import Decision
 from hafw.policy.loader.uplink_routes import LoadedUplink
-from hafw.policy.store.decisions import Decision
 from hafw.runtime.context import NodeContext
 
 

@@ -27,7 +27,7 @@ from hafw.features.tunnels.rules import (
     store,
 )
 from hafw.features.tunnels.survey import TunnelSurveyor
-from hafw.policy.store.decisions import Decision
+from hafw.ledger.decisions import Decision
 from hafw.runtime.component import (
     TICK_S,
     WHEN_WOKEN,

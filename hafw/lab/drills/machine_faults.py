@@ -26,7 +26,7 @@ from hafw.lab.lab import Lab
 from hafw.lab.machine import mount_tmpfs
 from hafw.lab.probes.loop import now_ns
 from hafw.lab.timeouts import wait_until
-from hafw.policy.store.revisions import running_policy, store_local_revision
+from hafw.ledger.revisions import running_policy, store_local_revision
 
 LOOPS_A_CPU = 2
 DISK_BYTES = 1 << 20

@@ -47,9 +47,9 @@ from hafw.kernel.nft.tables import (
     file_tables,
     inet_table_exists,
 )
+from hafw.ledger.cluster_text import current_text
 from hafw.policy.loader.stored_access import close_gateway
 from hafw.policy.loader.uplink_routes import update_uplink_routes
-from hafw.policy.store.cluster_text import current_text
 
 STOP_S = 10.0
 """How long each daemon gets to stop. hafwd stops its main children within half of that."""

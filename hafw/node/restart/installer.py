@@ -29,9 +29,9 @@ from hafw.base.human import first_few
 from hafw.base.paths import NodePaths
 from hafw.base.process.runner import ProcessResult, ProcessSpec, run_process
 from hafw.base.version import metadata_version
+from hafw.ledger.cluster_text import starting_text, text_or_nothing
 from hafw.node.restart.outdated import outdated_programs
 from hafw.node.restart.upgrade import Job, RunJob, file_name
-from hafw.policy.store.cluster_text import starting_text, text_or_nothing
 
 JOB_FILE = "job.json"
 ORDER_FILE = "order.json"

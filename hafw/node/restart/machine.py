@@ -20,6 +20,7 @@ from hafw.base.paths import NodePaths
 from hafw.base.process.runner import ProcessResult, ProcessSpec, run_process_async
 from hafw.base.process.systemd import PATH
 from hafw.base.version import running_version
+from hafw.ledger.cluster_text import read_record
 from hafw.node.restart import consent
 from hafw.node.restart.installer import JOB_FILE, JOB_UNIT, ORDER_FILE, PACKAGE_PREFIX
 from hafw.node.restart.roll_file import boot_identity, boot_seconds
@@ -32,7 +33,6 @@ from hafw.node.restart.upgrade import (
     StoreChunk,
     file_name,
 )
-from hafw.policy.store.cluster_text import read_record
 
 COMMAND_S = 20.0
 CGROUPS = Path("/proc/self/cgroup")

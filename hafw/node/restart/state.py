@@ -20,10 +20,10 @@ from hafw.config.changes import Effect, compare_configs
 from hafw.config.load import parse_cluster
 from hafw.config.model import ClusterConfig
 from hafw.config.on_role_file import write_access_problem
-from hafw.node.restart.roll import NodeState
-from hafw.policy.store.cluster_text import (
+from hafw.ledger.cluster_text import (
     starting_text,
 )
+from hafw.node.restart.roll import NodeState
 from hafw.runtime.exits import COSTLY
 from hafw.status.attraction import attraction_states, why_not_arrived
 from hafw.status.condition_rows import condition_of

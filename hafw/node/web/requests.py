@@ -29,6 +29,7 @@ from hafw.features.membership.group_move import move_group
 from hafw.features.metrics.components import MetricsExporter
 from hafw.features.operations.raft import commit, member_state_command, would_change
 from hafw.kernel.routes import read_local_routes
+from hafw.lists.spans import active_spans
 from hafw.node.own_status import StatusCollector
 from hafw.node.web import audit, contract, model
 from hafw.node.web.contract import ApiError, Call, Caller, Reply, Scope
@@ -37,10 +38,9 @@ from hafw.node.web.tokens import StoredToken, find_token, read_tokens
 from hafw.node.web.workers import WebWorkers
 from hafw.policy.schema.addresses import list_of
 from hafw.policy.schema.list_files import read_entries
-from hafw.policy.store.blocked_hosts import BLOCKED
-from hafw.policy.store.kernel_sets import live_sets
-from hafw.policy.store.list_names import Sets, entries_with_timeouts, is_in_use, sets_by_list
-from hafw.policy.store.spans import active_spans
+from hafw.policy.sets.blocked_hosts import BLOCKED
+from hafw.policy.sets.kernel_sets import live_sets
+from hafw.policy.sets.list_names import Sets, entries_with_timeouts, is_in_use, sets_by_list
 from hafw.revisions.manager import RevisionManager
 from hafw.runtime.clients import api
 from hafw.runtime.clients.client import Unavailable

@@ -46,8 +46,8 @@ def _change_list(
 ) -> model.Changed:
     """Change a live list. hafwd has checked that the entries are valid."""
     from hafw.features.operations.lists import lifetime_ms, plan_list_change
+    from hafw.lists.spans import DELETED
     from hafw.policy.schema.list_files import read_entries
-    from hafw.policy.store.spans import DELETED
 
     warnings: list[str] = []
     removes = change.action == "remove"
@@ -106,9 +106,9 @@ def _read_table(scope: Scope, request: contract.ReadTable) -> model.TableRows:
 
 def _compare(scope: Scope, old: int, new: int) -> model.RevisionDifference:
     """Return the differences between two stored revisions."""
+    from hafw.ledger.files import PolicyStore
     from hafw.node.web.revision_diff import RevisionTexts, compare_revisions
     from hafw.policy.sources import unpack
-    from hafw.policy.store.files import PolicyStore
 
     node = scope.nodes[0]
     store = PolicyStore(NodePaths(node))

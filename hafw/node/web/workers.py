@@ -11,8 +11,8 @@ import msgspec
 
 from hafw.base.errors import RefusedError, StateError
 from hafw.base.paths import NodePaths
+from hafw.features.ruleset.long_lease import HeavyWorkTracker
 from hafw.node.web import contract, model
-from hafw.revisions.policy.long_lease import HeavyWorkTracker
 from hafw.runtime.component import Component
 from hafw.runtime.worker import run_worker
 

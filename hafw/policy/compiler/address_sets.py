@@ -41,7 +41,7 @@ from hafw.policy.schema.addresses import (
 from hafw.policy.schema.conditions import enabled
 from hafw.policy.schema.macs import why_no_mac
 from hafw.policy.schema.model import Policy, conditions
-from hafw.policy.store.line_addresses import host_set
+from hafw.policy.sets.line_addresses import host_set
 
 INLINE_ADDRESSES_MAX = 64
 """Maximum number of addresses in a list that is written inline in its rules."""

@@ -52,7 +52,7 @@ from hafw.policy.compiler.gateway_view import GatewayView, Ip, Net
 from hafw.policy.compiler.line_sets import add_delegated_dispatch
 from hafw.policy.compiler.providers import drop_beside_lines
 from hafw.policy.compiler.self_test import add_probe_raw_rules
-from hafw.policy.store.line_addresses import PREFIX_SET
+from hafw.policy.sets.line_addresses import PREFIX_SET
 
 COUNTERS = {"spoofed": "packets whose source belongs to another segment"}
 

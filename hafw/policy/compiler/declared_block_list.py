@@ -28,8 +28,8 @@ from hafw.policy.schema.addresses import (
     union_of,
 )
 from hafw.policy.schema.model import Policy
-from hafw.policy.store.blocked_hosts import MAC_CHAIN, MAC_SET
-from hafw.policy.store.kernel_sets import unblockable_addresses
+from hafw.policy.sets.blocked_hosts import MAC_CHAIN, MAC_SET
+from hafw.policy.sets.kernel_sets import unblockable_addresses
 
 DECLARED_BLOCKED = "declared_blocked"
 """The name of the sets, without their family."""

@@ -1,6 +1,6 @@
 """The rules of table hafw_policy that keep ended flows from returning (ADR 0010). Pure.
 
-hafwd fills the sets from its record (`hafw.policy.store.ended_flows`). Only a flow's first packet
+hafwd fills the sets from its record (`hafw.policy.sets.ended_flows`). Only a flow's first packet
 is looked up, so a peer that the rules let in again gets its replies.
 """
 
@@ -20,7 +20,7 @@ from hafw.policy.compiler.expressions import (
     midstream,
     one_of,
 )
-from hafw.policy.store.ended_flows import ENDED_SET, REVERSIBLE
+from hafw.policy.sets.ended_flows import ENDED_SET, REVERSIBLE
 
 _ENDED = "ended_flows"
 """The name of the chain and of its counter."""

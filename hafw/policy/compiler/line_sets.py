@@ -1,6 +1,6 @@
 """The sets of table hafw_policy whose elements come from a provider at run time. Pure.
 
-`hafw.policy.store.line_addresses` describes them. A line's public address is treated like a VIP,
+`hafw.policy.sets.line_addresses` describes them. A line's public address is treated like a VIP,
 and a gateway's address in a delegated network like its other own addresses. Each rule that looks
 at such a fixed set therefore looks at a second one too.
 """
@@ -12,7 +12,7 @@ from itertools import product
 
 from hafw.policy.compiler.expressions import Expression, TableWriter, goto, payload
 from hafw.policy.compiler.gateway_view import GatewayView
-from hafw.policy.store.line_addresses import (
+from hafw.policy.sets.line_addresses import (
     EXTENDED_SETS,
     PREFIX_SET,
     RETIRED_SET,

@@ -52,7 +52,7 @@ from hafw.policy.compiler.nat import by_weight, rule_comment
 from hafw.policy.compiler.zones import zone_cases
 from hafw.policy.schema.conditions import enabled
 from hafw.policy.schema.marks import Mark, uplink_id
-from hafw.policy.store.line_addresses import address_set
+from hafw.policy.sets.line_addresses import address_set
 
 _ALL = 0xFFFFFFFF
 _CT_UPLINK_MASK = UPLINK_ID_MAX << UPLINK_SHIFT

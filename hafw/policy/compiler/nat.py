@@ -80,7 +80,7 @@ from hafw.policy.schema.nat import (
 )
 from hafw.policy.schema.nptv6 import WORD_BITS, NeutralMapping, TailRange
 from hafw.policy.schema.places import lines_with
-from hafw.policy.store.line_addresses import address_set, source_map
+from hafw.policy.sets.line_addresses import address_set, source_map
 
 _SEED = 0x68616677
 """Without a seed each kernel picks a random one. Changing it would move every sticky source."""

@@ -22,7 +22,7 @@ from hafw.policy.compiler.expressions import (
     payload,
 )
 from hafw.policy.compiler.gateway_view import LINK_LOCAL, GatewayView
-from hafw.policy.store.line_addresses import RETIRED_SET
+from hafw.policy.sets.line_addresses import RETIRED_SET
 
 _DHCP_PORTS = {4: (68, 67), 6: (546, 547)}
 """The UDP ports of the client and of the server (RFC 2131, RFC 8415)."""

@@ -14,7 +14,7 @@ from hafw.base.process.runner import (
     ProcessSpec,
     run_process_async,
 )
-from hafw.policy.store.refreshes import ENTRIES_MAX, FETCH_S_MAX, FetchResult, FetchTask
+from hafw.lists.refreshes import ENTRIES_MAX, FETCH_S_MAX, FetchResult, FetchTask
 
 COMMAND = (sys.executable, "-m", "hafw.policy.fetch.worker")
 OUTPUT_BYTES_MAX = 32 * ENTRIES_MAX + (1 << 16)

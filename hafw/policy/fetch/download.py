@@ -16,8 +16,8 @@ from http.client import HTTPConnection, HTTPException, HTTPResponse, HTTPSConnec
 from urllib.parse import SplitResult, unquote_to_bytes, urljoin, urlsplit
 
 from hafw.base.errors import RefusedError
-from hafw.policy.schema.list_sources import url_problem
-from hafw.policy.store.refreshes import Validators
+from hafw.lists.list_sources import url_problem
+from hafw.lists.refreshes import Validators
 
 BYTES_MAX = 32 << 20
 REDIRECTS_MAX = 5

@@ -21,11 +21,11 @@ from hafw.base.errors import ConfigError, RefusedError
 from hafw.base.human import first_few
 from hafw.config.text_file import text_of
 from hafw.kernel.routes import read_local_routes
+from hafw.lists.refreshes import ENTRIES_MAX, SIZES, FetchResult, FetchTask, Validators
 from hafw.policy.fetch.download import BYTES_MAX, download
 from hafw.policy.lint.own_networks import UNSPECIFIED, routed_networks, too_wide
 from hafw.policy.schema.addresses import AddressList, list_of
 from hafw.policy.schema.list_files import read_list
-from hafw.policy.store.refreshes import ENTRIES_MAX, SIZES, FetchResult, FetchTask, Validators
 
 _FAMILIES: tuple[Literal[4, 6], ...] = (4, 6)
 _IF_INTENDED = "if that is intended, set except_local: false"

@@ -13,7 +13,7 @@ from contextlib import suppress
 from ipaddress import ip_address
 from typing import Literal
 
-from hafw.policy.store.refreshes import HOST_ADDRESSES_MAX, HostAnswer
+from hafw.lists.refreshes import HOST_ADDRESSES_MAX, HostAnswer
 
 LOOKUPS_MAX = 32
 """How many lookups run at a time."""

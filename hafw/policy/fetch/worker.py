@@ -18,8 +18,8 @@ import msgspec
 from hafw.base.errors import HafwError
 from hafw.base.ipc.untrusted import one_line
 from hafw.base.process.privileges import drop_privileges, user_of
+from hafw.lists.refreshes import FETCH_S_MAX, FetchResult, FetchTask
 from hafw.policy.fetch.resolve import resolve, system_lookup
-from hafw.policy.store.refreshes import FETCH_S_MAX, FetchResult, FetchTask
 
 MEMORY_BYTES_MAX = 1 << 30
 NICENESS = 10

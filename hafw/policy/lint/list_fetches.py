@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from ipaddress import ip_address
 from urllib.parse import urlsplit
 
+from hafw.lists.list_sources import ListSource
 from hafw.policy.lint.nft_files import find_in_nft_syntax
 from hafw.policy.schema.conditions import enabled
-from hafw.policy.schema.list_sources import ListSource
 from hafw.policy.schema.model import Policy, Rule, conditions
 
 

@@ -16,12 +16,12 @@ from msgspec.structs import replace
 from hafw.base.human import first_few
 from hafw.config.model import ClusterConfig
 from hafw.kernel.routes import KernelRoute
+from hafw.lists.list_sources import ListSource
 from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.segment_networks import segment_on_interface
 from hafw.policy.lint.gap import Gap
 from hafw.policy.schema.addresses import AddressList, Entry, list_of, union_of
 from hafw.policy.schema.conditions import enabled
-from hafw.policy.schema.list_sources import ListSource
 from hafw.policy.schema.model import Policy, Rule, conditions
 
 Network = IPv4Network | IPv6Network

@@ -16,6 +16,11 @@ from hafw.base.paths import NodePaths
 from hafw.config.document import Document
 from hafw.config.model import ClusterConfig
 from hafw.kernel.nft.synproxy_probe import drops_ipv6
+from hafw.ledger.cluster_text import config_if_valid, read_record
+from hafw.ledger.files import SOURCES, PolicyStore
+from hafw.ledger.revisions import running_policy
+from hafw.lists.list_sources import ListSource
+from hafw.lists.refreshes import RefreshRecord, StoredRefreshes
 from hafw.policy.compiler.entry_ids import entry_ids
 from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.matches import rule_matches
@@ -25,13 +30,8 @@ from hafw.policy.lint.own_networks import guarded_sources
 from hafw.policy.lint.warnings import WARNINGS_MAX, gaps_by_id, lint, with_lines
 from hafw.policy.reader import read_policy
 from hafw.policy.schema.conditions import enabled
-from hafw.policy.schema.list_sources import ListSource
 from hafw.policy.schema.model import Policy
 from hafw.policy.sources import Sources, unpack
-from hafw.policy.store.cluster_text import config_if_valid, read_record
-from hafw.policy.store.files import SOURCES, PolicyStore
-from hafw.policy.store.refreshes import RefreshRecord, StoredRefreshes
-from hafw.policy.store.revisions import running_policy
 
 
 def all_findings(

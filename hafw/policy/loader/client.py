@@ -16,7 +16,7 @@ import msgspec
 from hafw.base.durable import write_atomically
 from hafw.base.paths import NodePaths
 from hafw.classifier.protocol import ClassifierSpec
-from hafw.policy.schema.list_sources import ListSource
+from hafw.lists.list_sources import ListSource
 
 LOAD_S_MAX = 120.0
 

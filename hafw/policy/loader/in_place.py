@@ -41,7 +41,7 @@ from hafw.policy.compiler.names import (
     ROUTER_MAC_PREFIX,
     UPLINK_MTU_SET,
 )
-from hafw.policy.store.ended_flows import ENDED_SET
+from hafw.policy.sets.ended_flows import ENDED_SET
 
 _STATEFUL_SETS = (
     ENDED_SET,

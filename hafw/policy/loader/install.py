@@ -32,6 +32,7 @@ from hafw.kernel.nfqueue import read_queues
 from hafw.kernel.nft.batch import make_batch
 from hafw.kernel.nft.event_masks import with_listable_masks
 from hafw.kernel.nft.libnftables import Nftables, NftError
+from hafw.ledger.decisions import content_hash
 from hafw.policy.compiler.compile import compile_policy, document_hash, policy_hash
 from hafw.policy.compiler.entry_ids import entry_ids
 from hafw.policy.compiler.gateway_view import GatewayView
@@ -79,7 +80,6 @@ from hafw.policy.nft_files.load import uses_nft_syntax
 from hafw.policy.reader import read_policy
 from hafw.policy.schema.model import Policy
 from hafw.policy.sources import MAGIC, Sources
-from hafw.policy.store.decisions import content_hash
 from hafw.policy.trace.suspects import suspect_addresses
 
 COMPARED_BYTES_MAX = 16_384

@@ -28,6 +28,7 @@ from hafw.kernel.nft.libnftables import Nftables
 from hafw.kernel.nft.queue import Queue, write_queues
 from hafw.kernel.nft.synproxy_anchor import keep_synproxy_hook
 from hafw.kernel.nft.tables import file_tables
+from hafw.lists.list_sources import ListSource
 from hafw.policy.compiler.names import POLICY_TABLE
 from hafw.policy.lint.gap import Gap
 from hafw.policy.loader.client import (
@@ -48,8 +49,7 @@ from hafw.policy.loader.load_record import (
 )
 from hafw.policy.loader.new_classifiers import start_new_classifiers
 from hafw.policy.loader.stored_access import opening_for_nodes, write_access
-from hafw.policy.schema.list_sources import ListSource
-from hafw.policy.store.kernel_sets import BLOCKED, fill_messages, lists_are_long, live_sets
+from hafw.policy.sets.kernel_sets import BLOCKED, fill_messages, lists_are_long, live_sets
 
 
 class PreparedPolicy(msgspec.Struct, frozen=True):

@@ -86,11 +86,11 @@ def close_gateway(table: str, paths: NodePaths, cluster: ClusterConfig | None = 
 
 def _listed(paths: NodePaths, names: Iterable[str]) -> tuple[tuple[str, str], ...]:
     """Return the current entries of live lists."""
-    from hafw.policy.store.clock import ClusterClock
-    from hafw.policy.store.files import PolicyStore
-    from hafw.policy.store.kernel_sets import read_lists
-    from hafw.policy.store.refreshes import set_names
-    from hafw.policy.store.spans import active_spans, range_of
+    from hafw.ledger.files import PolicyStore
+    from hafw.lists.refreshes import set_names
+    from hafw.lists.spans import active_spans, range_of
+    from hafw.policy.sets.clock import ClusterClock
+    from hafw.policy.sets.kernel_sets import read_lists
 
     store = PolicyStore(paths)
     now_ms = ClusterClock(store).now_ms()

@@ -130,8 +130,8 @@ def _is_awaited() -> bool:
 
 def _pack(node: str, file: Path) -> PolicyResult:
     """Pack a policy's files into the node's store, and return the pack's name as `hash`."""
+    from hafw.ledger.files import PolicyStore
     from hafw.policy.reader import pack
-    from hafw.policy.store.files import PolicyStore
 
     return PolicyResult(ok=True, hash=PolicyStore(NodePaths(node)).stage(pack(file)))
 

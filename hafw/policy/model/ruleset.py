@@ -15,7 +15,7 @@ from hafw.policy.compiler.names import POLICY_TABLE
 from hafw.policy.compiler.rule import nft_text_conditions
 from hafw.policy.loader.dry_run import policy_queues
 from hafw.policy.schema.conditions import enabled
-from hafw.policy.store.line_addresses import LineAddresses, is_line_set, set_elements
+from hafw.policy.sets.line_addresses import LineAddresses, is_line_set, set_elements
 
 UNREAD = "unread"
 """The name of the statement that stands for nft syntax which could not be read."""

@@ -20,8 +20,7 @@ from typing import Annotated, Any, NamedTuple
 from hafw.base.errors import ConstraintError, Violation
 from hafw.config.fields import NAME_PATTERN, parse_network
 from hafw.config.pydantic_shim import PlainSerializer, PlainValidator, WithJsonSchema
-from hafw.policy.schema.fields import as_flag, merge_ranges
-from hafw.policy.schema.list_sources import (
+from hafw.lists.list_sources import (
     KEEP_S,
     SECONDS,
     SOURCE_KEYS,
@@ -29,6 +28,7 @@ from hafw.policy.schema.list_sources import (
     host_name,
     parse_source,
 )
+from hafw.policy.schema.fields import as_flag, merge_ranges
 
 RESERVED_LIST_NAMES = ("any", "all")
 """Reserved list names, because people write them to mean every address."""

@@ -20,6 +20,7 @@ from pydantic import AfterValidator, Field, model_validator
 
 from hafw.base.errors import Violation
 from hafw.config.fields import CHAIN_PATTERN, Model, Name, raise_problems
+from hafw.lists.list_sources import SOURCES_MAX, ListSource
 from hafw.policy.schema.addresses import (
     RESERVED_LIST_NAMES,
     AddressEntry,
@@ -58,7 +59,6 @@ from hafw.policy.schema.fields import (
     ValueIfGiven,
 )
 from hafw.policy.schema.helpers import HelperName
-from hafw.policy.schema.list_sources import SOURCES_MAX, ListSource
 from hafw.policy.schema.macs import mac_place_problems, misplaced_macs
 from hafw.policy.schema.marks import (
     Mark,

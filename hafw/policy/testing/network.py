@@ -23,7 +23,7 @@ from hafw.kernel.routes import MAIN_TABLE
 from hafw.kernel.rules import UPLINK_PROTOCOL
 from hafw.policy.compiler.expressions import Net
 from hafw.policy.compiler.gateway_view import GatewayView
-from hafw.policy.store.line_addresses import LineAddresses
+from hafw.policy.sets.line_addresses import LineAddresses
 from hafw.policy.testing.samples import Sample
 from hafw.policy.testing.traffic import example_lines
 from hafw.policy.trace.sandbox import WAIT_S_MAX, Sandbox, ask, gateway_sandbox

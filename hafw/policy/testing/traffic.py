@@ -21,7 +21,7 @@ from hafw.policy.schema.macs import ethernet_segments
 from hafw.policy.schema.model import Policy
 from hafw.policy.schema.nat import Dnat, Netmap, Redirect
 from hafw.policy.schema.places import bare_segments
-from hafw.policy.store.line_addresses import LineAddresses
+from hafw.policy.sets.line_addresses import LineAddresses
 from hafw.policy.testing.ranges import (
     EVERYTHING,
     FAMILIES,

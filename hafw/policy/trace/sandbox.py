@@ -71,9 +71,9 @@ from hafw.policy.compiler.gate_marks import GATE_OPEN_MARK
 from hafw.policy.compiler.segment_networks import segment_on_interface
 from hafw.policy.loader.kernel_state import send_ruleset
 from hafw.policy.loader.uplink_routes import loaded_uplinks, update_uplink_routes
-from hafw.policy.store.blocked_hosts import MAC_SET, hook_messages
-from hafw.policy.store.line_addresses import LineAddresses, gateway_address
-from hafw.policy.store.line_sets import fill_line_sets
+from hafw.policy.sets.blocked_hosts import MAC_SET, hook_messages
+from hafw.policy.sets.line_addresses import LineAddresses, gateway_address
+from hafw.policy.sets.line_sets import fill_line_sets
 
 TABLE = "twin"
 """The sandbox's own nft table, whose chains run before and after all others."""

@@ -10,10 +10,10 @@ from collections.abc import Iterable, Iterator
 from difflib import SequenceMatcher
 from ipaddress import IPv4Network, IPv6Network
 
+from hafw.ledger.pending_flows import AddressSpan
+from hafw.lists.spans import range_of
 from hafw.policy.schema.addresses import AddressList, from_ranges, list_of, union_of
 from hafw.policy.schema.model import Policy, Rule
-from hafw.policy.store.pending_flows import AddressSpan
-from hafw.policy.store.spans import range_of
 
 EVERYBODY = AddressList(((0, (1 << 32) - 1),), ((0, (1 << 128) - 1),))
 _COMPARED_APART = ("rules", "addresses", "tests", "log_refused")

@@ -66,7 +66,7 @@ class ConfigRequest(_Request, frozen=True, omit_defaults=True):
 class EndedFlows(_Request, frozen=True):
     """A request for how far the gateways are with ending the flows that a change refuses.
 
-    The result has a `hafw.policy.store.decisions.FlowProgress` for each gateway that answers.
+    The result has a `hafw.ledger.decisions.FlowProgress` for each gateway that answers.
     """
 
 
@@ -81,7 +81,7 @@ class SetChange(_Request, frozen=True):
     """A request to change live lists on all gateways. The entries are in `file`, as they may be
     many.
 
-    The file holds `hafw.policy.store.spans.Lists`. The result has ``errors`` by gateway (empty
+    The file holds `hafw.lists.spans.Lists`. The result has ``errors`` by gateway (empty
     for success) and ``away``.
     """
 

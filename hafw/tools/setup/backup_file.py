@@ -39,10 +39,10 @@ from hafw.features.services.bundle import BYTES_MAX as SERVICE_BYTES_MAX
 from hafw.features.services.bundle import ServiceFile, contents_of
 from hafw.features.services.dhcp_table import LINES_MAX
 from hafw.features.services.disk import declared_paths
+from hafw.lists.cluster_time import ClockReading
+from hafw.lists.spans import FOREVER, SPANS_MAX, Lists, active_spans, range_of, spans_of
 from hafw.policy.reader import read_policy
 from hafw.policy.sources import Sources
-from hafw.policy.store.cluster_time import ClockReading
-from hafw.policy.store.spans import FOREVER, SPANS_MAX, Lists, active_spans, range_of, spans_of
 
 VERSION = 1
 BYTES_MAX = 256 << 20

@@ -26,11 +26,11 @@ from hafw.config.load import read_cluster
 from hafw.config.parsed import IgnoredInput
 from hafw.config.text_file import read_text
 from hafw.config.witness_file import for_witness
+from hafw.ledger.cluster_text import config_if_valid
+from hafw.ledger.revisions import store_first_revision
 from hafw.policy.loader.dry_run import check_nft_syntax
 from hafw.policy.reader import pack, read_policy
 from hafw.policy.sources import Sources, is_pattern, unpack
-from hafw.policy.store.cluster_text import config_if_valid
-from hafw.policy.store.revisions import store_first_revision
 from hafw.revisions.validation import CheckReport, check_without_tests
 
 CLUSTER = "cluster.yaml"

@@ -26,10 +26,10 @@ from hafw.features.services.disk import (
     write_service_file,
 )
 from hafw.kernel.clock import system_ms
+from hafw.ledger.files import CLOCK, LISTS, PolicyStore, encode_with_checksum
+from hafw.lists.spans import active_spans
+from hafw.policy.sets.kernel_sets import StoredLists
 from hafw.policy.sources import is_pattern
-from hafw.policy.store.files import CLOCK, LISTS, PolicyStore, encode_with_checksum
-from hafw.policy.store.kernel_sets import StoredLists
-from hafw.policy.store.spans import active_spans
 from hafw.revisions.site_directory import SERVICES
 from hafw.tools.setup.adapt import adapt_cluster
 from hafw.tools.setup.backup_file import Backup, restored_lists

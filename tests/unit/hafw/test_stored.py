@@ -19,16 +19,16 @@ from hafw.config.sections import VoterSet
 from hafw.features.providers.memory import LineMemory
 from hafw.features.services.disk import stored_bundle
 from hafw.features.tunnels.rules import read_stored
+from hafw.ledger.cluster_text import starting_text
+from hafw.ledger.files import CLOCK, PolicyStore
+from hafw.ledger.revisions import read_revision
 from hafw.node.restart.roll_file import read_last_upgrade, read_roll_file
 from hafw.node.web.tokens import read_revocations, read_tokens
 from hafw.policy.loader.stored_access import _read_access
 from hafw.policy.reader import load_policy
-from hafw.policy.store.blocked_hosts import blocked_macs
-from hafw.policy.store.clock import StoredClock
-from hafw.policy.store.cluster_text import starting_text
-from hafw.policy.store.files import CLOCK, PolicyStore
-from hafw.policy.store.kernel_sets import read_lists
-from hafw.policy.store.revisions import read_revision
+from hafw.policy.sets.blocked_hosts import blocked_macs
+from hafw.policy.sets.clock import StoredClock
+from hafw.policy.sets.kernel_sets import read_lists
 from hafw.tools.setup.backup_file import decode_backup, restored_lists
 from tests.support.paths import ROOT
 

@@ -16,14 +16,14 @@ from hafw.kernel.nft.blocking_chains import chains_blocking_flows
 from hafw.kernel.nft.foreign_chains import foreign_base_chains
 from hafw.kernel.nft.guard import Opening, open_ports
 from hafw.kernel.nft.tables import BOOT_TABLE, OWN_TABLES, START_TABLE, inet_table_exists
+from hafw.ledger.files import LISTS, PolicyStore, encode_with_checksum
+from hafw.ledger.revisions import store_local_revision
+from hafw.lists.spans import FOREVER, spans_of
 from hafw.node.dependencies import _set_forwarding
 from hafw.node.network.removal import remove_rules
 from hafw.policy.loader.stored_access import Access, close_gateway, write_access
 from hafw.policy.reader import pack
-from hafw.policy.store.files import LISTS, PolicyStore, encode_with_checksum
-from hafw.policy.store.kernel_sets import StoredLists
-from hafw.policy.store.revisions import store_local_revision
-from hafw.policy.store.spans import FOREVER, spans_of
+from hafw.policy.sets.kernel_sets import StoredLists
 from tests.support.network import shell
 from tests.support.waiting import wait_for
 

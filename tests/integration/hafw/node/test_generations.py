@@ -23,7 +23,7 @@ from hafw.lab.drills.conductor import Conductor
 from hafw.lab.drills.machine_faults import MachineFaults
 from hafw.lab.probes.loop import now_ns
 from hafw.lab.probes.plan import lab_addresses
-from hafw.policy.store.files import PolicyStore
+from hafw.ledger.files import PolicyStore
 from tests.support.commands import HAFWCTL
 from tests.support.own_lab import FOLDER, TOLERANT_TIMERS, own_lab
 from tests.support.site import Site

@@ -15,8 +15,8 @@ import pytest
 
 from hafw.base.flow import FlowKey
 from hafw.kernel.netns import entered
-from hafw.policy.store.files import PolicyStore
-from hafw.policy.store.pending_flows import read_pending
+from hafw.ledger.files import PolicyStore
+from hafw.ledger.pending_flows import read_pending
 from sync.conntrack.requests import build_create
 from sync.conntrack.sockets import RequestSocket
 from tests.bench.harness import conntrack_capacity

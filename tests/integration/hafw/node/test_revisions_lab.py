@@ -21,10 +21,10 @@ from hafw.config.running import recorded_config
 from hafw.config.witness_file import for_witness
 from hafw.kernel.netns import entered, path_of
 from hafw.lab.files import lab_directory
+from hafw.ledger.cluster_text import read_record
+from hafw.ledger.files import PolicyStore
+from hafw.ledger.pending_flows import read_pending
 from hafw.policy.sources import unpack
-from hafw.policy.store.cluster_text import read_record
-from hafw.policy.store.files import PolicyStore
-from hafw.policy.store.pending_flows import read_pending
 from tests.support.changing_lab import DMZ_HOST, POLICY, changing_lab
 from tests.support.commands import table
 from tests.support.config_series import command

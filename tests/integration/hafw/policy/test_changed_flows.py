@@ -12,10 +12,10 @@ from hafw.config.load import load_cluster
 from hafw.features.operations import flush
 from hafw.features.operations.flush import Change, FlowSource
 from hafw.kernel.netns import entered
-from hafw.policy.store.files import LISTS, SOURCES, PolicyStore, encode_with_checksum
-from hafw.policy.store.kernel_sets import StoredLists
-from hafw.policy.store.refreshes import HostRecord, RefreshRecord, StoredRefreshes, set_names
-from hafw.policy.store.spans import FORMER, REVOKED, spans_of
+from hafw.ledger.files import LISTS, SOURCES, PolicyStore, encode_with_checksum
+from hafw.lists.refreshes import HostRecord, RefreshRecord, StoredRefreshes, set_names
+from hafw.lists.spans import FORMER, REVOKED, spans_of
+from hafw.policy.sets.kernel_sets import StoredLists
 from hafw.policy.trace.changed import PolicyVersion
 from sync.conntrack.table import LocalConntrackTable
 from tests.support.network import inside, ip

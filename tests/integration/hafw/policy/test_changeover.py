@@ -12,8 +12,8 @@ from hafw.classifier.startup import check_startup
 from hafw.config.load import load_cluster
 from hafw.kernel.netns import entered
 from hafw.kernel.nft.nat_anchor import create_nat_anchor
+from hafw.ledger.decisions import content_hash
 from hafw.policy.loader import install
-from hafw.policy.store.decisions import content_hash
 from tests.support.network import ip
 from tests.support.policy_namespaces import SERVER, VIP_WAN
 from tests.support.policy_packets import ZONES, load

@@ -15,11 +15,11 @@ from hafw.config.load import load_cluster
 from hafw.kernel.netns import entered
 from hafw.kernel.nft.batch import send_batch
 from hafw.kernel.nft.tables import ruleset_generation
+from hafw.ledger.files import LISTS, PolicyStore, encode_with_checksum
+from hafw.lists.spans import FOREVER, spans_of
 from hafw.policy.loader import install, prepared, worker
 from hafw.policy.loader.client import parse_result, read_batch
-from hafw.policy.store import kernel_sets
-from hafw.policy.store.files import LISTS, PolicyStore, encode_with_checksum
-from hafw.policy.store.spans import FOREVER, spans_of
+from hafw.policy.sets import kernel_sets
 from hafw.runtime.worker import run_worker
 from tests.support.policy_packets import ZONES, arrived, passing, udp
 from tests.support.policy_worker import worker_command

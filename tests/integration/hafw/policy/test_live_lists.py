@@ -14,15 +14,15 @@ import msgspec
 import pytest
 
 from hafw.base.paths import NodePaths
+from hafw.features.lists import live_lists
 from hafw.features.operations.lists import sets_of_list
+from hafw.features.ruleset.manager import PolicyManager
 from hafw.kernel.clock import system_ms
 from hafw.kernel.netns import empty_namespace, entered
 from hafw.kernel.nft.batch import send_batch
 from hafw.kernel.nft.tables import ruleset_generation
-from hafw.policy.store import kernel_sets
-from hafw.policy.store.files import LISTS, PolicyStore, encode_with_checksum
-from hafw.policy.store.list_names import sets_by_list
-from hafw.policy.store.spans import (
+from hafw.ledger.files import LISTS, PolicyStore, encode_with_checksum
+from hafw.lists.spans import (
     DELETED,
     FOREVER,
     active_spans,
@@ -33,8 +33,8 @@ from hafw.policy.store.spans import (
     stamped_update,
     whole_content,
 )
-from hafw.revisions.policy import live_lists
-from hafw.revisions.policy.manager import PolicyManager
+from hafw.policy.sets import kernel_sets
+from hafw.policy.sets.list_names import sets_by_list
 
 pytestmark = pytest.mark.integration
 NOW, HOUR, SIZE = 1_800_000_000_000, 3_600_000, 40

@@ -14,7 +14,7 @@ from hafw.features.operations.trace import parse_packet
 from hafw.kernel.netns import entered
 from hafw.policy.loader.client import read_batch
 from hafw.policy.loader.kernel_state import send_ruleset
-from hafw.policy.store.kernel_sets import fill_messages
+from hafw.policy.sets.kernel_sets import fill_messages
 from hafw.policy.trace.follow import trace_packet
 from hafw.policy.trace.packets import build
 from hafw.policy.trace.sandbox import SOME_MAC, gateway_sandbox

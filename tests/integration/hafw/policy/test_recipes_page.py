@@ -9,11 +9,11 @@ from hafw.config.load import load_cluster
 from hafw.kernel.clock import system_ms
 from hafw.kernel.netns import entered
 from hafw.kernel.nft.batch import send_batch
+from hafw.lists.list_sources import ListSource
+from hafw.lists.refreshes import FetchTask, Validators, unpack_ranges
+from hafw.lists.spans import FOREVER, spans_of
 from hafw.policy.fetch.feed import Feed
-from hafw.policy.schema.list_sources import ListSource
-from hafw.policy.store.kernel_sets import refill
-from hafw.policy.store.refreshes import FetchTask, Validators, unpack_ranges
-from hafw.policy.store.spans import FOREVER, spans_of
+from hafw.policy.sets.kernel_sets import refill
 from tests.support.paths import ROOT
 from tests.support.policy_namespaces import LAB
 from tests.support.tap_routers import Packet, gateway, load

@@ -12,8 +12,8 @@ import pytest
 
 from hafw.base.ipc.messages import ReportsReply, ReportsRequest
 from hafw.base.paths import NodePaths
+from hafw.ledger.revisions import store_local_revision
 from hafw.policy.sources import Sources
-from hafw.policy.store.revisions import store_local_revision
 from hafw.runtime.clients import api
 from hafw.runtime.clients.client import Unavailable, ask_hafwd
 from hafw.status.document import merge

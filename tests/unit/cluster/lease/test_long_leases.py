@@ -10,8 +10,8 @@ from cluster.lease.events import HeavyWorkUntil, MoveRequested, SetGate
 from cluster.lease.wire import Beat, LeaseRelease, Propose
 from cluster.leased.daemon import local_event
 from hafw.base.ipc.messages import HEAVY_S_MAX, HeavyWork, MoveRequest
-from hafw.revisions.policy import long_lease as heavy
-from hafw.revisions.policy.long_lease import REPEAT_S, heavy_work, holds_long_leases
+from hafw.features.ruleset import long_lease as heavy
+from hafw.features.ruleset.long_lease import REPEAT_S, heavy_work, holds_long_leases
 from tests.support.lease_fixture import HEARTBEAT, MS, Bench, T, done, sent, status
 
 LONG = 1000 * MS

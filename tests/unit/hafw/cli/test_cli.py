@@ -67,7 +67,7 @@ def test_help_imports_nothing_heavy():
 @pytest.mark.parametrize(
     ("modules", "unwanted"),
     [
-        ("hafw.cli.policy.config, hafw.node.restart.roll_file", "pydantic"),
+        ("hafw.cli.config.commands, hafw.node.restart.roll_file", "pydantic"),
         ("hafw.cli.traffic.flows", "hafw.policy.compiler.compile"),
         ("hafw.node.node", "hafw.features.providers.lines"),
     ],

@@ -16,9 +16,9 @@ from hafw.cli.main import cli
 from hafw.cli.scope import Scope
 from hafw.config.load import compared_settings
 from hafw.config.witness_file import for_witness
+from hafw.ledger.decisions import content_hash
+from hafw.ledger.files import PolicyStore
 from hafw.policy.reader import pack
-from hafw.policy.store.decisions import content_hash
-from hafw.policy.store.files import PolicyStore
 from hafw.runtime.clients.api import Reply, decode_reply, encode
 from hafw.runtime.clients.client import Unavailable
 from hafw.status.facts import HostFacts
@@ -425,7 +425,7 @@ def test_a_local_apply_stores_no_invalid_file(world, files):
 def test_a_second_rollback_says_what_it_brings_back_and_can_be_stopped(world, monkeypatch):
     terminal = SimpleNamespace(isatty=lambda: True)
     streams = SimpleNamespace(stdin=terminal, stderr=terminal)
-    monkeypatch.setattr("hafw.cli.policy.precautions.sys", streams)
+    monkeypatch.setattr("hafw.cli.config.precautions.sys", streams)
     world.gw1.edit(*AFTER)
     config(world.gw1, "apply")
     words = ["config", "rollback", "--node", "gw1", "--config", str(world.gw1.file)]

@@ -17,7 +17,7 @@ from hafw.cli import cluster, group, node, scope
 from hafw.cli.main import cli
 from hafw.cli.traffic.rows import stream_rows
 from hafw.features.operations.lists import _differs
-from hafw.policy.store.spans import (
+from hafw.lists.spans import (
     DELETED,
     FOREVER,
     active_spans,

@@ -4,8 +4,8 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from hafw.cli import revision
-from hafw.policy.store.decisions import Decision
+from hafw.cli.config import revision
+from hafw.ledger.decisions import Decision
 from hafw.revisions.result import RevisionResult
 
 

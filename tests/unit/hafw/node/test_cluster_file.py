@@ -11,10 +11,10 @@ from structlog.testing import LogCapture
 
 from hafw.base.errors import RefusedError
 from hafw.base.paths import NodePaths
+from hafw.features.ruleset.manager import PolicyManager
 from hafw.lab.config_files import default_config_file
 from hafw.revisions import cluster_file
 from hafw.revisions.cluster_file import ClusterFile, compare_with_file
-from hafw.revisions.policy.manager import PolicyManager
 from hafw.runtime.component import ReloadRequested
 from tests.support.node_facts import CONFIG
 

@@ -11,9 +11,10 @@ import pytest
 from msgspec.structs import replace
 
 from hafw.base.paths import NodePaths
+from hafw.features.lists import live_lists
+from hafw.features.lists.list_sharing import ListSharing
 from hafw.kernel import clock
-from hafw.policy.store import kernel_sets
-from hafw.policy.store.decisions import (
+from hafw.ledger.decisions import (
     AnnounceDecision,
     CompileSummary,
     OfferDecision,
@@ -21,13 +22,12 @@ from hafw.policy.store.decisions import (
     ShareLists,
     TryPack,
 )
-from hafw.policy.store.files import LEDGER, PolicyStore, encode_with_checksum
-from hafw.policy.store.spans import DELETED, FOREVER, active_spans, spans_of
+from hafw.ledger.files import LEDGER, PolicyStore, encode_with_checksum
+from hafw.lists.spans import DELETED, FOREVER, active_spans, spans_of
+from hafw.policy.sets import kernel_sets
 from hafw.revisions.changes import RevisionChange
 from hafw.revisions.exchange import PeerExchange
 from hafw.revisions.follower import RevisionFollower
-from hafw.revisions.policy import live_lists
-from hafw.revisions.policy.list_sharing import ListSharing
 from hafw.runtime import peers
 
 MINUTE, HOUR, DAY = 60_000, 3_600_000, 86_400_000

@@ -18,8 +18,8 @@ from hafw.base.flow import (
     Tuple,
 )
 from hafw.features.ended.contact import TRUSTED_S, Contact
-from hafw.policy.store import ended_flows
-from hafw.policy.store.ended_flows import IDLE_MS_MAX, EndedRecord, key_of, lifting, record_of
+from hafw.policy.sets import ended_flows
+from hafw.policy.sets.ended_flows import IDLE_MS_MAX, EndedRecord, key_of, lifting, record_of
 
 
 def entry(proto, port=40000, dport=443, family=AF_INET):

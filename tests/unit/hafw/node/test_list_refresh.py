@@ -11,21 +11,22 @@ import structlog
 
 from hafw.base.errors import RefusedError
 from hafw.base.paths import NodePaths
+from hafw.features.lists import list_refresh, live_lists
+from hafw.features.lists.list_refresh import ListRefresher
 from hafw.kernel import clock
-from hafw.policy.schema.list_sources import ListSource
-from hafw.policy.store import kernel_sets, refreshes
-from hafw.policy.store.decisions import PolicyAnswer, Request, ShareLists
-from hafw.policy.store.files import LISTS, SOURCES, PolicyStore
-from hafw.policy.store.list_names import span_texts
-from hafw.policy.store.refreshes import FetchResult, HostAnswer, HostRecord, Validators
-from hafw.policy.store.spans import (
+from hafw.ledger.decisions import PolicyAnswer, Request, ShareLists
+from hafw.ledger.files import LISTS, SOURCES, PolicyStore
+from hafw.lists import refreshes
+from hafw.lists.list_sources import ListSource
+from hafw.lists.refreshes import FetchResult, HostAnswer, HostRecord, Validators
+from hafw.lists.spans import (
     FORMER,
     REVOKED,
     active_spans,
     whole_content,
 )
-from hafw.revisions.policy import list_refresh, live_lists
-from hafw.revisions.policy.list_refresh import ListRefresher
+from hafw.policy.sets import kernel_sets
+from hafw.policy.sets.list_names import span_texts
 from hafw.revisions.refused_flows import changed_spans
 
 FEED = ListSource(600, "https://me:s3cret@feeds.test/s3cret")

@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from hafw.policy.store.decisions import Decision, Revision
+from hafw.ledger.decisions import Decision, Revision
 from hafw.revisions.manager import describe_decision
 from hafw.runtime import log_output
 from hafw.runtime.log_output import (

@@ -11,10 +11,10 @@ import hafw.lab
 from hafw.base.errors import StateError
 from hafw.base.paths import NodePaths
 from hafw.cli.check import check
+from hafw.ledger.decisions import HISTORY_MAX, Decision, PolicyLedger, Revision
+from hafw.ledger.files import LEDGER, PolicyStore, encode_with_checksum
 from hafw.node.run_directory import write_hafwd_record
 from hafw.policy.reader import pack
-from hafw.policy.store.decisions import HISTORY_MAX, Decision, PolicyLedger, Revision
-from hafw.policy.store.files import LEDGER, PolicyStore, encode_with_checksum
 from hafw.revisions.policy_files import PolicyFiles
 
 CLUSTER = Path(hafw.lab.__file__).with_name("cluster.yaml")

@@ -14,9 +14,9 @@ import pytest
 from hafw.base.errors import RefusedError
 from hafw.base.ipc.messages import HEAVY_S_MAX, HeavyWork, StatusRequest, decode_leased, encode
 from hafw.base.paths import NodePaths
+from hafw.features.ruleset.manager import PolicyManager, pack_rule_edit
 from hafw.policy.loader.client import PolicyResult
 from hafw.policy.reader import pack
-from hafw.revisions.policy.manager import PolicyManager, pack_rule_edit
 from tests.support.node_facts import leased
 
 WORKER = """
@@ -68,7 +68,7 @@ def paths(tmp_path, monkeypatch):
 @pytest.fixture
 def there(paths, monkeypatch):
     # The notice would be repeated for a worker that is slow to start.
-    monkeypatch.setattr("hafw.revisions.policy.long_lease.REPEAT_S", 600.0)
+    monkeypatch.setattr("hafw.features.ruleset.long_lease.REPEAT_S", 600.0)
     there = Leased(paths.leased_socket)
     yield there
     there.socket.close()

@@ -13,9 +13,9 @@ import structlog
 from hafw.base.errors import RefusedError
 from hafw.base.paths import NodePaths
 from hafw.features.network.forwarding import ForwardingSwitch
-from hafw.revisions.policy import manager as keeping
-from hafw.revisions.policy.manager import PolicyManager
-from hafw.revisions.policy.reconciler import PolicyReconciler
+from hafw.features.ruleset import manager as keeping
+from hafw.features.ruleset.manager import PolicyManager
+from hafw.features.ruleset.reconciler import PolicyReconciler
 from hafw.runtime.component import Author, OwnTablesChanged
 from hafw.runtime.repair_log import RepairLog
 

@@ -17,13 +17,13 @@ from hafw.base.conditions import raftd, status, syncd
 from hafw.base.errors import HafwError, PeerError, RefusedError
 from hafw.base.paths import NodePaths
 from hafw.config.load import parse_cluster
+from hafw.ledger.cluster_text import ClusterRecord
+from hafw.ledger.files import CLUSTER, PolicyStore, encode_with_checksum
 from hafw.node.restart import manager
 from hafw.node.restart.manager import RestartManager, RestartRequest
 from hafw.node.restart.roll import DRAINED_WHY, NodeState
 from hafw.node.restart.roll_file import FILE_NAME
 from hafw.node.restart.state import StateReader
-from hafw.policy.store.cluster_text import ClusterRecord
-from hafw.policy.store.files import CLUSTER, PolicyStore, encode_with_checksum
 from hafw.status.facts import HostFacts, PeerReportFacts
 from hafw.status.report import GroupReport, NodeReport
 from tests.support.node_facts import CONFIG, FOUNDED, IDS, ROOT, acting, agreed, facts, raft

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from hafw.revisions.policy.reconciler import PolicyReconciler
+from hafw.features.ruleset.reconciler import PolicyReconciler
 
 
 @pytest.mark.parametrize("turns", range(4))

@@ -22,7 +22,7 @@ from hafw.features.tunnels.networks import (
 )
 from hafw.features.tunnels.rules import StoredNetworks, read_stored, store
 from hafw.features.tunnels.survey import TunnelSurveyor
-from hafw.policy.store.decisions import Decision
+from hafw.ledger.decisions import Decision
 from tests.support.config_edits import edited
 
 BRANCH = TunnelNetwork("10.66.0.0/24", "vpn")

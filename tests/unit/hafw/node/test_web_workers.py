@@ -7,9 +7,9 @@ import pytest
 
 from hafw.base.ipc.messages import HEAVY_S_MAX
 from hafw.base.paths import NodePaths
+from hafw.features.ruleset.long_lease import HeavyWorkTracker
 from hafw.node.web import contract
 from hafw.node.web import workers as web_workers
-from hafw.revisions.policy.long_lease import HeavyWorkTracker
 from hafw.runtime.worker import WorkerResult
 
 TRACE = contract.TracePacket(contract.Packet("icmp", "192.0.2.7", "198.51.100.9"))

@@ -3,10 +3,10 @@
 from ipaddress import ip_address
 
 from hafw.features.operations.blocked_hosts import host_changes, with_hosts_lifted
+from hafw.lists.spans import DELETED, FOREVER, merged, spans_of
 from hafw.policy.schema.addresses import MAC
-from hafw.policy.store.blocked_hosts import BLOCKED, as_kernel_sets, blocked_macs, mac_list
-from hafw.policy.store.list_names import entries_with_timeouts, sets_by_list
-from hafw.policy.store.spans import DELETED, FOREVER, merged, spans_of
+from hafw.policy.sets.blocked_hosts import BLOCKED, as_kernel_sets, blocked_macs, mac_list
+from hafw.policy.sets.list_names import entries_with_timeouts, sets_by_list
 
 PC = 0x02AB00000009
 ADDRESS = ip_address("192.0.2.9")

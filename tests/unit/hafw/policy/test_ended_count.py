@@ -2,7 +2,7 @@
 
 import pytest
 
-from hafw.policy.store.decisions import FlowProgress, count_ended
+from hafw.ledger.decisions import FlowProgress, count_ended
 
 
 def report(own, **groups):

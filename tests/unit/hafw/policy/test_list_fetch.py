@@ -21,11 +21,11 @@ from hafw.base.errors import RefusedError
 from hafw.base.process import runner
 from hafw.base.process.privileges import user_of
 from hafw.kernel.routes import KernelRoute
+from hafw.lists.list_sources import ListSource
+from hafw.lists.refreshes import FetchResult, FetchTask, Validators, unpack_ranges
 from hafw.node.web.certificate import create_self_signed, server_context
 from hafw.policy.fetch import client, download, feed, resolve
 from hafw.policy.schema.addresses import AddressList, list_of
-from hafw.policy.schema.list_sources import ListSource
-from hafw.policy.store.refreshes import FetchResult, FetchTask, Validators, unpack_ranges
 from tests.support.list_servers import FeedServer, serving
 
 LIST = "198.18.0.0/24 ; one\n2001:db8:66::1\n"

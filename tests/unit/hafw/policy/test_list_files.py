@@ -9,12 +9,7 @@ from hypothesis import strategies as st
 from hafw.base.errors import ConfigError
 from hafw.config.load import load_cluster
 from hafw.kernel.routes import KernelRoute
-from hafw.policy.lint.own_networks import cut_off, own_networks, routed_networks
-from hafw.policy.lint.warnings import gaps_by_id, lint, policy_warnings
-from hafw.policy.reader import load_policy
-from hafw.policy.schema.addresses import AddressList, from_ranges, list_of
-from hafw.policy.schema.list_files import read_list
-from hafw.policy.store.spans import (
+from hafw.lists.spans import (
     FOREVER,
     active_spans,
     merged,
@@ -23,6 +18,11 @@ from hafw.policy.store.spans import (
     spans_of,
     stamped_update,
 )
+from hafw.policy.lint.own_networks import cut_off, own_networks, routed_networks
+from hafw.policy.lint.warnings import gaps_by_id, lint, policy_warnings
+from hafw.policy.reader import load_policy
+from hafw.policy.schema.addresses import AddressList, from_ranges, list_of
+from hafw.policy.schema.list_files import read_list
 from tests.support.paths import ROOT
 
 LAB = load_cluster(ROOT / "hafw/lab/cluster.yaml")

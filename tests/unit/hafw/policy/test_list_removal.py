@@ -8,11 +8,11 @@ import pytest
 from hafw.base.errors import RefusedError
 from hafw.config.load import load_cluster
 from hafw.features.operations import lists
+from hafw.lists.spans import DELETED, FOREVER, active_spans, merged, stamped_update
 from hafw.policy.loader import admission
 from hafw.policy.reader import load_policy
 from hafw.policy.schema.list_files import read_entries
-from hafw.policy.store.list_names import span_texts
-from hafw.policy.store.spans import DELETED, FOREVER, active_spans, merged, stamped_update
+from hafw.policy.sets.list_names import span_texts
 from tests.support.paths import ROOT
 
 LAB = load_cluster(ROOT / "hafw/lab/cluster.yaml")

@@ -11,16 +11,16 @@ import hafw.lab
 from hafw.base.errors import ConfigError
 from hafw.config.document import parse_document
 from hafw.config.load import load_cluster
+from hafw.lists import spans
+from hafw.lists.list_sources import host_name, url_problem
+from hafw.lists.spans import DELETED, FOREVER, active_spans, merged, range_of, whole_content
 from hafw.policy.compiler.compile import compile_policy, policy_hash
 from hafw.policy.lint.list_fetches import blocked_fetches
 from hafw.policy.lint.nft_files import file_warnings
 from hafw.policy.lint.own_networks import guarded_sources
 from hafw.policy.reader import load_policy, pack, validate_policy
 from hafw.policy.schema.addresses import referenced_files
-from hafw.policy.schema.list_sources import host_name, url_problem
 from hafw.policy.sources import unpack
-from hafw.policy.store import spans
-from hafw.policy.store.spans import DELETED, FOREVER, active_spans, merged, range_of, whole_content
 
 CLUSTER = load_cluster(Path(hafw.lab.__file__).with_name("cluster.yaml"))
 HEAD = "zones: {lan: [lan], wan: [wan]}\nnat: {masquerade: [{from: lan, to: wan}]}\n"

@@ -10,10 +10,10 @@ from msgspec.structs import replace
 from hafw.base.errors import RefusedError
 from hafw.base.paths import NodePaths
 from hafw.classifier.protocol import ClassdReport, ClassifierSpec
+from hafw.features.ruleset.manager import PolicyManager
 from hafw.policy.loader import new_classifiers
 from hafw.policy.loader.client import PolicyRecord, PolicyResult, policy_record_file
 from hafw.policy.loader.new_classifiers import READY_S_MAX, REQUEST_FILE, requested_classifiers
-from hafw.revisions.policy.manager import PolicyManager
 from hafw.runtime.worker import WorkerResult
 
 OLD = ClassifierSpec("old", 40000, "a.py", "", "classify", "drop", 100, 10, {})

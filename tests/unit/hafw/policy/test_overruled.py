@@ -3,14 +3,14 @@
 import pytest
 from msgspec.structs import replace
 
-from hafw.policy.store.decisions import (
+from hafw.ledger.decisions import (
     ANCESTORS_MAX,
     HISTORY_MAX,
     Decision,
     OverruledRevision,
     Revision,
 )
-from hafw.policy.store.overruled import (
+from hafw.ledger.overruled import (
     OVERRULED_MAX,
     Edit,
     find_overruled,

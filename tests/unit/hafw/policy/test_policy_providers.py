@@ -12,8 +12,8 @@ from hafw.base.paths import NodePaths
 from hafw.config.load import load_cluster
 from hafw.features.providers import line_sets
 from hafw.features.uplinks.line_state import LineState
-from hafw.policy.store.line_addresses import LineAddresses, is_line_set, set_elements
-from hafw.policy.store.line_sets import saved_lines
+from hafw.policy.sets.line_addresses import LineAddresses, is_line_set, set_elements
+from hafw.policy.sets.line_sets import saved_lines
 from hafw.revisions.validation import check_without_tests
 from tests.support.booted_lab import added
 from tests.support.paths import ROOT

@@ -5,9 +5,9 @@ import os
 import pytest
 
 from hafw.base.paths import NodePaths
-from hafw.policy.store.decisions import Decision, PolicyLedger
-from hafw.policy.store.files import LEDGER, PolicyStore, encode_with_checksum
-from hafw.revisions.policy.manager import hash_of_files
+from hafw.features.ruleset.manager import hash_of_files
+from hafw.ledger.decisions import Decision, PolicyLedger
+from hafw.ledger.files import LEDGER, PolicyStore, encode_with_checksum
 from hafw.tools.setup.node_files import NodeFiles, install_files
 
 KEPT = PolicyLedger(Decision(7, "id"))

@@ -6,8 +6,8 @@ import pytest
 
 from hafw.features.operations.sessions import sessions_of
 from hafw.kernel.logins import Login
+from hafw.lists.spans import DELETED, FOREVER, spans_of
 from hafw.policy.reader import load_policy
-from hafw.policy.store.spans import DELETED, FOREVER, spans_of
 from hafw.policy.trace.suspects import EVERYBODY, span_addresses, suspect_addresses
 from hafw.revisions.refused_flows import changed_spans
 

@@ -25,7 +25,7 @@ from hafw.features.services.disk import (
     read_service_file,
     write_service_file,
 )
-from hafw.policy.store.decisions import content_hash
+from hafw.ledger.decisions import content_hash
 from tests.support.own_lab import FOLDER
 
 OWN = FileAccess(os.getuid(), os.getgid(), 0o600)

@@ -10,7 +10,7 @@ from hafw.config import presets
 from hafw.features.services import other_files
 from hafw.features.services.checking import own_reviews
 from hafw.features.services.file_view import FileView
-from hafw.policy.store.decisions import PolicyAnswer
+from hafw.ledger.decisions import PolicyAnswer
 from hafw.revisions.service_review import review_services
 from hafw.status.differences import find_differences
 from hafw.status.evidence import gather_evidence

@@ -23,13 +23,13 @@ from hafw.features.membership.keys import init_keys
 from hafw.features.services.bundle import ServiceBundle, encode_bundle
 from hafw.features.services.disk import read_service_file
 from hafw.kernel.clock import system_ms
+from hafw.ledger.decisions import Decision, PolicyLedger, Revision
+from hafw.ledger.files import LEDGER, LISTS, PolicyStore, encode_with_checksum
+from hafw.ledger.revisions import read_revision
+from hafw.lists.spans import DELETED, FOREVER, spans_of
 from hafw.node.web.tokens import StoredToken, read_tokens, write_tokens
 from hafw.policy.reader import pack
-from hafw.policy.store.decisions import Decision, PolicyLedger, Revision
-from hafw.policy.store.files import LEDGER, LISTS, PolicyStore, encode_with_checksum
-from hafw.policy.store.kernel_sets import StoredLists, read_lists
-from hafw.policy.store.revisions import read_revision
-from hafw.policy.store.spans import DELETED, FOREVER, spans_of
+from hafw.policy.sets.kernel_sets import StoredLists, read_lists
 from hafw.tools.setup import backup_file, discovery, restore
 from hafw.tools.setup.backup_file import decode_backup
 from hafw.tools.setup.plan import FoundDevice, MachineInventory

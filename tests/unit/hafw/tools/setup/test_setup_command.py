@@ -10,7 +10,7 @@ from hafw.base.paths import NodePaths
 from hafw.cli import setup_command, setup_prepare
 from hafw.cli.main import main
 from hafw.config.load import read_cluster
-from hafw.policy.store.cluster_text import starting_text
+from hafw.ledger.cluster_text import starting_text
 from hafw.tools.doctor.findings import Finding
 from hafw.tools.setup import discovery, vrid
 from hafw.tools.setup.plan import FoundDevice, MachineInventory
