@@ -95,8 +95,8 @@ REVERTS = {
     },
     "shut-out-peers": {
         "hafw/features/ended/sharing.py": {
-            "await self._add(_decode(request))": "pass",
-            "await self._add(_decode(answer))": "pass",
+            "await self._add(decode(request, EndedRecord))": "pass",
+            'await self._add(decode(await self._ask(name, b""), EndedRecord))': "pass",
         },
     },
     "tunnel-routes": {

@@ -34,14 +34,13 @@ from hafw.runtime.component import (
     ReconcileLoop,
     Reconciler,
 )
+from hafw.runtime.exchange import Exchange, decode
 from hafw.runtime.peers import GatewayPeers
 from sync.conntrack.table import LocalConntrackTable
 
 TOPIC = "ended-flows"
 """A request has flows to add. An empty one asks for the whole record."""
 ASK_S = 5.0
-EARLIER_RELEASE_S = 30.0
-"""How long a gateway without a record is left alone."""
 SAVE_REST_S = 0.5
 ELEMENTS_PER_MESSAGE = 1000
 
@@ -66,12 +65,11 @@ class EndedFlowSharing(Reconciler):
         """What this process has last written into the sets."""
         self._owed: set[str] = set()
         """The gateways that have missed an addition."""
-        self._resting_until = dict.fromkeys(peers.others, 0.0)
         self._changing = asyncio.Lock()
         self._taking = asyncio.Lock()
         self._waiting: list[asyncio.Future[list[str]]] = []
         self._receiving = ReconcileLoop(self._take_additions)
-        self._exchanging = ReconcileLoop(self._exchange)
+        self._exchange = Exchange(peers, peers.others, self._exchange_with)
         self._saving = ReconcileLoop(self._save)
         with suppress(StateError):
             files.write_shut_out(self._paths, self.record)
@@ -80,7 +78,7 @@ class EndedFlowSharing(Reconciler):
     async def run(self) -> None:
         """Run all loops until cancelled."""
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._exchanging.run())
+            group.create_task(self._exchange.run())
             group.create_task(self._saving.run())
             group.create_task(self._receiving.run())
             await super().run()
@@ -97,7 +95,7 @@ class EndedFlowSharing(Reconciler):
         for name, contact in self.contacts.items():
             contact.on_poll(self._silent_s(name, event.status), now=time.monotonic())
             if contact.is_linked and (name in self._owed or not contact.is_current):
-                self._exchanging.wake()
+                self._exchange.wake(name)
 
     def _silent_s(self, name: str, status: LeasedStatus | None) -> float:
         """Return for how long a gateway has not been heard on any link, or 0 if one works."""
@@ -195,30 +193,26 @@ class EndedFlowSharing(Reconciler):
             await asyncio.sleep(max(0.0, until - time.monotonic()))
         self._owed.add(name)
 
-    async def _exchange(self) -> NextPass:
-        """Fetch the records that may have changed unnoticed, and send those that are owed."""
-        await asyncio.gather(*map(self._exchange_with, self.contacts))
-        return WHEN_WOKEN
-
     async def _exchange_with(self, name: str) -> None:
-        """Bring this gateway and another one up to date. Raises KernelError."""
+        """Fetch a record that may have changed unnoticed, and send one that is owed.
+
+        Raises HafwError.
+        """
         contact = self.contacts[name]
-        asked_at = time.monotonic()
-        if not contact.is_linked or asked_at < self._resting_until[name]:
+        if not contact.is_linked:
             return
-        try:
+        if not contact.is_current:
+            asked_at = time.monotonic()
             breaks = contact.breaks
-            if not contact.is_current and (answer := await self._ask(name, b"")):
-                await self._add(_decode(answer))
-                contact.on_fetched(breaks, asked_at=asked_at)
-            if name in self._owed:
-                self._owed.remove(name)
-                async with self._taking:  # It may be about to add what is owed.
-                    whole = msgspec.msgpack.encode(self.record)
-                if await self._ask(name, whole) is None:
-                    self._owed.add(name)
-        except (RefusedError, PeerError):
-            self._resting_until[name] = asked_at + EARLIER_RELEASE_S
+            await self._add(decode(await self._ask(name, b""), EndedRecord))
+            contact.on_fetched(breaks, asked_at=asked_at)
+        if name in self._owed:
+            self._owed.remove(name)
+            async with self._taking:  # It may be about to add what is owed.
+                whole = msgspec.msgpack.encode(self.record)
+            if await self._ask(name, whole) is None:
+                self._owed.add(name)
+                raise PeerError("no answer")
 
     async def _ask(self, name: str, request: bytes) -> bytes | None:
         """Return a gateway's answer, or None. Raises RefusedError if it keeps no record."""
@@ -227,18 +221,10 @@ class EndedFlowSharing(Reconciler):
     async def _serve(self, request: bytes) -> bytes:
         """Answer another gateway. Raises HafwError."""
         if request:
-            await self._add(_decode(request))
+            await self._add(decode(request, EndedRecord))
             return b""
         async with self._taking:
             return msgspec.msgpack.encode(self.record)
-
-
-def _decode(message: bytes) -> EndedRecord:
-    """Return the record in another gateway's message. Raises PeerError."""
-    try:
-        return msgspec.msgpack.decode(message, type=EndedRecord)
-    except ValueError as error:
-        raise PeerError(f"invalid record of ended flows: {error}") from None
 
 
 def _is_in_sets(key: bytes) -> bool:

@@ -26,7 +26,7 @@ import structlog
 from cluster.gate.deadlines import GateReader
 from cluster.leased.role_publisher import lines_wake_socket
 from hafw.base.conditions import Condition, providers
-from hafw.base.errors import HafwError, KernelError, PeerError, RefusedError
+from hafw.base.errors import HafwError, KernelError, PeerError
 from hafw.base.frames import mac_octets
 from hafw.base.ipc.local_socket import bind_local
 from hafw.base.ipc.messages import SEGMENT_WEIGHT, Fault
@@ -47,7 +47,6 @@ from hafw.kernel.routes import KernelRoute, read_routes
 from hafw.policy.loader.uplink_routes import LoadedUplink
 from hafw.policy.sets.line_sets import update_line_sets
 from hafw.runtime.component import (
-    ON_TICK,
     WHEN_WOKEN,
     InterfacesChanged,
     LinesChanged,
@@ -56,6 +55,7 @@ from hafw.runtime.component import (
     Publish,
     Reconciler,
 )
+from hafw.runtime.exchange import Exchange, decode
 from hafw.runtime.faults import FaultSource
 from hafw.runtime.peers import GatewayPeers
 
@@ -68,8 +68,6 @@ PACKAGES_S = 5.0
 TOPIC = "lines"
 SEND_S_MAX = 2.0
 """A fact seems younger by the time that it has travelled, which the leases' margin covers."""
-LATE_S = 15.0
-"""How long an exchange may fail before that is reported. A hafwd restarts in less."""
 
 
 class ProviderLines(Reconciler):
@@ -100,11 +98,12 @@ class ProviderLines(Reconciler):
         self._lines = [
             Line(config, paths, name, applied) for name in config.providers_of(paths.node)
         ]
-        exchange = FactExchange(self._lines, self.wake)
+        self._facts = FactExchange(self._lines, self.wake)
         gateways = {name for line in self._lines for name in config.groups[line.group].order}
-        self._senders = [FactSender(name, peers, exchange) for name in gateways - {paths.node}]
+        self._others = gateways - {paths.node}
+        self._exchange = Exchange(peers, self._others, self._exchange_with)
         if self._lines:
-            peers.channel.serve(TOPIC, exchange.answer)
+            peers.channel.serve(TOPIC, self._facts.answer)
         self.uplinks: Callable[[], Mapping[LoadedUplink, str]] = dict
         """The source of the reason why each uplink is down, or ""."""
         self._installer = LineInstaller()
@@ -142,7 +141,7 @@ class ProviderLines(Reconciler):
             found += line.conditions()
             if reason := self._why_unusable(line):
                 found.append(_unusable(line, reason))
-        late = sorted(sender.peer for sender in self._senders if sender.is_late)
+        late = self._exchange.late()
         return found + [providers.PROVIDER_LEASES_NOT_SHARED(peer=peer) for peer in late]
 
     def evidence(self) -> list[NeedEvidence]:
@@ -164,8 +163,7 @@ class ProviderLines(Reconciler):
         self._remove_former_lines()
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(super().run())
-            for sender in self._senders:
-                tasks.create_task(sender.run())
+            tasks.create_task(self._exchange.run())
 
     async def reconcile(self) -> NextPass:
         """Follow the role, take in what was learnt, and bring kernel and programs up to date."""
@@ -206,7 +204,7 @@ class ProviderLines(Reconciler):
 
     def _notice_returns(self) -> None:
         """Tell the lines' programs if another gateway is heard again."""
-        heard = {sender.peer for sender in self._senders}.intersection(self._peers.heard())
+        heard = self._others.intersection(self._peers.heard())
         if heard - self._heard:
             for line in self._lines:
                 line.clients.on_peer_returned()
@@ -307,8 +305,13 @@ class ProviderLines(Reconciler):
         facts = [dict(line.facts) for line in self._lines]
         if facts != self._shared:
             self._shared = facts
-            for sender in self._senders:
-                sender.wake()
+            self._exchange.wake()
+
+    async def _exchange_with(self, name: str) -> None:
+        """Send a gateway the facts, and take those in its answer. Raises HafwError."""
+        answer = await self._peers.channel.ask_about(name, TOPIC, self._facts.encode(), SEND_S_MAX)
+        if not self._facts.take(answer):
+            raise PeerError("its revision lacks a line")
 
     async def _set_mtus(self, devices: Mapping[str, DeviceState]) -> None:
         """Give each DHCP line the MTU of its lease, or else its port's. Raises KernelError."""
@@ -455,14 +458,14 @@ class FactExchange:
         lines = {key: shifted(line.facts, -now) for key, line in self._lines.items()}
         return msgspec.msgpack.encode(LinesMessage(lines))
 
-    def take(self, encoded: bytes) -> bool:
+    def take(self, encoded: bytes | None) -> bool:
         """Merge a message. Return True if its sender has all these lines. Raises PeerError."""
+        message = decode(encoded, LinesMessage)
         try:
-            message = msgspec.msgpack.decode(encoded, type=LinesMessage)
             for facts in message.lines.values():
                 for subject, fact in facts.items():
                     _validate(subject, fact)
-        except (msgspec.DecodeError, ValueError):
+        except ValueError:
             raise PeerError("the providers' leases are malformed") from None
         now = boot_time()
         for key, facts in message.lines.items():
@@ -495,40 +498,3 @@ def _validate(subject: Subject, fact: Fact) -> None:
         family = 4 if subject in ("lease", "ppp") else 6
         if any(ip_address(text).version != family for text in (fact.value, fact.router) if text):
             raise ValueError
-
-
-class FactSender(Reconciler):
-    """The loop that exchanges the facts with one gateway."""
-
-    def __init__(self, peer: str, peers: GatewayPeers, exchange: FactExchange) -> None:
-        super().__init__()
-        self.peer = peer
-        self._peers = peers
-        self._exchange = exchange
-        self._failing_since: float | None = None
-
-    @property
-    def is_late(self) -> bool:
-        """True if exchanges have been failing. A peer that is off is reported elsewhere."""
-        since = self._failing_since
-        return since is not None and time.monotonic() - since > LATE_S
-
-    async def reconcile(self) -> NextPass:
-        """Exchange the facts, and try again on every tick until that has worked."""
-        if await self._ask():
-            self._failing_since = None
-            return WHEN_WOKEN
-        if self.peer not in self._peers.heard():
-            self._failing_since = None
-        elif self._failing_since is None:
-            self._failing_since = time.monotonic()
-        return ON_TICK
-
-    async def _ask(self) -> bool:
-        """Send one message, and return True if the peer has taken all of it."""
-        channel = self._peers.channel
-        try:
-            answer = await channel.ask_about(self.peer, TOPIC, self._exchange.encode(), SEND_S_MAX)
-            return answer is not None and self._exchange.take(answer)
-        except (RefusedError, PeerError):  # The peer's revision has no provider yet.
-            return False

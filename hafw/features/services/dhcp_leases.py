@@ -22,13 +22,14 @@ import structlog  # noqa: TID251 - a shell
 
 from cluster.gate.deadlines import GateReader
 from hafw.base.conditions import Condition, dhcp
-from hafw.base.errors import HafwError, PeerError, RefusedError, StateError
+from hafw.base.errors import HafwError, PeerError, StateError
 from hafw.base.process.systemd import has_systemd
 from hafw.features.services import dhcp_file
 from hafw.features.services.commands import ServiceCommands, ServiceError
 from hafw.features.services.dhcp_file import DhcpSettings, FileStamp
 from hafw.features.services.dhcp_table import LEASES_MAX, DhcpTable, complete_lines, render_leases
 from hafw.runtime.component import ON_TICK, Component, NextPass, Reconciler
+from hafw.runtime.exchange import LATE_S, Exchange, decode
 from hafw.runtime.peers import GatewayPeers
 
 TOPIC = "dhcp"
@@ -39,8 +40,6 @@ RESTART_S = 5.0
 PROBE_S = 5.0
 """How often the ACTIVE gateway tests the path to a gateway while no lease changes."""
 SEND_S_MAX = 10.0
-LATE_S = 15.0
-"""How long leases may be held up before that is reported. A hafwd restarts in less."""
 CLOCK_OFFSET_S_MAX = 120.0
 """The largest difference between two gateways' clocks. It is dnsmasq's shortest lease."""
 MANY_LEASES = 5_000
@@ -54,6 +53,16 @@ class DhcpMessage(msgspec.Struct, frozen=True):
     session: bytes
     unix_time: float
     versions: dict[bytes, int] = {}
+
+
+class _Receiver(msgspec.Struct):
+    """What is known of another gateway's table."""
+
+    session: bytes = b""
+    clocks_differ: bool = False
+    confirmed: int = 0
+    """This table's serial up to which the gateway has all changes."""
+    answers: bool = False
 
 
 class DhcpReplication(Component):
@@ -70,20 +79,18 @@ class DhcpReplication(Component):
         self._table = DhcpTable()
         listed = service.files + service.node_files
         self._file = LeaseFileReconciler(
-            self._table, listed, self._is_active, self._restart, self._wake_senders, log
+            self._table, listed, self._is_active, self._restart, self._send_changes, log
         )
-        self._senders = {
-            peer: DhcpSender(peer, peers, self._table, self._encode, lambda: self._file.is_active)
-            for peer in config.groups[self._group].order
-            if peer != peers.paths.node
-        }
+        others = [peer for peer in config.groups[self._group].order if peer != peers.paths.node]
+        self._receivers = {peer: _Receiver() for peer in others}
+        self._exchange = Exchange(peers, others, self._exchange_with, period_s=PROBE_S)
         peers.channel.serve(TOPIC, self._receive)
 
     async def run(self) -> None:
         """Follow the file and send its changes, until cancelled."""
         async with asyncio.TaskGroup() as tasks:
-            for loop in (self._file, *self._senders.values()):
-                tasks.create_task(loop.run())
+            tasks.create_task(self._file.run())
+            tasks.create_task(self._exchange.run())
 
     def conditions(self) -> list[Condition]:
         """Return why a takeover would lose leases, or would serve them late."""
@@ -96,8 +103,8 @@ class DhcpReplication(Component):
             found.append(dhcp.DHCP_LEASES_LEFT_OUT(count=table.count, limit=limit))
         if table.count > MANY_LEASES and self._file.is_active:
             found.append(dhcp.DHCP_LEASES_MANY(count=table.count))
-        for peer, sender in self._senders.items():
-            reason = sender.problem()
+        for peer in self._receivers:
+            reason = self._why_not_sent(peer)
             if reason and table.count and self._file.is_active:
                 found.append(
                     dhcp.DHCP_LEASES_NOT_SENT(peer=peer, group=self._group, reason=reason)
@@ -107,6 +114,14 @@ class DhcpReplication(Component):
     def close(self) -> None:
         """Stop watching the file."""
         self._file.close()
+
+    def _why_not_sent(self, peer: str) -> str:
+        """Return why a gateway lacks leases, or "". One that is off is reported elsewhere."""
+        if peer in self._exchange.late():
+            return "its hafwd does not take them over the sync links"
+        if self._receivers[peer].clocks_differ and peer in self._peers.heard():
+            return f"the gateways' clocks differ by more than {CLOCK_OFFSET_S_MAX:g} s"
+        return ""
 
     def _is_active(self) -> bool:
         """Return True if the group's gate is open in the kernel."""
@@ -128,10 +143,39 @@ class DhcpReplication(Component):
             return str(error)
         return ""
 
-    def _wake_senders(self) -> None:
+    def _send_changes(self) -> None:
         """Have the table's changes sent."""
-        for sender in self._senders.values():
-            sender.wake()
+        for peer, receiver in self._receivers.items():
+            if receiver.confirmed != self._table.serial:
+                self._exchange.wake(peer)
+
+    async def _exchange_with(self, peer: str) -> None:
+        """Send the changes that a gateway lacks. Raises HafwError."""
+        receiver = self._receivers[peer]
+        if not receiver.answers:
+            await self._send(peer, {})  # It may be off, and a whole table is costly to encode.
+        elif receiver.confirmed == self._table.serial and not self._file.is_active:
+            return
+        receiver = self._receivers[peer]
+        serial = self._table.serial
+        await self._send(peer, self._table.changes_since(receiver.confirmed))
+        receiver.confirmed = serial  # This has no effect if `_note_sender` has replaced it.
+
+    async def _send(self, peer: str, versions: dict[bytes, int]) -> None:
+        """Send one message, and note the answer. Raises HafwError."""
+        self._receivers[peer].answers = False
+        request = self._encode(versions)
+        answer = await self._peers.channel.ask_about(peer, TOPIC, request, SEND_S_MAX)
+        self._note_sender(peer, decode(answer, DhcpMessage))
+        self._receivers[peer].answers = True
+
+    def _note_sender(self, peer: str, message: DhcpMessage) -> None:
+        """Send everything again if a gateway has restarted, or a wrong clock has ended leases."""
+        known = self._receivers[peer]
+        clocks_differ = abs(message.unix_time - time.time()) > CLOCK_OFFSET_S_MAX
+        if (message.session, clocks_differ) != (known.session, known.clocks_differ):
+            self._receivers[peer] = _Receiver(message.session, clocks_differ)
+            self._exchange.wake(peer)
 
     def _encode(self, versions: dict[bytes, int]) -> bytes:
         """Return a message from this gateway."""
@@ -140,94 +184,13 @@ class DhcpReplication(Component):
 
     async def _receive(self, encoded: bytes) -> bytes:
         """Merge another gateway's changes, and return the answer. Raises PeerError."""
-        message = _decode(encoded)
-        if message is None or message.node not in self._senders:
-            raise PeerError("the DHCP leases are malformed, or not from a gateway of the group")
-        self._senders[message.node].note_peer(message)
+        message = decode(encoded, DhcpMessage)
+        if message.node not in self._receivers:
+            raise PeerError("the DHCP leases are not from a gateway of the group")
+        self._note_sender(message.node, message)
         self._table.merge(message.versions, now=time.time())
         self._file.wake()
         return self._encode({})
-
-
-class DhcpSender(Reconciler):
-    """The loop that sends the table's changes to one gateway."""
-
-    def __init__(
-        self,
-        peer: str,
-        peers: GatewayPeers,
-        table: DhcpTable,
-        encode: Callable[[dict[bytes, int]], bytes],
-        is_active: Callable[[], bool],
-    ) -> None:
-        super().__init__()
-        self._peer = peer
-        self._peers = peers
-        self._table = table
-        self._encode = encode
-        self._is_active = is_active
-        self._session = b""
-        self._clocks_differ = False
-        self._resets = 0
-        """How often the peer has turned out to need the whole table."""
-        self._confirmed = 0
-        """The table's serial up to which the peer has all changes."""
-        self._answers = False
-        self._probe_at = 0.0
-        self._waiting_since: float | None = None
-
-    def note_peer(self, message: DhcpMessage) -> None:
-        """Send everything again if the peer has restarted, or a wrong clock has ended leases."""
-        clocks_differ = abs(message.unix_time - time.time()) > CLOCK_OFFSET_S_MAX
-        if (message.session, clocks_differ) != (self._session, self._clocks_differ):
-            self._session = message.session
-            self._clocks_differ = clocks_differ
-            self._confirmed = 0
-            self._resets += 1
-            self.wake()
-
-    def problem(self) -> str:
-        """Return why the peer lacks leases, or "". A peer that is off is reported elsewhere."""
-        if self._peer not in self._peers.heard():
-            self._waiting_since = None
-            return ""
-        if _is_late(self._waiting_since):
-            return "its hafwd does not take them over the sync links"
-        if self._clocks_differ:
-            return f"the gateways' clocks differ by more than {CLOCK_OFFSET_S_MAX:g} s"
-        return ""
-
-    async def reconcile(self) -> NextPass:
-        """Send the changes that the peer lacks. A silent peer first gets an empty message."""
-        now = time.monotonic()
-        is_probe_due = self._is_active() and now >= self._probe_at
-        if self._answers and self._confirmed == self._table.serial and not is_probe_due:
-            return ON_TICK
-        self._probe_at = now + PROBE_S
-        self._waiting_since = self._waiting_since or now
-        resets = self._resets
-        serial = self._table.serial
-        has_changes = self._answers
-        answer = await self._ask(self._table.changes_since(self._confirmed) if has_changes else {})
-        self._answers = answer is not None
-        if answer is None:
-            return ON_TICK
-        self.note_peer(answer)
-        if has_changes and resets == self._resets:
-            self._confirmed = serial
-        if self._confirmed == serial:
-            self._waiting_since = None
-        self.wake()
-        return ON_TICK
-
-    async def _ask(self, versions: dict[bytes, int]) -> DhcpMessage | None:
-        """Send one message, and return the answer if there is a valid one."""
-        request = self._encode(versions)
-        try:
-            answer = await self._peers.channel.ask_about(self._peer, TOPIC, request, SEND_S_MAX)
-        except RefusedError:  # The peer's revision does not have the service yet.
-            return None
-        return _decode(answer or b"")
 
 
 class LeaseFileReconciler(Reconciler):
@@ -263,7 +226,7 @@ class LeaseFileReconciler(Reconciler):
 
     def problem(self) -> str:
         """Return why the file and the table differ, or ""."""
-        if _is_late(self._writing_since):
+        if self._writing_since is not None and time.monotonic() - self._writing_since > LATE_S:
             return f"writing {self.settings.path} hangs"
         return self._error
 
@@ -383,16 +346,3 @@ class LeaseFileReconciler(Reconciler):
             if self._read_gate():
                 reason = error or "its process has outlasted the restart"
                 raise StateError(f"dnsmasq has not read the other gateways' leases: {reason}")
-
-
-def _decode(encoded: bytes) -> DhcpMessage | None:
-    """Return the message in these bytes, or None if they are malformed."""
-    try:
-        return msgspec.msgpack.decode(encoded, type=DhcpMessage)
-    except (msgspec.DecodeError, ValueError):
-        return None
-
-
-def _is_late(since: float | None) -> bool:
-    """Return True if something that began at this time should have ended by now."""
-    return since is not None and time.monotonic() - since > LATE_S

@@ -16,7 +16,7 @@ from typing import Annotated
 import msgspec
 import structlog  # noqa: TID251 - a shell
 
-from hafw.base.errors import KernelError, RefusedError
+from hafw.base.errors import KernelError
 from hafw.features.services.runner import ServiceRunner
 from hafw.features.tunnels.networks import NETWORKS_MAX, Survey, TunnelMemory, TunnelNetwork
 from hafw.features.tunnels.rules import (
@@ -29,13 +29,13 @@ from hafw.features.tunnels.rules import (
 from hafw.features.tunnels.survey import TunnelSurveyor
 from hafw.ledger.decisions import Decision
 from hafw.runtime.component import (
-    TICK_S,
     WHEN_WOKEN,
     InterfacesChanged,
     NextPass,
     NodeEvent,
     Reconciler,
 )
+from hafw.runtime.exchange import Exchange, decode
 from hafw.runtime.peers import TELL_S, GatewayPeers
 
 TOPIC = "tunnel-networks"
@@ -82,6 +82,7 @@ class TunnelGuard(Reconciler):
         self._report = TunnelReport()
         self._reported: dict[str, list[TunnelNetwork]] = {}
         """The claims of each gateway that has answered the last request."""
+        self._exchange = Exchange(peers, peers.others, self._fetch_report, period_s=ASK_S)
         peers.channel.serve(TOPIC, self._answer)
         with suppress(KernelError):  # The first pass reports it.
             guard_stored_networks(peers.paths)  # This must precede forwarding.
@@ -95,8 +96,7 @@ class TunnelGuard(Reconciler):
         """Reconcile, and ask the other gateways, until the task is cancelled."""
         async with asyncio.TaskGroup() as group:
             if self._shared and self._surveyor.may_have_tunnels:
-                for name in self._peers.others:
-                    group.create_task(self._follow(name))
+                group.create_task(self._exchange.run())
             await super().run()
 
     async def reconcile(self) -> NextPass:
@@ -160,19 +160,21 @@ class TunnelGuard(Reconciler):
         """Tell another gateway this one's networks."""
         return msgspec.msgpack.encode(self._report)
 
-    async def _follow(self, name: str) -> None:
-        """Ask another gateway for its networks regularly."""
-        while True:
-            report = TunnelReport()
-            is_heard = name in self._peers.heard()
-            if is_heard:
-                with suppress(RefusedError, ValueError, msgspec.DecodeError):
-                    answer = await self._peers.channel.ask_about(name, TOPIC, b"", TELL_S)
-                    report = msgspec.msgpack.decode(answer or b"", type=TunnelReport)
-            if self._is_new and report.remembered:
-                self._is_new = False
-                self._memory.adopt(one for one in report.remembered if one.tunnel in self._shared)
-            if report.claimed != self._reported.get(name, []):
-                self._reported[name] = report.claimed
-                self.wake()
-            await asyncio.sleep(ASK_S if is_heard else TICK_S)
+    async def _fetch_report(self, name: str) -> None:
+        """Ask a gateway for its networks. A silent one claims none. Raises HafwError."""
+        report = TunnelReport()
+        try:
+            if name in self._peers.heard():
+                answer = await self._peers.channel.ask_about(name, TOPIC, b"", TELL_S)
+                report = decode(answer, TunnelReport)
+        finally:
+            self._take_report(name, report)
+
+    def _take_report(self, name: str, report: TunnelReport) -> None:
+        """Note what a gateway claims, and adopt its memory if this gateway has none."""
+        if self._is_new and report.remembered:
+            self._is_new = False
+            self._memory.adopt(one for one in report.remembered if one.tunnel in self._shared)
+        if report.claimed != self._reported.get(name, []):
+            self._reported[name] = report.claimed
+            self.wake()

@@ -7,15 +7,15 @@ revocation only takes access away, so those of a witness count too.
 from __future__ import annotations
 
 import asyncio
-import time  # noqa: TID251 - a shell, which reads the clock
 from contextlib import suppress
 
 import msgspec
 
-from hafw.base.errors import PeerError, RefusedError, StateError
+from hafw.base.errors import PeerError, StateError
 from hafw.node.web import audit
 from hafw.node.web.tokens import Revocations, read_revocations, revoke
-from hafw.runtime.component import ON_TICK, WHEN_WOKEN, NextPass, Reconciler
+from hafw.runtime.component import ON_TICK, NextPass, Reconciler
+from hafw.runtime.exchange import Exchange, decode
 from hafw.runtime.peers import GatewayPeers
 
 TOPIC = "token-revocations"
@@ -33,51 +33,41 @@ class RevocationSharing(Reconciler):
     def __init__(self, peers: GatewayPeers) -> None:
         super().__init__()
         self._peers = peers
-        self._others = [name for name in peers.config.nodes if name != peers.paths.node]
-        self._sent: dict[str, Revocations] = {}
-        """What each node that is heard has been sent last."""
-        self._round_at = 0.0
+        self._known: Revocations = {}
+        others = [name for name in peers.config.nodes if name != peers.paths.node]
+        self._exchange = Exchange(peers, others, self._exchange_with, period_s=ROUND_S)
         peers.channel.serve(TOPIC, self._serve)
 
+    async def run(self) -> None:
+        """Watch the revocations and exchange them, until cancelled."""
+        if self._peers.config.api.enabled:
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(self._exchange.run())
+                await super().run()
+
     async def reconcile(self) -> NextPass:
-        """Ask the nodes that have returned or lack a revocation, and periodically all."""
-        if not self._peers.config.api.enabled:
-            return WHEN_WOKEN
-        own = await asyncio.to_thread(read_revocations, self._peers.paths)
-        heard = self._peers.heard() if self._peers.leased else self._others
-        self._sent = {name: sent for name, sent in self._sent.items() if name in heard}
-        due = [name for name in self._others if name in heard and self._sent.get(name) != own]
-        if time.monotonic() >= self._round_at:
-            self._round_at = time.monotonic() + ROUND_S
-            due = self._others
-        await asyncio.gather(*(self._exchange(name, own) for name in due))
+        """Have the revocations sent if they have changed."""
+        known = await asyncio.to_thread(read_revocations, self._peers.paths)
+        if known != self._known:
+            self._known = known
+            self._exchange.wake()
         return ON_TICK
 
-    async def _exchange(self, name: str, own: Revocations) -> None:
-        """Send a node this one's revocations, and take those in its answer."""
-        request = msgspec.msgpack.encode(own)
-        try:
-            answer = await self._peers.channel.ask_about(name, TOPIC, request, ASK_S)
-        except RefusedError:  # Its release takes none. A round after its upgrade brings them.
-            self._sent[name] = own
-            return
-        if answer is not None:
-            self._sent[name] = own
-            with suppress(PeerError):
-                await asyncio.to_thread(self._take, answer)
+    async def _exchange_with(self, name: str) -> None:
+        """Send a node this one's revocations, and take those in its answer. Raises HafwError."""
+        request = msgspec.msgpack.encode(self._known)
+        answer = await self._peers.channel.ask_about(name, TOPIC, request, ASK_S)
+        await asyncio.to_thread(self._take, answer)
 
     async def _serve(self, request: bytes) -> bytes:
         """Take a gateway's revocations, and return this node's. Raises HafwError."""
         return msgspec.msgpack.encode(await asyncio.to_thread(self._take, request))
 
-    def _take(self, message: bytes) -> Revocations:
+    def _take(self, message: bytes | None) -> Revocations:
         """Carry out the revocations in a message, and return all known. Raises HafwError."""
-        if len(message) > MESSAGE_BYTES_MAX:
+        if message and len(message) > MESSAGE_BYTES_MAX:
             raise PeerError("too many revocations")
-        try:
-            revocations = msgspec.msgpack.decode(message, type=Revocations)
-        except ValueError:
-            raise PeerError("not a list of revocations") from None
+        revocations = decode(message, Revocations)
         paths = self._peers.paths
         with audit.locked_directory(paths.etc):
             ended = revoke(paths, revocations, is_own=False)

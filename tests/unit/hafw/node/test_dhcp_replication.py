@@ -19,7 +19,7 @@ from hafw.features.services import dhcp_file, dhcp_leases, dhcp_table
 from hafw.features.services.dhcp_file import DhcpSettings, parse_settings
 from hafw.features.services.dhcp_leases import DhcpMessage, DhcpReplication
 from hafw.lab.config_files import default_config_file
-from hafw.runtime import component
+from hafw.runtime import component, exchange
 
 FIRST = b"0 02:00:00:00:00:01 192.0.2.101 first *\n"
 SECOND = b"0 7 2001:db8:1::1002 second 00:03:00:01:02:00:00:00:00:02\n"
@@ -137,7 +137,7 @@ def test_the_active_gateway_warns_of_leases_that_slow_down_a_takeover(run, monke
 
 
 def test_leases_that_do_not_arrive_are_reported_and_sent_later(run, monkeypatch):
-    monkeypatch.setattr(dhcp_leases, "LATE_S", 0.1)
+    monkeypatch.setattr(exchange, "LATE_S", 0.1)
 
     async def scenario(active, backup):
         active.peer = None

@@ -43,8 +43,11 @@ class Cluster:
         )
 
     def tick(self):
+        """Run one pass of each gateway's loops."""
         for gateway in NODES[:2]:
-            asyncio.run(self.sharing[gateway].reconcile())
+            sharing = self.sharing[gateway]
+            for loop in (sharing, *sharing._exchange._loops.values()):
+                asyncio.run(loop.reconcile())
 
 
 @pytest.fixture
