@@ -26,6 +26,7 @@ from hafw.runtime.component import (
     NodeEvent,
     Reconciler,
 )
+from hafw.runtime.exchange import Exchange
 from hafw.runtime.peers import GatewayPeers
 
 ROUND_S = 10.0
@@ -37,10 +38,10 @@ FAILING_S = 15.0
 
 
 class PeerExchange(Reconciler):
-    """The loop that asks the other gateways.
+    """The component that compares this gateway with the others.
 
     `withhold` is called with the groups that this gateway must not carry, and the reasons.
-    `each_round` is called after all gateways were asked.
+    `each_round` is called every `ROUND_S`.
     """
 
     def __init__(
@@ -61,6 +62,9 @@ class PeerExchange(Reconciler):
         self._now = gateway.machine.now
         self._answers: dict[str, PolicyAnswer] = {}
         """The latest answer of each gateway that answers."""
+        self._list_hashes: dict[str, str] = {}
+        """The hash of the lists that each gateway had after the last exchange."""
+        self._exchange = Exchange(peers, peers.others, self._exchange_with, period_s=ROUND_S)
         self._no_error_at = self._now()
         self._known_at = self._now()
         self._round_at = 0.0
@@ -94,20 +98,24 @@ class PeerExchange(Reconciler):
             found.append(hafwd.POLICY_GENERATION_LOST())
         return found
 
+    async def run(self) -> None:
+        """Reconcile, and exchange with each other gateway, until cancelled."""
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._exchange.run())
+            await super().run()
+
     async def reconcile(self) -> NextPass:
-        """Exchange heads and live lists with gateways that may differ, and periodically all."""
+        """Begin an exchange with the gateways that may differ, and do the periodic work."""
         if not self.devices_checked:
             return WHEN_WOKEN
         if self.has_asked:
-            ask_all = self._now() >= self._round_at
-            if self._in_use:
-                await self._exchange(
-                    [n for n in self._peers.others if ask_all or not self._is_in_step(n)]
-                )
-            elif ask_all:  # Only the clocks are compared.
-                await self._exchange(self._peers.others)
+            for name in self._peers.others:
+                if self._in_use and not self._is_in_step(name):
+                    self._exchange.wake(name)
             await self._timekeeper.maintain()
-            if ask_all:
+            if not self._peers.others:
+                await self._forget_removals()
+            if self._now() >= self._round_at:
                 self._round_at = self._now() + ROUND_S
                 await self._peers.channel.listen()
                 await self._each_round()
@@ -119,10 +127,10 @@ class PeerExchange(Reconciler):
     async def _ask_at_start(self) -> None:
         """Ask the other gateways until one answers, for at most `START_S`."""
         until = self._now() + (START_S if self._in_use and self._peers.others else 0.0)
-        await self._exchange(self._peers.others)
+        await self._compare(self._peers.others)
         while not self._answers and self._now() < until:
             await asyncio.sleep(0.1)
-            await self._exchange(self._peers.others)
+            await self._compare(self._peers.others)
         self.has_asked = True
 
     @property
@@ -146,20 +154,33 @@ class PeerExchange(Reconciler):
         same = answer and (answer.head.rank, answer.lists) == (head.rank, self._lists.hash)
         return bool(settled and same)
 
-    async def _exchange(self, names: list[str]) -> None:
+    async def _exchange_with(self, name: str) -> None:
+        """Compare this gateway with another one, unless the start is still doing that."""
+        if self.has_asked:
+            await self._compare([name])
+
+    async def _compare(self, names: list[str]) -> None:
         """Exchange heads with these gateways, and merge the live lists of those that differ."""
-        before = self._answers
         answers = await self._gateway.exchange(names)
-        self._answers = {name: old for name, old in before.items() if name not in names} | answers
+        for name in names:
+            self._answers.pop(name, None)
+            self._list_hashes.pop(name, None)
+        self._answers |= answers
         self._withhold_groups()
         lists = self._lists
-        hashes = {name: answer.lists for name, answer in answers.items()}
-        for name in answers:
+        for name, answer in answers.items():
+            known = answer.lists
             # A change that is being made reaches the others without sending all lists.
-            if hashes[name] != lists.hash and not (self.has_asked and lists.is_changing):
-                hashes[name] = await self._share_lists(name)
-        if all(hashes.get(name) == lists.hash for name in self._peers.others):
-            was_equal = all(answer.lists == lists.hash for answer in answers.values())
+            if known != lists.hash and not (self.has_asked and lists.is_changing):
+                known = await self._share_lists(name)
+            self._list_hashes[name] = known
+        await self._forget_removals()
+
+    async def _forget_removals(self) -> None:
+        """Forget the lists' old removals if all gateways are known to have them."""
+        lists = self._lists
+        if all(self._list_hashes.get(name) == lists.hash for name in self._peers.others):
+            was_equal = all(answer.lists == lists.hash for answer in self._answers.values())
             await lists.forget(is_urgent=not was_equal)
 
     async def _share_lists(self, name: str) -> str:

@@ -137,6 +137,8 @@ class Site:
             for gateway in self.gateways.values():
                 if gateway.is_on:
                     NODE.set(gateway)
+                    for name in gateway.peers.others:
+                        await gateway.loop._exchange_with(name)
                     await gateway.loop.reconcile()
 
     def listed(self):
@@ -213,7 +215,7 @@ async def test_bans_keep_their_time_if_a_gateway_boots_alone(site, error_ms, is_
     site.is_split = False
     if is_first:
         NODE.set(gw2)
-        await gw2.loop._exchange(["gw1"])
+        await gw2.loop._exchange_with("gw1")
     await site.wait()
     assert site.listed() == {A: 290, B: 50}
 
