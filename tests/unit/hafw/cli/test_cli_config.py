@@ -59,22 +59,22 @@ def world(tmp_path, monkeypatch):
         system.kill = lambda node, _signal: node.replace(daemons=False)
         clock = SimpleNamespace(sleep=made.run, monotonic=lambda: made.clock.now)
         for name, value in (
-            ("revision.ask_hafwd", ask_hafwd),
-            ("revision.time", clock),
-            ("policy.local_revision.time", clock),
-            ("policy.local_revision.missing_features", lambda *_, **__: []),
-            ("policy.local_revision.os", system),
-            ("policy.local_revision.running_pid", running_pid),
-            ("policy.local_revision.recorded_config", recorded_config),
-            ("policy.local_revision.ask_raft", ask_raft),
-            ("policy.local_revision.ask_hafwd", lambda *_: Reply(ok=True)),
-            ("policy.local_revision.node_namespace", lambda *_: nullcontext()),
-            ("revision.running_gateway", lambda scope: made.nodes[scope.nodes[0]].paths),
-            ("policy.revision_files.running_gateway", lambda scope: NodePaths(scope.nodes[0])),
-            ("policy.revision_files.running_pid", running_pid),
-            ("revision.read_roll", lambda paths: made.nodes[paths.node].roll),
-            ("revision.follow_roll", lambda _: made.run(20)),
-            ("policy.local_revision.lockout_here", lambda *_: []),
+            ("config.revision.ask_hafwd", ask_hafwd),
+            ("config.revision.time", clock),
+            ("config.local_revision.time", clock),
+            ("config.local_revision.missing_features", lambda *_, **__: []),
+            ("config.local_revision.os", system),
+            ("config.local_revision.running_pid", running_pid),
+            ("config.local_revision.recorded_config", recorded_config),
+            ("config.local_revision.ask_raft", ask_raft),
+            ("config.local_revision.ask_hafwd", lambda *_: Reply(ok=True)),
+            ("config.local_revision.node_namespace", lambda *_: nullcontext()),
+            ("config.revision.running_gateway", lambda scope: made.nodes[scope.nodes[0]].paths),
+            ("config.revision_files.running_gateway", lambda scope: NodePaths(scope.nodes[0])),
+            ("config.revision_files.running_pid", running_pid),
+            ("config.revision.read_roll", lambda paths: made.nodes[paths.node].roll),
+            ("config.revision.follow_roll", lambda _: made.run(20)),
+            ("config.local_revision.lockout_here", lambda *_: []),
         ):  # fmt: skip
             monkeypatch.setattr(f"hafw.cli.{name}", value)
         monkeypatch.setattr("os.geteuid", lambda: 0)
