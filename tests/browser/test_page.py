@@ -430,6 +430,7 @@ def test_rules_are_paged_and_packets_traced_and_revisions_compared(tab, backend)
     click(tab, "#diff-form button")
     wait_for_request(CompareRevisions(1, 2))
     tab.wait("#diff-list ins", "clamp_mss: true")
+    tab.wait("#diff-list", "wan to lan, tcp 445, is now accepted (rules.4)")
     photograph(tab, "policy")
 
 
@@ -575,6 +576,7 @@ def test_text_from_rules_and_peers_stays_text(tab, backend):
     answers["refused"]["packets"][0]["comment"] = HOSTILE
     answers["trace"]["steps"][0]["text"] = HOSTILE
     answers["diff"]["files"][0]["lines"] = [f"+{HOSTILE}"]
+    answers["diff"]["meaning"][0]["text"] = HOSTILE
     answers["revisions"]["revisions"][0]["comment"] = HOSTILE
     add_revision(backend)
     sign_in(tab)

@@ -96,6 +96,10 @@ def default_answers():
         "diff": {"old": 1, "new": 2, "files": [{
             "file": "policy.yaml", "truncated": False,
             "lines": [" zones.lan: [lan]", "-clamp_mss: false", "@@", "+clamp_mss: true"],
+        }], "warnings": [], "meaning": [{
+            "from": "wan", "to": "lan", "services": "tcp 445", "sources": "", "destinations": "",
+            "verdict": "accepted", "rule": "rules.4", "certain": True,
+            "text": "wan to lan, tcp 445, is now accepted (rules.4)",
         }]},
         "health": {"node": "gw1", "ok": True},
         "active": {"node": "gw1", "ok": True},

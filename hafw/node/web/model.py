@@ -348,9 +348,25 @@ class FileDifference(TypedDict):
     truncated: bool
 
 
+ChangedPassage = TypedDict(
+    "ChangedPassage",
+    {
+        "from": str, "to": str, "services": str, "sources": str, "destinations": str,
+        "verdict": str, "rule": str, "certain": bool, "text": str,
+    },
+)  # fmt: skip
+ChangedPassage.__doc__ = "Connections that a policy newly accepts, refuses or redirects."
+
+
 class RevisionDifference(TypedDict):
-    """The files that differ between two revisions."""
+    """The files that differ between two revisions.
+
+    `meaning` is that of `hafwctl config diff`. It is null if the policy is the same, or if
+    `warnings` says why the meaning is not known.
+    """
 
     old: int
     new: int
     files: list[FileDifference]
+    meaning: list[ChangedPassage] | None
+    warnings: list[str]

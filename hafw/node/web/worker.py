@@ -108,6 +108,7 @@ def _compare(scope: Scope, old: int, new: int) -> model.RevisionDifference:
     """Return the differences between two stored revisions."""
     from hafw.ledger.files import PolicyStore
     from hafw.node.web.revision_diff import RevisionTexts, compare_revisions
+    from hafw.node.web.revision_meaning import compare_meaning
     from hafw.policy.sources import unpack
 
     node = scope.nodes[0]
@@ -125,7 +126,10 @@ def _compare(scope: Scope, old: int, new: int) -> model.RevisionDifference:
             raise StateError(f"{node} lacks the files of revision {number}: ask another gateway")
         return RevisionTexts(cluster.decode(), unpack(policy))
 
-    return {"old": old, "new": new, "files": compare_revisions(read(old), read(new))}
+    sides = read(old), read(new)
+    files = compare_revisions(*sides)
+    meaning, warnings = compare_meaning(*sides)
+    return {"old": old, "new": new, "files": files, "meaning": meaning, "warnings": warnings}
 
 
 def _trace(scope: Scope, packet: contract.Packet) -> model.Trace:

@@ -39,10 +39,15 @@ function fileDifference({ file, lines, truncated }) {
   );
 }
 
+function meaning(rows) {
+  if (rows.length === 0) return html("p", {}, "The policy accepts and refuses the same connections as before.");
+  return html("figure", { class: "diff" }, html("figcaption", {}, "What the change means"), rows.map((row) => html("span", {}, row.text)));
+}
+
 function render(answer) {
   return [
     muted(`${plural(answer.files.length, "file")} changed from revision ${answer.old} to ${answer.new}. URLs, commands and code are hidden.`),
-    answer.files.map(fileDifference),
+    [answer.meaning && meaning(answer.meaning), answer.warnings.map((warning) => muted(warning)), answer.files.map(fileDifference)],
   ];
 }
 
