@@ -95,13 +95,16 @@ class RiskFinder:
             new = earlier[-1] if request.verb == "rollback" else running
         earlier = [old for old in earlier if old[0] and old != new]
         is_kept = change.flows.keep or (request.verb == "confirm" and head.flows.keep)
-        if is_kept or not earlier:
+        if not earlier:
             return Preview([])
         *old, wanted = (
             (str(store.path(pack)), str(store.path(cluster))) for pack, cluster in (*earlier, new)
         )
         explains = request.dry_run and draft is not None and old[0][0] != wanted[0]
-        task = msgspec.json.encode(PreviewTask(old, wanted, change.flows.sessions, explains))
+        if is_kept and not explains:
+            return Preview([])
+        asked = PreviewTask(old, wanted, change.flows.sessions, explains, is_kept)
+        task = msgspec.json.encode(asked)
         result = await self._run(_PREVIEW_WORKER, task=task)
         if result.error:
             return Preview.unknown(result.error)

@@ -23,6 +23,8 @@ class PreviewTask(msgspec.Struct, frozen=True):
     sessions: tuple[str, ...]
     explains: bool = False
     """True if the preview is also to say what the step means (`hafw.policy.model.meaning`)."""
+    keeps_flows: bool = False
+    """True if the step ends no connection, so that only its meaning is wanted."""
 
 
 class Preview(msgspec.Struct, frozen=True):

@@ -27,6 +27,8 @@ from hafw.policy.trace.changed import PolicyVersion
 
 def _preview(scope: Scope, task: PreviewTask) -> Preview:
     """Judge the flows of all gateways. Raises HafwError."""
+    if task.keeps_flows:
+        return Preview([])
     *earlier, new = (
         PolicyVersion(Path(policy), load_installed_cluster(Path(cluster)))
         for policy, cluster in (*task.earlier, task.new)

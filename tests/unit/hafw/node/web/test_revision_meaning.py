@@ -1,6 +1,6 @@
 """Test that the HTTP API says what a revision means, as `hafwctl config diff` does."""
 
-from hafw.cli.policy import meaning as command
+from hafw.cli.config import meaning as command
 from hafw.config.load import read_cluster
 from hafw.node.web.revision_diff import RevisionTexts
 from hafw.node.web.revision_meaning import compare_meaning
