@@ -199,7 +199,7 @@ class _Look(msgspec.Struct):
 
     ports: dict[LookPlan, _Port] = {}
     ends_ns: int | None = None
-    rounds: int = 0
+    competing_rounds: int = 0
     unasked: list[LookPlan] = []
     """The places that still lack an ARP request in this pass."""
     has_heard_copy: bool = False
@@ -237,7 +237,7 @@ class LookSockets:
                 except OSError as error:  # The next round tries again.
                     log_listener_error("other holders", plan.network.device, error)
         self._close(unused.values())
-        look.rounds += 1
+        look.competing_rounds += effect.competes
         rank = self._rank if effect.competes else NO_RANK
         look.unsent = bool(effect.segments)
         with_vips = [port for port in look.ports.values() if not port.plan.is_line]
@@ -247,8 +247,10 @@ class LookSockets:
                 look.unsent = False
         for port in lines:
             port.ask_without_arp(rank)
-        share = Share.TAKEOVER if look.rounds <= CLEAR_ROUNDS else Share.URGENT
-        self._continue_pass(look, with_vips + lines, rank, share)
+        is_first = effect.competes and look.competing_rounds <= CLEAR_ROUNDS
+        share = Share.TAKEOVER if is_first else Share.URGENT
+        if effect.asks_by_arp:
+            self._continue_pass(look, with_vips + lines, rank, share)
         if effect.asks_neighbours and with_vips and look.asking is None:
             look.asking = self._executor.submit(_ask_neighbours, with_vips, self._budget, share)
 

@@ -695,7 +695,8 @@ class LookRound(msgspec.Struct, frozen=True):
     """The effect of asking for a group's VIPs. `LookResult` follows after `length_ns`.
 
     If the round `competes`, the requests make gateways with a worse rank stand back. The look
-    always listens on the group's lines, and sends there if the round `asks_lines`.
+    always listens on the group's lines, and sends there if the round `asks_lines`. A round
+    continues the pass of ARP requests if it `asks_by_arp`.
     """
 
     group: int
@@ -704,6 +705,7 @@ class LookRound(msgspec.Struct, frozen=True):
     competes: bool
     asks_neighbours: bool
     asks_lines: bool = False
+    asks_by_arp: bool = True
 
 
 Effect = (

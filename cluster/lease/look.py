@@ -4,6 +4,9 @@ A *look* is a series of rounds. In each, the shell asks for the group's VIPs by 
 discovery. The look is *clear* after `CLEAR_ROUNDS` consecutive short rounds without an obstacle.
 Each round asks gateways on all segments. The ARP requests, which hosts and earlier releases answer
 too, may be spread over several rounds, and a look also needs `CLEAR_ROUNDS` such *passes*.
+While a gateway waits out its partner's silence, *early* rounds may send all passes but the last.
+They do not count as clear rounds.
+
 Anybody can forge the answers, so they never close a gate. A gate needs a clear look to open:
 
 1. If the gateway acts on a permission from before its start, or from before its ports were dead.
@@ -50,6 +53,8 @@ FAILED_ROUNDS_MAX = 5
 CLEAR_ROUNDS_MAX = 20
 """A gateway that does not use a clear look makes way for its rivals after this many rounds."""
 SEGMENTS_MAX = 8
+QUICK_SEGMENTS_MAX = 2
+"""On this many segments, all passes fit into the budget of ARP at once."""
 PATIENCE_NS = 60_000 * NS_PER_MS
 """How long a permission waits for a neighbour. Spanning tree blocks a port for up to 50 s."""
 ABSENCE_NS = 10_000 * NS_PER_MS
@@ -71,8 +76,13 @@ class Rounds:
         self._clear = 0
         self._passes = 0
         self._is_pass_clear = True
+        self._is_early = False
+        self._asks_by_arp = True
+        self._may_ask_lines = False
         self._needed = CLEAR_ROUNDS
         self._failed = 0
+        self._unused = 0
+        """The consecutive clear rounds since the passes were complete."""
         self._sent_ns = now_ns
         self._fresh_until_ns = 0
 
@@ -87,21 +97,33 @@ class Rounds:
         return is_complete and now_ns < self._fresh_until_ns
 
     def begin(
-        self, group: int, segments: tuple[str, ...], now_ns: int, *, needs_neighbour: bool
+        self,
+        group: int,
+        segments: tuple[str, ...],
+        now_ns: int,
+        *,
+        needs_neighbour: bool,
+        is_early: bool = False,
     ) -> LookRound:
         """Begin the next round, and return the effect that carries it out."""
         self.is_running = True
         self._sent_ns = now_ns
-        is_short = not self.is_stuck and self._clear < CLEAR_ROUNDS_MAX
+        self._is_early = is_early
+        if is_early:
+            self._clear = 0
+            self._passes = min(self._passes, CLEAR_ROUNDS - 1)
+        self._asks_by_arp = not is_early or self._passes < CLEAR_ROUNDS - 1
+        is_short = not self.is_stuck and self._unused < CLEAR_ROUNDS_MAX
         obstacle = self.obstacle
         is_held_by_line = bool(obstacle and obstacle.rival and obstacle.segment not in segments)
         return LookRound(
             group,
             segments,
             length_ns=self._round_ns if is_short else LONG_ROUND_NS,
-            competes=is_short,
+            competes=is_short and not is_early,
             asks_neighbours=needs_neighbour and not self.has_neighbour,
-            asks_lines=is_held_by_line or self._clear > 0,
+            asks_lines=is_held_by_line or self._may_ask_lines,
+            asks_by_arp=self._asks_by_arp,
         )
 
     def end(self, result: LookResult, now_ns: int, *, needs_neighbour: bool) -> None:
@@ -110,22 +132,30 @@ class Rounds:
         self._fresh_until_ns = self._sent_ns + self._round_ns * 5 // 2
         self.has_neighbour = self.has_neighbour or result.neighbour
         is_blind = result.unsent or (needs_neighbour and not self.has_neighbour)
+        ends_pass = result.ends_pass and self._asks_by_arp
         if result.vip or result.rival or is_blind:
             self.obstacle = result
             self.has_neighbour = False  # The obstacle may vanish only because the port dies.
-            self._failed += 1
+            if not self._is_early:  # The partner's lease may still be running then.
+                self._failed += 1
             self._needed = ROUNDS_AFTER_RIVAL if result.rival and not result.vip else CLEAR_ROUNDS
             self._clear = 0
             self._passes = 0
-            self._is_pass_clear = result.ends_pass
+            self._unused = 0
+            self._is_pass_clear = ends_pass
+            self._may_ask_lines = False
             return
-        if result.ends_pass:
+        if ends_pass:
             if self._is_pass_clear:
                 self.obstacle = None
                 self._passes += 1
             self._is_pass_clear = True
-        if self.obstacle is None:
-            self._clear = self._clear + 1 if now_ns < self._fresh_until_ns else 0
+        if self.obstacle is not None:
+            return
+        counts = now_ns < self._fresh_until_ns and not self._is_early
+        self._clear = self._clear + 1 if counts else 0
+        self._unused = self._unused + 1 if counts and self._passes >= CLEAR_ROUNDS else 0
+        self._may_ask_lines = counts or self._is_early
 
 
 class Look:
@@ -147,6 +177,7 @@ class Look:
         self._peer_held_ns = 0
         self._wanted_ns: int | None = None
         self._unpermitted_ns: int | None = None
+        self._prepared_ns: int | None = None
         self._unreadable_until_ns = 0
         self._released_until_ns = 0
         self._granted_epoch = 0
@@ -199,6 +230,19 @@ class Look:
         """Return True if a neighbour answers and the VIPs do not."""
         self._unpermitted_ns = now_ns
         return self._is_clear(now_ns) and self.rounds is not None and self.rounds.has_neighbour
+
+    def prepare(self, now_ns: int) -> None:
+        """Send early rounds, if the budget of ARP would delay `finds_group_orphaned`.
+
+        The partner must answer copies, because only one pass is sure to follow its silence.
+        """
+        partner = self._partner()
+        if partner is None or not partner.report.spares_arp:
+            return
+        if len(self._live_segments()) > QUICK_SEGMENTS_MAX:
+            self._unpermitted_ns = now_ns
+            self._prepared_ns = now_ns
+            self._wanted_ns = now_ns
 
     def is_unplugged(self, now_ns: int) -> bool:
         """Return True if a sole voter has no carrier and no peer, and may be replaced unseen."""
@@ -300,8 +344,11 @@ class Look:
             self._wanted_ns = now_ns
         if self._wanted_ns is None:
             return []
-        # An obstacle is remembered across the pause between two claims.
-        lingers = is_free and self.rounds is not None and self.rounds.obstacle is not None
+        # An obstacle is remembered across the pause between two claims. The look that has led to
+        # a permission goes on until the claim, or its passes would have to be sent again.
+        has_obstacle = self.rounds is not None and self.rounds.obstacle is not None
+        has_permission = self.rounds is not None and self._view.ground is Ground.SILENCE
+        lingers = is_free and (has_obstacle or has_permission)
         until_ns = self._wanted_ns + (2 * self._view.params.step_ns if lingers else 0)
         if self.is_open or now_ns > until_ns:
             self._wanted_ns = None
@@ -313,7 +360,14 @@ class Look:
         if self.rounds.is_running:
             return []
         asks = self._unpermitted_ns is not None or self._doubts_ports()
-        return [self.rounds.begin(self.group.index, self._segments, now_ns, needs_neighbour=asks)]
+        effect = self.rounds.begin(
+            self.group.index,
+            self._segments,
+            now_ns,
+            needs_neighbour=asks,
+            is_early=self._prepared_ns == now_ns,
+        )
+        return [effect]
 
     def on_pending_claim(self, now_ns: int) -> None:
         """Keep a look going while the claim that it has allowed collects its votes."""

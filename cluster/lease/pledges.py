@@ -47,7 +47,7 @@ from cluster.lease.ground import OWN_VOTE_SUFFICES, WITHOUT_CONSENT, Ground, gro
 from cluster.lease.group import GroupCore
 from cluster.lease.look import SILENT_LEASES
 from cluster.lease.two_node import PeerSilenceTimer
-from cluster.lease.view import COUNTER_MAX, NodeView, PeerView
+from cluster.lease.view import COUNTER_MAX, REACHABLE_BEATS, NodeView, PeerView
 from cluster.lease.voters import VoterChange
 from cluster.lease.wire import NO_PLEDGE, TERM_MAX, PledgeReport
 from hafw.base.human import make_epoch
@@ -704,23 +704,31 @@ class Pledges:
     def _finds_partner_gone(self, now_ns: int) -> bool:
         """Look while only the votes are missing, and return True once a group is orphaned."""
         view = self._view
-        if view.ground is not Ground.MAJORITY or not self._is_partner_silent(now_ns):
+        if view.ground is not Ground.MAJORITY:
+            return False
+        silence_ns = self._partner_silence_ns(now_ns)
+        is_gone = silence_ns >= SILENT_LEASES * view.params.longer(view.params.lease_ns)
+        if not is_gone and silence_ns < REACHABLE_BEATS * view.params.heartbeat_ns:
             return False
         if not (view.params.may_take_over_alone and view.able() and view.may_vote(now_ns)):
             return False
         if self.force_refusal(now_ns):
             return False
-        groups = [group for group in self._groups.values() if self._own in group.params.order]
-        return any(group.look.finds_group_orphaned(now_ns) for group in groups)
+        looks = [group.look for group in self._groups.values() if self._own in group.params.order]
+        if not is_gone:
+            for look in looks:
+                look.prepare(now_ns)
+            return False
+        # Every look is asked, because one that is not asked ends.
+        orphaned = [look for look in looks if look.finds_group_orphaned(now_ns)]
+        return bool(orphaned)
 
-    def _is_partner_silent(self, now_ns: int) -> bool:
-        """Return True if the partner is silent, and was not last heard without the fallback."""
-        params = self._view.params
+    def _partner_silence_ns(self, now_ns: int) -> int:
+        """Return how long the partner has been silent, or 0 if it last had no fallback."""
         partner = self._view.peers.get(self._params.partner)
         if partner is None or (partner.beat is not None and not partner.pledge.falls_back):
-            return False
-        heard_ns = max(partner.heard_ns, self._unverified_ns[partner.node_id])
-        return now_ns >= heard_ns + SILENT_LEASES * params.longer(params.lease_ns)
+            return 0
+        return now_ns - max(partner.heard_ns, self._unverified_ns[partner.node_id])
 
 
 def _vouches(peer: PeerView) -> bool:

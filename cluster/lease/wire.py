@@ -189,7 +189,7 @@ class NodeReport(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     wanted: WantedLease | None = None
     """The lease that it wants, or None if its timers are fixed."""
     spares_arp: bool = False
-    """True if it broadcasts no gratuitous ARP at rest (`cluster.leased.arp_schedule`)."""
+    """True if it broadcasts no gratuitous ARP at rest, and answers the RARP copies of a look."""
 
 
 NO_REPORT = NodeReport()

@@ -82,6 +82,58 @@ def test_more_schedules():
     assert sum(world.overlaps for world in WIRE.run_many(range(1000)))
 
 
+# ---- early rounds, as on many segments ----------------------------------------------------------
+
+
+@pytest.fixture
+def early_rounds(monkeypatch):
+    """Return the list of the rounds that begin from now on, and make every look start early."""
+    monkeypatch.setattr(look, "QUICK_SEGMENTS_MAX", 0)
+    begun = []
+    begin = Rounds.begin
+
+    def record(*args, **options):
+        begun.append(begin(*args, **options))
+        return begun[-1]
+
+    monkeypatch.setattr(Rounds, "begin", record)
+    return begun
+
+
+def test_some_schedules_with_early_rounds(early_rounds):
+    list(WIRE.run_many(range(30)))
+    assert any(not effect.asks_by_arp for effect in early_rounds)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(3600)
+def test_more_schedules_with_early_rounds(early_rounds):
+    assert sum(world.overlaps for world in WIRE.run_many(range(1000, 2000)))
+
+
+def test_a_takeover_sends_two_passes_early_and_looks_only_once(early_rounds):
+    site = whole_site()
+    early_rounds.clear()
+    assert site.do(site.power_cut, GW1, WITNESS) == [GW2]
+    early = [effect.asks_by_arp for effect in early_rounds if not effect.competes]
+    assert early[:3] == [True, True, False]
+    later = early_rounds[len(early) :]
+    assert len(later) >= look.CLEAR_ROUNDS
+    assert all(effect.competes and effect.asks_by_arp and effect.asks_lines for effect in later)
+
+
+def test_no_round_is_early_if_the_partner_knows_no_copies(early_rounds):
+    site = whole_site()
+    for node in (GW1, WITNESS):
+        site.power_cut(site.nodes[node])
+    site.wait(5 * MS)
+    partner = site.nodes[GW2].core.view.peers[GW1]
+    partner.beat = replace(partner.beat, report=replace(partner.report, spares_arp=False))
+    early_rounds.clear()
+    assert site.wait() == [GW2]
+    assert all(effect.competes for effect in early_rounds)
+
+
 # ---- stored permissions -------------------------------------------------------------------------
 
 
@@ -524,7 +576,7 @@ MISTAKES = [
         returning(None),
         test_a_gateway_with_old_keys_does_not_take_over,
     ),
-    (Pledges, "_is_partner_silent", returning(True), test_both_gateways_must_have_the_key),
+    (Pledges, "_partner_silence_ns", returning(SETTLE_NS), test_both_gateways_must_have_the_key),
     (
         Pledges,
         "force_refusal",

@@ -84,6 +84,8 @@ PLANS = {
     "freeze gw1 leased; kill gw2 syncd; pause gw2; split rack-boots-apart together",
     "ruleset": "fast_path.flows_max may_differ.sysctls own-next-hop: stray; flush gw1; "
     "strike 1 kill wit raftd during deploy gw1 netmap",
+    "many-segments": "balance bridge lan-link quorum-take-over two-groups: "
+    "split rack-edits-first gateway-first",
     "move-budget": "checks: flap",
     "checks": "checks groups.main.ignore_conflicts metrics.rules_max services sync.delay_s: "
     "revise gw2 missed; break active; crash gw1 proxy; fail gw1 service; mute internet wan",
