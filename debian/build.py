@@ -56,7 +56,7 @@ Maintainer: {maintainer}
 Installed-Size: {size}
 Depends: {depends}
 Recommends: ca-certificates, dhcpcd-base, procps, radvd
-Suggests: ppp, wireguard-tools
+Suggests: dnsmasq, ppp, wireguard-tools
 Section: net
 Priority: optional
 Description: {summary}

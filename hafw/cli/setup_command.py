@@ -157,6 +157,12 @@ _PREPARE = click.option(
     "port security. --yes does not agree to this.  [default: asked at a terminal]",
 )
 @click.option(
+    "--dhcp/--no-dhcp",
+    default=None,
+    help="Serve DHCP and DNS on the inner segments, with the package dnsmasq. --yes does not "
+    "agree to this.  [default: asked at a terminal]",
+)
+@click.option(
     "--quorum",
     type=click.Choice(["strict", "majority", "take-over"]),
     metavar="VALUE",
@@ -241,6 +247,7 @@ def setup(
         return
     require_root()
     _require_python()
+    from hafw.cli.setup_dhcp import FirstFile, name_next_step, offer_dhcp
     from hafw.cli.setup_handover import hand_over_ports, require_programs
     from hafw.cli.setup_prepare import Preparation
     from hafw.cli.setup_prompter import Prompter
@@ -251,6 +258,7 @@ def setup(
         choose_quorum,
         plan_from_flags,
     )
+    from hafw.config.load import read_cluster
     from hafw.tools.setup.discovery import read_machine
     from hafw.tools.setup.node_files import CLUSTER, config_directory
 
@@ -259,6 +267,7 @@ def setup(
     line = LineFlags(**{key.name: flags.pop(key.name, None) for key in fields(LineFlags)})
     given = SetupFlags(**flags, line=line)
     resumes = (config_directory() / CLUSTER).exists() and not given.any and not force
+    dnsmasq = FirstFile([], ())
     if resumes:
         files = existing_files(given.node, yes=yes)
         if files.policy:
@@ -275,21 +284,30 @@ def setup(
         plan = ask_about_surroundings(plan, given, machine.hypervisor, person)
         if not plan.routed:
             plan = replace(plan, vrid=_choose_vrid(plan, given.vrid, force=force))
+        plan = offer_dhcp(plan, machine, given.dhcp, ask=person.by_terminal)
         files = _write(plan, yes=yes, force=force)
+        dnsmasq = FirstFile(list(plan.dhcp), machine.routers)
+        dnsmasq.write(files.cluster)
     preparation = Preparation(prepare, may_ask=not yes, has_asked=not resumes)
     preparation.prepare_node(files.cluster, files.node, serves=not by_hand)
     if no_start:
         say("Pass --no-start to the other nodes too, or hafwd starts there when they join.")
     files = distribute(files, by_hand=by_hand, minutes=minutes)
+    dnsmasq.write(files.cluster)
     hand_over_ports(files.cluster, files.node, starts=not no_start)
     if no_start:
         say("If you edit a node's files before its start, run there: hafwctl config apply --local")
     else:
         _start(ctx, files.node, ask=not yes, own_mac_if_needed=own_mac_if_needed or yes)
-    if files.policy:
-        _warn_if_nothing_is_forwarded(files.cluster, files.policy)
+    is_closed = bool(files.policy) and _warn_if_nothing_is_forwarded(files.cluster, files.policy)
     if given.routed:
         say("Now make the routers send to the gateways: /usr/share/doc/hafw/operating/routed.md")
+    elif no_start:
+        say("Next, on every node: systemctl enable --now hafwd")
+        if read_cluster(files.cluster).services:
+            say("Then start the services, here: hafwctl config apply")
+    elif files.policy and not is_closed:
+        name_next_step(files.cluster)
     preparation.require_success()
 
 
@@ -348,10 +366,8 @@ def _choose_vrid(plan: ClusterPlan, given: int | None, *, force: bool) -> int:
     return given or vrid.propose_vrid((vip for vips in plan.vips.values() for vip in vips), used)
 
 
-def _warn_if_nothing_is_forwarded(cluster: str, policy: str) -> None:
-    """Warn if the policy forwards nothing, and print the rules that would allow Internet
-    access.
-    """
+def _warn_if_nothing_is_forwarded(cluster: str, policy: str) -> bool:
+    """Return True if the policy forwards nothing, and print the rules for Internet access."""
     from hafw.config.document import parse_installed
     from hafw.config.load import read_cluster
     from hafw.policy.reader import validate_policy
@@ -361,7 +377,7 @@ def _warn_if_nothing_is_forwarded(cluster: str, policy: str) -> None:
 
     file = config_directory() / POLICY
     if not forwards_nothing(validate_policy(parse_installed(str(file), policy))):
-        return
+        return False
     say("NOTHING IS FORWARDED YET: no rule leads from one segment to another.")
     nodes = read_cluster(cluster).nodes.values()
     *inner, outside = dict.fromkeys(name for node in nodes for name in node.segments)
@@ -369,6 +385,7 @@ def _warn_if_nothing_is_forwarded(cluster: str, policy: str) -> None:
         say(f"If {outside} leads to the internet, {file} needs this:")
         say("\n".join(outbound_rules(inner, outside)))
         say(f"Then apply it: hafwctl config apply {file}")
+    return True
 
 
 def _write(plan: Any, *, yes: bool, force: bool) -> NodeFiles:
@@ -592,6 +609,7 @@ def join(given: str | None, force: bool, no_start: bool, prepare: bool | None = 
         _hide_argument(str(given))
     _require_own_directories()
     _require_python()
+    from hafw.cli.setup_dhcp import warn_without_dnsmasq
     from hafw.cli.setup_handover import hand_over_ports, require_programs
     from hafw.cli.setup_prepare import Preparation
     from hafw.cli.setup_start import start_hafwd
@@ -634,6 +652,7 @@ def join(given: str | None, force: bool, no_start: bool, prepare: bool | None = 
             preparation.open_port(token.port, token.addresses)
         files = fetch(token, machine, before=before, say=say, place=place)
     say(f"{files.node} has its files, in {node_files.config_directory()}")
+    warn_without_dnsmasq(files.cluster, files.node)
     preparation.prepare_node(files.cluster, files.node)
     hand_over_ports(files.cluster, files.node, starts=not no_start)
     if not no_start:

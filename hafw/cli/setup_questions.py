@@ -85,6 +85,7 @@ class SetupFlags:
     inside: tuple[str, ...] = ()
     lease_ms: int | None = None
     spare_mac: bool | None = None
+    dhcp: bool | None = None
     own_mac: tuple[str, ...] = ()
     quorum: str | None = None
     line: LineFlags = field(default_factory=LineFlags)
@@ -95,7 +96,7 @@ class SetupFlags:
         return any((self.name, self.segments, self.links, self.gateways, self.witness,
                     self.no_witness, self.vips, self.ssh_from, self.vrid, self.routed,
                     self.inside, self.lease_ms is not None, self.spare_mac,
-                    self.own_mac, self.quorum,
+                    self.own_mac, self.quorum, self.dhcp,
                     self.line != LineFlags()))  # fmt: skip
 
 

@@ -98,7 +98,13 @@ def apply_services(node: str, within_s: float) -> None:
     scope = Scope([node], config_directory() / CLUSTER)
     ask_raft(scope, within_s=within_s)
     if not stored_head(paths).services:  # hafwd may have learnt a revision meanwhile.
-        result = retry_refusals(partial(apply_revision, scope, yes=True))
+        try:
+            result = retry_refusals(partial(apply_revision, scope, yes=True))
+        except RefusedError as error:
+            raise RefusedError(
+                f"{error}\nThe cluster runs, but its services do not. Correct this, and run here: "
+                "hafwctl config apply"
+            ) from None
         wait_until_reported(scope, result)  # Older reports call the files unapplied.
 
 

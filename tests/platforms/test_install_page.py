@@ -44,9 +44,10 @@ table inet filter {
 """
 ANSWERS = {
     "Make these changes": "y",
+    "Serve DHCP": "n",
     "": "",
 }
-"""The operator agrees to the changes, and otherwise accepts the proposals."""
+"""The operator agrees to the changes, declines DHCP, and otherwise accepts the proposals."""
 PROPOSED_VIP = "198.51.100.3"
 SETTINGS = """
   grep -hv '^#' /etc/sysctl.d/router.conf || true

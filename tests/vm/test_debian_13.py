@@ -355,7 +355,7 @@ def set_up(machines):
     """
     gw1 = machines["gw1"]
     typed = gw1.start_command(
-        f"hafwctl setup {ROLES} --prepare --no-start", "-tt",
+        f"hafwctl setup {ROLES} --no-dhcp --prepare --no-start", "-tt",
         stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
     )  # fmt: skip
     typed.stdin.write("\n" * 40)

@@ -1,4 +1,4 @@
-"""The DNS query and the DHCPINFORM with which a gateway asks its own services. Pure."""
+"""The requests with which a gateway asks its own services, or looks for others. Pure."""
 
 from __future__ import annotations
 
@@ -35,6 +35,7 @@ _NAME_SERVER = 6
 _MESSAGE_TYPE = 53
 _PARAMETER_LIST = 55
 _END = 255
+_DISCOVER = 1
 _ACK = 5
 _INFORM = 8
 
@@ -79,11 +80,24 @@ def dhcp_inform(xid: int, client: IPv4Address, mac: bytes) -> bytes:
 
 def dhcp_frame(message: bytes, client: IPv4Address, server: IPv4Address, mac: bytes) -> bytes:
     """Return a client's message in a frame from `mac` to `mac`, which a switch sends nowhere."""
+    return mac + mac + _dhcp_packet(message, client, server, ttl=1)
+
+
+def discover_frame(xid: int, mac: bytes) -> bytes:
+    """Return a broadcast that asks all servers for an offer (RFC 2131, section 3.1)."""
+    nobody = IPv4Address(0)
+    header = _BOOTP_HEADER.pack(_BOOTREQUEST, 1, len(mac), 0, xid, nobody.packed, mac, _COOKIE)
+    message = (header + bytes((_MESSAGE_TYPE, 1, _DISCOVER, _END))).ljust(_BOOTP_BYTES_MIN, b"\0")
+    return b"\xff" * 6 + mac + _dhcp_packet(message, nobody, IPv4Address(0xFFFFFFFF), ttl=64)
+
+
+def _dhcp_packet(message: bytes, client: IPv4Address, server: IPv4Address, *, ttl: int) -> bytes:
+    """Return a client's message with the EtherType, and the headers of IP and UDP."""
     udp = struct.pack("!HHHH", DHCP_CLIENT_PORT, DHCP_SERVER_PORT, 8 + len(message), 0) + message
-    before_checksum = struct.pack("!BxH4xBB", 0x45, 20 + len(udp), 1, 17)
+    before_checksum = struct.pack("!BxH4xBB", 0x45, 20 + len(udp), ttl, 17)
     addresses = client.packed + server.packed
     header_checksum = checksum(before_checksum + addresses).to_bytes(2)
-    return mac + mac + b"\x08\x00" + before_checksum + header_checksum + addresses + udp
+    return b"\x08\x00" + before_checksum + header_checksum + addresses + udp
 
 
 def parse_dhcp_ack(message: bytes) -> DhcpAck | None:

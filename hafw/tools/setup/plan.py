@@ -152,6 +152,7 @@ class ClusterPlan:
     `outside` is the segment that leads to the Internet, if there is one. In a `routed` cluster,
     `vrid` is not used, and `inside` has the networks behind the routers of each inner segment.
     `lines` is the section `providers`, and `password` is that of its PPPoE line.
+    `dhcp` has the segments that dnsmasq serves with `dnsmasq_files`.
     """
 
     name: str
@@ -171,6 +172,8 @@ class ClusterPlan:
     quorum: str = "majority"
     lines: dict[str, ProviderConfig] = field(default_factory=dict)
     password: str = field(default="", repr=False)
+    dhcp: tuple[str, ...] = ()
+    dnsmasq_files: tuple[str, ...] = ()
 
     @property
     def is_two_node(self) -> bool:

@@ -50,6 +50,11 @@ def cluster_text(plan: ClusterPlan) -> str:
         is_router = segment != plan.outside and not plan.routed
         lines.append(f"{line:<35} # the hosts' router" if is_router else line)
     lines += _provider_route(plan)
+    if plan.dhcp:
+        lines.append(
+            "services:                       # see /usr/share/doc/hafw/operating/dhcp-dns.md"
+        )
+        lines.append(f"  dns: {{unit: dnsmasq, files: [{_quoted(plan.dnsmasq_files)}]}}")
     if plan.is_two_node:
         paths = "links" if plan.routed else "links and segments"
         lines.append(
@@ -174,6 +179,10 @@ def policy_text(plan: ClusterPlan) -> str:
     lines += [
         f"  - {{from: {name}, to: self, services: [ping], action: accept}}"
         for name in inner or segments
+    ]
+    lines += [
+        f"  - {{from: {name}, to: self, services: [dhcp, dns], action: accept}}"
+        for name in plan.dhcp
     ]
     if plan.outside and (plan.lines or plan.vips.get(plan.outside)) and inner:
         lines += _masquerade(inner, plan.outside)
