@@ -73,7 +73,7 @@ def render_overview(
     if not document["nodes"]:
         lines += ["", *paragraph(_source_sentence(document), width)]
     notes_from = len(lines)
-    if length := document.get("lease_length"):
+    if verbose and (length := document.get("lease_length")):
         lines += paragraph(length_sentence(length), width)
     lines += _return_lines(document, width)
     for line in drill_lines(newest_reports(document), now):

@@ -79,6 +79,13 @@ ROUTINE_NOTES = frozenset(
     )
 )
 """The notes that only say that something works as it was configured."""
+DRAFTS = (
+    hafwd.CLUSTER_FILE_EDITED.code,
+    hafwd.CLUSTER_FILE_INVALID.code,
+    hafwd.NODE_FILE_EDITED.code,
+    hafwd.SERVICE_FILE_EDITED.code,
+)
+"""The warnings that an operator causes by editing a file, until it is applied."""
 UNFIT = frozenset(codes_of(fitness))
 FROM_LEASED = frozenset(codes_of(fitness, leased, keys))
 FROM_SYNCD = frozenset(codes_of(syncd, keys))

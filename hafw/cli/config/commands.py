@@ -32,8 +32,9 @@ from hafw.cli.show.outcome import (
     only_reading,
     outcome,
 )
-from hafw.cli.show.render import format_option, render
+from hafw.cli.show.render import format_option, render, terminal_width
 from hafw.ledger.files import PolicyStore
+from hafw.status.layout import paragraph
 
 if TYPE_CHECKING:
     from hafw.ledger.revisions import StoredRevision
@@ -295,16 +296,35 @@ def history(node: str | None, config_file: Path | None, fmt: str) -> None:
                 "state": state,
                 "when": datetime.fromtimestamp(revision.at_s, UTC).isoformat(timespec="seconds"),
                 "by": revision.by,
-                "changes": changed if fmt == "json" else ", ".join(changed),
-                "summary": summary if fmt == "json" else "; ".join(summary),
+                "changes": ", ".join(changed) if fmt == "tsv" else changed,
+                "summary": "; ".join(summary) if fmt == "tsv" else summary,
                 "comment": revision.comment,
             }
         )
     if not rows:
         click.echo("No change yet: the nodes run revision 0.", err=True)
-    click.echo(render(rows, fmt), nl=False)
-    if rows and fmt == "pretty":
+    if fmt != "pretty":
+        click.echo(render(rows, fmt), nl=False)
+    elif rows:
+        click.echo("\n\n".join(_describe_revision(row, terminal_width()) for row in rows))
         click.echo("To compare two revisions in full: hafwctl config diff OLD NEW", err=True)
+
+
+def _describe_revision(row: dict[str, Any], width: int) -> str:
+    """Lay out a row of the history: its number and comment, its origin, and its changes."""
+    title = f"Revision {row['revision']} ({row['state']})"
+    if row["comment"]:
+        title += f": {row['comment']}"
+    origin = row["when"]
+    if row["by"]:
+        origin += f" by {row['by']}"
+    if row["changes"]:
+        origin += f", changed {', '.join(row['changes'])}"
+    lines = paragraph(title, width, rest="  ")
+    lines += paragraph(origin, width, first="  ", rest="  ")
+    for change in row["summary"]:
+        lines += paragraph(change, width, first="    ", rest="      ")
+    return "\n".join(lines)
 
 
 @config.command()

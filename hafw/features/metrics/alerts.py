@@ -9,6 +9,10 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
+from hafw.base.conditions.catalogue import DRAFTS
+
+_DRAFTS = "|".join(DRAFTS)
+
 
 class Alert(NamedTuple):
     """A Prometheus alert rule: it fires if the expression `when` holds for `lasting`.
@@ -76,8 +80,12 @@ ALERTS = (
     Alert("HafwAccountingMisses", "warning", "0m",
           "increase(hafw_accounting_missed_total[10m]) > 0",
           "The accounting of {node} has dropped records", "hafwctl status -v"),
-    Alert("HafwProblem", "warning", "15m", "sum by (cluster, node) (hafw_problems) > 0",
+    Alert("HafwProblem", "warning", "15m",
+          f'sum by (cluster, node) (hafw_conditions{{code!~"{_DRAFTS}"}}) > 0',
           "{node} has a persistent problem", "hafwctl status"),
+    Alert("HafwEditNotApplied", "warning", "1h",
+          f'sum by (cluster, node) (hafw_conditions{{code=~"{_DRAFTS}"}}) > 0',
+          "{node} has an edit that was not applied", "hafwctl config diff"),
 )  # fmt: skip
 
 

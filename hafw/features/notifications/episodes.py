@@ -8,6 +8,7 @@ from collections.abc import Collection, Sequence
 import msgspec
 from msgspec.structs import replace
 
+from hafw.base.conditions.catalogue import DRAFTS
 from hafw.base.conditions.fields import FIELD_TYPES, FieldType
 from hafw.base.conditions.leased import UPSTREAM_CHECK_FAILS
 from hafw.base.conditions.model import FAILURE, UNCLASSIFIED
@@ -26,7 +27,13 @@ as a failover does.
 """
 RAISE_MAINTENANCE_S = 900.0
 """The same for a group whose successor is in maintenance. Ordinary work is done by then."""
-_RAISE_S = {UPSTREAM_CHECK_FAILS.code: RAISE_UPSTREAM_S, NO_SUCCESSOR.code: RAISE_MAINTENANCE_S}
+RAISE_DRAFT_S = 3600.0
+"""The same for an edit that has not been applied."""
+_RAISE_S = {
+    UPSTREAM_CHECK_FAILS.code: RAISE_UPSTREAM_S,
+    NO_SUCCESSOR.code: RAISE_MAINTENANCE_S,
+    **dict.fromkeys(DRAFTS, RAISE_DRAFT_S),
+}
 CLEAR_S = 60.0
 """How long a condition must stay away. One that flaps is therefore reported once."""
 REMIND_S = 86_400.0

@@ -466,6 +466,11 @@ def test_a_comment_reaches_the_history_of_every_gateway(world):
             "try",
         ]
         assert rows[-1]["state"].endswith("@gw1: no use")
+    where = ["--node", "gw1", "--config", str(gw1.file)]
+    shown = CliRunner().invoke(cli, ["config", "history", *where], env={"COLUMNS": "60"}).stdout
+    assert "Revision 1 (replaced): a second VIP, für Anna\n" in shown
+    assert "192.0.2.253" in shown
+    assert max(map(len, shown.splitlines())) <= 60
 
 
 @pytest.mark.parametrize("comment", ["two\nlines", "\x1b[2J", "x" * 201])

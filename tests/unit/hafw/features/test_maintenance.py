@@ -4,9 +4,10 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.raft.state import ClusterMember
+from hafw.base.conditions import hafwd
 from hafw.base.conditions.takeover import NO_SUCCESSOR
 from hafw.features.maintenance import GRACE_S, missing_successors
-from hafw.features.notifications.episodes import ASSESS_S, RAISE_MAINTENANCE_S, Episodes
+from hafw.features.notifications.episodes import ASSESS_S, Episodes
 from hafw.status.condition_rows import problem_row
 from tests.support.node_facts import ASSIGNMENT, leased
 
@@ -47,12 +48,21 @@ def test_only_a_long_maintenance_of_all_successors_is_reported(backups, named):
     assert not reported(*backups, active=False)
 
 
-def test_the_receivers_hear_only_of_a_maintenance_that_was_forgotten():
-    warning = NO_SUCCESSOR(group="main", peers=["gw2"], peer="gw2", several=False)
+@pytest.mark.parametrize(
+    ("warning", "after_s"),
+    [
+        (NO_SUCCESSOR(group="main", peers=["gw2"], peer="gw2", several=False), 900),
+        (hafwd.SERVICE_FILE_EDITED(service="dns", file="/etc/dnsmasq.conf"), 3600),
+        (hafwd.NODE_FILE_EDITED(service="dns", file="/etc/dnsmasq.conf"), 3600),
+        (hafwd.CLUSTER_FILE_EDITED(file="/etc/hafw/cluster.yaml", what="groups"), 3600),
+        (hafwd.CLUSTER_FILE_INVALID(file="/etc/hafw/cluster.yaml"), 3600),
+    ],
+)
+def test_the_receivers_hear_only_of_work_that_was_forgotten(warning, after_s):
     episodes = Episodes()
     raised = [
         now
-        for now in range(0, int(2 * RAISE_MAINTENANCE_S), int(ASSESS_S))
+        for now in range(0, 2 * after_s, int(ASSESS_S))
         if episodes.update([problem_row("gw1", warning)], (), now=now, time="")
     ]
-    assert raised == [RAISE_MAINTENANCE_S]
+    assert raised == [after_s]

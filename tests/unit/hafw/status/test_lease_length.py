@@ -22,8 +22,8 @@ def status_with(**lengths):
     return merge("lab", [build_tables(CONFIG, facts) for facts in nodes])
 
 
-def overview(status):
-    return render_overview(status, width=100, now=datetime.now(UTC)).splitlines()
+def overview(status, verbose=True):
+    return render_overview(status, width=100, now=datetime.now(UTC), verbose=verbose).splitlines()
 
 
 def test_the_active_node_tells_the_lease_and_its_limit():
@@ -33,6 +33,7 @@ def test_the_active_node_tells_the_lease_and_its_limit():
         "limited_by": "gw2", "delay_ms": 12.2, "renewal_ms": 15.0,
     }  # fmt: skip
     assert "Lease 60 ms: gw2 was 12 ms late." in overview(status)
+    assert "Lease" not in "".join(overview(status, verbose=False))
 
 
 @pytest.mark.parametrize("limit", LeaseLimit)

@@ -107,7 +107,8 @@ FAULTS = {
     "TableRefuses": [("replicas_refused", "gw2", "0x17 1x3")],
     "DatagramsRefused": [("datagrams_refused", "gw1", "0+60x20")],
     "AccountingMisses": [("accounting_missed", "gw1", "0x17 1x3")],
-    "Problem": [("problems", "wit", "1x20")],
+    "Problem": [("conditions.*gate_unreadable", "wit", "1x20")],
+    "EditNotApplied": [("conditions.*service_file_edited", "gw1", "1x70")],
 }
 
 
@@ -121,10 +122,13 @@ def test_each_alert_fires_for_its_fault_alone(tmp_path):
     nodes = [facts("gw1", active=True), facts("gw2"), facts("wit")]
     text = "".join(page(replace(at, counters={"accounting_gaps": 0}), **more) for at in nodes)
     well = dict(f"{line}x20".rsplit(" ", 1) for line in text.splitlines() if line[0] != "#")
-    fired = 'group by (alertname) (max_over_time(ALERTS{alertstate="firing"}[20m]))'
+    for code, node in (("gate_unreadable", "wit"), ("service_file_edited", "gw1")):
+        well[f'hafw_conditions{{cluster="lab",code="{code}",node="{node}"}}'] = "0x20"
+    fired = 'group by (alertname) (max_over_time(ALERTS{alertstate="firing"}[%s]))'
     tests = []
     for name, changes in FAULTS.items():
-        series = dict(well)
+        minutes = 70 if name == "EditNotApplied" else 20
+        series = {key: values.replace("x20", f"x{minutes}") for key, values in well.items()}
         for metric, node, values in changes:
             series |= {
                 key: values for key in well if re.match(f'hafw_{metric}.*node="{node}', key)
@@ -133,7 +137,9 @@ def test_each_alert_fires_for_its_fault_alone(tmp_path):
         tests.append({
             "interval": "1m",
             "input_series": [{"series": key, "values": of} for key, of in series.items()],
-            "promql_expr_test": [{"expr": fired, "eval_time": "20m", "exp_samples": wanted}],
+            "promql_expr_test": [
+                {"expr": fired % f"{minutes}m", "eval_time": f"{minutes}m", "exp_samples": wanted}
+            ],
         })  # fmt: skip
     (tmp_path / "hafw.yml").write_text(rule_file())
     (tmp_path / "test.yml").write_text(json.dumps({"rule_files": ["hafw.yml"], "tests": tests}))
