@@ -6,7 +6,7 @@ import os
 from collections.abc import Sequence
 
 from hafw.base.conditions import Condition, syncd
-from hafw.base.conditions.model import as_condition, sentences
+from hafw.base.conditions.model import sentences
 from hafw.base.crypto.keyring import Keyring
 from hafw.base.ipc.messages import (
     Position,
@@ -83,7 +83,7 @@ class SyncStatusBuilder:
         session: int,
         seq: int,
         counters: dict[str, int],
-        alarms: Sequence[Condition | str],
+        alarms: Sequence[Condition],
         ring: Keyring,
         now: float,
     ) -> SyncdStatus:
@@ -91,7 +91,7 @@ class SyncStatusBuilder:
         groups = [self._group_status(number, now) for number in sorted(self._roles)]
         peers = [self._peer_status(sender_id, now) for sender_id in self._peer_ids]
         names = {group.index: name for name, group in self._config.groups.items()}
-        found = [as_condition(alarm) for alarm in alarms]
+        found = list(alarms)
         found += [
             syncd.HOLDER_NOT_SYNCED(group=names[group.group], reason=group.reason)
             for group in groups

@@ -20,7 +20,7 @@ from cluster.lease.view import NodeView
 from cluster.lease.voters import founders_missing
 from cluster.leased.meters import LinkMeter
 from hafw.base.conditions import Condition, leased
-from hafw.base.conditions.model import as_condition, sentences
+from hafw.base.conditions.model import sentences
 from hafw.base.human import epoch_node, format_epoch
 from hafw.base.ipc.messages import (
     CandidateStatus,
@@ -55,14 +55,14 @@ def leased_status(
     delay: LoopDelay,
     links: LinkMeter,
     gate: Callable[[int], GateFacts] | None,
-    machine_alarms: Sequence[Condition | str] = (),
+    machine_alarms: Sequence[Condition] = (),
 ) -> LeasedStatus:
     """Build hafw-leased's status reply. `machine_alarms` are the alarms that the shell found."""
     view = core.view
     params = core.params
     groups = [_group_status(core, index, now_ns, gate) for index in core.groups]
     peers = [_peer_status(core, node, now_ns, links) for node in sorted(view.peers)]
-    conditions = [*map(as_condition, machine_alarms), *_conditions(core, now_ns, delay)]
+    conditions = [*machine_alarms, *_conditions(core, now_ns, delay)]
     return LeasedStatus(
         node_id=params.node_id,
         pid=pid,

@@ -12,7 +12,6 @@ from cluster.raft.state import ClusterMember, State
 from cluster.raft.state_machine import dropped_voters_as_members
 from hafw.base.conditions import Condition, hafwd
 from hafw.base.conditions.leased import VOTE_PLEDGED
-from hafw.base.conditions.model import sentences
 from hafw.base.ipc.messages import LeasedStatus, PeerStatus, VotersRequest
 
 SETTLED_S = 3.0
@@ -142,10 +141,6 @@ class VoterPlanner:
             for text, since in self._waiting.items()
             if now - since >= WAITING_ALARM_S
         ]
-
-    def alarms(self, now: float) -> list[str]:
-        """Return the result of `conditions` as sentences."""
-        return sentences(self.conditions(now))
 
     def _track_reachable(self, leased: LeasedStatus, now: float) -> None:
         """Update since when each peer has been reachable without a break."""

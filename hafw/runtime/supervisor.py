@@ -32,7 +32,6 @@ from typing import assert_never
 import msgspec
 
 from hafw.base.conditions import Condition, hafwd
-from hafw.base.conditions.model import sentences
 from hafw.runtime.exits import Exits
 
 BACKOFF_S_MIN = 0.1
@@ -301,10 +300,6 @@ class Supervisor:
             if child.wanted:
                 found += child.exits.conditions(child.name, self._stable_s_max, now=now)
         return found
-
-    def alarms(self, *, now: float) -> list[str]:
-        """Return the result of `conditions` as sentences."""
-        return sentences(self.conditions(now=now))
 
     def reports(self, *, now: float) -> list[ChildReport]:
         """Return the state of every child, the main ones first."""

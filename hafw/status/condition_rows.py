@@ -6,11 +6,13 @@ from hafw.base.conditions import Condition
 from hafw.base.conditions.catalogue import FROM_LEASED, UNFIT
 from hafw.base.conditions.fitness import POLICY_OUTDATED
 from hafw.base.conditions.leased import NODE_STALLED
-from hafw.base.conditions.model import UNCLASSIFIED, accept, received
+from hafw.base.conditions.model import UNCLASSIFIED, accept, received, sentences
 from hafw.base.ipc.messages import LeasedStatus
 from hafw.status.model import AlarmRow, ConditionColumns, NoteRow, ProblemRow, ReportRow
 
 CANNOT_FORWARD = "cannot forward: "
+TEXT_CHARS = 300
+"""The longest text in a node's report."""
 
 
 def condition_columns(condition: Condition) -> ConditionColumns:
@@ -69,8 +71,12 @@ def headline(condition: Condition) -> str:
 def unfit_of_leased(leased: LeasedStatus) -> list[Condition]:
     """Return the reasons why a node cannot forward, as its hafw-leased gives them."""
     alarms = received(leased.alarms, leased.conditions, FROM_LEASED)
-    by_sentence = dict(zip(leased.alarms, alarms, strict=True))
-    return [by_sentence.get(text) or UNCLASSIFIED(text=text) for text in leased.unfit]
+    known = [alarm for alarm in alarms if alarm.code in UNFIT]
+    if len(known) >= len(leased.unfit):
+        return known
+    # A reason of a kind that this release does not know must still count.
+    unknown = [text for text in leased.unfit if text not in sentences(known)]
+    return known + [UNCLASSIFIED(text=text) for text in unknown]
 
 
 def unfit_of_report(row: ReportRow) -> list[Condition]:
@@ -80,3 +86,16 @@ def unfit_of_report(row: ReportRow) -> list[Condition]:
         for columns in row.get("unfit_conditions", ())
     ]
     return received(row["unfit"], sent)
+
+
+def shortened(condition: Condition) -> Condition:
+    """Return the condition as a report has it, with each text cut to `TEXT_CHARS`."""
+    texts = {name: value for name, value in condition.fields.items() if isinstance(value, str)}
+    return condition.replace(**{name: short_text(text) for name, text in texts.items()})
+
+
+def short_text(text: str) -> str:
+    """Cut a text to `TEXT_CHARS` between words, and mark the cut with ``...``."""
+    if len(text) <= TEXT_CHARS:
+        return text
+    return text[: TEXT_CHARS - 4].rpartition(" ")[0] + " ..."

@@ -107,9 +107,7 @@ class NodeFacts(msgspec.Struct, frozen=True):
     raft: RaftStatus | None = None
     devices: list[DeviceFacts] = msgspec.field(default_factory=list)
     policy: PolicyFacts | None = None
-    alarms: list[str] = msgspec.field(default_factory=list)
     counters: dict[str, int] = msgspec.field(default_factory=dict)
-    notes: list[str] = msgspec.field(default_factory=list)
     drills: list[dict[str, str]] = msgspec.field(default_factory=list)
     host: HostFacts = HostFacts()
     heard: list[PeerReportFacts] = msgspec.field(default_factory=list)
@@ -118,7 +116,7 @@ class NodeFacts(msgspec.Struct, frozen=True):
     unlike: dict[str, str] = msgspec.field(default_factory=dict)
     """`agreed` and `unlike` come from `hafw.status.weights.WeightTracker`."""
     conditions: list[Condition] = msgspec.field(default_factory=list)
-    """The alarms and notes of hafwd. `alarms` and `notes` are for sentences without a code."""
+    """The alarms and notes of hafwd."""
     attraction: dict[str, AttractionState] = msgspec.field(default_factory=dict)
     lease_length: LeaseLengthStatus | None = None
     evidence: list[NeedEvidence] = msgspec.field(default_factory=list)

@@ -523,8 +523,7 @@ pass_total: The entries that the pass has to process, as far as is known.
 pass_adopted: The number of replicas that the pass has adopted, by giving them this node's ct mark
     and a normal timeout.
 pass_per_s: The pass's rate in entries per second.
-codec: The code that encodes and decodes connections: ``native``, or ``reference (WHY)`` on a
-    gateway without the compiled module.
+codec: The code that encodes and decodes connections, which is always ``native``.
 """
 
 

@@ -14,7 +14,7 @@ import msgspec
 
 from hafw.base.conditions import Condition
 from hafw.base.conditions.fields import Value
-from hafw.base.conditions.model import accept, received, without_numbers
+from hafw.base.conditions.model import accept, without_numbers
 from hafw.base.ipc.messages import EngineStatus
 from hafw.config.attraction.observed import STALE, AttractionState
 from hafw.status.model import Serving
@@ -325,7 +325,7 @@ def change_checksum(report: NodeReport) -> int:
         acknowledged=[Condition(warning.code) for warning in report.acknowledged],
         balance={name: _zero_or_nonzero(group) for name, group in report.balance.items()},
     )
-    unfit = [reason.identity for reason in received(report.unfit, report.unfit_conditions)]
+    unfit = [reason.identity for reason in report.unfit_conditions]
     problems = [
         (problem.scope, accept(Condition(problem.code, problem.fields), problem.problem).identity)
         for problem in report.problems

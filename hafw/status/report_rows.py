@@ -10,7 +10,14 @@ from hafw.base.conditions.leased import VOTER_TOO_DISTANT
 from hafw.base.conditions.model import Failover
 from hafw.base.ipc.messages import LeasedStatus, SyncdStatus
 from hafw.config.model import ClusterConfig
-from hafw.status.condition_rows import condition_columns, condition_of, unfit_of_leased
+from hafw.status.condition_rows import (
+    TEXT_CHARS,
+    condition_columns,
+    condition_of,
+    short_text,
+    shortened,
+    unfit_of_leased,
+)
 from hafw.status.facts import HostFacts, NodeFacts
 from hafw.status.model import GroupRow, NeedRow, OnlineState, ProblemRow, ReportRow, StatusTables
 from hafw.status.offer import own_needs
@@ -25,7 +32,6 @@ from hafw.status.report import (
 )
 from hafw.status.verdict import acknowledged_warnings
 
-TEXT_CHARS = 300
 UNFIT_MAX = 8
 PROBLEMS_MAX = 12
 
@@ -43,7 +49,7 @@ def own_report(
         up=node["up"],
         groups=[_group(facts, tables, row) for row in tables["groups"] if row["role"] != "-"],
         unfit=[str(reason)[:TEXT_CHARS] for reason in unfit],
-        unfit_conditions=[_shortened(reason) for reason in unfit],
+        unfit_conditions=[shortened(reason) for reason in unfit],
         policy=_policy(facts),
         cluster_hash=facts.host.cluster_hash,
         cluster_file=facts.host.cluster_file,
@@ -82,7 +88,7 @@ def acknowledged_report(tables: StatusTables) -> list[Condition]:
         for warning in acknowledged_warnings(tables)
         if warning.kind.failover != Failover.UNAFFECTED
     ]
-    return [_shortened(warning) for warning in warnings[:PROBLEMS_MAX]]
+    return [shortened(warning) for warning in warnings[:PROBLEMS_MAX]]
 
 
 def round_trips_report(config: ClusterConfig, answer: object) -> dict[str, float]:
@@ -105,30 +111,17 @@ def fast_path_report(answer: object) -> FastPathReport | None:
 
 def _problem(node: str, row: ProblemRow) -> ProblemReport:
     """Return a row of the table ``problems`` as it is sent to the peers."""
-    condition = _shortened(condition_of(row))
+    condition = shortened(condition_of(row))
     # Half a command is worse than none.
     do = row["do"] if len(row["do"]) <= TEXT_CHARS else f"on {node}: hafwctl status"
-    text = _short(row["problem"])
+    text = short_text(row["problem"])
     return ProblemReport(row["scope"], text, row["severity"], do, condition.code, condition.fields)
 
 
 def _need(row: NeedRow) -> NeedReport:
     """Return a need as it is sent to the peers."""
-    cause = _short(row["cause"])
+    cause = short_text(row["cause"])
     return NeedReport(row["need"], row["family"], row["state"], row["part"], row["code"], cause)
-
-
-def _shortened(condition: Condition) -> Condition:
-    """Return the condition with each text in it cut to `TEXT_CHARS`."""
-    texts = {name: value for name, value in condition.fields.items() if isinstance(value, str)}
-    return condition.replace(**{name: _short(text) for name, text in texts.items()})
-
-
-def _short(text: str) -> str:
-    """Cut a text to `TEXT_CHARS` between words, and mark the cut with ``...``."""
-    if len(text) <= TEXT_CHARS:
-        return text
-    return text[: TEXT_CHARS - 4].rpartition(" ")[0] + " ..."
 
 
 def _group(facts: NodeFacts, tables: StatusTables, row: GroupRow) -> GroupReport:

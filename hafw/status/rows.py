@@ -23,7 +23,7 @@ from hafw.base.conditions.leased import (
     TWO_NODE_QUORUM,
     VOTER_SET_CHANGING,
 )
-from hafw.base.conditions.model import as_condition, received
+from hafw.base.conditions.model import received
 from hafw.base.conditions.notifications import ACKNOWLEDGED
 from hafw.base.conditions.status import PEER_UNREACHABLE, SEGMENT_OPTIONAL
 from hafw.base.conditions.syncd import KEY_ROTATION_UNDER_WAY, KEY_ROTATIONS_CONFLICT
@@ -84,10 +84,7 @@ def build_tables(config: ClusterConfig, facts: NodeFacts) -> StatusTables:
     ]
     tables["balance"] = balance_rows(config, facts, own, tables)
     if facts.leased is not None:
-        unfit = {
-            peer.report.node: received(peer.report.unfit, peer.report.unfit_conditions)
-            for peer in heard
-        }
+        unfit = {peer.report.node: peer.report.unfit_conditions for peer in heard}
         hearing = _hearing(config, facts)
         evidence = gather_evidence(newest_reports(tables), hearing.unknown)
         current = [peer.report for peer in heard if peer.age_ms <= REPORT_MS_MAX]
@@ -199,11 +196,9 @@ def _node_tables(config: ClusterConfig, facts: NodeFacts) -> StatusTables:
         condition for condition in facts.conditions if condition.severity is not Severity.NOTE
     ]
     notes = [condition for condition in facts.conditions if condition.severity is Severity.NOTE]
-    add_counters_and_alarms(tables, facts.node, "hafwd", facts.counters, [*facts.alarms, *alarms])
+    add_counters_and_alarms(tables, facts.node, "hafwd", facts.counters, alarms)
     notes += _acknowledgements(config)
-    tables["notes"] = [
-        note_row(facts.node, "hafwd", note) for note in (*map(as_condition, facts.notes), *notes)
-    ]
+    tables["notes"] = [note_row(facts.node, "hafwd", note) for note in notes]
     tables["notes"] += [
         note_row(facts.node, "segments", SEGMENT_OPTIONAL(segment=name))
         for name in config.optional_segments
@@ -497,14 +492,14 @@ def add_counters_and_alarms(
     node: str,
     daemon: str,
     counters: dict[str, int],
-    alarms: Iterable[Condition | str],
+    alarms: Iterable[Condition],
 ) -> None:
     """Add a daemon's counters and alarms to the tables."""
     tables["counters"] += [
         {"node": node, "daemon": daemon, "counter": name, "value": counters[name]}
         for name in sorted(counters)
     ]
-    tables["alarms"] += [alarm_row(node, daemon, as_condition(alarm)) for alarm in alarms]
+    tables["alarms"] += [alarm_row(node, daemon, alarm) for alarm in alarms]
 
 
 def left_ms(deadline_ns: int, now_ns: int) -> float:

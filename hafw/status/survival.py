@@ -26,7 +26,7 @@ from hafw.base.conditions.leased import (
     TWO_VOTERS,
     VOTER_TOO_DISTANT,
 )
-from hafw.base.conditions.model import Failover, as_condition
+from hafw.base.conditions.model import Failover
 from hafw.base.conditions.syncd import VIP_CONFLICT
 from hafw.base.ipc.messages import SEGMENT_WEIGHT, GroupLeaseStatus, LeasedStatus, PeerStatus
 from hafw.config.attraction.observed import FOLLOWED, STALE
@@ -82,7 +82,7 @@ def survival_rows(
     config: ClusterConfig,
     node: str,
     leased: LeasedStatus,
-    unfit: Mapping[str, Sequence[Condition | str]] | None = None,
+    unfit: Mapping[str, Sequence[Condition]] | None = None,
     hearing: Hearing | None = None,
     unable: Mapping[tuple[int, str], str] | None = None,
     evidence: Evidence | None = None,
@@ -169,7 +169,7 @@ class _ClusterView:
         config: ClusterConfig,
         node: str,
         leased: LeasedStatus,
-        unfit: Mapping[str, Sequence[Condition | str]],
+        unfit: Mapping[str, Sequence[Condition]],
         hearing: Hearing,
         unable: Mapping[tuple[int, str], str],
         evidence: Evidence,
@@ -181,7 +181,7 @@ class _ClusterView:
         self._unable = unable
         self._differ = cache(partial(differences_of, evidence.rows))
         self._hearing = hearing
-        self._unfit = {name: [*map(as_condition, found)] for name, found in unfit.items() if found}
+        self._unfit = {name: list(found) for name, found in unfit.items() if found}
         self._compared = {
             (candidate.group, config.node_name(candidate.node_id)): candidate
             for candidate in leased.candidates

@@ -22,6 +22,7 @@ from hafw.status.condition_rows import (
     condition_of,
     condition_of_alarm,
     problem_row,
+    shortened,
     unfit_of_report,
 )
 from hafw.status.differences import find_differences
@@ -107,12 +108,7 @@ def _all_problems(tables: StatusTables, *, alone: bool) -> list[ProblemRow]:
     found += _sync_problems(tables)
     found += _policy_problems(tables)
     found += _line_problems(tables)
-    unfit = {(row["of"], reason) for row in tables["reports"] for reason in row["unfit"]}
-    found += [
-        _Found(row["node"], condition_of_alarm(row), row["source"])
-        for row in tables["alarms"]
-        if (row["node"], row["alarm"]) not in unfit  # Those are among the fitness problems.
-    ]
+    found += _alarm_problems(tables)
     found = [*_with_optional_segments(found, tables)]
     found = [*_without_repeated_errors(found), *_difference_problems(tables)]
     problems = [problem_row(*finding) for finding in found]
@@ -306,6 +302,15 @@ def _filtering_nodes(tables: StatusTables) -> set[str]:
 
 
 # ---- nodes -------------------------------------------------------------------------------------
+
+
+def _alarm_problems(tables: StatusTables) -> Iterator[_Found]:
+    """Yield the daemons' alarms, except those that `_fitness_problems` yields."""
+    unfit = {(row["of"], reason) for row in tables["reports"] for reason in unfit_of_report(row)}
+    for row in tables["alarms"]:
+        alarm = condition_of_alarm(row)
+        if (row["node"], shortened(alarm)) not in unfit:
+            yield _Found(row["node"], alarm, row["source"])
 
 
 def _fitness_problems(tables: StatusTables) -> Iterator[_Found]:

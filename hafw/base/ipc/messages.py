@@ -11,7 +11,8 @@ unprivileged, and could not send a datagram to a client's socket in a directory 
 root. Commands and the replicated state travel in the encoding of `cluster.raft.state_machine`.
 
 During an upgrade or a downgrade, the daemons of two consecutive releases talk to each other. A
-receiver ignores unknown fields, so a field that must not be ignored needs a new message.
+receiver ignores unknown fields, so a field that must not be ignored needs a new message. Each
+condition travels with its sentence, which stands in for a kind that the receiver does not know.
 """
 
 from __future__ import annotations
@@ -252,9 +253,7 @@ class _Message(msgspec.Struct, frozen=True, tag=True):
 
 
 class RaftStatusRequest(_Message, frozen=True):
-    """A request for hafw-raftd's `RaftStatus`. `conditions` is as in `StatusRequest`."""
-
-    conditions: bool = True
+    """A request for hafw-raftd's `RaftStatus`."""
 
 
 class ProposeRequest(_Message, frozen=True):
@@ -710,7 +709,7 @@ class LeasedStatus(Message, frozen=True, omit_defaults=True):
     two_node: bool = False
     """True in two-node mode, where one node may decide alone."""
     unfit: list[str] = []
-    """The reasons why this node cannot forward, each with a remedy. Empty if it can."""
+    """Those of `alarms` that keep this node from forwarding."""
     conditions: list[Condition] = []
     """`alarms` as conditions, in the same order."""
     candidates: list[CandidateStatus] = []
@@ -719,7 +718,6 @@ class LeasedStatus(Message, frozen=True, omit_defaults=True):
     """The digest of the configuration that the daemon runs."""
     stalls: list[StallStatus] = []
     takeovers: list[TakeoverStatus] = []
-    """`stalls` and `takeovers` are sent only if `StatusRequest.incidents` asks for them."""
 
     @property
     def has_fallen_back(self) -> bool:

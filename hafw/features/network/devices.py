@@ -11,7 +11,6 @@ from functools import partial
 import structlog
 
 from hafw.base.conditions import Condition, hafwd
-from hafw.base.conditions.model import as_condition
 from hafw.base.errors import HafwError
 from hafw.config.attraction import created_interfaces
 from hafw.config.gated_devices import name_matches
@@ -41,7 +40,7 @@ REST_S_MIN = 0.2
 FAILURES_MAX = 3
 """After this many failed repairs in a row the node counts as unprepared, so another takes over."""
 
-Faults = tuple[list[str], Sequence[Condition | str]]
+Faults = tuple[list[str], Sequence[Condition]]
 
 
 def devices_used(config: ClusterConfig, node_name: str) -> list[str]:
@@ -172,7 +171,7 @@ class DeviceSetup:
             problems, others = await asyncio.to_thread(self._check)
         except (HafwError, OSError) as error:
             return [str(error)], []
-        return problems, list(map(as_condition, others))
+        return problems, list(others)
 
 
 class DeviceReconciler(Reconciler):

@@ -29,7 +29,7 @@ RAISE_MAINTENANCE_S = 900.0
 """The same for a group whose successor is in maintenance. Ordinary work is done by then."""
 RAISE_DRAFT_S = 3600.0
 """The same for an edit that has not been applied."""
-_RAISE_S = {
+_RAISE_S: dict[str, float] = {
     UPSTREAM_CHECK_FAILS.code: RAISE_UPSTREAM_S,
     NO_SUCCESSOR.code: RAISE_MAINTENANCE_S,
     **dict.fromkeys(DRAFTS, RAISE_DRAFT_S),

@@ -155,6 +155,16 @@ def test_a_released_daemon_sends_sentences_alone():
     ]
 
 
+@pytest.mark.parametrize("words", [1, 200])
+@pytest.mark.parametrize("sentence", [None, "in other words"])
+def test_a_reason_for_being_unfit_is_one_problem_whatever_its_sentence(words, sentence):
+    reason = fitness.INSPECTION_FAILS(reason=" ".join(["word"] * words))
+    cluster = Cluster().unfit("gw2", reason)
+    if sentence:
+        cluster = cluster.answer("gw2", "leased", unfit=[sentence])
+    assert [row["code"] for row in document(cluster.nodes)["problems"]] == [reason.code]
+
+
 def test_the_tables_of_a_released_hafwd_have_no_codes():
     parts = [build_tables(CONFIG, facts) for facts in FAULTS["no carrier"]().nodes.values()]
     for row in (row for tables in parts for rows in tables.values() for row in rows):

@@ -14,6 +14,7 @@ from cluster.lease.wire import AdvertisedVoters, Beat
 from cluster.leased.heartbeat_paths import plan_paths
 from cluster.leased.meters import DelayMeter, FirstCopy, LinkMeter, SlidingHistogram
 from cluster.leased.status import leased_status
+from hafw.base.conditions.model import UNCLASSIFIED
 from hafw.base.ipc.messages import LoopDelay, decode_leased, encode
 from hafw.config.load import load_cluster
 from hafw.config.sections import VoterSet
@@ -244,7 +245,7 @@ def test_what_the_machine_refused_is_an_alarm():
         delay=LoopDelay(p50_ms=0.1, p99_ms=0.2, max_ms=0.3),
         links=LinkMeter([]),
         gate=None,
-        machine_alarms=("the lease loop is not real-time",),
+        machine_alarms=(UNCLASSIFIED(text="the lease loop is not real-time"),),
     )
     assert told.alarms == ["the lease loop is not real-time"]
 

@@ -12,6 +12,7 @@ from click.testing import CliRunner
 from msgspec.structs import replace
 from rich.cells import cell_len
 
+from hafw.base.conditions.model import UNCLASSIFIED
 from hafw.cli.live import commands, flow_stats, poller
 from hafw.cli.live.app import Lines, Top
 from hafw.cli.live.hosts import known_hosts
@@ -113,7 +114,8 @@ def test_filters():
 
 
 def alarmed(*alarms):
-    return document(healthy() | {"gw2": replace(facts("gw2"), alarms=list(alarms))})
+    conditions = [UNCLASSIFIED(text=alarm) for alarm in alarms]
+    return document(healthy() | {"gw2": replace(facts("gw2"), conditions=conditions)})
 
 
 @pytest.mark.parametrize("size", [(80, 24), (200, 60), (30, 5), (1, 1)])

@@ -4,6 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.lease.events import PledgeParams
+from hafw.base.conditions.model import sentences
 from hafw.runtime.supervisor import (
     BACKOFF_S_MAX,
     BACKOFF_S_MIN,
@@ -54,7 +55,7 @@ def test_nothing_is_started_before_it_is_wanted():
     core = Supervisor(("leased", "syncd"))
     assert core.tick(now=0) == []
     assert core.deadline() is None
-    assert core.alarms(now=0) == [
+    assert sentences(core.conditions(now=0)) == [
         "hafw-leased is not started: not started yet",
         "hafw-syncd is not started: not started yet",
     ]
@@ -102,18 +103,18 @@ def test_a_start_that_fails_backs_off_too():
     assert core.handle(StartFailed("leased", "no such file"), now=0) == [StartChild("leased")]
     assert core.handle(StartFailed("leased", "no such file"), now=0) == []
     assert core.deadline() == BACKOFF_S_MIN
-    assert core.alarms(now=0.05) == ["hafw-leased is down: no such file"]
+    assert sentences(core.conditions(now=0.05)) == ["hafw-leased is down: no such file"]
 
 
 def test_a_child_that_hangs_is_not_signalled_but_raises_an_alarm():
     core = running()
     core.handle(ChildAnswered("syncd"), now=SILENT_ALARM_S)
     assert core.tick(now=SILENT_ALARM_S) == []
-    alarms = core.alarms(now=SILENT_ALARM_S)
+    alarms = sentences(core.conditions(now=SILENT_ALARM_S))
     assert len(alarms) == 1
     assert "hafw-leased (pid 10) has not answered for 5 s" in alarms[0]
     core.handle(ChildAnswered("leased"), now=SILENT_ALARM_S + 1)
-    assert core.alarms(now=SILENT_ALARM_S + 1) == []
+    assert sentences(core.conditions(now=SILENT_ALARM_S + 1)) == []
 
 
 def test_a_child_no_longer_wanted_is_stopped_and_killed_at_the_bound():
@@ -125,7 +126,7 @@ def test_a_child_no_longer_wanted_is_stopped_and_killed_at_the_bound():
     assert core.tick(now=2 + STOP_S) == []
     assert core.handle(ChildExited("leased", "ended by SIGKILL"), now=7) == []
     assert core.deadline() is None
-    assert "hafw-leased is not started: no policy" in core.alarms(now=8)
+    assert "hafw-leased is not started: no policy" in sentences(core.conditions(now=8))
 
 
 def test_wanted_again_while_stopping_starts_after_the_exit():

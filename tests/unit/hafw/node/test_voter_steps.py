@@ -24,6 +24,7 @@ from cluster.raft.state import (
 )
 from cluster.raft.state_machine import apply, dropped_voters_as_members, find_member
 from hafw.base.conditions.leased import VOTE_PLEDGED
+from hafw.base.conditions.model import sentences
 from hafw.base.ipc.messages import VoterSetStatus, VotersRequest
 from hafw.status.raft_rows import member_rows, target_problem
 from hafw.status.rows import build_tables, voter_conditions
@@ -97,13 +98,13 @@ def test_what_would_leave_no_majority_waits_with_an_alarm_unless_forced():
     keeper, status = VoterPlanner(), acting(*ALL, silent=(9,))
     state = agreed(FOUNDED, SetVotes("gw2", "no"))
     assert keeper.observe(status, state, leads=True, now=0.0) is None
-    assert keeper.alarms(1.0) == []
+    assert sentences(keeper.conditions(1.0)) == []
     assert keeper.observe(status, state, leads=True, now=10.0) is None
-    [alarm] = keeper.alarms(10.0)
+    [alarm] = sentences(keeper.conditions(10.0))
     assert "gw2 is to leave: only 1 of the 2 resulting voters" in alarm
     forced = agreed(FOUNDED, SetVotes("gw2", "no", forced=True))
     assert keeper.observe(status, forced, leads=True, now=11.0) == VotersRequest(5, [1, 9])
-    assert keeper.alarms(11.0) == []
+    assert sentences(keeper.conditions(11.0)) == []
 
 
 def test_a_step_that_the_voters_in_force_cannot_put_into_force_is_not_forced_either():

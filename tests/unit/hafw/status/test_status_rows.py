@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from cluster.raft.state import encode
 from hafw.base.conditions import fitness, hafwd, status
+from hafw.base.conditions.hafwd import ACCOUNTING_NOTE
 from hafw.base.conditions.model import UNCLASSIFIED
 from hafw.base.ipc.messages import (
     DampedStatus,
@@ -119,7 +120,7 @@ def test_every_row_has_exactly_the_declared_keys():
 
 def test_alarm_rows_have_the_declared_keys():
     nodes = healthy()
-    nodes["gw1"] = replace(nodes["gw1"], alarms=["the disk is full"])
+    nodes["gw1"] = replace(nodes["gw1"], conditions=[UNCLASSIFIED(text="the disk is full")])
     assert [tuple(row) for row in document(nodes)["alarms"]] == [COLUMNS["alarms"]]
     assert problems(nodes) == ["gw1: alarm of hafwd: the disk is full"]
 
@@ -393,14 +394,14 @@ def test_replication_switched_off_is_a_problem():
 
 def test_a_note_is_shown_and_no_problem():
     nodes = healthy()
-    nodes["gw1"] = replace(nodes["gw1"], notes=["a chain of others"])
+    nodes["gw1"] = replace(nodes["gw1"], conditions=[ACCOUNTING_NOTE(text="a chain of others")])
     result = document(nodes)
     assert result["notes"] == [
         {
             "node": "gw1",
             "source": "hafwd",
-            "note": "a chain of others",
-            "code": "unclassified",
+            "note": "accounting: a chain of others",
+            "code": "accounting_note",
             "fields": {"text": "a chain of others"},
         }
     ]

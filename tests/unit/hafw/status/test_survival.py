@@ -4,6 +4,7 @@ from msgspec import structs
 
 from hafw.base.conditions.fitness import NO_CARRIER
 from hafw.base.conditions.leased import SOLE_VOTER, TWO_NODE_FALLBACK
+from hafw.base.conditions.model import UNCLASSIFIED
 from hafw.base.conditions.status import LINK_UNREACHABLE
 from hafw.base.conditions.syncd import VIP_CONFLICT
 from hafw.base.ipc.messages import LinkStatus, PolicyFacts
@@ -179,7 +180,7 @@ def test_an_unsynced_successor_would_lose_flows():
 
 def test_a_successor_that_cannot_forward_is_none():
     why = "net.ipv4.ip_forward is 0"
-    rows = survival_rows(CONFIG, "gw1", view("gw1"), {"gw2": [why], "wit": []})
+    rows = survival_rows(CONFIG, "gw1", view("gw1"), {"gw2": [UNCLASSIFIED(text=why)], "wit": []})
     lost = {str(row["losing"]): row["why"] for row in rows if not row["survives"]}
     assert lost.keys() == {"gw1", "lan", "wan"}
     assert lost["gw1"] == "no fit successor: gw2 cannot forward (net.ipv4.ip_forward is 0)"
