@@ -82,9 +82,9 @@ def _lines(text: str) -> list[Line]:
                 flow.append("")
             continue
         if "#" in words:
-            if '"' in words or "'" in words:
-                raise _NotPlainError
             words = _COMMENT.sub("", words)
+            if "#" in words or not set(_QUOTED.sub("", words)).isdisjoint("\"'"):
+                raise _NotPlainError  # The sign may be inside of quotes.
         if not flow:
             lines.append((len(raw) - len(raw.lstrip(" ")), words, number))
         if flow or "[" in words or "{" in words:

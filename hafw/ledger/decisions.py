@@ -381,8 +381,19 @@ class RefreshList(_Request, frozen=True):
     fetch: Literal["no", "if due", "now", "dry run"]
 
 
+class SeeHosts(_Request, frozen=True):
+    """A request for `hafw.features.hosts.sightings.Sightings`, as the answer's `content`."""
+
+
 Request = (
-    AnnounceDecision | TryPack | TryRevision | OfferDecision | GetPack | ShareLists | RefreshList
+    AnnounceDecision
+    | TryPack
+    | TryRevision
+    | OfferDecision
+    | GetPack
+    | ShareLists
+    | RefreshList
+    | SeeHosts
 )
 
 

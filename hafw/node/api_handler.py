@@ -6,6 +6,8 @@ import asyncio
 import os
 from typing import Any, TypeVar, assert_never
 
+import msgspec
+
 from hafw.base.errors import RefusedError
 from hafw.base.ipc.messages import ResyncReply, VerifyReply
 from hafw.config.model import ClusterConfig
@@ -15,6 +17,7 @@ from hafw.features.membership.group_move import move_group
 from hafw.features.membership.key_rotation import KeyRotation
 from hafw.features.metrics.components import MetricsExporter
 from hafw.features.notifications.components import NotificationSender
+from hafw.node.hosts.requests import HostRequests
 from hafw.node.own_status import StatusCollector
 from hafw.node.restart.manager import RestartManager
 from hafw.policy.sets.kernel_sets import live_sets
@@ -50,7 +53,9 @@ class ApiHandler:
         notifications: NotificationSender,
         lists: ListSharing,
         keys: KeyRotation,
+        hosts: HostRequests,
     ) -> None:
+        self._hosts = hosts
         self._keys = keys
         self._lists = lists
         self._notifications = notifications
@@ -96,6 +101,12 @@ class ApiHandler:
             case api.ConfigRequest():
                 self._require_gateway()
                 return await self._leader.handle(request)
+            case api.ListHosts():
+                self._require_gateway()
+                return msgspec.structs.asdict(await self._hosts.list_hosts())
+            case api.ChangeHost():
+                self._require_gateway()
+                return msgspec.structs.asdict(await self._hosts.change(request))
             case api.EndedFlows():
                 self._require_gateway()
                 return await self._revisions.flows.all_progress()

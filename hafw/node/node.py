@@ -62,6 +62,8 @@ from hafw.ledger.files import PolicyStore
 from hafw.node.api_handler import ApiHandler
 from hafw.node.api_server import ApiServer
 from hafw.node.dependencies import HafwdDependencies
+from hafw.node.hosts.editor import HostsEditor
+from hafw.node.hosts.requests import HostRequests
 from hafw.node.log_copier import LogCopier
 from hafw.node.notify import Notifier, ServiceStatus
 from hafw.node.own_status import StatusCollector
@@ -277,6 +279,7 @@ class Node:
             revisions, node.peers, operations, self._cluster, restarts, node.log
         )
         node.add(leader)
+        hosts = HostRequests(node.peers, HostsEditor(node.paths, leader), revisions.lists)
         exporter = metrics.add_to(node, self.status.recent_facts)
         self._add_web(policy, revisions, exporter)
         capacity.add_to(node)
@@ -284,7 +287,7 @@ class Node:
         self.api_handler = ApiHandler(
             node.config, node.name, self.status, node.daemons, revisions, scheduler, exporter,
             node.publish, restarts, self._cluster, leader, sender, self._lists,
-            KeyRotation(node.peers),
+            KeyRotation(node.peers), hosts,
         )  # fmt: skip
         return node.add(ApiServer(node.paths, self.api_handler.handle))
 

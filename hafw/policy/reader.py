@@ -17,13 +17,15 @@ from hafw.config.document import (
 )
 from hafw.config.model import ClusterConfig
 from hafw.policy.compiler.nat_coverage import cluster_conflicts
+from hafw.policy.hosts.document import HostsDocument, parse_hosts
+from hafw.policy.hosts.names import with_names_resolved
 from hafw.policy.schema.addresses import AddressList, union_of
 from hafw.policy.schema.list_files import read_list
 from hafw.policy.schema.model import Classifier, Policy
 from hafw.policy.schema.nat import Nat
 from hafw.policy.schema.nft_text import NftText
 from hafw.policy.schema.places import segment_names
-from hafw.policy.sources import Sources
+from hafw.policy.sources import HOSTS_FILE, Sources
 
 _SECTIONS = (
     "services", "addresses", "rules", "notrack", "nat", "uplinks", "marks", "helpers",
@@ -98,6 +100,14 @@ def _read_list(sources: Sources, file: str, declared: AddressList) -> AddressLis
     )
 
 
+def _read_hosts(sources: Sources) -> HostsDocument:
+    """Read the hosts.yaml beside a policy, if there is one. Raises ConfigError."""
+    try:
+        return parse_hosts(sources.hosts())
+    except ConfigError as error:
+        raise ConfigError(sources.shown(HOSTS_FILE), error.problems) from None
+
+
 def _read_code(sources: Sources, classifier: Classifier) -> Classifier:
     """Return the classifier with its source code, after checking its syntax and function name.
 
@@ -135,6 +145,9 @@ def validate_policy(
     Raises ConfigError.
     """
     document = replace(document, value=_without_empty_sections(document.value, _SECTIONS))
+    sources = sources or Sources(Path(document.file))
+    document, warnings = with_names_resolved(document, _read_hosts(sources), cluster)
+    document.warnings += warnings
     if files := _list_files(document):
         # Validate with empty lists in their place: the model needs only the names, and files are
         # long.
@@ -144,7 +157,6 @@ def validate_policy(
         document = replace(document, value={**document.value, "addresses": lists})
     places = [*segment_names(cluster), *cluster.devices] if cluster else []
     policy = validate(document, Policy).with_zones_in_on(places)
-    sources = sources or Sources(Path(document.file))
     if policy.nft:
         lines = tuple(line for name in policy.nft for line in sources.nft_lines(name))
         policy = policy.with_nft_text(NftText(lines))
@@ -170,12 +182,14 @@ def validate_policy(
     return policy
 
 
-def pack(file: Path, *, is_installed: bool = False) -> bytes:
+def pack(file: Path, *, is_installed: bool = False, hosts: str = "") -> bytes:
     """Return a policy and all files that it names as one compressed pack. Raises ConfigError.
 
-    The rules are not validated, because they name no files.
+    The rules are not validated, because they name no files. `hosts` is the hosts.yaml in force,
+    which stays if the policy has none beside it.
     """
     sources = Sources(file)
+    sources.hosts(in_force=hosts)
     document = parse_document(sources.shown(sources.policy), sources.text(sources.policy))
     document.is_installed = is_installed or sources.is_installed
     document.value.pop("rules", None)

@@ -2,6 +2,9 @@
 
 A pack is `MAGIC`, a version byte, and a zlib-compressed JSON object. The object maps each file
 name, as the policy writes it, to the file's text. The policy itself comes first.
+
+hosts.yaml belongs to the policy beside which it lies. A pack with it has version 2, so that a
+release which would ignore the file refuses the pack.
 """
 
 from __future__ import annotations
@@ -20,7 +23,8 @@ from hafw.config.text_file import FILE_BYTES_MAX, UNREADABLE, Errors, read_text
 from hafw.policy.schema.nft_text import Line
 
 MAGIC = b"\0hafw policy\0"
-VERSION = 1
+VERSION = 2
+HOSTS_FILE = "hosts.yaml"
 PACK_BYTES_MAX = 4 * FILE_BYTES_MAX
 """The maximum size of a pack after decompression."""
 INCLUDES_MAX = 1024
@@ -50,6 +54,16 @@ def unpack(packed: bytes, file: str = "the pack") -> dict[str, str]:
         if stream.eof and (texts := msgspec.json.decode(plain, type=dict[str, str])):
             return texts
     raise _refused(file, "is damaged")
+
+
+def hosts_text(packed: bytes) -> str:
+    """Return the hosts.yaml in a pack, or "" if it has none. Raises ConfigError."""
+    return unpack(packed).get(HOSTS_FILE, "") if packed[len(MAGIC) :][:1] > b"\1" else ""
+
+
+def with_hosts_text(packed: bytes, text: str) -> bytes:
+    """Return a pack with another hosts.yaml. Raises ConfigError."""
+    return Sources(Path(), unpack(packed) | {HOSTS_FILE: text}).packed()
 
 
 class Sources:
@@ -86,6 +100,16 @@ class Sources:
             )
         return self._texts[name]
 
+    def hosts(self, in_force: str = "") -> str:
+        """Return the text of hosts.yaml. Where that file is missing, the text `in_force` stays."""
+        if self.policy == HOSTS_FILE:
+            return ""
+        file = self._directory / HOSTS_FILE
+        is_on_disk = not self._packed and (file.is_symlink() or file.exists())
+        if in_force and not is_on_disk:
+            self._texts.setdefault(HOSTS_FILE, in_force)
+        return self.text(HOSTS_FILE) if is_on_disk or HOSTS_FILE in self._texts else ""
+
     def nft_lines(self, name: str, within: tuple[str, ...] = ()) -> Iterator[Line]:
         """Yield the lines of an nft file with `include` expanded, relative to the policy's
         directory.
@@ -117,12 +141,15 @@ class Sources:
 
     def packed(self) -> bytes:
         """Return a pack of all files that have been read so far."""
-        plain = msgspec.json.encode(self._texts)
+        version = VERSION if self.hosts() else 1
+        # hosts.yaml comes last, so that the same files always give the same pack.
+        texts = sorted(self._texts.items(), key=lambda item: item[0] == HOSTS_FILE != self.policy)
+        plain = msgspec.json.encode(dict(texts))
         if len(plain) >= PACK_BYTES_MAX:
             raise _refused(
                 self.shown(self.policy), f"has more than {PACK_BYTES_MAX >> 20} MiB with its files"
             )
-        return MAGIC + bytes([VERSION]) + zlib.compress(plain)
+        return MAGIC + bytes([version]) + zlib.compress(plain)
 
 
 def may_have_tests(file: Path) -> bool:

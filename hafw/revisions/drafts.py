@@ -14,15 +14,17 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from hafw.base.errors import HafwError, RefusedError, StateError
+from hafw.base.errors import ConfigError, HafwError, RefusedError, StateError
 from hafw.config.changes import Effect, compare_configs, overall_effect
 from hafw.config.load import parse_cluster, parse_new_cluster, read_cluster_text
 from hafw.config.model import ClusterConfig
+from hafw.features.hosts.generated import with_generated_files
 from hafw.features.services.bundle import ServiceBundle
 from hafw.features.services.disk import collect_bundle
 from hafw.ledger.decisions import ALIASES, Decision, Revision, content_hash
 from hafw.ledger.revisions import read_revision, running_policy
-from hafw.policy.sources import unpack
+from hafw.policy.hosts.document import parse_hosts
+from hafw.policy.sources import HOSTS_FILE, hosts_text, unpack, with_hosts_text
 from hafw.revisions.changes import UNCHANGED
 from hafw.revisions.cluster_follower import ClusterFollower
 from hafw.revisions.edits import check_base, is_applied_again
@@ -75,7 +77,9 @@ class DraftReader:
                 f"{head.in_force}"
             )
         if request.is_policy:
-            return await self._policy_alone(head, request, lost)
+            return await self._with_hosts(head, await self._policy_alone(head, request, lost))
+        if request.texts.keys() == {HOSTS_FILE} and request.base is not None and not lost:
+            return await self._with_hosts(head, await self._hosts_alone(head, request))
         agreed = self._own_text if head.cluster in lost else await self.text_of(head, None)
         in_force = await self._shared_edit(head, agreed) or agreed
         if request.verb == "rollback":
@@ -84,6 +88,8 @@ class DraftReader:
             draft = await self._from_texts(head, request, agreed)
         else:
             draft = await self._edited(head, request, in_force)
+        if request.verb != "rollback":
+            draft = await self._with_hosts(head, draft)
         if draft.text == in_force != agreed and _is_live(in_force, agreed):
             in_force = agreed  # The shared edit is itself the change.
         own = await self._policy_before(head, keeps_own=in_force != agreed or head.pack in lost)
@@ -144,6 +150,41 @@ class DraftReader:
             own=await self._manager.local_revision(),
             warnings=warnings,
         )
+
+    async def _hosts_alone(self, head: Decision, request: ConfigRequest) -> Draft:
+        """Replace the hosts.yaml of the agreed revision, without reading any other file."""
+        agreed = await asyncio.to_thread(read_revision, self._peers.paths)
+        packed = await asyncio.to_thread(with_hosts_text, agreed.policy, request.texts[HOSTS_FILE])
+        return Draft(
+            Revision(0, await asyncio.to_thread(self._manager.store.stage, packed)),
+            self._cluster.record.text,
+            self._peers.config,
+            ServicePlan(head.services, [], []),
+            replaces="",
+            own=await self._manager.local_revision(),
+            warnings=[],
+        )
+
+    async def _with_hosts(self, head: Decision, draft: Draft) -> Draft:
+        """Return a draft whose generated service files fit its hosts.yaml."""
+        if not draft.services.bundle:
+            return draft
+        packed = await asyncio.to_thread(self._manager.store.pack, draft.revision.pack)
+        try:
+            hosts = await asyncio.to_thread(parse_hosts, hosts_text(packed or b""))
+            bundle = await self._services.read(draft.services.bundle)
+            wanted = await asyncio.to_thread(with_generated_files, bundle, draft.config, hosts)
+        except (ConfigError, StateError) as error:
+            raise RefusedError(f"{error} {UNCHANGED}") from None
+        if wanted == bundle:
+            return draft
+        if not draft.replaces and draft.text != self._own_text:
+            raise RefusedError(
+                f"this also changes a service's files, but {self._peers.paths.node} runs a local "
+                f"cluster.yaml {UNCHANGED}. First apply or undo that: see hafwctl status"
+            )
+        services = await self._services.with_bundle(head, draft.services, wanted)
+        return draft._replace(services=services, replaces=draft.replaces or draft.text)
 
     async def _edited(self, head: Decision, request: ConfigRequest, in_force: str) -> Draft:
         """Read the operator's files, and refuse them if they are based on an older revision."""

@@ -25,7 +25,7 @@ from hafw.base.errors import HafwError, StateError
 from hafw.base.paths import NodePaths
 from hafw.ledger.decisions import Decision, Revision, content_hash
 from hafw.ledger.files import BASES, PolicyStore, encode_with_checksum
-from hafw.policy.sources import Sources, is_pattern, unpack
+from hafw.policy.sources import HOSTS_FILE, Sources, is_pattern, unpack
 
 MAIN = ""
 """The key of the policy file itself among its texts: copies of it have different names."""
@@ -102,6 +102,7 @@ class PolicyFiles:
         wanted = self._texts(head.pack)
         if head.on_trial or current is None or wanted is None:
             return False
+        self._update_hosts(head, current, wanted[HOSTS_FILE])
         source = Path(current.file)
         is_copy = current.file and source != self.configured.resolve()
         if is_copy and self.base(source, head) and _read(source, wanted) == wanted:
@@ -130,6 +131,30 @@ class PolicyFiles:
         self.record_written(self.configured, current)
         return True
 
+    def _update_hosts(self, head: Decision, current: Revision, wanted: str) -> None:
+        """Replace hosts.yaml unless it was edited, even if the policy's other files were.
+
+        Commands change it while an operator may be at work on the policy. Raises StateError.
+        """
+        file = self.configured.with_name(HOSTS_FILE)
+        found = _read(self.configured, {HOSTS_FILE: ""}).get(HOSTS_FILE)
+        if found is None or not (found or wanted):
+            return
+        if found != wanted:
+            base = self._bases().get(str(file.resolve()))
+            is_base = base and base.digests.get(HOSTS_FILE) == content_hash(found.encode())
+            undone = {revision.number for revision in head.history if revision.undone}
+            if found and not (base and is_base and (base.written or base.number not in undone)):
+                return
+            try:
+                if wanted:
+                    write_file(file, wanted, self.configured)
+                else:
+                    file.unlink()
+            except OSError as error:
+                raise StateError(f"cannot write {error.filename}: {error.strerror}") from None
+        self._record(file, current, written=found != wanted)
+
     def record_written(self, file: Path, revision: Revision) -> None:
         """Note that hafw has written `file`, and that edits of it are based on `revision`."""
         self._record(file, revision, written=True)
@@ -150,6 +175,8 @@ class PolicyFiles:
             return None
         in_force = self._texts(head.pack)
         edit = self._texts(pack) or _read(file, in_force or {MAIN: ""})
+        if in_force and not file.with_name(HOSTS_FILE).exists():
+            edit = {**edit, HOSTS_FILE: in_force[HOSTS_FILE]}  # An apply keeps those hosts.
         is_configured = file.resolve() == self.configured.resolve()
         if base is None and is_configured:
             first = head.history[0]
@@ -189,7 +216,7 @@ class PolicyFiles:
             before = r"(?<![\w.-])" if file.suffix else "/"  # A bare word may be a segment.
             if re.search(rf"{before}{re.escape(file.name)}(?![\w.-])", settings):
                 return f"is named in {config.name}"
-        if not any(file.name in text for text in texts.values()):
+        if file.name != HOSTS_FILE and not any(file.name in text for text in texts.values()):
             return "is not named by the policy"
         return ""
 
@@ -241,7 +268,7 @@ class PolicyFiles:
     def _texts(self, pack: str) -> Texts | None:
         """Return the files in a stored pack by name, or None if the pack is not available."""
         with suppress(HafwError):
-            return by_name(unpack((pack and self._store.pack(pack)) or b""))
+            return _compared_texts((pack and self._store.pack(pack)) or b"")
         return None
 
     def _bases(self) -> dict[str, BaseRevision]:
@@ -277,8 +304,13 @@ def by_name(unpacked: Texts) -> dict[str, str]:
 
 def equals_pack(file: Path, pack: bytes) -> bool:
     """Return whether a policy file and the files that it names equal a valid pack."""
-    texts = by_name(unpack(pack))
+    texts = _compared_texts(pack)
     return _read(file, texts) == texts
+
+
+def _compared_texts(pack: bytes) -> dict[str, str]:
+    """Return the texts of a pack by name. A missing hosts.yaml counts as an empty one."""
+    return {HOSTS_FILE: "", **by_name(unpack(pack))}
 
 
 def reverts(base: Texts, in_force: Texts, edit: Texts) -> bool:
@@ -350,7 +382,10 @@ def _read(file: Path, names: Texts) -> dict[str, str]:
             with suppress(HafwError):
                 if is_pattern(name):
                     sources.matching(name)
-                found[name] = sources.text(name or sources.policy)
+                if name == HOSTS_FILE:
+                    found[name] = sources.hosts()
+                else:
+                    found[name] = sources.text(name or sources.policy)
     return found
 
 

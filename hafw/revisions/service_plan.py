@@ -150,6 +150,14 @@ class ServicePlanner:
             return plan
         return plan._replace(bundle=await self.stage(_with_deletions(old, created)))
 
+    async def with_bundle(
+        self, head: Decision, plan: ServicePlan, bundle: ServiceBundle
+    ) -> ServicePlan:
+        """Return a plan with other generated files in its bundle. Raises StateError."""
+        old = await self._read_if_stored(head.services)
+        changes = file_changes(old.files, bundle.files)
+        return plan._replace(bundle=await self.stage(bundle), changes=changes)
+
     async def stage(self, bundle: ServiceBundle) -> str:
         """Store a bundle and return its name, which is "" for an empty one. Raises StateError."""
         if bundle == ServiceBundle():

@@ -20,12 +20,13 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from hafw.base.errors import StateError
+from hafw.base.errors import ConfigError, StateError
 from hafw.base.human import first_few
 from hafw.config.load import parse_cluster
 from hafw.config.model import ClusterConfig
 from hafw.config.providers import password_service
 from hafw.config.services import is_ignored_name
+from hafw.features.hosts.generated import GENERATED_FILES, with_generated_files
 from hafw.features.services.bundle import FileAccess, FileMap, ServiceBundle, ServiceFile
 from hafw.features.services.disk import (
     DIRECTORY_FILES_MAX,
@@ -34,7 +35,8 @@ from hafw.features.services.disk import (
     read_service_file,
     write_service_file,
 )
-from hafw.policy.sources import is_pattern, unpack
+from hafw.policy.hosts.document import parse_hosts
+from hafw.policy.sources import Sources, is_pattern, unpack
 from hafw.revisions.site_secrets import (
     PLACEHOLDER,
     MissingSecretError,
@@ -84,8 +86,17 @@ class SiteDirectory(NamedTuple):
 
         Without `needs_secrets`, a placeholder stays if its secret is not known here.
         """
-        if not self.has_services():
-            return collect_bundle(self.config, in_force)
+        if self.has_services():
+            bundle = self._read_own_bundle(in_force, needs_secrets=needs_secrets)
+        else:
+            bundle = collect_bundle(self.config, in_force)
+        with suppress(ConfigError):  # Reading the policy reports it.
+            if text := Sources((self.root / self.config.policy).resolve()).hosts():
+                return with_generated_files(bundle, self.config, parse_hosts(text))
+        return bundle
+
+    def _read_own_bundle(self, in_force: ServiceBundle, *, needs_secrets: bool) -> ServiceBundle:
+        """Return the services' files that the directory has below `SERVICES`."""
         present = self._tree(SERVICES)
         declared = declared_paths(self.config, present)
         self._refuse_ignored(self.root / SERVICES / path[1:] for path in present - declared.keys())
@@ -151,7 +162,7 @@ class SiteDirectory(NamedTuple):
         }
         lines = ["# The owner, the group and the mode of each file on the gateways.\n"]
         for path in sorted(declared_paths(self.config, bundle.files)):
-            if (file := bundle.files.get(path)) is None:
+            if (file := bundle.files.get(path)) is None or path in GENERATED_FILES:
                 continue
             lines.append(f"{file.access} {path}\n")
             if path in password_files:

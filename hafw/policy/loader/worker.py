@@ -131,9 +131,12 @@ def _is_awaited() -> bool:
 def _pack(node: str, file: Path) -> PolicyResult:
     """Pack a policy's files into the node's store, and return the pack's name as `hash`."""
     from hafw.ledger.files import PolicyStore
+    from hafw.policy.hosts.in_force import hosts_in_force
     from hafw.policy.reader import pack
 
-    return PolicyResult(ok=True, hash=PolicyStore(NodePaths(node)).stage(pack(file)))
+    paths = NodePaths(node)
+    packed = pack(file, hosts=hosts_in_force(paths))
+    return PolicyResult(ok=True, hash=PolicyStore(paths).stage(packed))
 
 
 def _verify(paths: NodePaths, started: float) -> PolicyResult:

@@ -63,6 +63,40 @@ class ConfigRequest(_Request, frozen=True, omit_defaults=True):
     """What the history says about the new revision, or about the end of a trial."""
 
 
+class Asker(msgspec.Struct, frozen=True):
+    """Who wants a change of hosts or VPN users, and how."""
+
+    user: str = "root"
+    comment: str = ""
+    """The reason, for the history or for the record of a ban."""
+    dry_run: bool = False
+    force: bool = False
+    """Go on even if that locks somebody out, or overwrites an edit of a service's file."""
+    client: str = ""
+    """The address of the HTTP client, which a block must spare."""
+
+
+class ListHosts(_Request, frozen=True):
+    """A request for a `hafw.runtime.clients.hosts.HostList`."""
+
+
+class ChangeHost(_Request, frozen=True):
+    """A request for one job with a host. The result is a `hafw.runtime.clients.hosts.HostResult`.
+
+    Send it with `hafw.features.operations.host_jobs.change_host`, which blocks and unblocks
+    hosts itself.
+    """
+
+    verb: Literal["name", "reserve", "forget", "block", "unblock"]
+    host: str
+    """A declared name, a MAC or an address."""
+    name: str = ""
+    address: str = ""
+    """The address to reserve: "" for the one that the host has, or "none" to release it."""
+    timeout_s: float = 0.0
+    asker: Asker = Asker()
+
+
 class EndedFlows(_Request, frozen=True):
     """A request for how far the gateways are with ending the flows that a change refuses.
 
@@ -220,6 +254,8 @@ Request = (
     | Status
     | Metrics
     | ConfigRequest
+    | ListHosts
+    | ChangeHost
     | EndedFlows
     | RecordEnded
     | SetChange
