@@ -584,6 +584,8 @@ class Leased:
         rejected: set[str] = set()
         reported_unreadable = False
         now_ns = now_boottime_ns()
+        if len(datagrams) >= BACKLOG_DATAGRAMS:
+            self._link_meter.on_backlog(now_ns)
         for datagram, path, by_multicast in datagrams:
             first = find(datagram)
             if first is not None:  # Most are duplicates, which only update the path's statistics.

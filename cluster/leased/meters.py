@@ -26,6 +26,8 @@ _PERCENTS = (50, 99)
 GONE_DATAGRAMS = 10
 """A path counts as failed if it misses this many datagrams in a row that other paths deliver."""
 RETURNS_NS = 300_000_000_000
+BACKLOG_NS = 2_000_000_000
+"""How long after a backlog a gap in a path is taken for an overflow of its socket."""
 RETURNS_MAX = 1000
 """The most recoveries of one path that are counted within `RETURNS_NS`."""
 LOOP_BUCKETS = 25
@@ -284,7 +286,12 @@ class LinkMeter:
         self._counts: dict[int, int] = {}
         self._paths: dict[tuple[int, str], _PathStats] = {}
         self._fastest: dict[int, SlidingHistogram] = {}
+        self._overflow_until_ns = 0
         self.measure(paths, turns or {})
+
+    def on_backlog(self, now_ns: int) -> None:
+        """Note that many datagrams were waiting. Full sockets lose different ones of them."""
+        self._overflow_until_ns = now_ns + BACKLOG_NS
 
     def measure(
         self,
@@ -324,7 +331,8 @@ class LinkMeter:
         if entry is None:
             return
         # Outages are measured in datagrams, not time, so a late loop does not look like one.
-        if copy.number - entry.number > GONE_DATAGRAMS * entry.turns and entry.heard_ns:
+        has_gap = copy.number - entry.number > GONE_DATAGRAMS * entry.turns
+        if has_gap and entry.heard_ns and now_ns >= self._overflow_until_ns:
             entry.returns_ns.append(now_ns)
         entry.number = copy.number
         entry.heard_ns = now_ns

@@ -11,10 +11,9 @@ from contextlib import ExitStack
 from datetime import UTC, datetime
 from os import environ
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 
 import click
-from msgspec.structs import replace
 
 from hafw.base.errors import RefusedError, StateError
 from hafw.base.paths import NodePaths
@@ -25,7 +24,7 @@ from hafw.cli.show.render import format_option, render
 from hafw.node.web import audit as audit_log
 from hafw.node.web import tokens
 from hafw.node.web.contract import NAME_PATTERN, TOKEN_PATTERN, Scope
-from hafw.node.web.tokens import StoredToken
+from hafw.node.web.tokens import LocalToken, SharedToken, Token
 
 
 @click.group()
@@ -35,7 +34,7 @@ def api() -> None:
 
 @api.group()
 def token() -> None:
-    """Manage this node's tokens. Each node has its own, and a revocation reaches all."""
+    """Manage the tokens. Those of a gateway are valid on all gateways; a witness has its own."""
 
 
 @token.command()
@@ -43,21 +42,25 @@ def token() -> None:
 @click.option(
     "--scope",
     "access",
-    type=click.Choice(["read", "write"]),
-    default="read",
-    show_default=True,
-    help="What the token allows. `write` includes `read`.",
+    type=click.Choice(get_args(Scope)),
+    multiple=True,
+    help="What the token allows; `read` by default. `write` includes `read`, and `hosts` allows "
+    "only the jobs with devices and VPN users. Repeat the option for several scopes.",
 )
 @click.option(
     "--from",
     "given",
     type=click.Path(dir_okay=False, allow_dash=True),
-    help="Use the token in this file, such as another node's; - is standard input.",
+    help="Use the token in this file instead of a new one; - is standard input.",
 )
 @scope_options
 @change_options
 def add(
-    name: str, access: Scope, given: str | None, node: str | None, config_file: Path | None
+    name: str,
+    access: tuple[Scope, ...],
+    given: str | None,
+    node: str | None,
+    config_file: Path | None,
 ) -> None:
     """Create a token and print it. Only its hash is stored, so it cannot be shown again.
 
@@ -72,31 +75,44 @@ def add(
     if not re.fullmatch(TOKEN_PATTERN, secret):
         raise click.UsageError("a token has 32 to 128 letters, digits or characters of ._~+/=-")
     now = datetime.now(UTC).isoformat(timespec="seconds")
-    new = StoredToken(name, access, tokens.hash_secret(secret), now)
+    scopes = tokens.with_included(access or ["read"])
+    sha256 = tokens.hash_secret(secret)
     nodes = _local_nodes(node, config_file)
+    if "hosts" in scopes and not (nodes := [paths for paths in nodes if _is_gateway(paths)]):
+        raise RefusedError("a witness knows no hosts: add a token with that scope on a gateway")
 
-    def with_token(paths: NodePaths, stored: list[StoredToken]) -> list[StoredToken]:
+    def with_token(paths: NodePaths, stored: list[Token]) -> list[Token]:
         """Return a node's tokens with the new one. Raises RefusedError."""
-        for old in stored:
-            is_same = old.sha256 == new.sha256
-            if (old.name, old.scope) == (name, access) and (is_same or not given):
+        rivals = [old for old in stored if old.name == name or old.sha256 == sha256]
+        for old in rivals:
+            if (old.name, old.scopes) == (name, scopes) and (old.sha256 == sha256 or not given):
                 return stored
-            if old.name == name or is_same:
-                raise RefusedError(
-                    f"the token {old.name} exists with another name, scope or value; to replace "
-                    f"it, first run: hafwctl api token revoke {old.name}"
-                )
+        if rivals:
+            raise RefusedError(
+                f"the token {rivals[0].name} exists with another name, scope or value; to replace "
+                f"it, first run: hafwctl api token revoke {rivals[0].name}"
+            )
         if len(stored) >= tokens.TOKENS_MAX:
             raise RefusedError(f"a node has at most {tokens.TOKENS_MAX} tokens")
-        revocations = tokens.read_revocations(paths).get(new.sha256, 0)
-        return [*stored, replace(new, revocations=revocations)]
+        revocations = tokens.read_revocations(paths).get(sha256, 0)
+        if _is_gateway(paths):
+            return [*stored, SharedToken(name, scopes, sha256, now, revocations)]
+        new = LocalToken(name, "write" if "write" in scopes else "read", sha256, now, revocations)
+        return [*stored, new]
 
-    give_result(name=name, scope=access)
-    changed = _change_tokens(nodes, with_token, "token_added", token=name, scope=access)
+    scope = tokens.format_scopes(scopes)
+    give_result(name=name, scope=scope)
+    changed = _change_tokens(nodes, with_token, "token_added", token=name, scope=scope)
     if changed and not given:
         give_result(secret, token=secret)
-    text = f"was added on {', '.join(changed)}" if changed else "exists already"
-    click.echo(f"the token {name} {text}", err=True)
+    places = {
+        _valid_on(paths, stored)
+        for paths in nodes
+        for stored in tokens.read_tokens(paths)
+        if stored.name == name
+    }
+    text = "was added" if changed else "exists already"
+    click.echo(f"the token {name} {text}, for {' and '.join(sorted(places))}", err=True)
 
 
 @token.command()
@@ -106,7 +122,8 @@ def add(
 def revoke(name: str, node: str | None, config_file: Path | None) -> None:
     """Remove a token, and close the event streams that were opened with it.
 
-    Other nodes that have the same token remove it within seconds, or when they return.
+    The other nodes remove it within seconds, or when they return. If this node knows several
+    tokens of that name, all are revoked.
     The command also succeeds if the token does not exist.
     """
     give_result(name=name)
@@ -130,13 +147,20 @@ def revoke(name: str, node: str | None, config_file: Path | None) -> None:
 @scope_options
 @format_option
 def list_(node: str | None, config_file: Path | None, fmt: str) -> None:
-    """List the names and scopes of the tokens."""
+    """List the tokens that this node accepts, with their scopes and where they are valid."""
     rows = [
-        {"node": paths.node, "name": token.name, "scope": token.scope, "created": token.created}
+        {
+            "node": paths.node,
+            "name": token.name,
+            "scope": tokens.format_scopes(token.scopes),
+            "valid_on": _valid_on(paths, token),
+            "created": token.created,
+        }
         for paths in _local_nodes(node, config_file)
         for token in tokens.read_tokens(paths)
     ]
-    click.echo(render(rows, fmt, columns=("node", "name", "scope", "created")), nl=False)
+    columns = ("node", "name", "scope", "created", "valid_on")
+    click.echo(render(rows, fmt, columns=columns), nl=False)
 
 
 @api.command()
@@ -199,6 +223,16 @@ def _details(facts: dict[str, Any]) -> str:
     )
 
 
+def _is_gateway(paths: NodePaths) -> bool:
+    """Return True if a node is a gateway. Only those have the sync key."""
+    return paths.sync_key.exists()
+
+
+def _valid_on(paths: NodePaths, stored: Token) -> str:
+    """Return where a token of this node is valid."""
+    return "all gateways" if isinstance(stored, SharedToken) else f"{paths.node} only"
+
+
 def _local_nodes(node: str | None, config_file: Path | None) -> list[NodePaths]:
     """Return the paths of this machine's node, or of all nodes of a lab. Raises StateError."""
     from hafw.status.client import require_local
@@ -214,7 +248,7 @@ def _local_nodes(node: str | None, config_file: Path | None) -> list[NodePaths]:
 
 def _change_tokens(
     nodes: list[NodePaths],
-    change: Callable[[NodePaths, list[StoredToken]], list[StoredToken]],
+    change: Callable[[NodePaths, list[Token]], list[Token]],
     event: str,
     **facts: str,
 ) -> list[str]:
@@ -229,9 +263,12 @@ def _change_tokens(
         with changing(lambda: bool(wanted)):
             for paths, after in wanted.items():
                 removed = [old for old in tokens.read_tokens(paths) if old not in after]
-                revocations = {old.sha256: old.revocations + 1 for old in removed}
-                tokens.revoke(paths, revocations, is_own=True)
-                tokens.write_tokens(paths, after)
+                if removed:
+                    removed.sort(key=lambda old: old.revocations)  # The highest count wins.
+                    revocations = {old.sha256: old.revocations + 1 for old in removed}
+                    tokens.revoke(paths, revocations, is_own=True)
+                else:
+                    tokens.write_tokens(paths, after)
                 try:
                     audit_log.record(paths, event, **facts, user=environ.get("SUDO_USER", "root"))
                 except StateError as error:  # A full disk must not prevent a revocation.

@@ -53,7 +53,7 @@ POLL_S = 0.5
 @click.option(
     "--keys",
     is_flag=True,
-    help="Include the cluster's keys, and this gateway's API tokens and certificate.",
+    help="Include the cluster's keys, the API tokens, and this gateway's certificate.",
 )
 @scope_options
 @json_option
@@ -143,6 +143,7 @@ def _collect(paths: NodePaths, *, keys: bool) -> Backup:
     from hafw.config.load import read_cluster
     from hafw.features.services.current_leases import read_leases
     from hafw.ledger.files import PolicyStore
+    from hafw.node.web.tokens import read_shared
     from hafw.policy.sets.clock import ClusterClock
     from hafw.policy.sets.kernel_sets import read_lists
     from hafw.runtime.clients.raft import LEADER_S
@@ -168,7 +169,7 @@ def _collect(paths: NodePaths, *, keys: bool) -> Backup:
         VERSION, running_version(), datetime.now(UTC).isoformat(timespec="seconds"), paths.node,
         files.cluster, files.policy, files.named, saved_lists(lists, ClusterClock(store).read()),
         saved_groups(state), files.keys if keys else {}, api, _service_files(paths, files.cluster),
-        read_leases(read_cluster(files.cluster), paths.node),
+        read_leases(read_cluster(files.cluster), paths.node), read_shared(paths) if keys else [],
     )  # fmt: skip
 
 
@@ -316,10 +317,11 @@ def _install(
     accept_risks(_risks(files), yes=yes, command="restore")
     for line in (f"this machine is {node}", *changes):
         say(line)
-    if tokens and node == saved.node:
-        say(f"these API tokens are valid again, even if they were revoked since: {tokens}")
-    elif saved.api and node != saved.node:
-        say(f"the API tokens and the certificate are left out, because they are {saved.node}'s")
+    names = [token.name for token in saved.shared_tokens] + (tokens if node == saved.node else [])
+    if listed := ", ".join(names):
+        say(f"these API tokens are valid again, even if they were revoked since: {listed}")
+    if saved.api and node != saved.node:
+        say(f"the API's certificate and the tokens that were only for {saved.node} are left out")
     _confirm_peers(saved, yes=yes)
     with changing():
         for path in install_backup(saved, files, digest):
@@ -356,18 +358,18 @@ def _confirm_peers(saved: Backup, *, yes: bool) -> None:
     confirm("Admit them?", yes=yes)
 
 
-def _token_names(api: dict[ApiFile, bytes]) -> str:
-    """Return the names of a backup's API tokens. Raises RefusedError if they are damaged."""
+def _token_names(api: dict[ApiFile, bytes]) -> list[str]:
+    """Return the names of a backup's local API tokens. Raises RefusedError if they are damaged."""
     import msgspec
 
     from hafw.base.ipc.untrusted import one_line
-    from hafw.node.web.tokens import StoredToken
+    from hafw.node.web.tokens import LocalToken
 
     try:
-        tokens = msgspec.json.decode(api.get("api-tokens.json", b"[]"), type=list[StoredToken])
+        tokens = msgspec.json.decode(api.get("api-tokens.json", b"[]"), type=list[LocalToken])
     except (ValueError, msgspec.MsgspecError, RecursionError):
         raise RefusedError("the API tokens in the backup are damaged") from None
-    return one_line(", ".join(token.name for token in tokens))
+    return [one_line(token.name) for token in tokens]
 
 
 def _start(saved: Backup, node: str) -> None:

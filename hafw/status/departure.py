@@ -63,7 +63,7 @@ def drain_refusal(config: ClusterConfig, tables: StatusTables, node: str) -> str
             continue
         reasons = [
             _successor_problem(config, tables, group, node, successor)
-            for successor in _successors(config, tables, group, node)
+            for successor in successors(config, tables, group, node)
         ]
         if reasons and all(reasons):
             return f"group {group}: {'; '.join(reasons)}"
@@ -112,7 +112,7 @@ def segment_faults(tables: StatusTables, node: str) -> list[Condition]:
     return [*filter(is_segment_fault, found)]
 
 
-def _successors(config: ClusterConfig, tables: StatusTables, group: str, node: str) -> list[str]:
+def successors(config: ClusterConfig, tables: StatusTables, group: str, node: str) -> list[str]:
     """Return the other candidates of a group that are reachable and online."""
     states = {row["peer"]: row["state"] for row in tables["peers"] if row["alive"]}
     states |= {row["node"]: row["state"] for row in tables["nodes"]}
@@ -179,7 +179,7 @@ class MoveWatch:
             self.failure = f"{gone}, because {refusal}"
         elif now - self._left_at < REPORTS_S:
             return gone
-        elif target not in _successors(self._config, tables, self._group, holder):
+        elif target not in successors(self._config, tables, self._group, holder):
             self.failure = f"{gone}, because {target} is unreachable or out of service"
         elif len(unfit.get(target, ())) > len(unfit.get(holder, ())):
             self.failure = f"{gone}, because {target} cannot forward: {'; '.join(unfit[target])}"

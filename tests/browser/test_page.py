@@ -16,23 +16,28 @@ from hafw.base.needs import NeedEvidence
 from hafw.node.web.contract import (
     ApiError,
     CompareRevisions,
+    DrainChange,
+    DrainNode,
     FindFlows,
+    MoveGroup,
     Packet,
+    Read,
     ReadTable,
+    Switchover,
     TracePacket,
     WriteRequest,
 )
 from tests.support.chromium import SCREENSHOTS, chromium, wait_until
 from tests.support.node_facts import healthy
 from tests.support.status_faults import FAULTS, Cluster
-from tests.support.web import READ_TOKEN, FakeBackend, serving
+from tests.support.web import READ_TOKEN, WRITE_TOKEN, FakeBackend, serving
 from tests.unit.hafw.status.test_golden_status import asked_on
 
 pytestmark = [pytest.mark.gate("lab"), pytest.mark.early]
 VIEWS = {
     "light": {},
     "dark": {"scheme": "dark"},
-    "phone": {"width": 360, "height": 740},
+    "phone": {"width": 320, "height": 740},
 }
 MARKUP = "<img src=x onerror=alert(1)><script>alert(1)</script>&amp;\"'"
 HOSTILE = f"{MARKUP}\u202e\x1b[31m{'W' * 120}"
@@ -90,14 +95,14 @@ def server(backend, server_stack):
 
 @pytest.fixture
 def tab(browser, server):
-    """A tab at the sign-in form. Afterwards, it must have done nothing but read from its node."""
+    """A tab at the sign-in form. Afterwards, it must have talked only to its node."""
     with browser.tab() as tab:
         tab.open(server.url)
         tab.wait("#sign-in")
         yield tab
         assert tab.errors() == []
         for request in (event["request"] for event in tab.events("Network.requestWillBeSent")):
-            assert (request["method"], request["url"].startswith(server.url)) == ("GET", True)
+            assert request["url"].startswith(server.url)
             assert READ_TOKEN not in request["url"]
 
 
@@ -110,7 +115,8 @@ def sign_in(tab, token=READ_TOKEN):
 def page(tab, backend):
     """A tab that shows a healthy cluster."""
     sign_in(tab)
-    tab.wait("#banner[data-tone=good]", "healthy")
+    tab.wait("#banner[data-tone=good]", "The site is online")
+    tab.wait("#cluster")
     yield tab
     assert not any(isinstance(request, WriteRequest) for request in backend.requests)
 
@@ -124,7 +130,15 @@ def photograph(tab, name):
     tab.emulate()
 
 
+def go(tab, view):
+    """Open a view through the menu."""
+    tab.wait(f"nav a[href='#{view}']")
+    tab.run(f"document.querySelector(`nav a[href='#{view}']`).click()")
+    tab.wait(f"nav a[href='#{view}'][aria-current]")
+
+
 def search(tab, words):
+    go(tab, "flows")
     tab.type("#flow-words", words)
     tab.press("Enter")
 
@@ -147,7 +161,7 @@ def wait_until_equal(read, expected):
 def test_the_token_is_kept_for_one_tab_until_sign_out(browser, server, page):
     page.run("document.querySelector('#dashboard').hidden = true")
     page.call("Page.reload")
-    page.wait("#banner", "healthy")
+    page.wait("#banner", "online")
     assert page.run("[localStorage.length, document.cookie]") == [0, ""]
     with browser.tab() as other:
         other.open(server.url)
@@ -164,10 +178,23 @@ def test_a_wrong_or_revoked_token_leads_back_to_the_form(tab, backend):
     tab.wait("#refused")
     photograph(tab, "sign-in")
     sign_in(tab, f" {READ_TOKEN} ")
-    tab.wait("#banner", "healthy")
+    tab.wait("#banner", "online")
     backend.tokens.clear()
     tab.wait("#refused")
     assert "gw1" not in tab.run("document.body.textContent")
+
+
+@pytest.mark.parametrize(("typed", "why"), [(f"Bearer {READ_TOKEN}", "spaces"), ("abc", "whole")])
+def test_a_mistyped_token_is_explained(tab, typed, why):
+    sign_in(tab, typed)
+    assert why in tab.run("document.querySelector('#token').validationMessage")
+
+
+def test_an_address_with_a_fragment_opens_that_view(tab, server):
+    tab.open(f"{server.url}/#flows")
+    sign_in(tab)
+    tab.wait("#flows")
+    assert tab.texts("main h2") == ["Connections"]
 
 
 # ---- the verdict -------------------------------------------------------------------------------
@@ -178,14 +205,14 @@ def test_every_fault_shows_the_verdict_and_the_remedies_of_status(page, server, 
         backend.show(fault().nodes)
         overview = server.fetch("/api/v1/overview", READ_TOKEN).json
         causes = overview["problems"] + overview["warnings"]
-        tone = "failure" if overview["problems"] else "warning" if causes else "good"
+        tone = "failure" if overview["hosts"] == "outage" else "warning" if causes else "good"
         for cause in causes:
             page.wait(".condition h2", cause["text"])
         wait_until_equal(
             lambda tone=tone: page.texts(f"#banner[data-tone={tone}] h1, .remedy code"),
-            [overview["verdict"], *(cause["remedy"] for cause in causes if cause["remedy"])],
+            [overview["headline"], *(cause["remedy"] for cause in causes if cause["remedy"])],
         )
-        assert page.run("document.title").startswith(overview["verdict"])
+        assert page.run("document.title").startswith(overview["headline"])
         if name in ("nobody active", "no carrier", "timing"):
             photograph(page, name.replace(" ", "-"))
 
@@ -200,13 +227,13 @@ def test_every_fault_shows_the_verdict_and_the_remedies_of_status(page, server, 
 )
 def test_the_banner_names_only_a_holder_that_forwards(page, backend, fault, is_named):
     backend.show(FAULTS[fault]().nodes)
-    page.wait("#banner[data-tone=failure]")
+    page.wait(f"#banner[data-tone={'warning' if is_named else 'failure'}]")
     assert ("gw1 is ACTIVE" in page.texts("#verdict p")[0]) is is_named
 
 
 def assert_unknown(page):
     page.wait("#banner[data-tone=unknown]", "gw2")  # It names the nodes to ask instead.
-    assert "healthy" not in page.run("document.title + document.body.innerText").lower()
+    assert "is online" not in page.run("document.title + document.body.innerText").lower()
     assert page.texts("#outdated")
 
 
@@ -222,7 +249,7 @@ def test_a_silent_server_withdraws_the_verdict_until_it_answers(page, backend):
         assert_unknown(page)
     finally:
         backend.awake.set()
-    page.wait("#banner[data-tone=good]", "healthy")
+    page.wait("#banner[data-tone=good]", "The site is online")
     assert page.texts("#outdated, .outdated") == []
 
 
@@ -255,7 +282,7 @@ def test_one_failing_panel_leaves_the_verdict(page, backend):
     history = backend.answers["history"]
     backend.answers["history"] = ApiError("unavailable", "hafw-raftd is silent")
     page.wait("#failovers .error", "hafw-raftd is silent")
-    assert page.texts("#banner h1") == ["healthy; hosts have their router (IPv4, IPv6)"]
+    assert page.texts("#banner h1") == ["The site is online"]
     backend.answers["history"] = history
     wait_until_equal(lambda: page.texts(".error"), [])
 
@@ -285,6 +312,12 @@ def test_the_picture_marks_the_port_at_fault(page, backend, cluster, expected):
     wait_until_equal(lambda: ports(page), fine | expected)
 
 
+def test_the_narrowest_phone_shows_all_three_nodes(page):
+    page.emulate(**VIEWS["phone"])
+    picture = "document.querySelector('#picture')"
+    assert page.run(f"{picture}.scrollWidth <= {picture}.clientWidth")
+
+
 def test_a_large_cluster_fits(tab, backend):
     status, topology = backend.answers["status"], backend.answers["topology"]
     segments = ["lan", "wan", *(f"vlan{number}" for number in range(100, 112))]
@@ -310,10 +343,11 @@ def test_a_large_cluster_fits(tab, backend):
     rules[:] = [rules[0] | {"rule": f"rule {number}"} for number in range(1000)]
     sign_in(tab)
     tab.wait("#picture", "gw8")
-    tab.wait("#rule-list", "rule 0")
     assert (len(tab.texts(".node")), len(ports(tab))) == (9, 15)
     assert len(tab.texts("#groups tbody tr")) == 13
     photograph(tab, "large")
+    go(tab, "rules")
+    tab.wait("#rule-list", "rule 0")
     tab.type("#rule-filter", "RULE 999")
     assert tab.texts("#rule-list td.name") == ["rule 999"]
 
@@ -343,8 +377,6 @@ def test_rates_come_from_counters_and_a_reset_gives_none(page, backend):
     wait_until_equal(rates, ["0 bit/s"] * 3)
     count(14, 3_000_000)
     wait_until_equal(rates, ["12 Mbit/s"] * 3)
-    search(page, "")
-    page.wait("#flow-list", "443")
     photograph(page, "healthy")
     count(16, 5)
     wait_until_equal(rates, ["\N{EN DASH}"] * 3)
@@ -358,13 +390,13 @@ def test_the_timeline_starts_with_the_newest_move_and_stays_unfolded(page, backe
         for index, move in enumerate(moves)
     ]
     page.wait("#timeline summary")
-    assert page.texts("#timeline b")[:4] == ["Failover", "Switchover", "Damped", "New lease"]
+    assert page.texts("#timeline b")[:4] == ["Failover", "Switchover", "Held back", "Resumed"]
     page.wait("#timeline li:first-child", "3 h ago")
     page.run("document.querySelector('#timeline summary').focus()")
     page.press("Enter")
     backend.answers["history"]["moves"].append(failover | {"why": "one more"})
     page.wait("#timeline", "one more")
-    assert page.texts("#timeline b")[-1] == "First holder"
+    assert page.texts("#timeline b")[-1] == "Start"
     assert page.run("document.activeElement.tagName") == "SUMMARY"
 
 
@@ -381,6 +413,9 @@ def test_the_flow_search_shows_nat_ipv6_and_refusals(page, backend):
         "[2001:db8::1]:40112",
         "2001:db8::2",
     ]
+    page.wait("#flow-summary", "2 connections, with 4 Mbit/s together")
+    assert page.texts("#flow-list td.number")[:2] == ["2 Mbit/s", "3.4 kB"]
+    photograph(page, "flows")
     [request] = [request for request in backend.requests if isinstance(request, FindFlows)]
     assert (request.networks, request.protocol) == (("192.0.2.0/24",), "tcp")
     backend.answers["flows"] = ApiError("refused", "a witness has no flows")
@@ -393,6 +428,7 @@ def test_the_flow_search_shows_nat_ipv6_and_refusals(page, backend):
 
 
 def trace(tab):
+    go(tab, "trace")
     for name, text in (("src", "192.0.2.10"), ("dst", " 198.51.100.10"), ("dport", "443")):
         tab.type(f"#trace-{name}", text)
     tab.press("Enter")
@@ -417,21 +453,105 @@ def test_rules_are_paged_and_packets_traced_and_revisions_compared(tab, backend)
     table |= {"total": 10_000, "matching": 10_000, "rows": rows}
     add_revision(backend)
     sign_in(tab)
+    go(tab, "rules")
     click(tab, "#policy-next")
     wait_for_request(ReadTable(offset=100))
     tab.wait("#policy-summary", "200 of 10,000")
     tab.type("#policy-words", "lan /24")
     tab.press("Enter")
     wait_for_request(ReadTable(words=("lan", "24")))
-    tab.wait("#refusal-list", "rules.1")
+    photograph(tab, "rules")
     trace(tab)
     wait_for_request(TracePacket(Packet("tcp", "192.0.2.10", "198.51.100.10", dport=443)))
     tab.wait("#trace-list", "policy.yaml:6")
+    tab.wait("#trace-summary", "from lan")
+    go(tab, "revisions")
     click(tab, "#diff-form button")
     wait_for_request(CompareRevisions(1, 2))
     tab.wait("#diff-list ins", "clamp_mss: true")
     tab.wait("#diff-list", "wan to lan, tcp 445, is now accepted (rules.4)")
     photograph(tab, "policy")
+
+
+def test_a_trace_to_a_blocked_destination_does_not_look_like_success(page, backend):
+    backend.answers["trace"]["replies_blocked"] = True
+    trace(page)
+    page.wait("#trace-summary .tag[data-tone=failure]", "no connection")
+    photograph(page, "trace")
+
+
+def test_refused_packets_are_counted_filtered_and_paused(page, backend):
+    groups = backend.answers["refused"]["groups"]
+    groups.append(groups[0] | {"dport": 25, "count": 1, "comment": "no mail"})
+    go(page, "refusals")
+    wait_until_equal(lambda: page.texts("#refusal-list td.number"), ["97", "1"])
+    photograph(page, "refused")
+    click(page, "#refusal-hold")
+    page.wait("#refusal-summary", "Paused at")
+    page.type("#refusal-filter", "MAIL lan")
+    assert page.texts("#refusal-list td.number") == ["1"]
+
+
+# ---- switching over and draining ---------------------------------------------------------------
+
+
+def press(tab, label):
+    """Reach a button with the Tab key alone, and press it."""
+    tab.wait("button", label)
+    for _ in range(100):
+        if tab.run("document.activeElement.closest('button')?.textContent ?? ''").startswith(
+            label
+        ):
+            return tab.press("Enter")
+        tab.press("Tab")
+    pytest.fail(f"the Tab key does not reach {label}")
+
+
+def changes(backend):
+    return [request for request in backend.requests if isinstance(request, WriteRequest)]
+
+
+def test_a_token_that_only_reads_is_offered_no_change(page):
+    assert page.texts("main button") == []
+
+
+def test_a_switchover_says_what_it_will_do_and_waits_for_consent(tab, backend):
+    backend.answers["change"]["effects"] = ["gw2 takes over the traffic of group main from gw1."]
+    sign_in(tab, WRITE_TOKEN)
+    press(tab, "Switch over to gw2")
+    tab.wait("#action li", "gw2 takes over")
+    tab.press("Enter")  # A key that was held too long confirms nothing.
+    photograph(tab, "switchover")
+    assert changes(backend) == [MoveGroup("main", Switchover("gw2", dry_run=True))]
+    press(tab, "Switch over")
+    tab.wait("#action", "Done")
+    assert changes(backend)[1:] == [MoveGroup("main", Switchover("gw2"))]
+    press(tab, "Close")
+    assert tab.run("document.activeElement.textContent").startswith("Switch over to")
+
+
+def test_a_drain_is_checked_again_after_an_edit_and_a_refusal_cannot_be_confirmed(tab, backend):
+    sign_in(tab, WRITE_TOKEN)
+    press(tab, "Drain gw1")
+    press(tab, "Continue")
+    tab.wait("#action-go", "Drain")
+    backend.answers["change"] = ApiError("refused", "gw2 lacks a route")
+    tab.type("#action input", "new disk")
+    tab.press("Enter")
+    tab.wait("#action .error", "gw2 lacks a route")
+    assert tab.texts("#action button") == ["Check again", "Cancel"]
+    assert changes(backend) == [
+        DrainNode("gw1", DrainChange(why, dry_run=True)) for why in ("", "new disk")
+    ]
+
+
+def test_a_change_without_an_answer_is_not_called_done_or_refused(tab, backend):
+    sign_in(tab, WRITE_TOKEN)
+    press(tab, "Switch over to gw2")
+    tab.wait("#action li")
+    backend.answers["change"] = ApiError("unavailable", "hafw-leased is silent")
+    press(tab, "Switch over")
+    tab.wait("#action", "It is not known whether the change was made")
 
 
 # ---- answers that become false -----------------------------------------------------------------
@@ -450,37 +570,75 @@ def load_policy_locally(backend):
     backend.answers["status"]["reports"][0]["policy"] = "another"
 
 
+def block(backend):
+    backend.answers["lists"]["version"] = "2"
+
+
+def wait_for_two(backend, what):
+    """Wait until the page has asked twice more for a document, and so has shown it."""
+    before = backend.requests.count(Read(what))
+    wait_until(lambda: backend.requests.count(Read(what)) >= before + 2, lambda: f"no {what}")
+
+
 @pytest.mark.parametrize("change", [add_revision, fail_over, load_policy_locally])
 def test_a_change_removes_traces_and_flows_and_renews_the_rules(page, backend, change):
+    go(page, "revisions")
     page.wait("#revision-list td")
     trace(page)
-    search(page, "")
     page.wait("#trace-summary", "As of")
+    search(page, "")
     page.wait("#flow-list", "443")
+    go(page, "rules")
+    page.wait("#policy-list", "rules.0")
+    go(page, "flows")
     backend.answers["policy"]["rows"][0]["rule"] = "rules.new"
     change(backend)
-    for panel in ("trace", "flow"):
+    for view, panel in (("flows", "flow"), ("trace", "trace")):
+        go(page, view)
         page.wait(f"#{panel}-summary", "Ask again")
         assert page.texts(f"#{panel}-list td, #{panel}-summary .tag") == []
-    page.wait("#policy-list", "rules.new")
+    rules = "document.querySelector('#policy-list').textContent"
+    wait_until(lambda: "rules.new" in page.run(rules), lambda: page.run(rules))
     assert len(asked(backend, TracePacket | FindFlows)) == 2
+
+
+def test_a_block_removes_a_trace(page, backend):
+    trace(page)
+    page.wait("#trace-summary", "As of")
+    wait_for_two(backend, "lists")
+    block(backend)
+    page.wait("#trace-summary", "A block or another list entry changed")
+
+
+def test_a_slow_poll_is_no_change(page, backend):
+    trace(page)
+    page.wait("#trace-list td")
+    status = backend.answers["status"]
+    backend.answers["status"] = ApiError("unavailable", "hafwd is slow")
+    assert_unknown(page)
+    backend.answers["status"] = status
+    page.wait("#banner[data-tone=good]")
+    assert page.texts("#trace-summary .tag") == ["forwarded"]
 
 
 def test_errors_go_when_the_node_is_back(page, backend):
     working = dict(backend.answers)
     backend.answers |= dict.fromkeys(working, ApiError("unavailable", "hafwd is silent"))
     assert_unknown(page)
-    click(page, "#policy-search button")
+    go(page, "rules")
+    page.wait("#policy-summary .error", "hafwd is silent")
     trace(page)
-    for panel in ("policy", "trace"):
-        page.wait(f"#{panel}-summary .error", "hafwd is silent")
+    page.wait("#trace-summary .error", "hafwd is silent")
     backend.answers |= working
     page.wait("#banner[data-tone=good]")
-    wait_until_equal(lambda: page.texts(".error"), [])
+    for view in ("trace", "rules"):
+        go(page, view)
+        wait_until_equal(lambda: page.texts(".error"), [])
 
 
 def test_the_pickers_agree_with_the_difference(page, backend):
     add_revision(backend)
+    go(page, "revisions")
     click(page, "#diff-form button")
     page.wait("#diff-list ins")
     revisions = backend.answers["revisions"]["revisions"]
@@ -493,15 +651,13 @@ def test_the_pickers_agree_with_the_difference(page, backend):
 
 
 def test_the_counters_of_rules_grow_while_they_are_in_view(page, backend):
+    go(page, "rules")
     page.wait("#policy-list td")
-    page.wait("#revision-list td")
-    page.run("document.querySelector('#rules').scrollIntoView()")
     backend.answers["policy"]["rows"][0]["packets"] = 4711
     page.wait("#policy-list", "4,711")
 
 
 def test_quick_clicks_make_one_request_and_the_last_question_is_answered(page, backend):
-    page.wait("#revision-list td")
     backend.traces.clear()
     try:
         for _ in range(6):
@@ -515,6 +671,7 @@ def test_quick_clicks_make_one_request_and_the_last_question_is_answered(page, b
 
 
 def test_a_backup_points_to_the_active_gateway(page, backend):
+    go(page, "refusals")
     assert page.texts(".elsewhere") == []
     fail_over(backend)
     page.wait("#refusals .elsewhere", "open its page: gw2")
@@ -540,8 +697,9 @@ def test_the_chart_leaves_a_time_without_readings_hatched(page, backend):
 
 
 def test_a_new_problem_shows_while_the_page_is_scrolled_down(page, backend):
-    page.wait("#rule-list td")
-    page.run("document.querySelector('#flows').scrollIntoView()")
+    page.emulate(**VIEWS["phone"])
+    page.wait("#segments td")
+    page.run("document.querySelector('#traffic').scrollIntoView()")
     assert page.texts("#reminder") == []
     backend.show(FAULTS["no carrier"]().nodes)
     page.wait("#reminder", "carrier")
@@ -573,34 +731,51 @@ def test_text_from_rules_and_peers_stays_text(tab, backend):
     answers["rules"]["rules"][0]["rule"] = answers["rules"]["counters"][0]["counter"] = HOSTILE
     answers["flows"] = ApiError("invalid", HOSTILE)
     answers["policy"]["rows"][0]["settings"] |= {"comment": HOSTILE, "nft": HOSTILE}
-    answers["refused"]["packets"][0]["comment"] = HOSTILE
+    answers["refused"]["groups"][0]["comment"] = HOSTILE
     answers["trace"]["steps"][0]["text"] = HOSTILE
     answers["diff"]["files"][0]["lines"] = [f"+{HOSTILE}"]
     answers["diff"]["meaning"][0]["text"] = HOSTILE
     answers["revisions"]["revisions"][0]["comment"] = HOSTILE
     add_revision(backend)
     sign_in(tab)
+    places = {
+        "revisions": ("#revision-list", "#diff-list"),
+        "rules": ("#policy-list", "#rule-list"),
+        "refusals": ("#refusal-list",),
+        "trace": ("#trace-list",),
+        "flows": ("#flow-summary",),
+        "overview": (".remedy", "#notes", "#picture", "#timeline"),
+    }
+    go(tab, "revisions")
     click(tab, "#diff-form button")
     trace(tab)
-    for place in ("#policy-list", "#refusal-list", "#trace-list", "#revision-list", "#diff-list"):
-        tab.wait(place, HOSTILE_SHOWN)
     search(tab, "tcp")
-    for place in (".remedy", "#notes", "#picture", "#timeline", "#rule-list", "#flow-summary"):
-        tab.wait(place, HOSTILE_SHOWN)
+    for view, selectors in places.items():
+        go(tab, view)
+        for selector in selectors:
+            tab.wait(selector, HOSTILE_SHOWN)
     tab.wait(".condition h2", MARKUP)
     assert tab.run("document.querySelectorAll('main img, main script').length") == 0
     photograph(tab, "hostile")
 
 
-def test_the_tab_key_reaches_every_control(page, backend):
+@pytest.mark.parametrize(
+    ("view", "last"),
+    [
+        ("overview", "#segments td"), ("flows", "#flows"), ("refusals", "#refusal-list td"),
+        ("trace", "#trace"), ("rules", "#policy-list td"), ("revisions", "#revision-list td"),
+    ],
+)  # fmt: skip
+def test_the_tab_key_reaches_every_control(page, backend, view, last):
     backend.show(FAULTS["no carrier"]().nodes)
     page.wait(".condition summary")
-    page.wait("#rule-list", "web")
-    for place in ("#policy-list", "#refusal-list", "#revision-list"):
-        page.wait(f"{place} td")
-    controls = "a, button, input, select, summary, [tabindex]"
+    go(page, view)
+    page.wait(last)
+    if view == "rules":
+        page.wait("#rule-list td")
+    controls = "a, button, input, select, summary, [tabindex='0']"
     page.run("window.seen = new Set(); addEventListener('focusin', (at) => seen.add(at.target))")
-    page.run("document.querySelector('nav a').focus()")
+    page.run("document.querySelector('#sign-out').focus()")
     count = len(page.texts(controls))
     for _ in range(count - 1):
         page.press("Tab")

@@ -16,7 +16,7 @@ from hafw.node.web.server.app import api_application, metrics_application
 from hafw.node.web.server.listener import HttpPort
 from tests.support.node_facts import document, facts
 
-READ_TOKEN, WRITE_TOKEN = "r" * 40, "w" * 40
+READ_TOKEN, WRITE_TOKEN, HOSTS_TOKEN, FULL_TOKEN = (letter * 40 for letter in "rwhf")
 SEGMENTS = ["lan", "wan"]
 REQUIRED_QUERIES = {
     "trace": "?protocol=tcp&src=192.0.2.10&dst=198.51.100.10&dport=443",
@@ -41,15 +41,28 @@ def default_answers():
     ends = {"src": "192.0.2.10", "sport": 40112, "dst": "198.51.100.10", "dport": 443}
     flow = {"group": "main", "owner": "gw1", "protocol": "tcp", "state": "ESTABLISHED", "zone": 0}
     when = "2026-01-02T03:04:05+00:00"
+    gateway = {
+        "role": "gateway", "links": ["sync0"], "segments": SEGMENTS,
+        "interfaces": {"hv1-lan": "lan", "wan0": "wan"},
+    }  # fmt: skip
+    refused = {
+        "time": when, "action": "drop", "rule": "rules.1", "comment": "banned", **ends,
+        "in_device": "hv1-lan", "out_device": "wan0", "protocol": "tcp", "icmp_type": None,
+        "icmp_code": None, "tcp_flags": ["syn"],
+    }  # fmt: skip
+    flow |= {**counts, "bits_per_s": 2e6}
     return {
         "status": document({"gw1": facts("gw1", active=True)}),
         "topology": {
             "nodes": [
-                {"node": "gw1", "role": "gateway", "links": ["sync0"], "segments": SEGMENTS},
-                {"node": "gw2", "role": "gateway", "links": ["sync0"], "segments": SEGMENTS},
-                {"node": "wit", "role": "witness", "links": ["sync0"], "segments": []},
+                {"node": "gw1", **gateway},
+                {"node": "gw2", **gateway},
+                gateway | {"node": "wit", "role": "witness", "segments": [], "interfaces": {}},
             ],
-            "groups": [{"group": "main", "holder": None, "segments": SEGMENTS}],
+            "groups": [{
+                "group": "main", "holder": None, "segments": SEGMENTS,
+                "candidates": ["gw1", "gw2"],
+            }],
         },
         "history": {"moves": [{
             "when": when, "group": "main", "from": "gw2", "to": "gw1", "epoch": "1.2",
@@ -68,7 +81,7 @@ def default_answers():
             "node": "gw1", "truncated": False, "warnings": [],
             "flows": [flow | ends | {f"nat_{key}": value for key, value in ends.items()}],
         },
-        "lists": {"lists": [{"list": "blocked4", "entries": 1, "in_use": True}]},
+        "lists": {"version": "1", "lists": [{"list": "blocked4", "entries": 1, "in_use": True}]},
         "entries": {
             "list": "blocked4", "truncated": False,
             "entries": [{"entry": "203.0.113.0/24", "left_s": None}],
@@ -82,15 +95,15 @@ def default_answers():
             "rule": "rules.0", **counts,
             "settings": {"from": "lan", "to": "wan, dmz", "action": "accept", "comment": "web"},
         }]},
-        "refused": {"node": "gw1", "since": when, "sampled": False, "packets": [{
-            "time": when, "action": "drop", "rule": "rules.1", "comment": "banned", **ends,
-            "in_device": "lan0", "out_device": "wan0", "protocol": "tcp", "icmp_type": None,
-            "icmp_code": None, "tcp_flags": ["syn"],
-        }]},
+        "refused": {
+            "node": "gw1", "since": when, "sampled": False, "packets": [refused],
+            "groups": [refused | {"count": 97}],
+        },
         "trace": {
             "node": "gw1", "verdict": "forwarded", "why": "rules.0 accepts it", "protocol": "tcp",
-            "in_device": "lan0", "out_device": "wan0", "group": "main", "owner": "gw1", **ends,
+            "in_device": "hv1-lan", "out_device": "wan0", "group": "main", "owner": "gw1", **ends,
             **{f"nat_{key}": value for key, value in ends.items()}, "notes": [],
+            "replies_blocked": False,
             "steps": [{"key": "rules.0", "file": "policy.yaml", "line": 6, "text": "{to: wan}"}],
         },
         "diff": {"old": 1, "new": 2, "files": [{
@@ -101,6 +114,7 @@ def default_answers():
             "verdict": "accepted", "rule": "rules.4", "certain": True,
             "text": "wan to lan, tcp 445, is now accepted (rules.4)",
         }]},
+        "change": {"changed": True, "effects": ["Something changes."], "warnings": []},
         "health": {"node": "gw1", "ok": True},
         "active": {"node": "gw1", "ok": True},
     }  # fmt: skip
@@ -111,7 +125,10 @@ class FakeBackend:
 
     def __init__(self):
         self.answers = default_answers()
-        self.tokens = {READ_TOKEN: "read", WRITE_TOKEN: "write"}
+        self.tokens = {
+            READ_TOKEN: ["read"], WRITE_TOKEN: ["read", "write"], HOSTS_TOKEN: ["hosts"],
+            FULL_TOKEN: ["read", "write", "hosts"],
+        }  # fmt: skip
         self.requests = []
 
     async def call(self, caller, request):
@@ -121,14 +138,19 @@ class FakeBackend:
         if not isinstance(request, contract.PublicRequest) and caller.token not in self.tokens:
             raise ApiError("unauthorized", "the token is missing or unknown")
         if isinstance(request, contract.Authorize):
-            if request.scope == "write" != self.tokens[caller.token]:
-                raise ApiError("forbidden", "the token may only read")
+            if request.scope not in ("any", *self.tokens[caller.token]):
+                raise ApiError("forbidden", "the token lacks the scope")
             return b""
+        if isinstance(request, contract.DescribeToken):
+            access = {"name": "anna", "scopes": self.tokens[caller.token]}
+            return msgspec.json.encode(access | {"node": "gw1", "role": "gateway"})
         self.requests.append(request)
         if isinstance(request, contract.Metrics):
             return b"hafw_fit 1\n"
         if isinstance(request, contract.WriteRequest):
-            answer = {"changed": True, "dry_run": request.body.dry_run, "warnings": []}
+            answer = self.answers["change"]
+            if not isinstance(answer, ApiError):
+                answer = answer | {"dry_run": request.body.dry_run}
         elif isinstance(request, contract.Read):
             answer = self.answers[request.what]
         else:

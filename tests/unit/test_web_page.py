@@ -21,7 +21,7 @@ FORBIDDEN = {
     "inline style": r"<style|\sstyle[=:]",
     "external resource": r"""https?:(?!//www\.w3\.org/2000/svg")|["'(]//|["'(]data:|@import""",
     "lasting storage": r"localStorage|indexedDB|\.cookie",
-    "request that may write": r"\bmethod\b|XMLHttpRequest|sendBeacon|WebSocket",
+    "other way to send": r"FileReader|type=\"file\"|XMLHttpRequest|sendBeacon|WebSocket",
 }
 CONTRAST_MIN = 4.5
 """The contrast that WCAG 2 requires of text at level AA."""
@@ -47,7 +47,7 @@ def test_a_file_breaks_no_rule(name):
         ('<link href="https://example.org/a.css">', "external resource"),
         ("src: url(//example.org/a.woff)", "external resource"),
         ("localStorage.setItem(TOKEN, token)", "lasting storage"),
-        ('fetch(path, { method: "POST" })', "request that may write"),
+        ("navigator.sendBeacon(path)", "other way to send"),
     ],
 )
 def test_a_broken_rule_is_noticed(mistake, rule):
@@ -56,6 +56,11 @@ def test_a_broken_rule_is_noticed(mistake, rule):
 
 def test_one_module_makes_all_requests():
     assert [name for name, text in SCRIPTS.items() if "fetch(" in text] == ["api.js"]
+
+
+def test_only_the_dialog_that_shows_a_dry_run_makes_changes():
+    writing = [name for name, text in SCRIPTS.items() if re.search(r"\b(post|method)\b", text)]
+    assert sorted(writing) == ["action.js", "api.js"]
 
 
 def test_every_file_is_used_and_every_used_file_exists():

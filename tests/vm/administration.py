@@ -215,7 +215,8 @@ def look_at_the_page(holder, other, folder):
         tab.type("#token", token)
         tab.press("Enter")
         tab.wait("#banner", f"{holder.name} is ACTIVE")
-        tab.wait("#timeline li:first-child", f"Switchover of main: {other.name} → {holder.name}")
+        tab.wait("#timeline li:first-child", f"{other.name} handed group main over to")
+        tab.open(f"https://127.0.0.1:{API_PORT}/#rules")
         tab.wait("#rule-list", "the LAN goes anywhere")
         tab.screenshot(folder / "page.png")
         assert tab.errors() == []

@@ -26,7 +26,7 @@ SEARCHED_MAX = 4
 NAME_PATTERN = r"^[a-z][a-z0-9-]{0,31}$"
 TOKEN_PATTERN = r"[A-Za-z0-9._~+/=-]{32,128}"
 
-Scope = Literal["read", "write"]
+Scope = Literal["read", "write", "hosts"]
 Document = Literal[
     "status", "topology", "history", "traffic", "rules", "lists", "revisions", "refused"
 ]
@@ -143,7 +143,11 @@ class Active(_Request, frozen=True):
 class Authorize(_Request, frozen=True):
     """A request to check the token only, before hafw-webd spends anything on a client."""
 
-    scope: Scope
+    scope: Scope | Literal["any"]
+
+
+class DescribeToken(_Request, frozen=True):
+    """A request for the name and the scopes of the caller's own token."""
 
 
 class Read(_Request, frozen=True):
@@ -166,6 +170,7 @@ class FindFlows(_Request, frozen=True):
     networks: Annotated[tuple[Addresses, ...], Meta(max_length=SEARCHED_MAX)] = ()
     ports: Annotated[tuple[Port, ...], Meta(max_length=SEARCHED_MAX)] = ()
     limit: Annotated[int, Meta(ge=1, le=1000)] = 100
+    rates: bool = False
 
 
 class ReadTable(_Request, frozen=True):
@@ -252,7 +257,7 @@ HeavyRead = FindFlows | ReadTable | CompareRevisions | TracePacket
 WorkerRequest = HeavyRead | ChangeList
 ReadRequest = Read | ReadList | HeavyRead
 WriteRequest = ChangeList | MoveGroup | DrainNode | SetNodeOnline
-Request = PublicRequest | Authorize | ReadRequest | WriteRequest
+Request = PublicRequest | Authorize | DescribeToken | ReadRequest | WriteRequest
 OPERATIONS = {
     ChangeList: "change_list", MoveGroup: "switchover", DrainNode: "drain",
     SetNodeOnline: "online",

@@ -3,10 +3,12 @@
 Keys are a contract, and are only ever added. The docstrings appear in the OpenAPI document.
 """
 
-from typing import TypedDict
+from typing import Literal, TypedDict
 
-from hafw.node.web.contract import ErrorCode
+from hafw.node.web.contract import ErrorCode, Scope
 from hafw.status.model import MoveRow, OnlineState
+
+Urgency = Literal["alarm", "attention", "unknown", "none"]
 
 
 class Error(TypedDict):
@@ -23,11 +25,24 @@ class Probe(TypedDict):
     ok: bool
 
 
+class Access(TypedDict):
+    """The caller's token, and the node that it has reached."""
+
+    name: str
+    scopes: list[Scope]
+    node: str
+    role: str
+
+
 class Changed(TypedDict):
-    """The outcome of a change. In a dry run, `changed` says whether something would change."""
+    """The outcome of a change. In a dry run, `changed` says whether something would change.
+
+    `effects` says in sentences for people what the change does, or in a dry run would do.
+    """
 
     changed: bool
     dry_run: bool
+    effects: list[str]
     warnings: list[str]
 
 
@@ -35,12 +50,16 @@ class Changed(TypedDict):
 
 
 class TopologyNode(TypedDict):
-    """A node of cluster.yaml, with the names of its links and segments."""
+    """A node of cluster.yaml, with the names of its links and segments.
+
+    `interfaces` has the segment of each interface that belongs to one.
+    """
 
     node: str
     role: str
     links: list[str]
     segments: list[str]
+    interfaces: dict[str, str]
 
 
 class TopologyGroup(TypedDict):
@@ -49,6 +68,7 @@ class TopologyGroup(TypedDict):
     group: str
     holder: str | None
     segments: list[str]
+    candidates: list[str]
 
 
 class Topology(TypedDict):
@@ -70,6 +90,8 @@ class Cause(TypedDict):
 
     scopes: list[str]
     text: str
+    title: str
+    """The text, after the scopes unless it names them."""
     remedy: str
     consequences: list[Consequence]
 
@@ -93,6 +115,12 @@ class Overview(TypedDict):
     node: str
     healthy: bool
     verdict: str
+    headline: str
+    """The site's state in a few words."""
+    urgency: Urgency
+    """`alarm` if hosts lack something, or if there is a split brain or no majority."""
+    summary: str
+    """What hosts have or lack."""
     hosts: OnlineState
     """The `state` of the verdict."""
     at_risk: bool
@@ -168,7 +196,10 @@ class Rules(TypedDict):
 
 
 class Flow(TypedDict):
-    """A row of `hafwctl flows --json`."""
+    """A row of `hafwctl flows --json`, with the sums of both directions.
+
+    The figures are null if another gateway forwards the flow. `bits_per_s` needs `rates`.
+    """
 
     group: str
     owner: str
@@ -183,6 +214,9 @@ class Flow(TypedDict):
     nat_dst: str
     nat_dport: int | None
     zone: int
+    packets: int | None
+    bytes: int | None
+    bits_per_s: float | None
 
 
 class Flows(TypedDict):
@@ -240,6 +274,12 @@ class RefusedPacket(TypedDict):
     tcp_flags: list[str] | None
 
 
+class RefusedGroup(RefusedPacket):
+    """The latest of `count` refused packets that differ only in time and source port."""
+
+    count: int
+
+
 class RefusedPackets(TypedDict):
     """The latest packets that one gateway has refused after the time `since`, newest first.
 
@@ -250,6 +290,7 @@ class RefusedPackets(TypedDict):
     since: str
     sampled: bool
     packets: list[RefusedPacket]
+    groups: list[RefusedGroup]
 
 
 class TraceStep(TypedDict):
@@ -262,11 +303,15 @@ class TraceStep(TypedDict):
 
 
 class Trace(TypedDict):
-    """What would happen to a packet, as in `hafwctl trace`."""
+    """What would happen to a packet, as in `hafwctl trace`.
+
+    `replies_blocked` is true if the packet passes, but its destination is blocked.
+    """
 
     node: str
     verdict: str
     why: str
+    replies_blocked: bool
     in_device: str
     out_device: str | None
     protocol: str
@@ -296,8 +341,9 @@ class ListSummary(TypedDict):
 
 
 class Lists(TypedDict):
-    """All live lists."""
+    """All live lists. `version` changes whenever an entry is added, is removed or expires."""
 
+    version: str
     lists: list[ListSummary]
 
 

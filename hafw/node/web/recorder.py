@@ -27,6 +27,8 @@ from hafw.policy.compiler.log_points import DROPS
 
 PACKETS_MAX = 100
 """How many packets are kept, and how many make the recorder pause until its next tick."""
+GROUPS_MAX = 300
+"""How many groups of similar packets are kept. The one that was seen longest ago makes room."""
 TICK_S = 1.0
 IDLE_S = 600.0
 
@@ -42,6 +44,7 @@ class Recorder:
     def __init__(self, reader: PacketReader) -> None:
         self._reader = reader
         self._packets: deque[model.RefusedPacket] = deque(maxlen=PACKETS_MAX)
+        self._groups: dict[tuple[object, ...], model.RefusedGroup] = {}
         self._since = _now()
         self._sampled = False
         self._read_in_tick = 0
@@ -61,9 +64,18 @@ class Recorder:
                 )
                 row = {"time": _now(), **msgspec.structs.asdict(event)}
                 self._packets.appendleft(msgspec.convert(row, model.RefusedPacket))
+                self._count(self._packets[0])
         if self.is_paused:
             self._sampled = True
             self._reader.pause()
+
+    def _count(self, packet: model.RefusedPacket) -> None:
+        """Add a packet to the group of those that differ from it only in time and source port."""
+        key = tuple(str(value) for name, value in packet.items() if name not in ("time", "sport"))
+        earlier = self._groups.pop(key, None)
+        self._groups[key] = {**packet, "count": earlier["count"] + 1 if earlier else 1}
+        if len(self._groups) > GROUPS_MAX:
+            del self._groups[next(iter(self._groups))]
 
     def tick(self) -> None:
         """Subscribe again after a pause. Raises OSError."""
@@ -78,6 +90,7 @@ class Recorder:
             "since": self._since,
             "sampled": self._sampled,
             "packets": list(self._packets),
+            "groups": list(reversed(self._groups.values())),
         }
 
 

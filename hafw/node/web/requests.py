@@ -1,13 +1,12 @@
-"""Check and carry out the requests of the HTTP API inside hafwd. Shell.
+"""Carry out the requests of the HTTP API that `WebGuard` has let through, inside hafwd. Shell.
 
-hafw-webd is not trusted. `WebGuard` checks the token of every call itself and writes the audit
-log, so a compromised hafw-webd can do only what the tokens that pass through it allow.
-`WebOperations` does the work. It leaves the requests that are too heavy for hafwd to a worker.
+The requests that are too heavy for hafwd are left to a worker.
 """
 
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
@@ -15,15 +14,14 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
 from ipaddress import ip_address, ip_network
-from typing import Any, Protocol, assert_never
+from typing import Any, Literal, assert_never
 
 import msgspec
-import structlog
 
-from hafw.base.errors import HafwError, KernelError, RefusedError, StateError
+from hafw.base.errors import KernelError, RefusedError, StateError
 from hafw.base.ipc.messages import RaftStatus
 from hafw.base.paths import NodePaths
-from hafw.base.process.logs import LogRateLimiter
+from hafw.config.attraction import created_interfaces
 from hafw.config.model import ClusterConfig
 from hafw.features.membership.group_move import move_group
 from hafw.features.metrics.components import MetricsExporter
@@ -31,10 +29,11 @@ from hafw.features.operations.raft import commit, member_state_command, would_ch
 from hafw.kernel.routes import read_local_routes
 from hafw.lists.spans import active_spans
 from hafw.node.own_status import StatusCollector
-from hafw.node.web import audit, contract, model
-from hafw.node.web.contract import ApiError, Call, Caller, Reply, Scope
+from hafw.node.web import contract, effects, model
+from hafw.node.web.contract import ApiError
+from hafw.node.web.guard import WebGuard as WebGuard
 from hafw.node.web.redaction import without_urls
-from hafw.node.web.tokens import StoredToken, find_token, read_tokens
+from hafw.node.web.tokens import Token
 from hafw.node.web.workers import WebWorkers
 from hafw.policy.schema.addresses import list_of
 from hafw.policy.schema.list_files import read_entries
@@ -54,143 +53,9 @@ from hafw.status.rows import build_tables
 
 FRESH_S, PROBE_FRESH_S = 0.9, 0.2
 """How long a document, and the answer to a probe, is reused for other clients."""
-WAITING_MAX = 4
-"""The most changes, and the most searches, that may be open. Each kind runs one at a time."""
-AUDITED_ENTRIES_MAX = 100
 ARRIVAL_POLL_S = 0.5
-
-
-class Operations(Protocol):
-    """What carries out the requests that `WebGuard` has let through. Methods raise HafwError."""
-
-    async def read(self, request: contract.PublicRequest | contract.ReadRequest) -> bytes:
-        """Return the body of the response to a request that changes nothing."""
-
-    async def change(
-        self, request: contract.WriteRequest, token: str, client: str
-    ) -> model.Changed:
-        """Make a change, given the name of the token and the address of the client."""
-
-
-class _Turns:
-    """A lock for slow work, which refuses instead of letting many callers wait."""
-
-    def __init__(self, what: str) -> None:
-        self._what = what
-        self._lock = asyncio.Lock()
-        self._open = 0
-
-    async def __aenter__(self) -> None:
-        if self._open >= WAITING_MAX:
-            raise ApiError("rate_limited", f"{WAITING_MAX} {self._what} are in progress")
-        self._open += 1
-        await self._lock.acquire()
-
-    async def __aexit__(self, *_error: object) -> None:
-        self._open -= 1
-        self._lock.release()
-
-
-class WebGuard:
-    """The authorization, limits and audit log for all calls of hafw-webd."""
-
-    def __init__(
-        self,
-        paths: NodePaths,
-        operations: Operations,
-        log: structlog.stdlib.BoundLogger,
-        *,
-        enabled: bool,
-    ) -> None:
-        self._paths = paths
-        self._operations = operations
-        self._log = log
-        self._enabled = enabled
-        self._changes = _Turns("changes")
-        self._searches = _Turns("searches")
-        self._denials = LogRateLimiter()
-
-    async def answer(self, call: Call) -> Reply:
-        """Carry out one call if its token allows that, and return the reply."""
-        try:
-            return Reply(call.number, await self._carry_out(call.caller, call.request))
-        except (HafwError, OSError) as error:
-            return Reply(call.number, code=contract.error_code(error), error=str(error))
-        except (LookupError, TypeError, ValueError):  # A bug must not let a client end hafwd.
-            self._log.exception("api_request_failed", request=type(call.request).__name__)
-            return Reply(call.number, code="internal", error="hafwd has a bug; see its log")
-
-    async def _carry_out(self, caller: Caller, request: contract.Request) -> bytes:
-        """Return the body of the response to a request. Raises HafwError."""
-        if isinstance(request, contract.PublicRequest):
-            return await self._operations.read(request)
-        if isinstance(request, contract.Authorize):
-            await self._authorize(caller, request.scope)
-            return b""
-        if isinstance(request, contract.ReadRequest):
-            await self._authorize(caller, "read")
-            if isinstance(request, contract.Read):
-                return await self._operations.read(request)
-            async with self._searches:
-                return await self._operations.read(request)
-        token = await self._authorize(caller, "write")
-        async with self._changes:
-            return msgspec.json.encode(await self._change(request, token.name, caller.address))
-
-    async def _authorize(self, caller: Caller, scope: Scope) -> StoredToken:
-        """Return the caller's token if it has the scope. Otherwise record and raise ApiError."""
-        try:
-            token = find_token(read_tokens(self._paths), caller.token) if self._enabled else None
-        except StateError:
-            raise ApiError("unavailable", "cannot read the tokens; see hafwctl status") from None
-        if token is not None and token.scope in (scope, "write"):
-            return token
-        error = ApiError("unauthorized", "the token is missing or unknown")
-        if token is not None:
-            error = ApiError("forbidden", f"the token {token.name} may only read")
-        # Denials are limited, so that nobody can push the changes out of the log without a token.
-        left_out = self._denials.admit({"event": error.code}, now=time.monotonic())
-        if left_out is not None:
-            with suppress(StateError):
-                await self._audit(
-                    "denied", token=token and token.name, client=caller.address, scope=scope,
-                    code=error.code, left_out=left_out,
-                )  # fmt: skip
-        raise error
-
-    async def _change(
-        self, request: contract.WriteRequest, token: str, client: str
-    ) -> model.Changed:
-        """Make a change between two audit records. Without the first, nothing is changed."""
-        facts = {
-            "token": token, "client": client, "operation": contract.OPERATIONS[type(request)],
-            "name": request.name, "dry_run": request.body.dry_run,
-        }  # fmt: skip
-        body = msgspec.structs.asdict(request.body)
-        if entries := body.get("entries"):
-            body |= {"entries": entries[:AUDITED_ENTRIES_MAX], "count": len(entries)}
-        try:
-            await self._audit("requested", **facts | body)
-        except StateError as error:
-            raise ApiError("unavailable", f"{error}; nothing was changed") from None
-        try:
-            outcome = await self._operations.change(request, token, client)
-        except (HafwError, OSError) as error:
-            with suppress(StateError):
-                await self._audit(
-                    "failed", **facts, code=contract.error_code(error), error=str(error)
-                )
-            raise
-        with suppress(StateError):
-            await self._audit("done", **facts, changed=outcome["changed"])
-        if outcome["changed"] and not outcome["dry_run"]:
-            message = f"API token {token} from {client}: {facts['operation']} {request.name}"
-            self._log.info("api_change_made", message=message, subject=request.name, **facts)
-        return outcome
-
-    async def _audit(self, event: str, **facts: object) -> None:
-        """Append a record to the audit log, in a thread. Raises StateError."""
-        await asyncio.to_thread(audit.record, self._paths, event, **facts)
+REASON_MAX = 120
+"""The longest reason that Raft stores with a member's state."""
 
 
 class WebOperations:
@@ -215,6 +80,11 @@ class WebOperations:
         self._raft = RaftClient(paths)
         self._cache: dict[str, tuple[float, Any]] = {}
         self._locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+
+    def describe(self, token: Token) -> model.Access:
+        """Return what a client may know about its own token."""
+        role = self._config.nodes[self._node].role
+        return {"name": token.name, "scopes": [*token.scopes], "node": self._node, "role": role}
 
     async def read(self, request: contract.PublicRequest | contract.ReadRequest) -> bytes:
         """Return the body of the response to a request that changes nothing."""
@@ -248,12 +118,11 @@ class WebOperations:
                 case contract.MoveGroup(name, switchover):
                     return await self._move(name, switchover, token)
                 case contract.DrainNode() | contract.SetNodeOnline():
-                    changed = await self._set_state(request)
+                    return await self._set_state(request, token)
                 case _:
                     assert_never(request)
         finally:
             self._cache = {}
-        return {"changed": changed, "dry_run": request.body.dry_run, "warnings": []}
 
     async def _cached(self, key: str, fresh_s: float, make: Callable[[], Awaitable[Any]]) -> Any:
         """Return the result of `make`, reusing one that is at most `fresh_s` old."""
@@ -318,13 +187,31 @@ class WebOperations:
                     "role": node.role,
                     "links": [*node.links],
                     "segments": [*node.segments],
+                    "interfaces": self._segments_by_interface(name),
                 }
                 for name, node in self._config.nodes.items()
             ],
             "groups": [
-                {"group": name, "holder": None, "segments": group.segments}
+                {
+                    "group": name,
+                    "holder": None,
+                    "segments": group.segments,
+                    "candidates": [*group.order],
+                }
                 for name, group in self._config.groups.items()
             ],
+        }
+
+    def _segments_by_interface(self, node: str) -> dict[str, str]:
+        """Return the segment of each interface of a node that belongs to only one."""
+        ports = self._config.nodes[node].segments
+        devices = [port.device for port in ports.values()]
+        found = {
+            port.device: name for name, port in ports.items() if devices.count(port.device) == 1
+        }
+        return found | {
+            interface.name: interface.segment
+            for interface in created_interfaces(self._config, node)
         }
 
     async def _raft_status(self) -> RaftStatus:
@@ -414,8 +301,10 @@ class WebOperations:
         (known, in_use) = self._known_lists()
         stored = self._revisions.lists.spans
         now = self._revisions.lists.clock.now_ms()
-        counts = {name: len(active_spans(spans, now)) for name, spans in stored.items()}
+        active = {name: active_spans(spans, now) for name, spans in sorted(stored.items())}
+        counts = {name: len(spans) for name, spans in active.items()}
         return {
+            "version": hashlib.sha256(msgspec.msgpack.encode(active)).hexdigest()[:16],
             "lists": [
                 {
                     "list": name,
@@ -423,7 +312,7 @@ class WebOperations:
                     "in_use": is_in_use(sets, in_use),
                 }
                 for name, sets in known.items()
-            ]
+            ],
         }
 
     def _entries(self, name: str, limit: int) -> model.ListEntries:
@@ -460,7 +349,7 @@ class WebOperations:
         tables = build_tables(self._config, await self._status.full_facts())
         rows = tables["groups"]
         if any(row["group"] == group and row["holder"] == switchover.to for row in rows):
-            return {"changed": False, "dry_run": switchover.dry_run, "warnings": []}
+            return {"changed": False, "dry_run": switchover.dry_run, "effects": [], "warnings": []}
         if problem := departure.move_refusal(self._config, tables, group, switchover.to):
             override = f"hafwctl group move {group} {switchover.to} --force"
             raise RefusedError(f"{problem}; nothing was changed. To accept an outage: {override}")
@@ -474,7 +363,12 @@ class WebOperations:
         warnings = []
         if not switchover.dry_run and departure.is_probed(tables, group):
             warnings = await self._wait_until_reached(group, switchover.to)
-        return {"changed": True, "dry_run": switchover.dry_run, "warnings": warnings}
+        return {
+            "changed": True,
+            "dry_run": switchover.dry_run,
+            "effects": effects.of_switchover(tables, group, switchover.to),
+            "warnings": warnings,
+        }
 
     async def _wait_until_reached(self, group: str, target: str) -> list[str]:
         """Wait until the self-test reaches a new holder; return warnings. Raises StateError."""
@@ -488,14 +382,19 @@ class WebOperations:
             raise StateError(watch.failure)
         return [watch.warning] if watch.warning else []
 
-    async def _set_state(self, request: contract.DrainNode | contract.SetNodeOnline) -> bool:
-        """Commit a member's state and its reason. Return whether that changes anything."""
+    async def _set_state(
+        self, request: contract.DrainNode | contract.SetNodeOnline, token: str
+    ) -> model.Changed:
+        """Commit a member's state and its reason. The moves of a drain name the token."""
         _require_known("node", request.name, self._config.nodes)
         answer = await self._raft_status()
         is_drain = isinstance(request, contract.DrainNode)
-        command = member_state_command(
-            answer, request.name, "draining" if is_drain else "online", request.body.why
-        )
+        why = request.body.why
+        if is_drain:
+            author = f" (API token {token})"
+            why = f"{why[: REASON_MAX - len(author)]}{author}" if why else f"API token {token}"
+        state: Literal["draining", "online"] = "draining" if is_drain else "online"
+        command = member_state_command(answer, request.name, state, why)
         changed = would_change(answer, command)
         tables = build_tables(self._config, await self._status.full_facts())
         if is_drain and (problem := departure.drain_refusal(self._config, tables, request.name)):
@@ -503,13 +402,22 @@ class WebOperations:
                 f"{problem}; nothing was changed. To accept an outage: hafwctl node drain "
                 f"{request.name} --force"
             )
+        sentences = effects.of_going_online(request.name)
+        if is_drain:
+            sentences = effects.of_drain(self._config, tables, request.name)
+        outcome: model.Changed = {
+            "changed": changed,
+            "dry_run": request.body.dry_run,
+            "effects": sentences if changed else [],
+            "warnings": [],
+        }
         if request.body.dry_run:
-            return changed
+            return outcome
         await asyncio.to_thread(commit, self._node, command)
         if isinstance(request, contract.DrainNode) and request.body.wait_s:
             held = departure.held_by(tables, request.name)
             await self._wait_until_spare(request.name, held, request.body.wait_s)
-        return changed
+        return outcome
 
     async def _wait_until_spare(self, node: str, held: list[str], wait_s: float) -> None:
         """Wait until a node that `held` these groups can be switched off. Raises StateError."""

@@ -9,7 +9,6 @@ from __future__ import annotations
 import sys
 from contextlib import ExitStack
 from ipaddress import ip_network
-from itertools import islice
 from pathlib import Path
 from typing import assert_never
 
@@ -67,31 +66,23 @@ def _change_list(
     changed = plan.differs()
     if not change.dry_run:
         plan.send().check(warnings.append)
-    return {"changed": changed, "dry_run": change.dry_run, "warnings": warnings}
+    effects = [f"The list {name} changes on all gateways."] if changed else []
+    return {
+        "changed": changed,
+        "dry_run": change.dry_run,
+        "effects": effects,
+        "warnings": warnings,
+    }
 
 
 def _find_flows(scope: Scope, search: contract.FindFlows) -> model.Flows:
-    """Return the first flows that match a search."""
-    from hafw.features.operations.flow_query import FlowQuery, flow_row, parse_protocol
-    from hafw.features.operations.gateways import GatewayTables, find_flows
-    from sync.conntrack.selection import entry_of
+    """Return the flows that match a search."""
+    from hafw.features.operations.flow_query import FlowQuery, parse_protocol
+    from hafw.node.web.flow_search import search_flows
 
     protocols = parse_protocol(search.protocol) if search.protocol else ()
     query = FlowQuery(protocols, tuple(map(ip_network, search.networks)), search.ports)
-    warnings: list[str] = []
-    with ExitStack() as resources:
-        tables = GatewayTables(scope, resources.enter_context, warnings.append)
-        found = find_flows(tables, list(tables.config.groups), None, query)
-        rows = [
-            flow_row(group, owner, entry_of(message))
-            for group, owner, message in islice(found, search.limit + 1)
-        ]
-    return {
-        "node": scope.nodes[0],
-        "truncated": len(rows) > search.limit,
-        "flows": msgspec.convert(rows[: search.limit], list[model.Flow]),
-        "warnings": warnings,
-    }
+    return search_flows(scope, [query], search.limit, with_rates=search.rates)
 
 
 def _read_table(scope: Scope, request: contract.ReadTable) -> model.TableRows:
@@ -158,6 +149,7 @@ def _trace(scope: Scope, packet: contract.Packet) -> model.Trace:
         if step["file"] and step["rule"] != "policy accept" and shown not in steps[-1:]:
             steps.append(shown)
     row["steps"] = steps
+    row.setdefault("replies_blocked", False)
     row["why"] = without_urls(row["why"])
     row["notes"] += warnings
     return msgspec.convert(row | {"in_device": row["in"], "out_device": row["out"]}, model.Trace)

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import sys
+import time  # noqa: TID251 - a shell
 from contextlib import closing, nullcontext, suppress
+from datetime import UTC, datetime
 from pathlib import Path
 
 import msgspec
@@ -18,7 +20,9 @@ from hafw.runtime.worker import run_worker
 
 WORKER_S_MAX = 100.0
 RECORDER_S_MAX = 7 * 86400.0
-RECORDER_ANSWER_S = 5.0
+RECORDER_ANSWER_S = 4.0
+RECORDER_START_S = 60.0
+"""How long a recorder that has not answered yet counts as starting, on a busy machine."""
 RECORDER_POLL_S = 0.1
 RECORDER_RESTART_S = 10.0
 RECORDER_BYTES_MAX = 1 << 20
@@ -43,6 +47,7 @@ class WebWorkers(Component):
         self._heavy_work = heavy_work
         self._recorder_wanted = asyncio.Event()
         self._recorder_error = ""
+        self._starting_until = 0.0
 
     async def carry_out(self, request: contract.WorkerRequest) -> bytes:
         """Return the body of the response to a request. Raises HafwError."""
@@ -68,6 +73,7 @@ class WebWorkers(Component):
         command = [sys.executable, "-m", "hafw.node.web.recorder", self._paths.node]
         while True:
             await self._recorder_wanted.wait()
+            self._starting_until = time.monotonic() + RECORDER_START_S
             result = await run_worker(command, timeout_s=RECORDER_S_MAX, cpus=self._cpus)
             if result.error:
                 self._recorder_error = result.error
@@ -83,11 +89,22 @@ class WebWorkers(Component):
                     with suppress(
                         OSError, EOFError, asyncio.LimitOverrunError, msgspec.DecodeError
                     ):
-                        return await self._ask_recorder()
+                        recorded = await self._ask_recorder()
+                        self._starting_until = 0.0
+                        return recorded
                     self._recorder_wanted.set()
                     await asyncio.sleep(RECORDER_POLL_S)
                 raise RefusedError(self._recorder_error)
-        raise StateError("the recorder of refused packets does not answer yet")
+        if time.monotonic() >= self._starting_until:
+            raise StateError("the recorder of refused packets does not answer")
+        now = datetime.now(UTC).isoformat(timespec="milliseconds")
+        return {
+            "node": self._paths.node,
+            "since": now,
+            "sampled": False,
+            "packets": [],
+            "groups": [],
+        }
 
     async def _ask_recorder(self) -> model.RefusedPackets:
         """Return the recorder's answer, which is checked because the recorder parses packets."""

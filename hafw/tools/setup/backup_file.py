@@ -41,6 +41,7 @@ from hafw.features.services.dhcp_table import LINES_MAX
 from hafw.features.services.disk import declared_paths
 from hafw.lists.cluster_time import ClockReading
 from hafw.lists.spans import FOREVER, SPANS_MAX, Lists, active_spans, range_of, spans_of
+from hafw.node.web.tokens import MERGED_MAX, SharedToken
 from hafw.policy.reader import read_policy
 from hafw.policy.sources import Sources
 
@@ -92,11 +93,13 @@ class Backup(msgspec.Struct, frozen=True):
     keys: dict[str, bytes] = {}
     """The cluster's keys by file name, if they were asked for."""
     api: dict[ApiFile, Annotated[bytes, msgspec.Meta(max_length=1 << 20)]] = {}
-    """With the keys: the tokens and the certificate of `node`'s HTTP API, by file name."""
+    """With the keys: the local tokens and the certificate of `node`'s HTTP API, by file name."""
     services: dict[str, ServiceFile | None] = {}
     """The services' files by their paths. None stands for a file that must not exist."""
     dhcp_leases: Annotated[list[str], msgspec.Meta(max_length=LINES_MAX)] = []
     """The lines of dnsmasq's lease file. A restore skips those that are invalid or have ended."""
+    shared_tokens: Annotated[list[SharedToken], msgspec.Meta(max_length=MERGED_MAX)] = []
+    """With the keys: the API tokens that are valid on all gateways."""
 
 
 class _Version(msgspec.Struct, frozen=True):

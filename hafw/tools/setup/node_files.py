@@ -28,6 +28,7 @@ from hafw.config.text_file import read_text
 from hafw.config.witness_file import for_witness
 from hafw.ledger.cluster_text import config_if_valid
 from hafw.ledger.revisions import store_first_revision
+from hafw.node.web.tokens import shared_file
 from hafw.policy.loader.dry_run import check_nft_syntax
 from hafw.policy.reader import pack, read_policy
 from hafw.policy.sources import Sources, is_pattern, unpack
@@ -218,6 +219,8 @@ def install_files(files: NodeFiles, *, with_named: bool = False) -> list[Path]:
                 written.append((temporary, path))
             if any(path.parent == keys for _, path in written):
                 _delete_revisions(NodePaths(files.node))
+                if (tokens := shared_file(NodePaths(files.node))) not in wanted:
+                    tokens.unlink(missing_ok=True)  # They too would spread to a new cluster.
             for temporary, path in written:
                 os.replace(temporary, path)
             make_private(*wanted)  # A file may have been there with the same text.

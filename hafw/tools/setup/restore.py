@@ -28,6 +28,7 @@ from hafw.features.services.disk import (
 from hafw.kernel.clock import system_ms
 from hafw.ledger.files import CLOCK, LISTS, PolicyStore, encode_with_checksum
 from hafw.lists.spans import active_spans
+from hafw.node.web.tokens import encode_tokens, shared_file
 from hafw.policy.sets.kernel_sets import StoredLists
 from hafw.policy.sources import is_pattern
 from hafw.revisions.site_directory import SERVICES
@@ -119,6 +120,8 @@ def restored_files(
     keys = backup.keys or own_files(node, cluster, backup.policy, "gateway").keys
     if node == backup.node:
         keys = keys | {str(name): content for name, content in backup.api.items()}
+    if backup.shared_tokens:
+        keys = keys | {shared_file(NodePaths(node)).name: encode_tokens(backup.shared_tokens)}
     return NodeFiles(node, cluster, backup.policy, keys, backup.named), changes
 
 

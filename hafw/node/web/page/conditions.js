@@ -9,11 +9,11 @@ function folded(noun, lines) {
   return lines.length > 0 && html("details", {}, summary, html("ul", {}, items));
 }
 
-function condition(tone, label, { scopes, text, remedy, consequences }) {
+function condition(tone, label, { title, remedy, consequences }) {
   return html(
     "article",
     { class: "card condition", "data-tone": tone },
-    html("h2", {}, html("span", { class: "tag" }, label), ` ${some(scopes)}: ${text}`),
+    html("h2", {}, html("span", { class: "tag" }, label), " ", title),
     remedy
       ? html("p", { class: "remedy" }, html("b", {}, "What to do "), html("code", {}, remedy))
       : muted("For details, run ", html("code", {}, "hafwctl status -v"), " on a node."),
@@ -22,11 +22,11 @@ function condition(tone, label, { scopes, text, remedy, consequences }) {
 }
 
 /** Repeat the first problem or warning in a bar, for a reader who has scrolled down. */
-function showReminder({ problems, warnings }) {
+function showReminder({ urgency, problems, warnings }) {
   const [first, ...others] = [...problems, ...warnings];
   const more = others.length > 0 && ` (and ${others.length} more)`;
-  byId("reminder").dataset.tone = problems.length > 0 ? "failure" : "warning";
-  show(byId("reminder"), first && [`${some(first.scopes)}: ${first.text}`, more]);
+  byId("reminder").dataset.tone = urgency === "alarm" ? "failure" : "warning";
+  show(byId("reminder"), first && [first.title, more]);
 }
 
 export function watchBanner() {

@@ -34,6 +34,17 @@ export function svg(tag, attributes, ...children) {
 
 export const muted = (...children) => html("p", { class: "muted" }, children);
 
+/** Return a button for `onPress`. `key` is the page's own, such as an index. */
+export const button = (key, ...children) => html("button", { type: "button", "data-key": key }, children);
+
+/** Call `action` with the key of each button in `parent` that is pressed. Updates keep this. */
+export function onPress(parent, action) {
+  parent.addEventListener("click", (event) => {
+    const pressed = event.target.closest("button[data-key]");
+    if (pressed) action(pressed.dataset.key);
+  });
+}
+
 /** Return a table. Each column is a heading and the class of its cells. */
 export function table(caption, columns, rows) {
   const head = ([name, kind]) => html("th", { scope: "col", class: kind }, name);

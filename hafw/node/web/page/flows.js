@@ -1,7 +1,7 @@
 // Search the flows on request. A search reads the conntrack table, so it is never repeated.
 
 import { byId, html, muted, records } from "./dom.js";
-import { endpoint, plural } from "./format.js";
+import { endpoint, plural, scaled } from "./format.js";
 import { Query } from "./query.js";
 
 const LIMIT = 100;
@@ -10,8 +10,9 @@ const COLUMNS = [
   ["Source", "address"],
   ["Destination", "address"],
   ["State", "word"],
-  ["Group", "word"],
-  ["Owner", "word"],
+  ["Gateway", "word"],
+  ["Now", "number"],
+  ["In all", "number"],
 ];
 
 /** Return one end of a flow, and below it what NAT makes of that end. */
@@ -22,17 +23,22 @@ function end(flow, host, port) {
 }
 
 function cells(flow) {
-  return [flow.protocol, end(flow, "src", "sport"), end(flow, "dst", "dport"), flow.state, flow.group ?? "–", flow.owner];
+  const figures = [scaled(flow.bits_per_s, "bit/s"), scaled(flow.bytes, "B")];
+  return [flow.protocol, end(flow, "src", "sport"), end(flow, "dst", "dport"), flow.state, flow.owner, ...figures];
 }
 
-function render({ node, flows, truncated, warnings }) {
-  const more = truncated ? " There are more; add a word to narrow the search." : "";
-  const found = `Found ${plural(flows.length, "flow")} on ${node}.${more}`;
-  return [[muted(found), warnings.map((text) => muted(`Warning: ${text}.`))], records(COLUMNS, flows.map(cells))];
+/** Return a summary and a table of connections, the busiest first. */
+export function renderFlows({ flows, truncated, warnings }) {
+  const counted = flows.filter((flow) => flow.bits_per_s != null);
+  const rate = scaled(counted.reduce((sum, flow) => sum + flow.bits_per_s, 0), "bit/s");
+  const found = `${truncated ? "These are the busiest" : "Found"} ${plural(flows.length, "connection")}`;
+  const summary = muted(found, counted.length > 0 && `, with ${rate} together`, ".");
+  const busiest = flows.toSorted((one, other) => other.bits_per_s - one.bits_per_s || other.bytes - one.bytes);
+  return [[summary, warnings.map((text) => muted(`Warning: ${text}.`))], records(COLUMNS, busiest.map(cells))];
 }
 
-const query = new Query("flow", "flows", render, { repeats: false });
+const query = new Query("flow", "flows", renderFlows, { repeats: false });
 
 export function searchFlows() {
-  query.ask({ q: byId("flow-words").value.trim(), limit: LIMIT });
+  query.ask({ q: byId("flow-words").value.trim(), limit: LIMIT, rates: true });
 }

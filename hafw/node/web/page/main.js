@@ -1,32 +1,49 @@
 // Sign in, then poll the API and pass each answer to the module that shows it.
 
+import { startActions } from "./action.js";
 import { get } from "./api.js";
 import { showConditions, watchBanner } from "./conditions.js";
 import { byId, show } from "./dom.js";
 import { searchFlows } from "./flows.js";
+import { showMaintenance, startMaintenance } from "./maintenance.js";
 import { showPicture } from "./picture.js";
 import { startPolicy } from "./policy.js";
-import { noteFact, onSubmit } from "./query.js";
+import { forgetErrors, noteFact, onSubmit } from "./query.js";
 import { showRefusals } from "./refusals.js";
 import { compareRevisions, followPickers, showRevisions } from "./revisions.js";
 import { showRules } from "./rules.js";
+import { noteSegments } from "./segments.js";
 import { signIn, signOut } from "./session.js";
 import { showTimeline } from "./timeline.js";
-import { offerSegments, tracePacket, updatePortFields } from "./trace.js";
+import { tracePacket, updatePortFields } from "./trace.js";
 import { showGateways, showSegments } from "./traffic.js";
 import { showUnknown, showVerdict } from "./verdict.js";
+import { isInView, onOpen, startViews } from "./views.js";
 
 const POLL_MS = 2000;
 const RULES_POLL_MS = 5000;
 const CURRENT_MS = 10000;
 
 let last = null; // The last overview that was shown, and its time.
-let returns = 0; // How often the node has answered again after its state was unknown.
+
+const sleep = (timeMs) => new Promise((resolve) => setTimeout(resolve, timeMs));
 
 async function repeat(intervalMs, step) {
   for (;;) {
+    await sleep(intervalMs);
     await step();
-    await new Promise((resolve) => setTimeout(resolve, intervalMs));
+  }
+}
+
+/** Return what the token allows, as soon as the node answers. */
+async function askForAccess() {
+  for (;;) {
+    try {
+      return await get("token");
+    } catch (error) {
+      showUnknown(error.message, null);
+      await sleep(POLL_MS);
+    }
   }
 }
 
@@ -40,8 +57,7 @@ function withdrawOldVerdict() {
 
 /** Record what the answers to queries depend on. */
 function noteFacts({ node, topology }, status) {
-  if (last && !last.current) returns++;
-  noteFact("returns", returns);
+  if (last && !last.current) forgetErrors();
   noteFact("holders", topology.groups.map((row) => row.holder));
   noteFact("policy", status.reports.find((row) => row.of === node)?.policy ?? null);
 }
@@ -53,18 +69,18 @@ function pointToHolders({ node, topology }) {
   for (const element of document.querySelectorAll(".elsewhere")) show(element, others.size > 0 && text);
 }
 
-async function refreshState() {
+async function refreshState(scopes) {
   withdrawOldVerdict();
   try {
     const [overview, status] = await Promise.all([get("overview"), get("status")]);
     showConditions(overview, status);
     showPicture(overview, status);
     showGateways(overview, status);
-    showVerdict(overview);
+    if (scopes.includes("write")) showMaintenance(overview, status);
+    showVerdict(overview, status);
     pointToHolders(overview);
-    offerSegments(overview);
+    noteSegments(overview);
     noteFacts(overview, status);
-    if (!last) startPolicyPanels(overview);
     last = { overview, timeMs: Date.now(), current: true };
   } catch (error) {
     if (last) last.current = false;
@@ -72,10 +88,10 @@ async function refreshState() {
   }
 }
 
-/** Keep one panel current while the tab is visible. Its failure leaves the others working. */
-function pollPanel(id, path, intervalMs, showAnswer) {
-  repeat(intervalMs, async () => {
-    if (document.hidden) return;
+/** Keep one panel current while one of `views` is seen. Its failure leaves the others working. */
+function pollPanel(id, views, path, intervalMs, showAnswer) {
+  async function poll() {
+    if (!views.some(isInView)) return;
     let failure = "";
     try {
       showAnswer(await get(path));
@@ -84,33 +100,45 @@ function pollPanel(id, path, intervalMs, showAnswer) {
     }
     show(byId(`${id}-error`), failure);
     byId(`${id}-error`).hidden = !failure;
-  });
+  }
+  for (const view of views) onOpen(view, poll);
+  repeat(intervalMs, poll);
 }
 
-/** Start the panels about the policy, or hide them on a witness, which has none. */
-function startPolicyPanels({ node, topology }) {
-  if (topology.nodes.some((row) => row.node === node && row.role === "witness")) {
-    for (const element of document.querySelectorAll(".gateway-only")) element.hidden = true;
-    return;
-  }
+/** Start the panels about the policy and its packets, which a witness lacks. */
+function startGatewayPanels() {
+  byId("rule-filter").addEventListener("input", () => showRules());
+  byId("refusal-filter").addEventListener("input", () => showRefusals());
+  byId("refusal-hold").addEventListener("change", () => showRefusals());
+  byId("trace-protocol").addEventListener("change", updatePortFields);
+  byId("diff-form").addEventListener("change", followPickers);
+  onSubmit(byId("flow-search"), searchFlows);
+  onSubmit(byId("trace-form"), tracePacket);
+  onSubmit(byId("diff-form"), compareRevisions);
   startPolicy();
-  pollPanel("refusal-list", "refused", POLL_MS, showRefusals);
-  pollPanel("revision-list", "revisions", RULES_POLL_MS, showRevisions);
+  // The overview asks too, because the node records refused packets only once somebody has asked.
+  pollPanel("refusal-list", ["refusals", "overview"], "refused", POLL_MS, showRefusals);
+  pollPanel("revision-list", ["revisions", "rules", "trace", "flows"], "revisions", RULES_POLL_MS, showRevisions);
+  pollPanel("rule-list", ["rules"], "rules", RULES_POLL_MS, showRules);
+  pollPanel("trace-lists", ["trace"], "lists", POLL_MS, ({ version }) => noteFact("lists", version));
+}
+
+async function startState(scopes, isGateway) {
+  watchBanner();
+  startMaintenance();
+  document.addEventListener("visibilitychange", withdrawOldVerdict);
+  pollPanel("timeline", ["overview"], "history", POLL_MS, showTimeline);
+  pollPanel("segments", ["overview"], "traffic", POLL_MS, showSegments);
+  if (isGateway) startGatewayPanels();
+  await refreshState(scopes);
+  repeat(POLL_MS, () => refreshState(scopes));
 }
 
 await signIn();
-for (const id of ["menu", "sign-out", "dashboard"]) byId(id).hidden = false;
+for (const id of ["sign-out", "dashboard"]) byId(id).hidden = false;
 byId("sign-out").addEventListener("click", () => signOut({ refused: false }));
-byId("rule-filter").addEventListener("input", () => showRules());
-byId("trace-protocol").addEventListener("change", updatePortFields);
-onSubmit(byId("flow-search"), searchFlows);
-onSubmit(byId("trace-form"), tracePacket);
-onSubmit(byId("diff-form"), compareRevisions);
-byId("diff-form").addEventListener("change", followPickers);
-watchBanner();
-document.addEventListener("visibilitychange", withdrawOldVerdict);
-
-repeat(POLL_MS, refreshState);
-pollPanel("timeline", "history", POLL_MS, showTimeline);
-pollPanel("segments", "traffic", POLL_MS, showSegments);
-pollPanel("rule-list", "rules", RULES_POLL_MS, showRules);
+const { name, scopes, node, role } = await askForAccess();
+show(byId("place"), `${node}, signed in as ${name}`);
+startActions();
+await startState(scopes, role === "gateway");
+startViews(scopes, role === "gateway");

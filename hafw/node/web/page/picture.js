@@ -15,17 +15,24 @@ const PORTS = {
   unknown: ["unknown", "unknown"],
 };
 
+export const RESTING = { draining: "set to drain", maintenance: "in maintenance" };
+
+/** Return a node's state as a member of the cluster, such as "online". */
+export function memberState(node, status) {
+  return (status.peers.find((row) => row.peer === node) ?? status.nodes.find((row) => row.node === node))?.state;
+}
+
 function nodeCard({ node, role }, overview, status) {
   const cells = overview.nodes.find((row) => row.node === node) ?? { role: "unknown" };
   const unreachable = status.peers.some((row) => row.peer === node && !row.alive);
   const { groups } = overview.topology;
   const held = groups.filter((row) => row.holder === node).map((row) => row.group);
   const holdsSome = held.length > 0 && held.length < groups.length;
-  const member = status.peers.find((row) => row.peer === node) ?? status.nodes.find((row) => row.node === node);
+  const state = memberState(node, status);
   const facts = [
     { yes: ["good", "fit"], NO: ["failure", "not fit"] }[cells.fit],
     { yes: ["good", "synced"], NO: ["failure", "not synced"] }[cells.synced],
-    member?.state && member.state !== "online" && ["warning", member.state],
+    state && state !== "online" && ["warning", state],
     unreachable && ["failure", "no heartbeat"],
   ].filter(Boolean);
   const broken = facts.some(([tone]) => tone === "failure");

@@ -3,6 +3,7 @@
 import { byId, html, muted, records } from "./dom.js";
 import { count, plural, scaled } from "./format.js";
 import { onSubmit, Query } from "./query.js";
+import { isInView, onOpen } from "./views.js";
 
 const LIMIT = 100;
 const REFRESH_MS = 5000;
@@ -56,9 +57,8 @@ function refreshPolicy() {
 
 /** Renew the counters while somebody can see them. */
 async function followCounters() {
-  const { top, bottom } = byId("rules").getBoundingClientRect();
   const begunMs = performance.now();
-  if (!document.hidden && bottom > 0 && top < innerHeight) await query.refresh();
+  if (isInView("rules")) await query.refresh();
   setTimeout(followCounters, Math.max(REFRESH_MS, REST_FACTOR * (performance.now() - begunMs)));
 }
 
@@ -67,6 +67,6 @@ export function startPolicy() {
   byId("policy-table").addEventListener("change", refreshPolicy);
   byId("policy-previous").addEventListener("click", () => showPage(offset - LIMIT));
   byId("policy-next").addEventListener("click", () => showPage(offset + LIMIT));
-  refreshPolicy();
+  onOpen("rules", refreshPolicy);
   setTimeout(followCounters, REFRESH_MS);
 }

@@ -4,6 +4,7 @@ import { byId } from "./dom.js";
 
 const TOKEN = "hafw-token";
 const REFUSED = "hafw-refused";
+const TOKEN_PATTERN = /^[A-Za-z0-9._~+/=-]{32,128}$/;
 
 export const token = () => sessionStorage.getItem(TOKEN);
 
@@ -15,6 +16,12 @@ export function signOut({ refused }) {
   location.reload();
 }
 
+/** Return why a text cannot be a token, or "". */
+function mistakeIn(text) {
+  if (/\s/.test(text)) return "A token has no spaces. Copy it again, without the text around it.";
+  return TOKEN_PATTERN.test(text) ? "" : "This is not a whole token. A token is one word of 32 to 128 characters.";
+}
+
 /** Show the form unless the tab has a token, and return once it has one. */
 export async function signIn() {
   if (token()) return;
@@ -22,6 +29,7 @@ export async function signIn() {
   form.hidden = false;
   byId("refused").hidden = !sessionStorage.getItem(REFUSED);
   byId("token").focus();
+  byId("token").addEventListener("input", () => byId("token").setCustomValidity(mistakeIn(byId("token").value.trim())));
   await new Promise((resolve) => {
     form.addEventListener("submit", (event) => {
       event.preventDefault();

@@ -5,23 +5,23 @@ import { ago, dateAndClock, plural } from "./format.js";
 
 const UNFOLDED = 5;
 
-/** Return a move's tone, its kind and its route. The history writes "-" for no node. */
+/** Return a move's tone, its kind and a sentence. The history writes "-" for no node. */
 function describe({ group, from, to, planned }) {
-  if (to === "-") return ["warning", "Damped", `${group}: ${from}`];
-  if (from === "-") return ["good", "First holder", `${group}: ${to}`];
-  if (from === to) return ["good", "New lease", `${group}: ${to}, which held it before`];
-  const route = `${group}: ${from} → ${to}`;
-  return planned ? ["good", "Switchover", route] : ["failure", "Failover", route];
+  if (to === "-") return ["warning", "Held back", `${from} has failed repeatedly, so group ${group} avoids it for a while.`];
+  if (from === "-") return ["good", "Start", `${to} became ACTIVE for group ${group}.`];
+  if (from === to) return ["good", "Resumed", `${to} became ACTIVE for group ${group} again.`];
+  if (planned) return ["good", "Switchover", `${from} handed group ${group} over to ${to}.`];
+  return ["failure", "Failover", `${to} took group ${group} over from ${from}.`];
 }
 
 function entry(move) {
-  const [tone, kind, route] = describe(move);
+  const [tone, kind, sentence] = describe(move);
   const timeMs = Date.parse(move.when);
   return html(
     "li",
     { "data-tone": tone },
-    html("p", {}, html("b", {}, kind), ` of ${route}`),
-    html("p", {}, move.why),
+    html("p", {}, html("b", {}, kind), `: ${sentence}`),
+    move.why && muted(`Reason: ${move.why}`),
     muted(html("span", {}, ago(timeMs)), " · ", dateAndClock(timeMs)),
   );
 }
@@ -31,7 +31,7 @@ export function showTimeline({ moves }) {
   const older = entries.splice(UNFOLDED);
   show(
     byId("timeline"),
-    entries.length > 0 ? html("ol", {}, entries) : muted("No move has been recorded."),
+    entries.length > 0 ? html("ol", {}, entries) : muted("There has been no failover or switchover."),
     older.length > 0 && html("details", {}, html("summary", {}, plural(older.length, "older move")), html("ol", {}, older)),
   );
 }

@@ -1,8 +1,9 @@
 // Ask the node what its policy would do with a packet.
 
-import { byId, html, muted, records, show } from "./dom.js";
+import { byId, html, muted, records } from "./dom.js";
 import { endpoint } from "./format.js";
 import { Query } from "./query.js";
+import { segmentOf } from "./segments.js";
 
 const TONES = { dropped: "failure", rejected: "failure", taken: "unknown" };
 const COLUMNS = [["Matching rule", "title"], ["As written", "text"]];
@@ -18,26 +19,23 @@ function render(trace) {
   const facts = [
     [trace.protocol, original],
     ["after NAT", translated !== original && translated],
-    ["in", trace.in_device],
-    ["out", trace.out_device],
+    ["from", segmentOf(trace.in_device)],
+    ["to", segmentOf(trace.out_device)],
     ["group", trace.group],
-    ["owner", trace.owner],
+    ["gateway", trace.owner],
   ].filter(([, value]) => value);
+  const [tone, verdict, why] = trace.replies_blocked
+    ? ["failure", "no connection", `The destination is blocked, so its replies are dropped. The first packet is ${trace.verdict}: ${trace.why}`]
+    : [TONES[trace.verdict] ?? "good", trace.verdict, trace.why];
   const summary = [
-    html("p", {}, html("b", { class: "tag", "data-tone": TONES[trace.verdict] ?? "good" }, trace.verdict), " ", trace.why),
+    html("p", {}, html("b", { class: "tag", "data-tone": tone }, verdict), " ", why),
     html("p", {}, facts.map(([name, value]) => html("span", { class: "setting" }, html("i", {}, name), " ", value))),
     trace.notes.map((note) => muted(`Note: ${note}.`)),
   ];
   return [summary, records(COLUMNS, trace.steps.map(cells))];
 }
 
-const query = new Query("trace", "trace", render, { repeats: false });
-
-/** Offer the segments of the node that serves the page. */
-export function offerSegments({ node, topology }) {
-  const segments = topology.nodes.find((row) => row.node === node)?.segments ?? [];
-  show(byId("trace-segments"), segments.map((segment) => html("option", {}, segment)));
-}
+const query = new Query("trace", "trace", render, { repeats: false, followsLists: true });
 
 /** Enable the fields for ports only if the protocol has ports. */
 export function updatePortFields() {

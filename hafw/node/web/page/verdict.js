@@ -1,9 +1,11 @@
 // Show the verdict in the banner and the tab's title, or say that the state is unknown.
 
 import { byId, html, show } from "./dom.js";
-import { ago, clock, some } from "./format.js";
+import { ago, clock, plural, some } from "./format.js";
+import { memberState, RESTING } from "./picture.js";
 
 const GROUPS_NAMED_MAX = 3;
+const TONES = { alarm: "failure", attention: "warning", unknown: "unknown", none: "good" };
 
 /** Say which node is ACTIVE for each group, unless the group has a problem or the node is unfit. */
 function holders({ topology, problems, nodes }) {
@@ -12,7 +14,12 @@ function holders({ topology, problems, nodes }) {
   const unfit = (node) => nodes.some((row) => row.node === node && row.fit === "NO");
   return topology.groups
     .filter(({ group, holder }) => holder && !doubted.includes(group) && !unfit(holder))
-    .map(({ group, holder }) => `${holder} is ACTIVE for ${group}. `);
+    .map(({ group, holder }) => (topology.groups.length > 1 ? `${holder} is ACTIVE for ${group}. ` : `${holder} is ACTIVE and carries the traffic. `));
+}
+
+function resting({ topology }, status) {
+  const states = topology.nodes.map(({ node }) => [node, RESTING[memberState(node, status)]]);
+  return states.filter(([, words]) => words).map(([node, words]) => `${node} is ${words}. `);
 }
 
 function showBanner(tone, headline, ...lines) {
@@ -20,20 +27,13 @@ function showBanner(tone, headline, ...lines) {
   show(byId("verdict"), html("h1", {}, headline), lines.map((line) => html("p", {}, line)));
 }
 
-/** Choose the banner's tone. It is good only if the hosts have been seen to be online, and nothing is at risk. */
-function toneOf({ healthy, hosts, at_risk, problems, warnings }) {
-  if (hosts === "outage") return "failure";
-  if (healthy && at_risk) return "warning";
-  if (healthy) return hosts === "online" ? "good" : "unknown";
-  return warnings.length > 0 && problems.length === 0 ? "warning" : "failure";
-}
-
-export function showVerdict(overview) {
-  const { cluster, node, verdict } = overview;
-  showBanner(toneOf(overview), verdict, holders(overview));
-  show(byId("place"), `cluster ${cluster}, seen from ${node}`);
+export function showVerdict(overview, status) {
+  const { cluster, headline, urgency, hosts, summary, problems, warnings } = overview;
+  const counts = [[problems.length, "problem"], [warnings.length, "warning"]].filter(([number]) => number > 0);
+  const link = counts.length > 0 && html("a", { href: "#conditions" }, `See ${counts.map((pair) => plural(...pair)).join(" and ")}.`);
+  showBanner(TONES[urgency], headline, [hosts === "online" && `${summary}. `, holders(overview), resting(overview, status), link]);
   show(byId("updated"), `Updated ${clock(Date.now())}`);
-  document.title = `${verdict} · ${cluster} · hafw`;
+  document.title = `${headline} · ${cluster} · hafw`;
   byId("outdated").hidden = true;
   byId("state").hidden = false;
   byId("state").classList.remove("outdated");

@@ -14,7 +14,7 @@ from hafw.node.web.server.routes import JSON, ROUTES, STATUS_OF, Route
 _MEANINGS: dict[ErrorCode, str] = {
     "invalid": "A parameter or the body is invalid.",
     "unauthorized": "The token is missing or unknown.",
-    "forbidden": "The token may only read.",
+    "forbidden": "The token lacks the scope.",
     "not_found": "There is no such node, group, list or revision.",
     "refused": "The request is valid, but cannot be carried out on this node or now.",
     "too_large": "The body is too large.",
@@ -58,11 +58,12 @@ def _operation(route: Route, references: Mapping[Any, Any]) -> dict[str, Any]:
     if "{name}" in route.path:
         name = {"name": "name", "in": "path", "required": True}
         parameters.insert(0, name | {"schema": msgspec.json.schema(Name)})
+    scopes = [] if route.scope == "any" else [route.scope]
     operation: dict[str, Any] = {
         "operationId": route.operation,
         "summary": route.summary,
         "parameters": parameters,
-        "security": [{"token": [route.scope]}] if route.scope else [],
+        "security": [{"token": scopes}] if route.scope else [],
         "responses": _responses(route, references),
     }
     if route.body:
@@ -82,8 +83,10 @@ def _responses(route: Route, references: Mapping[Any, Any]) -> dict[str, Any]:
     codes: list[ErrorCode] = ["invalid", "rate_limited", "unavailable"]
     if route.scope:
         codes += ["unauthorized", "refused"]
+    if route.scope not in (None, "any"):
+        codes.append("forbidden")
     if route.body:
-        codes += ["forbidden", "too_large"]
+        codes.append("too_large")
     if "{name}" in route.path or route.operation in ("active", "revision_diff"):
         codes.append("not_found")
     content: dict[str, Any]

@@ -62,6 +62,10 @@ class FlowSearch(NoQuery, frozen=True):
         ),
     ] = ""
     limit: Annotated[int, Meta(ge=1, le=1000)] = 100
+    rates: Annotated[
+        bool,
+        Meta(description="Measure for a second, and return the busiest of up to 10,000 flows."),
+    ] = False
 
 
 class TableQuery(NoQuery, frozen=True):
@@ -88,7 +92,7 @@ class Route:
     path: str
     operation: str
     summary: str
-    scope: Scope | None
+    scope: Scope | Literal["any"] | None
     """The scope that the token needs, or None if there need be no token."""
     answer: Any
     """The type of the JSON response, or else its media type."""
@@ -126,7 +130,12 @@ def _validated(what: str, parse: Callable[[], Parsed]) -> Parsed:
 
 def _find_flows(search: FlowSearch) -> contract.FindFlows:
     """Parse the words of a flow search. Raises ValueError or ValidationError."""
-    found: dict[str, Any] = {"networks": [], "ports": [], "limit": search.limit}
+    found: dict[str, Any] = {
+        "networks": [],
+        "ports": [],
+        "limit": search.limit,
+        "rates": search.rates,
+    }
     for word in search.q.lower().split():
         if word.isdecimal():
             found["ports"].append(parse_port(word))
@@ -173,6 +182,10 @@ PUBLIC_ROUTES = (
 )
 ROUTES = (
     *PUBLIC_ROUTES,
+    Route(
+        "GET", "/api/v1/token", "token", "The name and the scopes of the caller's own token.",
+        "any", model.Access, lambda *_: contract.DescribeToken(),
+    ),
     Route(
         "GET", "/api/v1/status", "status", "The document of `hafwctl status --json`.", "read",
         StatusDocument, _read("status"),
@@ -258,9 +271,9 @@ health: The failure of another node does not count.
 overview: It also has the state of each node.
 rules: ``metrics.rules_max`` limits the number of rules.
 policy: The table ``nft`` has the nft files. A value is cut after 1,000 characters.
-refused: The answer has the last 100 packets, each with its rule. The recording ends ten minutes
-    after the last request. Above 100 packets a second it takes samples. While ``hafwctl log``
-    runs, the status is 409.
+refused: The answer has the last 100 packets, each with its rule, and the last 300 groups of
+    similar packets. The recording ends ten minutes after the last request. Above 100 packets a
+    second it takes samples. While ``hafwctl log`` runs, the status is 409.
 trace: The groups' leases last at least 1 s meanwhile, as during a policy load.
 revisions: The key ``changes`` says what a revision changed: cluster.yaml (``cluster``), the policy
     (``policy``) or services and their files (``services``). ``comment`` is the text of

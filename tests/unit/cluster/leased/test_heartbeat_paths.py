@@ -75,6 +75,19 @@ def test_a_link_that_comes_and_goes_is_counted_and_a_late_loop_is_not():
     assert returns() == [0, 0]
 
 
+@pytest.mark.parametrize(("is_backlog", "returns"), [(True, 0), (False, 1)])
+def test_a_socket_that_overflowed_during_a_stall_is_no_flapping_link(is_backlog, returns):
+    meter = LinkMeter([("sync0", [2]), ("lan", [2])])
+    copies = [FirstCopy(2, T + number, None) for number in range(60)]
+    if is_backlog:
+        meter.on_backlog(T)
+    for copy in copies:
+        meter.first(copy, "sync0")
+    for copy in (*copies[:30], copies[-1]):  # This socket got each datagram twice, and was full.
+        meter.again(copy, "lan", T + 60)
+    assert [at.returns for at in meter.read(2, now_ns=T + 60, alive_ns=T)] == [0, returns]
+
+
 def sent_to_all(effects):
     return [effect for effect in effects if isinstance(effect, SendEnvelope) and not effect.to]
 

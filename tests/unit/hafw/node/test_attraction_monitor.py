@@ -164,7 +164,7 @@ def test_the_http_api_refuses_a_switchover_and_a_drain():
         asyncio.run(WebOperations._move(web, "main", contract.Switchover("gw2", dry_run=True), ""))
     drain = contract.DrainNode("gw1", contract.DrainChange(dry_run=True))
     with pytest.raises(RefusedError, match="node drain gw1 --force"):
-        asyncio.run(WebOperations._set_state(web, drain))
+        asyncio.run(WebOperations._set_state(web, drain, ""))
 
 
 def test_a_new_hafwd_reads_the_reports_before_its_first_move():

@@ -158,7 +158,7 @@ def answers(monkeypatch, capsys):
         drains = {
             not drain_refusal(CONFIG, status, "gw1"),
             not drain_refusal(CONFIG, cluster.status_on("gw2"), "gw1"),
-            not api_refuses(facts, WebOperations._set_state, drain),
+            not api_refuses(facts, WebOperations._set_state, drain, ""),
             not node_state(CONFIG, "gw1", status).keeps_traffic,
             hafwd_moves(facts, FAILBACK),
         }

@@ -24,6 +24,7 @@ def paths(tmp_path, monkeypatch):
     monkeypatch.setattr(api, "require_root", lambda: None)
     for node in ("gw1", "gw2"):
         NodePaths(node).etc.mkdir(parents=True)
+        NodePaths(node).sync_key.touch()
     return NodePaths("gw1")
 
 
@@ -38,12 +39,12 @@ def test_a_token_is_shown_once_and_stored_as_a_hash(paths):
     facts = {"name": "ci", "scope": "write"}
     dry = run("token add ci --scope write --dry-run")
     assert dry == {"changed": True, "dry_run": True, **facts}
-    assert not tokens.tokens_file(paths).exists()
+    assert not tokens.shared_file(paths).exists()
     secret = run("token add ci --scope write")["token"]
     assert run("token add ci --scope write") == {"changed": False, "dry_run": False, **facts}
-    assert tokens.find_token(tokens.read_tokens(paths), secret).scope == "write"
-    assert secret not in tokens.tokens_file(paths).read_text()
-    assert tokens.tokens_file(paths).stat().st_mode & 0o077 == 0
+    assert tokens.find_token(tokens.read_tokens(paths), secret).scopes == ("read", "write")
+    assert secret not in tokens.shared_file(paths).read_text()
+    assert tokens.shared_file(paths).stat().st_mode & 0o077 == 0
     assert [row["name"] for row in run("token list")] == ["ci"]
     misspelt = CliRunner().invoke(cli, ["api", "token", "revoke", "cj"])
     assert "nothing was revoked; still valid: ci" in misspelt.stderr
@@ -68,7 +69,7 @@ def test_bad_names_weak_tokens_and_unknown_nodes_are_refused(paths):
     run("token add ../x", 2)
     run("token add ci --from -", 2, "secret")
     run("token revoke ci --node gw3", 1)
-    tokens.tokens_file(paths).write_text("{")
+    tokens.shared_file(paths).write_text("{")
     run("token add ci", 1)
 
 

@@ -36,7 +36,7 @@ from hafw.node.web import requests as web_requests
 from hafw.node.web.certificate import certificate_file
 from hafw.node.web.component import WebDaemon
 from hafw.node.web.contract import ApiError, Call, Caller
-from hafw.node.web.requests import WebGuard
+from hafw.node.web.guard import WAITING_MAX, WebGuard
 from hafw.node.web.server.routes import ROUTES
 from tests.support.node_facts import CONFIG
 from tests.support.paths import ROOT
@@ -62,6 +62,9 @@ class Operations:
         self.may_finish = asyncio.Event()
         self.may_finish.set()
 
+    def describe(self, token):
+        return {"name": token.name, "scopes": token.scopes, "node": "gw1", "role": "gateway"}
+
     async def read(self, request):
         return await self.backend.call(Caller("", READ_TOKEN), request)
 
@@ -80,7 +83,7 @@ def paths(tmp_path, monkeypatch):
     made = NodePaths("gw1")
     made.etc.mkdir(parents=True)
     stored = [
-        tokens.StoredToken(f"{scope}r", scope, tokens.hash_secret(secret), "")
+        tokens.LocalToken(f"{scope}r", scope, tokens.hash_secret(secret), "")
         for scope, secret in (("read", READ_TOKEN), ("write", WRITE_TOKEN))
     ]
     tokens.write_tokens(made, stored)
@@ -124,7 +127,7 @@ def test_hafwd_checks_the_token_of_every_call_itself(paths):
     assert codes(off, WRITE_TOKEN, *requests) == [None] + ["unauthorized"] * 10
     assert operations.changes == []
     assert codes(guard, WRITE_TOKEN, *requests) == [None] * 11
-    tokens.tokens_file(paths).write_text("[{")
+    tokens.local_file(paths).write_text("[{")
     assert codes(guard, WRITE_TOKEN, DRAIN) == ["unavailable"]
 
 
@@ -184,7 +187,7 @@ def test_waiting_changes_are_limited_and_do_not_delay_reads(paths):
         operations = Operations()
         operations.may_finish.clear()
         guard, caller = guard_of(paths, operations), Caller("::1", WRITE_TOKEN)
-        calls = [guard.answer(Call(1, caller, DRAIN)) for _ in range(web_requests.WAITING_MAX + 1)]
+        calls = [guard.answer(Call(1, caller, DRAIN)) for _ in range(WAITING_MAX + 1)]
         *waiting, last = map(asyncio.create_task, calls)
         assert (await last).code == "rate_limited"
         assert (await guard.answer(Call(1, caller, contract.Read("status")))).code is None
@@ -232,7 +235,9 @@ def test_a_local_client_may_load_a_feed_with_except_local(
         _config=load_cluster(ROOT / "hafw/lab/cluster.yaml"),
         _sets_of=lambda _: web_requests.BLOCKED,
         _workers=SimpleNamespace(
-            carry_out=AsyncMock(return_value=b'{"changed":true,"dry_run":false,"warnings":[]}')
+            carry_out=AsyncMock(
+                return_value=b'{"changed":true,"dry_run":false,"effects":[],"warnings":[]}'
+            )
         ),
     )
     entries = ["192.0.2.0/24", "2001:db8::/32", "198.18.0.0/15"]

@@ -17,7 +17,7 @@ from hafw.node.web.server.openapi import openapi_document
 from hafw.node.web.server.routes import ROUTES
 from hafw.status.overview import summary
 from tests.support.node_facts import document, facts
-from tests.support.status_faults import Cluster
+from tests.support.status_faults import FAULTS, Cluster
 from tests.support.waiting import wait_20s as wait_for
 from tests.support.web import READ_TOKEN, WRITE_TOKEN, FakeBackend, example_path, serving
 
@@ -110,6 +110,16 @@ def test_the_overview_has_the_causes_and_the_holder(server, backend):
     assert overview["problems"][0]["remedy"] in [row["do"] for row in status["problems"]]
     assert [row["role"] for row in overview["nodes"]][:2] == ["ACTIVE", "UNREACHABLE"]
     assert overview["topology"]["groups"][0]["holder"] == "gw1"
+
+
+@pytest.mark.parametrize("name", FAULTS)
+def test_only_harm_to_hosts_is_an_alarm_and_no_title_names_a_node_twice(server, backend, name):
+    backend.answers["status"] = document(FAULTS[name]().nodes)
+    overview = server.fetch("/api/v1/overview", READ_TOKEN).json
+    is_harmful = overview["hosts"] == "outage" or name == "split brain"
+    assert (overview["urgency"] == "alarm") == is_harmful
+    assert (overview["urgency"] == "none") == (name == "healthy")
+    assert not [at for at in overview["problems"] if at["title"].startswith("gw2: gw2 ")]
 
 
 def test_the_page_needs_no_token_and_only_its_own_files_are_served(backend, tmp_path):

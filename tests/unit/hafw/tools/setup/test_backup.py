@@ -3,7 +3,6 @@
 import gzip
 import io
 import json
-import os
 import random
 import shutil
 from base64 import b64encode
@@ -27,7 +26,7 @@ from hafw.ledger.decisions import Decision, PolicyLedger, Revision
 from hafw.ledger.files import LEDGER, LISTS, PolicyStore, encode_with_checksum
 from hafw.ledger.revisions import read_revision
 from hafw.lists.spans import DELETED, FOREVER, spans_of
-from hafw.node.web.tokens import StoredToken, read_tokens, write_tokens
+from hafw.node.web.tokens import LocalToken, SharedToken, read_tokens, write_tokens
 from hafw.policy.reader import pack
 from hafw.policy.sets.kernel_sets import StoredLists, read_lists
 from hafw.tools.setup import backup_file, discovery, restore
@@ -44,6 +43,7 @@ SETTINGS = [
     SetWeights("main", {"gw1": 3}),
 ]
 SECRET = b"key\r\n\xff\0"
+SHARED = SharedToken("desk", ("hosts",), "cd", "")
 NOW = system_ms()
 LIVE = {
     "live_blocked4": spans_of([(5, 9)], 4, (NOW, FOREVER))
@@ -91,7 +91,7 @@ class Site:
         paths.run.mkdir(parents=True)
         paths.loaded_pack.write_bytes(pack(self.etc / "applied.yaml"))
         PolicyStore(paths).write(LISTS, encode_with_checksum(StoredLists(LIVE | GONE)))
-        write_tokens(paths, [StoredToken("monitor", "read", "ab", "today")])
+        write_tokens(paths, [LocalToken("monitor", "read", "ab", "today"), SHARED])
 
     def run(self, *words):
         with pytest.raises(SystemExit) as ended:
@@ -157,7 +157,7 @@ def test_what_is_in_force_comes_back_and_the_keys_only_on_request(site, keys, fr
     assert read_lists(PolicyStore(site.paths)) == LIVE
     assert site.state == agreed(FOUNDED, *SETTINGS)
     assert (site.paths.sync_key.read_bytes() == old) == keys
-    assert bool(read_tokens(site.paths)) == keys
+    assert [token.name for token in read_tokens(site.paths)] == ["monitor", "desk"] * keys
 
 
 def test_a_kernel_without_btf_is_refused_unless_forced(bare, monkeypatch):
@@ -167,11 +167,22 @@ def test_a_kernel_without_btf_is_refused_unless_forced(bare, monkeypatch):
     assert bare.restore("--force") == 0, bare.err
 
 
-def test_another_gateway_is_found_by_its_addresses_and_gets_no_api_tokens(bare):
+def test_another_gateway_is_found_by_its_addresses_and_gets_only_the_shared_tokens(bare):
     bare.machine = machine_of("gw2", sync0="ens9")
     assert bare.restore() == 0, bare.err
     assert "{device: ens9, address: 203.0.113.2/25}" in (bare.etc / "cluster.yaml").read_text()
-    assert sorted(os.listdir(bare.etc / "gw2")) == ["lease.key", "raft.key", "sync.key"]
+    assert read_tokens(NodePaths("gw2")) == [SHARED]
+    assert not (bare.etc / "gw2/api.pem").exists()
+    assert "valid again, even if they were revoked since: desk\n" in bare.err
+
+
+def test_a_restore_with_new_keys_drops_the_tokens_of_the_old_cluster(site):
+    site.backup()
+    site.wipe()
+    site.paths.etc.mkdir(parents=True)
+    write_tokens(site.paths, [SHARED])
+    assert site.restore() == 0, site.err
+    assert read_tokens(site.paths) == []
 
 
 def test_an_interface_that_setup_would_not_propose_is_accepted(bare):
