@@ -68,6 +68,7 @@ from hafw.base.paths import NodePaths
 from hafw.base.process.instance import claim_instance
 from hafw.base.process.logs import configure_logs
 from hafw.base.process.privileges import drop_privileges, user_of
+from hafw.base.process.signals import wake_on_signals
 from hafw.config.daemon_main import daemon_main
 from hafw.config.key_mismatch import key_conditions
 from hafw.config.model import ClusterConfig
@@ -245,10 +246,7 @@ class Raftd:
 
     def run(self) -> None:
         """Run until SIGTERM or SIGINT. Raises StateError if the daemon needs a restart."""
-        wake_in, wake_out = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-        signal.set_wakeup_fd(wake_out, warn_on_full_buffer=False)
-        for number in (signal.SIGTERM, signal.SIGINT):
-            signal.signal(number, self._on_signal)
+        wake_in = wake_on_signals(self._on_signal, signal.SIGTERM, signal.SIGINT)
         self._log.info("raftd_started", uid=self._uid, entries=self._raft.facts().entries)
         try:
             while not self._stopping:

@@ -26,6 +26,7 @@ from hafw.base.process.instance import Instance, claim_instance
 from hafw.base.process.logs import configure_logs
 from hafw.base.process.privileges import Capability, drop_privileges, user_of
 from hafw.base.process.root_helper import AsRoot, Descriptor, start_helper
+from hafw.base.process.signals import wake_on_signals
 from hafw.config.daemon_main import daemon_main
 from hafw.config.model import ClusterConfig
 from hafw.features.accounting import contract
@@ -114,10 +115,7 @@ class Acctd:
 
     def run(self, own: Instance) -> None:
         """Process records until SIGTERM or SIGINT, then write the counts of the open flows."""
-        signals, signalled = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-        signal.set_wakeup_fd(signalled, warn_on_full_buffer=False)
-        for number in (signal.SIGTERM, signal.SIGINT):
-            signal.signal(number, self._stop)
+        signals = wake_on_signals(self._stop, signal.SIGTERM, signal.SIGINT)
         tick_at = 0.0
         while not self._stopping:
             if time.monotonic() >= tick_at:

@@ -28,6 +28,7 @@ from hafw.base.ipc.local_socket import bind_local
 from hafw.base.paths import NodePaths
 from hafw.base.process.instance import Instance, claim_instance
 from hafw.base.process.logs import configure_logs
+from hafw.base.process.signals import wake_on_signals
 from hafw.base.process.systemd import has_systemd
 from hafw.config.daemon_main import daemon_main
 from hafw.config.model import ClusterConfig
@@ -132,10 +133,7 @@ class Roled:
 
     def run(self, own: Instance) -> None:
         """Follow the roles until SIGTERM, and then until everything is as on a BACKUP."""
-        signals, signalled = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-        signal.set_wakeup_fd(signalled, warn_on_full_buffer=False)
-        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGCHLD):
-            signal.signal(number, self._on_signal)
+        signals = wake_on_signals(self._on_signal, signal.SIGTERM, signal.SIGINT, signal.SIGCHLD)
         watchdog = Watchdog()
         repair_at = 0.0
         while True:
