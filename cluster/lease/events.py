@@ -450,7 +450,7 @@ class OwnFaults(msgspec.Struct, frozen=True):
 
     dead: frozenset[str] = frozenset()
     unanswered: frozenset[tuple[int, str]] = frozenset()
-    unfit: tuple[tuple[int, Condition | str], ...] = ()
+    unfit: tuple[tuple[int, Condition], ...] = ()
     unfiltered: bool = False
     routeless: frozenset[int] = frozenset()
     absent: frozenset[str] = frozenset()

@@ -25,7 +25,7 @@ from cluster.lease.events import (
 from cluster.lease.settling import Settling
 from cluster.lease.wire import REASON_CHARS_MAX
 from hafw.base.conditions import Condition, fitness, leased, self_test
-from hafw.base.conditions.model import UNCLASSIFIED, as_condition, sentences
+from hafw.base.conditions.model import UNCLASSIFIED, sentences
 from hafw.base.ipc.messages import SEGMENT_WEIGHT, Fault
 
 FAMILIES = (4, 6)
@@ -333,7 +333,7 @@ class FitnessTracker:
         """Return the faults of one group, the most serious first."""
         faults = self.faults
         scale = self._scales[index]
-        reasons = [as_condition(why) for group, why in faults.unfit if group == index]
+        reasons = [why for group, why in faults.unfit if group == index]
         if faults.unfiltered:
             # Without a policy hafwd keeps forwarding off, which is no separate fault.
             reasons = [why for why in reasons if why.kind is not fitness.FORWARDING_OFF]

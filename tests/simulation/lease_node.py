@@ -16,6 +16,7 @@ from cluster.lease.events import (
     VoterRecord,
 )
 from cluster.lease.wire import Codec
+from hafw.base.conditions.model import UNCLASSIFIED
 from hafw.base.ipc.messages import Position
 
 MS = 1_000_000
@@ -40,6 +41,8 @@ DRIFT_PPM = 10_000
 CALM_NS = 8 * LEASE_NS + RESTART_WAIT_NS
 """After this long without a fault, the liveness checks apply in full."""
 NOT_WON: dict[int, tuple[int, bool]] = {}
+
+FORWARDING_OFF = UNCLASSIFIED(text="forwarding is off")
 
 
 class ViolationError(AssertionError):
@@ -240,7 +243,7 @@ class Node:
     @property
     def faults(self):
         """The node's faults, as its kernel reports them."""
-        unfit = tuple((group, "forwarding is off") for group in self.gates if self.unfit)
+        unfit = tuple((group, FORWARDING_OFF) for group in self.gates if self.unfit)
         return OwnFaults(
             self.segments_down, self.unanswered, unfit, self.unfiltered, self.routeless
         )

@@ -297,11 +297,6 @@ UNCLASSIFIED = Kind("unclassified", Severity.FAILURE, "{text}", failover=Failove
 """A sentence from a daemon or a peer of another release, which sent no code that is known here."""
 
 
-def as_condition(reason: Condition | str) -> Condition:
-    """Return the condition itself, or a plain sentence as an unclassified one."""
-    return UNCLASSIFIED(text=reason) if isinstance(reason, str) else reason
-
-
 def accept(condition: Condition, sentence: str, allowed: Collection[str] = KINDS) -> Condition:
     """Return a received condition if it is valid and allowed, or else its sentence, unclassified.
 

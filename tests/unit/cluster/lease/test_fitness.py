@@ -84,7 +84,7 @@ def test_a_reason_of_another_group_moves_nothing():
 def test_heartbeats_say_why_and_status_says_it_all():
     bench = Bench(2)
     bench.beacon()
-    more = OwnFaults(frozenset({"lan"}), unfit=((1, OFF), (1, "another")))
+    more = OwnFaults(frozenset({"lan"}), unfit=((1, OFF), (1, UNCLASSIFIED(text="another"))))
     said = last_beat(see(bench, UNFIT) + bench.pass_time(HEARTBEAT))
     assert (said.synced, said.carrier, said.reason) == (False, False, WHY)
     see(bench, more)
