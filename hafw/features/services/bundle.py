@@ -16,9 +16,11 @@ import msgspec
 from msgspec.structs import replace
 
 from hafw.base.errors import StateError
+from hafw.base.human import first_few
 from hafw.base.ipc.untrusted import file_line
 from hafw.config.changes import ConfigChange, Effect
 from hafw.config.services import is_in_directories, variant_path
+from hafw.features.services.wireguard_file import peers_in
 from hafw.ledger.decisions import content_hash
 
 BYTES_MAX = 8 << 20
@@ -143,10 +145,24 @@ def changed_paths(old: FileMap, new: FileMap, *, with_dropped: bool = False) -> 
 
 def file_changes(old: FileMap, new: FileMap, *, with_dropped: bool = False) -> list[ConfigChange]:
     """Return an entry for each changed file, in the form of a change of cluster.yaml."""
-    return [
-        ConfigChange(path=path, text=f"{path} is {word}", effect=Effect.LIVE, reason="")
-        for path, word in changed_paths(old, new, with_dropped=with_dropped).items()
-    ]
+    changes = []
+    for path, word in changed_paths(old, new, with_dropped=with_dropped).items():
+        text = f"{path} is {word}"
+        if peers := _peer_changes(old.get(path), new.get(path)):
+            text += f": it {' and '.join(peers)}"
+        changes.append(ConfigChange(path=path, text=text, effect=Effect.LIVE, reason=""))
+    return changes
+
+
+def _peer_changes(old: ServiceFile | None, new: ServiceFile | None) -> list[str]:
+    """Return a phrase for the WireGuard peers that a file gains, and one for those it loses."""
+    before = peers_in(old.content) if old else {}
+    after = peers_in(new.content) if new else {}
+    phrases = []
+    for verb, peers, others in (("admits", after, before), ("revokes", before, after)):
+        if names := [peer.name or key for key, peer in peers.items() if key not in others]:
+            phrases.append(f"{verb} {first_few(names)}")
+    return phrases
 
 
 def diff_lines(

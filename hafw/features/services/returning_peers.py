@@ -6,7 +6,7 @@ Every file in WireGuard's format counts, because a hook may load any of them.
 from __future__ import annotations
 
 from hafw.features.services.bundle import FileMap, contents_of
-from hafw.features.services.wireguard_file import TunnelPeer, parse_tunnel
+from hafw.features.services.wireguard_file import peers_in
 
 
 def returning_peers(in_force: FileMap, earlier: FileMap) -> list[str]:
@@ -14,19 +14,12 @@ def returning_peers(in_force: FileMap, earlier: FileMap) -> list[str]:
     present = contents_of(in_force)
     lines = []
     for path, content in sorted(contents_of(earlier).items()):
-        admitted = _peers(present.get(path, b""))
-        for key, peer in _peers(content).items():
+        admitted = peers_in(present.get(path, b""))
+        for key, peer in peers_in(content).items():
             if key in admitted and admitted[key].preshared_key == peer.preshared_key:
                 continue
             networks = ", ".join(sorted(map(str, peer.networks))) or "no address"
             keys = ", with its earlier preshared key" if key in admitted else ""
-            lines.append(f"{key} ({networks}) in {path}{keys}")
+            name = f"{peer.name}: " if peer.name else ""
+            lines.append(f"{name}{key} ({networks}) in {path}{keys}")
     return lines
-
-
-def _peers(content: bytes) -> dict[str, TunnelPeer]:
-    """Return the peers of a file by their public keys, or none if it is not WireGuard's."""
-    try:
-        return parse_tunnel(content.decode(errors="replace")).peers
-    except ValueError:
-        return {}

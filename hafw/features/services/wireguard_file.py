@@ -38,6 +38,8 @@ _SETTINGS = {
     },
 }
 """The pattern of each setting's value without its spaces, by section."""
+_NAME = re.compile(r"[ \t#]*(?:(?i:name) *[=:] *)?(\w[\w .@'()-]{0,39}?)[ \t\r]*")
+"""A comment that is a name. A private file's other comments may hold secrets."""
 
 
 class Setting(NamedTuple):
@@ -58,6 +60,8 @@ class TunnelPeer:
     endpoint: str = ""
     keepalive_s: int = 0
     networks: set[Network] = field(default_factory=set)
+    name: str = field(default="", compare=False)
+    """What a comment beside, below or above the line [Peer] calls the peer, or ""."""
 
     def section(self) -> str:
         """Return the text with which ``wg addconf`` creates or updates the peer."""
@@ -134,12 +138,13 @@ def parse_tunnel(text: str) -> TunnelFile:
     tunnel = TunnelFile()
     peers: list[TunnelPeer] = []
     section = ""
-    for number, whole_line in enumerate(text.split("\n"), start=1):
+    lines = text.split("\n")
+    for number, whole_line in enumerate(lines, start=1):
         line = whole_line.partition("#")[0].strip(" \t\r")
         if line.lower() in _SETTINGS:
             section = line.lower()
             if section == "[peer]":
-                peers.append(TunnelPeer(number))
+                peers.append(TunnelPeer(number, name=_name_at(lines, number - 1)))
         elif line:
             name, equals, value = line.partition("=")
             names = {known.lower(): known for known in _SETTINGS.get(section, ())}
@@ -162,6 +167,22 @@ def parse_tunnel(text: str) -> TunnelFile:
         if first is not peer:
             raise ValueError(f"the peers in lines {first.line} and {peer.line} have the same key")
     return tunnel
+
+
+def peers_in(content: bytes) -> dict[str, TunnelPeer]:
+    """Return the peers of a file by their public keys, or none if it is not WireGuard's."""
+    try:
+        return parse_tunnel(content.decode(errors="replace")).peers
+    except ValueError:
+        return {}
+
+
+def _name_at(lines: list[str], index: int) -> str:
+    """Return the name in a comment at a section's heading, or ""."""
+    comments = [lines[index].partition("#")[2]]
+    neighbours = *lines[index + 1 : index + 2], *lines[max(index - 1, 0) : index]
+    comments += [line for line in neighbours if line.lstrip().startswith("#")]
+    return next((found[1] for found in map(_NAME.fullmatch, comments) if found), "")
 
 
 def _validated(pattern: str, value: str) -> str:
