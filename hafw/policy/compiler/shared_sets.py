@@ -48,7 +48,10 @@ def share_sets(rules: list[NftObject]) -> tuple[dict[str, NftObject], list[NftOb
     rewritten = []
     for rule in rules:
         for written in _expand_rule(rule, repeated):
-            expr = [_with_named_set(part, sets) for part in written["expr"]]
+            kept = _needed_by_nat(written)
+            expr = [
+                part if part in kept else _with_named_set(part, sets) for part in written["expr"]
+            ]
             rewritten.append({**written, "expr": expr})
     return sets, rewritten
 
@@ -81,6 +84,19 @@ def _expand_rule(rule: NftObject, repeated: set[tuple[str, str]]) -> list[NftObj
             for element in elements
         ]
     return found
+
+
+def _needed_by_nat(rule: NftObject) -> list[NftObject]:
+    """Return the matches of protocols in a rule that translates ports.
+
+    nft takes such a rule only after a match of the protocol, and does not look into named sets
+    (nat_evaluate_transport in evaluate.c).
+    """
+    last = rule["expr"][-1] if rule["expr"] else {}
+    if not any("port" in (last.get(kind) or ()) for kind in ("snat", "dnat", "masquerade")):
+        return []
+    protocol = {"meta": {"key": "l4proto"}}
+    return [part for part in rule["expr"] if part.get("match", {}).get("left") == protocol]
 
 
 def _match_element(part: NftObject, element: Any) -> NftObject:
