@@ -78,7 +78,8 @@ from hafw.policy.sets.line_sets import fill_line_sets
 TABLE = "twin"
 """The sandbox's own nft table, whose chains run before and after all others."""
 FIRST = -(2**31) + 1
-LAST = 2**31 - 2
+LAST = 2**31 - 3
+"""Before conntrack confirms a flow, which for IPv6 input is at 2**31 - 2 (ipv6_conntrack_ops)."""
 SELF = "self"
 """The pseudo-interface for packets that the gateway sends itself."""
 SOME_MAC = bytes.fromhex("02005e005301")
