@@ -112,8 +112,10 @@ def _is_named(name: str, element: Any) -> bool:
 class Conditions:
     """The evaluator of the conditions in one ruleset. Set `table` and `origin` for each rule."""
 
-    def __init__(self, space: Space, ruleset: Ruleset, state: PacketState) -> None:
+    def __init__(self, space: Space, ruleset: Ruleset, state: PacketState, backup: str) -> None:
+        """`backup` is the name of a BACKUP, whose limits are not those of the ACTIVE gateway."""
         self._space = space
+        self._backup = backup
         self._ruleset = ruleset
         self._state = state
         self._uses: Counter[bytes] = Counter()
@@ -133,7 +135,7 @@ class Conditions:
         text = msgspec.json.encode(what)
         self._uses[text] += 1
         self._unknowns_made += 1
-        return self._space.unknown((text, self._uses[text]), doubt, self.origin)
+        return self._space.unknown((text, self._uses[text], self._backup), doubt, self.origin)
 
     def match(self, match: Expression) -> Packets:
         """Return the packets that meet a `match` statement."""

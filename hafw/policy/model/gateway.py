@@ -1,7 +1,8 @@
-"""The model of one gateway with one policy, and the words for its packets. Shell."""
+"""The model of an ACTIVE gateway and its BACKUPs, and the words for its packets. Shell."""
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from functools import cached_property
 from ipaddress import ip_network
@@ -9,10 +10,11 @@ from ipaddress import ip_network
 from hafw.config.model import ClusterConfig
 from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.model.interpreter import Run
-from hafw.policy.model.network import Network
+from hafw.policy.model.network import Entry, Network
 from hafw.policy.model.nft_syntax import read_nft_syntax
 from hafw.policy.model.ruleset import Ruleset
 from hafw.policy.model.space import OverBudgetError, Packets, Space, joined_pairs
+from hafw.policy.model.state import Arrival, Value
 from hafw.policy.schema.model import Policy
 from hafw.policy.testing.ranges import of_ports, of_values
 from hafw.policy.testing.samples import SOURCE_PORT, Sample
@@ -31,8 +33,13 @@ class Deciders:
 
     def __init__(self, space: Space, parts: Mapping[str, list[Packets]]) -> None:
         self._space = space
-        self.packets = {origin: space.union(found) for origin, found in parts.items()}
+        self._parts = parts
         self._origins = list(parts)
+
+    @cached_property
+    def packets(self) -> dict[str, Packets]:
+        """The packets of each rule."""
+        return {origin: self.of(origin) for origin in self._origins}
 
     @cached_property
     def _levels(self) -> list[list[Packets]]:
@@ -44,7 +51,7 @@ class Deciders:
 
     def of(self, origin: str) -> Packets:
         """Return the packets that one rule decides about."""
-        return self.packets.get(origin, self._space.none)
+        return self._space.union(self._parts.get(origin, ()))
 
     def among(self, packets: Packets) -> Iterator[tuple[str, Packets]]:
         """Yield each rule that decides about some of these packets, and its share of them."""
@@ -70,10 +77,27 @@ class GatewayModel:
         self.site = site
         self.traffic = traffic
         self.network = Network(space, site, traffic)
-        self.run = Run(self.network, Ruleset(site, read_nft_syntax(site), self.network.lines))
+        self.run = Run(self.network, _ruleset(self.network))
         self.passed = self.run.passed
         self.accepted = Deciders(space, self.run.accepted_by)
         self.refused = Deciders(space, self.run.refused_by)
+
+    @cached_property
+    def backups(self) -> list[Backup]:
+        """The other gateways that have addresses on this one's segments."""
+        owners = {owner for owner, place in self.traffic.gateways.values() if self.site.has(place)}
+        others = (owners & self.site.cluster.nodes.keys()) - {self.site.name}
+        return [Backup(self, name) for name in sorted(others)]
+
+    def by_default_route(self, passed: Packets) -> Packets:
+        """Return what passes if `exit` is only the default route, which `marks` overrides."""
+        way_out = self.space.variables("exit")
+        found = passed
+        for place, steered in self.run.steered.items():
+            if steered.satisfiable():
+                there = (passed & self.network.remote_behind(place)).exists(way_out)
+                found = steered.ite(there, found)
+        return found
 
     @cached_property
     def ordinary(self) -> list[Packets]:
@@ -135,6 +159,71 @@ class GatewayModel:
             0 if mac == int.from_bytes(SOME_MAC) else mac,
             fields["ttl"],
         )
+
+
+class Backup:
+    """What another gateway does with the packets to its own addresses.
+
+    `direct` are the packets that are addressed to it on the sender's own segment, and `relayed`
+    the others that the ACTIVE gateway routes to it. Its rules are read only when they are needed.
+    """
+
+    def __init__(self, active: GatewayModel, name: str) -> None:
+        self.name = name
+        self._active = active
+        self._space = space = active.space
+        addresses = defaultdict(list)
+        for address, (owner, place) in active.traffic.gateways.items():
+            if owner == name and active.site.has(place):
+                addresses[place].append(address)
+        self._direct = {
+            place: active.network.entering(place) & space.addresses("destination", of_values(own))
+            for place, own in addresses.items()
+        }
+        self.direct = space.union(self._direct.values())
+        self._relayed = {
+            place: active.run.state.addressed("destination", of_values(own))
+            for place, own in addresses.items()
+        }
+        self.relayed = space.union(self._relayed.values()) & ~self.direct
+
+    @cached_property
+    def network(self) -> Network:
+        """The BACKUP's interfaces, addresses and routes."""
+        site = self._active.site
+        own = GatewayView(site.policy, site.cluster, self.name)
+        return Network(self._space, own, self._active.traffic)
+
+    @cached_property
+    def _ruleset(self) -> Ruleset:
+        """The BACKUP's rules."""
+        return _ruleset(self.network)
+
+    @cached_property
+    def direct_run(self) -> Run:
+        """The way of the packets in `direct`."""
+        return self._run(self.direct & self._active.network.first_packets, self._direct, {})
+
+    @cached_property
+    def relayed_run(self) -> Run:
+        """The way of those packets in `relayed` that pass the ACTIVE gateway."""
+        space = self._space
+        headers = self._active.run.headers()
+        mac = space.constant(int.from_bytes(SOME_MAC), 48)  # No policy names a gateway's MAC.
+        headers["mac"] = Value("mac", [(space.all, mac)], space.none)
+        return self._run(self.relayed & self._active.passed, self._relayed, headers)
+
+    def _run(self, packets: Packets, places: dict[str, Packets], headers: dict[str, Value]) -> Run:
+        """Return the way of some packets that arrive on the BACKUP's own interfaces."""
+        devices = self.network.devices
+        interfaces = {Entry(place, devices[place]): where for place, where in places.items()}
+        arrival = Arrival(packets, interfaces, headers, is_active=False)
+        return Run(self.network, self._ruleset, arrival)
+
+
+def _ruleset(network: Network) -> Ruleset:
+    """Return the rules of a gateway."""
+    return Ruleset(network.site, read_nft_syntax(network.site), network.lines)
 
 
 def gateway_models(

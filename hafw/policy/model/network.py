@@ -20,6 +20,7 @@ from hafw.policy.trace.packets import WITH_PORTS
 
 _EXTENSION_HEADERS = (0, 43, 44, 59, 60)
 """The numbers that IPv6 does not use for an upper layer (RFC 8200, section 4)."""
+_WEEK_S = 7 * 24 * 3600
 
 
 class Entry(NamedTuple):
@@ -111,6 +112,7 @@ class Network:
             & space.field("exit", 0, len(self.places) - 1)
             & ~(space.services(union(impossible)) | foreign)
             & space.field("ttl", 2, 255)
+            & space.field("time", 0, _WEEK_S - 1)
         )
 
     def arriving(self, place: str) -> Packets:

@@ -1,7 +1,7 @@
 """Have nft translate a policy's nft files and conditions to JSON. Shell.
 
-hafw has no parser for nft's syntax. A subprocess loads the text into an empty network namespace,
-as a dry run does, and lists it again. Without root it needs a user namespace.
+hafw has no parser for nft's syntax. The text is loaded into an empty network namespace, as in a
+dry run, and listed again. Without root, a subprocess does that in a user namespace.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from collections.abc import Iterator
 
 import msgspec
 
-from hafw.base.errors import ConfigError
+from hafw.base.errors import ConfigError, HafwError
 from hafw.base.process.runner import ProcessSpec, run_process
 from hafw.config.document import parse_document
 from hafw.config.model import ClusterConfig
@@ -40,8 +40,12 @@ def read_nft_syntax(site: GatewayView) -> list[Expression] | None:
     unused = Rule.model_validate({"action": "drop", "disabled": True})  # It keeps the numbers.
     rules = [rule if rule.nft or rule.jump else unused for rule in policy.rules]
     short = policy.model_copy(update={"rules": rules, "nat": Nat(), "helpers": {}, "marks": []})
-    as_root = ["unshare", "-Urn"] if os.geteuid() else []
-    command = [*as_root, sys.executable, "-P", "-m", __name__]
+    if not os.geteuid():
+        try:
+            return list(_listing(short, site.cluster, site.name))
+        except (HafwError, OSError):
+            return None
+    command = ["unshare", "-Urn", sys.executable, "-P", "-m", __name__]
     task = pickle.dumps((short, site.cluster, site.name))
     done = run_process(ProcessSpec(command, DRY_RUN_S_MAX, task))
     try:

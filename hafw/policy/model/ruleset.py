@@ -32,6 +32,14 @@ class Rule(NamedTuple):
     origin: str
 
 
+class Uplink(NamedTuple):
+    """The id and the interface of an uplink, in one IP version."""
+
+    family: int
+    id: int
+    device: str
+
+
 @dataclass
 class Chain:
     """An nft chain. `definition` has the hook, priority, type and policy of a base chain."""
@@ -102,6 +110,14 @@ class Ruleset:
             name = "inet", UNREAD, UNREAD
             base = {"hook": "prerouting", "prio": -(2**31), "type": "filter"}
             self.chains[name] = Chain(name, base, [Rule([{UNREAD: None}], lines[0].file)])
+
+    def uplinks(self) -> list[Uplink]:
+        """Return the uplinks for which hafwd installs routes."""
+        found = []
+        for family in (4, 6):
+            rows = self.sets.get(("inet", POLICY_TABLE, f"uplinks{family}"), {}).get("elem", ())
+            found += [Uplink(family, *row["concat"][:2]) for row in rows]
+        return found
 
     def base_chains(self, hook: str) -> list[Chain]:
         """Return the base chains of a hook, in order. Of two equals, the later one is first."""

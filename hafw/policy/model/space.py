@@ -41,9 +41,10 @@ FIELDS = {
     "source_port": 16,
     "ttl": 8,
     "mac": 48,
+    "time": 20,
 }
 """The width of each field, in the order of the variables. `port` also holds the ICMP type.
-`hafw.policy.model.network` defines `entry` and `exit`.
+`time` is the second of the week. `hafw.policy.model.network` defines `entry` and `exit`.
 """
 
 Packets = BCDDFunction
@@ -99,6 +100,7 @@ class Space:
         self._variables = dict.fromkeys(Doubt, self.all)
         self._all_false = dict.fromkeys(Doubt, self.all)
         self._sets: dict[tuple[Bits, Ranges], Packets] = {}
+        self._cubes: dict[frozenset[str], Packets] = {}
 
     def check_time(self) -> None:
         """Raise OverBudgetError if the time is used up."""
@@ -149,7 +151,11 @@ class Space:
 
     def equal(self, first: Bits, second: Bits) -> Packets:
         """Return the packets for which two numbers are equal."""
-        return ~self.union(bit ^ other for bit, other in zip(first, second, strict=True))
+        found = self.all
+        for bit, other in zip(reversed(first), reversed(second), strict=True):
+            if bit != other:
+                found &= bit.equiv(other)
+        return found
 
     def field(self, name: str, first: int, last: int | None = None) -> Packets:
         """Return the packets whose field has a value, or one in a range."""
@@ -177,7 +183,9 @@ class Space:
 
     def variables(self, *fields: str) -> Packets:
         """Return the variables of some fields, for `exists` and `forall`."""
-        return self.only({name: (1 << FIELDS[name]) - 1 for name in fields})
+        if (found := self._cubes.get(key := frozenset(fields))) is None:
+            found = self._cubes[key] = self.only({name: 2 ** FIELDS[name] - 1 for name in key})
+        return found
 
     # -- unknown conditions
 
@@ -199,7 +207,11 @@ class Space:
 
     def usually(self, packets: Packets) -> Packets:
         """Return the packets that are surely in a set on a quiet gateway, by the live lists."""
-        return self._without(packets, Doubt.EVENT).forall(self._variables[Doubt.OTHER])
+        return self.quiet(packets).forall(self._variables[Doubt.OTHER])
+
+    def quiet(self, packets: Packets) -> Packets:
+        """Return a set as it is on a quiet gateway."""
+        return self._without(packets, Doubt.EVENT)
 
     def surely(self, packets: Packets) -> Packets:
         """Return the packets that are surely in a set on a quiet gateway with empty live lists."""
@@ -247,7 +259,7 @@ class Space:
         others = self.variables(*(FIELDS.keys() - fields))
         bits = tuple(bit for name in fields for bit in self.bits[name])
         pending = None
-        for first, last in self._blocks(self.possibly(packets).exists(others), bits, 0):
+        for first, last in self._blocks(self.possibly(packets).exists(others), bits):
             if pending and pending[1] + 1 == first:
                 first = pending[0]
             elif pending:
@@ -256,15 +268,19 @@ class Space:
         if pending:
             yield pending
 
-    def _blocks(self, values: Packets, bits: Bits, base: int) -> Iterator[tuple[int, int]]:
+    def _blocks(self, values: Packets, bits: Bits) -> Iterator[tuple[int, int]]:
         """Yield the aligned blocks of a set that depends only on `bits`."""
-        if values == self.all:
-            yield base, base + (1 << len(bits)) - 1
-        elif values != self.none:
-            is_tested = values.node_var() == bits[0].node_var()
-            if_set, if_clear = (values.cofactors() if is_tested else None) or (values, values)
-            yield from self._blocks(if_clear, bits[1:], base)
-            yield from self._blocks(if_set, bits[1:], base + (1 << len(bits) - 1))
+        numbers = [bit.node_var() for bit in bits]
+        waiting = [(values, 0, 0)]
+        while waiting:
+            values, depth, base = waiting.pop()
+            size = 1 << len(bits) - depth
+            if values.valid():
+                yield base, base + size - 1
+            elif values.satisfiable():
+                is_tested = values.node_var() == numbers[depth]
+                if_set, if_clear = (values.cofactors() if is_tested else None) or (values, values)
+                waiting += [(if_set, depth + 1, base + size // 2), (if_clear, depth + 1, base)]
 
 
 def joined_pairs(parts: Sequence[Packets]) -> list[Packets]:

@@ -6,14 +6,16 @@ that function, so all sets stay sets of arriving packets, even after NAT.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
 from hafw.base.flow import IPPROTO_ICMP, IPPROTO_ICMPV6
 from hafw.kernel import uapi
+from hafw.kernel.rules import UPLINK_ASKED, uplink_mark
 from hafw.policy.compiler.gate_marks import GATE_OPEN_MARK
-from hafw.policy.model.network import Network
+from hafw.policy.model.network import Entry, Network
+from hafw.policy.model.ruleset import Uplink
 from hafw.policy.model.space import Bits, Doubt, Packets, Space
 from hafw.policy.schema.fields import IP_PROTOCOLS
 from hafw.policy.testing.ranges import FAMILIES, Ranges, common, of_ports, of_values, union
@@ -21,9 +23,13 @@ from hafw.policy.trace.packets import SYN, WITH_PORTS
 
 PROTOCOLS = IP_PROTOCOLS | {"icmp": 1, "icmpv6": 58, "ipv6-icmp": 58, "udplite": 136}
 CT_STATES = {"invalid": 1, "established": 2, "related": 4, "new": 8, "untracked": 64}
-CT_STATUSES = {"expected": 1, "seen-reply": 2, "assured": 4, "confirmed": 8, "dnat": 32}
-"""The bits that the model knows. It does not follow source NAT."""
+CT_STATUSES = {
+    "expected": 1, "seen-reply": 2, "assured": 4, "confirmed": 8, "snat": 16, "dnat": 32,
+}  # fmt: skip
 _VERSIONS = {"ip": 4, "ip6": 6}
+_ADDRESSES = "source4", "source6", "destination4", "destination6"
+HEADER_FIELDS = (*_ADDRESSES, "port", "source_port", "ttl")
+"""The registers that a packet takes to the next gateway."""
 _ICMP = union([of_ports(IPPROTO_ICMP), of_ports(IPPROTO_ICMPV6)])
 ICMP_REQUESTS = union(
     [
@@ -64,6 +70,19 @@ class Value(NamedTuple):
         return Value(self.kind, cases, self.unknown & packets)
 
 
+class Arrival(NamedTuple):
+    """Some packets, and how they reach a gateway.
+
+    `interfaces` has the packets on each interface. `headers` has the fields, by the names of
+    `HEADER_FIELDS` or "mac", that another gateway has changed since the packets were sent.
+    """
+
+    packets: Packets
+    interfaces: dict[Entry, Packets]
+    headers: Mapping[str, Value] = {}
+    is_active: bool = True
+
+
 class Register:
     """A field that statements can change.
 
@@ -79,6 +98,22 @@ class Register:
         self._cases_max = cases_max
         self._lost = space.none
         self._focus: tuple[Packets, Bits] | None = None
+        self.arrived = self.value
+        """The value with which the packet has reached this gateway."""
+
+    def begin_with(self, value: Value) -> None:
+        """Take the value that the field has after another gateway."""
+        self._cases = value.numbers()
+        self._lost = value.unknown
+        self.arrived = value
+
+    def unchanged(self) -> Packets:
+        """Return the packets whose value is known to be the one with which they arrived."""
+        space = self._space
+        return space.union(
+            where & self.matching(partial(space.equal, bits))
+            for where, bits in self.arrived.numbers()
+        )
 
     @property
     def value(self) -> Value:
@@ -127,31 +162,42 @@ class Register:
 class PacketState:
     """The headers, marks and conntrack state of all packets at the present hook."""
 
-    def __init__(self, network: Network) -> None:
+    def __init__(self, network: Network, arrival: Arrival, uplinks: Sequence[Uplink]) -> None:
         self.network = network
+        self._arrival = arrival
+        self._uplinks = uplinks
         self._space = space = network.space
         self.registers = {
-            name: Register(space, "address", space.bits[name])
-            for name in ("source4", "source6", "destination4", "destination6")
+            name: Register(space, "address", space.bits[name]) for name in _ADDRESSES
         }
         for name in ("port", "source_port", "ttl"):
             self.registers[name] = Register(space, "number", space.bits[name])
         for name, width in (("mark", 32), ("ct mark", 32), ("ct zone", 16)):
             self.registers[name] = Register(space, "number", space.constant(0, width), 1)
         self.registers["ct label"] = Register(space, "ct label", space.constant(0, 128), 1)
+        for name in arrival.headers.keys() & HEADER_FIELDS:
+            self.registers[name].begin_with(arrival.headers[name])
         self.untracked = space.none
         self.tracked = space.none
         self.translated = space.none
         """The packets whose destination NAT has changed."""
-        self._with_ports = space.services(union(map(of_ports, WITH_PORTS)))
+        self.source_bound = space.none
+        """The packets that have met a statement of source NAT."""
+        self.with_ports = space.services(union(map(of_ports, WITH_PORTS)))
         self._incoming = self._names(
-            {space.field("entry", n): entry.interface for n, entry in enumerate(network.entries)}
+            {where: entry.interface for entry, where in arrival.interfaces.items()}
         )
         self._outgoing = self._names({space.all: ""})
         self.knows_interfaces = True
-        gated = {name.replace("*", "0") for name in network.site.marked_devices}
-        on_gated = [where for where, name in self._incoming.cases if name in gated]
-        self.registers["mark"].assign(space.union(on_gated), self.constant(GATE_OPEN_MARK, 32))
+        if arrival.is_active:
+            gated = {name.replace("*", "0") for name in network.site.marked_devices}
+            on_gated = space.union(where for where, name in self._incoming.cases if name in gated)
+            self.registers["mark"].assign(on_gated, self.constant(GATE_OPEN_MARK, 32))
+
+    def _entering(self, places: Collection[str]) -> Packets:
+        """Return the packets that arrive at one of some places."""
+        interfaces = self._arrival.interfaces.items()
+        return self._space.union(where for entry, where in interfaces if entry.place in places)
 
     def constant(self, value: int, width: int, kind: str = "number") -> Value:
         """Return a number that is the same for all packets."""
@@ -190,12 +236,8 @@ class PacketState:
 
     def keeps_destination(self) -> Packets:
         """Return the packets whose present destination address is the original one."""
-        space = self._space
-        ipv4, ipv6 = (
-            register.matching(partial(space.equal, register.original))
-            for register in (self.registers["destination4"], self.registers["destination6"])
-        )
-        return space.family[6].ite(ipv6, ipv4)
+        ipv4, ipv6 = (self.registers[f"destination{family}"].unchanged() for family in (4, 6))
+        return self._space.family[6].ite(ipv6, ipv4)
 
     def routed(self) -> dict[str, Packets]:
         """Return the packets whose present destination is routed to each place."""
@@ -207,8 +249,40 @@ class PacketState:
             for place in network.places
         }
 
-    def forward(self) -> None:
-        """Choose the outgoing interface, and decrease the TTL."""
+    def steered(self) -> dict[str, Packets]:
+        """Return the packets that their mark sends to each place, instead of the default route."""
+        network = self.network
+        remote = ~self.addressed("destination", union([network.local, *network.routes.values()]))
+        return {
+            place: remote & self._space.union(
+                self._marked_for(uplink) for uplink in self._uplinks if uplink.device == device
+            )
+            for place, device in network.devices.items()
+        }  # fmt: skip
+
+    def _marked_for(self, uplink: Uplink, flag: int = 0) -> Packets:
+        """Return the packets that one of an uplink's routing rules matches."""
+        first = uplink_mark(uplink.id) | flag
+        marks = ((first, first + uplink_mark(1) - 1),)
+        is_marked = self.registers["mark"].matching(partial(self._space.within, ranges=marks))
+        return is_marked & self._space.family[uplink.family]
+
+    def _route_by_mark(self) -> Value:
+        """Return the result of the lookup by which `marks` asks whether an uplink is up."""
+        space = self._space
+        cases: list[tuple[Packets, Bits | str]] = []
+        rest = space.all
+        for uplink in self._uplinks:
+            asks = self._marked_for(uplink, UPLINK_ASKED)
+            is_down = space.unknown(("down", uplink.id), Doubt.EVENT, "uplinks")
+            cases += [(asks & ~is_down, uplink.device), (asks & is_down, "")]
+            rest &= ~asks
+        # Without a routing rule for the packet's family, the main table answers.
+        route = self._route().restricted(rest)
+        return route._replace(cases=route.cases + cases)
+
+    def forward(self, packets: Packets) -> None:
+        """Choose the outgoing interface, and decrease the TTL of the forwarded packets."""
         self._outgoing = self._route()
         register = self.registers["ttl"]
         cases: list[tuple[Packets, Bits | str]] = []
@@ -219,7 +293,7 @@ class PacketState:
                 lower = (bit ^ borrow, *lower)
                 borrow &= ~bit
             cases.append((where, lower))
-        register.assign(self._space.all, register.value._replace(cases=cases))
+        register.assign(packets, register.value._replace(cases=cases))
 
     def _route(self) -> Value:
         """Return the interface to which each packet is routed."""
@@ -249,7 +323,8 @@ class PacketState:
             case {"ct": {"key": str(key)}}:
                 return self._ct(key, expression["ct"].get("dir")).restricted(self.tracked)
             case {"fib": {"result": str(result), "flags": flags}}:
-                return self._fib(result, [flags] if isinstance(flags, str) else flags)
+                flags = [flags] if isinstance(flags, str) else flags
+                return self._fib(result, flags, is_own=is_own)
         return self.unknown()
 
     def register_of(self, expression: Any) -> Register | None:
@@ -286,12 +361,12 @@ class PacketState:
         value = register.value if register else self.unknown()
         match protocol, name:
             case "th", _:
-                return self._known_for(value, self._with_ports)
+                return self._known_for(value, self.with_ports)
             case "ether", "saddr":
-                network = self.network
-                on_ethernet = space.union(map(network.entering, network.traffic.ethernet))
+                on_ethernet = self._entering(self.network.traffic.ethernet)
                 has_none = space.unknown("no MAC", Doubt.EVENT, "")  # A device may be a tunnel.
-                return self._bits("mac", space.bits["mac"]).restricted(on_ethernet | ~has_none)
+                mac = self._arrival.headers.get("mac") or self._bits("mac", space.bits["mac"])
+                return mac.restricted(on_ethernet | ~has_none)
             case ("ip", "protocol") | ("ip6", "nexthdr"):
                 value = self._meta("l4proto")
             case "icmp" | "icmpv6", "type":
@@ -329,6 +404,8 @@ class PacketState:
                 return self._bits("protocol", self._space.bits["protocol"])
             case "mark":
                 return self.registers["mark"].value
+            case "week_second":
+                return self._bits("number", self._space.bits["time"])
         return self.unknown()
 
     def _ct_state(self) -> Value:
@@ -349,23 +426,37 @@ class PacketState:
             case ["direction"], None:
                 return self._names({space.all: "original"})
             case ["status"], None:
-                cases: list[tuple[Packets, Bits | str]] = [
-                    (self.translated, space.constant(CT_STATUSES["dnat"], 8)),
-                    (~self.translated, space.constant(0, 8)),
-                ]
-                return Value("ct status", cases, space.none)
+                is_snat = self._source_translated()
+                flags = (space.none, space.none, self.translated, is_snat, *[space.none] * 4)
+                return self._bits("ct status", flags)
             case ["protocol"], _:
                 return self._meta("l4proto")
             case ["ip" | "ip6" as protocol, "saddr" | "daddr" as name], "original":
                 side = "source" if name == "saddr" else "destination"
-                value = self._bits("address", space.bits[f"{side}{_VERSIONS[protocol]}"])
+                value = self.registers[f"{side}{_VERSIONS[protocol]}"].arrived
                 return self._known_for(value, space.family[_VERSIONS[protocol]])
             case ["proto-src" | "proto-dst"], "original":
-                bits = space.bits["port" if key == "proto-dst" else "source_port"]
-                return self._known_for(self._bits("number", bits), self._with_ports)
+                value = self.registers["port" if key == "proto-dst" else "source_port"].arrived
+                return self._known_for(value, self.with_ports)
         return self.unknown()
 
-    def _fib(self, result: str, flags: list[str]) -> Value:
+    def _source_translated(self) -> Packets:
+        """Return the packets whose source NAT has changed."""
+        space = self._space
+        if not self.source_bound.satisfiable():
+            return space.none
+        may_differ = space.unknown(("snat", self.network.site.name), Doubt.OTHER, "nat")
+        differs = space.none
+        for name, where in (
+            ("source4", space.family[4]),
+            ("source6", space.family[6]),
+            ("source_port", space.all),
+        ):
+            register = self.registers[name]
+            differs |= where & register.value.unknown.ite(may_differ, ~register.unchanged())
+        return self.source_bound & differs
+
+    def _fib(self, result: str, flags: list[str], *, is_own: bool) -> Value:
         """Return the result of a route lookup, as far as cluster.yaml decides it."""
         network = self.network
         match result, sorted(flags):
@@ -376,9 +467,12 @@ class PacketState:
             case "oif" | "oifname", ["daddr"]:
                 is_local = self.addressed("destination", network.local)
                 return self._known_for(self._route(), ~is_local)
+            case "oif" | "oifname", ["daddr", "mark"] if is_own:
+                is_local = self.addressed("destination", network.local)
+                return self._known_for(self._route_by_mark(), ~is_local)
             case "oif", ["iif", "saddr"]:
                 forged = self._space.union(
-                    self.addressed("source", addresses) & ~network.entering(place)
+                    self.addressed("source", addresses) & ~self._entering([place])
                     for place, addresses in network.routes.items()
                 )
                 return self._known_for(self._names({forged: ""}), forged)

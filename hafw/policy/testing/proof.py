@@ -13,13 +13,21 @@ from typing import NamedTuple
 
 from hafw.base.flow import IPPROTO_ICMP, IPPROTO_ICMPV6
 from hafw.config.model import ClusterConfig
-from hafw.policy.model.gateway import GatewayModel, gateway_models
-from hafw.policy.model.interpreter import BUILT_IN, NO_RULE
+from hafw.policy.model.gateway import Deciders, GatewayModel, gateway_models
+from hafw.policy.model.interpreter import BUILT_IN, NO_RULE, Run
 from hafw.policy.model.space import OverBudgetError, Packets, within_budget
 from hafw.policy.model.state import ICMP_REQUESTS
 from hafw.policy.schema.expectations import PolicyTest
 from hafw.policy.schema.model import Policy
-from hafw.policy.testing.ranges import EVERYTHING, common, of_ports, of_values, union, without
+from hafw.policy.testing.ranges import (
+    EVERYTHING,
+    FAMILIES,
+    common,
+    of_ports,
+    of_values,
+    union,
+    without,
+)
 from hafw.policy.testing.samples import Alternatives, End, Sampler, applies, sender_macs
 from hafw.policy.testing.traffic import GATEWAYS, SiteTraffic, of_networks
 from hafw.policy.trace.packets import TTL
@@ -160,25 +168,35 @@ class _Prover:
     def _refused(self, test: PolicyTest, packets: Packets) -> Proof:
         """Prove that no packet of a set passes. What a gateway itself needs does not count."""
         model = self._model
+        runs = {"": model.run}
+        for backup in model.backups:
+            if (packets & backup.direct).satisfiable():
+                runs[f" on {backup.name}"] = backup.direct_run
+        return _worst(self._refused_in(test, packets, *named) for named in runs.items())
+
+    def _refused_in(self, test: PolicyTest, packets: Packets, where: str, run: Run) -> Proof:
+        """Do the work of `_refused` for one gateway, which `where` names if it is a BACKUP."""
+        model = self._model
         space = self._space
-        holes = packets & model.passed & ~(model.accepted.of(BUILT_IN) & model.run.local)
-        holes &= self._arrives(test)
+        holes = packets & run.passed
+        if holes.satisfiable():
+            holes &= ~(space.union(run.accepted_by.get(BUILT_IN, ())) & run.local)
+            holes &= self._arrives(test, run)
         if not holes.satisfiable():
             return Proof(is_proven=True)
         if (sure := space.surely(holes)).satisfiable():
             sample, packet = model.example(sure)
-            rule = next((origin for origin, _ in model.accepted.among(packet)), "")
-            reason = f"{sample.describe()} is accepted by {rule or 'a rule of hafw'}"
+            rule = next((name for name, _ in Deciders(space, run.accepted_by).among(packet)), "")
+            reason = f"{sample.describe()} is accepted by {rule or 'a rule of hafw'}{where}"
             return Proof(is_broken=True, example=(sample,), reason=reason)
         likely = space.unlisted(holes)
         sample, packet = model.example(likely if likely.satisfiable() else holes)
         return Proof(example=(sample,), reason=self._doubt(holes & packet))
 
-    def _arrives(self, test: PolicyTest) -> Packets:
+    def _arrives(self, test: PolicyTest, run: Run) -> Packets:
         """Return all packets but those that a redirect takes away from the zones of a test."""
         space = self._space
         site = self._site
-        run = self._model.run
         if test.destination or not test.to:
             return space.all
         places = site.places(test.to)
@@ -210,8 +228,10 @@ class _Prover:
             free += ["destination4", "destination6"]
             packets &= ~self._forwarded_in_other_family(packets)
         ways = space.variables(*free)
-        passing = space.surely(packets & model.passed)
-        hopeless = packets & ~space.possibly(space.unlisted(packets & model.passed)).exists(ways)
+        passed = self._arrived(packets, ways)
+        passing = space.surely(packets & passed)
+        possible = space.possibly(space.unlisted(packets & passed))
+        hopeless = packets & ~possible.exists(ways)
         test = self._site.policy.tests[number]
         if not (test.source or test.destination or is_to_any_gateway) and hopeless.satisfiable():
             hopeless &= ~self._refused_by_hafw  # Only samples tell whether that is a usual packet.
@@ -219,21 +239,62 @@ class _Prover:
                 return Proof(reason="cannot be proven, because of a rule of hafw")
         if is_broken := hopeless.satisfiable():
             sample, packet = model.example(hopeless)
-            rule = next((origin for origin, _ in model.refused.among(packet)), "")
-            why = "no rule accepts it" if rule in (BUILT_IN, NO_RULE) else f"{rule} refuses it"
-            reason = f"{sample.describe()} does not pass: {why}"
+            reason = f"{sample.describe()} does not pass: {self._refusal(packet)}"
         elif (doubtful := packets & ~passing.exists(ways)).satisfiable():
             sample, packet = model.example(doubtful)
-            reason = self._doubt(space.unlisted(model.passed & packet))
+            reason = self._doubt(space.unlisted(passed & packet))
         else:
-            passing &= ~model.run.state.addressed("destination", self._other_gateways())
-            if (packets & ~passing.exists(ways)).satisfiable():
-                return Proof(reason="cannot be proven, because it depends on the BACKUP's rules")
-            if (packets & ~(passing & self._on_every_uplink()).exists(ways)).satisfiable():
-                return Proof(reason="cannot be proven, because it depends on the choice of uplink")
-            return Proof(is_proven=True)
+            outbound = packets & self._outbound
+            if not outbound.satisfiable():
+                return Proof(is_proven=True)
+            way_out = space.variables("exit")
+            chosen = space.unlisted(model.by_default_route(passed & outbound.exists(way_out)))
+            passing &= ~(outbound & self._for_some_default(~space.surely(chosen)))
+            possible &= ~(outbound & self._for_some_default(~space.possibly(chosen)))
+            if not (doubtful := packets & ~passing.exists(ways)).satisfiable():
+                return Proof(is_proven=True)
+            hopeless = packets & ~possible.exists(ways)
+            is_broken = hopeless.satisfiable()
+            sample, packet = model.example(hopeless if is_broken else doubtful)
+            reason = self._doubt(chosen & packet.exists(way_out))
+            if is_broken:
+                reason = f"{sample.describe()} does not pass on another uplink that it can take"
         example = self._sampler.alternatives(number, sample, senders, receivers)
         return Proof(is_broken=is_broken, example=example, reason=reason)
+
+    def _arrived(self, packets: Packets, ways: Packets) -> Packets:
+        """Return the packets that pass all gateways on their way.
+
+        The BACKUPs are left out if each of `packets` has another way that surely passes.
+        """
+        model = self._model
+        space = self._space
+        to_backups = space.union(backup.direct | backup.relayed for backup in model.backups)
+        passed = model.passed & ~to_backups
+        if not (packets & to_backups).satisfiable():
+            return passed
+        needed = packets & ~space.surely(packets & passed).exists(ways)
+        for backup in model.backups:
+            if (needed & backup.direct).satisfiable():
+                passed |= backup.direct_run.passed
+            if (needed & backup.relayed & model.passed).satisfiable():
+                passed |= backup.relayed_run.passed
+        return passed
+
+    def _refusal(self, packet: Packets) -> str:
+        """Return the words for the rule that refuses a packet."""
+        model = self._model
+        run = model.run
+        where = ""
+        for backup in model.backups:
+            if (packet & backup.direct).satisfiable():
+                run, where = backup.direct_run, f" on {backup.name}"
+            elif (packet & backup.relayed & model.passed).satisfiable():
+                run, where = backup.relayed_run, f" on {backup.name}"
+        refusing = Deciders(self._space, run.refused_by).among(packet)
+        rule = next((origin for origin, _ in refusing), "")
+        why = "no rule accepts it" if rule in (BUILT_IN, NO_RULE) else f"{rule} refuses it"
+        return why + where
 
     def _not_meant(self, test: PolicyTest, receivers: End) -> Packets:
         """Return the packets that only look like those of an `accepted` test.
@@ -288,20 +349,30 @@ class _Prover:
             for family in (4, 6)
         )
 
-    def _other_gateways(self) -> tuple[tuple[int, int], ...]:
-        """Return the addresses of the gateways that are not ACTIVE."""
-        return without(of_values(self._site.gateways), self._model.network.local)
-
-    def _on_every_uplink(self) -> Packets:
-        """Return all packets but those to the Internet that are refused on one of its uplinks."""
+    @cached_property
+    def _internet(self) -> Packets:
+        """The packets whose `exit` leads to the Internet in their IP version, among several."""
         space = self._space
-        site = self._site
-        network = self._model.network
-        internet = site.internet(EVERYTHING)
-        if not site.policy.uplinks or len(internet) < 2:
-            return space.all
-        uplinks = space.union(map(network.remote_behind, internet))
-        outbound = uplinks & space.addresses("destination", site.remote)
-        outbound &= ~space.union(map(network.entering, internet))
-        on_all = (~uplinks | space.surely(self._model.passed)).forall(space.variables("exit"))
-        return ~outbound | on_all
+        ways = []
+        for version, family in FAMILIES.items() if self._site.policy.uplinks else ():
+            places = list(filter(self._model.site.has, self._site.internet(family)))
+            if len(places) > 1:
+                exits = space.union(map(self._model.network.remote_behind, places))
+                entrances = space.union(map(self._model.network.entering, places))
+                ways.append(space.family[version] & exits & ~entrances)
+        return space.union(ways)
+
+    @cached_property
+    def _outbound(self) -> Packets:
+        """The packets for which an uplink is chosen."""
+        return self._internet & self._space.addresses("destination", self._site.remote)
+
+    def _for_some_default(self, packets: Packets) -> Packets:
+        """Return the packets that are in a set for one of the default routes that they may meet.
+
+        A test about a way that is no uplink says that the default route leads there.
+        """
+        space = self._space
+        segments = (uplink.segment for uplink in self._site.policy.uplinks.values())
+        by_uplink = space.union(map(self._model.network.remote_behind, segments))
+        return by_uplink.ite((packets & self._internet).exists(space.variables("exit")), packets)
