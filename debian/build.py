@@ -378,6 +378,7 @@ def depends(python: tuple[int, int]) -> list[str]:
     return [
         *("adduser", "conntrack", "iproute2", "libnftables1", f"libssl3{time64}", "nftables"),
         *("ethtool", "kmod", "libbpf1", "libnetfilter-queue1", "libnfnetlink0", "netbase"),
+        "tzdata",
         *libraries,
         f"libc6 (>= {libc})",
         # Not a range of `python3`: a release upgrade of Debian would then remove hafw. The old

@@ -174,6 +174,10 @@ class _Page:
             return "true or false, or mapping, see below"
         if schema.get("format") == "ports":
             return "port or range (80, 8000-8010)"
+        if schema.get("format") == "hours":
+            return "range of times (08:00-16:00)"
+        if schema.get("format") == "days":
+            return "day or range (Sat, Mon-Fri)"
         if schema.get("format") == "rate":
             return "number and time (5/minute)"
         if schema.get("format") == "handoff":

@@ -44,6 +44,11 @@ class PendingFlows(msgspec.Struct, frozen=True):
     """The addresses that have entered or left each live set."""
     was_unfiltered: bool = False
     """True if the tables were missing or damaged, so that any flow without a group may be in."""
+    hours_changed: bool = False
+    """True if the hours of a rule may have begun or ended."""
+    hours_s: int = 0
+    hours_epochs: dict[int, int] = {}
+    """A time of the system clock, and the held groups' epochs, whose hours are recorded."""
     may_admit: bool = False
     """True if another policy was loaded while peers were shut out, which it may accept again."""
     is_lasting: bool = True
@@ -61,6 +66,11 @@ class PendingFlows(msgspec.Struct, frozen=True):
     """How many flows were ended since the last load, by the index of their group."""
     overruled: frozenset[int] = frozenset()
     """The aliases of the overruled revisions that have been recorded as earlier rules."""
+
+    @property
+    def concerns_groups(self) -> bool:
+        """True if the flows of groups need a test too."""
+        return bool(self.earlier or self.addresses or self.hours_changed or self.may_admit)
 
 
 def flows_directory(paths: NodePaths) -> Path:

@@ -1,9 +1,9 @@
-"""End the flows that a lasting change of the policy or of a live list refuses (ADR 0067). Shell.
+"""End the flows that a lasting change of the policy, a live list or the hour refuses. Shell.
 
 Each gateway records what has changed, whoever has changed it. It then judges the flows that only
 it has, and those of the groups that it holds. hafw-syncd removes the replicas and the fast path's
 decisions, as after ``conntrack -D``. For the other groups the gateway keeps its record until their
-holder has finished, because it may have to take over before that.
+holder has finished, because it may have to take over before that. See ADR 0067 and 0087.
 """
 
 from __future__ import annotations
@@ -21,7 +21,9 @@ from msgspec.structs import replace
 from hafw.base.errors import StateError
 from hafw.features.ended.files import shut_out_file
 from hafw.features.lists.live_lists import LiveLists
+from hafw.features.ruleset.calendar_renewal import CalendarRenewal
 from hafw.features.ruleset.manager import PolicyManager
+from hafw.kernel import clock
 from hafw.ledger.decisions import FlowOptions, FlowProgress, PolicyAnswer
 from hafw.ledger.files import PolicyStore
 from hafw.ledger.pending_flows import (
@@ -38,6 +40,7 @@ from hafw.lists.refreshes import set_names
 from hafw.lists.spans import BEYOND, FOREVER, REVOKED, Lists, Span, active_spans
 from hafw.policy.loader.load_record import read_loaded
 from hafw.policy.sets.blocked_hosts import as_kernel_sets
+from hafw.policy.timetable import Timetable
 from hafw.revisions.follower import RevisionFollower
 from hafw.runtime.component import ON_TICK, WHEN_WOKEN, NextPass, ReconcileLoop, Reconciler
 from hafw.runtime.peers import GatewayPeers
@@ -124,7 +127,7 @@ class RefusedFlows(Reconciler):
         self._changes = 0
         """The number of recorded changes, which tells whether a worker's result is current."""
         self._judged_lists: dict[int, int] = {}
-        """The value of `_changes` up to which each group was judged for the lists alone."""
+        """The value of `_changes` up to which each group was judged for lists and hours alone."""
         self._settle_by: float | None = None
         self._failures = 0
         self._work: asyncio.Task[WorkerResult] | None = None
@@ -132,6 +135,8 @@ class RefusedFlows(Reconciler):
         self._list_sessions: tuple[str, ...] = ()
         self._expiry_ms = 0
         self._watching = ReconcileLoop(self._record_lists)
+        self._timetable: Timetable | None = None
+        self._renewal = CalendarRenewal(policy, lambda: self._timetable, is_ready, log)
         self.error = ""
         """Why the last attempt to end flows has failed, or ""."""
         policy.on_load = self._record_load
@@ -168,8 +173,10 @@ class RefusedFlows(Reconciler):
 
     def _record_load(self, *, is_new: bool = True) -> None:
         """Record the loaded policy. Without `is_new`, an earlier hafwd has loaded it."""
-        pending = self._pending
         loaded = read_loaded(self._paths)
+        self._record_hours()
+        self._timetable = loaded.timetable if loaded else None
+        pending = self._pending
         ruleset = loaded.ruleset if loaded else ""
         try:
             rules = copy_rules(self._paths, self._policy.running_file)
@@ -180,6 +187,8 @@ class RefusedFlows(Reconciler):
         is_same = before is not None and (before.pack, pending.ruleset) == (rules.pack, ruleset)
         if is_same and not is_new:
             return  # The policy is still the one for the previous cluster.yaml.
+        if self._timetable and before is not None and before.pack != rules.pack:
+            self._save_hours(clock.system_ms() // 1000)  # The change decides about older flows.
         if self._work and not is_same:
             self._work.cancel()  # It would end flows that this policy accepts.
         if before is None or is_same or self._refuses_nothing(before, rules):
@@ -215,6 +224,30 @@ class RefusedFlows(Reconciler):
                 self._record(earlier=earlier, overruled=pending.overruled | {original.alias})
         return ON_TICK
 
+    async def _watch_hours(self) -> NextPass:
+        """Look at the clock on each tick, because it may be stepped."""
+        self._record_hours()
+        return ON_TICK
+
+    def _record_hours(self) -> None:
+        """Record that some hours have begun or ended, or that a group was taken over.
+
+        The group's last holder may have died before it ended the flows, or have had another time.
+        """
+        if self._timetable is None:
+            return
+        pending = self._pending
+        now_s = clock.system_ms() // 1000
+        has_taken_over = not self._held().items() <= pending.hours_epochs.items()
+        if has_taken_over or self._timetable.changes_between(pending.hours_s, now_s):
+            may_admit = pending.may_admit or shut_out_file(self._paths).exists()
+            self._record(hours_changed=True, may_admit=may_admit)
+            self._save_hours(now_s)
+
+    def _save_hours(self, now_s: int) -> None:
+        """Note that the hours are recorded up to this time, for the groups that are held."""
+        self._save(hours_s=now_s, hours_epochs=self._pending.hours_epochs | self._held())
+
     def _refuses_nothing(self, before: Rules, loaded: Rules) -> bool:
         """Return True if no flow awaits a judgement, and the load has only allowed more."""
         record = self._policy.record
@@ -225,6 +258,8 @@ class RefusedFlows(Reconciler):
     def _record_repair(self) -> None:
         """Record that flows may have got in past the policy (ADR 0067)."""
         self._record(was_unfiltered=True)
+        if loaded := read_loaded(self._paths):  # hafwd may have started without the tables.
+            self._timetable = loaded.timetable
 
     def _take(self, options: FlowOptions) -> None:
         """Apply an operator's options to the recorded changes of the policy."""
@@ -271,6 +306,8 @@ class RefusedFlows(Reconciler):
         async with asyncio.TaskGroup() as group:
             group.create_task(self._watching.run())
             group.create_task(ReconcileLoop(self._record_overruled).run())
+            group.create_task(ReconcileLoop(self._watch_hours).run())
+            group.create_task(ReconcileLoop(self._renewal.reconcile).run())
             await super().run()
 
     def _held(self) -> dict[int, int]:
@@ -281,7 +318,7 @@ class RefusedFlows(Reconciler):
 
     @property
     def _is_provisional(self) -> bool:
-        """True if the policy in force is on trial or outdated, so that only lists end flows."""
+        """True if the policy in force is on trial or outdated, so that it ends no flows itself."""
         gateway = self._gateway
         return gateway.behind or (gateway.head.on_trial and not self._has_local_policy())
 
@@ -290,7 +327,7 @@ class RefusedFlows(Reconciler):
         due = self._held().keys() & self._pending.groups
         if not self._is_provisional:
             return due
-        if not self._pending.addresses:
+        if not (self._pending.addresses or self._pending.hours_changed):
             return set()
         return {index for index in due if self._judged_lists.get(index) != self._changes}
 
@@ -386,7 +423,14 @@ class RefusedFlows(Reconciler):
         if UNGROUPED in groups:
             self._save(was_unfiltered=False)
         if not left:
-            self._save(groups=left, earlier=(), addresses={}, sessions=(), may_admit=False)
+            self._save(
+                groups=left,
+                earlier=(),
+                addresses={},
+                sessions=(),
+                may_admit=False,
+                hours_changed=False,
+            )
         elif left != self._pending.groups:
             self._save(groups=left)
 
@@ -403,7 +447,7 @@ class RefusedFlows(Reconciler):
             was_unfiltered=self._pending.was_unfiltered and not is_provisional,
             is_lasting=not is_provisional,
         )
-        if not (task.earlier or task.addresses or task.may_admit):
+        if not task.concerns_groups:
             task = replace(task, groups=task.groups & {UNGROUPED})
         try:
             ended = await self._end_flows(task)
@@ -431,7 +475,7 @@ class RefusedFlows(Reconciler):
 
         Lists change often, and rarely concern a flow. So a search without a long lease is first.
         """
-        if not (task.earlier or task.addresses or task.was_unfiltered or task.may_admit):
+        if not (task.concerns_groups or task.was_unfiltered):
             return {}
         if not task.earlier:
             found = await self._ask_worker(task, "--search", heavy=False)

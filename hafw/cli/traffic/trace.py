@@ -96,13 +96,19 @@ def _without_mac(words: tuple[str, ...]) -> tuple[tuple[str, ...], bytes | None]
     metavar="MAC",
     help="The source MAC address.  [default: the real one]",
 )
+@click.option(
+    "--at",
+    metavar="TIME",
+    help="The time for the rules' hours, such as 23:00 or 'Sat 23:00', in the policy's time "
+    "zone.  [default: now]",
+)
 @click.option("--all", "every", is_flag=True, help="Show hafw's own rules too, in nft syntax.")
 @scope_options
 @format_option
 def trace(
     words: tuple[str, ...], file: Path | None, way: str | None, group: str | None,
     flags: tuple[str, ...], icmp_type: int | None, icmp_code: int, mac: bytes | None, every: bool,
-    node: str | None, config_file: Path | None, fmt: str, **header: Any,
+    at: str | None, node: str | None, config_file: Path | None, fmt: str, **header: Any,
 ) -> int:  # fmt: skip
     """Show whether a packet would pass, rule by rule, with its NAT, egress and owner.
 
@@ -123,7 +129,7 @@ def trace(
     header["flags"] = sum(1 << bit for bit, flag in enumerate(_FLAGS) if flag in flags)
     with WaitLine("loading the policy into a copy of the gateway"):
         row = trace_flow(
-            cluster, packet, way=way, group=group, file=file, mac=mac or host, **header
+            cluster, packet, way=way, group=group, file=file, mac=mac or host, at=at, **header
         )
     if fmt == "pretty":
         click.echo(_format_trace(row, every=every))
@@ -159,6 +165,7 @@ def _format_trace(row: FlowRow, *, every: bool) -> str:
             format_endpoints(row, "nat_") != format_endpoints(row)
             and format_endpoints(row, "nat_"),
         ),
+        ("time", row.get("time")),
         ("source MAC", row["mac"]),
         ("way out", row["out"] != SELF and row["out"]),
         ("steered", row.get("steered")),

@@ -9,11 +9,13 @@ from functools import cached_property, partial
 from ipaddress import ip_address, ip_network
 from itertools import chain, product
 from typing import TYPE_CHECKING, NamedTuple
+from zoneinfo import ZoneInfo
 
 from hafw.base import flow
 from hafw.base.flow import FlowEntry
 from hafw.base.paths import NodePaths
 from hafw.config.model import ClusterConfig
+from hafw.kernel.clock import system_ms
 from hafw.ledger.files import SOURCES, PolicyStore
 from hafw.ledger.pending_flows import AddressSpan
 from hafw.lists.refreshes import (
@@ -31,6 +33,7 @@ from hafw.policy.reader import load_policy
 from hafw.policy.schema.addresses import AddressList, list_of, union_of
 from hafw.policy.schema.model import Policy
 from hafw.policy.sets.kernel_sets import BLOCKED_COPIES, live_sets, read_lists, refill
+from hafw.policy.timetable import includes, time_of_week
 from hafw.policy.trace.changed import (
     ChangedFlows,
     Control,
@@ -43,7 +46,12 @@ from hafw.policy.trace.marking_tables import marking_tables
 from hafw.policy.trace.reach import looked_up_addresses
 from hafw.policy.trace.sandbox import gateway_sandbox, live_elements
 from hafw.policy.trace.stranded import Removals
-from hafw.policy.trace.suspects import EVERYBODY, span_addresses, suspect_addresses
+from hafw.policy.trace.suspects import (
+    EVERYBODY,
+    span_addresses,
+    suspect_addresses,
+    timed_addresses,
+)
 from hafw.runtime.clients.namespace import node_namespace
 from sync.conntrack.selection import Filter, address_pattern, entry_of, find, messages_matching
 
@@ -95,7 +103,8 @@ class Change:
 
     The ssh `sessions` are spared. Without `any_translation`, the change ends all flows that it
     translates differently. `was_unfiltered` says that flows without a group may have got in past
-    all rules. All methods raise HafwError.
+    all rules. `hours_changed` says that the hours of some rules may have begun or ended. All
+    methods raise HafwError.
     """
 
     earlier: Sequence[PolicyVersion]
@@ -104,6 +113,7 @@ class Change:
     sessions: Collection[str] = ()
     any_translation: bool = True
     was_unfiltered: bool = False
+    hours_changed: bool = False
 
     @cached_property
     def _policy(self) -> Policy:
@@ -128,7 +138,19 @@ class Change:
         if any(old.cluster != self.new.cluster for old in self.earlier):
             return EVERYBODY
         found = [suspect_addresses(old, self._policy) for old, _ in self._earlier_policies]
+        if self.hours_changed:
+            found.append(timed_addresses(self._policy, self._time_of_week()))
         return union_of([self._listed, *found])
+
+    def _time_of_week(self) -> int:
+        """Return the present time of the week in the new policy's time zone."""
+        zone = self._policy.time_zone
+        return time_of_week(ZoneInfo(zone), system_ms() // 1000) if zone else 0
+
+    def present_hours(self) -> list[bool]:
+        """Return for each of the new policy's rules with hours whether it applies now."""
+        second = self._time_of_week()
+        return [includes(rule.times, second) for rule in self._policy.timed_rules]
 
     def suspect_flows(self, source: FlowSource) -> Iterator[FlowEntry]:
         """Yield the open flows that need a test."""
@@ -324,6 +346,8 @@ class Change:
     def _controls(self) -> list[Control]:
         """Return the policies, each with the lists of its time, that may have let a flow in."""
         controls = [Control(policy) for policy in self.earlier]
+        if self.hours_changed:
+            controls.append(Control(self.new))
         if self.addresses:
             copies = (copy for copy, name in BLOCKED_COPIES.items() if name in self.addresses)
             sets = {*self.addresses, *copies}

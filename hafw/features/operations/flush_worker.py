@@ -21,11 +21,12 @@ from pathlib import Path
 import click
 import msgspec
 
-from hafw.base.errors import HafwError
+from hafw.base.errors import HafwError, StateError
 from hafw.base.flow import FlowEntry, mark_group
 from hafw.base.paths import NodePaths
 from hafw.config.cpus import off_the_lease_cpu
 from hafw.config.load import load_installed_cluster
+from hafw.config.model import ClusterConfig
 from hafw.features.ended.files import submit
 from hafw.features.operations.admitted_peers import admitted_peers, concerned_peers
 from hafw.features.operations.flush import Change, FlowSource
@@ -36,6 +37,7 @@ from hafw.policy.trace.changed import PolicyVersion
 from sync.conntrack.table import LocalConntrackTable
 from sync.native.loader import gather
 
+JUDGEMENTS_MAX = 3
 BATCH_FLOWS = 2000
 BATCH_PAUSE_S = 0.1
 """The pause between two batches of deletions, in which hafw-syncd reads their events."""
@@ -55,6 +57,18 @@ def _delete(table: LocalConntrackTable, flows: list[FlowEntry]) -> Iterator[int]
         yield table.delete([entry.key for entry in flows[start : start + BATCH_FLOWS]])
 
 
+def _refused_now(
+    change: Change, cluster: ClusterConfig, paths: NodePaths, source: FlowSource
+) -> list[FlowEntry]:
+    """Return the flows to end. Hours that begin meanwhile may accept them, so then test again."""
+    for _ in range(JUDGEMENTS_MAX):
+        hours = change.present_hours()
+        refused = list(change.judge(cluster, paths, source).changed)
+        if not refused or change.present_hours() == hours:
+            return refused
+    raise StateError("the hours of the rules change faster than the flows can be tested")
+
+
 def _run(
     paths: NodePaths, config: Path, task: PendingFlows, *, only_search: bool
 ) -> dict[int, int]:
@@ -67,6 +81,7 @@ def _run(
         addresses=task.addresses,
         sessions=task.sessions,
         was_unfiltered=task.was_unfiltered,
+        hours_changed=task.hours_changed,
     )
 
     def is_own(mark: int) -> bool:
@@ -80,7 +95,7 @@ def _run(
             peers = concerned_peers(paths, source, change, has_new_rules=task.may_admit)
         if only_search:
             return {UNGROUPED: int(bool(peers) or any(change.suspect_flows(source)))}
-        refused = list(change.judge(cluster, paths, source).changed)
+        refused = _refused_now(change, cluster, paths, source)
         submit(paths, record_of(refused, are_refused=True, now_ms=system_ms()))
         ended = {}
         for index in task.groups:

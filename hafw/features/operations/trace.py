@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import re
 from contextlib import suppress
+from datetime import UTC
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
+from zoneinfo import ZoneInfo
 
 from hafw.base import flow
 from hafw.base.errors import KernelError, RefusedError, StateError
@@ -21,6 +23,7 @@ from hafw.features.operations.flow_query import FlowRow, flow_row, parse_flow
 from hafw.features.operations.gateways import GatewayTables
 from hafw.features.operations.hosts import ask_hosts, known_neighbours
 from hafw.features.operations.steering import why_steered
+from hafw.kernel.clock import system_ms
 from hafw.kernel.neighbours.hosts import Neighbours
 from hafw.kernel.nft.foreign_chains import foreign_base_chains
 from hafw.kernel.nft.messages import set_contains
@@ -31,10 +34,14 @@ from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.names import POLICY_TABLE, TABLES
 from hafw.policy.loader.client import read_ruleset
 from hafw.policy.reader import load_policy
+from hafw.policy.schema.conditions import enabled
+from hafw.policy.schema.hours import parse_time_of_week, times_text
+from hafw.policy.schema.model import Policy
 from hafw.policy.schema.places import bare_segments
 from hafw.policy.sets.line_addresses import LineAddresses
 from hafw.policy.sets.line_sets import saved_lines
 from hafw.policy.testing.network import described_sandbox, gateway_at, route_remote_addresses
+from hafw.policy.timetable import DAY_S, includes, time_of_week, time_text
 from hafw.policy.trace.follow import PacketTrace, trace_packet
 from hafw.policy.trace.packets import WITH_PORTS, build
 from hafw.policy.trace.reach import looked_up_addresses, names_macs
@@ -61,13 +68,14 @@ def trace_flow(
     group: str | None = None,
     file: Path | None = None,
     mac: bytes | None = None,
+    at: str | None = None,
     **header: Any,
 ) -> FlowRow:
     """Return the document of `hafwctl trace --json` for a flow's first packet. Raises HafwError.
 
     `way` is the segment or device on which the packet arrives, and `file` a policy to use instead
-    of the one in force. `mac` replaces the sender's real MAC. `header` goes to
-    `hafw.policy.trace.packets.build`.
+    of the one in force. `mac` replaces the sender's real MAC, and `at` the present time. `header`
+    goes to `hafw.policy.trace.packets.build`.
     """
     cluster.group_index(group)
     packet, notes = _with_vip(cluster.config, packet)
@@ -84,6 +92,7 @@ def trace_flow(
     local_node = node if node in cluster.local else cluster.local[0]
     policy = file or loaded_policy(NodePaths(local_node))
     loaded = load_policy(policy)
+    time = _traced_time(loaded, at)
     with node_namespace(local_node, NodePaths(local_node)):
         lists = live_elements(lambda: looked_up_addresses(loaded, [packet]))
         compares_macs = bool(named_macs()) or names_macs(loaded)
@@ -98,7 +107,7 @@ def trace_flow(
             device = _ingress_device(copy, packet, way, group)
             copy.neighbours |= neighbours.macs
             sender = mac or copy.mac_of(packet.src)
-            journey = trace_packet(copy, policy, lists, device, data, sender or SOME_MAC)
+            journey = trace_packet(copy, policy, lists, device, data, sender or SOME_MAC, time)
             journey.mac = sender if compares_macs and device != SELF else None
             return copy, device, journey
 
@@ -124,7 +133,7 @@ def trace_flow(
         with described_sandbox(view, sandbox.devices.keys() - {FENCE_DEVICE}, lines) as copy:
             route_remote_addresses(view, segment)
             data = build(journey.left, **header | {"ttl": journey.ttl})
-            arrival = trace_packet(copy, policy, lists, view.device(segment), data, SOME_MAC)
+            arrival = trace_packet(copy, policy, lists, view.device(segment), data, SOME_MAC, time)
         if arrival.passes or arrival.verdict == "taken":
             notes.append(f"on {peer} it is {arrival.verdict}: {arrival.why}")
         else:
@@ -143,12 +152,36 @@ def trace_flow(
             f"{way} stands for frames to the gateway's own MAC. For what hosts send to their "
             f"router, name the segment: {' or '.join(segments)}"
         )
+    notes += _hour_notes(loaded, journey, time)
     if sandbox.left_out:
         notes.append(f"{sandbox.left_out} addresses, routes or routing rules could not be copied")
     row = _row(cluster, node, packet, device, journey, candidate=file) | {"notes": notes}
+    if loaded.timed_rules:
+        row["time"] = f"{time_text(time)} {loaded.time_zone}"
     if steered and (why := why_steered(cluster.config, steered, packet)):
         row["steered"] = why
     return row
+
+
+def _traced_time(policy: Policy, typed: str | None) -> int:
+    """Return the time of the week that is typed, or else the present one. Raises RefusedError."""
+    now = time_of_week(
+        ZoneInfo(policy.time_zone) if policy.time_zone else UTC, system_ms() // 1000
+    )
+    try:
+        return now if typed is None else parse_time_of_week(typed, today=now // DAY_S)
+    except ValueError as error:
+        raise RefusedError(f"--at: {error}") from None
+
+
+def _hour_notes(policy: Policy, journey: PacketTrace, time: int) -> list[str]:
+    """Return a note for each rule that a packet has met outside of the rule's hours."""
+    met = {step.place.key for step in journey.steps}
+    return [
+        f"rules.{number} is skipped, because it applies only {times_text(rule.times)}"
+        for number, rule in enabled(policy.rules)
+        if f"rules.{number}" in met and not includes(rule.times, time)
+    ]
 
 
 def parse_packet(words: tuple[str, ...], icmp_type: int | None, icmp_code: int) -> Tuple:

@@ -306,6 +306,12 @@ class PolicyManager:
         finally:
             self._load_lock.release()
 
+    async def renew(self) -> None:
+        """Compile and load the policy in force again, but no edit of it. Raises RefusedError."""
+        async with self._load_lock:
+            file = self._current if self.up_to_date() else self._paths.loaded_pack
+            await self._load(file, by_hand=False)
+
     async def prepare(self, file: Path, cluster: Path | None = None) -> PolicyResult:
         """Compile a file and have the kernel test it, so that loading it later is quick.
 

@@ -3,8 +3,9 @@
 The document replaces table hafw_policy, which holds anti-spoofing, the cluster's own rules,
 filtering and NAT. Table hafw_state keeps its sets.
 
-The same input gives the same document, byte for byte. An empty chain in hafw_policy named
-``loaded-HASH`` carries the document's hash, so a listing of chains shows which ruleset is loaded.
+The same input gives the same document, byte for byte. For rules with hours, the date is part of
+the input. An empty chain in hafw_policy named ``loaded-HASH`` carries the document's hash, so a
+listing of chains shows which ruleset is loaded.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ import msgspec
 
 from hafw.base.errors import ConfigError, ConfigProblem
 from hafw.config.model import ClusterConfig
+from hafw.kernel.clock import system_ms
 from hafw.policy.compiler.antispoof import add_raw_chains
 from hafw.policy.compiler.declared_block_list import add_declared_block_rules
 from hafw.policy.compiler.expressions import (
@@ -28,6 +30,7 @@ from hafw.policy.compiler.expressions import (
 )
 from hafw.policy.compiler.filter import add_filter_rules
 from hafw.policy.compiler.gateway_view import GatewayView
+from hafw.policy.compiler.hours import RuleHours
 from hafw.policy.compiler.line_sets import add_line_sets
 from hafw.policy.compiler.marks import add_mark_rules
 from hafw.policy.compiler.names import FORMER_TABLES, MARKER, POLICY_TABLE
@@ -42,23 +45,32 @@ from hafw.policy.compiler.tunnels import add_tunnel_rules
 from hafw.policy.compiler.vip_rules import add_vip_rules
 from hafw.policy.compiler.vrf import adapt_to_vrfs
 from hafw.policy.schema.model import Policy
+from hafw.policy.timetable import Time, When
 
 TABLE = "hafw_state"
 COUNTERS = {"blocked": "packets from addresses in blocked4 and blocked6"}
 
 
 def compile_policy(
-    policy: Policy, cluster: ClusterConfig, node_name: str, *, merged: bool = True
+    policy: Policy,
+    cluster: ClusterConfig,
+    node_name: str,
+    *,
+    merged: bool = True,
+    when: When = Time.CLOCK,
+    now_s: int | None = None,
 ) -> dict[str, Any]:
     """Compile a policy to the libnftables JSON document for one gateway.
 
     Parts written in nft syntax are not included (`hafw.policy.nft_files`). Raises ConfigError if
     the policy contradicts the cluster configuration, and RefusedError if the node is not a
-    gateway.
+    gateway. `when` and `now_s` matter only to rules with hours. `now_s` is the present time, by
+    default that of the system clock.
     """
     if problems := cluster_conflicts(policy, cluster):
         raise ConfigError("policy", [ConfigProblem(p.path, p.message) for p in problems])
-    site = GatewayView(policy, cluster, node_name)
+    hours = RuleHours(policy, when, system_ms() // 1000 if now_s is None else now_s)
+    site = GatewayView(policy, cluster, node_name, hours)
     table = TableWriter(POLICY_TABLE)
     add_raw_chains(table, site)
     add_filter_rules(table, site, merged=merged)

@@ -15,6 +15,7 @@ from hafw.config.segments import segment_paths
 from hafw.policy.compiler.address_sets import AddressSets
 from hafw.policy.compiler.entry_ids import limit_names
 from hafw.policy.compiler.expressions import Expression
+from hafw.policy.compiler.hours import RuleHours
 from hafw.policy.compiler.rule_names import RuleNumbers
 from hafw.policy.compiler.segment_networks import segment_networks, shared_interfaces
 from hafw.policy.schema.addresses import AddressList, list_of
@@ -60,7 +61,13 @@ class GatewayView:
     if the node is unknown or is not a gateway.
     """
 
-    def __init__(self, policy: Policy, cluster: ClusterConfig, node_name: str) -> None:
+    def __init__(
+        self,
+        policy: Policy,
+        cluster: ClusterConfig,
+        node_name: str,
+        hours: RuleHours | None = None,
+    ) -> None:
         if node_name not in cluster.nodes:
             known = ", ".join(cluster.nodes)
             raise RefusedError(f"no node is named {node_name}; the cluster has {known}")
@@ -88,6 +95,8 @@ class GatewayView:
         self.compiled_zones: dict[Hashable, list[Placement]] = {}
         self.compiled_services: dict[Hashable, list[tuple[int | None, list[Expression]]]] = {}
         """The conditions that rules with equal zones or services share. Do not modify them."""
+        self.hours = hours
+        """The time for which the rules are compiled. Only `compile_policy` needs one."""
         self.lists = AddressSets(policy)
         self.names = RuleNumbers(policy, cluster)
         self.required_events = (

@@ -5,7 +5,7 @@ get a separate bucket in each. Everything beyond the verdict is therefore writte
 that all those rules jump to:
 
 =============== ==============================================================================
-rules_N         `except_services`, then conditions given as JSON
+rules_N         `except_services`, `hours` and `days`, then conditions given as JSON
 rules_N_words   conditions in nft syntax; left empty here and filled by `hafw.policy.nft_files`
 rules_N_limit   `limit`, which counts only packets that meet all other conditions
 rules_N_then    per-source limits, log, jump, helper, synproxy, the verdict
@@ -175,9 +175,8 @@ def _add_shared_chains(
     acts = by_source or rule.log or rule.jump or rule.helper or rule.synproxy
     may_conflict = rule.action == "reject" or site.shared_interfaces
     several = acts or has_nft_text or rule.limit or (conditions and may_conflict)
-    if not (
-        several or rule.except_services or any("limit" in condition for condition in conditions)
-    ):
+    excepts = rule.except_services or rule.hours or rule.days
+    if not (several or excepts or any("limit" in condition for condition in conditions)):
         return None
     name = f"rules_{number}"
     comment = comment_of(number, rule)
@@ -187,6 +186,10 @@ def _add_shared_chains(
     table.chain(chain := name)
     for _, matches in service_matches(site, rule.except_services or ()):
         table.rule(chain, *matches, RETURN, comment=comment)
+    if rule.hours or rule.days:
+        assert site.hours, "the view is that of a compilation"
+        if (outside := site.hours.outside(rule)) is not None:
+            table.rule(chain, *outside, RETURN, comment=comment)
     if several and (rule.nft or rule.limit):
         steps = ["words"] if has_nft_text else []
         if rule.limit:

@@ -28,6 +28,7 @@ from hafw.base.errors import ConfigError, KernelError, StateError
 from hafw.base.paths import NodePaths
 from hafw.classifier.startup import check_startup
 from hafw.config.model import ClusterConfig
+from hafw.kernel.clock import system_ms
 from hafw.kernel.nfqueue import read_queues
 from hafw.kernel.nft.batch import make_batch
 from hafw.kernel.nft.event_masks import with_listable_masks
@@ -40,6 +41,7 @@ from hafw.policy.compiler.handoff_hints import (
     classifier_specs,
     min_handoff_packets,
 )
+from hafw.policy.compiler.hours import policy_timetable
 from hafw.policy.compiler.inspection import INSPECT_QUEUE
 from hafw.policy.compiler.log_points import with_log_points
 from hafw.policy.compiler.names import FORMER_TABLES, KEPT_TABLES, REPLACED_TABLES
@@ -80,6 +82,7 @@ from hafw.policy.nft_files.load import uses_nft_syntax
 from hafw.policy.reader import read_policy
 from hafw.policy.schema.model import Policy
 from hafw.policy.sources import MAGIC, Sources
+from hafw.policy.timetable import Time, When
 from hafw.policy.trace.suspects import suspect_addresses
 
 COMPARED_BYTES_MAX = 16_384
@@ -95,12 +98,14 @@ def prepare(
     logged: bool = True,
     is_installed: bool = False,
     asks_model: bool = False,
+    when: When = Time.CLOCK,
 ) -> PreparedPolicy:
     """Read, compile and dry-run a policy without changing the node's ruleset. Raises HafwError.
 
     With `logged`, the ruleset gets the log points for `hafwctl log`, if the kernel takes them.
     With `is_installed`, the file may have input that is ignored, as a pack always may.
     With `asks_model`, its gaps and warnings include those that only the model shows.
+    `when` is the time with which the rules' hours are compared.
     """
     sources = Sources(file)
     sources.is_installed |= is_installed
@@ -109,10 +114,24 @@ def prepare(
         if logged:
             with suppress(NftError):  # A kernel without NFLOG must still get its firewall.
                 return _prepare(
-                    cluster, node, file, sources, merged=merged, logged=True, asks_model=asks_model
+                    cluster,
+                    node,
+                    file,
+                    sources,
+                    merged=merged,
+                    logged=True,
+                    asks_model=asks_model,
+                    when=when,
                 )
         return _prepare(
-            cluster, node, file, sources, merged=merged, logged=False, asks_model=asks_model
+            cluster,
+            node,
+            file,
+            sources,
+            merged=merged,
+            logged=False,
+            asks_model=asks_model,
+            when=when,
         )
     finally:
         gc.enable()
@@ -127,6 +146,7 @@ def _prepare(
     merged: bool,
     logged: bool,
     asks_model: bool,
+    when: When,
 ) -> PreparedPolicy:
     """Do the work of `prepare`: read, compile and dry-run a policy, and build its transaction."""
     source, policy = read_policy(file, cluster, sources)
@@ -135,7 +155,10 @@ def _prepare(
     source.value = None  # This frees much memory. Errors are located in the text.
     # The temporary copy for the hash is gone before the ruleset is built.
     own_hash = policy_hash(policy, cluster)
-    document = with_listable_masks(compile_policy(policy, cluster, node, merged=merged))
+    now_s = system_ms() // 1000
+    document = with_listable_masks(
+        compile_policy(policy, cluster, node, merged=merged, when=when, now_s=now_s)
+    )
     if logged:
         document = with_log_points(document)
     short, keys = strip_large_sets(document)
@@ -180,6 +203,7 @@ def _prepare(
         used_lists(policy, cluster),
         host_needs(policy),
         located_gaps(source, findings, entries),
+        policy_timetable(policy, now_s),
     )
 
 

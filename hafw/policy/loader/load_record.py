@@ -16,6 +16,7 @@ from hafw.base.errors import KernelError, StateError
 from hafw.base.paths import NodePaths
 from hafw.policy.loader.kernel_state import loaded_marker
 from hafw.policy.loader.stored_access import Access
+from hafw.policy.timetable import Timetable
 
 PLACES_MAX = 3
 """Maximum number of locations that one warning names."""
@@ -66,6 +67,7 @@ class LoadedPolicy(msgspec.Struct, frozen=True):
     entries: dict[str, str] = {}
     stateful: tuple[str, ...] = ()
     needs: HostNeeds = HostNeeds()
+    timetable: Timetable | None = None
 
 
 def read_loaded(paths: NodePaths) -> LoadedPolicy | None:

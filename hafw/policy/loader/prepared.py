@@ -50,6 +50,7 @@ from hafw.policy.loader.load_record import (
 from hafw.policy.loader.new_classifiers import start_new_classifiers
 from hafw.policy.loader.stored_access import opening_for_nodes, write_access
 from hafw.policy.sets.kernel_sets import BLOCKED, fill_messages, lists_are_long, live_sets
+from hafw.policy.timetable import Timetable
 
 
 class PreparedPolicy(msgspec.Struct, frozen=True):
@@ -82,6 +83,7 @@ class PreparedPolicy(msgspec.Struct, frozen=True):
     needs: HostNeeds = HostNeeds()
     gaps: dict[str, Gap] = {}
     """The text of each entry that lets more pass than it says, by the gap's id."""
+    timetable: Timetable | None = None
 
 
 def take_staged(staged: Path | None) -> PreparedPolicy | None:
@@ -252,6 +254,7 @@ def record_load(paths: NodePaths, before: LoadedPolicy | None, prepared: Prepare
         prepared.entries,
         prepared.stateful,
         prepared.needs,
+        prepared.timetable,
     )
     write_loaded(paths, loaded)
 

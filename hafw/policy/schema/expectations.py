@@ -7,8 +7,17 @@ from typing import Annotated, Literal
 from pydantic import Field, field_validator
 
 from hafw.config.fields import Model
-from hafw.policy.schema.conditions import Comment, Names, Only, OnlyPorts, OnlyServices
+from hafw.policy.schema.conditions import (
+    Comment,
+    Names,
+    Only,
+    OnlyPorts,
+    OnlyServices,
+    optional_field,
+)
 from hafw.policy.schema.fields import AnyCase, IfGiven
+from hafw.policy.schema.hours import Days, Hours, times_of
+from hafw.policy.timetable import Times
 
 TESTS_MAX = 200
 
@@ -41,10 +50,19 @@ class PolicyTest(Model):
     tcp: OnlyPorts = Field(None, description="TCP destination ports, in addition to `services`.")
     udp: OnlyPorts = Field(None, description="UDP destination ports, in addition to `services`.")
     sctp: OnlyPorts = Field(None, description="SCTP destination ports, in addition to `services`.")
+    hours: Annotated[Hours | None, *IfGiven] = optional_field(
+        "Times of day, as in a rule. Without `hours` and `days`, the test is about all times."
+    )
+    days: Annotated[Days | None, *IfGiven] = optional_field("Days of the week, as in a rule.")
     expect: Annotated[Literal["accepted", "refused"], AnyCase] = Field(
         description="What must happen to the packets. `refused` means dropped or rejected."
     )
     comment: Comment | None = Field(None, description="Shown if the test fails.")
+
+    @property
+    def times(self) -> Times:
+        """The times of the week that the test is about."""
+        return times_of(self.hours, self.days)
 
     @field_validator("expect", mode="before")
     @classmethod

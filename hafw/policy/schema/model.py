@@ -59,6 +59,7 @@ from hafw.policy.schema.fields import (
     ValueIfGiven,
 )
 from hafw.policy.schema.helpers import HelperName
+from hafw.policy.schema.hours import TIMED_RULES_MAX, Days, Hours, TimeZone, times_of
 from hafw.policy.schema.macs import mac_place_problems, misplaced_macs
 from hafw.policy.schema.marks import (
     Mark,
@@ -77,6 +78,7 @@ from hafw.policy.schema.nft_text import NftText
 from hafw.policy.schema.places import delegated_host_problems, segment_names, unknown_places
 from hafw.policy.schema.services import BUILT_IN
 from hafw.policy.schema.snippets import Snippets
+from hafw.policy.timetable import Times
 
 if TYPE_CHECKING:
     from hafw.config.model import ClusterConfig
@@ -106,6 +108,7 @@ def policy_problems(policy: Policy) -> list[Violation]:
         *_hint_problems(policy),
         *_inspect_problems(policy),
         *_test_problems(policy),
+        *_hour_problems(policy),
     ]
 
 
@@ -225,6 +228,27 @@ def _test_problems(policy: Policy) -> Iterator[Violation]:
                     yield unknown_name(f"{path}.{key}", kind, name, known)
         for key in ("source", "destination", "except_source", "except_destination"):
             yield from _entry_problems(policy, f"{path}.{key}", getattr(test, key) or ())
+
+
+def _hour_problems(policy: Policy) -> Iterator[Violation]:
+    """Yield errors if rules or tests have hours without a time zone, or too many rules do."""
+    if len(policy.timed_rules) > TIMED_RULES_MAX:
+        yield Violation("rules", f"at most {TIMED_RULES_MAX} rules can have `hours` or `days`")
+    if policy.time_zone:
+        return
+    sections: dict[str, Sequence[Rule | PolicyTest]] = {
+        "rules": policy.rules,
+        "tests": policy.tests,
+    }
+    for section, items in sections.items():
+        for number, item in enumerate(items):
+            if item.hours or item.days:
+                yield Violation(
+                    f"{section}.{number}.{'hours' if item.hours else 'days'}",
+                    "needs a time zone; add a line such as `time_zone: Europe/Berlin` at the top "
+                    "of the file",
+                )
+                return
 
 
 def _snat_and_mark_problems(policy: Policy) -> Iterator[Violation]:
@@ -604,6 +628,13 @@ class Rule(Conditions):
     mark: Annotated[Annotated[int, Field(ge=1, le=65535)] | None, *ValueIfGiven] = optional_field(
         "Match only connections with this mark."
     )
+    hours: Annotated[Hours | None, *IfGiven] = optional_field(
+        "Match only at these times of day in `time_zone`. Connections "
+        "end when the rules no longer accept them."
+    )
+    days: Annotated[Days | None, *IfGiven] = optional_field(
+        "Match only on these days. Hours that pass midnight belong to the day on which they begin."
+    )
     limit: Annotated[RateLimit | None, *LimitIfGiven] = optional_field(
         "Match new connections only up to this rate. Connections above the rate continue to "
         "the next rule."
@@ -684,9 +715,14 @@ class Rule(Conditions):
     )
 
     @property
+    def times(self) -> Times:
+        """The times of the week at which the rule applies."""
+        return times_of(self.hours, self.days)
+
+    @property
     def further_conditions(self) -> tuple[object, ...]:
         """The values of the keys that match by something other than zone, address and service."""
-        return self.source_ports, self.mark, self.limit, self.nft
+        return self.source_ports, self.mark, self.limit, self.nft, self.hours, self.days
 
     @property
     def is_conditional(self) -> bool:
@@ -725,6 +761,10 @@ class Policy(Model):
         default=[],
         max_length=200_000,
         description="Filter rules, in order. Traffic that no rule accepts is dropped.",
+    )
+    time_zone: Annotated[TimeZone | None, *ValueIfGiven] = optional_field(
+        "The time zone of all `hours` and `days`, such as `Europe/Berlin` or `UTC`. It is "
+        "required with those keys. The machines' own time zones do not matter."
     )
     log_refused: Annotated[Log | bool, OrTrue(Log)] = optional_field(
         "Log the first packet of each connection that no rule accepts. This covers both forwarded "
@@ -834,6 +874,11 @@ class Policy(Model):
     def enabled_rules(self) -> list[Rule]:
         """The filter rules that are not disabled. For their numbers, use `enabled`."""
         return [rule for rule in self.rules if not rule.disabled]
+
+    @property
+    def timed_rules(self) -> list[Rule]:
+        """The enabled filter rules that have `hours` or `days`."""
+        return [rule for rule in self.rules if (rule.hours or rule.days) and not rule.disabled]
 
     @property
     def live_lists(self) -> list[str]:

@@ -133,12 +133,26 @@ class _TestRun:
         self._outcomes: dict[Sample, list[_Outcome]] = defaultdict(list)
         self._obstacles: dict[Sample, _Outcome] = {}
         """What stops a real packet, although the sample has passed a gateway."""
+        self._time = 0
+        """The time of the week for which the sandboxes' rulesets are compiled."""
         # nft syntax may name interfaces that cluster.yaml lacks.
         code = policy.nft_text.code + str([rule.nft for rule in policy.rules if rule.nft])
         self._other_devices = [name for _, name in socket.if_nameindex() if name in code]
 
     def run(self, planned: dict[int, list[Alternatives]]) -> int:
         """Send the samples of some tests, and return their number. Raises FailedTestsError."""
+        by_time: dict[int, dict[int, list[Alternatives]]] = defaultdict(lambda: defaultdict(list))
+        for number, cases in planned.items():
+            for alternatives in cases:
+                by_time[alternatives[0].time or 0][number].append(alternatives)
+        count = 0
+        for time, at_that_time in by_time.items():
+            self._time = time
+            count += self._run_at_one_time(at_that_time)
+        return count
+
+    def _run_at_one_time(self, planned: dict[int, list[Alternatives]]) -> int:
+        """Do the work of `run` for samples that have the same time of the week."""
         samples: dict[Sample, None] = {}
         for cases in planned.values():
             for alternatives in cases:
@@ -218,7 +232,9 @@ class _TestRun:
 
     def _ruleset(self, node: str, *, merged: bool) -> bytes:
         """Return the transaction that loads the policy. The thread must be in the sandbox."""
-        compiled = compile_policy(self._policy, self._cluster, node, merged=merged)
+        compiled = compile_policy(
+            self._policy, self._cluster, node, merged=merged, when=self._time
+        )
         short, keys = strip_large_sets(with_listable_masks(compiled))
         tables = DryRun(self._document, self._policy, self._cluster, node).run(short)
         tables = restore_large_sets(tables, keys)

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
-from itertools import pairwise, product
+from itertools import pairwise, product, repeat
 from typing import NamedTuple
 
 from hafw.base.flow import AF_INET, AF_INET6, IPPROTO_ICMP, IPPROTO_ICMPV6, Tuple
@@ -32,6 +32,7 @@ from hafw.policy.testing.ranges import (
     without,
 )
 from hafw.policy.testing.traffic import GATEWAYS, SiteTraffic, Traffic, of_networks
+from hafw.policy.timetable import edges_of, includes, time_text
 from hafw.policy.trace.packets import TTL, WITH_PORTS
 
 ENTRIES_AT_ONCE = 64
@@ -68,6 +69,8 @@ class Sample(NamedTuple):
     mac: int = 0
     """The sender's MAC, or 0 for one that the policy does not name."""
     ttl: int = TTL
+    time: int | None = None
+    """The time of the week, or None if the policy has no hours."""
 
     @property
     def packet(self) -> Tuple:
@@ -94,7 +97,8 @@ class Sample(NamedTuple):
         name = names.get(protocol, f"protocol {protocol}")
         ttl = f" with TTL {self.ttl}" if self.ttl != TTL else ""
         places = places or f"{self.from_place} to {self.to_place.strip('()')}"
-        return f"{name} {source} to {destination}{ttl} ({places})"
+        time = "" if self.time is None else f" on {time_text(self.time)}"
+        return f"{name} {source} to {destination}{ttl} ({places}){time}"
 
 
 def endpoint(protocol: int, value: int, port: int) -> str:
@@ -133,12 +137,25 @@ def sender_macs(policy: Policy) -> list[list[int]]:
     return sorted(groups.values())
 
 
+def distinct_times(policy: Policy) -> list[int]:
+    """Return a time of the week for each set of rules and tests whose hours hold together.
+
+    The result is empty if nothing depends on the time.
+    """
+    schedules = {rule.times for rule in policy.timed_rules} | {test.times for test in policy.tests}
+    found: dict[tuple[bool, ...], int] = {}
+    for second in edges_of(schedules):
+        found.setdefault(tuple(includes(times, second) for times in schedules), second)
+    return list(found.values())
+
+
 class Sampler:
     """The source of the samples for the tests of one policy, from senders with one MAC."""
 
     def __init__(self, site: SiteTraffic) -> None:
         self._site = site
         self._tests = [(test, self._traffic_of(test)) for test in site.policy.tests]
+        self._times = distinct_times(site.policy)
         self.families = {place: site.families(place) for place in site.networks}
         """All addresses of the families that each place has."""
         self.families[GATEWAYS] = EVERYTHING
@@ -209,10 +226,13 @@ class Sampler:
     def samples(self, number: int) -> Iterator[Alternatives]:
         """Yield the samples of a test, except those that a narrower test is about."""
         exceptions = [traffic for _, traffic in self.exceptions(number)]
+        own_times = self._tests[number][1].times
+        times = [time for time in self._times if includes(own_times, time)]
         for (senders, receivers), family in product(self.ends(number), FAMILIES):
-            for samples in self._between(number, senders, receivers, family, exceptions):
-                kept = tuple(sample for sample in samples if self._counts(sample, exceptions))
-                if kept:
+            untimed = self._between(number, senders, receivers, family, exceptions)
+            for samples, time in product(untimed, times) if times else zip(untimed, repeat(None)):
+                timed = (sample._replace(time=time) for sample in samples)
+                if kept := tuple(sample for sample in timed if self._counts(sample, exceptions)):
                     yield kept
 
     def alternatives(
@@ -471,6 +491,7 @@ def _covers(test: Traffic, sample: Sample) -> bool:
         and contains(test.destinations, sample.destination)
         and applies(test.from_places, [sample.from_place])
         and applies(test.to_places, [sample.to_place])
+        and includes(test.times, sample.time or 0)
     )
 
 
@@ -491,4 +512,4 @@ def _is_within(inner: Traffic, outer: Traffic) -> bool:
             fits = not is_open and addresses != outer_addresses
         if (outer_places and not fits) or without(addresses, outer_addresses):
             return False
-    return not without(inner.services, outer.services)
+    return not (without(inner.services, outer.services) or without(inner.times, outer.times))

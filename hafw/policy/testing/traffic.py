@@ -35,6 +35,7 @@ from hafw.policy.testing.ranges import (
     union,
     without,
 )
+from hafw.policy.timetable import ALWAYS, Times
 
 GATEWAYS = "(self)"
 """The place of the gateways' addresses and VIPs. Other places are segments and devices."""
@@ -98,6 +99,7 @@ class Traffic(NamedTuple):
     from_places: frozenset[str] = frozenset()
     to_places: frozenset[str] = frozenset()
     source_port: int | None = None
+    times: Times = ALWAYS
 
 
 class SiteTraffic:
@@ -280,6 +282,7 @@ class SiteTraffic:
             self.places(getattr(item, "from_", None)),
             self.places(getattr(item, "to", None)),
             source_ports[0][1] if source_ports else None,
+            getattr(item, "times", ALWAYS),
         )
 
     def _forwarded(self, rule: Dnat | Redirect) -> Traffic:

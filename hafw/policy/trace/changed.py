@@ -54,6 +54,7 @@ from hafw.kernel.netlink import (
 )
 from hafw.kernel.nft.libnftables import Nftables
 from hafw.policy.loader.install import prepare
+from hafw.policy.timetable import Time
 from hafw.policy.trace.deterministic import (
     CLOCK_SLOTS,
     LOG_GROUP,
@@ -103,13 +104,15 @@ class Control(NamedTuple):
     """A policy that may have let in the flows for which `applies` is True.
 
     The live sets in `changed_sets` had other members at that time. `mark_of` returns the ct mark
-    that another program gives a flow before the policy sees it.
+    that another program gives a flow before the policy sees it. With `at_any_time`, each rule's
+    hours may hold or not. Otherwise the present time decides.
     """
 
     policy: PolicyVersion
     changed_sets: Collection[str] = ()
     applies: Callable[[FlowEntry], bool] = lambda _: True
     mark_of: Callable[[FlowEntry], int] | None = None
+    at_any_time: bool = False
 
 
 class GatewayCopy(NamedTuple):
@@ -230,7 +233,8 @@ def changed_flows(
     changed: dict[FlowEntry, str] = {}
     for control in controls:
         entries = list(filter(control.applies, suspects))
-        for was in _test_flows(gateway, entries, control, any_uplink=any_translation):
+        earlier = control._replace(at_any_time=True)
+        for was in _test_flows(gateway, entries, earlier, any_uplink=any_translation):
             now = suspects[was.entry]
             if was.fits or was.seen - now.seen:
                 reason = (now.refused_by or NO_RULE) if now.is_refused else OTHER_TRANSLATION
@@ -331,8 +335,14 @@ def _test_once(
         gateway_sandbox(gateway.cluster, gateway.node, gateway.network) as twin,
         open_socket(uapi.NETLINK_ROUTE) as routes,
     ):
+        when = Time.CLOCK if control.at_any_time else Time.NOW  # The clock becomes a branch.
         batch = prepare(
-            policy.cluster, gateway.node, policy.file, merged=not names_rules, logged=False
+            policy.cluster,
+            gateway.node,
+            policy.file,
+            merged=not names_rules,
+            logged=False,
+            when=when,
         ).batch
         batch += b"".join(loadable(gateway.tables))
         ruleset = rewritten(batch, knows_mac=is_empty_set)

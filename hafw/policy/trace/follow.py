@@ -24,6 +24,7 @@ from hafw.policy.compiler.rule_names import RuleNumbers
 from hafw.policy.loader.install import prepare
 from hafw.policy.reader import read_policy
 from hafw.policy.schema.nft_text import NftText
+from hafw.policy.timetable import Time, When
 from hafw.policy.trace.deterministic import QUEUED, without_queues
 from hafw.policy.trace.locations import RuleLocation, RuleLocations
 from hafw.policy.trace.packets import TTL, ttl_of, tuple_of
@@ -74,7 +75,13 @@ class PacketTrace:
 
 
 def trace_packet(
-    twin: Sandbox, policy: Path, lists: list[bytes], way: str, packet: bytes, mac: bytes
+    twin: Sandbox,
+    policy: Path,
+    lists: list[bytes],
+    way: str,
+    packet: bytes,
+    mac: bytes,
+    when: When = Time.NOW,
 ) -> PacketTrace:
     """Load a policy into an empty sandbox, send one packet in on interface `way`, and trace it.
 
@@ -86,7 +93,7 @@ def trace_packet(
         hook = f'ingress device "{twin.carrier(way)}"'
         begin = f"netdev {TABLE} {{ {chain(hook, FIRST, 'meta nftrace set 1')} }}"
     twin.watch("", f"table {begin}")
-    prepared = prepare(twin.cluster, twin.node, policy, merged=False, logged=False)
+    prepared = prepare(twin.cluster, twin.node, policy, merged=False, logged=False, when=when)
     twin.load(without_queues(prepared.batch), lists)
     document, read = read_policy(policy)
     places = _rule_locations(document, read.nft_text)

@@ -14,6 +14,7 @@ from hafw.ledger.pending_flows import AddressSpan
 from hafw.lists.spans import range_of
 from hafw.policy.schema.addresses import AddressList, from_ranges, list_of, union_of
 from hafw.policy.schema.model import Policy, Rule
+from hafw.policy.timetable import includes
 
 EVERYBODY = AddressList(((0, (1 << 32) - 1),), ((0, (1 << 128) - 1),))
 _COMPARED_APART = ("rules", "addresses", "tests", "log_refused")
@@ -30,6 +31,16 @@ def suspect_addresses(old: Policy, new: Policy) -> AddressList:
     found += [_changed_entries(old.addresses[name], new.addresses[name]) for name in shared]
     if old.addresses.keys() != new.addresses.keys() and _has_implicit_lists(old, new):
         return EVERYBODY
+    return union_of(found)
+
+
+def timed_addresses(policy: Policy, second: int) -> AddressList:
+    """Return addresses, of which each flow that hours refuse at a time of the week has one."""
+    found = []
+    for rule in policy.timed_rules:
+        restricting = ("drop", "reject") if includes(rule.times, second) else ("accept",)
+        if rule.action in restricting or rule.jump or rule.nft:
+            found.append(_rule_addresses(rule))
     return union_of(found)
 
 
