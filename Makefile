@@ -268,7 +268,7 @@ SOAK_TESTS := -m "runs(part='soak')" -k "not many_more_schedules" --ignore=tests
 SOAK_TARGETS = $(or $(TARGETS),$(shell $(BIN)/pytest --collect-only -qq $(SOAK_TESTS) | sed -n 's|^tests\(.*\)[.]py: [0-9]*$$|soak\1|p') \
   $(addprefix soak-site/,$(shell seq 0 63)) api-fuzz lowest-test platform-test drill-slow-path drill-frr drill-bird \
   bench-balance-drills bench-shard-drills compose-drill vagrant-drill \
-  $(addprefix vm-,paused-guest pppoe ipsec-recipe helpers iptables-rows apparmor vrf vlan shaping test arm64) schedules)
+  $(addprefix vm-,paused-guest pppoe ipsec-recipe helpers iptables-rows apparmor vrf vlan shaping checkout test arm64) schedules)
 soak/%: install-system
 	tests/world --online -m pytest $(SOAK_TESTS) tests/$*.py
 # Each of 64 targets runs three seeds, and others in another ROUND. Every fourth has routed segments.

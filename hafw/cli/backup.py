@@ -204,6 +204,9 @@ def _describe(saved: Backup) -> None:
         cluster=name, created=saved.created, made_on=saved.node, keys=bool(saved.keys),
         live_entries=entries, groups=sorted(saved.groups), dhcp_leases=len(saved.dhcp_leases),
     )  # fmt: skip
+    if not saved.node:
+        say(f"site directory of cluster {name}")
+        return
     say(f"backup of cluster {name}, made on {saved.node} at {saved.created}")
     say(
         f"entries in live lists: {entries}; groups with settings: "
@@ -216,7 +219,7 @@ def _describe(saved: Backup) -> None:
 
 
 @click.command()
-@click.argument("file", type=click.Path(dir_okay=False, allow_dash=True, path_type=Path))
+@click.argument("file", type=click.Path(allow_dash=True, path_type=Path))
 @click.option(
     "--node", envvar="HAFW_NODE", help="This gateway's name.  [default: found by its addresses]"
 )
@@ -243,7 +246,9 @@ def restore(
     file: Path, node: str | None, cluster_file: Path | None, directory: Path | None,
     force: bool, yes: bool, by_hand: bool, minutes: int,
 ) -> None:  # fmt: skip
-    """Build a cluster on bare machines from a backup. With "-", FILE is standard input.
+    """Build a cluster on bare machines from a backup, or from a site directory.
+
+    FILE is a backup, "-" for standard input, or a directory with its secrets.
 
     Run the command on the machine that is to be one of the gateways. Like setup, it prints a
     command for you to run on each other node, waits for the nodes and starts hafwd. If the backup
@@ -285,7 +290,10 @@ def restore(
 def _read(file: Path) -> bytes:
     """Read a backup's file, but not much more than a backup can have. Raises OSError."""
     from hafw.tools.setup.backup_file import BYTES_MAX
+    from hafw.tools.setup.site_backup import backup_of_site
 
+    if str(file) != "-" and file.is_dir():
+        return backup_of_site(file)
     if str(file) == "-":
         return sys.stdin.buffer.read(BYTES_MAX + 1)
     if stat.S_IFMT(file.stat().st_mode) not in (stat.S_IFREG, stat.S_IFIFO):

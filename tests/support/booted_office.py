@@ -32,12 +32,12 @@ dpkg --no-triggers --force-depends --install $packages >/dev/null
 class Office:
     """The hosts of a `BootedLab`, with hafw and Debian's programs installed but not configured."""
 
-    def __init__(self, site):
-        assert PROGRAMS.is_dir(), "the programs are not here: make install-system"
+    def __init__(self, site, installation=PACKAGES + HAFW_OF_THIS_TREE):
+        assert PROGRAMS.is_dir() or not installation, "no programs: make install-system"
         self.site = site
         self.hosts = site.hosts
         first = self.hosts["gw1"]
-        first.prepare(PACKAGES + HAFW_OF_THIS_TREE + NOTHING_ENABLED)
+        first.prepare(installation + NOTHING_ENABLED)
         self._image = first.disk.rename(first.disk.with_name("image"))
         for host in self.hosts.values():
             self._install(host)

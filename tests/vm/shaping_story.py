@@ -77,6 +77,12 @@ def round_trips_ms(site, when):
     return medians
 
 
+def slow_line_down(site):
+    site.run("sw", f"tc qdisc add dev server-wan0 {LINE}")
+    for gateway in site.lab.gateways:
+        site.run("sw", f"tc qdisc add dev {gateway}-wan0 {LINE}")
+
+
 def main():
     directory = Path(tempfile.mkdtemp())
     directory.chmod(0o755)
@@ -86,9 +92,7 @@ def main():
     lab.up()
     lab.wait_ready(WAIT_S)
     site = Site(lab)
-    site.run("sw", f"tc qdisc add dev server-wan0 {LINE}")
-    for gateway in lab.gateways:
-        site.run("sw", f"tc qdisc add dev {gateway}-wan0 {LINE}")
+    slow_line_down(site)
     assert min(round_trips_ms(site, "without shaping")) > HIGH_MS
 
     lab.config_file.write_text(as_yaml(CLUSTER | SHAPING))

@@ -62,7 +62,7 @@ def nothing(*_, **__):
         # A row must fail if its fault does nothing, or more than it claims.
         pytest.param(
             "sync-links", "active", ("Faults", "cut", "silence"), "the group left",
-            id="more-than-links",
+            id="more-than-links", marks=pytest.mark.gate("lab"),
         ),
         pytest.param(
             "one-way", "from-active", ("Faults", "silence", ""), "no other node was ACTIVE",
