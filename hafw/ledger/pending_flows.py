@@ -20,8 +20,8 @@ UNGROUPED = 0
 """The group index of the flows that only one gateway has, such as its own connections."""
 AddressSpan = tuple[bytes, bytes]
 """A first address and the address after the last, as in `hafw.lists.spans`."""
-ChangeKind = Literal["revision", "local", "load", "list"]
-"""A revision of all gateways or of this one, a policy for this one, or a change of a list."""
+ChangeKind = Literal["revision", "local", "list"]
+"""A revision of all gateways or of this one, or a change of a list."""
 _PENDING = "pending"
 
 

@@ -201,7 +201,6 @@ class RefusedFlows(Reconciler):
             self._record(may_admit=True)
         if self._has_local_policy():
             self._take(take_options(self._paths, "local", rules.pack))
-            self._take(take_options(self._paths, "load"))
 
     async def _record_overruled(self) -> NextPass:
         """Record each newly overruled revision as earlier rules.
