@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import secrets  # noqa: TID251
+import secrets
 import select
-import socket  # noqa: TID251
-import time  # noqa: TID251
+import socket
+import time
 from collections.abc import Collection, Iterable
 from contextlib import ExitStack
 from ipaddress import IPv4Address, IPv4Network
