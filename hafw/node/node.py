@@ -75,8 +75,9 @@ from hafw.node.restart.state import StateReader
 from hafw.node.run_directory import RunDirectory
 from hafw.node.serving import ServingMonitor
 from hafw.node.web.component import WebDaemon
-from hafw.node.web.requests import WebGuard, WebOperations
-from hafw.node.web.revocations import RevocationSharing
+from hafw.node.web.guard import WebGuard
+from hafw.node.web.requests import WebOperations
+from hafw.node.web.token_sharing import TokenSharing
 from hafw.node.web.workers import WebWorkers
 from hafw.revisions.cluster_file import ClusterFile
 from hafw.revisions.cluster_follower import ClusterFollower
@@ -363,7 +364,7 @@ class Node:
         operations = WebOperations(config, paths, status, revisions, exporter, workers)
         guard = WebGuard(paths, operations, log, enabled=config.api.enabled)
         add(WebDaemon(config, paths, guard.answer, log))
-        add(RevocationSharing(self._peers))
+        add(TokenSharing(self._peers))
 
     async def run(self) -> None:
         """Run all components until `stop` is called, then stop them in order.

@@ -31,7 +31,6 @@ from hafw.lists.spans import active_spans
 from hafw.node.own_status import StatusCollector
 from hafw.node.web import contract, effects, model
 from hafw.node.web.contract import ApiError
-from hafw.node.web.guard import WebGuard as WebGuard
 from hafw.node.web.redaction import without_urls
 from hafw.node.web.tokens import Token
 from hafw.node.web.workers import WebWorkers

@@ -4,7 +4,7 @@ A token is long and random, so a plain SHA-256 cannot be reversed by guessing. O
 hafwctl read the files; hafw-webd does not. A token is identified by its hash, never by its name.
 
 There are three files. The gateways merge their shared tokens, and all nodes merge their
-revocations (`hafw.node.web.revocations`). Local tokens never leave their node: they are those of
+revocations (`hafw.node.web.token_sharing`). Local tokens never leave their node: they are those of
 a witness, and those that were added for one node up to 0.12.0. Revocations are counted for each
 hash, so that a token can be added again without any clock.
 """

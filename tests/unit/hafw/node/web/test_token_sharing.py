@@ -13,9 +13,8 @@ from click.testing import CliRunner
 from hafw.base.errors import PeerError, RefusedError
 from hafw.base.paths import NodePaths
 from hafw.cli import api
-from hafw.node.web import audit, tokens
-from hafw.node.web import revocations as token_sharing
-from hafw.node.web.revocations import REVOCATIONS_TOPIC, TOKENS_TOPIC, RevocationSharing
+from hafw.node.web import audit, token_sharing, tokens
+from hafw.node.web.token_sharing import REVOCATIONS_TOPIC, TOKENS_TOPIC, TokenSharing
 
 NODES = ("gw1", "gw2", "wit")
 SECRET = "s" * 40
@@ -27,7 +26,7 @@ class Cluster:
     def __init__(self):
         self.away = set()
         self.handlers = {}
-        self.sharing = {name: RevocationSharing(self.peers(name)) for name in NODES}
+        self.sharing = {name: TokenSharing(self.peers(name)) for name in NODES}
 
     def peers(self, name):
         async def ask_about(other, topic, request, _timeout_s):
@@ -99,7 +98,7 @@ def replace_machine(cluster, name):
     shutil.rmtree(paths.etc)
     paths.etc.mkdir()
     paths.sync_key.touch()
-    cluster.sharing[name] = RevocationSharing(cluster.peers(name))
+    cluster.sharing[name] = TokenSharing(cluster.peers(name))
 
 
 def test_a_token_is_valid_on_all_gateways_and_outlives_both_machines(cluster):

@@ -27,7 +27,7 @@ ROUND_S = 10.0
 MESSAGE_BYTES_MAX = 4 << 20
 
 
-class RevocationSharing(Reconciler):
+class TokenSharing(Reconciler):
     """The component that exchanges tokens and revocations. A witness only answers."""
 
     gateway_only = True
