@@ -22,6 +22,7 @@ from hafw.policy.model.space import Space
 from hafw.policy.testing.network import described_sandbox, route_by_default, route_remote_addresses
 from hafw.policy.testing.ranges import of_values, union
 from hafw.policy.testing.traffic import SiteTraffic, distinct_gateways
+from hafw.policy.timetable import WEEK_S, edges_of
 from hafw.policy.trace import changed
 from hafw.policy.trace.changed import Arrival, PacketTester
 from hafw.policy.trace.deterministic import SampleRuleset
@@ -64,8 +65,12 @@ class Comparison:
         self.counts = Counter()
         traffic = model.traffic
         destinations = union([traffic.usable, of_values(traffic.gateways)])
+        edges = edges_of(rule.times for rule in policy.timed_rules) or [0]
+        self.time = (rng.choice(edges) - rng.randrange(2)) % WEEK_S
+        """The kernel's clock cannot be set, so its ruleset is compiled for this time."""
         self.sendable = (
-            space.addresses("source", traffic.usable)
+            space.field("time", self.time)
+            & space.addresses("source", traffic.usable)
             & space.addresses("destination", destinations)
             & space.field("mac", 1 << 41, (3 << 40) - 1)
             & space.union(map(model.network.arriving, model.network.places))
@@ -105,7 +110,7 @@ class Comparison:
         yield fields
         packet = self.only(fields)
         for name in fields:
-            if name == "ipv6" or name.endswith("6" if family == 4 else "4"):
+            if name in ("ipv6", "time") or name.endswith("6" if family == 4 else "4"):
                 continue
             others = packet.exists(space.variables(name))
             spans = list(islice(space.values(inside & others, name), SPANS_MAX))
@@ -124,7 +129,8 @@ class Comparison:
     def kernel(self, site):
         """Yield the sandbox of a gateway, and its tester."""
         with described_sandbox(site, []) as sandbox:
-            compiled = with_listable_masks(compile_policy(site.policy, site.cluster, site.name))
+            compiled = compile_policy(site.policy, site.cluster, site.name, when=self.time)
+            compiled = with_listable_masks(compiled)
             tables = DryRun(self.document, site.policy, site.cluster, site.name).run(compiled)
             ruleset = make_batch(
                 tables, replaced=REPLACED_TABLES, kept=KEPT_TABLES, removed=FORMER_TABLES

@@ -54,6 +54,8 @@ KNOWN_NFT = [
     'oifname "wan*"',
     "meta nfproto ipv6 udp sport < 1024",
 ]
+HOURS = ["08:00-16:00", "22:00-06:00", ["07:30:15-12:00", "15:00-24:00"]]
+DAYS = ["Mon-Fri", "Sun", ["Tue", "Sat-Mon"]]
 UNKNOWN_NFT = ['meta hour "08:00"-"17:00"', "numgen random mod 2 0", "meta length > 1000"]
 FILE_RULES = [
     "tcp dport vmap { 22 : drop, 80-90 : accept, 443 : return }",
@@ -133,6 +135,9 @@ class Policies:
     def disabled(self):
         return self.some(0.08, disabled=True)
 
+    def times(self, chance):
+        return self.some(chance, hours=self.rng.choice(HOURS), days=self.rng.choice(DAYS))
+
     def between(self):
         return {"from": self.some_zones(), "to": self.some_zones()} | self.conditions()
 
@@ -152,7 +157,7 @@ class Policies:
         rule |= self.some(0.8, **{"from": self.some_zones("any")}) | self.conditions()
         rule |= self.some(0.06, except_from=self.some_zones(), except_to=self.some_zones())
         rule |= self.some(0.06, except_services="ssh", mark=3, limit="5/second", log=self.log())
-        rule |= self.some(0.1, counter=False)
+        rule |= self.some(0.1, counter=False) | self.times(0.1)
         if syntax:
             rule |= self.some(0.4, nft=rng.choice(KNOWN_NFT + UNKNOWN_NFT))
         if rule["action"] == "accept":
@@ -233,6 +238,7 @@ class Policies:
 
     def test(self):
         ends = self.some(0.8, **{"from": self.some_zones(), "to": self.some_zones("self")})
+        ends |= self.times(0.2)
         return ends | self.selectors() | {"expect": self.rng.choice(["accepted", "refused"])}
 
     def more_lists(self):
@@ -284,6 +290,7 @@ class Policies:
         """Return a policy without rules."""
         return {
             "zones": self.zones,
+            "time_zone": "Europe/Berlin",
             "services": {
                 "own": {"tcp": ["7000-7100"], "udp": [7000], "sctp": [7000]},
                 "tunnel": {"protocols": ["gre", "esp"]},

@@ -17,7 +17,7 @@ from hafw.policy.model.space import OverBudgetError, Packets, Space, joined_pair
 from hafw.policy.model.state import Arrival, Value
 from hafw.policy.schema.model import Policy
 from hafw.policy.testing.ranges import of_ports, of_values
-from hafw.policy.testing.samples import SOURCE_PORT, Sample
+from hafw.policy.testing.samples import SOURCE_PORT, Sample, distinct_times
 from hafw.policy.testing.traffic import GATEWAYS, SiteTraffic, distinct_gateways, of_networks
 from hafw.policy.trace.packets import TTL
 from hafw.policy.trace.sandbox import SOME_MAC
@@ -123,7 +123,13 @@ class GatewayModel:
                 space.family[6].ite(*(space.within(b, ((10, 10),)) for b in low_bytes))
             )
         preferences.insert(4, space.addresses("destination", vips) & self.run.state.translated)
+        preferences.append(space.within(space.bits["time"], of_values(self._times)))
         return preferences
+
+    @cached_property
+    def _times(self) -> list[int]:
+        """The times of the week that examples have. Without any, the policy has no hours."""
+        return distinct_times(self.site.policy)
 
     def example(self, packets: Packets) -> tuple[Sample, Packets]:
         """Return an ordinary packet of a set, as a sample and as a set of its own."""
@@ -158,6 +164,7 @@ class GatewayModel:
             fields["source_port"],
             0 if mac == int.from_bytes(SOME_MAC) else mac,
             fields["ttl"],
+            fields["time"] if self._times else None,
         )
 
 

@@ -16,6 +16,7 @@ from hafw.policy.compiler.rule import nft_text_conditions
 from hafw.policy.loader.dry_run import policy_queues
 from hafw.policy.schema.conditions import enabled
 from hafw.policy.sets.line_addresses import LineAddresses, is_line_set, set_elements
+from hafw.policy.timetable import Time
 
 UNREAD = "unread"
 """The name of the statement that stands for nft syntax which could not be read."""
@@ -63,7 +64,9 @@ class Ruleset:
         self.sets: dict[Name, dict[str, Any]] = {}
         self.written: set[Name] = set()
         """The sets and maps to which rules add elements."""
-        document = compile_policy(site.policy, site.cluster, site.name, merged=False)
+        document = compile_policy(
+            site.policy, site.cluster, site.name, merged=False, when=Time.WEEK
+        )
         self._add(command["add"] for command in document["nftables"] if "add" in command)
         for name in policy_queues(site.policy):
             self._own_chain(name).rules[:] = [Rule([{"queue": None}], "")]  # As `write_queues`.

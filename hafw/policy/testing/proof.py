@@ -107,7 +107,7 @@ class _Prover:
     def parts(self, number: int) -> Iterator[Proof]:
         """Yield the result for each part of a test that has packets."""
         test = self._site.policy.tests[number]
-        services = self._services(test)
+        services = self._services(test) & self._during(test)
         ends = self._sampler.ends(number)
         parts = ((pair, self._packets(number, *pair) & services) for pair in ends)
         if test.expect == "accepted":
@@ -117,6 +117,10 @@ class _Prover:
                     yield self._accepted(number, packets, senders, receivers)
         elif (packets := self._space.union(packets for _, packets in parts)).satisfiable():
             yield self._refused(test, packets)
+
+    def _during(self, test: PolicyTest) -> Packets:
+        """Return the packets at the times of a test."""
+        return self._space.within(self._space.bits["time"], test.times)
 
     def _services(self, test: PolicyTest) -> Packets:
         """Return the packets of a test's services. Nobody expects hafw's own ports to be open."""
@@ -159,6 +163,7 @@ class _Prover:
                 ):
                     excepted = space.addresses("source", traffic.sources)
                     excepted &= space.addresses("destination", traffic.destinations)
+                    excepted &= self._during(test)
                     packets &= ~(excepted & space.services(self._site.every_service(test)))
             ways.append(packets)
         return space.union(ways)
