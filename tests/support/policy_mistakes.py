@@ -5,6 +5,10 @@ from ipaddress import ip_network
 INSIDE = ["lan", "guest", "dmz"]
 OUTSIDE = ["wan", "wan2"]
 MAC = "02:00:5e:10:00:77"
+HOLES = [
+    "ports", "source", "destination", "grid", "source_ports", "json", "mac", "ttl", "exception",
+    "protocol", "redirect", "notrack",
+]  # fmt: skip
 
 
 def _others(policies, sender):
@@ -34,7 +38,8 @@ def with_hole(policies):
     family = rng.choice([4, 6])
     protocol = rng.choice(["tcp", "udp", "sctp"])
     first = rng.randrange(1024, 60000)
-    form = rng.choice(["ports", "source", "destination", "grid", "source_ports", "json", "mac"])
+    form = rng.choice(HOLES)
+    sections = {}
     wide = way | {protocol: f"{first}-{first + 89}"}
     if form in ("source", "destination"):
         host = policies.host(sender if form == "source" else receiver, family)
@@ -54,10 +59,35 @@ def with_hole(policies):
         wide[key] = f"{first}-{first + 89}"
         closing = [way | {key: port} for port in range(first, first + 90)]
         last = closing.pop(rng.randrange(len(closing)))
+    elif form == "exception":
+        place, key = rng.choice([(sender, "source"), (receiver, "destination")])
+        host = str(policies.host(place, family))
+        last = way | {key: host}
+        closing = [way | {f"except_{key}": host}]
+    elif form == "protocol":
+        wide = way | {"services": ["ping", "tunnel"], protocol: first}
+        closing = [
+            way | {"services": "ping"},
+            way | {"services": "tunnel"},
+            way | {protocol: first},
+        ]
+        last = closing.pop(rng.randrange(len(closing)))
+    elif form in ("redirect", "notrack"):
+        host = str(policies.host(receiver, family))
+        redirect = {"from": sender, protocol: first, "to": host}
+        untracked = way | {"udp": first, "destination": host}
+        sections = {"nat": {"redirect": [redirect]}} if form == "redirect" else {form: [untracked]}
+        last = dict(wide)
+        closing = [way | {protocol: f"{first + 1}-{first + 89}"}]
+        wide[protocol] = f"{first + 1}-{first + 89}"
     else:
         left = {"payload": {"protocol": protocol, "field": rng.choice(["sport", "dport"])}}
         match = {"match": {"op": "==", "left": left, "right": first + rng.randrange(90)}}
-        last = way | ({"nft": [match]} if form == "json" else {"source": MAC})
+        if form == "ttl":
+            header, field = ("ip", "ttl") if family == 4 else ("ip6", "hoplimit")
+            left = {"payload": {"protocol": header, "field": field}}
+            match = {"match": {"op": "==", "left": left, "right": rng.randrange(2, 256)}}
+        last = way | ({"source": MAC} if form == "mac" else {"nft": [match]})
         wide |= last
         closing = []
     others = _others(policies, sender)
@@ -67,7 +97,7 @@ def with_hole(policies):
         rules = [*(drop | {"action": "drop"} for drop in drops), wide | {"action": "accept"}]
         return base | {"rules": _mixed(rng, rules, others)}
 
-    return policy([*closing, last]), policy(closing)
+    return policy([*closing, last]), policy(closing) | sections
 
 
 def with_useless_refusal(policies):

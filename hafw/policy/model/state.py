@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
+from operator import itemgetter
 from typing import Any, NamedTuple
 
 from hafw.base.flow import IPPROTO_ICMP, IPPROTO_ICMPV6
@@ -323,8 +324,7 @@ class PacketState:
             case {"ct": {"key": str(key)}}:
                 return self._ct(key, expression["ct"].get("dir")).restricted(self.tracked)
             case {"fib": {"result": str(result), "flags": flags}}:
-                flags = [flags] if isinstance(flags, str) else flags
-                return self._fib(result, flags, is_own=is_own)
+                return self._fib(result, [flags] if isinstance(flags, str) else flags)
         return self.unknown()
 
     def register_of(self, expression: Any) -> Register | None:
@@ -456,7 +456,7 @@ class PacketState:
             differs |= where & register.value.unknown.ite(may_differ, ~register.unchanged())
         return self.source_bound & differs
 
-    def _fib(self, result: str, flags: list[str], *, is_own: bool) -> Value:
+    def _fib(self, result: str, flags: list[str]) -> Value:
         """Return the result of a route lookup, as far as cluster.yaml decides it."""
         network = self.network
         match result, sorted(flags):
@@ -467,9 +467,10 @@ class PacketState:
             case "oif" | "oifname", ["daddr"]:
                 is_local = self.addressed("destination", network.local)
                 return self._known_for(self._route(), ~is_local)
-            case "oif" | "oifname", ["daddr", "mark"] if is_own:
+            case "oif" | "oifname", ["daddr", "mark"]:
                 is_local = self.addressed("destination", network.local)
-                return self._known_for(self._route_by_mark(), ~is_local)
+                asks = self.registers["mark"].matching(itemgetter(0))  # UPLINK_ASKED.
+                return self._known_for(self._route_by_mark(), asks & ~is_local)
             case "oif", ["iif", "saddr"]:
                 forged = self._space.union(
                     self.addressed("source", addresses) & ~self._entering([place])

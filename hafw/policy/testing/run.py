@@ -2,8 +2,8 @@
 
 A test that the model proves (`hafw.policy.testing.proof`) needs no packets. For any other, the
 model's example and the test's samples go through one sandbox for each kind of gateway, and the
-kernel decides. If a sample must be accepted and is forwarded to another gateway, it goes through a
-sandbox of that gateway too. Only if a test fails, one more sandbox traces one of its packets.
+kernel decides. A sample for a BACKUP goes through a sandbox of that gateway too, if it gets there
+directly or must be accepted. Only if a test fails, one more sandbox traces one of its packets.
 """
 
 from __future__ import annotations
@@ -163,6 +163,7 @@ class _TestRun:
         for gateway in distinct_gateways(self._policy, self._cluster):
             self._send(gateway, samples, set().union(*wanted))
         self._follow_to_other_gateways(wanted)
+        self._send_to_backups(samples, set().union(*wanted))
         problems = {}
         failures = {}
         for number, cases in planned.items():
@@ -345,6 +346,28 @@ class _TestRun:
                     for outcome in _tested(tester, hops):
                         if not outcome.reached:
                             self._obstacles[outcome.sample] = outcome
+
+    def _send_to_backups(self, samples: Iterable[Sample], wanted: set[Sample]) -> None:
+        """Send the samples for a BACKUP's address on their own segment straight to that BACKUP."""
+        unsent: dict[str, dict[int, list[_Outcome]]] = defaultdict(lambda: defaultdict(list))
+        for sample in filter(self._is_direct, samples):
+            node, segment = self._site.gateways[sample.destination]
+            tried = {outcome.node for outcome in self._outcomes[sample]}
+            if node in self._cluster.nodes and tried and node not in tried:
+                device = self._cluster.nodes[node].segments[segment].device
+                arrival = Arrival(device, sample.packet, sample.ttl)
+                unsent[node][sample.mac].append(_Outcome(sample, node, arrival))
+        for node, by_mac in unsent.items():
+            gateway = GatewayView(self._policy, self._cluster, node)
+            with described_sandbox(gateway, self._other_devices) as sandbox:
+                tester = PacketTester(sandbox, self._ruleset(node, merged=True))
+                for mac, batch in by_mac.items():
+                    sandbox.other_mac = _frame_mac(mac)
+                    route_remote_addresses(gateway, batch[0].sample.from_place)
+                    for outcome in _tested(tester, batch):
+                        self._outcomes[outcome.sample].append(outcome)
+                        if outcome.sample in wanted and not outcome.reached:
+                            self._obstacles.setdefault(outcome.sample, outcome)
 
     def _at_next_gateway(self, outcome: _Outcome) -> _Outcome | None:
         """Return the arrival of a sample at another gateway, if it has left only for those."""
