@@ -2,50 +2,53 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from itertools import chain, product
-from typing import Literal
+from collections.abc import Iterator
+from itertools import chain
 
-from hafw.policy.compiler.gateway_view import Net
-from hafw.policy.lint.gap import Gap
-from hafw.policy.lint.samples import (
-    EVERYTHING,
-    UNDECLARED,
-    Entries,
-    RuleSampler,
-    SamplePacket,
-    matches_zones,
-    overlaps,
-    range_around,
-    refuses,
-    yaml_list,
-)
-from hafw.policy.schema.addresses import Range
+from hafw.policy.lint.asking import Asked, Leak, rule_number, yaml_list
+from hafw.policy.lint.bypassed_hosts import OTHER_FAMILY, bypassed_segments, segment_addresses
+from hafw.policy.lint.gap import Gap, refuses
+from hafw.policy.model.matches import SIDES, Side
+from hafw.policy.model.space import Packets
 from hafw.policy.schema.conditions import enabled
 from hafw.policy.schema.model import Rule, service_families
-
-Side = Literal["source", "destination"]
-_SIDES: tuple[Side, Side] = ("source", "destination")
-OTHER_FAMILY = {4: 6, 6: 4}
+from hafw.policy.testing.ranges import FAMILIES, common, union
+from hafw.policy.testing.traffic import of_networks
 
 
-def missed_families(sampler: RuleSampler) -> Iterator[Gap]:
+def bypassed_hosts(asked: Asked) -> Iterator[Leak]:
+    """Yield a gap for each rule that an inside host gets past by using the other IP version."""
+    for bypass in bypassed_segments(asked.site, asked.traffic):
+        asked.space.check_time()
+        rule = asked.policy.rules[bypass.number]
+        any_source = rule.model_copy(update={"source": None}) if refuses(rule) else rule
+        packets = asked.named.rule(any_source) & asked.named.hosts("source", bypass.segment)
+        packets &= asked.space.family[OTHER_FAMILY[bypass.family]]
+        if found := next(asked.passing_instead(bypass.number, packets), None):
+            yield Leak(bypass.gap(asked.site, accept=found[0]), found[1])
+
+
+def missed_families(asked: Asked) -> Iterator[Leak]:
     """Yield a gap for each rule that keeps out a dual-stack segment in only one IP version.
 
-    Only whole networks count. `hafw.policy.lint.bypassed_hosts` is about their parts.
+    Only whole networks count. `bypassed_hosts` is about their parts.
     """
-    policy = sampler.site.policy
-    segments = [name for name, found in sampler.networks.items() if found.ipv4 and found.ipv6]
-    for number, rule in enabled(policy.rules if segments else ()):
-        has_exception = rule.action == "accept" and (rule.except_source or rule.except_destination)
-        if not (has_exception or refuses(rule)):
+    site = asked.site
+    segments = [
+        name
+        for name in site.segments
+        if name in asked.named.places
+        and all(segment_addresses(site, name, family) for family in FAMILIES)
+    ]
+    for number, rule in enabled(asked.policy.rules if segments else ()):
+        if rule.action == "continue":
             continue
-        for family in (4, 6):
+        for family in FAMILIES:
             missed = {
-                side: _missed_segments(sampler, rule, side, family, segments) for side in _SIDES
+                side: _missed_segments(asked, rule, side, family, segments) for side in SIDES
             }
-            if any(missed.values()) and len(service_families(policy, rule)) == 2:
-                yield from _family_gap(sampler, number, family, missed)
+            if any(missed.values()) and len(service_families(asked.policy, rule)) == 2:
+                yield from _family_gap(asked, number, family, missed)
 
 
 def _excluding_key(rule: Rule, side: Side) -> str:
@@ -54,165 +57,98 @@ def _excluding_key(rule: Rule, side: Side) -> str:
 
 
 def _missed_segments(
-    sampler: RuleSampler, rule: Rule, side: Side, family: int, segments: list[str]
+    asked: Asked, rule: Rule, side: Side, family: int, segments: list[str]
 ) -> list[str]:
     """Return the segments that a rule keeps out in the other IP version, but not in `family`."""
-    entries: Entries = getattr(rule, _excluding_key(rule, side))
-    if not entries:
-        return []
+    entries = getattr(rule, _excluding_key(rule, side)) or ()
     if all(not isinstance(net, str) and net.prefixlen == net.max_prefixlen for net in entries):
         return []
+    asked.space.check_time()
     other = OTHER_FAMILY[family]
-    listed = sampler.ranges(entries, other)
-    if not listed or listed == EVERYTHING.of(other):  # That selects an IP version on purpose.
-        return []
-    sampler.spend(len(segments))
-    return [
-        segment
-        for segment in segments
-        if _covers_any(listed, sampler.site.networks(segment), other)
-        and not overlaps(sampler.ranges(entries, family), sampler.networks[segment].of(family))
-    ]
-
-
-def _covers_any(ranges: Sequence[Range], networks: Sequence[Net], family: int) -> bool:
-    """Return True if the ranges contain a whole network of their IP version."""
-    for network in networks:
-        found = range_around(ranges, int(network.network_address))
-        if found and network.version == family and int(network.broadcast_address) <= found[1]:
-            return True
-    return False
+    listed = asked.traffic.addresses(entries)
+    if common(listed, FAMILIES[other]) == FAMILIES[other]:
+        return []  # That selects an IP version on purpose.
+    found = []
+    for segment in segments:
+        networks = [of_networks([n]) for n in asked.site.networks(segment) if n.version == other]
+        is_kept_out = any(common(listed, network) == network for network in networks)
+        if is_kept_out and not common(listed, segment_addresses(asked.site, segment, family)):
+            found.append(segment)
+    return found
 
 
 def _family_gap(
-    sampler: RuleSampler, number: int, family: int, missed: dict[Side, list[str]]
-) -> Iterator[Gap]:
+    asked: Asked, number: int, family: int, missed: dict[Side, list[str]]
+) -> Iterator[Leak]:
     """Yield one gap for a rule if packets from or to its missed segments are accepted."""
-    site = sampler.site
-    rule = site.policy.rules[number]
-    sampler.spend(10 * len(site.segments))
-    places = [
-        place
-        for place in site.zone_places("any")
-        if any(family in site.forwarded_families(place, group) for group in site.groups)
-    ]
-    leaks: dict[str, list[str]] = {}
-    for way in product(places, [*places, "self"]):
-        sampler.spend()
-        ends = dict(zip(_SIDES, way, strict=True))
-        sides = [side for side in _SIDES if ends[side] in missed[side]]
-        if sides and way[0] != way[1] and _family_passes(sampler, number, family, ends, sides):
-            for side in sides:
-                leaks.setdefault(_excluding_key(rule, side), []).append(ends[side])
+    named = asked.named
+    space = asked.space
+    rule = asked.policy.rules[number]
+    packets = space.family[family] & named.services(rule)
+    packets &= named.zones("source", rule.from_) & named.zones("destination", rule.to)
+    for side in SIDES:
+        matched = named.addresses(side, rule)
+        if refuses(rule):  # It is meant for the missed segments too.
+            hosts = space.union(named.hosts(side, segment) for segment in missed[side])
+            matched |= hosts & named.addresses(side, rule.model_copy(update={side: None}))
+        packets &= matched
+    passing = space.union(share for _, share in asked.passing_instead(number, packets))
     additions = []
-    names: set[str] = set()
-    for key, segments in leaks.items():
-        names.update(segments)
-        networks = chain.from_iterable(map(site.networks, segments))
-        additions.append(
-            f"`{yaml_list(net for net in networks if net.version == family)}` to `{key}`"
-        )
+    leaks: dict[str, Packets] = {}
+    for side in SIDES:
+        shares = {segment: passing & named.hosts(side, segment) for segment in missed[side]}
+        if shares := {segment: share for segment, share in shares.items() if share.satisfiable()}:
+            leaks |= shares
+            networks = chain.from_iterable(map(asked.site.networks, shares))
+            lacking = yaml_list(network for network in networks if network.version == family)
+            additions.append(f"`{lacking}` to `{_excluding_key(rule, side)}`")
     if additions:
-        yield Gap(
-            (f"rules.{number}",),
+        text = (
             f"rules.{number} excludes only the IPv{OTHER_FAMILY[family]} addresses of "
-            f"{', '.join(sorted(names))}, so IPv{family} still passes: "
-            f"add {' and '.join(additions)}",
+            f"{', '.join(sorted(leaks))}, so IPv{family} still passes: "
+            f"add {' and '.join(additions)}"
         )
+        yield Leak(Gap((f"rules.{number}",), text), space.union(leaks.values()))
 
 
-def _family_passes(
-    sampler: RuleSampler, number: int, family: int, ends: dict[Side, str], sides: list[Side]
-) -> bool:
-    """Return True if a packet is accepted that a rule would keep out with complete lists.
-
-    `ends` has the packet's places, and `sides` says which of them the rule's lists miss.
-    """
-    rule = sampler.site.policy.rules[number]
-    zones = sampler.zone_of(ends["source"]), sampler.zone_of(ends["destination"])
-    if not matches_zones(rule, *zones):
-        return False
-    hosts: dict[Side, Sequence[Range]] = {}
-    for side, place in ends.items():
-        hosts[side] = (
-            sampler.networks[place].of(family) if side in sides else sampler.hosts(place, family)
-        )
-    if not refuses(rule):
-        return is_accepted(sampler, rule, number, zones, family, hosts)
-    completed = rule.model_copy(update=dict.fromkeys(sides))
-    for later, accept in sampler.rules_between(*zones):
-        sampler.spend()
-        if later <= number or refuses(accept):
-            continue
-        if is_accepted(sampler, completed, later, zones, family, hosts):
-            return True
-    return False
-
-
-def is_accepted(
-    sampler: RuleSampler,
-    rule: Rule,
-    number: int,
-    zones: tuple[str, str],
-    family: int,
-    hosts: dict[Side, Sequence[Range]],
-) -> bool:
-    """Return True if rule `number` decides about a packet with `rule`'s addresses and services."""
-    accept = sampler.site.policy.rules[number]
-    addresses = []
-    for side in _SIDES:
-        only = [getattr(rule, side), getattr(accept, side)]
-        if UNDECLARED in zones:
-            only[0] = sampler.possible(only[0])
-        excepted = [getattr(each, f"except_{side}") for each in (rule, accept)]
-        address = next(sampler.addresses(hosts[side], family, only, excepted), None)
-        if address is None:
-            return False
-        addresses.append(address)
-    source, destination = addresses
-    other_icmp = "icmpv6 " if family == 4 else "icmp "
-    for port in sampler.ports([rule, accept]):
-        packet = SamplePacket(*zones, family, source, destination, port)
-        if not port[0].startswith(other_icmp) and sampler.deciding_rule(packet, accept) == number:
-            return True
-    return False
-
-
-def missed_interfaces(sampler: RuleSampler) -> Iterator[Gap]:
+def missed_interfaces(asked: Asked) -> Iterator[Gap]:
     """Yield a gap for each accept rule that reaches undeclared interfaces past a refusal.
 
     `any` includes those interfaces only in a rule from `any` to `any`.
     """
-    policy = sampler.site.policy
-    wide = sampler.rules_between(UNDECLARED, UNDECLARED)
-    accepts = [number for number, rule in wide if rule.action == "accept"]
-    for number, rule in enabled(policy.rules[: max(accepts, default=0)]):
-        if not refuses(rule) or matches_zones(rule, UNDECLARED, UNDECLARED):
-            continue
-        for way, family in product(_undeclared_ways(sampler, rule), (4, 6)):
-            sampler.spend(5 + len(accepts))
-            zones = sampler.zone_of(way[0]), sampler.zone_of(way[1])
-            hosts: dict[Side, Sequence[Range]] = {
-                "source": sampler.hosts(way[0], family),
-                "destination": sampler.hosts(way[1], family),
-            }
-            for later in [other for other in accepts if other > number]:
-                if is_accepted(sampler, rule, later, zones, family, hosts):
+    policy = asked.policy
+    wide = {
+        n: rule for n, rule in enabled(policy.rules) if "any" in rule.from_ and "any" in rule.to
+    }
+    accepts = {number for number, rule in wide.items() if rule.action == "accept"}
+    earlier = enabled(policy.rules[: max(accepts, default=0)])
+    refusals = [(number, rule) for number, rule in earlier if refuses(rule) and number not in wide]
+    if not refusals:
+        return
+    accepted = asked.before_nat.first_matches(wide.items())
+    for number, rule in refusals:
+        for direction, hosts in _undeclared_ways(asked, rule):
+            for origin, _ in accepted.among(hosts & asked.before_nat.conditions(rule)):
+                if (later := rule_number(origin) or 0) > number and later in accepts:
                     accepts.remove(later)
                     yield Gap(
                         (f"rules.{number}",),
-                        f"rules.{number} does not refuse traffic "
-                        f"{'from' if way[0] == UNDECLARED else 'to'} interfaces that cluster.yaml "
-                        f"does not declare, and rules.{later} accepts it: write "
-                        f"`from: {yaml_list(policy.zones)}` in rules.{later}, and declare under "
+                        f"rules.{number} does not refuse traffic {direction} interfaces that "
+                        f"cluster.yaml does not declare, and {origin} accepts it: write "
+                        f"`from: {yaml_list(policy.zones)}` in {origin}, and declare under "
                         "`devices` the interfaces that need to pass traffic",
                     )
 
 
-def _undeclared_ways(sampler: RuleSampler, rule: Rule) -> Iterator[tuple[str, str]]:
-    """Yield the incoming and outgoing places of the packets that a rule's `any` leaves out."""
-    zones = sampler.site.policy.zones
-    for zone in rule.from_ if "any" in rule.to or rule.except_to else ():
-        yield from ((place, UNDECLARED) for place in zones.get(zone, ()))
-    for zone in rule.to if "any" in rule.from_ or rule.except_from else ():
-        yield from ((UNDECLARED, place) for place in zones.get(zone, ()))
+def _undeclared_ways(asked: Asked, rule: Rule) -> Iterator[tuple[str, Packets]]:
+    """Yield the packets to and from undeclared interfaces that a rule's `any` leaves out."""
+    traffic = asked.traffic
+    for direction, is_open, zones, (near, far) in (
+        ("to", "any" in rule.to or rule.except_to, rule.from_, SIDES),
+        ("from", "any" in rule.from_ or rule.except_from, rule.to, SIDES[::-1]),
+    ):
+        places = traffic.places(set(zones) - {"any", "self"})
+        if is_open and places:
+            hosts = union([traffic.remote, *(traffic.hosts.get(place, ()) for place in places)])
+            packets = asked.space.addresses(near, hosts)
+            yield direction, packets & asked.space.addresses(far, traffic.remote)

@@ -5,48 +5,126 @@ Only `check` and an apply ask them, so a boot needs neither the model nor its li
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from itertools import product
 
+from hafw.base.errors import HafwError
 from hafw.base.human import first_few
 from hafw.config.model import ClusterConfig
-from hafw.policy.lint.gap import Gap
-from hafw.policy.lint.refusals import Refusals, rule_number
-from hafw.policy.lint.samples import refuses
+from hafw.policy.compiler.gateway_view import GatewayView
+from hafw.policy.lint.asking import Asked, Finding, Leak, rule_number
+from hafw.policy.lint.bypassed_hosts import OTHER_FAMILY, size
+from hafw.policy.lint.excerpt import excerpt_models
+from hafw.policy.lint.exposed_services import exposed_management_ports, open_resolvers
+from hafw.policy.lint.gap import Gap, refuses
+from hafw.policy.lint.open_forwards import diverted_services, missed_port_forwards
+from hafw.policy.lint.partial_refusals import bypassed_hosts, missed_families, missed_interfaces
+from hafw.policy.lint.refusals import Refusals
 from hafw.policy.model.gateway import GatewayModel, gateway_models
 from hafw.policy.model.named import Named
 from hafw.policy.model.space import OverBudgetError, Packets, within_budget
 from hafw.policy.schema.conditions import enabled
 from hafw.policy.schema.fields import TargetAddress
 from hafw.policy.schema.model import Policy, Rule
+from hafw.policy.testing.examples import example_fates
 from hafw.policy.testing.ranges import FAMILIES, Ranges, address_of, common, of_values, without
+from hafw.policy.testing.samples import Sample
 
-_OTHER_FAMILY = {4: 6, 6: 4}
+EXAMPLES_MAX = 100
+"""So many packets are sent through a sandbox. No command shows as many findings."""
+
+_Check = Callable[[Asked], Iterable[Finding]]
+_FOR_ANY_SIZE: tuple[_Check, ...] = (
+    missed_port_forwards,
+    diverted_services,
+    missed_families,
+    bypassed_hosts,
+    missed_interfaces,
+    exposed_management_ports,
+    open_resolvers,
+)
+"""The checks that also make sense for an excerpt of a policy."""
 
 
 def model_findings(
-    policy: Policy, cluster: ClusterConfig, known: Sequence[str | Gap]
+    policy: Policy, cluster: ClusterConfig, known: Sequence[str | Gap], *, asks_kernel: bool
 ) -> list[str | Gap]:
-    """Return the gaps and warnings that the model shows, or a warning that it is too large.
+    """Return the gaps and warnings that the model shows, and a warning if it is too large.
 
     What the quick checks have found, `known`, is not said again in other words.
     """
-    found: list[str | Gap] = []
+    answers = _Answers(known)
+    whole = _refusals, _closed_forwards, _unprotected_servers, _unmatched_rules
     try:
-        with within_budget():
-            for model in gateway_models(policy, cluster):
-                named = Named(model)
-                for check in (_refusals, _closed_forwards, _unprotected_servers, _unmatched_rules):
-                    for finding in check(model, named):
-                        found.append(finding)  # noqa: PERF402 - kept if the budget ends
+        answers.ask(lambda: gateway_models(policy, cluster), (*_FOR_ANY_SIZE, *whole))
     except OverBudgetError as error:
-        found.append(f"the policy was checked only with samples, because {error}")
-    subjects = set(map(_subject, known))
-    new: dict[object, str | Gap] = {}
-    for finding in found:
-        if _subject(finding) not in subjects:
-            new.setdefault(finding.paths if isinstance(finding, Gap) else finding, finding)
-    return list(new.values())
+        answers.add(f"the policy was checked only in part and with packets, because {error}")
+        with suppress(OverBudgetError):
+            answers.ask(lambda: excerpt_models(policy, cluster), _FOR_ANY_SIZE, is_exact=False)
+    for node, examples in answers.examples.items() if asks_kernel else ():
+        with suppress(HafwError, OSError):  # Without a sandbox, the model's word stands.
+            fates = example_fates(GatewayView(policy, cluster, node), examples)
+            answers.refute(node, [sample for sample, left in fates.items() if not left])
+    return list(answers.found.values())
+
+
+class _Answers:
+    """The findings of the model, each once, and the packets by which the kernel can judge them."""
+
+    def __init__(self, known: Sequence[str | Gap]) -> None:
+        self._known = set(map(_subject, known))
+        self.found: dict[object, str | Gap] = {}
+        self.examples: dict[str, dict[Sample, list[Gap]]] = {}
+        """For each gateway, the packets that the model is sure to pass, and their gaps."""
+        self._inexact: set[Gap] = set()
+
+    def add(self, finding: str | Gap) -> bool:
+        """Keep a finding, and return True, unless one has the same subject."""
+        key = finding.paths if isinstance(finding, Gap) else finding
+        is_new = key not in self.found and _subject(finding) not in self._known
+        if is_new:
+            self.found[key] = finding
+        return is_new
+
+    def ask(
+        self,
+        models: Callable[[], list[GatewayModel]],
+        checks: Sequence[_Check],
+        *,
+        is_exact: bool = True,
+    ) -> None:
+        """Run some checks. Raises OverBudgetError, and keeps what was found until then."""
+        with within_budget():
+            for asked, check in product(list(map(Asked, models())), checks):
+                for finding in check(asked):
+                    if not isinstance(finding, Leak):
+                        self.add(finding)
+                    elif self.add(finding.gap):
+                        self._note_example(asked.model, finding)
+                        self._inexact |= set() if is_exact else {finding.gap}
+
+    def _note_example(self, model: GatewayModel, leak: Leak) -> None:
+        """Keep the packet that a gap's message shows, unless a sandbox may rightly refuse it."""
+        if sum(map(len, self.examples.values())) >= EXAMPLES_MAX:
+            return
+        sample, packet = model.example(leak.packets)
+        if model.space.surely(packet & model.passed).satisfiable():
+            examples = self.examples.setdefault(model.site.name, {})
+            examples.setdefault(sample, []).append(leak.gap)
+
+    def refute(self, node: str, refused: Iterable[Sample]) -> None:
+        """Take back the gaps whose packets the kernel refuses. An exact model has a bug then."""
+        for sample in refused:
+            packet = sample.describe(f"from {sample.from_place}")
+            for gap in self.examples[node][sample]:
+                if gap in self._inexact:
+                    del self.found[gap.paths]
+                else:
+                    self.found[gap.paths] = (
+                        f"{gap.paths[0]}: the kernel refuses {packet}, although hafw's "
+                        "model says that it passes; please report this bug"
+                    )
 
 
 def _subject(finding: str | Gap) -> object:
@@ -54,9 +132,9 @@ def _subject(finding: str | Gap) -> object:
     return finding.paths if isinstance(finding, Gap) else finding.partition(": ")[0]
 
 
-def _refusals(model: GatewayModel, named: Named) -> Iterator[Gap]:
+def _refusals(asked: Asked) -> Iterator[Leak]:
     """Yield a gap for each drop or reject rule that does not refuse what it names."""
-    return Refusals(model, named).gaps()
+    return Refusals(asked).gaps()
 
 
 def _senders(model: GatewayModel, named: Named, rule: Rule | None = None) -> Packets:
@@ -67,11 +145,13 @@ def _senders(model: GatewayModel, named: Named, rule: Rule | None = None) -> Pac
 # ---- Port forwards that no packet can use -------------------------------------------------------
 
 
-def _closed_forwards(model: GatewayModel, named: Named) -> Iterator[str | Gap]:
+def _closed_forwards(asked: Asked) -> Iterator[str | Gap]:
     """Yield a finding for each target of a port forward that rules refuse for all senders.
 
     A rule that names neither a server nor a port was not meant for it, so that is a gap.
     """
+    model = asked.model
+    named = asked.named
     space = model.space
     rules = model.site.policy.rules
     for path, forward in model.site.policy.nat.destinations:
@@ -103,13 +183,15 @@ def _closed(number: int, rule: Rule, path: str, target: TargetAddress) -> str | 
 # ---- Servers that are protected in one IP version -----------------------------------------------
 
 
-def _unprotected_servers(model: GatewayModel, named: Named) -> Iterator[Gap]:
+def _unprotected_servers(asked: Asked) -> Iterator[Gap]:
     """Yield a gap for each rule that protects inside hosts in only one IP version.
 
     The policy does not say which addresses belong to one host. A rule therefore counts as complete
     if it names as many IPv6 addresses on the segment as IPv4 addresses, or if other rules protect
     some there.
     """
+    model = asked.model
+    named = asked.named
     traffic = model.traffic
     for number, rule in enabled(model.site.policy.rules):
         key = "destination" if refuses(rule) else "except_destination"
@@ -120,13 +202,13 @@ def _unprotected_servers(model: GatewayModel, named: Named) -> Iterator[Gap]:
             hosts = common(traffic.hosts[segment], FAMILIES[family])
             others = without(traffic.hosts[segment], FAMILIES[family])
             protected = common(hosts, listed)
-            needed = _size(protected) if family == 4 else 1
-            if not protected or protected == hosts or _size(common(others, listed)) >= needed:
+            needed = size(protected) if family == 4 else 1
+            if not protected or protected == hosts or size(common(others, listed)) >= needed:
                 continue
             model.space.check_time()
             unlisted = without(others, listed)
             if _is_open(model, named, number, segment, protected, unlisted):
-                other = _OTHER_FAMILY[family]
+                other = OTHER_FAMILY[family]
                 everyone = "0.0.0.0/0" if family == 4 else '"::/0"'
                 yield Gap(
                     (f"rules.{number}", key),
@@ -160,16 +242,13 @@ def _is_open(
     return (space.unlisted(packets) & ~space.unlisted(missed).exists(hosts)).satisfiable()
 
 
-def _size(ranges: Ranges) -> int:
-    """Return the number of values in a set."""
-    return sum(last - first + 1 for first, last in ranges)
-
-
 # ---- Accept rules that no packet reaches --------------------------------------------------------
 
 
-def _unmatched_rules(model: GatewayModel, named: Named) -> Iterator[str]:
+def _unmatched_rules(asked: Asked) -> Iterator[str]:
     """Yield a warning for each accept rule whose packets earlier rules refuse."""
+    model = asked.model
+    named = asked.named
     for number, rule in enabled(model.site.policy.rules):
         path = f"rules.{number}"
         if rule.action != "accept" or rule.is_conditional or model.accepted.of(path).satisfiable():

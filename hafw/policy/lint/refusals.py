@@ -13,11 +13,10 @@ from functools import cache, cached_property
 from itertools import product
 from typing import NamedTuple
 
-from hafw.policy.lint.gap import Gap
-from hafw.policy.lint.samples import refuses
-from hafw.policy.model.gateway import GatewayModel
+from hafw.policy.lint.asking import Asked, Leak, rule_number
+from hafw.policy.lint.gap import Gap, refuses
 from hafw.policy.model.interpreter import BUILT_IN
-from hafw.policy.model.named import SIDES, Named, Side
+from hafw.policy.model.matches import SIDES, Side
 from hafw.policy.model.space import Packets
 from hafw.policy.schema.conditions import enabled
 from hafw.policy.schema.model import Rule
@@ -45,25 +44,19 @@ class _Earlier(NamedTuple):
     width: _Width
 
 
-def rule_number(origin: str) -> int | None:
-    """Return the number of the filter rule that an origin names, or None for anything else."""
-    section, _, number = origin.partition(".")
-    return int(number) if section == "rules" and number.isdecimal() else None
-
-
 class Refusals:
     """The questions about the refusals of one policy, on one gateway."""
 
-    def __init__(self, model: GatewayModel, named: Named) -> None:
-        self._model = model
+    def __init__(self, asked: Asked) -> None:
+        self._model = model = asked.model
         self._space = model.space
-        self._named = named
+        self._named = named = asked.named
         self._policy = model.site.policy
         self._between_places = named.between_places()
         self._passing = self._space.usually(model.passed) & self._between_places
         self._all_of = cache(self._space.union)
 
-    def gaps(self) -> Iterator[Gap]:
+    def gaps(self) -> Iterator[Leak]:
         """Yield a gap for each refusal that lets pass what it names, or seems to name."""
         for number, rule in enabled(self._policy.rules):
             if refuses(rule):
@@ -93,7 +86,7 @@ class Refusals:
 
     # -- refusals behind accept rules
 
-    def _overridden(self, number: int, rule: Rule) -> Iterator[Gap]:
+    def _overridden(self, number: int, rule: Rule) -> Iterator[Leak]:
         """Yield a gap if an earlier entry accepts what a rule refuses, and is no exception."""
         packets = self._named.rule(rule)
         if not (leak := packets & self._passing).satisfiable():
@@ -103,11 +96,11 @@ class Refusals:
         earlier = list(self._earlier(number, rule, leak & plausible))
         path = f"rules.{number}"
         if found := next(self._without_effect(number, rule, packets, earlier), None):
-            yield Gap((path,), self._text(path, rule, found))
+            yield Leak(Gap((path,), self._text(path, rule, found)), found.packets)
             return
         for found in () if rule.is_conditional else earlier:
             if found.path == SSH_FROM and found.width is _Width.MORE_SENDERS:
-                yield Gap((path,), self._text(path, rule, found))
+                yield Leak(Gap((path,), self._text(path, rule, found)), found.packets)
 
     def _earlier(self, number: int, rule: Rule, leak: Packets) -> Iterator[_Earlier]:
         """Yield the entries before a rule that surely accept some of these packets."""
@@ -248,7 +241,7 @@ class Refusals:
 
     # -- refusals without `to`
 
-    def _spares_gateways(self, number: int, rule: Rule) -> Iterator[Gap]:
+    def _spares_gateways(self, number: int, rule: Rule) -> Iterator[Leak]:
         """Yield a gap if a rule shuts out a source, but leaves it the gateways' open ports."""
         names_more = rule.destination or rule.except_destination or rule.all_services
         if not rule.source or "to" in rule.model_fields_set or names_more or rule.is_conditional:
@@ -264,12 +257,13 @@ class Refusals:
                 continue
             if self._compare(self._policy.rules[other], rule, sure) is _Width.MORE_SENDERS:
                 path = f"rules.{number}"
-                yield Gap(
+                gap = Gap(
                     (path, "to"),
                     f"{path} has no `to`, so it spares the gateways, and {origin} accepts "
                     f"{self._model.describe(sure)}: write `to: [any, self]`, or "
                     "`to: any` if that may pass",
                 )
+                yield Leak(gap, sure)
                 return
 
 

@@ -2,32 +2,30 @@
 
 The first match decides. A block list after "accept all" therefore blocks nobody, and a second port
 forward for the same port has no effect. A rule is reported only if its action differs from the
-earlier one's. Shadowing by several rules together is not detected.
+earlier one's. This quick comparison also serves what the model lacks: a gateway's own packets,
+the order of NAT entries and marks, and a policy beyond its budget.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from functools import cache, partial
 from itertools import product
 
 from hafw.config.model import ClusterConfig
 from hafw.policy.lint.gap import Gap
 from hafw.policy.schema.addresses import list_of
-from hafw.policy.schema.conditions import TRANSPORTS, Conditions, enabled
-from hafw.policy.schema.fields import merge_ranges
-from hafw.policy.schema.model import Dnat, Policy, Redirect, Service, Snat
+from hafw.policy.schema.conditions import Conditions, enabled
+from hafw.policy.schema.model import Dnat, Policy, Redirect, Snat
+from hafw.policy.testing.ranges import EVERYTHING, Ranges, common
+from hafw.policy.testing.traffic import SiteTraffic
 
 STEPS_MAX = 300_000
 """Maximum number of pairs compared, about half a second's work. Later findings are omitted."""
 
 Part = frozenset[object] | None
 """The values that one key of a rule matches, or None for all values."""
-Services = dict[str, list[tuple[int, int]]] | None
-"""The port ranges that a rule matches, by protocol, or None for all traffic. An ICMP type or a
-protocol without ports is a key with no ranges.
-"""
+_Services = Callable[[Conditions], Ranges]
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +44,7 @@ class _RuleSummary:
     """True if the rule has conditions that are not in `parts`."""
     ports: str = ""
     """The protocol and ports of a DNAT rule, as text for the warning."""
-    services: Services = None
+    services: Ranges = EVERYTHING
     passes: bool = False
     """True for a filter rule that accepts."""
     restricts: bool = False
@@ -54,56 +52,41 @@ class _RuleSummary:
 
     def covers(self, other: _RuleSummary) -> bool:
         """Return True if this rule's conditions match everything that the other rule's match."""
-        return all(
-            outer is None or (inner is not None and inner <= outer)
-            for outer, inner in zip(self.parts, other.parts, strict=True)
-        ) and covers_services(self.services, other.services)
+        return (
+            all(
+                outer is None or (inner is not None and inner <= outer)
+                for outer, inner in zip(self.parts, other.parts, strict=True)
+            )
+            and common(self.services, other.services) == other.services
+        )
 
 
-def covers_services(outer: Services, inner: Services) -> bool:
-    """Return True if the first services match everything that the second match."""
-    if outer is None or inner is None:
-        return outer is None
-    return inner.keys() <= outer.keys() and all(
-        any(low <= first and last <= high for low, high in outer[key])
-        for key, ranges in inner.items()
-        for first, last in ranges
-    )
+def _service_resolver(traffic: SiteTraffic) -> _Services:
+    """Return a function that gives the services of an entry, and caches its results."""
+    known: dict[Hashable, Ranges] = {}
+
+    def services(item: Conditions) -> Ranges:
+        """Return the services of one entry."""
+        key = tuple(item.all_services or ()), tuple(getattr(item, "except_services", None) or ())
+        if key not in known:
+            known[key] = traffic.every_service(item)
+        return known[key]
+
+    return services
 
 
-def service_resolver(policy: Policy) -> Callable[[Conditions], Services]:
-    """Return a function that resolves a rule's services, so that names and ports compare."""
-    resolve = named_service_resolver(policy)
-    return lambda rule: resolve(rule.all_services)
-
-
-def named_service_resolver(policy: Policy) -> Callable[[Sequence[str] | None], Services]:
-    """Return a function that resolves the names of services, and caches its results."""
-    resolve = cache(partial(_resolve_services, cache(policy.service)))
-    return lambda names: resolve(tuple(names)) if names else None
-
-
-def _resolve_services(service: Callable[[str], Service], names: Sequence[str]) -> Services:
-    """Return the ports, ICMP types and protocols of the named services."""
-    found: dict[str, list[tuple[int, int]]] = {}
-    for definition in map(service, names):
-        for key in definition.given:
-            for value in getattr(definition, key):
-                if key in TRANSPORTS:
-                    found.setdefault(key, []).append(value)
-                elif value in TRANSPORTS:
-                    found[value] = [(0, 65535)]
-                else:
-                    found[f"{key} {value}"] = []
-    return {key: merge_ranges(ranges) for key, ranges in found.items()}
-
-
-def shadowed_rules(policy: Policy, cluster: ClusterConfig) -> Iterator[str | Gap]:
+def shadowed_rules(policy: Policy, traffic: SiteTraffic) -> Iterator[str | Gap]:
     """Yield a warning for each filter, NAT or mark rule that an earlier one shadows.
 
     A refusal behind an accept rule is a gap.
     """
-    for summaries in (_rules(policy), _snat_rules(policy, cluster), _marks(policy)):
+    cluster = traffic.cluster
+    services = _service_resolver(traffic)
+    for summaries in (
+        _rules(policy, services),
+        _snat_rules(policy, cluster, services),
+        _marks(policy, services),
+    ):
         for late, first in _shadowed(summaries):
             text = (
                 f"{late.path} does nothing: {first.path} comes first and matches all of its "
@@ -152,9 +135,8 @@ def _index_keys(
     )
 
 
-def _rules(policy: Policy) -> Iterator[_RuleSummary]:
+def _rules(policy: Policy, services: _Services) -> Iterator[_RuleSummary]:
     """Yield a comparable summary of each filter rule."""
-    services = service_resolver(policy)
     for number, rule in enabled(policy.rules):
         accepts = rule.action == "accept"
         handling = rule.owner, rule.handoff, rule.ask, rule.inspect
@@ -170,13 +152,14 @@ def _rules(policy: Policy) -> Iterator[_RuleSummary]:
         )
 
 
-def _snat_rules(policy: Policy, cluster: ClusterConfig) -> Iterator[_RuleSummary]:
+def _snat_rules(
+    policy: Policy, cluster: ClusterConfig, services: _Services
+) -> Iterator[_RuleSummary]:
     """Yield a comparable summary of each masquerade and SNAT rule."""
     vips = {
         vip for group in cluster.groups.values() for vips in group.vips.values() for vip in vips
     }
     assigned = list_of(network for group in cluster.groups.values() for network in group.networks)
-    services = service_resolver(policy)
     for path, rule in policy.nat.sources:
         new = rule.address if isinstance(rule, Snat) else []
         # A group's address translates only that group's flows. Other flows reach the later rules.
@@ -196,9 +179,8 @@ def _snat_rules(policy: Policy, cluster: ClusterConfig) -> Iterator[_RuleSummary
         )
 
 
-def _marks(policy: Policy) -> Iterator[_RuleSummary]:
+def _marks(policy: Policy, services: _Services) -> Iterator[_RuleSummary]:
     """Yield a comparable summary of each entry of `marks`."""
-    services = service_resolver(policy)
     for number, item in enabled(policy.marks):
         yield _RuleSummary(
             f"marks.{number}",

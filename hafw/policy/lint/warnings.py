@@ -14,26 +14,16 @@ from hafw.config.document import Document
 from hafw.config.model import ClusterConfig
 from hafw.policy.compiler.declared_block_list import block_list_warnings
 from hafw.policy.compiler.expressions import Ip, Net
-from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.hint_checks import hint_warnings
 from hafw.policy.compiler.log_points import GROUP as LOG_POINT_GROUP
 from hafw.policy.compiler.nat_coverage import reply_path_warnings
 from hafw.policy.compiler.segment_networks import segment_networks
-from hafw.policy.lint.bypassed_hosts import bypassed_hosts
-from hafw.policy.lint.gap import Gap
+from hafw.policy.lint.bypassed_hosts import bypassed_block_list
+from hafw.policy.lint.gap import Gap, may_be_a_limit, refuses
 from hafw.policy.lint.handoff import handoff_warnings
 from hafw.policy.lint.list_fetches import blocked_fetches
 from hafw.policy.lint.nft_files import file_warnings
-from hafw.policy.lint.open_forwards import diverted_services, missed_port_forwards
 from hafw.policy.lint.own_networks import list_warnings
-from hafw.policy.lint.partial_refusals import missed_families, missed_interfaces
-from hafw.policy.lint.samples import (
-    UNDECLARED,
-    RuleSampler,
-    SamplePacket,
-    StepsExhaustedError,
-    refuses,
-)
 from hafw.policy.lint.shadowed import shadowed_rules
 from hafw.policy.lint.unmatchable import AddressIndex, unmatchable_conditions
 from hafw.policy.schema.addresses import Entry
@@ -42,7 +32,7 @@ from hafw.policy.schema.model import Log, Policy
 from hafw.policy.schema.nat import Dnat, public_places, vips_on
 from hafw.policy.schema.nptv6 import NeutralMapping
 from hafw.policy.testing.ranges import EVERYTHING
-from hafw.policy.testing.traffic import SiteTraffic
+from hafw.policy.testing.traffic import SiteTraffic, distinct_gateways
 
 WARNINGS_MAX = 20
 YAML_CHARACTERS_MAX = 500_000
@@ -51,9 +41,11 @@ JSON_CHARACTERS_MAX = 20_000
 _ENTRY = re.compile(r"(rules|marks|notrack|nat\.\w+)\.(\d+)\b")
 
 
-def policy_warnings(policy: Policy, cluster: ClusterConfig) -> list[str]:
+def policy_warnings(
+    policy: Policy, cluster: ClusterConfig, *, asks_kernel: bool = False
+) -> list[str]:
     """Run all lint checks on a valid policy and return the first `WARNINGS_MAX` warnings."""
-    return warning_texts(lint(policy, cluster))
+    return warning_texts(lint(policy, cluster, asks_kernel=asks_kernel))
 
 
 def warning_texts(findings: Sequence[str | Gap]) -> list[str]:
@@ -71,11 +63,15 @@ def gaps_by_id(findings: Iterable[str | Gap], entry_ids: Mapping[str, str]) -> d
     return gaps
 
 
-def lint(policy: Policy, cluster: ClusterConfig, *, asks_model: bool = True) -> list[str | Gap]:
+def lint(
+    policy: Policy, cluster: ClusterConfig, *, asks_model: bool = True, asks_kernel: bool = False
+) -> list[str | Gap]:
     """Run all lint checks on a valid policy, and return its warnings and gaps.
 
-    Without `asks_model`, only the quick checks run, which is enough for a policy in force.
+    Without `asks_model`, only the quick checks run, which is enough for a policy in force. With
+    `asks_kernel`, a sandbox confirms the packets that the model finds, if it can be built.
     """
+    traffic = SiteTraffic(policy.model_copy(update={"rules": []}), cluster)
     found = chain[str | Gap](
         list_warnings(policy, cluster),
         _control_characters(policy),
@@ -84,24 +80,44 @@ def lint(policy: Policy, cluster: ClusterConfig, *, asks_model: bool = True) -> 
         forwards_at_mapped_vips(policy, cluster),
         forwards_at_several_vips(policy, cluster),
         untranslatable_segments(policy, cluster),
-        _sampled_gaps(policy, cluster),
+        _blocked_in_one_family(policy, traffic),
         file_warnings(policy, cluster),
         handoff_warnings(policy, cluster),
         reply_path_warnings(policy, cluster),
         cross_group_warnings(policy, cluster),
-        shadowed_rules(policy, cluster),
+        shadowed_rules(policy, traffic),
         unmatchable_conditions(policy, cluster),
         hint_warnings(policy, cluster),
         uplink_warnings(policy, cluster),
         reserved_log_groups(policy, cluster),
     )
     findings = list(found)
-    rules = policy.enabled_rules
-    if not (asks_model and any(refuses(rule) or rule.except_destination for rule in rules)):
+    if not (asks_model and _has_questions(policy, traffic)):
         return findings
     from hafw.policy.lint.questions import model_findings  # No daemon may import the model.
 
-    return [*findings, *model_findings(policy, cluster, findings)]
+    findings += model_findings(policy, cluster, findings, asks_kernel=asks_kernel)
+    return sorted(findings, key=lambda finding: not isinstance(finding, Gap))
+
+
+def _has_questions(policy: Policy, traffic: SiteTraffic) -> bool:
+    """Return False if no question to the model can find anything, which spares building it."""
+    cluster = traffic.cluster
+    has_management_port = any(device.group is None for device in cluster.devices.values())
+    has_resolver = any(service.preset.has_dnsmasq_options for service in cluster.services.values())
+    internet = traffic.internet(EVERYTHING) if has_resolver else []
+    for rule in policy.enabled_rules:
+        if refuses(rule) or rule.except_source or rule.except_destination:
+            return True
+        if policy.nat.dnat and may_be_a_limit(rule):
+            return True
+        if "self" in rule.to and (
+            has_management_port
+            or any(len(dnat.on) > 1 for dnat in policy.nat.dnat)
+            or not traffic.places(rule.from_).isdisjoint(internet)
+        ):
+            return True
+    return False
 
 
 def _control_characters(policy: Policy) -> Iterator[Gap]:
@@ -119,29 +135,10 @@ def _control_characters(policy: Policy) -> Iterator[Gap]:
                     yield Gap((text,), problem)
 
 
-def _sampled_gaps(policy: Policy, cluster: ClusterConfig) -> Iterator[Gap]:
-    """Run the checks that try sample packets, and yield each of their gaps once."""
-    # Gateways with the same segments and groups would give the same warnings.
-    sites: dict[tuple[frozenset[str], frozenset[str]], GatewayView] = {}
-    for name in dict.fromkeys(group.order[0] for group in cluster.groups.values()):
-        site = GatewayView(policy, cluster, name)
-        sites.setdefault((frozenset(site.segments), frozenset(site.groups)), site)
-    checks = (
-        missed_port_forwards,
-        diverted_services,
-        missed_families,
-        bypassed_hosts,
-        missed_interfaces,
-        exposed_management_ports,
-        open_resolvers,
-    )
-    seen = set()
-    for site, check in product(sites.values(), checks):
-        with suppress(StepsExhaustedError):
-            for gap in check(RuleSampler(site)):
-                if gap not in seen:
-                    seen.add(gap)
-                    yield gap
+def _blocked_in_one_family(policy: Policy, traffic: SiteTraffic) -> Iterator[Gap]:
+    """Yield each gap of the list `blocked` once, for all kinds of gateways."""
+    sites = distinct_gateways(policy, traffic.cluster)
+    yield from dict.fromkeys(gap for site in sites for gap in bypassed_block_list(site, traffic))
 
 
 def with_lines(document: Document, warnings: Iterable[str]) -> list[str]:
@@ -227,87 +224,6 @@ def _groups_by_place(cluster: ClusterConfig) -> dict[str, set[str]]:
         for segment in group.segments:
             found.setdefault(segment, set()).add(name)
     return found
-
-
-# ---- Find rules that lead to the BACKUP's services on its management port -----------------------
-# cluster.yaml does not have the gateways' addresses on `devices`. The ACTIVE gateway therefore
-# forwards to them as to any other host, and the BACKUP takes the sender for a neighbour.
-
-
-def exposed_management_ports(sampler: RuleSampler) -> Iterator[Gap]:
-    """Yield a gap for each rule that gives senders more rights on the BACKUP than here."""
-    site = sampler.site
-    if not (site.other_gateways(4) or site.other_gateways(6)):
-        return
-    ports = [name for name, device in site.cluster.devices.items() if device.group is None]
-    senders = dict.fromkeys(map(sampler.zone_of, site.zone_places("any")))
-    for port, sender in product(ports, senders):
-        zone = sampler.zone_of(port)
-        for number in _exposing_rules(sampler, sender, port):
-            yield Gap(
-                (f"rules.{number}",),
-                f"rules.{number} also reaches the BACKUP's address on {port}, where its senders "
-                f"get the rights of zone {zone}. Add the gateways' addresses on {port} to its "
-                "except_destination",
-            )
-
-
-def _exposing_rules(sampler: RuleSampler, sender: str, port: str) -> Iterator[int]:
-    """Yield the rules that forward a zone to the whole network of a management port, with a
-    service that the gateways offer only there.
-    """
-    rules = sampler.site.policy.rules
-
-    def accepts(packet: SamplePacket) -> bool:
-        number = sampler.deciding_rule(packet)
-        return number is not None and rules[number].action == "accept"
-
-    zone = sampler.zone_of(port)
-    forwarding = sampler.rules_between(sender, zone)
-    local = sampler.rules_between(zone, "self")
-    for (number, rule), (_, own), family in product(forwarding, local, (4, 6)):
-        sampler.spend()
-        if rule.action != "accept" or rule.destination or rule.except_destination:
-            continue
-        # The BACKUP drops the sources of segments as spoofed, so only other addresses count.
-        remote = sampler.hosts(port, family)
-        only = rule.source, own.source
-        excepted = rule.except_source, own.except_source
-        source = next(sampler.addresses(remote, family, only, excepted), None)
-        if source is None:
-            continue
-        for service in sampler.ports([rule, own]):
-            packet = SamplePacket(sender, zone, family, source, remote[0][0], service)
-            on_active = packet._replace(to_zone="self")
-            on_backup = on_active._replace(from_zone=zone)
-            is_forwarded = sampler.deciding_rule(packet, rule) == number
-            if is_forwarded and accepts(on_backup) and not accepts(on_active):
-                yield number
-
-
-# ---- Find rules that let the Internet use the site's resolver -----------------------------------
-# dnsmasq answers whoever reaches it. Other servers have access lists of their own.
-
-
-def open_resolvers(sampler: RuleSampler) -> Iterator[Gap]:
-    """Yield a gap for each rule without `source` that opens dnsmasq to the Internet."""
-    policy = sampler.site.policy
-    cluster = sampler.site.cluster
-    if not any(service.preset.has_dnsmasq_options for service in cluster.services.values()):
-        return
-    for place, family in product(SiteTraffic(policy, cluster).internet(EVERYTHING), (4, 6)):
-        zone = sampler.zone_of(place)
-        stranger = sampler.hosts(UNDECLARED, family)[0][0]
-        for number, rule in sampler.rules_between(zone, "self"):
-            if rule.action != "accept" or rule.source or rule.destination:
-                continue
-            packet = SamplePacket(zone, "self", family, stranger, 0, ("udp", 53))
-            if sampler.deciding_rule(packet) == number:
-                yield Gap(
-                    (f"rules.{number}",),
-                    f"rules.{number} lets anybody behind {place} use dnsmasq, also for attacks on "
-                    "others. Name only inner zones in `from`, or list the clients under `source`",
-                )
 
 
 def reserved_log_groups(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:

@@ -35,10 +35,11 @@ from hafw.policy.sources import Sources, unpack
 
 
 def all_findings(
-    policy: Policy, cluster: ClusterConfig, *, asks_model: bool = True
+    policy: Policy, cluster: ClusterConfig, *, asks_model: bool = True, asks_kernel: bool = True
 ) -> list[str | Gap]:
     """Return a policy's warnings and gaps, including those that depend on this kernel."""
-    return [*synproxy_gaps(policy, cluster), *lint(policy, cluster, asks_model=asks_model)]
+    findings = lint(policy, cluster, asks_model=asks_model, asks_kernel=asks_kernel)
+    return [*synproxy_gaps(policy, cluster), *findings]
 
 
 def new_gaps(paths: NodePaths, cluster: ClusterConfig, gaps: Mapping[str, Gap]) -> tuple[str, ...]:
@@ -46,7 +47,7 @@ def new_gaps(paths: NodePaths, cluster: ClusterConfig, gaps: Mapping[str, Gap]) 
     known: Mapping[str, Gap] = {}
     if gaps and (in_force := policy_in_force(paths, cluster)):
         policy, running = in_force
-        known = gaps_by_id(all_findings(policy, running), entry_ids(policy))
+        known = gaps_by_id(all_findings(policy, running, asks_kernel=False), entry_ids(policy))
     new = (gap for key, gap in gaps.items() if key not in known)
     usable = (gap.text for gap in new if not _lack_ipv6(cluster, paths.node, gap.ipv4_hosts))
     return tuple(islice(usable, WARNINGS_MAX))

@@ -14,7 +14,8 @@ from hafw.base.flow import IPPROTO_ICMP, IPPROTO_ICMPV6
 from hafw.config.model import ClusterConfig
 from hafw.policy.model.gateway import Deciders, GatewayModel, gateway_models
 from hafw.policy.model.interpreter import BUILT_IN, NO_RULE
-from hafw.policy.model.named import SIDES, Named, Side
+from hafw.policy.model.matches import SIDES, Side
+from hafw.policy.model.named import Named
 from hafw.policy.model.space import Packets, Space, within_budget
 from hafw.policy.model.state import ICMP_REQUESTS
 from hafw.policy.schema.addresses import address_text, mac_text, parse_range

@@ -8,12 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from functools import cache, partial
-from typing import Literal
 
 from hafw.policy.model.gateway import GatewayModel
-from hafw.policy.model.space import RANGES_MAX, Doubt, Packets
+from hafw.policy.model.matches import Matches, Side
+from hafw.policy.model.space import Packets
 from hafw.policy.schema.addresses import BLOCK_LIST_NAMES, Entry
-from hafw.policy.schema.conditions import TRANSPORTS
 from hafw.policy.schema.macs import inside_segments
 from hafw.policy.schema.model import Rule
 from hafw.policy.testing.ranges import (
@@ -21,24 +20,19 @@ from hafw.policy.testing.ranges import (
     FAMILIES,
     Ranges,
     common,
-    of_ports,
     of_values,
-    union,
     without,
 )
 from hafw.policy.testing.traffic import GATEWAYS
 
-Side = Literal["source", "destination"]
-SIDES: tuple[Side, Side] = ("source", "destination")
 
-
-class Named:
+class Named(Matches):
     """The sets of packets for the zones, addresses and services of a policy, on one gateway."""
 
     def __init__(self, model: GatewayModel) -> None:
+        super().__init__(model.space, model.traffic, model.network.near)
         self._model = model
-        self._space = model.space
-        self._traffic = traffic = model.traffic
+        traffic = model.traffic
         self._state = model.run.state
         self._live = set(traffic.policy.live_lists).difference(BLOCK_LIST_NAMES)
         self.inside = frozenset(inside_segments(traffic.policy, traffic.cluster))
@@ -60,6 +54,10 @@ class Named:
             return self._space.addresses(side, ranges)
         return self._state.addressed(side, ranges)
 
+    def served(self, services: Ranges) -> Packets:
+        """Return the packets of some services, by the port after NAT."""
+        return self._state.registers["port"].matching(partial(self._space.services, services))
+
     def at(self, side: Side, place: str) -> Packets:
         """Return the packets that come from a place, or go to it."""
         if side == "source":
@@ -76,12 +74,10 @@ class Named:
         """Do the work of `zones`."""
         return self._space.union(self.at(side, place) for place in self._traffic.places(zones))
 
-    def listed(self, side: Side, entries: Sequence[Entry] | None) -> Packets:
-        """Return the packets with one of some addresses, MACs or members of live lists."""
+    def _unlisted_members(self, side: Side, entries: Sequence[Entry]) -> Packets:
+        """Return the packets with one of a condition's MACs or members of live lists."""
         space = self._space
-        if not entries:
-            return space.none
-        found = self.fixed(side, entries)
+        found = space.none
         if side == "source" and (macs := self._traffic.policy.macs_in(entries)):
             on_ethernet = space.union(self.at(side, place) for place in self._traffic.ethernet)
             found |= on_ethernet & space.within(space.bits["mac"], of_values(macs))
@@ -95,45 +91,13 @@ class Named:
                 found |= space.family[family] & members
         return found
 
-    def fixed(self, side: Side, entries: Sequence[Entry]) -> Packets:
-        """Return the packets with one of a condition's fixed addresses.
-
-        The remote addresses of a very long list count like those of a live list.
-        """
-        addresses = self._traffic.addresses(entries)
-        if len(addresses) <= RANGES_MAX:
-            return self.addressed(side, addresses)
-        near = self._model.network.near
-        is_member = self._space.unknown((side, *entries), Doubt.LIST, "")
-        return self.addressed(side, near).ite(
-            self.addressed(side, common(addresses, near)), is_member
-        )
-
     def live_lists(self, entries: Sequence[Entry] | None) -> list[str]:
         """Return the live lists among the entries of a condition."""
         return [entry for entry in entries or () if isinstance(entry, str) and entry in self._live]
 
-    def addresses(self, side: Side, rule: Rule) -> Packets:
-        """Return the packets that meet a rule's conditions on the source or the destination."""
-        entries = getattr(rule, side)
-        found = self.listed(side, entries) if entries else self._space.all
-        return found & ~self.listed(side, getattr(rule, f"except_{side}"))
-
-    def services(self, rule: Rule) -> Packets:
-        """Return the packets that meet a rule's conditions on protocols and ports."""
-        space = self._space
-        services = self._traffic.every_service(rule)
-        found = self._state.registers["port"].matching(partial(space.services, services))
-        if rule.source_ports:
-            ports = union((span,) for span in rule.source_ports)
-            found &= space.services(union(map(of_ports, TRANSPORTS)))
-            found &= space.within(space.bits["source_port"], ports)
-        return found
-
     def rule(self, rule: Rule) -> Packets:
         """Return the packets that a rule names."""
-        found = self.addresses("source", rule) & self.addresses("destination", rule)
-        found &= self.services(rule) & self.zones("source", rule.from_)
+        found = self.conditions(rule) & self.zones("source", rule.from_)
         return found & self.zones("destination", rule.to)
 
     # -- where hosts are

@@ -24,7 +24,7 @@ def parsed(keys):
 def advice(site, rules, *forwards):
     """Load a policy, and return the quoted parts of its first warning, or None without one."""
     text = f"rules: {json.dumps(rules)}\nnat: {json.dumps({'dnat': forwards})}"
-    for warning in load(site, text).warnings:
+    for warning in load(site, text, asks_model=True).warnings:
         assert re.search(r"is on line [23]\)$", warning)
         return re.findall("`(.*?)`", warning)
     return None

@@ -8,7 +8,6 @@ import time
 import pytest
 
 from hafw.config.document import parse_document
-from hafw.policy.lint import samples
 from hafw.policy.lint.gap import Gap
 from hafw.policy.lint.warnings import lint, policy_warnings
 from hafw.policy.reader import validate_policy
@@ -132,13 +131,6 @@ def test_a_hairpin_forward_is_reported_if_the_gateway_serves_its_port(own, port,
     rule = f"{{from: lan, to: self, action: accept, {own}}}"
     assert len(warned(rule, f"on: [lan, wan], ports: {port}, to: 192.0.2.20")) == count
     assert warned(rule, f"on: lan, ports: {port}, to: 192.0.2.20") == []
-
-
-def test_a_check_that_runs_out_of_steps_keeps_its_findings(monkeypatch):
-    rules = "{from: wan, source: office, tcp: 22, action: accept}, " * 10
-    assert len(warned(rules, FORWARD)) == 10
-    monkeypatch.setattr(samples, "STEPS_MAX", 500)
-    assert 0 < len(warned(rules, FORWARD)) < 10
 
 
 @pytest.mark.system

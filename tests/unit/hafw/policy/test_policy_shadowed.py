@@ -65,9 +65,9 @@ def test_a_rule_that_lets_some_through_is_what_the_order_is_for(rules):
 @pytest.mark.parametrize(
     ("rules", "count"),
     [
-        ("{from: wan, tcp: 443, action: drop}", 2),
-        ("{to: lan, services: https, action: reject}", 2),
-        ("{source: 203.0.113.9, destination: 192.0.2.20, tcp: 443, action: drop}", 1),
+        ("{from: wan, tcp: 443, action: drop}", 1),
+        ("{to: lan, services: https, action: reject}", 1),
+        ("{source: 198.18.0.9, destination: 192.0.2.20, tcp: 443, action: drop}", 1),
         ("{from: wan, tcp: [443, 8443], action: drop}", 0),
         ("{tcp: 443, action: drop}, {tcp: 8443, action: drop}", 0),
         ("{from: wan, udp: 443, action: drop}", 0),
