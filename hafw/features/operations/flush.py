@@ -48,9 +48,11 @@ from hafw.policy.trace.sandbox import gateway_sandbox, live_elements
 from hafw.policy.trace.stranded import Removals
 from hafw.policy.trace.suspects import (
     EVERYBODY,
+    Suspects,
+    has_address,
     span_addresses,
-    suspect_addresses,
-    timed_addresses,
+    suspects_of_edit,
+    suspects_of_hours,
 )
 from hafw.runtime.clients.namespace import node_namespace
 from sync.conntrack.selection import Filter, address_pattern, entry_of, find, messages_matching
@@ -78,12 +80,6 @@ class FlowSource(NamedTuple):
 def session_of(entry: FlowEntry) -> str:
     """Return a TCP flow's client and client port, as the server sees them and ssh names them."""
     return f"{ip_address(entry.reply.dst)} {entry.reply.dport}"
-
-
-def _has_address(addresses: AddressList, entry: FlowEntry) -> bool:
-    """Return True if a flow has one of these addresses, before or after NAT."""
-    ends = {entry.key.orig.src, entry.key.orig.dst, entry.reply.src, entry.reply.dst}
-    return any(ip_address(end) in addresses for end in ends)
 
 
 def _addresses_of(hosts: Iterable[HostRecord]) -> AddressList:
@@ -131,16 +127,22 @@ class Change:
         return span_addresses(chain.from_iterable(self.addresses.values()))
 
     @cached_property
+    def _kinds_of_suspects(self) -> list[Suspects]:
+        """Kinds of flows that include all which the change ends."""
+        cluster = self.new.cluster
+        if self.was_unfiltered or any(old.cluster != cluster for old in self.earlier):
+            return [Suspects(EVERYBODY)]
+        found = [Suspects(self._listed)] if self._listed.count else []
+        for old, _ in self._earlier_policies:
+            found += suspects_of_edit(old, self._policy, cluster)
+        if self.hours_changed:
+            found += suspects_of_hours(self._policy, self._time_of_week(), cluster)
+        return found
+
+    @cached_property
     def suspects(self) -> AddressList:
         """The addresses, of which each flow that the change ends has at least one."""
-        if self.was_unfiltered:
-            return EVERYBODY
-        if any(old.cluster != self.new.cluster for old in self.earlier):
-            return EVERYBODY
-        found = [suspect_addresses(old, self._policy) for old, _ in self._earlier_policies]
-        if self.hours_changed:
-            found.append(timed_addresses(self._policy, self._time_of_week()))
-        return union_of([self._listed, *found])
+        return union_of(kind.addresses for kind in self._kinds_of_suspects)
 
     def _time_of_week(self) -> int:
         """Return the present time of the week in the new policy's time zone."""
@@ -158,8 +160,7 @@ class Change:
         if not suspects.count:
             return
         patterns = []
-        is_everybody = suspects == EVERYBODY
-        if not is_everybody and suspects.count <= PATTERN_RANGES_MAX:
+        if suspects != EVERYBODY and suspects.count <= PATTERN_RANGES_MAX:
             ranges = [(4, *ends) for ends in suspects.ipv4] + [
                 (16, *ends) for ends in suspects.ipv6
             ]
@@ -172,7 +173,7 @@ class Change:
                 continue
             if entry.tcp and (entry.tcp.state in flow.TCP_OVER or self._is_spared(entry)):
                 continue
-            if is_everybody or _has_address(suspects, entry):
+            if any(kind.has(entry) for kind in self._kinds_of_suspects):
                 yield entry
 
     def _is_spared(self, entry: FlowEntry) -> bool:
@@ -246,9 +247,9 @@ class Change:
             sets = set_names(name)
             for family, ranges in host_ranges(kept).items():
                 refills.append(refill(sets[family], spans_of(ranges, family, (0, FOREVER)), 0))
-            was_listed = partial(_has_address, _addresses_of(hosts.values()))
+            was_listed = partial(has_address, _addresses_of(hosts.values()))
             controls += [Control(old, sets.values(), was_listed) for old in self.earlier]
-            stays = partial(_has_address, _addresses_of(kept.values()))
+            stays = partial(has_address, _addresses_of(kept.values()))
             chances.append(Control(self.new, sets.values(), stays))
         if not controls:
             return {}
@@ -300,7 +301,7 @@ class Change:
             spans = chain.from_iterable(stored.get(set_name, ()) for set_name in sets)
             former = span_addresses(span[:2] for span in spans if span[2][1] == FORMER)
             if former.count:
-                found.append((sets, partial(_has_address, former)))
+                found.append((sets, partial(has_address, former)))
         return found
 
     def _foreign_marks(self) -> Callable[[FlowEntry], int] | None:
@@ -351,7 +352,7 @@ class Change:
         if self.addresses:
             copies = (copy for copy, name in BLOCKED_COPIES.items() if name in self.addresses)
             sets = {*self.addresses, *copies}
-            applies = partial(_has_address, self._listed)
+            applies = partial(has_address, self._listed)
             controls += [Control(policy, sets, applies) for policy in (self.new, *self.earlier)]
         return controls
 

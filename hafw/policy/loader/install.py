@@ -83,7 +83,7 @@ from hafw.policy.reader import read_policy
 from hafw.policy.schema.model import Policy
 from hafw.policy.sources import MAGIC, Sources
 from hafw.policy.timetable import Time, When
-from hafw.policy.trace.suspects import suspect_addresses
+from hafw.policy.trace.suspects import suspects_of_edit
 
 COMPARED_BYTES_MAX = 16_384
 """Reading longer policies twice would cost more than the flush worker's start."""
@@ -251,7 +251,7 @@ def _widened_pack(paths: NodePaths, cluster: ClusterConfig, pack: bytes) -> str 
         loaded = paths.loaded_pack.read_bytes()
         if max(len(loaded), len(pack)) <= COMPARED_BYTES_MAX:
             old = packed_policy(loaded, cluster)
-            if not suspect_addresses(old, packed_policy(pack, cluster)).count:
+            if not suspects_of_edit(old, packed_policy(pack, cluster), cluster):
                 return content_hash(loaded)
     return UNSET
 

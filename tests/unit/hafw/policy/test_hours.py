@@ -10,13 +10,15 @@ from hypothesis import strategies as st
 
 from hafw.base.errors import ConfigError
 from hafw.config.document import parse_document
+from hafw.config.load import load_cluster
 from hafw.policy.compiler.compile import policy_hash
 from hafw.policy.compiler.hours import RuleHours, policy_timetable
 from hafw.policy.reader import validate_policy
 from hafw.policy.schema.hours import parse_time_of_week, times_text
 from hafw.policy.schema.model import Policy, Rule
 from hafw.policy.timetable import DAY_S, Time, time_text
-from hafw.policy.trace.suspects import timed_addresses
+from hafw.policy.trace.suspects import suspects_of_hours
+from tests.support.paths import ROOT
 
 ZONES = ["Europe/Berlin", "America/Santiago", "Australia/Lord_Howe", "Asia/Kathmandu", "UTC"]
 
@@ -192,8 +194,10 @@ def test_only_the_hosts_of_rules_that_restrict_now_are_suspects():
         {"source": "192.0.2.2", "hours": "8-16", "action": "drop"},
     ]
     policy = Policy.model_validate({"zones": {"lan": "lan"}, "time_zone": "UTC", "rules": rules})
-    assert [first & 255 for first, _ in timed_addresses(policy, 9 * 3600).ipv4] == [2]
-    assert [first & 255 for first, _ in timed_addresses(policy, 17 * 3600).ipv4] == [1]
+    cluster = load_cluster(ROOT / "hafw/lab/cluster.yaml")
+    for hour, host in ((9, "192.0.2.2"), (17, "192.0.2.1")):
+        [suspects] = suspects_of_hours(policy, hour * 3600, cluster)
+        assert suspects.addresses.texts() == [host]
 
 
 @pytest.mark.parametrize(

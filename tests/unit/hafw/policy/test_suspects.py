@@ -1,20 +1,43 @@
 """Test which flows a change of the policy or of a list can refuse."""
 
+import random
 from ipaddress import ip_address
 
 import pytest
 
+from hafw.base.flow import AF_INET, FlowEntry, FlowKey, Tuple
+from hafw.config.load import load_cluster
 from hafw.features.operations.sessions import sessions_of
 from hafw.kernel.logins import Login
 from hafw.lists.spans import DELETED, FOREVER, spans_of
+from hafw.policy.model import stricter
+from hafw.policy.model.gateway import gateway_models
+from hafw.policy.model.named import Named
+from hafw.policy.model.space import Space
 from hafw.policy.reader import load_policy
-from hafw.policy.trace.suspects import EVERYBODY, span_addresses, suspect_addresses
+from hafw.policy.schema.addresses import union_of
+from hafw.policy.testing.ranges import of_list, of_ports
+from hafw.policy.trace.suspects import EVERYBODY, Suspects, span_addresses, suspects_of_edit
 from hafw.revisions.refused_flows import changed_spans
+from tests.support.paths import ROOT
+from tests.support.random_policies import Policies
 
+LAB = load_cluster(ROOT / "hafw/lab/cluster.yaml")
 OPEN = "{from: lan, action: accept}"
 HOST = "{from: lan, source: 192.0.2.66, action: drop}"
 SERVER = '{from: lan, destination: "2001:db8::7", action: accept}'
 ALL = EVERYBODY.texts()
+
+
+@pytest.fixture
+def suspects(tmp_path):
+    def of_edit(old, new):
+        (tmp_path / "old.yaml").write_text(old)
+        (tmp_path / "new.yaml").write_text(new)
+        versions = load_policy(tmp_path / "old.yaml"), load_policy(tmp_path / "new.yaml")
+        return suspects_of_edit(*versions, LAB)
+
+    return of_edit
 
 
 def policy(*rules, more=""):
@@ -30,7 +53,12 @@ def policy(*rules, more=""):
         (policy(OPEN), policy(HOST, OPEN), ["192.0.2.66"]),
         (policy(SERVER, HOST), policy(HOST), ["2001:db8::7"]),
         (policy(SERVER), policy(SERVER.replace("}", ", disabled: true}")), ["2001:db8::7"]),
-        (policy(OPEN), policy(HOST.replace("source", "except_source"), OPEN), ALL),
+        (policy(OPEN, SERVER), policy(SERVER, OPEN), []),
+        (policy(SERVER), policy(SERVER.replace("::7", "::/64")), []),
+        (policy(SERVER, OPEN), policy(SERVER.replace("accept", "drop"), OPEN), ["2001:db8::7"]),
+        (policy(SERVER.replace("}", ", mark: 7}")), policy(), ["2001:db8::7"]),
+        (policy(), policy(HOST.replace("lan", "self")), ["192.0.2.66"]),
+        (policy(SERVER), policy(SERVER.replace("lan", "any")), ["2001:db8::7"]),
         (policy(OPEN), policy(HOST.replace("192.0.2.66", '"02:00:00:00:00:66"'), OPEN), ALL),
         (policy(OPEN), policy(OPEN.replace("}", ", tcp: 80}")), ALL),
         (policy(more="ssh_from: 192.0.2.0/24"), policy(more="ssh_from: 192.0.2.1"), ALL),
@@ -42,18 +70,58 @@ def policy(*rules, more=""):
         ),
     ],
 )
-def test_only_flows_that_meet_a_stricter_part_are_suspects(tmp_path, old, new, expected):
-    (tmp_path / "old.yaml").write_text(old)
-    (tmp_path / "new.yaml").write_text(new)
-    versions = load_policy(tmp_path / "old.yaml"), load_policy(tmp_path / "new.yaml")
-    assert suspect_addresses(*versions).texts() == expected
+def test_only_flows_that_meet_a_stricter_part_are_suspects(suspects, old, new, expected):
+    assert union_of(kind.addresses for kind in suspects(old, new)).texts() == expected
 
 
-def test_a_drop_that_moves_ahead_of_an_accept_makes_its_host_a_suspect(tmp_path):
-    (tmp_path / "old.yaml").write_text(policy(OPEN, HOST))
-    (tmp_path / "new.yaml").write_text(policy(HOST, OPEN))
-    versions = load_policy(tmp_path / "old.yaml"), load_policy(tmp_path / "new.yaml")
-    assert ip_address("192.0.2.66") in suspect_addresses(*versions)
+def test_a_drop_that_moves_ahead_of_an_accept_makes_its_host_a_suspect(suspects):
+    [kind] = suspects(policy(OPEN, HOST), policy(HOST, OPEN))
+    assert kind.addresses.texts() == ["192.0.2.66"]
+
+
+def flow(protocol, port, translated_port):
+    client, server = bytes([192, 0, 2, 7]), bytes([198, 51, 100, 9])
+    reply = Tuple(AF_INET, protocol, server, client, translated_port, 5000)
+    return FlowEntry(FlowKey(0, Tuple(AF_INET, protocol, client, server, 5000, port)), reply, 0)
+
+
+def test_only_the_services_that_are_lost_are_suspects(suspects):
+    old, new = (policy(OPEN.replace("}", f", tcp: {ports}}}")) for ports in ("20-25", "20-24"))
+    [kind] = suspects(old, new)
+    assert kind == Suspects(EVERYBODY, of_ports("tcp", [(25, 25)]))
+    flows = flow(6, 25, 25), flow(6, 2525, 25), flow(6, 24, 24), flow(17, 25, 25), flow(1, 0, 0)
+    assert list(map(kind.has, flows)) == [True, True, False, False, False]
+
+
+def test_beyond_the_budget_the_kernel_is_asked_about_every_flow(suspects, monkeypatch):
+    monkeypatch.setattr(stricter, "RULES_MAX", 1)
+    assert suspects(policy(OPEN), policy(HOST, SERVER, OPEN)) == [Suspects(EVERYBODY)]
+    [kind] = suspects(policy(SERVER, OPEN), policy(SERVER, HOST, OPEN))
+    assert kind.addresses.texts() == ["192.0.2.66"]
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(
+    "seed", [*range(4), *(pytest.param(n, marks=pytest.mark.long) for n in range(4, 100))]
+)
+def test_every_packet_that_a_gateway_newly_refuses_is_a_suspect(seed, tmp_path):
+    rng = random.Random(seed)
+    policies = Policies(rng, LAB, tmp_path)
+    written = policies.policy()
+    old = policies.read(written)[1]
+    rules = rng.sample(written["rules"], len(written["rules"]))
+    new = policies.read(written | {"rules": written["rules"][:3] + rules[:6]})[1]
+    space = Space()
+    [before], [after] = (gateway_models(version, LAB, space) for version in (old, new))
+    named = Named(before)
+    lost = space.surely(before.passed) & ~space.possibly(after.passed)
+    for kind in suspects_of_edit(old, new, LAB):
+        addresses = of_list(kind.addresses)
+        has_address = named.addressed("source", addresses) | named.addressed(
+            "destination", addresses
+        )
+        lost &= ~(has_address & named.served(kind.services))
+    assert not lost.satisfiable(), before.describe(lost)
 
 
 def test_entries_that_come_go_or_expire_are_changes_and_a_longer_timeout_is_none():
