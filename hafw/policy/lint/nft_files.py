@@ -81,7 +81,8 @@ def daylight_saving_warnings(policy: Policy, node: str) -> Iterator[str]:
     if place := find_in_nft_syntax(policy, r"\bmeta\W+(?:key\W+)?hour\b"):
         yield (
             f"{place}: meta hour does not follow daylight saving time, so the period shifts when "
-            f"the clocks change: set the time zone of {node} to UTC, and write the times in UTC"
+            f"the clocks change: give the rule `hours` instead, or set the time zone of {node} to "
+            "UTC, and write the times in UTC"
         )
 
 
@@ -90,8 +91,9 @@ def weekday_warnings(policy: Policy, node: str) -> Iterator[str]:
     pattern = r"\bmeta\W+(?:key\W+)?day\b|(?<![\w/-])day\W+(?i:mon|tue|wed|thu|fri|sat|sun)"
     if place := find_in_nft_syntax(policy, pattern):
         yield (
-            f"{place}: meta day changes at midnight UTC, not at local midnight: set the time "
-            f"zone of {node} to UTC, and write the days and times in UTC"
+            f"{place}: meta day changes at midnight UTC, not at local midnight: give the rule "
+            f"`days` instead, or set the time zone of {node} to UTC, and write the days and times "
+            "in UTC"
         )
 
 

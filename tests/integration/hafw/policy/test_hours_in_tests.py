@@ -1,13 +1,17 @@
 """Test that a policy's tests, and the checks of an apply, know the rules' hours exactly."""
 
+import re
+
 import pytest
 
 from hafw.config.load import load_cluster
 from hafw.policy.model import space
 from hafw.policy.reader import load_policy
 from hafw.policy.testing.proof import prove_tests
+from hafw.revisions.validation import check_file
 from tests.integration.hafw.policy.test_policy_tests import CLUSTER
 from tests.integration.hafw.policy.test_policy_tests import check as check
+from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.integration
 ZONE = "time_zone: Europe/Berlin\n"
@@ -48,3 +52,14 @@ def test_a_test_without_hours_is_about_all_times(errors):
 def test_two_rules_see_the_same_time(errors):
     rules = ["hours: 8-17, action: drop", "hours: 9-12, action: accept"]
     assert errors(["expect: refused"], rules) == ""
+
+
+def test_the_manuals_example_passes_its_tests(tmp_path):
+    page = (ROOT / "docs/operating/hours.md").read_text()
+    rules, tests = re.findall(r"(?ms)^```yaml\n(.*?)^```", page)
+    rest = "  - {from: lan, to: wan, action: accept}\nzones: {lan: lan, wan: wan}\n"
+    rest += "nat: {masquerade: [{from: lan, to: wan}]}\n"
+    (tmp_path / "policy.yaml").write_text(rules + rest + tests)
+    report = check_file(tmp_path / "policy.yaml", ROOT / "hafw/lab/cluster.yaml")
+    assert (report.lines, report.warnings) == ([], [])
+    assert dict(report.facts)["tests"] == "2 proven"

@@ -1,7 +1,6 @@
 """Test the recipes of docs/operating/recipes.md with packets through a real kernel."""
 
 import re
-import time
 
 import pytest
 
@@ -21,7 +20,7 @@ from tests.support.tap_routers import Packet, gateway, load
 pytestmark = [pytest.mark.integration, pytest.mark.quick]
 CLUSTER = load_cluster(LAB / "cluster.yaml")
 PAGE = (ROOT / "docs/operating/recipes.md").read_text()
-COUNTRY, HOURS = re.findall(r"(?ms)^```\w+\n(.*?)^```", PAGE)
+[COUNTRY] = re.findall(r"(?ms)^```\w+\n(.*?)^```", PAGE)
 REST_OF_POLICY = """\
   - {to: [any, self], action: accept}
 zones: {lan: lan, wan: wan}
@@ -49,15 +48,6 @@ def apply(router, tmp_path):
         load(router, CLUSTER, file)
 
     return load_recipe
-
-
-@pytest.fixture
-def _utc():
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("TZ", "UTC")
-        time.tzset()
-        yield
-    time.tzset()
 
 
 def outgoing(family, source_port, host=10):
@@ -88,44 +78,3 @@ def test_a_country_is_blocked_only_inbound(router, apply, tmp_path, family, netw
     request = outgoing(family, 2003)._replace(destination=host)
     assert router.send(request)
     assert router.send(request._replace(place="wan").back())
-
-
-def with_period(*hours_from_now):
-    """Return the recipe with another period, since a test cannot set the kernel's clock."""
-    start, end = (
-        time.strftime('"%H:%M"', time.gmtime(time.time() + 3600 * hours))
-        for hours in hours_from_now
-    )
-    period = f"{start}-{end}" if start < end else f"!= {end}-{start}"
-    return HOURS.replace('"08:00"-"17:00"', period)
-
-
-@pytest.mark.usefixtures("_utc")
-@pytest.mark.parametrize("family", [4, 6])
-def test_a_host_opens_connections_only_during_its_hours(router, apply, family):
-    apply(HOURS)
-    apply(with_period(-1, 1))
-    established = outgoing(family, 2000)
-    assert router.send(established)
-    assert router.send(established._replace(place="wan").back())
-
-    apply(with_period(1, -1))  # Exactly one of the two periods includes midnight.
-    assert not router.send(outgoing(family, 2001))
-    assert router.send(outgoing(family, 2001, host=11))
-    assert router.send(established)
-
-
-@pytest.mark.usefixtures("_utc")
-def test_the_excluded_days_are_closed(router, apply):
-    (weekend,) = re.findall(r"`(meta day .+?)`", PAGE)
-
-    def exclude(*days_from_now):
-        moments = (time.gmtime(time.time() + 86400 * days) for days in days_from_now)
-        names = ", ".join(time.strftime("%A", moment) for moment in moments)
-        condition = weekend.replace("Saturday, Sunday", names)
-        apply(with_period(-1, 1).replace("', action", f" {condition}', action"))
-
-    exclude(2, 3)
-    assert router.send(outgoing(4, 2010))
-    exclude(0, 1)
-    assert not router.send(outgoing(4, 2011))
