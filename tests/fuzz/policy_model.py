@@ -23,10 +23,10 @@ from hafw.policy.model import space as space_module
 from hafw.policy.testing.proof import prove_tests
 from tests.support.model_comparison import compare
 from tests.support.policy_mistakes import with_hole, with_useless_refusal
-from tests.support.random_policies import CLUSTERS, Policies
+from tests.support.random_policies import CLUSTERS, SEEDS_OF_A_CLUSTER, Policies
 
 SITE = CLUSTERS["site"]
-BLOCK = 25
+BLOCK = 10
 NODES_KEPT = 1 << 21
 
 
@@ -48,7 +48,7 @@ def find_refusal(seed, directory):
 
 
 def new_space():
-    """Return a space for many mistakes. Its cache then knows the rules that all of them have."""
+    """Return a space for many policies. Its cache then knows the rules that all of them have."""
     with mock.patch.multiple(space_module, NODES_MAX=8 * NODES_KEPT, _CACHE_ENTRIES=1 << 20):
         space = space_module.Space()
     space.check_time = lambda: None
@@ -75,7 +75,8 @@ def main():
     gc.disable()
     with tempfile.TemporaryDirectory() as directory:
         for done, seed in enumerate(range(given.seed, given.seed + given.count), 1):
-            if space.all.manager.num_inner_nodes() > NODES_KEPT:
+            is_new_cluster = given.trial == "kernel" and seed % SEEDS_OF_A_CLUSTER == 0
+            if is_new_cluster or space.all.manager.num_inner_nodes() > NODES_KEPT:
                 space = new_space()
             try:
                 with mock.patch.object(gateway, "Space", return_value=space):

@@ -7,18 +7,21 @@ and on the uplink.
 """
 
 import json
+import re
 from collections import Counter, defaultdict
 from contextlib import contextmanager
 from itertools import islice
 from unittest import mock
 
+from hafw.kernel import uapi
+from hafw.kernel.netlink import NFGENMSG_BYTES, attributes
 from hafw.kernel.nft.batch import make_batch
 from hafw.kernel.nft.event_masks import with_listable_masks
 from hafw.policy.compiler.compile import compile_policy
 from hafw.policy.compiler.names import FORMER_TABLES, KEPT_TABLES, REPLACED_TABLES
 from hafw.policy.loader.dry_run import DryRun
+from hafw.policy.model import gateway
 from hafw.policy.model.gateway import GatewayModel
-from hafw.policy.model.space import Space
 from hafw.policy.testing.network import described_sandbox, route_by_default, route_remote_addresses
 from hafw.policy.testing.ranges import of_values, union
 from hafw.policy.testing.traffic import SiteTraffic, distinct_gateways
@@ -34,20 +37,24 @@ TRIES_MAX = 8
 """More attempts for one packet would mostly repeat the same refusal."""
 SPANS_MAX = 6
 """One of so many first ranges of a field gives the boundaries."""
+_REPLACED = re.compile(rb"(log|dynset|queue|target)\0")
+"""The expressions that a SampleRuleset removes or replaces without a branch."""
 
 
 class CachingRuleset(SampleRuleset):
-    """A SampleRuleset that rewrites a rule without branches only once, for all policies."""
+    """A SampleRuleset that examines a rule which needs no change only once, for all policies."""
 
-    plain = {}  # noqa: RUF012
+    unchanged = set()  # noqa: RUF012
 
     def _rule(self, body):
-        if (known := self.plain.get(body)) is not None:
-            return known
-        before = len(self.tags), self._branch_count, len(self._unused)
+        fields = attributes(body[NFGENMSG_BYTES:])
+        key = fields[uapi.NFTA_RULE_CHAIN], fields.get(uapi.NFTA_RULE_EXPRESSIONS, b"")
+        if key in self.unchanged:
+            return body
+        before = len(self.tags), self._branch_count
         rewritten = super()._rule(body)
-        if before == (len(self.tags), self._branch_count, len(self._unused)):
-            self.plain[body] = rewritten
+        if before == (len(self.tags), self._branch_count) and not _REPLACED.search(key[1]):
+            self.unchanged.add(key)
         return rewritten
 
 
@@ -57,7 +64,7 @@ class Comparison:
     def __init__(self, rng, document, policy, cluster):
         self.rng = rng
         self.document = document
-        self.space = space = Space()
+        self.space = space = gateway.Space()
         space.check_time = lambda: None  # It would count the sandbox's time too.
         site = rng.choice(list(distinct_gateways(policy, cluster)))
         self.model = model = GatewayModel(space, site, SiteTraffic(policy, cluster))
@@ -276,7 +283,7 @@ def compare(seed, directory):
         mock.patch.object(changed, "SampleRuleset", CachingRuleset),
     ):
         comparison = Comparison(policies.rng, *policies.read(written), policies.cluster)
-        if seed % 5 == 0 and comparison.model.backups:
+        if seed % 11 == 0 and comparison.model.backups:
             comparison.with_backup()
         else:
             comparison.active()

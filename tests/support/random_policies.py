@@ -28,6 +28,7 @@ CLUSTERS = {
         "balanced": _SITE.replace("    vrid: 1\n", "    vrid: 1\n    balance: syn-owner\n"),
     }.items()
 }
+SEEDS_OF_A_CLUSTER = 10
 MACS = ["02:00:5e:10:00:09", "02:00:5e:10:00:0a"]
 REMOTE = [
     "203.0.113.0/24",
@@ -301,8 +302,11 @@ class Policies:
             "rules": [],
         }
 
-    def policy(self, *, syntax=False):
-        """Return a valid policy. With `syntax`, it has nft conditions and an nft file."""
+    def policy(self, *, syntax=False, share=1.0):
+        """Return a valid policy, with about a `share` of the entries that it could have.
+
+        With `syntax`, it has nft conditions and an nft file.
+        """
         policy = self.base()
         policy["addresses"] |= self.more_lists()
         self.lists = tuple(policy["addresses"])
@@ -314,6 +318,8 @@ class Policies:
         policy["rules"] = [self.rule(syntax) for _ in range(14)]
         if self.rng.random() < 0.3:
             policy["rules"].insert(self.rng.randrange(14), self.proxy())
+        for entries in (policy["rules"], policy.get("marks", []), *policy["nat"].values()):
+            entries[:] = [entry for entry in entries if self.rng.random() < share]
         if syntax:
             self.nft_file()
             policy["nft"] = ["own.nft"]
@@ -341,7 +347,10 @@ class Policies:
 
 
 def random_policy(seed, directory):
-    """Return the source of the policy that a seed stands for, and that policy."""
-    cluster = list(CLUSTERS.values())[seed % len(CLUSTERS)]
+    """Return the source of the policy that a seed stands for, and that policy.
+
+    Most are small, because a large one takes much longer to compare with the kernel.
+    """
+    cluster = list(CLUSTERS.values())[seed // SEEDS_OF_A_CLUSTER % len(CLUSTERS)]
     policies = Policies(random.Random(seed), cluster, directory)
-    return policies, policies.policy(syntax=seed % 4 == 0)
+    return policies, policies.policy(syntax=seed % 8 == 0, share=0.35 if seed % 9 else 1)

@@ -1,4 +1,7 @@
-"""Test that the model and the kernel agree about random policies. `make model-test` tries more."""
+"""Test that the model and the kernel agree about random policies.
+
+`tests.fuzz.policy_model` tries more of them.
+"""
 
 import random
 from ipaddress import ip_address
@@ -9,12 +12,12 @@ import pytest
 from hafw.policy.testing.samples import Sample
 from hafw.policy.trace.changed import Arrival
 from tests.support.model_comparison import Comparison, compare
-from tests.support.random_policies import CLUSTERS, Policies
+from tests.support.random_policies import CLUSTERS, SEEDS_OF_A_CLUSTER, Policies
 
 pytestmark = pytest.mark.integration
 
 
-@pytest.mark.parametrize("seed", range(len(CLUSTERS)))
+@pytest.mark.parametrize("seed", [SEEDS_OF_A_CLUSTER * n for n in range(len(CLUSTERS))])
 def test_the_model_and_the_kernel_agree(seed, tmp_path):
     compare(seed, tmp_path)
 

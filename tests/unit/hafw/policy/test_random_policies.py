@@ -10,7 +10,8 @@ from hafw.policy.schema.model import Policy
 from tests.support.random_policies import random_policy
 
 pytestmark = pytest.mark.system
-POLICIES = 150
+POLICIES = 1000
+"""As many as `tests.fuzz.policy_model` tries. The test ends as soon as all keys are used."""
 LIST_KEYS = {*SOURCE_KEYS, "file", "live", "segment", "suffix"}
 """The keys of an address list, which has a parser of its own."""
 
