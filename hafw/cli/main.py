@@ -54,6 +54,7 @@ _TASKS: dict[str, dict[str, tuple[str, str]]] = {
             "Show the policy, or import one from another firewall.",
         ),
         "set": ("hafw.cli.policy.sets:set_", "Change address lists at run time."),
+        "vpn": ("hafw.cli.vpn:vpn", "Add, list and remove VPN users."),
     },
     "Watch the cluster": {
         "status": ("hafw.cli.status:status", "Show the cluster's health, problems and remedies."),

@@ -18,6 +18,7 @@ from hafw.features.membership.key_rotation import KeyRotation
 from hafw.features.metrics.components import MetricsExporter
 from hafw.features.notifications.components import NotificationSender
 from hafw.node.hosts.requests import HostRequests
+from hafw.node.hosts.vpn import VpnRequests
 from hafw.node.own_status import StatusCollector
 from hafw.node.restart.manager import RestartManager
 from hafw.policy.sets.kernel_sets import live_sets
@@ -54,7 +55,9 @@ class ApiHandler:
         lists: ListSharing,
         keys: KeyRotation,
         hosts: HostRequests,
+        vpn: VpnRequests,
     ) -> None:
+        self._vpn = vpn
         self._hosts = hosts
         self._keys = keys
         self._lists = lists
@@ -107,6 +110,9 @@ class ApiHandler:
             case api.ChangeHost():
                 self._require_gateway()
                 return msgspec.structs.asdict(await self._hosts.change(request))
+            case api.ListVpnUsers() | api.PlanVpnTunnel() | api.AddVpnUser() | api.RemoveVpnUser():
+                self._require_gateway()
+                return msgspec.structs.asdict(await self._vpn.handle(request))
             case api.EndedFlows():
                 self._require_gateway()
                 return await self._revisions.flows.all_progress()

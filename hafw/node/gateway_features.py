@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
+
 from hafw.features import classifier, pickup, static_routes
 from hafw.features.accounting import components as accounting
 from hafw.features.aws import components as aws
@@ -17,6 +19,7 @@ from hafw.features.services.runner import ServiceRunner
 from hafw.features.tunnels import components as tunnels
 from hafw.features.tunnels.endpoints import EndpointTable
 from hafw.features.uplinks import components as uplinks
+from hafw.features.uplinks.line_state import LineState
 from hafw.revisions.manager import RevisionManager
 from hafw.revisions.switch import ConfigSwitch
 from hafw.runtime.context import NodeContext
@@ -30,8 +33,8 @@ def add_to(
     revisions: RevisionManager,
     runner: ServiceRunner,
     reporter: ReportExchange,
-) -> EndpointTable:
-    """Add the features' components, and return the table of the tunnels' peers."""
+) -> tuple[EndpointTable, Callable[[], Mapping[str, LineState]]]:
+    """Add the features' components. Return the tunnels' peers, and a reader of the lines."""
     lines = providers.add_to(node, runner.applied)
     monitor = checks.add_to(node, lines.states)
     routing = uplinks.add_to(
@@ -56,4 +59,4 @@ def add_to(
     accounting.add_to(node)
     selftest.add_to(node, switch.settled)
     classifier.add_to(node, policy.classifiers)
-    return takeover.memory
+    return takeover.memory, lines.states

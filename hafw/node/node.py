@@ -56,6 +56,8 @@ from hafw.features.ruleset.manager import PolicyManager
 from hafw.features.ruleset.reconciler import PolicyReconciler
 from hafw.features.services.runner import ServiceRunner
 from hafw.features.tunnels.endpoints import EndpointTable
+from hafw.features.uplinks.line_state import LineState
+from hafw.features.vpn.handshakes import HandshakeLog
 from hafw.kernel.device_list import read_devices
 from hafw.kernel.nft.tables import OWN_TABLES
 from hafw.ledger.files import PolicyStore
@@ -64,6 +66,7 @@ from hafw.node.api_server import ApiServer
 from hafw.node.dependencies import HafwdDependencies
 from hafw.node.hosts.editor import HostsEditor
 from hafw.node.hosts.requests import HostRequests
+from hafw.node.hosts.vpn import VpnRequests
 from hafw.node.log_copier import LogCopier
 from hafw.node.notify import Notifier, ServiceStatus
 from hafw.node.own_status import StatusCollector
@@ -184,10 +187,11 @@ class Node:
         policy_checked = partial(node.publish, PolicyChecked())
         revisions = self._add_revisions(policy, policy_checked, chains, node.faults)
         endpoints = EndpointTable()
+        self._lines: Callable[[], Mapping[str, LineState]] = dict
         if self._is_gateway:
             from hafw.node import gateway_features
 
-            endpoints = gateway_features.add_to(
+            endpoints, self._lines = gateway_features.add_to(
                 node, self.switch, policy, revisions, self._services, reporter
             )
         faults = node.faults.source("attraction")
@@ -280,7 +284,10 @@ class Node:
             revisions, node.peers, operations, self._cluster, restarts, node.log
         )
         node.add(leader)
-        hosts = HostRequests(node.peers, HostsEditor(node.paths, leader), revisions.lists)
+        editor = HostsEditor(node.paths, leader)
+        hosts = HostRequests(node.peers, editor, revisions.lists)
+        handshakes = node.add(HandshakeLog(node.peers))
+        vpn = VpnRequests(node.peers, self._config_file, editor, handshakes, self._lines)
         exporter = metrics.add_to(node, self.status.recent_facts)
         self._add_web(policy, revisions, exporter)
         capacity.add_to(node)
@@ -288,7 +295,7 @@ class Node:
         self.api_handler = ApiHandler(
             node.config, node.name, self.status, node.daemons, revisions, scheduler, exporter,
             node.publish, restarts, self._cluster, leader, sender, self._lists,
-            KeyRotation(node.peers), hosts,
+            KeyRotation(node.peers), hosts, vpn,
         )  # fmt: skip
         return node.add(ApiServer(node.paths, self.api_handler.handle))
 

@@ -90,6 +90,15 @@ def write_file(host, path, text):
     host.run(f"printf %s {shlex.quote(text)} >{path}")
 
 
+def add_to_file(host, name, part):
+    """Merge a dictionary into a host's cluster.yaml or policy.yaml."""
+    yaml = YAML(typ="safe")
+    yaml.representer.sort_base_mapping_type_on_output = False
+    installed = yaml.load(host.run(f"cat /etc/hafw/{name}"))
+    yaml.dump(added(installed, part), merged := io.StringIO())
+    write_file(host, f"/etc/hafw/{name}", merged.getvalue())
+
+
 def follow(host, page, heading, words=None):
     """Write the files and type the commands of one section of the manual, in its order.
 
@@ -104,11 +113,7 @@ def follow(host, page, heading, words=None):
         if kind == "sh":
             others["output"] = host.run(text)
         elif kind == "yaml":
-            yaml = YAML(typ="safe")
-            yaml.representer.sort_base_mapping_type_on_output = False
-            installed = yaml.load(host.run(f"cat /etc/hafw/{name}"))
-            yaml.dump(added(installed, yaml.load(text)), merged := io.StringIO())
-            write_file(host, f"/etc/hafw/{name}", merged.getvalue())
+            add_to_file(host, name, YAML(typ="safe").load(text))
         elif name.startswith("/"):
             write_file(host, name, text)
         else:

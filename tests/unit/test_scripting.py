@@ -15,7 +15,7 @@ from hafw.cli.show.outcome import note_format
 from hafw.runtime.clients import raft as raft_client
 
 READS = {
-    "config diff", "config history",
+    "config diff", "config history", "vpn list",
     "api audit", "api certificate", "api token list",
     "check", "cluster groups", "cluster history", "cluster members",
     "conntrack events", "conntrack list", "drill list", "drill schedule list",
@@ -27,7 +27,7 @@ READS = {
 """The commands that change nothing. They take `format_option` or `json_option`."""
 CHANGES = {
     "config apply", "config confirm", "config edit", "config rollback", "config show",
-    "config acknowledge",
+    "config acknowledge", "vpn add", "vpn remove",
     "api token add", "api token revoke",
     "conntrack delete", "doctor",
     "drill schedule add", "drill schedule cancel", "drill schedule dismiss",

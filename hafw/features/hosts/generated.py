@@ -21,6 +21,7 @@ from hafw.features.services.bundle import (
 )
 from hafw.features.services.disk import bundled_service
 from hafw.features.services.dnsmasq_file import DIRECTORY, parse_options
+from hafw.features.vpn.peers import render_peers
 from hafw.policy.hosts.document import HostsDocument
 from hafw.policy.schema.addresses import mac_text, parse_mac
 
@@ -80,7 +81,7 @@ def _refuse_conflicts(document: HostsDocument, path: str, content: bytes) -> Non
                 )
 
 
-RENDERERS: tuple[Renderer, ...] = (render_reservations,)
+RENDERERS: tuple[Renderer, ...] = (render_reservations, render_peers)
 
 
 def with_generated_files(

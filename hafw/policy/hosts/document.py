@@ -15,7 +15,8 @@ from typing import Any, NamedTuple
 
 from hafw.base.errors import ConfigError, ConstraintError, KeyMessage, Violation
 from hafw.config.document import PROBLEMS_MAX, in_file_order, locate, parse_document
-from hafw.config.fields import Address
+from hafw.config.fields import Address, Network, parse_network
+from hafw.policy.hosts.vpn import VpnTunnel, VpnUser, parse_endpoint, parse_public_key
 from hafw.policy.schema.addresses import (
     BLOCK_LIST_NAMES,
     RESERVED_LIST_NAMES,
@@ -62,11 +63,16 @@ class HostsDocument:
     """A valid hosts.yaml. Each field is a section, with its entries by name."""
 
     hosts: Mapping[str, Host] = field(default_factory=dict)
+    vpn_users: Mapping[str, VpnUser] = field(default_factory=dict)
+    vpn_tunnels: Mapping[str, VpnTunnel] = field(default_factory=dict)
+    """The tunnels that have users, by interface. Rules cannot use these names."""
 
     def entries(self) -> Iterator[tuple[str, str, Identity]]:
         """Yield the section, the name and the identity of each entry."""
         for name, host in self.hosts.items():
             yield "hosts", name, Identity(host.macs, host.addresses)
+        for name, user in self.vpn_users.items():
+            yield "vpn_users", name, Identity((), user.addresses)
 
     @cached_property
     def identities(self) -> dict[str, Identity]:
@@ -144,7 +150,45 @@ def _parse_host(entry: object) -> Host:
     return Host(tuple(macs), tuple(addresses))
 
 
-_SECTIONS: dict[str, Callable[[object], Any]] = {"hosts": _parse_host}
+def _parse_vpn_user(entry: object) -> VpnUser:
+    """Validate an entry under `vpn_users`. Raises ValueError."""
+    keys = _with_keys(entry, "a VPN user", "public_key", "address")
+    addresses = parse_values(keys, "address", parse_host_address)
+    if not addresses or len({address.version for address in addresses}) < len(addresses):
+        raise ValueError("needs the key `address`, with at most one address of each IP version")
+    return VpnUser(_parse_text(keys, "public_key", parse_public_key), tuple(addresses))
+
+
+def _parse_vpn_tunnel(entry: object) -> VpnTunnel:
+    """Validate an entry under `vpn_tunnels`. Raises ValueError."""
+    keys = _with_keys(entry or {}, "a tunnel", "endpoint", "networks")
+    networks: list[Network] = parse_values(keys, "networks", lambda text: parse_network(str(text)))
+    return VpnTunnel(_parse_text(keys, "endpoint", parse_endpoint), tuple(networks))
+
+
+def _with_keys(entry: object, what: str, *keys: str) -> Mapping[str, Any]:
+    """Return an entry if it has no other keys than these. Raises ValueError."""
+    known = f"{what} has {' and '.join(f'`{key}`' for key in keys)}"
+    if not isinstance(entry, dict):
+        raise ValueError(f"must have keys; {known}")
+    for key in sorted(entry.keys() - set(keys)):
+        raise ConstraintError(Violation(key, f"unknown key; {known}"))
+    return entry
+
+
+def _parse_text(entry: Mapping[str, Any], key: str, parse: Callable[[Any], str]) -> str:
+    """Parse an optional key that has one text. Raises ConstraintError."""
+    try:
+        return parse(entry[key]) if key in entry else ""
+    except ValueError as error:
+        raise ConstraintError(Violation(key, str(error))) from None
+
+
+_SECTIONS: dict[str, Callable[[object], Any]] = {
+    "hosts": _parse_host,
+    "vpn_users": _parse_vpn_user,
+    "vpn_tunnels": _parse_vpn_tunnel,
+}
 """The parser of an entry, for each field of `HostsDocument`."""
 _Problem = tuple[tuple[str, ...], str]
 
@@ -198,7 +242,7 @@ def _parse_section(
 
 
 def _duplicates(document: HostsDocument) -> Iterator[_Problem]:
-    """Yield a problem for each name, MAC and address that two entries have."""
+    """Yield a problem for each name, MAC, address and key that two entries have."""
     sections: dict[str, str] = {}
     owners: dict[int | bytes, str] = {}
     for section, name, identity in document.entries():
@@ -210,3 +254,7 @@ def _duplicates(document: HostsDocument) -> Iterator[_Problem]:
         for address in identity.addresses:
             if owners.setdefault(address.packed, name) != name:
                 yield (section, name), f"{address} belongs to {owners[address.packed]} already"
+    holders: dict[str, str] = {}
+    for name, (key, _) in document.vpn_users.items():
+        if key and holders.setdefault(key, name) != name:
+            yield ("vpn_users", name), f"this key belongs to {holders[key]} already"

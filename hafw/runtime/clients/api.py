@@ -97,6 +97,35 @@ class ChangeHost(_Request, frozen=True):
     asker: Asker = Asker()
 
 
+class ListVpnUsers(_Request, frozen=True):
+    """A request for a `hafw.runtime.clients.vpn.VpnList`."""
+
+
+class AddVpnUser(_Request, frozen=True):
+    """A request for a new VPN user. The result is a `hafw.runtime.clients.vpn.VpnResult`."""
+
+    name: str
+    public_key: str
+    tunnel: str = ""
+    """The interface of a WireGuard service, or "" for the first tunnel of hosts.yaml."""
+    endpoint: str = ""
+    """What this user and later ones dial, or "" to leave that as it is."""
+    asker: Asker = Asker()
+
+
+class PlanVpnTunnel(_Request, frozen=True):
+    """A request for the `hafw.runtime.clients.vpn.TunnelPlan` that a new user needs."""
+
+    user: AddVpnUser
+
+
+class RemoveVpnUser(_Request, frozen=True):
+    """A request to revoke a user. The result is a `hafw.runtime.clients.vpn.VpnResult`."""
+
+    name: str
+    asker: Asker = Asker()
+
+
 class EndedFlows(_Request, frozen=True):
     """A request for how far the gateways are with ending the flows that a change refuses.
 
@@ -256,6 +285,10 @@ Request = (
     | ConfigRequest
     | ListHosts
     | ChangeHost
+    | ListVpnUsers
+    | AddVpnUser
+    | PlanVpnTunnel
+    | RemoveVpnUser
     | EndedFlows
     | RecordEnded
     | SetChange

@@ -1,7 +1,8 @@
 """Build an office with DHCP, DNS, a VPN and more from the manual, on bare hosts under systemd.
 
 The tests build on each other and must run in order. The client has the printer, and the server has
-the laptops of two remote workers, each in a network namespace.
+the laptops of two remote workers, each in a network namespace. They are peers in the
+operator's own file, and test_day_one.py has the users of `hafwctl vpn`.
 """
 
 import json
@@ -11,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.booted_lab import booted_lab
-from tests.support.booted_office import Office, follow, write_file
+from tests.support.booted_office import Office, add_to_file, follow, write_file
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(600), pytest.mark.gate("setup")]
@@ -38,6 +39,16 @@ ip link add eth0 link wan0 netns {name} type macvlan mode bridge
 ip -n {name} address add 198.51.100.1{number}/24 dev eth0
 ip -n {name} link set eth0 up
 umask 077; wg genkey | tee /root/{name}.key | wg pubkey >/root/{name}.public
+"""
+PROFILE = """
+[Interface]
+PrivateKey = {private_key}
+Address = {addresses}
+[Peer]
+PublicKey = {public_key}
+Endpoint = 198.51.100.254:51820
+AllowedIPs = 192.0.2.0/24, 2001:db8:1::/64, 10.0.8.254/32
+PersistentKeepalive = 25
 """
 DNSMASQ_RUN = "systemctl show -P InvocationID dnsmasq"
 INNER_NETWORK = """
@@ -95,15 +106,16 @@ def public_key(office, worker):
 def add_worker(office, gateway, name, number):
     server = office.hosts["server"]
     server.run(LAPTOP.format(name=name, number=number))
-    words = {
-        "10.0.8.10/": f"10.0.8.{number}/",
-        "8::10/": f"8::{number}/",
-        "LAPTOP-PRIVATE-KEY": server.run(f"cat /root/{name}.key").strip(),
-        "LAPTOP-PUBLIC-KEY": public_key(office, name),
-        "GATEWAY-PUBLIC-KEY": gateway.run("wg show wg0 public-key").strip(),
-    }
-    files = follow(gateway, VPN_GUIDE, "Add a remote worker", words)
-    write_file(server, f"/root/{name}.conf", files["office.conf"])
+    addresses = f"10.0.8.{number}/32, 2001:db8:0:8::{number}/128"
+    peer = f"[Peer]\nPublicKey = {public_key(office, name)}\nAllowedIPs = {addresses}\n"
+    write_file(gateway, WG0, gateway.run(f"cat {WG0}") + peer)
+    gateway.run("hafwctl config apply")
+    profile = PROFILE.format(
+        private_key=server.run(f"cat /root/{name}.key").strip(),
+        addresses=addresses,
+        public_key=gateway.run("wg show wg0 public-key").strip(),
+    )
+    write_file(server, f"/root/{name}.conf", profile)
 
 
 def dial(office, worker):
@@ -158,7 +170,9 @@ def test_the_guides_build_the_office_from_either_gateway(office):
     dial(office, "former")
     assert_admitted(office, "former")
 
-    follow(backup, VPN_GUIDE, "Resolve the office's names")
+    rule = {"from": "remote", "to": "self", "services": ["dns"], "action": "accept"}
+    add_to_file(backup, "policy.yaml", {"rules": [rule]})
+    backup.run(f"echo interface=wg0 >>{DNSMASQ}; hafwctl config apply")
     assert_dhcp_and_dns(office)
     active.wait("hafwctl status", 60)
 

@@ -1,0 +1,1 @@
+"""VPN users: their tunnel, their peers in its file, their profiles and their handshakes."""
