@@ -53,6 +53,13 @@ struct {
 	__type(value, struct relay);
 } relays SEC(".maps");
 
+// The source MACs that the ruleset tells apart. The entry 0 means that there are too many to list.
+struct {
+	__uint(type, BPF_MAP_TYPE_HASH);
+	__type(key, mac_t);
+	__type(value, __u8);
+} named SEC(".maps");
+
 static __always_inline struct relay *segment_relay(void)
 {
 	__u64 segment = settings.segment;
@@ -244,6 +251,13 @@ static __always_inline int pass_to_gate(struct __sk_buff *skb)
 	return VERDICT_NEXT;
 }
 
+static __always_inline bool is_named(mac_t mac)
+{
+	mac_t any = 0;
+
+	return bpf_map_lookup_elem(&named, &mac) || bpf_map_lookup_elem(&named, &any);
+}
+
 // Send a packet on to the holder. Until one has announced itself, the gate may still accept it.
 static __always_inline int relay_to_holder(struct __sk_buff *skb)
 {
@@ -253,11 +267,13 @@ static __always_inline int relay_to_holder(struct __sk_buff *skb)
 		return pass_to_gate(skb);
 
 	mac_t holder = READ_ONCE(relay->holder);
-	if (!holder || holder == load_mac(skb, ETH_ALEN)) // A packet never goes back.
+	mac_t sender = load_mac(skb, ETH_ALEN);
+	if (!holder || holder == sender) // A packet never goes back.
 		return pass_to_gate(skb);
-	if (store_mac(skb, 0, holder) || store_mac(skb, ETH_ALEN, settings.own_mac))
-		return VERDICT_DROP;
 	count(&relay->packets);
+	// The holder sees only this node's MAC, so it could not apply the rules for a named one.
+	if (is_named(sender) || store_mac(skb, 0, holder) || store_mac(skb, ETH_ALEN, settings.own_mac))
+		return VERDICT_DROP;
 	return bpf_redirect(skb->ifindex, 0);
 }
 

@@ -14,7 +14,7 @@ import hashlib
 import os  # noqa: TID251 a shell
 import socket  # noqa: TID251 a shell
 import struct
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from enum import IntEnum
 from ipaddress import ip_interface
@@ -36,6 +36,10 @@ from hafw.kernel.device_list import DeviceState, is_up
 from hafw.kernel.neighbours.budget import ArpBudget, Share
 
 _PIN = "own-mac-relays"
+_NAMED_PIN = "own-mac-named"
+NAMED_MAX = 1 << 16
+"""If the ruleset names more MACs, no packet is relayed."""
+_KEY_BYTES = 8
 _PREFIX = "hafw_om_"
 _FUNCTIONS = {bpf.TCX_INGRESS: "hafw_own_mac_ingress", bpf.TCX_EGRESS: "hafw_own_mac_egress"}
 """The program of each hook. Ingress comes first, so that a MAC works before hosts learn it."""
@@ -112,6 +116,25 @@ class MacTranslation:
                         found[interface.group_index, interface.segment] = _RELAY.unpack(entry)[1]
         return found
 
+    def withhold(self, macs: Collection[bytes]) -> None:
+        """Stop relaying the packets from these MACs, and only from these."""
+        wanted = {mac.ljust(_KEY_BYTES, b"\0") for mac in macs}
+        if len(wanted) > NAMED_MAX:
+            wanted = {bytes(_KEY_BYTES)}
+        named = self._open_named()
+        with bpf.closing(named.fd):
+            keys = b"".join(named.key_batches(4096))
+            present = {keys[at : at + _KEY_BYTES] for at in range(0, len(keys), _KEY_BYTES)}
+            for key in wanted - present:
+                named.put(key, b"\1")
+            for key in present - wanted:
+                named.delete(key)
+
+    def _open_named(self) -> bpf.Map:
+        """Open the pinned map of the MACs that are not relayed. It has room for two contents."""
+        pin = self._paths.bpf / _NAMED_PIN
+        return bpf.Map("hafw_named_macs", "hash", _KEY_BYTES, 1, 2 * NAMED_MAX, pin)
+
     def _open_relays(self) -> bpf.Map:
         """Open the pinned map of relays, which is created if necessary."""
         return bpf.Map("hafw_relays", "hash", _SEGMENT.size, _RELAY.size, _SEGMENTS_MAX, self._pin)
@@ -120,21 +143,22 @@ class MacTranslation:
         """Bring both hooks of an interface up to date. Return True on a change."""
         changed = False
         relays = self._open_relays()
-        with bpf.closing(relays.fd):
+        with bpf.closing(relays.fd), bpf.closing(self._open_named().fd) as named_fd:
+            maps = {"relays": relays.fd, "named": named_fd}
             segment = _SEGMENT.pack(self.wanted[device.name].segment.encode())
             if relays.get(segment) is None:
                 relays.put(segment, bytes(_RELAY.size))
-            settings = self._settings(device, devices, bpf.map_id(relays.fd))
+            settings = self._settings(device, devices, list(map(bpf.map_id, maps.values())))
             for hook in _FUNCTIONS:
                 if not _attached(device, hook, settings.name):
-                    self._set_program(device, hook, settings, relays.fd)
+                    self._set_program(device, hook, settings, maps)
                     changed = True
         if changed:
             self._announce(device)
         return changed
 
     def _settings(
-        self, device: DeviceState, devices: list[DeviceState], relays_id: int
+        self, device: DeviceState, devices: list[DeviceState], map_ids: list[int]
     ) -> _Settings:
         """Return the settings for an interface with its current MAC and the node's addresses."""
         interface = self.wanted[device.name]
@@ -146,12 +170,12 @@ class MacTranslation:
         )
         owners = address_owners(self._config, self._paths.node, interface, devices)
         entries = {address_key(address): bytes([owner]) for address, owner in owners.items()}
-        parts = RELEASE, pinned_map_id(self._paths), relays_id, constants, sorted(entries.items())
+        parts = RELEASE, pinned_map_id(self._paths), map_ids, constants, sorted(entries.items())
         digest = hashlib.sha256(str(parts).encode()).hexdigest()
         return _Settings(_PREFIX + digest[:7], constants, entries)
 
     def _set_program(
-        self, device: DeviceState, hook: int, settings: _Settings, relays_fd: int
+        self, device: DeviceState, hook: int, settings: _Settings, maps: dict[str, int]
     ) -> None:
         """Attach a program before all others, or in the place of its predecessor."""
         with (
@@ -163,7 +187,7 @@ class MacTranslation:
                 _FUNCTIONS[hook],
                 settings.name,
                 page=gate_fd,
-                maps={"owners": owners_fd, "relays": relays_fd},
+                maps={"owners": owners_fd, **maps},
                 constants=settings.constants,
             )
         with bpf.closing(fd):

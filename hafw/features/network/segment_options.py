@@ -17,7 +17,7 @@ from pathlib import Path
 import msgspec
 import structlog
 
-from cluster.gate.own_mac import MacTranslation
+from cluster.gate.own_mac import NAMED_MAX, MacTranslation
 from cluster.gate.source_mac import source_mac_repairs, wanted_source_macs
 from hafw.base.conditions import Condition, hafwd
 from hafw.base.durable import write_atomically
@@ -26,6 +26,7 @@ from hafw.base.paths import NodePaths
 from hafw.config.attraction import group_interfaces
 from hafw.config.attraction.observed import FOLLOWED, LATE, STALE, Observation
 from hafw.config.model import ClusterConfig
+from hafw.features.network.named_macs import read_named_macs
 from hafw.features.network.proxy_arp import proxy_repairs, wanted_proxies
 from hafw.features.network.relayed_traffic import ARRIVED_POLLS, WARNING_POLLS, RelayWatch
 from hafw.kernel.counters import ReceivedFrames, received_frames
@@ -37,6 +38,7 @@ from hafw.runtime.component import (
     LeasedPolled,
     NextPass,
     NodeEvent,
+    OwnTablesChanged,
     Reconciler,
 )
 
@@ -71,8 +73,10 @@ class SegmentOptions(Reconciler):
         self._done = False
 
     def on_event(self, event: NodeEvent) -> None:
-        """Wake the loop if an interface has changed, or the gate may have been set up."""
+        """Wake the loop if an interface or a set has changed, or the gate may have been set up."""
         if isinstance(event, InterfacesChanged | DevicesChecked) and not self._done:
+            self.wake()
+        if isinstance(event, OwnTablesChanged) and self._translation.wanted:
             self.wake()
         self._trials.on_event(event)
 
@@ -115,6 +119,12 @@ class SegmentOptions(Reconciler):
                 repaired.append(fault)
             except HafwError as error:
                 errors.append(f"{fault}: {error}")
+        if self._translation.wanted:
+            try:
+                if (named := read_named_macs(NAMED_MAX)) is not None:
+                    self._translation.withhold(named)
+            except HafwError as error:
+                errors.append(f"own_mac does not know the MACs of the policy: {error}")
         by_name = {device.name: device for device in devices}
         for parent, interface in self._translation.wanted.items():
             if parent not in by_name or interface.name not in by_name:

@@ -24,6 +24,8 @@ from hafw.features.network.node_setup import (
 from hafw.features.network.segment_options import SegmentOptions
 from hafw.kernel import bpf
 from hafw.kernel.device_list import index_of, is_up, mac_of
+from hafw.kernel.nft.libnftables import Nftables
+from hafw.policy.schema.addresses import mac_text
 from hafw.tools.setup import vrid
 from sync.conflict_listener import ConflictListener
 from tests.support.gate_env import (
@@ -190,6 +192,30 @@ def test_a_backup_relays_packets_but_confirms_no_outdated_entry(net):
         point_at(net, "gw1", "probe")
         assert answers(net, "192.0.2.1")
         assert relayed(net, "gw1") == 2
+
+
+def test_a_backup_relays_nothing_from_a_mac_that_the_ruleset_names(net):
+    def load(elements):
+        ruleset = (
+            "table inet hafw_policy; delete table inet hafw_policy; table inet hafw_policy; "
+            f"add set inet hafw_policy s {{ type ether_addr; flags interval; {elements} }}"
+        )
+        with net.inside("gw1"), Nftables() as nft:
+            nft.text_cmd(ruleset, "the test's set")
+        repair(net, "gw1")
+
+    with net.inside("client"):
+        client = int.from_bytes(octets(mac_of("eth0")))
+    point_at(net, "gw1", "permanent", [VIP4])
+    with holding(net, "gw2"):
+        net.announce("gw2")
+        try:
+            for first, last, is_relayed in ((-2, -1, True), (-1, 1, False), (1, 1 << 17, False)):
+                load(f"elements = {{ {mac_text(client + first)}-{mac_text(client + last)} }};")
+                assert answers(net, VIP4, 5.0 if is_relayed else 0.3) == is_relayed
+        finally:
+            load("")
+        assert answers(net, VIP4)
 
 
 def test_two_backups_do_not_pass_a_packet_back_and_forth(net):
