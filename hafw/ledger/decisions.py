@@ -384,6 +384,8 @@ class RefreshList(_Request, frozen=True):
 class SeeHosts(_Request, frozen=True):
     """A request for `hafw.features.hosts.sightings.Sightings`, as the answer's `content`."""
 
+    rates: bool = True
+
 
 Request = (
     AnnounceDecision

@@ -415,6 +415,7 @@ def _check_policy(
             for name, kind in places.items()
             if name not in zoned
         ]
+        report.warnings += with_lines(document, document.warnings)
         report.warnings += with_lines(document, policy_warnings(policy, cluster, asks_kernel=True))
         report.warnings += with_lines(document, time_zone_warnings(policy, "each gateway"))
         if (obstacles := try_nft_syntax(document, policy, cluster)) is not None:

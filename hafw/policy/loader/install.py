@@ -168,7 +168,7 @@ def _prepare(
         send_ruleset(batch, commit=False)
     obstacles = file_obstacles(cluster, node, document, wanted) if policy.nft else FileObstacles()
     findings = all_findings(policy, cluster, asks_model=asks_model)
-    warnings = [*warning_texts(findings), *obstacles.warnings(cluster)]
+    warnings = [*source.warnings, *warning_texts(findings), *obstacles.warnings(cluster)]
     warnings += time_zone_warnings(policy, node)
     result = PolicyResult(
         ok=True,
