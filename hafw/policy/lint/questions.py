@@ -251,7 +251,9 @@ def _unmatched_rules(asked: Asked) -> Iterator[str]:
     named = asked.named
     for number, rule in enabled(model.site.policy.rules):
         path = f"rules.{number}"
-        if rule.action != "accept" or rule.is_conditional or model.accepted.of(path).satisfiable():
+        if rule.action != "accept" or rule.is_conditional_beyond_hours:
+            continue
+        if model.accepted.of(path).satisfiable():
             continue
         packets = named.rule(rule) & _senders(model, named, rule)
         if (packets & model.passed).satisfiable():

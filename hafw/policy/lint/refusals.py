@@ -20,6 +20,7 @@ from hafw.policy.model.matches import SIDES, Side
 from hafw.policy.model.space import Packets
 from hafw.policy.schema.conditions import enabled
 from hafw.policy.schema.model import Rule
+from hafw.policy.testing.ranges import without
 
 SSH_FROM = "ssh_from"
 _HOSTS_NEED = Rule.model_validate({"action": "accept", "udp": [53, 67, 123, 547], "tcp": 53})
@@ -98,7 +99,7 @@ class Refusals:
         if found := next(self._without_effect(number, rule, packets, earlier), None):
             yield Leak(Gap((path,), self._text(path, rule, found)), found.packets)
             return
-        for found in () if rule.is_conditional else earlier:
+        for found in () if rule.is_conditional_beyond_hours else earlier:
             if found.path == SSH_FROM and found.width is _Width.MORE_SENDERS:
                 yield Leak(Gap((path,), self._text(path, rule, found)), found.packets)
 
@@ -131,7 +132,11 @@ class Refusals:
                     return _Width.NARROWER
                 return _Width.MORE_SENDERS if side == "source" else _Width.WIDER
         first, second = named.services(accept), named.services(refusal)
-        if accept.is_conditional or accept.jump:
+        if (
+            accept.is_conditional_beyond_hours
+            or accept.jump
+            or without(refusal.times, accept.times)
+        ):
             return _Width.NARROWER
         if (first & ~second).satisfiable():
             return _Width.WIDER
@@ -161,7 +166,7 @@ class Refusals:
             between = named.zones("source", [origin]) & named.zones("destination", [target])
             yield from _between(covering, between, reaching)
         takes_senders = [e for e in wider if e.width is _Width.MORE_SENDERS]
-        is_exact = not (rule.is_conditional or rule.jump)
+        is_exact = not (rule.is_conditional_beyond_hours or rule.jump)
         if takes_senders and ("any" not in rule.from_ or not named.live_lists(rule.source)):
             changed = reaching & self._accepted_later[number] if is_exact else reaching
             shut_out = [e._replace(packets=e.packets & ~self._harmless) for e in takes_senders]
@@ -191,7 +196,7 @@ class Refusals:
     def _reaching(self, number: int, rule: Rule, packets: Packets) -> Packets:
         """Return those of a rule's packets about which no earlier entry decides."""
         model = self._model
-        if not (rule.is_conditional or rule.jump):
+        if not (rule.is_conditional_beyond_hours or rule.jump):
             return packets & model.refused.of(f"rules.{number}")
         decided = []
         for deciders in (model.accepted, model.refused):
@@ -244,7 +249,8 @@ class Refusals:
     def _spares_gateways(self, number: int, rule: Rule) -> Iterator[Leak]:
         """Yield a gap if a rule shuts out a source, but leaves it the gateways' open ports."""
         names_more = rule.destination or rule.except_destination or rule.all_services
-        if not rule.source or "to" in rule.model_fields_set or names_more or rule.is_conditional:
+        is_explicit = not rule.source or "to" in rule.model_fields_set
+        if is_explicit or names_more or rule.is_conditional_beyond_hours:
             return
         named = self._named
         space = self._space

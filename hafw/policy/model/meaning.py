@@ -20,9 +20,11 @@ from hafw.policy.model.space import Packets, Space, within_budget
 from hafw.policy.model.state import ICMP_REQUESTS
 from hafw.policy.schema.addresses import address_text, mac_text, parse_range
 from hafw.policy.schema.fields import IP_PROTOCOLS
+from hafw.policy.schema.hours import times_text
 from hafw.policy.schema.model import Policy
 from hafw.policy.testing.ranges import FAMILIES, Ranges, common, of_ports, union, without
 from hafw.policy.testing.traffic import GATEWAYS
+from hafw.policy.timetable import ALWAYS
 from hafw.policy.trace.packets import TTL, WITH_PORTS
 
 _SHOWN_MAX = 3
@@ -36,7 +38,8 @@ class Passage(msgspec.Struct, frozen=True, rename={"from_": "from"}):
     """Some connections between two zones, and the entry that decides about them.
 
     `services` are the ports before NAT. An empty `sources` or `destinations` means all hosts.
-    Without `certain`, the verdict depends on a limit, a time, a live list or the like.
+    Without `certain`, the verdict depends on a limit, a live list or the like. `times` are the
+    days and hours, or empty for all.
     """
 
     from_: str
@@ -47,6 +50,7 @@ class Passage(msgspec.Struct, frozen=True, rename={"from_": "from"}):
     verdict: Verdict
     rule: str
     certain: bool
+    times: str = ""
 
     @property
     def text(self) -> str:
@@ -54,7 +58,8 @@ class Passage(msgspec.Struct, frozen=True, rename={"from_": "from"}):
         origin = f"{self.from_} ({self.sources})" if self.sources else self.from_
         target = f"{self.to} ({self.destinations})" if self.destinations else self.to
         verb = "is now" if self.certain else "may now be"
-        return f"{origin} to {target}, {self.services}, {verb} {self.verdict} ({self.rule})"
+        what = f"{self.services}, {self.times}" if self.times else self.services
+        return f"{origin} to {target}, {what}, {verb} {self.verdict} ({self.rule})"
 
 
 def changed_passages(
@@ -64,6 +69,9 @@ def changed_passages(
 
     Raises HafwError if that cannot be known.
     """
+    zones = [policy.time_zone for policy, _ in (old, new) if policy.timed_rules]
+    if len(set(zones)) > 1:
+        raise RefusedError(f"all hours move from the time zone {zones[0]} to {zones[1]}")
     with within_budget():
         space = Space()
         before, after = gateway_models(*old, space), gateway_models(*new, space)
@@ -150,9 +158,27 @@ class _Words:
                 if not (sent := share & self._zone("source", sender)).satisfiable():
                     continue
                 for receiver in self._zones:
-                    if (part := sent & self._zone("destination", receiver)).satisfiable():
+                    for times, part in self._by_time(sent & self._zone("destination", receiver)):
                         space.check_time()
-                        yield self._passage(part, sender, receiver, verdict, rule)
+                        passage = self._passage(part, sender, receiver, verdict, rule)
+                        yield msgspec.structs.replace(passage, times=times)
+
+    def _by_time(self, packets: Packets) -> Iterator[tuple[str, Packets]]:
+        """Yield the words for some times, and the packets that a set has at just those times."""
+        space = self._space
+        if not packets.satisfiable():
+            return
+        time = space.variables("time")
+        if packets == packets.exists(time) & space.within(space.bits["time"], ALWAYS):
+            yield "", packets
+            return
+        others = space.variables(*(space.bits.keys() - {"time"}))
+        while packets.satisfiable():
+            first, _ = next(space.values(packets, "time"))
+            at_first = (packets & space.field("time", first)).exists(time)
+            alike = ~space.possibly(packets ^ at_first).exists(others)
+            yield times_text(tuple(space.values(alike, "time"))), packets & alike
+            packets &= ~alike
 
     def _zone(self, side: Side, zone: str) -> Packets:
         """Return the packets from or to a zone, or a place that is in none."""

@@ -98,6 +98,8 @@ class Named(Matches):
     def rule(self, rule: Rule) -> Packets:
         """Return the packets that a rule names."""
         found = self.conditions(rule) & self.zones("source", rule.from_)
+        if rule.hours or rule.days:
+            found &= self._space.within(self._space.bits["time"], rule.times)
         return found & self.zones("destination", rule.to)
 
     # -- where hosts are

@@ -730,6 +730,11 @@ class Rule(Conditions):
         return any(self.further_conditions)
 
     @property
+    def is_conditional_beyond_hours(self) -> bool:
+        """True if the rule has one of the `further_conditions` that is not a time."""
+        return bool(self.source_ports or self.mark or self.limit or self.nft)
+
+    @property
     def is_narrowed(self) -> bool:
         """True if the rule does not decide about all traffic that its zones, addresses and
         services match.
