@@ -145,9 +145,11 @@ def validate_policy(
     Raises ConfigError.
     """
     document = replace(document, value=_without_empty_sections(document.value, _SECTIONS))
+    has_directory = sources is not None or Path(document.file).is_file()
     sources = sources or Sources(Path(document.file))
-    document, warnings = with_names_resolved(document, _read_hosts(sources), cluster)
-    document.warnings += warnings
+    if has_directory:
+        document, warnings = with_names_resolved(document, _read_hosts(sources), cluster)
+        document.warnings += warnings
     if files := _list_files(document):
         # Validate with empty lists in their place: the model needs only the names, and files are
         # long.

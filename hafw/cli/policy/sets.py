@@ -204,7 +204,7 @@ def list_(
                 for entry, left_s in entries_with_timeouts(spans, family, now)
             ]
             if family != MAC and set_name == BLOCKED[family]:
-                macs = macs_of_entries(stored, spans, family, now)
+                macs = macs_of_entries(stored, "blocked", spans, family, now)
                 for row, text in zip(found, macs, strict=True):
                     if text:
                         row["mac"] = text

@@ -35,7 +35,7 @@ from hafw.lists.spans import (
     updated_since,
 )
 from hafw.policy.sets import kernel_sets
-from hafw.policy.sets.blocked_hosts import BLOCKED, MAC_SET, hook_messages, host_lists
+from hafw.policy.sets.blocked_hosts import BLOCKED, MAC_SET, hook_messages
 from hafw.policy.sets.clock import ClusterClock
 from hafw.policy.sets.kernel_sets import StoredLists, stored_spans
 
@@ -179,7 +179,7 @@ class LiveLists:
         self.entries = sum(
             counts[name] for name in counts.keys() - kernel_sets.BLOCKED_COPIES.keys()
         )
-        self.entries -= sum(len(active_spans(spans, now)) for *_, spans in host_lists(self._lists))
+        self.entries -= sum(counts[n] for n in counts if n.startswith(("live_host.", "live_ban.")))
         self.blocked = sum(counts.get(name, 0) for name in BLOCKED.values())
 
     def _merged(self, encoded: bytes, shift: Shift | None, horizon_ms: int | None) -> Lists:

@@ -17,7 +17,12 @@ from hafw.base.errors import KernelError, RefusedError, UnknownOutcomeError
 from hafw.base.human import first_few
 from hafw.base.paths import NodePaths
 from hafw.config.model import ClusterConfig
-from hafw.features.operations.blocked_hosts import host_changes, hosts_to_block, with_hosts_lifted
+from hafw.features.operations.blocked_hosts import (
+    Listed,
+    host_changes,
+    hosts_to_block,
+    with_hosts_lifted,
+)
 from hafw.features.operations.scope import Scope, Tell, ask_gateway, gateways_of, local_gateway
 from hafw.features.operations.sessions import passing_options
 from hafw.kernel.logins import SSH_PORT, read_logins, ssh_clients
@@ -48,7 +53,8 @@ from hafw.policy.lint.own_networks import (
 )
 from hafw.policy.schema.addresses import MAC, AddressList, Range, list_of, mac_text
 from hafw.policy.schema.fields import merge_ranges
-from hafw.policy.sets.blocked_hosts import BLOCKED
+from hafw.policy.sets.bans import record_changes
+from hafw.policy.sets.blocked_hosts import BLOCKED, BUILT_IN
 from hafw.policy.sets.clock import ClusterClock
 from hafw.policy.sets.kernel_sets import never_blocked, read_lists
 from hafw.policy.sets.list_names import Sets, sets_by_list, span_texts
@@ -121,12 +127,15 @@ def plan_list_change(
     note: Tell = lambda _: None,
     client: str = "",
     entries: Mapping[int, Sequence[Range]] | None = None,
+    by: str = "",
+    why: str = "",
 ) -> ListPlan:
     """Check the addition, replacement or removal of entries. Raises HafwError.
 
     `lifetime` is the result of `lifetime_ms`, or `DELETED`. With `force`, the entries of `blocked`
     may cut off the site, its ssh clients and the `client` of the HTTP API. `entries` has the
     ranges of `given` as they were written, where these overlap or touch.
+    `by` and `why` are recorded with new entries.
     """
     paths = local_gateway(scope)
     before = read_lists(PolicyStore(paths)) if lifetime == DELETED else {}
@@ -172,15 +181,17 @@ def plan_list_change(
             wanted[set_name] = keeping_inner(present.get(set_name, []), wanted[set_name], now)
     if replaces:
         wanted = _replacement_changes(read_lists(PolicyStore(paths)), wanted, until, now, warn)
-    if is_block_list and until != DELETED:
-        spared = None if force else partial(_spared_addresses, scope, client)
-        hosts = hosts_to_block(scope, given, spared, warn)
+    of_list = BUILT_IN if is_block_list else name
+    stored_lists = before or read_lists(PolicyStore(paths))
+    if (is_block_list or MAC in sets) and until != DELETED:
+        spared = partial(_spared_addresses, scope, client) if is_block_list and not force else None
+        listed = Listed(stored_lists, of_list, now)
+        hosts = hosts_to_block(scope, listed, given, spared, warn, force=force)
         for address, mac in hosts.items():
             note(f"{address} is the host {mac_text(mac)}, which this blocks in IPv4 and IPv6")
-        if hosts:
-            wanted |= host_changes(read_lists(PolicyStore(paths)), hosts, (now, until))
-    if is_block_list and (until == DELETED or replaces):
-        wanted = with_hosts_lifted(before or read_lists(PolicyStore(paths)), wanted, now, note)
+        wanted |= host_changes(stored_lists, of_list, hosts, wanted, now)
+    if until == DELETED or replaces:
+        wanted = with_hosts_lifted(stored_lists, of_list, wanted, now, note)
     count = given.count
     if until == DELETED and not any(
         within(active_spans(before.get(set_name, []), now), spans)
@@ -191,6 +202,8 @@ def plan_list_change(
             f"nothing was removed: these addresses are not among the entries added to {name}. "
             "This command does not remove entries that were added with nft"
         )
+    author = f"{by}@{paths.node}" if by else ""
+    wanted |= record_changes(stored_lists, wanted, author, why, now)
     return ListPlan(paths, name, count, wanted, now)
 
 
@@ -204,12 +217,12 @@ def _removals(
 ) -> list[Span]:
     """Return the change that removes the named entries, and tell what becomes of those inside."""
     ranges: list[Range] = []
-    unlisted = []
+    emptied = []
     for ends in named:
         [span] = spans_of([ends], family, (now, DELETED))
         inner = inner_entries(stored, span, now)
         if inner is None:
-            unlisted += active_spans(within(stored, [span]), now)
+            emptied += active_spans(within(stored, [span]), now)
         ranges += map(range_of, without([span], inner or []))
     removals = spans_of(merge_ranges(ranges), family, (now, DELETED))
     whole = spans_of(merge_ranges(list(named)), family, (now, DELETED))
@@ -217,8 +230,8 @@ def _removals(
     if staying := [span for span in inside if not within(removals, [span])]:
         texts = first_few(span_texts(staying, family))
         warn(f"these entries were added separately, and stay until you name them: {texts}")
-    if unlisted:
-        note(f"this removes all entries within: {first_few(span_texts(unlisted, family))}")
+    if emptied:
+        note(f"this removes all entries within: {first_few(span_texts(emptied, family))}")
     return removals
 
 

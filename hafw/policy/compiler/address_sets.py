@@ -39,7 +39,7 @@ from hafw.policy.schema.addresses import (
     union_of,
 )
 from hafw.policy.schema.conditions import enabled
-from hafw.policy.schema.macs import why_no_mac
+from hafw.policy.schema.macs import refusing_lists, why_no_mac
 from hafw.policy.schema.model import Policy, conditions
 from hafw.policy.sets.line_addresses import host_set
 
@@ -56,6 +56,11 @@ def add_address_set(table: TableWriter, name: str, ranges: tuple[Range, ...], fa
     plain = all(first == last for first, last in ranges)
     flags = ["constant"] if plain else ["constant", "interval"]
     table.set(name, _TYPES[family], set_elements(ranges, family), flags=flags)
+
+
+def lists_without_macs(policy: Policy) -> set[Entry]:
+    """Return the entries of the conditions that cannot match a MAC."""
+    return {entry for path, entries in conditions(policy) if why_no_mac(path) for entry in entries}
 
 
 class AddressSets:
@@ -137,7 +142,7 @@ class AddressSets:
 
     @cached_property
     def _live_with_macs(self) -> list[str]:
-        """The live lists to which `hafwctl set` can add a MAC.
+        """The live lists to which `hafwctl set` can add a MAC, or the host of an address.
 
         Only the lists of inside sources pay for the comparison.
         """
@@ -145,9 +150,7 @@ class AddressSets:
         names = set(self._live).difference(policy.list_sources, BLOCK_LIST_NAMES)
         if not names:
             return []
-        for path, entries in conditions(policy):
-            if why_no_mac(path):
-                names.difference_update(entries)
+        names -= lists_without_macs(policy) - refusing_lists(policy)
         sources: set[Entry] = set()
         for _, items in policy.sections:
             for _, item in enabled(items):

@@ -64,6 +64,17 @@ def inside_segments(policy: _WithSources, cluster: ClusterConfig) -> list[str]:
     return [name for name in ethernet_segments(cluster) if name not in outside]
 
 
+def refusing_lists(policy: _WithSources) -> set[Entry]:
+    """Return the entries by which a filter rule refuses a source, or does not accept it."""
+    found: set[Entry] = set()
+    for _, rule in enabled(dict(policy.sections)["rules"]):
+        if rule.action in ("drop", "reject"):
+            found.update(rule.source or ())
+        elif rule.action == "accept":
+            found.update(rule.except_source or ())
+    return found
+
+
 def why_no_mac(path: str) -> str | None:
     """Return why the address condition at a dotted path cannot match a MAC, or None if it can."""
     if path.endswith("destination"):

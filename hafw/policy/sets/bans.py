@@ -1,4 +1,4 @@
-"""Who has added an entry to a live list, and why (ADR 0087). Pure.
+"""Who has added an entry to a live list, and why (ADR 0088). Pure.
 
 Each author and reason has a stored list of its own, which has no kernel set. The list is named
 after them, and repeats the entries. The record therefore reaches all gateways, expires, is backed
@@ -53,7 +53,7 @@ def record_changes(stored: Lists, wanted: Lists, by: str, why: str, now: int) ->
     added = {}
     for target, spans in wanted.items():
         spans = active_spans(spans, now)
-        if len(spans) > RECORDED_MAX or target.startswith("live_host."):
+        if not by or len(spans) > RECORDED_MAX or target.startswith("live_host."):
             continue
         listed = active_spans(within(stored.get(target, []), spans), now)
         added[target] = [span for span in spans if why or not _lasts_as_long(listed, span)]
@@ -83,6 +83,10 @@ class BanBook:
         for record, name in ban_records(lists):
             if spans := active_spans(lists[name], now):
                 self._records.setdefault(record.target, []).append((record, spans))
+
+    def has_records(self, target: str) -> bool:
+        """Return True if any entry of a stored list has a record."""
+        return target in self._records
 
     def find(self, target: str, entry: Span) -> tuple[BanRecord, int]:
         """Return the newest record of an entry, or an empty one, and its time in milliseconds."""

@@ -1,9 +1,9 @@
 """The MACs in live lists, and the hook by which the kernel drops blocked ones (ADR 0041). Pure.
 
-A MAC is blocked if an operator has added it, or for as long as an address of its host is blocked.
-Each such host has a stored list of its own, which has no kernel set. The list is named after the
-MAC, and holds the addresses that stand for it. Whatever lifts the block of the address therefore
-lifts that of the MAC.
+A MAC is listed if an operator has added it, or for as long as an address of its host is in a list
+that refuses. Each such host has a stored list of its own, which has no kernel set. The list is
+named after the MAC, and holds the addresses that stand for it. Whatever removes the address
+therefore removes the MAC.
 
 The MACs that an operator adds are stored as the low bits of IPv6 addresses. Both kinds are thus
 merged and backed up like any other list.
@@ -21,6 +21,7 @@ from hafw.kernel.nft.messages import TABLE_ATTRIBUTE, name_chain, nft_request, p
 from hafw.lists.spans import DELETED, SPANS_MAX, Lists, Span, active_spans, range_of, within
 from hafw.policy.schema.addresses import MAC
 
+BUILT_IN = "blocked"
 MAC_SET = "live_blockedmac"
 BLOCKED = {4: "live_blocked4", 6: "live_blocked6", MAC: "live_blocked.mac_6"}
 """The stored lists of the built-in list `blocked`, by family."""
@@ -28,7 +29,7 @@ MAC_CHAIN = "blocked_macs"
 """The chain that drops the packets from blocked MACs."""
 _TABLE = "hafw_policy"
 _PRIORITY = -311
-_HOST_LIST = re.compile(r"live_host\.([0-9a-f]{12})_([46])")
+_HOST_LIST = re.compile(r"live_host\.(?:([^.]+)\.)?([0-9a-f]{12})_([46])")
 _MAC_LIST = re.compile(r"live_(.+)\.mac_6")
 
 
@@ -40,49 +41,61 @@ def mac_list(name: str) -> str:
 def as_kernel_sets(lists: Lists) -> Lists:
     """Return stored lists by the names of their kernel sets, and with MACs of six bytes."""
     sets: Lists = {}
+    with_macs = set()
     for name, spans in lists.items():
         if not is_about_macs(name):
             sets[name] = spans
-        elif name != BLOCKED[MAC] and (named := _MAC_LIST.fullmatch(name)):
-            sets[f"live_{named[1]}_mac"] = _mac_spans(_listed_macs(spans))
+        elif named := _MAC_LIST.fullmatch(name) or _HOST_LIST.fullmatch(name):
+            with_macs.add(named[1] or BUILT_IN)
+    for name in with_macs - {BUILT_IN}:
+        sets[f"live_{name}_mac"] = _mac_spans(blocked_macs(lists, name))
     if blocked := blocked_macs(lists):
         sets[MAC_SET] = _mac_spans(blocked)
     return sets
 
 
 def is_about_macs(name: str) -> bool:
-    """Return True for a name from `mac_list` or `host_list`. No list's own name has a dot."""
+    """Return True for a stored list without a kernel set of its name. Only those have a dot."""
     return "." in name
 
 
-def host_list(mac: int, family: int) -> str:
-    """Return the name of the list with the blocked addresses that stand for a MAC."""
-    return f"live_host.{mac:012x}_{family}"
+def stored_name(name: str, family: int) -> str:
+    """Return the name under which one family of a live list is stored."""
+    if name == BUILT_IN:
+        return BLOCKED[family]
+    return mac_list(name) if family == MAC else f"live_{name}_{family}"
 
 
-def host_lists(lists: Lists) -> Iterator[tuple[int, int, list[Span]]]:
-    """Yield the MAC, the IP version and the spans of each list from `host_list`."""
-    for name, spans in lists.items():
-        if named := _HOST_LIST.fullmatch(name):
-            yield int(named[1], 16), int(named[2]), spans
+def host_list(mac: int, family: int, name: str = BUILT_IN) -> str:
+    """Return the name of the list with those addresses of a live list that stand for a MAC."""
+    of_list = "" if name == BUILT_IN else f"{name}."
+    return f"live_host.{of_list}{mac:012x}_{family}"
 
 
-def blocked_hosts(lists: Lists) -> Iterator[tuple[int, int, Span]]:
-    """Yield the MAC, the IP version and the span of each address that stands for a host.
+def host_lists(lists: Lists, name: str = BUILT_IN) -> Iterator[tuple[int, int, list[Span]]]:
+    """Yield the MAC, the IP version and the spans of each `host_list` of a live list."""
+    for stored, spans in lists.items():
+        if (named := _HOST_LIST.fullmatch(stored)) and (named[1] or BUILT_IN) == name:
+            yield int(named[2], 16), int(named[3]), spans
 
-    The span ends with the address's block. It may have expired.
+
+def blocked_hosts(lists: Lists, name: str = BUILT_IN) -> Iterator[tuple[int, int, Span]]:
+    """Yield the MAC, the IP version and the span of each listed address that stands for a host.
+
+    The span ends with the address's entry. It may have expired.
     """
-    for mac, family, spans in host_lists(lists):
+    for mac, family, spans in host_lists(lists, name):
+        listed = lists.get(stored_name(name, family), [])
         for span in active_spans(spans, DELETED):
-            for start, end, (at, until) in within(lists.get(BLOCKED[family], []), [span]):
+            for start, end, (at, until) in within(listed, [span]):
                 if until != DELETED:
                     yield mac, family, (start, end, (at, min(until, span[2][1])))
 
 
-def blocked_macs(lists: Lists) -> dict[int, int]:
-    """Return until when each MAC is blocked, by itself or by an address."""
-    ends = _listed_macs(lists.get(BLOCKED[MAC], []))
-    for mac, _, (_, _, (_, until)) in blocked_hosts(lists):
+def blocked_macs(lists: Lists, name: str = BUILT_IN) -> dict[int, int]:
+    """Return until when each MAC is in a live list, by itself or by an address."""
+    ends = _listed_macs(lists.get(stored_name(name, MAC), []))
+    for mac, _, (_, _, (_, until)) in blocked_hosts(lists, name):
         ends[mac] = max(until, ends.get(mac, DELETED))
     return ends
 

@@ -62,10 +62,12 @@ def entries_with_timeouts(
     ]
 
 
-def macs_of_entries(lists: Lists, spans: list[Span], family: int, now_ms: int) -> list[str]:
-    """Return for each span of `blocked` the MACs that are blocked with it, as one text."""
+def macs_of_entries(
+    lists: Lists, name: str, spans: list[Span], family: int, now_ms: int
+) -> list[str]:
+    """Return for each span of a live list the MACs that are listed with it, as one text."""
     macs: list[list[str]] = [[] for _ in spans]
-    for mac, its_family, (start, end, (_, until)) in blocked_hosts(lists):
+    for mac, its_family, (start, end, (_, until)) in blocked_hosts(lists, name):
         if its_family == family and until > now_ms:
             first = bisect_right(spans, start, key=itemgetter(1))
             for number in range(first, bisect_left(spans, end, key=itemgetter(0))):

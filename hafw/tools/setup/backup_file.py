@@ -55,7 +55,7 @@ _GZIP = 16 + zlib.MAX_WBITS
 
 ApiFile = Literal["api-tokens.json", "api.pem"]
 _Time = Annotated[int, msgspec.Meta(ge=1, lt=FOREVER)]
-_SetName = Annotated[str, msgspec.Meta(pattern=r"^live_[\w.-]{1,200}[46]\Z")]
+_SetName = Annotated[str, msgspec.Meta(pattern=r"^live_[\w.-]{1,2600}[46]\Z")]
 
 
 class SavedEntry(msgspec.Struct, frozen=True, array_like=True):

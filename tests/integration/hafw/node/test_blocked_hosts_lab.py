@@ -141,6 +141,13 @@ class TestHosts:
         site.set(f"del {name} 0.0.0.0/0 ::/0")
         assert site.is_online(CLIENT[4], LATER)
 
+    def test_an_address_in_a_list_that_refuses_brings_its_host_along(self, site):
+        site.set(f"add kids {CLIENT[4]}")
+        assert site.is_offline(CLIENT[4], LATER)
+        site.set(f"del kids {CLIENT[4]}")
+        assert site.is_online(CLIENT[4], LATER)
+        assert "other IP version" in site.set("add kids 192.0.2.201", 1)
+
     def test_a_router_and_a_gateway_are_no_hosts(self, site):
         route = f"2001:db8:99::/64 via {CLIENT[6]}"
         for node in site.gateways:
