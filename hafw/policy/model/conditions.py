@@ -36,6 +36,8 @@ UNEXPECTED = NotUnderstoodError, LookupError, TypeError, ValueError
 """What JSON of an unexpected shape raises. It comes from users, and from any version of nft."""
 
 _CHANGES_OFTEN = re.compile(rb"mark|label")
+_PLAIN = re.compile(r"[A-Za-z][\w.-]*")
+"""A name that matches only itself."""
 _TCP_FLAGS = ("fin", "syn", "rst", "psh", "ack", "urg")
 _SYMBOLS: dict[str, dict[str, int]] = {
     "protocol": PROTOCOLS,
@@ -122,6 +124,7 @@ class Conditions:
         self._unknowns_made = 0
         self._ranges: dict[tuple[Name, str, int], Ranges] = {}
         self._matches: dict[tuple[tuple[str, str], bool, bytes], Packets] = {}
+        self._operands: dict[tuple[bool, bytes], tuple[list[Value], Packets, Packets]] = {}
         self.table = ("inet", POLICY_TABLE)
         self.origin = ""
 
@@ -129,6 +132,7 @@ class Conditions:
         """Forget the matches whose text has a word, because a field of that name has changed."""
         word = changed.encode()
         self._matches = {key: found for key, found in self._matches.items() if word not in key[2]}
+        self._operands = {key: read for key, read in self._operands.items() if word not in key[1]}
 
     def unknown(self, what: Any, doubt: Doubt = Doubt.OTHER) -> Packets:
         """Return a new unknown condition. Its n-th use is the same in all rulesets of a space."""
@@ -144,8 +148,7 @@ class Conditions:
             return found
         uses = self._unknowns_made
         try:
-            values = self._values(match["left"])
-            present, unknown = self._extent(values)
+            values, present, unknown = self._operand(match["left"])
             met = self._space.none
             if (present & ~unknown).satisfiable():
                 met = self._compare(values, match["op"], match["right"]) & present
@@ -162,16 +165,19 @@ class Conditions:
 
         Raises NotUnderstoodError.
         """
-        values = self._values(key)
-        present, unknown = self._extent(values)
+        values, present, unknown = self._operand(key)
         if isinstance(data, str) and self._is_filled_later(self._set_name(data)):
             raise NotUnderstoodError
-        for element, result in self._elements(data):
+        elements = self._elements(data)
+        are_names = all(value.kind == "name" for value in values)
+        may_overlap = unknown.satisfiable() or not are_names or "*" in str(elements)
+        for element, result in elements:
             taken = self._members(values, [element])
             if unknown.satisfiable():
                 taken = unknown.ite(self.unknown([key, element]), taken)
             yield taken & present, result
-            present &= ~taken
+            if may_overlap:
+                present &= ~taken
 
     def value(self, expression: Any) -> Value:
         """Return the value of an expression. Raises NotUnderstoodError."""
@@ -186,6 +192,16 @@ class Conditions:
                 bits = tuple(map(_BITWISE[sign], bits, other))
             cases.append((where, bits))
         return value._replace(cases=cases)
+
+    def _operand(self, expression: Any) -> tuple[list[Value], Packets, Packets]:
+        """Return the values of an expression, and their `_extent`."""
+        key = not self.origin, msgspec.json.encode(expression)
+        if (found := self._operands.get(key)) is None:
+            values = self._values(expression)
+            found = values, *self._extent(values)
+            if not _CHANGES_OFTEN.search(key[1]):
+                self._operands[key] = found
+        return found
 
     def _values(self, expression: Any) -> list[Value]:
         """Return the values of the parts of a concatenation, or of a single expression."""
@@ -297,10 +313,14 @@ class Conditions:
             return space.union(self._joined_member(values, element) for element in elements)
         [value] = values
         if value.kind == "name":
+            plain = {each for each in elements if isinstance(each, str) and _PLAIN.fullmatch(each)}
+            others = [
+                _bare(each) for each in elements if isinstance(each, dict) or each not in plain
+            ]
             return space.union(
                 where
                 for where, name in value.cases
-                if any(_is_named(str(name), _bare(element)) for element in elements)
+                if name in plain or (others and any(_is_named(str(name), each) for each in others))
             )
         return self._tested(
             value, lambda bits: space.within(bits, _ranges_of(elements, value.kind, len(bits)))

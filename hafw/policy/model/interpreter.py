@@ -8,9 +8,8 @@ pass, be dropped, or go on.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from functools import partial, reduce
+from functools import partial
 from itertools import groupby
-from operator import or_
 from typing import Any
 
 from hafw.policy.compiler.expressions import Expression
@@ -18,7 +17,7 @@ from hafw.policy.compiler.names import POLICY_TABLE, TABLES
 from hafw.policy.model.conditions import UNEXPECTED, Conditions, number_of, range_of
 from hafw.policy.model.network import Network
 from hafw.policy.model.ruleset import Chain, Rule, Ruleset
-from hafw.policy.model.space import Doubt, Packets, Space
+from hafw.policy.model.space import Doubt, Packets, Space, union_of
 from hafw.policy.model.state import (
     HEADER_FIELDS,
     Arrival,
@@ -62,7 +61,7 @@ class Shares(Mapping[str, list[Packets]]):
     def __getitem__(self, origin: str) -> list[Packets]:
         if origin not in self._known:
             scopes = self._pending[origin].items()
-            self._known[origin] = [scope & reduce(or_, parts) for scope, parts in scopes]
+            self._known[origin] = [scope & union_of(parts) for scope, parts in scopes]
         return self._known[origin]
 
     def __iter__(self) -> Iterator[str]:
@@ -325,16 +324,18 @@ class Run:
             case "goto":
                 returned.append(self._chain(self._target(chain, body), packets, origin))
             case "vmap":
-                ends = space.none
                 cases: dict[str, tuple[Packets, Expression]] = {}
                 for taken, verdict in self.conditions.lookup(body["key"], body["data"]):
                     earlier, _ = cases.get(str(verdict), (space.none, None))
                     cases[str(verdict)] = earlier | taken, verdict
+                backs = []
                 for taken, verdict in cases.values():
                     self.conditions.origin = origin
                     [(action, target)] = verdict.items()
-                    back |= self._act(chain, action, target, packets & taken, returned)[1]
-                    ends |= taken
+                    if (reached := packets & taken).satisfiable():
+                        backs.append(self._act(chain, action, target, reached, returned)[1])
+                back = space.union(backs)
+                ends = space.union(taken for taken, _ in cases.values())
             case "queue":
                 refuses = self.conditions.unknown(chain.name, Doubt.EVENT)
                 self.refused_by.add(origin, packets & refuses, self._scope)

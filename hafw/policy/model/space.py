@@ -175,11 +175,8 @@ class Space:
         return self.within(bits, common(ranges, ((0, 2 ** len(bits) - 1),)))
 
     def union(self, parts: Iterable[Packets]) -> Packets:
-        """Return the packets that are in any part. Joining pairs keeps the operands small."""
-        level = list(parts)
-        while len(level) > 1:
-            level = joined_pairs(level)
-        return level[0] if level else self.none
+        """Return the packets that are in any part."""
+        return union_of(list(parts) or [self.none])
 
     def variables(self, *fields: str) -> Packets:
         """Return the variables of some fields, for `exists` and `forall`."""
@@ -281,6 +278,13 @@ class Space:
                 is_tested = values.node_var() == numbers[depth]
                 if_set, if_clear = (values.cofactors() if is_tested else None) or (values, values)
                 waiting += [(if_set, depth + 1, base + size // 2), (if_clear, depth + 1, base)]
+
+
+def union_of(parts: Sequence[Packets]) -> Packets:
+    """Return the union of one or more sets. Joining pairs keeps the operands small."""
+    while len(parts) > 1:
+        parts = joined_pairs(parts)
+    return parts[0]
 
 
 def joined_pairs(parts: Sequence[Packets]) -> list[Packets]:

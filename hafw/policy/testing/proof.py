@@ -112,7 +112,7 @@ class _Prover:
         parts = ((pair, self._packets(number, *pair) & services) for pair in ends)
         if test.expect == "accepted":
             for (senders, receivers), packets in parts:
-                packets &= ~self._not_meant(test, receivers)
+                packets &= ~self._not_meant(test, receivers, packets)
                 if packets.satisfiable():
                     yield self._accepted(number, packets, senders, receivers)
         elif (packets := self._space.union(packets for _, packets in parts)).satisfiable():
@@ -301,8 +301,8 @@ class _Prover:
         why = "no rule accepts it" if rule in (BUILT_IN, NO_RULE) else f"{rule} refuses it"
         return why + where
 
-    def _not_meant(self, test: PolicyTest, receivers: End) -> Packets:
-        """Return the packets that only look like those of an `accepted` test.
+    def _not_meant(self, test: PolicyTest, receivers: End, packets: Packets) -> Packets:
+        """Return those of some packets that only look like those of an `accepted` test.
 
         The site's own addresses are not remote ones, and a mapped network's hosts
         do not include the gateways.
@@ -314,7 +314,9 @@ class _Prover:
         found = space.none
         if not test.source:
             inside = of_networks(netmap.inside for _, netmap in nat.maps)
-            found |= space.addresses("source", common(inside, site.remote)) | self._forged
+            found |= space.addresses("source", common(inside, site.remote))
+            if (packets & self._never_admitted).satisfiable():
+                found |= self._never_admitted & self._refused_by_hafw  # They are forged.
         if receivers.places == (GATEWAYS,):
             return found
         mapped = space.addresses("destination", of_networks(m.outside for _, m in nat.maps))
@@ -327,14 +329,14 @@ class _Prover:
         return found | to_no_host if is_network else found
 
     @cached_property
-    def _forged(self) -> Packets:
+    def _never_admitted(self) -> Packets:
         """The packets from remote addresses that hafw never takes, such as those of its links."""
         space = self._space
         model = self._model
         taken = space.possibly(model.run.admitted).exists(
             space.variables(*(space.bits.keys() - {"entry", "ipv6", "source4", "source6"}))
         )
-        return ~taken & space.addresses("source", self._site.remote) & self._refused_by_hafw
+        return ~taken & space.addresses("source", self._site.remote)
 
     @cached_property
     def _refused_by_hafw(self) -> Packets:
