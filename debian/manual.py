@@ -21,7 +21,7 @@ connections to the other gateways; hafw-raftd, which stores the state that the c
 Only hafwd starts them. If hafwd dies they keep running, and the next hafwd adopts them."""
 SIGNALS = """\
 SIGTERM stops all daemons: leases are handed over first. SIGHUP loads the policy again.
-SIGUSR1 stops hafwd alone. SIGUSR2 is for hafwctl config apply --local. No signal puts an edited
+SIGUSR1 stops hafwd alone. SIGUSR2 takes a stored local revision. No signal puts an edited
 file into force."""
 FILES = """\
 /etc/hafw/cluster.yaml  the cluster; /usr/share/doc/hafw/reference has every key

@@ -109,7 +109,7 @@ def check_revision(file: Path, report: CheckReport) -> None:
         store = PolicyStore(paths)
         ledger = store.ledger()
         head = ledger.head
-        if not head.step or ledger.own_file:  # In this case a boot loads policy.yaml.
+        if not head.step or ledger.local:  # In this case a boot loads no numbered revision.
             continue
         # A reboot undoes a trial and a restart of hafwd keeps it, so check both revisions.
         for pack in (head.pack, head.last.back) if head.on_trial else (head.pack,):

@@ -12,13 +12,14 @@ from functools import lru_cache
 from pathlib import Path
 
 import msgspec
+from msgspec.structs import replace
 
 from hafw.base.errors import ConfigError
 from hafw.base.paths import NodePaths
 from hafw.base.process.instance import running_pid
 from hafw.config.load import parse_cluster, read_cluster_text
 from hafw.config.model import ClusterConfig
-from hafw.ledger.decisions import Decision
+from hafw.ledger.decisions import DEFAULT_FLOW_OPTIONS, Decision, FlowOptions
 from hafw.ledger.files import CLUSTER, LOCAL, PolicyStore
 
 
@@ -41,18 +42,19 @@ class ClusterRecord(msgspec.Struct, frozen=True):
     """On a witness, the rank of the newest decision that a gateway has sent."""
     file: str = ""
     """The path of the node's own file. Earlier releases did not record it."""
-    agreed: str = ""
-    """The cluster's text, while this node runs a local revision instead."""
-    agreed_policy: bytes = b""
-    """The pack of revision 0, while a local revision has replaced it."""
-    loads_copy: bool = False
-    """True if a local revision's policy replaces whichever file hafwd has loaded before."""
+    revision_text: str = msgspec.field(default="", name="agreed")
+    """The text of the revision `id`, or of revision 0. A local revision leaves it as it is."""
     is_writing: bool = False
     """True while hafw writes `text` to the file. After a kill, that is no operator's edit."""
 
+    @property
+    def is_local(self) -> bool:
+        """True if the node runs another text than that of its revision."""
+        return self.text != self.revision_text
+
 
 class LocalRevision(msgspec.Struct, frozen=True):
-    """A configuration that an operator has chosen for one node, and that waits for its hafwd."""
+    """A revision that one node has decided alone, and that waits for its hafwd to take it."""
 
     text: str
     policy: bytes
@@ -61,12 +63,15 @@ class LocalRevision(msgspec.Struct, frozen=True):
     """True if running daemons can take the text. Otherwise it waits until they all start."""
     after: str
     """The node's `newest_decision` at that time. A later decision cancels the local revision."""
+    flows: FlowOptions = DEFAULT_FLOW_OPTIONS
 
 
 def read_record(paths: NodePaths) -> ClusterRecord | None:
     """Return a node's record, or None if it has none or it cannot be read."""
     with suppress(OSError):
-        return PolicyStore(paths).read(CLUSTER, ClusterRecord)
+        if record := PolicyStore(paths).read(CLUSTER, ClusterRecord):
+            # Until 0.12.0, the field was empty unless it differed.
+            return replace(record, revision_text=record.revision_text or record.text)
     return None
 
 

@@ -260,6 +260,13 @@ class OverruledRevision(msgspec.Struct, frozen=True):
         return state
 
 
+class LocalPolicy(msgspec.Struct, frozen=True):
+    """The policy of a local revision: one that a gateway has decided alone, and does not offer."""
+
+    pack: PackName
+    flows: FlowOptions = DEFAULT_FLOW_OPTIONS
+
+
 class PolicyLedger(msgspec.Struct, frozen=True):
     """A gateway's persistent record of the policy decisions that it knows and has loaded."""
 
@@ -269,13 +276,9 @@ class PolicyLedger(msgspec.Struct, frozen=True):
     trial_ends: float = 0.0
     """When the current trial ends, in seconds of CLOCK_BOOTTIME."""
     followed: str = ""
-    """The rank of the decision loaded last. A policy loaded by hand afterwards stays until the
-    next decision.
-    """
-    own_file: bool = False
-    """True if the policy loaded by hand is the file named in cluster.yaml, so it survives a
-    reboot.
-    """
+    """The rank of the decision that was loaded last, or in whose place `local` was loaded."""
+    local: LocalPolicy | None = None
+    """What this gateway runs in place of the head's policy, until the next decision."""
     file_hash: str = ""
     """The hash of that file when a revision was last loaded. A different hash means it was
     edited.
@@ -293,6 +296,11 @@ class PolicyLedger(msgspec.Struct, frozen=True):
     """The id of a decision that this gateway has ranked by its cluster time, until it meets
     another gateway or boots.
     """
+
+    @property
+    def pack(self) -> str:
+        """The name of the pack that this gateway should run, or "" for that of revision 0."""
+        return self.local.pack if self.local else self.head.pack
 
     def decision_with(self, number: int | None) -> Decision:
         """Return the decision in which to look up a revision's number and its files.

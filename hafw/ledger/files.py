@@ -19,6 +19,7 @@ from hafw.base.durable import fsync_directory, write_atomically
 from hafw.base.errors import StateError
 from hafw.base.paths import NodePaths
 from hafw.ledger.decisions import PolicyLedger, content_hash
+from hafw.ledger.migrations import EarlierMarks, is_copy_local, with_local_policy
 
 LEDGER = "ledger"
 LISTS = "lists"
@@ -29,7 +30,7 @@ CLUSTER = "cluster"
 LOCAL = "local-revision"
 SERVICE_FILES = "service-files"
 OWN_POLICY = "own-policy"
-"""The pack with which a gateway starts while its policy is not a revision."""
+"""The pack with which a gateway starts without a ledger: revision 0, or the last lasting one."""
 _CHANGING = (LEDGER, LISTS, CLOCK, BASES, SOURCES, CLUSTER, LOCAL, OWN_POLICY, SERVICE_FILES)
 UNUSED_S = 600.0
 """An unreferenced file is kept this long, because it may belong to a change in progress."""
@@ -54,10 +55,6 @@ class PolicyStore:
         in_memory = not self.on_disk(name) and (self._memory / name).exists()
         return (self._memory if in_memory else self._disk) / name
 
-    def holds(self, file: Path) -> bool:
-        """Return True if a path is that of a revision's file in the store."""
-        return file.parent in (self._disk, self._memory) and file.name != OWN_POLICY
-
     def on_disk(self, name: str) -> bool:
         """Return True if the current version of a file is on disk."""
         outdated = name in _CHANGING and (self._memory / name).exists()
@@ -77,7 +74,43 @@ class PolicyStore:
 
     def ledger(self) -> PolicyLedger:
         """Return the stored ledger, or an empty one."""
-        return self.read(LEDGER, PolicyLedger) or PolicyLedger()
+        ledger = self.read(LEDGER, PolicyLedger) or PolicyLedger()
+        marks = (self.read(name, EarlierMarks) or EarlierMarks() for name in (LEDGER, CLUSTER))
+        if is_copy_local(ledger, *marks) and (copy := self.own_policy()):
+            return with_local_policy(ledger, copy)
+        return ledger
+
+    def own_policy(self) -> bytes:
+        """Return the content of the file `OWN_POLICY`, or nothing."""
+        with suppress(OSError):
+            return self.path(OWN_POLICY).read_bytes()
+        return b""
+
+    def first_policy(self) -> bytes:
+        """Return the pack of revision 0, or nothing. It is valid only until the first decision."""
+        marks = self.read(CLUSTER, EarlierMarks) or EarlierMarks()
+        return marks.agreed_policy or self.own_policy()
+
+    def has_earlier_marks(self) -> bool:
+        """Return True if the node's record still has a pack that `migrate` moves."""
+        return self.read(CLUSTER, EarlierMarks) not in (None, EarlierMarks())
+
+    def migrate(self) -> None:
+        """Store a local policy of 0.12.0 in today's form. Each step can be repeated after a kill.
+
+        This must come before the next writing of the node's record, which drops its old keys.
+        """
+        ledger = self.ledger()
+        copy = self.own_policy()
+        first = self.first_policy()
+        files = {}
+        if ledger.local and ledger != self.read(LEDGER, PolicyLedger):
+            files = {ledger.local.pack: copy, LEDGER: encode_with_checksum(ledger)}
+        if first != copy and not ledger.head.step:
+            files[OWN_POLICY] = first
+        for name, content in files.items():
+            with suppress(StateError):  # The file is in RAM until the disk has room.
+                self.write(name, content)
 
     def read(self, name: str, kind: type[Stored]) -> Stored | None:
         """Read and decode a file encoded by `encode_with_checksum`; return None if it is missing

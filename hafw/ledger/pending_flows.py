@@ -7,22 +7,21 @@ from __future__ import annotations
 
 from contextlib import suppress
 from pathlib import Path
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
 from hafw.base.durable import write_atomically
 from hafw.base.errors import StateError
 from hafw.base.paths import NodePaths
-from hafw.ledger.decisions import FlowOptions, content_hash
+from hafw.ledger.decisions import content_hash
 
 UNGROUPED = 0
 """The group index of the flows that only one gateway has, such as its own connections."""
 AddressSpan = tuple[bytes, bytes]
 """A first address and the address after the last, as in `hafw.lists.spans`."""
-ChangeKind = Literal["revision", "local", "list"]
-"""A revision of all gateways or of this one, or a change of a list."""
 _PENDING = "pending"
+_SESSIONS = "list-sessions"
 
 
 class Rules(NamedTuple):
@@ -74,7 +73,7 @@ class PendingFlows(msgspec.Struct, frozen=True):
 
 
 def flows_directory(paths: NodePaths) -> Path:
-    """Return the directory with the record, the copies of `Rules` and the operators' options."""
+    """Return the directory with the record, the copies of `Rules` and an operator's sessions."""
     return paths.run / "flows"
 
 
@@ -105,28 +104,19 @@ def copy_rules(paths: NodePaths, cluster_file: Path, pack: Path | None = None) -
     return Rules(*names)
 
 
-def store_options(
-    paths: NodePaths, kind: ChangeKind, options: FlowOptions, pack: str = ""
-) -> None:
-    """Leave an operator's options for the change that follows at once. Raises StateError.
-
-    They are no part of a request, because a local revision needs no running hafwd. Such a change
-    may come much later, so its options hold only for the policy named `pack`.
-    """
-    write_flows_file(paths, f"options-{kind}", msgspec.msgpack.encode((pack, options)))
+def store_sessions(paths: NodePaths, sessions: tuple[str, ...]) -> None:
+    """Leave the ssh sessions that the next change of a list spares. Raises StateError."""
+    write_flows_file(paths, _SESSIONS, msgspec.msgpack.encode(sessions))
 
 
-def take_options(paths: NodePaths, kind: ChangeKind, pack: str = "") -> FlowOptions:
-    """Return and remove the options that were left for a change, or return the default ones."""
-    file = flows_directory(paths) / f"options-{kind}"
+def take_sessions(paths: NodePaths) -> tuple[str, ...]:
+    """Return and remove the sessions that were left for a change of a list."""
+    file = flows_directory(paths) / _SESSIONS
     with suppress(OSError, ValueError):
-        meant_for, options = msgspec.msgpack.decode(
-            file.read_bytes(), type=tuple[str, FlowOptions]
-        )
-        if meant_for == pack:
-            file.unlink()
-            return options
-    return FlowOptions()
+        sessions = msgspec.msgpack.decode(file.read_bytes(), type=tuple[str, ...])
+        file.unlink()
+        return sessions
+    return ()
 
 
 def write_flows_file(paths: NodePaths, name: str, content: bytes) -> None:

@@ -20,7 +20,8 @@ from hafw.ledger.cluster_text import (
     stored_head,
     stored_text,
 )
-from hafw.ledger.files import CLUSTER, LOCAL, OWN_POLICY, PolicyStore, encode_with_checksum
+from hafw.ledger.decisions import DEFAULT_FLOW_OPTIONS, FlowOptions, content_hash
+from hafw.ledger.files import CLUSTER, LEDGER, LOCAL, OWN_POLICY, PolicyStore, encode_with_checksum
 
 
 class StoredRevision(NamedTuple):
@@ -46,10 +47,11 @@ def read_revision(paths: NodePaths, number: int | None = None) -> StoredRevision
     head = stored_head(paths)
     if not head.step and not number:
         record = _require_record(paths)
-        policy = record.agreed_policy or running_policy(paths)
+        store = PolicyStore(paths)
+        policy = store.first_policy() if store.ledger().local else running_policy(paths)
         if not policy:
             raise StateError(f"no policy was loaded on {paths.node}: hafwctl policy show")
-        return StoredRevision(0, record.agreed or record.text, policy)
+        return StoredRevision(0, record.revision_text, policy)
     if number is None:
         return _read_files(paths, head.in_force, head.cluster, head.pack)
     head = PolicyStore(paths).ledger().decision_with(number)
@@ -80,16 +82,18 @@ def running_policy(paths: NodePaths) -> bytes:
     with suppress(OSError):
         return paths.loaded_pack.read_bytes()
     store = PolicyStore(paths)
-    head = stored_head(paths)
-    with suppress(OSError):
-        is_own = not head.step or store.ledger().own_file
-        return store.path(OWN_POLICY if is_own else head.pack).read_bytes()
-    return b""
+    local = store.ledger().local
+    name = local.pack if local else stored_head(paths).pack
+    copy = store.own_policy()
+    if name in ("", content_hash(copy)):
+        return copy
+    return store.pack(name) or b""
 
 
 def running_revision(paths: NodePaths) -> StoredRevision:
-    """Return the files that a gateway runs, even if they are local. Raises StateError."""
-    text = _require_record(paths).text
+    """Return the files that a gateway runs, even if they are local, or empty ones."""
+    record = read_record(paths)
+    text = record.text if record else ""
     return StoredRevision(stored_head(paths).in_force, text, running_policy(paths))
 
 
@@ -99,8 +103,7 @@ def _read_files(paths: NodePaths, number: int, cluster: str, pack: str) -> Store
     if cluster:
         text = stored_text(store, cluster)
     else:
-        record = _require_record(paths)
-        text = record.agreed or record.text
+        text = _require_record(paths).revision_text
     policy = store.pack(pack)
     if not (text and policy):
         raise StateError(f"{paths.node} lacks the files of revision {number}: use another gateway")
@@ -114,12 +117,19 @@ def _require_record(paths: NodePaths) -> ClusterRecord:
     return record
 
 
-def store_local_revision(paths: NodePaths, text: str, policy: bytes, *, is_live: bool) -> None:
-    """Leave a configuration for this node's next hafwd.
+def store_local_revision(
+    paths: NodePaths,
+    text: str,
+    policy: bytes,
+    *,
+    is_live: bool,
+    flows: FlowOptions = DEFAULT_FLOW_OPTIONS,
+) -> None:
+    """Decide on a revision for this node alone, which its hafwd then takes.
 
     Raises StateError if the disk refuses it. It is then kept in memory, if possible.
     """
-    local = LocalRevision(text, policy, is_live, newest_decision(paths))
+    local = LocalRevision(text, policy, is_live, newest_decision(paths), flows)
     _create_directory(paths)
     PolicyStore(paths).write(LOCAL, encode_with_checksum(local))
 
@@ -135,11 +145,12 @@ def store_first_revision(paths: NodePaths, file: Path, text: str, policy: bytes)
     _create_directory(paths)
     store = PolicyStore(paths)
     store.remove(LOCAL)
+    store.remove(LEDGER)  # Without a decision, it can only name a local policy.
     if policy:
         store.write(OWN_POLICY, policy)
     else:
         store.remove(OWN_POLICY)
-    record = ClusterRecord(text, text, file=str(file))
+    record = ClusterRecord(text, text, file=str(file), revision_text=text)
     store.write(CLUSTER, encode_with_checksum(record))
 
 

@@ -10,6 +10,7 @@ import msgspec
 
 from hafw.base.errors import RefusedError
 from hafw.base.ipc.messages import ResyncReply, VerifyReply
+from hafw.base.version import RELEASE
 from hafw.config.model import ClusterConfig
 from hafw.features.drills.components import DrillScheduler
 from hafw.features.lists.list_sharing import ListSharing
@@ -82,7 +83,7 @@ class ApiHandler:
         client = self._daemons.client
         match request:
             case api.Ping():
-                return {"node": self._node, "pid": os.getpid()}
+                return {"node": self._node, "pid": os.getpid(), "release": RELEASE}
             case api.Status():
                 return dict(build_tables(config, await status.full_facts()))
             case api.RunningFile():
@@ -102,7 +103,8 @@ class ApiHandler:
             case api.Metrics():
                 return {"page": await self._metrics.page()}
             case api.ConfigRequest():
-                self._require_gateway()
+                if not request.local:
+                    self._require_gateway()
                 return await self._leader.handle(request)
             case api.ListHosts():
                 self._require_gateway()
@@ -113,6 +115,9 @@ class ApiHandler:
             case api.ListVpnUsers() | api.PlanVpnTunnel() | api.AddVpnUser() | api.RemoveVpnUser():
                 self._require_gateway()
                 return msgspec.structs.asdict(await self._vpn.handle(request))
+            case api.Trace(task):
+                self._require_gateway()
+                return {"report": await self._revisions.policy.trace(task)}
             case api.EndedFlows():
                 self._require_gateway()
                 return await self._revisions.flows.all_progress()

@@ -79,6 +79,8 @@ class RevisionChange:
     flows: FlowOptions = DEFAULT_FLOW_OPTIONS
     node: str = ""
     """The gateway that leads the change."""
+    is_local: bool = False
+    """True if the change concerns no other node, and so asks nobody."""
     lost: set[str] = field(default_factory=set)
     """The head's files that no gateway has. A new revision cannot go back to them."""
     _raft_step: int = 0
@@ -165,6 +167,8 @@ class RevisionChange:
         undone = self.gateway.head.undo(why, keep_flows=keep_flows, flows=self.flows)
         if not self.dry_run:
             await self.gateway.learn(undone)
+        if self.is_local:
+            return self._plan(undone)
         self._present = list(await self.gateway.exchange(self.names))
         if self.dry_run or undone.last.cluster_back:
             return self._plan(undone)
@@ -200,6 +204,9 @@ class RevisionChange:
         """
         gateway = self.gateway
         machine = self.gateway.machine
+        if self.is_local:
+            await gateway.end_trial_if_due()
+            return gateway.head
         until = machine.now() + GATHER_S
         while True:
             # Raft first: what it agrees on from now on makes this change fail.

@@ -41,13 +41,10 @@ from hafw.ledger.cluster_text import (
 from hafw.ledger.decisions import UNDONE, ClusterState, content_hash
 from hafw.ledger.files import (
     CLUSTER,
-    LEDGER,
     LOCAL,
-    OWN_POLICY,
     PolicyStore,
     encode_with_checksum,
 )
-from hafw.ledger.revisions import running_policy
 from hafw.revisions.follower import RestartNeededError
 from hafw.revisions.policy_files import write_file
 
@@ -66,7 +63,7 @@ class Switch(Protocol):
     def needs_restart(self) -> bool:
         """True if the daemons can take this hafwd's configuration only by a restart."""
 
-    async def problems(self, new: ClusterConfig) -> list[str]:
+    async def problems(self, new: ClusterConfig, *, is_local: bool = False) -> list[str]:
         """Return why this node could not run a configuration."""
 
     def request(self) -> None:
@@ -77,6 +74,7 @@ class ClusterFollower:
     """One node's cluster.yaml: the text that it runs, the one that waits, and its file.
 
     `config` and `text` are what this hafwd has started with. `restart` restarts all daemons.
+    Without `in_hafwd`, the object only answers questions.
     """
 
     def __init__(
@@ -88,8 +86,11 @@ class ClusterFollower:
         switch: Switch,
         restart: Callable[[], None],
         log: structlog.stdlib.BoundLogger,
+        *,
+        in_hafwd: bool = True,
     ) -> None:
         self.file = file
+        self.in_hafwd = in_hafwd
         self._paths = paths
         self._switch = switch
         self._restart = restart
@@ -105,9 +106,13 @@ class ClusterFollower:
         self.before_separation: Callable[[str, str], Awaitable[None]] | None = None
         """Is called with the id and the text before a switch that separates two nodes."""
         stored = read_record(paths)
-        self._is_recorded = stored is not None
-        self.record = stored or ClusterRecord(text, text)
-        if not file.is_fifo():
+        self._is_recorded = stored is not None and not self._store.has_earlier_marks()
+        self.record = stored or ClusterRecord(text, text, revision_text=text)
+        self._replacing: asyncio.Task[None] | None = None
+        if not in_hafwd:
+            self.record = replace(self.record, text=text)
+        elif not file.is_fifo():
+            self._store.migrate()
             self._record_start(text)
 
     def _record_start(self, text: str) -> None:
@@ -116,16 +121,17 @@ class ClusterFollower:
         local = waiting_revision(self._paths)
         record = self.record
         if local and local.text == text:
-            record = self._take_local(local)
+            record = self._with_local(local)
         elif text != record.text:
             record = self._started_with(text)
-        agreed = record.agreed
+        agreed = record.revision_text
         if record.id == head.cluster_id:
             agreed = stored_text(self._store, head.cluster) or agreed
-        if agreed == text or (self._is_witness and not record.id):
-            agreed = ""
-        self._save(replace(record, agreed=agreed, file=str(self.file)))
-        if local is None or local.text == text:
+        if self._is_witness and not record.id:
+            agreed = text
+        self._save(replace(record, revision_text=agreed, file=str(self.file)))
+        # A gateway's `RevisionManager` has yet to take the policy.
+        if local is None or (self._is_witness and local.text == text):
             self._store.remove(LOCAL)
 
     def _started_with(self, text: str) -> ClusterRecord:
@@ -133,7 +139,8 @@ class ClusterFollower:
         record = self.record
         if text == text_after_trial(self._paths, record):
             id_ = stored_head(self._paths).cluster_id
-            return replace(record, text=text, id=id_, on_trial=False, next_id="", next_text="")
+            record = replace(record, on_trial=False, next_id="", next_text="")
+            return replace(record, text=text, revision_text=text, id=id_)
         if text == record.next_text:
             return self._running(text)
         return replace(self._running(text), base=text, written=False)
@@ -142,47 +149,49 @@ class ClusterFollower:
         """Return the record with another text, which completes or overrules a waiting revision."""
         record = self.record
         return replace(
-            record, text=text, agreed=record.next_text or record.agreed or record.text,
+            record, text=text, revision_text=record.next_text or record.revision_text,
             id=record.next_id or record.id, next_id="", next_text="",
         )  # fmt: skip
 
-    def _take_local(self, local: LocalRevision) -> ClusterRecord:
-        """Make a local revision's policy the one to load, and return the record for its text.
-
-        Each step can be repeated after a kill.
-        """
+    def _with_local(self, local: LocalRevision) -> ClusterRecord:
+        """Log a local revision, and return the record for its text."""
         message = "a configuration was applied on this node only"
         self._log.info("policy_loaded_locally", message=message)
-        head = stored_head(self._paths)
-        is_own = bool(local.policy) and content_hash(local.policy) != head.pack
-        if is_own and not (head.step or self.record.agreed_policy):
-            self._save(replace(self.record, agreed_policy=running_policy(self._paths)))
-        if is_own:
-            with suppress(StateError):
-                self._store.write(OWN_POLICY, local.policy)
-        if head.step:
-            followed = head.rank if is_own else ""
-            ledger = replace(self._store.ledger(), head=head, own_file=is_own, followed=followed)
-            with suppress(StateError):
-                self._store.write(LEDGER, encode_with_checksum(ledger))
-        if local.policy:
-            with suppress(OSError):
-                self._paths.load_begun.touch()
         record = self._running(local.text)
-        if record.agreed_policy == local.policy:
-            record = replace(record, agreed_policy=b"")
-        return replace(record, id=head.cluster_id or record.id, on_trial=False, loads_copy=is_own)
+        id_ = stored_head(self._paths).cluster_id or record.id
+        return replace(record, id=id_, on_trial=False)
+
+    async def take_local(self, local: LocalRevision) -> bool:
+        """Take a local revision's text, and return False if only the next hafwd can do that."""
+        new = await asyncio.to_thread(parse_cluster, Path("cluster.yaml"), local.text)
+        if waiting_revision(self._paths) != local:  # A decision has cancelled it meanwhile.
+            return False
+        if compare_configs(self._config, new):
+            self._replacing = asyncio.create_task(self._replace_after_answers())
+            return False
+        self._record_start(local.text)
+        self.update_file()
+        return True
+
+    async def _replace_after_answers(self) -> None:
+        """Have hafwd replace itself, once hafwctl has its answer."""
+        await self._wait_for_answers()
+        try:
+            self._switch.request()
+        except HafwError as error:
+            self._log.error("config_switch_refused", reason=str(error))
 
     def mark_agreed(self) -> None:
-        """Record that this node's configuration is the cluster's, because all gateways run it."""
-        self._save(replace(self.record, agreed="", agreed_policy=b""))
+        """Record that this node's text is the cluster's, because all gateways run it."""
+        self._save(replace(self.record, revision_text=self.record.text))
 
     def conditions(self) -> list[Condition]:
         """Return a warning if the node waits for a restart, or runs a cluster.yaml of its own."""
         record = self.record
-        if self._store.path(LOCAL).exists() and waiting_revision(self._paths):
+        local = waiting_revision(self._paths) if self._store.path(LOCAL).exists() else None
+        if local and not (local.is_live and local.text == record.text):
             return [hafwd.REVISION_NEEDS_RESTART()]
-        if record.agreed and config_if_valid(record.agreed) != self._config:
+        if record.is_local and config_if_valid(record.revision_text) != self._config:
             return [hafwd.REVISION_NOT_IN_FORCE()]
         return []
 
@@ -231,7 +240,7 @@ class ClusterFollower:
             raise RefusedError("\n".join(problems))
         differs = bool(changes) if self._is_witness else text != self.record.text
         return ClusterState(
-            differs=differs or bool(self.record.next_id or self.record.agreed),
+            differs=differs or bool(self.record.next_id) or self.record.is_local,
             restart=overall_effect(changes) is not Effect.LIVE,
         )
 
@@ -251,12 +260,12 @@ class ClusterFollower:
             for reason in reasons[:1]
         ]
 
-    async def obstacles(self, new: ClusterConfig) -> list[str]:
+    async def obstacles(self, new: ClusterConfig, *, is_local: bool = False) -> list[str]:
         """Return what this machine lacks for another configuration. Raises KernelError."""
         if new == self._config:
             return []
         access = "" if self._is_witness else write_access_problem(self.file, new)
-        return [access] if access else await self._switch.problems(new)
+        return [access] if access else await self._switch.problems(new, is_local=is_local)
 
     async def _parse(self, text: str) -> ClusterConfig:
         """Parse a revision's text, and make sure that it is meant for this node."""
@@ -303,7 +312,7 @@ class ClusterFollower:
                 raise RestartNeededError
             self._restart()  # The node neither votes nor forwards yet.
         else:
-            self._save(replace(record, id=id_, text=text, on_trial=on_trial, agreed=""))
+            self._save(replace(record, id=id_, text=text, on_trial=on_trial, revision_text=text))
             if not changes:
                 return
             try:
@@ -336,15 +345,6 @@ class ClusterFollower:
             if not (was_open or self._open_requests):
                 return
 
-    @property
-    def former_policy(self) -> Path:
-        """The stored pack of the last policy that was in force and was not a revision."""
-        return self._store.path(OWN_POLICY)
-
-    def forget_former_policy(self) -> None:
-        """Note that an operator has loaded a policy file in place of the stored copy."""
-        self._save(replace(self.record, loads_copy=False))
-
     def update_file(self) -> None:
         """Write the running text to the file, if the text is agreed and the file is unedited."""
         make_private(self.file, self.file.parent / self._config.policy)
@@ -355,7 +355,7 @@ class ClusterFollower:
         if found == record.text != record.base:
             self._save(replace(record, base=found, written=record.is_writing, is_writing=False))
         elif found == record.base != record.text and not (
-            record.agreed or self._belongs_to_gateway()
+            record.is_local or self._belongs_to_gateway()
         ):
             self._save(replace(record, is_writing=True))
             try:

@@ -15,12 +15,14 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from hafw.base.errors import ConfigError, HafwError, RefusedError, StateError
+from hafw.base.human import first_few
 from hafw.config.changes import Effect, compare_configs, overall_effect
 from hafw.config.load import parse_cluster, parse_new_cluster, read_cluster_text
 from hafw.config.model import ClusterConfig
 from hafw.features.hosts.generated import with_generated_files
-from hafw.features.services.bundle import ServiceBundle
+from hafw.features.services.bundle import ServiceBundle, changed_paths
 from hafw.features.services.disk import collect_bundle
+from hafw.ledger.cluster_text import waiting_revision
 from hafw.ledger.decisions import ALIASES, Decision, Revision, content_hash
 from hafw.ledger.revisions import read_revision, running_policy
 from hafw.policy.hosts.document import parse_hosts
@@ -76,6 +78,8 @@ class DraftReader:
                 f"in force {UNCHANGED}. To compare: hafwctl config diff {request.base} "
                 f"{head.in_force}"
             )
+        if request.local:
+            return await self._for_this_node(head, request, lost)
         if request.is_policy:
             return await self._with_hosts(head, await self._policy_alone(head, request, lost))
         if request.texts.keys() == {HOSTS_FILE} and request.base is not None and not lost:
@@ -83,7 +87,7 @@ class DraftReader:
         agreed = self._own_text if head.cluster in lost else await self.text_of(head, None)
         in_force = await self._shared_edit(head, agreed) or agreed
         if request.verb == "rollback":
-            draft = await self._earlier(head, request.number, agreed)
+            draft = await self._earlier(head, request, agreed)
         elif request.texts:
             draft = await self._from_texts(head, request, agreed)
         else:
@@ -95,6 +99,29 @@ class DraftReader:
         own = await self._policy_before(head, keeps_own=in_force != agreed or head.pack in lost)
         return draft._replace(replaces=in_force, own=own)
 
+    async def _for_this_node(
+        self, head: Decision, request: ConfigRequest, lost: set[str]
+    ) -> Draft:
+        """Return a local revision. It replaces what runs here, and leaves the services alone."""
+        paths = self._peers.paths
+        if paths.node not in self._peers.names and (request.is_policy or not request.file):
+            raise RefusedError(f"{paths.node} is a witness: it has no policy")
+        # Outdated files may be all that is at hand in an emergency. Lost lines still need consent.
+        request = replace(request, force=True)
+        agreed = self._own_text if head.cluster in lost else await self.text_of(head, None)
+        if request.is_policy:
+            draft = await self._policy_alone(head, request, set())
+            if waiting := waiting_revision(paths):
+                config = await asyncio.to_thread(parse_cluster, Path("cluster.yaml"), waiting.text)
+                draft = draft._replace(text=waiting.text, config=config)
+        elif request.verb == "rollback":
+            draft = await self._earlier(head, request, agreed)
+        elif request.texts:
+            draft = await self._from_texts(head, request, agreed)
+        else:
+            draft = await self._edited(head, request, agreed)
+        return draft._replace(replaces=self._cluster.record.text)
+
     async def text_of(self, head: Decision, number: int | None) -> str:
         """Return the cluster.yaml of a revision, or of the agreed one."""
         name = "" if number is None else head.cluster_during(number)
@@ -105,7 +132,7 @@ class DraftReader:
     @property
     def _own_text(self) -> str:
         """The agreed cluster.yaml, as far as this node has taken it."""
-        return self._cluster.record.agreed or self._cluster.record.text
+        return self._cluster.record.revision_text
 
     async def lost_files(self, head: Decision) -> set[str]:
         """Return the head's files that no gateway has, and that what runs here cannot replace."""
@@ -200,6 +227,8 @@ class DraftReader:
             check_base, self._cluster, self._peers.paths, head, file,
             edit=draft.text, in_force=in_force, force=force,
         )  # fmt: skip
+        if not draft.revision.pack:
+            return draft._replace(warnings=warnings)
         # Without the pack, a policy that is unchanged since its base is not excused.
         policy = Path(draft.revision.file)
         warnings += await self._check_policy_base(head, policy, "", force, cluster_file=file)
@@ -224,15 +253,34 @@ class DraftReader:
         try:
             text = await asyncio.to_thread(read_cluster_text, file)
             config = await asyncio.to_thread(parse_new_cluster, file, text)
+            node = config.nodes.get(self._peers.paths.node)
+            if request.local and not (node and node.role == "gateway"):
+                revision = Revision(0, "", cluster_file=str(file.resolve()))
+                return Draft(revision, text, config, ServicePlan("", [], []), text, None, [])
             policy = (file.parent / config.policy).resolve()
             pack = await self._operations.pack(policy)
             site = await asyncio.to_thread(self._site, file, config, pack, is_whole=given != file)
         except (HafwError, OSError, ValueError, RuntimeError) as error:
             raise RefusedError(f"{error} {UNCHANGED}") from None
         author = self._operations.author(request)
-        services = await self._services.from_disk(head, site, author, force=request.force)
+        if request.local:
+            services = await self._same_services(head, site)
+        else:
+            services = await self._services.from_disk(head, site, author, force=request.force)
         revision = Revision(0, pack, file=str(policy), cluster_file=str(file.resolve()))
         return Draft(revision, text, config, services, text, None, [])
+
+    async def _same_services(self, head: Decision, site: SiteDirectory) -> ServicePlan:
+        """Refuse a directory that changes a service's file, which a local revision cannot do."""
+        if await asyncio.to_thread(site.has_services):
+            in_force = await self._services.read(head.services)
+            wanted = await asyncio.to_thread(site.read_bundle, in_force)
+            if changed := changed_paths(in_force.files, wanted.files):
+                raise RefusedError(
+                    f"--local changes no service's file, but {site.root} changes "
+                    f"{first_few(list(changed))} {UNCHANGED}"
+                )
+        return ServicePlan(head.services, [], [])
 
     def _site(
         self, file: Path, config: ClusterConfig, pack: str, *, is_whole: bool
@@ -264,13 +312,18 @@ class DraftReader:
             )
         return [f"{file} reverts {changes}"]
 
-    async def _earlier(self, head: Decision, number: int | None, unchanged: str) -> Draft:
-        """Return the revision with this number, or else what was in force before the last one.
+    async def _earlier(self, head: Decision, request: ConfigRequest, unchanged: str) -> Draft:
+        """Return the revision that a request names, or else what was in force before the last one.
 
         `unchanged` is its cluster.yaml if no revision has changed that file since.
         """
         gateway = self._manager.gateway
-        if number is not None:
+        number = request.number
+        if number == 0 and not head.step:
+            first = await asyncio.to_thread(read_revision, self._peers.paths)
+            pack = self._manager.store.stage(first.policy)
+            bundle = cluster = ""
+        elif number is not None:
             head = gateway.ledger.decision_with(number)
             pack = head.numbered(number).pack
             bundle = head.numbered(number).services
@@ -286,7 +339,9 @@ class DraftReader:
         await self._manager.fetch(pack)
         former = head.revision_of(pack) or head.last
         config = await asyncio.to_thread(parse_cluster, Path("cluster.yaml"), text)
-        services = await self._services.from_history(gateway.head, bundle, number)
+        services = ServicePlan(gateway.head.services, [], [])
+        if not request.local:
+            services = await self._services.from_history(gateway.head, bundle, number)
         revision = Revision(0, pack, file=former.file, is_rollback=True)
         return Draft(revision, text, config, services, unchanged, None, [])
 
@@ -308,7 +363,7 @@ class DraftReader:
             return own
         if head.step:
             return None
-        if first := self._cluster.record.agreed_policy:
+        if self._manager.gateway.ledger.local and (first := self._manager.store.first_policy()):
             return replace(own, pack=self._manager.store.stage(first), hash="", rules=0)
         return own
 

@@ -11,6 +11,9 @@ other end with the same head, with or without Raft. Raft only decides which offe
 It cannot invent one, because offers come from gateways alone. Undoing a trial needs nobody's
 consent. Revisions that only the lower of two heads has are kept beside the head, as *overruled*.
 
+A local revision is tested and loaded like any other, but is not offered. Its policy stands in for
+the head's until the head changes.
+
 Each gateway times a trial on its own clock. The gateway that applies the policy restarts those
 clocks until all have loaded it. If that gateway disappears, the clocks simply run out.
 """
@@ -28,6 +31,7 @@ from hafw.ledger.decisions import (
     AnnounceDecision,
     CompileSummary,
     Decision,
+    LocalPolicy,
     OfferDecision,
     OverruledRevision,
     PolicyAnswer,
@@ -107,9 +111,7 @@ class RevisionFollower:
             if self.head.on_trial:  # The trial's remaining time is lost.
                 undone = self.head.undo("a gateway booted before it was confirmed")
                 self.ledger = replace(ledger, head=undone)
-            self.ledger = replace(self.ledger, decided_alone="")
-            if not ledger.own_file:
-                self.ledger = replace(self.ledger, followed="")
+            self.ledger = replace(self.ledger, decided_alone="", followed="")
 
     @property
     def head(self) -> Decision:
@@ -121,12 +123,19 @@ class RevisionFollower:
         """The names of all stored files that the ledger refers to."""
         known = [*self.head.history, *(offer.last for offer in self.ledger.offers)]
         known += [revision.original for revision in self.ledger.overruled]
-        return {pack for revision in known for pack in revision.packs}
+        names = {pack for revision in known for pack in revision.packs}
+        return names | {self.ledger.local.pack} if self.ledger.local else names
 
     @property
     def behind(self) -> bool:
-        """True if the cluster has decided on a policy that this gateway has not loaded yet."""
-        return self.head.step > 0 and self.ledger.followed != self.head.rank
+        """True if a policy has been decided on that this gateway has not loaded yet."""
+        is_decided = self.head.step > 0 or self.ledger.local is not None
+        return is_decided and self.ledger.followed != self.head.rank
+
+    @property
+    def shares_policy(self) -> bool:
+        """True if this gateway follows a decision that the other gateways load too."""
+        return self.head.step > 0 and self.ledger.local is None
 
     @property
     def awaits_restart(self) -> bool:
@@ -179,17 +188,28 @@ class RevisionFollower:
             winner, [*self.ledger.overruled, *overruled, *find_overruled(loser, winner)]
         )
         if head.rank > self.head.rank:
-            self.error = ""
-            self._retry_at = 0.0
-            self._retry_s = RETRY_S
+            self._forget_failure()
             await self.note(
                 head=head,
+                local=None,
                 offers=tuple(offer for offer in self.ledger.offers if offer.step > head.step),
                 trial_ends=self.machine.now() + head.last.restart_s + head.last.confirm_s,
                 overruled=kept,
             )
         elif kept != self.ledger.overruled:
             await self.note(overruled=kept)
+
+    def learn_local(self, local: LocalPolicy | None) -> None:
+        """Have a local revision's policy loaded next, or else the head's. `note` saves that."""
+        self._forget_failure()
+        self._restart_for = ""
+        self.ledger = replace(self.ledger, local=local, followed="")
+
+    def _forget_failure(self) -> None:
+        """Let the next policy be loaded at once, whatever has happened to the last one."""
+        self.error = ""
+        self._retry_at = 0.0
+        self._retry_s = RETRY_S
 
     async def learn_agreed(self, step: int, id_: str) -> None:
         """Adopt the stored offer that Raft has chosen, if this gateway has it."""
@@ -239,28 +259,31 @@ class RevisionFollower:
             await self.learn(self.head.undo(f"not confirmed in {self.head.last.confirm_s:g} s"))
 
     async def follow(self) -> None:
-        """Load the head's policy if it is not in force and no back-off runs. Not reentrant."""
+        """Load the wanted policy if it is not in force and no back-off runs. Not reentrant."""
         await self.end_trial_if_due()
         head = self.head
+        local = self.ledger.local
+        wanted = self.ledger.pack
         if not self.behind or self.awaits_restart or self.machine.now() < self._retry_at:
             return
         try:
             if head.on_trial:  # A rollback must not depend on another gateway.
                 for pack in head.last.packs:
                     await self.machine.fetch(pack)
-            await self.machine.fetch(head.pack)
-            await self.machine.load(head.pack)
+            await self.machine.fetch(wanted)
+            await self.machine.load(wanted)
         except RestartNeededError:
             self.error = ""
             self._restart_for = head.rank
         except HafwError as error:
-            if head == self.head:
+            if (head, local) == (self.head, self.ledger.local):
                 self.error = str(error)
                 self._retry_at = self.machine.now() + self._retry_s
                 self._retry_s = min(2 * self._retry_s, RETRY_S_MAX)
         else:
             self.error = ""
-            await self.note(followed=head.rank, own_file=False)
+            if local == self.ledger.local:
+                await self.note(followed=head.rank)
 
     async def note(self, **fields: object) -> None:
         """Change these fields of the ledger and save it. A failure to save is ignored."""

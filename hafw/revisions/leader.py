@@ -1,54 +1,42 @@
 """Handle `hafwctl config` on a gateway, and keep witnesses current. Shell.
 
-A request ends with the decision, because taking the revision replaces this very hafwd. The ledger
-names the decision that the gateway leads, so whichever hafwd runs afterwards watches the nodes. It
-undoes the revision if one of them fails, and starts the rolling restart if they need one. hafwctl
-only asks for the progress.
+`hafw.revisions.pipeline` takes a request up to the decision. The request ends there, because
+taking the revision may replace this very hafwd. The ledger names the decision that the gateway
+leads, so whichever hafwd runs afterwards watches the nodes. It undoes the revision if one of
+them fails, and starts the rolling restart if they need one. hafwctl only asks for the progress.
 """
 
 from __future__ import annotations
 
 import asyncio
-import re
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
 import msgspec
 import structlog
 from msgspec.structs import replace
 
 from hafw.base.errors import ConfigError, HafwError, RefusedError, StateError
-from hafw.config.changes import ConfigChange, Effect, compare_configs, overall_effect
-from hafw.config.link_addresses import readdressed_node
+from hafw.config.changes import Effect, compare_configs, overall_effect
 from hafw.config.load import (
-    migration_warnings,
     parse_cluster,
 )
-from hafw.config.model import ClusterConfig
-from hafw.config.on_role_file import write_access_problem
-from hafw.ledger.decisions import ClusterState, Decision, PolicyAnswer, TryPack, TryRevision
+from hafw.ledger.decisions import Decision, PolicyAnswer
 from hafw.revisions.changes import (
-    GATHER_S,
     LOADED_S,
     UNCHANGED,
-    CannotDecideError,
-    RevisionChange,
     join_errors,
 )
 from hafw.revisions.cluster_follower import ClusterFollower
-from hafw.revisions.drafts import Draft, DraftReader
 from hafw.revisions.exchange import ROUND_S
 from hafw.revisions.manager import RevisionManager
 from hafw.revisions.merge import OverruledMerge
 from hafw.revisions.operations import RevisionOperations
-from hafw.revisions.readdress import absence_warnings, why_not_spared
+from hafw.revisions.pipeline import Restarts, RevisionPipeline, RollState
 from hafw.revisions.result import NodeProgress, RevisionResult
-from hafw.revisions.risks import RiskFinder
-from hafw.revisions.service_plan import ServicePlanner, require_undoable
-from hafw.revisions.service_review import review_services
-from hafw.revisions.witness import WitnessAnswer, WitnessClient
+from hafw.revisions.witness import WitnessClient
 from hafw.runtime.clients.api import ConfigRequest
 from hafw.runtime.component import ON_TICK, NextPass, Reconciler
 from hafw.runtime.peers import GatewayPeers
@@ -56,40 +44,8 @@ from hafw.runtime.peers import GatewayPeers
 POLL_S = 0.2
 PROGRESS_S = 0.5
 """How long a request for the progress waits for the end of a revision that this gateway leads."""
-RESTART_S = 180.0
-"""The time that a trial gets for the restart of each node."""
 AWAY_S = 5.0
 """A node is not waited for once neither answers nor heartbeats have come for this long."""
-
-
-class RollState(Protocol):
-    """What a revision must know of a rolling restart."""
-
-    @property
-    def key(self) -> str:
-        """The rank of the decision for which it was started, or ""."""
-
-    @property
-    def state(self) -> str:
-        """Whether it is running, done or failed."""
-
-    @property
-    def error(self) -> str:
-        """Why it has failed, or ""."""
-
-
-class Restarts(Protocol):
-    """The means to restart nodes one at a time: `hafw.node.restart.manager.RestartManager`."""
-
-    @property
-    def roll(self) -> RollState | None:
-        """The newest rolling restart that this gateway has led since its boot."""
-
-    async def start(
-        self, nodes: Collection[str], *, why: str, key: str = "", dry_run: bool = False,
-        new: ClusterConfig | None = None,
-    ) -> object:  # fmt: skip
-        """Check and begin a rolling restart, once for each `key`. Raises HafwError."""
 
 
 class RevisionLeader(Reconciler):
@@ -117,10 +73,9 @@ class RevisionLeader(Reconciler):
         self._node = peers.paths.node
         self._witnesses = [name for name in peers.config.nodes if name not in peers.names]
         self._client = WitnessClient(cluster, peers.channel)
-        self._services = ServicePlanner(manager, peers)
-        self._drafts = DraftReader(manager, peers, operations, cluster, self._services)
-        self._risks = RiskFinder(manager, peers, operations.policy)
-        self._merge = OverruledMerge(manager, peers, operations, self._services, log)
+        self._pipeline = RevisionPipeline(manager, peers, operations, cluster, restarts)
+        self._drafts = self._pipeline.drafts
+        self._merge = OverruledMerge(manager, peers, operations, self._pipeline.services, log)
         self._last_sign = dict.fromkeys(peers.config.nodes, manager.now())
         self._watched = ""
         self._deadline = 0.0
@@ -142,7 +97,11 @@ class RevisionLeader(Reconciler):
         result: msgspec.Struct
         if request.verb == "show":
             return await self._show(request.number)
-        if request.verb == "progress":
+        if request.verb == "preview":
+            result = await self._pipeline.preview(request)
+        elif request.verb == "progress" and request.local:
+            result = self._pipeline.local.progress()
+        elif request.verb == "progress":
             result = await self._progress(request.nodes)
         elif request.verb == "discard":
             if self._manager.services:
@@ -156,7 +115,7 @@ class RevisionLeader(Reconciler):
             if self._busy.locked():
                 raise RefusedError(f"another revision is being checked right now {UNCHANGED}")
             async with self._busy, self._cluster.answering():
-                result = await self._change(request)
+                result = await self._pipeline.change(request)
         if self._leads:
             self.wake()
         document: dict[str, Any] = msgspec.to_builtins(result)
@@ -175,212 +134,6 @@ class RevisionLeader(Reconciler):
         pack = head.numbered(number).pack
         await self._manager.fetch(pack)
         return {"number": number, "text": await self._drafts.text_of(head, number), "pack": pack}
-
-    async def _change(self, request: ConfigRequest) -> RevisionResult:
-        """Apply, confirm or roll back a revision, up to the decision."""
-        change = self._operations.begin(request)
-        if not self._peers.channel.has_keys:
-            raise RefusedError(f"sync.key or raft.key is missing {UNCHANGED}")
-        if self._operations.ends_trial(request):
-            return await self._end_trial(change, request)
-        return await self._revise(change, request)
-
-    async def _end_trial(self, change: RevisionChange, request: ConfigRequest) -> RevisionResult:
-        """Confirm or undo the trial, unless that has a risk which the operator does not know."""
-        risks = await self._risks.of_trial_end(change, confirms=request.verb == "confirm")
-        if not (request.dry_run or set(risks).issubset(request.accepted)):
-            return RevisionResult(self._gateway.head, changed=True, risks=tuple(risks))
-        preview = await self._risks.preview(change, request, None)
-        warnings = list(preview.warnings)
-        done = await self._operations.end_trial(change, request, warnings)
-        names = [*done, *(name for name in self._witnesses if name not in request.without)]
-        return RevisionResult(
-            change.planned or self._gateway.head, changed=True, decided=not request.dry_run,
-            nodes=dict.fromkeys(names, NodeProgress("taking")), warnings=warnings,
-            risks=tuple(risks), would_end=preview.rows,
-        )  # fmt: skip
-
-    async def _revise(self, change: RevisionChange, request: ConfigRequest) -> RevisionResult:
-        """Have the nodes check a new revision, and then decide on it if that is wanted.
-
-        Every apply and every rollback goes this way.
-        """
-        head = await change.begin()
-        change.lost = await self._drafts.lost_files(head)
-        draft = await self._drafts.read(head, request, change.lost)
-        finding = asyncio.create_task(self._risks.of_draft(change, head, draft, request))
-        try:
-            plan = await self._plan(change, head, draft, request)
-            risks = await finding if plan.changed else []
-        except RefusedError as error:
-            raise RefusedError(_with_directory(str(error), request)) from None
-        finally:
-            finding.cancel()
-        preview = await self._risks.preview(change, request, draft)
-        plan = replace(
-            plan,
-            risks=tuple(risks),
-            would_end=preview.rows,
-            meaning=preview.meaning,
-            warnings=plan.warnings + preview.warnings,
-        )
-        needs_consent = plan.restart or plan.replaced or plan.readmitted
-        has_consent = request.may_restart or not needs_consent
-        has_consent &= set(risks).issubset(request.accepted)
-        if request.dry_run or not (plan.changed and has_consent):
-            return plan
-        is_new = plan.head.history != head.history  # Otherwise there is nothing to undo.
-        await self._gateway.note(
-            leads=change.id if is_new else "",
-            led_nodes=tuple(plan.nodes),
-            extends_until=self._manager.now() + LOADED_S,
-        )
-        return replace(plan, head=await change.decide(plan.head.history), decided=True)
-
-    async def _plan(
-        self, change: RevisionChange, head: Decision, draft: Draft, request: ConfigRequest
-    ) -> RevisionResult:
-        """Test a draft on all nodes that it concerns, and return the decision to be made."""
-        is_rollback = request.verb == "rollback"
-        store = self._manager.store
-        changes = await self._cluster_changes(head, draft, request)
-        cluster = store.stage(draft.text.encode()) if draft.replaces else ""
-        warnings = list(draft.warnings)
-        if not is_rollback:
-            warnings += await self._operations.run_tests(draft.revision.pack, cluster)
-        answers, states = await self._try_draft(change, draft, cluster, request)
-        edited = [each.path for each in draft.services.changes]
-        warnings += review_services(answers, edited, is_rollback=is_rollback)
-        way_back = await self._services.way_back(head, draft.services.bundle, answers)
-        new = replace(
-            draft.revision,
-            by=self._operations.author(request),
-            comment=request.comment,
-            confirm_s=request.confirm_s,
-            services=draft.services.bundle,
-            services_back=way_back.bundle,
-        )
-        if draft.replaces:
-            warnings += await asyncio.to_thread(migration_warnings, draft.text)
-            warnings += await self._check_new_address(draft.config, states)
-            differs = draft.replaces != draft.text or head.cluster in change.lost
-            if differs or any(state.differs for state in states.values()):
-                back = store.stage(draft.replaces.encode())
-                new = replace(new, cluster=cluster, cluster_back=back, cluster_id=change.id)
-        restart = [name for name, state in states.items() if state.restart]
-        if new.confirm_s:
-            new = replace(new, restart_s=RESTART_S * len(restart))
-        # A rollback may be the way out of a failure.
-        if restart and (new.confirm_s or not is_rollback):
-            await self._check_restart(restart, states, draft.config)
-        tried = {name: answer.facts for name, answer in answers.items()}
-        if not is_rollback:
-            await self._operations.admit(tried, dry_run=request.dry_run)
-        history = change.extend(head, new, draft.own, tried)
-        warnings += dict.fromkeys(text for facts in tried.values() for text in facts.warnings)
-        return RevisionResult(
-            Decision(head.step + 1, change.id, history),
-            changed=change.unchanged != set(tried),
-            changes=[each._asdict() for each in (*changes, *draft.services.changes)],
-            restart=restart,
-            nodes=dict.fromkeys(states, NodeProgress("taking")),
-            warnings=warnings + draft.services.warnings + way_back.warnings,
-            members=[] if draft.replaces else self._peers.names,
-            replaced=[file for answer in answers.values() for file in answer.replaced],
-            readmitted=draft.services.readmitted,
-        )
-
-    async def _cluster_changes(
-        self, head: Decision, draft: Draft, request: ConfigRequest
-    ) -> list[ConfigChange]:
-        """Return how a draft changes cluster.yaml. Raises RefusedError if it cannot do so now."""
-        if not draft.replaces:
-            return []
-        file = draft.revision.cluster_file
-        if file and (problem := write_access_problem(Path(file), draft.config)):
-            raise RefusedError(f"{problem} {UNCHANGED}")
-        old = await asyncio.to_thread(parse_cluster, Path("cluster.yaml"), draft.replaces)
-        changes = compare_configs(old, draft.config)
-        if refused := [f"{c.text}: {c.reason}" for c in changes if c.effect is Effect.REFUSED]:
-            raise RefusedError("\n".join(refused) + f" {UNCHANGED}")
-        if request.confirm_s and self._cluster.lacks(head.cluster_id):
-            raise RefusedError(f"{self._node} has not taken the last revision yet {UNCHANGED}")
-        if request.verb != "rollback":
-            require_undoable(old, draft.config, draft.services)
-        return list(changes)
-
-    async def _try_draft(
-        self, change: RevisionChange, draft: Draft, cluster: str, request: ConfigRequest
-    ) -> tuple[dict[str, PolicyAnswer], dict[str, ClusterState]]:
-        """Return the gateways' answers to a test, and what each node needs for the draft.
-
-        `cluster` names the stored cluster.yaml. A draft without one needs no witness.
-        """
-        pack = draft.revision.pack
-        if not cluster:
-            tested = await change.ask_present(TryPack(pack))
-            return tested, dict.fromkeys(tested, ClusterState())
-        test = TryRevision(pack, cluster, bool(request.confirm_s), draft.services.bundle)
-        answers, witnesses = await asyncio.gather(
-            change.ask_present(test), self._ask_witnesses(draft, request), return_exceptions=True
-        )
-        if isinstance(answers, BaseException):
-            raise answers
-        if isinstance(witnesses, BaseException):
-            raise witnesses
-        states = {name: answer.cluster for name, answer in answers.items()}
-        return answers, states | {name: answer.cluster for name, answer in witnesses.items()}
-
-    async def _check_new_address(self, new: ClusterConfig, present: Collection[str]) -> list[str]:
-        """Return the warnings about a node that changes its link address. Raises RefusedError."""
-        name = readdressed_node(self._peers.config, new)
-        if not name:
-            return []
-        await self._require_spared(name)
-        return [] if name in present else absence_warnings(self._peers.config, new, name)
-
-    async def _ask_witnesses(
-        self, draft: Draft, request: ConfigRequest
-    ) -> dict[str, WitnessAnswer]:
-        """Have each witness that runs check its part. Raises RefusedError unless all succeed."""
-        manager = self._manager
-        answers = {}
-        until = manager.now() + GATHER_S
-        for name in (name for name in self._witnesses if name not in request.without):
-            while True:
-                on_trial = bool(request.confirm_s)
-                if answer := await self._client.check(name, draft.text, on_trial=on_trial):
-                    answers[name] = answer
-                if answer or name not in manager.heard():
-                    break
-                if manager.now() >= until:
-                    raise CannotDecideError([name])
-                await manager.sleep(POLL_S)
-        if errors := join_errors({name: answer.error for name, answer in answers.items()}):
-            raise RefusedError(f"{errors} {UNCHANGED}")
-        return answers
-
-    async def _check_restart(
-        self, restart: list[str], present: Collection[str], new: ClusterConfig
-    ) -> None:
-        """Raise RefusedError unless these nodes could be restarted one at a time now."""
-        staying = [name for name in self._peers.config.nodes if name in new.nodes]
-        if away := [name for name in staying if name not in present]:
-            raise RefusedError(
-                f"the revision needs a restart of every node, and {' and '.join(away)} does not "
-                f"take part {UNCHANGED}"
-            )
-        await self._restarts.start(restart, why="a revision", dry_run=True, new=new)
-
-    async def _require_spared(self, name: str) -> None:
-        """Raise RefusedError unless traffic continues while a node changes its link address."""
-        until = self._manager.now() + GATHER_S  # The status may be older than a drain.
-        while reason := why_not_spared(self._peers.config, name, self._peers.leased):
-            if self._manager.now() >= until:
-                raise RefusedError(
-                    f"the new address cuts {name} off for a moment, and {reason} {UNCHANGED}"
-                )
-            await self._manager.sleep(POLL_S)
 
     # ---- after the decision --------------------------------------------------------------------
 
@@ -602,14 +355,6 @@ class RevisionLeader(Reconciler):
                 state = answer.cluster if done else replace(answer.cluster, restart=False)
                 return {name: PolicyAnswer(error, head, followed=done, cluster=state)}
         return {}
-
-
-def _with_directory(error: str, request: ConfigRequest) -> str:
-    """Return an error with the whole path of an applied policy, which its pack does not have."""
-    if not request.is_policy:
-        return error
-    packed_name = rf"(?<!\S){re.escape(Path(request.file).name)}(?=:)"
-    return re.sub(packed_name, lambda _: request.file, error)
 
 
 def _is_reversible(old_text: str, new_text: str) -> bool:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections import Counter
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from dataclasses import replace
@@ -24,14 +25,17 @@ from hafw.base.ipc.messages import LeasedStatus, PolicyFacts, RaftStatus
 from hafw.base.process.instance import running_pid
 from hafw.config.changes import compare_configs
 from hafw.config.load import parse_cluster
+from hafw.config.model import ClusterConfig
 from hafw.features.lists.live_lists import LiveLists
 from hafw.features.ruleset.manager import PolicyManager, hash_of_files
 from hafw.kernel.nft.start_guard import open_ports
+from hafw.ledger.cluster_text import LocalRevision, stored_head, waiting_revision
 from hafw.ledger.decisions import (
     AnnounceDecision,
     CompileSummary,
     Decision,
     GetPack,
+    LocalPolicy,
     OfferDecision,
     PolicyAnswer,
     Request,
@@ -41,7 +45,7 @@ from hafw.ledger.decisions import (
     content_hash,
     rank_number,
 )
-from hafw.ledger.files import LEDGER, PolicyStore, encode_with_checksum
+from hafw.ledger.files import LEDGER, LOCAL, PolicyStore, encode_with_checksum
 from hafw.revisions.cluster_follower import ClusterFollower
 from hafw.revisions.exchange import ROUND_S, PeerExchange
 from hafw.revisions.follower import RevisionFollower
@@ -113,7 +117,7 @@ class RevisionManager(Component):
     ) -> None:
         self._peers = peers
         self.store = store
-        self._policy = policy
+        self.policy = policy
         self.lists = lists
         self._cluster = cluster
         self.services = services
@@ -131,12 +135,17 @@ class RevisionManager(Component):
         self.gateway = RevisionFollower(self, ledger, booted=policy.record is None)
         self.own: OwnRevision | None = None
         if cluster is not None:
-            self.own = OwnRevision(cluster, self.gateway, peers, store, policy, log)
+            self.own = OwnRevision(cluster, self.gateway, peers, store, policy)
+        self._started_with = self._local_at_start()
+        if self._started_with:
+            self._learn_local(self._started_with)
         self._choose_first_policy()
         self._ledger_lock = asyncio.Lock()
         self._files_lock = asyncio.Lock()
         self._files_error = ""
         self._fallback_tried = ""
+        self._led_tests = Counter[str]()
+        """The policies whose tests this gateway leads now, and whose gaps it must find."""
         self._error_logged = ""
         self.started = False
         """True once the other gateways were asked, and their revision is loaded or failed."""
@@ -149,7 +158,7 @@ class RevisionManager(Component):
         self._is_config_taken = False
         self.flows = RefusedFlows(
             peers, self.gateway, policy, lists, lambda: self.started and self._is_config_taken,
-            lambda: self.has_local_policy, log,
+            log,
         )  # fmt: skip
         head = self.gateway.head
         if policy.in_force and head.last.cluster_back and not self._lacks_cluster:
@@ -158,16 +167,53 @@ class RevisionManager(Component):
         peers.register(self._answer, AnnounceDecision, TryPack, TryRevision, OfferDecision)
 
     def _choose_first_policy(self) -> None:
-        """Tell the policy manager what to load first, unless that is the configured file."""
+        """Tell the policy manager what to load first."""
+        if not (self._lacks_cluster and self.policy.in_force):  # Otherwise after the switch.
+            self.policy.begin_with(self._wanted_file())
+
+    def _wanted_file(self) -> Path:
+        """Return the stored policy that this gateway should run, or else the configured one."""
+        if pack := self.gateway.ledger.pack:
+            return self.store.path(pack)
+        return self.own.policy_to_load() if self.own else self.policy.configured
+
+    def _local_at_start(self) -> LocalRevision | None:
+        """Return the local revision whose text this gateway's hafwd has started with, if any."""
+        cluster = self._cluster
+        if not (cluster and cluster.in_hafwd):
+            return None
+        local = waiting_revision(self._peers.paths)
+        return local if local and local.text == cluster.record.text else None
+
+    def _learn_local(self, local: LocalRevision) -> None:
+        """Store a local revision's policy, and have it loaded. This can be repeated."""
         gateway = self.gateway
-        policy = self._policy
-        if self._lacks_cluster and policy.in_force:
-            return  # The head's policy is loaded after the switch.
-        own = self.has_local_policy or gateway.ledger.own_file
-        if gateway.behind or (gateway.head.step and not own):
-            policy.begin_with(self.store.path(gateway.head.pack))
-        elif self.own:
-            self.own.choose_first_policy()
+        if gateway.head.on_trial:  # It has ended while no hafwd ran.
+            head = stored_head(self._peers.paths)
+            gateway.ledger = msgspec.structs.replace(gateway.ledger, head=head)
+        if not local.policy:
+            gateway.learn_local(None)
+            return
+        name = content_hash(local.policy)
+        with suppress(StateError):  # It is in RAM until the disk has room.
+            self.store.write(name, local.policy)
+        gateway.learn_local(LocalPolicy(name, local.flows))
+
+    async def _finish_local(self, local: LocalRevision) -> None:
+        """Save that a local revision has been learnt, so that it no longer waits."""
+        await self.gateway.note()
+        if waiting_revision(self._peers.paths) == local:
+            self.store.remove(LOCAL)
+        if self.own:
+            self.own.comparing.wake()
+
+    async def take_local(self) -> None:
+        """Take the local revision that waits. Only a change of cluster.yaml replaces hafwd."""
+        local = waiting_revision(self._peers.paths)
+        is_taken = local and self._cluster and await self._cluster.take_local(local)
+        if local and is_taken and self._peers.paths.node in self._peers.names:
+            self._learn_local(local)
+            await self._finish_local(local)
 
     @property
     def _lacks_cluster(self) -> bool:
@@ -190,6 +236,12 @@ class RevisionManager(Component):
 
     async def ask(self, names: Collection[str], request: Request) -> dict[str, PolicyAnswer]:
         """Send a request to these gateways at once, possibly this one too; return the answers."""
+        if isinstance(request, TryPack | TryRevision):
+            self._led_tests[request.pack] += 1
+            try:
+                return await self._peers.ask(names, request)
+            finally:
+                self._led_tests -= Counter([request.pack])
         return await self._peers.ask(names, request)
 
     async def agreed(self) -> tuple[int, str] | None:
@@ -261,9 +313,12 @@ class RevisionManager(Component):
             )
         return await self._try(pack, None)
 
-    async def _try(self, pack: str, cluster: Path | None) -> CompileSummary:
+    async def _try(
+        self, pack: str, cluster: Path | None, *, is_local: bool = False
+    ) -> CompileSummary:
         """Compile and test a stored policy pack, for the running cluster.yaml or another one."""
-        tried = await self._policy.prepare(self.store.path(pack), cluster)
+        finds_gaps = is_local or pack in self._led_tests
+        tried = await self.policy.prepare(self.store.path(pack), cluster, finds_gaps=finds_gaps)
         return CompileSummary(
             tried.hash,
             rules=tried.rules,
@@ -282,18 +337,27 @@ class RevisionManager(Component):
                 return content.decode()
         raise StateError("the cluster.yaml of this revision is damaged")
 
+    async def try_together(
+        self, pack: str, cluster: str, config: ClusterConfig, *, is_local: bool = False
+    ) -> CompileSummary:
+        """Test a stored policy with a stored cluster.yaml, which means `config`.
+
+        Raises HafwError.
+        """
+        await self.fetch(pack)
+        # hafwd keeps its own text if another means the same, and the load reuses only such a test.
+        is_other = compare_configs(self._peers.config, config)
+        file = self.store.path(cluster) if is_other else self.policy.running_file
+        return await self._try(pack, file, is_local=is_local)
+
     async def _try_revision(self, request: TryRevision) -> PolicyAnswer:
         """Test whether this gateway could take a cluster.yaml and a policy. Raises HafwError."""
         if self._cluster is None:
             raise RefusedError("it takes no revisions")
         text = await self.cluster_text(request.cluster)
         state = await self._cluster.check(text, on_trial=request.on_trial)
-        await self.fetch(request.pack)
         config = await asyncio.to_thread(parse_cluster, Path("cluster.yaml"), text)
-        # hafwd keeps its own text if another means the same, and the load reuses only such a test.
-        is_other = compare_configs(self._peers.config, config)
-        file = self.store.path(request.cluster) if is_other else self._policy.running_file
-        facts = await self._try(request.pack, file)
+        facts = await self.try_together(request.pack, request.cluster, config)
         if not (request.services and self.services):
             return PolicyAnswer(facts=facts, cluster=state)
         await self.fetch(request.services)
@@ -356,7 +420,9 @@ class RevisionManager(Component):
         """
         if self._cluster and self.gateway.head.cluster_id:
             await self._take_cluster(self._cluster)
-        loaded = await self._policy.ensure(self.store.path(pack))
+        loaded = await self.policy.ensure(self.store.path(pack))
+        if self.gateway.ledger.local:
+            return
         if loaded:
             self._log.info("revision_loaded", number=self.facts().cluster_generation)
         if pack == self.gateway.head.pack:
@@ -364,7 +430,7 @@ class RevisionManager(Component):
             await self._update_files()
         # At a boot, files that were edited before it must still count as edited.
         if loaded or self.started or not self.gateway.ledger.file_hash:
-            await self.gateway.note(file_hash=hash_of_files(self._policy.configured))
+            await self.gateway.note(file_hash=hash_of_files(self.policy.configured))
 
     async def _update_files(self) -> None:
         """Bring the configured policy files up to date, unless an operator has edited them."""
@@ -377,7 +443,7 @@ class RevisionManager(Component):
                 return
             self._files_error = ""
             if current and self._edited():
-                await self.gateway.note(file_hash=hash_of_files(self._policy.configured))
+                await self.gateway.note(file_hash=hash_of_files(self.policy.configured))
 
     async def _send_pack(self, request: GetPack) -> PolicyAnswer:
         """Answer a gateway's request for a stored file."""
@@ -399,7 +465,7 @@ class RevisionManager(Component):
             answer = await self.gateway.answer(request)
         except HafwError as error:
             return PolicyAnswer(str(error))
-        if isinstance(request, AnnounceDecision) and (record := self._policy.record):
+        if isinstance(request, AnnounceDecision) and (record := self.policy.record):
             facts = CompileSummary(record.hash, record.generation, record.rules, record.seconds)
             answer = msgspec.structs.replace(answer, facts=facts)
         if isinstance(request, AnnounceDecision) and self._cluster:
@@ -464,31 +530,23 @@ class RevisionManager(Component):
 
     async def reload(self, load: Callable[[Path], Awaitable[bool]]) -> None:
         """Choose the stored policy for SIGHUP, and `load` it."""
-        ledger = self.gateway.ledger
-        file = self.own.policy_to_load() if self.own else self._policy.configured
-        if ledger.head.step and not ledger.own_file:
+        if self.gateway.shares_policy:
             await self._update_files()
-            waits = self._lacks_cluster and self._policy.in_force
-            file = self._policy.wanted_file if waits else self.store.path(ledger.head.pack)
-        if await load(file) and not (self.own and self.own.runs_copy):
-            await self.record_local_load()
+        waits = self._lacks_cluster and self.policy.in_force
+        file = self.policy.wanted_file if waits else self._wanted_file()
+        if await load(file) and self.own:
+            await self.own.store_copy()
 
     def _edited(self) -> bool:
         """Return True if the configured policy files have changed since a revision was
         loaded.
         """
-        return self.gateway.ledger.file_hash not in ("", hash_of_files(self._policy.configured))
-
-    @property
-    def has_local_policy(self) -> bool:
-        """True if the policy in force was loaded from a local file and is no revision."""
-        record = self._policy.record
-        return record is not None and not self.store.holds(Path(record.file))
+        return self.gateway.ledger.file_hash not in ("", hash_of_files(self.policy.configured))
 
     async def local_revision(self) -> Revision | None:
         """Store the policy that is in force on this gateway alone; return None if none is."""
         paths = self._peers.paths
-        if self.has_local_policy and (record := self._policy.record):
+        if not self.gateway.shares_policy and (record := self.policy.record):
             with suppress(OSError):
                 pack = await asyncio.to_thread(self.store.stage, paths.loaded_pack.read_bytes())
                 at_s = datetime.fromisoformat(record.loaded_at).timestamp()
@@ -496,22 +554,6 @@ class RevisionManager(Component):
                 file = self.facts().file or record.file
                 return Revision(0, pack, "", record.hash, record.rules, file, author, at_s)
         return None
-
-    async def record_local_load(self) -> None:
-        """Record that an operator has loaded a local policy, which stays until the next
-        revision.
-        """
-        if self._cluster:
-            self._cluster.forget_former_policy()
-        if self.has_local_policy:
-            message = f"policy {self._policy.wanted_file} was loaded on this gateway only"
-            self._log.info("policy_loaded_locally", message=message)
-        if self.gateway.head.step and self.has_local_policy:
-            self.gateway.error = ""
-            own_file = self._policy.wanted_file.resolve() == self._policy.configured.resolve()
-            await self.gateway.note(followed=self.gateway.head.rank, own_file=own_file)
-        if self.own:
-            await self.own.store_copy()
 
     # ---- the tasks ---------------------------------------------------------------------------
 
@@ -525,14 +567,16 @@ class RevisionManager(Component):
                 await asyncio.sleep(ROUND_S)
             if self._cluster:
                 self._cluster.update_file()
-            if self.gateway.head.step:
+            if self._started_with:
+                await self._finish_local(self._started_with)
+            elif self.gateway.head.step:
                 await self.gateway.note()
             await self._peers.channel.listen()
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._exchange.run())
                 group.create_task(self.flows.run())
                 if self.own:
-                    group.create_task(self.own.run())
+                    group.create_task(self.own.comparing.run())
                 await self._following.run()
         finally:
             self._peers.channel.close()
@@ -540,7 +584,7 @@ class RevisionManager(Component):
     async def _follow_head(self) -> NextPass:
         """Load the revision that should be in force."""
         gateway = self.gateway
-        if self._policy.decided:
+        if self.policy.decided:
             was_behind = gateway.behind
             await gateway.follow()
             if was_behind and not gateway.behind and self.started:
@@ -549,11 +593,9 @@ class RevisionManager(Component):
             if error not in ("", self._error_logged):
                 self._log.error("revision_not_loaded", error=error)
             self._error_logged = error
-            if error and not self._policy.in_force:
+            if error and not self.policy.in_force and gateway.shares_policy:
                 await self._fall_back()
             if self.own:
-                if await self.own.fall_back():
-                    self._decide()
                 await self.own.store_copy()
             if self._is_boot and not self.started:  # Do not forward with outdated lists.
                 await self.lists.refresh()
@@ -566,7 +608,7 @@ class RevisionManager(Component):
                 if self.services:
                     self.services.begin()
                 self._decide()
-                if gateway.head.step and not (gateway.behind or self.has_local_policy):
+                if gateway.shares_policy and not gateway.behind:
                     await self._update_files()
         may_open = self.started and not self.hold_back.is_held
         if may_open and not self._has_opened_ports:  # An earlier hafwd may have closed them.
@@ -580,20 +622,20 @@ class RevisionManager(Component):
         equals the revision. An older policy may be more open, so the gateway
         rather does not forward."""
         head = self.gateway.head
-        file = self._policy.configured
+        file = self.policy.configured
         attempt = f"{head.rank} {await asyncio.to_thread(hash_of_files, file)}"
         if attempt == self._fallback_tried:
             return
         self._fallback_tried = attempt
         if await asyncio.to_thread(self.files.is_revision, head):
             with suppress(RefusedError):
-                await self._policy.ensure(file)
+                await self.policy.ensure(file)
                 self._log.warning("policy_file_loaded_instead", file=str(file))
                 self._decide()
 
     async def _maintain_store(self) -> None:
         """Delete unused packs from the store, and restore a missing ledger and missing packs."""
-        base = await asyncio.to_thread(self.files.base, self._policy.configured, self.gateway.head)
+        base = await asyncio.to_thread(self.files.base, self.policy.configured, self.gateway.head)
         await asyncio.to_thread(
             self.store.tidy, self.gateway.packs | ({base.pack} if base else set())
         )
@@ -616,19 +658,24 @@ class RevisionManager(Component):
         """Return the policy's state for the status, with its revision, trial and live
         entries.
         """
-        facts = self._policy.facts()
+        facts = self.policy.facts()
         left_s = self.gateway.trial_left_s
-        if self.own and self.own.runs_copy:
-            facts = replace(facts, file=str(self._policy.configured))
-        if facts.file and (loaded := self.gateway.head.revision_of(Path(facts.file).name)):
+        local = self.gateway.ledger.local
+        stored = Path(facts.file or "")
+        is_local = local is not None and stored.name == local.pack
+        if facts.file and not is_local and (loaded := self.gateway.head.revision_of(stored.name)):
             number = None if facts.hash is None else loaded.number
             facts = replace(facts, file=loaded.file, cluster_generation=number)
+        elif stored.parent in (self._peers.paths.revisions, self._peers.paths.staged):
+            facts = replace(facts, file=str(self.policy.configured))
         if self.gateway.error and facts.state in ("in force", "failed"):
             wanted = self.gateway.head.revision_of(self.gateway.head.pack)
             name = f"revision {wanted.number}" if wanted else "the revision"
+            if local:
+                name = "the local revision"
             error = f"{name} cannot be loaded: {self.gateway.error}"
             if facts.state == "failed":
-                facts = replace(facts, file=str(self._policy.configured), error=error)
+                facts = replace(facts, file=str(self.policy.configured), error=error)
             else:
                 facts = replace(facts, state="kept", error=error)
         return replace(facts, confirm_left_s=left_s, live_entries=self.lists.entries)
@@ -693,11 +740,11 @@ class RevisionManager(Component):
     async def full_notes(self) -> list[Condition]:
         """Return the notes for a full status. Unlike `conditions`, this reads the policy files."""
         head = self.gateway.head
-        file = str(self._policy.configured)
+        file = str(self.policy.configured)
         notes = []
         if head.last.undone:
             notes.append(hafwd.POLICY_UNDONE(generation=head.last.number, reason=head.last.undone))
-        if head.step and self.has_local_policy:
+        if head.step and self.gateway.ledger.local:
             notes.append(hafwd.POLICY_LOCAL())
         elif head.step and not await asyncio.to_thread(self.files.is_revision, head):
             notes.append(hafwd.POLICY_FILE_DIFFERS(file=file, error=self._files_error))

@@ -14,8 +14,7 @@ from uuid import uuid4
 from hafw.base.errors import RefusedError
 from hafw.features.ruleset.manager import PolicyManager
 from hafw.kernel.clock import system_ms
-from hafw.ledger.decisions import CompileSummary
-from hafw.ledger.pending_flows import take_options
+from hafw.ledger.decisions import CompileSummary, FlowOptions
 from hafw.policy.loader.load_record import read_loaded
 from hafw.revisions.changes import UNCHANGED, RevisionChange
 from hafw.revisions.manager import RevisionManager
@@ -54,7 +53,8 @@ class RevisionOperations:
             self._gateway, names, uuid4().hex, now_s, peers.may_decide_alone,
             request.dry_run, dated_s=system_ms() / 1e3,
             skips_nodes=len(names) < len(peers.names),
-            flows=take_options(peers.paths, "revision"), node=peers.paths.node,
+            flows=FlowOptions(request.keep, request.sessions), node=peers.paths.node,
+            is_local=request.local,
         )  # fmt: skip
 
     def author(self, request: ConfigRequest) -> str:
@@ -77,7 +77,7 @@ class RevisionOperations:
         if request.comment:
             why += f": {request.comment}"
         done = await change.undo(why, keep_flows=True)
-        if request.dry_run:
+        if request.dry_run or request.local:
             return done
         if head.last.cluster_back:  # The way back may need a rolling restart.
             witnesses = self._peers.config.nodes.keys() - {*self._peers.names, *request.without}

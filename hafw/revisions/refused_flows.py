@@ -33,7 +33,7 @@ from hafw.ledger.pending_flows import (
     Rules,
     copy_rules,
     read_pending,
-    take_options,
+    take_sessions,
     write_pending,
 )
 from hafw.lists.refreshes import set_names
@@ -101,7 +101,6 @@ class RefusedFlows(Reconciler):
     """The loops that record changes, and run the flush worker for them.
 
     `is_ready` returns whether the gateway has started and follows its cluster.yaml.
-    `has_local_policy` returns whether the policy in force is no revision.
     """
 
     def __init__(
@@ -111,7 +110,6 @@ class RefusedFlows(Reconciler):
         policy: PolicyManager,
         lists: LiveLists,
         is_ready: Callable[[], bool],
-        has_local_policy: Callable[[], bool],
         log: structlog.stdlib.BoundLogger,
     ) -> None:
         super().__init__()
@@ -121,7 +119,6 @@ class RefusedFlows(Reconciler):
         self._policy = policy
         self._lists = lists
         self._is_ready = is_ready
-        self._has_local_policy = has_local_policy
         self._log = log
         self._pending = read_pending(self._paths)
         self._changes = 0
@@ -187,8 +184,6 @@ class RefusedFlows(Reconciler):
         is_same = before is not None and (before.pack, pending.ruleset) == (rules.pack, ruleset)
         if is_same and not is_new:
             return  # The policy is still the one for the previous cluster.yaml.
-        if self._timetable and before is not None and before.pack != rules.pack:
-            self._save_hours(clock.system_ms() // 1000)  # The change decides about older flows.
         if self._work and not is_same:
             self._work.cancel()  # It would end flows that this policy accepts.
         if before is None or is_same or self._refuses_nothing(before, rules):
@@ -197,10 +192,13 @@ class RefusedFlows(Reconciler):
             earlier = _with_earlier(pending.earlier, before, rules)
             self._settle_by = None
             self._record(current=rules, ruleset=ruleset, earlier=earlier, ended_by_group={})
+        if self._timetable and before is not None and before.pack != rules.pack:
+            self._save_hours(clock.system_ms() // 1000)  # The change decides about older flows.
         if not is_same and shut_out_file(self._paths).exists():
             self._record(may_admit=True)
-        if self._has_local_policy():
-            self._take(take_options(self._paths, "local", rules.pack))
+        local = self._gateway.ledger.local
+        if local and local.pack == rules.pack and not is_same:
+            self._take(local.flows)
 
     async def _record_overruled(self) -> NextPass:
         """Record each newly overruled revision as earlier rules.
@@ -269,7 +267,7 @@ class RefusedFlows(Reconciler):
 
     def _on_list_change(self) -> None:
         """Note the session that has changed a list, and have the lists compared."""
-        self._list_sessions += take_options(self._paths, "list").sessions
+        self._list_sessions += take_sessions(self._paths)
         self._watching.wake()
 
     async def _record_lists(self) -> NextPass:
@@ -319,7 +317,7 @@ class RefusedFlows(Reconciler):
     def _is_provisional(self) -> bool:
         """True if the policy in force is on trial or outdated, so that it ends no flows itself."""
         gateway = self._gateway
-        return gateway.behind or (gateway.head.on_trial and not self._has_local_policy())
+        return gateway.behind or gateway.head.on_trial
 
     def _due_groups(self) -> set[int]:
         """Return the groups whose flows this gateway has to judge now."""
@@ -335,7 +333,7 @@ class RefusedFlows(Reconciler):
         pending = self._pending
         is_current = self._lists.spans is self._seen_lists
         judged = self._held().keys() - pending.groups if is_current and not self.error else ()
-        is_counted = pending.rank == self._gateway.head.rank or self._has_local_policy()
+        is_counted = pending.rank == self._gateway.head.rank or not self._gateway.shares_policy
         ended = pending.ended_by_group if is_counted else {}
         return FlowProgress(
             bool(self._due_groups()),
@@ -363,7 +361,7 @@ class RefusedFlows(Reconciler):
         if not (self._is_ready() and self._policy.in_force):
             return ON_TICK
         head = self._gateway.head
-        is_agreed = not (self._is_provisional or self._has_local_policy())
+        is_agreed = self._gateway.shares_policy and not self._is_provisional
         if is_agreed and head.rank != self._pending.rank:
             self._take(head.flows)
             self._save(rank=head.rank, ended_by_group={})
@@ -401,7 +399,7 @@ class RefusedFlows(Reconciler):
         for name in policy.list_sources:
             if self._lists.spans.keys().isdisjoint(set_names(name).values()):
                 return False
-        if self._has_local_policy():
+        if not self._gateway.shares_policy:
             return True
         awaited = {*answers, *set(self._peers.heard()).intersection(self._peers.others)}
         return all(

@@ -79,19 +79,20 @@ class RiskFinder:
     ) -> Preview:
         """Count the connections that a draft would end for good, or else the end of the trial.
 
-        Only a dry run and a trial get the count. Raises StateError.
+        Only a dry run, a trial and a request for it get the count. Raises StateError.
         """
-        if not (request.dry_run or request.confirm_s):
+        if not (request.dry_run or request.confirm_s or request.verb == "preview"):
             return Preview(None)
         head = self._manager.gateway.head
         store = self._store
         running = await asyncio.to_thread(self._running_files)
         earlier = [running]
         new = running
+        if head.on_trial:
+            earlier.append((head.last.back, head.last.cluster_back or running[1]))
         if draft:
             new = draft.revision.pack, store.stage(draft.text.encode())
         elif head.on_trial:
-            earlier.append((head.last.back, head.last.cluster_back or running[1]))
             new = earlier[-1] if request.verb == "rollback" else running
         earlier = [old for old in earlier if old[0] and old != new]
         is_kept = change.flows.keep or (request.verb == "confirm" and head.flows.keep)

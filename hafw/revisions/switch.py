@@ -227,6 +227,26 @@ def changes_vlans(old: ClusterConfig, new: ClusterConfig, node: str) -> bool:
     return not vlan_interfaces(old, node).items() <= vlan_interfaces(new, node).items()
 
 
+def machine_problems(
+    old: ClusterConfig, new: ClusterConfig, node: str, devices: list[DeviceState]
+) -> Iterator[str]:
+    """Yield what this machine lacks for the changes from one configuration to another."""
+    yield from new_kernel_problems(old, new, node)
+    yield from new_interface_problems(old, new, node, devices)
+    yield from new_route_problems(old, new, node)
+    yield from new_shaping_problems(old, new, node)
+    yield from new_program_problems(old, new, node)
+    for user in sorted(_users(new, node) - _users(old, node)):
+        try:
+            pwd.getpwnam(user)
+        except (KeyError, ValueError):
+            yield f"there is no user {user} to run a command"
+    try:
+        plan_cpus(new.cpus, usable_cpus())
+    except StateError as error:
+        yield str(error)
+
+
 def switch_obstacle(old: ClusterConfig, new: ClusterConfig, paths: NodePaths) -> str:
     """Return why the running daemons cannot change from one configuration to another, or ""."""
     changes = compare_configs(old, new)
@@ -311,34 +331,22 @@ class ConfigSwitch(Component):
 
     # ---- in the old hafwd ----------------------------------------------------------------------
 
-    async def problems(self, new: ClusterConfig) -> list[str]:
-        """Return why this node could not run another configuration. Raises KernelError."""
+    async def problems(self, new: ClusterConfig, *, is_local: bool = False) -> list[str]:
+        """Return why this node could not run another configuration. Raises KernelError.
+
+        A local revision may wait for a restart, so the state of the daemons does not matter.
+        """
         if self._paths.node not in new.nodes:
             return []
-        return await asyncio.to_thread(lambda: list(self._find_problems(new)))
+        return await asyncio.to_thread(lambda: list(self._find_problems(new, is_local=is_local)))
 
-    def _find_problems(self, new: ClusterConfig) -> Iterator[str]:
+    def _find_problems(self, new: ClusterConfig, *, is_local: bool) -> Iterator[str]:
         """Yield the result of `problems`. This blocks."""
-        old = self._config
         node = self._paths.node
-        services = self._services
-        yield from services.missing_features(new, node)
-        yield from new_kernel_problems(old, new, node)
-        yield from new_interface_problems(old, new, node, services.read_devices())
-        yield from new_route_problems(old, new, node)
-        yield from new_shaping_problems(old, new, node)
-        yield from new_program_problems(old, new, node)
-        for user in sorted(_users(new, node) - _users(old, node)):
-            try:
-                pwd.getpwnam(user)
-            except (KeyError, ValueError):
-                yield f"there is no user {user} to run a command"
-        try:
-            plan_cpus(new.cpus, usable_cpus())
-        except StateError as error:
-            yield str(error)
-        changes = compare_configs(old, new)
-        if changes and overall_effect(changes) is Effect.LIVE:
+        yield from self._services.missing_features(new, node)
+        yield from machine_problems(self._config, new, node, self._services.read_devices())
+        changes = compare_configs(self._config, new)
+        if changes and overall_effect(changes) is Effect.LIVE and not is_local:
             obstacle = switch_obstacle(self.old, new, self._paths)
             if obstacle:
                 yield f"{obstacle}; first run hafwctl cluster restart"

@@ -1,9 +1,9 @@
 """The warm worker: a process that imports modules once, and forks for each job (ADR 0006). Shell.
 
-``python -m hafw.runtime.fork_server MODULE...`` has a datagram socket on stdin. Each message is
-the JSON list ``[MODULE, ARGUMENT...]``, with four descriptors: the job's stdin, stdout and stderr,
-and a socket for its exit code. The job runs as ``python -m`` would run it, and leaves nothing
-behind in this process. It is killed if the other end of that socket closes.
+``python -m hafw.runtime.fork_server`` has a datagram socket on stdin. Each message is the JSON
+list ``[[IMPORT...], [MODULE, ARGUMENT...]]``, with four descriptors: the job's stdin, stdout and
+stderr, and a socket for its exit code. The job runs as ``python -m`` would run it, and leaves only
+the imports behind in this process. It is killed if the other end of that socket closes.
 `hafw.runtime.warm_worker` is the client.
 """
 
@@ -55,9 +55,19 @@ def serve(requests: socket.socket) -> None:
         message, descriptors, _, _ = socket.recv_fds(requests, REQUEST_BYTES_MAX, DESCRIPTORS)
         if not message:
             break
-        jobs.append(_start(json.loads(message), descriptors, inherited=watched))
+        imports, argv = json.loads(message)
+        _import_all(imports)
+        jobs.append(_start(argv, descriptors, inherited=watched))
     for job in jobs:
         _finish(job, kill=True)
+
+
+def _import_all(modules: list[str]) -> None:
+    """Import what a job needs, for it and all later ones. The job itself reports a failure."""
+    for module in modules:
+        with suppress(ImportError):
+            import_module(module)
+    gc.freeze()  # A collection in a fork would copy every page.
 
 
 def _start(argv: list[str], descriptors: list[int], *, inherited: list[int]) -> _Job:
@@ -104,14 +114,5 @@ def _finish(job: _Job, *, kill: bool) -> None:
         job.client.send(b"%d" % code)
 
 
-def main() -> None:
-    """Import the modules that the command line names, and serve the socket on stdin."""
-    for module in sys.argv[1:]:
-        import_module(module)
-    gc.freeze()  # A collection in a fork would copy every page.
-    requests = socket.socket(fileno=0)
-    serve(requests)
-
-
 if __name__ == "__main__":
-    main()
+    serve(socket.socket(fileno=0))

@@ -12,7 +12,7 @@ import os
 import socket
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
@@ -37,9 +37,13 @@ _READ_BYTES = 1 << 16
 
 
 class WarmWorker(Component):
-    """The component that owns the process. `modules` are what it imports, and what it can run."""
+    """The component that owns the process.
 
-    def __init__(self, modules: Sequence[str], cpus: frozenset[int]) -> None:
+    `modules` are those that it can run, each with those that it imports only inside functions. The
+    process imports them for their first job, so that a cold start pays only for what it needs.
+    """
+
+    def __init__(self, modules: Mapping[str, Sequence[str]], cpus: frozenset[int]) -> None:
         self._modules = modules
         self._cpus = cpus
         self._process: subprocess.Popen[bytes] | None = None
@@ -99,7 +103,8 @@ class WarmWorker(Component):
             ending.setblocking(False)
             with stdout, exit_code:
                 descriptors = [file.fileno() for file in (stdin, stdout, stderr, exit_code)]
-                socket.send_fds(requests, [json.dumps(argv).encode()], descriptors)
+                imports = [argv[0], *self._modules[argv[0]]]
+                socket.send_fds(requests, [json.dumps([imports, argv]).encode()], descriptors)
             code, printed = await _until_ended(ending, output)
             if code is None:
                 if requests is self._requests:
@@ -115,7 +120,7 @@ class WarmWorker(Component):
         self._release = _installed_release()
         with given, temporary_affinity(self._cpus):
             self._process = subprocess.Popen(
-                [sys.executable, "-m", "hafw.runtime.fork_server", *self._modules],
+                [sys.executable, "-m", "hafw.runtime.fork_server"],
                 stdin=given.fileno(),
                 stdout=subprocess.DEVNULL,
                 cwd="/",

@@ -1,7 +1,7 @@
 """bench-commands: how long the daily commands, the HTTP API and the page keep a user waiting.
 
-Each site is a lab, and the commands run on its first gateway. A checkout builds the lab with its
-own hafwctl, so the same steps can time another release.
+Each site is a lab, and the commands run on its first gateway. A release builds the lab with its
+own hafwctl, so the same steps time the previous release too.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import json
 import os
 import platform
 import resource
+import signal
 import ssl
 import subprocess
 import sys
@@ -17,7 +18,9 @@ import time
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
+from functools import partial
 from http.client import HTTPSConnection
+from importlib import import_module
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -60,12 +63,21 @@ COMMANDS = (
     "policy show",
     "set add banned 203.0.113.{round}",
     "set list",
-    "trace tcp 192.0.2.7 198.51.100.9:443",
     "flows",
     "conntrack list",
     "sync status",
     "metrics show",
 )
+TRACE = "trace tcp 192.0.2.7 198.51.100.9:443"
+AIMS = {
+    ("a rule more, warm: in force", "small"): 0.35,
+    ("a rule more, cold: in force", "small"): 0.8,
+    ("a rule less, warm: ended", "small"): 0.35,
+    ("a rule more, warm: in force", "large"): 0.5,
+    ("trace, warm", "small"): 0.5,
+    ("trace, warm", "large"): 0.5,
+}
+"""The highest ratios to 0.12.0, which has no warm worker."""
 ROUTES = (
     *("status", "overview", "traffic", "rules", "policy", "flows", "revisions", "lists"),
     "trace?protocol=tcp&src=192.0.2.7&dst=198.51.100.9&dport=443",
@@ -133,13 +145,31 @@ class Site:
         memory_mb = sum(map(pss_bytes, self._pids())) / 1e6
         self.samples["memory of all nodes at rest", "MB"].append(memory_mb)
 
-    def time_applies(self, number: int) -> None:
-        """Apply a new rule that accepts more, and then its removal, which may end flows."""
+    def time_changes(self, number: int) -> None:
+        """Time a rule more, its removal, which may end flows, and a trace: cold, and then warm."""
         rules = self._policy["rules"]
-        rules.append({"from": "lan", "to": "wan", "tcp": 20000 + number, "action": "accept"})
-        self._time_apply("config apply, a rule more")
-        rules.pop()
-        self._time_apply("config apply, a rule less")
+        for offset, state in enumerate(("cold", "warm")):
+            if state == "cold":
+                self._end_warm_workers()
+            port = 20000 + 2 * number + offset
+            rules.append({"from": "lan", "to": "wan", "tcp": port, "action": "accept"})
+            self._time_apply(f"a rule more, {state}")
+            rules.pop()
+            self._time_apply(f"a rule less, {state}")
+            cpu_s = self._cpu_s()
+            with self._timed(f"trace, {state}"):
+                self._run(TRACE)
+            self.samples[f"trace, {state}: CPU", "s"].append(self._cpu_s() - cpu_s)
+
+    def _warm_workers(self) -> list[int]:
+        """Return the warm workers of all nodes, and their forks."""
+        return [pid for pid in self._pids() if "hafw.runtime.fork_server" in read_cmdline(pid)]
+
+    def _end_warm_workers(self) -> None:
+        """End the warm workers, as ten idle minutes would."""
+        for pid in self._warm_workers():
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
 
     def _time_apply(self, name: str) -> None:
         """Apply the policy, and time how long it takes until the kernels have it."""
@@ -224,7 +254,7 @@ class Site:
     def _cpu_s(self) -> float:
         """Return the CPU time of the commands, and of each hafwd with its workers."""
         pids = [self._lab.pids(node)["hafwd"] for node in self._lab.config.nodes]
-        pids += [pid for pid in self._pids() if "hafw.runtime.fork_server" in read_cmdline(pid)]
+        pids += self._warm_workers()
         ticks = 0
         for pid in pids:
             with suppress(OSError):  # A fork has just ended, and its parent has its time.
@@ -262,43 +292,57 @@ def running_site(hafwctl: Path, size: str) -> Iterator[Site]:
 
 
 def measure_commands(
-    sizes: tuple[str, ...], rounds: int, rest_s: float, other: Path | None, say: Progress
+    sizes: tuple[str, ...], rounds: int, rest_s: float, other: Path, say: Progress, *, is_all: bool
 ) -> CommandsReport:
-    """Measure each site. The other checkout's figures, if any, are the baseline."""
+    """Measure each site. The figures of the `other` hafwctl are the baseline."""
     load = load_average()
     figures = []
     for size in sizes:
-        baseline: Samples = {}
-        if other:
-            say(f"{size} site: {other}")
-            with running_site(other / ".venv/bin/hafwctl", size) as site:
-                _measure_compared(site, rounds, rest_s)
-            baseline = site.samples
+        say(f"{size} site: {other}")
+        with running_site(other, size) as site:
+            _measure_compared(site, rounds, rest_s)
+        baseline = site.samples
         say(f"{size} site: this checkout")
         with running_site(Path(sys.executable).with_name("hafwctl"), size) as site:
             _measure_compared(site, rounds, rest_s)
-            for number in range(rounds):
-                site.time_commands(number)
-            site.time_web(rounds)
+            if is_all:
+                for number in range(rounds):
+                    site.time_commands(number)
+                site.time_web(rounds)
         for (name, unit), values in site.samples.items():
+            aim = f"at most {AIMS[name, size]}" if (name, size) in AIMS else ""
+            value = median(values)
             if before := baseline.get((name, unit)):
-                figures.append(ratio_figure(name, size, median(values), unit, median(before)))
+                figures.append(ratio_figure(name, size, value, unit, median(before), aim=aim))
             else:
-                figures.append(Figure(name, size, median(values), unit))
+                figures.append(Figure(name, size, value, unit))
     machine = describe_machine(platform.release(), cpu_count(), (load, load_average()))
     return CommandsReport(machine, figures)
 
 
 def _measure_compared(site: Site, rounds: int, rest_s: float) -> None:
-    """Take the measurements that are compared between checkouts."""
+    """Take the measurements that are compared between releases."""
     site.measure_rest(rest_s)
     for number in range(rounds):
-        site.time_applies(number)
+        site.time_changes(number)
 
 
 def render_commands(report: CommandsReport) -> str:
-    """Format a bench-commands report as a table."""
-    return render_figures(f"medians on {report.machine}", report.figures, baseline="other")
+    """Format a bench-commands report: all figures, and then those that have an aim."""
+    with_aims = [figure for figure in report.figures if figure.aim]
+    everything = render_figures(f"medians on {report.machine}", report.figures, baseline="other")
+    return f"{everything}\n\n{render_figures('the aims', with_aims, baseline='other')}"
+
+
+@contextmanager
+def other_hafwctl(checkout: Path | None) -> Iterator[Path]:
+    """Yield the hafwctl of another checkout, or of the previous release from the git history."""
+    if checkout:
+        yield checkout / ".venv/bin/hafwctl"
+        return
+    with scratch_directory() as directory:
+        release = import_module("tests.support.earlier_release")  # It has no annotations.
+        yield release.install(directory / "release") / "hafwctl"
 
 
 @click.command()
@@ -308,12 +352,20 @@ def render_commands(report: CommandsReport) -> str:
 @click.option(
     "--other",
     type=click.Path(exists=True, file_okay=False, resolve_path=True, path_type=Path),
-    help="Compare config apply and the idle nodes with this checkout, after its make install.",
+    help="Compare with this checkout, after its make install.  [default: the previous release]",
 )
+@click.option("--compared", is_flag=True, help="Measure only what is compared.")
 @JSON_OPTION
-def main(sites: str, rounds: int, rest: float, other: Path | None, json_file: Path | None) -> None:
+def main(
+    sites: str,
+    rounds: int,
+    rest: float,
+    other: Path | None,
+    compared: bool,
+    json_file: Path | None,
+) -> None:
     """Time the daily commands, the HTTP API and the page, on a small and a large site."""
     sizes = parse_names(sites, list(SITES), "site")
-    run_benchmark(
-        lambda say: measure_commands(sizes, rounds, rest, other, say), render_commands, json_file
-    )
+    with other_hafwctl(other) as hafwctl:
+        measure = partial(measure_commands, sizes, rounds, rest, hafwctl, is_all=not compared)
+        run_benchmark(measure, render_commands, json_file)

@@ -8,6 +8,8 @@ import pytest
 
 from hafw.base.errors import HafwError, RefusedError
 from hafw.config.witness_file import for_witness
+from hafw.ledger.revisions import store_first_revision
+from hafw.policy.reader import pack
 from tests.support import revision_world
 from tests.support.local_revisions import store_locally
 from tests.support.revision_world import NEW, NEW_POLICY, OLD, OLD_POLICY, SLOWER, World
@@ -142,16 +144,104 @@ def replaced_local_policy(world):
     return {EDITED}
 
 
+def directory(world):
+    site = world.gw1.file.parent.with_name("site")
+    site.mkdir()
+    (site / "cluster.yaml").write_text(NEW)
+    (site / "policy.yaml").write_text(NEW_POLICY)
+    world.config(world.gw1, "apply", file=str(site))
+    world.run(SETTLED_S)
+    return {BEFORE, AFTER}
+
+
+def texts(world):
+    edit = {"cluster.yaml": NEW, "policy.yaml": NEW_POLICY}
+    world.config(world.gw1, "apply", file="", texts=edit, base=head(world).in_force)
+    world.run(SETTLED_S)
+    return {BEFORE, AFTER}
+
+
+def running(node):
+    return node.process.cluster.record.text, node.kernel[0]
+
+
+def check_local(world, before, wanted, verb, **how):
+    """gw1 runs all of a local revision or none of it, says so, and keeps that over a boot."""
+    gw1 = world.gw1
+    result = world.config(gw1, verb, local=True, **how)
+    world.run(8)
+    found = running(gw1)
+    assert found in ({wanted} if result else {before, wanted})
+    codes = [condition.code for condition in gw1.process.manager.conditions()]
+    assert codes == ([] if found == BEFORE else ["revision_not_in_force"])
+    assert running(world.gw2) == BEFORE
+    assert world.wit.process.cluster.record.text in witness_texts(OLD)
+
+    kill_at, world.kill_at = world.kill_at, None
+    gw1.stop(power=True)
+    world.later(0, gw1.start)
+    world.run(8)
+    assert running(gw1) == found
+    assert gw1.kernel[1] == found[0]
+
+    world.gw2.edit(*NEXT)  # The next revision ends it.
+    world.config(world.gw2, "apply")
+    world.run(8)
+    world.kill_at = kill_at
+    return {NEXT}
+
+
+NEXT = (f"{OLD}# The next revision.\n", f"{OLD_POLICY}# The next revision.\n")
+
+
+def local(world):
+    world.gw1.edit(*AFTER)
+    return check_local(world, BEFORE, AFTER, "apply")
+
+
+def local_policy(world):
+    world.gw1.edit(*EDITED)
+    policy = str(world.gw1.policy_file)
+    return check_local(world, BEFORE, EDITED, "apply", file=policy, is_policy=True)
+
+
+def local_rollback(world):
+    def apply_locally():
+        world.gw1.edit(*AFTER)
+        world.config(world.gw1, "apply", local=True)
+        world.run(5)
+
+    before_the_kill(world, apply_locally)
+    return check_local(world, AFTER, BEFORE, "rollback", number=head(world).in_force)
+
+
+def restore(world):
+    """Bare machines store the backup as revision 0 and start, and then an apply follows."""
+    world.raft = 0, ""
+    for node in world.nodes.values():
+        node.stop(power=True)
+        revision_world.shutil.rmtree(node.paths.lib)
+        is_gateway = node is not world.wit
+        node.edit(*(AFTER if is_gateway else (for_witness(NEW),)))
+        policy = pack(node.policy_file) if is_gateway else b""
+        store_first_revision(node.paths, node.file, node.file.read_text(), policy)
+        world.later(0, node.start)
+    world.run(8)
+    with suppress(RefusedError):
+        world.config(world.gw1, "apply")
+    world.run(SETTLED_S)
+    return {AFTER}
+
+
 def witness_texts(text):
     """Return what a witness's file may be. It has begun with `OLD`, as a copy made by hand."""
     return {for_witness(text), text} if text == OLD else {for_witness(text)}
 
 
-def kill_at_each_step(directory, monkeypatch, scenario, *, power, first=True):
+def kill_at_each_step(folder, monkeypatch, scenario, *, power, first=True):
     seen = Counter()
-    # Until an apply has made its first note, the edit is one by hand, which a start takes.
-    for step in count(3 if first else 2 if power else 1):
-        with closing(World(directory / str(step), monkeypatch)) as world:
+    for step in count(1):
+        with closing(World(folder / str(step), monkeypatch)) as world:
             if not first:
                 for text in (f"{OLD}# An earlier revision.\n", OLD):
                     world.gw2.edit(text)
@@ -183,47 +273,43 @@ def long(*values):
     return pytest.param(*values, marks=pytest.mark.long)
 
 
+BOTH = {"gw1", "gw2"}
+KINDS = {
+    # The scenario, with the revisions on which it can end and the gateways that take steps in it.
+    live: {BEFORE, AFTER, *BOTH, "wit"},
+    directory: {BEFORE, AFTER, *BOTH, "wit"},
+    texts: {BEFORE, AFTER, *BOTH, "wit"},
+    rolled: {BEFORE, (SLOWER, "# other\n"), *BOTH, "wit"},
+    policy_alone: {BEFORE, EDITED, *BOTH},
+    failing_revision: {BEFORE, *BOTH},
+    failing_policy: {BEFORE, *BOTH},
+    unconfirmed: {BEFORE, *BOTH, "wit"},
+    unconfirmed_policy: {BEFORE, *BOTH},
+    confirmed: {BEFORE, AFTER, *BOTH, "wit"},
+    ended_trial: {BEFORE, *BOTH},
+    rollback: {BEFORE, AFTER, *BOTH},
+    local: {NEXT, "gw1"},
+    local_policy: {NEXT, "gw1"},
+    local_rollback: {NEXT, "gw1"},
+    replaced_local_policy: {EDITED, *BOTH},
+    restore: {AFTER, *BOTH},
+}
+IN_CI = (live, failing_policy, local_policy)
+
+
 @pytest.mark.parametrize(
     ("scenario", "power", "first"),
     [
-        (live, False, False),
-        long(live, True, False),
-        long(live, False, True),
-        long(live, True, True),
-        *(long(one, power, False) for one in (unconfirmed, confirmed, rolled) for power in (0, 1)),
+        *((kind, False, False) if kind in IN_CI else long(kind, False, False) for kind in KINDS),
+        *(long(kind, True, False) for kind in KINDS),
+        *(long(kind, power, True) for kind in (live, local) for power in (False, True)),
     ],
 )
-def test_a_kill_at_any_step_leaves_one_revision(tmp_path, monkeypatch, scenario, power, first):
-    seen = kill_at_each_step(tmp_path, monkeypatch, scenario, power=power, first=first)
-    assert min(seen[name] for name in ("gw1", "gw2", "wit", BEFORE)) > 0
-    assert len(seen) == (4 if scenario is unconfirmed else 5)
-
-
-@pytest.mark.parametrize(
-    ("scenario", "power", "outcomes"),
-    [
-        (failing_policy, False, {BEFORE}),
-        long(failing_policy, True, {BEFORE}),
-        *(
-            long(scenario, power, outcomes)
-            for scenario, outcomes in (
-                (policy_alone, {BEFORE, EDITED}),
-                (unconfirmed_policy, {BEFORE}),
-                (failing_revision, {BEFORE}),
-                (rollback, {BEFORE, AFTER}),
-                (ended_trial, {BEFORE}),
-                (replaced_local_policy, {EDITED}),
-            )
-            for power in (False, True)
-        ),
-    ],
-    ids=lambda value: "" if isinstance(value, set) else None,
-)
-def test_a_kill_in_any_kind_of_change_leaves_one_revision(
-    tmp_path, monkeypatch, scenario, power, outcomes
+def test_a_kill_at_any_step_of_any_kind_leaves_one_revision(
+    tmp_path, monkeypatch, scenario, power, first
 ):
-    seen = kill_at_each_step(tmp_path, monkeypatch, scenario, power=power, first=False)
-    assert seen.keys() - {"wit"} == {"gw1", "gw2", *outcomes}
+    seen = kill_at_each_step(tmp_path, monkeypatch, scenario, power=power, first=first)
+    assert seen.keys() - ({"wit"} - KINDS[scenario]) == KINDS[scenario]
 
 
 def test_a_start_from_the_edited_file_is_caught(tmp_path, monkeypatch):
@@ -246,6 +332,23 @@ def test_revisions_from_both_gateways_reach_every_node_and_file(world):
         set(),
         {},
     )
+
+
+@pytest.mark.parametrize("how", [{}, {"is_policy": True}, {"local": True}, {"confirm_s": 8.0}])
+def test_a_change_of_rules_replaces_no_hafwd(world, how):
+    processes = [node.process for node in world.nodes.values()]
+    file = world.gw1.policy_file if "is_policy" in how else world.gw1.file
+    apply(world, world.gw1, *EDITED, file=str(file), **how)
+    assert running(world.gw1) == EDITED
+    assert [node.process for node in world.nodes.values()] == processes
+
+
+@pytest.mark.parametrize("how", [{}, {"is_policy": True}, {"local": True}])
+def test_the_leader_alone_looks_for_gaps_and_refuses_them(world, how):
+    file = world.gw2.policy_file if "is_policy" in how else world.gw2.file
+    with pytest.raises(RefusedError):
+        apply(world, world.gw2, OLD, f"{OLD_POLICY}# a gap\n", file=str(file), **how)
+    assert (world.gw1.gap_searches, world.gw2.gap_searches, world.in_force()) == (0, 1, BEFORE)
 
 
 def test_a_comment_replaces_no_hafwd(world):

@@ -66,7 +66,7 @@ def own_trees(monkeypatch):
     monkeypatch.setattr(service_files, "_stamp", own_stamp)
     monkeypatch.setattr(service_files, "check_services", check)
     # The tests need not run as root.
-    for module in ("cluster_follower", "leader"):
+    for module in ("cluster_follower", "pipeline"):
         monkeypatch.setattr(f"hafw.revisions.{module}.write_access_problem", lambda *_: "")
 
 

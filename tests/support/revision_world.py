@@ -9,6 +9,7 @@ import asyncio
 import contextvars
 import selectors
 import shutil
+from contextlib import nullcontext
 from functools import cache
 from pathlib import Path
 from types import SimpleNamespace
@@ -131,8 +132,14 @@ class _Policy(PolicyManager):
             for name in referenced_files(text.encode()):
                 sources.text(name)
             result = PolicyResult(ok=True, hash=PolicyStore(node.paths).stage(sources.packed()))
-        elif text.partition("needs ")[2].strip() not in (*given, process.text)[0]:
+        elif (
+            text.partition("needs ")[2].strip()
+            not in (given or [self.running_file.read_text()])[0]
+        ):
             result = PolicyResult(ok=False, error="it does not fit cluster.yaml")
+        elif "--check" in options and "# a gap" in text and "--no-gaps" not in options:
+            node.gap_searches += 1
+            result = msgspec.structs.replace(result, new_gaps=("a gap",))
         elif "--check" not in options and text == node.cannot_load:
             result = PolicyResult(ok=False, error="the kernel refuses it")
         elif "--check" not in options:
@@ -206,11 +213,9 @@ class Process:
             self.cluster,
             self.services,
         )
+        operations = RevisionOperations(manager, peers, self.policy, None)
+        self.leader = RevisionLeader(manager, peers, operations, self.cluster, Restarts(node), log)
         if node.name in GATEWAYS:
-            operations = RevisionOperations(manager, peers, self.policy, None)
-            self.leader = RevisionLeader(
-                manager, peers, operations, self.cluster, Restarts(node), log
-            )
             parts = manager.run, self.leader.run, self._load_first_policy, self._poll_raft
             parts += (self.services.run,)
         else:
@@ -272,7 +277,7 @@ class Process:
     def needs_restart(self):
         return self.node.daemons_run.lease != self.config.lease
 
-    async def problems(self, _new):
+    async def problems(self, _new, **_):
         return self.node.problems
 
     def request(self):
@@ -295,6 +300,7 @@ class Node:
         """The contents that the services have loaded. They fail to load `fatal_content`."""
         self.fatal_content = None
         self.faults = []
+        self.gap_searches = 0
         self.problems, self.booted_at = [], world.clock.now
 
     def edit(self, cluster=None, policy=None):
@@ -392,8 +398,20 @@ class World:
             path.write_bytes(content)
             path.chmod(mode)
 
-        def running_pid(paths, _daemon):
-            return 1 if self.nodes[paths.node].has_daemons else None
+        def running_pid(paths, daemon):
+            node = self.nodes[paths.node]
+            return 1 if (node.process if daemon == "hafwd" else node.has_daemons) else None
+
+        def recorded_config(paths, _daemon):
+            process = self.nodes[paths.node].process
+            return process and process.config
+
+        def run_without_hafwd(coroutine):
+            return self.loop.run_until_complete(coroutine)
+
+        def policy_without_hafwd(paths, **options):
+            _process.set(SimpleNamespace(node=self.nodes[paths.node], tasks=set()))
+            return _Policy(paths, **options)
 
         def parse(file, text):
             try:
@@ -426,13 +444,20 @@ class World:
             (f"{node}.manager.PolicyManager.run_module", run_module),
             (f"{store}.cluster_text.time", clock),
             (f"{store}.cluster_text.running_pid", running_pid),
-            (f"{revision}.cluster_follower.running_pid", running_pid),
+            (f"{revision}.cluster_follower.running_pid {revision}.local.running_pid", running_pid),
+            (f"{revision}.local.recorded_config", recorded_config),
+            (f"{revision}.without_hafwd.asyncio", SimpleNamespace(run=run_without_hafwd)),
+            (f"{revision}.without_hafwd.node_namespace", lambda *_: nullcontext()),
+            (f"{revision}.without_hafwd.missing_features", lambda *_, **__: []),
+            (f"{revision}.without_hafwd.PolicyManager", policy_without_hafwd),
+            (f"{revision}.without_hafwd.RevisionManager", _Manager),
             (f"{store}.files.fsync_directory", lambda _: None),
             (f"{revision}.policy_files.fsync_directory", lambda _: None),
             (f"{store}.files.write_atomically {revision}.policy_files.write_atomically", write),
             (f"{node}.manager.write_atomically", write),
             (f"{revision}.cluster_follower.parse_cluster", parse),
             (f"{revision}.leader.parse_cluster {revision}.drafts.parse_cluster", parse),
+            (f"{revision}.pipeline.parse_cluster", parse),
             (f"{revision}.risks.ssh_logins", lambda _: []),
         ):  # fmt: skip
             for target in targets.split():
@@ -455,7 +480,7 @@ class World:
     def step(self):
         """Count a step of the current process, or end that process instead."""
         process = _process.get(None)
-        if self.starting or process is None:
+        if self.starting or not isinstance(process, Process):
             return
         if process.node.process is process:
             self.steps += 1

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import UTC, datetime
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -15,7 +14,6 @@ from hafw.cli.config.connections import (
     finish_revision,
     flow_options,
     keep_option,
-    previewing,
     print_preview,
 )
 from hafw.cli.config.precautions import ask_about_second_rollback, trial_option
@@ -23,6 +21,7 @@ from hafw.cli.config.revision import (
     acknowledge_revision,
     apply_revision,
     change_revision,
+    file_options,
 )
 from hafw.cli.policy.common import local_gateway, warn
 from hafw.cli.scope import Scope, find_scope, scope_options
@@ -37,7 +36,6 @@ from hafw.ledger.files import PolicyStore
 from hafw.status.layout import paragraph
 
 if TYPE_CHECKING:
-    from hafw.ledger.revisions import StoredRevision
     from hafw.revisions.result import RevisionResult
 
 COMMENT_MAX = 200
@@ -162,12 +160,14 @@ def apply(
         result = apply_revision(scope, path, accepts_risks=how["yes"], **how)
         _finish(scope, result, flush=flush, confirm_s=how["confirm_s"])
         return
-    from hafw.cli.config.local_revision import apply_locally
-    from hafw.cli.config.revision_files import edited_revision
+    from hafw.cli.config.local_revision import change_locally, only_node
 
-    read_new = partial(edited_revision, scope, path or scope.config_file)
-    with previewing(scope, read_new, confirm_s=None, keep=how["keep"]):
-        apply_locally(scope, path, keep=how["keep"], yes=how["yes"], force=how["force"])
+    paths = only_node(scope)
+    options = {"yes": how["yes"], "keep": how["keep"], "force": how["force"]}
+    change_locally(scope, paths, "apply", **file_options(scope, path), **options)
+    if not outcome().dry_run:
+        command = f"hafwctl config apply {path}" if path else "hafwctl config apply"
+        click.echo(f"To apply the files on all nodes: {command}", err=True)
 
 
 @config.command()
@@ -219,13 +219,12 @@ def rollback(
     has no majority, only this gateway is rolled back.
     """
     from hafw.cli.config.local_revision import (
+        change_locally,
         has_local_edit,
-        roll_back_locally,
         why_rollback_is_local,
     )
     from hafw.cli.config.revision_files import own_gateway
     from hafw.ledger.cluster_text import stored_head
-    from hafw.ledger.revisions import previous_revision, read_revision
 
     check_flow_options(flush=how["flush"], keep=how["keep"], confirm_s=how["confirm_s"])
     scope = find_scope(node, config_file)
@@ -252,13 +251,11 @@ def rollback(
         )
         _finish(scope, result, flush=flush, confirm_s=how["confirm_s"])
         return
-
-    def read_new() -> StoredRevision:
-        """Read the revision for the preview."""
-        return previous_revision(paths) if target is None else read_revision(paths, target)
-
-    with previewing(scope, read_new, confirm_s=None, keep=how["keep"]):
-        roll_back_locally(paths, revision, keep=how["keep"], yes=how["yes"])
+    number = change_locally(
+        scope, paths, "rollback", number=target, yes=how["yes"], keep=how["keep"]
+    )
+    if not (outcome().dry_run or number == stored_head(paths).in_force):
+        click.echo(f"When the cluster is back, repeat: hafwctl config rollback {number}", err=True)
 
 
 @config.command()

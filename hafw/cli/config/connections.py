@@ -1,28 +1,26 @@
 """What `hafwctl config` asks for and says about live connections (ADR 0067).
 
-hafwd ends the connections that a change refuses. The modules that judge them are slow to import.
+hafwd counts and ends the connections that a change refuses.
 """
 
 from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Collection, Iterator
-from contextlib import ExitStack, contextmanager
-from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Collection
+from typing import Any
 
 import click
 import msgspec
 
-from hafw.base.errors import ConfigError, HafwError
+from hafw.base.errors import HafwError
 from hafw.base.paths import NodePaths
 from hafw.base.process.instance import running_pid
-from hafw.cli.config.revision import wait_until_reported
+from hafw.cli.config.revision import ask_about_config, new_request, wait_until_reported
 from hafw.cli.policy.common import local_gateway, warn
 from hafw.cli.progress import WaitLine
 from hafw.cli.scope import Scope
-from hafw.cli.show.outcome import DryRunEnded, attempting, give_result, outcome
+from hafw.cli.show.outcome import attempting, give_result, outcome
 from hafw.cli.show.render import render
 from hafw.features.operations.sessions import own_sessions
 from hafw.ledger.decisions import Decision, FlowProgress, count_ended
@@ -30,10 +28,6 @@ from hafw.ledger.files import PolicyStore
 from hafw.revisions.result import RevisionResult
 from hafw.runtime.clients.api import EndedFlows
 from hafw.runtime.clients.client import Unavailable, ask_hafwd
-
-if TYPE_CHECKING:
-    from hafw.ledger.revisions import StoredRevision
-    from hafw.policy.trace.changed import PolicyVersion
 
 ANSWER_S = 10.0
 WAIT_S_MAX = 120.0
@@ -97,10 +91,8 @@ def wait_until_ended(paths: NodePaths, nodes: Collection[str]) -> int:
     if answers is None:
         warn(f"{paths.node} does not say whether the refused connections have ended")
         return 0
-    for name in answers.keys() & nodes:
-        if name not in reports:
-            warn(f"{name} runs an earlier release, which does not end refused connections")
-        elif error := reports[name].error:
+    for name in reports:
+        if error := reports[name].error:
             warn(f"{name} could not end the connections that the policy refuses: {error}")
         elif name in busy:
             warn(f"{name} is still looking for connections that the policy refuses")
@@ -154,90 +146,35 @@ def _flush_replaced(scope: Scope, head: Decision) -> int:
     return ended
 
 
-@contextmanager
-def _stored_version(revision: StoredRevision) -> Iterator[PolicyVersion]:
-    """Yield a stored revision in the form that the sandbox takes. Raises ConfigError."""
-    from hafw.config.load import parse_cluster
-    from hafw.policy.trace.changed import PolicyVersion
-
-    cluster = parse_cluster(Path("cluster.yaml"), revision.text)
-    with os.fdopen(os.memfd_create("policy"), "wb", buffering=0) as file:
-        file.write(revision.policy)
-        yield PolicyVersion(Path(f"/proc/self/fd/{file.fileno()}"), cluster)
-
-
-def preview(scope: Scope, read_new: Callable[[], StoredRevision]) -> Rows | None:
+def preview(scope: Scope, **wanted: Any) -> Rows | None:
     """Return the live connections that would end if a revision came into force for good.
 
-    Return None if that is not known, for example because hafwd does not run here.
+    `wanted` are the fields of the request that name the revision. Return None if the connections
+    are not known, for example because hafwd does not run here.
     """
     if os.geteuid():
         return None
     try:
         paths = local_gateway(scope)
-        new = read_new()
     except HafwError:
-        return None  # The command itself reports what is wrong with its files.
+        return None
     if running_pid(paths, "hafwd") is None:
         return None
     try:
         with WaitLine("finding the connections that would end"):
-            return _judge(scope, paths, new)
-    except ConfigError:
+            answer = ask_about_config(paths, new_request(paths, "preview", **wanted))
+    except HafwError as error:
+        warn(f"it is not known which connections would end: {error}")
+        return None
+    result = msgspec.convert(answer, RevisionResult)
+    for warning in result.warnings:
+        warn(warning)
+    if result.would_end is None and not result.warnings:
         warn(
             "it is not known which connections would end, because the policy is invalid or does "
             "not fit cluster.yaml; hafwctl check says why"
         )
-        return None
-    except HafwError as error:
-        warn(f"it is not known which connections would end: {error}")
-        return None
-
-
-@contextmanager
-def previewing(
-    scope: Scope, read_new: Callable[[], StoredRevision], *, confirm_s: int | None, keep: bool
-) -> Iterator[None]:
-    """Print a `preview` after the block, if that is a dry run or begins a trial.
-
-    The flows are judged first, so that this takes none of the trial's time.
-    """
-    if not (confirm_s or outcome().dry_run):
-        yield
-        return
-    rows = [] if keep else preview(scope, read_new)
-    try:
-        yield
-    except DryRunEnded:
-        print_preview(rows)
-        raise
-    print_preview(rows, on_trial=bool(confirm_s))
-
-
-def _judge(scope: Scope, paths: NodePaths, new: StoredRevision) -> Rows:
-    """Do the work of `preview`. Raises HafwError."""
-    from hafw.ledger.revisions import previous_revision, running_revision
-
-    earlier = [running_revision(paths)]
-    head = PolicyStore(paths).ledger().head
-    if head.on_trial:
-        if head.flows.keep and (earlier[0].text, earlier[0].policy) == (new.text, new.policy):
-            return []  # The confirmation inherits --keep-connections.
-        earlier.append(previous_revision(paths))
-    earlier = [old for old in earlier if (old.text, old.policy) != (new.text, new.policy)]
-    if not earlier:
-        return []
-
-    from hafw.cli.traffic.gateways import ClusterTables
-    from hafw.cli.traffic.policy_flush import preview_rows
-    from hafw.features.operations.flush import Change, preview_losses
-
-    with ExitStack() as stack:
-        *old, wanted = (stack.enter_context(_stored_version(one)) for one in (*earlier, new))
-        change = Change(old, wanted, sessions=own_sessions(paths))
-        if not change.suspects.count:
-            return []
-        return preview_rows(preview_losses(ClusterTables(scope), change))
+    return result.would_end
 
 
 def print_preview(rows: Rows | None, *, on_trial: bool = False) -> None:

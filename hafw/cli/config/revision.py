@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from os import environ
 from pathlib import Path
 from typing import Any
@@ -23,7 +24,7 @@ from hafw.cli.progress import WaitLine
 from hafw.cli.restart import follow_roll, read_roll
 from hafw.cli.scope import Scope, require_root, running_gateway
 from hafw.cli.show.outcome import UnknownOutcomeError, attempting, confirm, give_result, outcome
-from hafw.features.operations.sessions import passing_options
+from hafw.features.operations.sessions import own_sessions
 from hafw.ledger.decisions import Decision, ReplacedFile
 from hafw.revisions.result import RevisionResult
 from hafw.runtime.clients.api import ConfigRequest
@@ -59,48 +60,54 @@ def apply_revision(
 
     The default is the gateway's own cluster.yaml.
     """
+    return change_revision(scope, "apply", yes=yes, **file_options(scope, file), **how)
+
+
+def file_options(scope: Scope, file: Path | None) -> dict[str, Any]:
+    """Return the fields of a request that name a policy, a cluster.yaml or its directory."""
     file = file or scope.config_file
     if is_policy_file(scope, file):
-        policy = str(file.resolve())
-        return change_revision(scope, "apply", yes=yes, file=policy, is_policy=True, **how)
+        return {"file": str(file.resolve()), "is_policy": True}
     # The policy is relative to the name that hafwd uses, so a symbolic link is not resolved.
     if file.resolve() == scope.config_file.parent.resolve():
         file /= scope.config_file.name
-    return change_revision(scope, "apply", yes=yes, file=str(file.absolute()), **how)
+    return {"file": str(file.absolute())}
 
 
-def change_revision(
-    scope: Scope, verb: Any, *, yes: bool, accepts_risks: bool = False, keep: bool = False,
-    **how: Any,
-) -> RevisionResult:  # fmt: skip
-    """Apply, confirm or roll back a revision, and report on it. Raises HafwError.
-
-    `yes` agrees to a restart, and `accepts_risks` to what `hafw.revisions.risks` finds. With
-    `keep`, the connections that the revision refuses go on.
-    """
-    require_root()
-    paths = running_gateway(scope)
-    now = outcome()
+def new_request(paths: NodePaths, verb: Any, **how: Any) -> ConfigRequest:
+    """Return this operator's request. Fields that are None keep their defaults."""
     given = {key: value for key, value in how.items() if value is not None}
-    request = ConfigRequest(
-        verb, environ.get("SUDO_USER", "root"), dry_run=bool(now.dry_run), may_restart=yes, **given
-    )
-    result = _request(paths, request, keep=keep)
+    user = environ.get("SUDO_USER", "root")
+    dry_run = bool(outcome().dry_run)
+    return ConfigRequest(verb, user, dry_run=dry_run, sessions=own_sessions(paths), **given)
+
+
+def decide_with_consent(
+    send: Callable[[ConfigRequest], RevisionResult], request: ConfigRequest, *,
+    yes: bool, accepts_risks: bool,
+) -> RevisionResult:  # fmt: skip
+    """Send a request and print its plan. If that needs consent, ask and send the request again.
+
+    `yes` agrees to a restart, and `accepts_risks` to what `hafw.revisions.risks` finds. Raises
+    HafwError.
+    """
+    now = outcome()
+    result = send(msgspec.structs.replace(request, may_restart=yes))
     print_changes(result.changes)
     for warning in result.warnings:
         click.echo(f"hafwctl: warning: {warning}", err=True)
     _print_replaced(result.replaced)
     if result.readmitted:
         give_result(readmitted=list(result.readmitted))
-    if result.restart:
+    if result.restart and not request.local:
         click.echo(f"To be restarted, one at a time: {', '.join(result.restart)}", err=True)
-    accept_risks(result.risks, yes=accepts_risks, command=f"config {verb}")
+    accept_risks(result.risks, yes=accepts_risks, command=f"config {request.verb}")
     if result.changed and not (result.decided or now.dry_run):
         # A script may overwrite edits, because each gateway keeps a copy.
         must_ask = result.restart or result.readmitted or (result.replaced and is_at_terminal())
         confirm("Apply?", yes=yes or not must_ask)
         request = msgspec.structs.replace(request, may_restart=True, accepted=result.risks)
-        result = _request(paths, request, keep=keep)
+        result = send(request)
         if not result.decided and (unknown := sorted(set(result.risks) - set(request.accepted))):
             raise RefusedError("\n".join(unknown) + " (nothing was changed; try again)")
     now.note(result.changed)
@@ -110,6 +117,18 @@ def change_revision(
     )  # fmt: skip
     if result.replaced:
         give_result(replaced=[{"node": file.node, "path": file.path} for file in result.replaced])
+    return result
+
+
+def change_revision(
+    scope: Scope, verb: Any, *, yes: bool, accepts_risks: bool = False, **how: Any
+) -> RevisionResult:
+    """Apply, confirm or roll back a revision on all nodes, and report on it. Raises HafwError."""
+    require_root()
+    paths = running_gateway(scope)
+    request = new_request(paths, verb, **how)
+    send = partial(send_request, paths)
+    result = decide_with_consent(send, request, yes=yes, accepts_risks=accepts_risks)
     if not result.decided:
         if not result.changed:
             click.echo(f"Revision {result.head.in_force} is in force already.", err=True)
@@ -137,7 +156,7 @@ def acknowledge_revision(scope: Scope, number: int) -> None:
     now = outcome()
     user = environ.get("SUDO_USER", "root")
     request = ConfigRequest("acknowledge", user, number=number, dry_run=bool(now.dry_run))
-    result = _request(running_gateway(scope), request)
+    result = send_request(running_gateway(scope), request)
     now.note(result.changed)
     give_result(revision=number)
     if not now.dry_run:
@@ -187,16 +206,17 @@ def ask_about_config(
     return reply.result
 
 
-def _request(paths: NodePaths, request: ConfigRequest, *, keep: bool = False) -> RevisionResult:
+def send_request(paths: NodePaths, request: ConfigRequest) -> RevisionResult:
     """Send a request that may lead to a decision."""
     line = WaitLine("the nodes check the revision")
-    with passing_options(paths, "revision", keep=keep), attempting(), line:
+    with attempting(), line:
         return msgspec.convert(ask_about_config(paths, request), RevisionResult)
 
 
 def wait_until_taken(paths: NodePaths, decision: Decision, nodes: Iterable[str]) -> RevisionResult:
     """Wait until these nodes have taken a decision, with any restart. Raises HafwError."""
-    found = _wait_until_settled(paths, decision, tuple(nodes))
+    asking = ConfigRequest("progress", nodes=tuple(nodes))
+    found = wait_until_settled(paths, decision, asking)
     followed = ""
     while (roll := read_roll(paths)) and followed != roll.key == found.head.rank:
         followed = roll.key
@@ -208,11 +228,11 @@ def wait_until_taken(paths: NodePaths, decision: Decision, nodes: Iterable[str])
             elif "services" not in found.head.last.changed_files():
                 raise
             else:
-                head = _wait_until_settled(paths, decision, ()).head
+                head = wait_until_settled(paths, decision, ConfigRequest("progress")).head
                 if head.rank == followed:
                     raise
                 click.echo(f"The revision is being undone: {head.last.undone}", err=True)
-        found = _wait_until_settled(paths, decision, tuple(nodes))
+        found = wait_until_settled(paths, decision, asking)
     head = found.head
     last = head.last
     open_ = {
@@ -243,22 +263,22 @@ def wait_until_taken(paths: NodePaths, decision: Decision, nodes: Iterable[str])
     return found
 
 
-def _wait_until_settled(
-    paths: NodePaths, decision: Decision, nodes: tuple[str, ...]
+def wait_until_settled(
+    paths: NodePaths, decision: Decision, asking: ConfigRequest
 ) -> RevisionResult:
     """Wait until no node is still taking a decision, or the time is up. Raises HafwError."""
     with WaitLine("the nodes load the revision") as line:
-        return _poll_until_settled(paths, decision, nodes, line.print)
+        return _poll_until_settled(paths, decision, asking, line.print)
 
 
 def _poll_until_settled(
-    paths: NodePaths, decision: Decision, nodes: tuple[str, ...], say: Callable[[str], None]
+    paths: NodePaths, decision: Decision, asking: ConfigRequest, say: Callable[[str], None]
 ) -> RevisionResult:
     """Poll the progress of a decision, and name the nodes that are late. Raises HafwError."""
     begun = answered = time.monotonic()
     printed: set[str] = set()
     while True:
-        reply = ask_hafwd(paths, ConfigRequest("progress", nodes=nodes), PROGRESS_S)
+        reply = ask_hafwd(paths, asking, PROGRESS_S)
         now = time.monotonic()
         if not isinstance(reply, Unavailable) and reply.ok:
             found = msgspec.convert(reply.result, RevisionResult)
@@ -279,8 +299,11 @@ def _poll_until_settled(
                 say(f"waiting for {line}")
                 printed.add(line)
         elif now - answered > SILENT_S_MAX:
+            stored = f"revision {decision.last.number} is agreed"
+            if asking.local:
+                stored = "the configuration is stored"
             raise StateError(
-                f"revision {decision.last.number} is agreed, but hafwd on {paths.node} does not "
-                "answer: see journalctl -u hafwd, and hafwctl status on another gateway"
+                f"{stored}, but hafwd on {paths.node} does not answer: see journalctl -u hafwd, "
+                "and hafwctl status on another gateway"
             )
         time.sleep(POLL_S)

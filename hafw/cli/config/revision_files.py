@@ -28,6 +28,7 @@ from hafw.cli.config.meaning import compare_meaning, print_meaning
 from hafw.cli.config.revision import (
     ask_about_config,
     change_revision,
+    file_options,
     is_policy_file,
     print_changes,
 )
@@ -51,10 +52,8 @@ from hafw.ledger.cluster_text import stored_head, stored_text
 from hafw.ledger.decisions import Revision, content_hash
 from hafw.ledger.files import CLUSTER, PolicyStore
 from hafw.ledger.revisions import (
-    StoredRevision,
     bundle_name,
     read_revision,
-    running_revision,
 )
 from hafw.policy.reader import pack
 from hafw.policy.sources import is_pattern, unpack
@@ -110,7 +109,9 @@ def print_diff(scope: Scope, sides: tuple[str, ...], *, exit_code: bool, private
     if old.policy != new.policy:
         print_meaning(compare_meaning((old.policy, old.config), (new.policy, new.config)))
     if text and both[0] is None:
-        print_preview(preview(scope, lambda: _stored_side(scope, str(both[1]))))
+        side = str(both[1])
+        wanted = {"number": int(side)} if side.isdecimal() else file_options(scope, Path(side))
+        print_preview(preview(scope, **wanted))
     if not text:
         click.echo("No difference.", err=True)
     elif exit_code:
@@ -161,7 +162,7 @@ def edit_and_apply(scope: Scope, *, yes: bool, **how: Any) -> None:
             click.echo(text, err=True)
             print_changes(c._asdict() for c in compare_configs(old.config, new.config) if not yes)
             if not how["keep"]:
-                rows = preview(scope, lambda: edited_revision(scope, copy))
+                rows = preview(scope, file=str(copy))
                 print_preview(rows, on_trial=bool(how["confirm_s"]))
             confirm("Apply?", yes=yes)
             known = old.by_path()
@@ -182,22 +183,6 @@ def edit_and_apply(scope: Scope, *, yes: bool, **how: Any) -> None:
             )
         else:
             shutil.rmtree(directory, ignore_errors=True)
-
-
-def edited_revision(scope: Scope, path: Path) -> StoredRevision:
-    """Return the revision that an apply of a path would make. Raises HafwError."""
-    if is_policy_file(scope, path):
-        return running_revision(own_gateway(scope))._replace(policy=pack(path))
-    file = _cluster_file(scope, path)
-    text = read_cluster_text(file)
-    return StoredRevision(0, text, pack(file.parent / parse_new_cluster(file, text).policy))
-
-
-def _stored_side(scope: Scope, side: str) -> StoredRevision:
-    """Return the files at a path, or those of a revision's number. Raises HafwError."""
-    if side.isdecimal():
-        return read_revision(own_gateway(scope), int(side))
-    return edited_revision(scope, Path(side))
 
 
 def show_revision(

@@ -3,25 +3,32 @@
 from __future__ import annotations
 
 import json
+from contextlib import suppress
 from itertools import groupby
 from pathlib import Path
 from typing import Any
 
 import click
+import msgspec
 
+from hafw.base.errors import HafwError, StateError
+from hafw.base.macs import parse_mac
 from hafw.cli.progress import WaitLine
-from hafw.cli.scope import find_scope, require_root, scope_options
+from hafw.cli.scope import Scope, find_scope, require_root, running_gateway, scope_options
 from hafw.cli.show.render import format_option, render, terminal_width
 from hafw.cli.traffic.filters import comma_list
-from hafw.cli.traffic.gateways import ClusterTables
 from hafw.cli.traffic.rows import format_endpoints, labelled_lines
 from hafw.features.operations.flow_query import FlowRow
-from hafw.features.operations.trace import parse_packet, trace_flow, with_address_of
-from hafw.policy.schema.addresses import parse_mac
-from hafw.policy.trace.sandbox import SELF, SOME_MAC
+from hafw.features.operations.trace_task import TraceReport, TraceTask, parse_packet
+from hafw.policy.trace.packets import SELF, SOME_MAC
+from hafw.runtime.clients.api import Ping, Trace
+from hafw.runtime.clients.client import Unavailable, ask_hafwd
 from hafw.status.layout import paragraph
 
 _FLAGS = ("FIN", "SYN", "RST", "PSH", "ACK", "URG", "ECE", "CWR")
+PING_S = 2.0
+"""A hafwd that hangs must not hold up a trace, which may be needed to find the cause."""
+ANSWER_S_MAX = 600.0
 _EXAMPLE = "hafwctl trace tcp 192.0.2.7 198.51.100.9:443"
 
 
@@ -123,19 +130,37 @@ def trace(
     except ValueError as error:
         raise click.UsageError(f"{error}; for example: {_EXAMPLE}") from None
     require_root()
-    cluster = ClusterTables(find_scope(node, config_file))
-    if host:
-        packet = with_address_of(cluster, packet, host)
+    scope = find_scope(node, config_file)
     header["flags"] = sum(1 << bit for bit, flag in enumerate(_FLAGS) if flag in flags)
+    cluster_file = str(scope.config_file.absolute())
+    task = TraceTask(scope.nodes, cluster_file, packet, host, mac, way, group, at, header)
     with WaitLine("loading the policy into a copy of the gateway"):
-        row = trace_flow(
-            cluster, packet, way=way, group=group, file=file, mac=mac or host, at=at, **header
-        )
+        report = _run(scope, task, file)
+    for warning in report.warnings:
+        click.echo(f"hafwctl: warning: {warning}", err=True)
+    if report.error:
+        raise StateError(report.error)
+    row = report.row
     if fmt == "pretty":
         click.echo(_format_trace(row, every=every))
     else:
         click.echo(json.dumps(row, indent=2) if fmt == "json" else render(row["steps"], fmt)[:-1])
     return int(row["verdict"] in ("dropped", "rejected"))
+
+
+def _run(scope: Scope, task: TraceTask, file: Path | None) -> TraceReport:
+    """Trace in hafwd's warm worker, or else here. hafwd may be unable to read a user's `file`."""
+    if file is None:
+        with suppress(HafwError):
+            request = Trace(msgspec.json.encode(task))
+            reply = ask_hafwd(running_gateway(scope), Ping(), PING_S)
+            if not isinstance(reply, Unavailable):
+                reply = ask_hafwd(running_gateway(scope), request, ANSWER_S_MAX)
+            if not isinstance(reply, Unavailable) and reply.ok:
+                return msgspec.json.decode(reply.result["report"], type=TraceReport)
+    from hafw.features.operations.trace_worker import run_trace  # It imports the compiler.
+
+    return run_trace(task, file)
 
 
 def _format_trace(row: FlowRow, *, every: bool) -> str:

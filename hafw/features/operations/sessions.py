@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
+from typing import Literal
 
 from hafw.base.errors import StateError
 from hafw.base.paths import NodePaths
@@ -16,8 +17,7 @@ from hafw.kernel.logins import (
     sshd_port,
 )
 from hafw.kernel.sshd import ssh_connection, sshd_ports
-from hafw.ledger.decisions import FlowOptions
-from hafw.ledger.pending_flows import ChangeKind, store_options, take_options
+from hafw.ledger.pending_flows import store_sessions, take_sessions
 from hafw.runtime.clients.namespace import node_namespace
 
 
@@ -55,23 +55,13 @@ def ssh_logins(sessions: Collection[str]) -> list[Login]:
 
 
 @contextmanager
-def passing_options(paths: NodePaths, kind: ChangeKind, *, keep: bool = False) -> Iterator[None]:
-    """Leave this command's options for the change that hafwd makes during the block.
-
-    Raises StateError if `keep` cannot be passed on.
-    """
-    pass_options(paths, kind, keep=keep)
+def passing_options(paths: NodePaths, _kind: Literal["list"]) -> Iterator[None]:
+    """Have the change of a list that hafwd makes during the block spare this command's session."""
+    with suppress(StateError):  # A full /run must not prevent a change.
+        store_sessions(paths, own_sessions(paths))
     try:
         yield
     except Exception:  # After an interruption, hafwd still makes the change.
-        take_options(paths, kind)
+        take_sessions(paths)
         raise
-    take_options(paths, kind)
-
-
-def pass_options(
-    paths: NodePaths, kind: ChangeKind, *, keep: bool = False, pack: str = ""
-) -> None:
-    """Leave this command's options for a change. Raises StateError only with `keep`."""
-    with suppress(*(() if keep else (StateError,))):  # A full /run must not prevent a change.
-        store_options(paths, kind, FlowOptions(keep, own_sessions(paths)), pack)
+    take_sessions(paths)

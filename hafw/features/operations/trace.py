@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from contextlib import suppress
 from datetime import UTC
 from ipaddress import ip_address
@@ -12,17 +11,18 @@ from zoneinfo import ZoneInfo
 
 from hafw.base import flow
 from hafw.base.errors import KernelError, RefusedError, StateError
-from hafw.base.flow import AF_INET, AF_INET6, FlowEntry, FlowKey, Tuple, inverse
+from hafw.base.flow import FlowEntry, FlowKey, Tuple, inverse
 from hafw.base.human import first_few
 from hafw.base.paths import NodePaths
 from hafw.config.gated_devices import name_matches
 from hafw.config.model import ClusterConfig
 from hafw.config.transit import transit_owner
 from hafw.features.operations import fast_path
-from hafw.features.operations.flow_query import FlowRow, flow_row, parse_flow
+from hafw.features.operations.flow_query import FlowRow, flow_row
 from hafw.features.operations.gateways import GatewayTables
 from hafw.features.operations.hosts import ask_hosts, known_neighbours
 from hafw.features.operations.steering import why_steered
+from hafw.features.operations.trace_task import parse_packet as parse_packet
 from hafw.kernel.clock import system_ms
 from hafw.kernel.neighbours.hosts import Neighbours
 from hafw.kernel.nft.foreign_chains import foreign_base_chains
@@ -43,7 +43,7 @@ from hafw.policy.sets.line_sets import saved_lines
 from hafw.policy.testing.network import described_sandbox, gateway_at, route_remote_addresses
 from hafw.policy.timetable import DAY_S, includes, time_of_week, time_text
 from hafw.policy.trace.follow import PacketTrace, trace_packet
-from hafw.policy.trace.packets import WITH_PORTS, build
+from hafw.policy.trace.packets import build
 from hafw.policy.trace.reach import looked_up_addresses, names_macs
 from hafw.policy.trace.sandbox import (
     FENCE_DEVICE,
@@ -55,9 +55,6 @@ from hafw.policy.trace.sandbox import (
     named_macs,
 )
 from hafw.runtime.clients.namespace import node_namespace
-from sync.conntrack.selection import ICMP
-
-DEFAULT_SOURCE_PORT = 49152
 
 
 def trace_flow(
@@ -182,29 +179,6 @@ def _hour_notes(policy: Policy, journey: PacketTrace, time: int) -> list[str]:
         for number, rule in enabled(policy.rules)
         if f"rules.{number}" in met and not includes(rule.times, time)
     ]
-
-
-def parse_packet(words: tuple[str, ...], icmp_type: int | None, icmp_code: int) -> Tuple:
-    """Parse a protocol, a source and a destination into a conntrack tuple. Raises ValueError."""
-    if unknown := [word for word in words if re.match("--?[a-z]", word)]:
-        raise ValueError(f"there is no option {unknown[0]}")
-    typed = parse_flow(text := " ".join(words))
-    protocols = typed.protocols or [n for n, w in ((6, ": Flags ["), (17, ": UDP")) if w in text]
-    if len(typed.between) != 2 or not protocols:
-        raise ValueError("name a protocol, a source and a destination")
-    (src, sport), (dst, dport) = typed.between
-    family = AF_INET if len(src) == 4 else AF_INET6
-    proto = protocols[0 if family == AF_INET else -1]
-    if proto in ICMP:
-        kind = (8 if family == AF_INET else 128) if icmp_type is None else icmp_type
-        return Tuple(family, proto, src, dst, (*typed.ports, 1)[0], kind << 8 | icmp_code)
-    if proto not in WITH_PORTS:
-        if sport or dport:
-            raise ValueError("this protocol has no ports")
-        return Tuple(family, proto, src, dst, 0, 0)
-    if dport is None:
-        raise ValueError("name the destination's port, as ADDRESS:PORT or [ADDRESS]:PORT")
-    return Tuple(family, proto, src, dst, DEFAULT_SOURCE_PORT if sport is None else sport, dport)
 
 
 def _with_vip(config: ClusterConfig, packet: Tuple) -> tuple[Tuple, list[str]]:

@@ -62,16 +62,20 @@ VERIFY_S_MAX = 60.0
 MODULE_S_MAX = 600.0
 LOAD_WAIT_S_MAX = 5.0
 """How long an operator's load waits for a running load, before it is refused."""
-WARM_MODULES = (
-    "hafw.policy.loader.worker",
-    "hafw.policy.loader.install",
-    "hafw.policy.lint.questions",
-    "hafw.policy.testing.worker",
-    "hafw.features.operations.flush_worker",
-    "hafw.features.operations.lockout_worker",
-    "hafw.features.operations.preview_worker",
-)
-"""What the warm worker imports. To run another module warm, add it here and use `run_module`."""
+_MODELS = "hafw.policy.loader.warm_up"
+WARM_MODULES = {
+    "hafw.policy.loader.worker": (
+        _MODELS,
+        "hafw.policy.loader.install",
+        "hafw.policy.lint.questions",
+    ),
+    "hafw.policy.testing.worker": (_MODELS,),
+    "hafw.features.operations.flush_worker": (_MODELS,),
+    "hafw.features.operations.lockout_worker": (_MODELS,),
+    "hafw.features.operations.preview_worker": (_MODELS,),
+    "hafw.features.operations.trace_worker": (_MODELS,),
+}
+"""What the warm worker can run. To run another module warm, add it here and use `run_module`."""
 
 
 @cache
@@ -312,15 +316,20 @@ class PolicyManager:
             file = self._current if self.up_to_date() else self._paths.loaded_pack
             await self._load(file, by_hand=False)
 
-    async def prepare(self, file: Path, cluster: Path | None = None) -> PolicyResult:
+    async def prepare(
+        self, file: Path, cluster: Path | None = None, *, finds_gaps: bool = True
+    ) -> PolicyResult:
         """Compile a file and have the kernel test it, so that loading it later is quick.
 
-        `cluster` is a cluster.yaml to use instead of the running one. Raises RefusedError.
+        `cluster` is a cluster.yaml to use instead of the running one. The gaps are the same on
+        all gateways, and slow to find, so only one needs `finds_gaps`. Raises RefusedError.
         """
         self.warm_worker.expect_work()
         async with self._prepare_lock:
             source = hash_of_files(file, cluster or self.running_file, seed=_compiler_hash())
             other = [f"--config={cluster}"] if cluster else []
+            if not finds_gaps:
+                other.append("--no-gaps")
             result = await self._run_worker(
                 file, "--check", f"--staged={self._staged_file(source)}", *other
             )
@@ -359,6 +368,15 @@ class PolicyManager:
         async with self.heavy_work.piece() if heavy else nullcontext():
             command = [sys.executable, "-m", module, *node, *arguments]
             return await self._run_command(command, MODULE_S_MAX, task=task)
+
+    async def trace(self, task: bytes) -> str:
+        """Trace a packet in the warm worker, and return its report. Raises RefusedError."""
+        self.warm_worker.expect_work()
+        module = "hafw.features.operations.trace_worker"
+        result = await self.run_module(module, task=task, heavy=True)
+        if result.error:
+            raise RefusedError(result.error)
+        return result.stdout.decode()
 
     def _require_ok(self, result: WorkerResult, *, with_hint: bool) -> PolicyResult:
         """Return the worker's report, or count a failure and raise RefusedError if it failed."""

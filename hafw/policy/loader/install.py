@@ -214,14 +214,19 @@ def _mentions_synproxy(policy: Policy) -> bool:
 
 
 def check_policy(
-    cluster: ClusterConfig, paths: NodePaths, file: Path, staged: Path | None
+    cluster: ClusterConfig,
+    paths: NodePaths,
+    file: Path,
+    staged: Path | None,
+    *,
+    asks_model: bool = True,
 ) -> PolicyResult:
     """Test a policy without loading it, and return the result. Raises HafwError.
 
     With `staged`, also test it against the node's own ruleset, start its new classifiers once, and
-    save the prepared policy in that file.
+    save the prepared policy in that file. Without `asks_model`, another gateway looks for gaps.
     """
-    prepared = prepare(cluster, paths.node, file, asks_model=True)
+    prepared = prepare(cluster, paths.node, file, asks_model=asks_model)
     if staged is None:
         return prepared.result
     if prepared.document:  # Otherwise `prepare` has done this.
@@ -240,7 +245,7 @@ def check_policy(
     return replace(
         result,
         warnings=(*_unread_queue_warnings(paths, prepared), *result.warnings),
-        new_gaps=new_gaps(paths, cluster, prepared.gaps),
+        new_gaps=new_gaps(paths, cluster, prepared.gaps) if asks_model else (),
         new_lists=new_lists(paths, cluster, prepared.used_lists),
     )
 

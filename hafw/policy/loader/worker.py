@@ -7,6 +7,7 @@ result is one line of JSON on stdout (`hafw.policy.loader.client.PolicyResult`),
 1.
 
 - ``--check`` stops after the dry run.
+- ``--no-gaps`` leaves the search for gaps to the gateway that leads the change.
 - ``--verify`` compares the kernel with the ruleset loaded last.
 - ``--staged`` names the file in which a check leaves its work for the load.
 - ``--new`` says that an operator has just supplied the file, so unknown YAML tags are refused.
@@ -82,6 +83,7 @@ def run(
     verify: bool = False,
     staged: Path | None = None,
     is_new: bool = False,
+    asks_model: bool = True,
 ) -> PolicyResult:
     """Load, check or verify a node's policy in this process, and return the result. Raises
     HafwError.
@@ -101,7 +103,7 @@ def run(
     pin_to_policy_cpu(cluster.cpus)
     file = policy or config.parent / cluster.policy
     if check:
-        result = check_policy(cluster, paths, file, staged)
+        result = check_policy(cluster, paths, file, staged, asks_model=asks_model)
     else:
         result = load_staged(cluster, paths, file, staged, _is_awaited, is_new=is_new)
     return msgspec.structs.replace(result, seconds=round(time.monotonic() - started, 3))
@@ -196,12 +198,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
     what.add_argument("--pack", action="store_true", help="bring --policy into the store")
     parser.add_argument("--staged", type=Path, help="what --check has made")
     parser.add_argument("--new", action="store_true", help="refuse unknown YAML tags")
+    parser.add_argument("--no-gaps", action="store_true", help="with --check: ask no model")
     given = parser.parse_args(arguments)
     try:
         if given.pack:
             result = _pack(given.node, given.policy)
         else:
             how = {"check": given.check, "verify": given.verify, "staged": given.staged}
+            how["asks_model"] = not given.no_gaps
             result = run(given.node, given.config, given.policy, is_new=given.new, **how)
     except HafwError as error:
         result = PolicyResult(ok=False, error=str(error))

@@ -18,6 +18,7 @@ from itertools import groupby
 from typing import Annotated, Any, NamedTuple
 
 from hafw.base.errors import ConstraintError, Violation
+from hafw.base.macs import parse_mac as parse_mac
 from hafw.config.fields import NAME_PATTERN, parse_network
 from hafw.config.pydantic_shim import PlainSerializer, PlainValidator, WithJsonSchema
 from hafw.lists.list_sources import (
@@ -42,10 +43,6 @@ FAMILIES = (4, 6, MAC)
 SET_SUFFIXES = {4: "4", 6: "6", MAC: "mac"}
 """How the name of an nftables set ends, by its family."""
 
-_MAC = re.compile(
-    r"(?i)[0-9a-f]{1,2}([:-])[0-9a-f]{1,2}(?:\1[0-9a-f]{1,2}){4}"
-    r"|[0-9a-f]{4}([.-])[0-9a-f]{4}\2[0-9a-f]{4}|[0-9a-f]{6}-[0-9a-f]{6}"
-)
 _COMMENT = re.compile("[#;].*")
 _NAME = re.compile(NAME_PATTERN)
 Range = tuple[int, int]
@@ -148,20 +145,6 @@ def parse_range(text: str) -> tuple[int, Range]:
         return family, (first, last)
     network = parse_network(text)
     return network.version, (int(network.network_address), int(network.broadcast_address))
-
-
-def parse_mac(text: str) -> int | None:
-    """Parse a host's MAC address in one of its usual spellings; return None for other text.
-
-    Raises ValueError for a MAC that no host sends from.
-    """
-    if not _MAC.fullmatch(text):
-        return None
-    groups = re.split("[:.-]", text)
-    mac = int("".join(group.zfill(12 // len(groups)) for group in groups), 16)
-    if not mac or mac >> 40 & 1:
-        raise ValueError("is not the MAC of a host: it is zero, or its first byte is odd")
-    return mac
 
 
 def mac_text(mac: int) -> str:

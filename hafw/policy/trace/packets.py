@@ -9,6 +9,10 @@ from hafw.base.checksum import checksum
 from hafw.base.flow import AF_INET, AF_INET6, Tuple
 from sync.conntrack.selection import ICMP
 
+SELF = "self"
+"""The pseudo-interface for packets that the gateway sends itself."""
+SOME_MAC = bytes.fromhex("02005e005301")
+"""The MAC of a sender whose own is not known."""
 SYN = 0x02
 TTL = 64
 WITH_PORTS = (flow.IPPROTO_TCP, flow.IPPROTO_UDP, flow.IPPROTO_SCTP, flow.IPPROTO_UDPLITE)

@@ -74,16 +74,14 @@ from hafw.policy.loader.uplink_routes import loaded_uplinks, update_uplink_route
 from hafw.policy.sets.blocked_hosts import MAC_SET, hook_messages
 from hafw.policy.sets.line_addresses import LineAddresses, gateway_address
 from hafw.policy.sets.line_sets import fill_line_sets
+from hafw.policy.trace.packets import SELF as SELF
+from hafw.policy.trace.packets import SOME_MAC as SOME_MAC
 
 TABLE = "twin"
 """The sandbox's own nft table, whose chains run before and after all others."""
 FIRST = -(2**31) + 1
 LAST = 2**31 - 3
 """Before conntrack confirms a flow, which for IPv6 input is at 2**31 - 2 (ipv6_conntrack_ops)."""
-SELF = "self"
-"""The pseudo-interface for packets that the gateway sends itself."""
-SOME_MAC = bytes.fromhex("02005e005301")
-"""The MAC of a sender whose own is not known."""
 FAMILY = 0
 """The key under which `Sandbox.drain` puts a message's address family among its attributes."""
 WAIT_S_MAX = 10.0

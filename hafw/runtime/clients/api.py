@@ -18,7 +18,7 @@ class _Request(msgspec.Struct, frozen=True, tag=True, forbid_unknown_fields=True
 
 
 class Ping(_Request, frozen=True):
-    """A request to check that hafwd is alive. The result has ``node`` and ``pid``."""
+    """A request to check that hafwd is alive. The result has ``node``, ``pid`` and ``release``."""
 
 
 class Status(_Request, frozen=True):
@@ -35,9 +35,12 @@ class ConfigRequest(_Request, frozen=True, omit_defaults=True):
     `show` returns the ``number``, the ``text`` of cluster.yaml and the policy's ``pack``. The
     other verbs return a `hafw.revisions.result.RevisionResult`, and do not wait for the nodes.
     `discard` replaces this gateway's edits of the services' files with the revision in force.
+    `preview` only counts the connections that `file`, or else revision `number`, would end.
     """
 
-    verb: Literal["apply", "confirm", "rollback", "progress", "show", "acknowledge", "discard"]
+    verb: Literal[
+        "apply", "confirm", "rollback", "progress", "show", "acknowledge", "discard", "preview"
+    ]
     user: str = "root"
     file: str = ""
     number: int | None = None
@@ -61,6 +64,12 @@ class ConfigRequest(_Request, frozen=True, omit_defaults=True):
     """The nodes whose progress is wanted."""
     comment: str = ""
     """What the history says about the new revision, or about the end of a trial."""
+    local: bool = False
+    """Decide for this node alone, which needs no majority, and offer the revision to nobody."""
+    keep: bool = False
+    """Let the connections go on that the revision refuses."""
+    sessions: tuple[str, ...] = ()
+    """The operator's ssh sessions, which never end: each as its client's address and port."""
 
 
 class Asker(msgspec.Struct, frozen=True):
@@ -124,6 +133,15 @@ class RemoveVpnUser(_Request, frozen=True):
 
     name: str
     asker: Asker = Asker()
+
+
+class Trace(_Request, frozen=True):
+    """A request to trace a packet in the warm worker.
+
+    `task` and the result's ``report`` are the JSON of `hafw.features.operations.trace_task`.
+    """
+
+    task: bytes
 
 
 class EndedFlows(_Request, frozen=True):
@@ -289,6 +307,7 @@ Request = (
     | AddVpnUser
     | PlanVpnTunnel
     | RemoveVpnUser
+    | Trace
     | EndedFlows
     | RecordEnded
     | SetChange

@@ -1,9 +1,8 @@
 """Test the commands of `hafwctl config` against simulated nodes with real files."""
 
 import json
-import os
 import sys
-from contextlib import closing, nullcontext
+from contextlib import closing
 from types import SimpleNamespace
 
 import pytest
@@ -12,6 +11,7 @@ from msgspec.structs import replace
 
 from hafw.base.errors import HafwError, StateError
 from hafw.base.paths import NodePaths
+from hafw.base.version import RELEASE
 from hafw.cli.main import cli
 from hafw.cli.scope import Scope
 from hafw.config.load import compared_settings
@@ -19,7 +19,7 @@ from hafw.config.witness_file import for_witness
 from hafw.ledger.decisions import content_hash
 from hafw.ledger.files import PolicyStore
 from hafw.policy.reader import pack
-from hafw.runtime.clients.api import Reply, decode_reply, encode
+from hafw.runtime.clients.api import Ping, Reply, decode_reply, encode
 from hafw.runtime.clients.client import Unavailable
 from hafw.status.facts import HostFacts
 from tests.support.node_facts import document, healthy
@@ -37,15 +37,14 @@ def world(tmp_path, monkeypatch):
         is_running = node.process if daemon == "hafwd" else node.has_daemons
         return node if is_running else None
 
-    def recorded_config(paths, _daemon):
-        process = made.nodes[paths.node].process
-        return process and process.config
-
     def ask_raft(scope, **_):
         return "", SimpleNamespace(read_only=made.nodes[scope.nodes[0]].is_cut)
 
     def ask_hafwd(paths, request, _timeout_s):
         node = made.nodes[paths.node]
+        if isinstance(request, Ping):
+            reply = Reply(ok=True, result={"release": RELEASE})
+            return reply if node.process else Unavailable("down", "hafwd is not running")
         try:
             result = node.process and made._finish(node, node.process.leader.handle(request))
         except HafwError as error:
@@ -55,26 +54,18 @@ def world(tmp_path, monkeypatch):
         return decode_reply(encode(Reply(ok=True, result=result)))
 
     with closing(World(tmp_path, monkeypatch, OLD)) as made:
-        system = SimpleNamespace(**vars(os))
-        system.kill = lambda node, _signal: node.replace(daemons=False)
         clock = SimpleNamespace(sleep=made.run, monotonic=lambda: made.clock.now)
         for name, value in (
             ("config.revision.ask_hafwd", ask_hafwd),
             ("config.revision.time", clock),
-            ("config.local_revision.time", clock),
-            ("config.local_revision.missing_features", lambda *_, **__: []),
-            ("config.local_revision.os", system),
             ("config.local_revision.running_pid", running_pid),
-            ("config.local_revision.recorded_config", recorded_config),
             ("config.local_revision.ask_raft", ask_raft),
-            ("config.local_revision.ask_hafwd", lambda *_: Reply(ok=True)),
-            ("config.local_revision.node_namespace", lambda *_: nullcontext()),
+            ("config.local_revision.ask_hafwd", ask_hafwd),
             ("config.revision.running_gateway", lambda scope: made.nodes[scope.nodes[0]].paths),
             ("config.revision_files.running_gateway", lambda scope: NodePaths(scope.nodes[0])),
             ("config.revision_files.running_pid", running_pid),
             ("config.revision.read_roll", lambda paths: made.nodes[paths.node].roll),
             ("config.revision.follow_roll", lambda _: made.run(20)),
-            ("config.local_revision.lockout_here", lambda *_: []),
         ):  # fmt: skip
             monkeypatch.setattr(f"hafw.cli.{name}", value)
         monkeypatch.setattr("os.geteuid", lambda: 0)
@@ -137,7 +128,7 @@ def test_diff_apply_history_and_rollback(world):
 
 @pytest.mark.system
 def test_a_diff_shows_a_service_file_that_only_one_side_has(world, tmp_path, monkeypatch):
-    for module in ("cluster_follower", "leader"):  # The test need not run as root.
+    for module in ("cluster_follower", "pipeline"):  # The test need not run as root.
         monkeypatch.setattr(f"hafw.revisions.{module}.write_access_problem", lambda *_: "")
     file = tmp_path / "hosts"
     file.write_text("printer\n")
@@ -153,7 +144,7 @@ def test_a_diff_shows_a_service_file_that_only_one_side_has(world, tmp_path, mon
 
 @pytest.mark.system
 def test_a_checkout_removes_a_vpn_user_and_keeps_the_keys(world, tmp_path, monkeypatch):
-    for module in ("cluster_follower", "leader"):
+    for module in ("cluster_follower", "pipeline"):
         monkeypatch.setattr(f"hafw.revisions.{module}.write_access_problem", lambda *_: "")
     stays = "[Interface]\nPrivateKey = s3cret\n[Peer]\nPublicKey = BOB\n"
     leaves = "[Peer]\nPublicKey = ANNA\nPresharedKey = s3cret2\n"
@@ -412,7 +403,7 @@ def test_a_trial_is_rolled_back_while_hafwd_is_down(world):
 
 @pytest.mark.parametrize(
     "files",
-    [("name: [", None), (OLD.replace("gw1", "gw7"), None), (None, "zones: {dmz: [dmz]}")],
+    [("name: [", None), (OLD.replace("gw1", "gw7"), None), (None, NEW_POLICY)],
     ids=["syntax", "no node", "misfit"],
 )
 def test_a_local_apply_stores_no_invalid_file(world, files):
@@ -631,7 +622,7 @@ def test_a_cluster_file_of_only_the_loser_is_reported_until_an_apply(
 def test_an_edited_service_does_not_keep_a_stopped_gateway_from_its_cluster_file(
     world, monkeypatch, tmp_path
 ):
-    for module in ("cluster_follower", "leader"):
+    for module in ("cluster_follower", "pipeline"):
         monkeypatch.setattr(f"hafw.revisions.{module}.write_access_problem", lambda *_: "")
     script = tmp_path / "script"
     script.write_text("applied")

@@ -31,7 +31,8 @@ def test_consent_is_sent_only_after_a_yes(monkeypatch, readmitted, answer, goes_
 
     monkeypatch.setattr(revision, "require_root", lambda: None)
     monkeypatch.setattr(revision, "running_gateway", lambda _: None)
-    monkeypatch.setattr(revision, "_request", request)
+    monkeypatch.setattr(revision, "send_request", request)
+    monkeypatch.setattr(revision, "own_sessions", lambda _: ())
     done = CliRunner().invoke(rollback, input=answer)
     assert consents == ([False, True] if goes_on else [False]), done.exception
     assert (done.exit_code == 0) == goes_on

@@ -42,7 +42,7 @@ def worker(tmp_path, monkeypatch):
     (tmp_path / "sample_job.py").write_text(JOB)
     (tmp_path / "sample_state.py").write_text("jobs = 0")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
-    made = WarmWorker(["sample_job"], CPUS)
+    made = WarmWorker({"sample_job": ()}, CPUS)
     yield made
     made.close()
 

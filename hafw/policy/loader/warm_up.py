@@ -1,0 +1,10 @@
+"""Importing this module does once, in the warm worker, what each fork would otherwise repeat.
+
+pydantic builds a validator at its first use, which takes longer than validating a small policy.
+"""
+
+from hafw.config.model import ClusterConfig
+from hafw.policy.schema.model import Policy, Rule
+
+for model in (ClusterConfig, Policy, Rule):
+    model.model_rebuild()
