@@ -139,7 +139,7 @@ def find_and_undo_a_bad_rule(site, reader):
     assert not traffic_passes()
     assert "ACTIVE" in reader.type_next("No traffic", codes=(0, 1))
     assert "dropped" in reader.type_next("No traffic", codes=(1,))
-    assert re.search(r"^1 ", reader.type_next("Undo a change"), re.MULTILINE)
+    assert re.search(r"^Revision 1 ", reader.type_next("Undo a change"), re.MULTILINE)
     reader.type_next("Undo a change")
     wait_for("traffic passes", traffic_passes)
 
