@@ -271,7 +271,7 @@ class RevisionManager(Component):
             self._logged = head
             write = self._log.warning if last.undone and not last.keeps_flows else self._log.info
             write(
-                "generation_learnt", message=message, subject=head.rank,
+                "revision_learnt", message=message, subject=head.rank,
                 number=last.number, by=last.by, on_trial=head.on_trial, undone=last.undone,
             )  # fmt: skip
         try:

@@ -432,8 +432,8 @@ def _policy_problems(tables: StatusTables) -> Iterator[_Found]:
             case "in force" | "recorded":
                 continue
             case "kept":
-                generation = row.get("cluster_generation") or 0
-                condition = status.POLICY_KEPT(generation=generation, file=file, error=error)
+                revision = row.get("cluster_generation") or 0
+                condition = status.POLICY_KEPT(generation=revision, file=file, error=error)
             case "gone":
                 condition = status.POLICY_GONE(error=error)
             case "loading":

@@ -246,6 +246,6 @@ class PolicyReconciler(Reconciler):
             hash=record.hash,
             rules=record.rules,
             seconds=record.seconds,
-            generation=record.generation,
+            loads=record.generation,
         )
         return True

@@ -302,16 +302,16 @@ def load_staged(
         prepared = prepare(
             cluster, paths.node, file, is_installed=is_installed, asks_model=not is_installed
         )
-        # The cluster has decided on a generation: no classifier may block the end of a trial.
-        if not _is_generation(file):
+        # The cluster has decided on a revision: no classifier may block the end of a trial.
+        if not _is_revision(file):
             check_classifiers(paths, prepared)
             if not is_installed:
                 admit_locally(paths, cluster, prepared.gaps, prepared.used_lists)
     return load_prepared(cluster, paths, file, prepared, is_awaited)
 
 
-def _is_generation(file: Path) -> bool:
-    """Return True if the file is a policy pack, as generations are, rather than YAML."""
+def _is_revision(file: Path) -> bool:
+    """Return True if the file is a policy pack, as revisions are, rather than YAML."""
     with suppress(OSError), file.open("rb") as opened:
         return opened.read(len(MAGIC)) == MAGIC
     return False

@@ -95,6 +95,6 @@ def test_an_applied_policy_filters_on_both_gateways(lab, tmp_path):
         lines = log.read_text().split("\n")[known:-1]
         return {json.loads(line)["event"] for line in lines if line.startswith("{")}
 
-    wait_for("hafwd logs both", lambda: logged() >= {"generation_learnt", "group_moved"})
+    wait_for("hafwd logs both", lambda: logged() >= {"revision_learnt", "group_moved"})
     well("config", "rollback")
     assert answered() == [True, True]

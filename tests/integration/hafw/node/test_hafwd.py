@@ -185,7 +185,7 @@ def alive(pid):
 
 
 @pytest.mark.parametrize("hafwd_dies", [False, True])
-def test_a_removed_run_folder_leaves_one_generation_of_daemons(world, hafwd_dies):
+def test_a_removed_run_folder_leaves_one_set_of_daemons(world, hafwd_dies):
     first = world.start()
     old = world.pids()
     first.send_signal(signal.SIGSTOP)  # Or it may create files in the half-removed directory.

@@ -179,7 +179,7 @@ def _hafwctl_path():
 def test_a_killed_hafwd_on_the_active_node_disturbs_nothing(cluster):
     active = cluster.active()
     held, before = ClusterObserver(cluster.lab).holder(), children(cluster, active)
-    generation = rows(status(), "policy", node=active)[0]["generation"]
+    loads = rows(status(), "policy", node=active)[0]["generation"]
     paths = cluster.lab.paths(active)
     pid = running_pid(paths, "hafwd")
     assert pid is not None
@@ -190,7 +190,7 @@ def test_a_killed_hafwd_on_the_active_node_disturbs_nothing(cluster):
     assert_still_holder(cluster.holders(), active)
     assert_lease_kept(ClusterObserver(cluster.lab).holder().has_held_since(held))
     row = rows(status(), "policy", node=active)[0]
-    assert row["generation"] == generation, "the policy was loaded again for nothing"
+    assert row["generation"] == loads, "the policy was loaded again for nothing"
     assert rows(status(), "counters", node=active, counter="devices_set_up")[0]["value"] == 0
 
 
@@ -214,11 +214,11 @@ def test_status_while_a_whole_node_is_stopped(cluster):
 def test_a_flushed_ruleset_is_loaded_again_while_the_other_node_goes_on(cluster):
     active = cluster.active()
     before = children(cluster, active)
-    generation = rows(status(), "policy", node=active)[0]["generation"]
+    loads = rows(status(), "policy", node=active)[0]["generation"]
     assert cluster.execute(active, "nft", "flush", "ruleset")[0] == 0
     wait_for(
-        "a new generation is in force",
-        lambda: rows(status(), "policy", node=active)[0]["generation"] == generation + 1,
+        "a new revision is in force",
+        lambda: rows(status(), "policy", node=active)[0]["generation"] == loads + 1,
     )
     assert rows(status(), "policy", node=active)[0]["state"] == "in force"
     assert children(cluster, active) == before

@@ -137,15 +137,15 @@ def test_a_classifier_that_cannot_start_is_refused(site, check):
     assert site.digest() == before
 
 
-def test_a_classifier_blocks_neither_a_boot_nor_a_generation_nor_other_changes(site):
+def test_a_classifier_blocks_neither_a_boot_nor_a_revision_nor_other_changes(site):
     site.nft("flush ruleset")
     (site.run_root / "mine.py").write_text("import my_lists\n" + WORKS)
     assert work(site, CLASSIFIED).ok
     assert work(site, CLASSIFIED + NAT, check=True).ok
-    generation = site.run_root / "generation"
-    generation.write_bytes(NodePaths("gw1").loaded_pack.read_bytes())
+    revision = site.run_root / "revision"
+    revision.write_bytes(NodePaths("gw1").loaded_pack.read_bytes())
     work(site, PLAIN)
-    assert work_on(site, generation).ok
+    assert work_on(site, revision).ok
 
 
 @pytest.mark.parametrize(
