@@ -138,6 +138,8 @@ test-system: install-ci ## the other tests that CI runs
 	@$(MAKE_ALL) tiers-shared tier-timed tier-alone
 planted-test: install ## require that a test of CI catches each planted mistake
 	$(BIN)/python -m tests.planted
+model-test: install ## try the policy's model with 1,000 random policies for each trial (SEED= COUNT=)
+	$(foreach trial,holes refusals kernel,tests/world -m tests.fuzz.policy_model $(trial) --seed $(or $(SEED),0) --count $(or $(COUNT),1000) &&) true
 api-fuzz: install build/schemathesis-venv/.installed
 	$(BIN)/python -m tests.fuzz.http_api build/schemathesis-venv/bin/st --max-examples $(or $(EXAMPLES),100) $(if $(SEED),--seed $(SEED))
 SITE = tests/world -m tests.site.main $(if $(ROUTED),--routed) $(if $(PROVIDER),--provider) $(if $(DHCP),--dhcp)
@@ -266,7 +268,7 @@ test-release: install-system ## the release gate, two to three hours; resumes
 SOAK := build/soak/$(or $(ROUND),0)
 SOAK_TESTS := -m "runs(part='soak')" -k "not many_more_schedules" --ignore=tests/platforms --ignore=tests/vm
 SOAK_TARGETS = $(or $(TARGETS),$(shell $(BIN)/pytest --collect-only -qq $(SOAK_TESTS) | sed -n 's|^tests\(.*\)[.]py: [0-9]*$$|soak\1|p') \
-  $(addprefix soak-site/,$(shell seq 0 63)) api-fuzz lowest-test platform-test drill-slow-path drill-frr drill-bird \
+  $(addprefix soak-site/,$(shell seq 0 63)) api-fuzz model-test lowest-test platform-test drill-slow-path drill-frr drill-bird \
   bench-balance-drills bench-shard-drills compose-drill vagrant-drill \
   $(addprefix vm-,paused-guest pppoe ipsec-recipe helpers iptables-rows apparmor vrf vlan shaping checkout test arm64) schedules)
 soak/%: install-system
