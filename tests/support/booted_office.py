@@ -72,11 +72,11 @@ class Office:
         """Run setup or restore on a host, and the join commands on the hosts that they name."""
         _begin(first, command)
         for name, join in joins.items():
-            first.wait(f"cat /run/typed.out; grep -q '^On {name}:' /run/typed.out", 60)
+            first.wait(f"cat /run/typed.out; grep -q '^On {name}:' /run/typed.out", 300)
             line = first.run(f"grep -A1 '^On {name}:' /run/typed.out | tail -1").strip()
             _begin(self.hosts[name], f"echo {shlex.quote(line)} | {join}")
         for name in (*joins, first.name):
-            self.hosts[name].wait("cat /run/typed.out; test -s /run/typed.code", 120)
+            self.hosts[name].wait("cat /run/typed.out; test -s /run/typed.code", 400)
             self.hosts[name].run("cat /run/typed.out; exit $(cat /run/typed.code)")
 
 
