@@ -550,7 +550,7 @@ class RevisionManager(Component):
             with suppress(OSError):
                 pack = await asyncio.to_thread(self.store.stage, paths.loaded_pack.read_bytes())
                 at_s = datetime.fromisoformat(record.loaded_at).timestamp()
-                author = f"{paths.node} alone"
+                author = f"a local load on {paths.node}"
                 file = self.facts().file or record.file
                 return Revision(0, pack, "", record.hash, record.rules, file, author, at_s)
         return None

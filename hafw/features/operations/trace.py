@@ -138,10 +138,11 @@ def trace_flow(
             journey.why = f"on {peer}, to which {node} forwards it: {arrival.why}"
             journey.steps += arrival.steps
     with node_namespace(local_node, NodePaths(local_node)):
-        if journey.verdict in ("forwarded", "sent") and _is_blocked(
+        replies_blocked = journey.verdict in ("forwarded", "sent") and _is_blocked(
             journey.left.dst, neighbours.macs.get(journey.left.dst)
-        ):
-            notes.append("the destination is in the list `blocked`, so its replies are dropped")
+        )
+    if replies_blocked:
+        notes.append("the destination is in the list `blocked`, so its replies are dropped")
     ports = cluster.config.nodes[node].segments
     segments = [name for name, port in ports.items() if port.device == way]
     if segments and way not in ports and not journey.passes:
@@ -152,7 +153,10 @@ def trace_flow(
     notes += _hour_notes(loaded, journey, time)
     if sandbox.left_out:
         notes.append(f"{sandbox.left_out} addresses, routes or routing rules could not be copied")
-    row = _row(cluster, node, packet, device, journey, candidate=file) | {"notes": notes}
+    row = _row(cluster, node, packet, device, journey, candidate=file) | {
+        "replies_blocked": replies_blocked,
+        "notes": notes,
+    }
     if loaded.timed_rules:
         row["time"] = f"{time_text(time)} {loaded.time_zone}"
     if steered and (why := why_steered(cluster.config, steered, packet)):

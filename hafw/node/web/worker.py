@@ -149,7 +149,6 @@ def _trace(scope: Scope, packet: contract.Packet) -> model.Trace:
         if step["file"] and step["rule"] != "policy accept" and shown not in steps[-1:]:
             steps.append(shown)
     row["steps"] = steps
-    row.setdefault("replies_blocked", False)
     row["why"] = without_urls(row["why"])
     row["notes"] += warnings
     return msgspec.convert(row | {"in_device": row["in"], "out_device": row["out"]}, model.Trace)

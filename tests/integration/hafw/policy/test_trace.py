@@ -219,10 +219,10 @@ def test_a_note_says_that_a_blocked_destination_cannot_reply(gateway, family, na
     assert traced(gateway, packets, "verdict", "notes") == ("forwarded", [])
     gateway.nft(f"add element inet hafw_state {name}{family} {{ {SERVER[family]} }}")
     try:
-        verdict, (note,) = traced(gateway, packets, "verdict", "notes")
+        verdict, blocked, (note,) = traced(gateway, packets, "verdict", "replies_blocked", "notes")
     finally:
         gateway.nft(f"flush set inet hafw_state {name}{family}")
-    assert verdict == "forwarded"
+    assert (verdict, blocked) == ("forwarded", True)
     assert "replies are dropped" in note
 
 
