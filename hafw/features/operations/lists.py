@@ -24,7 +24,7 @@ from hafw.features.operations.blocked_hosts import (
     with_hosts_lifted,
 )
 from hafw.features.operations.scope import Scope, Tell, ask_gateway, gateways_of, local_gateway
-from hafw.features.operations.sessions import passing_options
+from hafw.features.operations.sessions import sparing_own_session
 from hafw.kernel.logins import SSH_PORT, read_logins, ssh_clients
 from hafw.kernel.routes import read_local_routes
 from hafw.kernel.sshd import ssh_connection, sshd_ports
@@ -101,7 +101,7 @@ class ListPlan:
 
     def send(self) -> ListDelivery:
         """Have hafwd make the change on all gateways. Raises HafwError."""
-        with passing_options(self.paths, "list"), NamedTemporaryFile(dir=self.paths.run) as file:
+        with sparing_own_session(self.paths), NamedTemporaryFile(dir=self.paths.run) as file:
             file.write(msgspec.msgpack.encode(self.changes))
             file.flush()
             request = api.SetChange(file.name)

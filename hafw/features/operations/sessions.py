@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
-from typing import Literal
 
 from hafw.base.errors import StateError
 from hafw.base.paths import NodePaths
@@ -55,7 +54,7 @@ def ssh_logins(sessions: Collection[str]) -> list[Login]:
 
 
 @contextmanager
-def passing_options(paths: NodePaths, _kind: Literal["list"]) -> Iterator[None]:
+def sparing_own_session(paths: NodePaths) -> Iterator[None]:
     """Have the change of a list that hafwd makes during the block spare this command's session."""
     with suppress(StateError):  # A full /run must not prevent a change.
         store_sessions(paths, own_sessions(paths))

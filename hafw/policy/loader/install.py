@@ -16,6 +16,7 @@ import json
 import zlib
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -27,6 +28,7 @@ from hafw.base.durable import write_atomically
 from hafw.base.errors import ConfigError, KernelError, StateError
 from hafw.base.paths import NodePaths
 from hafw.classifier.startup import check_startup
+from hafw.config.document import Document
 from hafw.config.model import ClusterConfig
 from hafw.kernel.clock import system_ms
 from hafw.kernel.nfqueue import read_queues
@@ -87,6 +89,10 @@ from hafw.policy.trace.suspects import suspects_of_edit
 
 COMPARED_BYTES_MAX = 16_384
 """Reading longer policies twice would cost more than the flush worker's start."""
+
+_replacing_batch = partial(
+    make_batch, replaced=REPLACED_TABLES, kept=KEPT_TABLES, removed=FORMER_TABLES
+)
 
 
 def prepare(
@@ -163,7 +169,7 @@ def _prepare(
         document = with_log_points(document)
     short, keys = strip_large_sets(document)
     wanted = restore_large_sets(DryRun(source, policy, cluster, node).run(short), keys)
-    batch = make_batch(wanted, replaced=REPLACED_TABLES, kept=KEPT_TABLES, removed=FORMER_TABLES)
+    batch = _replacing_batch(wanted)
     if has_nft_syntax := uses_nft_syntax(policy):
         send_ruleset(batch, commit=False)
     obstacles = file_obstacles(cluster, node, document, wanted) if policy.nft else FileObstacles()
@@ -205,6 +211,20 @@ def _prepare(
         located_gaps(source, findings, entries),
         policy_timetable(policy, now_s),
     )
+
+
+def traceable_batch(
+    source: Document, policy: Policy, cluster: ClusterConfig, node: str, when: When
+) -> bytes:
+    """Return the transaction for a sandbox, with one rule for each entry. Raises HafwError.
+
+    Unlike `prepare`, this looks for no warning, and collects nothing for a load.
+    """
+    now_s = system_ms() // 1000
+    document = compile_policy(policy, cluster, node, merged=False, when=when, now_s=now_s)
+    short, keys = strip_large_sets(with_listable_masks(document))
+    listed = DryRun(source, policy, cluster, node).run(short)
+    return _replacing_batch(restore_large_sets(listed, keys))
 
 
 def _mentions_synproxy(policy: Policy) -> bool:

@@ -21,7 +21,7 @@ from hafw.kernel.nft.messages import parse_verdict
 from hafw.kernel.nft.tables import FAMILIES, FILE_TABLE_PREFIX
 from hafw.policy.compiler.log_points import DROPS
 from hafw.policy.compiler.rule_names import RuleNumbers
-from hafw.policy.loader.install import prepare
+from hafw.policy.loader.install import traceable_batch
 from hafw.policy.reader import read_policy
 from hafw.policy.schema.nft_text import NftText
 from hafw.policy.timetable import Time, When
@@ -93,9 +93,9 @@ def trace_packet(
         hook = f'ingress device "{twin.carrier(way)}"'
         begin = f"netdev {TABLE} {{ {chain(hook, FIRST, 'meta nftrace set 1')} }}"
     twin.watch("", f"table {begin}")
-    prepared = prepare(twin.cluster, twin.node, policy, merged=False, logged=False, when=when)
-    twin.load(without_queues(prepared.batch), lists)
-    document, read = read_policy(policy)
+    document, read = read_policy(policy, twin.cluster)
+    batch = traceable_batch(document, read, twin.cluster, twin.node, when)
+    twin.load(without_queues(batch), lists)
     places = _rule_locations(document, read.nft_text)
     listener = twin.listener(_TRACE_GROUPS)
     journey = PacketTrace(tuple_of(packet))
