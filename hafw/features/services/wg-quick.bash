@@ -2,9 +2,17 @@
 #
 # wg refuses a whole file while one Endpoint's name does not resolve, and the start then fails or
 # hangs. In that case the file is loaded without the names, and hafwd sets those endpoints later.
+#
+# wg-quick also starts one `ip route show` for each address of each peer, which is too slow for
+# hundreds of them. The users of hosts.yaml are in the tunnel's own networks, and need no route.
 unset BASH_ENV
 
 wg() {
+    if [[ ${FUNCNAME[1]} == cmd_up && $3 == allowed-ips && ${TABLE:-auto} == auto ]]; then
+        local users='/^# BEGIN users of hosts.yaml/,/^# END users of hosts.yaml/'
+        command wg "$@" | grep -vFf <(sed -En "$users s/^PublicKey = (\S{44}).*/\1/p" "$CONFIG_FILE")
+        return 0
+    fi
     case $1 in
     setconf | addconf | syncconf) ;;
     *) command wg "$@"; return ;;

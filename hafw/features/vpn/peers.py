@@ -19,8 +19,9 @@ from hafw.features.services.wireguard_file import parse_tunnel
 from hafw.policy.hosts.document import HostsDocument
 from hafw.policy.hosts.vpn import VpnUser
 
-_BEGIN = "# BEGIN users of hosts.yaml. To change them: hafwctl vpn\n"
-_END = "# END users of hosts.yaml, checksum "
+BEGIN = "# BEGIN users of hosts.yaml. To change them: hafwctl vpn\n"
+END = "# END users of hosts.yaml, checksum "
+"""hafw/features/services/wg-quick.bash looks for these lines too."""
 _MARK = re.compile(r"(?m)^[ \t]*# (?:BEGIN|END) users of hosts\.yaml\b.*\n?")
 
 
@@ -62,7 +63,7 @@ def _around_block(path: str, text: str) -> tuple[str, str]:
     if not marks:
         return text, ""
     first, last = marks[0], marks[-1]
-    if len(marks) != 2 or last[0].strip() != _END + _checksum(text[first.end() : last.start()]):
+    if len(marks) != 2 or last[0].strip() != END + _checksum(text[first.end() : last.start()]):
         raise StateError(
             f"{path} was edited between the lines BEGIN and END, which hafw writes from "
             "hosts.yaml. Delete all from BEGIN to END, and use `hafwctl vpn` for those users"
@@ -94,7 +95,7 @@ def _block(users: Mapping[str, VpnUser]) -> str:
             f"[Peer]\n# {name}\nPublicKey = {user.public_key}\nAllowedIPs = {networks}\n"
         )
     body = "".join(sections)
-    return f"{_BEGIN}{body}{_END}{_checksum(body)}\n" if users else ""
+    return f"{BEGIN}{body}{END}{_checksum(body)}\n" if users else ""
 
 
 def _checksum(body: str) -> str:

@@ -15,6 +15,7 @@ from hafw.config.services import ServiceConfig
 from hafw.features.services import wireguard, wireguard_names
 from hafw.features.services.record import ServiceRecord, read_records
 from hafw.features.services.wireguard_file import parse_tunnel
+from hafw.features.vpn.peers import BEGIN, END
 from hafw.kernel.device_list import index_of
 from hafw.kernel.netns import entered
 from tests.support.network import namespaces
@@ -190,3 +191,23 @@ def test_a_restart_undoes_the_hooks_of_the_last_start(gateway):
     assert "lookup 7" in shell("ip rule")
     gateway.apply(INTERFACE)
     assert "lookup 7" not in shell("ip rule")
+
+
+def test_a_start_runs_no_command_for_a_user_of_hosts_yaml(gateway, tmp_path):
+    user = peer(FIRST, "10.8.0.2")
+    block = f"{BEGIN}{user}{END}00000000\n"
+    hook = f"PostUp = wg show %i allowed-ips >{tmp_path}/seen\n"
+    gateway.write(INTERFACE + hook + block + peer(BRANCH, "10.9.0.0/24"))
+    trace = shell(
+        f"bash -x $(command -v wg-quick) up {gateway.file} >$LOG 2>&1; cat $LOG",
+        LOG=str(tmp_path / "log"),
+        BASH_ENV=str(Path(wireguard.__file__).with_name("wg-quick.bash")),
+        WG_QUICK_USERSPACE_IMPLEMENTATION=shutil.which("wireguard-go") or "wireguard",
+    )
+    assert [line for line in trace.splitlines() if " add_route " in line] == [
+        "+ add_route 10.9.0.0/24"
+    ]
+    assert peers().keys() == {FIRST, BRANCH}
+    assert FIRST in (tmp_path / "seen").read_text()
+    for address in ("10.8.0.2", "10.9.0.1"):
+        assert NAME in shell(f"ip route get {address}")
