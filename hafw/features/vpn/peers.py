@@ -1,4 +1,4 @@
-"""Render the VPN users of hosts.yaml into their tunnels' files (ADR 0087). Pure.
+"""Render the VPN users of hosts.yaml into their tunnels' files. Pure.
 
 The users are a marked block of peers in wg-quick's own file. A tunnel can therefore get users
 without a restart, and the operator's peers stay as they are.

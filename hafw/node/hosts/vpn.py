@@ -1,4 +1,4 @@
-"""Carry out the requests about VPN users, for hafwctl and the HTTP API (ADR 0087). Shell."""
+"""Carry out the requests about VPN users, for hafwctl and the HTTP API. Shell."""
 
 from __future__ import annotations
 
