@@ -49,14 +49,14 @@ class GateWatch:
         paths: NodePaths,
         writer: GateWriter,
         devices: Sequence[tuple[int, str]],
-        errands: BlockingCallExecutor,
+        executor: BlockingCallExecutor,
         wake: Callable[[], None] = lambda: None,
     ) -> None:
         self._wake = wake
         self._paths = paths
         self._map_id = writer.map_id
         self._devices = list(devices)
-        self._executor = errands
+        self._executor = executor
         self._check: Future[int] | None = None
         self._checks_device = False
         """Whether the result of the running check applies to the device at `_next`."""

@@ -77,9 +77,9 @@ class HealthMonitor:
     """A monitor of one gateway's interfaces, addresses, routes and tables. It updates `faults`."""
 
     def __init__(
-        self, needs: ForwardingRequirements, errands: BlockingCallExecutor | None = None
+        self, needs: ForwardingRequirements, executor: BlockingCallExecutor | None = None
     ) -> None:
-        self._executor = errands or BlockingCallExecutor()
+        self._executor = executor or BlockingCallExecutor()
         self._dump: Future[list[InterfaceMessage] | None] | None = None
         """A running dump. Notifications about interfaces wait for it, as they may be newer."""
         self._machine = InterfaceModel(needs)

@@ -284,7 +284,7 @@ class Leased:
             multicast=str(config.lease.multicast),
             port=config.lease.port,
             counters=counters,
-            errands=self._executor,
+            executor=self._executor,
             budget=arp_budget,
         )
         self._upstream = UpstreamSockets(plan.checks, now_boottime_ns())

@@ -94,11 +94,11 @@ class _PathSocket:
         plan: PathPlan,
         multicast: str,
         port: int,
-        errands: BlockingCallExecutor,
+        executor: BlockingCallExecutor,
         copies: UnicastCopies,
     ) -> None:
         self._copies = copies
-        self._executor = errands
+        self._executor = executor
         self._joined: Future[bool] | None = None
         self._multicast = multicast
         self._group = ipaddress.IPv4Address(multicast).packed
@@ -263,12 +263,12 @@ class LinkSockets:
         multicast: str,
         port: int,
         counters: Counter[str],
-        errands: BlockingCallExecutor | None = None,
+        executor: BlockingCallExecutor | None = None,
         budget: ArpBudget | None = None,
     ) -> None:
         self._counters = counters
         self._address = (multicast, port)
-        self._executor = errands or BlockingCallExecutor()
+        self._executor = executor or BlockingCallExecutor()
         self._copies = UnicastCopies(budget or ArpBudget(), self._executor)
         self._paths: list[_PathSocket] = []
         self.use(plans)

@@ -306,12 +306,12 @@ def test_others_routes_and_rules_wake_nobody(watch):
 
 
 def test_a_dump_that_waits_holds_nobody_up(space):
-    errands, lock_is_free = BlockingCallExecutor(), threading.Event()
+    executor, lock_is_free = BlockingCallExecutor(), threading.Event()
     with (
         entered(SPACE),
-        closing(HealthMonitor(ForwardingRequirements({"lan": "lan0"}, (), {}), errands)) as watch,
+        closing(HealthMonitor(ForwardingRequirements({"lan": "lan0"}, (), {}), executor)) as watch,
     ):
-        errands.start(lambda: lock_is_free.wait(30))
+        executor.start(lambda: lock_is_free.wait(30))
         watch.poll([], now_boottime_ns())
         ip(SPACE, "link set far down")
         watch.poll(watch.descriptors(), now_boottime_ns())

@@ -30,19 +30,19 @@ def _space():
 
 
 def test_a_path_leaves_and_joins_its_group_beside_the_loop():
-    errands, lock_is_free = BlockingCallExecutor(), threading.Event()
+    executor, lock_is_free = BlockingCallExecutor(), threading.Event()
     plans = [PathPlan("a", "a0", {})]
-    links = LinkSockets(plans, multicast=GROUP, port=7000, counters=Counter(), errands=errands)
+    links = LinkSockets(plans, multicast=GROUP, port=7000, counters=Counter(), executor=executor)
     links.check(1)
     (old,) = links.descriptors()
-    errands.start(lambda: lock_is_free.wait(30))
+    executor.start(lambda: lock_is_free.wait(30))
     batch(HERE, f"link del a0\n{MAKE}")
     links.check(10**9)
     (new,) = links.descriptors()
     assert new != old, "the old one is still open"
     assert GROUP not in batch(HERE, "maddress show dev a0\n")
     lock_is_free.set()
-    assert not errands.submit(os.path.exists, f"/proc/self/fd/{old}").result()
+    assert not executor.submit(os.path.exists, f"/proc/self/fd/{old}").result()
     assert GROUP in batch(HERE, "maddress show dev a0\n")
     links.close()
 
