@@ -84,11 +84,13 @@ def import_(
 
     FILES are the output of iptables-save, ip6tables-save and `ipset save`, files for `nft -f`, or
     Shorewall's directory. Rules that policy.yaml cannot express go to an nft file. The report
-    shows how each rule was converted. Nothing is loaded. If the policy may allow more than the
-    original, it is still written, and the exit code is 1.
+    shows how each rule was converted, and whether the policy equals the original. Nothing is
+    loaded. If the policy may allow more than the original, it is still written, and the exit code
+    is 1.
     """
     from hafw.config.load import load_cluster
     from hafw.tools.migrate.firewall.importer import import_policy
+    from hafw.tools.migrate.firewall.review import review
 
     if output.suffix == ".nft":
         raise click.BadParameter("name the YAML file, such as policy.yaml", param_hint="--output")
@@ -101,6 +103,7 @@ def import_(
     imported = import_policy(
         files, cluster, devices=devices, addresses=addresses, name=output.name, only_nft=only_nft
     )
+    review(imported, cluster)
     _write(
         {output.with_name(name): text for name, text in imported.files.items()}, files, force=force
     )
@@ -140,14 +143,20 @@ def _write(texts: dict[Path, str], originals: tuple[Path, ...], *, force: bool) 
 
 def _check(file: Path, cluster: ClusterConfig) -> None:
     """Validate the generated policy, and raise RefusedError if it needs manual fixes."""
+    from hafw.policy.lint.gap import Gap
+    from hafw.policy.lint.warnings import lint, warning_texts, with_lines
     from hafw.policy.loader.dry_run import check_nft_syntax
     from hafw.policy.reader import read_policy
 
     try:
-        if not check_nft_syntax(*read_policy(file, cluster), cluster):
+        document, policy = read_policy(file, cluster)
+        if not check_nft_syntax(document, policy, cluster):
             click.echo("nft could not try it here: run `hafwctl check` on a gateway", err=True)
     except ConfigError as error:
         raise RefusedError(f"this must be fixed by hand:\n{error}") from None
+    gaps = [found for found in lint(policy, cluster, asks_kernel=True) if isinstance(found, Gap)]
+    for text in with_lines(document, warning_texts(gaps)):
+        click.echo(f"an apply will refuse this: {text}", err=True)
 
 
 def _report_lines(notes: list[ImportNote]) -> Iterator[str]:

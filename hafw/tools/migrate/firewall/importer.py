@@ -4,18 +4,15 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass
 from pathlib import Path
-from textwrap import wrap
-from typing import Any
 
 from hafw.base.errors import ConfigError
 from hafw.config.document import parse_document
 from hafw.config.model import ClusterConfig
 from hafw.config.text_file import read_text
-from hafw.policy.compiler.expressions import truncate_utf8
 from hafw.policy.reader import validate_policy
 from hafw.tools.migrate.firewall import completeness, iptables
 from hafw.tools.migrate.firewall.adaptation import adapt_table, adapt_verdicts, protect_standbys
@@ -32,8 +29,8 @@ from hafw.tools.migrate.firewall.policy_keys import (
     Keys,
     PolicyKeyBuilder,
     comment_text,
-    sanitize_text,
 )
+from hafw.tools.migrate.firewall.rendering import render_nft_file, render_policy_yaml
 from hafw.tools.migrate.firewall.report import NO_ORIGIN, ImportNote, ImportReport, RuleOrigin
 from hafw.tools.migrate.firewall.rules import PolicyRuleBuilder
 from hafw.tools.migrate.firewall.ruleset import (
@@ -52,19 +49,37 @@ ALWAYS = (
     "forged sources and invalid packets are not forwarded; a VIP rejects silently; the nodes' own "
     "flows are not translated; interfaces that are not in cluster.yaml match only `any`"
 )
-COLUMNS = 110
-_BARE = re.compile(
-    r"(?!(null|true|false|yes|no|on|off)$)[a-z][\w.-]*|\d+\.\d+\.[\d./-]+|\d+-\d+|\d+/[a-z]+"
-)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class ImportedPolicy:
-    """The result of a firewall import: the generated files and the notes of the report."""
+    """The result of a firewall import, from which the files and the report are rendered."""
 
-    files: dict[str, str]
-    """The text of each file by name. The policy comes first."""
-    notes: list[ImportNote]
+    name: str
+    heading: str
+    policy: Keys
+    more: dict[str, str]
+    """The text of each file that the policy names."""
+    report: ImportReport
+    nft_origins: dict[int, RuleOrigin]
+    """The original rule for each line of the nft file."""
+    forward_origins: list[list[RuleOrigin]]
+    """The original rules for each entry of `nat.dnat`."""
+    original: ImportedPolicy | None = None
+    """A policy that accepts everything, with the original's chains in its nft file."""
+
+    @property
+    def notes(self) -> list[ImportNote]:
+        """The entries of the report."""
+        return [note for note in self.report.notes() if note.why or note.origin != NO_ORIGIN]
+
+    @property
+    def files(self) -> dict[str, str]:
+        """The text of each file by name. The policy comes first."""
+        wider = (note for note in self.notes if note.outcome == "more open")
+        head = [self.heading]
+        head += [f"MORE OPEN: {note.why}: {note.origin.text}".rstrip(": ") for note in wider]
+        return {self.name: render_policy_yaml(self.policy, head)} | self.more
 
 
 def import_policy(
@@ -99,12 +114,27 @@ def import_policy(
     map_addresses(tables, places, addresses, report)
     for table in tables:
         adapt_table(table, places, report)
+    heading = f"Imported from {', '.join(file.name for file in files)}."
+
+    def convert(
+        wording: PolicyKeyBuilder, tables: list[ImportedTable], report: ImportReport, as_nft: bool
+    ) -> tuple[ImportedPolicy, list[ImportedTable]]:
+        """Return a policy for some tables, and the tables of its nft file."""
+        policy, kept, forwards = _extract_policy(tables, wording, report, only_nft=as_nft)
+        if nptv6:
+            policy["nat"]["nptv6"] = nptv6
+        text, origins = render_nft_file(kept)
+        more = {f"{stem}.nft": text} if kept else {}
+        policy["nft"] = list(more)
+        return ImportedPolicy(name, heading, policy, more, report, origins, forwards), kept
+
+    copies = deepcopy(tables)
+    original, _ = convert(PolicyKeyBuilder(places, copies, families), copies, ImportReport(), True)
     wording = PolicyKeyBuilder(places, tables, families)
-    policy, tables = _extract_policy(tables, wording, report, only_nft=only_nft)
-    if nptv6:
-        policy["nat"]["nptv6"] = nptv6
-    more = {f"{stem}.nft": render_nft_file(tables)} if tables else {}
-    policy["nft"] = list(more)
+    imported, tables = convert(wording, tables, report, only_nft)
+    imported.original = original
+    policy = imported.policy
+    more = imported.more
     for key, value in policy["addresses"].items():
         if isinstance(value, dict) and wording.live_sets[key].expiring:
             more |= _list_with_timeouts(key, value, wording.live_sets[key], stem, report)
@@ -130,14 +160,7 @@ def import_policy(
         report.add(rule.origin, "differs", why)
     _report_remaining_rules(rules, report)
     report.add(NO_ORIGIN, "differs", ALWAYS)
-    notes = [note for note in report.notes() if note.why or note.origin != NO_ORIGIN]
-    head = [f"Imported from {', '.join(file.name for file in files)}."]
-    head += [
-        f"MORE OPEN: {n.why}: {n.origin.text}".rstrip(": ")
-        for n in notes
-        if n.outcome == "more open"
-    ]
-    return ImportedPolicy({name: render_policy_yaml(policy, head)} | more, notes)
+    return imported
 
 
 def _list_with_timeouts(
@@ -237,8 +260,11 @@ def _read_tables(files: Sequence[Path], report: ImportReport) -> list[ImportedTa
 
 def _extract_policy(
     tables: list[ImportedTable], wording: PolicyKeyBuilder, report: ImportReport, *, only_nft: bool
-) -> tuple[Keys, list[ImportedTable]]:
-    """Extract the policy from the tables, and return it with the tables left for the nft file."""
+) -> tuple[Keys, list[ImportedTable], list[list[RuleOrigin]]]:
+    """Extract the policy from the tables.
+
+    Return it with the tables left for the nft file, and the origins of its port forwards.
+    """
     places = wording.places
     families = wording.families
     named: Keys = {
@@ -293,7 +319,8 @@ def _extract_policy(
     }
     policy = named | {"rules": policy_rules, "clamp_mss": clamp, "nat": nat.entries}
     added_tables = [rules.table] if rules.table.chains else []
-    return policy, tables + added_tables
+    forwards = [nat.origins[id(entry)] for entry in nat.entries.get("dnat", ())]
+    return policy, tables + added_tables, forwards
 
 
 def _reason_to_keep_filters(tables: list[ImportedTable], wording: PolicyKeyBuilder) -> str:
@@ -354,83 +381,3 @@ def _prune(table: ImportedTable) -> bool:
     table.chains = {name: chain for name, chain in table.chains.items() if name in needed}
     table.named = {name: named for name, named in table.named.items() if name in needed}
     return bool(bases)
-
-
-# ---- Rendering of the imported policy.yaml and nft file in a readable layout --------------------
-
-
-def _flow_style(value: Any) -> str:
-    """Render a value in YAML flow style. A list of one item is written as that item."""
-    if isinstance(value, dict):
-        return (
-            "{" + ", ".join(f"{key}: {_flow_style(child)}" for key, child in value.items()) + "}"
-        )
-    if isinstance(value, list):
-        return (
-            _flow_style(value[0]) if len(value) == 1 else f"[{', '.join(map(_flow_style, value))}]"
-        )
-    is_bare = isinstance(value, str) and value.isascii() and _BARE.fullmatch(value)
-    return str(value) if is_bare else json.dumps(value, ensure_ascii=False)
-
-
-def _list_lines(items: list[Keys | str], indent: str) -> Iterator[str]:
-    """Yield the lines of a YAML list. String items become comments."""
-    for item in items:
-        if isinstance(item, str):
-            yield f"{indent}# {item}"
-        elif len(line := f"{indent}- {_flow_style(item)}") <= COLUMNS:
-            yield line
-        else:
-            for number, (key, value) in enumerate(item.items()):
-                yield f"{indent}{' ' if number else '-'} {key}: {_flow_style(value)}"
-
-
-def render_policy_yaml(policy: Keys, head: list[str]) -> str:
-    """Render a policy as the text of policy.yaml, with the `head` lines as a comment on top."""
-    lines = [f"# {sanitize_text(line, 300)}" for line in head]
-    for key, value in policy.items():
-        if value and key == "rules":
-            lines += ["rules:", *_list_lines(value, "  ")]
-        elif value and isinstance(value, dict):
-            lines.append(f"{key}:")
-            for name, child in value.items():
-                if key == "nat":
-                    lines += [f"  {name}:", *_list_lines(child, "    ")]
-                elif isinstance(child, list):
-                    lines.append(f"  {_flow_style(name)}: [{', '.join(map(_flow_style, child))}]")
-                else:
-                    lines.append(f"  {_flow_style(name)}: {_flow_style(child)}")
-        elif value:
-            lines.append(f"{key}: {_flow_style(value)}")
-    return "\n".join(lines) + "\n"
-
-
-def render_nft_file(tables: list[ImportedTable]) -> str:
-    """Render tables as the text of a file for `nft -f`."""
-    lines = []
-    for table in tables:
-        lines.append(f"table {table.family} {table.name} {{")
-        for name, named in table.named.items():
-            lines += [f"  {named.kind} {name} {{", *(f"    {line}" for line in named.lines)]
-            if named.elements:
-                whole = ", ".join(element.replace(" ", "\0") for element in named.elements)
-                rows = wrap(whole, COLUMNS, break_long_words=False, break_on_hyphens=False)
-                lines += [
-                    "    elements = {",
-                    *("      " + r.replace("\0", " ") for r in rows),
-                    "    }",
-                ]
-            lines.append("  }")
-        for name, chain in table.chains.items():
-            lines.append(f"  chain {name} {{")
-            if chain.hook:
-                hook = f"hook {chain.hook} priority {chain.priority}"
-                lines.append(f"    type {chain.type} {hook}; policy {chain.policy};")
-            for rule in chain.rules:
-                shortened = truncate_utf8(sanitize_text(rule.comment, 120), 120)
-                comment = f' comment "{shortened}"' if shortened else ""
-                text = re.sub(r"meta l4proto (tcp|udp) (?=\1 )", "", str(rule))
-                lines.append(f"    {text or 'continue'}{comment}")
-            lines.append("  }")
-        lines.append("}")
-    return "\n".join(lines) + "\n"

@@ -37,7 +37,7 @@ from hafw.tools.migrate.firewall.policy_keys import (
     comment_text,
     port_texts,
 )
-from hafw.tools.migrate.firewall.report import ImportReport
+from hafw.tools.migrate.firewall.report import ImportReport, RuleOrigin
 from hafw.tools.migrate.firewall.ruleset import (
     TRANSLATIONS,
     FieldMatch,
@@ -78,6 +78,8 @@ class NatExtractor:
     ) -> None:
         """`is_right` returns True if a policy with the given entry is valid for this cluster."""
         self.entries: dict[str, list[Keys]] = {}
+        self.origins: dict[int, list[RuleOrigin]] = {}
+        """The original rules of each entry, by its `id()`."""
         self.published: dict[tuple[str, int], list[PacketSet]] = {}
         """The packets that the port forwards accept implicitly, by hook and family."""
         self._wording = wording
@@ -218,10 +220,11 @@ class NatExtractor:
         if not all(map(self._is_valid, entries)):
             return False
         for key, keys in entries:
-            _append_or_merge(
+            entry = _append_or_merge(
                 self.entries.setdefault(key, []),
                 keys | ({"comment": comment_text(rule.comment)} if rule.comment else {}),
             )
+            self.origins.setdefault(id(entry), []).append(rule.origin)
         for translation, packets in () if is_source else pieces:
             hook = (
                 "input"
@@ -318,15 +321,18 @@ def _parse_translation(
     )
 
 
-def _append_or_merge(entries: list[Keys], keys: Keys) -> None:
-    """Append a NAT entry, or merge it into a recent entry that differs in only one list."""
+def _append_or_merge(entries: list[Keys], keys: Keys) -> Keys:
+    """Append a NAT entry, or merge it into a recent entry that differs in only one list.
+
+    Return the entry that has it.
+    """
     for earlier in (e for e in entries[-8:] if e.keys() == keys.keys()):
         match [key for key in keys if keys[key] != earlier[key]]:
             case []:
-                return
+                return earlier
             case ["ports"] if "on" in keys and not re.search(r"(\]|\.\d+):", keys["to"]):
                 earlier["ports"] = earlier["ports"] + keys["ports"]
-                return
+                return earlier
             case ["protocol" | "source" | "from" as key] if ["any"] not in (
                 keys[key],
                 earlier[key],
@@ -334,5 +340,6 @@ def _append_or_merge(entries: list[Keys], keys: Keys) -> None:
                 earlier[key] = list(dict.fromkeys(earlier[key] + keys[key]))
                 if earlier[key] == ["0.0.0.0/0", "::/0"]:
                     del earlier[key]
-                return
+                return earlier
     entries.append(keys)
+    return keys

@@ -8,9 +8,20 @@ from typing import Literal, get_args
 
 from hafw.base.errors import ConfigError, ConfigProblem
 
-ImportOutcome = Literal["more open", "left out", "differs", "mapped", "nft", "yaml", "not needed"]
+ImportOutcome = Literal[
+    "more open",
+    "unequal",
+    "unproven",
+    "equal",
+    "left out",
+    "differs",
+    "mapped",
+    "nft",
+    "yaml",
+    "not needed",
+]
 OUTCOMES: tuple[ImportOutcome, ...] = get_args(ImportOutcome)
-"""All outcomes, most serious first."""
+"""All outcomes, most serious first. `unequal`, `unproven` and `equal` judge the whole policy."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,16 +63,23 @@ class ImportReport:
 
     def __init__(self) -> None:
         self._notes: dict[ImportNote, None] = {}
+        self.unread: set[RuleOrigin] = set()
+        """The rules that were omitted before the original could be compared."""
 
     def add(self, origin: RuleOrigin, outcome: ImportOutcome, why: str = "") -> None:
         """Record the outcome for a rule, unless the same note already exists."""
         self._notes.setdefault(ImportNote(origin, outcome, why))
+
+    def take_back(self, origin: RuleOrigin, outcome: ImportOutcome) -> None:
+        """Forget an outcome that was recorded for a rule without a reason."""
+        self._notes.pop(ImportNote(origin, outcome, ""), None)
 
     def leave_out(self, origin: RuleOrigin, why: str, *, harmless: bool) -> None:
         """Record that a rule was omitted: as "left out" if harmless, or else as "more open".
 
         An omission is `harmless` if it lets no additional packets pass.
         """
+        self.unread.add(origin)
         if harmless:
             self.add(origin, "left out", why)
         else:

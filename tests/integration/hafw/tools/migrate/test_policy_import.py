@@ -12,6 +12,7 @@ import pytest
 
 from hafw.config.load import load_cluster
 from hafw.tools.migrate.firewall.importer import import_policy
+from hafw.tools.migrate.firewall.review import review
 from tests.support import random_rulesets
 from tests.support.paths import SUPPORT
 from tests.support.same_packets import compare, drawn_packets, fate
@@ -121,9 +122,11 @@ KINDS = {
 YAML_ALONE = {"home-server", "lan-behind-nat", "vlans", "dmz", "open-gateway", "hairpin"}
 
 
-def imported(files, folder, **options):
+def imported(files, folder, *, reviewed=False, **options):
     devices = {old: place for place, old in OLD.items()}
     made = import_policy(files, CLUSTER, devices=devices, addresses={}, **options)
+    if reviewed:
+        review(made, CLUSTER)
     for name, text in made.files.items():
         if name == "policy.yaml" and "clamp_mss" not in text:
             text += "clamp_mss: false\n"  # By default hafw clamps tunnels, unlike the original.
@@ -166,6 +169,13 @@ def test_an_import_treats_packets_as_its_original(kind, only_nft, tmp_path):
         wrong = differences(old, new, originals, kind)
     assert not wrong, "\n".join([*wrong[:5], *made.files.values()])
     assert (len(made.files) == 1) == (kind in YAML_ALONE and not only_nft)
+
+
+def test_so_does_one_without_the_port_forward_that_passes_nothing(tmp_path):
+    originals = [RULESETS / "home-server.v4"]
+    assert "8080" not in imported(originals, tmp_path, reviewed=True).files["policy.yaml"]
+    with routers(originals, tmp_path) as (old, new):
+        assert not differences(old, new, originals, "home-server")
 
 
 @pytest.mark.parametrize(

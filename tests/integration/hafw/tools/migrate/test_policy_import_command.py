@@ -27,6 +27,18 @@ def _in_a_folder(tmp_path, monkeypatch):
     monkeypatch.setenv("HAFW_CONFIG", str(LAB / "cluster.yaml"))
 
 
+@pytest.fixture
+def reviewed():
+    """Keep the questions to the model, which take a second for each import."""
+
+
+@pytest.fixture(autouse=True)
+def _without_the_model(request, monkeypatch):
+    if "reviewed" not in request.fixturenames:
+        monkeypatch.setattr("hafw.tools.migrate.firewall.review.review", lambda *_: None)
+        monkeypatch.setattr("hafw.policy.lint.warnings.lint", lambda *_, **__: [])
+
+
 def whole(rules):
     """Complete the lines of `iptables -S` with the policies that they lack."""
     lacking = [name for name in ("INPUT", "FORWARD", "OUTPUT") if f"-P {name}" not in rules]
@@ -47,14 +59,15 @@ def written():
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "latin-1"])
-def test_the_page_s_example_however_it_was_saved(encoding):
+def test_the_page_s_example_however_it_was_saved(encoding, reviewed):
     _, original, meant = re.findall(r"(?s)```\w*\n(.*?)```", PAGE.read_text())
     said, error = run(f"# Büro\n{original}".replace("\n", " \r\n").encode(encoding))
     assert (error, written().partition("\n")[2]) == ("", meant)
     assert "mapped: eth0 is wan" in said
+    assert "equal: the policy accepts" in said
 
 
-def test_every_rule_is_reported_and_a_lost_drop_fails():
+def test_every_rule_is_reported_and_a_lost_drop_fails(reviewed):
     rules = ["-m string --string a -j DROP", "-m u32 --u32 0=1 -j ACCEPT", "-i eth1 -j ACCEPT"]
     rules += ["-i tun0 -j ACCEPT", "-j TTL --ttl-set 9"]
     text = KNOWN + "".join(f"-A FORWARD {rule}\n" for rule in rules)
@@ -62,11 +75,22 @@ def test_every_rule_is_reported_and_a_lost_drop_fails():
     rows = json.loads(said)
     assert list(rows[0]) == ["outcome", "file", "line", "rule", "why"]
     assert sorted((row["line"], row["outcome"]) for row in rows if row["line"]) == [
-        (2, "not needed"), (3, "more open"), (4, "left out"), (5, "yaml"), (6, "not needed"),
-        (7, "nft"),
+        (2, "not needed"), (3, "more open"), (3, "unproven"), (4, "left out"), (5, "yaml"),
+        (6, "not needed"), (7, "nft"),
     ]  # fmt: skip
     assert "may allow more" in error
     assert "# MORE OPEN: left out: -m string" in written()
+
+
+def test_a_mistake_of_the_original_that_an_apply_refuses_is_named(reviewed):
+    Path("old").write_text(
+        "table inet f { chain c { type filter hook forward priority 0; policy drop;\n"
+        "ct state established accept; iifname eth1 ip saddr 192.0.2.9 drop\n"
+        "iifname eth1 accept; }; }\n"
+    )
+    done = CliRunner().invoke(policy, ["import", "old", *DEVICES.split()])
+    assert "an apply will refuse this: rules." in done.stderr
+    assert "keeps out 192.0.2.9 only in IPv4" in done.stderr
 
 
 def test_devices_and_the_router_s_address_are_found():
