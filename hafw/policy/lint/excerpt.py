@@ -11,6 +11,7 @@ from operator import itemgetter
 
 from hafw.config.model import ClusterConfig
 from hafw.policy.lint.gap import may_be_a_limit, refuses
+from hafw.policy.lint.relevance import UNUSED
 from hafw.policy.model.gateway import GatewayModel
 from hafw.policy.model.space import Space
 from hafw.policy.schema.addresses import AddressList
@@ -31,8 +32,7 @@ def excerpt_models(policy: Policy, cluster: ClusterConfig) -> list[GatewayModel]
     lists = {name: _shortened(listed, near) for name, listed in policy.addresses.items()}
     ranked = sorted(enabled(policy.rules), key=lambda numbered: _rank(numbered[1]))
     kept = dict(ranked[:RULES_MAX])
-    unused = Rule.model_validate({"action": "drop", "disabled": True})  # It keeps the numbers.
-    rules = [kept.get(number, unused) for number in range(max(kept, default=-1) + 1)]
+    rules = [kept.get(number, UNUSED) for number in range(max(kept, default=-1) + 1)]
     excerpt = policy.model_copy(update={"rules": rules, "addresses": lists})
     space = Space()
     traffic = SiteTraffic(excerpt, cluster)

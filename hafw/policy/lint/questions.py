@@ -5,13 +5,13 @@ Only `check` and an apply ask them, so a boot needs neither the model nor its li
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import product
 
 from hafw.base.errors import HafwError
 from hafw.base.human import first_few
-from hafw.config.model import ClusterConfig
 from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.lint.asking import Asked, Finding, Leak, rule_number
 from hafw.policy.lint.bypassed_hosts import OTHER_FAMILY, size
@@ -21,7 +21,8 @@ from hafw.policy.lint.gap import Gap, refuses
 from hafw.policy.lint.open_forwards import diverted_services, missed_port_forwards
 from hafw.policy.lint.partial_refusals import bypassed_hosts, missed_families, missed_interfaces
 from hafw.policy.lint.refusals import Refusals
-from hafw.policy.model.gateway import GatewayModel, gateway_models
+from hafw.policy.lint.relevance import relevant_policy
+from hafw.policy.model.gateway import Deciders, GatewayModel, gateway_models
 from hafw.policy.model.named import Named
 from hafw.policy.model.space import OverBudgetError, Packets, within_budget
 from hafw.policy.schema.conditions import enabled
@@ -30,6 +31,7 @@ from hafw.policy.schema.model import Policy, Rule
 from hafw.policy.testing.examples import example_fates
 from hafw.policy.testing.ranges import FAMILIES, Ranges, address_of, common, of_values, without
 from hafw.policy.testing.samples import Sample
+from hafw.policy.testing.traffic import SiteTraffic
 
 EXAMPLES_MAX = 100
 """So many packets are sent through a sandbox. No command shows as many findings."""
@@ -48,20 +50,28 @@ _FOR_ANY_SIZE: tuple[_Check, ...] = (
 
 
 def model_findings(
-    policy: Policy, cluster: ClusterConfig, known: Sequence[str | Gap], *, asks_kernel: bool
+    policy: Policy, traffic: SiteTraffic, known: Sequence[str | Gap], *, asks_kernel: bool
 ) -> list[str | Gap]:
     """Return the gaps and warnings that the model shows, and a warning if it is too large.
 
     What the quick checks have found, `known`, is not said again in other words.
     """
+    cluster = traffic.cluster
+    relevant = relevant_policy(policy, traffic)
     answers = _Answers(known)
-    whole = _refusals, _closed_forwards, _unprotected_servers, _unmatched_rules
+    whole = (
+        _refusals,
+        _closed_forwards,
+        _unprotected_servers,
+        _unmatched_rules,
+        _unmatched_forwards,
+    )
     try:
-        answers.ask(lambda: gateway_models(policy, cluster), (*_FOR_ANY_SIZE, *whole))
+        answers.ask(lambda: gateway_models(relevant, cluster), (*_FOR_ANY_SIZE, *whole))
     except OverBudgetError as error:
         answers.add(f"the policy was checked only in part and with packets, because {error}")
         with suppress(OverBudgetError):
-            answers.ask(lambda: excerpt_models(policy, cluster), _FOR_ANY_SIZE, is_exact=False)
+            answers.ask(lambda: excerpt_models(relevant, cluster), _FOR_ANY_SIZE, is_exact=False)
     for node, examples in answers.examples.items() if asks_kernel else ():
         with suppress(HafwError, OSError):  # Without a sandbox, the model's word stands.
             fates = example_fates(GatewayView(policy, cluster, node), examples)
@@ -128,8 +138,8 @@ class _Answers:
 
 
 def _subject(finding: str | Gap) -> object:
-    """Return what a finding is about: a gap's entries, or the words before a warning's colon."""
-    return finding.paths if isinstance(finding, Gap) else finding.partition(": ")[0]
+    """Return what a finding is about: a gap's entries, or the first words of a warning."""
+    return finding.paths if isinstance(finding, Gap) else re.split(": | for ", finding)[0]
 
 
 def _refusals(asked: Asked) -> Iterator[Leak]:
@@ -242,7 +252,7 @@ def _is_open(
     return (space.unlisted(packets) & ~space.unlisted(missed).exists(hosts)).satisfiable()
 
 
-# ---- Accept rules that no packet reaches --------------------------------------------------------
+# ---- Accept rules and port forwards that no packet reaches --------------------------------------
 
 
 def _unmatched_rules(asked: Asked) -> Iterator[str]:
@@ -261,3 +271,21 @@ def _unmatched_rules(asked: Asked) -> Iterator[str]:
         refusing = [o for o, _ in model.refused.among(packets) if rule_number(o) is not None]
         if refusing and "self" not in rule.from_ and path not in refusing:
             yield f"{path} does nothing: all of its traffic is refused by {first_few(refusing)}"
+
+
+def _unmatched_forwards(asked: Asked) -> Iterator[str]:
+    """Yield a warning for each port forward whose packets earlier ones take, also together."""
+    space = asked.space
+    forwards = dict(asked.policy.nat.destinations)
+    translated = asked.model.run.translated_by
+    taken = Deciders(space, {path: translated[path] for path in forwards if path in translated})
+    for path, forward in forwards.items():
+        if taken.of(path).satisfiable():
+            continue
+        wanted = asked.traffic.forwarded(forward)
+        packets = space.union(asked.named.at("source", place) for place in forward.on)
+        packets &= space.union(space.family[target.address.version] for target in forward.to)
+        packets &= space.services(wanted.services) & space.addresses("source", wanted.sources)
+        packets &= space.addresses("destination", wanted.destinations)
+        if others := [origin for origin, _ in taken.among(packets)]:
+            yield f"{path} does nothing: all of its traffic is taken by {first_few(others)}"

@@ -19,11 +19,12 @@ from hafw.policy.compiler.log_points import GROUP as LOG_POINT_GROUP
 from hafw.policy.compiler.nat_coverage import reply_path_warnings
 from hafw.policy.compiler.segment_networks import segment_networks
 from hafw.policy.lint.bypassed_hosts import bypassed_block_list
-from hafw.policy.lint.gap import Gap, may_be_a_limit, refuses
+from hafw.policy.lint.gap import Gap
 from hafw.policy.lint.handoff import handoff_warnings
 from hafw.policy.lint.list_fetches import blocked_fetches
 from hafw.policy.lint.nft_files import file_warnings
 from hafw.policy.lint.own_networks import list_warnings
+from hafw.policy.lint.relevance import has_questions
 from hafw.policy.lint.shadowed import shadowed_rules
 from hafw.policy.lint.unmatchable import AddressIndex, unmatchable_conditions
 from hafw.policy.schema.addresses import Entry
@@ -31,7 +32,6 @@ from hafw.policy.schema.conditions import enabled
 from hafw.policy.schema.model import Log, Policy
 from hafw.policy.schema.nat import Dnat, public_places, vips_on
 from hafw.policy.schema.nptv6 import NeutralMapping
-from hafw.policy.testing.ranges import EVERYTHING
 from hafw.policy.testing.traffic import SiteTraffic, distinct_gateways
 
 WARNINGS_MAX = 20
@@ -92,32 +92,12 @@ def lint(
         reserved_log_groups(policy, cluster),
     )
     findings = list(found)
-    if not (asks_model and _has_questions(policy, traffic)):
+    if not (asks_model and has_questions(policy, traffic)):
         return findings
     from hafw.policy.lint.questions import model_findings  # No daemon may import the model.
 
-    findings += model_findings(policy, cluster, findings, asks_kernel=asks_kernel)
+    findings += model_findings(policy, traffic, findings, asks_kernel=asks_kernel)
     return sorted(findings, key=lambda finding: not isinstance(finding, Gap))
-
-
-def _has_questions(policy: Policy, traffic: SiteTraffic) -> bool:
-    """Return False if no question to the model can find anything, which spares building it."""
-    cluster = traffic.cluster
-    has_management_port = any(device.group is None for device in cluster.devices.values())
-    has_resolver = any(service.preset.has_dnsmasq_options for service in cluster.services.values())
-    internet = traffic.internet(EVERYTHING) if has_resolver else []
-    for rule in policy.enabled_rules:
-        if refuses(rule) or rule.except_source or rule.except_destination:
-            return True
-        if policy.nat.dnat and may_be_a_limit(rule):
-            return True
-        if "self" in rule.to and (
-            has_management_port
-            or any(len(dnat.on) > 1 for dnat in policy.nat.dnat)
-            or not traffic.places(rule.from_).isdisjoint(internet)
-        ):
-            return True
-    return False
 
 
 def _control_characters(policy: Policy) -> Iterator[Gap]:

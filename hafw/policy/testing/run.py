@@ -8,7 +8,6 @@ directly or must be accepted. Only if a test fails, one more sandbox traces one 
 
 from __future__ import annotations
 
-import socket  # noqa: TID251 - a shell
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from itertools import chain
@@ -19,15 +18,10 @@ from hafw.base.flow import Tuple
 from hafw.base.human import first_few
 from hafw.config.document import Document, locate
 from hafw.config.model import ClusterConfig
-from hafw.kernel.nft.batch import make_batch
-from hafw.kernel.nft.event_masks import with_listable_masks
-from hafw.policy.compiler.compile import compile_policy
 from hafw.policy.compiler.gateway_view import GatewayView
-from hafw.policy.compiler.names import FORMER_TABLES, KEPT_TABLES, REPLACED_TABLES
-from hafw.policy.loader.dry_run import DryRun
-from hafw.policy.loader.large_sets import restore_large_sets, strip_large_sets
 from hafw.policy.schema.expectations import PolicyTest
 from hafw.policy.schema.model import Policy
+from hafw.policy.testing.examples import frame_mac, other_devices, sandbox_ruleset
 from hafw.policy.testing.network import (
     described_sandbox,
     route_by_default,
@@ -41,9 +35,12 @@ from hafw.policy.testing.traffic import GATEWAYS, SiteTraffic, distinct_gateways
 from hafw.policy.trace.changed import Arrival, PacketTester
 from hafw.policy.trace.follow import PacketTrace, PacketTracer
 from hafw.policy.trace.packets import build
-from hafw.policy.trace.sandbox import SOME_MAC
 
 SAMPLES_MAX = 250_000
+_ADVICE = {
+    "refused": "refuse this traffic in an earlier rule; if it may pass, take it out of the test",
+    "accepted": "accept this traffic in a rule; if it need not pass, take it out of the test",
+}
 
 
 class _Outcome(NamedTuple):
@@ -135,9 +132,7 @@ class _TestRun:
         """What stops a real packet, although the sample has passed a gateway."""
         self._time = 0
         """The time of the week for which the sandboxes' rulesets are compiled."""
-        # nft syntax may name interfaces that cluster.yaml lacks.
-        code = policy.nft_text.code + str([rule.nft for rule in policy.rules if rule.nft])
-        self._other_devices = [name for _, name in socket.if_nameindex() if name in code]
+        self._other_devices = other_devices(policy)
 
     def run(self, planned: dict[int, list[Alternatives]]) -> int:
         """Send the samples of some tests, and return their number. Raises FailedTestsError."""
@@ -189,10 +184,11 @@ class _TestRun:
 
     def disproven(self, proofs: list[Proof]) -> list[ConfigProblem]:
         """Return a problem for each test that the model has found to be broken."""
+        expected = [test.expect for test in self._policy.tests]
         return [
-            self._problem(number, f"expected {self._policy.tests[number].expect}, but {p.reason}")
-            for number, p in enumerate(proofs)
-            if p.is_broken
+            self._problem(number, f"expected {expect}, but {proof.reason}", _ADVICE[expect])
+            for number, (expect, proof) in enumerate(zip(expected, proofs, strict=True))
+            if proof.is_broken
         ]
 
     def plan(self, proofs: list[Proof]) -> dict[int, list[Alternatives]]:
@@ -233,15 +229,8 @@ class _TestRun:
 
     def _ruleset(self, node: str, *, merged: bool) -> bytes:
         """Return the transaction that loads the policy. The thread must be in the sandbox."""
-        compiled = compile_policy(
-            self._policy, self._cluster, node, merged=merged, when=self._time
-        )
-        short, keys = strip_large_sets(with_listable_masks(compiled))
-        tables = DryRun(self._document, self._policy, self._cluster, node).run(short)
-        tables = restore_large_sets(tables, keys)
-        return make_batch(
-            tables, replaced=REPLACED_TABLES, kept=KEPT_TABLES, removed=FORMER_TABLES
-        )
+        site = GatewayView(self._policy, self._cluster, node)
+        return sandbox_ruleset(self._document, site, merged=merged, time=self._time)
 
     def _way_out(self, gateway: GatewayView, sample: Sample) -> str | None:
         """Return where to route remote addresses for a sample; None if it cannot arrive here."""
@@ -265,7 +254,7 @@ class _TestRun:
         with described_sandbox(gateway, self._other_devices) as sandbox:
             tester = PacketTester(sandbox, self._ruleset(gateway.name, merged=True))
             for (place, mac), batch in by_way_out.items():
-                sandbox.other_mac = _frame_mac(mac)
+                sandbox.other_mac = frame_mac(mac)
                 route_remote_addresses(gateway, place)
                 unsent = []
                 for sample in batch:
@@ -362,7 +351,7 @@ class _TestRun:
             with described_sandbox(gateway, self._other_devices) as sandbox:
                 tester = PacketTester(sandbox, self._ruleset(node, merged=True))
                 for mac, batch in by_mac.items():
-                    sandbox.other_mac = _frame_mac(mac)
+                    sandbox.other_mac = frame_mac(mac)
                     route_remote_addresses(gateway, batch[0].sample.from_place)
                     for outcome in _tested(tester, batch):
                         self._outcomes[outcome.sample].append(outcome)
@@ -462,7 +451,7 @@ class _TestRun:
             for number, outcome in failures.items():
                 sample = outcome.sample
                 route_remote_addresses(gateway, self._remote_place(gateway, outcome))
-                sandbox.other_mac = _frame_mac(sample.mac)
+                sandbox.other_mac = frame_mac(sample.mac)
                 way, sent, ttl = outcome.arrival
                 trace = tracer.trace(way, build(sent, ttl=ttl))
                 fate = f"is {trace.verdict}: {trace.why}"
@@ -481,7 +470,7 @@ class _TestRun:
                     hint = outcome.hint or self._hint(test, sample, trace)
                 packet = sample.describe(self._places(test, sample, trace))
                 message = f"expected {test.expect}, but {packet} {fate}"
-                problems[number] = self._problem(number, message, hint)
+                problems[number] = self._problem(number, message, hint or _ADVICE[test.expect])
         return problems
 
     def _places(self, test: PolicyTest, sample: Sample, trace: PacketTrace) -> str:
@@ -529,8 +518,3 @@ def _tested(tester: PacketTester, unsent: list[_Outcome]) -> Iterator[_Outcome]:
             certain=fate.certain,
             departures=tuple(fate.departures.items()),
         )
-
-
-def _frame_mac(mac: int) -> bytes:
-    """Return the source MAC of the frames for `Sample.mac`."""
-    return mac.to_bytes(6) if mac else SOME_MAC

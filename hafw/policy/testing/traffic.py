@@ -285,7 +285,7 @@ class SiteTraffic:
             getattr(item, "times", ALWAYS),
         )
 
-    def _forwarded(self, rule: Dnat | Redirect) -> Traffic:
+    def forwarded(self, rule: Dnat | Redirect) -> Traffic:
         """Return the traffic that a port forward or a redirect takes."""
         services = []
         for protocol, ports in rule.traffic:
@@ -305,7 +305,7 @@ class SiteTraffic:
         """Return the IP versions in which port forwards have targets for a service."""
         found: set[int] = set()
         for _, rule in self.policy.nat.destinations:
-            if contains(self._forwarded(rule).services, service):
+            if contains(self.forwarded(rule).services, service):
                 found |= {target.address.version for target in rule.to}
         return found
 
@@ -324,7 +324,7 @@ class SiteTraffic:
         ssh = of_ports("tcp", [(22, 22)])
         yield Traffic(self.addresses(policy.ssh_from), of_values(self.gateways), ssh)
         for _, forward in policy.nat.destinations:
-            yield self._forwarded(forward)
+            yield self.forwarded(forward)
         for _, mark in enabled(policy.marks):
             yield self.traffic_of(mark)
         for _, untracked in enabled(policy.notrack):

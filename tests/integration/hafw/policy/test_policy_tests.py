@@ -62,7 +62,7 @@ def test_a_rule_that_fails_to_limit_a_port_forward_is_refused(check, rule):
     [error] = check([GUESTS, STRANGERS, OFFICE], [rule], nat(FORWARD)).splitlines()
     assert error.startswith("policy.yaml:8: tests.1: expected refused, but tcp ")
     assert "to 198.51.100.254:2222 (wan to self)" in error
-    assert "accepted by nat.dnat.0 (policy.yaml:11)" in error
+    assert "accepted by nat.dnat.0 (policy.yaml:11); refuse this traffic in an" in error
 
 
 def test_a_limited_port_forward_passes(check):

@@ -8,6 +8,7 @@ import sys
 import pytest
 
 from hafw.config.document import parse_document
+from hafw.policy.lint import questions
 from hafw.policy.lint.gap import Gap
 from hafw.policy.lint.warnings import lint
 from hafw.policy.model import gateway, ruleset
@@ -119,6 +120,48 @@ def test_an_accept_rule_that_several_refusals_shadow_gets_a_warning():
     rules = ["tcp: 80, action: drop", "tcp: 81, action: drop", f"{OUT}, tcp: 80-81"]
     [warning] = lint(read(rules), SITE)
     assert warning.startswith("rules.2 does nothing")
+
+
+@pytest.mark.parametrize(
+    ("ports", "takers"),
+    [
+        (["80-89", 85], "nat.dnat.0"),
+        ([80, 81, "80-81"], "nat.dnat.0, nat.dnat.1"),
+        ([80, "80-81"], ""),
+    ],
+)
+def test_a_port_forward_that_earlier_ones_leave_nothing_is_reported(ports, takers):
+    forwards = [f"{{from: wan, tcp: {port}, to: 10.0.3.1{n}}}" for n, port in enumerate(ports)]
+    warnings = lint(read([], f"nat: {{dnat: [{', '.join(forwards)}]}}"), SITE)
+    assert [text.partition(" is taken by ")[2] for text in warnings] == [takers] * bool(takers)
+
+
+@pytest.mark.parametrize("seed", SEEDS[:4] + SEEDS[QUICK:200])
+def test_the_rules_that_the_checks_leave_out_change_no_finding(seed, tmp_path, monkeypatch):
+    policies = Policies(random.Random(seed), SITE, tmp_path)
+    written, _ = with_useless_refusal(policies)
+    zones = list(policies.zones)
+    written["rules"] += [{"from": zone, "to": "any", "action": "accept"} for zone in zones]
+    written["rules"].insert(0, {"source": "198.18.7.0/24", "to": "any", "action": "drop"})
+    policy = policies.read(written)[1]
+    found = lint(policy, SITE)
+    monkeypatch.setattr(questions, "relevant_policy", lambda whole, _: whole)
+    assert found == lint(policy, SITE)
+
+
+@pytest.mark.parametrize(
+    ("ban", "accept", "count"),
+    [
+        ("source: banned, to: [any, self]", "from: wan, to: self, tcp: 443", 0),
+        ("source: banned", "from: wan, to: self, tcp: 443", 1),
+        ("source: banned, from: wan, to: any", "tcp: 443", 1),
+        ("source: 198.18.0.0/24, to: any", "from: wan, source: 198.18.0.7", 1),
+    ],
+)
+def test_a_ban_at_the_top_needs_the_model_only_if_a_rule_meets_it(ban, accept, count, monkeypatch):
+    if not count:
+        monkeypatch.delattr(questions, "model_findings")
+    assert len(lint(read([f"{ban}, action: drop", f"{accept}, action: accept"]), SITE)) == count
 
 
 def test_a_policy_beyond_the_budget_gets_the_quick_checks_and_says_so(monkeypatch):
