@@ -26,10 +26,10 @@ from hafw.policy.testing.network import described_sandbox, route_by_default, rou
 from hafw.policy.testing.ranges import of_values, union
 from hafw.policy.testing.traffic import SiteTraffic, distinct_gateways
 from hafw.policy.timetable import WEEK_S, edges_of
-from hafw.policy.trace import changed
-from hafw.policy.trace.changed import Arrival, PacketTester
+from hafw.policy.trace import replay
 from hafw.policy.trace.deterministic import SampleRuleset
 from hafw.policy.trace.packets import WITH_PORTS
+from hafw.policy.trace.replay import Arrival, PacketTester
 from hafw.policy.trace.sandbox import SOME_MAC
 from tests.support.random_policies import random_policy
 
@@ -279,8 +279,8 @@ def compare(seed, directory):
     """Compare the random policy of a seed, and count its packets. Raises AssertionError."""
     policies, written = random_policy(seed, directory)
     with (
-        mock.patch.object(changed, "TRIES_MAX", TRIES_MAX),
-        mock.patch.object(changed, "SampleRuleset", CachingRuleset),
+        mock.patch.object(replay, "TRIES_MAX", TRIES_MAX),
+        mock.patch.object(replay, "SampleRuleset", CachingRuleset),
     ):
         comparison = Comparison(policies.rng, *policies.read(written), policies.cluster)
         if seed % 11 == 0 and comparison.model.backups:

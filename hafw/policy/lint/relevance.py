@@ -46,8 +46,7 @@ def has_questions(policy: Policy, traffic: SiteTraffic) -> bool:
 
 def relevant_policy(policy: Policy, traffic: SiteTraffic) -> Policy:
     """Return a policy without the plain accept rules of senders that no check asks about."""
-    if any(device.group is None for device in traffic.cluster.devices.values()):
-        return policy  # Every rule may lead to a management port.
+    ports = {name for name, device in traffic.cluster.devices.items() if device.group is None}
     senders = {place for _, forward in policy.nat.destinations for place in forward.on}
     for rule in _restricting_rules(policy, traffic):
         senders |= traffic.places(rule.from_)
@@ -56,6 +55,8 @@ def relevant_policy(policy: Policy, traffic: SiteTraffic) -> Policy:
         """Return True unless a rule only lets all hosts of other zones pass the gateway."""
         if rule.action != "accept" or rule.jump or rule.source or "self" in rule.to:
             return True
+        if not ports.isdisjoint(traffic.places(rule.to)):
+            return True  # It leads to the BACKUP's management port.
         return "any" in rule.from_ or not senders.isdisjoint(traffic.places(rule.from_))
 
     rules = [rule if matters(rule) else UNUSED for rule in policy.rules]

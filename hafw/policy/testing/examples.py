@@ -19,7 +19,7 @@ from hafw.policy.schema.model import Policy
 from hafw.policy.testing.network import described_sandbox, route_remote_addresses, ways_in
 from hafw.policy.testing.samples import Sample
 from hafw.policy.testing.traffic import GATEWAYS
-from hafw.policy.trace.changed import Arrival, PacketFate, PacketTester
+from hafw.policy.trace.replay import Arrival, PacketFate, PacketTester
 from hafw.policy.trace.sandbox import SOME_MAC
 
 

@@ -32,9 +32,9 @@ from hafw.policy.testing.proof import Proof, prove_tests
 from hafw.policy.testing.ranges import FAMILIES, address_of, common, contains
 from hafw.policy.testing.samples import Alternatives, Sample, Sampler, endpoint, sender_macs
 from hafw.policy.testing.traffic import GATEWAYS, SiteTraffic, distinct_gateways
-from hafw.policy.trace.changed import Arrival, PacketTester
 from hafw.policy.trace.follow import PacketTrace, PacketTracer
 from hafw.policy.trace.packets import build
+from hafw.policy.trace.replay import Arrival, PacketTester
 
 SAMPLES_MAX = 250_000
 _ADVICE = {

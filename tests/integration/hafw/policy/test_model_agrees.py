@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from hafw.policy.testing.samples import Sample
-from hafw.policy.trace.changed import Arrival
+from hafw.policy.trace.replay import Arrival
 from tests.support.model_comparison import Comparison, compare
 from tests.support.random_policies import CLUSTERS, SEEDS_OF_A_CLUSTER, Policies
 

@@ -10,11 +10,13 @@ import pytest
 from hafw.config.document import parse_document
 from hafw.policy.lint import questions
 from hafw.policy.lint.gap import Gap
+from hafw.policy.lint.relevance import UNUSED, relevant_policy
 from hafw.policy.lint.warnings import lint
 from hafw.policy.model import gateway, ruleset
 from hafw.policy.model.space import RANGES_MAX
 from hafw.policy.reader import validate_policy
 from hafw.policy.testing.proof import prove_tests
+from hafw.policy.testing.traffic import SiteTraffic
 from tests.support.policy_mistakes import with_hole, with_useless_refusal
 from tests.support.random_policies import CLUSTERS, Policies
 
@@ -141,9 +143,10 @@ def test_the_rules_that_the_checks_leave_out_change_no_finding(seed, tmp_path, m
     policies = Policies(random.Random(seed), SITE, tmp_path)
     written, _ = with_useless_refusal(policies)
     zones = list(policies.zones)
-    written["rules"] += [{"from": zone, "to": "any", "action": "accept"} for zone in zones]
+    written["rules"] += [{"from": zone, "to": "dmz", "action": "accept"} for zone in zones]
     written["rules"].insert(0, {"source": "198.18.7.0/24", "to": "any", "action": "drop"})
     policy = policies.read(written)[1]
+    assert UNUSED in relevant_policy(policy, SiteTraffic(policy, SITE)).rules or seed >= QUICK
     found = lint(policy, SITE)
     monkeypatch.setattr(questions, "relevant_policy", lambda whole, _: whole)
     assert found == lint(policy, SITE)
@@ -152,7 +155,7 @@ def test_the_rules_that_the_checks_leave_out_change_no_finding(seed, tmp_path, m
 @pytest.mark.parametrize(
     ("ban", "accept", "count"),
     [
-        ("source: banned, to: [any, self]", "from: wan, to: self, tcp: 443", 0),
+        ("source: banned, to: [any, self]", "from: wan, to: lan, tcp: 443", 0),
         ("source: banned", "from: wan, to: self, tcp: 443", 1),
         ("source: banned, from: wan, to: any", "tcp: 443", 1),
         ("source: 198.18.0.0/24, to: any", "from: wan, source: 198.18.0.7", 1),
