@@ -35,10 +35,14 @@ def has_questions(policy: Policy, traffic: SiteTraffic) -> bool:
     for rule in policy.enabled_rules:
         if policy.nat.dnat and may_be_a_limit(rule):
             return True
-        if "self" in rule.to and (
-            has_management_port
-            or any(len(dnat.on) > 1 for dnat in policy.nat.dnat)
-            or not traffic.places(rule.from_).isdisjoint(internet)
+        if (
+            "self" in rule.to
+            and not refuses(rule)
+            and (
+                has_management_port
+                or any(len(dnat.on) > 1 for dnat in policy.nat.dnat)
+                or not traffic.places(rule.from_).isdisjoint(internet)
+            )
         ):
             return True
     return False

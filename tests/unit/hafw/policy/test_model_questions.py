@@ -142,11 +142,15 @@ def test_a_port_forward_that_earlier_ones_leave_nothing_is_reported(ports, taker
 def test_the_rules_that_the_checks_leave_out_change_no_finding(seed, tmp_path, monkeypatch):
     policies = Policies(random.Random(seed), SITE, tmp_path)
     written, _ = with_useless_refusal(policies)
+    for rule in written["rules"]:
+        rule.pop("except_from", None)
+        if rule["action"] != "accept" or {"except_source", "except_destination"} & rule.keys():
+            rule["from"] = ["lan", "guest"]
     zones = list(policies.zones)
     written["rules"] += [{"from": zone, "to": "dmz", "action": "accept"} for zone in zones]
     written["rules"].insert(0, {"source": "198.18.7.0/24", "to": "any", "action": "drop"})
     policy = policies.read(written)[1]
-    assert UNUSED in relevant_policy(policy, SiteTraffic(policy, SITE)).rules or seed >= QUICK
+    assert UNUSED in relevant_policy(policy, SiteTraffic(policy, SITE)).rules
     found = lint(policy, SITE)
     monkeypatch.setattr(questions, "relevant_policy", lambda whole, _: whole)
     assert found == lint(policy, SITE)
