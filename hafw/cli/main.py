@@ -53,6 +53,7 @@ _TASKS: dict[str, dict[str, tuple[str, str]]] = {
             "hafw.cli.policy.commands:policy",
             "Show the policy, or import one from another firewall.",
         ),
+        "host": ("hafw.cli.host:host", "List, name, reserve and block devices."),
         "set": ("hafw.cli.policy.sets:set_", "Change address lists at run time."),
         "vpn": ("hafw.cli.vpn:vpn", "Add, list and remove VPN users."),
     },

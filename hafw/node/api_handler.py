@@ -106,9 +106,12 @@ class ApiHandler:
                 if not request.local:
                     self._require_gateway()
                 return await self._leader.handle(request)
-            case api.ListHosts():
+            case api.ListHosts(rates):
                 self._require_gateway()
-                return msgspec.structs.asdict(await self._hosts.list_hosts())
+                return msgspec.structs.asdict(await self._hosts.list_hosts(rates=rates))
+            case api.ListNames():
+                self._require_gateway()
+                return await self._hosts.list_names()
             case api.ChangeHost():
                 self._require_gateway()
                 return msgspec.structs.asdict(await self._hosts.change(request))

@@ -56,6 +56,13 @@ def unpack(packed: bytes, file: str = "the pack") -> dict[str, str]:
     raise _refused(file, "is damaged")
 
 
+def has_hosts(pack_file: Path) -> bool:
+    """Return True if a stored pack has a hosts.yaml. This reads only the pack's beginning."""
+    with suppress(OSError), pack_file.open("rb") as stream:
+        return stream.read(len(MAGIC) + 1)[len(MAGIC) :] > b"\1"
+    return False
+
+
 def hosts_text(packed: bytes) -> str:
     """Return the hosts.yaml in a pack, or "" if it has none. Raises ConfigError."""
     return unpack(packed).get(HOSTS_FILE, "") if packed[len(MAGIC) :][:1] > b"\1" else ""

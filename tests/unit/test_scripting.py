@@ -19,7 +19,7 @@ READS = {
     "api audit", "api certificate", "api token list",
     "check", "cluster groups", "cluster history", "cluster members",
     "conntrack events", "conntrack list", "drill list", "drill schedule list",
-    "explain", "flows", "key show", "policy show", "set list",
+    "explain", "flows", "key show", "policy show", "set list", "host list",
     "status", "sync status", "sync verify", "timers", "trace", "watch", "log", "notify test",
     # These write only the files that the operator names, and no daemon reads them.
     "import", "policy import", "backup",
@@ -34,6 +34,7 @@ CHANGES = {
     "group force-active", "group move",
     "group order", "group preempt", "group weights", "key init", "key rotate",
     "node drain", "node remove", "node maintenance", "node online", "node undamp",
+    "host name", "host reserve", "host forget", "host block", "host unblock",
     "set add", "set del",
     "set refresh", "set replace", "sync resync",
     "cluster restart", "node add", "node replace", "node run-alone", "restore",

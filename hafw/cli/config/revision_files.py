@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 
 import click
 
-from hafw.base.errors import ConfigError, RefusedError, StateError
+from hafw.base.errors import ConfigError, HafwError, RefusedError, StateError
 from hafw.base.ipc.untrusted import file_line
 from hafw.base.paths import NodePaths
 from hafw.base.process.instance import running_pid
@@ -55,6 +55,7 @@ from hafw.ledger.revisions import (
     bundle_name,
     read_revision,
 )
+from hafw.policy.hosts.in_force import hosts_in_force
 from hafw.policy.reader import pack
 from hafw.policy.sources import is_pattern, unpack
 from hafw.revisions.edits import base_note
@@ -246,9 +247,17 @@ def _read_side(scope: Scope, side: str | None) -> RevisionFiles:
         return _read_revision(own_gateway(scope), None if side is None else int(side))[0]
     path = Path(side)
     if is_policy_file(scope, path):
-        policy = by_name(unpack(pack(path)))
+        policy = by_name(unpack(pack(path, hosts=_kept_hosts(scope))))
         return _read_revision(own_gateway(scope), None)[0]._replace(policy=policy)
-    return _read_files(_cluster_file(scope, path))
+    return _read_files(_cluster_file(scope, path), _kept_hosts(scope))
+
+
+def _kept_hosts(scope: Scope) -> str:
+    """Return the hosts.yaml that stays if a path has none, or "" away from a gateway."""
+    try:
+        return hosts_in_force(local_gateway(scope))
+    except (HafwError, OSError):
+        return ""
 
 
 def _edited_service_files(paths: NodePaths, config: ClusterConfig) -> list[str]:
@@ -305,11 +314,13 @@ def _cluster_file(scope: Scope, path: Path) -> Path:
     return path / scope.config_file.name if path.is_dir() else path
 
 
-def _read_files(file: Path) -> RevisionFiles:
+def _read_files(file: Path, hosts: str = "") -> RevisionFiles:
     """Read a cluster.yaml with its policy. Raises ConfigError."""
     text = read_cluster_text(file)
     parsed = parse_new_cluster(file, text)
-    return RevisionFiles(text, parsed, by_name(unpack(pack(file.parent / parsed.policy))))
+    return RevisionFiles(
+        text, parsed, by_name(unpack(pack(file.parent / parsed.policy, hosts=hosts)))
+    )
 
 
 def _read_revision(paths: NodePaths, number: int | None) -> tuple[RevisionFiles, int]:

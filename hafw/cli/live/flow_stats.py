@@ -25,6 +25,7 @@ from hafw.base import flow
 from hafw.cli.live.hosts import KnownHost, host_label
 from hafw.cli.traffic.rows import format_endpoints
 from hafw.features.operations.flow_query import FlowQuery, flow_row, parse_port, parse_protocol
+from hafw.features.operations.host_names import NO_NAMES, HostNames
 from hafw.kernel import uapi
 from hafw.kernel.fast_flows import FastFlows
 from sync.conntrack import attributes as nl
@@ -64,11 +65,17 @@ class TopFilter:
     owners: tuple[str, ...] = ()
 
 
-def parse_top_filter(words: str, gateways: Collection[str]) -> TopFilter:
+def parse_top_filter(
+    words: str, gateways: Collection[str], names: HostNames = NO_NAMES
+) -> TopFilter:
     """Parse the words of a `hafwctl top` filter. Raises ValueError."""
     choice = TopFilter()
     for word in words.split():
-        choice = _add_word(choice, word, gateways)
+        if word in names.names and word not in gateways:
+            hosts = (*choice.ends.hosts, names.packed_addresses(word))
+            choice = replace(choice, ends=replace(choice.ends, hosts=hosts))
+        else:
+            choice = _add_word(choice, word, gateways)
     return choice
 
 
@@ -87,7 +94,7 @@ def _add_word(choice: TopFilter, word: str, gateways: Collection[str]) -> TopFil
             return replace(choice, protocols=choice.protocols + parse_protocol(word))
     with suppress(ValueError):
         return replace(choice, ends=replace(ends, ports=(*ends.ports, parse_port(word))))
-    raise ValueError(f"{word} is not an address, network, port, protocol, state or gateway")
+    raise ValueError(f"{word} is not an address, name, port, protocol, state or gateway")
 
 
 @dataclass(frozen=True, slots=True)
@@ -194,7 +201,9 @@ class FlowCounter:
             or (choice.states and state not in choice.states)
             or (choice.owners and owner not in choice.owners)
             or not all(map(message.__contains__, self._needles))
-            or (self._needles and not choice.ends.matches(entry_of(message)))
+            or (
+                (self._needles or choice.ends.hosts) and not choice.ends.matches(entry_of(message))
+            )
         )
 
     def _gain(self, orig: bytes, counts: list[tuple[int, int]]) -> tuple[int, int, int]:

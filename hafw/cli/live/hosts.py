@@ -1,6 +1,7 @@
 """Tell which addresses belong to one host, and what that host is called, for `hafwctl top`. Pure.
 
-A host chooses its DHCP name, so a name is only shown beside the addresses, and joins nothing.
+A host chooses its DHCP name, so that name is only shown beside the addresses, and joins nothing.
+It is quoted where it could be mistaken for a name from hosts.yaml.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from collections.abc import Collection, Iterable
 from ipaddress import ip_address
 from typing import NamedTuple
 
+from hafw.features.operations.host_names import HostNames
 from hafw.features.services.dhcp_table import parse_lease
 
 NAME_MAX = 24
@@ -21,7 +23,7 @@ _NAME = re.compile(r"[A-Za-z0-9_-]+")
 
 
 class KnownHost(NamedTuple):
-    """A host's main address, packed, and its DHCP name or ""."""
+    """A host's main address, packed, and its name or ""."""
 
     address: bytes
     name: str
@@ -54,6 +56,20 @@ def known_hosts(
         name = next((names[address] for address in addresses if address in names), "")
         hosts |= dict.fromkeys(addresses, KnownHost(addresses[0], name))
     return hosts
+
+
+def with_declared_names(hosts: dict[bytes, KnownHost], names: HostNames) -> dict[bytes, KnownHost]:
+    """Return the known hosts with the names from hosts.yaml in place of those that they claim."""
+    if not names:
+        return hosts
+    found = {
+        address: host._replace(name=host.name and f'"{host.name}"')
+        for address, host in hosts.items()
+    }
+    for name in names.names:
+        if addresses := _ipv4_first(names.packed_addresses(name)):
+            found |= dict.fromkeys(addresses, KnownHost(addresses[0], name))
+    return found
 
 
 def host_label(name: str, addresses: Collection[bytes]) -> str:

@@ -28,12 +28,18 @@ from hafw.base.process.privileges import Capability, drop_privileges, user_of
 from hafw.cli.live.commands import NICE
 from hafw.cli.scope import find_scope, require_root, scope_options
 from hafw.cli.show.render import format_option, render, terminal_width
-from hafw.cli.traffic.filters import parse_network
 from hafw.config.attraction import group_interfaces
 from hafw.config.cpus import off_the_lease_cpu
 from hafw.config.model import ClusterConfig
 from hafw.features.accounting.flows import PROTOCOL_NAMES
 from hafw.features.operations.flow_query import parse_port, parse_protocol
+from hafw.features.operations.host_names import (
+    NAME_COLUMNS,
+    NO_NAMES,
+    HostNames,
+    parse_network_or_name,
+    read_names,
+)
 from hafw.features.operations.packet_reader import PacketEvent, PacketReader, stop_recorder
 from hafw.policy.compiler.segment_networks import shared_interfaces
 from hafw.runtime.clients.client import LocalClient
@@ -51,24 +57,29 @@ class PacketFilter:
     actions: Sequence[str] = ()
     rules: Sequence[str] = ()
     protocols: Sequence[tuple[int, ...]] = ()
-    hosts: Sequence[Network] = ()
-    sources: Sequence[Network] = ()
-    destinations: Sequence[Network] = ()
+    hosts: Sequence[Network | str] = ()
+    sources: Sequence[Network | str] = ()
+    destinations: Sequence[Network | str] = ()
     ports: Sequence[int] = ()
     interfaces: Sequence[str] = ()
     family: str | None = None
 
-    def matches(self, event: PacketEvent, places: Mapping[str, str]) -> bool:
+    def matches(
+        self, event: PacketEvent, places: Mapping[str, str], names: HostNames = NO_NAMES
+    ) -> bool:
         """Return True if a packet is to be shown. `places` is the result of `place_names`."""
         devices = [device for device in (event.in_device, event.out_device) if device]
         comment = (event.comment or "").casefold()
+        sender, receiver = _names_of(event, names)
+        src = event.src, sender
+        dst = event.dst, receiver
         tests = (
             [action == event.action for action in self.actions],
             [rule == event.rule or rule.casefold() in comment for rule in self.rules],
             [PROTOCOL_NAMES[n] == event.protocol for named in self.protocols for n in named],
-            [_contains(net, event.src) or _contains(net, event.dst) for net in self.hosts],
-            [_contains(net, event.src) for net in self.sources],
-            [_contains(net, event.dst) for net in self.destinations],
+            [_contains(net, *src) or _contains(net, *dst) for net in self.hosts],
+            [_contains(net, *src) for net in self.sources],
+            [_contains(net, *dst) for net in self.destinations],
             [port in (event.sport, event.dport) for port in self.ports],
             [name in (*devices, *map(places.get, devices)) for name in self.interfaces],
         )
@@ -76,9 +87,19 @@ class PacketFilter:
         return self.family in (None, family) and all(any(test) for test in tests if test)
 
 
-def _contains(network: Network, address: str | None) -> bool:
-    """Return True if an address is known and lies in a network."""
-    return address is not None and ip_address(address) in network
+def _contains(wanted: Network | str, address: str | None, name: str | None) -> bool:
+    """Return True if an end of a packet has the wanted name, or lies in the wanted network."""
+    if isinstance(wanted, str):
+        return wanted == name
+    return address is not None and ip_address(address) in wanted
+
+
+def _names_of(event: PacketEvent, names: HostNames) -> tuple[str | None, str | None]:
+    """Return the names of a packet's sender and receiver. A MAC outlasts a change of address."""
+    sender = names.name_of(event.src_mac)
+    if sender is None and (by_address := names.name_of(event.src)):
+        sender = None if event.src_mac and names.named(by_address).macs else by_address
+    return sender, names.name_of(event.dst)
 
 
 def place_names(config: ClusterConfig, node: str) -> dict[str, str]:
@@ -93,7 +114,9 @@ def place_names(config: ClusterConfig, node: str) -> dict[str, str]:
     }
 
 
-def describe_packet(event: PacketEvent, places: Mapping[str, str]) -> str:
+def describe_packet(
+    event: PacketEvent, places: Mapping[str, str], names: HostNames = NO_NAMES
+) -> str:
     """Describe a packet for people: action, protocol, endpoints, interfaces and rule."""
 
     def endpoint(address: str | None, port: int | None) -> str:
@@ -106,7 +129,9 @@ def describe_packet(event: PacketEvent, places: Mapping[str, str]) -> str:
         protocol += f" {event.icmp_type}/{event.icmp_code}"
     elif event.tcp_flags not in (None, ["syn"]):
         protocol += f" {','.join(event.tcp_flags or ['none'])}"
-    ends = f"{endpoint(event.src, event.sport)} > {endpoint(event.dst, event.dport)}"
+    sender, receiver = (f" ({name})" if name else "" for name in _names_of(event, names))
+    source = endpoint(event.src, event.sport) + sender
+    ends = f"{source} > {endpoint(event.dst, event.dport)}{receiver}"
     came, goes = (places.get(name or "", name) for name in (event.in_device, event.out_device))
     way = f"{came or 'self'}>{goes}" if goes else came or "self"
     rule = ": ".join(filter(None, (event.rule, event.comment))) or "?"
@@ -114,17 +139,25 @@ def describe_packet(event: PacketEvent, places: Mapping[str, str]) -> str:
 
 
 def format_packet(
-    event: PacketEvent, places: Mapping[str, str], fmt: str, now: datetime, *, with_node: bool
+    event: PacketEvent,
+    places: Mapping[str, str],
+    fmt: str,
+    now: datetime,
+    *,
+    with_node: bool,
+    names: HostNames = NO_NAMES,
 ) -> str:
     """Format one packet in the chosen output format. Only a terminal gets wrapped lines."""
     if fmt == "pretty":
         node = f"{event.node} " if with_node else ""
-        line = f"{now:%H:%M:%S} {node}{describe_packet(event, places)}"
+        line = f"{now:%H:%M:%S} {node}{describe_packet(event, places, names)}"
         if not sys.stdout.isatty():
             return line
         width = max(terminal_width(), 2 * len(_INDENT))
         return textwrap.fill(line, width, subsequent_indent=_INDENT, break_on_hyphens=False)
     row = {"time": now.isoformat(timespec="milliseconds"), **msgspec.structs.asdict(event)}
+    if names:
+        row |= dict(zip(NAME_COLUMNS, _names_of(event, names), strict=True))
     return json.dumps(row) if fmt == "json" else render([row], "tsv").split("\n")[1]
 
 
@@ -140,9 +173,11 @@ def _filter_option(names: str, kind: Any, metavar: str, text: str) -> Callable[.
 )  # fmt: skip
 @_filter_option("--rule rules", str, "TEXT", "A rule such as rules.3, or a part of its comment.")
 @_filter_option("-p --proto protocols", parse_protocol, "NAME", "tcp, udp, icmp, or a number.")
-@_filter_option("--host hosts", parse_network, "NET", "Source or destination: ADDRESS[/BITS].")
-@_filter_option("-s --src sources", parse_network, "NET", "Source.")
-@_filter_option("-d --dst destinations", parse_network, "NET", "Destination, after DNAT.")
+@_filter_option(
+    "--host hosts", parse_network_or_name, "NET", "Either end: ADDRESS[/BITS] or a name."
+)
+@_filter_option("-s --src sources", parse_network_or_name, "NET", "Source.")
+@_filter_option("-d --dst destinations", parse_network_or_name, "NET", "Destination, after DNAT.")
 @_filter_option("--port ports", parse_port, "PORT", "Source or destination port.")
 @_filter_option("-i --interface interfaces", str, "NAME", "Segment or interface, in or out.")
 @click.option(
@@ -162,6 +197,9 @@ def log(
     require_root()
     scope = find_scope(node, config_file)
     wanted = PacketFilter(**filters)
+    ends = [*wanted.hosts, *wanted.sources, *wanted.destinations]
+    names = read_names(scope, needed=str in map(type, ends))
+    names.flow_query(ends)  # This refuses an unknown name.
     config = scope.config()
     if unknown := [name for name in scope.nodes if name not in config.nodes]:
         raise RefusedError(f"no node is named {unknown[0]}; there are {', '.join(config.nodes)}")
@@ -177,7 +215,11 @@ def log(
         # The packets come from strangers, and the parser is that of hafw-acctd.
         drop_privileges(user_of("acctd"), [Capability.NET_ADMIN])
         if fmt == "tsv":
-            click.echo("\t".join(("time", *PacketEvent.__struct_fields__)))
+            click.echo(
+                "\t".join(
+                    ("time", *PacketEvent.__struct_fields__, *(NAME_COLUMNS if names else ()))
+                )
+            )
         click.echo(f"listening on {', '.join(reader.node for reader in readers)}", err=True)
         if isinstance(leased, LeasedStatus):
             for hint in holder_hints(config, leased, gateways):
@@ -185,11 +227,13 @@ def log(
         shown = (
             packet
             for packet in _read_packets(readers)
-            if wanted.matches(packet, places[packet.node])
+            if wanted.matches(packet, places[packet.node], names)
         )
         for event in islice(shown, count):
             now = datetime.now().astimezone()
-            line = format_packet(event, places[event.node], fmt, now, with_node=len(gateways) > 1)
+            line = format_packet(
+                event, places[event.node], fmt, now, with_node=len(gateways) > 1, names=names
+            )
             sys.stdout.write(line + "\n")
         sys.stdout.flush()
 

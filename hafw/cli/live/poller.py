@@ -15,12 +15,13 @@ from hafw.base import flow
 from hafw.base.errors import HafwError
 from hafw.base.paths import NodePaths
 from hafw.cli.live.flow_stats import FlowCounter, TopFilter, parse_top_filter
-from hafw.cli.live.hosts import KnownHost, known_hosts
+from hafw.cli.live.hosts import KnownHost, known_hosts, with_declared_names
 from hafw.cli.live.screen import TopData
 from hafw.cli.scope import Scope
 from hafw.cli.status import collect
+from hafw.features.hosts.sightings import read_neighbours
+from hafw.features.operations.host_names import read_names
 from hafw.features.services.current_leases import read_leases
-from hafw.kernel import netlink, rtnetlink, uapi
 from hafw.kernel.fast_flows import FastFlows
 from hafw.runtime.clients.namespace import node_namespace
 from sync.conntrack import attributes as nl
@@ -55,10 +56,11 @@ class TopPoller:
         self._last: tuple[object, FlowCounter] | None = None
         self._hosts: dict[bytes, KnownHost] = {}
         self._hosts_due = 0.0
+        self._names = read_names(scope)
 
     def set_filter(self, words: str) -> None:
         """Set the flow filter from the words that were typed. Raises ValueError."""
-        self._choice = parse_top_filter(words, self._gateways)
+        self._choice = parse_top_filter(words, self._gateways, self._names)
         self.seen.words = words.strip()
         self.seen.counted = None
 
@@ -139,8 +141,9 @@ class TopPoller:
             with suppress(HafwError, OSError):
                 leases += read_leases(self.config, node)
             with suppress(HafwError, OSError), node_namespace(node, NodePaths(node)):
-                neighbours += _read_neighbours()
-        return known_hosts(leases, neighbours)
+                neighbours += read_neighbours()
+        self._names = read_names(self._scope)
+        return with_declared_names(known_hosts(leases, neighbours), self._names)
 
     def _has_sample(self, begun: float) -> bool:
         """Return True if the dump that started at `begun` is slow, and has read enough to show."""
@@ -162,10 +165,3 @@ class TopPoller:
                 marked = self.config.node_name(flow.mark_owner(mark))
                 owner = marked if group.is_balanced else held.get(name) or marked
         return (owner, owner == node) if node == (owner if owner in read else read[0]) else None
-
-
-def _read_neighbours() -> list[tuple[bytes, bytes, bool]]:
-    """Return each resolved neighbour's address, MAC and router flag. Raises KernelError."""
-    request = rtnetlink.DUMP_REQUESTS[uapi.RTM_GETNEIGH]
-    answers = netlink.dump(uapi.NETLINK_ROUTE, uapi.RTM_GETNEIGH, request, "the neighbours")
-    return [found for _, body in answers if (found := rtnetlink.ethernet_neighbour(body))]

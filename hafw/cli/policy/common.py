@@ -12,6 +12,7 @@ from hafw.features.operations.scope import ask_gateway as ask_gateway
 from hafw.features.operations.scope import gateways_of as gateways_of
 from hafw.features.operations.scope import local_gateway as local_gateway
 
+REASON_MAX = 200
 _UNITS_S = {"": 1, "s": 1, "m": 60, "min": 60, "h": 3600, "d": 86400, "w": 604800}
 
 
@@ -40,6 +41,13 @@ def _seconds(text: str) -> int:
     if not re.fullmatch(r"\d{1,9}|(\d{1,9}(min|[smhdw]))+", text):
         return 0
     return sum(int(count) * _UNITS_S[unit] for count, unit in re.findall(r"(\d+)(\D*)", text))
+
+
+def checked_reason(text: str) -> str:
+    """Return an operator's reason for a change. Raises ValueError if a table could not show it."""
+    if len(text) > REASON_MAX or not text.isprintable():
+        raise ValueError(f"must be one line of at most {REASON_MAX} printable characters")
+    return text
 
 
 def warn(text: str) -> None:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Callable, Sequence
+from datetime import UTC, datetime
+from os import environ
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +14,7 @@ import click
 
 from hafw.base.errors import RefusedError
 from hafw.base.human import format_ago_s
-from hafw.cli.policy.common import Duration, ask_gateway, local_gateway, warn
+from hafw.cli.policy.common import Duration, ask_gateway, checked_reason, local_gateway, warn
 from hafw.cli.scope import Scope, find_scope, scope_options
 from hafw.cli.show.outcome import (
     attempting,
@@ -23,6 +25,7 @@ from hafw.cli.show.outcome import (
 )
 from hafw.cli.show.render import format_option, render
 from hafw.config.text_file import read_text, text_of
+from hafw.features.operations.host_names import HostNames, is_name, read_names
 from hafw.features.operations.lists import (
     ask_live_sets,
     lifetime_ms,
@@ -36,9 +39,10 @@ from hafw.lists.spans import (
     spans_of,
     within,
 )
-from hafw.policy.schema.addresses import MAC, union_of
+from hafw.policy.schema.addresses import MAC, parse_member, union_of
 from hafw.policy.schema.list_files import ListFile, read_entries, read_list
-from hafw.policy.sets.blocked_hosts import BLOCKED
+from hafw.policy.sets.bans import BanBook
+from hafw.policy.sets.blocked_hosts import BLOCKED, BUILT_IN
 from hafw.policy.sets.clock import ClusterClock
 from hafw.policy.sets.kernel_sets import read_lists
 from hafw.policy.sets.list_names import (
@@ -50,6 +54,8 @@ from hafw.policy.sets.list_names import (
 from hafw.runtime.clients import api
 
 FILE_BYTES_MAX = 64 << 20
+_DETAILS = ("mac", "host", "by", "since", "why")
+"""The columns that a list has only if one of its entries has a value there."""
 
 
 @click.group("set")
@@ -58,9 +64,9 @@ def set_() -> None:
 
     NAME is a list in policy.yaml with `live: true`, or `blocked` (also blocked4 and blocked6).
     Packets from a blocked address are dropped before all rules, even in established connections.
-    An ENTRY is an address, a network, a range or a MAC. Blocking the address of an inside host
-    blocks its MAC too, and so both IP versions. A list with a URL or host names is changed only by
-    `refresh`.
+    An ENTRY is an address, a network, a range, a MAC or a name from hosts.yaml. In a list that
+    refuses, the address of an inside host brings its MAC along, and so both IP versions. A list
+    with a URL or DNS names is changed only by `refresh`.
     """
 
 
@@ -81,6 +87,7 @@ _timeout = click.option(
     type=Duration("1s", "365d"),
     help="Remove the entries after this time, such as 90s, 1h or 7d.",
 )
+_why = click.option("--why", type=checked_reason, metavar="TEXT", help="Record the reason.")
 _except_local_option = click.option(
     "--except-local",
     is_flag=True,
@@ -91,11 +98,13 @@ _except_local_option = click.option(
 @set_.command()
 @_entry_arguments
 @_timeout
+@_why
 @_except_local_option
 @click.option(
     "--yes",
     is_flag=True,
-    help="Proceed even if that blocks local addresses or much of the Internet.",
+    help="Proceed even if that blocks local addresses or much of the Internet, or an inside "
+    "address without its host.",
 )
 @change_options
 def add(timeout: int | None, node: str | None, config_file: Path | None, **what: Any) -> None:
@@ -106,12 +115,13 @@ def add(timeout: int | None, node: str | None, config_file: Path | None, **what:
 @set_.command()
 @_entry_arguments
 @_timeout
+@_why
 @_except_local_option
 @click.option(
     "--yes",
     is_flag=True,
-    help="Proceed even if that blocks local addresses or much of the Internet, or empties the "
-    "list.",
+    help="Proceed even if that blocks local addresses or much of the Internet, or an inside "
+    "address without its host, or if it empties the list.",
 )
 @change_options
 def replace(timeout: int | None, node: str | None, config_file: Path | None, **what: Any) -> None:
@@ -180,7 +190,8 @@ def list_(
 
     With ENTRY, only the entries within that address or network are shown.
     """
-    paths = local_gateway(find_scope(node, config_file))
+    scope = find_scope(node, config_file)
+    paths = local_gateway(scope)
     store = PolicyStore(paths)
     now = ClusterClock(store).now_ms()
     stored = read_lists(store)
@@ -194,7 +205,9 @@ def list_(
             rows.append({"list": list_name, "entries": count, "in_use": is_in_use(sets, in_use)})
         rows = _with_sources(rows, sources, fmt)
     else:
-        asked = _read(entries, None).addresses
+        asked = _read(scope, entries, None).addresses
+        names = read_names(scope)
+        book = BanBook(stored, now)
         for family, set_name in sets_of_list(name, known).items():
             spans = lists.get(set_name, [])
             if entries:
@@ -203,17 +216,31 @@ def list_(
                 {"entry": entry, "left_s": left_s}
                 for entry, left_s in entries_with_timeouts(spans, family, now)
             ]
-            if family != MAC and set_name == BLOCKED[family]:
-                macs = macs_of_entries(stored, "blocked", spans, family, now)
+            if family != MAC:
+                of_list = BUILT_IN if set_name == BLOCKED[family] else name
+                macs = macs_of_entries(stored, of_list, spans, family, now)
                 for row, text in zip(found, macs, strict=True):
-                    if text:
-                        row["mac"] = text
-            rows += found
+                    row["mac"] = text
+            rows += [_described(row, set_name, names, book) for row in found]
     columns = ["entry", "left_s"]
-    if any("mac" in row for row in rows):
-        columns.append("mac")
-        rows = [row | {"mac": row.get("mac")} for row in rows]
+    if name:
+        columns += [key for key in _DETAILS if any(row.get(key) for row in rows)]
+        rows = [{key: row.get(key) or None for key in columns} for row in rows]
     click.echo(render(rows, fmt, columns=columns if name else None), nl=False)
+
+
+def _described(
+    row: dict[str, Any], set_name: str, names: HostNames, book: BanBook
+) -> dict[str, Any]:
+    """Add to an entry the name of its host, and who has added it, when and why."""
+    row["host"] = names.name_of(row.get("mac") or row["entry"])
+    if book.has_records(set_name):
+        family, ends = parse_member(row["entry"])
+        record, at_ms = book.find(set_name, spans_of([ends], family, (1, 1))[0])
+        if record.by:
+            since = datetime.fromtimestamp(at_ms / 1000, UTC).isoformat(timespec="seconds")
+            row |= {"by": record.by, "since": since, "why": record.why}
+    return row
 
 
 def _with_sources(
@@ -243,6 +270,7 @@ def _change(
     yes: bool = True,
     except_local: bool = False,
     replaces: bool = False,
+    why: str | None = None,
 ) -> None:
     """Add, replace or delete entries of a live list on all gateways, after safety checks.
 
@@ -252,7 +280,7 @@ def _change(
         raise click.UsageError(
             "name an address, a network, a range or a MAC, or a file with --from"
         )
-    read = _read(entries, file)
+    read = _read(scope, entries, file)
     given = read.addresses
     if not given.count and replaces and not yes:
         raise RefusedError(
@@ -272,6 +300,8 @@ def _change(
         warn=warn,
         note=lambda text: click.echo(text, err=True),
         entries=read.entries,
+        by=environ.get("SUDO_USER", "root"),
+        why=why or "",
     )
     count = plan.count
     give_result(list=name, entries=count)
@@ -286,9 +316,12 @@ def _change(
     )
 
 
-def _read(entries: Sequence[str], file: str | None) -> ListFile:
+def _read(scope: Scope, entries: Sequence[str], file: str | None) -> ListFile:
     """Parse the entries from the command line and the file. Raises RefusedError for a bad one."""
-    typed = read_entries(re.split(r"[,\r\n]", "\n".join(entries)))
+    words = re.split(r"[,\r\n]", "\n".join(entries))
+    if any(is_name(word.strip()) for word in words):
+        words = read_names(scope, needed=True).as_entries(words)
+    typed = read_entries(words)
     problems = [f"{entry}: {why}" for _, entry, why in typed.problems + typed.doubts]
     if file is not None:
         if file == "-":

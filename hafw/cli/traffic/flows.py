@@ -8,6 +8,7 @@ For any other group they read the table of one of its candidates.
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import replace
 from ipaddress import IPv4Network, IPv6Network
 from itertools import islice
 from pathlib import Path
@@ -22,11 +23,11 @@ from hafw.base.ipc.messages import FlowReply
 from hafw.base.paths import NodePaths
 from hafw.cli.scope import find_scope, require_root, scope_options
 from hafw.cli.show.render import format_option, render
-from hafw.cli.traffic.filters import parse_network
 from hafw.cli.traffic.gateways import ClusterTables
 from hafw.cli.traffic.rows import format_endpoints, labelled_lines, stream_rows
 from hafw.features.operations import fast_path
 from hafw.features.operations.flow_query import (
+    COLUMNS,
     FlowQuery,
     FlowRow,
     flow_row,
@@ -35,6 +36,7 @@ from hafw.features.operations.flow_query import (
     parse_protocol,
 )
 from hafw.features.operations.gateways import find_flows, scan
+from hafw.features.operations.host_names import NAME_COLUMNS, parse_network_or_name, read_names
 from hafw.features.operations.steering import why_steered
 from hafw.kernel.bpf_inspection import inspecting_node
 from hafw.runtime.clients.client import LocalClient
@@ -61,10 +63,11 @@ SUMMARY = ("group", "owner", "flows", "percent", "handed_off")
 @click.option(
     "--address",
     "networks",
-    type=parse_network,
+    type=parse_network_or_name,
     multiple=True,
     metavar="ADDRESS[/BITS]",
-    help="An address at either end, before or after NAT. If repeated, all must match.",
+    help="An address or a host's name at either end, before or after NAT. If repeated, all must "
+    "match.",
 )
 @click.option(
     "--port",
@@ -85,7 +88,7 @@ SUMMARY = ("group", "owner", "flows", "percent", "handed_off")
 @format_option
 def flows(
     group: str | None, owner: str | None, protocol: tuple[int, ...] | None,
-    networks: tuple[IPv4Network | IPv6Network, ...], ports: tuple[int, ...], summary: bool,
+    networks: tuple[IPv4Network | IPv6Network | str, ...], ports: tuple[int, ...], summary: bool,
     limit: int | None, node: str | None, config_file: Path | None, fmt: str,
 ) -> None:  # fmt: skip
     """List the cluster's replicated connections, and the gateway that forwards each.
@@ -98,11 +101,14 @@ def flows(
     for what, name, known in (("group", group, groups), ("gateway", owner, cluster.gateways)):
         if name is not None and name not in known:
             raise RefusedError(f"no {what} is named {name}; there are {', '.join(known)}")
-    wanted = FlowQuery(protocol or (), networks, ports)
+    names = read_names(cluster.scope, needed=str in map(type, networks))
+    wanted = replace(names.flow_query(networks), protocols=protocol or (), ports=ports)
     found = find_flows(cluster, [group] if group else groups, owner, wanted)
     rows = (flow_row(name, gateway, entry_of(message)) for name, gateway, message in found)
+    if names:
+        rows = (names.with_names(row) for row in rows)
     if fmt != "pretty" and not summary:
-        stream_rows(islice(rows, limit), fmt)
+        stream_rows(islice(rows, limit), fmt, (*COLUMNS, *NAME_COLUMNS) if names else COLUMNS)
         return
     listed = [] if summary else list(islice(rows, limit or SHOWN))
     counts = Counter((row["group"], row["owner"]) for row in listed)

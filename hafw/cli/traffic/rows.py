@@ -18,15 +18,17 @@ def format_endpoints(row: FlowRow, prefix: str = "") -> str:
 
 
 def endpoints(row: FlowRow, prefix: str = "") -> list[str]:
-    """Format the source and the destination of a flow row, each as ADDRESS:PORT."""
+    """Format the source and the destination of a flow row, each as ADDRESS:PORT (NAME)."""
     ends = (
         (row[f"{prefix}src"], row[f"{prefix}sport"]),
         (row[f"{prefix}dst"], row[f"{prefix}dport"]),
     )
-    return [
+    texts = [
         host if port is None else f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         for host, port in ends
     ]
+    names = row.get(f"{prefix}src_name"), row.get(f"{prefix}dst_name")
+    return [f"{text} ({name})" if name else text for text, name in zip(texts, names, strict=True)]
 
 
 def labelled_lines(said: Iterable[tuple[str, object]]) -> list[str]:

@@ -19,6 +19,7 @@ from hafw.cli.show.render import format_option, render, terminal_width
 from hafw.cli.traffic.filters import comma_list
 from hafw.cli.traffic.rows import format_endpoints, labelled_lines
 from hafw.features.operations.flow_query import FlowRow
+from hafw.features.operations.host_names import NAME_COLUMNS, has_names, read_names
 from hafw.features.operations.trace_task import TraceReport, TraceTask, parse_packet
 from hafw.policy.trace.packets import SELF, SOME_MAC
 from hafw.runtime.clients.api import Ping, Trace
@@ -121,9 +122,14 @@ def trace(
 
     PACKET is a protocol, a source and a destination, such as `tcp 192.0.2.7 198.51.100.9:443` or
     `ping 2001:db8::7 2001:db8:2::9`. It can also be a quoted line from conntrack, `tcpdump -n` or
-    an nftables log. The source can be a MAC. The packet is sent through an isolated copy of this
-    gateway. The exit code is 1 if it is dropped or rejected.
+    an nftables log. Either end can be a name from hosts.yaml, and the source can be a MAC. The
+    packet is sent through an isolated copy of this gateway. The exit code is 1 if it is dropped or
+    rejected.
     """
+    if has_names(words):
+        named, own_mac = read_names(find_scope(node, config_file), needed=True).as_packet(words)
+        words = tuple(named)
+        mac = mac or own_mac
     try:
         words, host = _without_mac(words)
         packet = parse_packet(words, icmp_type, icmp_code)
@@ -140,7 +146,7 @@ def trace(
         click.echo(f"hafwctl: warning: {warning}", err=True)
     if report.error:
         raise StateError(report.error)
-    row = report.row
+    row = read_names(scope).with_names(report.row)
     if fmt == "pretty":
         click.echo(_format_trace(row, every=every))
     else:
@@ -187,7 +193,7 @@ def _format_trace(row: FlowRow, *, every: bool) -> str:
     fields = [
         (
             "after NAT",
-            format_endpoints(row, "nat_") != format_endpoints(row)
+            format_endpoints(row, "nat_") != format_endpoints(row | dict.fromkeys(NAME_COLUMNS))
             and format_endpoints(row, "nat_"),
         ),
         ("time", row.get("time")),

@@ -1,1 +1,1 @@
-"""What follows from hosts.yaml for the services, and what is seen of the hosts (ADR 0087)."""
+"""What follows from hosts.yaml for the services, and what is seen of the hosts (ADR 0088)."""

@@ -5,7 +5,7 @@ The functions raise RefusedError, and return the edits with sentences for the op
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from ipaddress import ip_address
 from typing import NamedTuple
 
@@ -27,10 +27,10 @@ class HostPlan(NamedTuple):
     summary: list[str]
 
 
-def parse_host(document: HostsDocument, text: str) -> str | int | Address:
+def parse_host(names: Collection[str], text: str) -> str | int | Address:
     """Return the declared name, the MAC or the address by which an operator means a host."""
     text = text.strip()
-    if text.lower() in document.hosts:
+    if text.lower() in names:
         return text.lower()
     try:
         if mac := parse_mac(text):

@@ -1,4 +1,4 @@
-"""Render hosts.yaml into the services' files of a revision (ADR 0087). Pure.
+"""Render hosts.yaml into the services' files of a revision (ADR 0088). Pure.
 
 Every new revision passes here, so a generated file is checked, installed and undone like any
 other file of its service, and always fits the revision's hosts.yaml.

@@ -92,10 +92,10 @@ class HostWatch:
         self._paths = paths
         self._sample: tuple[float, _Counts] = (-SAMPLE_AGE_S_MAX, {})
 
-    def look(self) -> Sightings:
+    def look(self, *, rates: bool) -> Sightings:
         """Read the kernel's tables. Call this in a thread. Raises KernelError or OSError."""
         macs = {address: mac for address, mac, _ in read_neighbours()}
-        if int(_COUNT_FILE.read_text()) > FLOWS_MAX:
+        if not rates or int(_COUNT_FILE.read_text()) > FLOWS_MAX:
             return Sightings(macs)
         begun, before = self._sample
         if time.monotonic() - begun > SAMPLE_AGE_S_MAX:

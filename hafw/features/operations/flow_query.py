@@ -83,6 +83,8 @@ class FlowQuery:
     networks: tuple[IPv4Network | IPv6Network, ...] = ()
     ports: tuple[int, ...] = ()
     between: tuple[FlowEndpoint, ...] = ()
+    hosts: tuple[frozenset[bytes], ...] = ()
+    """The packed addresses of each named host that must be at some endpoint."""
 
     def matches(self, entry: FlowEntry) -> bool:
         """Return True if a conntrack entry meets all conditions of this search."""
@@ -92,6 +94,7 @@ class FlowQuery:
         return (
             all(any(end.port == port for end in ends) for port in self.ports)
             and all(any(ip_address(end.address) in net for end in ends) for net in self.networks)
+            and all(any(end.address in host for end in ends) for host in self.hosts)
             and (
                 self._matches_sides(ends[::2], ends[1::2])
                 or self._matches_sides(ends[1::2], ends[::2])

@@ -1,1 +1,1 @@
-"""The requests of hafwd that edit hosts.yaml (ADR 0087)."""
+"""The requests of hafwd that edit hosts.yaml (ADR 0088)."""

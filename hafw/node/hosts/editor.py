@@ -1,4 +1,4 @@
-"""Make a typed edit of the hosts.yaml in force, as an ordinary revision (ADR 0087). Shell."""
+"""Make a typed edit of the hosts.yaml in force, as an ordinary revision (ADR 0088). Shell."""
 
 from __future__ import annotations
 

@@ -22,7 +22,7 @@ from hafw.policy.hosts.document import HostsDocument, parse_host_address
 from hafw.policy.schema.addresses import mac_text
 from hafw.policy.sets.blocked_hosts import blocked_macs
 from hafw.runtime.clients.api import ChangeHost
-from hafw.runtime.clients.hosts import HostList, HostResult
+from hafw.runtime.clients.hosts import HostList, HostResult, Named
 from hafw.runtime.peers import GatewayPeers
 
 SIGHTINGS_S = 2.0
@@ -42,12 +42,12 @@ class HostRequests:
         self._looking = asyncio.Lock()
         peers.register(self._see, SeeHosts)
 
-    async def list_hosts(self) -> HostList:
+    async def list_hosts(self, *, rates: bool) -> HostList:
         """Return the hosts that are declared, leased, blocked, or seen by a forwarding gateway."""
         warnings: list[str] = []
         in_force, sightings, leases = await asyncio.gather(
             asyncio.to_thread(self.editor.in_force),
-            self._sightings(warnings),
+            self._sightings(warnings, rates=rates),
             asyncio.to_thread(self._leases, warnings),
         )
         lists = self._lists.spans
@@ -65,6 +65,19 @@ class HostRequests:
 
         return await asyncio.to_thread(join)
 
+    async def list_names(self) -> dict[str, Named]:
+        """Return what each declared name stands for now, for commands that take or show names."""
+        listed = await self.list_hosts(rates=False)
+        document = (await asyncio.to_thread(self.editor.in_force)).document
+        names = {
+            row.name: Named(row.macs, tuple(dict.fromkeys([*row.reserved, *row.addresses])))
+            for row in listed.hosts
+            if row.name
+        }
+        for name in document.identities.keys() - names.keys():
+            names[name] = Named((), tuple(map(str, document.identities[name].addresses)))
+        return names
+
     async def change(self, request: ChangeHost) -> HostResult:
         """Name, reserve or forget a host, in a new revision."""
         async with self.editor.turn:
@@ -74,7 +87,7 @@ class HostRequests:
 
     def _plan(self, document: HostsDocument, request: ChangeHost) -> declaring.HostPlan:
         """Find the host of a request, and decide on the edits."""
-        host = declaring.parse_host(document, request.host)
+        host = declaring.parse_host(document.hosts, request.host)
         if not isinstance(host, str | int):
             if whose := cluster_addresses(self._config).get(host.packed):
                 raise RefusedError(f"{host} is {whose}")
@@ -126,7 +139,7 @@ class HostRequests:
             warnings.append(f"the DHCP leases are not known: {error}")
             return []
 
-    async def _sightings(self, warnings: list[str]) -> list[Sightings]:
+    async def _sightings(self, warnings: list[str], *, rates: bool) -> list[Sightings]:
         """Ask the gateways that forward, or this one if none does."""
         peers = self._peers
         holders = {group.holder_id for group in peers.leased.groups} if peers.leased else set()
@@ -138,29 +151,31 @@ class HostRequests:
         ]
         if is_balanced or not names:
             names = list(dict.fromkeys([*names, self._node]))
-        found = await asyncio.gather(*map(self._sightings_of, names))
+        found = await asyncio.gather(
+            *(self._sightings_of(name, SeeHosts(rates)) for name in names)
+        )
         for name, seen in zip(names, found, strict=True):
             if seen is None:
                 warnings.append(f"{name} does not tell which hosts it sees")
-            elif seen.rates is None:
+            elif rates and seen.rates is None:
                 warnings.append(
                     f"{name} has more than {FLOWS_MAX:,} connections; for rates: hafwctl top"
                 )
         return [seen or Sightings() for seen in found]
 
-    async def _sightings_of(self, name: str) -> Sightings | None:
+    async def _sightings_of(self, name: str, request: SeeHosts) -> Sightings | None:
         """Return one gateway's sightings, or None if it gives none in time."""
         with suppress(TimeoutError, msgspec.DecodeError):
             async with asyncio.timeout(SIGHTINGS_S):
-                answer = await self._peers.ask_gateway(name, SeeHosts())
+                answer = await self._peers.ask_gateway(name, request)
             return msgspec.msgpack.decode(answer.content, type=Sightings) if answer else None
         return None
 
-    async def _see(self, _request: SeeHosts) -> PolicyAnswer:
+    async def _see(self, request: SeeHosts) -> PolicyAnswer:
         """Answer with this gateway's sightings."""
         try:
             async with self._looking:
-                seen = await asyncio.to_thread(self._watch.look)
+                seen = await asyncio.to_thread(self._watch.look, rates=request.rates)
         except (HafwError, OSError) as error:
             return PolicyAnswer(str(error))
         return PolicyAnswer(content=msgspec.msgpack.encode(seen))

@@ -1,1 +1,1 @@
-"""hosts.yaml: the devices and people that have names (ADR 0087)."""
+"""hosts.yaml: the devices and people that have names (ADR 0088)."""

@@ -1,4 +1,4 @@
-"""Replace the names from hosts.yaml in a policy by what they stand for (ADR 0087). Pure.
+"""Replace the names from hosts.yaml in a policy by what they stand for (ADR 0088). Pure.
 
 This happens before the policy is validated, so the compiler, the lints and the model see only MACs
 and addresses. A sender is known by its MACs. A receiver is known only by its addresses, and a

@@ -88,6 +88,12 @@ class Asker(msgspec.Struct, frozen=True):
 class ListHosts(_Request, frozen=True):
     """A request for a `hafw.runtime.clients.hosts.HostList`."""
 
+    rates: bool = True
+
+
+class ListNames(_Request, frozen=True):
+    """A request for a `hafw.runtime.clients.hosts.Named` of each name in hosts.yaml."""
+
 
 class ChangeHost(_Request, frozen=True):
     """A request for one job with a host. The result is a `hafw.runtime.clients.hosts.HostResult`.
@@ -302,6 +308,7 @@ Request = (
     | Metrics
     | ConfigRequest
     | ListHosts
+    | ListNames
     | ChangeHost
     | ListVpnUsers
     | AddVpnUser

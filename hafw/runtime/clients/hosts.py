@@ -43,6 +43,13 @@ class HostList(msgspec.Struct, frozen=True):
     warnings: list[str] = []
 
 
+class Named(msgspec.Struct, frozen=True, array_like=True):
+    """The MACs of a declared name, and its addresses: the declared ones first, then those seen."""
+
+    macs: tuple[str, ...]
+    addresses: tuple[str, ...]
+
+
 class HostResult(msgspec.Struct, frozen=True):
     """The outcome of a change, or what a dry run would do."""
 

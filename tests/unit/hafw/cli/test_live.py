@@ -15,9 +15,11 @@ from rich.cells import cell_len
 from hafw.base.conditions.model import UNCLASSIFIED
 from hafw.cli.live import commands, flow_stats, poller
 from hafw.cli.live.app import Lines, Top
-from hafw.cli.live.hosts import known_hosts
+from hafw.cli.live.hosts import KnownHost, known_hosts, with_declared_names
 from hafw.cli.live.screen import TopData, TopSettings, screen
+from hafw.features.operations.host_names import NO_NAMES, HostNames
 from hafw.kernel.netlink import attribute, message
+from hafw.runtime.clients.hosts import Named
 from hafw.status.report import TrafficReport
 from hafw.status.watch_events import Watcher
 from tests.support.node_facts import CONFIG, document, facts, healthy
@@ -154,7 +156,8 @@ def slow_table(monkeypatch):
     monkeypatch.setattr(poller, "collect", lambda scope: alarmed())
     monkeypatch.setattr(poller, "node_namespace", lambda *_: nullcontext())
     monkeypatch.setattr(poller, "LocalConntrackTable", lambda: table)
-    monkeypatch.setattr(poller, "_read_neighbours", list)
+    monkeypatch.setattr(poller, "read_neighbours", list)
+    monkeypatch.setattr(poller, "read_names", lambda _: NO_NAMES)
     monkeypatch.setattr(poller.FastFlows, "open", lambda paths: None)
     monkeypatch.setattr(poller.TopPoller, "_owner", lambda *_: ("gw1", True))
     monkeypatch.setattr(commands, "require_root", int)
@@ -245,3 +248,10 @@ def test_each_event_is_said_once():
     cut["links"][0]["alive"] = False
     assert said(cut, moves) == said(alarmed(), moves) == ["link"]
     assert [len(watcher.unavailable("why")) for _ in range(2)] == [1, 0]
+
+
+def test_a_name_that_a_device_claims_cannot_pass_for_a_declared_one():
+    printer, impostor = bytes([192, 0, 2, 30]), bytes([192, 0, 2, 66])
+    claimed = {printer: KnownHost(printer, "BRN1"), impostor: KnownHost(impostor, "printer")}
+    found = with_declared_names(claimed, HostNames({"printer": Named((), ("192.0.2.30",))}))
+    assert (found[printer].name, found[impostor].name) == ("printer", '"printer"')

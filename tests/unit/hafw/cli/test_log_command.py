@@ -9,8 +9,10 @@ from msgspec.structs import replace
 
 from hafw.cli.live.log import PacketFilter, format_packet, holder_hints, log, place_names
 from hafw.features.accounting.packets import LoggedPacket
+from hafw.features.operations.host_names import HostNames
 from hafw.features.operations.packet_reader import PacketEvent, packet_event
 from hafw.policy.compiler.log_points import LogPoint
+from hafw.runtime.clients.hosts import Named
 from tests.support.node_facts import CONFIG, leased
 
 PLACES = place_names(CONFIG, "gw1")
@@ -57,6 +59,16 @@ def test_filters(words, events):
     given = log.make_context("log", words.split()).params
     wanted = PacketFilter(**{name: given[name] for name in PacketFilter.__dataclass_fields__})
     assert [one for one in (TELNET, PING, UNKNOWN) if wanted.matches(one, PLACES)] == events
+
+
+def test_a_sender_is_named_by_its_mac_and_not_by_an_address_that_it_has_taken():
+    names = HostNames({"pc": Named(("02:00:00:00:00:01",), ("192.0.2.10",))})
+    moved = replace(TELNET, src="192.0.2.77", src_mac="02:00:00:00:00:01")
+    other = replace(TELNET, src_mac="02:00:00:00:00:02")
+    wanted = PacketFilter(sources=["pc"])
+    assert [wanted.matches(event, PLACES, names) for event in (moved, other)] == [True, False]
+    line = format_packet(moved, PLACES, "pretty", NOW, with_node=False, names=names)
+    assert "192.0.2.77:40000 (pc) >" in line
 
 
 def test_a_line_has_the_packet_the_segments_and_the_rule():
