@@ -86,7 +86,8 @@ def with_hole(policies):
         if form == "ttl":
             header, field = ("ip", "ttl") if family == 4 else ("ip6", "hoplimit")
             left = {"payload": {"protocol": header, "field": field}}
-            match = {"match": {"op": "==", "left": left, "right": rng.randrange(2, 256)}}
+            ttl = rng.randrange(2, 255)  # No forwarded packet has 255 left.
+            match = {"match": {"op": "==", "left": left, "right": ttl}}
         last = way | ({"source": MAC} if form == "mac" else {"nft": [match]})
         wide |= last
         closing = []
