@@ -64,7 +64,8 @@ def test_the_page_follows_a_failover(lab_alone, tmp_path):
         tab.press("Enter")
         tab.wait("#flow-list", "NAT 198.51.100.254")
         tab.screenshot(SCREENSHOTS / "lab-after.png")
-        tab.wait("#flow-summary", "Mbit/s together")
+        tab.wait("#flow-summary", "bit/s together")
+        assert "with 0 bit/s" not in tab.texts("#flow-summary")[0]
         tab.open(f"{URL}#overview")
         tab.wait("#cluster")
         tab.emulate(width=1000)

@@ -3,9 +3,6 @@
 `make gate-lab` runs these tests. They leave screenshots in build/screenshots/.
 """
 
-import asyncio
-import threading
-from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -27,88 +24,22 @@ from hafw.node.web.contract import (
     TracePacket,
     WriteRequest,
 )
-from tests.support.chromium import SCREENSHOTS, chromium, wait_until
-from tests.support.node_facts import healthy
+from tests.support.chromium import wait_until
+from tests.support.page import (
+    HOSTILE,
+    HOSTILE_SHOWN,
+    MARKUP,
+    VIEWS,
+    asked,
+    go,
+    photograph,
+    sign_in,
+    wait_until_equal,
+)
 from tests.support.status_faults import FAULTS, Cluster
-from tests.support.web import READ_TOKEN, WRITE_TOKEN, FakeBackend, serving
-from tests.unit.hafw.status.test_golden_status import asked_on
+from tests.support.web import READ_TOKEN, WRITE_TOKEN
 
 pytestmark = [pytest.mark.gate("lab"), pytest.mark.early]
-VIEWS = {
-    "light": {},
-    "dark": {"scheme": "dark"},
-    "phone": {"width": 320, "height": 740},
-}
-MARKUP = "<img src=x onerror=alert(1)><script>alert(1)</script>&amp;\"'"
-HOSTILE = f"{MARKUP}\u202e\x1b[31m{'W' * 120}"
-HOSTILE_SHOWN = f"{MARKUP}\ufffd\ufffd[31m{'W' * 120}"
-
-
-class Backend(FakeBackend):
-    """A gw1 that knows its peers. It answers nothing while `awake` is cleared.
-
-    It holds back the answers to traces while `traces` is cleared.
-    """
-
-    def __init__(self):
-        super().__init__()
-        self.awake = threading.Event()
-        self.awake.set()
-        self.traces = threading.Event()
-        self.traces.set()
-        self.show(healthy())
-
-    def show(self, nodes):
-        self.answers["status"] = asked_on("gw1", nodes)
-
-    async def call(self, caller, request):
-        while not self.awake.is_set():
-            await asyncio.sleep(0.05)
-        answer = await super().call(caller, request)
-        while isinstance(request, TracePacket) and not self.traces.is_set():
-            await asyncio.sleep(0.05)
-        return answer
-
-
-@pytest.fixture(scope="module")
-def browser(tmp_path_factory):
-    with chromium(tmp_path_factory.mktemp("chromium")) as running:
-        yield running
-
-
-@pytest.fixture
-def backend():
-    return Backend()
-
-
-@pytest.fixture
-def server_stack():
-    """Closing this stack stops the server."""
-    with ExitStack() as stack:
-        yield stack
-
-
-@pytest.fixture
-def server(backend, server_stack):
-    return server_stack.enter_context(serving(backend))
-
-
-@pytest.fixture
-def tab(browser, server):
-    """A tab at the sign-in form. Afterwards, it must have talked only to its node."""
-    with browser.tab() as tab:
-        tab.open(server.url)
-        tab.wait("#sign-in")
-        yield tab
-        assert tab.errors() == []
-        for request in (event["request"] for event in tab.events("Network.requestWillBeSent")):
-            assert request["url"].startswith(server.url)
-            assert READ_TOKEN not in request["url"]
-
-
-def sign_in(tab, token=READ_TOKEN):
-    tab.type("#token", token)
-    tab.press("Enter")
 
 
 @pytest.fixture
@@ -119,22 +50,6 @@ def page(tab, backend):
     tab.wait("#cluster")
     yield tab
     assert not any(isinstance(request, WriteRequest) for request in backend.requests)
-
-
-def photograph(tab, name):
-    """Take a screenshot in each view, and assert that the page never scrolls sideways."""
-    for view, settings in VIEWS.items():
-        tab.emulate(**settings)
-        tab.screenshot(SCREENSHOTS / f"{name}-{view}.png")
-        assert tab.run("document.documentElement.scrollWidth <= innerWidth"), view
-    tab.emulate()
-
-
-def go(tab, view):
-    """Open a view through the menu."""
-    tab.wait(f"nav a[href='#{view}']")
-    tab.run(f"document.querySelector(`nav a[href='#{view}']`).click()")
-    tab.wait(f"nav a[href='#{view}'][aria-current]")
 
 
 def search(tab, words):
@@ -149,10 +64,6 @@ def ports(tab):
         (row) => [row.querySelector("b").textContent,
             [...row.querySelectorAll("[data-state]")].map((at) => at.dataset.state).join(" ")]
     ))""")
-
-
-def wait_until_equal(read, expected):
-    wait_until(lambda: read() == expected, lambda: f"{read()} is not {expected}")
 
 
 # ---- the token ---------------------------------------------------------------------------------
@@ -495,18 +406,6 @@ def test_refused_packets_are_counted_filtered_and_paused(page, backend):
 # ---- switching over and draining ---------------------------------------------------------------
 
 
-def press(tab, label):
-    """Reach a button with the Tab key alone, and press it."""
-    tab.wait("button", label)
-    for _ in range(100):
-        if tab.run("document.activeElement.closest('button')?.textContent ?? ''").startswith(
-            label
-        ):
-            return tab.press("Enter")
-        tab.press("Tab")
-    pytest.fail(f"the Tab key does not reach {label}")
-
-
 def changes(backend):
     return [request for request in backend.requests if isinstance(request, WriteRequest)]
 
@@ -518,22 +417,22 @@ def test_a_token_that_only_reads_is_offered_no_change(page):
 def test_a_switchover_says_what_it_will_do_and_waits_for_consent(tab, backend):
     backend.answers["change"]["effects"] = ["gw2 takes over the traffic of group main from gw1."]
     sign_in(tab, WRITE_TOKEN)
-    press(tab, "Switch over to gw2")
+    tab.choose("Switch over to gw2")
     tab.wait("#action li", "gw2 takes over")
     tab.press("Enter")  # A key that was held too long confirms nothing.
     photograph(tab, "switchover")
     assert changes(backend) == [MoveGroup("main", Switchover("gw2", dry_run=True))]
-    press(tab, "Switch over")
+    tab.choose("Switch over")
     tab.wait("#action", "Done")
     assert changes(backend)[1:] == [MoveGroup("main", Switchover("gw2"))]
-    press(tab, "Close")
+    tab.choose("Close")
     assert tab.run("document.activeElement.textContent").startswith("Switch over to")
 
 
 def test_a_drain_is_checked_again_after_an_edit_and_a_refusal_cannot_be_confirmed(tab, backend):
     sign_in(tab, WRITE_TOKEN)
-    press(tab, "Drain gw1")
-    press(tab, "Continue")
+    tab.choose("Drain gw1")
+    tab.choose("Continue")
     tab.wait("#action-go", "Drain")
     backend.answers["change"] = ApiError("refused", "gw2 lacks a route")
     tab.type("#action input", "new disk")
@@ -547,18 +446,14 @@ def test_a_drain_is_checked_again_after_an_edit_and_a_refusal_cannot_be_confirme
 
 def test_a_change_without_an_answer_is_not_called_done_or_refused(tab, backend):
     sign_in(tab, WRITE_TOKEN)
-    press(tab, "Switch over to gw2")
+    tab.choose("Switch over to gw2")
     tab.wait("#action li")
     backend.answers["change"] = ApiError("unavailable", "hafw-leased is silent")
-    press(tab, "Switch over")
+    tab.choose("Switch over")
     tab.wait("#action", "It is not known whether the change was made")
 
 
 # ---- answers that become false -----------------------------------------------------------------
-
-
-def asked(backend, kind):
-    return [request for request in backend.requests if isinstance(request, kind)]
 
 
 def fail_over(backend):

@@ -11,7 +11,7 @@ import tempfile
 from pathlib import Path
 
 from hafw.node.web.server.limits import RateLimiter
-from tests.support.web import WRITE_TOKEN, FakeBackend, serving
+from tests.support.web import FULL_TOKEN, FakeBackend, serving
 
 # No schema can say which words of a search are addresses, so a valid `q` may be refused.
 CONFIG = """
@@ -27,7 +27,7 @@ def main(program, *arguments):
         Path(cwd, "schemathesis.toml").write_text(CONFIG)
         command = [
             Path(program).absolute(), "run", f"{server.url}/openapi.json", "--checks", "all",
-            "--header", f"Authorization: Bearer {WRITE_TOKEN}",
+            "--header", f"Authorization: Bearer {FULL_TOKEN}",
             "--exclude-operation-id", "events",  # The stream never ends.
             "--suppress-health-check", "too_slow", "--request-timeout", "60",
         ]  # fmt: skip

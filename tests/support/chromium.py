@@ -125,6 +125,25 @@ class Tab:
         self.call("Input.dispatchKeyEvent", type="keyDown", text="\r" * (key == "Enter"), **keys)
         self.call("Input.dispatchKeyEvent", type="keyUp", **keys)
 
+    def choose(self, label):
+        """Reach the button whose text begins with `label` by the Tab key alone, and press it."""
+        self.wait("dialog[open] button, body:not(:has(dialog[open])) button", label)
+        for _ in range(100):
+            focused = self.run("document.activeElement.closest('button')?.textContent ?? ''")
+            if focused.startswith(label):
+                return self.press("Enter")
+            self.press("Tab")
+        raise AssertionError(f"the Tab key does not reach {label}")
+
+    def qr_modules(self, selector):
+        """Return the rows of a QR code as the browser draws it, with 1 for a dark module."""
+        return self.run(f"""{{
+            const image = document.querySelector({selector!r});
+            const places = [...Array(image.viewBox.baseVal.width).keys()].map((at) => at + 0.5);
+            const isDark = (x, y) => image.firstChild.isPointInFill(new DOMPoint(x, y));
+            places.map((y) => places.map((x) => Number(isDark(x, y))).join(""))
+        }}""")
+
     def type(self, selector, text):
         """Replace the content of a text field."""
         self.run(f"{{ const at = document.querySelector({selector!r}); at.focus(); at.select() }}")

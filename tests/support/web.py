@@ -20,13 +20,29 @@ READ_TOKEN, WRITE_TOKEN, HOSTS_TOKEN, FULL_TOKEN = (letter * 40 for letter in "r
 SEGMENTS = ["lan", "wan"]
 REQUIRED_QUERIES = {
     "trace": "?protocol=tcp&src=192.0.2.10&dst=198.51.100.10&dport=443",
+    "host_traffic": "?host=printer",
     "revision_diff": "?old=1&new=1",
 }
 ANSWER_NAMES = {
     contract.Health: "health", contract.Active: "active", contract.ReadList: "entries",
     contract.FindFlows: "flows", contract.ReadTable: "policy", contract.TracePacket: "trace",
-    contract.CompareRevisions: "diff",
+    contract.CompareRevisions: "diff", contract.FindHosts: "hosts",
+    contract.ReadHostTraffic: "flows", contract.ListVpnUsers: "vpn",
 }  # fmt: skip
+BODIES = {
+    contract.ListChange: {"action": "add", "entries": ["203.0.113.7", "::9"], "timeout_s": 60.0},
+    contract.Switchover: {"to": "gw2"},
+    contract.StateChange: {},
+    contract.DrainChange: {},
+    contract.Job: {},
+    contract.VpnAdmission: {},
+    contract.HostJob: {"host": "printer"},
+    contract.Blocking: {"host": "02:00:5e:10:00:02", "timeout_s": 60},
+    contract.Naming: {"host": "02:00:5e:10:00:02", "to": "laptop"},
+    contract.Reservation: {"host": "printer", "address": "192.0.2.30"},
+    None: None,
+}
+"""A valid body of each type."""
 
 
 def example_path(route, name="blocked"):
@@ -50,7 +66,12 @@ def default_answers():
         "in_device": "hv1-lan", "out_device": "wan0", "protocol": "tcp", "icmp_type": None,
         "icmp_code": None, "tcp_flags": ["syn"],
     }  # fmt: skip
-    flow |= {**counts, "bits_per_s": 2e6}
+    host = {
+        "name": "", "macs": ["02:00:5e:10:00:01"], "addresses": ["192.0.2.30"], "reserved": [],
+        "segment": "lan", "dhcp_name": "", "lease_ends_s": 1.8e9, "rx_bps": 0, "tx_bps": 0,
+        "blocked": False, "ban": None,
+    }  # fmt: skip
+    flow |= {**counts, "bits_per_s": 2e6, "src_name": None, "dst_name": None}
     return {
         "status": document({"gw1": facts("gw1", active=True)}),
         "topology": {
@@ -111,9 +132,21 @@ def default_answers():
             "lines": [" zones.lan: [lan]", "-clamp_mss: false", "@@", "+clamp_mss: true"],
         }], "warnings": [], "meaning": [{
             "from": "wan", "to": "lan", "services": "tcp 445", "sources": "", "destinations": "",
-            "verdict": "accepted", "rule": "rules.4", "certain": True,
+            "verdict": "accepted", "rule": "rules.4", "certain": True, "times": "",
             "text": "wan to lan, tcp 445, is now accepted (rules.4)",
         }]},
+        "hosts": {"total": 2, "matching": 2, "warnings": [], "hosts": [
+            host | {"name": "printer", "reserved": ["192.0.2.30"]},
+            host | {
+                "macs": ["02:00:5e:10:00:02"], "addresses": ["192.0.2.117", "2001:db8:1::117"],
+                "dhcp_name": "Annas-Laptop", "rx_bps": 24_000_000, "tx_bps": 600_000,
+            },
+        ]},
+        "vpn": {"has_tunnel": True, "users": [{
+            "name": "bob", "addresses": ["10.66.0.2"], "public_key": "b" * 43 + "=",
+            "handshake_s": None,
+        }]},
+        "profile": {"profile": "[Interface]\nPrivateKey = secret\n", "qr": ["110", "011", "101"]},
         "change": {"changed": True, "effects": ["Something changes."], "warnings": []},
         "health": {"node": "gw1", "ok": True},
         "active": {"node": "gw1", "ok": True},
@@ -147,10 +180,12 @@ class FakeBackend:
         self.requests.append(request)
         if isinstance(request, contract.Metrics):
             return b"hafw_fit 1\n"
-        if isinstance(request, contract.WriteRequest):
+        if isinstance(request, contract.Change):
             answer = self.answers["change"]
             if not isinstance(answer, ApiError):
                 answer = answer | {"dry_run": request.body.dry_run}
+                if isinstance(request, contract.AddVpnUser):
+                    answer |= self.answers["profile"]
         elif isinstance(request, contract.Read):
             answer = self.answers[request.what]
         else:

@@ -30,6 +30,7 @@ Scope = Literal["read", "write", "hosts"]
 Document = Literal[
     "status", "topology", "history", "traffic", "rules", "lists", "revisions", "refused"
 ]
+HostOrder = Literal["name", "traffic"]
 Table = Literal["rules", "nat", "marks", "notrack", "nft"]
 ErrorCode = Literal[
     "invalid", "unauthorized", "forbidden", "not_found", "not_allowed", "refused", "too_large",
@@ -40,9 +41,28 @@ Name = Annotated[str, Meta(pattern=NAME_PATTERN, max_length=32)]
 Addresses = Annotated[str, Meta(pattern=r"^[0-9a-fA-F:.][0-9a-fA-F:./-]{1,90}$", max_length=91)]
 """An address, a network or a range."""
 Address = Annotated[str, Meta(pattern=r"^[0-9a-fA-F:.]{2,45}$", max_length=45)]
+AddressOrName = Annotated[
+    str,
+    Meta(
+        pattern=r"^([0-9a-fA-F:.]{2,45}|[a-z][a-z0-9-]{0,31})$",
+        max_length=45,
+        description="An address or a declared name.",
+    ),
+]
 Port = Annotated[int, Meta(ge=0, le=65535)]
 Word = Annotated[str, Meta(pattern=r"^[^\s/-]\S*$", max_length=200)]
 Number = Annotated[int, Meta(ge=0, le=1 << 32)]
+HostKey = Annotated[
+    str,
+    Meta(
+        pattern=r"^([a-z][a-z0-9-]{0,31}|[0-9a-fA-F]{2}(:[0-9a-fA-F]{2}){5})$",
+        max_length=32,
+        description="A declared name or a MAC.",
+    ),
+]
+"""A device. An address would not do: it may have another user by the time of consent."""
+# A float, because JSON Schema counts 60.0 as a whole number and msgspec does not.
+Seconds = Annotated[float, Meta(ge=1, le=365 * 86400, multiple_of=1)]
 DryRun = Annotated[bool, Meta(description="Make all checks, and change nothing.")]
 
 
@@ -78,9 +98,8 @@ class ListChange(_Strict, frozen=True):
         list[Addresses],
         Meta(min_length=1, max_length=ENTRIES_MAX, description="Addresses, networks or ranges."),
     ]
-    # A float, because JSON Schema counts 60.0 as a whole number and msgspec does not.
     timeout_s: Annotated[
-        Annotated[float, Meta(ge=1, le=365 * 86400, multiple_of=1)] | None,
+        Seconds | None,
         Meta(description="With `add` and `replace`, remove the entries after this time."),
     ] = None
     except_local: Annotated[
@@ -117,6 +136,53 @@ class DrainChange(StateChange, frozen=True):
             "drain.",
         ),
     ] = 30.0
+
+
+class Job(_Strict, frozen=True, kw_only=True):
+    """A job with a device or a VPN user."""
+
+    why: Annotated[
+        str,
+        Meta(max_length=100, description="A reason, for the history or the record of a block."),
+    ] = ""
+    dry_run: DryRun = False
+
+
+class HostJob(Job, frozen=True):
+    """A job with one device."""
+
+    host: HostKey
+
+
+class Naming(HostJob, frozen=True):
+    """A first or a new name for a device."""
+
+    to: Name
+
+
+class Reservation(HostJob, frozen=True):
+    """The address that a named device always gets."""
+
+    address: Annotated[Address | None, Meta(description="Null ends the reservation.")]
+
+
+class Blocking(HostJob, frozen=True):
+    """A block of a device."""
+
+    timeout_s: Annotated[Seconds | None, Meta(description="End the block after this time.")] = None
+
+
+class VpnAdmission(Job, frozen=True):
+    """The admission of a user to the VPN."""
+
+    public_key: Annotated[
+        str,
+        Meta(
+            pattern=r"^([A-Za-z0-9+/]{43}=)?$",
+            max_length=44,
+            description="The user's own key. By default, the profile has a new private key.",
+        ),
+    ] = ""
 
 
 # ---- requests ----------------------------------------------------------------------------------
@@ -171,6 +237,7 @@ class FindFlows(_Request, frozen=True):
     ports: Annotated[tuple[Port, ...], Meta(max_length=SEARCHED_MAX)] = ()
     limit: Annotated[int, Meta(ge=1, le=1000)] = 100
     rates: bool = False
+    host: Name | None = None
 
 
 class ReadTable(_Request, frozen=True):
@@ -193,8 +260,8 @@ class Packet(_Strict, frozen=True):
     """The first packet of a flow. A port of 0 is one that is not given."""
 
     protocol: Annotated[str, Meta(pattern=r"^[a-z0-9]+$", max_length=8, examples=["tcp"])]
-    src: Address
-    dst: Address
+    src: AddressOrName
+    dst: AddressOrName
     sport: Port = 0
     dport: Port = 0
     ingress: Annotated[
@@ -252,15 +319,96 @@ class SetNodeOnline(_Request, frozen=True):
     body: StateChange
 
 
+class FindHosts(_Request, frozen=True):
+    """A request for the first devices whose names, MACs or addresses contain all the words."""
+
+    words: Annotated[tuple[Word, ...], Meta(max_length=100)] = ()
+    blocked: bool = False
+    order: HostOrder = "name"
+    limit: Annotated[int, Meta(ge=1, le=ENTRIES_MAX)] = 100
+
+
+class ReadHostTraffic(_Request, frozen=True):
+    """A request for the busiest flows of one device or VPN user."""
+
+    host: HostKey
+    limit: Annotated[int, Meta(ge=1, le=1000)] = 20
+
+
+class ListVpnUsers(_Request, frozen=True):
+    """A request for all VPN users."""
+
+
+class _HostChange(_Request, frozen=True):
+    """The base class of the requests that change one device."""
+
+    body: HostJob
+
+    @property
+    def name(self) -> str:
+        """The device, for the audit log."""
+        return self.body.host
+
+
+class NameHost(_HostChange, frozen=True):
+    """A request to name a device."""
+
+    body: Naming
+
+
+class ReserveAddress(_HostChange, frozen=True):
+    """A request to reserve an address for a device, or to release it."""
+
+    body: Reservation
+
+
+class BlockHost(_HostChange, frozen=True):
+    """A request to block a device."""
+
+    body: Blocking
+
+
+class UnblockHost(_HostChange, frozen=True):
+    """A request to end the block of a device."""
+
+
+class ForgetHost(_HostChange, frozen=True):
+    """A request to remove a device's name and reservation."""
+
+
+class AddVpnUser(_Request, frozen=True):
+    """A request to add a VPN user."""
+
+    name: Name
+    body: VpnAdmission
+
+
+class RevokeVpnUser(_Request, frozen=True):
+    """A request to revoke a VPN user."""
+
+    name: Name
+    body: Job
+
+
 PublicRequest = Metrics | Health | Active
 HeavyRead = FindFlows | ReadTable | CompareRevisions | TracePacket
-WorkerRequest = HeavyRead | ChangeList
 ReadRequest = Read | ReadList | HeavyRead
+"""What the scope `read` allows."""
 WriteRequest = ChangeList | MoveGroup | DrainNode | SetNodeOnline
-Request = PublicRequest | Authorize | DescribeToken | ReadRequest | WriteRequest
+"""What the scope `write` adds."""
+JobRead = FindHosts | ReadHostTraffic | ListVpnUsers
+JobChange = (
+    NameHost | ReserveAddress | BlockHost | UnblockHost | ForgetHost | AddVpnUser | RevokeVpnUser
+)
+"""With `JobRead`, what the scope `hosts` allows."""
+WorkerRequest = HeavyRead | ChangeList | JobRead | JobChange
+Change = WriteRequest | JobChange
+Request = PublicRequest | Authorize | DescribeToken | ReadRequest | JobRead | Change
 OPERATIONS = {
     ChangeList: "change_list", MoveGroup: "switchover", DrainNode: "drain",
-    SetNodeOnline: "online",
+    SetNodeOnline: "online", NameHost: "name_host", ReserveAddress: "reserve_address",
+    BlockHost: "block_host", UnblockHost: "unblock_host", ForgetHost: "forget_host",
+    AddVpnUser: "add_vpn_user", RevokeVpnUser: "revoke_vpn_user",
 }  # fmt: skip
 """The name of each change in the audit log, as in the OpenAPI document."""
 
@@ -295,6 +443,9 @@ class WorkerTask(msgspec.Struct, frozen=True):
     node: str
     config_file: str
     request: WorkerRequest
+    token: str = ""
+    """The name of the token in whose name a job is done."""
+    client: str = ""
 
 
 def frame(message: Call | Reply) -> bytes:

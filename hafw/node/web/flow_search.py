@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import heapq
 import time  # noqa: TID251 - a shell
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from itertools import islice
 from typing import NamedTuple
@@ -18,6 +18,7 @@ from hafw.base.flow import IPPROTO_TCP, IPPROTO_UDP, FlowEntry, FlowKey
 from hafw.base.paths import NodePaths
 from hafw.features.operations.flow_query import FlowQuery, flow_row
 from hafw.features.operations.gateways import GatewayTables, find_flows
+from hafw.features.operations.host_names import NAME_COLUMNS, HostNames
 from hafw.features.operations.scope import Scope
 from hafw.kernel import uapi
 from hafw.kernel.fast_flows import FastFlows
@@ -44,7 +45,7 @@ class _Reading(NamedTuple):
 
 
 def search_flows(
-    scope: Scope, queries: Sequence[FlowQuery], limit: int, *, with_rates: bool
+    scope: Scope, query: FlowQuery, names: HostNames, limit: int, *, with_rates: bool
 ) -> model.Flows:
     """Return the first flows that match a query, or `with_rates` the busiest. Raises HafwError."""
     node = scope.nodes[0]
@@ -56,7 +57,7 @@ def search_flows(
 
         def read() -> dict[FlowKey, _Reading]:
             """Return the matching flows as they are now."""
-            readings = _readings(tables, node, queries, fast)
+            readings = _readings(tables, node, query, fast)
             most = RATED_MAX if with_rates else limit + 1
             return {reading.entry.key: reading for reading in islice(readings, most)}
 
@@ -70,33 +71,32 @@ def search_flows(
             rates = _rates(before, found, begun_s)
     shown = heapq.nlargest(limit, found, key=lambda key: rates.get(key, 0))
     if with_rates and (others := {found[key].owner for key in shown} - {node}):
-        names = " and ".join(sorted(others))
-        warnings.append(f"only the gateway that forwards a connection counts it: ask {names}")
+        gateways = " and ".join(sorted(others))
+        warnings.append(f"only the gateway that forwards a connection counts it: ask {gateways}")
     return {
         "node": node,
         "truncated": len(found) > limit,
-        "flows": [_row(found[key], rates.get(key)) for key in shown],
+        "flows": [_row(found[key], rates.get(key), names) for key in shown],
         "warnings": list(dict.fromkeys(warnings)),
     }
 
 
 def _readings(
-    tables: GatewayTables, node: str, queries: Sequence[FlowQuery], fast: FastFlows | None
+    tables: GatewayTables, node: str, query: FlowQuery, fast: FastFlows | None
 ) -> Iterator[_Reading]:
-    """Yield the flows that match each query, with the counters of those that `node` forwards."""
-    for query in queries:
-        for group, owner, message in find_flows(tables, list(tables.config.groups), None, query):
-            entry = entry_of(message)
-            counters = _counters(message) if owner == node else None
-            if counters is None:
-                yield _Reading(group, owner, entry, None, None, time.monotonic())
-                continue
-            packets, octets = counters
-            if fast and entry.key.orig.proto in (IPPROTO_TCP, IPPROTO_UDP):
-                bypassed = fast.counts(entry.key.orig)
-                packets += bypassed.packets + bypassed.reply_packets
-                octets += bypassed.octets + bypassed.reply_octets
-            yield _Reading(group, owner, entry, packets, octets, time.monotonic())
+    """Yield the flows that match the query, with the counters of those that `node` forwards."""
+    for group, owner, message in find_flows(tables, list(tables.config.groups), None, query):
+        entry = entry_of(message)
+        counters = _counters(message) if owner == node else None
+        if counters is None:
+            yield _Reading(group, owner, entry, None, None, time.monotonic())
+            continue
+        packets, octets = counters
+        if fast and entry.key.orig.proto in (IPPROTO_TCP, IPPROTO_UDP):
+            bypassed = fast.counts(entry.key.orig)
+            packets += bypassed.packets + bypassed.reply_packets
+            octets += bypassed.octets + bypassed.reply_octets
+        yield _Reading(group, owner, entry, packets, octets, time.monotonic())
 
 
 def _counters(message: bytes) -> tuple[int, int] | None:
@@ -125,8 +125,10 @@ def _rates(
     return rates
 
 
-def _row(reading: _Reading, bits_per_s: float | None) -> model.Flow:
+def _row(reading: _Reading, bits_per_s: float | None, names: HostNames) -> model.Flow:
     """Return a flow as the API shows it."""
     figures = {"packets": reading.packets, "bytes": reading.octets, "bits_per_s": bits_per_s}
     row = flow_row(reading.group, reading.owner, reading.entry)
-    return msgspec.convert(row | figures, model.Flow)
+    return msgspec.convert(
+        dict.fromkeys(NAME_COLUMNS) | names.with_names(row) | figures, model.Flow
+    )

@@ -32,12 +32,12 @@ class Operations(Protocol):
     def describe(self, token: Token) -> model.Access:
         """Return what a client may know about its own token."""
 
-    async def read(self, request: contract.PublicRequest | contract.ReadRequest) -> bytes:
+    async def read(
+        self, request: contract.PublicRequest | contract.ReadRequest | contract.JobRead
+    ) -> bytes:
         """Return the body of the response to a request that changes nothing."""
 
-    async def change(
-        self, request: contract.WriteRequest, token: str, client: str
-    ) -> model.Changed:
+    async def change(self, request: contract.Change, token: str, client: str) -> model.Changed:
         """Make a change, given the name of the token and the address of the client."""
 
 
@@ -99,13 +99,14 @@ class WebGuard:
         if isinstance(request, contract.DescribeToken):
             token = await self._authorize(caller, "any")
             return msgspec.json.encode(self._operations.describe(token))
-        if isinstance(request, contract.ReadRequest):
-            await self._authorize(caller, "read")
+        is_job = isinstance(request, contract.JobRead | contract.JobChange)
+        if isinstance(request, contract.ReadRequest | contract.JobRead):
+            await self._authorize(caller, "hosts" if is_job else "read")
             if isinstance(request, contract.Read):
                 return await self._operations.read(request)
             async with self._searches:
                 return await self._operations.read(request)
-        token = await self._authorize(caller, "write")
+        token = await self._authorize(caller, "hosts" if is_job else "write")
         async with self._changes:
             return msgspec.json.encode(await self._change(request, token.name, caller.address))
 
@@ -130,9 +131,7 @@ class WebGuard:
                 )  # fmt: skip
         raise error
 
-    async def _change(
-        self, request: contract.WriteRequest, token: str, client: str
-    ) -> model.Changed:
+    async def _change(self, request: contract.Change, token: str, client: str) -> model.Changed:
         """Make a change between two audit records. Without the first, nothing is changed."""
         facts = {
             "token": token, "client": client, "operation": contract.OPERATIONS[type(request)],

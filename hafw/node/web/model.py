@@ -214,6 +214,8 @@ class Flow(TypedDict):
     nat_dst: str
     nat_dport: int | None
     zone: int
+    src_name: str | None
+    dst_name: str | None
     packets: int | None
     bytes: int | None
     bits_per_s: float | None
@@ -398,7 +400,7 @@ ChangedPassage = TypedDict(
     "ChangedPassage",
     {
         "from": str, "to": str, "services": str, "sources": str, "destinations": str,
-        "verdict": str, "rule": str, "certain": bool, "text": str,
+        "verdict": str, "rule": str, "certain": bool, "times": str, "text": str,
     },
 )  # fmt: skip
 ChangedPassage.__doc__ = "Connections that a policy newly accepts, refuses or redirects."
@@ -416,3 +418,75 @@ class RevisionDifference(TypedDict):
     files: list[FileDifference]
     meaning: list[ChangedPassage] | None
     warnings: list[str]
+
+
+# ---- devices and VPN users ---------------------------------------------------------------------
+
+
+class Ban(TypedDict):
+    """Who has blocked a device, at which Unix time, and why. `left_s` is null if it stays."""
+
+    by: str
+    at_s: float
+    why: str
+    left_s: int | None
+
+
+class Host(TypedDict):
+    """A device that is declared, seen or blocked. `name` is empty unless it is declared.
+
+    `dhcp_name` is what the device calls itself, which is untrusted text. `lease_ends_s` is a Unix
+    time, 0 for a lease without an end, and null without a lease. `rx_bps` and `tx_bps` are the
+    bits per second that the device receives and sends, or null if they are not known.
+    """
+
+    name: str
+    macs: list[str]
+    addresses: list[str]
+    reserved: list[str]
+    segment: str
+    dhcp_name: str
+    lease_ends_s: float | None
+    rx_bps: int | None
+    tx_bps: int | None
+    blocked: bool
+    ban: Ban | None
+
+
+class Hosts(TypedDict):
+    """The first of the `matching` devices, among `total` known ones."""
+
+    total: int
+    matching: int
+    hosts: list[Host]
+    warnings: list[str]
+
+
+class VpnUser(TypedDict):
+    """A VPN user, and the Unix time of the last handshake if one is known.
+
+    `public_key` is empty for a revoked user whom the policy still names.
+    """
+
+    name: str
+    addresses: list[str]
+    public_key: str
+    handshake_s: int | None
+
+
+class VpnUsers(TypedDict):
+    """All VPN users. Without `has_tunnel`, root must add the first one with `hafwctl vpn add`."""
+
+    has_tunnel: bool
+    users: list[VpnUser]
+
+
+class NewVpnUser(Changed):
+    """The outcome of adding a VPN user. The private key in `profile` is stored nowhere.
+
+    `qr` has the rows of the profile's QR code, with 1 for a dark module. It is empty if the user
+    has an own key. Both are empty in a dry run.
+    """
+
+    profile: str
+    qr: list[str]

@@ -85,7 +85,9 @@ class WebOperations:
         role = self._config.nodes[self._node].role
         return {"name": token.name, "scopes": [*token.scopes], "node": self._node, "role": role}
 
-    async def read(self, request: contract.PublicRequest | contract.ReadRequest) -> bytes:
+    async def read(
+        self, request: contract.PublicRequest | contract.ReadRequest | contract.JobRead
+    ) -> bytes:
         """Return the body of the response to a request that changes nothing."""
         match request:
             case contract.Metrics():
@@ -104,22 +106,24 @@ class WebOperations:
                 self._require_gateway("policy")
                 return await self._workers.carry_out(request)
             case _:
-                assert_never(request)
+                self._require_gateway("hosts")
+                return await self._workers.carry_out(request)
 
-    async def change(
-        self, request: contract.WriteRequest, token: str, client: str
-    ) -> model.Changed:
+    async def change(self, request: contract.Change, token: str, client: str) -> model.Changed:
         """Make a change, given the name of the token and the address of the client."""
         try:
             match request:
                 case contract.ChangeList(name, change):
-                    return await self._change_list(name, change, client)
+                    return await self._change_list(name, change, client, token)
                 case contract.MoveGroup(name, switchover):
                     return await self._move(name, switchover, token)
                 case contract.DrainNode() | contract.SetNodeOnline():
                     return await self._set_state(request, token)
                 case _:
-                    assert_never(request)
+                    self._require_gateway("hosts")
+                    body = await self._workers.carry_out(request, token, client)
+                    outcome: model.Changed = msgspec.json.decode(body)
+                    return outcome
         finally:
             self._cache = {}
 
@@ -326,7 +330,7 @@ class WebOperations:
         return {"list": name, "truncated": len(entries) > limit, "entries": entries[:limit]}
 
     async def _change_list(
-        self, name: str, change: contract.ListChange, client: str
+        self, name: str, change: contract.ListChange, client: str, token: str
     ) -> model.Changed:
         """Change a live list, unless that would block the client."""
         sets = await asyncio.to_thread(self._sets_of, name)
@@ -334,7 +338,7 @@ class WebOperations:
         if blocks and change.except_local:
             blocks = not await asyncio.to_thread(_is_local, client, self._config)
         await asyncio.to_thread(_check_entries, change.entries, client if blocks else "")
-        body = await self._workers.carry_out(contract.ChangeList(name, change, client))
+        body = await self._workers.carry_out(contract.ChangeList(name, change, client), token)
         return msgspec.json.decode(body, type=model.Changed)
 
     # ---- groups and nodes ----------------------------------------------------------------------

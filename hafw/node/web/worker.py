@@ -23,11 +23,19 @@ from hafw.node.web.contract import ApiError
 from hafw.node.web.redaction import without_nft_comments, without_urls
 
 
-def carry_out(scope: Scope, request: contract.WorkerRequest) -> object:
+def carry_out(
+    scope: Scope, request: contract.WorkerRequest, token: str = "", client: str = ""
+) -> object:
     """Return the document that answers a request. Raises HafwError or OSError."""
+    if isinstance(request, contract.JobRead | contract.JobChange):
+        from hafw.node.web import jobs
+
+        if isinstance(request, contract.JobRead):
+            return jobs.read(scope, request)
+        return jobs.change(scope, request, token, client)
     match request:
-        case contract.ChangeList(name, change, client):
-            return _change_list(scope, name, change, client)
+        case contract.ChangeList(name, change):
+            return _change_list(scope, name, change, request.client, token)
         case contract.FindFlows():
             return _find_flows(scope, request)
         case contract.ReadTable():
@@ -41,7 +49,7 @@ def carry_out(scope: Scope, request: contract.WorkerRequest) -> object:
 
 
 def _change_list(
-    scope: Scope, name: str, change: contract.ListChange, client: str
+    scope: Scope, name: str, change: contract.ListChange, client: str, token: str
 ) -> model.Changed:
     """Change a live list. hafwd has checked that the entries are valid."""
     from hafw.features.operations.lists import lifetime_ms, plan_list_change
@@ -61,6 +69,7 @@ def _change_list(
         force=False,
         warn=warnings.append,
         client=client,
+        by=f"API token {token}",
         entries=read.entries,
     )
     changed = plan.differs()
@@ -78,11 +87,19 @@ def _change_list(
 def _find_flows(scope: Scope, search: contract.FindFlows) -> model.Flows:
     """Return the flows that match a search."""
     from hafw.features.operations.flow_query import FlowQuery, parse_protocol
+    from hafw.features.operations.host_names import read_names
     from hafw.node.web.flow_search import search_flows
 
-    protocols = parse_protocol(search.protocol) if search.protocol else ()
-    query = FlowQuery(protocols, tuple(map(ip_network, search.networks)), search.ports)
-    return search_flows(scope, [query], search.limit, with_rates=search.rates)
+    names = read_names(scope, needed=search.host is not None)
+    if search.host and search.host not in names.names:
+        raise ApiError("invalid", f"{search.host} is neither a protocol nor a declared name")
+    query = FlowQuery(
+        parse_protocol(search.protocol) if search.protocol else (),
+        tuple(map(ip_network, search.networks)),
+        search.ports,
+        hosts=(names.packed_addresses(search.host),) if search.host else (),
+    )
+    return search_flows(scope, query, names, search.limit, with_rates=search.rates)
 
 
 def _read_table(scope: Scope, request: contract.ReadTable) -> model.TableRows:
@@ -126,20 +143,29 @@ def _compare(scope: Scope, old: int, new: int) -> model.RevisionDifference:
 def _trace(scope: Scope, packet: contract.Packet) -> model.Trace:
     """Trace a packet through a copy of this gateway."""
     from hafw.features.operations.gateways import GatewayTables
+    from hafw.features.operations.host_names import has_names, read_names
     from hafw.features.operations.trace import parse_packet, trace_flow
 
-    source = f"[{packet.src}]:{packet.sport}" if packet.sport else packet.src
-    destination = f"[{packet.dst}]:{packet.dport}" if packet.dport else packet.dst
+    words = [
+        packet.protocol,
+        _endpoint(packet.src, packet.sport),
+        _endpoint(packet.dst, packet.dport),
+    ]
     if packet.protocol in ("tcp", "udp", "sctp", "udplite") and not packet.dport:
         raise ApiError("invalid", f"{packet.protocol} needs a destination port")
+    mac = None
+    if has_names(words):
+        words, mac = read_names(scope, needed=True).as_packet(words)
     try:
-        parsed = parse_packet((packet.protocol, source, destination), None, 0)
+        parsed = parse_packet(tuple(words), None, 0)
     except ValueError as error:
         raise ApiError("invalid", str(error)) from None
     warnings: list[str] = []
     with ExitStack() as resources:
         tables = GatewayTables(scope, resources.enter_context, warnings.append)
-        row = trace_flow(tables, parsed, way=packet.ingress or None, group=packet.group or None)
+        row = trace_flow(
+            tables, parsed, way=packet.ingress or None, group=packet.group or None, mac=mac
+        )
     steps: list[model.TraceStep] = []
     for step in row["steps"]:
         redact = without_urls if step["key"] else without_nft_comments
@@ -154,12 +180,20 @@ def _trace(scope: Scope, packet: contract.Packet) -> model.Trace:
     return msgspec.convert(row | {"in_device": row["in"], "out_device": row["out"]}, model.Trace)
 
 
+def _endpoint(host: str, port: int) -> str:
+    """Return an address or a name with its port, as `hafwctl trace` takes it."""
+    if not port:
+        return host
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
 def main() -> None:
     """Carry out the task on standard input."""
     spare_collections()
     task = msgspec.msgpack.decode(sys.stdin.buffer.read(), type=contract.WorkerTask)
     try:
-        document = carry_out(Scope([task.node], Path(task.config_file)), task.request)
+        scope = Scope([task.node], Path(task.config_file))
+        document = carry_out(scope, task.request, task.token, task.client)
         reply = contract.Reply(0, msgspec.json.encode(document))
     except (HafwError, OSError) as error:
         reply = contract.Reply(0, code=contract.error_code(error), error=without_urls(str(error)))

@@ -49,9 +49,13 @@ class WebWorkers(Component):
         self._recorder_error = ""
         self._starting_until = 0.0
 
-    async def carry_out(self, request: contract.WorkerRequest) -> bytes:
+    async def carry_out(
+        self, request: contract.WorkerRequest, token: str = "", client: str = ""
+    ) -> bytes:
         """Return the body of the response to a request. Raises HafwError."""
-        task = contract.WorkerTask(self._paths.node, str(self._running_file), request)
+        task = contract.WorkerTask(
+            self._paths.node, str(self._running_file), request, token, client
+        )
         # A trace loads the policy into a sandbox, which can stall the lease loop like any load.
         is_trace = isinstance(request, contract.TracePacket)
         async with self._heavy_work.piece() if is_trace else nullcontext():

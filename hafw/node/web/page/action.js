@@ -4,6 +4,10 @@ import { post } from "./api.js";
 import { byId, html, muted, show } from "./dom.js";
 import { onSubmit } from "./query.js";
 
+export const REASON_FIELD = { name: "why", label: "Reason (optional)", maxlength: 70 };
+const NAME_RULE = "Up to 32 letters, digits and hyphens, beginning with a letter.";
+export const NAME_FIELD = { name: "name", label: "Name", required: "", pattern: "\\s*[A-Za-z][A-Za-z0-9\\-]{0,31}\\s*", title: NAME_RULE, hint: NAME_RULE };
+
 let action = null;
 let checked = null; // The request whose dry run is shown.
 let isBusy = false;

@@ -19,7 +19,8 @@ const COLUMNS = [
 function end(flow, host, port) {
   const original = endpoint(flow[host], flow[port]);
   const translated = endpoint(flow[`nat_${host}`], flow[`nat_${port}`]);
-  return [original, translated !== original && html("small", {}, `NAT ${translated}`)];
+  const name = flow[`${host}_name`];
+  return [name && html("b", {}, `${name} `), original, translated !== original && html("small", {}, `NAT ${translated}`)];
 }
 
 function cells(flow) {

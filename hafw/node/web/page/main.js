@@ -3,6 +3,8 @@
 import { startActions } from "./action.js";
 import { get } from "./api.js";
 import { showConditions, watchBanner } from "./conditions.js";
+import { startDetails } from "./details.js";
+import { startDevices } from "./devices.js";
 import { byId, show } from "./dom.js";
 import { searchFlows } from "./flows.js";
 import { showMaintenance, startMaintenance } from "./maintenance.js";
@@ -19,6 +21,7 @@ import { tracePacket, updatePortFields } from "./trace.js";
 import { showGateways, showSegments } from "./traffic.js";
 import { showUnknown, showVerdict } from "./verdict.js";
 import { isInView, onOpen, startViews } from "./views.js";
+import { startVpn } from "./vpn.js";
 
 const POLL_MS = 2000;
 const RULES_POLL_MS = 5000;
@@ -140,5 +143,12 @@ byId("sign-out").addEventListener("click", () => signOut({ refused: false }));
 const { name, scopes, node, role } = await askForAccess();
 show(byId("place"), `${node}, signed in as ${name}`);
 startActions();
-await startState(scopes, role === "gateway");
+if (scopes.includes("hosts")) {
+  startDetails();
+  startDevices();
+  startVpn();
+}
+byId("banner").hidden = !scopes.includes("read");
+if (scopes.includes("read")) await startState(scopes, role === "gateway");
+else document.title = `${node} · hafw`;
 startViews(scopes, role === "gateway");

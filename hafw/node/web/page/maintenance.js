@@ -1,6 +1,6 @@
 // Offer to switch a group over, to drain a gateway, and to put it online again.
 
-import { offer } from "./action.js";
+import { offer, REASON_FIELD } from "./action.js";
 import { button, byId, onPress, show } from "./dom.js";
 import { memberState, RESTING } from "./picture.js";
 
@@ -18,7 +18,7 @@ function drain(node) {
   return {
     title: `Drain ${node}`,
     verb: "Drain",
-    fields: [{ name: "why", label: "Reason (optional)", maxlength: 70 }],
+    fields: [REASON_FIELD],
     request: (body) => ({ path: `nodes/${node}/drain`, body }),
     result: () => `${node} is drained, and can be switched off.`,
   };

@@ -55,6 +55,11 @@ export class Query {
     queries.push(this);
   }
 
+  /** Remove the answer, before a question about something else. */
+  clear() {
+    this.#show(null, null);
+  }
+
   get isAsked() {
     return this.#question !== null;
   }

@@ -56,8 +56,9 @@ class FlowSearch(NoQuery, frozen=True):
         str,
         Meta(
             max_length=200,
-            description="Words that must all match, before or after NAT: one protocol, up to "
-            "four addresses or networks, and up to four port numbers. An address may have a port.",
+            description="Words that must all match, before or after NAT: one protocol, one "
+            "declared name, up to four addresses or networks, and up to four port numbers. An "
+            "address may have a port.",
             examples=["tcp 192.0.2.0/24 443"],
         ),
     ] = ""
@@ -75,6 +76,25 @@ class TableQuery(NoQuery, frozen=True):
     q: Annotated[str, Meta(max_length=200, description="Words that a row must all contain.")] = ""
     offset: contract.Number = 0
     limit: Annotated[int, Meta(ge=1, le=1000)] = 100
+
+
+class HostSearch(NoQuery, frozen=True):
+    """The parameters of a search for devices."""
+
+    q: Annotated[
+        str,
+        Meta(max_length=200, description="Parts of names, MACs or addresses, which all match."),
+    ] = ""
+    blocked: Annotated[bool, Meta(description="Only the blocked devices.")] = False
+    order: contract.HostOrder = "name"
+    limit: Annotated[int, Meta(ge=1, le=contract.ENTRIES_MAX)] = 100
+
+
+class TrafficQuery(NoQuery, frozen=True):
+    """The parameters for the flows of one device or VPN user."""
+
+    host: contract.HostKey
+    limit: Annotated[int, Meta(ge=1, le=1000)] = 20
 
 
 class RevisionPair(NoQuery, frozen=True):
@@ -146,6 +166,9 @@ def _find_flows(search: FlowSearch) -> contract.FindFlows:
             found["networks"].append(str(ip_network(end.address)))
             if end.port is not None:
                 found["ports"].append(end.port)
+        elif _is_name(word) and not _is_protocol(word):
+            if found.setdefault("host", word) != word:
+                raise ValueError("name only one host")
         elif parse_protocol(word) and found.setdefault("protocol", word) != word:
             raise ValueError("a flow has only one protocol")
     if max(len(found["networks"]), len(found["ports"])) > contract.SEARCHED_MAX:
@@ -153,10 +176,28 @@ def _find_flows(search: FlowSearch) -> contract.FindFlows:
     return msgspec.convert(found, contract.FindFlows)
 
 
-def _read_table(_name: str, query: TableQuery) -> contract.ReadTable:
+def _is_protocol(word: str) -> bool:
+    """Return True if a word names a protocol."""
+    try:
+        parse_protocol(word)
+    except ValueError:
+        return False
+    return True
+
+
+def _words(search: str) -> tuple[str, ...]:
     """Split a search into words. hafwd takes no word that starts like a path or an option."""
-    words = (word.lstrip("/-") for word in query.q.split())
-    return contract.ReadTable(query.table, tuple(filter(None, words)), query.offset, query.limit)
+    return tuple(filter(None, (word.lstrip("/-") for word in search.split())))
+
+
+def _read_table(_name: str, query: TableQuery) -> contract.ReadTable:
+    """Return the request for the rows of a table."""
+    return contract.ReadTable(query.table, _words(query.q), query.offset, query.limit)
+
+
+def _find_hosts(_name: str, search: HostSearch) -> contract.FindHosts:
+    """Return the request for devices."""
+    return contract.FindHosts(_words(search.q), search.blocked, search.order, search.limit)
 
 
 def _read(what: contract.Document) -> Callable[[str, Any], Request]:
@@ -264,6 +305,51 @@ ROUTES = (
         "POST", "/api/v1/nodes/{name}/online", "online", "Allow a node to carry groups again.",
         "write", model.Changed, contract.SetNodeOnline, body=contract.StateChange,
     ),
+    Route(
+        "GET", "/api/v1/hosts", "hosts", "Find devices that are declared, seen or blocked.",
+        "hosts", model.Hosts, _find_hosts, HostSearch,
+    ),
+    Route(
+        "GET", "/api/v1/hosts/traffic", "host_traffic",
+        "The busiest connections of one device or VPN user.", "hosts", model.Flows,
+        lambda _, query: contract.ReadHostTraffic(query.host, query.limit), TrafficQuery,
+    ),
+    Route(
+        "POST", "/api/v1/hosts/name", "name_host", "Name or rename a device.", "hosts",
+        model.Changed, lambda _, body: contract.NameHost(body), body=contract.Naming,
+    ),
+    Route(
+        "POST", "/api/v1/hosts/reserve", "reserve_address",
+        "Reserve an address for a named device, or release it.", "hosts", model.Changed,
+        lambda _, body: contract.ReserveAddress(body), body=contract.Reservation,
+    ),
+    Route(
+        "POST", "/api/v1/hosts/block", "block_host", "Block a device on all gateways.", "hosts",
+        model.Changed, lambda _, body: contract.BlockHost(body), body=contract.Blocking,
+    ),
+    Route(
+        "POST", "/api/v1/hosts/unblock", "unblock_host", "End the block of a device.", "hosts",
+        model.Changed, lambda _, body: contract.UnblockHost(body), body=contract.HostJob,
+    ),
+    Route(
+        "POST", "/api/v1/hosts/forget", "forget_host",
+        "Remove a device's name and reservation.", "hosts", model.Changed,
+        lambda _, body: contract.ForgetHost(body), body=contract.HostJob,
+    ),
+    Route(
+        "GET", "/api/v1/vpn-users", "vpn_users", "The VPN users and their last handshakes.",
+        "hosts", model.VpnUsers, lambda *_: contract.ListVpnUsers(),
+    ),
+    Route(
+        "POST", "/api/v1/vpn-users/{name}/add", "add_vpn_user",
+        "Add a VPN user, and return the profile and its QR code, once.", "hosts",
+        model.NewVpnUser, contract.AddVpnUser, body=contract.VpnAdmission,
+    ),
+    Route(
+        "POST", "/api/v1/vpn-users/{name}/revoke", "revoke_vpn_user",
+        "Revoke a VPN user, and end the user's connections.", "hosts", model.Changed,
+        contract.RevokeVpnUser, body=contract.Job,
+    ),
 )
 """All operations. The reference adds these remarks to their summaries:
 
@@ -282,5 +368,6 @@ revision_diff: The answer has at most 2,000 lines. URLs, commands and classifier
     ``(hidden 1)``, with another number for another value. ``#`` comments are left out.
 lists: The answer has their names and sizes.
 online: This ends a drain or maintenance.
+add_vpn_user: The tunnel must exist; the first ``hafwctl vpn add`` sets it up.
 """
 # fmt: on

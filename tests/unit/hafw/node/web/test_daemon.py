@@ -243,7 +243,9 @@ def test_a_local_client_may_load_a_feed_with_except_local(
     entries = ["192.0.2.0/24", "2001:db8::/32", "198.18.0.0/15"]
     change = contract.ListChange(action="add", entries=entries, except_local=except_local)
     with suppress(ApiError):
-        asyncio.run(web_requests.WebOperations._change_list(operations, "blocked", change, client))
+        asyncio.run(
+            web_requests.WebOperations._change_list(operations, "blocked", change, client, "")
+        )
     assert operations._workers.carry_out.called != refused
 
 

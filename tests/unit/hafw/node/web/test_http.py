@@ -19,15 +19,16 @@ from hafw.status.overview import summary
 from tests.support.node_facts import document, facts
 from tests.support.status_faults import FAULTS, Cluster
 from tests.support.waiting import wait_20s as wait_for
-from tests.support.web import READ_TOKEN, WRITE_TOKEN, FakeBackend, example_path, serving
+from tests.support.web import (
+    BODIES,
+    FULL_TOKEN,
+    READ_TOKEN,
+    WRITE_TOKEN,
+    FakeBackend,
+    example_path,
+    serving,
+)
 
-BODIES = {
-    contract.ListChange: {"action": "add", "entries": ["203.0.113.7", "::9"], "timeout_s": 60.0},
-    contract.Switchover: {"to": "gw2"},
-    contract.StateChange: {},
-    contract.DrainChange: {},
-    None: None,
-}
 PLAIN_ROUTES = [route for route in ROUTES if route.operation != "events"]
 
 
@@ -60,7 +61,7 @@ def next_event(stream, kind):
 
 def test_every_answer_has_its_documented_type(server):
     for route in PLAIN_ROUTES:
-        response = ask(server, route, WRITE_TOKEN)
+        response = ask(server, route, FULL_TOKEN)
         assert response.status == 200, route.path
         if isinstance(route.answer, str):
             assert response.headers["Content-Type"] == route.answer
@@ -140,7 +141,7 @@ def test_the_page_needs_no_token_and_only_its_own_files_are_served(backend, tmp_
 @pytest.mark.parametrize(
     ("path", "body", "status"),
     [
-        ("flows?q=nonsense", None, 400),
+        ("flows?q=non_sense", None, 400),
         ("flows?q=tcp+udp", None, 400),
         ("flows?q=70000", None, 400),
         ("flows?q=fe80::1%25--config", None, 400),
