@@ -9,6 +9,8 @@ These features need more explanation than their entries give:
 - `mac-filters`: The gateways' ports pass only the card's own MAC, and all segments use `own_mac`.
 - `no-self-test`: The self-test, which is on by default, is off.
 - `spare-mac`: The self-test may use a spare MAC.
+- `hours`: One rule's hours have ended, and a refusal's have begun. The step `curfew` moves that
+  moment into the run.
 - `provider-dhcp`: The address comes from a DHCP server that serves only one MAC, and is renewed
   every 4 s.
 - `provider-pppoe`: The provider requires PPPoE, allows one session, and ends a silent one after
@@ -36,6 +38,7 @@ from typing import Any, Literal
 
 from ruamel.yaml import YAML
 
+from tests.site import curfew
 from tests.site.paths import (
     BEHIND,
     BY_SUFFIX,
@@ -629,6 +632,15 @@ def inspect(files):
     files.policy["inspection"] = {"queues": 2}
     files.policy["nat"]["dnat"][0]["inspect"] = True
     files.add_rule("lan", ["fibre", "cable"], "accept", tcp=443, udp=BLOCKED_PORT, inspect=True)
+
+
+@feature("apply", chance=0.15, closes=curfew.PATHS, unreleased=True)
+def hours(files):
+    files.policy["time_zone"] = curfew.ZONE
+    ended, refused = ({"tcp": path.port, "udp": path.port} for path in curfew.PATHS)
+    files.add_rule("lan", "any", "drop", **ended)
+    files.add_rule("lan", "any", "accept", **ended, **curfew.MOMENT.until())
+    files.add_rule("lan", "any", "drop", **refused, **curfew.MOMENT.since())
 
 
 key("apply", "log_refused", True)

@@ -31,6 +31,7 @@ PLANS = {
     "ended-connections": "pickup: "
     "set gw1 banned; set gw2 banned; reboot gw1; move main gw1; reboot gw1",
     "shut-out-peers": "dmz-calls-out: set gw1 banned; reboot gw2; move main gw2; set gw2 banned",
+    "hours": "pickup: curfew gw2 reboot gw1; apply gw1 hours; curfew gw1; move main gw1",
     "tunnel-routes": ": unroute; move main gw2; unroute",
     "trials": "two-node: draft gw1 on-trial blackout; draft gw2 expired reboot",
     "replace": "balance lan-link name raft.port services: "

@@ -99,6 +99,11 @@ REVERTS = {
             'await self._add(decode(await self._ask(name, b""), EndedRecord))': "pass",
         },
     },
+    "hours": {
+        "hafw/revisions/refused_flows.py": {
+            " or self._timetable.changes_between(pending.hours_s, now_s)": "",
+        },
+    },
     "tunnel-routes": {
         "hafw/features/tunnels/guard.py": {
             "to_thread(guard_networks, networks)": "to_thread(guard_networks, [])",
@@ -125,6 +130,7 @@ SHORT_PLANS = {
     "old-connections": PLANS["old-connections"],
     "ended-connections": PLANS["ended-connections"],
     "shut-out-peers": PLANS["shut-out-peers"],
+    "hours": ": curfew gw1",
     "move-budget": PLANS["move-budget"],
     "tunnel-routes": PLANS["tunnel-routes"],
 }

@@ -17,7 +17,7 @@ from typing import NamedTuple
 from cluster.lease.move_budget import WINDOW_VARIABLE
 from hafw.lab.machine import CONNTRACK_MAX, require_machine
 from hafw.lab.timeouts import IdleTimeout, wait_until
-from tests.site import bgp, checker, excuses, moves, promise
+from tests.site import bgp, checker, curfew, excuses, moves, promise
 from tests.site.checker import BOUNDS_S, BrokenRuleError, Finding
 from tests.site.features import (
     PASSWORD,
@@ -92,6 +92,7 @@ class Failure(NamedTuple):
 def run(plan, logs, say=lambda _text: None):
     """Run a plan, and return its Failure or None. After a failure, `logs` has the nodes' files."""
     require_machine()
+    curfew.MOMENT.reset()
     state, done = State(plan.features), []
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="hafw-site-")))
@@ -784,6 +785,25 @@ class Site:
         copy = Path(tempfile.mkdtemp(prefix="copy-", dir=self._machines[node].folder))
         _write(copy, policy_texts(features))
         self.hafwctl(node, "config", "apply", copy / "policy.yaml", *options)
+
+    def await_curfew(self, state, gateway):
+        """Apply hours that end soon, and require that their paths work until then."""
+        open_before = [probe for probe in self._seen.answered if probe.path in curfew.PATHS]
+        end_s = curfew.MOMENT.at_s = int(time.time()) + curfew.LEAD_S
+        self.apply_copy(gateway, state.features | {"hours"})
+        if time.time() > end_s - curfew.LAST_LOOK_S:
+            self._say("         the apply took until the end of the hours")
+        # A lossy link or a step's late failover may lose one round.
+        unseen = set(open_before)
+        has_looked = False
+        time.sleep(max(0, end_s - curfew.LAST_LOOK_S - time.time()))
+        while unseen and time.time() < end_s:
+            seen = self.traffic.observe(time.monotonic())
+            has_looked |= time.time() < end_s - curfew.LAST_LOOK_S / 2
+            unseen -= seen.answered.keys() & seen.old_arrived
+        if unseen and has_looked:
+            raise BrokenRuleError(*(Finding("served", f"{at} ends early") for at in unseen))
+        time.sleep(max(0, end_s - time.time()))
 
     def try_policy(self, node, features, gateways):
         """Apply a policy on trial, and wait until these gateways have the earlier one again."""

@@ -927,6 +927,39 @@ class Trial(_OnAGateway):
         site.try_policy(gateway, state.features ^ set(names), state.present_gateways)
 
 
+class Curfew(_OnAGateway):
+    """Apply hours that end soon, and let them end: `curfew gw1` or `curfew gw1 reboot gw2`.
+
+    A fault strikes at that very moment, before any gateway has ended the connections.
+    """
+
+    weight = 2
+
+    def choices(self, state):
+        if "hours" in state.features:
+            return []
+        faults = [()]
+        for gateway in state.gateways if not state.faults else ():
+            faults += [("reboot", gateway), ("kill", gateway, "hafwd")]
+        return [(*gateway, *fault) for gateway, fault in product(super().choices(state), faults)]
+
+    def during(self, state, gateway, *fault):
+        return KINDS[fault[0]].during(state, *fault[1:]) if fault else state
+
+    def after(self, state, gateway, *fault):
+        earlier = state.features & changed_by("apply")
+        return self.changed(state, state.features | {"hours"}, earlier)
+
+    def outage_s(self, state, active, gateway, *fault):
+        return KINDS[fault[0]].outage_s(state, active, *fault[1:]) if fault else PLANNED_S
+
+    def carry_out(self, site, state, gateway, *fault):
+        site.await_failback(state)
+        site.await_curfew(state, gateway)
+        if fault:
+            KINDS[fault[0]].carry_out(site, state, *fault[1:])
+
+
 class Rollback(_OnAGateway):
     """Return to the policy before the last apply."""
 
