@@ -34,6 +34,9 @@ These are the rules. `BOUNDS_S` says how long after a step each may be broken.
   nothing, in either direction.
 - `returned`: A flow that hafw has ended stays ended, although both ends go on sending. A UDP flow
   may return once the policy accepts it again, and a TCP connection never.
+- `devices`: Exactly the blocked devices are offline, in both IP versions and on old flows too. The
+  others are answered whenever the LAN's usual host is. A packet of a device that was blocked
+  before the step, and still is, counts as a `leak`.
 - `served`, `connects`: Every allowed path over the holder's working segments is answered, accepts
   connections, and has the right source address.
 - `tunnel`: As `served`, for the paths through WireGuard.
@@ -61,13 +64,26 @@ These are the rules. `BOUNDS_S` says how long after a step each may be broken.
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from itertools import product
 from typing import Any, NamedTuple
 
 from hafw.status.causes import find_causes
 from tests.site import excuses
 from tests.site.features import BGP_SEGMENT, LINE_NAME, PROXY, PROXY_MODE, proxy_text
 from tests.site.model import ALL_LINKS, DISK, ORDERS, PROVIDER
-from tests.site.paths import DELEGATED, LINE, LINKS, UPLINK, UPLINKS, Probe, delegated_host
+from tests.site.paths import (
+    DELEGATED,
+    INTERNET,
+    LAN,
+    LINE,
+    LINKS,
+    UPLINK,
+    UPLINKS,
+    Path,
+    Place,
+    Probe,
+    delegated_host,
+)
 from tests.support import arp_meter
 
 BOUNDS_S = {
@@ -88,6 +104,7 @@ BOUNDS_S = {
     "holder": 10,
     "still-open": 10,
     "old-connection": 10,
+    "devices": 10,
     "served": 10,
     "connects": 10,
     "tunnel": 25,  # A WireGuard peer replaces a lost session after 15 s, and retries after 5 s.
@@ -210,6 +227,12 @@ class Seen:
     """The addresses behind the tunnel for which a provider has ever got a packet."""
     busiest_arp: Mapping[str, list[tuple[float, bytes]]] = field(default_factory=dict)
     """The times and the ARP frames of each gateway's busiest second so far."""
+    devices_arrived: frozenset[tuple[str, int]] = frozenset()
+    """The devices, each with an IP version, of which any packet has just reached the Internet."""
+    devices_answered: frozenset[tuple[str, int]] = frozenset()
+    """Those that got an answer on a new flow."""
+    blocked_earlier: frozenset[str] = frozenset()
+    """The devices that were blocked when the site last settled."""
 
 
 def check_packets(state, seen, permitted):
@@ -218,6 +241,7 @@ def check_packets(state, seen, permitted):
     found += _check_wire(state, seen)
     found += _check_line(state, seen)
     found += _check_session(state, seen)
+    found += _check_devices(state, seen)
     found += [Finding("leak", f"{probe} passed") for probe in seen.ever_arrived - permitted]
     found += [Finding("still-open", f"{probe} passes") for probe in seen.arrived - state.allowed]
     for probe in seen.old_arrived & state.refused:
@@ -249,6 +273,21 @@ def check_packets(state, seen, permitted):
             rule = "tunnel" if excuses.needs_a_new_session(probe) else "connection-stalled"
             found.append(Finding(rule, f"{probe} carries no data"))
     return sorted(set(found))
+
+
+def _check_devices(state, seen):
+    """Require that exactly the blocked devices are offline."""
+    for device, family in product(state.devices if "devices" in state.features else (), (4, 6)):
+        who = f"{device.name} at {Place('lan', device.number).address(family)}"
+        has_way_out = Probe(Path(LAN, INTERNET, 443, stream=True), family) in seen.answered
+        if device.is_blocked:
+            if (device.name, family) in seen.devices_arrived:
+                rule = "leak" if device.name in seen.blocked_earlier else "devices"
+                yield Finding(rule, f"{who} is online, although it is blocked")
+        elif (
+            device.is_awake and has_way_out and (device.name, family) not in seen.devices_answered
+        ):
+            yield Finding("devices", f"{who} is offline, although it is not blocked")
 
 
 def _check_wire(state, seen):

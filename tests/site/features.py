@@ -9,6 +9,7 @@ These features need more explanation than their entries give:
 - `mac-filters`: The gateways' ports pass only the card's own MAC, and all segments use `own_mac`.
 - `no-self-test`: The self-test, which is on by default, is off.
 - `spare-mac`: The self-test may use a spare MAC.
+- `devices`: Three more devices are on the LAN, and hosts.yaml names two of them.
 - `hours`: One rule's hours have ended, and a refusal's have begun. The step `curfew` moves that
   moment into the run.
 - `provider-dhcp`: The address comes from a DHCP server that serves only one MAC, and is renewed
@@ -43,6 +44,7 @@ from tests.site.paths import (
     BEHIND,
     BY_SUFFIX,
     DELEGATED,
+    DEVICE_MACS,
     DMZ,
     GUEST,
     INSIDE_ROUTED,
@@ -50,6 +52,7 @@ from tests.site.paths import (
     LAN,
     LINE,
     LINKS,
+    NAMED_DEVICES,
     ROUTER,
     UPLINKS,
     VIP,
@@ -797,6 +800,12 @@ def strict_routers(_files):
 @feature(None, chance=0.5)
 def pickup(_files):
     """A takeover picks up connections. Otherwise only replication can keep them alive."""
+
+
+@feature(None, chance=0.4, excludes=("routed",), unreleased=True)
+def devices(files):
+    hosts = {name: {"mac": DEVICE_MACS[name]} for name in NAMED_DEVICES}
+    files.named["hosts.yaml"] = json.dumps({"hosts": hosts}, indent=1) + "\n"
 
 
 # ---- live lists ---------------------------------------------------------------------------------

@@ -12,6 +12,8 @@ from tests.site import excuses
 from tests.site.features import FEATURES, PROXY, REMOTE_WITNESS, SERVICE, TUNNELS, files_of
 from tests.site.paths import (
     ALLOWED,
+    DEVICE_MACS,
+    DEVICE_NUMBERS,
     DHCP_PORT,
     FORBIDDEN,
     GUEST,
@@ -52,6 +54,15 @@ class Fault(NamedTuple):
     network: str = ""
 
 
+class Device(NamedTuple):
+    """A device of the feature `devices`. It has the LAN's addresses with the host `number`."""
+
+    name: str
+    number: int
+    is_awake: bool = True
+    is_blocked: bool = False
+
+
 @cache
 def _cluster(features):
     """Return cluster.yaml. A provider's segment counts as a checked one without heartbeats."""
@@ -81,6 +92,15 @@ class State:
     alone: str = ""
     """During the step `split`, the gateway that may forward without a majority."""
     lease: Lease = LEASES[0]
+    devices: tuple[Device, ...] = tuple(map(Device, DEVICE_MACS, DEVICE_NUMBERS))
+    """They exist only with the feature `devices`."""
+
+    def device(self, name):
+        return next(device for device in self.devices if device.name == name)
+
+    def with_device(self, name, **changes):
+        changed = self.device(name)._replace(**changes)
+        return replace(self, devices=tuple(changed if d.name == name else d for d in self.devices))
 
     # ---- the configuration ----------------------------------------------------------------------
 

@@ -124,6 +124,17 @@ LAN, GUEST, DMZ, VLAN, BEHIND, BRANCH, INTERNET = map(
 )
 
 
+DEVICE_MACS = {
+    "phone": "02:64:65:76:00:01",
+    "laptop": "02:64:65:76:00:02",
+    "visitor": "02:64:65:76:00:03",
+}
+"""The LAN's devices of the feature `devices`."""
+NAMED_DEVICES = ("phone", "laptop")
+DEVICE_NUMBERS = (31, 32, 33, 34)
+"""Their host numbers. One is always free."""
+
+
 def delegated_host(segment):
     """Return the address that a segment's usual host takes from the provider's prefix."""
     return Place(f"{segment}-delegated", main_host(segment).number)

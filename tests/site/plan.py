@@ -68,6 +68,7 @@ def draw(seed, count, required=""):
     sources |= dict.fromkeys(_OF_PROVIDERS, random.Random(f"provider {seed}"))
     sources["provider-pppoe"] = random.Random(f"pppoe {seed}")
     sources |= dict.fromkeys(("pickup", "dmz-calls-out"), random.Random(f"ended {seed}"))
+    sources |= dict.fromkeys(("devices", "hours"), random.Random(f"hosts {seed}"))
     for name in sorted(FEATURES, key=lambda name: name not in sources):
         each = FEATURES[name]
         chance = 0 if is_released and each.unreleased else each.chance

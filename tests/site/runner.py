@@ -19,6 +19,7 @@ from hafw.lab.machine import CONNTRACK_MAX, require_machine
 from hafw.lab.timeouts import IdleTimeout, wait_until
 from tests.site import bgp, checker, curfew, excuses, moves, promise
 from tests.site.checker import BOUNDS_S, BrokenRuleError, Finding
+from tests.site.devices import Devices
 from tests.site.features import (
     PASSWORD,
     PASSWORD_FILE,
@@ -144,6 +145,8 @@ class Site:
         self._machines = network.machines
         self.traffic = self._seen = self._routers = self._cleartext = self._inspection = None
         self._deaf_gateways = []
+        self._devices = None
+        self._blocked = frozenset()
         self._has_booted = self._is_hung_up = False
         self.expected_codes = frozenset()
         self._move_log = moves.MoveLog(window_s)
@@ -154,6 +157,9 @@ class Site:
         self._stack.callback(self.network.close)
         self.network.build()
         self.network.follow(state)
+        if "devices" in state.features:
+            self._devices = Devices(self._stack)
+            self._devices.follow(state)
         gateways = [self._machines[name] for name in state.gateways]
         self._cleartext = CleartextTap()
         self._stack.callback(self._cleartext.close)
@@ -293,6 +299,8 @@ class Site:
             self._has_booted = True
         if self._routers:
             self._routers.follow(state)
+        if self._devices:
+            self._devices.follow(state)
 
     def hold(self, state):
         """Require that the site keeps working after the last step."""
@@ -323,10 +331,19 @@ class Site:
                 progress_at = time.monotonic() + PROGRESS_S
                 self._say(f"         waiting: {findings[0].text} ({len(findings)} in all)")
         self._seen = again
+        self._blocked = frozenset(device.name for device in state.devices if device.is_blocked)
 
     def _observe(self, state, since):
         """Return what the hosts, the gates and the provider have seen."""
         seen = self.traffic.observe(since)
+        if self._devices:
+            arrived, answered = self._devices.probe()
+            seen = replace(
+                seen,
+                devices_arrived=arrived,
+                devices_answered=answered,
+                blocked_earlier=self._blocked,
+            )
         network = self.network
         macs = network.line_macs()
         if excuses.may_be_flooded(state, network.changed_line_ports, self.traffic.step_holders()):

@@ -21,7 +21,16 @@ from tests.site.features import (
 )
 from tests.site.model import ALL_LINKS, DHCP, DISK, ORDERS, PROVIDER, Fault
 from tests.site.outages import DIAGNOSIS_S, FAILOVER_S, FALLBACK_S, PLANNED_S, SELF_TEST_S, loss_s
-from tests.site.paths import LEASES, LINE, LINKS, UPLINKS
+from tests.site.paths import (
+    DEVICE_MACS,
+    DEVICE_NUMBERS,
+    LEASES,
+    LINE,
+    LINKS,
+    NAMED_DEVICES,
+    UPLINKS,
+    Place,
+)
 
 KINDS: dict[str, "Kind"] = {}
 
@@ -988,6 +997,73 @@ class Set(_OnAGateway):
         for name in names:
             verb = "del" if name in state.features else "add"
             site.hafwctl(gateway, "set", verb, name, *LISTED[name].addresses)
+
+
+def _devices(state):
+    return state.devices if "devices" in state.features else ()
+
+
+class Ban(_OnAGateway):
+    """Block a device by its `name`, `mac`, `ipv4` or `ipv6` address: `ban gw1 phone name`.
+
+    If the device is blocked already, unblock it.
+    """
+
+    weight = 10
+    needs = "devices"
+
+    def choices(self, state):
+        found = []
+        for (gateway,), device in product(super().choices(state), _devices(state)):
+            ways = ["mac", "name"] if device.name in NAMED_DEVICES else ["mac"]
+            if device.is_awake and not device.is_blocked and state.passes(gateway, "lan"):
+                ways += ["ipv4", "ipv6"]  # The gateway has to ask who has the address.
+            found += [(gateway, device.name, way) for way in ways]
+        return found
+
+    def after(self, state, gateway, name, way):
+        changed = self.changed(state, state.features, state.earlier_policy)
+        return changed.with_device(name, is_blocked=not state.device(name).is_blocked)
+
+    def perform(self, site, state, gateway, name, way):
+        device = state.device(name)
+        ipv4, ipv6 = Place("lan", device.number).addresses
+        which = {"name": name, "mac": DEVICE_MACS[name], "ipv4": ipv4, "ipv6": ipv6}[way]
+        site.hafwctl(gateway, "host", "unblock" if device.is_blocked else "block", which)
+
+
+class Roam(Kind):
+    """Give a device the addresses with another host number: `roam phone 32`.
+
+    A device that has them gets the first one's in exchange, even if it sleeps.
+    """
+
+    weight = 6
+    needs = "devices"
+
+    def choices(self, state):
+        pairs = product(_devices(state), DEVICE_NUMBERS)
+        return [(device.name, str(number)) for device, number in pairs if number != device.number]
+
+    def after(self, state, name, number):
+        after = state.with_device(name, number=int(number))
+        for other in state.devices:
+            if other.number == int(number):
+                after = after.with_device(other.name, number=state.device(name).number)
+        return after
+
+
+class Sleep(Kind):
+    """Let a device leave the network, or return to it."""
+
+    weight = 4
+    needs = "devices"
+
+    def choices(self, state):
+        return _each(device.name for device in _devices(state))
+
+    def after(self, state, name):
+        return state.with_device(name, is_awake=not state.device(name).is_awake)
 
 
 def _other_lease(lease, part):
