@@ -1,7 +1,7 @@
 """The LAN's devices of the feature `devices`, which change their addresses, sleep and return.
 
-Each has a namespace and a MAC of its own. They announce nothing, so the gateways learn of a change
-only from their traffic.
+Each has a namespace and a MAC of its own. Like a real device, it announces a new address once.
+Otherwise a router would send the replies to the last owner until its neighbour entry is stale.
 """
 
 import itertools
@@ -9,6 +9,8 @@ import selectors
 import socket
 import time
 from contextlib import ExitStack, suppress
+from functools import partial
+from pathlib import Path
 
 from hafw.kernel.netns import entered
 from hafw.lab.namespaces import create_namespace
@@ -24,6 +26,7 @@ from tests.site.network import (
 )
 from tests.site.paths import DEVICE_MACS, INTERNET, VIP, Place
 from tests.site.traffic import FAMILY
+from tests.support.waiting import wait_for
 
 PORT = 7020
 PROBE_S = 0.3
@@ -55,10 +58,13 @@ class Devices:
         """Give the devices the addresses of a state. No two ever have the same one."""
         wanted = {device.name: device.number for device in state.devices if device.is_awake}
         for name, _ in self._present.items() - wanted.items():
-            _ip(_enter(name), ["address flush dev lan", "link set lan down"])
+            leaving = [] if name in wanted else ["link set lan down"]
+            _ip(_enter(name), ["address flush dev lan scope global", *leaving])
         for name, number in wanted.items() - self._present.items():
             routes = _default_routes(Place("lan", VIP["main"]))
             _ip(_enter(name), _interface("lan", Place("lan", number).prefixed) + routes)
+            wait_for(f"{name} has its carrier", partial(_has_link_local, name))
+            _announce(name, Place("lan", number))
         self._present = wanted
 
     def probe(self):
@@ -94,6 +100,27 @@ class Devices:
                             arrived.add(senders[token])
                             receiver.sendto(token, source)
         return frozenset(arrived), frozenset(answered)
+
+
+def _has_link_local(name):
+    """Return True once IPv6 works on a device's interface, which is a moment after it is up."""
+    with entered(namespace_of(name)):
+        return "fe80" in Path("/proc/thread-self/net/if_inet6").read_text()
+
+
+def _announce(name, place):
+    """Send an ARP announcement (RFC 5227) and an unsolicited advertisement (RFC 4861, 7.2.6)."""
+    mac = bytes.fromhex(DEVICE_MACS[name].replace(":", ""))
+    ipv4, ipv6 = (socket.inet_pton(FAMILY[family], place.address(family)) for family in (4, 6))
+    arp = bytes.fromhex("0001 0800 06 04 0001") + mac + ipv4 + bytes(6) + ipv4
+    advertisement = bytes.fromhex("88 00 0000 20000000") + ipv6 + bytes([2, 1]) + mac
+    with entered(namespace_of(name)):
+        with socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM) as link:
+            link.sendto(arp, ("lan", 0x0806, 0, 0, bytes([255] * 6)))
+        with socket.socket(socket.AF_INET6, socket.SOCK_RAW, socket.IPPROTO_ICMPV6) as icmp:
+            icmp.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_MULTICAST_HOPS, 255)
+            icmp.bind((place.address(6), 0))
+            icmp.sendto(advertisement, ("ff02::1", 0, 0, socket.if_nametoindex("lan")))
 
 
 def _socket(stack, host, family):

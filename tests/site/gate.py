@@ -31,10 +31,10 @@ PLANS = {
     "ended-connections": "pickup: "
     "set gw1 banned; set gw2 banned; reboot gw1; move main gw1; reboot gw1",
     "shut-out-peers": "dmz-calls-out: set gw1 banned; reboot gw2; move main gw2; set gw2 banned",
-    "devices": "devices own-mac: ban gw1 visitor ipv4; roam visitor 31; sleep laptop; "
+    "roaming": "devices own-mac: ban gw1 visitor ipv4; roam visitor 31; sleep laptop; "
     "ban gw2 laptop name; reboot gw1; roam laptop 34; sleep laptop; ban gw1 visitor mac; "
     "roam phone 34; ban gw1 phone ipv6; move main gw1",
-    "hours": "pickup: curfew gw2 reboot gw1; apply gw1 hours; curfew gw1; move main gw1",
+    "curfew": "pickup: curfew gw2 reboot gw1; apply gw1 hours; curfew gw1; move main gw1",
     "tunnel-routes": ": unroute; move main gw2; unroute",
     "trials": "two-node: draft gw1 on-trial blackout; draft gw2 expired reboot",
     "replace": "balance lan-link name raft.port services: "

@@ -99,6 +99,13 @@ REVERTS = {
             'await self._add(decode(await self._ask(name, b""), EndedRecord))': "pass",
         },
     },
+    "devices": {
+        "hafw/features/operations/host_jobs.py": {
+            "given = device_at(scope.config(), paths.node, given)": (
+                "return HostRow('', ()), [text]"
+            ),
+        },
+    },
     "hours": {
         "hafw/revisions/refused_flows.py": {
             " or self._timetable.changes_between(pending.hours_s, now_s)": "",
@@ -130,6 +137,7 @@ SHORT_PLANS = {
     "old-connections": PLANS["old-connections"],
     "ended-connections": PLANS["ended-connections"],
     "shut-out-peers": PLANS["shut-out-peers"],
+    "devices": "devices: ban gw1 visitor ipv4; roam visitor 31",
     "hours": ": curfew gw1",
     "move-budget": PLANS["move-budget"],
     "tunnel-routes": PLANS["tunnel-routes"],
