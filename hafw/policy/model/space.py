@@ -6,6 +6,7 @@ variable, so a set can say "these packets, if that limit is reached".
 
 from __future__ import annotations
 
+import os  # noqa: TID251 - the library reads its setting from the environment
 import time  # noqa: TID251 - for the budget only
 from bisect import bisect_left
 from collections.abc import Hashable, Iterable, Iterator, Sequence
@@ -26,6 +27,8 @@ CPU_S_MAX = 10.0
 """The budget of time for all questions to one space."""
 RANGES_MAX = 20_000
 """The diagram of a longer list would take seconds to build."""
+_STACK_BYTES = 8 << 20
+"""The stack of the library's thread. A machine with 1 GiB cannot map the default of 1 GiB."""
 _CACHE_ENTRIES = 1 << 16
 
 FIELDS = {
@@ -88,6 +91,7 @@ class Space:
 
     def __init__(self) -> None:
         self._deadline = time.process_time() + CPU_S_MAX
+        os.environ["OXIDD_STACK_SIZE"] = str(_STACK_BYTES)
         self._manager = BCDDManager(NODES_MAX, _CACHE_ENTRIES, 1)
         self.all = self._manager.true()
         self.none = self._manager.false()
