@@ -205,7 +205,7 @@ def test_an_endpoint_is_nothing_but_a_host_and_a_port(text):
 @pytest.mark.parametrize(
     "entry",
     [
-        f'{{public_key: "{KEY}", address: 10.0.8.3}}',
+        pytest.param(f'{{public_key: "{KEY}", address: 10.0.8.3}}', id="the same key"),
         '{public_key: "short", address: 10.0.8.3}',
         "{address: 10.0.8.2}",
         "{address: [10.0.8.3, 10.0.8.4]}",
