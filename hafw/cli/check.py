@@ -43,7 +43,8 @@ def check(file: Path | None, cluster: Path | None) -> None:
     user may create one. When root runs the check on a gateway, a cluster.yaml must also be
     compatible with the revision in force, because that revision is loaded at boot.
 
-    Only root can run the policy's `tests`. A note says if they were not run.
+    The policy's `tests` are proven without root. Only root can send packets for a test that cannot
+    be proven, and a note says if that was left out.
     """
     own_file = _own_cluster_file()
     file = file or own_file
