@@ -120,7 +120,9 @@ NO_NAMES = HostNames({})
 
 def has_names(words: Sequence[str]) -> bool:
     """Return True if ``PROTOCOL SOURCE DESTINATION`` has ``NAME`` or ``NAME:PORT`` as an end."""
-    ends = (words[1], words[-1]) if len(words) >= 3 else ()
+    if len(words) < 3 or any(word.startswith("--") for word in words):
+        return False  # The parser of packets says what is wrong.
+    ends = (words[1], words[-1])
     return any(end.count(":") <= 1 and is_name(end.partition(":")[0]) for end in ends)
 
 
