@@ -358,7 +358,8 @@ def test_the_api_is_served_over_tls_without_privileges(paths, monkeypatch):
         async with Web(paths, monkeypatch).running() as node:
             for route in (at for at in ROUTES if at.method == "GET" and at.operation != "events"):
                 path = example_path(route)
-                assert (await node.https(path, READ_TOKEN)).status == 200, path
+                expected = 403 if route.scope == "hosts" else 200
+                assert (await node.https(path, READ_TOKEN)).status == expected, path
             for path, status in (("/api/v1/flows?q=tcp+::1", 200), ("/api/v1/lists/%ff", 400)):
                 assert (await node.https(path, READ_TOKEN)).status == status
             connection = node.connect()
