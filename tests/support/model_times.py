@@ -7,7 +7,7 @@ import sys
 import time
 
 from hafw.config.document import parse_document
-from hafw.policy.lint.questions import model_findings
+from hafw.policy.lint.warnings import lint
 from hafw.policy.reader import validate_policy
 from hafw.policy.testing.proof import prove_tests
 from tests.support.random_policies import CLUSTERS
@@ -42,7 +42,7 @@ def main():
         began = time.process_time()
         [proof] = prove_tests(policy, cluster)
         proven = time.process_time()
-        warnings = [text for text in model_findings(policy, cluster, []) if "because" in text]
+        warnings = [found for found in lint(policy, cluster) if "because" in found]
         sys.stdout.write(
             f"{count} rules: proof {proven - began:.2f} s ({proof.reason or 'proven'}), checks "
             f"{time.process_time() - proven:.2f} s {warnings or ''}, "

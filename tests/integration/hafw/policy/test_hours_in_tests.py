@@ -6,7 +6,8 @@ import pytest
 
 from hafw.base.errors import RefusedError
 from hafw.config.load import load_cluster
-from hafw.policy.lint.questions import model_findings
+from hafw.policy.lint.gap import Gap
+from hafw.policy.lint.warnings import lint
 from hafw.policy.model import space
 from hafw.policy.model.meaning import changed_passages
 from hafw.policy.reader import load_policy
@@ -101,8 +102,9 @@ def test_the_meaning_of_a_change_names_its_hours(tmp_path):
 )
 def test_a_refusal_is_useless_if_its_hours_are_accepted(tmp_path, first, second, is_useless):
     rules = (f"from: lan, to: wan, {rule}" for rule in (first, second))
-    findings = model_findings(*site(tmp_path, *rules), [], asks_kernel=False)
-    assert any("does not refuse" in str(finding) for finding in findings) == is_useless
+    findings = lint(*site(tmp_path, *rules))
+    gaps = [found.paths for found in findings if isinstance(found, Gap)]
+    assert (("rules.1",) in gaps) == is_useless
 
 
 def test_a_port_forward_can_be_closed_at_night(check):

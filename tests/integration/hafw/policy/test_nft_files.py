@@ -8,7 +8,7 @@ import pytest
 from hafw.base.errors import ConfigError
 from hafw.kernel.netns import entered
 from hafw.policy.reader import load_policy, pack
-from hafw.policy.sources import unpack
+from hafw.policy.sources import VERSION, unpack
 from hafw.revisions.validation import check_file
 from tests.support.network import mac_of
 from tests.support.policy_namespaces import LAB, SERVER, VIP_WAN, datagram, send_frame, silent
@@ -175,7 +175,7 @@ def test_a_pack_needs_none_of_its_files_however_they_were_saved(site, tmp_path):
     with pytest.raises(ConfigError, match="damaged"):
         unpack(packed[:-1])
     with pytest.raises(ConfigError, match="newer"):
-        unpack(packed.replace(b"\1", b"\2", 1))
+        unpack(packed.replace(b"\1", bytes([VERSION + 1]), 1))
 
 
 def test_the_examples_of_the_page_are_loaded(site):

@@ -23,12 +23,21 @@ FILES = {
     "dns.py": "def classify(flow):\n    return True\n",
 }
 """The files that the examples name, but do not show."""
+HOSTS = """hosts:
+  tablet: {mac: "02:00:5e:10:00:01"}
+  laptop: {mac: "02:00:5e:10:00:02"}
+  printer: {mac: "02:00:5e:10:00:03", address: 192.0.2.30}
+  nas: {mac: "02:00:5e:10:00:04", address: 192.0.2.20}
+"""
+"""The hosts that the guide to hosts has named by command."""
 
 
 def examples():
     for page in (ROOT / "README.md", *sorted(ROOT.glob("docs/**/*.md"))):
         blocks = re.findall(r"(?s)```yaml\n(.*?)```", page.read_text())
         for number, block in enumerate(blocks):
+            if page.stem == "hours" and number:
+                block = blocks[0] + block
             if re.search(r"(?m)^(rules|nat|tests|marks|notrack):", block):
                 yield pytest.param(page, block, id=f"{page.stem}-{number}")
 
@@ -56,6 +65,8 @@ def completed(block, cluster_text):
 def test_an_example_of_the_manual_applies(page, block):
     shown = re.findall(r"(?s)```nft\n# (\S+)\n(.*?)```", page.read_text())
     files = FILES | dict(shown)
+    if page.stem == "hosts":
+        files["hosts.yaml"] = HOSTS
     errors = []
     for cluster_text in (SITE, provider_site.CLUSTER, LAB):
         try:

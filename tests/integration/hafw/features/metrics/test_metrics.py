@@ -185,7 +185,8 @@ class Api:
     """A client of the nodes' APIs. It reaches the gateways from the LAN, over IPv4 and IPv6."""
 
     def __init__(self, lab):
-        self.token = well("api", "token", "add", "test", "--scope", "write").strip()
+        scopes = ("--scope", "write", "--scope", "hosts")
+        self.token = well("api", "token", "add", "test", *scopes).strip()
         self._context = ssl.create_default_context()
         for node in lab.config.nodes:
             file = lab.paths(node).etc / "api.pem"
