@@ -221,7 +221,7 @@ def api(lab):
 def test_the_api_reads_documents_of_the_documented_types(lab, api):
     for route in (route for route in ROUTES if route.operation != "revision_diff"):
         if route.method == "GET" and route.scope and not isinstance(route.answer, str):
-            path = example_path(route)
+            path = example_path(route).replace("host=printer", "host=02:00:5e:10:00:01")
             msgspec.convert(api.until(200, "gw1", path), route.answer)
     assert api.until(200, "wit", "/health") == {"node": "wit", "ok": True}
     assert api.until(200, "wit", "/api/v1/traffic")["conntrack"] is None
