@@ -185,8 +185,7 @@ class Api:
     """A client of the nodes' APIs. It reaches the gateways from the LAN, over IPv4 and IPv6."""
 
     def __init__(self, lab):
-        scopes = ("--scope", "write", "--scope", "hosts")
-        self.token = well("api", "token", "add", "test", *scopes).strip()
+        self.token = well("api", "token", "add", "test", "--scope", "write").strip()
         self._context = ssl.create_default_context()
         for node in lab.config.nodes:
             file = lab.paths(node).etc / "api.pem"
@@ -221,8 +220,11 @@ def api(lab):
 def test_the_api_reads_documents_of_the_documented_types(lab, api):
     for route in (route for route in ROUTES if route.operation != "revision_diff"):
         if route.method == "GET" and route.scope and not isinstance(route.answer, str):
-            path = example_path(route).replace("host=printer", "host=02:00:5e:10:00:01")
-            msgspec.convert(api.until(200, "gw1", path), route.answer)
+            path = example_path(route)
+            if route.scope == "hosts":
+                api.until(403, "gw1", path)
+            else:
+                msgspec.convert(api.until(200, "gw1", path), route.answer)
     assert api.until(200, "wit", "/health") == {"node": "wit", "ok": True}
     assert api.until(200, "wit", "/api/v1/traffic")["conntrack"] is None
     assert api.until(200, "wit", "/api/v1/overview")["node"] == "wit"
