@@ -9,7 +9,7 @@ conditions and the policy's tests involve the kernel, in separate namespaces
 from __future__ import annotations
 
 import os  # noqa: TID251 - a shell
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from ipaddress import IPv4Network, IPv6Network
 from pathlib import Path
@@ -28,7 +28,8 @@ from hafw.config.sections import GroupConfig
 from hafw.config.vlan_entries import vlan_interfaces
 from hafw.policy.compiler.compile import compile_policy, document_rules, policy_hash
 from hafw.policy.compiler.nat_coverage import coverage_gaps
-from hafw.policy.lint.warnings import policy_warnings, with_lines
+from hafw.policy.lint.gap import Gap
+from hafw.policy.lint.warnings import lint, warning_texts, with_lines
 from hafw.policy.loader.dry_run import try_nft_syntax
 from hafw.policy.loader.time_zone import time_zone_warnings
 from hafw.policy.reader import pack, policy_file, validate_policy
@@ -416,7 +417,9 @@ def _check_policy(
             if name not in zoned
         ]
         report.warnings += with_lines(document, document.warnings)
-        report.warnings += with_lines(document, policy_warnings(policy, cluster, asks_kernel=True))
+        findings = lint(policy, cluster, asks_kernel=True)
+        report.warnings += with_lines(document, warning_texts(findings))
+        report.warnings += _refusal_warnings(findings)
         report.warnings += with_lines(document, time_zone_warnings(policy, "each gateway"))
         if (obstacles := try_nft_syntax(document, policy, cluster)) is not None:
             report.warnings += obstacles.warnings(cluster)
@@ -429,6 +432,14 @@ def _check_policy(
     if policy.tests:
         report.untested = document, policy, cluster
     return report
+
+
+def _refusal_warnings(findings: Iterable[str | Gap]) -> list[str]:
+    """Return a warning if an apply would refuse some findings, unless they are in force."""
+    count = sum(isinstance(found, Gap) for found in findings)
+    if not count:
+        return []
+    return [f"an apply refuses {count} of these findings, unless the policy in force has them too"]
 
 
 def _load_optional_cluster(file: Path) -> tuple[ClusterConfig | None, list[str]]:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from hafw.base.errors import StateError
 from hafw.cli.config.connections import (
     check_flow_options,
     finish_revision,
@@ -24,7 +25,7 @@ from hafw.cli.config.revision import (
     file_options,
 )
 from hafw.cli.policy.common import local_gateway, warn
-from hafw.cli.scope import Scope, find_scope, scope_options
+from hafw.cli.scope import DEFAULT_CONFIG, Scope, find_scope, scope_options
 from hafw.cli.show.outcome import (
     change_options,
     json_option,
@@ -119,7 +120,12 @@ def diff(
     """
     if len(sides) > 2:
         raise click.UsageError("at most two: OLD and NEW")
-    scope = find_scope(node, config_file)
+    try:
+        scope = find_scope(node, config_file)
+    except StateError:
+        if len(sides) < 2 or not all(Path(side).is_dir() for side in sides):
+            raise
+        scope = Scope([], DEFAULT_CONFIG)  # Two directories are compared on any machine.
     from hafw.cli.config.revision_files import print_diff
 
     print_diff(scope, sides, exit_code=exit_code, private=private)

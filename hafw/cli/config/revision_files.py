@@ -54,6 +54,7 @@ from hafw.ledger.files import CLUSTER, PolicyStore
 from hafw.ledger.revisions import (
     bundle_name,
     read_revision,
+    running_revision,
 )
 from hafw.policy.hosts.in_force import hosts_in_force
 from hafw.policy.reader import pack
@@ -113,11 +114,27 @@ def print_diff(scope: Scope, sides: tuple[str, ...], *, exit_code: bool, private
         side = str(both[1])
         wanted = {"number": int(side)} if side.isdecimal() else file_options(scope, Path(side))
         print_preview(preview(scope, **wanted))
-    if not text:
+    local_text = _local_differences(scope, new, f"({new_name})") if both[0] is None else ""
+    if local_text:
+        warn("this gateway does not run the agreed revision. An apply also changes this here:")
+        click.echo(local_text, err=True, nl=False)
+    if not (text or local_text):
         click.echo("No difference.", err=True)
-    elif exit_code:
+    if text and exit_code:
         print_document(indent=2)
         click.get_current_context().exit(1)
+
+
+def _local_differences(scope: Scope, new: RevisionFiles, new_name: str) -> str:
+    """Return a diff from the gateway's local configuration to `new`, or "" if it has none."""
+    paths = own_gateway(scope)
+    running = running_revision(paths)
+    agreed = read_revision(paths)
+    if not running.policy or (running.text, running.policy) == (agreed.text, agreed.policy):
+        return ""
+    config = parse_cluster(Path("cluster.yaml"), running.text)
+    local = RevisionFiles(running.text, config, by_name(unpack(running.policy)), new.services)
+    return _differences(local, new, "(local)", new_name)
 
 
 def revision_summary(store: PolicyStore, revision: Revision) -> list[str]:
@@ -255,7 +272,7 @@ def _read_side(scope: Scope, side: str | None) -> RevisionFiles:
 def _kept_hosts(scope: Scope) -> str:
     """Return the hosts.yaml that stays if a path has none, or "" away from a gateway."""
     try:
-        return hosts_in_force(local_gateway(scope))
+        return hosts_in_force(local_gateway(scope)) if scope.nodes else ""
     except (HafwError, OSError):
         return ""
 

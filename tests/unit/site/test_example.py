@@ -1,5 +1,6 @@
 """Test that the reference site is valid, alone and with the features of the site test."""
 
+import shutil
 import subprocess
 
 import pytest
@@ -52,3 +53,15 @@ def test_as_many_features_as_fit_together_pass_check(tmp_path, order):
         (tmp_path / name).write_text(text)
     done = check(tmp_path / "cluster.yaml")
     assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.system
+def test_a_checkout_is_judged_on_a_machine_without_a_node(tmp_path):
+    edited = shutil.copytree(EXAMPLE, tmp_path / "edited")
+    last = "  - {from: any, to: self, services: [ping], action: accept}\n"
+    useless = "  - {from: lan, to: dmz, tcp: 23, action: drop}\n"
+    policy = edited / "policy.yaml"
+    policy.write_text(policy.read_text().replace(last, last + useless))
+    assert "an apply refuses 1 of these findings" in check(edited).stderr
+    command = [PROGRAMS / "hafwctl", "config", "diff", EXAMPLE, edited]
+    assert f"+{useless}" in subprocess.check_output(command, text=True)

@@ -636,3 +636,15 @@ def test_an_edited_service_does_not_keep_a_stopped_gateway_from_its_cluster_file
     result = config(node, "show", "--to", node.file.parent, code=1)
     assert node.file.read_text() == text
     assert str(script) in str(result["error"])
+
+
+def test_a_diff_shows_the_local_change_that_an_apply_would_drop(world):
+    gw1 = world.gw1
+    config(gw1, "apply")
+    gw1.edit(OLD, f"{OLD_POLICY}# A local fix.\n")
+    config(gw1, "apply", "--local")
+    gw1.edit(OLD, OLD_POLICY)
+    words = ["config", "diff", "--node", "gw1", "--config", str(gw1.file)]
+    shown = CliRunner().invoke(cli, words).stderr
+    assert "-# A local fix." in shown
+    assert "No difference" not in shown
