@@ -124,7 +124,8 @@ class MacTranslation:
         named = self._open_named()
         with bpf.closing(named.fd):
             keys = b"".join(named.key_batches(4096))
-            present = {keys[at : at + _KEY_BYTES] for at in range(0, len(keys), _KEY_BYTES)}
+            offsets = range(0, len(keys), _KEY_BYTES)
+            present = {keys[offset : offset + _KEY_BYTES] for offset in offsets}
             for key in wanted - present:
                 named.put(key, b"\1")
             for key in present - wanted:

@@ -174,7 +174,8 @@ class TunnelGuard(Reconciler):
         """Note what a gateway claims, and adopt its memory if this gateway has none."""
         if self._is_new and report.remembered:
             self._is_new = False
-            self._memory.adopt(one for one in report.remembered if one.tunnel in self._shared)
+            shared = [entry for entry in report.remembered if entry.tunnel in self._shared]
+            self._memory.adopt(shared)
         if report.claimed != self._reported.get(name, []):
             self._reported[name] = report.claimed
             self.wake()

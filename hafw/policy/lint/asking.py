@@ -58,7 +58,7 @@ class Asked:
         """The packets between hosts at different places, from a MAC that no rule names."""
         found = self.named.between_places()
         found &= self.space.field("mac", int.from_bytes(SOME_MAC))
-        found &= self.space.union(self.anybody("source", at) for at in self.named.places)
+        found &= self.space.union(self.anybody("source", place) for place in self.named.places)
         return found & self.space.union(
             self.anybody("destination", place) for place in self.named.places
         )

@@ -196,7 +196,7 @@ def test_a_declared_list_named_blocked_joins_the_built_in_one(tmp_path, monkeypa
 def test_nothing_is_compared_until_a_transaction_has_come(tmp_path, monkeypatch):
     monkeypatch.setenv("HAFW_RUN_ROOT", str(tmp_path))
     runs = tmp_path / "runs"
-    keeper = PolicyManager(
+    manager = PolicyManager(
         NodePaths("gw1"), configured=runs, config_file=runs, in_kernel=lambda: True,
         command=["sh", "-c", f"""echo '{{"ok": true}}' | tee -a {runs}"""],
         cpus=frozenset(os.sched_getaffinity(0)),
@@ -204,5 +204,5 @@ def test_nothing_is_compared_until_a_transaction_has_come(tmp_path, monkeypatch)
     with empty_namespace() as space, entered(space):
         for words, wanted in (("list tables", 1), ("list tables", 1), ("add table t", 2)):
             nft(words)
-            asyncio.run(keeper.verify(if_changed=True))
+            asyncio.run(manager.verify(if_changed=True))
             assert len(runs.read_text().splitlines()) == wanted

@@ -43,11 +43,11 @@ class Leased:
         else:
             self.heard.append(message)
 
-    async def during(self, keeper):
+    async def during(self, manager):
         loop = asyncio.get_running_loop()
         loop.add_reader(self.socket, self.read)
         try:
-            await keeper.load()
+            await manager.load()
         finally:
             loop.remove_reader(self.socket)
             while True:
@@ -74,7 +74,7 @@ def there(paths, monkeypatch):
     there.socket.close()
 
 
-def keeper(paths, result):
+def manager_of(paths, result):
     said = msgspec.json.encode(result).decode()
     return PolicyManager(
         paths,
@@ -87,14 +87,14 @@ def keeper(paths, result):
 
 
 def test_leased_hears_of_a_load_before_it_begins_and_when_it_is_over(paths, there):
-    loading = keeper(paths, PolicyResult(ok=True, hash="ab", rules=7))
+    loading = manager_of(paths, PolicyResult(ok=True, hash="ab", rules=7))
     asyncio.run(there.during(loading))
     assert there.heard == [HeavyWork(HEAVY_S_MAX), "load", HeavyWork(0.0)]
     assert (loading.loads, loading.in_force) == (1, True)
 
 
 def test_leased_hears_that_a_load_is_over_that_failed(paths, there):
-    loading = keeper(paths, PolicyResult(ok=False, error="line 3: no such zone"))
+    loading = manager_of(paths, PolicyResult(ok=False, error="line 3: no such zone"))
     with pytest.raises(RefusedError, match="line 3: no such zone"):
         asyncio.run(there.during(loading))
     assert there.heard == [HeavyWork(HEAVY_S_MAX), "load", HeavyWork(0.0)]

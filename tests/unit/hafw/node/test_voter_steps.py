@@ -61,23 +61,23 @@ def test_founders_are_to_vote_and_later_members_once_they_joined():
 
 
 def test_who_leaves_is_taken_out_and_who_joins_again_is_added():
-    keeper = VoterPlanner()
-    assert keeper.observe(acting(*ALL), FOUNDED, leads=True, now=0.0) is None
+    planner = VoterPlanner()
+    assert planner.observe(acting(*ALL), FOUNDED, leads=True, now=0.0) is None
     left = agreed(FOUNDED, Leave("gw2"))
-    assert keeper.observe(acting(*ALL), left, leads=False, now=0.0) is None
-    assert keeper.observe(acting(*ALL), left, leads=True, now=0.0) == VotersRequest(5, [1, 9])
-    assert keeper.observe(acting(1, 9), left, leads=True, now=1.0) is None
+    assert planner.observe(acting(*ALL), left, leads=False, now=0.0) is None
+    assert planner.observe(acting(*ALL), left, leads=True, now=0.0) == VotersRequest(5, [1, 9])
+    assert planner.observe(acting(1, 9), left, leads=True, now=1.0) is None
     assert member(agreed(FOUNDED, Leave("gw2", votes=True)), "gw2").votes == "yes"
 
 
 def test_a_node_is_added_when_it_has_been_heard_for_a_while():
-    keeper = VoterPlanner()
+    planner = VoterPlanner()
     silent = acting(1, 9, silent=(2,))
-    assert keeper.observe(silent, FOUNDED, leads=True, now=0.0) is None
-    assert keeper.observe(acting(1, 9), FOUNDED, leads=True, now=1.0) is None
+    assert planner.observe(silent, FOUNDED, leads=True, now=0.0) is None
+    assert planner.observe(acting(1, 9), FOUNDED, leads=True, now=1.0) is None
     late = 1.0 + SETTLED_S
-    assert keeper.observe(acting(1, 9), FOUNDED, leads=True, now=late - 0.1) is None
-    request = keeper.observe(acting(1, 9), FOUNDED, leads=True, now=late)
+    assert planner.observe(acting(1, 9), FOUNDED, leads=True, now=late - 0.1) is None
+    request = planner.observe(acting(1, 9), FOUNDED, leads=True, now=late)
     assert request == VotersRequest(5, [1, 2, 9])
     stranger = acting(1, 9)
     stranger = structs.replace(
@@ -95,16 +95,16 @@ def test_nothing_is_asked_for_while_a_change_is_under_way():
 
 
 def test_what_would_leave_no_majority_waits_with_an_alarm_unless_forced():
-    keeper, status = VoterPlanner(), acting(*ALL, silent=(9,))
+    planner, status = VoterPlanner(), acting(*ALL, silent=(9,))
     state = agreed(FOUNDED, SetVotes("gw2", "no"))
-    assert keeper.observe(status, state, leads=True, now=0.0) is None
-    assert sentences(keeper.conditions(1.0)) == []
-    assert keeper.observe(status, state, leads=True, now=10.0) is None
-    [alarm] = sentences(keeper.conditions(10.0))
+    assert planner.observe(status, state, leads=True, now=0.0) is None
+    assert sentences(planner.conditions(1.0)) == []
+    assert planner.observe(status, state, leads=True, now=10.0) is None
+    [alarm] = sentences(planner.conditions(10.0))
     assert "gw2 is to leave: only 1 of the 2 resulting voters" in alarm
     forced = agreed(FOUNDED, SetVotes("gw2", "no", forced=True))
-    assert keeper.observe(status, forced, leads=True, now=11.0) == VotersRequest(5, [1, 9])
-    assert sentences(keeper.conditions(11.0)) == []
+    assert planner.observe(status, forced, leads=True, now=11.0) == VotersRequest(5, [1, 9])
+    assert sentences(planner.conditions(11.0)) == []
 
 
 def test_a_step_that_the_voters_in_force_cannot_put_into_force_is_not_forced_either():
@@ -157,9 +157,9 @@ def test_nothing_is_moved_to_who_rests_or_is_not_to_vote():
 
 
 def test_one_is_added_before_another_is_taken_out():
-    keeper, state = VoterPlanner(), agreed(FOUNDED, SetVotes("wit", "no"))
-    keeper.observe(acting(1, 9), state, leads=True, now=0.0)
-    request = keeper.observe(acting(1, 9), state, leads=True, now=SETTLED_S)
+    planner, state = VoterPlanner(), agreed(FOUNDED, SetVotes("wit", "no"))
+    planner.observe(acting(1, 9), state, leads=True, now=0.0)
+    request = planner.observe(acting(1, 9), state, leads=True, now=SETTLED_S)
     assert request == VotersRequest(5, [1, 2, 9])
 
 
@@ -190,17 +190,17 @@ def test_members_and_status_say_who_votes_by_the_set_in_force():
 
 
 def test_a_voter_that_the_file_no_longer_has_is_shown_and_can_be_taken_out():
-    keeper, four = VoterPlanner(), acting(1, 2, 3, 9)
+    planner, four = VoterPlanner(), acting(1, 2, 3, 9)
     rows = {row["member"]: row for row in member_rows(raft("gw1"), four)}
     assert (rows["node3"]["votes"], rows["node3"]["state"]) == (True, "not in cluster.yaml")
     told = build_tables(CONFIG, replace(facts("gw1"), leased=four))
     assert told["lease"][0]["voters"] == ["gw1", "gw2", "node3", "wit"]
-    assert keeper.observe(four, FOUNDED, leads=True, now=0.0) is None
+    assert planner.observe(four, FOUNDED, leads=True, now=0.0) is None
 
     state = agreed(FOUNDED, DropVoter(3))
-    assert keeper.observe(four, state, leads=True, now=0.0) == VotersRequest(5, [1, 2, 9])
+    assert planner.observe(four, state, leads=True, now=0.0) == VotersRequest(5, [1, 2, 9])
     assert describe_change(four, dropped_voters_as_members(state)[0]) == "to be removed"
-    assert keeper.observe(acting(1, 2, 9), state, leads=True, now=1.0) is None
+    assert planner.observe(acting(1, 2, 9), state, leads=True, now=1.0) is None
     assert apply(FOUNDED, DropVoter(2))[1] == "node 2 is the member gw2"
     back = Configure(
         (*state.members, ClusterMember("gw3", 3, "gateway", {})), state.groups, state.voters
