@@ -13,9 +13,9 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from tests.support.booted_lab import ROOT
 from tests.support.booted_office import write_file
+from tests.support.day_one import JOIN
 from tests.support.network import shell
 
-JOIN = "hafwctl setup join"
 WG0 = "etc/wireguard/wg0.conf"
 ROUTE = "routes:\n  - {to: 10.0.7.0/24, via: 192.0.2.10}\n"
 SHAPING = "shaping:\n  wan: {upload_mbit: 1.6, download_mbit: 1.6}\n"

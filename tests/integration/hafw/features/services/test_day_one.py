@@ -1,39 +1,34 @@
 """Make bare machines an office with DHCP, DNS and VPN users, by commands alone.
 
-The tests build on each other and must run in order. The client has the PC, and the server has the
-users' phones, each in a network namespace.
+The tests build on each other and must run in order.
 """
 
 import json
 import re
+from pathlib import Path
 
 import pytest
 
-from tests.integration.hafw.features.services.test_office import JOIN, PRINTER, SETUP, roles
-from tests.support.booted_lab import booted_lab
-from tests.support.booted_office import Office, write_file
+from tests.support.day_one import (
+    JOIN,
+    MACS,
+    assert_admitted,
+    assert_refused,
+    connect_phone,
+    lease,
+    new_office,
+    redial,
+    roles,
+)
 from tests.support.qr_codes import decode_terminal
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(600), pytest.mark.gate("setup")]
-PHONE = """
-ip netns add {name}
-ip link add eth0 link wan0 netns {name} type macvlan mode bridge
-ip -n {name} address add 198.51.100.{number}/24 dev eth0
-ip -n {name} link set eth0 up
-sed -i /^DNS/d /root/{name}.conf
-ip netns exec {name} wg-quick up /root/{name}.conf >/log 2>&1
-"""
-"""The namespaces share one resolv.conf, so the test asks the profile's name server itself."""
-LAN_HOST = "192.0.2.10", "2001:db8:1::10"
 PROFILES = {}
 
 
 @pytest.fixture(scope="module")
 def office(lab_alone, tmp_path_factory):
-    with booted_lab(tmp_path_factory.mktemp("office")) as site:
-        made = Office(site)
-        made.hosts["client"].run(PRINTER)
-        made.form_cluster(made.hosts["gw1"], f"{SETUP} --dhcp", {"gw2": JOIN, "wit": JOIN})
+    with new_office(tmp_path_factory.mktemp("office")) as made:
         yield made
 
 
@@ -43,20 +38,26 @@ def setting(name, key):
 
 def add_phone(office, gateway, name, number, options=""):
     PROFILES[name] = decode_terminal(gateway.run(f"hafwctl vpn add {name} --qr {options}"))
-    write_file(office.hosts["server"], f"/root/{name}.conf", PROFILES[name])
-    office.hosts["server"].run(PHONE.format(name=name, number=number))
+    connect_phone(office, name, number, PROFILES[name])
     assert_admitted(office, name)
 
 
-def assert_admitted(office, name):
-    for address in LAN_HOST:
-        office.hosts["server"].wait(f"ip netns exec {name} ping -c1 -W1 {address}", 30)
+def assert_pc_is_online(office):
+    address = lease(office, "pc")
+    query = "busybox nslookup -type=a pc.home.arpa 192.0.2.254"
+    office.hosts["client"].wait(f"ip netns exec pc {query} | grep -w {address}", 10)
+    assert_admitted(office, "pc")
 
 
-def assert_refused(office, name):
-    for address in LAN_HOST:
-        ping = office.hosts["server"].tried(f"ip netns exec {name} ping -c1 -W2 {address}")
-        assert "1 packets transmitted, 0" in ping.stdout
+def assert_everything_holds(office):
+    assert_pc_is_online(office)
+    assert lease(office, "printer") == "192.0.2.30"
+    lease(office, "laptop")
+    assert_refused(office, "laptop")
+    for name in PROFILES:
+        redial(office, name)
+    assert_admitted(office, "anna")
+    assert_refused(office, "bob")
 
 
 def handshakes(gateway):
@@ -64,13 +65,20 @@ def handshakes(gateway):
     return {row["name"]: row["last_handshake"] for row in rows}
 
 
-def test_a_pc_gets_an_address_and_a_name_after_setup(office):
+def test_a_pc_gets_an_address_a_name_and_the_internet_after_setup(office):
     assert "Next:" in office.hosts["gw1"].run("cat /run/typed.out")
-    client = office.hosts["client"]
-    udhcpc = "busybox udhcpc -fnq -t 20 -T 1 -i eth0 -s /got -x hostname:pc"
-    lease = client.run(f"ip netns exec printer {udhcpc}")
-    assert re.search(r"bound 192\.0\.2\.1\d\d 192\.0\.2\.254 192\.0\.2\.254", lease)
-    client.wait("busybox nslookup -type=a pc.home.arpa 192.0.2.254 | grep 192.0.2.1", 10)
+    assert_pc_is_online(office)
+
+
+def test_a_printer_is_reserved_and_a_laptop_is_blocked(office):
+    active, backup = roles(office)
+    backup.wait(f"hafwctl host name {lease(office, 'printer')} printer", 10)
+    backup.run("hafwctl host reserve printer 192.0.2.30")
+    assert lease(office, "printer") == "192.0.2.30"
+    address = lease(office, "laptop")
+    assert_admitted(office, "laptop")
+    active.run(f"hafwctl host block {address} --why games")
+    assert_refused(office, "laptop")
 
 
 def test_the_first_user_gets_a_tunnel_after_a_question(office):
@@ -123,5 +131,29 @@ def test_a_removed_user_stays_out_after_a_power_cut(office):
 
     office.power_off(active)
     assert_admitted(office, "anna")
-    assert_refused(office, "bob")
     assert list(handshakes(backup)) == ["anna"]
+    assert_everything_holds(office)
+
+
+def test_everything_holds_on_a_replacement(office):
+    gateways = [office.hosts["gw1"], office.hosts["gw2"]]
+    survivor, dead = sorted(gateways, key=lambda host: not host.is_on)
+    office.destroy(dead)
+    office.form_cluster(survivor, f"hafwctl node replace {dead.name} --yes", {dead.name: JOIN})
+    dead.wait("hafwctl status", 90)
+    office.power_off(survivor)
+    assert_everything_holds(office)
+
+
+def test_everything_holds_after_a_restore(office):
+    gateways = [office.hosts["gw1"], office.hosts["gw2"]]
+    survivor = next(host for host in gateways if host.is_on)
+    survivor.run("hafwctl backup /root/office.backup")
+    saved = Path(f"/proc/{survivor.pid}/root/root/office.backup").read_bytes()
+    office.destroy(*gateways, office.hosts["wit"])
+    Path(f"/proc/{gateways[0].pid}/root/root/office.backup").write_bytes(saved)
+    restore = "hafwctl restore --yes /root/office.backup"
+    office.form_cluster(gateways[0], restore, {"gw2": JOIN, "wit": JOIN})
+    assert_everything_holds(office)
+    [row] = json.loads(gateways[1].run("hafwctl host list --blocked --json"))
+    assert (row["macs"], row["ban"]["why"]) == ([MACS["laptop"]], "games")

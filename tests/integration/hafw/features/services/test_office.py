@@ -13,7 +13,7 @@ import pytest
 
 from tests.support.booted_lab import booted_lab
 from tests.support.booted_office import Office, add_to_file, follow, write_file
-from tests.support.waiting import wait_for
+from tests.support.day_one import JOIN, SETUP, roles
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(600), pytest.mark.gate("setup")]
 DHCP_GUIDE = "operating/dhcp-dns.md"
@@ -21,12 +21,6 @@ VPN_GUIDE = "operating/vpn.md"
 ROUTES_GUIDE = "operating/static-routes.md"
 DNSMASQ = "/etc/dnsmasq.d/office.conf"
 WG0 = "/etc/wireguard/wg0.conf"
-SETUP = (
-    "hafwctl setup --yes --name office --gateway gw2 --witness wit --lease-ms 1000 "
-    "--segment lan=lan0 --segment wan=wan0 --link sync0 --link sync1 "
-    "--vip 192.0.2.254 --vip 2001:db8:1::fe --vip 198.51.100.254 --vip 2001:db8:2::fe"
-)
-JOIN = "hafwctl setup join"
 PRINTER = """
 ip netns add printer
 ip link add eth0 link lan0 netns printer address 02:00:00:00:01:30 type macvlan mode bridge
@@ -84,19 +78,6 @@ def office(lab_alone, tmp_path_factory):
         made.hosts["client"].run(PRINTER)
         made.form_cluster(made.hosts["gw1"], SETUP, {"gw2": JOIN, "wit": JOIN})
         yield made
-
-
-def roles(office):
-    """Return the gateway that runs dnsmasq, and the other one."""
-    gateways = [office.hosts["gw1"], office.hosts["gw2"]]
-
-    def only_server():
-        running = [host for host in gateways if not host.tried("pgrep -x dnsmasq").returncode]
-        return running[0] if len(running) == 1 else None
-
-    active = wait_for("one gateway runs dnsmasq", only_server, 30)
-    gateways.remove(active)
-    return active, gateways[0]
 
 
 def public_key(office, worker):
