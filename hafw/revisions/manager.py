@@ -82,7 +82,8 @@ def describe_decision(before: Decision, head: Decision) -> str:
         return f"{name} was undone: {last.undone}"
     if before.step and (before.last.number, before.last.pack) == (last.number, last.pack):
         return f"{name} was {'confirmed' if before.on_trial else 'applied again'}"
-    source = f"from {last.cluster_file if last.cluster_back else last.file}"
+    file = last.cluster_file if last.cluster_back else last.file
+    source = f"from {file}" if file else "with a command"
     changes_services = last.services != last.services_back
     if changes_services:
         source = "with changes of services"

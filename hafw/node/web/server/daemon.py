@@ -47,9 +47,7 @@ class HafwdClient:
     async def call(self, caller: Caller, request: Request) -> bytes:
         """Return hafwd's answer to a request. Raises ApiError."""
         number = next(self._numbers)
-        is_slow = isinstance(
-            request, contract.WriteRequest | contract.HeavyRead | contract.ReadList
-        )
+        is_slow = isinstance(request, contract.Change | contract.WorkerRequest | contract.ReadList)
         future = self._waiting[number] = asyncio.get_running_loop().create_future()
         try:
             self._unsent.put_nowait(Call(number, caller, request))
