@@ -30,6 +30,8 @@ GATHER_S = 6.0
 AGREE_S = 10.0
 LOADED_S = 130.0
 POLL_S = 0.1
+FIRST_POLL_S = 0.01
+"""A follower of Raft usually learns of an agreement within this time."""
 UNCHANGED = "(nothing was changed)"
 
 
@@ -261,6 +263,7 @@ class RevisionChange:
         if self._alone:
             await gateway.learn(decision)
         until = machine.now() + AGREE_S
+        pause_s = FIRST_POLL_S
         while gateway.head.step < self._raft_step:
             if machine.now() >= until:
                 raise StateError(
@@ -272,7 +275,8 @@ class RevisionChange:
                 await gateway.learn_agreed(*agreed)
             await gateway.exchange(self._present)
             if gateway.head.step < decision.step:
-                await machine.sleep(POLL_S)
+                await machine.sleep(pause_s)
+                pause_s = min(2 * pause_s, POLL_S)
         head = gateway.head
         if head.id == decision.id:
             if decision.step > self._raft_step and not self._alone:
