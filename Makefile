@@ -142,7 +142,7 @@ model-test: install ## try the policy's model with 1,000 random policies for eac
 	$(foreach trial,holes refusals kernel,tests/world -m tests.fuzz.policy_model $(trial) --seed $(or $(SEED),0) --count $(or $(COUNT),1000) &&) true
 api-fuzz: install build/schemathesis-venv/.installed
 	$(BIN)/python -m tests.fuzz.http_api build/schemathesis-venv/bin/st --max-examples $(or $(EXAMPLES),100) $(if $(SEED),--seed $(SEED))
-SITE = tests/world -m tests.site.main $(if $(ROUTED),--routed) $(if $(PROVIDER),--provider) $(if $(DHCP),--dhcp)
+SITE = tests/world -m tests.site.main $(if $(ROUTED),--routed) $(if $(PROVIDER),--provider) $(if $(DHCP),--dhcp) $(if $(DEVICES),--devices)
 site-test: install $(VENV)/.programs ## random features, operations and faults on a site (SEED=)
 	$(SITE) $(if $(SEED),--seed $(SEED)) $(if $(SEEDS),--seeds $(SEEDS)) $(if $(STEPS),--steps $(STEPS)) $(if $(PLAN),--plan '$(PLAN)') \
 	  $(if $(SHRINK),--shrink $(SHRINK)) $(if $(REVERT),--revert $(REVERT)) $(if $(NAME),--name $(NAME))

@@ -14,7 +14,12 @@ from tests.site.reverts import REVERTS, SHORT_PLANS, reverted
 from tests.site.runner import BUILD, run
 
 FINDINGS_SHOWN_MAX = 8
-REQUIRED = {"routed": "routed", "provider": "provider", "dhcp": "provider provider-dhcp"}
+REQUIRED = {
+    "routed": "routed",
+    "provider": "provider",
+    "dhcp": "provider provider-dhcp",
+    "devices": "devices",
+}
 NAMED_PLANS = PLANS | SHORT_PLANS
 
 

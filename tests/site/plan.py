@@ -89,10 +89,12 @@ def draw(seed, count, required=""):
     regular = rng.sample(regular, min(len(regular), count // 2))
     if "provider-dhcp" in features:
         regular.insert(0, "trouble")
+    if "devices" in features:
+        regular += ["ban", "roam", "sleep"][: count // 3]
     if "split" in regular:
         count -= 1  # It takes as long as two steps.
     for _ in range(count * TRIES_MAX):
-        if len(steps) + len(regular) == count:
+        if len(steps) + len(regular) >= count:
             break
         [name] = rng.choices(list(weights), list(weights.values()))
         if (step := _draw_step(rng, state, name)) and (states := outcome(state, step)):
