@@ -35,6 +35,7 @@ from tests.support.random_policies import random_policy
 
 TRIES_MAX = 8
 """More attempts for one packet would mostly repeat the same refusal."""
+KNOWN_ROUNDS_MAX = 3
 SPANS_MAX = 6
 """One of so many first ranges of a field gives the boundaries."""
 _REPLACED = re.compile(rb"(log|dynset|queue|target)\0")
@@ -172,6 +173,16 @@ class Comparison:
         self._judge(model.run, fates, "ACTIVE")
         return fates
 
+    def known_packets(self):
+        """Compare further packets, chosen among those about which the model is sure."""
+        passed = self.model.run.passed
+        self.sendable &= self.space.surely(passed) | ~self.space.unlisted(passed)
+        self.active()
+
+    def knows_most(self):
+        """Return True if the model has given a definite answer for most compared packets."""
+        return self.counts["unknown"] < self.counts["passed"] + self.counts["refused"]
+
     def with_backup(self):
         """Compare the ACTIVE gateway, and one BACKUP on both ways to it."""
         model = self.model
@@ -287,9 +298,13 @@ def compare(seed, directory):
             comparison.with_backup()
         else:
             comparison.active()
+        # A condition that cannot be known may take most of the first packets.
+        for _ in range(KNOWN_ROUNDS_MAX):
+            if not comparison.knows_most():
+                comparison.known_packets()
     counts = comparison.counts
     assert not comparison.wrong, "\n".join([*comparison.wrong[:5], json.dumps(written)])
     assert all(counts[key] for key in ("passed", "refused", "IPv4", "IPv6")), counts
     # A model that knows nothing would agree with everything.
-    assert counts["unknown"] < counts["passed"] + counts["refused"], counts
+    assert comparison.knows_most(), counts
     return counts
