@@ -75,6 +75,10 @@ def make_checkout(folder, additions):
     origin = shutil.copytree(ROOT / "examples/site", folder / "origin")
     with (origin / "cluster.yaml").open("a") as cluster:
         cluster.write(TIMERS + ROUTE + additions)
+    with (origin / "services/etc/dnsmasq.d/site.conf").open("a") as dnsmasq:
+        dnsmasq.write(
+            "resolv-file=/etc/resolv.conf\n"
+        )  # The virtual machine has systemd-resolved.
     tunnel = origin / "services" / WG0
     tunnel.write_text(tunnel.read_text().replace("BRANCH-PUBLIC-KEY", branch_public))
     git = "git -c user.name=test -c user.email=test@example.org"

@@ -10,8 +10,10 @@ from collections.abc import Collection, Iterable
 from contextlib import ExitStack
 from ipaddress import IPv4Address, IPv4Network
 from itertools import pairwise
+from pathlib import Path
 
 from hafw.config.model import ClusterConfig
+from hafw.features.services.dnsmasq_file import RESOLV_CONF, RESOLVCONF_PROGRAM
 from hafw.features.services.probe_wire import DHCP_AT, DHCP_SERVER_PORT, discover_frame
 from hafw.kernel.socket_filter import Op, assemble
 from hafw.kernel.tap import bind_tap, open_tap
@@ -112,7 +114,18 @@ def dnsmasq_text(
         "local=/home.arpa/",
         f"host-record=gateway.home.arpa,{','.join(str(vips[key]) for key in sorted(vips))}",
     ]
+    if _has_systemd_resolvconf():
+        lines += [
+            "",
+            "# Debian's unit names a file of resolvconf, which systemd-resolved does not write.",
+            f"resolv-file={RESOLV_CONF}",
+        ]
     return "\n".join(lines) + "\n"
+
+
+def _has_systemd_resolvconf() -> bool:
+    """Return True if this machine's resolvconf is the stand-in of systemd-resolved."""
+    return Path(RESOLVCONF_PROGRAM).resolve().name == "resolvectl"
 
 
 def _vips(config: ClusterConfig, segment: str) -> list[Address]:

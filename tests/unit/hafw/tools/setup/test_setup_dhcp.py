@@ -133,3 +133,13 @@ def test_a_range_has_only_free_host_addresses():
             assert network[0] < first <= last < network[-1]
             assert int(last) - int(first) < dhcp.RANGE_MAX
             assert not any(first <= address <= last for address in taken)
+
+
+@pytest.mark.parametrize(("program", "is_named"), [("resolvectl", True), ("openresolv", False)])
+def test_the_file_names_resolv_conf_beside_systemd_resolved(
+    tmp_path, monkeypatch, program, is_named
+):
+    (tmp_path / "resolvconf").symlink_to(program)
+    monkeypatch.setattr(dhcp, "RESOLVCONF_PROGRAM", str(tmp_path / "resolvconf"))
+    text = dhcp.dnsmasq_text(read_cluster(cluster_text(offered(wanted=True)[0])), ["lan"])
+    assert ("\nresolv-file=/etc/resolv.conf\n" in text) == is_named
