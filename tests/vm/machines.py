@@ -48,6 +48,7 @@ class Machine:
     disk = DISK
     is_emulated = not BY_HARDWARE
     emulated_second_s = EMULATED_SECOND_S
+    memory_mb = 1000
 
     def __init__(self, folder, key, name, number, wires):
         self.name, self._folder, self._key = name, folder, key
@@ -85,7 +86,8 @@ class Machine:
         public = base64.b64encode(self._key.with_suffix(".pub").read_bytes()).decode()
         argv = [
             *self._qemu(public),
-            "-m", "1000", "-display", "none", "-serial", f"file:{self._file('console')}",
+            "-m", str(self.memory_mb), "-display", "none",
+            "-serial", f"file:{self._file('console')}",
             "-monitor", f"unix:{self._file('monitor')},server,nowait",
             "-drive", f"file={self._file('disk')},if=virtio,cache=unsafe",
             "-nic", f"user,model=virtio-net-pci,hostfwd=tcp:127.0.0.1:{self._port}-:22",
@@ -150,13 +152,14 @@ class Machine:
         wait_for(f"{self.name} has booted", self.answers, BOOT_S)
 
 
-def run_in_one(folder, files, script, emulated_second_s=EMULATED_SECOND_S):
+def run_in_one(folder, files, script, emulated_second_s=EMULATED_SECOND_S, memory_mb=1000):
     """Run a script in a new machine without wires, and return its exit status.
 
     The machine gets tests/support and `files`, which are arguments of tar.
     """
     machine = Machine(folder, make_key(folder), "lab", 9, [])
     machine.emulated_second_s = emulated_second_s
+    machine.memory_mb = memory_mb
     machine.start()
     try:
         machine.wait_up()

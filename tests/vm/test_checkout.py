@@ -9,8 +9,8 @@ from tests.support.checkout_site import SHAPING, make_checkout
 from tests.vm.machines import run_in_one
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(7200)]
-EMULATED_SECOND_S = 8
-"""Five systems and three nodes share the machine's one CPU."""
+LARGER = {"emulated_second_s": 6, "memory_mb": 2000}
+"""Five systems and three nodes share the machine's memory and its one CPU."""
 NEEDED = [
     *("build/vm/hafw.deb", "build/vm/office", "tests/booted"),
     *("tests/vm/pppoe_site.py", "tests/vm/shaping_story.py", "tests/vm/checkout_story.py"),
@@ -26,4 +26,4 @@ modprobe -a nf_conntrack wireguard
 def test_bare_machines_become_the_reference_site_with_shaping(tmp_path):
     make_checkout(tmp_path, SHAPING)
     checkout = ["-C", tmp_path, "site", "branch.conf"]
-    assert run_in_one(tmp_path, NEEDED + checkout, INSIDE, EMULATED_SECOND_S) == 0
+    assert run_in_one(tmp_path, NEEDED + checkout, INSIDE, **LARGER) == 0
