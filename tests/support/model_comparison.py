@@ -176,7 +176,7 @@ class Comparison:
     def known_packets(self):
         """Compare further packets, chosen among those about which the model is sure."""
         passed = self.model.run.passed
-        self.sendable &= self.space.surely(passed) | ~self.space.unlisted(passed)
+        self.sendable &= self.space.surely(passed) | self.space.surely(~passed)
         self.active()
 
     def knows_most(self):
