@@ -27,9 +27,12 @@ from hafw.base.errors import KernelError
 from hafw.base.flow import (
     IPS_EXPECTED,
     IPS_SEEN_REPLY,
+    MARK_MASK,
+    NEVER_MARK,
     Expectation,
     FlowEntry,
     FlowKey,
+    delayed_mark,
     mark_group,
 )
 from hafw.base.ipc.messages import NewEpochRequest, SyncPassStatus
@@ -684,7 +687,11 @@ class Holder:
         """Return True if the registry has this flow in the group but its ct mark does not.
 
         A flow that the old holder forwarded to this node ends here, and rightly has no mark.
+        Neither has a flow that this node's ruleset keeps from replication. After a split network,
+        the registry may have a rival's flow with the same tuple.
         """
+        if entry.mark & MARK_MASK in (delayed_mark(group), NEVER_MARK):
+            return False
         if entry.reply.src in self._own_addresses:
             return False
         known = None if mark_group(entry.mark) == group else self._registry.get(entry.key)

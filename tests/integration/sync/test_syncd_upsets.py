@@ -8,7 +8,15 @@ from dataclasses import replace
 
 import pytest
 
-from hafw.base.flow import MARK_MASK, FlowKey, hafw_mark, inverse, mark_group
+from hafw.base.flow import (
+    MARK_MASK,
+    NEVER_MARK,
+    FlowKey,
+    delayed_mark,
+    hafw_mark,
+    inverse,
+    mark_group,
+)
 from hafw.config.load import load_cluster
 from sync.conntrack.requests import build_update
 from sync.groups.roles import LEASED_SILENT_S
@@ -101,6 +109,20 @@ def test_a_flow_that_ends_at_the_new_holder_has_not_lost_its_mark(pair):
     gw2.signal(signal.SIGSTOP)
     # The ruleset takes the mark from a flow that is delivered locally.
     assert not any(gw2.kernel.execute([build_update(forwarded.key, mark=(0, MARK_MASK))]))
+    pair.lead(2, 2)
+    gw2.signal(signal.SIGCONT)
+    wait_for("the takeover drops the flow", lambda: gw2.counter("vanished") == 1)
+    assert not alarmed(pair, 2, "flow_marks_restored")
+
+
+@pytest.mark.parametrize("mark", [delayed_mark(1), NEVER_MARK], ids=["delayed", "never"])
+def test_a_flow_that_the_ruleset_keeps_from_replication_has_not_lost_its_mark(pair, mark):
+    gw1, gw2 = pair[1], pair[2]
+    gw1.put([flow(0)])
+    pair.wait_equal(1, 2)
+    gw2.signal(signal.SIGSTOP)
+    # After a split network, each gateway may have admitted a flow with this tuple.
+    assert not any(gw2.kernel.execute([build_update(flow(0).key, mark=(mark, MARK_MASK))]))
     pair.lead(2, 2)
     gw2.signal(signal.SIGCONT)
     wait_for("the takeover drops the flow", lambda: gw2.counter("vanished") == 1)
