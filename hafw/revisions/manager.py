@@ -565,6 +565,8 @@ class RevisionManager(Component):
         try:
             while self._peers.paths.node not in self._peers.names:
                 await self._peers.channel.listen()
+                if self.store.error:  # A witness stores no packs, but its disk may have been full.
+                    await asyncio.to_thread(self.store.tidy, ())
                 await asyncio.sleep(ROUND_S)
             if self._cluster:
                 self._cluster.update_file()

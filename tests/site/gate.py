@@ -90,6 +90,7 @@ PLANS = {
     "strike 1 kill wit raftd during deploy gw1 netmap",
     "many-segments": "balance bridge lan-link quorum-take-over two-groups: "
     "split rack-edits-first gateway-first",
+    "witness-disk": "checks: fill wit disk; reboot wit; undo fill wit disk",
     "move-budget": "checks: flap",
     "checks": "checks groups.main.ignore_conflicts metrics.rules_max services sync.delay_s: "
     "revise gw2 missed; break active; crash gw1 proxy; fail gw1 service; mute internet wan",
