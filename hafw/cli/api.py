@@ -64,7 +64,8 @@ def add(
 ) -> None:
     """Create a token and print it. Only its hash is stored, so it cannot be shown again.
 
-    If NAME exists with this scope, nothing changes and no token is printed.
+    If NAME exists with this scope, nothing changes and no token is printed. The API itself needs
+    `api: {enabled: true}` in cluster.yaml, and a rule that opens its port.
     """
     if not re.fullmatch(NAME_PATTERN, name):
         raise click.UsageError("NAME has up to 32 of a-z, 0-9 and -, and starts with a letter")

@@ -419,7 +419,7 @@ def _check_policy(
         report.warnings += with_lines(document, document.warnings)
         findings = lint(policy, cluster, asks_kernel=True)
         report.warnings += with_lines(document, warning_texts(findings))
-        report.warnings += _refusal_warnings(findings)
+        report.notes += _refusal_notes(findings)
         report.warnings += with_lines(document, time_zone_warnings(policy, "each gateway"))
         if (obstacles := try_nft_syntax(document, policy, cluster)) is not None:
             report.warnings += obstacles.warnings(cluster)
@@ -434,12 +434,12 @@ def _check_policy(
     return report
 
 
-def _refusal_warnings(findings: Iterable[str | Gap]) -> list[str]:
-    """Return a warning if an apply would refuse some findings, unless they are in force."""
+def _refusal_notes(findings: Iterable[str | Gap]) -> list[str]:
+    """Return a note if an apply would refuse some findings, unless they are in force."""
     count = sum(isinstance(found, Gap) for found in findings)
     if not count:
         return []
-    return [f"an apply refuses {count} of these findings, unless the policy in force has them too"]
+    return [f"an apply refuses {count} of the warnings, unless the policy in force has them too"]
 
 
 def _load_optional_cluster(file: Path) -> tuple[ClusterConfig | None, list[str]]:

@@ -62,6 +62,6 @@ def test_a_checkout_is_judged_on_a_machine_without_a_node(tmp_path):
     useless = "  - {from: lan, to: dmz, tcp: 23, action: drop}\n"
     policy = edited / "policy.yaml"
     policy.write_text(policy.read_text().replace(last, last + useless))
-    assert "an apply refuses 1 of these findings" in check(edited).stderr
+    assert "an apply refuses 1 of the warnings" in check(edited).stdout
     command = [PROGRAMS / "hafwctl", "config", "diff", EXAMPLE, edited]
     assert f"+{useless}" in subprocess.check_output(command, text=True)
