@@ -45,8 +45,7 @@ def serve(requests: socket.socket) -> None:
     """Start jobs and report their ends, until the client has gone."""
     jobs: list[_Job] = []
     while True:
-        watched = [fd for job in jobs for fd in (job.pidfd, job.client.fileno())]
-        ready, _, _ = select.select([requests.fileno(), *watched], [], [])
+        ready, _, _ = select.select([requests.fileno(), *_descriptors_of(jobs)], [], [])
         for job in [job for job in jobs if job.pidfd in ready or job.client.fileno() in ready]:
             jobs.remove(job)
             _finish(job, kill=job.pidfd not in ready)
@@ -57,9 +56,14 @@ def serve(requests: socket.socket) -> None:
             break
         imports, argv = json.loads(message)
         _import_all(imports)
-        jobs.append(_start(argv, descriptors, inherited=watched))
+        jobs.append(_start(argv, descriptors, inherited=_descriptors_of(jobs)))
     for job in jobs:
         _finish(job, kill=True)
+
+
+def _descriptors_of(jobs: list[_Job]) -> list[int]:
+    """Return the descriptors that this process has open for its running jobs."""
+    return [descriptor for job in jobs for descriptor in (job.pidfd, job.client.fileno())]
 
 
 def _import_all(modules: list[str]) -> None:

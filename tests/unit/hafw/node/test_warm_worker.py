@@ -123,3 +123,21 @@ def test_the_process_ends_when_idle_and_after_an_upgrade(worker, tmp_path, monke
         assert not worker.takes(command())
 
     asyncio.run(run())
+
+
+def test_a_job_starts_in_the_moment_in_which_another_ends(worker, tmp_path):
+    async def scenario():
+        server = await parent(worker)
+        ending, pid = await hanging(worker, tmp_path / "pid")
+        os.kill(server, signal.SIGSTOP)
+        os.kill(pid, signal.SIGKILL)
+        while not is_gone(pid):
+            await asyncio.sleep(0.01)
+        starting = asyncio.create_task(worker.run_job(command("parent"), timeout_s=60))
+        await asyncio.sleep(0)  # It sends its request before it first waits.
+        os.kill(server, signal.SIGCONT)
+        await ending
+        result = await starting
+        assert (result.error, result.stdout) == ("", b"%d\n" % server)
+
+    asyncio.run(scenario())
