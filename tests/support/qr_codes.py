@@ -22,5 +22,6 @@ def decode_modules(rows):
     for row in rows:
         pixels += b"".join((b"\0" if cell == "1" else b"\xff") * SCALE for cell in row) * SCALE
     image = memoryview(pixels).cast("B", (len(rows) * SCALE, len(rows[0]) * SCALE))
-    (code,) = zxingcpp.read_barcodes(image, try_invert=False)
+    # Some rows of a random code would pass for a bar code.
+    (code,) = zxingcpp.read_barcodes(image, zxingcpp.BarcodeFormat.QRCode, try_invert=False)
     return code.text
