@@ -276,6 +276,8 @@ class RevisionLeader(Reconciler):
         if self._watched != gateway.head.rank:
             self._watched = gateway.head.rank
             self._deadline = self._manager.now() + LOADED_S
+            if not gateway.head.last.undone:  # These nodes have answered a moment ago.
+                self._last_sign |= dict.fromkeys(gateway.ledger.led_nodes, self._manager.now())
         extends = self._manager.now() < gateway.ledger.extends_until  # Even if hafwd keeps dying.
         extends &= not gateway.head.last.restart_s
         head, nodes = await self._ask_nodes(

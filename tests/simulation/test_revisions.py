@@ -301,7 +301,8 @@ IN_CI = (live, failing_policy, local_policy)
     ("scenario", "power", "first"),
     [
         *((kind, False, False) if kind in IN_CI else long(kind, False, False) for kind in KINDS),
-        *(long(kind, True, False) for kind in KINDS),
+        *(long(kind, True, False) for kind in KINDS if kind is not failing_policy),
+        (failing_policy, True, False),
         *(long(kind, power, True) for kind in (live, local) for power in (False, True)),
     ],
 )
