@@ -19,6 +19,9 @@
 #define HANDOVER_MARK 0x4841 // The packet arrived during a planned handover.
 #define OPEN_MARK     0x4843 // The packet arrived while the group was ACTIVE here.
 
+// The mark with which hafw-syncd sends a first packet that has waited for the end of a handover.
+#define HELD_MARK 0x48480000
+
 // Read memory that a daemon may write at the same time, with exactly one load.
 #define READ_ONCE(field) (*(const volatile typeof(field) *)&(field))
 

@@ -29,8 +29,14 @@ int hafw_gate_egress(struct __sk_buff *skb)
 {
 	__u64 now_ns = bpf_ktime_get_boot_ns();
 	struct group_gate *gate = &gates[group_index];
+	bool is_open = now_ns < READ_ONCE(gate->announce_ns);
 
-	if (now_ns >= READ_ONCE(gate->announce_ns)) {
+	// A held packet never leaves. It enters this interface, like a frame from its host.
+	if (skb->mark == HELD_MARK) {
+		skb->mark = 0;
+		return is_open ? bpf_redirect(skb->ifindex, BPF_F_INGRESS) : VERDICT_DROP;
+	}
+	if (!is_open) {
 		count(&gate->dropped_out);
 		return VERDICT_DROP;
 	}

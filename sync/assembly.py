@@ -46,6 +46,7 @@ from sync.groups.replica import TOMBSTONES_MAX, ReplicaGroup
 from sync.groups.rescue import unrecorded_delta
 from sync.groups.roles import GroupRoleTracker
 from sync.groups.table_pass import TIMEOUT_SYSCTLS
+from sync.held_packets import HeldPackets
 from sync.native._codec import (
     Arrivals,
     Incarnations,
@@ -68,6 +69,7 @@ from sync.snapshots.messages import RescueKind
 from sync.snapshots.server import SnapshotServer, SnapshotServices
 from sync.snapshots.table_server import TableServer
 from sync.verify import Verifier
+from sync.wire.control import HeldPacket
 from sync.wire.delta_codec import reader
 from sync.wire.flow_hash import FlowHash
 
@@ -166,6 +168,7 @@ class SyncdParts:
             timeouts_s=self.timeouts_s,
             ports=self._holder_ports(random),
         )
+        self.held_packets = HeldPackets(config, node_name, self.roles.states, self._send_held)
         with off_the_lease_cpu(config.cpus):
             balanced = self._open_balance(config, node_name)
             self.fast_path = self._open_fast_path(config, node_name, paths)
@@ -201,6 +204,14 @@ class SyncdParts:
         )
         arrivals = Arrivals(self._receiver, cluster_id=config.cluster_id)
         self.reception = DatagramReader(self.transport, self.inbox, self.follower, arrivals)
+
+    def _send_held(self, message: HeldPacket) -> bool:
+        """Send a held packet to a peer. Return False if it does not fit into a datagram."""
+        datagram = self.outbox.seal(message)
+        if len(datagram) > self.reach.paths.datagram_bytes:
+            return False
+        self.transport.unicast_everywhere(message.to, datagram)
+        return True
 
     def _end_offer(self, number: int) -> None:
         """Stop offering a group's flows, and accept its holder's deltas."""
@@ -394,6 +405,7 @@ class SyncdParts:
         """Take another configuration's segments, as stand-ins for links and for the fast path."""
         self.transport.use_segments(config, node_name)
         self.use_audience()
+        self.held_packets.use(config, node_name)
         if self.fast_path is not None:
             self.fast_path.use(config, node_name)
 
@@ -449,7 +461,7 @@ class SyncdParts:
         return [
             self.bus.counters, self.transport.counters, self.reach.detour.counters,
             self.outbox.tally(), self.inbox.counters, self.inbox.stream.counters,
-            self.publisher.counters,
+            self.publisher.counters, self.held_packets.counters,
             self.holder.counters, self.holder.expectations.counters,
             *(check.counters for check in self.holder.end_checks),
             self.follower.counters, self.follower.table.counters,
@@ -472,6 +484,7 @@ class SyncdParts:
         self.transport.close()
         self.events.close()
         self.applier.close()
+        self.held_packets.close()
         self.host_prober.close()
         self._window_prober.close()
         self.bus.close()

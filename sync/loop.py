@@ -142,6 +142,7 @@ class Syncd:
         self._merger = parts.merger
         self._reception = parts.reception
         self._server = parts.server
+        self._held_packets = parts.held_packets
         self._conflicts = ConflictListener(config, node_name, arp_budget.take)
         self._postponer = Postponer(config, self._node_id, parts, log)
         self._reporter = SyncStatusBuilder(config, self._node_id, parts)
@@ -220,6 +221,7 @@ class Syncd:
         self._receive([peers[n] for n in peers if n in ready], time.monotonic() + RECEIVE_SLICE_S)
         self._align_beacon()
         self._beacons()
+        self._pass_held_packets(ready)
         if self._events.fileno() in ready or self._reader.pending:
             self._read_events()
             self._outbox.flush()
@@ -233,6 +235,19 @@ class Syncd:
             self._work_at = self._next_work(time.monotonic())
         if self._pace.is_resting and self._pace.wakes(self._news()):
             self._beacon_at = min(self._beacon_at, time.monotonic() + self._beacon_s)
+
+    def _pass_held_packets(self, ready: set[object]) -> None:
+        """Take the first packets that the kernel or a peer has passed, and release those that can
+        go on.
+        """
+        held = self._held_packets
+        if not ready.isdisjoint(held.descriptors):
+            held.read(now=time.monotonic())
+        for message in self._inbox.held_packets:
+            held.on_message(message, now=time.monotonic())
+        self._inbox.held_packets.clear()
+        if held.next_at < math.inf:
+            held.release(now=time.monotonic())
 
     @property
     def _is_quiet(self) -> bool:
@@ -252,7 +267,8 @@ class Syncd:
             for descriptor in peers.keys() & ready:
                 self._reception.read(peers[descriptor], now=now)
                 self._deliver(now)
-            if self._stream_state() != before or self._inbox.deadline() is not None:
+            has_input = self._inbox.deadline() is not None or self._inbox.held_packets
+            if has_input or self._stream_state() != before:
                 return False
             self._align_beacon()
         elif now < self._beacon_at:
@@ -340,7 +356,11 @@ class Syncd:
     def _wait(self) -> set[object]:
         """Wait for input or the next deadline, and return the readable descriptors and sockets."""
         until = min(
-            self._work_at, self._beacon_at, self._report_at, self._inbox.deadline() or math.inf
+            self._work_at,
+            self._beacon_at,
+            self._report_at,
+            self._inbox.deadline() or math.inf,
+            self._held_packets.next_at,
         )
         try:
             return self._waiting.ready(until, natively=not self._is_quiet)
@@ -725,6 +745,7 @@ class Syncd:
         alarms += self._parts.prober.alarms(now=time.monotonic())
         alarms += [alarm for balance in self._balanced.values() for alarm in balance.conditions()]
         alarms += self._conflicts.conditions()
+        alarms += self._held_packets.conditions
         alarms += self._postponer.conditions(now=time.monotonic())
         alarms += self._fast_path.conditions(now=time.monotonic()) if self._fast_path else []
         return self._reporter.status(
@@ -795,6 +816,7 @@ class SyncdPoller:
             parts.waker,
             *parts.transport.sockets(),
             *parts.server.sockets,
+            *parts.held_packets.sockets,
             *(parts.fast_path.sockets if parts.fast_path else ()),
             *((parts.client.socket,) if parts.client.socket is not None else ()),
         )

@@ -109,6 +109,11 @@ OPEN_MARK = 0x4843
 """The skb mark of a packet that the gate has let in on an interface that hafw did not create."""
 VRF_LOOP_MARK = 0x48450000
 """The skb mark of a packet that a gateway sends to itself in a VRF. No policy can set it."""
+HELD_MARK = 0x48480000
+"""The skb mark of a held first packet that hafw-syncd sends. The gate turns it round."""
+HELD_LOG_GROUP = 0x6867
+HELD_LOG_PREFIX = "hafw hold"
+"""The NFLOG group and prefix with which the ruleset passes such a packet to hafw-syncd."""
 DIVERT_MARK = 0x48490000
 """The upper half of the skb mark of a packet that must pass the engine of its flow's owner."""
 PROBE_ZONE = 0x4846

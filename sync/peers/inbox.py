@@ -39,6 +39,7 @@ from sync.wire.control import (
     ChallengeReply,
     HandoffAnswer,
     HandoffOrder,
+    HeldPacket,
     PathProbe,
     StreamNack,
     decode_control,
@@ -125,6 +126,8 @@ class Inbox:
         """Received hand-off messages with their sender and session. The main loop takes them after
         the preceding deltas are applied.
         """
+        self.held_packets: list[HeldPacket] = []
+        """Received first packets. The main loop takes them."""
         self.peer_keys = PeerKeys()
         self.beacon_at: dict[int, float] = {}
         """When the last authentic beacon of each peer's accepted session arrived."""
@@ -264,6 +267,9 @@ class Inbox:
             case HandoffOrder() | HandoffAnswer():
                 if accepted and control.to == self._node_id and self._fresh(header):
                     self.handoffs.append((sender_id, session, control))
+            case HeldPacket():
+                if accepted and control.to == self._node_id and self._fresh(header):
+                    self.held_packets.append(control)
             case StreamNack(stated, ranges):
                 if not accepted:
                     self.counters["nacks_unaccepted_session"] += 1

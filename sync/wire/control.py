@@ -18,6 +18,7 @@ WAYS_MAX = 16
 PADDING_BYTES_MAX = 2048
 WHY_BYTES_MAX = 120
 BACKLOG_MAX = 0xFFFF
+IP_HEADER_BYTES_MIN = 20
 
 Seq = Annotated[int, msgspec.Meta(ge=0)]
 Nonce = Annotated[bytes, msgspec.Meta(min_length=CHALLENGE_BYTES, max_length=CHALLENGE_BYTES)]
@@ -173,9 +174,21 @@ class HandoffAnswer(msgspec.Struct, frozen=True, array_like=True, tag=2):
     backlog: Annotated[int, msgspec.Meta(ge=0, le=BACKLOG_MAX)] | None = None
 
 
-Control = (
-    Beacon | StreamNack | Challenge | ChallengeReply | PathProbe | HandoffOrder | HandoffAnswer
-)
+class HeldPacket(msgspec.Struct, frozen=True, array_like=True, tag=3):
+    """A first packet that reached a group's former holder, for the new one (`sync.held_packets`).
+
+    `source` is the MAC that has sent the IP packet to the group's `interface`.
+    """
+
+    to: NodeId
+    group: GroupIndex
+    interface: LinkName
+    source: Mac
+    packet: Annotated[bytes, msgspec.Meta(min_length=IP_HEADER_BYTES_MIN)]
+
+
+Handoff = HandoffOrder | HandoffAnswer | HeldPacket
+Control = Beacon | StreamNack | Challenge | ChallengeReply | PathProbe | Handoff
 
 _decoders: dict[MessageType, msgspec.msgpack.Decoder[Control]] = {
     MessageType.BEACON: msgspec.msgpack.Decoder(Beacon),
@@ -183,7 +196,7 @@ _decoders: dict[MessageType, msgspec.msgpack.Decoder[Control]] = {
     MessageType.CHALLENGE: msgspec.msgpack.Decoder(Challenge),
     MessageType.CHALLENGE_REPLY: msgspec.msgpack.Decoder(ChallengeReply),
     MessageType.PROBE: msgspec.msgpack.Decoder(PathProbe),
-    MessageType.HANDOFF: msgspec.msgpack.Decoder(HandoffOrder | HandoffAnswer),
+    MessageType.HANDOFF: msgspec.msgpack.Decoder(Handoff),
 }
 _encoder = msgspec.msgpack.Encoder()
 
@@ -201,7 +214,7 @@ def control_type(control: Control) -> MessageType:
             return MessageType.CHALLENGE_REPLY
         case PathProbe():
             return MessageType.PROBE
-        case HandoffOrder() | HandoffAnswer():
+        case HandoffOrder() | HandoffAnswer() | HeldPacket():
             return MessageType.HANDOFF
         case _:
             assert_never(control)

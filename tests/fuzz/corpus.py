@@ -18,6 +18,7 @@ from sync.wire.control import (
     FlowOffer,
     HandoffAnswer,
     HandoffOrder,
+    HeldPacket,
     StreamNack,
     encode_control,
 )
@@ -54,6 +55,7 @@ REFUSAL = struct.pack("=IHHIIi", 36, 2, 0, 1, 77, -17) + struct.pack("=IHHII", 2
 MESSAGES = [bytes.fromhex(golden) for golden in (*GOLDEN, MADE_V4, MADE_V6)] + [REFUSAL]
 SAID: list[Control] = [
     HandoffOrder(2, 1, 7, 99, [3], [FlowOffer(4, bytes(16), 1 << 63)]),
+    HeldPacket(2, 1, "hv1-lan", bytes(6), b"\x45" + bytes(39)),
     StreamNack(7, [(1, 5), (9, 9)]),
     Challenge(bytes(16)),
     ChallengeReply(bytes(16), 7, 9),

@@ -217,6 +217,12 @@ CONFLICTS_NOT_DETECTED = Kind(
     "hafw-syncd cannot listen on {interface} for other hosts with a group's addresses: {error}",
     failover=Failover.UNAFFECTED,
 )
+FIRST_PACKETS_NOT_HELD = Kind(
+    "first_packets_not_held",
+    NOTE,
+    "a switchover drops the first packets of new connections, because hafw-syncd cannot read "
+    "NFLOG group 26727: {error}",
+)
 
 # ---- the sync key ------------------------------------------------------------------------------
 

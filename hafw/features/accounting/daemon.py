@@ -38,11 +38,11 @@ from hafw.features.accounting.packets import read_packet
 from hafw.features.accounting.sockets import (
     EVENTS_PER_BATCH,
     DestroyEventSocket,
-    NflogSocket,
     read_and_reset_counters,
 )
 from hafw.kernel import bpf, sysctl
 from hafw.kernel.fast_flows import FastFlows
+from hafw.kernel.nflog import NflogSocket
 
 TICK_S = 1.0
 BATCH_PAUSE_S = 0.005

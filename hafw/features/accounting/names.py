@@ -10,8 +10,8 @@ import msgspec
 from hafw.base.durable import write_atomically
 from hafw.base.errors import KernelError, StateError
 from hafw.base.process.root_helper import AsRoot
-from hafw.features.accounting.sockets import netfilter_socket
 from hafw.kernel import netlink, uapi
+from hafw.kernel.nflog import netfilter_socket
 from hafw.kernel.nft.messages import element_key, parse_comment, read_elements
 from hafw.policy.compiler.names import MASK_KEY, NAMES_SET, log_key
 

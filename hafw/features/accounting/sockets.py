@@ -6,43 +6,23 @@ conntrack table. Messages that do not fit into a queue are dropped and counted.
 
 from __future__ import annotations
 
-import errno
 import socket
 import struct
 from collections.abc import Callable, Iterator
-from contextlib import suppress
-from itertools import repeat
 
 from hafw.features.accounting.flows import ATTRIBUTES_AT, BY_SYNCD
 from hafw.kernel import netlink, uapi
-from hafw.kernel.netlink import CTNETLINK, HEADER_BYTES, NFGENMSG_BYTES, message, messages
+from hafw.kernel.netlink import CTNETLINK, HEADER_BYTES, NFGENMSG_BYTES, message
+from hafw.kernel.nflog import netfilter_socket, receive_queued
 from hafw.kernel.socket_filter import Line, Op, assemble, attach_filter
 
 QUEUE_BYTES = 128 << 20
 """The queue size for destroy events, enough for about 200,000, because the kernel's garbage
 collector expires flows in bursts. The kernel doubles the value and allocates only what is used.
 """
-LOG_QUEUE_BYTES = 4 << 20
 EVENTS_PER_BATCH = 1000
 _CT_NEW = CTNETLINK | uapi.IPCTNL_MSG_CT_NEW
 _KEY_ATTRIBUTES = (uapi.CTA_TUPLE_ORIG, uapi.CTA_TUPLE_REPLY, uapi.CTA_ZONE)
-_COPY_BYTES = 256
-_LOG_DELAY_CENTISECONDS = 1
-
-
-def netfilter_socket(queue_bytes: int = 4 << 20) -> socket.socket:
-    """Open a non-blocking netfilter socket that drops silently when full. Raises OSError."""
-    sock = netlink.open_socket(uapi.NETLINK_NETFILTER, timeout_s=0, receive_bytes=queue_bytes)
-    sock.setsockopt(uapi.SOL_NETLINK, uapi.NETLINK_NO_ENOBUFS, 1)
-    return sock
-
-
-def _receive_queued(sock: socket.socket, most: int, size: int) -> list[bytes]:
-    """Receive up to `most` queued datagrams without blocking."""
-    found: list[bytes] = []
-    with suppress(BlockingIOError):
-        found.extend(map(sock.recv, repeat(size, most)))
-    return found
 
 
 def _replica_filter() -> bytes:
@@ -77,7 +57,7 @@ class DestroyEventSocket:
 
     def read(self) -> list[bytes]:
         """Return one batch of the queued events without blocking."""
-        return _receive_queued(self.socket, EVENTS_PER_BATCH, 1024)
+        return receive_queued(self.socket, EVENTS_PER_BATCH, 1024)
 
     def take_lost(self) -> int:
         """Return the number of events that the kernel has dropped since the last call."""
@@ -108,7 +88,7 @@ def read_and_reset_counters(has_news: Callable[[bytes], bool]) -> Iterator[list[
             ]
             if requests:
                 requester.send(b"".join(requests))
-            answers = _receive_queued(requester, len(requests), 4096)
+            answers = receive_queued(requester, len(requests), 4096)
             yield [answer for answer in answers if netlink.message_type(answer) == _CT_NEW]
 
 
@@ -116,48 +96,3 @@ def _key(content: bytes) -> bytes:
     """Return the family, tuples and zone that begin a dumped entry (ctnetlink_fill_info)."""
     spans = netlink.attribute_spans(content, NFGENMSG_BYTES, len(content))
     return content[: next(offset for kind, offset, _ in spans if kind not in _KEY_ATTRIBUTES)]
-
-
-class NflogSocket:
-    """A subscription to the packets of one NFLOG group. The kernel allows one reader per group."""
-
-    def __init__(self, group: int, queue_bytes: int = LOG_QUEUE_BYTES) -> None:
-        self.socket = netfilter_socket(queue_bytes)
-        self._next = self._lost = 0
-        settings: dict[int, bytes | int] = {
-            uapi.NFULA_CFG_TIMEOUT: _LOG_DELAY_CENTISECONDS,
-            uapi.NFULA_CFG_FLAGS: uapi.NFULNL_CFG_F_SEQ.to_bytes(2),
-        }
-        try:
-            body = netlink.nflog_config(group, _COPY_BYTES, settings)
-            netlink.send_request(self.socket, netlink.NFLOG | uapi.NFULNL_MSG_CONFIG, body)
-            with suppress(BlockingIOError):
-                kind, content = next(messages(self.socket.recv(64, socket.MSG_PEEK)))
-                if kind == uapi.NLMSG_ERROR:
-                    netlink.raise_for_errno(content)
-        except OSError as error:
-            self.socket.close()
-            if error.errno in (errno.EPERM, errno.EBUSY):
-                error.strerror = "another program uses it: cat /proc/net/netfilter/nfnetlink_log"
-            raise
-
-    def read(self) -> list[dict[int, bytes]]:
-        """Return the netlink attributes of each queued packet without blocking, and count gaps."""
-        found = [
-            netlink.attributes(content[NFGENMSG_BYTES:])
-            for datagram in _receive_queued(self.socket, 16, 1 << 16)
-            for kind, content in messages(datagram)
-            if kind == netlink.NFLOG | uapi.NFULNL_MSG_PACKET
-        ]
-        for number in (int.from_bytes(s[uapi.NFULA_SEQ]) for s in found if uapi.NFULA_SEQ in s):
-            self._lost += (number - self._next) % (1 << 32)
-            self._next = number + 1
-        return found
-
-    def take_lost(self) -> int:
-        """Return the number of packets lost since the last call. A loss shows with the next
-        packet.
-        """
-        lost = self._lost
-        self._lost = 0
-        return lost

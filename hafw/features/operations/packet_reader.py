@@ -15,9 +15,9 @@ import msgspec
 from hafw.base.errors import KernelError, StateError
 from hafw.base.paths import NodePaths
 from hafw.features.accounting.packets import LoggedPacket, read_packet
-from hafw.features.accounting.sockets import NflogSocket, netfilter_socket
 from hafw.kernel import netlink, uapi
 from hafw.kernel.device_list import interface_name
+from hafw.kernel.nflog import NflogSocket, netfilter_socket
 from hafw.kernel.nft.messages import (
     name_chain,
     name_set,

@@ -6,6 +6,8 @@ one. Without a reader the kernel returns from it at once (nfnetlink_log.c: nfuln
 
 The elements of a verdict map share one log point for each action. Its prefix describes the map's
 key, so that the reader can look the rule up (ADR 0006).
+
+The rule that drops first packets during a handover also passes them to `sync.held_packets`.
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ from collections.abc import Iterator
 from ipaddress import ip_address, ip_network
 from typing import Any, NamedTuple
 
+from hafw.base.flow import HELD_LOG_GROUP, HELD_LOG_PREFIX
 from hafw.policy.compiler.expressions import (
     LOG_PREFIX_BYTES_MAX,
     Expression,
@@ -45,7 +48,7 @@ DROPS = {
     "interface identifier is all ones",
     "held_elsewhere": "no group that is ACTIVE here takes packets from its device",
     "left_tunnel": "its connection began through a tunnel, and is routed to another interface",
-    "handover": "its packet mark says that the group is being handed over",
+    "handover": "it arrived during a switchover, and the next ACTIVE gateway judges its copy",
 }
 """The explanation for each of hafw's built-in drops, by the name of its counter."""
 
@@ -139,6 +142,8 @@ def _with_log_point(rule: dict[str, Any], refusal_follows: bool) -> list[Express
     if action := _refusal(last):
         counter = before[-1].get("counter") if before else None
         name = name or (counter if isinstance(counter, str) else "")
+        if name == "handover":
+            before.append({"log": {"prefix": HELD_LOG_PREFIX, "group": HELD_LOG_GROUP}})
         return [*before, _log(f"{action} {name}"), last] if name else expressions
     if not before and last.get("counter") in _BY_CHAIN_POLICY:
         return [last, _log(f"drop {last['counter']}")]

@@ -9,6 +9,7 @@ from ipaddress import ip_network
 from itertools import chain, product
 
 from hafw.base.errors import ConfigError
+from hafw.base.flow import HELD_LOG_GROUP
 from hafw.base.human import first_few
 from hafw.config.document import Document
 from hafw.config.model import ClusterConfig
@@ -207,13 +208,14 @@ def _groups_by_place(cluster: ClusterConfig) -> dict[str, set[str]]:
 
 
 def reserved_log_groups(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
-    """Yield a warning for each use of the NFLOG group that `hafwctl log` reads."""
-    advice = f"NFLOG group {LOG_POINT_GROUP} is that of `hafwctl log`; choose another"
-    for number, rule in enabled(policy.rules):
-        if isinstance(rule.log, Log) and rule.log.group == LOG_POINT_GROUP:
-            yield f"rules.{number}: {advice}"
-    if cluster.accounting and LOG_POINT_GROUP in cluster.accounting.log_groups:
-        yield f"accounting.log_groups in cluster.yaml: {advice}"
+    """Yield a warning for each use of an NFLOG group that hafw reads itself."""
+    for group, reader in ((LOG_POINT_GROUP, "`hafwctl log`"), (HELD_LOG_GROUP, "hafw-syncd")):
+        advice = f"NFLOG group {group} is that of {reader}; choose another"
+        for number, rule in enabled(policy.rules):
+            if isinstance(rule.log, Log) and rule.log.group == group:
+                yield f"rules.{number}: {advice}"
+        if cluster.accounting and group in cluster.accounting.log_groups:
+            yield f"accounting.log_groups in cluster.yaml: {advice}"
 
 
 # ---- Find port forwards that take their port on more VIPs than they can be meant for ------------

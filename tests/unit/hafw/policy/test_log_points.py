@@ -6,6 +6,7 @@ from contextlib import suppress
 
 import pytest
 
+from hafw.base.flow import HELD_LOG_GROUP
 from hafw.config.document import parse_document
 from hafw.policy.compiler.compile import compile_policy
 from hafw.policy.compiler.expressions import LOG_PREFIX_BYTES_MAX
@@ -24,12 +25,16 @@ def added(document, kind):
 
 
 def is_point(statement):
+    return statement.get("log", {}).get("group") in (GROUP, HELD_LOG_GROUP)
+
+
+def is_read(statement):
     return statement.get("log", {}).get("group") == GROUP
 
 
 def prefixes(document):
     rules = added(with_log_points(document), "rule")
-    return [part["log"]["prefix"] for rule in rules for part in rule["expr"] if is_point(part)]
+    return [part["log"]["prefix"] for rule in rules for part in rule["expr"] if is_read(part)]
 
 
 RULES = """
@@ -65,7 +70,7 @@ def test_nothing_else_changes_and_no_point_precedes_a_match():
         for at, part in enumerate(rule["expr"]):
             if is_point(part):
                 rest = {key for later in rule["expr"][at + 1 :] for key in later}
-                assert rest in (set(), {"drop"}, {"reject"}, {"limit", "log"})
+                assert rest in (set(), {"drop"}, {"reject"}, {"limit", "log"}, {"log", "drop"})
         rule["expr"] = [part for part in rule["expr"] if not is_point(part)]
     assert result == document == before
 

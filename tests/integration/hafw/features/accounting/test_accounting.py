@@ -28,11 +28,11 @@ from hafw.features.accounting.flows import FlowReader
 from hafw.features.accounting.names import RuleNameHistory
 from hafw.features.accounting.sockets import (
     DestroyEventSocket,
-    NflogSocket,
     read_and_reset_counters,
 )
 from hafw.kernel import sysctl
 from hafw.kernel.netns import entered
+from hafw.kernel.nflog import NflogSocket
 from hafw.lab.config_files import default_config_file
 from sync.conntrack.requests import build_create, build_delete
 from sync.conntrack.sockets import RequestSocket
