@@ -19,6 +19,8 @@ pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.timeout(30
 TIMERS = "lease: {heartbeat_ms: 100, lease_ms: 1000}"
 SERVERS = {socket.AF_INET: "198.51.100.10", socket.AF_INET6: "2001:db8:2::10"}
 REFUSED = 9
+HELD_MIN = 6
+MOVES_MAX = 20
 RULE = f"  - {{from: lan, to: wan, udp: {REFUSED}, action: drop}}\n"
 
 
@@ -71,8 +73,10 @@ def test_first_packets_wait_for_the_next_holder(lab_alone, tmp_path):
         sender = threading.Thread(target=start_flows, args=(stop, sent))
         sender.start()
         try:
-            for _ in range(2):
+            for _ in range(MOVES_MAX):
                 well("group", "move", "main", cluster.backup(), "--yes", "--wait", "20")
+                if held() >= HELD_MIN:
+                    break
         finally:
             stop.set()
             sender.join()
@@ -83,5 +87,5 @@ def test_first_packets_wait_for_the_next_holder(lab_alone, tmp_path):
             return received == sent
 
         wait_for(lambda: f"lost: {sorted(sent - received)}", have_all_arrived)
-        assert held(), "no packet met a handover, so this run shows nothing"
+        assert held() >= HELD_MIN, "too few packets met a handover to show anything"
         assert queued(servers[REFUSED]) == set()
