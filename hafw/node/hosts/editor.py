@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -47,6 +48,15 @@ class HostsEditor:
         revision = read_revision(self._paths)
         text = hosts_text(revision.policy)
         return HostsInForce(revision.number, text, parse_hosts(text))
+
+    def is_in_policy(self, *words: object) -> bool:
+        """Return True if a file of the policy has one of these names or addresses, outside
+        comments. Call this in a thread.
+        """
+        choices = "|".join(re.escape(str(word)) for word in words)
+        pattern = re.compile(rf"(?im)^[^#\n]*?(?<![\w.-])(?:{choices})(?![\w.-])")
+        texts = unpack(read_revision(self._paths).policy)
+        return any(pattern.search(text) for file, text in texts.items() if file != HOSTS_FILE)
 
     async def apply(
         self, base: HostsInForce, edits: Sequence[EntryEdit], asker: Asker, summary: list[str]

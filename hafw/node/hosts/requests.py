@@ -83,7 +83,16 @@ class HostRequests:
         async with self.editor.turn:
             base = await asyncio.to_thread(self.editor.in_force)
             plan = await asyncio.to_thread(self._plan, base.document, request)
-            return await self.editor.apply(base, plan.edits, request.asker, plan.summary)
+            try:
+                return await self.editor.apply(base, plan.edits, request.asker, plan.summary)
+            except RefusedError as error:
+                name = plan.edits[0].name if request.verb == "forget" else ""
+                if name and await asyncio.to_thread(self.editor.is_in_policy, name):
+                    raise RefusedError(
+                        f"the policy uses the name {name}; take it out of the policy first. "
+                        f"Without the host, the policy has this error: {error}"
+                    ) from None
+                raise
 
     def _plan(self, document: HostsDocument, request: ChangeHost) -> declaring.HostPlan:
         """Find the host of a request, and decide on the edits."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import re
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from ipaddress import ip_address, ip_interface, ip_network
@@ -27,7 +26,7 @@ from hafw.node.hosts.editor import HostsEditor, HostsInForce
 from hafw.policy.hosts.document import HostsDocument, check_name
 from hafw.policy.hosts.edit import EntryEdit
 from hafw.policy.hosts.vpn import VpnTunnel, VpnUser, parse_endpoint, parse_public_key
-from hafw.policy.sources import HOSTS_FILE, unpack
+from hafw.policy.sources import unpack
 from hafw.revisions.changes import UNCHANGED
 from hafw.runtime.clients.api import AddVpnUser, ListVpnUsers, PlanVpnTunnel, RemoveVpnUser
 from hafw.runtime.clients.vpn import TunnelPlan, VpnList, VpnResult, VpnRow
@@ -109,7 +108,7 @@ class VpnRequests:
             summary = [f"Remove the VPN user {name}.", "The user's connections end."]
             entry = None
             # A rule must not hold up a revocation, nor come to mean the next user of an address.
-            if await asyncio.to_thread(self._is_in_policy, name, user):
+            if await asyncio.to_thread(self._editor.is_in_policy, name, *user.addresses):
                 entry = user._replace(public_key="").as_entry()
                 summary.append("The name and the addresses stay, because the policy has them.")
             edits = [EntryEdit("vpn_users", name, entry)]
@@ -120,13 +119,6 @@ class VpnRequests:
         """Return the interfaces of the services that are tunnels for users."""
         declared = {service.tunnel for service in self._config.services.values()}
         return [interface for interface in document.vpn_tunnels if interface in declared]
-
-    def _is_in_policy(self, name: str, user: VpnUser) -> bool:
-        """Return True if a file of the policy has a user's name or address, outside comments."""
-        words = "|".join(re.escape(str(word)) for word in (name, *user.addresses))
-        pattern = re.compile(rf"(?im)^[^#\n]*?(?<![\w.-])(?:{words})(?![\w.-])")
-        texts = unpack(read_revision(self._paths).policy)
-        return any(pattern.search(text) for file, text in texts.items() if file != HOSTS_FILE)
 
     def _plan_user(
         self, hosts: HostsInForce, request: AddVpnUser, lines: Mapping[str, LineState]

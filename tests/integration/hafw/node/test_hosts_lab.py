@@ -69,7 +69,7 @@ class TestNamedHosts:
             run(f"config apply {checkout}")
             assert site.is_offline(CLIENT[4], LATER)
             assert "(laptop)" in run(f"trace tcp laptop {SERVER[4]}:80", 1)
-            assert "laptop" in run("host forget laptop", 1)
+            assert "the policy uses the name laptop" in run("host forget laptop", 1)
             run("config rollback --yes")
             run("host forget laptop")
             assert site.is_online(CLIENT[4], LATER)
