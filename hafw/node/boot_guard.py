@@ -22,6 +22,7 @@ from typing import NoReturn
 
 from hafw.base.errors import HafwError, KernelError, RefusedError
 from hafw.base.paths import NodePaths
+from hafw.base.process.notifier import Notifier
 from hafw.features.tunnels.rules import guard_stored_networks
 from hafw.kernel import netlink, sysctl
 from hafw.kernel.nft.guard import open_ports
@@ -33,7 +34,6 @@ from hafw.kernel.nft.tables import (
     own_tables_exist,
 )
 from hafw.node.forwarding_off import role_by_keys
-from hafw.node.notify import Notifier
 from hafw.policy.loader.stored_access import close_gateway, write_access
 
 _UNKNOWN_NODE = NodePaths("node")

@@ -34,9 +34,9 @@ from hafw.node.forwarding_off import disable_unfiltered_forwarding, role_by_keys
 
 if TYPE_CHECKING:
     from hafw.base.process.instance import Instance
+    from hafw.base.process.notifier import Notifier
     from hafw.config.model import ClusterConfig
     from hafw.node.node import Node
-    from hafw.node.notify import Notifier
 
 
 UNSAFE_GATE = "HAFW_UNSAFE_GATE_ALWAYS_PASS"
@@ -155,9 +155,9 @@ def _serve(
     import_module("hafw.base.process.logs")  # It loads structlog without the optional rich.
 
     from hafw.base.process.logs import configure_logs
+    from hafw.base.process.notifier import Notifier
     from hafw.config.cpus import plan_cpus, usable_cpus
     from hafw.node.node import Node
-    from hafw.node.notify import Notifier
     from hafw.node.run_directory import write_hafwd_record
     from hafw.runtime.log_output import LogOutput
 

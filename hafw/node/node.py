@@ -32,6 +32,7 @@ import structlog
 from hafw.base.errors import ConfigError, HafwError
 from hafw.base.paths import NodePaths
 from hafw.base.process.instance import Instance
+from hafw.base.process.notifier import Notifier
 from hafw.config.cpus import CpuPlan
 from hafw.config.load import read_cluster_text
 from hafw.config.model import ClusterConfig
@@ -68,7 +69,6 @@ from hafw.node.hosts.editor import HostsEditor
 from hafw.node.hosts.requests import HostRequests
 from hafw.node.hosts.vpn import VpnRequests
 from hafw.node.log_copier import LogCopier
-from hafw.node.notify import Notifier, ServiceStatus
 from hafw.node.own_status import StatusCollector
 from hafw.node.poller import DaemonPoller
 from hafw.node.readiness import Readiness
@@ -76,6 +76,7 @@ from hafw.node.restart.machine import Machine
 from hafw.node.restart.manager import RestartManager
 from hafw.node.restart.state import StateReader
 from hafw.node.run_directory import RunDirectory
+from hafw.node.service_status import ServiceStatus
 from hafw.node.serving import ServingMonitor
 from hafw.node.web.component import WebDaemon
 from hafw.node.web.guard import WebGuard

@@ -2,11 +2,13 @@
 
 import os
 import socket
+import subprocess
+import sys
 from contextlib import suppress
 
 import pytest
 
-from hafw.node.notify import Notifier
+from hafw.base.process.notifier import Notifier
 
 
 @pytest.fixture(params=["path", "abstract"])
@@ -52,7 +54,7 @@ def test_states_and_what_has_changed(manager):
 def test_the_watchdog_is_fed_three_times_in_its_time(manager, pid, beats, monkeypatch):
     address, listening = manager
     now = 100.0
-    monkeypatch.setattr("hafw.node.notify.time.monotonic", lambda: now)
+    monkeypatch.setattr("hafw.base.process.notifier.time.monotonic", lambda: now)
     environment = {"NOTIFY_SOCKET": address, "WATCHDOG_USEC": "30000000"}
     notifier = Notifier(environment | ({"WATCHDOG_PID": pid} if pid else {}))
     for now in (100.0, 101.0, 109.9, 110.0, 119.0, 120.0):  # noqa: B007 read by the lambda
@@ -88,3 +90,10 @@ def test_what_a_full_socket_refuses_is_said_later(manager):
     heard(listening)
     notifier.update("BACKUP")
     assert heard(listening) == [["READY=1", "STATUS=BACKUP"]]
+
+
+def test_the_boot_guard_imports_no_framework():
+    """It runs for as long as the gateway does, and these would almost triple its memory."""
+    code = "import sys, hafw.node.boot_guard; print(*sys.modules)"
+    modules = subprocess.check_output([sys.executable, "-c", code], text=True).split()
+    assert {"asyncio", "pydantic", "structlog"}.isdisjoint(modules)
