@@ -176,6 +176,7 @@ class Site:
         write_policy(self._lab.config_file.with_name("policy.yaml"), self._policy)
         time.sleep(PAUSE_S)
         before = self._rulesets()
+        was_warm = bool(self._warm_workers())
         cpu_s = self._cpu_s()
         begun = time.monotonic()
         process = self._start("config apply")
@@ -188,7 +189,8 @@ class Site:
         self.samples[f"{name}: in force", "s"].append(time.monotonic() - begun)
         self._finish(process)
         self.samples[f"{name}: ended", "s"].append(time.monotonic() - begun)
-        self.samples[f"{name}: CPU", "s"].append(self._cpu_s() - cpu_s)
+        if was_warm:  # Otherwise hafwd has reaped the ended worker, and added all of its time.
+            self.samples[f"{name}: CPU", "s"].append(self._cpu_s() - cpu_s)
         if not before.isdisjoint(self._rulesets()):
             raise StateError("config apply has ended, but a gateway has its old ruleset")
 
