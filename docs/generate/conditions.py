@@ -39,7 +39,8 @@ log as the events `condition_raised` and `condition_cleared`.
 A condition is about a node unless the column "severity" says "(group)" or "(cluster)". The
 column "follows from" lists other conditions that can cause it. When one of those is the cause,
 `hafwctl status` shows the cause first and the consequence below it. In the texts, capitals stand
-for fields, `[A]` is optional, and `[A or B]` is a choice.
+for fields, `[A]` is optional, and `[A or B]` is a choice. For example, the text of
+`forwarding_off` is either "IPv6 forwarding is off" or "IPv4 forwarding is off".
 
 The column "failover" says what a condition means for the [promise](status.md) that a loss would be
 survived, and for planned moves. It is empty if a failover is unaffected.

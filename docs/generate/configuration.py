@@ -23,6 +23,8 @@ from hafw.policy.schema.model import Policy
 from hafw.policy.schema.services import BUILT_IN
 
 Schema = dict[str, Any]
+_OMISSION_DIFFERS = "If the key is left out"
+"""The words with which a description explains a default that is none of the key's values."""
 
 
 def pages() -> dict[str, str]:
@@ -153,6 +155,8 @@ class _Page:
     def _default(self, raw: Schema) -> str:
         """Format a key's default value for the table."""
         default = raw.get("default")
+        if _OMISSION_DIFFERS in raw.get("description", ""):
+            return "see meaning"
         if default is None or default == [] or (default == {} and "$ref" not in raw):
             return "none"
         if isinstance(default, dict):

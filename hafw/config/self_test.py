@@ -15,7 +15,7 @@ class SelfTestConfig(Model):
 
     # Read `ClusterConfig.runs_self_test` instead. The migrations need to know of a `true`.
     enabled: bool | None = Field(
-        None, description="With `false`, the self-test does not run. It runs by default."
+        None, description="If the key is left out, the self-test runs. With `false`, it does not."
     )
     skip: tuple[SegmentName, ...] = Field(
         (), max_length=256, description="The segments that carry no probes."
