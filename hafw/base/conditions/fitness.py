@@ -108,7 +108,7 @@ NETWORKS_UNROUTED = _reason(
 DEFAULT_ROUTE_MISSING = _reason(
     "default_route_missing",
     "no [IPv6{ipv6}|IPv4] default route for forwarding, a peer has one",
-    "`ip[ -6{ipv6}] route add default via [{router}|ROUTER]` (as on another gateway)",
+    "`ip[ -6{ipv6}] route add default via [{router}|ROUTER]`",
     takes=Need.INTERNET,
 )
 

@@ -88,8 +88,8 @@ def test_a_default_route_is_named_with_the_router_of_the_others():
     nodes["gw2"] = unfit("gw2", *lacks)
     told = [row["do"] for row in document(nodes)["problems"] if row["code"] == lacks[0].code]
     assert told == [
-        "on gw2: ip route add default via 203.0.113.1 (as on another gateway)",
-        "on gw2: ip -6 route add default via ROUTER (as on another gateway)",
+        "on gw2: ip route add default via 203.0.113.1",
+        "on gw2: ip -6 route add default via ROUTER",
     ]
 
 
