@@ -7,7 +7,9 @@ other version passes is a question to the model (`hafw.policy.lint.partial_refus
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from functools import cache
 from itertools import product
 from typing import NamedTuple
 
@@ -25,6 +27,8 @@ PROBED_MAX = 16
 """The most hosts of one rule that an apply asks whether they have IPv6."""
 NAMED_MAX = 3
 """The most addresses and ranges that a message names."""
+
+_Zones = tuple[tuple[str, ...], tuple[str, ...]]
 
 
 class Bypass(NamedTuple):
@@ -44,6 +48,16 @@ class Bypass(NamedTuple):
 def bypassed_segments(site: GatewayView, traffic: SiteTraffic) -> Iterator[Bypass]:
     """Yield each rule, segment and IP version in which only that version is kept out."""
     segments = _dual_stack_segments(site)
+    refusals = defaultdict(list)
+    for rule in filter(refuses, site.policy.enabled_rules):
+        refusals[_zones(rule)].append(rule)
+
+    @cache
+    def refused(zones: _Zones, segment: str, family: int) -> int:
+        """Return how many addresses of a segment the refusals between these zones name."""
+        sources = (rule.source or () for rule in refusals[zones])
+        return sum(_count(site, traffic, entries, segment, family) for entries in sources)
+
     for number, rule in enabled(site.policy.rules if segments else ()):
         entries = _kept_out(rule)
         if not entries or len(service_families(site.policy, rule)) < 2:
@@ -51,9 +65,23 @@ def bypassed_segments(site: GatewayView, traffic: SiteTraffic) -> Iterator[Bypas
         listed = traffic.addresses(entries)
         for segment, family in product(segments, FAMILIES):
             hosts = _hosts(site, listed, segment, family)
+            if not hosts:
+                continue
+            # An IPv4 address may be that of a host with many IPv6 addresses. A policy may also
+            # have a rule for each IP version.
             other = OTHER_FAMILY[family]
-            if hosts and not _is_complete(site, traffic, rule, segment, size(hosts), other):
+            needed = size(hosts) if family == 4 else 1
+            needed -= len(site.policy.macs_in(entries))
+            needed -= refused(_zones(rule), segment, other)
+            if not refuses(rule):
+                needed -= _count(site, traffic, entries, segment, other)
+            if needed > 0:
                 yield Bypass(number, segment, family, hosts)
+
+
+def _zones(rule: Rule) -> _Zones:
+    """Return a rule's `from` and `to`."""
+    return tuple(rule.from_), tuple(rule.to)
 
 
 def bypassed_block_list(site: GatewayView, traffic: SiteTraffic) -> Iterator[Gap]:
@@ -150,28 +178,6 @@ def _hosts(site: GatewayView, listed: Ranges, segment: str, family: int) -> Sequ
 def size(ranges: Sequence[Range]) -> int:
     """Return the number of addresses in some ranges."""
     return sum(last - first + 1 for first, last in ranges)
-
-
-def _is_complete(
-    site: GatewayView, traffic: SiteTraffic, rule: Rule, segment: str, hosts: int, family: int
-) -> bool:
-    """Return True if a rule's hosts seem to be kept out in `family` too.
-
-    An IPv4 address may be that of a host with many IPv6 addresses. A policy may also have a rule
-    for each IP version.
-    """
-    policy = site.policy
-    needed = hosts if family == 6 else 1
-    needed -= len(policy.macs_in(_kept_out(rule)))
-    needed -= _count(site, traffic, _kept_out(rule), segment, family)
-    for other in policy.enabled_rules if needed > 0 else ():
-        if (
-            other is not rule
-            and refuses(other)
-            and (other.from_, other.to) == (rule.from_, rule.to)
-        ):
-            needed -= _count(site, traffic, other.source or (), segment, family)
-    return needed <= 0
 
 
 def _count(
