@@ -86,8 +86,10 @@ class HostRequests:
             try:
                 return await self.editor.apply(base, plan.edits, request.asker, plan.summary)
             except RefusedError as error:
-                name = plan.edits[0].name if request.verb == "forget" else ""
-                if name and await asyncio.to_thread(self.editor.is_in_policy, name):
+                if request.verb != "forget":
+                    raise
+                name = plan.edits[0].name
+                if await asyncio.to_thread(self.editor.is_in_policy, name):
                     raise RefusedError(
                         f"the policy uses the name {name}; take it out of the policy first. "
                         f"Without the host, the policy has this error: {error}"
