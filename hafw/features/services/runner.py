@@ -363,8 +363,11 @@ class ManagedService:
             await self._commands.run("the reload", ["/bin/sh", "-c", service.reload])
         elif self._unit:
             await self._reload_unit()
+        # A tunnel that hafw has loaded has no program that could still refuse its files.
+        pause_s = 0.0 if self._tunnel and not service.reload else STEP_S
         while self._term() and (self._unit or service.status):
-            await asyncio.sleep(STEP_S)
+            await asyncio.sleep(pause_s)
+            pause_s = STEP_S
             if error := await self._why_down():
                 raise ServiceError(error)
             with suppress(ServiceError):
