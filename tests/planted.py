@@ -73,8 +73,8 @@ MISTAKES = (
         "gate",
         "old-holder-sends-in-a-handover",
         "bpf/gate.bpf.c",
-        "announce_ns)) {\n\t\tcount(&gate->dropped_out);",
-        "accept_ns)) {\n\t\tcount(&gate->dropped_out);",
+        "is_open = now_ns < READ_ONCE(gate->announce_ns);",
+        "is_open = now_ns < READ_ONCE(gate->accept_ns);",
         "tests/integration/cluster/gate/test_gate_programs.py",
     ),
     Mistake(

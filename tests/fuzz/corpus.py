@@ -55,7 +55,6 @@ REFUSAL = struct.pack("=IHHIIi", 36, 2, 0, 1, 77, -17) + struct.pack("=IHHII", 2
 MESSAGES = [bytes.fromhex(golden) for golden in (*GOLDEN, MADE_V4, MADE_V6)] + [REFUSAL]
 SAID: list[Control] = [
     HandoffOrder(2, 1, 7, 99, [3], [FlowOffer(4, bytes(16), 1 << 63)]),
-    HeldPacket(2, 1, "hv1-lan", bytes(6), b"\x45" + bytes(39)),
     StreamNack(7, [(1, 5), (9, 9)]),
     Challenge(bytes(16)),
     ChallengeReply(bytes(16), 7, 9),
@@ -64,6 +63,7 @@ CONTROLS = [encode_control(one) for one in SAID]
 CONTROLS.append(
     encode_control(HandoffAnswer(1, 1, 7, 99, "no", 0.5, [bytes(6)], [4], [FlowEnd(3, 7)]))
 )
+CONTROLS.append(encode_control(HeldPacket(2, 1, "hv1-lan", bytes(6), b"\x45" + bytes(39))))
 SNAPSHOTS = [
     encode_snapshot(one)
     for one in (SnapshotHead(1, 2, 3, 4, 5), SnapshotRefused(1, "no"), SnapshotChunk(1, 0, b"\0"))

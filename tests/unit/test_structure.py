@@ -60,6 +60,7 @@ def test_the_cores_stand_apart(top):
             "nft.synproxy_anchor",
             "neighbours",
             "netlink",
+            "nflog",
             "nft.tables",
             "rtnetlink",
             "socket_filter",

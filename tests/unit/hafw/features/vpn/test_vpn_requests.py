@@ -11,7 +11,7 @@ from hafw.base.paths import NodePaths
 from hafw.features.operations import vpn_jobs
 from hafw.features.vpn import handshakes
 from hafw.features.vpn.keys import public_key_of
-from hafw.node.hosts import vpn
+from hafw.node.hosts import editor, vpn
 from hafw.node.hosts.editor import HostsInForce
 from hafw.policy.hosts.document import parse_hosts
 from hafw.policy.hosts.edit import edited
@@ -31,11 +31,12 @@ class Gateway:
         self.policy = ""
         self.sent = b""
         self.turn = asyncio.Lock()
+        self.is_in_policy = editor.HostsEditor(None, None).is_in_policy
         peers = SimpleNamespace(config=site.config, paths=NodePaths("gw1"))
         self._requests = vpn.VpnRequests(peers, Path("cluster.yaml"), self, None, dict)
         monkeypatch.setattr(self._requests, "_site", lambda _lines: site)
-        monkeypatch.setattr(vpn, "read_revision", lambda _paths: self)
-        monkeypatch.setattr(vpn, "unpack", lambda policy: {"policy.yaml": policy})
+        monkeypatch.setattr(editor, "read_revision", lambda _paths: self)
+        monkeypatch.setattr(editor, "unpack", lambda policy: {"policy.yaml": policy})
         monkeypatch.setattr(vpn_jobs, "local_gateway", lambda _scope: None)
         monkeypatch.setattr(vpn_jobs, "ask_gateway", self._answer)
 
