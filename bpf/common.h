@@ -16,7 +16,7 @@
 #define VERDICT_DROP TC_ACT_SHOT
 
 // The packet marks that the ruleset tests.
-#define HANDOVER_MARK 0x4841 // The packet arrived during a planned handover.
+#define HANDOVER_MARK 0x4841 // The packet arrived during a handover or a stand-in.
 #define OPEN_MARK     0x4843 // The packet arrived while the group was ACTIVE here.
 
 // The mark with which hafw-syncd sends a first packet that has waited for the end of a handover.

@@ -19,7 +19,8 @@ int hafw_gate_ingress(struct __sk_buff *skb)
 		// The ruleset refuses new connections with this mark, so that two nodes never
 		// allocate NAT ports at the same time.
 		skb->mark = HANDOVER_MARK;
-		count(&gate->handed_over);
+		if (skb->pkt_type == PACKET_HOST)
+			count(&gate->handed_over);
 	}
 	return VERDICT_NEXT;
 }
@@ -43,7 +44,7 @@ int hafw_gate_egress(struct __sk_buff *skb)
 	return VERDICT_NEXT;
 }
 
-// A stand-in for both hooks that never drops, for drills that must detect a split brain.
+// A replacement for both hooks that never drops, for drills that must detect a split brain.
 SEC("tc")
 int hafw_always_pass(struct __sk_buff *skb)
 {

@@ -14,7 +14,7 @@ struct group_gate {
 	__u64 accept_ns;   // Frames may enter until this time.
 	__u64 dropped_in;
 	__u64 dropped_out;
-	__u64 handed_over; // Frames that entered after announce_ns and before accept_ns.
+	__u64 handed_over; // Unicast frames that entered after announce_ns and before accept_ns.
 	__u64 dropped_own; // The node's own packets with a VIP as their source.
 	__u64 term, epoch; // The low byte of the epoch is the node to which packets are relayed.
 };

@@ -1,7 +1,7 @@
 """Hold the first packets that arrive during a handover, and pass them to the next holder. Shell.
 
-During a handover no gateway may admit a connection, so the ruleset drops first packets. It passes
-a copy of each to hafw-syncd, which keeps it until the group has a holder again. If that is a peer,
+During a handover or a stand-in no gateway may admit a connection, so the ruleset drops first
+packets. hafw-syncd keeps a copy of each until the group has a holder. If that is a peer,
 the packet goes there over the links. The holder sends it out by the group's interface with
 `HELD_MARK`, and the gate turns it into an incoming frame. The gate and the rules then judge it
 like any other, so nothing that was held passes without a lease (ADR 0004).
@@ -171,7 +171,7 @@ class HeldPackets:
         role = self._roles[message.group]
         if role.holder_id == self._node_id:
             return self._inject(message)
-        if waiting.is_from_peer or not role.holder_id:
+        if waiting.is_from_peer or role.stands_in or not role.holder_id:
             return False
         was_sent = self._send(replace(message, to=role.holder_id))
         self.counters["held_sent" if was_sent else "held_too_large"] += 1

@@ -244,7 +244,7 @@ class _Page:
         )
 
     def handed_over(self, group_index: int) -> int:
-        """Return how many frames came in after the announce deadline, during planned handovers."""
+        """Return how many unicast frames came in while only the accept deadline was open."""
         return self._cells[self._cell(group_index, HANDOVER)]
 
     @property

@@ -17,15 +17,14 @@ g*64   u64 announce  group g (1..15): egress is open until this time in ns; 0 cl
 +8     u64 accept    ingress is open until this time
 +16    u64 drops in  frames dropped at ingress since the map was created
 +24    u64 drops out frames dropped at egress
-+32    u64 handover  frames that came in after announce and before accept
++32    u64 handover  unicast frames that came in after announce and before accept
 +40    u64 own       the node's own packets from a VIP, dropped by `cluster.gate.own_packets`
 +48    u64 term      the epoch in which this node became ACTIVE, or 0
-(`cluster.leased.role_publisher`) +56    u64 epoch     the newest known epoch; no program reads
-term or epoch ====== =============
-=====================================================================
++56    u64 epoch     the newest known epoch (`cluster.leased.role_publisher`)
+====== ============= =====================================================================
 
 Invariant: a frame goes out only if ``now < announce``, and comes in only if ``now < accept``. A
-frame that comes in after the announce deadline, during a planned handover, gets
+frame that comes in after the announce deadline, during a handover or a stand-in, gets
 `GATE_HANDOVER_MARK`. A rule in the cluster table drops new connections with that mark, so that two
 nodes never allocate NAT ports at the same time.
 """

@@ -15,6 +15,8 @@ At most one node is ACTIVE for each group (ADR 0005), for these reasons:
 8. A gateway's own vote is enough only while every majority must include it (`pledges`).
    An operator or the fallback can waive that, and the wire is then asked first (`look`).
 
+A stand-in opens only the accept deadline, and so is never ACTIVE (`stand_in`).
+
 None of these depends on T, so each request may have another length (`tuning`).
 
 `handle` applies one event and `tick` the passing of time. Both return effects in the order in
@@ -47,6 +49,7 @@ from cluster.lease.events import (
     Event,
     GroupParams,
     HeavyWorkUntil,
+    HolderSilent,
     LeaseParams,
     LogEvent,
     LookResult,
@@ -62,6 +65,8 @@ from cluster.lease.events import (
     RevisionReported,
     Rng,
     RunAloneRequested,
+    SignsOfLife,
+    StandInCarried,
     StopRequested,
     SyncdMessageReceived,
     TuningRecord,
@@ -77,7 +82,9 @@ from cluster.lease.move_requests import MoveRouter
 from cluster.lease.pledges import Pledges
 from cluster.lease.session import SessionTable, SessionVerdict
 from cluster.lease.stalls import StallWatch
+from cluster.lease.stand_in import StandIns
 from cluster.lease.steady import SteadyState
+from cluster.lease.tuning import WAITS, Tuner
 from cluster.lease.view import NodeView, PeerView
 from cluster.lease.voters import VoterChange
 from cluster.lease.wire import (
@@ -96,6 +103,7 @@ from hafw.base.ipc.messages import (
     NearlySynced,
     NewEpochRequest,
     Placement,
+    PolicyInspects,
     PositionReply,
     SyncBeacon,
 )
@@ -180,7 +188,9 @@ class LeaseCore:
         self._beats_sent: dict[int, int] = {}
         self._awaiting_era: dict[tuple[int, int], LeasePrepare | Propose] = {}
         self._asks = MoveRouter(self.view, self.groups)
-        self.steady = SteadyState(self.view, self.groups, self.voters, self._asks)
+        waits = Tuner(WAITS, tuning.wait if tuning else None, now_ns)
+        self.stand_ins = StandIns(self.view, self.groups, waits)
+        self.steady = SteadyState(self.view, self.groups, self.voters, self._asks, self.stand_ins)
         self.stalls = StallWatch(self.view, self.groups)
         self.lockout = LockoutWatch(self.view, self.groups)
 
@@ -201,6 +211,14 @@ class LeaseCore:
                 effects += self._on_envelope(event.sender, event.envelope, now_ns)
             case SyncdMessageReceived():
                 effects += self._on_syncd(event.message, now_ns)
+            case HolderSilent():
+                effects += self.stand_ins.on_silent(event, now_ns)
+            case SignsOfLife():
+                self.stand_ins.on_signs(event, now_ns)
+            case StandInCarried(index):
+                self.stand_ins.on_carried(index, now_ns)
+            case PolicyInspects(inspects):
+                self.stand_ins.inspects = inspects
             case EraPersisted(era):
                 effects += self._on_era(era, now_ns)
             case EraFailed(_, error):
@@ -310,6 +328,8 @@ class LeaseCore:
         if self._pledges is not None:
             effects += self._pledges.tick(now_ns)
         effects += self._change_voters(now_ns)
+        if not self.stand_ins.idle:
+            effects += self.stand_ins.tick(now_ns)
         for group in self.groups.values():
             effects += group.tick(now_ns)
         if view.beat_soon:
@@ -340,6 +360,8 @@ class LeaseCore:
         pledge_ns = None if self._pledges is None else self._pledges.deadline()
         if pledge_ns is not None:
             first_ns = min(first_ns, pledge_ns)
+        if not self.stand_ins.idle:
+            first_ns = self.stand_ins.deadline(first_ns)
         change_ns = self.voters.deadline()
         if change_ns is not None and change_ns > now_ns:
             first_ns = min(first_ns, change_ns)
@@ -379,6 +401,7 @@ class LeaseCore:
         self._exit_by_ns = now_ns + self.params.step_ns
         for group in self.groups.values():
             effects += group.stop(now_ns)
+        effects += self.stand_ins.tick(now_ns)
         if self._pledges is not None:
             self._pledges.leave(now_ns)
             effects += self._pledges.tick(now_ns)
@@ -514,12 +537,19 @@ class LeaseCore:
             running = {n: group.acceptor.running_for(now_ns) for n, group in self.groups.items()}
             view.flaps.check(running, now_ns)
         view.choose_paths(now_ns, rests=self.steady.rests)
-        view.review_length(now_ns, rests=self.steady.rests)
+        view.review_length(now_ns)
+        self.stand_ins.review_wait(now_ns)
         current, follows = self.voters.advertised()
         contested = tuple(
             index for index, group in self.groups.items() if group.precedence.is_contested(now_ns)
         )
         stall = self.stalls.report(now_ns)
+        report = replace(
+            view.report(now_ns, terms=self.steady.digest, stall=stall, contested=contested),
+            stand_in_wait_ms=self.stand_ins.wanted_wait_ms,
+            stand_ins=self.stand_ins.reports(now_ns),
+            no_stand_in=self.stand_ins.obstacles(now_ns),
+        )
         beat = Beat(
             voters=current,
             next=follows,
@@ -528,7 +558,7 @@ class LeaseCore:
             able=view.able(),
             groups=[group.beat(now_ns) for group in self.groups.values()],
             echoes=view.echoes(now_ns),
-            report=view.report(now_ns, terms=self.steady.digest, stall=stall, contested=contested),
+            report=report,
         )
         messages: list[Message] = [beat, *riding]
         for group in self.groups.values():
@@ -541,9 +571,16 @@ class LeaseCore:
         effects: list[Effect] = [*sent, *view.fitness.changes_to_log()]
         for group in self.groups.values():
             effects += group.grant_alone(now_ns)
-        if view.length.tuner is not None and (tuning := view.length.tuner.take_record(now_ns)):
-            effects.append(PersistTuning(tuning))
-        return effects + self._asks.tick(now_ns)
+        return effects + self._persist_tuning(now_ns) + self._asks.tick(now_ns)
+
+    def _persist_tuning(self, now_ns: int) -> list[Effect]:
+        """Store what the tuners have learnt, if either has news."""
+        leases = self.view.length.tuner
+        waits = self.stand_ins.tuner
+        if waits.is_stored and (leases is None or leases.is_stored):
+            return []
+        record = TuningRecord(0) if leases is None else leases.take_record(now_ns)
+        return [PersistTuning(replace(record, wait=waits.take_record(now_ns)))]
 
     def _on_beat(self, sender: int, beat: Beat, seq: int, now_ns: int) -> None:
         """Store a peer's heartbeat, and learn its era, voter sets and round trip from it."""
@@ -646,14 +683,13 @@ class LeaseCore:
             if now_ns - peer.heard_ns > CUT_OFF_NS:
                 peer.rejoined_ns = now_ns
         peer.heard_ns = now_ns
-        if view.length.missed_ns is not None:
-            view.on_contact_after_expiry(now_ns - view.length.missed_ns, now_ns)
         self._announce_after_rival(peer, now_ns)
         messages = envelope.messages
         if not self._same_voters(envelope):
             messages = self._hold_in_any_set(envelope, now_ns)
         for message in messages:
             effects += self._on_message(sender, message, envelope.seq, now_ns)
+        self.stand_ins.on_heard(peer, now_ns)
         return effects
 
     def _announce_after_rival(self, peer: PeerView, now_ns: int) -> None:

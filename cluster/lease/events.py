@@ -15,7 +15,9 @@ from hafw.base.ipc.messages import (
     MoveRequest,
     NearlySynced,
     NewEpochRequest,
+    NoStandIn,
     Placement,
+    PolicyInspects,
     PositionReply,
     RoleChange,
     SyncBeacon,
@@ -73,6 +75,8 @@ class GroupParams(msgspec.Struct, frozen=True):
     """The segments on which other machines than gateways are known to answer for the VIPs."""
     upstream_segments: frozenset[str] = frozenset()
     """The segments with an upstream check, through which the group reaches its providers."""
+    no_stand_in: NoStandIn | None = None
+    """What in cluster.yaml keeps every BACKUP from standing in."""
 
     @property
     def label(self) -> str:
@@ -166,6 +170,8 @@ class TuningRecord(msgspec.Struct, frozen=True):
 
     lease_ms: U24
     delays: dict[int, DelayRecord] = {}
+    wait: TuningRecord | None = None
+    """The same for the wait for a sign of life."""
 
 
 class DampingParams(msgspec.Struct, frozen=True):
@@ -198,6 +204,21 @@ def _look_segments(config: ClusterConfig, group_name: str) -> tuple[str, ...]:
     group = config.groups[group_name]
     names = [name for name in group.vips if name not in config.routed.segments]
     return tuple(sorted(names, key=lambda name: (name in group.optional_segments, name)))
+
+
+def _no_stand_in(config: ClusterConfig, group_name: str) -> NoStandIn | None:
+    """Return why a stand-in is forbidden for a group, or could not forward its packets."""
+    group = config.groups[group_name]
+    reasons = {
+        NoStandIn.STRICT: config.quorum == "strict",
+        NoStandIn.ROUTED: config.routed_segments_of(group) or group.own_next_hop,
+        NoStandIn.OWN_MAC: group.own_mac,
+        NoStandIn.PROVIDER: group_name in map(config.provider_group, config.providers),
+        NoStandIn.BALANCED: group.is_balanced,
+        NoStandIn.ROUTES: group.routes or group.addresses,
+        NoStandIn.STRICT_ROUTER: group.send_from_virtual_mac,
+    }
+    return next((reason for reason, applies in reasons.items() if applies), None)
 
 
 def _pledge_params(config: ClusterConfig, node_name: str) -> PledgeParams | None:
@@ -262,6 +283,8 @@ class LeaseParams(msgspec.Struct, frozen=True):
     """True if the nodes choose the length of leases (`cluster.lease.tuning`)."""
     move_window_ns: int = 0
     """How long a move counts against further ones (`cluster.lease.move_budget`)."""
+    stand_in_wait_ms: int = 0
+    """A fixed wait for a sign of life, or 0 if the wait tunes itself."""
 
     @classmethod
     def from_config(cls, config: ClusterConfig, node_name: str) -> LeaseParams:
@@ -301,6 +324,7 @@ class LeaseParams(msgspec.Struct, frozen=True):
                     look_segments=_look_segments(config, group_name),
                     ignore_conflicts=frozenset(group.ignore_conflicts),
                     upstream_segments=frozenset(group.upstream),
+                    no_stand_in=_no_stand_in(config, group_name),
                 )
                 for group_name, group in config.groups.items()
             ),
@@ -568,8 +592,32 @@ class LookResult(msgspec.Struct, frozen=True):
     ends_pass: bool = True
 
 
+class SignsOfLife(msgspec.Struct, frozen=True):
+    """The event that exactly these holders answer, after a silence of up to `silence_ns`."""
+
+    answering: frozenset[int]
+    silence_ns: int = 0
+
+
+class HolderSilent(msgspec.Struct, frozen=True):
+    """The event that a holder's kernel has left the requests of `waited_ns` unanswered."""
+
+    node: int
+    waited_ns: int
+
+
+class StandInCarried(msgspec.Struct, frozen=True):
+    """The event that the gate has let in a unicast frame since the group's last `Attract`."""
+
+    group: int
+
+
 Event = (
     EnvelopeReceived
+    | SignsOfLife
+    | HolderSilent
+    | StandInCarried
+    | PolicyInspects
     | LookResult
     | PulsesAllowed
     | MulticastReceived
@@ -630,6 +678,12 @@ class SetGate(msgspec.Struct, frozen=True):
 
 class Announce(msgspec.Struct, frozen=True):
     """The effect of sending gratuitous ARP and unsolicited NA for the group's VIPs."""
+
+    group: int
+
+
+class Attract(msgspec.Struct, frozen=True):
+    """The effect of moving the group's virtual MAC to this node's ports, without naming a VIP."""
 
     group: int
 
@@ -714,6 +768,7 @@ Effect = (
     | SendPulse
     | SetGate
     | Announce
+    | Attract
     | PersistEra
     | PersistTuning
     | PersistVoters

@@ -560,8 +560,6 @@ class GroupCore:
         view = self._view
         view.counters["leases_lost"] += 1
         self.precedence.on_expiry(now_ns)
-        if held.opened:
-            view.length.missed_ns = held.due_ns
         self.lost_ns = now_ns
         # Voters may have granted our unanswered renewals, including long ones.
         longest_ns = max(view.lease_ns, held.longest_ask_ns)

@@ -612,6 +612,15 @@ class HandOver:
         """
         return any(map(self._is_new, settled)) or peer_cost.is_lighter(cost_of(settled))
 
+    def follow_stand_in(self, node: int, now_ns: int) -> list[Effect]:
+        """Start an immediate hand-over to a peer that already carries the group's packets."""
+        proposer = self._group.proposer
+        if not proposer.active_epoch or proposer.claim is not None or self.busy:
+            return []
+        self._view.counters["moves_to_stand_in"] += 1
+        fault = "it has stood in, because this node did not answer"
+        return self._start_fault_move(node, proposer.active_epoch, fault, now_ns)
+
     def _start_fault_move(self, node: int, epoch: int, fault: str, now_ns: int) -> list[Effect]:
         """Start an immediate hand-over to `node` because of a local fault."""
         view = self._view

@@ -8,6 +8,7 @@ move                                                      waits while the window
 ========================================================= =====================================
 A failover, or an operator's command.                     never
 A move away from a fault that comes and goes.             `MOVES_MAX` moves
+A stand-in, which makes three if the suspicion is false.  two moves
 A failback, a scheduled drill, a restart or an upgrade.   one less, which leaves a move for a fault
 ========================================================= =====================================
 
@@ -48,6 +49,12 @@ class RecentMoves:
         self._window_ns = window_ns
         self._at_ns: dict[int, int] = {}
         self._for_fault_ns: int | None = None
+        self._strays_ns: list[int] = []
+
+    def add_strays(self, count: int, at_ns: int) -> None:
+        """Record moves of the MAC that have not changed the holder."""
+        self._strays_ns += [at_ns] * count
+        del self._strays_ns[:-_KEPT_MAX]
 
     def add(self, epoch: int, at_ns: int) -> None:
         """Record a move. If it is known, its time stays."""
@@ -65,7 +72,8 @@ class RecentMoves:
 
     def counted_s(self, now_ns: int) -> list[float]:
         """Return for how much longer each move counts."""
-        found = []
+        strays_ns = (at_ns + self._window_ns - now_ns for at_ns in self._strays_ns)
+        found = [left_ns / 1e9 for left_ns in strays_ns if left_ns > 0]
         holder = 0
         for epoch, at_ns in sorted(self._at_ns.items()):
             left_ns = at_ns + self._window_ns - now_ns

@@ -82,8 +82,6 @@ class Claim(msgspec.Struct):
     deadline_ns: int = 0
     due_ns: int = 0
     """When the request that follows the last granted one is due."""
-    rested: bool = False
-    """True if the last granted request was a pulse of a rest."""
     opened: bool = False
     contiguous: bool = False
     succeeds: int = 0
@@ -329,9 +327,8 @@ class Proposer:
             view.counters["grants_too_late"] += 1  # The lease would already have expired.
             return None
         if claim.opened:
-            view.observe_delay(now_ns - claim.due_ns, now_ns, at_rest=claim.rested)
+            view.observe_delay(now_ns - claim.due_ns, now_ns)
         claim.due_ns = request.sent_ns + view.params.heartbeat_ns
-        claim.rested = False
         if deadline_ns <= claim.deadline_ns:
             return None
         claim.deadline_ns = deadline_ns

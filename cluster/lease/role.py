@@ -32,6 +32,9 @@ class Role:
         """The newest epoch that its holder is known to have given up before it expired."""
         self.tenure: Tenure | None = None
         """Since when this node is ACTIVE. Only the history of moves uses it."""
+        self.stands_in = False
+        self.stale_windows = 0
+        """These two are for hafw-syncd, from `cluster.lease.stand_in`."""
         self._since_ns = 0
         self._group = group
         self._view = view
@@ -113,9 +116,15 @@ class Role:
                 epoch=self.epoch,
                 holder_id=self.holder,
                 contiguous=False,
+                stands_in=self.stands_in,
+                stale_windows=self.stale_windows,
             )
         # After a split, `epoch` may be the higher one of the gateway that has lost.
-        own = self._view.params.node_id
         return RoleChange(
-            self._group, active=True, epoch=held.epoch, holder_id=own, contiguous=held.contiguous
+            self._group,
+            active=True,
+            epoch=held.epoch,
+            holder_id=self._view.params.node_id,
+            contiguous=held.contiguous,
+            stale_windows=self.stale_windows,
         )

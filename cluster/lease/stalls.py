@@ -17,7 +17,6 @@ import msgspec
 
 from cluster.lease.events import NS_PER_MS
 from cluster.lease.group import GroupCore
-from cluster.lease.tuning import pulse_interval_ns
 from cluster.lease.view import NodeView
 from cluster.lease.wire import StallReport
 
@@ -68,10 +67,7 @@ class StallWatch:
     def on_gap(self, gap_ns: int, now_ns: int) -> None:
         """Record a stall if the loop has not run for more than half a lease."""
         view = self._view
-        resting_ns = view.length.resting_ns
-        is_short = 0 < resting_ns < view.params.lease_ns
-        # A voter waits half a short lease for a request that does not come.
-        if gap_ns <= (3 * resting_ns // 4 if is_short else self._shortest_ns):
+        if gap_ns <= self._shortest_ns:
             return
         began_ns = now_ns - gap_ns
         self._deaf_from_ns = began_ns
@@ -97,9 +93,7 @@ class StallWatch:
             _append(self._own, Stall(self._view.counters["stalls"], now_ns))
         stall = self._own[-1]
         stall.length_ns = max(stall.length_ns, length_ns)
-        view = self._view
-        interval_ns = pulse_interval_ns(view.params, view.length.resting_ns or view.lease_ns)
-        view.observe_delay(length_ns - interval_ns, now_ns, at_rest=bool(view.length.resting_ns))
+        self._view.observe_delay(length_ns - self._view.params.heartbeat_ns, now_ns)
 
     def is_overdrawn(self, now_ns: int) -> bool:
         """Return True if our clock has just stopped, so that our leases may really be over."""

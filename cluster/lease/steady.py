@@ -28,7 +28,7 @@ import msgspec
 from cluster.lease.events import Effect, PulseSettings, SendPulse, SetGate
 from cluster.lease.group import GroupCore
 from cluster.lease.move_requests import MoveRouter
-from cluster.lease.tuning import pulse_interval_ns
+from cluster.lease.stand_in import StandIns
 from cluster.lease.view import NodeView
 from cluster.lease.voters import VoterChange
 from hafw.base.human import epoch_node
@@ -60,10 +60,8 @@ class StandingOrder(msgspec.Struct, frozen=True, kw_only=True):
     votes_needed: int
     """The grants of peers that make a majority."""
     interval_ns: int
-    request_gap_ns: int
-    """The time after a holder's request at which its next one is overdue."""
     silence_ns: int
-    """The time after which a link or another peer is overdue."""
+    """The time after which a link, a holder's request or another peer is overdue."""
     usable_ns: int
     """How long the holder may use a grant, from the time of its request."""
 
@@ -89,11 +87,13 @@ class SteadyState:
         groups: Mapping[int, GroupCore],
         voters: VoterChange,
         moves: MoveRouter,
+        stand_ins: StandIns,
     ) -> None:
         self._view = view
         self._groups = groups
         self._voters = voters
         self._moves = moves
+        self._stand_ins = stand_ins
         self.settings: PulseSettings | None = None
         """None while the shell does not allow pulses."""
         self.renewer: Renewer | None = None
@@ -122,16 +122,13 @@ class SteadyState:
                 group.renewals += renewer.renewals
                 if self.rests:
                     held.due_ns = renewer.granted_ns + renewer.interval_ns
-                    held.rested = True
         for node, peer in view.peers.items():
-            peer.pulse_number, heard_ns, asked_ns = renewer.progress(node)
+            peer.pulse_number, heard_ns, _ = renewer.progress(node)
             peer.heard_ns = max(peer.heard_ns, heard_ns)
             if self.rests:  # A peer that had missed our previous pulse would have said so.
                 peer.echoed_ns = max(peer.echoed_ns or 0, heard_ns - view.params.heartbeat_ns)
-                if asked_ns and self._is_short() and peer.report.terms:
-                    peer.short_lease_ns = situation.lease_ns
         if self.rests:
-            view.observe_delay(renewer.delay_ns, renewer.delayed_until_ns, at_rest=True)
+            view.observe_delay(renewer.delay_ns, renewer.delayed_until_ns)
         view.flaps.listened_until(renewer.sent_ns)
         view.counters["pulses_sent"] = self._number = renewer.number
         view.counters["pulses_ignored"] += renewer.ignored
@@ -243,6 +240,7 @@ class SteadyState:
             and now_ns >= view.length.heavy_until_ns
             and self._voters.idle
             and self._moves.idle
+            and self._stand_ins.idle
             and not (view.stopping or fitness.burdens or fitness.settling.active)
             and not fitness.faults.unfiltered
             and not (view.params.gateway and view.syncd_silent_ns(now_ns))
@@ -288,7 +286,6 @@ class SteadyState:
                 self.renewer = Renewer(self._order(situation, self.settings), now_ns=now_ns)
         elif not self.rests and now_ns < self.renewer.doubt_ns():
             self.rests = True
-            self._view.length.resting_ns = situation.lease_ns
             self._view.counters["rests_begun"] += 1
             self._view.pace.set_interval(self.settings.heartbeat_ns, now_ns)
 
@@ -296,9 +293,6 @@ class SteadyState:
         """Build the standing order for the present situation."""
         view = self._view
         own = self._view.params.node_id
-        silence_ns = 3 * view.params.heartbeat_ns // 2
-        is_short = situation.lease_ns < view.params.lease_ns
-        request_gap_ns = situation.lease_ns // 2 if is_short else silence_ns
         return StandingOrder(
             node=own,
             key=self._key,
@@ -307,23 +301,15 @@ class SteadyState:
             holders=frozenset(situation.holders.values()),
             grants=situation.grants,
             votes_needed=view.majority - (own in situation.grants),
-            interval_ns=pulse_interval_ns(view.params, situation.lease_ns),
-            request_gap_ns=request_gap_ns,
-            silence_ns=max(silence_ns, request_gap_ns),
+            interval_ns=view.params.heartbeat_ns,
+            silence_ns=3 * view.params.heartbeat_ns // 2,
             usable_ns=situation.usable_ns,
         )
-
-    def _is_short(self) -> bool:
-        """Return True during a rest with a lease that heartbeats could not renew in time."""
-        return 0 < self._view.length.resting_ns < self._view.params.lease_ns
 
     def _cancel(self, now_ns: int) -> None:
         """Withdraw the digest and the order, and tell the peers at once if they rely on pulses."""
         if self.renewer is not None:
             self._view.pace.set_interval(self._view.params.heartbeat_ns, now_ns)
-        if self._is_short():  # There is time for only one attempt at a renewal.
-            self._view.use_all_paths(now_ns)
-        self._view.length.resting_ns = 0
         self.renewer = None
         self.rests = False
         self.digest = 0

@@ -107,8 +107,6 @@ class PeerView(msgspec.Struct):
     """When the peer was last heard again after a silence of more than half a lease."""
     rejoined_ns: int | None = None
     """When the peer was last heard again after it had been cut off."""
-    short_lease_ns: int = 0
-    """The short lease that the peer renews with pulses, or 0. It may be silent for that long."""
 
     @property
     def ground(self) -> Ground:
@@ -169,8 +167,6 @@ class PeerView(msgspec.Struct):
         self.groups = {group.group: group for group in beat.groups}
         self.routes = beat.report.routes
         self.pledge = beat.report.pledge
-        if not beat.report.terms:
-            self.short_lease_ns = 0
         if self.ground in WITHOUT_CONSENT:
             self.forced_ns = now_ns
         self.burdens = {}
@@ -406,7 +402,7 @@ class NodeView:
         if self.may_vote(now_ns):
             return not self.voters_ready(group, now_ns)
         # A vote that is pledged to this node cannot go to a successor.
-        voting = self._voting_peers(now_ns)
+        voting = self.voting_peers(now_ns)
         free = [peer for peer in voting if not peer.pledge.to]
         return len(free) < self.majority and all(peer.ground is Ground.MAJORITY for peer in free)
 
@@ -421,7 +417,7 @@ class NodeView:
             return False
         if self.ground is Ground.SILENCE and not self.params.two_node:
             return not votes  # Paired gateways ignore the witness.
-        voting = self._voting_peers(now_ns)
+        voting = self.voting_peers(now_ns)
         willing = sum(peer is target or peer.pledge.to in (0, node) for peer in voting)
         return willing + self.may_vote(now_ns) < self.majority
 
@@ -441,23 +437,23 @@ class NodeView:
     def voters_ready(self, group: int, now_ns: int) -> bool:
         """Return True if enough reachable voters are ready to vote to grant the group's lease."""
         own = self.params.node_id
-        ready = [peer.node_id for peer in self._voting_peers(now_ns) if peer.pledge.to in (0, own)]
+        ready = [peer.node_id for peer in self.voting_peers(now_ns) if peer.pledge.to in (0, own)]
         if self.may_vote_for_itself(now_ns):
             ready.append(own)
         return self.quorum.is_met(ready, is_alone=self.alone(group, now_ns, holding=False))
 
     def reaches_most_voters(self, now_ns: int) -> bool:
         """Return True if this node and its voting peers are a majority, whatever the pledges."""
-        return len(self._voting_peers(now_ns)) + self.is_voter >= self.majority
+        return len(self.voting_peers(now_ns)) + self.is_voter >= self.majority
 
     def claim_timeout_ns(self, now_ns: int) -> int:
         """Return how long a claim may take: two round trips, and a third after a refusal."""
         params = self.params
-        trips_ns = [peer.typical_rtt_ns for peer in self._voting_peers(now_ns)]
+        trips_ns = [peer.typical_rtt_ns for peer in self.voting_peers(now_ns)]
         trip_ns = min(max(trips_ns, default=0), self.lease_ns)
         return max(params.step_ns, 3 * trip_ns + 2 * params.heartbeat_ns)
 
-    def _voting_peers(self, now_ns: int) -> list[PeerView]:
+    def voting_peers(self, now_ns: int) -> list[PeerView]:
         """Return the reachable peers that vote in this node's voter set."""
         return [peer for peer in self.alive_peers(now_ns) if peer.votes and self.in_set(peer)]
 
@@ -533,7 +529,7 @@ class NodeView:
 
     @property
     def lease_ns(self) -> int:
-        """The usual lease outside a rest."""
+        """The lease, except during heavy work."""
         if self.has_fixed_lease:
             return self.params.lease_ns
         return max(self.params.lease_ns, self.length.tuned_ns)
@@ -543,28 +539,19 @@ class NodeView:
         """`LeaseParams.step_ns` for the tuned lease."""
         return min(self.lease_ns, self.params.lease_ns_max)
 
-    def observe_delay(self, delay_ns: int, now_ns: int, *, at_rest: bool) -> None:
+    def observe_delay(self, delay_ns: int, now_ns: int) -> None:
         """Record by how much a renewal or the loop was late, and lengthen the lease if needed."""
-        if self.length.observe(delay_ns, now_ns, at_rest=at_rest):
+        if self.length.observe(delay_ns, now_ns):
             self.agree_on_length(now_ns)
             self.beat_soon = True
 
-    def on_contact_after_expiry(self, away_ns: int, now_ns: int) -> None:
-        """Count the network's absence as a delay, if the fixed lease would have outlasted it.
-
-        A longer absence is a fault. A loose cable must not make its own failovers slower.
-        """
-        self.length.missed_ns = None
-        if away_ns + self.params.heartbeat_ns < self.params.lease_ns:
-            self.observe_delay(away_ns, now_ns, at_rest=True)
-
-    def review_length(self, now_ns: int, *, rests: bool) -> None:
+    def review_length(self, now_ns: int) -> None:
         """Take the round trips and the wanted leases into account, once per heartbeat."""
         if self.length.tuner is None:
             return
-        voters = self._voting_peers(now_ns) if self.params.gateway else []
+        voters = self.voting_peers(now_ns) if self.params.gateway else []
         trip_ns = max((peer.typical_rtt_ns for peer in voters), default=0)
-        self.length.tuner.review(trip_ns, now_ns, rests=rests)
+        self.length.tuner.review(trip_ns, now_ns)
         self.agree_on_length(now_ns)
 
     def agree_on_length(self, now_ns: int) -> None:
@@ -581,7 +568,7 @@ class NodeView:
             if peer.beat is not None and now_ns - peer.heard_ns < WANTED_NS:
                 targets[node] = peer.report.wanted
         gateways = {node for group in self.params.groups for node in group.order}
-        voting = {own} | {peer.node_id for peer in self._voting_peers(now_ns)}
+        voting = {own} | {peer.node_id for peer in self.voting_peers(now_ns)}
         if len(voting & gateways) >= self.majority:
             for node in targets.keys() - gateways:
                 if targets[node] is not None:
@@ -603,7 +590,7 @@ class NodeView:
             return max(params.lease_ns_max, min([params.lease_ns, *limits]))
         if opened and now_ns < self.length.heavy_until_ns and not self.has_fixed_lease:
             return self.params.lease_ns_max
-        return self.length.resting_ns or self.lease_ns
+        return self.lease_ns
 
     def slowed(self, duration_ns: int, now_ns: int) -> int:
         """Return the least that the clock advances in a duration, if it is being slowed down."""
@@ -671,7 +658,7 @@ class NodeView:
 
     def _is_reachable(self, peer: PeerView, now_ns: int) -> bool:
         """Return True if the peer's verified session was active within `REACHABLE_BEATS`."""
-        heard_for_ns = peer.short_lease_ns or REACHABLE_BEATS * self.params.heartbeat_ns
+        heard_for_ns = REACHABLE_BEATS * self.params.heartbeat_ns
         return peer.beat is not None and now_ns - peer.heard_ns <= heard_for_ns
 
     def round_trip_at(self, node: int, now_ns: int) -> int | None:
@@ -961,14 +948,6 @@ class NodeView:
             )
         is_paired = self.ground is Ground.SILENCE and not self.params.two_node
         self.everywhere = rests or is_paired or now_ns < self._search_until_ns
-
-    def use_all_paths(self, now_ns: int) -> None:
-        """Use all paths and unicast copies at once, without waiting for a missing echo."""
-        self._search_until_ns = now_ns + ALL_PATHS_LEASES * self.params.step_ns
-        self.everywhere = True
-        for peer in self.peers.values():
-            peer.unicast_until_ns = self._search_until_ns
-            peer.needs_unicast = True
 
     def echoes(self, now_ns: int) -> list[Echo]:
         """Return the round trips for a heartbeat."""

@@ -37,6 +37,7 @@ DATAGRAM_BYTES_MAX = 8192
 """Larger datagrams are dropped unread. 15 groups with reasons need less than 2,500 bytes."""
 REASON_CHARS_MAX = 80
 ECHOES_MAX = 64
+STAND_INS_MAX = 30
 TERM_BITS = 48
 TERM_MAX = (1 << TERM_BITS) - 1
 NO_ROUTES = frozenset[int]()
@@ -152,6 +153,22 @@ class WantedLease(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     delay_ns: U63 = 0
 
 
+class StandInReport(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
+    """The state of a stand-in of `node` for `holder` (`cluster.lease.stand_in`).
+
+    `number` tells it from the node's earlier ones. `hears_holder` and `has_carried` say whether
+    the node has heard the holder, and has let packets in, since the stand-in began.
+    """
+
+    group: GroupIndex
+    node: NodeId
+    holder: NodeId
+    number: U63
+    is_open: bool = True
+    hears_holder: bool = False
+    has_carried: bool = False
+
+
 class NodeReport(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """What a heartbeat says about its sender, in named and optional fields (ADR 0002).
 
@@ -190,6 +207,11 @@ class NodeReport(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """The lease that it wants, or None if its timers are fixed."""
     spares_arp: bool = False
     """True if it broadcasts no gratuitous ARP at rest, and answers the RARP copies of a look."""
+    stand_in_wait_ms: U24 = 0
+    """The wait for a sign of life that it wants, or 0 if it does not know stand-ins."""
+    stand_ins: Annotated[tuple[StandInReport, ...], msgspec.Meta(max_length=STAND_INS_MAX)] = ()
+    no_stand_in: dict[GroupIndex, Annotated[str, msgspec.Meta(max_length=32)]] = {}
+    """The `NoStandIn` of each group in which it is a BACKUP that would not stand in."""
 
 
 NO_REPORT = NodeReport()

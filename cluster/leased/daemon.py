@@ -42,6 +42,7 @@ from cluster.lease.core import LeaseCore
 from cluster.lease.events import (
     NS_PER_MS,
     Announce,
+    Attract,
     BlockedReported,
     Effect,
     EnvelopeReceived,
@@ -75,7 +76,8 @@ from cluster.lease.events import (
 )
 from cluster.lease.group import GroupCore
 from cluster.lease.move_budget import WINDOW_S, WINDOW_VARIABLE
-from cluster.lease.tuning import shortest_lease_ns
+from cluster.lease.stand_in import WAIT_VARIABLE
+from cluster.lease.steady import IS_BUILT
 from cluster.lease.wire import PULSE_MAGIC, VERSION, Codec, DatagramError, derive_key
 from cluster.leased.announcements import Announcements
 from cluster.leased.disk_writer import DiskWriter
@@ -97,6 +99,7 @@ from cluster.leased.realtime import (
     set_helper_priority,
 )
 from cluster.leased.role_publisher import RolePublisher
+from cluster.leased.signs_of_life import LifeWatch
 from cluster.leased.sockets import (
     Copy,
     DuplicateCache,
@@ -128,6 +131,7 @@ from hafw.base.ipc.messages import (
     NearlySynced,
     NewEpochRequest,
     Placement,
+    PolicyInspects,
     PositionReply,
     PositionRequest,
     RestAllowed,
@@ -223,6 +227,8 @@ def local_event(message: LeasedMessage, sender: str, now_ns: int) -> Event | Non
             return BlockedReported(tuple(accepted))
         case LoadedRevision(sort_key):
             return RevisionReported(sort_key)
+        case PolicyInspects():
+            return message
         case HeavyWork(for_s):
             return HeavyWorkUntil(now_ns + int(for_s * 1000) * NS_PER_MS)
         case VotersRequest(number, members):
@@ -317,8 +323,12 @@ class Leased:
         self._stopping = False
         self._realtime = RealtimeSetup(realtime=False)
         self._clock_rate = ClockRate(*read_clocks())
-        shortest_ns = shortest_lease_ns(self._core.params)
-        self._slew = SlewMeter(shortest_ns, read_skew_ns(), now_boottime_ns())
+        self._slew = SlewMeter(self._core.params.lease_ns, read_skew_ns(), now_boottime_ns())
+        self._life: LifeWatch | None = None
+        if self._gate is not None and IS_BUILT:
+            identity = self._key, config.cluster_id, node.id
+            self._life = LifeWatch(*identity, self._gate, self._executor, self._wake_out.fileno())
+            self._life.use(plan)
 
     def _open_gate(self, node_name: str) -> GateWriter:
         """Open the gate's map. Raises StateError if a device is up without its gate attached."""
@@ -345,6 +355,7 @@ class Leased:
             earlier_lease_ns=disk.longest_ms * NS_PER_MS,
             longest_is_stored=stored_ms >= self._config.lease.longest_ms,
             move_window_ns=int(os.environ.get(WINDOW_VARIABLE, WINDOW_S)) * 1000 * NS_PER_MS,
+            stand_in_wait_ms=int(os.environ.get(WAIT_VARIABLE, 0)),
         )
         return LeaseCore(
             params,
@@ -378,6 +389,8 @@ class Leased:
         self._measure_paths(begun_ns + self._core.params.settle_ns)
         self._upstream.replace(plan.checks, begun_ns)
         self._announcements.use(plan, begun_ns)
+        if self._life is not None:
+            self._life.use(plan)
         faults = OwnFaults()
         if self._machine is not None and self._gate_watch is not None:
             self._roles.follow(plan.followed)
@@ -439,6 +452,8 @@ class Leased:
         """Close the daemon's sockets and release its resources."""
         signal.set_wakeup_fd(-1)
         self._local.close()
+        if self._life is not None:
+            self._life.close()
         if self._machine is not None:
             self._machine.close()
         self._links.close()
@@ -467,6 +482,9 @@ class Leased:
         if not polls_local or awaits_syncd(self._core.groups.values()):
             readers.append(local)
         wake_ns = self._announcements.deadline(self._looks.deadline(deadline_ns), now_ns)
+        if self._life is not None:
+            self._life.watch(self._core.stand_ins.watched())
+            wake_ns = self._life.deadline(wake_ns, now_ns)
         wait_ns = max(0, wake_ns - now_ns)
         if self._core.steady.renewer is None:
             readers, wait_ns = self._budget.limit_wait(readers, wait_ns, now_ns)
@@ -485,6 +503,7 @@ class Leased:
             rejected = self._handle_datagrams(self._links.receive_copies(ready, counts))
             if wake in ready:
                 self._handle_wakeups()
+        self._poll_life()
         now_ns = now_boottime_ns()
         self._poll_health(ready, now_ns)
         self._charge_input(ready, counts, rejected, time.thread_time_ns() - cpu_ns)
@@ -507,6 +526,12 @@ class Leased:
         if self._loader.poll() is not None:
             self._take_plan()
         return "" if self._gate_watch is None else self._gate_watch.poll(now_ns)
+
+    def _poll_life(self) -> None:
+        """Tell the core what the holders' kernels have answered, and what its gate has let in."""
+        if self._life is not None:
+            for event in self._life.poll(self._core.stand_ins.own, now_boottime_ns()):
+                self._execute(self._core.handle(event, now_ns=now_boottime_ns()))
 
     def _correct_slew(self) -> None:
         """Tell the core if a time daemon has slewed the clock during the last wait."""
@@ -650,7 +675,7 @@ class Leased:
             elif isinstance(message, StatusRequest):
                 clients.append(sender)
             elif isinstance(message, LeaseLengthRequest):
-                self._local.send(encode(length_status(self._core.view)), sender)
+                self._local.send(encode(length_status(self._core, now_ns)), sender)
             elif isinstance(message, ConfigureRequest):
                 self._local.send(encode(self._loader.on_request(message.digest)), sender)
             elif not isinstance(message, Blocked):
@@ -741,6 +766,9 @@ class Leased:
                         self._roles.wake(group)
                 case Announce(group):
                     self._announcements.announce(group, now_boottime_ns())
+                case Attract(group):
+                    if self._life is not None:
+                        self._life.attract(group)
                 case LookRound():
                     self._looks.begin(effect, self._loader.plan.looks, now_boottime_ns())
                 case PersistEra(era):

@@ -16,6 +16,7 @@ from collections.abc import Iterator, Sequence
 from itertools import cycle
 
 import msgspec
+from msgspec.structs import replace
 
 from cluster.lease.events import is_unicast_link
 from hafw.config.model import ClusterConfig
@@ -42,6 +43,7 @@ class PathPlan(msgspec.Struct, frozen=True):
     """True for a link on a segment, where any host can send to this node."""
     prevents_split_brain: bool = False
     """True for a segment if the quorum lets a gateway act on its peer's silence."""
+    is_routed: bool = False
 
 
 def plan_paths(config: ClusterConfig, node_name: str) -> list[PathPlan]:
@@ -59,9 +61,10 @@ def plan_paths(config: ClusterConfig, node_name: str) -> list[PathPlan]:
         }
         source = str(link.address.ip) if is_unicast_link(config, node_name, name) else ""
         shared = name in segment_links
-        plans.append(
-            PathPlan(name, link.device, peers, link=True, unicast_from=source, on_segment=shared)
+        plan = PathPlan(
+            name, link.device, peers, link=True, unicast_from=source, on_segment=shared
         )
+        plans.append(replace(plan, is_routed=name in config.routed.links))
     unused = {*config.silent_segments, *segment_links.values()}
     addressed = {
         name: port

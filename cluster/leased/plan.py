@@ -20,6 +20,7 @@ from cluster.health.upstream import UpstreamPlan, plan_checks
 from cluster.lease.events import DampingParams, GroupParams, LeaseParams, PledgeParams
 from cluster.leased.heartbeat_paths import PathPlan, plan_paths
 from hafw.base.errors import StateError
+from hafw.base.frames import mac_octets, rarp_frame
 from hafw.base.ipc.messages import ConfigureReply
 from hafw.base.paths import NodePaths
 from hafw.base.process.root_helper import AsRoot, Descriptor
@@ -67,6 +68,8 @@ class LeasedPlan(msgspec.Struct, frozen=True):
     """The link that carries the heartbeats of each segment that has one."""
     senders: list[GroupSender] = []
     """How a holder asks its routers."""
+    attractions: dict[int, list[tuple[str, bytes]]] = {}
+    """The interfaces and frames with which a stand-in moves each group's virtual MAC."""
 
     @classmethod
     def from_config(cls, config: ClusterConfig, node_name: str) -> LeasedPlan:
@@ -115,6 +118,15 @@ class LeasedPlan(msgspec.Struct, frozen=True):
                 if group.is_balanced
             },
             shared_links={segment: link for link, segment in config.segment_links.items()},
+            attractions={
+                group.index: [
+                    (interface.parent, rarp_frame(mac_octets(interface.mac)))
+                    for interface in interfaces
+                    if interface.group_index == group.index
+                ]
+                for group in params.groups
+                if params.node_id in group.order and not group.no_stand_in
+            },
         )
 
     def refusal(self, new: LeasedPlan) -> str:

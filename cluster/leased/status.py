@@ -15,8 +15,6 @@ from cluster.lease.ground import (
     Ground,
     ground_of,
 )
-from cluster.lease.tuning import pulse_interval_ns
-from cluster.lease.view import NodeView
 from cluster.lease.voters import founders_missing
 from cluster.leased.meters import LinkMeter
 from hafw.base.conditions import Condition, leased
@@ -96,22 +94,24 @@ def leased_status(
     )
 
 
-def length_status(view: NodeView) -> LeaseLengthStatus:
-    """Build the reply that says how long the leases are, and why they are not shorter."""
+def length_status(core: LeaseCore, now_ns: int) -> LeaseLengthStatus:
+    """Build the reply that says how long the leases and the wait of a stand-in are, and why."""
+    view = core.view
     length = view.length
-    lease_ns = length.resting_ns or view.lease_ns
+    stand_in_ms, no_stand_in = core.stand_ins.outlook(now_ns)
     known = {limit.value: limit for limit in LeaseLimit}
     limit = known.get(length.reason.limit, LeaseLimit.DELAY)
     if view.has_fixed_lease and length.tuner is not None:
         limit = LeaseLimit.SILENCE
-    elif length.tuned_ns < lease_ns:
-        limit = LeaseLimit.NOT_AT_REST
     return LeaseLengthStatus(
-        lease_ms=lease_ns // NS_PER_MS,
-        renewal_ms=pulse_interval_ns(view.params, lease_ns) / NS_PER_MS,
+        lease_ms=view.lease_ns // NS_PER_MS,
+        renewal_ms=view.params.heartbeat_ns / NS_PER_MS,
         limit=limit,
         node_id=length.node,
         delay_ms=length.reason.delay_ns / NS_PER_MS,
+        stand_in_ms=stand_in_ms,
+        no_stand_in=no_stand_in,
+        is_wait_settled=core.stand_ins.is_wait_settled,
     )
 
 

@@ -22,11 +22,16 @@ def read_tuning(path: Path) -> TuningRecord | None:
         elapsed_ns = max(0, time.time_ns() - path.stat().st_mtime_ns)
     except (OSError, msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return None
+    return _aged(record, elapsed_ns)
+
+
+def _aged(record: TuningRecord, elapsed_ns: int) -> TuningRecord:
+    """Return a record whose delays are older by `elapsed_ns`."""
     delays = {
         step_ms: replace(delay, age_ns=delay.age_ns + elapsed_ns)
         for step_ms, delay in record.delays.items()
     }
-    return replace(record, delays=delays)
+    return replace(record, delays=delays, wait=record.wait and _aged(record.wait, elapsed_ns))
 
 
 def encode_tuning(record: TuningRecord) -> bytes:

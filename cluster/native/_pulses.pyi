@@ -1,3 +1,5 @@
+from mmap import mmap
+
 from cluster.lease.steady import StandingOrder
 
 class Renewer:
@@ -52,3 +54,22 @@ class PulseLoop:
         """Let `wait` return when CLOCK_MONOTONIC's lead over the raw clock differs from this."""
     def wait(self, until_ns: int, until_doubt: bool) -> list[int]:
         """Run until the time has come or other input waits, and return the ready descriptors."""
+
+class Watcher:
+    is_stopped: bool
+    """Set this to make `run` return."""
+    needs_two_paths: bool
+    wait_ns: int
+    """The sum of unanswered intervals after which the peer is suspected."""
+    silence_ns: int
+    """The longest such sum that has ended with an answer. The reader resets it."""
+    is_answered: bool
+    """Whether enough paths answer, so that the peer is being asked."""
+    suspicions: int
+    waited_ns: int
+    """The sum that caused the last suspicion."""
+
+    def __init__(self, page: mmap, node: int, request: bytes, fd: int, wake_fd: int) -> None:
+        """Take the program's page, the peer, a frame to fill in, a packet socket and a waker."""
+    def run(self) -> None:
+        """Ask the peer until `is_stopped`, without the GIL."""

@@ -28,13 +28,13 @@ cdef enum:
     BEACON_BYTES_MAX = 2048  # A longer beacon of hafw-syncd is left to Python.
 
 
-cdef int64_t read_ns(clockid_t clock) noexcept:
+cdef int64_t read_ns(clockid_t clock) noexcept nogil:
     cdef timespec now
     clock_gettime(clock, &now)
     return <int64_t>now.tv_sec * 1_000_000_000 + now.tv_nsec
 
 
-cdef int64_t boottime_ns() noexcept:
+cdef int64_t boottime_ns() noexcept nogil:
     return read_ns(CLOCK_BOOTTIME)
 
 

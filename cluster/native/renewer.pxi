@@ -57,7 +57,7 @@ cdef class Renewer:
     cdef int ids[NODES_MAX]
     cdef int peer_count, node, votes_needed, answered_to_all
     cdef uint64_t holders, grants
-    cdef int64_t request_gap_ns, silence_ns, usable_ns
+    cdef int64_t silence_ns, usable_ns
     cdef object mac
     cdef list last_pulses
     cdef public int64_t deadline_ns, renewals, ignored, delay_ns
@@ -68,7 +68,6 @@ cdef class Renewer:
             raise ValueError("a node id is out of range")
         self.node, self.votes_needed = order.node, order.votes_needed
         self.interval_ns, self.usable_ns = order.interval_ns, order.usable_ns
-        self.request_gap_ns = order.request_gap_ns
         self.silence_ns = order.silence_ns
         self.holders = sum([1 << node for node in order.holders])
         self.answered_to_all = 0 if order.node in order.holders else min(order.holders, default=0)
@@ -96,14 +95,14 @@ cdef class Renewer:
         for n in range(self.peer_count):
             peer = &self.peers[self.ids[n]]
             if self.holders >> self.ids[n] & 1:
-                first = min(first, after(peer.asked_ns, self.request_gap_ns))
+                first = min(first, after(peer.asked_ns, self.silence_ns))
             else:
                 first = min(first, after(peer.heard_ns, self.silence_ns))
             for link in range(LINKS_MAX):
                 if peer.links >> link & 1:
                     first = min(first, after(peer.link_heard_ns[link], self.silence_ns))
         if self.next_ns != NEVER:  # The grant of the next request also needs a round trip.
-            first = min(first, after(self.granted_ns, self.request_gap_ns + self.interval_ns // 4))
+            first = min(first, after(self.granted_ns, self.silence_ns + self.interval_ns // 4))
         return first if first < NEVER else 0
 
     cpdef bytes request(self, int64_t now_ns):

@@ -96,7 +96,7 @@ def timers_document(
     """
     from cluster.lease.fitting import fitting_lease_ms, is_too_distant
     from hafw.config.sections import LEASE_MS_MAX
-    from hafw.status.lease_length import length_in_force
+    from hafw.status.lease_length import length_in_force, why_no_stand_in
     from hafw.status.verdict import newest_reports
     from hafw.status.worst_case import (
         ASSUMED_MS,
@@ -159,6 +159,7 @@ def timers_document(
         "loop_ms": loop_ms,
         "fitting_lease_ms": fitting_ms,
         "advice": advice,
+        "no_stand_in": why_no_stand_in(length) if length else "",
         "stalls": stalls,
         "relations": [
             {
@@ -177,13 +178,13 @@ def timers_document(
 def _lease_ms(config: ClusterConfig, length: LeaseLength | None, assumed_ms: float | None) -> int:
     """Return the lease in force, or the one to which an assumed round trip would lengthen it."""
     from cluster.lease.events import NS_PER_MS, LeaseParams
-    from cluster.lease.tuning import step_for
+    from cluster.lease.tuning import lease_scale
 
     lease_ms = length["lease_ms"] if length else config.lease.base_ms
     if assumed_ms is None or not config.tunes_lease:
         return lease_ms
     params = LeaseParams.from_config(config, next(iter(config.nodes)))
-    return max(lease_ms, step_for(params, round(assumed_ms * NS_PER_MS)))
+    return max(lease_ms, lease_scale(params).step_for(round(assumed_ms * NS_PER_MS)))
 
 
 def _voter_at(
@@ -261,6 +262,8 @@ def _pretty(document: Document) -> str:
         parts.append(render(document["stalls"], "pretty", title="worst stalls, last week"))
     if document["advice"]:
         parts.append(_line("", f"The lease is too short: {document['advice']}."))
+    if document["no_stand_in"]:
+        parts.append(_line("", f"There is no stand-in, because {document['no_stand_in']}."))
     if document["round_trips"]:
         parts.append(render(document["round_trips"], "pretty", title="round trips, last minute"))
     lines = ["NOBODY FORWARDS FOR AT MOST\n"]

@@ -29,6 +29,7 @@ _SIOCGIFNAME = 0x8910
 _SIOCGIFFLAGS = 0x8913
 _SIOCGIFMTU = 0x8921
 _SIOCGIFHWADDR = 0x8927
+_ARPHRD_ETHER = 1
 _MACVLAN_MODES = {
     uapi.MACVLAN_MODE_PRIVATE: "private",
     uapi.MACVLAN_MODE_VEPA: "vepa",
@@ -86,6 +87,12 @@ def mac_of(device: str) -> str | None:
     """Return the MAC address of an interface, or None if the interface does not exist."""
     reply = _ioctl(device, _SIOCGIFHWADDR)
     return None if reply is None else reply[18:24].hex(":")
+
+
+def is_ethernet(device: str) -> bool:
+    """Return True if an interface exists and has Ethernet headers."""
+    reply = _ioctl(device, _SIOCGIFHWADDR)
+    return reply is not None and host_number(reply[16:18]) == _ARPHRD_ETHER
 
 
 def mtu_of(device: str) -> int:

@@ -202,17 +202,17 @@ class LeaseLength(TypedDict):
 
     lease_ms: int
     """The length of the cluster's lease, except during a policy load. A failover takes about this
-    long.
+    long, and new connections wait for it.
     """
     is_tuned: bool
     """True if the cluster's lease tunes itself, and false if it is fixed."""
     is_settled: bool
-    """False while ``limit`` is ``shortening`` or ``not_at_rest``."""
+    """False while the lease or ``stand_in_ms`` is getting shorter."""
     limit: str
     """Why the cluster's lease is not shorter. A tuned lease has ``floor``, ``shortening``,
-    ``delay``, ``round_trip``, or ``not_at_rest`` while something changes or is faulty. A fixed
-    lease has ``given`` for a ``lease_ms`` in cluster.yaml, ``silence`` under the two-node rules
-    or after a takeover without a majority, or ``peer`` if another node does not tune it.
+    ``delay`` or ``round_trip``. A fixed lease has ``given`` for a ``lease_ms`` in cluster.yaml,
+    ``silence`` under the two-node rules or after a takeover without a majority, or ``peer`` if
+    another node does not tune it.
     """
     limited_by: str | None
     """The node that is the cause of ``delay``, ``round_trip`` or ``peer``."""
@@ -220,6 +220,15 @@ class LeaseLength(TypedDict):
     """That node's delay or round trip."""
     renewal_ms: float
     """The interval between renewals."""
+    stand_in_ms: NotRequired[int | None]
+    """The silence of an ACTIVE gateway after which a BACKUP carries its established connections.
+    ``null`` if some group has no such stand-in.
+    """
+    no_stand_in: NotRequired[str | None]
+    """Why a group has no stand-in: ``strict``, ``routed``, ``own_mac``, ``provider``,
+    ``balanced``, ``routes``, ``send_from_virtual_mac``, ``inspection``, ``old_release``,
+    ``not_ready``, ``no_votes``, ``moves``, ``pauses`` or ``no_answer``.
+    """
 
 
 class LeaseRow(TypedDict):

@@ -29,7 +29,7 @@ from hafw.status.condition_rows import condition_of, headline, stall_note_rows
 from hafw.status.drill_text import drill_lines
 from hafw.status.flood import lag_warnings
 from hafw.status.layout import columns, paragraph
-from hafw.status.lease_length import length_sentence
+from hafw.status.lease_length import length_sentence, outage_sentence
 from hafw.status.model import ProblemRow, ReportRow, StatusDocument, SurvivalRow
 from hafw.status.online import is_quiet_or_online, verdict_sentence
 from hafw.status.promise import deciding_rows, survives_any_loss, unsynced_successors
@@ -74,7 +74,7 @@ def render_overview(
         lines += ["", *paragraph(_source_sentence(document), width)]
     notes_from = len(lines)
     if verbose and (length := document.get("lease_length")):
-        lines += paragraph(length_sentence(length), width)
+        lines += paragraph(f"{length_sentence(length)} {outage_sentence(length)}", width)
     lines += _return_lines(document, width)
     for line in drill_lines(newest_reports(document), now):
         lines += paragraph(line, width)

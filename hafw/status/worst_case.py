@@ -15,6 +15,7 @@ from cluster.lease.candidacy import UNSYNCED_LEASES
 from cluster.lease.handover import POSITION_BEATS, SYNCD_SILENT_MS
 from hafw.config.model import ClusterConfig
 from hafw.config.sections import DRIFT, LEASE_MS_MAX, LeaseConfig
+from hafw.status.lease_length import REQUEST_MS
 from hafw.status.model import LeaseLength, LeaseRow, PeerRow, ReportRow
 
 ASSUMED_MS = 1.0
@@ -355,6 +356,20 @@ def _other_voter_lost(config: ClusterConfig, measured: MeasuredDelays, until: st
     return Fault("a BACKUP or the witness lost", terms + _handed_off(config), 0.0, note, until)
 
 
+def _stand_in(length: LeaseLength | None, measured: MeasuredDelays) -> list[Fault]:
+    """Return the outage of established connections in a power cut, if a BACKUP stands in."""
+    wait_ms = length.get("stand_in_ms") if length else None
+    if not wait_ms:
+        return []
+    terms = (
+        OutageTerm(float(REQUEST_MS), "until the next request for a sign of life"),
+        OutageTerm(float(wait_ms), "the BACKUP waits for an answer"),
+        OutageTerm(measured.loop_ms, "loop delay of the BACKUP"),
+    )
+    note = "the BACKUP stands in; new connections wait for the next row; add the switch's delay"
+    return [Fault("power cut of the ACTIVE node: established connections", terms, wait_ms, note)]
+
+
 def worst_cases(
     config: ClusterConfig,
     measured: MeasuredDelays,
@@ -363,8 +378,7 @@ def worst_cases(
 ) -> list[Fault]:
     """Return the worst-case outage for each kind of fault, the common faults first.
 
-    A shorter lease in force, `length`, counts only for faults that stop the holder at once. A
-    holder that goes on running returns to the lease of `config` when it notices a fault.
+    `length` says whether a BACKUP would stand in. Without it, none is assumed.
     """
     until = _needed_to_recover(config, votes)
     if not until and measured.is_too_distant and config.quorum != "two-node":
@@ -372,10 +386,6 @@ def worst_cases(
     lease = config.lease
     trip = measured.round_trip_ms
     lease_ms = lease.base_ms
-    renewal_ms: float = lease.heartbeat_ms
-    if length and length["lease_ms"] < lease_ms:
-        lease_ms = length["lease_ms"]
-        renewal_ms = length["renewal_ms"]
     voters_hold = OutageTerm(
         lease_ms * (1 + DRIFT), f"lease of {lease_ms} ms + 1 % drift, as voters count"
     )
@@ -390,10 +400,11 @@ def worst_cases(
     loads_lengthen = config.quorum != "two-node" and lease.base_ms <= LEASE_MS_MAX
     accept_ms = max(0.0, _accept_left_ms(config, moving))
     return [
+        *_stand_in(length, measured),
         Fault(
             "power cut or freeze of the ACTIVE node",
             (voters_hold, late, *claim),
-            lease_ms * (1 + DRIFT) - renewal_ms + fastest,
+            lease_ms * (1 + DRIFT) - lease.heartbeat_ms + fastest,
             f"a frozen node's gate closes {lease_ms * (1 - DRIFT):.0f} ms after its last "
             "renewal was sent, before another node can claim",
             until,

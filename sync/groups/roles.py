@@ -13,6 +13,9 @@ stale as soon as another node holds the group::
       ^                           |
       +------ silent 1 s ---------+   (hafw-leased is dead: the gate closes; stop publishing)
 
+A stand-in that does not lead to the lease leaves stale windows in both kernels. The holder then
+takes the group over again, and the BACKUP fetches it again.
+
 If the next holder of a dirty group was a *rival* (`cluster.lease.rivals`), it cannot have this
 node's flows. This node then *offers* them (`sync.groups.merger`).
 """
@@ -92,6 +95,11 @@ class RoleState(msgspec.Struct):
     """True if hafw-leased last reported this node ACTIVE, even under a superseded epoch."""
     rivals: frozenset[int] = frozenset()
     """This node's rivals when it last held the group."""
+    stands_in: bool = False
+    """True while this node stands in for `holder_id`, which is probably dead."""
+    stale_windows: int = 0
+    is_bypassed: bool = False
+    """True if packets that this kernel has not seen may have moved the TCP windows it knows."""
     offers: bool = False
     """True while this node keeps its entries for the holder to merge."""
 
@@ -152,6 +160,9 @@ class GroupRoleTracker:
             return []
         s.heard_at = now
         s.is_gate_open = message.active
+        s.stands_in = message.stands_in
+        s.is_bypassed |= message.stale_windows > s.stale_windows
+        s.stale_windows = message.stale_windows
         rivals = self._next_rivals.pop(message.group, frozenset())
         if message.epoch < s.epoch:
             # A peer's deltas have already shown that this lease is over.
@@ -200,14 +211,17 @@ class GroupRoleTracker:
         """Become a group's holder, or move to a new epoch as its holder, and return the
         effects.
         """
-        if s.active and s.epoch == message.epoch:
+        was_bypassed = s.is_bypassed
+        s.is_bypassed = False
+        if s.active and s.epoch == message.epoch and not was_bypassed:
             return []
         effects: list[RoleEffect] = []
         was_held_before_start = not s.last_holder_id and epoch_node(s.epoch) == self._node_id
         first = not s.known or was_held_before_start
         # hafw-leased vouches for the start of the epoch. Within it, no other node can have held.
         contiguous = message.contiguous or (s.own_epoch == message.epoch and s.dirty)
-        if s.dirty and not contiguous:
+        contiguous = contiguous and not was_bypassed
+        if (s.dirty or was_bypassed) and not contiguous:
             effects.append(BecomeStale(message.group))
         s.known = s.active = s.dirty = True
         s.offers = False
@@ -232,8 +246,9 @@ class GroupRoleTracker:
         if other:
             s.last_holder_id = holder_id
             if s.dirty:
-                s.dirty = False
                 s.offers = holder_id in s.rivals
+            if s.dirty or s.is_bypassed:
+                s.dirty = s.is_bypassed = False
                 effects.append(BecomeStale(group))
         if changed:
             effects.append(Follow(group, holder_id, epoch))

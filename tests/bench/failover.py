@@ -65,8 +65,8 @@ from tests.bench.systems import (
     FailoverCluster,
     SystemSpec,
     running_cluster,
-    wait_at_rest,
     wait_healthy,
+    wait_prepared,
     wait_takeover,
 )
 
@@ -492,7 +492,7 @@ class CutSeries:
         lease_ms = None
         if self._spec.is_hafw:
             # The answer may come with a heartbeat, so the random pause must follow it.
-            lease_ms = wait_at_rest(self._lab, self._wait_one_holder())
+            lease_ms = wait_prepared(self._lab, self._wait_one_holder())
         time.sleep(self._rng.uniform(0, self._spec.period_ms / 1000))
         node = self._wait_one_holder()
         fault_ns = self._lab.silence(node)

@@ -32,8 +32,7 @@ from pathlib import Path
 from typing import Protocol
 
 from hafw.base.errors import RefusedError, StateError
-from hafw.base.ipc.messages import LeaseLengthStatus, LeaseLimit
-from hafw.config.sections import BASE_LEASE_MS
+from hafw.base.ipc.messages import LeaseLengthStatus, LeaseLimit, NoStandIn
 from hafw.features.roles.announce import STANDBY_METRIC
 from hafw.lab import bgp
 from hafw.lab.checkers.overlap import open_spans
@@ -530,6 +529,10 @@ def wait_takeover(cluster: FailoverCluster, node: str, timeout_s: float, poll_s:
     wait_for(what, lambda: bool({*cluster.holders()} - {node}), timeout_s, poll_s=poll_s)
 
 
+PASSING = (NoStandIn.NOT_READY, NoStandIn.NO_ANSWER, NoStandIn.NO_VOTES, NoStandIn.INSPECTION)
+"""The obstacles to a stand-in that end soon after a node's start or return."""
+
+
 def lease_length(lab: Lab, node: str) -> LeaseLengthStatus:
     """Return the lease in force as a node sees it. Raise StateError if it does not answer."""
     length = LocalClient(lab.paths(node)).ask_lease_length(READY_BOUND_S)
@@ -539,25 +542,27 @@ def lease_length(lab: Lab, node: str) -> LeaseLengthStatus:
 
 
 def is_settled(length: LeaseLengthStatus) -> bool:
-    """Return True if a lease is not going to get shorter."""
-    return length.limit not in (LeaseLimit.SHORTENING, LeaseLimit.NOT_AT_REST)
+    """Return True if neither the lease nor the wait of a stand-in is going to get shorter."""
+    is_wait_settled = length.is_wait_settled or length.no_stand_in not in (None, *PASSING)
+    return is_wait_settled and length.limit not in (LeaseLimit.SHORTENING, LeaseLimit.NOT_AT_REST)
 
 
 def wait_settled(lab: Lab, say: Progress) -> None:
     """Wait until the lease has settled, but no longer than `TUNING_BOUND_S`."""
     say("waiting for the lease to settle")
     end = time.monotonic() + TUNING_BOUND_S
-    while not is_settled(lease_length(lab, lab.gateways[0])) and time.monotonic() < end:
+    while time.monotonic() < end:
+        if all(is_settled(lease_length(lab, node)) for node in lab.gateways):
+            return
         time.sleep(TUNING_POLL_S)
 
 
-def wait_at_rest(lab: Lab, node: str) -> int:
-    """Return a holder's lease in ms once the cluster rests again, or after `REST_BOUND_S`."""
+def wait_prepared(lab: Lab, node: str) -> int:
+    """Return a holder's lease in ms once a BACKUP would stand in, or after `REST_BOUND_S`."""
     end = time.monotonic() + REST_BOUND_S
     while True:
         length = lease_length(lab, node)
-        if length.limit != LeaseLimit.NOT_AT_REST or time.monotonic() >= end:
-            time.sleep(BASE_LEASE_MS / 1000)  # The last lease from before the rest still runs.
+        if length.no_stand_in not in PASSING or time.monotonic() >= end:
             return length.lease_ms
         time.sleep(0.05)
 

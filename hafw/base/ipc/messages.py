@@ -449,6 +449,10 @@ class RoleChange(Message, frozen=True):
     epoch: int
     holder_id: int
     contiguous: bool
+    stands_in: bool = False
+    """True while this node stands in for `holder_id` (`cluster.lease.stand_in`)."""
+    stale_windows: int = 0
+    """A count that grows when a stand-in has left the TCP windows in this kernel stale."""
 
 
 class Rivals(Message, frozen=True):
@@ -583,6 +587,12 @@ class LoadedRevision(Message, frozen=True):
     """hafwd's notice to hafw-leased of the revision in force. A later one has a higher key."""
 
     sort_key: Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
+
+
+class PolicyInspects(Message, frozen=True):
+    """hafwd's notice to hafw-leased of whether the loaded policy inspects connections."""
+
+    inspects: bool
 
 
 class HeavyWork(Message, frozen=True):
@@ -749,9 +759,30 @@ class LeaseLimit(StrEnum):
     SHORTENING = "shortening"
     """Nothing forbids a shorter lease, and the next step is coming."""
     NOT_AT_REST = "not_at_rest"
-    """Short leases need pulses, which need all nodes and links to be well (ADR 0002)."""
+    """Only a node of 0.12.0 reports this, whose shortest leases need pulses."""
     FLOOR = "floor"
     """No shorter lease exists."""
+
+
+class NoStandIn(StrEnum):
+    """The reason why no BACKUP would stand in for a silent holder (`cluster.lease.stand_in`)."""
+
+    STRICT = "strict"
+    ROUTED = "routed"
+    OWN_MAC = "own_mac"
+    PROVIDER = "provider"
+    BALANCED = "balanced"
+    ROUTES = "routes"
+    """The group has `routes` or `addresses`, which a BACKUP lacks."""
+    STRICT_ROUTER = "send_from_virtual_mac"
+    INSPECTION = "inspection"
+    OLD_RELEASE = "old_release"
+    NOT_READY = "not_ready"
+    """No BACKUP is synced, in service, and as fit as the holder."""
+    NO_VOTES = "no_votes"
+    MOVES = "moves"
+    PAUSES = "pauses"
+    NO_ANSWER = "no_answer"
 
 
 class LeaseLengthStatus(Message, frozen=True):
@@ -766,6 +797,10 @@ class LeaseLengthStatus(Message, frozen=True):
     limit: LeaseLimit
     node_id: int
     delay_ms: float
+    stand_in_ms: int = 0
+    """The silence after which a BACKUP stands in, or 0 if `no_stand_in` prevents that."""
+    no_stand_in: NoStandIn | None = NoStandIn.OLD_RELEASE
+    is_wait_settled: bool = True
 
 
 class SyncGroupStatus(msgspec.Struct, frozen=True):
@@ -985,6 +1020,7 @@ LeasedMessage = (
     | Placement
     | HeavyWork
     | LoadedRevision
+    | PolicyInspects
     | Blocked
     | VotersRequest
     | RunAloneRequest

@@ -35,11 +35,13 @@ from hafw.kernel.nft.messages import element_key, read_elements
 from hafw.kernel.nft.tables import inet_table_exists
 from hafw.policy.compiler.names import INSPECT_QUEUES_SET, POLICY_TABLE
 from hafw.runtime.channel import PolicyChannel
+from hafw.runtime.clients.client import LocalClient
 from hafw.runtime.component import (
     ON_TICK,
     WHEN_WOKEN,
     ForeignRulesChanged,
     InterfacesChanged,
+    LeasedPolled,
     NextPass,
     NodeEvent,
     OwnTablesChanged,
@@ -104,6 +106,9 @@ class InspectionMonitor(Reconciler):
         self._engine_port: int | None = None
         channel.serve(TOPIC, self._on_report)
         self._queues: dict[int, bool] = {}
+        self._inspects: bool | None = None
+        self._leased_pid = 0
+        self._told: tuple[int, bool] | None = None
         self._is_outdated = True
         self._failure: Condition | None = None
         self._error = ""
@@ -129,6 +134,16 @@ class InspectionMonitor(Reconciler):
             self.wake()
         elif isinstance(event, InterfacesChanged | ForeignRulesChanged):
             self._sharing.recheck()
+        elif isinstance(event, LeasedPolled) and event.status is not None:
+            self._leased_pid = event.status.pid
+            self._tell_leased()
+
+    def _tell_leased(self) -> None:
+        """Tell hafw-leased whether the policy inspects, which rules out a stand-in (ADR 0087)."""
+        if self._inspects is None or self._told == (self._leased_pid, self._inspects):
+            return
+        if LocalClient(self._paths).tell_inspects(self._inspects):
+            self._told = self._leased_pid, self._inspects
 
     def conditions(self) -> list[Condition]:
         """Return the engine's state, while the policy needs an engine."""
@@ -162,7 +177,9 @@ class InspectionMonitor(Reconciler):
                 self._is_outdated = False
                 if (found := await asyncio.to_thread(loaded_queues)) is not None:
                     self._queues = found
-                    self._sharing.follow(inspects=bool(found))
+                    self._inspects = bool(found)
+                    self._sharing.follow(inspects=self._inspects)
+                    self._tell_leased()
             if not self._queues:
                 self._faults.report([])
                 self._drop_log.close()

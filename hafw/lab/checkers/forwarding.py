@@ -30,14 +30,13 @@ from hafw.config.daemon_main import load_cluster
 from hafw.config.model import ClusterConfig
 from hafw.kernel.socket_filter import Op, assemble
 from hafw.lab.checkers.injection import SequenceInjector
+from hafw.lab.checkers.overlap import VIP_SEQ_OFFSET
 from hafw.lab.namespaces import call_in
 from hafw.lab.probes.loop import Loop
 from hafw.lab.probes.stream import MARKED_PORT
 
 SPORT = 40009
 VIP_SEND_TICKS = 10
-VIP_SEQ_OFFSET = 1 << 62
-"""The offset added to the sequence numbers of datagrams that the gateways originate."""
 _FAMILY = {4: socket.AF_INET, 6: socket.AF_INET6}
 TEST_MAC = bytes.fromhex("026861667701")
 _MAGIC = b"hfdj"

@@ -18,6 +18,9 @@ An overlap of proved periods is dual-ACTIVE. An overlap of possible periods is s
 resolution. The gaps between samples, the gaps between interface checks, and merely possible
 overlaps each have a limit, beyond which there is no verdict.
 
+A stand-in (ADR 0087) opens only its accept deadline, once and for a bounded time. While it lasts,
+two gateways may accept, and may forward an established flow's frames. Nothing else is excused.
+
 The frame checker, (b) in reports, counts frames that two gateways forwarded. If they did so at
 different times, there is one harmless cause: the frame waited in a softirq backlog of the second
 gateway until that had taken over. This affects only a few frames, so each fault excuses
@@ -49,6 +52,10 @@ DEVICE_CHECK_GAP_NS_MAX = 500_000_000
 """The longest gap allowed between two interface checks, which normally run every 100 ms."""
 FORWARDED_SHARE_MIN = 0.5
 """The least share of injected frames that must be forwarded for the frame checker to decide."""
+STAND_IN_EXTRA_NS_MAX = 500_000_000
+"""By how much a stand-in may outlast the longest lease."""
+VIP_SEQ_OFFSET = 1 << 62
+"""The offset added to the sequence numbers of datagrams that the gateways originate."""
 NO_SAMPLE = "no sample of the gates was taken"
 _MS = 1e6
 
@@ -86,8 +93,9 @@ class GateVerdict(msgspec.Struct, frozen=True):
 
     `dual_ms` is the proved overlap. `possible_ms` is further overlap within the sampling
     resolution, and `possible_max_ms` its longest piece outside planned moves. `allowed_ms` is
-    accept overlap in planned moves. `unguarded_ms` is the time that virtual MAC interfaces were up
-    without the gate. `problem` is why there is no verdict, which fails the drill.
+    accept overlap in planned moves and stand-ins. `unguarded_ms` is the time that virtual MAC
+    interfaces were up without the gate. `problem` is why there is no verdict, which fails the
+    drill.
     """
 
     dual_ms: float
@@ -138,6 +146,28 @@ def shortest_renewal_ns(gateways: Sequence[Sequence[DeadlineChange]]) -> int | N
         if new.announce_ns > max(old.announce_ns, new.seen_ns)
     ]
     return min(lengths_ns, default=None)
+
+
+def stand_in_spans(gateways: Sequence[Sequence[DeadlineChange]], longest_ns: int) -> list[Span]:
+    """Return the spans of stand-ins, and those in which a holder hands over to a stand-in.
+
+    `longest_ns` is the longest lease. An accept deadline that is later, or renewed, is neither.
+    """
+    stand_ins = []
+    hand_overs = []
+    for changes in gateways:
+        for number, (old, new) in enumerate(pairwise(changes), 2):
+            left_ns = new.accept_ns - new.seen_ns
+            if new.announce_ns or not 0 < left_ns <= longest_ns * 1.01 + STAND_IN_EXTRA_NS_MAX:
+                continue
+            changed_ns = changes[number].seen_ns if number < len(changes) else new.accept_ns
+            span = Span(new.before_ns, min(new.accept_ns, changed_ns))
+            if old.accept_ns <= new.seen_ns:
+                stand_ins.append(span)
+            elif old.announce_ns > new.before_ns:
+                hand_overs.append(span)
+    following = [span for span in hand_overs if overlaps([[span], stand_ins])]
+    return _merge([*stand_ins, *following])
 
 
 class DualFrame(msgspec.Struct, frozen=True, array_like=True):
@@ -223,14 +253,13 @@ def evaluate_gates(
     dark: bool = False,
     problem: str = "",
     lease_cpu_gap_ns: int = 0,
-    renewed_ns: int | None = None,
+    stand_ins: Sequence[Span] = (),
 ) -> GateVerdict:
     """Evaluate the gateways' deadline changes and unguarded spans for split brain.
 
     `look_gap_ns` is the longest gap between two interface checks. `dark` means that the drill had
     a cold start. `lease_ns` is the shortest lease that a node can acquire, and limits the gaps
-    between samples. `renewed_ns` is the shortest to which a holder has renewed it, if that is
-    less, and limits the overlaps that are merely possible.
+    between samples.
     """
     dual: list[Span] = []
     possible_ns = possible_ns_max = 0
@@ -247,7 +276,9 @@ def evaluate_gates(
         doubt = _outside(possible, proved)
         outside = _outside(doubt, moves)
         if field == "accept":
-            doubt = outside
+            doubt = outside = _outside(outside, stand_ins)
+            allowed_ns += _length(proved) - _length(_outside(proved, stand_ins))
+            proved = _outside(proved, stand_ins)
             proved, subtracted_ns = _subtract_move_allowance(proved, moves)
             allowed_ns += subtracted_ns
         dual += proved
@@ -256,7 +287,6 @@ def evaluate_gates(
     merged = _merge(dual)
     gaps = sorted(sample_gaps_ns)
     gap_ns_max = COLD_START_GAP_NS_MAX if dark else sample_gap_ns_max(lease_ns)
-    renewed_ns = renewed_ns or lease_ns
     return GateVerdict(
         dual_ms=_length(merged) / _MS,
         possible_ms=possible_ns / _MS,
@@ -269,7 +299,7 @@ def evaluate_gates(
         look_gap_max_ms=look_gap_ns / _MS,
         spans=merged[:SPANS_SHOWN_MAX],
         problem=problem
-        or _coverage_problem(gaps, look_gap_ns, possible_ns_max, renewed_ns, gap_ns_max),
+        or _coverage_problem(gaps, look_gap_ns, possible_ns_max, lease_ns, gap_ns_max),
         stalled=not problem and (not gaps or gaps[-1] > gap_ns_max),
         lease_cpu_stalled=lease_cpu_gap_ns > gap_ns_max,
     )
@@ -313,6 +343,7 @@ def evaluate_frames(
     share_min: float = FORWARDED_SHARE_MIN,
     dark_ns: int = 0,
     problem: str = "",
+    stand_ins: Sequence[Span] = (),
 ) -> FrameVerdict:
     """Evaluate the frames that two gateways both forwarded for split brain.
 
@@ -320,6 +351,8 @@ def evaluate_frames(
     excuses it. `unnoted` counts duplicates missing from `frames`. There is no verdict if less than
     `share_min` of the frames were forwarded, not counting `dark_ns`, when no node could forward.
     """
+    carried = {frame.seq for frame in frames if _is_carried(frame, stand_ins)}
+    frames = [frame for frame in frames if frame.seq not in carried]
     excused = _excused(frames, moves, faults_ns)
     # Convert to spans, so that the allowance for moves is applied exactly as for gates.
     spans = [
@@ -337,13 +370,22 @@ def evaluate_frames(
         problem = f"{unnoted} more numbers were forwarded by two gateways than could be noted"
     return FrameVerdict(
         dual_ms=_length(dual) / _MS,
-        allowed_ms=allowed_ns / _MS,
+        allowed_ms=(allowed_ns + len(carried) * interval_ns) / _MS,
         apart=len(excused),
         injected=injected,
         forwarded=forwarded,
         problem=problem,
         too_few=too_few,
     )
+
+
+def _is_carried(frame: DualFrame, stand_ins: Sequence[Span]) -> bool:
+    """Return True if a stand-in explains why a frame was forwarded twice."""
+    forwarded_ns = frame.sent_ns + max(frame.apart_ns, FRAME_TOGETHER_NS)
+    is_during = any(
+        span.start_ns <= forwarded_ns and frame.sent_ns < span.end_ns for span in stand_ins
+    )
+    return is_during and frame.seq < VIP_SEQ_OFFSET
 
 
 def _excused(

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import msgspec
 
-from cluster.lease.tuning import STEPS_MS
 from hafw.config.load import load_cluster
+from hafw.config.sections import LEASE_MS_MAX
 from hafw.lab.checkers.gate_record import SAMPLE_S, DeadlineRecord, DeviceRecord
 from hafw.lab.checkers.injection import FrameRecord
 from hafw.lab.checkers.overlap import (
@@ -17,9 +17,11 @@ from hafw.lab.checkers.overlap import (
     FrameVerdict,
     GateVerdict,
     MoveWindow,
+    Span,
     evaluate_frames,
     evaluate_gates,
     shortest_renewal_ns,
+    stand_in_spans,
     taken_over_ns,
 )
 from hafw.lab.probes.loop import TICK_NS
@@ -39,6 +41,7 @@ class GateRecord(msgspec.Struct, frozen=True):
     lease_ns: int
     """The lease of cluster.yaml. If the lease tunes itself, no node acquires a shorter one."""
     is_tuned: bool = False
+    allows_stand_ins: bool = False
 
     def changes(self, node: str) -> list[DeadlineChange]:
         """Return the recorded changes of a node's gate deadlines for this group."""
@@ -54,13 +57,18 @@ class GateRecord(msgspec.Struct, frozen=True):
         ]
         return min(moments, default=None)
 
+    def stand_ins(self) -> list[Span]:
+        """Return the spans in which a stand-in lets two gateways accept packets."""
+        if not self.allows_stand_ins:
+            return []
+        gateways = [self.changes(node) for node in self.deadlines.changes]
+        return stand_in_spans(gateways, max(self.lease_ns, LEASE_MS_MAX * 1_000_000))
+
     def verdict(self, moves: Sequence[MoveWindow], *, dark: bool = False) -> GateVerdict:
         """Evaluate the record for split brain. `dark` means that the drill had a cold start."""
         nodes = sorted(self.deadlines.changes)
         gateways = [self.changes(node) for node in nodes]
-        shortest_ns = self.lease_ns
-        if self.is_tuned and (seen_ns := shortest_renewal_ns(gateways)):
-            shortest_ns = max(seen_ns, STEPS_MS[0] * 1_000_000)
+        seen_ns = shortest_renewal_ns(gateways) if self.is_tuned else None
         return evaluate_gates(
             gateways,
             [self.devices.unguarded[node][self.group] for node in nodes],
@@ -68,8 +76,8 @@ class GateRecord(msgspec.Struct, frozen=True):
             moves=moves,
             sample_gaps_ns=self.deadlines.gaps_ns,
             look_gap_ns=self.devices.gap_ns_max,
-            lease_ns=max(self.lease_ns, shortest_ns),
-            renewed_ns=shortest_ns,
+            lease_ns=max(self.lease_ns, seen_ns or 0),
+            stand_ins=self.stand_ins(),
             dark=dark,
             problem="" if self.devices.looks else "the interfaces were not checked",
             lease_cpu_gap_ns=self.deadlines.lease_cpu_gap_ns,
@@ -134,6 +142,7 @@ class GateChecker(_Checker):
             self._group,
             self._cluster.lease.base_ms * 1_000_000,
             self._cluster.tunes_lease,
+            allows_stand_ins=self._cluster.quorum != "strict",
         )
 
 
@@ -151,6 +160,7 @@ class InjectingChecker(_Checker):
         *,
         share_min: float = FORWARDED_SHARE_MIN,
         dark_ns: int = 0,
+        stand_ins: Sequence[Span] = (),
     ) -> FrameVerdict:
         """Evaluate everything since the last `take` or `verdict` for split brain.
 
@@ -172,6 +182,7 @@ class InjectingChecker(_Checker):
             share_min=share_min,
             dark_ns=dark_ns,
             problem=problem,
+            stand_ins=stand_ins,
         )
 
 

@@ -499,7 +499,7 @@ class Conductor:
         if self.frame_checker:
             faults_ns = [step.fault_ns for step in self._steps]
             frames = self.frame_checker.verdict(
-                self._moves, faults_ns, dark_ns=cold_start_ns(steps)
+                self._moves, faults_ns, dark_ns=cold_start_ns(steps), stand_ins=record.stand_ins()
             )
         worst = max(steps, key=lambda step: step.outage_ms, default=None)
         shortest_ms = min([self._first_lease_ms, *(step.lease_ms for step in steps)])

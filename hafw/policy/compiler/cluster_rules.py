@@ -73,7 +73,7 @@ DISPATCH_TAG_BITS = 56, 24
 """The offset and length of the tag in the Ethernet header of a dispatched frame."""
 FIRST_PACKETS_PRIORITY = -190
 COUNTERS = {
-    "handover": "first packets during a planned hand-over",
+    "handover": "first packets during a switchover or a stand-in",
     "other_way": "first packets to a node's own MAC where only the virtual MAC is forwarded for",
     "invalid": "forwarded packets that conntrack finds invalid",
     "untracked": "packets to be forwarded that are not tracked: no rule knows their flow",
@@ -103,7 +103,8 @@ def _add_first_packet_rules(table: TableWriter, site: GatewayView) -> None:
     group and node.
     """
     # A replicated one-way UDP flow is always `new`, but it is confirmed, so it is not dropped.
-    handover = [meta("mark", GATE_HANDOVER_MARK), ct_state("new"), ct_not_confirmed()]
+    # The first packet of a flow that a helper expects is `related`.
+    handover = [meta("mark", GATE_HANDOVER_MARK), ct_state("new", "related"), ct_not_confirmed()]
     table.rule(FIRST_PACKETS, *handover, count("handover"), DROP)
     for group in site.groups.values():
         mark = hafw_mark(group.index, site.node.id, site.node.id)

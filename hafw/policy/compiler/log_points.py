@@ -48,7 +48,7 @@ DROPS = {
     "interface identifier is all ones",
     "held_elsewhere": "no group that is ACTIVE here takes packets from its device",
     "left_tunnel": "its connection began through a tunnel, and is routed to another interface",
-    "handover": "it arrived during a switchover, and the next ACTIVE gateway judges its copy",
+    "handover": "it arrived while the group moved, and the next ACTIVE gateway judges its copy",
 }
 """The explanation for each of hafw's built-in drops, by the name of its counter."""
 

@@ -40,6 +40,7 @@ from hafw.base.ipc.messages import (
     MoveReply,
     MoveRequest,
     Placement,
+    PolicyInspects,
     ResyncReply,
     ResyncRequest,
     RunAloneRequest,
@@ -239,6 +240,10 @@ class LocalClient:
         """Tell hafw-leased which revision is loaded; return False if that fails."""
         return self._tell(LoadedRevision(sort_key), self._paths.leased_socket)
 
+    def tell_inspects(self, inspects: bool) -> bool:
+        """Tell hafw-leased whether the policy inspects connections; return False if that fails."""
+        return self._tell(PolicyInspects(inspects), self._paths.leased_socket)
+
     def tell_weights(self, weights: Weights) -> bool:
         """Send hafw-syncd the gateways' shares of a balanced group; return False if that fails."""
         return self._tell(weights, self._paths.syncd_socket)
@@ -256,6 +261,7 @@ class LocalClient:
         message: Placement
         | HeavyWork
         | LoadedRevision
+        | PolicyInspects
         | Blocked
         | Weights
         | FastPathPermit
