@@ -90,7 +90,7 @@ static __always_inline __u64 tag_of(const struct sign *sign)
 // Turn a request into its answer. A broadcast gets a broadcast, which no host can divert.
 static __always_inline int answer(struct __sk_buff *skb, struct sign *sign, __u32 path)
 {
-	if (skb->pkt_type != PACKET_BROADCAST)
+	if (!(sign->eth.h_dest[0] & 1))
 		__builtin_memcpy(sign->eth.h_dest, sign->eth.h_source, ETH_ALEN);
 	__builtin_memcpy(sign->eth.h_source, page.paths[path].mac, ETH_ALEN);
 	sign->kind = ANSWER;

@@ -96,8 +96,8 @@ class StandIns:
 
     @property
     def idle(self) -> bool:
-        """True if no stand-in is known to be in progress."""
-        return not (self.own or self._is_reported)
+        """True if no holder is suspected, and no stand-in is known to be in progress."""
+        return not (self.own or self._is_reported or self._silent_since_ns)
 
     # ---- the wait for a sign of life ----------------------------------------------------------
 
@@ -176,7 +176,7 @@ class StandIns:
         return view.able() and self._node_id in group.params.order and not is_faulty
 
     def _is_successor(self, group: GroupCore, holder: PeerView, now_ns: int) -> bool:
-        """Return True if this node is the best synced BACKUP, and as good as the holder."""
+        """Return True if this node is the best synced BACKUP, and as fit as the holder."""
         view = self._view
         index = group.params.index
         if index in self.own or group.proposer.held is not None or not self._is_fit(group):
@@ -189,7 +189,7 @@ class StandIns:
         ranked = best_first(synced, synced=synced, last=last, damped=damped, costs=costs)
         return (
             ranked[:1] == [self._node_id]
-            and self._node_id not in (*damped, *last)
+            and self._node_id not in last
             and costs[self._node_id] <= costs.get(holder.node_id, 0)
         )
 
@@ -294,16 +294,17 @@ class StandIns:
         heard = self._heard_reports(now_ns)
         self._is_reported = bool(heard)
         reports = {key: report for key, report in heard.items() if report.holder == self._node_id}
-        for key, known in self._peers.items():
-            if known.report.is_open and key not in reports:  # It may have carried anything.
-                reports[key] = replace(known.report, is_open=False, has_carried=True)
         effects: list[Effect] = []
-        for report in reports.values():
-            group = self._groups.get(report.group)
-            if group is not None and report.node in self._view.peers:
-                effects += self._on_report(group, report, now_ns)
-            else:
-                self._peers.pop((report.group, report.node), None)
+        for key in sorted(reports.keys() | self._peers.keys()):
+            group = self._groups.get(key[0])
+            if group is None or key[1] not in self._view.peers:
+                self._peers.pop(key, None)
+            elif key in reports:
+                effects += self._on_report(group, reports[key], now_ns)
+            elif (report := self._peers[key].report).is_open:
+                # It may have carried anything. If it is heard again, it counts as a new one.
+                del self._peers[key]
+                effects += self._take_back(group, replace(report, has_carried=True), now_ns)
         return effects
 
     def _on_report(self, group: GroupCore, report: StandInReport, now_ns: int) -> list[Effect]:
@@ -350,6 +351,9 @@ class StandIns:
     def tick(self, now_ns: int) -> list[Effect]:
         """Advance all stand-ins. The groups must have their tick after this one."""
         effects: list[Effect] = []
+        for node, since_ns in list(self._silent_since_ns.items()):
+            if now_ns - since_ns >= self._view.lease_ns:
+                del self._silent_since_ns[node]
         for index, own in list(self.own.items()):
             effects += self._advance_own(index, own, now_ns)
         if self._is_reported:

@@ -46,8 +46,8 @@ class Scale(msgspec.Struct, frozen=True):
         return self.steps_ms[-1]
 
 
-WAITS = Scale((4, 8, 16, 32, 64, 128, 256, 512, 1024), first_ms=32, fault_ns=NS_PER_S)
-"""The waits for a sign of life. The shortest bears one lost request (`cluster.lease.stand_in`)."""
+WAITS = Scale((3, 4, 8, 16, 32, 64, 128, 256, 512, 1024), first_ms=32, fault_ns=NS_PER_S)
+"""The waits for a sign of life. The first is two unanswered requests, and the next three."""
 
 
 def lease_scale(params: LeaseParams) -> Scale:

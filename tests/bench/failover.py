@@ -4,8 +4,8 @@ A cut drops all frames of the ACTIVE node in the switch, whose forwarding table 
 node. The cut ends as soon as another node forwards the flow, and the next cut waits until the
 cluster is healthy. Each cut falls at a random point of the heartbeat or advert interval. A
 lease that tunes itself gets up to five minutes to settle before the first series. Each cut
-then waits until the cluster rests again, because only then is such a lease short, and lasts for
-half a second, because a very short cut would lengthen the lease.
+then waits until the BACKUP would stand in again, and lasts for half a second, because a very short
+cut would lengthen the wait for a sign of life.
 
 A *series* is one system under one load. The load *starved* adds two busy loops per CPU at normal
 priority. The structs are the JSON output, so their field names are a contract.

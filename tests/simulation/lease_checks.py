@@ -6,7 +6,9 @@ They know nothing about how the core decides.
 The checkers apply to all configurations, except where `guarantees` replaces one.
 
 - exclusive: Two announce deadlines are never open at the same real time. Two accept deadlines are
-  open only after a release to a named node, for one lease at most.
+  open only after a release to a named node, for one lease at most, or for a stand-in.
+- stand-in: A gateway opens its accept deadline alone only once, for its holder's longest lease and
+  one more. It never does so with `quorum: strict`, or without a policy.
 - epochs: Every opening of a gate has its own epoch, which is higher than all earlier ones. This is
   not checked once an era file has been lost.
 - release: A node that releases to a named node has closed its announce deadline.
@@ -103,6 +105,7 @@ class Judged:
         self.eras_lost = False
         """Whether an era file was lost. Epochs may then decrease, but leases must not overlap."""
         self.two_node = False
+        self.stand_ins = 0
         self.stood = False
         """Whether any node has been given a placement from Raft."""
         self.trace: list[str] | None = None
@@ -265,9 +268,13 @@ class Judged:
             gate.shut_at = self.now
         if announce_ns:
             gate.given_to = 0
+        was_standing_in = gate.stands_in and self.accepts(node, group)
+        gate.stands_in = not announce_ns and accept_ns > gate.accept_ns
         node.store(gate, announce_ns, accept_ns)
         if self.trace is not None:
             self._say_store(node, group, epoch)
+        if gate.stands_in:
+            self._check_stand_in(node, group, was_standing_in)
         if epoch:
             self._check_contiguous(node, lane, epoch, contiguous)
         if self.announces(node, group):
@@ -280,6 +287,20 @@ class Judged:
                 lane.top_epoch, lane.holder = max(epoch, lane.top_epoch), node.id
                 lane.takeovers.append((self.now, node.id, epoch))
 
+    def _check_stand_in(self, node, group, was_standing_in):
+        """Check a gate whose accept deadline has just been opened alone."""
+        self.stand_ins += 1
+        self.lanes[group].moved_at = self.now  # The holder may hand the group over.
+        self._check_filtered(node)
+        params = node.core.params
+        if params.pledges is not None and not params.pledges.enabled:
+            raise ViolationError(f"node {node.id} stands in, although the quorum is strict")
+        if was_standing_in:
+            raise ViolationError(f"node {node.id} prolongs its stand-in")
+        bound_ns = (params.longest_ns + params.lease_ns) * 103 // 100
+        if node.gates[group].accepts_until > self.now + bound_ns:
+            raise ViolationError(f"node {node.id} stands in for too long")
+
     def _say_store(self, node, group, epoch):
         gate = node.gates[group]
         self.say(
@@ -287,7 +308,7 @@ class Judged:
             f" announce {(gate.announces_until - self.now) / MS:.1f} ms,"
             f" accept {(gate.accepts_until - self.now) / MS:.1f} ms, {format_epoch(epoch)}"
             if gate.announce_ns
-            else f"node {node.id} gate {group} shut"
+            else f"node {node.id} gate {group} {'stands in' if gate.stands_in else 'shut'}"
         )
 
     def _check_filtered(self, node):
@@ -303,7 +324,7 @@ class Judged:
                 continue
             if self.announces(other, group):
                 raise ViolationError(f"nodes {node.id} and {other.id} both announce {group}")
-            if self.accepts(other, group):
+            if self.accepts(other, group) and not other.gates[group].stands_in:
                 gate = other.gates[group]
                 if not gate.given_to:
                     raise ViolationError(f"nodes {node.id} and {other.id} both accept, unplanned")

@@ -16,6 +16,7 @@ from cluster.lease.ground import Quorum
 from cluster.lease.group import GroupCore
 from cluster.lease.handover import HandOver, HandOverTarget
 from cluster.lease.proposer import ClaimPhase, Proposer
+from cluster.lease.stand_in import StandIns
 from cluster.lease.steady import SteadyState
 from cluster.lease.tuning import LeaseLength
 from cluster.lease.view import NodeView
@@ -116,6 +117,17 @@ TUNED_FOCUS = {
     "pulse_length_unagreed": ("isolate_holder",),
 }
 """The focuses in which the length of leases changes."""
+STAND_IN_FOCUS = {
+    "stand_in_announces": ("pause",),
+    "stand_in_unbounded": ("pause",),
+    "stand_in_prolonged": ("cut_one_way",),
+    "stand_in_despite_strict": ("pause",),
+    "stand_in_without_a_policy": ("cannot_forward",),
+    "stand_in_forgotten": ("isolate", "cut_one_way"),
+    "windows_kept": ("cut_one_way", "isolate"),
+}
+"""The focuses in which BACKUPs suspect their holders."""
+FOCUS.update(STAND_IN_FOCUS)
 FOCUS.update(TUNED_FOCUS)
 FOCUS.update(PULSE_FOCUS)
 FOCUS.update(two_node_mistakes.FOCUS)
@@ -387,6 +399,13 @@ MISTAKES: dict[str, str] = {
     "pulses_forgotten": "a voter forgets what it has granted by pulses",
     "own_length_promised": "a voter promises the fixed lease, and not the one that was requested",
     "pulse_length_unagreed": "each node takes a pulse to mean the lease that it wants itself",
+    "stand_in_announces": "a stand-in opens its announce deadline too",
+    "stand_in_unbounded": "a stand-in outlasts the election by several leases",
+    "stand_in_prolonged": "a stand-in that is not elected renews its deadline",
+    "stand_in_despite_strict": "a BACKUP stands in whatever the quorum is",
+    "stand_in_without_a_policy": "a BACKUP stands in although it is unfit",
+    "stand_in_forgotten": "a BACKUP reports its stand-in only while that is open",
+    "windows_kept": "a holder ignores a stand-in that has ended",
     "renewal_needs_a_disk": "a voter that cannot store its era renews no lease",
     "claim_needs_no_disk": "the era is waived for new leases too",
     "no_restart_wait": "a restarted voter votes at once",
@@ -452,6 +471,39 @@ def _keeps_own_target(self, _targets, agree=LeaseLength.agree):
 
 def _terms_without_length(self, epochs, _lease_ns, terms=SteadyState._terms):
     return terms(self, epochs, 0)
+
+
+def _stand_in_with(gate_for):
+    """Return a replacement for `StandIns._begin` that stores other deadlines."""
+    begin = StandIns._begin
+
+    def changed(*arguments):
+        gate, *others = begin(*arguments)
+        return [SetGate(gate.group, *gate_for(gate.accept_ns)), *others]
+
+    return changed
+
+
+def _prolongs(self, group, own, now_ns):
+    own.until_ns = now_ns + LEASE_NS
+    return [SetGate(group.params.index, 0, own.until_ns)]
+
+
+def _forgets_at_once(self, group, _own, _now_ns):
+    del self.own[group.params.index]
+    return [SetGate(group.params.index, 0, 0)]
+
+
+def _ignores_the_file(self, event, now_ns, on_silent=StandIns.on_silent):
+    for group in self._groups.values():
+        group.params = msgspec.structs.replace(group.params, no_stand_in=None)
+    return on_silent(self, event, now_ns)
+
+
+def _watches_any(self):
+    return {
+        group.role.holder: 0 for group in self._groups.values()
+    }.keys() & self._view.peers.keys()
 
 
 def _order_with(**changes):
@@ -520,6 +572,17 @@ def planted(mistake, world=None):
         "pulses_forgotten": (Acceptor, "extend", lambda *_: None),
         "own_length_promised": (Acceptor, "propose", _promises_fixed_length),
         "pulse_length_unagreed": (LeaseLength, "agree", _keeps_own_target),
+        "stand_in_announces": (StandIns, "_begin", _stand_in_with(lambda ns: (ns, ns))),
+        "stand_in_unbounded": (
+            StandIns,
+            "_begin",
+            _stand_in_with(lambda ns: (0, ns + 5 * LEASE_NS)),
+        ),
+        "stand_in_prolonged": (StandIns, "_close", _prolongs),
+        "stand_in_despite_strict": (StandIns, "on_silent", _ignores_the_file),
+        "stand_in_without_a_policy": (StandIns, "_is_successor", lambda self, *_: not self.own),
+        "stand_in_forgotten": (StandIns, "_close", _forgets_at_once),
+        "windows_kept": (StandIns, "_take_back", lambda *_: []),
         **two_node_mistakes.PATCHES,
     }
     with ExitStack() as stack:
@@ -527,6 +590,12 @@ def planted(mistake, world=None):
             stack.enter_context(patched(*patches[mistake]))
         if mistake == "pulse_length_unagreed":  # The terms would keep the nodes from resting.
             stack.enter_context(patched(SteadyState, "_terms", _terms_without_length))
+        if mistake == "stand_in_despite_strict":
+            stack.enter_context(patched(StandIns, "watched", _watches_any))
+        if mistake == "stand_in_prolonged":  # It would first end by itself.
+            stack.enter_context(
+                patched(StandIns, "_begin", _stand_in_with(lambda ns: (0, ns + MS)))
+            )
         if mistake == "old_voters_accepted":
             stack.enter_context(patched(NodeView, "in_set", _in_any_set))
         if mistake == "given_to_anybody":  # The shortcut for equal faults would hide it.

@@ -75,6 +75,8 @@ class Gate:
     """The true time when announce was last closed with accept left open."""
     given_to: int = 0
     """The node that the lease has been released to since then."""
+    stands_in: bool = False
+    """Whether accept was opened alone, from a closed announce deadline."""
 
 
 @dataclass(slots=True)

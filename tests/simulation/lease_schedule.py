@@ -11,7 +11,8 @@ Print N situations in words, and on stderr who forwards at the end of each:
 
 Without `--configuration`, the seed chooses one, and five of nine seeds get `take-over`, which has
 the most rules. `--focus` draws only the faults that expose one mistake. The length of leases
-changes in half of the schedules. With `--configuration` it changes only with `--tuned`.
+changes in half of the schedules. With `--configuration` it changes only with `--tuned`, and
+`--suspects` gives every schedule suspicions that can start a stand-in.
 """
 
 from __future__ import annotations
@@ -48,6 +49,7 @@ from tests.simulation.lease_mistakes import (
     GROUPS_FOCUS,
     MISTAKES,
     PULSE_FOCUS,
+    STAND_IN_FOCUS,
     TUNED_FOCUS,
     VOTER_FOCUS,
     WIRE_FOCUS,
@@ -66,6 +68,7 @@ from tests.simulation.lease_node import (
 from tests.simulation.lease_world import DrawnTarget
 from tests.simulation.runs import Simulation
 from tests.simulation.situations import print_situations
+from tests.simulation.suspicions import Suspicions
 
 HEAL_BOUND_NS = 2 * RESTART_WAIT_NS + 20 * LEASE_NS
 """A node must be ACTIVE this long after all faults are repaired. The bound covers the restart
@@ -152,6 +155,8 @@ the other schedules.
 """
 DISKS_SHARE = 0.15
 """The share of schedules in which disks fail for good."""
+SUSPICIONS_SHARE = 0.4
+"""The share of schedules in which BACKUPs suspect their holders at arbitrary moments."""
 UNICAST_SHARE = 0.2
 """The share of schedules in which each peer gets a heartbeat of its own."""
 PULSES_SHARE = 0.25
@@ -170,16 +175,19 @@ def _configuration_of(seed, focus):
     """Return the configuration of a schedule for which none was chosen."""
     if focus in two_node_mistakes.FOCUS:
         return TWO_NODE
+    if focus in STAND_IN_FOCUS and focus != "stand_in_despite_strict":
+        return DEFAULT
     return STRICT if focus else TURNS[seed % len(TURNS)]
 
 
 class Schedule(Courses):
     """One seed's random faults, followed by a repaired majority that must find a holder."""
 
-    def __init__(self, seed, focus=None, configuration=None, *, tuned=None):
+    def __init__(self, seed, focus=None, configuration=None, *, tuned=None, suspects=False):
         """Draw the cluster and its faults. With `focus`, use only the faults listed in `FOCUS`.
 
-        `tuned` says whether the length of leases changes. Without it, the seed decides.
+        `tuned` says whether the length of leases changes. Without it, the seed decides. So it
+        does whether BACKUPs suspect their holders, unless `suspects` is set.
         """
         self.target_rng = Random(f"lengths {seed}")
         is_drawn = self.target_rng.random() < TUNED_SHARE and not focus
@@ -188,6 +196,11 @@ class Schedule(Courses):
         self.extra_rng = Random(f"configuration {seed}")
         self.configuration = configuration or _configuration_of(seed, focus)
         self._draw_cluster(seed, focus)
+        self.suspicions = None
+        suspicion_rng = Random(f"suspicions {seed}")
+        is_drawn = not focus and suspicion_rng.random() < SUSPICIONS_SHARE
+        if suspects or is_drawn or focus in STAND_IN_FOCUS:
+            self.suspicions = Suspicions(self.world, suspicion_rng)
         self.mended = False
         kinds = rng.choices(KINDS_OF[self.configuration], k=4)
         self.changes_voters = not CHANGING_KINDS.isdisjoint(kinds)
@@ -260,6 +273,8 @@ class Schedule(Courses):
         world = self.world
         at = self._boot()
         until = at + self.faulty_ns
+        if self.suspicions:
+            self.suspicions.draw(at, until)
         while (at := at + 1 + int(self.rng.expovariate(1 / self.gap_ns))) < until:
             world.at(at, self.rng.choice(self.kinds))
         if self.tuned:
@@ -268,17 +283,19 @@ class Schedule(Courses):
         world.run(until)
         well = self._mend()
         self._somebody_serves(well)
+        if self.suspicions:
+            self.suspicions.check_relearnt(well)
         if well == sorted(world.nodes) and all(map(self._has_file, world.nodes.values())):
             self._voting_settles()
         return world
 
     def _draw_targets(self, until):
-        """Let the nodes want arbitrary leases at arbitrary times, and short ones in the end."""
+        """Let the nodes want arbitrary leases at arbitrary times, and the usual one in the end."""
         world, rng = self.world, self.target_rng
 
         def draw():
-            """Return a length. The longest target counts, so most are below the fixed lease."""
-            return rng.randint(20, (LEASE_NS if rng.random() < 0.8 else TUNED_NS_MAX) // MS)
+            """Return a length. The longest target counts, so most ask for no longer lease."""
+            return rng.randint(20, (LEASE_NS if rng.random() < 0.7 else TUNED_NS_MAX) // MS)
 
         world.targets = {node: DrawnTarget(draw()) for node in world.nodes}
         at = 0
@@ -295,6 +312,8 @@ class Schedule(Courses):
         """Schedule the start of the nodes, and return when the faults may begin."""
         world, extra_rng = self.world, self.extra_rng
         faults_at = RESTART_WAIT_NS + self._longer_ns() + REST_NS * world.pulses
+        if self.suspicions:
+            faults_at += 2 * LEASE_NS  # A stand-in needs a holder.
         starts = {node: self.rng.randrange(20 * MS) for node in world.nodes}
         if self.configuration is TWO_NODE:
             faults_at += extra_rng.choice((0, 6 * LEASE_NS))
@@ -435,10 +454,13 @@ class Schedule(Courses):
 LEASE = Simulation("lease_schedule", Schedule, planted, MISTAKES, FOCUS, COURSES)
 
 
-def simulation_of(name, *, tuned=False):
+def simulation_of(name, *, tuned=False, suspects=False):
     """Return the simulation whose schedules all have this configuration."""
-    schedule = partial(Schedule, configuration=CONFIGURATIONS[name], tuned=tuned)
+    schedule = partial(
+        Schedule, configuration=CONFIGURATIONS[name], tuned=tuned, suspects=suspects
+    )
     command = f"lease_schedule --configuration {name}" + " --tuned" * tuned
+    command += " --suspects" * suspects
     return dataclasses.replace(LEASE, module=command, schedule=schedule)
 
 
@@ -446,6 +468,7 @@ def main():
     parser = LEASE.parser()
     parser.add_argument("--configuration", choices=list(CONFIGURATIONS))
     parser.add_argument("--tuned", action="store_true")
+    parser.add_argument("--suspects", action="store_true")
     parser.add_argument("--situations", type=int, metavar="N")
     arguments = parser.parse_args()
     if arguments.situations:
@@ -454,7 +477,9 @@ def main():
         return
     simulation = LEASE
     if arguments.configuration:
-        simulation = simulation_of(arguments.configuration, tuned=arguments.tuned)
+        simulation = simulation_of(
+            arguments.configuration, tuned=arguments.tuned, suspects=arguments.suspects
+        )
     simulation.main(arguments)
 
 

@@ -27,6 +27,7 @@ from cluster.lease.events import (
     RunAloneRequested,
     StopRequested,
     SyncdMessageReceived,
+    TuningRecord,
     VoterChangeRequested,
     VoterRecord,
 )
@@ -53,7 +54,9 @@ from tests.simulation.lease_node import (
 
 
 class DrawnTarget:
-    """A replacement for a node's `LeaseTuner` that wants whatever the schedule says."""
+    """A replacement for a node's `Tuner` that wants whatever the schedule says."""
+
+    is_stored = True
 
     def __init__(self, lease_ms):
         self.want(lease_ms)
@@ -64,11 +67,11 @@ class DrawnTarget:
     def observe(self, _delay_ns, _now_ns):
         pass
 
-    def review(self, _round_trip_ns, _now_ns, *, rests):
+    def review(self, _round_trip_ns, _now_ns):
         pass
 
     def take_record(self, _now_ns):
-        return None
+        return TuningRecord(self.wanted.lease_ms)
 
 
 class World(Engine):

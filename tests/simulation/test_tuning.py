@@ -32,7 +32,7 @@ class TunedWorld(World):
         self.run(self.now + duration_ns)
 
     def length(self, node=1):
-        status = length_status(self.nodes[node].core.view)
+        status = length_status(self.nodes[node].core, self.nodes[node].local(self.now))
         return status.lease_ms, status.limit
 
     def losses(self):
@@ -55,22 +55,20 @@ def settled(seed=0, *, fixed=()):
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_a_takeover_takes_about_the_shortest_lease(seed):
+def test_a_takeover_takes_about_one_lease(seed):
     world = settled(seed)
-    assert world.length() == (20, LeaseLimit.FLOOR)
+    assert world.length() == (100, LeaseLimit.FLOOR)
     cut_at = world.now
     world.power_cut(world.nodes[1])
     world.wait(200 * MS)
     opened_at, node, _ = world.takeovers[-1]
     assert node == 2
-    assert opened_at - cut_at < 24 * MS
-    assert world.length(2) == (100, LeaseLimit.NOT_AT_REST)
-    assert world.nodes[2].core.view.length.tuner.wanted.lease_ms == 20
+    assert opened_at - cut_at < 106 * MS
 
 
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("lost", [2, 9, "links"])
-def test_the_short_lease_survives_the_loss_of_a_voter_or_of_the_links(seed, lost):
+def test_the_lease_survives_the_loss_of_a_voter_or_of_the_links(seed, lost):
     world = settled(seed)
     if lost == "links":
         world.network.links_cut_until = world.now + S
@@ -91,14 +89,14 @@ def test_only_the_first_pause_costs_a_lease(paused):
         assert world.losses() == 1
 
 
-def test_a_network_that_drops_out_costs_one_lease():
+def test_a_network_that_drops_out_briefly_costs_no_lease():
     world = settled()
     for _ in range(3):
         world.network.loss = 1.0
-        world.wait(60 * MS)
+        world.wait(50 * MS)
         world.network.loss = 0.0
         world.wait(S)
-        assert world.losses() == 1
+    assert world.losses() == 0
 
 
 def test_a_cable_that_flaps_does_not_lengthen_the_lease():
@@ -108,15 +106,15 @@ def test_a_cable_that_flaps_does_not_lengthen_the_lease():
     world.network.cut = set()
     world.wait(2 * S)
     assert world.announces(world.nodes[2])
-    assert world.length() == (20, LeaseLimit.FLOOR)
+    assert world.length() == (100, LeaseLimit.FLOOR)
 
 
 def test_a_near_miss_lengthens_the_lease():
     world = settled()
-    world.pause(world.nodes[1], 12 * MS)
+    world.pause(world.nodes[1], 65 * MS)
     world.wait(S)
     lease_ms, limit = world.length(2)
-    assert 20 < lease_ms < 100
+    assert 100 < lease_ms <= 200
     assert limit == LeaseLimit.DELAY
     assert world.losses() == 0
 
@@ -125,7 +123,7 @@ def test_a_stalling_witness_counts_only_when_its_vote_is_needed():
     world = settled()
     world.pause(world.nodes[9], 200 * MS)
     world.wait(S)
-    assert world.length() == (20, LeaseLimit.FLOOR)
+    assert world.length() == (100, LeaseLimit.FLOOR)
     world.power_cut(world.nodes[2])
     world.wait(200 * MS)
     assert world.length() == (500, LeaseLimit.DELAY)
@@ -141,4 +139,4 @@ def test_a_node_without_tuning_keeps_the_timers_fixed_until_it_is_upgraded(old):
     world.kill(world.nodes[old])
     world.start(world.nodes[old])
     world.wait(4 * S)
-    assert world.length() == (20, LeaseLimit.FLOOR)
+    assert world.length() == (100, LeaseLimit.FLOOR)

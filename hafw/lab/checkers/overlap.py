@@ -156,16 +156,20 @@ def stand_in_spans(gateways: Sequence[Sequence[DeadlineChange]], longest_ns: int
     stand_ins = []
     hand_overs = []
     for changes in gateways:
+        last_ns = 0
         for number, (old, new) in enumerate(pairwise(changes), 2):
             left_ns = new.accept_ns - new.seen_ns
-            if new.announce_ns or not 0 < left_ns <= longest_ns * 1.01 + STAND_IN_EXTRA_NS_MAX:
+            if new.announce_ns or left_ns <= 0:
+                last_ns = 0
                 continue
             changed_ns = changes[number].seen_ns if number < len(changes) else new.accept_ns
             span = Span(new.before_ns, min(new.accept_ns, changed_ns))
-            if old.accept_ns <= new.seen_ns:
-                stand_ins.append(span)
-            elif old.announce_ns > new.before_ns:
-                hand_overs.append(span)
+            is_bounded = left_ns <= longest_ns * 1.01 + STAND_IN_EXTRA_NS_MAX
+            if old.announce_ns > new.before_ns:
+                hand_overs += [span] * is_bounded
+            else:
+                stand_ins += [span] * (is_bounded and last_ns <= new.seen_ns)
+                last_ns = new.accept_ns
     following = [span for span in hand_overs if overlaps([[span], stand_ins])]
     return _merge([*stand_ins, *following])
 

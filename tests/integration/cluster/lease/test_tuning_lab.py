@@ -1,4 +1,4 @@
-"""Test the tuned lease with real daemons, from a stored state in which it is already short."""
+"""Test the tuned lease with real daemons."""
 
 import os
 import signal
@@ -6,9 +6,9 @@ import time
 
 import pytest
 
-from cluster.lease.events import TuningRecord
-from cluster.leased.tuning_file import encode_tuning, read_tuning
+from cluster.leased.tuning_file import read_tuning
 from hafw.base.ipc.messages import LeaseLengthStatus, LeaseLimit
+from hafw.config.sections import RESTART_WAIT_MS
 from hafw.runtime.clients.client import LocalClient
 from tests.support.own_lab import own_lab
 from tests.support.site import Site
@@ -31,18 +31,10 @@ def pause(lab, node):
     wait_for("hafw-leased answers", lambda: isinstance(length(lab, node), LeaseLengthStatus))
 
 
-def test_a_short_lease_is_remembered_and_only_the_first_pause_costs_it(lab_alone, tmp_path):
+def test_only_the_first_pause_costs_a_lease(lab_alone, tmp_path):
     with own_lab(tmp_path, "") as lab:
         site = Site(lab)
-        assert length(lab, "gw1").lease_ms >= 100
-        for node in lab.config.nodes:
-            lab.power_off(node)
-            lab.paths(node).lease_tuning.write_bytes(encode_tuning(TuningRecord(20)))
-        for node in lab.config.nodes:
-            lab.start(node)
-        lab.wait_ready(60)
-        wait_for("a short lease", lambda: length(lab, "gw1").lease_ms < 100)
-
+        time.sleep(RESTART_WAIT_MS / 1000)  # Until then, the start excuses a delay.
         first = site.active()
         pause(lab, first)
         wait_for("the loss is noticed", lambda: site.leased(first).counters.get("leases_lost"))

@@ -22,7 +22,7 @@ def renewer(node, **changes):
     order = StandingOrder(
         node=node, key=KEY, links={peer: 0b11 for peer in NODES if peer != node}, numbers={},
         holders=frozenset([1]), grants=frozenset([1]), votes_needed=2, interval_ns=20,
-        request_gap_ns=30, silence_ns=30, usable_ns=99,
+        silence_ns=30, usable_ns=99,
     )  # fmt: skip
     made = Renewer(replace(order, **changes), now_ns=1000)
     made.deadline_ns = 1100 if node == 1 else 0

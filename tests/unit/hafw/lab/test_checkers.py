@@ -13,6 +13,7 @@ from hafw.lab.checkers.gate_record import DeadlineRecord, DeviceRecord
 from hafw.lab.checkers.overlap import (
     APART_PER_FAULT_MAX,
     DEVICE_CHECK_GAP_NS_MAX,
+    VIP_SEQ_OFFSET,
     DeadlineChange,
     DualFrame,
     MoveWindow,
@@ -147,13 +148,49 @@ def tuned_verdict(*gateways, gap_ms):
     return GateRecord(deadlines, devices, "main", 100 * MS, is_tuned=True).verdict([])
 
 
-@pytest.mark.parametrize(("lease", "is_clean"), [(20, False), (100, True)])
-def test_a_gap_must_not_hide_an_overlap_of_half_a_short_lease(lease, is_clean):
-    end = 495 + lease
-    taken = DeadlineChange((end - 10) * MS, (end + 2) * MS, 2000 * MS, 2000 * MS)
-    new = [DeadlineChange(0, 0, 0, 0), taken]
-    found = tuned_verdict(renewed(0, 500, 5, lease), new, gap_ms=12)
-    assert (found.dual_ms, found.possible_max_ms, found.clean) == (0, 10, is_clean)
+def beside_a_holder(*changes, allowed=True):
+    """Return the record of a gateway with these (time, announce, accept) beside a holder."""
+    other = [DeadlineChange(0, 0, 0, 0)]
+    other += [DeadlineChange((at - 1) * MS, at * MS, a * MS, b * MS) for at, a, b in changes]
+    nodes = {"gw1": {"main": renewed(0, 3000, 20, 100)}, "gw2": {"main": other}}
+    devices = DeviceRecord({node: {"main": []} for node in nodes}, {}, 10, 100 * MS)
+    deadlines = DeadlineRecord(nodes, 3000 * MS, [MS])
+    return GateRecord(deadlines, devices, "main", 100 * MS, allows_stand_ins=allowed)
+
+
+def test_a_stand_in_is_no_split_brain_unless_the_quorum_is_strict():
+    assert beside_a_holder((100, 0, 300)).verdict([]).clean
+    assert beside_a_holder((100, 0, 300), allowed=False).verdict([]).dual_ms == 200
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        [(100, 300, 300)],
+        [(100, 0, 2000)],
+        [(100, 0, 300), (200, 0, 400)],
+        [(100, 0, 300), (200, 300, 300)],
+    ],
+    ids=["announces", "too long", "renewed", "announces later"],
+)
+def test_nothing_but_a_stand_in_is_excused(changes):
+    assert beside_a_holder(*changes).verdict([]).dual_ms >= 100
+
+
+@pytest.mark.parametrize(
+    ("seq", "sent_ms", "dual_ms"), [(1, 150, 0), (1, 400, 1), (VIP_SEQ_OFFSET + 1, 150, 1)]
+)
+def test_a_stand_in_excuses_only_the_frames_that_it_forwards(seq, sent_ms, dual_ms):
+    found = evaluate_frames(
+        [DualFrame(seq, sent_ms * MS, 0)],
+        interval_ns=MS,
+        injected=1,
+        forwarded={"gw1": 1},
+        moves=[],
+        faults_ns=[],
+        stand_ins=beside_a_holder((100, 0, 300)).stand_ins(),
+    )
+    assert found.dual_ms == dual_ms
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 import pytest
 from msgspec.structs import replace
 
-from hafw.base.ipc.messages import LeaseLengthStatus, LeaseLimit, encode
+from hafw.base.ipc.messages import LeaseLengthStatus, LeaseLimit, NoStandIn, encode
 from hafw.base.paths import NodePaths
 from hafw.runtime.clients.client import LocalClient
 from hafw.status.document import merge
@@ -31,9 +31,23 @@ def test_the_active_node_tells_the_lease_and_its_limit():
     assert status["lease_length"] == {
         "lease_ms": 60, "is_tuned": True, "is_settled": True, "limit": "delay",
         "limited_by": "gw2", "delay_ms": 12.2, "renewal_ms": 15.0,
+        "stand_in_ms": None, "no_stand_in": "old_release",
     }  # fmt: skip
-    assert "Lease 60 ms: gw2 was 12 ms late." in overview(status)
+    assert "Lease 60 ms: gw2 was 12 ms late." in " ".join(overview(status))
     assert "Lease" not in "".join(overview(status, verbose=False))
+
+
+def test_the_outage_of_a_power_cut_follows_the_stand_in():
+    status = status_with(gw1=replace(LATE, stand_in_ms=4, no_stand_in=None))
+    told = " ".join(overview(status))
+    assert "established connections about 6 ms, and new ones up to 60 ms" in told
+
+
+@pytest.mark.parametrize("reason", NoStandIn)
+def test_each_obstacle_to_a_stand_in_has_a_sentence(reason):
+    told = " ".join(overview(status_with(gw1=replace(LATE, no_stand_in=reason))))
+    assert "There is no stand-in, because " in told
+    assert f"because {reason}." not in told
 
 
 @pytest.mark.parametrize("limit", LeaseLimit)

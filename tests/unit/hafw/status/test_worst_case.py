@@ -84,7 +84,7 @@ def test_planned_moves_lose_nothing_by_default_and_where_they_might_a_relation_s
     assert (told.worst_ms, "below 78 ms" in told.note) == (62.5, True)
 
 
-@pytest.mark.parametrize(("lease_ms", "renewal_ms"), [(20, 5.0), (500, 20.0)])
+@pytest.mark.parametrize(("lease_ms", "renewal_ms"), [(100, 20.0), (500, 20.0)])
 def test_the_outages_follow_the_lease_in_force(lease_ms, renewal_ms):
     length = LeaseLengthStatus(lease_ms, renewal_ms, LeaseLimit.DELAY, node_id=1, delay_ms=1.0)
     told = timers_document(
@@ -94,7 +94,19 @@ def test_the_outages_follow_the_lease_in_force(lease_ms, renewal_ms):
     assert told["lease_ms"] == lease_ms
     assert power_cut["worst_ms"] == pytest.approx(1.01 * lease_ms + told["loop_ms"])
     assert power_cut["least_ms"] == pytest.approx(1.01 * lease_ms - renewal_ms)
-    assert receives_nothing["worst_ms"] > max(lease_ms, 100)
+    assert receives_nothing["worst_ms"] > lease_ms
+
+
+def test_a_stand_in_adds_the_outage_of_established_connections():
+    length = LeaseLengthStatus(
+        100, 20.0, LeaseLimit.FLOOR, 1, 0.0, stand_in_ms=8, no_stand_in=None
+    )
+    tables = build_tables(CONFIG, replace(healthy()["gw1"], lease_length=length))
+    told = timers_document(CONFIG, tables, 0.0)
+    established, power_cut, *_ = told["worst_cases"]
+    assert established["worst_ms"] == pytest.approx(10 + told["loop_ms"])
+    assert power_cut["worst_ms"] > 100
+    assert not told["no_stand_in"]
 
 
 @pytest.mark.parametrize(
@@ -147,7 +159,7 @@ def test_of_a_file_it_needs_no_daemon_and_no_root(tmp_path):
     assert set(told) == {
         "cluster", "is_tuned", "heartbeat_ms", "lease_ms", "round_trip_ms", "round_trip_source",
         "loop_ms", "relations", "advice", "round_trips", "voters_from", "voters", "worst_cases",
-        "farthest_voter", "fitting_lease_ms", "stalls",
+        "farthest_voter", "fitting_lease_ms", "stalls", "no_stand_in",
     }  # fmt: skip
     own = tmp_path / "cluster.yaml"
     own.write_text(LAB.read_text() + "lease: {heartbeat_ms: 10, lease_ms: 50}\n")

@@ -1,0 +1,122 @@
+"""Test stand-ins with real daemons and kernels, under bulk TCP and with the fast path."""
+
+import select
+import socket
+import time
+from contextlib import ExitStack
+
+import pytest
+
+from cluster.lease.stand_in import WAIT_VARIABLE
+from cluster.leased.signs_of_life import ETHERNET_TYPE
+from hafw.base.ipc.messages import NoStandIn
+from tests.support.busy_connections import SERVERS
+from tests.support.own_lab import own_lab
+from tests.support.site import Site
+from tests.support.stand_ins import (
+    POLICY,
+    count,
+    dropping,
+    opened,
+    outlook,
+    suspect_falsely,
+    traffic,
+    wait_prepared,
+)
+from tests.support.waiting import wait_20s as wait_for
+
+pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.timeout(300)]
+SETTINGS = "lease: {heartbeat_ms: 100, lease_ms: 1000}\ndamping: {losses: 0}"
+
+
+@pytest.fixture(scope="module")
+def site(lab_alone, tmp_path_factory):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv(WAIT_VARIABLE, "4")
+        with own_lab(tmp_path_factory.mktemp("stand-in"), SETTINGS, POLICY) as lab:
+            yield Site(lab)
+
+
+@pytest.mark.parametrize("version", [4, 6])
+def test_a_stand_in_carries_a_connection_and_admits_none(site, version):
+    family, address = SERVERS[version]
+    with ExitStack() as stack:
+        server = stack.enter_context(opened("server", family, socket.SOCK_DGRAM))
+        server.bind((address, 0))
+        server.settimeout(5)
+        known, new = (
+            stack.enter_context(opened("client", family, socket.SOCK_DGRAM)) for _ in "12"
+        )
+        holder, backup = wait_prepared(site)
+        replicas = site.syncd(backup).groups[0].replicas
+        known.sendto(b"known", server.getsockname())
+        server.recv(9)
+        wait_for("a replica", lambda: site.syncd(backup).groups[0].replicas > replicas)
+
+        stack.callback(site.lab.heal_all)
+        site.lab.silence(holder)
+        while not select.select([server], [], [], 0.002)[0]:
+            known.sendto(b"known", server.getsockname())
+        new.sendto(b"new", server.getsockname())
+        time.sleep(0.1)
+        passed = set()
+        while select.select([server], [], [], 0)[0]:
+            passed.add(server.recv(9))
+        assert not site.announces(backup), "the election was too early to show anything"
+        assert passed == {b"known"}
+        wait_for("the takeover", lambda: site.announces(backup))
+
+
+def test_a_holder_hands_over_after_a_false_suspicion(site):
+    with traffic(site) as bulk:
+        for _ in range(3):
+            backup = suspect_falsely(site)
+            wait_for("the hand-over", lambda backup=backup: site.holders() == [backup])
+            bulk.wait_progress()
+
+
+def test_a_holder_that_cannot_hear_its_stand_in_takes_the_mac_back(site):
+    with traffic(site) as bulk:
+        holder, backup = wait_prepared(site)
+        overruled = count(site, "stand_ins_overruled")
+        nodes = site.lab.config.nodes
+        addresses = [str(link.address.ip) for link in nodes[holder].links.values()]
+        addresses += [str(port.ipv4.ip) for port in nodes[holder].segments.values()]
+        deaf = f"ip saddr {{ {', '.join(addresses)} }} udp dport 7410"
+        with ExitStack() as stack:
+            stack.enter_context(dropping(site.lab, backup, deaf, hook="egress"))
+            stack.enter_context(dropping(site.lab, holder, f"ether type {ETHERNET_TYPE}"))
+            wait_for("the MAC returns", lambda: count(site, "stand_ins_overruled") > overruled)
+            bulk.wait_progress(100)
+        assert site.holders() == [holder]
+
+
+def test_a_backup_that_was_cut_off_does_not_get_the_group(site):
+    holder, backup = wait_prepared(site)
+    before = count(site, "stand_ins")
+    epoch = site.epoch(holder)
+    with traffic(site):
+        site.lab.silence(backup)
+        wait_for("a stand-in", lambda: count(site, "stand_ins") > before)
+        site.lab.heal(backup)
+        wait_prepared(site)
+    assert site.epoch(holder) == epoch
+
+
+def test_the_loss_of_all_links_is_no_suspicion(site):
+    holder, _ = wait_prepared(site)
+    before = count(site, "stand_ins")
+    site.lab.silence(holder, devices=["sync0", "sync1"])
+    try:
+        time.sleep(2.5)  # Two surveys of the paths.
+    finally:
+        site.lab.heal_all()
+    assert count(site, "stand_ins") == before
+
+
+def test_a_single_answering_path_is_not_trusted(site):
+    holder, backup = wait_prepared(site)
+    only_link = f'iifname != "{holder}-sync0" ether type {ETHERNET_TYPE}'
+    with dropping(site.lab, holder, only_link):
+        wait_for("none", lambda: outlook(site.lab, backup).no_stand_in == NoStandIn.NO_ANSWER)
+    wait_prepared(site)
