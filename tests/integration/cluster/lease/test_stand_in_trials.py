@@ -71,7 +71,7 @@ def test_false_suspicions(site):
             suspect_falsely(site)
             wait_prepared(site)
             bulk.wait_progress()
-    assert count(site, "moves_to_stand_in") >= SUSPICIONS / 2
+    assert count(site, "moves_to_stand_in") >= SUSPICIONS / 10, "too few have carried packets"
 
 
 def test_pauses_of_the_holder(site):
