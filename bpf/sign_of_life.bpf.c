@@ -1,4 +1,4 @@
-// Answer a peer's request for a sign of life, and verify the answers to our own (ADR 0087).
+// Answer a peer's request for a sign of life, and verify the answers to our own (ADR 0089).
 //
 // The program runs on the ingress of the heartbeat paths, so no daemon's delay matters. A request
 // has an unpredictable challenge, and only a kernel with the cluster's key can compute its tag.

@@ -1,4 +1,4 @@
-r"""Let a BACKUP carry established connections while the holder is silent (ADR 0087). Pure.
+r"""Let a BACKUP carry established connections while the holder is silent (ADR 0089). Pure.
 
 A *stand-in* opens only the accept deadline of its gate, and attracts the virtual MAC. It is then
 in the state of the old holder during a planned move: it admits no connection, answers for no VIP
@@ -206,14 +206,16 @@ class StandIns:
 
     def on_silent(self, silent: HolderSilent, now_ns: int) -> list[Effect]:
         """Stand in for each group of a holder whose kernel has stopped answering."""
-        holder = self._view.peers[silent.node]
-        since_ns = now_ns - silent.waited_ns
+        self._silent_since_ns[silent.node] = now_ns - silent.waited_ns
         effects: list[Effect] = []
-        if holder.heard_ns < since_ns:  # Otherwise only the signs of life are being dropped.
-            self._silent_since_ns[silent.node] = since_ns
-            for group in self._groups.values():
-                if group.role.holder == silent.node and not self.obstacle(group, now_ns):
-                    effects += self._begin(group, silent, now_ns)
+        for group in self._groups.values():
+            if group.role.holder != silent.node:
+                continue
+            if obstacle := self.obstacle(group, now_ns):
+                facts = (("group", group.params.index), ("why", obstacle.value))
+                effects.append(LogEvent("stand_in_omitted", facts))
+            else:
+                effects += self._begin(group, silent, now_ns)
         self._answering -= {silent.node}
         return effects
 

@@ -1,6 +1,6 @@
 """Exchange signs of life between the gateways' kernels, and attract a stand-in's MAC. Shell.
 
-``bpf/sign_of_life.bpf.c`` answers and verifies, and a `Watcher` asks (ADR 0087). The program is
+``bpf/sign_of_life.bpf.c`` answers and verifies, and a `Watcher` asks (ADR 0089). The program is
 attached by links that this process holds, so a gateway whose hafw-leased has died falls silent.
 """
 

@@ -1,4 +1,4 @@
-# The loop with which a BACKUP asks one peer's kernel for signs of life (ADR 0087). Shell.
+# The loop with which a BACKUP asks one peer's kernel for signs of life (ADR 0089). Shell.
 #
 # It runs in a thread of its own, without the GIL. bpf/sign_of_life.bpf.c verifies the answers and
 # notes them in the shared `Watch`, so each request costs one wake-up and one send.

@@ -9,7 +9,8 @@ default settings, so its lease tunes itself. The other has a heartbeat of 20 ms 
 - `flood`: In each lab, the client sends unanswered UDP flows through the ACTIVE gateway, as in
   bench-flood. The run fails if a flood is more than a tenth too slow.
 
-A lease is lost if it expires, or if its holder yields it to a higher epoch. Both labs are polled
+A lease is lost if it expires, or if its holder yields it to a higher epoch. A stand-in counts as
+a loss too, because it moves the virtual MAC. Both labs are polled
 every second. Times count from the start of the load, so those of the warm-up are negative. The
 structs are the JSON output, so their field names are a contract.
 """

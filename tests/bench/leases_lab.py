@@ -26,7 +26,7 @@ from tests.bench.systems import READY_BOUND_S, SYSTEMS, lease_length
 from tests.support.paths import ROOT
 
 ANSWER_BOUND_S = 60.0
-LOSS_COUNTERS = ("leases_lost", "leases_yielded")
+LOSS_COUNTERS = ("leases_lost", "leases_yielded", "stand_ins")
 
 
 class LabSample(msgspec.Struct, frozen=True):

@@ -8,6 +8,8 @@ its leftover flows. The structs are the JSON output, so their field names are a 
   master then returns with its state intact, as after a switch failure.
 - outage: The longest gap in a 1 kHz UDP flow through SNAT. With hafw, a TCP connection must also
   survive all timed cuts. The slow setups get a tenth of the cuts.
+- delay of new connections: The sum of the time that they spend in `connect` because of one cut,
+  at 1,000 a second. A lost SYN costs a second. A fifth as many cuts are made for this.
 - takeovers without a cut: A setup that has any is too fast for this machine.
 - split brain: How long both gateways answered ARP for the VIP, per failure.
 - NAT flows: Idle and busy TCP connections through SNAT and DNAT, 1.5 s old. A connection is lost
@@ -35,6 +37,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from functools import partial
 from importlib.metadata import version
 from pathlib import Path
 
@@ -53,6 +56,7 @@ from hafw.status.layout import table
 from tests.bench.failover import CutSeries, FailoverPlan, FaultResult
 from tests.bench.harness import Progress, cpu_count, cpu_ns, parse_names, pss_bytes, utc_timestamp
 from tests.bench.options import MARKDOWN_OPTION, option, save_report
+from tests.bench.peers_connects import total_delay_s
 from tests.bench.peers_sessions import SESSION_TIMEOUT_S, Check, Sessions
 from tests.bench.systems import (
     HEALTHY_BOUND_S,
@@ -67,6 +71,7 @@ from tests.bench.systems import (
     require_conntrackd,
     running_cluster,
     wait_healthy,
+    wait_prepared,
     wait_takeover,
 )
 
@@ -139,6 +144,9 @@ def measure_setup(
         if cuts:
             with step("timing cuts"):
                 _time_cuts(cluster, spec, cuts, column)
+            with step("new connections through cuts"):
+                for _ in range(math.ceil(len(column.faults) / 5)):
+                    column.connect_delays_s.append(_delay_of_connections(cluster, spec))
         with step("under load"):
             column.load = _measure_usage(cluster, RATE, cost_s)
         if isinstance(cluster, Keepalived):
@@ -159,6 +167,20 @@ def _time_cuts(cluster: FailoverCluster, spec: SystemSpec, cuts: int, column: Se
         column.problems += result.problems
         if result.own_dual_ms:
             column.problems.append(f"two gates were open for {result.own_dual_ms:g} ms")
+
+
+def _delay_of_connections(cluster: FailoverCluster, spec: SystemSpec) -> float:
+    """Cut the ACTIVE node off under new connections, and return their total delay in seconds."""
+    lab = cluster.lab
+    _settle(cluster)
+    [node] = cluster.holders()
+    if spec.is_hafw:
+        wait_prepared(lab, node)
+    time.sleep(random.uniform(0, spec.period_ms / 1000))
+    try:
+        return total_delay_s(lab_addresses(lab.config)[0].server, partial(lab.silence, node))
+    finally:
+        lab.heal_all()
 
 
 def _settle(cluster: FailoverCluster) -> None:
@@ -325,6 +347,7 @@ class SetupResult(msgspec.Struct):
     load: ResourceUsage | None = None
     problems: list[str] = []
     restarts: int = 0
+    connect_delays_s: list[float] = []
 
     @property
     def outages(self) -> list[float]:
@@ -421,6 +444,7 @@ def _setup_cells(column: SetupResult, hafw_outages: Sequence[float]) -> dict[str
         "lease at the cuts, ms: median (worst)": _median_and_max(leases_ms),
         "outage, ms: median (worst)": _median_and_max(column.outages),
         "hafw's outage to this: median (worst)": _ratios(hafw_outages, column.outages),
+        "delay of new connections, s: median (worst)": _median_and_max(column.connect_delays_s, 1),
         "cuts with a split brain": str(sum(fault.dual_ms > 0 for fault in faults)),
         "split brain after return, ms": _median_and_max([fault.dual_ms for fault in faults]),
         "takeovers without a cut": str(column.extra_takeovers),
@@ -443,9 +467,11 @@ def _setup_cells(column: SetupResult, hafw_outages: Sequence[float]) -> dict[str
     return cells
 
 
-def _median_and_max(values: Sequence[float]) -> str:
+def _median_and_max(values: Sequence[float], digits: int = 0) -> str:
     """Format values as "median (maximum)"."""
-    return f"{percentile(sorted(values), 50):.0f} ({max(values):.0f})" if values else "-"
+    if not values:
+        return "-"
+    return f"{percentile(sorted(values), 50):.{digits}f} ({max(values):.{digits}f})"
 
 
 def _ratios(own: Sequence[float], other: Sequence[float]) -> str:

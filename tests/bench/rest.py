@@ -9,7 +9,8 @@ for the daemons and for the floor. Voters send their heartbeats in step with the
 often.
 
 With `--beside CHECKOUT`, the baseline is another version of hafw. Its lab runs before and after
-that of this checkout, and the mean of both counts. The figures include every process on the nodes.
+that of this checkout, and the mean of both counts. Each lab's timers settle first. The figures
+include every process on the nodes, and each gateway's boot guard.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ import sys
 import sysconfig
 import time
 from collections import Counter
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 from statistics import mean
@@ -43,6 +44,7 @@ from tests.bench.harness import (
     describe_machine,
     lab_from_files,
     load_average,
+    pss_bytes,
     ratio_figure,
     render_figures,
     run_command,
@@ -96,14 +98,12 @@ def compare_versions(checkout: Path, seconds: float, say: Progress) -> RestRepor
     load = load_average()
     before = _measure_checkout(checkout, seconds, say)
     with lab_for_drills(Lab(), say) as lab:
-        wait_settled(lab, say)
-        own = _measure_nodes(lab, seconds, say)
-        lease = f"with a lease of {lease_length(lab, _active_node(lab)).lease_ms} ms"
+        own = _measure_nodes(lab, Path(sys.executable), seconds, say)
     after = _measure_checkout(checkout, seconds, say)
     figures = []
     for (name, unit), value in own.items():
         others = before[name, unit], after[name, unit]
-        note = f"{lease}; the floor was {others[0]:.1f} before and {others[1]:.1f} after"
+        note = f"the other was {others[0]:.1f} before and {others[1]:.1f} after"
         figures.append(ratio_figure(name, "all nodes", value, unit, mean(others), note=note))
     python = f"Python {platform.python_version()}, beside {checkout},"
     loads = (load, load_average())
@@ -119,22 +119,32 @@ def _measure_checkout(
     say(f"building the lab of {checkout}")
     try:
         run_command(*command, "up", "--wait", timeout_s=LAB_UP_BOUND_S)
-        return _measure_nodes(Lab(), seconds, say)
+        return _measure_nodes(Lab(), checkout / ".venv/bin/python", seconds, say)
     finally:
         run_command(*command, "down")
 
 
-def _measure_nodes(lab: Lab, seconds: float, say: Progress) -> dict[tuple[str, str], float]:
+def _measure_nodes(
+    lab: Lab, python: Path, seconds: float, say: Progress
+) -> dict[tuple[str, str], float]:
     """Return the CPU time and the memory of all nodes of a lab, by name and unit."""
-    time.sleep(LAB_SETTLE_S)
-    say(f"measuring all nodes for {seconds:g} s")
-    nodes = [lab.all_pids(node) for node in lab.config.nodes]
-    meter = UsageMeter(*(pid for pids in nodes for pid in pids))
-    time.sleep(seconds)
-    return {
-        ("CPU", "ms/s"): meter.per_second() / 1e6,
-        ("memory", "MiB"): sum(sum(node_memory_mib(pids)) for pids in nodes),
-    }
+    with ExitStack() as stack:
+        for node in lab.gateways:
+            arguments = "--node", node, "--config", str(lab.config_file)
+            command = [str(python), "-I", "-m", "hafw.node.boot_guard", *arguments]
+            guard = stack.enter_context(lab.spawn(node, command))
+            stack.callback(guard.terminate)
+        wait_settled(lab, say)
+        time.sleep(LAB_SETTLE_S)
+        say(f"measuring all nodes for {seconds:g} s")
+        nodes = [lab.all_pids(node) for node in lab.config.nodes]
+        meter = UsageMeter(*(pid for pids in nodes for pid in pids))
+        time.sleep(seconds)
+        return {
+            ("CPU", "ms/s"): meter.per_second() / 1e6,
+            ("memory", "MB"): sum(pss_bytes(pid) for pids in nodes for pid in pids) / 1e6,
+            ("lease", "ms"): lease_length(lab, _active_node(lab)).lease_ms,
+        }
 
 
 def total_wakeups(lab: Lab, seconds: float) -> float:

@@ -197,12 +197,6 @@ def test_a_node_of_the_previous_release_prevents_it(old, monkeypatch):
     assert world.outlook(2) == (0, NoStandIn.OLD_RELEASE)
 
 
-def test_a_holder_that_was_heard_meanwhile_is_not_suspected():
-    world = Switched(0)
-    world.tell(2, HolderSilent(1, 32 * MS))
-    assert not world.stands_in()
-
-
 def test_the_wait_shortens_in_steps_and_grows_after_a_false_suspicion(monkeypatch):
     monkeypatch.setattr(tuning, "SHORTEN_NS", 100 * MS)
     world = Switched(0)

@@ -173,9 +173,7 @@ def dropping(lab, node, match, hook="ingress"):
 def suspect_falsely(site):
     """Drop a healthy holder's signs of life until its BACKUP stands in. Return that BACKUP."""
     before = count(site, "stand_ins")
-    while True:  # A pulse that arrives during the wait disproves the suspicion.
-        holder, backup = wait_prepared(site)
-        with dropping(site.lab, holder, f"ether type {ETHERNET_TYPE}"):
-            time.sleep(0.03)
-        if count(site, "stand_ins") > before:
-            return backup
+    holder, backup = wait_prepared(site)
+    with dropping(site.lab, holder, f"ether type {ETHERNET_TYPE}"):
+        wait_for("a stand-in", lambda: count(site, "stand_ins") > before)
+    return backup

@@ -139,7 +139,7 @@ class InspectionMonitor(Reconciler):
             self._tell_leased()
 
     def _tell_leased(self) -> None:
-        """Tell hafw-leased whether the policy inspects, which rules out a stand-in (ADR 0087)."""
+        """Tell hafw-leased whether the policy inspects, which rules out a stand-in (ADR 0089)."""
         if self._inspects is None or self._told == (self._leased_pid, self._inspects):
             return
         if LocalClient(self._paths).tell_inspects(self._inspects):

@@ -18,7 +18,7 @@ An overlap of proved periods is dual-ACTIVE. An overlap of possible periods is s
 resolution. The gaps between samples, the gaps between interface checks, and merely possible
 overlaps each have a limit, beyond which there is no verdict.
 
-A stand-in (ADR 0087) opens only its accept deadline, once and for a bounded time. While it lasts,
+A stand-in (ADR 0089) opens only its accept deadline, once and for a bounded time. While it lasts,
 two gateways may accept, and may forward an established flow's frames. Nothing else is excused.
 
 The frame checker, (b) in reports, counts frames that two gateways forwarded. If they did so at

@@ -8,7 +8,7 @@ import signal
 import pytest
 
 from cluster.leased.voters_file import read_voters
-from hafw.base.ipc.messages import LeaseLimit
+from hafw.base.ipc.messages import LeaseLimit, NoStandIn
 from hafw.base.paths import NodePaths
 from hafw.lab.drills.conductor import Conductor
 from hafw.lab.drills.steps import all_restarted
@@ -18,6 +18,7 @@ from hafw.runtime.clients.client import LocalClient
 from tests.support.earlier_release import READY_S, TODAY, previous_release_lab
 from tests.support.own_lab import FOLDER
 from tests.support.site import Site
+from tests.support.stand_ins import outlook, wait_prepared
 from tests.support.time_bounds import assert_drill_passed
 from tests.support.waiting import wait_for
 
@@ -160,10 +161,12 @@ def test_no_lease_is_lost_while_nodes_with_a_tuned_lease_are_upgraded(lab_alone,
                 operator.change_over(node, TODAY)
                 wait_for("a rest", lambda node=node: site.leased(node).counters.get("rests_begun"))
                 for name in lab.config.nodes:
-                    assert "leases_lost" not in site.leased(name).counters
+                    assert not {"leases_lost", "stand_ins"} & site.leased(name).counters.keys()
+                assert outlook(lab, node).no_stand_in == NoStandIn.OLD_RELEASE
             operator.change_over("wit", TODAY)
             for node in lab.config.nodes:
-                assert LocalClient(lab.paths(node)).ask_lease_length(2.0).limit != LeaseLimit.PEER
+                assert outlook(lab, node).limit != LeaseLimit.PEER
+            wait_prepared(site)
             assert_drill_passed(conductor.finish("upgrade", ""))
 
 
