@@ -13,7 +13,9 @@ priority. The structs are the JSON output, so their field names are a contract.
 Outage. The client sends one UDP datagram per millisecond through SNAT, and the server answers
 each. The outage is the longest gap between two answers from the cut to the reconnection, with a
 resolution of 2 ms. With hafw, a TCP flow through SNAT must also survive. keepalived does not
-replicate connections.
+replicate connections. The client and the server stand for other machines, so they run at a
+real-time priority above that of either system's daemons. They use the CPU that hafw keeps free of
+long system calls, which a kernel without preemption would not interrupt for them.
 
 Split brain (`dual`). Every millisecond, an ARP request for the VIP is sent to both gateways, each
 at its own switch port. Two answers to one request count as a millisecond of split brain. For hafw,
@@ -30,6 +32,7 @@ last.
 
 from __future__ import annotations
 
+import os
 import platform
 import random
 import subprocess
@@ -45,7 +48,7 @@ import msgspec
 
 from hafw.base.errors import HafwError, RefusedError, StateError
 from hafw.cli.progress import JSON_OPTION, check_writable, ended_by_sigterm, progress
-from hafw.config.cpus import usable_cpus
+from hafw.config.cpus import lease_cpu, usable_cpus
 from hafw.lab.checkers.overlap import percentile
 from hafw.lab.checkers.processes import FrameChecker
 from hafw.lab.probes.loop import now_ns
@@ -93,6 +96,7 @@ TAKEOVER_BOUND_S = 15.0
 ALIVE_BOUND_S = 15.0
 ESTABLISH_BOUND_S = 10.0
 ESTABLISHED_S = 1.0
+HOSTS_PRIORITY = 60
 POLL_S = 0.005
 ROUTING_REST_S = 0.2
 """The pause before a cut with BGP. A running timer of FRR would shorten the outage."""
@@ -433,6 +437,9 @@ class CutSeries:
         except BaseException:
             self._checker.close()
             raise
+        for pid in self._agents.pids:
+            os.sched_setaffinity(pid, {lease_cpu(self._lab.config.cpus, usable_cpus())})
+            os.sched_setscheduler(pid, os.SCHED_FIFO, os.sched_param(HOSTS_PRIORITY))
 
     def __enter__(self) -> CutSeries:
         return self

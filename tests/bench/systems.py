@@ -40,7 +40,7 @@ from hafw.lab.checkers.processes import GateChecker
 from hafw.lab.config_files import default_config_file, routed_config_file
 from hafw.lab.drills.faults import DRILL_GROUP, STRICT_SYSCTLS, ClusterObserver
 from hafw.lab.drills.run import lab_for_drills
-from hafw.lab.files import Routing
+from hafw.lab.files import Routing, pickup
 from hafw.lab.lab import Lab, not_ready
 from hafw.lab.namespaces import call_in, namespace_of
 from hafw.lab.probes.loop import now_ns
@@ -773,8 +773,19 @@ def running_cluster(
 ) -> Iterator[FailoverCluster]:
     """Build a lab that runs one system, yield its cluster, and remove the lab afterwards.
 
-    `keepalived` is the setup to use if `spec` is not hafw. Raise RefusedError if a lab is up."""
+    `keepalived` is the setup to use if `spec` is not hafw. Raise RefusedError if a lab is up.
+    No connection is picked up, so that only a replica can save one.
+    """
     require_no_lab()
+    with pickup(allowed=False), _started_cluster(spec, say, keepalived) as cluster:
+        yield cluster
+
+
+@contextmanager
+def _started_cluster(
+    spec: SystemSpec, say: Progress, keepalived: type[Keepalived]
+) -> Iterator[FailoverCluster]:
+    """Build the lab of `running_cluster`."""
     if spec.is_office:
         with _running_office(spec, say) as office, closing(HafwCluster(office)) as cluster:
             yield cluster

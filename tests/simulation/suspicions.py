@@ -32,7 +32,7 @@ class Suspicions:
             self._world.at(at, partial(self.suspect, node, delay_ns))
 
     def suspect(self, node, carries_after_ns=0):
-        """Tell a node that its holders are silent. It then carries packets, unless that is None."""
+        """Tell a node that its holders are silent. It then carries packets after a time."""
         world = self._world
         if node.core is None:
             return

@@ -177,6 +177,11 @@ class ProbeSet:
             self.close()
             raise
 
+    @property
+    def pids(self) -> list[int]:
+        """The process ids of the agents."""
+        return [agent.pid for agent in self._agents.values()]
+
     def start(self) -> None:
         """Start the servers on both sides, then open all flows."""
         servers = [place.server for place in self._addresses]
