@@ -91,6 +91,8 @@ class StandIns:
         """True if a peer's heartbeat may have a report that needs attention."""
         self._answering: frozenset[int] = frozenset()
         self._silent_since_ns: dict[int, int] = {}
+        self.suspected: dict[int, int] = {}
+        """For each group, the epoch that a stand-in has ended or is about to end."""
         self.inspects = True
         """False once hafwd has said that the policy inspects no connections."""
 
@@ -228,6 +230,7 @@ class StandIns:
         until_ns = lease_ends_ns + min(view.params.step_ns, ELECTION_NS_MAX)
         report = StandInReport(index, self._node_id, silent.node, number=now_ns)
         self.own[index] = _OwnStandIn(report, now_ns, until_ns, now_ns)
+        self.suspected[index] = group.role.epoch
         view.counters["stand_ins"] += 1
         view.pace.immediately(now_ns)
         facts = (
@@ -275,6 +278,7 @@ class StandIns:
         index = group.params.index
         self._change(own, replace(own.report, is_open=False), now_ns)
         group.role.stale_windows += own.report.has_carried
+        self.suspected.pop(index, None)
         facts = (("group", index), ("has_carried", own.report.has_carried))
         return [SetGate(index, 0, 0), LogEvent("stand_in_ended", facts)]
 
@@ -335,6 +339,7 @@ class StandIns:
             return self._take_back(group, report, now_ns)
         is_taken = report.hears_holder and report.has_carried
         if is_taken and report.node in ranked_successors(view, group.params, now_ns):
+            self.suspected[report.group] = group.role.epoch
             return group.handover.follow_stand_in(report.node, now_ns)
         return []
 

@@ -155,6 +155,8 @@ def _fault_of(core: LeaseCore, node: int, index: int, now_ns: int, *, released: 
     then still names the cause.
     """
     view = core.view
+    if released and core.stand_ins.suspected.get(index) == core.groups[index].role.previous_epoch:
+        return "it did not answer for a moment"
     if node == core.params.node_id:
         return view.fitness.why_not(index) or view.fitness.upstream(index)
     is_known = node in view.peers and (released or view.alive(node, now_ns))
