@@ -198,13 +198,15 @@ class StandIns:
     def _could_be_elected(self, holder: PeerView, now_ns: int) -> bool:
         """Return True if this node would get the lease at its end, without the holder's vote."""
         view = self._view
+        if not view.may_vote(now_ns):
+            return False
         if view.pair is not None:
-            return view.may_vote(now_ns)
+            return True
         if view.pledge.is_engaged or holder.ground is not Ground.MAJORITY:
             return False
         voters = [peer for peer in view.voting_peers(now_ns) if peer is not holder]
         free = sum(not peer.pledge.to for peer in voters)
-        return free + view.may_vote(now_ns) >= view.majority
+        return free + 1 >= view.majority
 
     def on_silent(self, silent: HolderSilent, now_ns: int) -> list[Effect]:
         """Stand in for each group of a holder whose kernel has stopped answering."""
@@ -257,10 +259,15 @@ class StandIns:
     def _advance_own(self, index: int, own: _OwnStandIn, now_ns: int) -> list[Effect]:
         """Close or forget a stand-in of this node, if it is over."""
         group = self._groups.get(index)
-        if group is None or group.active:  # Either has replaced the gate's deadlines.
+        holder = self._view.peers[own.report.holder]
+        is_known = not own.report.is_open and (holder.echoed_ns or 0) > own.changed_ns
+        if is_known or (group is not None and group.active):
             del self.own[index]
             return []
-        holder = self._view.peers[own.report.holder]
+        if group is None:  # Its removal from cluster.yaml has closed the gate.
+            if own.report.is_open:
+                self._change(own, replace(own.report, is_open=False), now_ns)
+            return []
         if holder.heard_ns > own.began_ns and not own.report.hears_holder:
             self._change(own, replace(own.report, hears_holder=True), now_ns)
             if group.role.holder == holder.node_id:
@@ -269,7 +276,7 @@ class StandIns:
         if own.report.is_open:
             is_over = is_replaced or now_ns >= own.until_ns or not self._is_fit(group)
             return self._close(group, own, now_ns) if is_over else []
-        if is_replaced or (holder.echoed_ns or 0) > own.changed_ns:
+        if is_replaced:
             del self.own[index]
         return []
 

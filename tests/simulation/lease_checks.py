@@ -7,8 +7,8 @@ The checkers apply to all configurations, except where `guarantees` replaces one
 
 - exclusive: Two announce deadlines are never open at the same real time. Two accept deadlines are
   open only after a release to a named node, for one lease at most, or for a stand-in.
-- stand-in: A gateway opens its accept deadline alone only once, for its holder's longest lease and
-  one more. It never does so with `quorum: strict`, or without a policy.
+- stand-in: A process opens its accept deadline alone for at most the longest lease and one more,
+  and does not prolong that. It never does so with `quorum: strict`, or without a policy.
 - epochs: Every opening of a gate has its own epoch, which is higher than all earlier ones. This is
   not checked once an era file has been lost.
 - release: A node that releases to a named node has closed its announce deadline.
@@ -268,8 +268,8 @@ class Judged:
             gate.shut_at = self.now
         if announce_ns:
             gate.given_to = 0
-        was_standing_in = gate.stands_in and self.accepts(node, group)
-        gate.stands_in = not announce_ns and accept_ns > gate.accept_ns
+        was_standing_in = gate.stands_in == node.process and self.accepts(node, group)
+        gate.stands_in = node.process if not announce_ns and accept_ns > gate.accept_ns else 0
         node.store(gate, announce_ns, accept_ns)
         if self.trace is not None:
             self._say_store(node, group, epoch)
@@ -340,6 +340,7 @@ class Judged:
         if contiguous and epoch > last_epoch and last != node.id and not self.eras_lost:
             raise ViolationError(f"node {node.id} calls its lease contiguous, after node {last}")
         lane.won_last = max(lane.won_last, (epoch, node.id))
+        lane.wins.append((self.now, node.id))
 
     def _check_epoch(self, node, lane, epoch):
         """Check that a gate opens under an epoch higher than all earlier ones."""

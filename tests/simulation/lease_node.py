@@ -75,8 +75,8 @@ class Gate:
     """The true time when announce was last closed with accept left open."""
     given_to: int = 0
     """The node that the lease has been released to since then."""
-    stands_in: bool = False
-    """Whether accept was opened alone, from a closed announce deadline."""
+    stands_in: int = 0
+    """The process that has opened accept alone, from a closed announce deadline, or 0."""
 
 
 @dataclass(slots=True)
@@ -90,6 +90,8 @@ class Lane:
     top_epoch: int = 0
     won_last: tuple[int, int] = (0, 0)
     """The highest epoch that was won, and who won it."""
+    wins: list[tuple[int, int]] = field(default_factory=list)
+    """(true time, node) of every new epoch that was won, whether or not a gate opened."""
     takeovers: list[tuple[int, int, int]] = field(default_factory=list)
     """(true time, node, epoch) of every new epoch under which a gate opened."""
     moved_at: int = 0
@@ -155,6 +157,7 @@ class Node:
         "gates",
         "gateway",
         "given",
+        "group_removed_at",
         "held_up",
         "id",
         "inbox",
@@ -224,6 +227,7 @@ class Node:
         self.published = 0
         self.applied: dict[tuple[int, int], int] = {}
         self.disturbed_at = 0
+        self.group_removed_at = -1
         self.started_at = 0
         self.lease_ns = LEASE_NS
         self.segments_down: frozenset[str] = frozenset()

@@ -204,6 +204,8 @@ class World(Engine):
     def reconfigure(self, node, file):
         """Give the node another cluster.yaml. This is no excuse for losing a lease."""
         node.file = file
+        if len(file.groups) < len(self.lanes):
+            node.group_removed_at = self.now
         node.owed.clear()  # It may have ignored the release, for a group that it did not have.
         self.say(f"node {node.id} takes file {file.digest}: {[g.order for g in file.groups]}")
         event = Reconfigured(file.groups, self.damping, file.digest, node.faults)

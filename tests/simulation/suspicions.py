@@ -3,8 +3,8 @@
 A BACKUP is told that the holder's kernel is silent, whether or not that is so. The checkers of
 `lease_checks` judge its gate. This module adds one:
 
-- relearnt: If a stand-in has carried packets and its holder is still the last to have opened its
-  gate, that holder learns its TCP windows again once both nodes are connected.
+- relearnt: If a stand-in has carried packets and its holder is still the last to have won the
+  lease, that holder learns its TCP windows again once both nodes are connected.
 """
 
 from functools import partial
@@ -64,14 +64,15 @@ class Suspicions:
         cores = [world.nodes[node].core for node in well]
         for group, at, core, holder, before in self._carried:
             node = holder.params.node_id
-            later = {opener for when, opener, _ in world.lanes[group].takeovers if when >= at}
+            later = {winner for when, winner in world.lanes[group].wins if when >= at}
             is_unchallenged = later <= {node} and world.holders(group) == [node]
-            if core in cores and holder in cores and is_unchallenged:
+            has_flows = world.nodes[node].group_removed_at < at  # A removal deletes them.
+            if core in cores and holder in cores and is_unchallenged and has_flows:
                 role = holder.groups[group].role
                 if role.stale_windows == before and not self._has_seen_other(group, node, at):
                     raise ViolationError(f"node {node} keeps the windows from before a stand-in")
 
     def _has_seen_other(self, group, node, at):
-        """Return True if another node had opened its gate after this one, before the time."""
-        earlier = [opener for when, opener, _ in self._world.lanes[group].takeovers if when < at]
+        """Return True if another node had won the lease after this one, before the time."""
+        earlier = [winner for when, winner in self._world.lanes[group].wins if when < at]
         return earlier[-1] != node

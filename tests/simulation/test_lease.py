@@ -5,11 +5,18 @@ from random import Random
 
 import pytest
 
-from tests.simulation.configurations import CONFIGURATIONS
+from tests.simulation.configurations import CONFIGURATIONS, TAKE_OVER, ClusterFile, configure
 from tests.simulation.lease_mistakes import FOCUS, MISTAKES
-from tests.simulation.lease_node import GROUP, HEARTBEAT_NS, LEASE_NS, RESTART_WAIT_NS
+from tests.simulation.lease_node import (
+    GROUP,
+    HEARTBEAT_NS,
+    LEASE_NS,
+    MS,
+    RESTART_WAIT_NS,
+    TUNED_NS_MAX,
+)
 from tests.simulation.lease_schedule import LEASE, simulation_of
-from tests.simulation.lease_world import World
+from tests.simulation.lease_world import DrawnTarget, World
 
 pytestmark = pytest.mark.early
 SCHEDULES = {"strict": 40, "default": 40, "fallback": 40, "take-over": 120, "two-node": 60}
@@ -64,9 +71,22 @@ def test_one_schedule(seed):
     LEASE.run_seed(seed)
 
 
-@pytest.mark.parametrize("seed", [7751805839, 7751807292, 7751812769])
-def test_a_long_tuned_lease_does_not_prolong_a_takeover_without_a_majority(seed):
-    assert simulation_of("take-over", tuned=True).run_seed(seed).may_overlap
+def test_a_long_tuned_lease_does_not_prolong_a_takeover_without_a_majority():
+    world = TAKE_OVER.world(Random(1), gateways=(1, 2), witnesses=(9,), first_set=1)
+    configure(world, ClusterFile(TAKE_OVER, (1, 2), (9,), alone_after_s=86_400, tuned=True))
+    world.targets = {node: DrawnTarget(TUNED_NS_MAX // MS) for node in world.nodes}
+    for node in world.nodes.values():
+        world.start(node)
+    world.run(40 * LEASE_NS)
+    [holder] = world.holders()
+    assert world.nodes[holder].gates[GROUP].announces_until > world.now + LEASE_NS
+    partner = world.nodes[3 - holder]
+    world.power_cut(world.nodes[holder])
+    world.power_cut(world.nodes[9])
+    world.run(80 * LEASE_NS)
+    assert world.may_overlap
+    assert world.holders() == [partner.id]
+    assert partner.gates[GROUP].announces_until <= world.now + LEASE_NS * 51 // 50
 
 
 @pytest.mark.system
