@@ -63,7 +63,7 @@ class DestroyEventSocket:
         """Return the number of events that the kernel has dropped since the last call."""
         meminfo = self.socket.getsockopt(socket.SOL_SOCKET, uapi.SO_MEMINFO, 36)
         before = self._dropped
-        self._dropped = struct.unpack("=9I", meminfo)[8]
+        self._dropped = int(struct.unpack("=9I", meminfo)[8])
         return (self._dropped - before) % (1 << 32)
 
 

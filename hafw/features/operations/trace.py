@@ -129,7 +129,8 @@ def trace_flow(
         view = GatewayView(loaded, cluster.config, peer)
         with described_sandbox(view, sandbox.devices.keys() - {FENCE_DEVICE}, lines) as copy:
             route_remote_addresses(view, segment)
-            data = build(journey.left, **header | {"ttl": journey.ttl})
+            onward: dict[str, Any] = header | {"ttl": journey.ttl}
+            data = build(journey.left, **onward)
             arrival = trace_packet(copy, policy, lists, view.device(segment), data, SOME_MAC, time)
         if arrival.passes or arrival.verdict == "taken":
             notes.append(f"on {peer} it is {arrival.verdict}: {arrival.why}")

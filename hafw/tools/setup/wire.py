@@ -99,7 +99,7 @@ def encode(message: JoinMessage) -> bytes:
 def decode(body: bytes) -> JoinMessage:
     """Decode the JSON body of a setup message. Raises PeerError."""
     try:
-        return msgspec.json.decode(body, type=JoinMessage)  # type: ignore[no-any-return]
+        return msgspec.json.decode(body, type=JoinMessage)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         raise PeerError(
             "the other node sent an invalid message: does it run the same hafw version?"

@@ -14,6 +14,15 @@ from hafw.kernel.nfqueue import QueueSample
 from tests.support.inspection_engine import drop_record
 
 
+def paths_in(directory):
+    return SimpleNamespace(
+        node="gw1",
+        inspection_socket=directory / "s",
+        leased_socket=directory / "leased",
+        run=directory / "hafw/gw1",
+    )
+
+
 def test_blocked_hairpin_connections_end_before_the_fault_is_reported(tmp_path, monkeypatch):
     events, failures = asyncio.Queue(), [""]
 
@@ -27,9 +36,7 @@ def test_blocked_hairpin_connections_end_before_the_fault_is_reported(tmp_path, 
         monkeypatch.setattr(drop_log, "end_hairpin_connections", search)
         config = SimpleNamespace(groups={"main": SimpleNamespace(index=1)})
         faults = SimpleNamespace(report=lambda found: [*found] and events.put_nowait("fault"))
-        paths = SimpleNamespace(
-            node="gw1", inspection_socket=tmp_path / "s", run=tmp_path / "hafw/gw1"
-        )
+        paths = paths_in(tmp_path)
         component = monitor.InspectionMonitor(config, paths, faults, Mock(), Mock())
         await component.reconcile()
         running = asyncio.create_task(component.run())
@@ -55,9 +62,7 @@ def test_blocked_hairpin_connections_end_before_the_fault_is_reported(tmp_path, 
 
 def test_a_stopped_engine_is_reported_although_no_packet_waits(tmp_path, monkeypatch):
     async def scenario(pid):
-        paths = SimpleNamespace(
-            node="gw1", inspection_socket=tmp_path / "s", run=tmp_path / "hafw/gw1"
-        )
+        paths = paths_in(tmp_path)
         config = SimpleNamespace(groups={})
         component = monitor.InspectionMonitor(config, paths, Mock(), Mock(), Mock())
         await component.reconcile()
