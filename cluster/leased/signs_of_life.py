@@ -101,6 +101,7 @@ class LifeWatch:
         self._wake_fd = wake_fd
         self._socket = socket.socket(socket.AF_PACKET, socket.SOCK_RAW | socket.SOCK_NONBLOCK, 0)
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_PRIORITY, 6)
+        self._devices: list[str] = []
         self._watchers: dict[int, Watcher] = {}
         self._suspicions: dict[int, int] = {}
         """How many of each watcher's suspicions the core has been told."""
@@ -113,7 +114,9 @@ class LifeWatch:
         """Take the paths and frames of a plan. Links come first among its paths."""
         self._plan = plan
         devices = [path.device for path in plan.paths if not path.is_routed]
-        self._devices = list(dict.fromkeys(devices)) if plan.attractions else []
+        # A peer may still have the previous plan, so the answers never stop.
+        if plan.attractions or self._devices:
+            self._devices = list(dict.fromkeys(devices))
         self._executor.submit(self._program.serve, self._devices)
 
     def watch(self, waits_ns: Mapping[int, int]) -> None:

@@ -2,13 +2,15 @@
 
 import os
 import struct
+from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cluster.gate.program import TCX_DROP, TCX_NEXT
-from cluster.leased.signs_of_life import PATHS_MAX, SignProgram, request_frame
+from cluster.leased.signs_of_life import PATHS_MAX, LifeWatch, SignProgram, request_frame
 from hafw.kernel import bpf
 
 pytestmark = [pytest.mark.integration, pytest.mark.quick]
@@ -86,3 +88,13 @@ def test_only_the_asked_node_of_the_cluster_answers(nodes):
 @given(st.binary(min_size=0, max_size=60))
 def test_arbitrary_frames_are_no_sign_of_life(nodes, rest):
     assert paths_answered(nodes[2], request()[:14] + b"\x02\x01" + CLUSTER.to_bytes(4) + rest) == 0
+
+
+def test_a_gateway_keeps_answering_when_its_last_group_loses_the_stand_in():
+    executor = Mock()
+    watch = LifeWatch(KEY, CLUSTER, 1, Mock(), executor, -1)
+    paths = [SimpleNamespace(device="sync0", is_routed=False)]
+    for attractions in ({}, {1: []}, {}):
+        watch.use(SimpleNamespace(paths=paths, attractions=attractions))
+    watch._socket.close()
+    assert [call.args[1] for call in executor.submit.call_args_list] == [[], ["sync0"], ["sync0"]]
