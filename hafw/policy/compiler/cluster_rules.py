@@ -103,8 +103,8 @@ def _add_first_packet_rules(table: TableWriter, site: GatewayView) -> None:
     group and node.
     """
     # A replicated one-way UDP flow is always `new`, but it is confirmed, so it is not dropped.
-    # The first packet of a flow that a helper expects is `related`.
-    handover = [meta("mark", GATE_HANDOVER_MARK), ct_state("new", "related"), ct_not_confirmed()]
+    # A flow that a helper expects passes, because its first packet has used up the expectation.
+    handover = [meta("mark", GATE_HANDOVER_MARK), ct_state("new"), ct_not_confirmed()]
     table.rule(FIRST_PACKETS, *handover, count("handover"), DROP)
     for group in site.groups.values():
         mark = hafw_mark(group.index, site.node.id, site.node.id)

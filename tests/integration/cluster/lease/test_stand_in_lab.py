@@ -10,7 +10,9 @@ import pytest
 from cluster.lease.stand_in import WAIT_VARIABLE
 from cluster.leased.signs_of_life import ETHERNET_TYPE
 from hafw.base.ipc.messages import NoStandIn
+from hafw.lab.namespaces import namespace_of
 from tests.support.busy_connections import SERVERS
+from tests.support.network import batch
 from tests.support.own_lab import own_lab
 from tests.support.site import Site
 from tests.support.stand_ins import (
@@ -27,13 +29,16 @@ from tests.support.waiting import wait_20s as wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.timeout(300)]
 SETTINGS = "lease: {heartbeat_ms: 100, lease_ms: 1000}\ndamping: {losses: 0}"
+FTP_RULE = "  - {from: wan, to: lan, tcp: 21, action: accept}\n"
+INNER_SERVER = "2001:db8:1::20"
 
 
 @pytest.fixture(scope="module")
 def site(lab_alone, tmp_path_factory):
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv(WAIT_VARIABLE, "4")
-        with own_lab(tmp_path_factory.mktemp("stand-in"), SETTINGS, POLICY) as lab:
+        policy = POLICY.replace("rules:\n", f"rules:\n{FTP_RULE}")
+        with own_lab(tmp_path_factory.mktemp("stand-in"), SETTINGS, policy) as lab:
             yield Site(lab)
 
 
@@ -64,6 +69,36 @@ def test_a_stand_in_carries_a_connection_and_admits_none(site, version):
             passed.add(server.recv(9))
         assert not site.announces(backup), "the election was too early to show anything"
         assert passed == {b"known"}
+        wait_for("the takeover", lambda: site.announces(backup))
+
+
+def test_a_transfer_that_ftp_has_negotiated_can_begin_during_a_stand_in(site):
+    batch(namespace_of("server"), f"route replace {INNER_SERVER} via 2001:db8:2::fe")
+    with ExitStack() as stack:
+        command_port, data_port, commands, data = (
+            stack.enter_context(opened(host, socket.AF_INET6))
+            for host in ("client", "client", "server", "server")
+        )
+        for listener, port in ((command_port, 21), (data_port, 0)):
+            listener.bind((INNER_SERVER, port))
+            listener.listen()
+        holder, backup = wait_prepared(site)
+        commands.connect((INNER_SERVER, 21))
+        served = stack.enter_context(command_port.accept()[0])
+        for reply in (b"220 ready", b"229 Passive (|||%d|)" % data_port.getsockname()[1]):
+            served.sendall(reply + b"\r\n")
+            commands.recv(99)
+            commands.sendall(b"EPSV\r\n")
+            served.recv(99)
+        time.sleep(0.3)  # The expectation is replicated.
+        before = count(site, "stand_ins")
+
+        stack.callback(site.lab.heal_all)
+        site.lab.silence(holder)
+        wait_for("a stand-in", lambda: count(site, "stand_ins") > before)
+        assert not site.announces(backup), "the election was too early to show anything"
+        data.settimeout(10)
+        data.connect(data_port.getsockname())
         wait_for("the takeover", lambda: site.announces(backup))
 
 
