@@ -479,8 +479,11 @@ class Syncd:
                 balance.on_role(effect, now=now)
             match effect:
                 case StartHolding():
-                    clean = effect.first and self._parts.clean_epochs.was_clean(
-                        effect.group, effect.epoch
+                    # A stand-in leaves stale entries within an epoch.
+                    clean = (
+                        effect.first
+                        and not self._roles.states[effect.group].stale_windows
+                        and self._parts.clean_epochs.was_clean(effect.group, effect.epoch)
                     )
                     # The previous process may have ended in the middle of a hand-off.
                     stale = effect.first and balance is not None

@@ -8,6 +8,7 @@ from cluster.lease.acceptor import Acceptor
 from cluster.lease.events import NS_PER_MS, NotifySyncd
 from cluster.lease.proposer import Proposer
 from cluster.lease.view import NodeView
+from cluster.lease.wire import StandInReport
 from hafw.base.human import epoch_node
 from hafw.base.ipc.messages import RoleChange, Tenure
 
@@ -32,7 +33,7 @@ class Role:
         """The newest epoch that its holder is known to have given up before it expired."""
         self.tenure: Tenure | None = None
         """Since when this node is ACTIVE. Only the history of moves uses it."""
-        self.stands_in = False
+        self.stand_in: StandInReport | None = None
         self.stale_windows = 0
         """These two are for hafw-syncd, from `cluster.lease.stand_in`."""
         self._since_ns = 0
@@ -116,7 +117,8 @@ class Role:
                 epoch=self.epoch,
                 holder_id=self.holder,
                 contiguous=False,
-                stands_in=self.stands_in,
+                stands_in=self.stand_in is not None,
+                has_carried=self.stand_in is not None and self.stand_in.has_carried,
                 stale_windows=self.stale_windows,
             )
         # After a split, `epoch` may be the higher one of the gateway that has lost.

@@ -352,6 +352,7 @@ class StandIns:
 
     def _take_back(self, group: GroupCore, report: StandInReport, now_ns: int) -> list[Effect]:
         """Announce the group again. Without the packets that went round it, windows are stale."""
+        group.role.update(now_ns)  # The heartbeat that lacks the report may name a new holder.
         if group.role.holder not in (0, self._node_id):
             return []
         group.role.stale_windows += report.has_carried
@@ -372,8 +373,9 @@ class StandIns:
             effects += self._advance_own(index, own, now_ns)
         if self._is_reported:
             effects += self._advance_holder(now_ns)
+        reports = {index: own.report for index, own in self.own.items() if own.report.is_open}
         for index, group in self._groups.items():
-            group.role.stands_in = index in self.own and self.own[index].report.is_open
+            group.role.stand_in = reports.get(index)
         return effects
 
     def deadline(self, first_ns: int) -> int:

@@ -97,6 +97,7 @@ class RoleState(msgspec.Struct):
     """This node's rivals when it last held the group."""
     stands_in: bool = False
     """True while this node stands in for `holder_id`, which is probably dead."""
+    has_carried: bool = False
     stale_windows: int = 0
     is_bypassed: bool = False
     """True if packets that this kernel has not seen may have moved the TCP windows it knows."""
@@ -161,6 +162,9 @@ class GroupRoleTracker:
         s.heard_at = now
         s.is_gate_open = message.active
         s.stands_in = message.stands_in
+        # A hafw-leased that has died during its stand-in could not count it.
+        s.is_bypassed |= s.has_carried and not (message.has_carried or message.active)
+        s.has_carried = message.has_carried
         s.is_bypassed |= message.stale_windows > s.stale_windows
         s.stale_windows = message.stale_windows
         rivals = self._next_rivals.pop(message.group, frozenset())

@@ -85,6 +85,7 @@ def test_a_holder_that_is_alive_hands_over_and_the_mac_moves_once(seed):
     assert world.holders() == [2]
     assert world.ports == [1, 2]
     assert world.losses() == 0
+    assert not world.nodes[1].core.view.counters["stand_ins_overruled"]
     assert all(node.core.stand_ins.idle for node in world.nodes.values())
 
 

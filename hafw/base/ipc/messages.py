@@ -451,6 +451,8 @@ class RoleChange(Message, frozen=True):
     contiguous: bool
     stands_in: bool = False
     """True while this node stands in for `holder_id` (`cluster.lease.stand_in`)."""
+    has_carried: bool = False
+    """True while it does so, and has forwarded packets."""
     stale_windows: int = 0
     """A count that grows when a stand-in has left the TCP windows in this kernel stale."""
 
@@ -774,7 +776,8 @@ class NoStandIn(StrEnum):
     BALANCED = "balanced"
     ROUTES = "routes"
     """The group has `routes` or `addresses`, which a BACKUP lacks."""
-    STRICT_ROUTER = "send_from_virtual_mac"
+    STRICT_ROUTER = "strict_router"
+    """The group has `send_from_virtual_mac`."""
     INSPECTION = "inspection"
     OLD_RELEASE = "old_release"
     NOT_READY = "not_ready"

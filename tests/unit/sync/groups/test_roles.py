@@ -127,3 +127,20 @@ def test_an_unknown_group_is_counted(roles):
     message = RoleChange(9, True, epoch(1, ME), ME, False)
     assert roles.on_role_change(message, now=0) == []
     assert roles.counters["role_unknown_group"] == 1
+
+
+def stand_in(roles):
+    follow(roles, 1)
+    message = RoleChange(GROUP, False, epoch(1, PEER), PEER, False, True, has_carried=True)
+    assert roles.on_role_change(message, now=0) == []
+
+
+def test_a_stand_in_that_is_elected_keeps_its_entries(roles):
+    stand_in(roles)
+    assert hold(roles, 2) == [StartHolding(GROUP, epoch(2, ME), False, False)]
+
+
+def test_a_stand_in_whose_lease_daemon_has_died_has_stale_entries(roles):
+    stand_in(roles)
+    assert follow(roles, 1, holder=0) == []
+    assert follow(roles, 1) == [BecomeStale(GROUP)]
