@@ -22,7 +22,7 @@ from hafw.base.ipc.messages import (
     RoleChange,
     SyncBeacon,
 )
-from hafw.config.attraction import created_interfaces
+from hafw.config.attraction import created_interfaces, stand_in_obstacle
 from hafw.config.model import ClusterConfig
 from hafw.config.sections import DRIFT, LEASE_MS_MAX, RESTART_WAIT_MS, VoterSet
 
@@ -206,21 +206,6 @@ def _look_segments(config: ClusterConfig, group_name: str) -> tuple[str, ...]:
     return tuple(sorted(names, key=lambda name: (name in group.optional_segments, name)))
 
 
-def _no_stand_in(config: ClusterConfig, group_name: str) -> NoStandIn | None:
-    """Return why a stand-in is forbidden for a group, or could not forward its packets."""
-    group = config.groups[group_name]
-    reasons = {
-        NoStandIn.STRICT: config.quorum == "strict",
-        NoStandIn.ROUTED: config.routed_segments_of(group) or group.own_next_hop,
-        NoStandIn.OWN_MAC: group.own_mac,
-        NoStandIn.PROVIDER: group_name in map(config.provider_group, config.providers),
-        NoStandIn.BALANCED: group.is_balanced,
-        NoStandIn.ROUTES: group.routes or group.addresses,
-        NoStandIn.STRICT_ROUTER: group.send_from_virtual_mac,
-    }
-    return next((reason for reason, applies in reasons.items() if applies), None)
-
-
 def _pledge_params(config: ClusterConfig, node_name: str) -> PledgeParams | None:
     """Return the settings for pledged votes, or None in two-node mode."""
     if config.quorum == "two-node":
@@ -324,7 +309,7 @@ class LeaseParams(msgspec.Struct, frozen=True):
                     look_segments=_look_segments(config, group_name),
                     ignore_conflicts=frozenset(group.ignore_conflicts),
                     upstream_segments=frozenset(group.upstream),
-                    no_stand_in=_no_stand_in(config, group_name),
+                    no_stand_in=stand_in_obstacle(config, group_name),
                 )
                 for group_name, group in config.groups.items()
             ),

@@ -29,7 +29,8 @@ STATUS_HEAD = f"""\
 
 [`hafwctl status --json`](status.md) prints one object with the keys below, and with each table as
 a list of rows. `-v` shows the same tables. `--format tsv` prints one line per row: the name of the
-table, followed by `key=value` fields. Later releases may add keys, but do not remove any.
+table, followed by `key=value` fields. Later releases may add keys. They remove one only with
+an upgrade step.
 
 The *queried node* is the node on which you run the command, unless you pass `--node`. If that
 names a node on another machine, only the tables `reports`, `peers` and `moves` have rows. On a
@@ -61,7 +62,7 @@ ROUTES_HEAD = f"""\
 
 [Use the HTTP API](../operating/http-api.md) explains tokens, errors and limits. Each node serves
 the exact types of all requests and responses as an OpenAPI 3.1 document, at `/openapi.json`. Later
-releases may add JSON keys, but do not remove any.
+releases may add JSON keys, and remove one only with an upgrade step.
 
 ## Operations
 

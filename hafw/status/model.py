@@ -226,7 +226,7 @@ class LeaseLength(TypedDict):
     """
     no_stand_in: NotRequired[str | None]
     """Why a group has no stand-in: ``strict``, ``routed``, ``own_mac``, ``provider``,
-    ``balanced``, ``routes``, ``send_from_virtual_mac``, ``inspection``, ``old_release``,
+    ``balanced``, ``routes``, ``strict_router``, ``inspection``, ``old_release``,
     ``not_ready``, ``no_votes``, ``moves``, ``pauses`` or ``no_answer``.
     """
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from hafw.base.ipc.messages import NoStandIn
 from hafw.config.attraction.model import AttractionMethod, GroupInterface
 from hafw.config.attraction.provider_line import (
     is_line_interface,
@@ -71,6 +72,21 @@ def announcements(cluster: ClusterConfig, node_name: str, group: str) -> dict[st
         if interface.group == group:
             frames[interface.name] = line_announcements(interface)
     return frames
+
+
+def stand_in_obstacle(cluster: ClusterConfig, group_name: str) -> NoStandIn | None:
+    """Return why a stand-in is forbidden for a group, or could not forward its packets."""
+    group = cluster.groups[group_name]
+    reasons = {
+        NoStandIn.STRICT: cluster.quorum == "strict",
+        NoStandIn.ROUTED: cluster.routed_segments_of(group) or group.own_next_hop,
+        NoStandIn.OWN_MAC: group.own_mac,
+        NoStandIn.PROVIDER: group_name in map(cluster.provider_group, cluster.providers),
+        NoStandIn.BALANCED: group.is_balanced,
+        NoStandIn.ROUTES: group.routes or group.addresses,
+        NoStandIn.STRICT_ROUTER: group.send_from_virtual_mac,
+    }
+    return next((reason for reason, applies in reasons.items() if applies), None)
 
 
 def is_group_interface(name: str, kind: str, mac: str) -> bool:
