@@ -41,7 +41,7 @@ def test_only_the_first_pause_costs_a_lease(lab_alone, tmp_path):
         wait_for("a long lease", lambda: length(lab, site.backup()).lease_ms >= 500)
         assert length(lab, first).limit == LeaseLimit.DELAY
         file = lab.paths(first).lease_tuning
-        wait_for("it is stored", lambda: read_tuning(file).lease_ms >= 500)
+        wait_for("it is stored", lambda: file.exists() and read_tuning(file).lease_ms >= 500)
 
         second = site.active()
         epoch = site.epoch(second)

@@ -161,12 +161,13 @@ def test_accepting_twice_is_dual_unless_it_was_commanded(nodes, judge):
     for commanded in (False, True):
         start_ns = now_ns()
         with Renewal(nodes.paths("gw1"), announce=False), Renewal(nodes.paths("gw2")):
-            time.sleep(0.05)
+            time.sleep(0.15)
         end_ns = now_ns()
         moves = [MoveWindow(start_ns, end_ns, end_ns - start_ns)] if commanded else []
         found = verdict(judge, moves)
         assert (found.dual_ms == 0) is commanded
-        assert (found.allowed_ms > 0) is commanded
+        # Until its first renewal, the accept deadline is that of a stand-in.
+        assert (found.allowed_ms > found.dual_ms) is commanded
 
 
 def test_programs_that_always_pass_are_no_gate(nodes, judge):
