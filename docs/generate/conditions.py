@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from string import Formatter
 
@@ -105,7 +106,7 @@ def _readable(template: str) -> str:
         literal + (name.upper() if name and FIELD_TYPES[name] is not FieldType.FLAG else "")
         for literal, name, _, _ in Formatter().parse(template)
     ]
-    return "".join(words).replace("|", " or ")
+    return re.sub(r"\[(\w+)\|\1\]", r"\1", "".join(words)).replace("|", " or ")
 
 
 @click.command()

@@ -100,7 +100,7 @@ _KEEPALIVED = {
     "notify_fault": _NO_SUCH_STATE,
     "notify_stop": _NO_SUCH_STATE,
     "virtual_rules": _ROUTES,
-    "static_routes": _STATIC,
+    "static_routes": ("they are not converted", "the top-level key `routes` of cluster.yaml"),
     "static_rules": _STATIC,
     "static_ipaddress": _STATIC,
     "track_group": ("no group moves because a static address or route is deleted", ""),
