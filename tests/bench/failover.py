@@ -437,9 +437,6 @@ class CutSeries:
         except BaseException:
             self._checker.close()
             raise
-        for pid in self._agents.pids:
-            os.sched_setaffinity(pid, {lease_cpu(self._lab.config.cpus, usable_cpus())})
-            os.sched_setscheduler(pid, os.SCHED_FIFO, os.sched_param(HOSTS_PRIORITY))
 
     def __enter__(self) -> CutSeries:
         return self
@@ -475,6 +472,10 @@ class CutSeries:
         checkers.
         """
         self._agents.start()
+        # Not before they run: their imports would stall the lease loops, and lengthen the lease.
+        for pid in self._agents.pids:
+            os.sched_setaffinity(pid, {lease_cpu(self._lab.config.cpus, usable_cpus())})
+            os.sched_setscheduler(pid, os.SCHED_FIFO, os.sched_param(HOSTS_PRIORITY))
         if not wait_until(ESTABLISH_BOUND_S, self._is_established, poll_s=0.05):
             raise StateError(
                 f"no flow within {ESTABLISH_BOUND_S:g} s: {self._cluster.health_problem()}"
