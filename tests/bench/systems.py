@@ -677,7 +677,7 @@ class Keepalived:
         config = keepalived_config(node, priority, self._spec, self.prepare(node))
         file = self._directory / f"{node}.conf"
         file.write_text(self.scripts + self._bfd_config(node) + config)
-        kinds = ["pid", "vrrp_pid", "bfd_pid"] if self._spec.bfd_ms else ["pid", "vrrp_pid"]
+        kinds = ["pid", "vrrp_pid", "bfd_pid"]  # keepalived 2.3 locks the last even without BFD.
         pids = [f"--{kind}={self._directory}/{node}.{kind}" for kind in kinds]
         # Without a syslog daemon, each message would wait for the machine's console.
         words = ["--dont-fork", "--log-console", "--no-syslog", "--vrrp", *pids]

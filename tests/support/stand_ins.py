@@ -137,8 +137,11 @@ def accepts(site, node):
 
 
 @contextmanager
-def traffic(site):
-    """Run streams on the fast path. None may hang, and no two gateways may announce."""
+def traffic(site, moves=()):
+    """Run streams on the fast path. None may hang, and no two gateways may announce.
+
+    At the end, `moves` has the windows of the moves that the caller has commanded.
+    """
     with ExitStack() as stack:
         stack.enter_context(refused_datagrams())
         bulk = Bulk(stack)
@@ -150,7 +153,8 @@ def traffic(site):
         wait_for("the fast path", lambda: site.syncd(holder).fast_path.flows >= 4)
         yield bulk
         bulk.wait_progress(100)
-        assert checker.take().verdict([]).dual_ms == 0
+        verdict = checker.take().verdict(moves)
+        assert verdict.dual_ms == 0, verdict
 
 
 @contextmanager

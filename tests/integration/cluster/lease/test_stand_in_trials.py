@@ -16,10 +16,12 @@ import pytest
 
 from cluster.lease.move_budget import MOVES_MAX, WINDOW_S, WINDOW_VARIABLE
 from cluster.lease.stand_in import WAIT_VARIABLE
+from hafw.lab.checkers.overlap import MoveWindow
 from hafw.lab.namespaces import SWITCH
 from tests.support.open_vswitch import Hypervisor
 from tests.support.own_lab import own_lab
-from tests.support.stand_ins import POLICY, count, suspect_falsely, traffic, wait_prepared
+from tests.support.site import boottime_ns
+from tests.support.stand_ins import POLICY, count, outlook, suspect_falsely, traffic, wait_prepared
 from tests.support.waiting import wait_20s as wait_for
 
 pytestmark = [
@@ -110,7 +112,8 @@ def test_a_split_that_leaves_the_hosts_with_the_backup(site):
 
 def test_a_gateway_that_keeps_pausing_stays_within_the_budget_of_moves(tmp_path):
     """The wait is fixed, so only the budget protects the MAC. The operator even moves it back."""
-    with started(tmp_path, window_s=WINDOW_S) as site, traffic(site) as bulk:
+    commanded = []
+    with started(tmp_path, window_s=WINDOW_S) as site, traffic(site, commanded) as bulk:
         pausing, _ = wait_prepared(site)
         command = ["bridge", "monitor", "fdb"]
         monitor = site.lab.spawn(SWITCH, command, stdout=subprocess.PIPE, text=True)
@@ -118,7 +121,10 @@ def test_a_gateway_that_keeps_pausing_stays_within_the_budget_of_moves(tmp_path)
         try:
             pause(site.lab, pausing, 20)
             wait_for("the hand-over", lambda: site.holders() not in ([], [pausing]))
+            start_ns = boottime_ns()
             site.move(pausing)
+            lease_ns = outlook(site.lab, pausing).lease_ms * 1_000_000
+            commanded.append(MoveWindow(start_ns, boottime_ns() + lease_ns, lease_ns))
             while time.monotonic() - began < 180:
                 pause(site.lab, pausing, 20)
                 bulk.wait_progress(200)
