@@ -433,10 +433,9 @@ class LeaseConfig(Model):
         ge=5,
         le=LONG_LEASE_MS_MAX,
         description="A fixed length of the cluster's lease. New connections wait this long in a "
-        "failover. "
-        "Without this key, the lease starts at 100 ms and tunes itself, between 100 and 1,000 ms. "
-        "It must be at least three times `heartbeat_ms`. A node that has just started waits "
-        "before it votes. The wait is `lease_ms` plus one second, and at least two seconds.",
+        "failover. Without this key, the lease starts at 100 ms and tunes itself, between 100 and "
+        "1,000 ms. It must be at least three times `heartbeat_ms`. A node that has just started "
+        "waits before it votes. The wait is `lease_ms` plus one second, and at least two seconds.",
     )
     port: Port = Field(7410, description="The UDP port for heartbeats and the cluster's lease.")
     multicast: IPv4Address = Field(

@@ -17,7 +17,7 @@ import time
 SAMPLE_S = 0.005
 """The sleep between two samples. A pause is measured too short by up to this time.
 
-A pause that ends a lease of 20 ms lasts at least 15 ms, and must show as half a lease.
+A pause that ends a fixed lease of 20 ms lasts at least 15 ms, and must show as half a lease.
 """
 
 
