@@ -157,7 +157,8 @@ def test_a_management_port_in_the_lan_is_a_fault_until_its_remedy(watch, address
     ip(SPACE, "address add 2001:db8:1::1/64 dev lan0 nodad")
     ip(SPACE, "address add fe80::1/64 dev lan0 nodad")
     seen = reported("route_competes", network=network, interface="lan0", other_interface="mgmt0")
-    await_faults(watch, seen, address)
+    # The kernel reports a new IPv6 address from a work queue, so one may still seem to be missing.
+    await_faults(watch, lambda faults: seen(faults) and len(faults.unfit) == 1, address)
     [(_, why)] = watch.faults.unfit
     inside(SPACE, *why.command("gw1").line.split())
     await_faults(watch, lambda faults: not faults.unfit, "after the remedy")
