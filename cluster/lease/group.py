@@ -360,6 +360,7 @@ class GroupCore:
         if self.active:
             self.announces.stop()
             self.announces.start(now_ns)
+            self._view.counters["reannouncements"] += 1
 
     def store_gate(self, deadline_ns: int) -> list[Effect]:
         """Return the effect that sets both gate deadlines. Without a policy they are 0."""

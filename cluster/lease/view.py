@@ -107,6 +107,8 @@ class PeerView(msgspec.Struct):
     """When the peer was last heard again after a silence of more than half a lease."""
     rejoined_ns: int | None = None
     """When the peer was last heard again after it had been cut off."""
+    reannounced_ns: int | None = None
+    """When the peer was last seen to announce a group again."""
 
     @property
     def ground(self) -> Ground:
@@ -161,6 +163,8 @@ class PeerView(msgspec.Struct):
         """
         if seq < self.beat_seq:
             return False
+        if beat.report.reannouncements != self.report.reannouncements:
+            self.reannounced_ns = now_ns
         self.beat = beat
         self.beat_seq = seq
         self.beat_ns = now_ns
@@ -992,6 +996,7 @@ class NodeView:
             burdens=burdens,
             marks_answers=params.gateway,
             spares_arp=params.gateway,
+            reannouncements=self.counters["reannouncements"],
             wanted=None if self.length.tuner is None else self.length.tuner.wanted,
         )
 

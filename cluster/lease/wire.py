@@ -207,6 +207,8 @@ class NodeReport(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """The lease that it wants, or None if its timers are fixed."""
     spares_arp: bool = False
     """True if it broadcasts no gratuitous ARP at rest, and answers the RARP copies of a look."""
+    reannouncements: U63 = 0
+    """How often it has begun a new burst of announcements for a group that it held already."""
     stand_in_wait_ms: U24 = 0
     """The wait for a sign of life that it wants, or 0 if it does not know stand-ins."""
     stand_ins: Annotated[tuple[StandInReport, ...], msgspec.Meta(max_length=STAND_INS_MAX)] = ()

@@ -161,6 +161,8 @@ class Announcements:
             is_takeover = self._holders.get(index) != self._view.params.node_id
             self._holders[index] = self._view.params.node_id
             lock = self._locks[index]
+            if is_takeover:
+                self._note_reannouncement(index)
             is_recent = is_takeover and lock.is_set(now_ns)
             locked_ns = lock.on_burst(sender.arp.length_ns, now_ns)
             if not (is_takeover and self._is_orderly(index)):
@@ -206,17 +208,27 @@ class Announcements:
         group = self._groups.get(index)
         return group is not None and group.proposer.held is not None
 
+    def _former_epoch(self, index: int) -> int:
+        """Return the epoch from which this node has taken a group over."""
+        group = self._groups[index]
+        role = group.role
+        return role.previous_epoch if role.epoch == group.proposer.active_epoch else role.epoch
+
+    def _note_reannouncement(self, index: int) -> None:
+        """Note the lock that a group's former holder has set by announcing the group again."""
+        former = self._view.peers.get(epoch_node(self._former_epoch(index)))
+        if former is not None and former.reannounced_ns is not None:
+            length_ns = LOCK_NS + self._senders[index].arp.length_ns
+            self._locks[index].on_burst(length_ns, former.reannounced_ns)
+
     def _is_orderly(self, index: int) -> bool:
         """Return True if a group's former holder has broadcast only when `MacLock` expects it.
 
         One that has failed may have had reasons which this node has not seen.
         """
-        group = self._groups[index]
-        role = group.role
-        is_updated = role.epoch == group.proposer.active_epoch
-        former_epoch = role.previous_epoch if is_updated else role.epoch
+        former_epoch = self._former_epoch(index)
         former = self._view.peers.get(epoch_node(former_epoch))
-        is_released = role.released_epoch >= former_epoch
+        is_released = self._groups[index].role.released_epoch >= former_epoch
         return is_released and former is not None and former.report.spares_arp
 
     def _send_arp(self, now_ns: int) -> None:

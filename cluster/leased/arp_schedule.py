@@ -48,7 +48,7 @@ Frame = tuple[str, bytes]
 class MacLock:
     """The time until which a switch may keep a group's MACs at the last holder's port.
 
-    Every gateway sees the same takeovers, and so knows when the holder has broadcast.
+    Every gateway sees the same takeovers, and a holder reports its other bursts in its heartbeats.
     """
 
     def __init__(self) -> None:

@@ -10,12 +10,14 @@ from contextlib import contextmanager
 
 import pytest
 
+from cluster.lease.stand_in import WAIT_VARIABLE
 from hafw.base.frames import mac_octets, nameless_announcements
 from hafw.kernel.netns import entered
 from hafw.lab.namespaces import namespace_of
 from tests.support.network import on
 from tests.support.open_vswitch import LOCK_S, Hypervisor
 from tests.support.own_lab import FOLDER, own_lab
+from tests.support.stand_ins import count, wait_prepared
 from tests.support.waiting import wait_for
 
 pytestmark = [
@@ -82,6 +84,23 @@ def keep_locked(sender):
     for _ in range(300):
         sender.sendto(nameless_announcements(mac_octets(VIRTUAL_MAC))[0], ("hv1-lan", 0))
         time.sleep(0.1)
+
+
+def test_a_move_outwaits_the_lock_of_a_holder_that_has_taken_its_mac_back(tmp_path, monkeypatch):
+    """There is no self-test, which would make the switch follow in the end."""
+    monkeypatch.setenv(WAIT_VARIABLE, "50")
+    cluster = (FOLDER / "cluster.yaml").read_text() + "self_test: {enabled: false}\n"
+    with hypervisor(tmp_path, cluster) as site:
+        site.wait_followed(VIRTUAL_MAC, "gw1")
+        time.sleep(QUIET_S)
+        wait_prepared(site)
+        site.lab.silence("gw2", direction="to")
+        wait_for("gw1 takes the MAC back", lambda: count(site, "stand_ins_overruled"))
+        site.lab.heal("gw2")
+        wait_prepared(site)
+        assert site.active() == "gw1"
+        site.move("gw2")
+        site.wait_followed(VIRTUAL_MAC, "gw2")
 
 
 def test_the_mac_of_a_line_moves(tmp_path):
