@@ -77,6 +77,8 @@ class Bulk:
 
     def _run(self, name, sender, receiver):
         sender.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4 * len(BLOCK))
+        # After some seconds without a path, BBR can pace its next packet half a minute later.
+        sender.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"cubic")
         sender.settimeout(HANG_S)
         receiver.settimeout(HANG_S)
         try:
@@ -99,7 +101,7 @@ class Bulk:
         before = dict(self.blocks)
 
         def has_progressed():
-            assert self.failures == []
+            assert not self.failures, self.failures
             return all(self.blocks[name] >= before[name] + blocks for name in before)
 
         wait_for("the streams go on", has_progressed, HANG_S + 5)
