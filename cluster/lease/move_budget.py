@@ -26,6 +26,8 @@ WINDOW_S = 185
 """How long a move counts. That is a little longer than in the switches, which see it later."""
 WINDOW_VARIABLE = "HAFW_MOVE_WINDOW_S"
 """The environment variable with which labs and tests shorten the window, or set it to 0."""
+LOCK_S = 12
+"""How long a switch may keep a MAC at a holder that has begun to announce it (ADR 0032)."""
 _KEPT_MAX = 16
 
 
@@ -50,6 +52,14 @@ class RecentMoves:
         self._at_ns: dict[int, int] = {}
         self._for_fault_ns: int | None = None
         self._strays_ns: list[int] = []
+        self.taken_ns: int | None = None
+        """When this node learned of the present holder."""
+
+    def may_be_locked(self, reannounced_ns: int | None, now_ns: int) -> bool:
+        """Return True if a switch may refuse a move, because the holder has just announced."""
+        lock_ns = min(self._window_ns, LOCK_S * 1_000_000_000)
+        bursts_ns = (self.taken_ns, reannounced_ns)
+        return any(at_ns is not None and now_ns < at_ns + lock_ns for at_ns in bursts_ns)
 
     def add_strays(self, count: int, at_ns: int) -> None:
         """Record moves of the MAC that have not changed the holder."""

@@ -167,6 +167,8 @@ class StandIns:
             return NoStandIn.NO_VOTES
         if wait_for_moves_s(group.handover.counted_s(now_ns), 1 + STRAY_MOVES, for_fault=True):
             return NoStandIn.MOVES
+        if group.handover.recent.may_be_locked(holder.reannounced_ns, now_ns):
+            return NoStandIn.MOVES
         if self.wait_ms(self._node_id, holder.node_id) * NS_PER_MS >= view.lease_ns:
             return NoStandIn.PAUSES
         return None if holder.node_id in self._answering else NoStandIn.NO_ANSWER

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from cluster.lease import tuning
 from cluster.lease.core import LeaseCore
 from cluster.lease.events import Announce, Attract, HolderSilent, SignsOfLife
+from cluster.lease.move_budget import LOCK_S, WINDOW_S
 from cluster.leased.status import length_status
 from hafw.base.ipc.messages import NoStandIn, Placement, PolicyInspects
 from tests.simulation.configurations import CONFIGURATIONS, STRICT
@@ -216,6 +217,7 @@ def test_the_wait_shortens_in_steps_and_grows_after_a_false_suspicion(monkeypatc
 @pytest.mark.parametrize("carries", [False, True])
 def test_suspicions_stay_within_the_budget_of_moves(carries):
     world = Switched(0, window_ns=20 * S)
+    world.wait(LOCK_S * S)
     for _ in range(8):
         world.suspect(3 - world.holders()[0], carries=carries)
         world.wait(2 * S)
@@ -224,6 +226,20 @@ def test_suspicions_stay_within_the_budget_of_moves(carries):
     world.wait(5 * S)
     world.suspect(backup := 3 - world.holders()[0])
     assert world.stands_in(backup)
+
+
+def test_no_stand_in_meets_the_lock_that_an_announcement_sets_in_a_switch():
+    world = Switched(0, window_ns=WINDOW_S * S)
+    for _ in ("after the takeover", "after a repeated announcement"):
+        world.suspect()
+        assert not world.stands_in()
+        world.tell(2, SignsOfLife(frozenset({1})))
+        world.wait(LOCK_S * S)
+        assert world.outlook(9)[1] is None
+        holder = world.nodes[1]
+        holder.core.groups[GROUP].announce_again(holder.local(world.now))
+        world.wait(S)
+        assert world.outlook(9) == (0, NoStandIn.MOVES)
 
 
 @pytest.mark.parametrize("name", CONFIGURATIONS)
