@@ -96,7 +96,7 @@ def timers_document(
     """
     from cluster.lease.fitting import fitting_lease_ms, is_too_distant
     from hafw.config.sections import LEASE_MS_MAX
-    from hafw.status.lease_length import length_in_force, why_no_stand_in
+    from hafw.status.lease_length import length_in_force, why_never_a_stand_in, why_no_stand_in
     from hafw.status.verdict import newest_reports
     from hafw.status.worst_case import (
         ASSUMED_MS,
@@ -159,7 +159,7 @@ def timers_document(
         "loop_ms": loop_ms,
         "fitting_lease_ms": fitting_ms,
         "advice": advice,
-        "no_stand_in": why_no_stand_in(length) if length else "",
+        "no_stand_in": why_no_stand_in(length) if length else why_never_a_stand_in(config),
         "stalls": stalls,
         "relations": [
             {

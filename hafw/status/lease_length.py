@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from hafw.base.ipc.messages import LeaseLengthStatus, LeaseLimit, NoStandIn
+from hafw.config.attraction import stand_in_obstacle
 from hafw.status.model import LeaseLength, StatusTables
 
 if TYPE_CHECKING:
@@ -34,7 +35,7 @@ _NO_STAND_IN: dict[str, str] = {
     NoStandIn.OLD_RELEASE: "a node runs an older release",
     NoStandIn.NOT_READY: "no BACKUP is synced, in service and as fit as the ACTIVE gateway",
     NoStandIn.NO_VOTES: "a BACKUP could not get enough votes",
-    NoStandIn.MOVES: "a group has moved too often in the last three minutes",
+    NoStandIn.MOVES: "a group has moved in the last seconds, or twice in three minutes",
     NoStandIn.PAUSES: "a gateway has recently paused for half a lease or more",
     NoStandIn.NO_ANSWER: "too few paths between the gateways carry Ethernet type 0x88b5",
 }
@@ -85,6 +86,12 @@ def why_no_stand_in(length: LeaseLength) -> str:
     return _NO_STAND_IN.get(code, code)
 
 
+def why_never_a_stand_in(config: ClusterConfig) -> str:
+    """Return why cluster.yaml rules a stand-in out for some group, or ""."""
+    obstacles = (stand_in_obstacle(config, group) for group in config.groups)
+    return next((_NO_STAND_IN[obstacle] for obstacle in obstacles if obstacle), "")
+
+
 def outage_sentence(length: LeaseLength) -> str:
     """Return how long a power cut of the ACTIVE gateway would interrupt connections."""
     lease_ms = length["lease_ms"]
@@ -92,6 +99,6 @@ def outage_sentence(length: LeaseLength) -> str:
         return f"A power cut costs about {lease_ms} ms. There is no stand-in, because {reason}."
     outage_ms = (length.get("stand_in_ms") or 0) + REQUEST_MS
     return (
-        f"A power cut costs established connections about {outage_ms} ms, and new ones up to "
+        f"A power cut costs established connections about {outage_ms} ms, and new ones about "
         f"{lease_ms} ms."
     )

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from hafw.base.ipc.messages import LeaseLengthStatus, LeaseLimit, NoStandIn, encode
 from hafw.base.paths import NodePaths
+from hafw.cli.timers import timers_document
 from hafw.runtime.clients.client import LocalClient
 from hafw.status.document import merge
 from hafw.status.overview import render_overview
@@ -40,7 +41,7 @@ def test_the_active_node_tells_the_lease_and_its_limit():
 def test_the_outage_of_a_power_cut_follows_the_stand_in():
     status = status_with(gw1=replace(LATE, stand_in_ms=4, no_stand_in=None))
     told = " ".join(overview(status))
-    assert "established connections about 6 ms, and new ones up to 60 ms" in told
+    assert "established connections about 6 ms, and new ones about 60 ms" in told
 
 
 @pytest.mark.parametrize("reason", NoStandIn)
@@ -79,3 +80,11 @@ def test_nobody_waits_for_a_daemon_that_does_not_know_the_question(answer, tmp_p
             if answer:
                 daemon.sendto(encode(answer), sender)
             assert take_length() == answer
+
+
+@pytest.mark.parametrize(
+    ("quorum", "reason"), [("majority", ""), ("strict", "the quorum is strict")]
+)
+def test_the_timers_of_a_file_say_why_it_has_no_stand_in(quorum, reason):
+    config = CONFIG.model_copy(update={"quorum": quorum})
+    assert timers_document(config, merge("lab", []))["no_stand_in"] == reason
