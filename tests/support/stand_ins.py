@@ -11,7 +11,7 @@ from hafw.kernel.netns import entered
 from hafw.kernel.nft.libnftables import Nftables
 from hafw.lab.checkers.processes import GateChecker
 from hafw.lab.namespaces import SWITCH, namespace_of
-from hafw.runtime.clients.client import LocalClient
+from hafw.runtime.clients.client import LocalClient, Unavailable
 from tests.support.busy_connections import SERVERS
 from tests.support.own_lab import FOLDER
 from tests.support.site import boottime_ns
@@ -31,7 +31,9 @@ def opened(host, *arguments):
 
 
 def outlook(lab, node):
-    return LocalClient(lab.paths(node)).ask_lease_length(2.0)
+    answer = LocalClient(lab.paths(node)).ask_lease_length(2.0)
+    assert not isinstance(answer, Unavailable), answer
+    return answer
 
 
 def wait_prepared(site, timeout_s=30):
