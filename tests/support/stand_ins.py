@@ -31,9 +31,13 @@ def opened(host, *arguments):
 
 
 def outlook(lab, node):
-    answer = LocalClient(lab.paths(node)).ask_lease_length(2.0)
-    assert not isinstance(answer, Unavailable), answer
-    return answer
+    """Ask a node for its lease. During a hand-over, its socket's queue of 10 can be full."""
+
+    def ask():
+        answer = LocalClient(lab.paths(node)).ask_lease_length(2.0)
+        return not isinstance(answer, Unavailable) and answer
+
+    return wait_for(f"hafw-leased on {node} answers", ask, 2.0)
 
 
 def wait_prepared(site, timeout_s=30):
