@@ -4,7 +4,7 @@ import select
 import socket
 import threading
 import time
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 
 from cluster.leased.signs_of_life import ETHERNET_TYPE
 from hafw.kernel.netns import entered
@@ -183,9 +183,19 @@ def dropping(lab, node, match, hook="ingress"):
 
 
 def suspect_falsely(site):
-    """Drop a healthy holder's signs of life until its BACKUP stands in. Return that BACKUP."""
+    """Drop a healthy holder's signs of life until its BACKUP stands in. Return that BACKUP.
+
+    A BACKUP that is not ready at that very moment omits the stand-in, and needs a new silence.
+    """
     before = count(site, "stand_ins")
-    holder, backup = wait_prepared(site)
-    with dropping(site.lab, holder, f"ether type {ETHERNET_TYPE}"):
-        wait_for("a stand-in", lambda: count(site, "stand_ins") > before)
-    return backup
+
+    def has_stood_in():
+        return count(site, "stand_ins") > before
+
+    for _ in range(3):
+        holder, backup = wait_prepared(site)
+        with dropping(site.lab, holder, f"ether type {ETHERNET_TYPE}"), suppress(AssertionError):
+            wait_for("a stand-in", has_stood_in, 2.0)
+        if has_stood_in():
+            return backup
+    raise AssertionError("three silences have caused no stand-in")
