@@ -68,6 +68,10 @@ class RollState(Protocol):
     def error(self) -> str:
         """Why it has failed, or ""."""
 
+    @property
+    def pending(self) -> tuple[str, ...]:
+        """The nodes that are still to restart, in their order."""
+
 
 class Restarts(Protocol):
     """The means to restart nodes one at a time: `hafw.node.restart.manager.RestartManager`."""
@@ -79,7 +83,7 @@ class Restarts(Protocol):
     async def start(
         self, nodes: Collection[str], *, why: str, key: str = "", dry_run: bool = False,
         new: ClusterConfig | None = None,
-    ) -> object:  # fmt: skip
+    ) -> RollState:  # fmt: skip
         """Check and begin a rolling restart, once for each `key`. Raises HafwError."""
 
 
@@ -221,7 +225,7 @@ class RevisionPipeline:
             new = replace(new, restart_s=RESTART_S * len(restart))
         # A rollback may be the way out of a failure.
         if restart and (new.confirm_s or not is_rollback):
-            await self._check_restart(restart, states, draft.config)
+            restart = await self._check_restart(restart, states, draft.config)
         tried = {name: answer.facts for name, answer in answers.items()}
         if not is_rollback:
             await self._operations.admit(tried, dry_run=request.dry_run)
@@ -347,8 +351,8 @@ class RevisionPipeline:
 
     async def _check_restart(
         self, restart: list[str], present: Collection[str], new: ClusterConfig
-    ) -> None:
-        """Raise RefusedError unless these nodes could be restarted one at a time now."""
+    ) -> list[str]:
+        """Return the order of these nodes' restarts. Raise RefusedError if they cannot begin."""
         staying = [name for name in self._peers.config.nodes if name in new.nodes]
         if away := [name for name in staying if name not in present]:
             raise RefusedError(
@@ -356,7 +360,8 @@ class RevisionPipeline:
                 f"take part {UNCHANGED}"
             )
         assert self._restarts is not None
-        await self._restarts.start(restart, why="a revision", dry_run=True, new=new)
+        roll = await self._restarts.start(restart, why="a revision", dry_run=True, new=new)
+        return [name for name in roll.pending if name in restart]
 
     async def _require_spared(self, name: str) -> None:
         """Raise RefusedError unless traffic continues while a node changes its link address."""

@@ -416,7 +416,8 @@ def test_what_is_refused(world, cluster, policy, how):
 def test_a_dry_run_and_an_unanswered_question_change_nothing(world):
     for how in ({"dry_run": True}, {"may_restart": False}):
         result = apply(world, world.gw1, SLOWER, **how)
-        assert (result.changed, result.decided, result.restart) == (True, False, [*world.nodes])
+        assert (result.changed, result.decided) == (True, False)
+        assert result.restart == ["wit", "gw2", "gw1"]  # The order of the rolling restart.
     assert (world.in_force(), head(world).step) == (BEFORE, 0)
 
 

@@ -354,6 +354,7 @@ class Restarts:
             self.node.world.rolls[key] = why
             self.node.roll = SimpleNamespace(key=key, state="running", error="")
             self.node.world.later(1, lambda roll=self.roll: self._go_on(roll, nodes))
+        return SimpleNamespace(pending=sorted(nodes, reverse=True))
 
     def _go_on(self, roll, names):
         world = self.node.world

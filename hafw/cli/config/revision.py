@@ -101,7 +101,7 @@ def decide_with_consent(
         give_result(readmitted=list(result.readmitted))
     if result.restart and not request.local:
         nodes = ", ".join(result.restart)
-        click.echo(f"To be restarted one at a time, in a safe order: {nodes}", err=True)
+        click.echo(f"To be restarted one at a time: {nodes}", err=True)
     accept_risks(result.risks, yes=accepts_risks, command=f"config {request.verb}")
     if result.changed and not (result.decided or now.dry_run):
         # A script may overwrite edits, because each gateway keeps a copy.
