@@ -30,9 +30,13 @@ from hafw.kernel.nflog import NflogSocket
 from sync.groups.roles import RoleState
 from sync.wire.control import IP_HEADER_BYTES_MIN, HeldPacket
 
-PACKETS_MAX = 256
-HOLD_S = 0.4
-"""How long one gateway holds a packet. Two such waits end before a host repeats its SYN."""
+PACKETS_MAX = 1024
+HOLD_S = 0.8
+"""How long a packet waits for the group's next holder."""
+GATE_WAIT_S = 0.2
+"""How long a peer's packet waits for the gate. Both waits end before a host repeats its SYN."""
+BATCH_MAX = 128
+"""The packets that go on in one turn of the loop, which must not delay its beacon."""
 RETRY_S = 0.005
 """How often the gate is tried. No message says that a cancelled handover has opened it again."""
 _PACKET_BYTES_MAX = 9000
@@ -127,21 +131,27 @@ class HeldPackets:
     def on_message(self, message: HeldPacket, *, now: float) -> None:
         """Hold a packet from the group's former holder, until this node's gate is open."""
         if message.group in self._roles:
-            self._hold(_Waiting(message, now + HOLD_S, is_from_peer=True), now)
+            self._hold(_Waiting(message, now + GATE_WAIT_S, is_from_peer=True), now)
 
     def release(self, *, now: float) -> None:
-        """Pass on the packets whose group has a holder, in their order, and drop expired ones."""
+        """Pass on a batch of the packets whose group has a holder, and drop expired ones."""
         remaining = []
         closed: set[int] = set()
+        room = BATCH_MAX
         for waiting in self._waiting:
             group = waiting.message.group
             if now >= waiting.expires_at:
                 self.counters["held_expired"] += 1
-            elif group in closed or not self._pass_on(waiting):
+            elif room and group not in closed and self._pass_on(waiting):
+                room -= 1
+            else:
                 closed.add(group)
                 remaining.append(waiting)
         self._waiting = remaining
-        self.next_at = now + RETRY_S if remaining else math.inf
+        if remaining:
+            self.next_at = now + RETRY_S if room else now
+        else:
+            self.next_at = math.inf
 
     def _from_log(self, logged: netlink.Attributes) -> HeldPacket | None:
         """Return the packet in an NFLOG message, if hafw holds it on a group's interface."""

@@ -9,7 +9,7 @@ import pytest
 
 from hafw.base.flow import HANDOVER_MARK, HELD_LOG_GROUP, HELD_LOG_PREFIX
 from sync.groups.roles import RoleState
-from sync.held_packets import HOLD_S, PACKETS_MAX, HeldPackets
+from sync.held_packets import BATCH_MAX, HOLD_S, PACKETS_MAX, HeldPackets
 from tests.support.gate_env import GROUP, MAC, VIP4, VIP6, Renewal, Sniffer, built_net
 from tests.support.waiting import wait_5s as wait_for
 
@@ -124,6 +124,18 @@ def test_the_number_of_packets_and_their_wait_are_bounded(gw1):
     gw1.arrive(VIP4, *[b"x"] * (PACKETS_MAX + 3))
     with Renewal(gw1.paths):
         assert gw1.release(HOLD_S) == {"held_no_room": 3, "held_expired": PACKETS_MAX}
+
+
+def test_packets_outwait_a_grown_lease_and_go_on_in_batches(gw1):
+    payloads = [b"%d" % number for number in range(BATCH_MAX + 3)]
+    gw1.role.holder_id = 0
+    gw1.arrive(VIP4, *payloads)
+    assert gw1.release(0.75) == {}
+    gw1.role.holder_id = 2
+    assert gw1.release(0.75) == {"held_sent": BATCH_MAX}
+    assert gw1.held.next_at == 0.75
+    assert gw1.release(0.75) == {"held_sent": len(payloads)}
+    assert [message.packet[28:] for message in gw1.sent] == payloads
 
 
 def test_a_packet_that_another_rule_logs_to_the_group_is_not_held(gw1):
