@@ -77,6 +77,10 @@ class GroupParams(msgspec.Struct, frozen=True):
     """The segments with an upstream check, through which the group reaches its providers."""
     no_stand_in: NoStandIn | None = None
     """What in cluster.yaml keeps every BACKUP from standing in."""
+    burst_ns: int = 0
+    """How long a holder needs to announce all VIPs."""
+    frames_digest: int = 0
+    """A checksum of the announcements. A holder announces anew when they change."""
 
     @property
     def label(self) -> str:

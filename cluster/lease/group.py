@@ -420,6 +420,8 @@ class GroupCore:
     def reconfigure(self, params: GroupParams, now_ns: int) -> list[Effect]:
         """Take new settings. A node that is no longer a candidate gives its lease up."""
         effects = [] if self._own in params.order else self.withdraw(now_ns)
+        if params.frames_digest != self.params.frames_digest:
+            self.handover.recent.announced_ns = now_ns
         self.params = params
         self._candidacy.group = params
         self.look.group = params

@@ -332,7 +332,7 @@ class HandOver:
         self._seen_epoch = self._group.role.epoch
         holder = epoch_node(self._seen_epoch)
         if before != holder:
-            self.recent.taken_ns = now_ns
+            self.recent.announced_ns = now_ns
         if before in (0, holder):
             return
         self.recent.add(self._seen_epoch, now_ns)

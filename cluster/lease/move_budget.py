@@ -26,8 +26,8 @@ WINDOW_S = 185
 """How long a move counts. That is a little longer than in the switches, which see it later."""
 WINDOW_VARIABLE = "HAFW_MOVE_WINDOW_S"
 """The environment variable with which labs and tests shorten the window, or set it to 0."""
-LOCK_S = 12
-"""How long a switch may keep a MAC at a holder that has begun to announce it (ADR 0032)."""
+LOCK_NS = 6_000_000_000
+"""How long a switch may take to notice a gratuitous ARP, and then keep the MAC at its port."""
 _KEPT_MAX = 16
 
 
@@ -52,14 +52,17 @@ class RecentMoves:
         self._at_ns: dict[int, int] = {}
         self._for_fault_ns: int | None = None
         self._strays_ns: list[int] = []
-        self.taken_ns: int | None = None
-        """When this node learned of the present holder."""
+        self.announced_ns: int | None = None
+        """When this node last learned of a new holder, or of other frames that it announces."""
 
-    def may_be_locked(self, reannounced_ns: int | None, now_ns: int) -> bool:
-        """Return True if a switch may refuse a move, because the holder has just announced."""
-        lock_ns = min(self._window_ns, LOCK_S * 1_000_000_000)
-        bursts_ns = (self.taken_ns, reannounced_ns)
-        return any(at_ns is not None and now_ns < at_ns + lock_ns for at_ns in bursts_ns)
+    def may_be_locked(self, reannounced_ns: int | None, burst_ns: int, now_ns: int) -> bool:
+        """Return True if a switch may refuse a move, because the holder has just announced.
+
+        A burst may wait for the end of an earlier lock, and its last frame sets another one.
+        """
+        lock_ns = min(self._window_ns, LOCK_NS + burst_ns + LOCK_NS)
+        starts_ns = (self.announced_ns, reannounced_ns)
+        return any(at_ns is not None and now_ns < at_ns + lock_ns for at_ns in starts_ns)
 
     def add_strays(self, count: int, at_ns: int) -> None:
         """Record moves of the MAC that have not changed the holder."""

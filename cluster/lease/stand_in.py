@@ -167,7 +167,8 @@ class StandIns:
             return NoStandIn.NO_VOTES
         if wait_for_moves_s(group.handover.counted_s(now_ns), 1 + STRAY_MOVES, for_fault=True):
             return NoStandIn.MOVES
-        if group.handover.recent.may_be_locked(holder.reannounced_ns, now_ns):
+        recent = group.handover.recent
+        if recent.may_be_locked(holder.reannounced_ns, group.params.burst_ns, now_ns):
             return NoStandIn.MOVES
         if self.wait_ms(self._node_id, holder.node_id) * NS_PER_MS >= view.lease_ns:
             return NoStandIn.PAUSES
@@ -218,6 +219,7 @@ class StandIns:
             if group.role.holder != silent.node:
                 continue
             if obstacle := self.obstacle(group, now_ns):
+                self._view.counters["stand_ins_omitted"] += 1
                 facts = (("group", group.params.index), ("why", obstacle.value))
                 effects.append(LogEvent("stand_in_omitted", facts))
             else:

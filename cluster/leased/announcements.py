@@ -14,8 +14,9 @@ from collections.abc import Collection, Mapping
 
 from cluster.blocking_calls import BlockingCallExecutor
 from cluster.lease.group import BATCH_GAP_NS, AnnounceQueue, GroupCore
+from cluster.lease.move_budget import LOCK_NS
 from cluster.lease.view import NodeView
-from cluster.leased.arp_schedule import LOCK_NS, ArpSchedule, MacLock
+from cluster.leased.arp_schedule import ArpSchedule, MacLock
 from cluster.leased.mac_refresh import MacRefreshTimer
 from cluster.leased.plan import LeasedPlan
 from cluster.leased.router_updates import RouterUpdates

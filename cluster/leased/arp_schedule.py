@@ -20,6 +20,7 @@ from collections import deque
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import zip_longest
 
+from cluster.lease.move_budget import LOCK_NS
 from hafw.base.frames import (
     ARP_MARK,
     ARP_OPERATION,
@@ -32,8 +33,6 @@ from hafw.base.frames import (
 from hafw.kernel.neighbours.budget import Share
 
 _SECOND_NS = 1_000_000_000
-LOCK_NS = 6 * _SECOND_NS
-"""The lock, and the time that the switch may take to notice a frame."""
 REPEAT_NS = _SECOND_NS // 4
 """When each interface's first frame is repeated, in case it was lost."""
 REST_GAP_NS = _SECOND_NS // 2
@@ -43,6 +42,12 @@ _ALL_HOSTS = bytes.fromhex("01005e000001")
 
 Frame = tuple[str, bytes]
 """An interface, and a frame to send on it."""
+
+
+def burst_length_ns(frames: Mapping[str, Sequence[bytes]]) -> int:
+    """Return how long the ARP of a group's announcements takes, unless others use the budget."""
+    count = sum(is_arp(frame) for of_interface in frames.values() for frame in of_interface)
+    return REPEAT_NS + count * _SECOND_NS // Share.ROUTINE
 
 
 class MacLock:
@@ -86,8 +91,7 @@ class ArpSchedule:
         for port, frame in requests:
             if port not in own_mac and any(frame[ARP_SENDER:ARP_MARK]):
                 self._at_rest.append((port, _ALL_HOSTS + frame[6:]))
-        self.length_ns = REPEAT_NS + len(every) * _SECOND_NS // Share.ROUTINE
-        """How long a burst takes, unless other senders use the budget."""
+        self.length_ns = burst_length_ns(frames)
         self._first_queue: deque[Frame] = deque()
         self._urgent_queue: deque[Frame] = deque()
         self._routine_queue: deque[Frame] = deque()

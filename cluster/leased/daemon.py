@@ -352,6 +352,7 @@ class Leased:
         stored_ms = read_longest_ms(self._paths.longest_lease)
         params = replace(
             LeaseParams.from_config(self._config, node_name),
+            groups=self._loader.plan.groups,
             earlier_lease_ns=disk.longest_ms * NS_PER_MS,
             longest_is_stored=stored_ms >= self._config.lease.longest_ms,
             move_window_ns=int(os.environ.get(WINDOW_VARIABLE, WINDOW_S)) * 1000 * NS_PER_MS,

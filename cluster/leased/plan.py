@@ -9,15 +9,18 @@ Only root can write that file, whereas hafw-syncd too can send to the daemon's s
 from __future__ import annotations
 
 import os
+import zlib
 from concurrent.futures import Future
 
 import msgspec
+from msgspec.structs import replace
 
 from cluster.blocking_calls import BlockingCallExecutor
 from cluster.health.look_sockets import LookPlan, plan_looks
 from cluster.health.needs import ConnectedNetwork, ForwardingRequirements, connected_networks
 from cluster.health.upstream import UpstreamPlan, plan_checks
 from cluster.lease.events import DampingParams, GroupParams, LeaseParams, PledgeParams
+from cluster.leased.arp_schedule import burst_length_ns
 from cluster.leased.heartbeat_paths import PathPlan, plan_paths
 from hafw.base.errors import StateError
 from hafw.base.frames import mac_octets, rarp_frame
@@ -80,6 +83,10 @@ class LeasedPlan(msgspec.Struct, frozen=True):
         interfaces = created_interfaces(config, node_name)
         followed = [*config.followed_groups(node_name)]
         followed += map(config.provider_group, config.providers_of(node_name))
+        frames = {
+            group.index: announcements(config, node_name, name) if name in methods else {}
+            for name, group in config.groups.items()
+        }
         return cls(
             fixed=fixed_settings(config),
             resources=group_resources(config),
@@ -96,7 +103,7 @@ class LeasedPlan(msgspec.Struct, frozen=True):
                 f"the device of segment {interface.segment}": interface.parent
                 for interface in interfaces
             },
-            groups=params.groups,
+            groups=tuple(_with_frames(group, frames[group.index]) for group in params.groups),
             damping=params.damping,
             pledges=params.pledges,
             files_digest=params.files_digest,
@@ -107,10 +114,7 @@ class LeasedPlan(msgspec.Struct, frozen=True):
             needs=needs,
             networks=connected_networks(needs.ports),
             devices=[(interface.group_index, interface.name) for interface in interfaces],
-            frames={
-                group.index: announcements(config, node_name, name) if name in methods else {}
-                for name, group in config.groups.items()
-            },
+            frames=frames,
             followed=[config.groups[name].index for name in dict.fromkeys(followed)],
             balanced={
                 group.index: (list(group.vips), [config.nodes[name].id for name in group.order])
@@ -141,6 +145,12 @@ class LeasedPlan(msgspec.Struct, frozen=True):
         if moved := moved_between_groups(self.resources, new.resources):
             return f"{moved[0]} would pass from one group to another, which have separate leases"
         return ""
+
+
+def _with_frames(group: GroupParams, frames: dict[str, list[bytes]]) -> GroupParams:
+    """Return a group's settings with what the core must know of its announcements."""
+    digest = zlib.crc32(msgspec.msgpack.encode(frames))
+    return replace(group, burst_ns=burst_length_ns(frames), frames_digest=digest)
 
 
 class PlanLoader:

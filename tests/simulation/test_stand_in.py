@@ -7,8 +7,15 @@ from msgspec.structs import replace
 
 from cluster.lease import tuning
 from cluster.lease.core import LeaseCore
-from cluster.lease.events import Announce, Attract, HolderSilent, SignsOfLife
-from cluster.lease.move_budget import LOCK_S, WINDOW_S
+from cluster.lease.events import (
+    Announce,
+    Attract,
+    HolderSilent,
+    OwnFaults,
+    Reconfigured,
+    SignsOfLife,
+)
+from cluster.lease.move_budget import LOCK_NS, WINDOW_S
 from cluster.leased.status import length_status
 from hafw.base.ipc.messages import NoStandIn, Placement, PolicyInspects
 from tests.simulation.configurations import CONFIGURATIONS, STRICT
@@ -217,7 +224,7 @@ def test_the_wait_shortens_in_steps_and_grows_after_a_false_suspicion(monkeypatc
 @pytest.mark.parametrize("carries", [False, True])
 def test_suspicions_stay_within_the_budget_of_moves(carries):
     world = Switched(0, window_ns=20 * S)
-    world.wait(LOCK_S * S)
+    world.wait(2 * LOCK_NS)
     for _ in range(8):
         world.suspect(3 - world.holders()[0], carries=carries)
         world.wait(2 * S)
@@ -234,12 +241,30 @@ def test_no_stand_in_meets_the_lock_that_an_announcement_sets_in_a_switch():
         world.suspect()
         assert not world.stands_in()
         world.tell(2, SignsOfLife(frozenset({1})))
-        world.wait(LOCK_S * S)
+        world.wait(2 * LOCK_NS)
         assert world.outlook(9)[1] is None
         holder = world.nodes[1]
         holder.core.groups[GROUP].announce_again(holder.local(world.now))
         world.wait(S)
         assert world.outlook(9) == (0, NoStandIn.MOVES)
+
+
+@pytest.mark.parametrize("burst_s", [1, 20])
+def test_no_stand_in_begins_until_the_lock_of_a_new_files_last_vip_has_ended(burst_s):
+    world = Switched(0, window_ns=WINDOW_S * S)
+    world.wait(2 * LOCK_NS)
+    params = world.nodes[2].core.params
+    groups = tuple(replace(group, burst_ns=burst_s * S) for group in params.groups)
+    same = Reconfigured(groups, params.damping, params.files_digest, OwnFaults())
+    world.wait(burst_s * S)
+    world.tell(2, same)
+    assert world.outlook(2)[1] is None
+    groups = tuple(replace(group, frames_digest=1) for group in groups)
+    world.tell(2, replace(same, groups=groups))
+    world.wait(2 * LOCK_NS + burst_s * S - S // 2)
+    assert world.outlook(2) == (0, NoStandIn.MOVES)
+    world.wait(S)
+    assert world.outlook(2)[1] is None
 
 
 @pytest.mark.parametrize("name", CONFIGURATIONS)

@@ -4,7 +4,8 @@ import select
 import socket
 import threading
 import time
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
+from functools import partial
 
 from cluster.leased.signs_of_life import ETHERNET_TYPE
 from hafw.kernel.netns import entered
@@ -192,10 +193,14 @@ def suspect_falsely(site):
     def has_stood_in():
         return count(site, "stand_ins") > before
 
+    def has_reacted(omitted):
+        return has_stood_in() or count(site, "stand_ins_omitted") > omitted
+
     for _ in range(3):
         holder, backup = wait_prepared(site)
-        with dropping(site.lab, holder, f"ether type {ETHERNET_TYPE}"), suppress(AssertionError):
-            wait_for("a stand-in", has_stood_in, 2.0)
+        omitted = count(site, "stand_ins_omitted")
+        with dropping(site.lab, holder, f"ether type {ETHERNET_TYPE}"):
+            wait_for("a stand-in, or its omission", partial(has_reacted, omitted), 2.0)
         if has_stood_in():
             return backup
     raise AssertionError("three silences have caused no stand-in")

@@ -6,7 +6,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cluster.leased.arp_schedule import LOCK_NS, ArpSchedule, MacLock
+from cluster.lease.move_budget import LOCK_NS
+from cluster.leased.arp_schedule import ArpSchedule, MacLock
 from hafw.config.attraction.virtual_mac import announcement_frames, arp_frames
 from hafw.kernel.neighbours.budget import Share
 from tests.support.arp_budgets import simulated_budget
