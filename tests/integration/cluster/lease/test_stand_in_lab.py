@@ -1,6 +1,9 @@
 """Test stand-ins with real daemons and kernels, under bulk TCP and with the fast path."""
 
+import json
+import os
 import select
+import signal
 import socket
 import time
 from contextlib import ExitStack
@@ -110,6 +113,18 @@ def test_a_holder_hands_over_after_a_false_suspicion(site):
             bulk.wait_progress()
 
 
+def keeps_entries_at_restart(site, holder):
+    """Restart a holder's hafw-syncd. Return True if the new one trusts the kernel's windows."""
+    log = site.lab.paths(holder).run / "syncd.log"
+
+    def holdings():
+        return [line for line in log.read_text().splitlines() if '"group_held"' in line]
+
+    before = len(holdings())
+    os.kill(site.lab.pids(holder)["syncd"], signal.SIGTERM)
+    return json.loads(wait_for("a new hafw-syncd", lambda: holdings()[before:])[0])["contiguous"]
+
+
 def test_a_holder_that_cannot_hear_its_stand_in_takes_the_mac_back(site):
     with traffic(site) as bulk:
         holder, backup = wait_prepared(site)
@@ -123,7 +138,10 @@ def test_a_holder_that_cannot_hear_its_stand_in_takes_the_mac_back(site):
             stack.enter_context(dropping(site.lab, holder, f"ether type {ETHERNET_TYPE}"))
             wait_for("the MAC returns", lambda: count(site, "stand_ins_overruled") > overruled)
             bulk.wait_progress(100)
+        wait_prepared(site)
+        assert not keeps_entries_at_restart(site, holder)
         assert site.holders() == [holder]
+    site.wait_healthy()
 
 
 def test_a_backup_that_was_cut_off_does_not_get_the_group(site):
