@@ -80,7 +80,7 @@ class GroupParams(msgspec.Struct, frozen=True):
     burst_ns: int = 0
     """How long a holder needs to announce all VIPs."""
     frames_digest: int = 0
-    """A checksum of the announcements. A holder announces anew when they change."""
+    """A checksum of the announcements. A holder repeats them when they change."""
 
     @property
     def label(self) -> str:

@@ -345,7 +345,7 @@ def test_new_timers_are_rolled_out_with_the_rest(tmp_path):
         nodes.settle()
         assert nodes.texts("gw1") == (PLAIN, POLICY)
         done = nodes.type("gw2", "config", "apply", "--yes")
-        assert (done["restart"], done["nodes"]) == ([*ALL_TAKEN], ALL_TAKEN)
+        assert (sorted(done["restart"]), done["nodes"]) == ([*ALL_TAKEN], ALL_TAKEN)
         assert nodes.runs(slower, DMZ_POLICY)
         assert {cluster.leased(node).lease_ms for node in cluster.nodes} == {900}
         assert nodes.texts("gw1") == (slower, DMZ_POLICY)

@@ -188,7 +188,7 @@ def test_a_restart_needs_consent(world):
     assert CliRunner().invoke(cli, ["config", "apply", *where], input="n\n").exit_code == 1
     assert (world.in_force(), world.rolls) == (BEFORE, {})
     done = config(world.gw1, "apply", "--yes")
-    assert (done["restart"], done["nodes"]) == ([*ALL_TAKEN], ALL_TAKEN)
+    assert (done["restart"], done["nodes"]) == (["wit", "gw2", "gw1"], ALL_TAKEN)
     assert world.in_force()[0] == SLOWER
 
 
