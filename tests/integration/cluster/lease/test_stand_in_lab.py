@@ -105,24 +105,40 @@ def test_a_transfer_that_ftp_has_negotiated_can_begin_during_a_stand_in(site):
         wait_for("the takeover", lambda: site.announces(backup))
 
 
+def logged(site, node, daemon, event):
+    lines = (site.lab.paths(node).run / f"{daemon}.log").read_text().splitlines()
+    return [json.loads(line) for line in lines if f'"{event}"' in line]
+
+
+def ends_in_hand_over(site):
+    """Cause a false suspicion. Only a stand-in that has carried nothing may end without the group.
+
+    That happens if the holder's frames take the MAC back before a host has sent to it.
+    """
+    before = {node: len(logged(site, node, "leased", "stand_in_ended")) for node in site.gateways}
+    backup = suspect_falsely(site)
+
+    def ends():
+        return logged(site, backup, "leased", "stand_in_ended")[before[backup] :]
+
+    wait_for("the stand-in's end", lambda: site.holders() == [backup] or ends())
+    assert not any(end["has_carried"] for end in ends())
+    return not ends()
+
+
 def test_a_holder_hands_over_after_a_false_suspicion(site):
     with traffic(site) as bulk:
         for _ in range(3):
-            backup = suspect_falsely(site)
-            wait_for("the hand-over", lambda backup=backup: site.holders() == [backup])
+            assert any(ends_in_hand_over(site) for _ in range(4))
             bulk.wait_progress()
 
 
 def keeps_entries_at_restart(site, holder):
     """Restart a holder's hafw-syncd. Return True if the new one trusts the kernel's windows."""
-    log = site.lab.paths(holder).run / "syncd.log"
-
-    def holdings():
-        return [line for line in log.read_text().splitlines() if '"group_held"' in line]
-
-    before = len(holdings())
+    before = len(logged(site, holder, "syncd", "group_held"))
     os.kill(site.lab.pids(holder)["syncd"], signal.SIGTERM)
-    return json.loads(wait_for("a new hafw-syncd", lambda: holdings()[before:])[0])["contiguous"]
+    held = wait_for("a new one", lambda: logged(site, holder, "syncd", "group_held")[before:])
+    return held[0]["contiguous"]
 
 
 def test_a_holder_that_cannot_hear_its_stand_in_takes_the_mac_back(site):
