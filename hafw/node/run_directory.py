@@ -33,6 +33,8 @@ from hafw.runtime.supervisor import ChildReport, ChildState
 
 SKIPPED_TICKS = 4
 """How many checks in a row are skipped while the directory's mtime stays the same."""
+EXIT_S = 3.0
+"""How long a daemon that is ending may run without its socket."""
 
 
 def write_hafwd_record(paths: NodePaths, config_file: Path, cluster: str) -> None:
@@ -47,8 +49,23 @@ class ChildFiles:
     def __init__(self, paths: NodePaths) -> None:
         self._paths = paths
         self._known: dict[str, tuple[int, list[int]]] = {}
+        self._missed: dict[str, tuple[int | None, float]] = {}
+        """The last process of each child that has lacked its files, and since when."""
 
-    def lost(self, child: ChildReport) -> bool:
+    def lost(self, child: ChildReport, *, now: float) -> bool:
+        """Return True if another program has removed or replaced a running child's files.
+
+        A child that is ending removes its own socket, but never its lock.
+        """
+        if not self._lacks_files(child):
+            return False
+        pid, since = self._missed.get(child.name, (None, now))
+        if pid != child.pid:
+            since = now
+            self._missed[child.name] = child.pid, since
+        return now - since >= EXIT_S or not self._paths.lock(child.name).exists()
+
+    def _lacks_files(self, child: ChildReport) -> bool:
         """Return True if a running child's lock or socket was removed or replaced.
 
         A child that is starting has no files yet. It takes its lock first, and the lock's holder
@@ -135,9 +152,11 @@ class RunDirectory(Reconciler):
         # One at a time: hafw-leased hands its groups over, for which hafw-syncd must still run.
         if any(report.state is ChildState.STOPPING for report in reports):
             return
-        if lost := next(filter(self._child_files.lost, reports), None):
-            self._record_repair(f"the files of hafw-{lost.name}")
-            self._children.restart(lost.name)
+        for report in reports:
+            if self._child_files.lost(report, now=time.monotonic()):
+                self._record_repair(f"the files of hafw-{report.name}")
+                self._children.restart(report.name)
+                return
 
     def _record_repair(self, what: str) -> None:
         """Raise a warning, and log, that somebody has removed these files."""
