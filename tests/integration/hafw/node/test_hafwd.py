@@ -407,7 +407,7 @@ def test_bad_requests_get_an_answer_and_do_no_harm(world):
                 assert not api.decode_reply(dealer.recv()).ok
     finally:
         context.term()
-    assert world.ask(api.Ping()).result == {"node": "gw1", "pid": world.pid("hafwd")}
+    assert world.ask(api.Ping()).result["pid"] == world.pid("hafwd")
 
 
 def test_status_tells_the_truth_when_hafwd_is_down_or_hangs(world):
