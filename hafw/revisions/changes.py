@@ -6,7 +6,7 @@ gateway that leads a change may die at any step, and holds no lock that would ha
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from msgspec.structs import replace
@@ -54,7 +54,7 @@ class RevisionChange:
     """One policy command for the whole cluster, with the steps that carry it out.
 
     `names` are the gateways that should take part, this one included, and `id` is random. With
-    `two_node`, a gateway that reaches no other decides alone (ADR 0014). The public methods
+    `may_decide_alone`, a gateway that reaches no other needs no Raft (ADR 0014). Public methods
     raise HafwError, and return the facts of the gateways that have done the work. With
     `dry_run` they make the same checks, and leave in `planned` what they would decide.
     """
@@ -64,7 +64,8 @@ class RevisionChange:
     id: str
     at_s: float
     """The cluster time, which ranks a decision that lacks a gateway."""
-    two_node: bool = False
+    may_decide_alone: Callable[[], bool] = lambda: False
+    """This is asked while the change waits, because hafwd learns of `run-alone` a second late."""
     dry_run: bool = False
     planned: Decision | None = None
     unchanged: set[str] = field(default_factory=set)
@@ -220,7 +221,7 @@ class RevisionChange:
             self._restarting = [name for name in answers if answers[name].cluster.restart]
             heard = machine.heard()
             silent = [name for name in self.names if name in heard and name not in self._present]
-            self._alone = self.two_node and not agreed and len(self._present) == 1
+            self._alone = not agreed and len(self._present) == 1 and self.may_decide_alone()
             if not silent and (agreed or self._alone):
                 break
             if machine.now() >= until:

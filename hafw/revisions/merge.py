@@ -154,7 +154,7 @@ class OverruledMerge:
         peers = self._peers
         now_s = manager.lists.clock.now_ms() / 1e3
         change = RevisionChange(
-            self._gateway, peers.names, uuid4().hex, now_s, peers.may_decide_alone,
+            self._gateway, peers.names, uuid4().hex, now_s, lambda: peers.may_decide_alone,
             dated_s=system_ms() / 1e3,
         )  # fmt: skip
         if (await change.begin()).rank != head.rank:

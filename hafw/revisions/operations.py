@@ -50,7 +50,7 @@ class RevisionOperations:
         names = [name for name in peers.names if name not in request.without]
         now_s = self._manager.lists.clock.now_ms() / 1e3
         return RevisionChange(
-            self._gateway, names, uuid4().hex, now_s, peers.may_decide_alone,
+            self._gateway, names, uuid4().hex, now_s, lambda: peers.may_decide_alone,
             request.dry_run, dated_s=system_ms() / 1e3,
             skips_nodes=len(names) < len(peers.names),
             flows=FlowOptions(request.keep, request.sessions), node=peers.paths.node,

@@ -213,7 +213,8 @@ class World:
 
     def change(self, node):
         id_ = f"{self.rng.getrandbits(32):08x}"
-        return RevisionChange(node.gateway, list(self.nodes), id_, 1e6 + self.now, self.two_node)
+        names = list(self.nodes)
+        return RevisionChange(node.gateway, names, id_, 1e6 + self.now, lambda: self.two_node)
 
     @staticmethod
     async def apply(change, wanted, own):

@@ -116,6 +116,21 @@ def test_the_later_decision_wins_when_a_gateway_without_raft_returns(has_witness
     assert first.kernel == second.kernel == "later"
 
 
+def test_a_change_decides_alone_if_the_gateway_may_do_so_only_a_second_later():
+    world = World(1)
+    world.done = set()
+    node, _ = world.nodes.values()
+    node.cut = True
+    world.two_node = False
+    world.spawn(world.operate(node, "alone", 0, confirms=False), node)
+    world.run(1)
+    world.two_node = True
+    world.run(30)
+    for _, _, task, _, _ in world.tasks:
+        task.close()
+    assert world.done == {"alone"}
+
+
 def test_one_of_two_concurrent_changes_wins_while_a_third_gateway_is_away():
     world = World(0)
     world.done = set()

@@ -102,7 +102,7 @@ class Gateway:
     async def decide(self, pack):
         NODE.set(self)
         now_s = self.lists.clock.now_ms() / 1000
-        change = RevisionChange(self.follower, self.peers.names, pack, now_s, two_node=True)
+        change = RevisionChange(self.follower, self.peers.names, pack, now_s, lambda: True)
         await change.begin()
         await change.decide((Revision(1, pack * 64, by=self.name),))
 
