@@ -8,6 +8,7 @@ import sys
 
 import pytest
 
+from cluster.lease.stand_in import WAIT_VARIABLE
 from hafw.lab.checkers.overlap import NO_SAMPLE
 from hafw.lab.lab import Lab
 from tests.bench.failover import busy_loops
@@ -32,7 +33,8 @@ WAIT_S = 90
 CHECKER_PAUSES = (NO_SAMPLE, "the interfaces were not checked for", "an overlap is possible")
 
 
-def test_both_systems_are_measured_by_the_same_judge(lab_alone, tmp_path):
+def test_both_systems_are_measured_by_the_same_judge(lab_alone, tmp_path, monkeypatch):
+    monkeypatch.setenv(WAIT_VARIABLE, "100")
     file = tmp_path / "bench.json"
     words = ["--systems", "hafw-tolerant,keepalived-100ms", "--faults", "3", "--json", str(file)]
     done = subprocess.run(
