@@ -7,6 +7,7 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
+from cluster.lease.stand_in import WAIT_VARIABLE
 from hafw.lab.lab import Lab
 from tests.bench import flood
 from tests.bench.systems import KeepalivedWithConntrackd
@@ -34,6 +35,7 @@ def measure(tmp_path, options):
 
 
 def test_connections_survive_only_with_replicas(lab_alone, tmp_path, monkeypatch):
+    monkeypatch.setenv(WAIT_VARIABLE, "600")
     monkeypatch.setitem(flood.PEERS, "peer", NeverCommits)
     figures = measure(tmp_path, "--systems hafw,peer --rows answered")
     assert figures["answered: survivors over 5 s", "hafw"].ratio == 1
