@@ -353,14 +353,10 @@ class ReachTest:
 
     def report(self) -> ReachReport:
         """Return what is known about the targets."""
-        suspected = set()
-        alarms = []
-        for target, record in self._records.items():
-            is_settled = record.latest is _Failure.UNHEARD and target in self._inconclusive
-            if target.group and record.latest not in (None, _Failure.CUT) and not is_settled:
-                suspected.add(target.group)
-            if record.alarm:
-                alarms.append((target, record.alarm))
+        suspected = {target.group for target in self._records if self._is_suspected(target)}
+        alarms = [
+            (target, record.alarm) for target, record in self._records.items() if record.alarm
+        ]
         return ReachReport(
             reached=frozenset(self._reached.items()),
             refused=frozenset(self._refused),
@@ -389,6 +385,12 @@ class ReachTest:
         """Return True if a target has passed, and a group's has done so in the current term."""
         return self._reached.get(target) == self._terms.get(target.group, 0)
 
+    def _is_suspected(self, target: ReachTarget) -> bool:
+        """Return True if a group's target has failed in a way that its port may have caused."""
+        latest = self._records[target].latest
+        is_settled = latest is _Failure.UNHEARD and target in self._inconclusive
+        return bool(target.group) and latest not in (None, _Failure.CUT) and not is_settled
+
     def _uses_spare(self, target: ReachTarget) -> bool:
         """Return True for a spare MAC that is to be tested. An unasked one is until it passes."""
         if target not in self._unasked:
@@ -403,12 +405,18 @@ class ReachTest:
                 self._due[target] = 0.0
 
     def _on_terms(self, terms: Mapping[str, int]) -> None:
-        """Restart the tests of the groups whose role or term has changed. Refusals remain."""
+        """Restart the tests of the groups whose role or term has changed. Refusals remain.
+
+        One refusing port can end a term before another one's diagnosis, which leaves a doubt.
+        """
         if terms == self._terms:
             return
         changed = set()
+        refused_groups = {target.group for target in self._refused}
         for target in self._plans:
             if terms.get(target.group) != self._terms.get(target.group):
+                if target.mac and target.group in refused_groups and self._is_suspected(target):
+                    self._doubted.add(target)
                 changed.add(target)
                 self._followed_late.pop(target, None)
                 self._records[target] = _TargetRecord()

@@ -411,6 +411,21 @@ def test_a_third_gateway_without_pruning_confirms_the_holder():
     assert switch.standing("gw2").reach == "confirmed"
 
 
+def test_a_port_is_not_proven_if_another_one_has_cut_its_diagnosis_short():
+    switch = Switch(is_veth=True)
+    switch.run(6)
+    wan = frozenset(target for target in switch.targets["gw2"] if target[:2] == ("wan", "main"))
+    switch.restart("gw2", msgspec.structs.replace(switch.cores["gw2"].report(), refused=wan))
+    switch.queues["gw2"].append(HostRead({"lan": Port(own_mac("gw2"), 1500, True)}))
+    assert switch.standing("gw2").foreign_mac == {"lan": "proven", "wan": "refused"}
+    switch.faults = {("sources", "gw2")}
+    switch.move("gw2")
+    switch.run(0.5)
+    switch.move("gw1")
+    switch.run(1)
+    assert switch.standing("gw2").foreign_mac == {"lan": "doubtful", "wan": "refused"}
+
+
 def test_a_refusal_without_evidence_becomes_a_doubt():
     switch = pruning_switch()
     lan = frozenset(target for target in switch.targets["gw1"] if target.segment == "lan")
