@@ -98,13 +98,17 @@ def hosts_to_block(
     kept = [own for own in (spared() if spared else ()) if own.network.num_addresses == 1]
     neighbours = _known_neighbours(scope, neighbours, warn)
     leases = _leases(config, paths.node, warn)
+    alone = {first for first, last in (*given.ipv4, *given.ipv6) if first == last}
+    singles = {address for address in addresses if int.from_bytes(address) in alone}
     named = [mac for first, last in given.macs for mac in range(first, last + 1)]
     with node_namespace(paths.node, paths):
         macs = {mac.to_bytes(6) for mac in named}
         spared_addresses = [own.network[0].packed for own in kept]
-        unasked = neighbours.confirm(config, paths.node, addresses, leases, spared_addresses, macs)
+        unasked = neighbours.confirm(
+            config, paths.node, addresses, leases, spared_addresses, macs, singles
+        )
     unknown = [a for a in sorted(addresses) if a in unasked or a not in neighbours.macs]
-    _check_unknown(config, neighbours, given, unknown, warn, force=force, was_asked=not unasked)
+    _check_unknown(config, neighbours, singles, unknown, warn, force=force, was_asked=not unasked)
     hosts = _hosts(config, neighbours, sorted(set(addresses).difference(unknown)), warn)
     for mac in (*named, *hosts.values()):
         packed = mac.to_bytes(6)
@@ -156,7 +160,7 @@ def _refused_segments(
 
 
 def _check_unknown(
-    config: ClusterConfig, neighbours: Neighbours, given: AddressList, unknown: list[bytes],
+    config: ClusterConfig, neighbours: Neighbours, singles: set[bytes], unknown: list[bytes],
     warn: Tell, *, force: bool, was_asked: bool,
 ) -> None:  # fmt: skip
     """Refuse single addresses whose hosts are not known, and could use the other IP version.
@@ -169,12 +173,11 @@ def _check_unknown(
     delegated = {
         segment for provider in config.providers.values() for segment in provider.delegate
     }
-    singles = {first for first, last in (*given.ipv4, *given.ipv6) if first == last}
     bypassed = []
     for address in map(ip_address, unknown):
         segment = str(neighbours.segment_of(config, address.packed))
         versions = {network.version for network in networks.get(segment, ())}
-        if int(address) in singles and (versions - {address.version} or segment in delegated):
+        if address.packed in singles and (versions - {address.version} or segment in delegated):
             bypassed.append(address)
     why = "no host answers or has a DHCP lease"
     if not was_asked:

@@ -163,16 +163,20 @@ class Neighbours:
         leases: Mapping[bytes, bytes],
         kept: Collection[bytes] = (),
         macs: Collection[bytes] = (),
+        singles: Collection[bytes] = (),
     ) -> list[bytes]:
         """Find the present MACs of some addresses, and the IPv4 addresses of those and `macs`.
 
         The tables and `leases`, which has MACs by address, say whom to ask. A silent address loses
         its entry, and only its lease counts. Next hops, gateways and `kept` keep their entries,
-        which only prevent a block. Return the addresses that were too many to be asked.
+        which only prevent a block. Return the addresses that were too many to be asked. `singles`
+        are those that were given on their own, which a range beside them does not crowd out.
         """
         protected = {*self.next_hops, *kept}
         known = [address for address in addresses if address in self.macs or address in leases]
         unknown = [address for address in addresses if address not in known]
+        if len(unknown) > UNKNOWN_MAX:
+            unknown = [address for address in unknown if address in singles]
         asked = (known + unknown if len(unknown) <= UNKNOWN_MAX else known)[:ASKED_MAX]
         earlier = [*self.macs.items(), *leases.items()]
         answered = self.ask(config, node, dict.fromkeys([*asked, *protected]))

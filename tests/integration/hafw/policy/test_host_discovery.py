@@ -88,6 +88,14 @@ def test_a_range_is_not_scanned(site):
         assert targets.intersection(addresses) == {HOST}
 
 
+def test_an_address_beside_a_range_is_asked(site):
+    addresses = [HOST, *(ip_address(f"192.0.2.{number}").packed for number in range(64, 96))]
+    with asking(site) as (neighbours, config):
+        neighbours.macs.pop(HOST, None)
+        assert neighbours.confirm(config, "gw1", addresses, {}, singles={HOST}) == addresses[1:]
+        assert HOST in neighbours.macs
+
+
 def test_only_a_host_that_answers_without_ipv6_lacks_it(site):
     assert not lacks_ipv6(site, ip_address("192.0.2.99").packed)
     assert not lacks_ipv6(site, HOST)
