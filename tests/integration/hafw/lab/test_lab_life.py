@@ -320,7 +320,8 @@ class TestCommandLine:
             env={"PATH": str(tmp_path)},
         )  # fmt: skip
         assert told.returncode == 1
-        assert "ip (package iproute2), nsenter (package util-linux), nft" in told.stderr
+        for missing in ("ip (package iproute2)", "nsenter (package util-linux)", "nft (package"):
+            assert missing in told.stderr
 
     def test_timers_that_do_not_fit_change_nothing(self, before):
         told = hafwctl("lab", "up", "--bare", "--heartbeat-ms", "50")
