@@ -160,8 +160,12 @@ def test_a_power_cut_and_a_move_back_after_the_boot(office):
 def test_the_return_to_the_virtual_mac(office):
     filter_macs(office.lab.topology, ())
     office.switch("[lan, wan]", "[]")
-    for host, _, vips in HOSTS:
-        for vip in vips:
-            assert "00:00:5e:00:01:01" in on(host, f"ip neigh show {vip}")
+    office.all_goes_on()
+
+    def entries():
+        return [on(host, f"ip neigh show {vip}") for host, _, vips in HOSTS for vip in vips]
+
+    # The announcements keep to the budget of ARP, and the card's MAC works meanwhile.
+    wait_for(entries, lambda: all("00:00:5e:00:01:01" in entry for entry in entries()))
     office.all_goes_on()
     office.wait_healthy()

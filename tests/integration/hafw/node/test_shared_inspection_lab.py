@@ -276,7 +276,7 @@ def test_sharing_can_be_switched_off_and_on_again(cluster, connect, tmp_path):
     owner, director = an_owner(cluster), cluster.active()
     exchange(connections := connect())
     (file := tmp_path / "policy.yaml").write_text(POLICY.replace("s: 2", "s: 2, balance: false"))
-    hafwctl(cluster, "config", "apply", file)
+    hafwctl(cluster, "config", "apply", "--yes", file)
     try:
         with inspected_by(cluster, director):
             exchange(connections, 20)
@@ -284,7 +284,7 @@ def test_sharing_can_be_switched_off_and_on_again(cluster, connect, tmp_path):
         links = (*cluster.lab.nsenter(director), "ip", "link")
         wait_for("the interface is removed", lambda: "hafw-inspect" not in run(*links))
     finally:
-        hafwctl(cluster, "config", "rollback")
+        hafwctl(cluster, "config", "rollback", "--yes")
     send_new_flows_to(cluster, owner)
     with inspected_by(cluster, owner):
         exchange(connect(), 20)
