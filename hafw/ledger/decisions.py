@@ -507,4 +507,6 @@ class PolicyAnswer(msgspec.Struct, frozen=True, omit_defaults=True):
     clock: ClockReading | None = None
     horizon_ms: Time = 0
     """The horizon of the live lists in `content`."""
+    has_drifted: bool = False
+    """True if another program has changed the loaded ruleset."""
     flows: FlowProgress | None = None

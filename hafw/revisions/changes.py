@@ -217,7 +217,10 @@ class RevisionChange:
                 await gateway.learn_agreed(*agreed)
             answers = await gateway.exchange(self.names)
             self._present = list(answers)
-            self._hashes = {name: answer.facts.hash for name, answer in answers.items()}
+            self._hashes = {
+                name: "" if answer.has_drifted else answer.facts.hash
+                for name, answer in answers.items()
+            }
             self._restarting = [name for name in answers if answers[name].cluster.restart]
             heard = machine.heard()
             silent = [name for name in self.names if name in heard and name not in self._present]

@@ -468,7 +468,8 @@ class RevisionManager(Component):
             return PolicyAnswer(str(error))
         if isinstance(request, AnnounceDecision) and (record := self.policy.record):
             facts = CompileSummary(record.hash, record.generation, record.rules, record.seconds)
-            answer = msgspec.structs.replace(answer, facts=facts)
+            has_drifted = bool(self.policy.drift)
+            answer = msgspec.structs.replace(answer, facts=facts, has_drifted=has_drifted)
         if isinstance(request, AnnounceDecision) and self._cluster:
             answer = msgspec.structs.replace(answer, cluster=self._cluster.state())
         if answer.followed and self.services:
