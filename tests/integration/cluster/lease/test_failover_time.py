@@ -1,4 +1,7 @@
-"""Test that a failover takes about as long as the lease of a new cluster, which is 100 ms."""
+"""Test that a failover takes about as long as the lease of a new cluster, which is 100 ms.
+
+The quorum is `strict`, because a stand-in would hide the lease.
+"""
 
 import sys
 from statistics import median
@@ -20,7 +23,7 @@ KINDS = frozenset({"snat udp", "snat tcp-echo"})
 def measure_outages_ms(directory, timers):
     """Cut off the ACTIVE node a few times under translated traffic, and return the outages."""
     with (
-        own_lab(directory, timers) as lab,
+        own_lab(directory, f"quorum: strict\n{timers}") as lab,
         Conductor(lab, print, octets_s=0, frames=False, kinds=KINDS) as conductor,
     ):
         conductor.wait_ready_and_voting(30)

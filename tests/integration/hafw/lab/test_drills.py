@@ -74,7 +74,8 @@ def test_drills_pass_and_leave_the_lab_up(lab, tmp_path):
         assert step["holder_before"] != step["holder_after"]
         assert step["epoch_after"] > step["epoch_before"]
         assert step["takeover_ms"] > 0
-    assert cut[0]["outage_ms"] > 50, "a cut without an outage was none"
+    assert cut[0]["takeover_ms"] > 50, "a cut without a wait for the lease was none"
+    assert cut[0]["outage_ms"] > 3, "not even a stand-in is that fast"
     assert freeze[1]["holder_before"] == freeze[1]["holder_after"] == freeze[0]["holder_after"]
     assert len(kill) == 11
     assert len(moves) == 4

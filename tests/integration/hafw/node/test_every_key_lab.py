@@ -42,7 +42,7 @@ def apply(cluster, config, directory, node):
     """Apply a configuration on a gateway, and return the exit code and the output."""
     cluster.write(config, directory)
     # Without --force, the return to an earlier text would be refused as an outdated copy.
-    words = ("config", "apply", directory, "--yes", "--force", "--json")
+    words = ("config", "apply", directory / "cluster.yaml", "--yes", "--force", "--json")
     return cluster.execute(node, *HAFWCTL, *words, timeout_s=400)
 
 
