@@ -177,7 +177,8 @@ class Neighbours:
         unknown = [address for address in addresses if address not in known]
         if len(unknown) > UNKNOWN_MAX:
             unknown = [address for address in unknown if address in singles]
-        asked = (known + unknown if len(unknown) <= UNKNOWN_MAX else known)[:ASKED_MAX]
+        candidates = known + unknown if len(unknown) <= UNKNOWN_MAX else known
+        asked = sorted(candidates, key=lambda address: address not in singles)[:ASKED_MAX]
         earlier = [*self.macs.items(), *leases.items()]
         answered = self.ask(config, node, dict.fromkeys([*asked, *protected]))
         found = {address: leases[address] for address in addresses if address in leases}

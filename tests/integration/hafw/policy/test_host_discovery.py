@@ -10,7 +10,7 @@ import pytest
 from hafw.base.frames import ARP_END, ARP_TARGET, is_arp
 from hafw.config.load import load_cluster
 from hafw.kernel import netns
-from hafw.kernel.neighbours.hosts import Neighbours
+from hafw.kernel.neighbours.hosts import ASKED_MAX, Neighbours
 from sync.conntrack.table import LocalConntrackTable
 from tests.support.network import ip
 from tests.support.policy_namespaces import CLIENT
@@ -93,6 +93,15 @@ def test_an_address_beside_a_range_is_asked(site):
     with asking(site) as (neighbours, config):
         neighbours.macs.pop(HOST, None)
         assert neighbours.confirm(config, "gw1", addresses, {}, singles={HOST}) == addresses[1:]
+        assert HOST in neighbours.macs
+
+
+def test_an_address_beside_a_range_of_known_hosts_is_asked(site):
+    known = [ip_address(f"192.0.2.{number}").packed for number in range(64, 64 + ASKED_MAX)]
+    with asking(site) as (neighbours, config):
+        neighbours.macs.pop(HOST, None)
+        leases = {address: b"\x02\x00" + address for address in known}
+        assert not neighbours.confirm(config, "gw1", [*known, HOST], leases, singles={HOST})
         assert HOST in neighbours.macs
 
 
