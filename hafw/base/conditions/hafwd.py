@@ -398,7 +398,13 @@ REVISION_NOT_TAKEN = Kind(
     "the witness cannot take the revision: {error}",
     failover=Failover.UNAFFECTED,
 )
-POLICY_DRIFTED = Kind("policy_drifted", FAILURE, "policy: {text}", failover=Failover.DOUBTFUL)
+POLICY_DRIFTED = Kind(
+    "policy_drifted",
+    FAILURE,
+    "policy: {text}",
+    "`hafwctl config apply` loads the policy again",
+    failover=Failover.DOUBTFUL,
+)
 """The tables in the kernel differ from the policy that was loaded."""
 POLICY_TAG_IGNORED = Kind(
     "policy_tag_ignored",
