@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from cluster.lease.stand_in import WAIT_VARIABLE
 from hafw.base.errors import RefusedError
 from hafw.base.human import epoch_era
 from hafw.lab.drills.faults import ClusterObserver, FaultInjector
@@ -39,8 +40,19 @@ def read(file):
     return document
 
 
+@pytest.fixture
+def late_stand_in(shared_lab, monkeypatch):
+    """Have the lab built with a stand-in that waits long enough for an outage to stand out."""
+    monkeypatch.setenv(WAIT_VARIABLE, "100")
+    shared_lab.down()
+    yield
+    monkeypatch.delenv(WAIT_VARIABLE)
+    shared_lab.down()
+    shared_lab.up(**TOLERANT_TIMERS)
+
+
 @pytest.mark.gate("lossless")
-def test_drills_pass_and_leave_the_lab_up(lab, tmp_path):
+def test_drills_pass_and_leave_the_lab_up(late_stand_in, lab, tmp_path):
     file = tmp_path / "drills.json"
     done = hafwctl("drill", "run", *CLASSIC, *TIMERS, "--json", str(file), timeout_s=ALL_WAIT_S)
     reasons = [line for line in done.stdout.splitlines() if "FAILED" in line]
@@ -75,7 +87,7 @@ def test_drills_pass_and_leave_the_lab_up(lab, tmp_path):
         assert step["epoch_after"] > step["epoch_before"]
         assert step["takeover_ms"] > 0
     assert cut[0]["takeover_ms"] > 50, "a cut without a wait for the lease was none"
-    assert cut[0]["outage_ms"] > 3, "not even a stand-in is that fast"
+    assert cut[0]["outage_ms"] > 50, "a cut without an outage was none"
     assert freeze[1]["holder_before"] == freeze[1]["holder_after"] == freeze[0]["holder_after"]
     assert len(kill) == 11
     assert len(moves) == 4
