@@ -699,8 +699,9 @@ def test_one_of_two_nodes_decides_alone_and_drift_may_be_left(lab_alone, tmp_pat
         cluster.type("gw1", "config confirm")
         cluster.whole()
         assert cluster.all_have("alone")
+        rule = "add rule inet hafw_policy input counter comment is-more"
         for applying in ("gw2", "gw1"):
-            cluster.execute("gw2", "nft", "add rule inet hafw_policy input counter comment is-more")
+            cluster.execute("gw2", "nft", rule)
             wait_for("an alarm", lambda: "drift" in cluster.status_text("gw2"))
             assert "more" in cluster.has("gw2")
             cluster.apply(applying, cluster.file("alone"))
