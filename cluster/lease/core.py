@@ -668,7 +668,7 @@ class LeaseCore:
         effects: list[Effect] = []
         if peer.session != envelope.session:
             view.flaps.on_restart(sender, now_ns)
-            peer.forget(envelope.session)
+            peer.forget(envelope.session, now_ns)
             self.stalls.forget(sender)
             for group in self.groups.values():
                 group.answered.pop(sender, None)  # A new process restarts its request numbers.

@@ -466,6 +466,8 @@ class Look:
         silence_ns = SILENT_LEASES * view.params.shorter(view.params.lease_ns)
         if partner.forced_ns is not None and now_ns < partner.forced_ns + silence_ns:
             return False
+        if now_ns < partner.session_ns + silence_ns:
+            return False  # Its previous process may have opened the gate alone.
         if 0 < partner.report.lease_ns < view.params.lease_ns:  # The lease is being changed.
             silence_ns = SILENT_LEASES * view.params.shorter(partner.report.lease_ns)
         return partner.echoed_ns is not None and now_ns < partner.echoed_ns + silence_ns

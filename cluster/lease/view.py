@@ -70,6 +70,8 @@ class PeerView(msgspec.Struct):
 
     node_id: int
     session: int = 0
+    session_ns: int = 0
+    """When this session was first heard."""
     heard_ns: int = 0
     beat: Beat | None = None
     beat_seq: int = -1
@@ -144,9 +146,10 @@ class PeerView(msgspec.Struct):
         self.round_trips_ns.append(self.rtt_ns)
         del self.round_trips_ns[:-ROUND_TRIPS_KEPT]
 
-    def forget(self, session: int) -> None:
+    def forget(self, session: int, now_ns: int) -> None:
         """Switch to the peer's new session, and discard what its old one reported."""
         self.session = session
+        self.session_ns = now_ns
         self.beat = None
         self.beat_seq = -1
         self.echoed_ns = None

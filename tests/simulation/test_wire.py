@@ -1,5 +1,6 @@
 """A gateway looks on the wire before it acts alone, on real cores."""
 
+from itertools import permutations
 from random import Random
 
 import pytest
@@ -70,6 +71,21 @@ def test_heavy_work_does_not_lengthen_the_lease_of_a_gateway_that_took_over_alon
     site.heavy(site.nodes[GW2], SETTLE_NS)
     site.wait(LEASE_NS)
     assert site.do(site.kill, GW2, wait_ns=LEASE_NS) == []
+
+
+@pytest.mark.parametrize("delay_ms", range(0, 60, 10))
+def test_a_gate_that_was_opened_alone_is_found_after_its_daemon_has_restarted(delay_ms):
+    site = whole_site()
+    site.with_hosts = {GW2}
+    site.cut(set(permutations(site.nodes, 2)))
+    assert site.run_until(lambda: not site.holders(), 2)
+    assert site.run_until(site.holders, 40)
+    assert site.wait(delay_ms * MS) == [GW2]
+    site.restart(site.nodes[GW2])
+    site.cut(())
+    for _ in range(2 * LEASE_NS // MS):
+        assert len(site.wait(MS)) <= 1
+    assert len(site.wait()) == 1
 
 
 def test_some_schedules():
