@@ -51,6 +51,8 @@ class Draft(NamedTuple):
     own: Revision | None
     """The policy to which the revision goes back, if the history lacks it."""
     warnings: list[str]
+    is_copy: bool = False
+    """True if the policy was read from elsewhere than the gateway's own files."""
 
 
 class DraftReader:
@@ -176,7 +178,13 @@ class DraftReader:
             replaces="",
             own=await self._manager.local_revision(),
             warnings=warnings,
+            is_copy=not self._is_own(Path(request.file)),
         )
+
+    def _is_own(self, file: Path) -> bool:
+        """Return True for the gateway's own cluster.yaml and policy, which hafw keeps current."""
+        own = self._cluster.file.resolve()
+        return file.resolve() in (own, (own.parent / self._peers.config.policy).resolve())
 
     async def _hosts_alone(self, head: Decision, request: ConfigRequest) -> Draft:
         """Replace the hosts.yaml of the agreed revision, without reading any other file."""
@@ -218,7 +226,7 @@ class DraftReader:
         draft = await self._read_files(head, request, Path(request.file))
         file = Path(draft.revision.cluster_file)
         force = request.force
-        if not force and file != self._cluster.file.resolve():
+        if not force and not self._is_own(file):
             force = await asyncio.to_thread(
                 is_applied_again, self._peers.paths, head, file,
                 edit=draft.text, pack=draft.revision.pack, in_force=in_force,
@@ -227,6 +235,7 @@ class DraftReader:
             check_base, self._cluster, self._peers.paths, head, file,
             edit=draft.text, in_force=in_force, force=force,
         )  # fmt: skip
+        draft = draft._replace(is_copy=not self._is_own(file))
         if not draft.revision.pack:
             return draft._replace(warnings=warnings)
         # Without the pack, a policy that is unchanged since its base is not excused.

@@ -149,12 +149,18 @@ def lost_lines(
     cluster: str,
     pack: str,
     services: str,
+    is_copy: bool,
 ) -> list[str]:
     """Return a risk for each file of a new revision that undoes somebody else's change.
 
     The files are given by the names under which `stored` has them. An old copy that is saved over
-    a file looks like any other edit, so only the lines can tell.
+    a file looks like any other edit, so only the lines can tell. The author's own commands, such
+    as `vpn add`, count as somebody else's if the files are a copy, which those do not update.
     """
+
+    def is_foreign(revision: Revision) -> bool:
+        return revision.by != author or (is_copy and not revision.file)
+
     lasting = [revision for revision in reversed(head.history) if not revision.undone]
     parts = (
         (_cluster_texts, cluster, [(r, r.cluster_back, r.cluster) for r in lasting]),
@@ -172,15 +178,15 @@ def lost_lines(
             if edit == text or is_pattern(name):
                 continue
             versions = ((r, texts(old), texts(new)) for r, old, new in changes)
-            if undone := _undone_change(name, versions, author, text, edit):
+            if undone := _undone_change(name, versions, is_foreign, text, edit):
                 what = f"revision {undone.number} by {undone.by}"
                 risks.append(f"{name or 'the policy'} modifies or reverts changes of {what}")
     return risks
 
 
 def _undone_change(
-    name: str, changes: Iterator[tuple[Revision, Texts, Texts]], author: str,
-    in_force: str, edit: str,
+    name: str, changes: Iterator[tuple[Revision, Texts, Texts]],
+    is_foreign: Callable[[Revision], bool], in_force: str, edit: str,
 ) -> Revision | None:  # fmt: skip
     """Return the revision of another author whose change to a file an edit lacks.
 
@@ -200,7 +206,7 @@ def _undone_change(
             is_lacking = _lacks_lines(old, new, in_force, edit)
         if revision.is_rollback or not is_lacking:
             return None
-        if revision.by != author:
+        if is_foreign(revision):
             return revision
         is_newest = False
     return None
@@ -212,7 +218,9 @@ def _lacks_lines(old: str, new: str, in_force: str, edit: str) -> bool:
         Counter(filter(None, map(str.strip, text.splitlines())))
         for text in (old, new, in_force, edit)
     )
-    return bool((after - before) & (current - edited) or (before - after) & (edited - current))
+    removed = (after - before) & (current - edited) & (after - edited)
+    restored = (before - after) & (edited - current) & (edited - after)
+    return bool(removed or restored)
 
 
 def _read_texts(

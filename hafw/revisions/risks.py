@@ -59,6 +59,7 @@ class RiskFinder:
             risks += await asyncio.to_thread(
                 lost_lines, self._store.pack, head, f"{request.user}@{self._paths.node}",
                 cluster=cluster if draft.replaces else "", pack=pack, services=services,
+                is_copy=draft.is_copy,
             )  # fmt: skip
         keeps_rules = (pack, cluster) == await asyncio.to_thread(self._running_files)
         if not (keeps_rules or request.confirm_s):  # The end of a trial lets everybody in again.

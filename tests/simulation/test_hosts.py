@@ -1,5 +1,6 @@
 """Test that hosts.yaml is part of the revision, and that commands edit only the one in force."""
 
+import shutil
 from contextlib import closing
 
 import pytest
@@ -76,6 +77,24 @@ def test_a_draft_of_the_hosts_stays_and_cannot_revert_a_command(world):
     assert hosts_file(world.gw1).read_text() == draft
     with pytest.raises(RefusedError, match="older revision"):
         apply(world, world.gw1)
+
+
+@pytest.mark.parametrize("is_policy", [False, True])
+def test_a_checkout_that_lacks_ones_own_command_needs_consent(world, tmp_path, is_policy):
+    gw1 = world.gw1
+    add(world, gw1, "a")
+    checkout = tmp_path / "checkout"
+    checkout.mkdir()
+    for file in (gw1.file, gw1.policy_file, hosts_file(gw1)):
+        shutil.copy(file, checkout)
+    add(world, gw1, "b")
+    asked = {"user": "anna", "dry_run": True, "is_policy": is_policy}
+    name = (gw1.policy_file if is_policy else gw1.file).name
+    (risk,) = world.config(gw1, "apply", file=str(checkout / name), **asked).risks
+    assert risk == "hosts.yaml modifies or reverts changes of revision 2 by anna@gw1"
+
+    shutil.copy(checkout / "hosts.yaml", hosts_file(gw1))
+    assert not world.config(gw1, "apply", file=str(gw1.file.with_name(name)), **asked).risks
 
 
 def test_an_edit_that_is_based_on_an_older_revision_is_refused(world):

@@ -70,6 +70,12 @@ def test_a_copy_that_is_older_than_ones_own_last_change_needs_consent(world):
     assert not risks(world, world.gw1, f"{OLD}# Anna's line.\n")
 
 
+def test_a_line_that_repeats_in_ones_own_change_is_not_taken_for_a_colleagues(world):
+    apply(world, world.gw2, f"{OLD}#\n# Anna's line.\n")
+    apply(world, world.gw1, f"{OLD}#\n# Anna's line.\n#\n# Mine.\n")
+    assert not risks(world, world.gw1, f"{OLD}#\n# Anna's line.\n")
+
+
 def test_only_the_rollback_of_another_users_revision_needs_consent(world):
     apply(world, world.gw2, policy=BANS, user="anna")
     apply(world, world.gw2, policy=f"{BANS}# More.\n", user="bob")
