@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection, Mapping
+from pathlib import Path
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -83,7 +84,8 @@ class ServicePlanner:
             if new.files[path] is None:
                 plan.warnings.append(f"{path} does not exist here, so no gateway will have it")
         plan.warnings.extend(left_out)
-        reverting = await self._outdated(head, old, new, author, force=force)
+        root = Path("/etc/hafw") if is_own else site.root
+        reverting = await self._outdated(head, old, new, author, root, force=force)
         plan.warnings.extend(reverting.values())
         return plan if is_own else plan._replace(risks=tuple(deleted_secrets(old, new)))
 
@@ -165,8 +167,9 @@ class ServicePlanner:
         return await asyncio.to_thread(self._manager.store.stage, encode_bundle(bundle))
 
     async def _outdated(
-        self, head: Decision, old: ServiceBundle, new: ServiceBundle, author: str, *, force: bool
-    ) -> dict[str, str]:
+        self, head: Decision, old: ServiceBundle, new: ServiceBundle, author: str, root: Path,
+        *, force: bool,
+    ) -> dict[str, str]:  # fmt: skip
         """Raise RefusedError if a file is an outdated copy, or else return warnings by path.
 
         A warning is enough if the author corrects a line of their own, or repeats a change that
@@ -193,9 +196,9 @@ class ServicePlanner:
                 if not (force or is_correction or path in rolled_back):
                     raise RefusedError(
                         f"{path} is based on an older revision and would revert {changes} "
-                        f"{UNCHANGED}. To compare: hafwctl config diff. To get the current files, "
-                        "save your edit, then: hafwctl config show --to /etc/hafw. To apply it "
-                        "all the same: --force"
+                        f"{UNCHANGED}. To compare: hafwctl config diff {root}/cluster.yaml. To "
+                        "get the current files, save your edit, then: hafwctl config show --to "
+                        f"{root}. To apply it all the same: --force"
                     )
                 warnings[path] = f"{path} modifies or reverts {changes}"
             later = earlier

@@ -730,6 +730,22 @@ def test_what_only_the_overruled_side_has_changed_is_kept(split, loser, winner):
         assert not change(split, node, dry_run=True).changed
 
 
+def test_the_remedy_for_a_stale_checkout_names_the_checkout(listed, tmp_path):
+    checkout = tmp_path / "checkout"
+    for path in (VPN, DNS):
+        copy = checkout / f"services{path}"
+        for file in (copy, on(listed.gw1, copy)):  # It is listed at one, and read at the other.
+            file.parent.mkdir(parents=True, exist_ok=True)
+            file.write_text(in_force(listed, path))
+    for file in (listed.gw1.file, listed.gw1.policy_file):
+        (checkout / file.name).write_text(file.read_text())
+    write(listed.gw2, VPN, "ann\n")
+    change(listed, listed.gw2)
+    remedy = f"config diff {checkout}/cluster.yaml. .* config show --to {checkout}. "
+    with pytest.raises(RefusedError, match=remedy):
+        change(listed, listed.gw1, file=str(checkout))
+
+
 def test_a_stale_copy_cannot_revert_a_merged_revocation(split):
     apply_alone(split, split.gw1, {VPN: "ann\n"})
     apply_alone(split, split.gw2, {}, policy=WON_POLICY)
