@@ -8,11 +8,11 @@ import shutil
 import socket
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import click
 
@@ -128,7 +128,7 @@ def wait_until_healthy(node: str, within_s: float, say: Callable[[str], None]) -
         if now - begun > within_s or (of_policy and now - since > POLICY_ERROR_S):
             raise RefusedError(f"not healthy yet: {problem}. Check again with: hafwctl status")
         if now - since > REPORT_AFTER_S and problem != printed:
-            say(f"waiting: {problem}")
+            say(f"waiting for up to {begun + within_s - now:.0f} s: {problem}")
             printed = problem
         time.sleep(POLL_S)
     say("all nodes are healthy")
@@ -176,15 +176,20 @@ def _problem(node: str) -> tuple[str, bool]:
         # An earlier drill's result does not change by waiting.
         if row["severity"] == FAILURE and row["code"] != DRILL_FAILED.code
     ]
-    return f"{broken[0]['scope']}: {broken[0]['problem']}" if broken else "", False
+    return _with_remedy(broken[0]) if broken else "", False
+
+
+def _with_remedy(row: Mapping[str, Any]) -> str:
+    """Return a problem of the status document as one line."""
+    remedy = f" ({row['do']})" if row["do"] else ""
+    return f"{row['scope']}: {row['problem']}{remedy}"
 
 
 def print_warnings(node: str, say: Callable[[str], None]) -> None:
     """Print the cluster's remaining warnings, such as a route that one gateway lacks."""
     document = collect(find_scope(node, config_directory() / CLUSTER))
     for row in find_causes(document["problems"]):
-        todo = f" ({row['do']})" if row["do"] else ""
-        say(f"warning: {row['scope']}: {row['problem']}{todo}")
+        say(f"warning: {_with_remedy(row)}")
 
 
 def try_move(ctx: click.Context, node: str, *, ask: bool) -> None:
