@@ -142,6 +142,12 @@ def test_the_package_for_debian_12_installs_from_the_same_repository(signed):
     inside(root.name, script, "--source", RELEASE)
 
 
+@pytest.mark.gate("install")
+def test_the_package_runs_a_drill(with_package):
+    script = f"cd /tmp; hafwctl drill run {TIMERS} power-cut"
+    inside(with_package.name, script, "--offline", "--source", RELEASE)
+
+
 def test_the_wheel_runs_a_drill(with_wheel):
     script = f"""
       cd /tmp
