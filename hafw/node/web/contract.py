@@ -157,7 +157,7 @@ class HostJob(Job, frozen=True):
 class Naming(HostJob, frozen=True):
     """A first or a new name for a device."""
 
-    to: Name
+    to: Annotated[Name, Meta(description="The device's new name.")]
 
 
 class Reservation(HostJob, frozen=True):
