@@ -72,9 +72,14 @@ def test_a_dead_lan_with_carrier_is_an_outage(quiet_site):
 
 
 def test_hosts_that_are_cut_off_or_switched_off_are_unknown_without_an_alarm(quiet_site):
+    def causes():
+        return {row["code"] for row in verdict(quiet_site)["needs"]}
+
     with dropped_in_switch('iifname "client-lan0"'):
-        found = await_verdict(quiet_site, "unknown")
-        assert {row["code"] for row in found["needs"]} == {"hosts_silent"}
+        # A late report also makes the verdict unknown, for a moment.
+        wait_for(causes, lambda: causes() == {"hosts_silent"}, NOTICE_S)
+        for _ in range(5):
+            assert verdict(quiet_site)["state"] == "unknown"
         assert quiet_site.status("wit")["healthy"]
     quiet_site.wait("client", "ip neighbour flush all; ping -c1 -W1 198.51.100.10")
     wait_for("the witness is told at once", lambda: verdict(quiet_site)["state"] == "online", 10)
