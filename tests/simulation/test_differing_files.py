@@ -23,9 +23,13 @@ def cluster():
 def test_a_gateway_with_a_longer_lease_looks_once_its_partner_may_have_taken_over():
     world = cluster()
     configure(world, replace(FILE, lease_ns=5 * LEASE_NS), [2])
-    for node in world.nodes.values():
-        world.start(node)
+    world.start(world.nodes[1])
+    world.start(world.nodes[9])
+    world.run(5 * LEASE_NS)
+    world.start(world.nodes[2])
     world.run(20 * LEASE_NS)
+    assert world.holders() == [1]
+    assert not world.may_overlap
     world.nodes[2].synced = False  # It claims later than gw1 takes over alone.
     world.run(22 * LEASE_NS)
     world.network.cut = set(AROUND_GW1)
