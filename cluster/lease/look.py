@@ -463,13 +463,14 @@ class Look:
         view = self._view
         if {view.ground, partner.ground} != {Ground.MAJORITY} or not partner.pledge.term:
             return False
-        silence_ns = SILENT_LEASES * view.params.shorter(view.params.lease_ns)
-        if partner.forced_ns is not None and now_ns < partner.forced_ns + silence_ns:
-            return False
-        if now_ns < partner.session_ns + silence_ns:
+        if not partner.has_voted:
             return False  # Its previous process may have opened the gate alone.
-        if 0 < partner.report.lease_ns < view.params.lease_ns:  # The lease is being changed.
-            silence_ns = SILENT_LEASES * view.params.shorter(partner.report.lease_ns)
+        own_ns = view.params.lease_ns
+        shorter_ns, longer_ns = sorted((own_ns, partner.report.lease_ns or own_ns))
+        maybe_alone_ns = max(partner.session_ns, partner.forced_ns or 0)
+        if now_ns < maybe_alone_ns + SILENT_LEASES * view.params.shorter(longer_ns):
+            return False
+        silence_ns = SILENT_LEASES * view.params.shorter(shorter_ns)
         return partner.echoed_ns is not None and now_ns < partner.echoed_ns + silence_ns
 
     def _is_about_to_claim_alone(self, now_ns: int) -> bool:

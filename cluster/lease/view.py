@@ -72,6 +72,8 @@ class PeerView(msgspec.Struct):
     session: int = 0
     session_ns: int = 0
     """When this session was first heard."""
+    has_voted: bool = False
+    """True once this session has outwaited the leases of the peer's earlier processes."""
     heard_ns: int = 0
     beat: Beat | None = None
     beat_seq: int = -1
@@ -150,6 +152,7 @@ class PeerView(msgspec.Struct):
         """Switch to the peer's new session, and discard what its old one reported."""
         self.session = session
         self.session_ns = now_ns
+        self.has_voted = False
         self.beat = None
         self.beat_seq = -1
         self.echoed_ns = None
@@ -171,6 +174,7 @@ class PeerView(msgspec.Struct):
         self.beat = beat
         self.beat_seq = seq
         self.beat_ns = now_ns
+        self.has_voted |= beat.votes
         self.groups = {group.group: group for group in beat.groups}
         self.routes = beat.report.routes
         self.pledge = beat.report.pledge

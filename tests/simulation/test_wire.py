@@ -73,17 +73,24 @@ def test_heavy_work_does_not_lengthen_the_lease_of_a_gateway_that_took_over_alon
     assert site.do(site.kill, GW2, wait_ns=LEASE_NS) == []
 
 
-@pytest.mark.parametrize("delay_ms", range(0, 60, 10))
-def test_a_gate_that_was_opened_alone_is_found_after_its_daemon_has_restarted(delay_ms):
+@pytest.mark.parametrize("delay_ms", range(0, 60, 20))
+@pytest.mark.parametrize("cut", [(), [(GW2, WITNESS)]])
+@pytest.mark.parametrize(("before", "after"), [(1, 1), (8, 8), (8, 1)])
+def test_a_gate_that_was_opened_alone_is_found_after_its_daemon_has_restarted(
+    delay_ms, cut, before, after
+):
     site = whole_site()
+    site.nodes[GW2].lease_ns = before * LEASE_NS
+    assert site.do(site.restart, GW2, wait_ns=3 * SETTLE_NS) == [GW1]
     site.with_hosts = {GW2}
     site.cut(set(permutations(site.nodes, 2)))
     assert site.run_until(lambda: not site.holders(), 2)
     assert site.run_until(site.holders, 40)
     assert site.wait(delay_ms * MS) == [GW2]
+    site.nodes[GW2].lease_ns = after * LEASE_NS
     site.restart(site.nodes[GW2])
-    site.cut(())
-    for _ in range(2 * LEASE_NS // MS):
+    site.cut(cut)
+    for _ in range(2 * before * LEASE_NS // MS):
         assert len(site.wait(MS)) <= 1
     assert len(site.wait()) == 1
 
