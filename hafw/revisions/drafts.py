@@ -254,7 +254,8 @@ class DraftReader:
             await asyncio.to_thread(
                 write_edited_site, cluster_file, agreed, policy, bundle, request.texts
             )
-            return await self._read_files(head, request, cluster_file)
+            draft = await self._read_files(head, request, cluster_file)
+        return draft._replace(revision=replace(draft.revision, file=""))  # No checkout has it.
 
     async def _read_files(self, head: Decision, request: ConfigRequest, given: Path) -> Draft:
         """Read a cluster.yaml or its directory, with the files of its policy and its services."""

@@ -84,7 +84,7 @@ class ServicePlanner:
             if new.files[path] is None:
                 plan.warnings.append(f"{path} does not exist here, so no gateway will have it")
         plan.warnings.extend(left_out)
-        root = Path("/etc/hafw") if is_own else site.root
+        root = self._manager.policy.config_file.parent if is_own else site.root
         reverting = await self._outdated(head, old, new, author, root, force=force)
         plan.warnings.extend(reverting.values())
         return plan if is_own else plan._replace(risks=tuple(deleted_secrets(old, new)))

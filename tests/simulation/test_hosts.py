@@ -79,6 +79,20 @@ def test_a_draft_of_the_hosts_stays_and_cannot_revert_a_command(world):
         apply(world, world.gw1)
 
 
+def test_a_checkout_that_lacks_ones_own_change_of_several_texts_needs_consent(world, tmp_path):
+    gw1 = world.gw1
+    add(world, gw1, "a")
+    checkout = tmp_path / "checkout"
+    checkout.mkdir()
+    for file in (gw1.file, gw1.policy_file, hosts_file(gw1)):
+        shutil.copy(file, checkout)
+    texts = {"policy.yaml": f"{gw1.policy_file.read_text()}# The tunnel's rules.\n"}
+    world.config(gw1, "apply", file="", texts=texts, base=1, user="anna")
+    world.run(6)
+    (risk,) = world.config(gw1, "apply", file=str(checkout), user="anna", dry_run=True).risks
+    assert risk == "the policy modifies or reverts changes of revision 2 by anna@gw1"
+
+
 @pytest.mark.parametrize("is_policy", [False, True])
 def test_a_checkout_that_lacks_ones_own_command_needs_consent(world, tmp_path, is_policy):
     gw1 = world.gw1

@@ -110,6 +110,8 @@ def wait_ended(cluster, connections):
 
 @pytest.mark.ci
 def test_each_owner_sees_whole_connections_and_blocks_a_split_signature(cluster, connect):
+    # While the engines start, a report may show a single share whatever the weights are.
+    send_new_flows_to(cluster, *cluster.gateways)
     owned = {}
     for node in cluster.gateways:
         send_new_flows_to(cluster, node)

@@ -76,7 +76,6 @@ def test_hosts_that_are_cut_off_or_switched_off_are_unknown_without_an_alarm(qui
         return {row["code"] for row in verdict(quiet_site)["needs"]}
 
     with dropped_in_switch('iifname "client-lan0"'):
-        # A late report also makes the verdict unknown, for a moment.
         wait_for(causes, lambda: causes() == {"hosts_silent"}, NOTICE_S)
         for _ in range(5):
             assert verdict(quiet_site)["state"] == "unknown"
