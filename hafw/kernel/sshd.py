@@ -10,8 +10,10 @@ import os
 import re
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from itertools import islice
 from pathlib import Path
 
+from hafw.base.process.descendants import ancestors
 from hafw.base.process.runner import ProcessSpec, run_process
 from hafw.kernel.logins import SSH_PORT, TcpSocket, read_tcp_sockets, sshd_port
 
@@ -65,16 +67,14 @@ def ssh_connection() -> str:
     if connection := os.environ.get("SSH_CONNECTION"):
         return connection
     with suppress(OSError):
-        pid = os.getppid()
         own = (_PROC / "thread-self/ns/net").readlink()
-        for _ in range(_ANCESTORS_MAX):
+        for pid in islice(ancestors(), _ANCESTORS_MAX):
             process = _PROC / str(pid)
             if (process / "ns/net").readlink() != own:
                 break
             for entry in (process / "environ").read_bytes().split(b"\0"):
                 if entry.startswith(b"SSH_CONNECTION="):
                     return entry.partition(b"=")[2].decode(errors="replace")
-            pid = int((process / "stat").read_bytes().rpartition(b")")[2].split()[1])
     return ""
 
 

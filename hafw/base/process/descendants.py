@@ -10,7 +10,7 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -44,6 +44,14 @@ def kill_tree(leader: int) -> None:
             _send(found, signal.SIGKILL)
             tree |= found
     _send([leader], signal.SIGKILL)
+
+
+def ancestors() -> Iterator[int]:
+    """Yield the pid of this process's parent, of its grandparent, and so on."""
+    pid = os.getppid()
+    while pid:
+        yield pid
+        pid = _parent_of(pid)
 
 
 def session_members(leader: int) -> set[int]:

@@ -7,7 +7,6 @@ hafwd reads the file on each tick of a load, and deletes it when the load ends i
 
 from __future__ import annotations
 
-import os  # noqa: TID251 - a shell, which asks for its parent
 import time  # noqa: TID251 - a shell, which waits
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -17,6 +16,7 @@ import msgspec
 from hafw.base.durable import write_atomically
 from hafw.base.errors import KernelError, StateError
 from hafw.base.paths import NodePaths
+from hafw.base.process.descendants import ancestors
 from hafw.base.process.instance import running_pid
 from hafw.classifier.protocol import ClassdReport, ClassifierSpec
 from hafw.policy.loader.client import read_policy_record
@@ -40,7 +40,7 @@ def start_new_classifiers(
     # A queue that is in use keeps its code and settings, because the load may still fail.
     in_use = {spec.queue for spec in record.classifiers or ()}
     new = [spec for spec in classifiers if spec.queue not in in_use]
-    if not new or running_pid(paths, "hafwd") != os.getppid():
+    if not new or running_pid(paths, "hafwd") not in set(ancestors()):
         return
     with suppress(StateError, KernelError):  # A full /run must not prevent the load.
         write_atomically(paths.run / REQUEST_FILE, msgspec.json.encode(new), mode=0o600)

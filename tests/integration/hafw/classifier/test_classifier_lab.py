@@ -107,11 +107,12 @@ def test_the_life_of_a_classifier(default_lab, tmp_path):
     wait_for("no alarm", lambda: "class" not in str(status(lab, "gw1", "alarms")))
 
 
+@pytest.mark.gate("daemons")
 def test_a_new_classifier_is_ready_when_its_policy_is_loaded(default_lab, tmp_path):
     lab = default_lab
     paths = lab.paths(lab.gateways[-1])
     policy = tmp_path / "policy.yaml"
-    (tmp_path / "a.py").write_text(CODE.format(1))
+    (tmp_path / "a.py").write_text(f"import time\ntime.sleep(2)\n{CODE.format(1)}")
     try:
         for name in ("first", "second"):
             policy.write_text(
